@@ -142,7 +142,7 @@ pub(crate) fn exit_code_for(error: &Error) -> u8 {
     match error {
         Error::Refused(problem) => exit_code_for_code(problem.code),
         Error::Unknown { .. } | Error::NotApplied { .. } | Error::Unavailable { .. } => exit::UNAVAILABLE,
-        Error::Lost(_) => exit::LOST,
+        Error::Lost(_) | Error::AttemptEnded => exit::LOST,
         Error::Invalid(_) => exit::USAGE,
         Error::Protocol(_) => exit::FAILURE,
     }

@@ -23,9 +23,10 @@ use tenure_client::tower::{IDEMPOTENCY_KEY, IDEMPOTENT_REPLAYED, IdempotencyLaye
 use tenure_client::{
     Attempt, Check, Client, ClientOptions, Config, Decision, Delivery, Error, EventKind, Fingerprint, Idempotent,
     JobResultError, LeaseState, LockGuard, MergeScope, NewJob, OnDuplicate, OnUnknown, Record, Registration,
-    Reservation, RunError, ServiceCheck, Session, Settlement, Snooze, Step, StoredResult, TlsOptions, UnknownOutcome,
-    Watch, v1,
+    Reservation, RetryableError, RunError, ServiceCheck, Session, Settlement, Snooze, Step, StoredResult, TlsOptions,
+    UnknownOutcome, Watch, v1,
 };
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -104,8 +105,9 @@ fn describe(failure: &(dyn std::error::Error + Send + Sync + 'static)) -> Value 
         Some(RunError::Service(error)) => Some(error),
         Some(RunError::Work(error)) if error.is::<Error>() => error.downcast_ref(),
         Some(RunError::Work(error)) => return json!({"kind": "work", "detail": error.to_string()}),
-        Some(RunError::Failed { status, output, .. }) => {
-            return json!({"kind": "failed", "status": status, "output": output.as_deref().map(String::from_utf8_lossy)});
+        Some(RunError::Failed(stored)) => {
+            let output = stored.output.as_deref().map(String::from_utf8_lossy);
+            return json!({"kind": "failed", "status": stored.status, "output": output});
         }
         _ => failure.downcast_ref::<Error>(),
     };
@@ -114,7 +116,7 @@ fn describe(failure: &(dyn std::error::Error + Send + Sync + 'static)) -> Value 
             return json!({"kind": "refused", "code": problem.code.name(), "facts": problem.facts,
                 "detail": problem.message});
         }
-        Some(Error::Lost(_)) => "lost",
+        Some(Error::Lost(_) | Error::AttemptEnded) => "lost",
         Some(Error::Unavailable { .. } | Error::NotApplied { .. }) => "unavailable",
         Some(Error::Unknown { .. } | Error::Protocol(_)) => "unknown",
         None if failure.to_string() == UNSUPPORTED => UNSUPPORTED,
@@ -297,6 +299,8 @@ impl Driver {
                 client.pool(text("name")).create(number("size")).await?;
                 Ok(json!({}))
             }
+            "work.generated" => work_on_generated(&client, args).map(|()| json!({})),
+            "pool.take" => Ok(json!({"taken": client.pool(text("pool")).take(text("key"), number("amount")).await?})),
             "reserve" => {
                 let reserve =
                     client.reserve(text("pool"), number("amount")).hold(time("ttl_ms")).renew(args["renew"] != false);
@@ -485,10 +489,7 @@ fn work(client: &Client, args: &Value) -> Worker {
             let trace = opentelemetry::Context::current().span().span_context().trace_id();
             traces.lock().expect("no panic").push(trace.to_string());
             let body = job.payload_str().unwrap_or_default();
-            let mut values = Vec::new();
-            for step in args["steps"].as_array().into_iter().flatten() {
-                values.push(run_step(&job, step).await?);
-            }
+            let values = run_steps_under_lock(&client, &job, &args).await?;
             let result = match (&args["returns"], args["repeat"].as_u64()) {
                 (Value::String(text), Some(count)) => text.repeat(count.try_into()?).into(),
                 (Value::Null, _) if !values.is_empty() => values.into(),
@@ -537,20 +538,167 @@ fn work(client: &Client, args: &Value) -> Worker {
     Worker { bodies, traces, stop, running }
 }
 
-async fn run_step(job: &Delivery, args: &Value) -> Result<String, RunError> {
-    let mut step = job.step(name(&args["name"])).attempt_ttl(Duration::from_secs(600)).on_unknown(on_unknown(args));
+/// Starts a worker whose jobs describe their own handlers. After SIGTERM, it ends the process.
+fn work_on_generated(client: &Client, args: &Value) -> Result<(), Failure> {
+    let shared = (client.clone(), name(&args["url"]).to_owned());
+    let work = client.queue(name(&args["queue"])).work(move |job| {
+        let (client, url) = shared.clone();
+        async move {
+            let payload = job.payload_str().unwrap_or_default().replace("$delivery", &format!("{url}/{}", job.token()));
+            let handler: Value = serde_json::from_str(&payload)?;
+            step_work(&client, &handler["effect"], job.effect_key()).await?;
+            run_steps(&client, &job, &handler).await.map(drop)
+        }
+    });
+
+    let number = |name: &str| args[name].as_u64().unwrap_or_default();
+    let work = work
+        .concurrency(number("concurrency").try_into()?)
+        .visibility(Duration::from_millis(number("visibility_ms")))
+        .grace(Duration::from_millis(number("grace_ms")));
+
+    let mut sigterm = signal(SignalKind::terminate())?;
+    tokio::spawn(async move {
+        let ended = work.run_until(async { _ = sigterm.recv().await }).await;
+        std::process::exit(ended.is_err().into());
+    });
+    Ok(())
+}
+
+async fn run_steps_under_lock(client: &Client, job: &Arc<Delivery>, args: &Value) -> Result<Vec<Value>, Failure> {
+    let Some(lock) = args["lock"].as_str() else { return run_steps(client, job, args).await };
+    let session = client.session().ttl(Duration::from_secs(600)).await?;
+    let guard = session.lock(lock).await?;
+    let values = run_steps(client, job, args).await;
+    guard.release().await?;
+    session.end().await?;
+    values
+}
+
+/// Runs a handler's steps, and returns their values.
+async fn run_steps(client: &Client, job: &Arc<Delivery>, args: &Value) -> Result<Vec<Value>, Failure> {
+    let mut values = Vec::new();
+    let mut background = Vec::new();
+    for step in args["steps"].as_array().into_iter().flatten() {
+        let (begun, has_begun) = oneshot::channel();
+        let running = run_and_report(client.clone(), job.clone(), step.clone(), begun);
+        if step["beside"] == true {
+            background.push((values.len(), tokio::spawn(running)));
+            values.push(Value::Null);
+            let _ = has_begun.await;
+        } else {
+            values.push(running.await?);
+        }
+    }
+
+    for (index, running) in background {
+        values[index] = running.await??;
+    }
+    Ok(values)
+}
+
+/// Runs a step, and tells the provider what the handler has got, if the scenario asks for that.
+async fn run_and_report(
+    client: Client,
+    job: Arc<Delivery>,
+    args: Value,
+    begun: oneshot::Sender<()>,
+) -> Result<Value, Failure> {
+    let outcome = run_step(&client, &job, &args, begun).await;
+    let value = catch(&client, &args, outcome).await?;
+
+    if let Some(url) = args["seen"].as_str() {
+        let outcome = if value.is_object() { "failed" } else { name(&value) };
+        send(Request::post(format!("{url}{outcome}")).body(Body::empty())?).await?;
+    }
+    Ok(value)
+}
+
+/// Handles a step's error as a careless handler would, if the scenario asks for that.
+async fn catch(client: &Client, args: &Value, outcome: Result<Option<String>, RunError>) -> Result<Value, RunError> {
+    match outcome {
+        Ok(value) => Ok(value.into()),
+        Err(error) if args["catch"] != true => Err(error),
+        Err(RunError::Failed(stored)) => {
+            Ok(json!({"type": stored.error_type, "message": stored.message, "code": stored.code}))
+        }
+        Err(_) => {
+            let _ = client.put("compensated", "yes").await;
+            Ok("caught".into())
+        }
+    }
+}
+
+async fn run_step(
+    client: &Client,
+    job: &Delivery,
+    args: &Value,
+    begun: oneshot::Sender<()>,
+) -> Result<Option<String>, RunError> {
+    let ttl = Duration::from_millis(args["ttl_ms"].as_u64().unwrap_or(600_000));
+    let mut step = job.step(name(&args["name"])).attempt_ttl(ttl).on_unknown(on_unknown(args));
     if let Some(url) = args["settle"].as_str().map(str::to_owned) {
         step = step.settle(move |unknown| query_provider(url.clone(), unknown));
     }
-    let work = |step: Attempt| async move {
-        let request = Request::post(name(&args["url"])).header("effect-key", step.effect_key()).body(Body::empty())?;
-        match send(request).await.map_err(tenure_client::Failure::of)? {
-            (StatusCode::TOO_MANY_REQUESTS, _) => Err(Snooze(Duration::from_millis(100)).into()),
-            (status, body) if status.is_success() => Ok(body),
-            (status, _) => Err(tenure_client::Failure::of(format!("the provider responded with {status}"))),
-        }
+    if args["declare"] == "all" {
+        step = step.fails_with(|_: &std::io::Error| Some(String::new()));
+    } else if !args["declare"].is_null() {
+        step = step.fails_with(|error: &ProviderError| Some(format!("http_{}", error.status)));
+    }
+
+    let work = |attempt: Attempt| async move {
+        let _ = begun.send(());
+        step_work(client, args, attempt.effect_key()).await.map(Some).map_err(tenure_client::Failure::of)
     };
     step.run_json(work).await
+}
+
+async fn step_work(client: &Client, args: &Value, effect_key: &str) -> Result<String, Failure> {
+    if let Some(gate) = args["gate"].as_str() {
+        while client.get(gate.to_owned()).await?.is_none() {
+            sleep(Duration::from_millis(20)).await;
+        }
+        client.put(format!("{gate}/passed"), "yes").await?;
+    }
+
+    let request = Request::post(name(&args["url"])).header("effect-key", effect_key).body(Body::empty())?;
+    let (status, body) = send(request).await.map_err(|source| ProviderError { status: 0, source })?;
+    if let Some(key) = args["enqueue"].as_str().filter(|_| status.is_success()) {
+        client.queue("mails").enqueue(NewJob::new(key).key(key)).await?;
+    }
+
+    match (status.as_u16(), args["retry_ms"].as_u64()) {
+        _ if args["odd"] == true => Err(OddError.into()),
+        (429, Some(ms)) => Err(RetryableError::new("status 429").delay(Duration::from_millis(ms)).into()),
+        (429, None) => Err(Snooze(Duration::from_millis(100)).into()),
+        (200..300, _) if args["value"] == "unstorable" => Ok("x".repeat(tenure_client::BODY_BYTES_MAX + 1)),
+        (200..300, _) => Ok(body),
+        // The source is worded like ureq's error.
+        (status, _) => Err(ProviderError { status, source: format!("http status: {status}").into() }.into()),
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("status {status}")]
+struct ProviderError {
+    status: u16,
+    source: Failure,
+}
+
+/// An error that cannot be printed, and is its own source.
+#[derive(Debug)]
+struct OddError;
+
+impl std::fmt::Display for OddError {
+    fn fmt(&self, _: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        panic!("this error has no message")
+    }
+}
+
+impl std::error::Error for OddError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(self)
+    }
 }
 
 fn with_settle(records: Idempotent, args: &Value) -> Idempotent {
@@ -578,6 +726,9 @@ async fn charge(args: &Value, attempt: &Attempt) -> Result<(StatusCode, String),
 async fn query_provider(url: String, unknown: UnknownOutcome) -> Settlement {
     Ok(match send(Request::get(url).header("effect-key", unknown.effect_key).body(Body::empty())?).await? {
         (StatusCode::OK, receipt) => Some(Decision::Complete(StoredResult::new(receipt).status(200))),
+        (StatusCode::PAYMENT_REQUIRED, _) => {
+            Some(Decision::Fail(StoredResult::failure("ProviderError", "status 402", "http_402")))
+        }
         (status, _) => (status == StatusCode::NOT_FOUND).then_some(Decision::Release),
     })
 }

@@ -476,6 +476,10 @@ impl Client {
 
     /// Makes a call over the pipeline. Retries under the same request id until `plan.until`.
     async fn call(&self, plan: CallPlan, path: &'static str, body: Bytes) -> Result<Bytes, Error> {
+        if plan.changes {
+            crate::scope::check_change(path)?;
+        }
+
         let call = Call { path, body, waits: plan.try_timeout.is_none() };
         let mut tries =
             RetryState { plan, sent: false, reason: String::new(), refusals: 0, timeouts: 0, pause: BACKOFF_MIN };

@@ -47,6 +47,10 @@ pub enum Error {
     /// The session of this call is lost. Nothing was sent.
     #[error("the session is lost: {0}")]
     Lost(LostReason),
+    /// A [step](crate::Delivery::step) has ended this attempt of the job, so its handler can make
+    /// no more changes. Nothing was sent.
+    #[error("a step has ended this attempt of the job, so its handler can make no more changes")]
+    AttemptEnded,
     /// An argument is invalid. Nothing was sent.
     #[error("{0}")]
     Invalid(String),
@@ -74,7 +78,7 @@ impl Error {
             Self::Refused(problem) => problem.code.name(),
             Self::Unknown { .. } | Self::Protocol(_) => "unknown",
             Self::NotApplied { .. } | Self::Unavailable { .. } => "unavailable",
-            Self::Lost(_) => "lost",
+            Self::Lost(_) | Self::AttemptEnded => "lost",
             Self::Invalid(_) => "invalid",
         }
     }
@@ -87,7 +91,7 @@ impl Error {
         match self {
             Self::Refused(problem) => problem.retryable,
             Self::Unknown { .. } | Self::NotApplied { .. } | Self::Unavailable { .. } => true,
-            Self::Lost(_) | Self::Invalid(_) | Self::Protocol(_) => false,
+            Self::Lost(_) | Self::AttemptEnded | Self::Invalid(_) | Self::Protocol(_) => false,
         }
     }
 

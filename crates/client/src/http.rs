@@ -390,7 +390,9 @@ pub fn replayed<B>(replay: &Replay, body: B) -> Response<B> {
     // An operator may have stored the result, with any status or none.
     let status = u16::try_from(replay.result.status).ok().filter(|code| (200..600).contains(code));
     let status = status.and_then(|code| StatusCode::from_u16(code).ok());
-    *response.status_mut() = status.unwrap_or(StatusCode::OK);
+    // An operator may have decided the outcome without giving a status.
+    let default = if replay.failed { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::OK };
+    *response.status_mut() = status.unwrap_or(default);
     let headers = response.headers_mut();
     for (name, value) in &replay.result.headers {
         if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::from_bytes(value.as_bytes())) {

@@ -34,9 +34,12 @@ use crate::client::{CallPlan, Client, retry_until_response, wrong_response_type}
 use crate::clock::{BootTime, millis};
 use crate::declare::{FromWire, either, mirror, setters, unless_zero};
 use crate::error::{Code, Error, Outcome, Problem};
+use crate::failure::{Declaration, StoredFailure};
 use crate::lease::{LeaseTiming, LostReason};
 use crate::once_key::check_once_key;
+use crate::queue::{RetryableError, Snooze};
 use crate::requests::{RequestId, random_name};
+use crate::scope::Scope;
 use crate::trace::Span;
 use crate::worker::Abandonment;
 
@@ -55,6 +58,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 pub(crate) const UNDECIDED_DELAY: Duration = Duration::from_secs(5);
 /// The [reason](UnknownOutcome::reason) for work that may have run before a restore.
 const RESTORED: &str = "the cluster was restored from a backup";
+const DECLARE_HINT: &str = "if this error proves that it has failed, declare its type with `fails_with`";
 
 /// Returns the key of one step of a larger operation. It is the same for each attempt, and
 /// different for each parent and step.
@@ -139,6 +143,17 @@ impl StoredResult {
     #[must_use]
     pub fn status(self, status: u32) -> Self {
         Self { status, ..self }
+    }
+
+    /// False for a step that was decided as done, but without a value. Its empty body then does
+    /// not mean that the work has returned nothing.
+    #[must_use]
+    pub fn has_value(&self) -> bool {
+        self.header("Tenure-Value") != Some("none")
+    }
+
+    pub(crate) fn header(&self, wanted: &str) -> Option<&str> {
+        self.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value.as_str())
     }
 
     /// A copy without headers and with only the body's size and digest, for a result that cannot be
@@ -292,6 +307,7 @@ pub struct Idempotent {
     /// A template for begin requests, without the key.
     pub(crate) request: v1::IdempotencyBeginRequest,
     settle: Option<SettleHook>,
+    declarations: Vec<Declaration>,
 }
 
 /// The verdict of a [`settle`](Idempotent::settle) function. `None` or an error decides nothing.
@@ -320,7 +336,7 @@ mirror! {
         pub attempt_no: u32,
         /// The error that the attempt has reported. Empty if its process died or lost contact.
         pub reason: String,
-        /// How long ago the attempt began.
+        /// How long ago the attempt ended: it reported its error, or its lease expired.
         pub age: Duration = record.since_ms,
     }
 }
@@ -359,11 +375,16 @@ impl Failure {
     /// the [effect key](Attempt::effect_key), and set [`OnUnknown::Retry`].
     pub fn of(error: impl Into<BoxError>) -> Self {
         let error = error.into();
-        if error.is::<crate::Snooze>() { Self::Retryable(error) } else { Self::Unknown(error) }
+        // Nested work only knows that its own effect did not happen.
+        let is_marked = chain(&*error)
+            .take_while(|cause| !cause.is::<RunError>())
+            .any(|cause| cause.is::<Snooze>() || cause.is::<RetryableError>());
+        if is_marked { Self::Retryable(error) } else { Self::Unknown(error) }
     }
 
     /// Declares that nothing was done if the error or one of its sources shows that no connection
-    /// was made, or that reqwest or ureq got status 429. Any other error is an unknown outcome.
+    /// was made, that reqwest or ureq got status 429, or that an SMTP server refused lettre's mail.
+    /// Any other error is an unknown outcome.
     ///
     /// Put it on the one call that has the effect:
     /// `charge().await.map_err(Failure::retryable_if_refused)?`. The refusal of a later call says
@@ -375,7 +396,7 @@ impl Failure {
         if !is_nested && did_nothing(&*error) { Self::Retryable(error) } else { Self::of(error) }
     }
 
-    /// Declares that the work has done nothing.
+    /// Declares that the work has done nothing. A [`RetryableError`] can also delay the job.
     pub fn retryable(error: impl Into<BoxError>) -> Self {
         Self::Retryable(error.into())
     }
@@ -399,17 +420,14 @@ pub enum RunError {
     /// The work failed, and no result is stored.
     #[error("{0}")]
     Work(#[source] BoxError),
-    /// The work failed permanently: it returned [`Failure::Final`], or a command under `tenure
-    /// once` failed.
-    #[error("the work has failed permanently with status {status}, and will not run again")]
-    Failed {
-        /// The status of the stored result, such as an exit code.
-        status: u32,
-        /// The body of the stored result. `None` if it was not retained.
-        output: Option<Bytes>,
-        /// Whether the failure was stored by an earlier run, so that this call ran nothing.
-        replayed: bool,
-    },
+    /// The work failed permanently: its error was [declared](Idempotent::fails_with), it returned
+    /// [`Failure::Final`], it was decided so, or a command under `tenure once` failed.
+    #[error("{0}")]
+    Failed(Box<StoredFailure>),
+    /// A [step](crate::Delivery::step) has no stored outcome because of this error, so the attempt
+    /// of its job has ended.
+    #[error("{0}")]
+    AttemptEnded(#[source] Arc<RunError>),
     /// The work counts as done only because of [`OnUnknown::Skip`], so it has no result
     /// of the requested type.
     #[error("the work counts as done, but its outcome is unknown: it has no result, and may never have run")]
@@ -428,11 +446,16 @@ impl RunError {
         };
         let Some(problem) = error.problem().filter(is_failure) else { return Self::Service(error) };
         let status = problem.number("status").and_then(|status| u32::try_from(status).ok()).unwrap_or_default();
-        Self::Failed { status, output: None, replayed: true }
+        Self::Failed(Box::new(StoredFailure { status, ..StoredFailure::default() }))
     }
 
-    fn failed(result: StoredResult, replayed: bool) -> Self {
-        Self::Failed { status: result.status, output: Some(result.body), replayed }
+    fn failed(result: StoredResult) -> Self {
+        Self::Failed(Box::new(result.into()))
+    }
+
+    pub(crate) fn missing_value() -> Self {
+        let message = "the step is done, but its value was not stored".to_owned();
+        Error::Refused(Box::new(Problem { code: Code::ResultNotRetained, message, ..Problem::default() })).into()
     }
 }
 
@@ -442,7 +465,9 @@ impl Client {
     #[must_use]
     pub fn idempotent(&self, scope: impl Into<String>) -> Idempotent {
         let request = v1::IdempotencyBeginRequest { scope: scope.into(), ..Default::default() };
-        Idempotent { client: self.clone(), request, settle: None }.on_unknown(OnUnknown::Ask).attempt_ttl(ATTEMPT_TTL)
+        Idempotent { client: self.clone(), request, settle: None, declarations: Vec::new() }
+            .on_unknown(OnUnknown::Ask)
+            .attempt_ttl(ATTEMPT_TTL)
     }
 }
 
@@ -482,6 +507,25 @@ setters! { impl Idempotent;
 }
 
 impl Idempotent {
+    /// Declares errors of the type `E` as final, because they prove the outcome, as a declined card
+    /// does. `code_of` returns the code to store, which may be empty, or `None` if this error
+    /// proves nothing. Call this once for each type.
+    ///
+    /// If the work fails with such an error, or with one that has it as a source, the failure is
+    /// stored. Every caller, including the first, gets [`RunError::Failed`].
+    ///
+    /// An error is never final if its chain of sources shows a timeout, a broken connection, a 5xx
+    /// or 429 from reqwest or ureq, a cancellation, or an error of this client. `std::io::Error`
+    /// cannot be declared: the run is refused with [`Error::Invalid`].
+    #[must_use]
+    pub fn fails_with<E>(mut self, code_of: impl Fn(&E) -> Option<String> + Send + Sync + 'static) -> Self
+    where
+        E: std::error::Error + 'static,
+    {
+        self.declarations.push(Declaration::new(code_of));
+        self
+    }
+
     /// Sets a function that finds out whether an earlier attempt did its work, for example by
     /// asking the provider. It is called instead of failing with [`Code::NeedsReconcile`], at most
     /// once for each call. It needs [`OnUnknown::Ask`].
@@ -551,6 +595,7 @@ impl Idempotent {
             let decision = settle(unknown).await?;
             match &decision {
                 Some(Decision::Complete(result)) => attempt.finish(result, false).await?,
+                Some(Decision::Fail(result)) => attempt.finish(result, true).await?,
                 // If the lease has expired meanwhile, another caller may have done the work.
                 Some(Decision::Release) => attempt.heartbeat(None, None).await.and(attempt.check())?,
                 None => {}
@@ -560,7 +605,11 @@ impl Idempotent {
         match settling.await {
             Ok(Some(decision)) => return Ok(unused.0.take().filter(|_| decision == Decision::Release)),
             Ok(None) => {}
-            Err(error) => tracing::warn!(key, %error, "`settle` has not decided whether work ran before the restore"),
+            Err(error) => tracing::warn!(
+                key,
+                error = describe(&*error),
+                "`settle` has not decided whether work ran before the restore"
+            ),
         }
         if undo(|| attempt.nothing_ran()).await.is_some() {
             unused.0 = None;
@@ -605,7 +654,9 @@ impl Idempotent {
         };
         settling
             .await
-            .inspect_err(|error| tracing::warn!(key, %error, "`settle` has not decided an unknown outcome"))
+            .inspect_err(|error| {
+                tracing::warn!(key, error = describe(&**error), "`settle` has not decided an unknown outcome")
+            })
             .ok()
     }
 
@@ -817,7 +868,7 @@ impl Idempotent {
         let outcome = span.around(self.begin_and_run(&key, work)).await;
         span.set("tenure.once.ran", ran.into_inner());
         outcome.inspect_err(|error| {
-            span.fail(if let RunError::Service(it) = error { it.kind_name() } else { "_OTHER" }, error)
+            span.fail(if let RunError::Service(it) = error { it.kind_name() } else { "_OTHER" }, &describe(error))
         })
     }
 
@@ -827,59 +878,105 @@ impl Idempotent {
         Fut: Future<Output = Result<StoredResult, Failure>>,
     {
         check_once_key(key)?;
+        self.declarations.iter().try_for_each(Declaration::check)?;
+
         let attempt = match self.begin(key).await.map_err(RunError::of_begin)? {
             BeginOutcome::Granted(attempt) => attempt,
             BeginOutcome::InFlight(flight) => return Err(RunError::InFlight(flight)),
-            BeginOutcome::Replay(Replay { result, failed: true, .. }) => return Err(RunError::failed(result, true)),
+            BeginOutcome::Replay(Replay { result, failed: true, .. }) => return Err(RunError::failed(result)),
             BeginOutcome::Replay(Replay { result, unconfirmed, .. }) => {
                 return Ok(RunOutcome { result, replayed: true, unconfirmed });
             }
         };
+
+        let scope = Scope::nested();
+        let working = AssertUnwindSafe(scope.around(async { work(attempt.clone()).await })).catch_unwind();
         let outcome = tokio::select! {
             problem = attempt.superseded() => return Err(Error::Refused(Box::new(problem)).into()),
-            outcome = AssertUnwindSafe(work(attempt.clone())).catch_unwind() => outcome,
-        };
-        let log_failure = |reported: Result<(), Error>| {
-            if let Err(error) = reported {
-                tracing::debug!(%error, key, "could not report that the work has failed");
-            }
+            outcome = working => outcome,
         };
         let outcome = match outcome {
             Ok(outcome) => outcome,
             Err(panic) => {
-                log_failure(attempt.abandon("the work panicked").await);
+                log_unreported(key, attempt.abandon("the work panicked").await);
                 resume_unwind(panic)
             }
         };
-        let (result, failed) = match outcome {
-            Ok(result) => (result, false),
-            Err(Failure::Final(result)) => (result, true),
+
+        // If a step inside the work has no outcome, then whatever the work made of that is a guess.
+        if let Err(ended) = scope.check() {
+            log_unreported(key, retry_until_response(|| attempt.abandon("a step inside it has no outcome")).await);
+            return Err(ended.into());
+        }
+        #[cfg(feature = "testing")]
+        if self.is_step() {
+            crate::testing::crash_if_planned(&self.client, &attempt).boxed().await?;
+        }
+
+        match outcome.map_err(|failure| self.apply_declarations(failure, attempt.number())) {
+            Ok(result) => self.store_outcome(attempt, result, false).await,
+            Err(Failure::Final(result)) => self.store_outcome(attempt, result, true).await,
             Err(Failure::Retryable(error)) => {
-                log_failure(retry_until_response(|| attempt.release()).await);
-                return Err(RunError::Work(error));
+                log_unreported(key, retry_until_response(|| attempt.release()).await);
+                Err(RunError::Work(error))
             }
             Err(Failure::Unknown(error)) => {
                 let reason = describe(&*error);
-                log_failure(retry_until_response(|| attempt.abandon(&reason)).await);
-                return Err(RunError::Work(error));
+                if self.is_step() {
+                    tracing::warn!(key, reason, "the outcome of a step is unknown: {DECLARE_HINT}");
+                }
+                log_unreported(key, retry_until_response(|| attempt.abandon(&reason)).await);
+                Err(RunError::Work(error))
             }
-        };
+        }
+    }
+
+    fn is_step(&self) -> bool {
+        !self.request.job_id.is_empty()
+    }
+
+    fn apply_declarations(&self, failure: Failure, attempt_no: u32) -> Failure {
+        let Failure::Unknown(error) = &failure else { return failure };
+        let declared = self.declarations.iter().find_map(|declaration| declaration.failure_of(&**error, attempt_no));
+        declared.map_or(failure, Failure::Final)
+    }
+
+    /// Stores the result or the final failure of the work, and returns it to the first caller.
+    async fn store_outcome(
+        &self,
+        attempt: Attempt,
+        result: StoredResult,
+        failed: bool,
+    ) -> Result<RunOutcome, RunError> {
+        let key = attempt.key();
         if result.body.len() > BODY_BYTES_MAX {
             tracing::warn!(key, size = result.body.len(), "a result is too large to store: later callers get an error");
         }
+
         // The work is done, so its result must arrive even if the caller is dropped.
-        let stored = result.clone();
-        let delivering = async move { attempt.deliver(&stored, failed).await };
-        match finish_if_dropped(&self.client, delivering, |rest| rest.map(drop)).await {
-            Err(Error::Refused(problem)) if problem.code == Code::Fenced && !problem.is_superseded() => {
+        let delivering = {
+            let attempt = attempt.clone();
+            let result = result.clone();
+            async move { retry_until_response(|| attempt.store(&result, failed)).await }
+        };
+        let is_retained = match finish_if_dropped(&self.client, delivering, |rest| rest.map(drop)).await {
+            Err(Error::Refused(problem))
+                if problem.code == Code::Fenced && !problem.is_superseded() && !self.is_step() =>
+            {
                 tracing::warn!(key, "the work is done, but its record is gone: a later call would repeat it");
+                false
             }
             delivered => delivered?,
+        };
+
+        // The first attempt of a job must not see more than later ones, or they could branch apart.
+        let is_withheld = self.is_step() && !is_retained;
+        match (failed, is_withheld) {
+            (true, true) => Err(RunError::failed(result.without_content())),
+            (true, false) => Err(RunError::failed(result)),
+            (false, true) => Err(RunError::missing_value()),
+            (false, false) => Ok(RunOutcome { result, replayed: false, unconfirmed: false }),
         }
-        if failed {
-            return Err(RunError::failed(result, false));
-        }
-        Ok(RunOutcome { result, replayed: false, unconfirmed: false })
     }
 
     /// Stores a finished result, or returns the record that exists.
@@ -937,6 +1034,7 @@ impl Idempotent {
         use v1::idempotency_reconcile_request::Decision as Wire;
         let decision = match decision {
             Decision::Complete(result) => Wire::Complete(result.wire()),
+            Decision::Fail(result) => Wire::Fail(result.wire()),
             Decision::Release => Wire::Release(true),
         };
         let request = v1::IdempotencyReconcileRequest {
@@ -950,11 +1048,20 @@ impl Idempotent {
     }
 }
 
+fn log_unreported(key: &str, reported: Result<(), Error>) {
+    if let Err(error) = reported {
+        tracing::debug!(%error, key, "could not report that the work has failed");
+    }
+}
+
 /// How to resolve the unknown outcome of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// The work was done, with this result.
     Complete(StoredResult),
+    /// The work has failed for good, with this [failure](StoredResult::failure). For an HTTP
+    /// request, complete it with the error response instead.
+    Fail(StoredResult),
     /// The work may be tried again, from the checkpoints.
     Release,
 }
@@ -1148,6 +1255,11 @@ impl Attempt {
     /// [`Code::Fenced`]: a person has decided about this attempt, or another one has replaced it.
     /// After a [retryable](Error::retryable) error, call this again.
     pub async fn finish(&self, result: &StoredResult, failed: bool) -> Result<(), Error> {
+        self.store(result, failed).await.map(drop)
+    }
+
+    /// Like [`Attempt::finish`], and returns whether the body was retained.
+    async fn store(&self, result: &StoredResult, failed: bool) -> Result<bool, Error> {
         match self.finish_as(result, failed).await {
             Err(Error::Refused(problem)) if problem.code != Code::Fenced && !problem.retryable => {
                 tracing::warn!(%problem, key = self.key(), "could not store a result: it will not be replayed");
@@ -1165,11 +1277,12 @@ impl Attempt {
         retry_until_response(|| self.finish(result, failed)).await
     }
 
-    async fn finish_as(&self, result: &StoredResult, failed: bool) -> Result<(), Error> {
-        match failed {
-            true => self.end(v1::idempotency_fail_request::How::Final(result.wire()), "").await,
-            false => self.complete(result).await,
-        }
+    async fn finish_as(&self, result: &StoredResult, failed: bool) -> Result<bool, Error> {
+        let not_retained = match failed {
+            true => self.end(v1::idempotency_fail_request::How::Final(result.wire()), "").await?.not_retained,
+            false => self.inner.client.change(self.completion(result)).await?.not_retained,
+        };
+        Ok(!not_retained)
     }
 
     /// Ends the attempt. The work may be tried again at once, from the checkpoints.
@@ -1177,7 +1290,7 @@ impl Attempt {
     /// # Errors
     /// The errors of [`Attempt::complete`].
     pub async fn release(&self) -> Result<(), Error> {
-        self.end(v1::idempotency_fail_request::How::Retryable(true), "").await
+        self.end(v1::idempotency_fail_request::How::Retryable(true), "").await.map(drop)
     }
 
     /// Undoes the attempt, because nothing ran. A new key is then free for any other request.
@@ -1185,14 +1298,18 @@ impl Attempt {
     /// # Errors
     /// The errors of [`Attempt::complete`].
     pub async fn nothing_ran(&self) -> Result<(), Error> {
-        self.end(v1::idempotency_fail_request::How::NothingRan(true), "").await
+        self.end(v1::idempotency_fail_request::How::NothingRan(true), "").await.map(drop)
     }
 
-    async fn end(&self, how: v1::idempotency_fail_request::How, reason: &str) -> Result<(), Error> {
+    async fn end(
+        &self,
+        how: v1::idempotency_fail_request::How,
+        reason: &str,
+    ) -> Result<v1::IdempotencyFailReply, Error> {
         let (scope, key, attempt) = self.inner.names();
         let reason = reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned();
         let request = v1::IdempotencyFailRequest { scope, key, attempt, how: Some(how), reason, ..Default::default() };
-        self.inner.client.change(request).await.map(drop)
+        self.inner.client.change(request).await
     }
 
     /// Ends the attempt with an unknown outcome, and stores `reason`. [`Idempotent::on_unknown`]
@@ -1202,10 +1319,14 @@ impl Attempt {
     /// # Errors
     /// The errors of [`Attempt::complete`].
     pub async fn abandon(&self, reason: &str) -> Result<(), Error> {
+        self.stop_heartbeats();
+        self.end(v1::idempotency_fail_request::How::Unknown(true), reason).await.map(drop)
+    }
+
+    pub(crate) fn stop_heartbeats(&self) {
         if let Some(heartbeat_task) = &self.heartbeat_task {
             heartbeat_task.abort();
         }
-        self.end(v1::idempotency_fail_request::How::Unknown(true), reason).await
     }
 }
 

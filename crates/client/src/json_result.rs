@@ -61,6 +61,7 @@ impl Idempotent {
         let result = match first {
             Some(value) => value,
             None if unconfirmed => T::deserialize(Value::Null).map_err(|_| RunError::Unconfirmed)?,
+            None if !result.has_value() && size_of::<T>() > 0 => return Err(RunError::missing_value()),
             None => decode(&result).map_err(|error| RunError::Decode(error.into()))?,
         };
         Ok(RunOutcome { result, replayed, unconfirmed })
@@ -73,7 +74,12 @@ impl StoredResult {
     /// # Errors
     /// If JSON cannot represent the value.
     pub fn json(value: &impl Serialize) -> serde_json::Result<Self> {
-        encode(value)
+        let mut result = encode(value)?;
+        if result.body.is_empty() {
+            // A decision with neither body nor headers has no value at all.
+            result.headers.push((CONTENT_TYPE.to_owned(), "text/plain".to_owned()));
+        }
+        Ok(result)
     }
 }
 
@@ -86,8 +92,7 @@ fn encode(value: &impl Serialize) -> serde_json::Result<StoredResult> {
 }
 
 fn decode<T: DeserializeOwned>(stored: &StoredResult) -> serde_json::Result<T> {
-    let media = stored.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(CONTENT_TYPE));
-    let media = media.and_then(|(_, value)| value.split(';').next()).map(str::trim);
+    let media = stored.header(CONTENT_TYPE).and_then(|value| value.split(';').next()).map(str::trim);
     match (media, std::str::from_utf8(&stored.body)) {
         (Some(JSON), Ok("")) => T::deserialize(Value::Null),
         (Some(JSON), _) => serde_json::from_slice(&stored.body),

@@ -61,6 +61,7 @@ mod credentials;
 mod declare;
 mod error;
 mod executor;
+mod failure;
 #[doc(hidden)]
 pub mod file;
 #[doc(hidden)]
@@ -85,6 +86,7 @@ mod remote;
 mod requests;
 mod reservation;
 mod schedule;
+mod scope;
 mod session;
 mod step;
 mod stream;
@@ -108,6 +110,7 @@ pub use clock::BootTime;
 pub use config::{Config, ConfigEvent, ConfigVersion, ConfigWatch, FollowConfig, WatchConfig};
 pub use counter::{Counter, CounterAdd, Sequence};
 pub use error::{Code, Error, Holder, Outcome, Problem};
+pub use failure::StoredFailure;
 #[doc(hidden)]
 pub use grpc::AuthToken;
 pub use idempotent::{
@@ -119,7 +122,7 @@ pub use kv::{Delete, DeleteReply, Get, LockProof, Put, PutReply, Range, RangeRep
 pub use lease::{LeaseState, LeaseTiming, LostReason};
 pub use lock::{Acquire, LockGuard};
 pub use once_key::check_once_key;
-pub use queue::{Delivery, JobFailure, NewJob, Queue, Receive, Snooze};
+pub use queue::{Delivery, JobFailure, NewJob, Queue, Receive, RetryableError, Snooze};
 pub use record::Record;
 pub use registry::{
     FindInstances, FollowInstances, RegisterInstance, Registration, Registry, ServiceCache, ServiceCheck,

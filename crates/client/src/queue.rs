@@ -23,18 +23,24 @@ use futures_util::future::BoxFuture;
 use tenure_wire::tenure::v1;
 
 use crate::abandoned::finish_if_dropped;
+use crate::causes::{chain, describe};
 use crate::client::{Client, wrong_response_type};
 use crate::clock::{BootTime, millis};
 use crate::declare::setters;
 use crate::error::{Code, Error};
+use crate::idempotent::RunError;
 use crate::lease::{Lease, LeaseTiming};
 use crate::once_key::check_once_key;
 use crate::requests::random_name;
+use crate::step::Steps;
 use crate::trace::{self, Span};
 use crate::worker::Abandonment;
 
 /// The maximum time that one receive call waits for a job.
 const WAIT_MAX: Duration = Duration::from_secs(20);
+const DELAY_MAX: Duration = Duration::from_secs(366 * 86_400);
+/// How much of a job's error the server stores.
+const REASON_BYTES_MAX: usize = 1_024;
 const RESULT_BYTES_MAX: usize = 16 << 10;
 /// The default retention of the key of a job or a reservation.
 pub(crate) const KEY_RETENTION_MS: u64 = 7 * 86_400_000;
@@ -315,8 +321,7 @@ pub struct Delivery {
     /// Whether the handler has learned that it should stop, so that `Ok` may mean half of the work.
     pub(crate) has_seen_stop: AtomicBool,
     pub(crate) abandonment: Abandonment,
-    /// The names of the steps that this attempt has run or is running.
-    pub(crate) steps: Mutex<std::collections::BTreeSet<String>>,
+    pub(crate) steps: Steps,
     /// What the worker's handler has returned.
     pub(crate) result: std::sync::OnceLock<Bytes>,
 }
@@ -335,7 +340,7 @@ impl Delivery {
             stopping,
             has_seen_stop,
             abandonment: Abandonment::default(),
-            steps: Mutex::default(),
+            steps: Steps::default(),
             result: Default::default(),
         }
     }
@@ -354,8 +359,8 @@ impl Delivery {
     }
 
     /// The idempotency key to pass to other systems, such as a payment provider: 64 hexadecimal
-    /// digits. It is the same for all attempts of this job, even after a redrive or a restore, and
-    /// no other job has it.
+    /// digits. It is the same for all attempts of this job, even after a redrive or a restore. A
+    /// later job with the same [key](NewJob::key) in this queue gets it again.
     #[must_use]
     pub fn effect_key(&self) -> &str {
         &self.job.effect_key
@@ -525,7 +530,7 @@ impl Delivery {
     ///
     /// # Errors
     /// FENCED if the job was cancelled, or another delivery has done it too. Also the
-    /// errors of every change.
+    /// errors of every change, and [`Error::AttemptEnded`] if a step has no stored outcome.
     pub async fn ack(&self) -> Result<(), Error> {
         self.ack_with(self.result.get().map_or(&[], |result| result)).await
     }
@@ -535,6 +540,7 @@ impl Delivery {
     /// # Errors
     /// The errors of [`Delivery::ack`].
     pub async fn ack_with(&self, result: &[u8]) -> Result<(), Error> {
+        self.steps.scope.check()?;
         let request = self.acknowledgement(result.to_vec().into());
         // An ack needs no request id, because repeating it succeeds.
         self.client.change_raw(self.client.plan::<v1::AckRequest>(), request).await.map(drop)
@@ -587,6 +593,8 @@ pub struct JobFailure {
     /// The error to record for the attempt. `None` if the job is only released.
     pub(crate) error: Option<Arc<DynError>>,
     pub(crate) action: JobAction,
+    /// What an operator can do about the error.
+    hint: Option<String>,
 }
 
 /// An error that postpones a job by this time, at most 366 days, without using an attempt. In the
@@ -594,6 +602,29 @@ pub struct JobFailure {
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("snoozed for {0:?}")]
 pub struct Snooze(pub Duration);
+
+/// An error that retries a job, and uses an attempt. In the work of a step or a `once`, it also
+/// declares that this work has done nothing.
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}")]
+pub struct RetryableError {
+    #[source]
+    cause: Box<DynError>,
+    delay: Option<Duration>,
+}
+
+impl RetryableError {
+    /// Retries the job after the queue's backoff.
+    pub fn new(cause: impl Into<Box<DynError>>) -> Self {
+        Self { cause: cause.into(), delay: None }
+    }
+
+    /// Retries the job after `delay` instead, which is cut to 366 days.
+    #[must_use]
+    pub fn delay(self, delay: Duration) -> Self {
+        Self { delay: Some(delay.min(DELAY_MAX)), ..self }
+    }
+}
 
 pub(crate) type DynError = dyn std::error::Error + Send + Sync;
 
@@ -608,81 +639,100 @@ pub(crate) enum JobAction {
     PutBack,
 }
 
+impl JobAction {
+    /// The action that an error or one of its sources stands for, if any.
+    fn of_chain(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
+        chain(error).find_map(Self::of_error)
+    }
+
+    fn of_error(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
+        if let Some(Snooze(delay)) = error.downcast_ref() {
+            return Some(Self::Snooze(*delay));
+        }
+        if let Some(RetryableError { delay, .. }) = error.downcast_ref() {
+            return Some(Self::Retry(*delay));
+        }
+        match error.downcast_ref() {
+            Some(RunError::Failed(_)) => return Some(Self::Reject),
+            Some(RunError::AttemptEnded(cause)) => return Some(Self::of_step(cause).unwrap_or(Self::Retry(None))),
+            _ => {}
+        }
+
+        let problem = error.downcast_ref::<Error>()?.problem()?;
+        match (&problem.code, problem.facts.contains_key("step")) {
+            _ if problem.is_undecided() => Some(Self::Release),
+            (Code::NeedsReconcile, true) => Some(Self::AwaitDecision),
+            (Code::InFlight | Code::Quota | Code::RateLimited, true) | (Code::StoreUnavailable, _) => {
+                Some(Self::Release)
+            }
+            (Code::ResultNotRetained, true) => Some(Self::Reject),
+            _ => None,
+        }
+    }
+
+    /// The action after a step has ended the attempt.
+    fn of_step(error: &RunError) -> Option<Self> {
+        match error {
+            RunError::Decode(_) | RunError::Unconfirmed => Some(Self::Reject),
+            // The stored failure of a nested call says nothing about the step around it.
+            RunError::Work(_) => Self::of_chain(error).filter(|action| *action != Self::Reject),
+            _ => Self::of_chain(error),
+        }
+    }
+}
+
 impl JobFailure {
     /// Retries the job after the queue's backoff.
     #[must_use]
     pub fn retry(reason: impl Into<Box<DynError>>) -> Self {
-        Self { error: Some(reason.into().into()), action: JobAction::Retry(None) }
-    }
-
-    /// Retries the job after `delay`.
-    #[must_use]
-    pub fn retry_in(delay: Duration, reason: impl Into<Box<DynError>>) -> Self {
-        Self { error: Some(reason.into().into()), action: JobAction::Retry(Some(delay)) }
+        Self { error: Some(reason.into().into()), action: JobAction::Retry(None), hint: None }
     }
 
     /// Makes the job a dead letter, because no attempt can succeed.
     #[must_use]
     pub fn reject(reason: impl Into<Box<DynError>>) -> Self {
-        Self { error: Some(reason.into().into()), action: JobAction::Reject }
+        Self { error: Some(reason.into().into()), action: JobAction::Reject, hint: None }
     }
 
     /// Makes the job a dead letter, because it is unknown whether its work has run to its end. This
     /// is accepted even after the delivery has expired.
     #[must_use]
     pub fn unconfirmed(reason: impl Into<Box<DynError>>) -> Self {
-        Self { error: Some(reason.into().into()), action: JobAction::Unconfirmed }
+        Self { error: Some(reason.into().into()), action: JobAction::Unconfirmed, hint: None }
     }
 
     /// Releases a job that cannot be done now. It is queued behind the other jobs, after a pause
     /// that grows each time. This does not count as an attempt.
     #[must_use]
     pub fn release() -> Self {
-        Self { error: None, action: JobAction::Release }
+        Self { error: None, action: JobAction::Release, hint: None }
     }
 
     /// Returns the job to the front of the queue because the worker is stopping. This does not
     /// count as an attempt.
     pub(crate) fn put_back() -> Self {
-        Self { error: None, action: JobAction::PutBack }
+        Self { error: None, action: JobAction::PutBack, hint: None }
     }
 
-    /// The error and its causes in one line.
+    pub(crate) fn with_hint(self, hint: String) -> Self {
+        Self { hint: Some(hint), ..self }
+    }
+
+    /// The error, its causes and the hint in one line.
     pub(crate) fn reason(&self) -> String {
-        let Some(error) = &self.error else { return String::new() };
-        let mut reason = error.to_string();
-        for cause in std::iter::successors(error.source(), |cause| cause.source()).map(ToString::to_string) {
-            // Many errors already print their cause.
-            if !reason.ends_with(&cause) {
-                reason = format!("{reason}: {cause}");
-            }
-        }
-        reason
+        let Some(error) = self.error.as_deref() else { return String::new() };
+        let hint = self.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
+
+        let mut reason = describe(error);
+        reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX.saturating_sub(hint.len())));
+        reason + &hint
     }
 
     /// Turns a plain error into the action that it stands for: the job only has to wait, or can
     /// never succeed.
     pub(crate) fn classified(self) -> Self {
         let Some(error) = self.error.as_deref().filter(|_| !self.is_explicit()) else { return self };
-        let action = crate::causes::chain(error).find_map(|cause| {
-            if let Some(Snooze(delay)) = cause.downcast_ref() {
-                return Some(JobAction::Snooze(*delay));
-            }
-            if let Some(crate::RunError::Failed { .. }) = cause.downcast_ref() {
-                return Some(JobAction::Reject);
-            }
-            let problem = cause.downcast_ref::<Error>()?.problem()?;
-            match (&problem.code, problem.facts.contains_key("step")) {
-                _ if problem.is_undecided() => Some(JobAction::Release),
-                (Code::NeedsReconcile, true) => Some(JobAction::AwaitDecision),
-                (Code::InFlight | Code::Quota | Code::RateLimited, true) | (Code::StoreUnavailable, _) => {
-                    Some(JobAction::Release)
-                }
-                (Code::ResultNotRetained, true) => Some(JobAction::Reject),
-                _ => None,
-            }
-        });
-        Self { action: action.unwrap_or(self.action), ..self }
+        Self { action: JobAction::of_chain(error).unwrap_or(self.action), ..self }
     }
 
     /// Whether the job waits without using an attempt.

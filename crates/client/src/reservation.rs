@@ -52,16 +52,18 @@ impl Pool {
         self.client.change(request).await.map(drop)
     }
 
-    /// Reserves and confirms units, once for each key within seven days. Returns whether the key
-    /// has them: false if too few are free, or if it has given them back. For another retention,
-    /// use [`Client::reserve`].
+    /// Takes units in one commit, once for each key within seven days. Returns whether the key has
+    /// them: false if too few are free, or if it has given them back. For another retention, use
+    /// [`Client::reserve`].
     ///
     /// # Errors
     /// [`Code::NotFound`] for an unknown pool, and [`Code::Mismatch`] for another quantity.
     pub async fn take(&self, key: impl Into<String>, quantity: u64) -> Result<bool, Error> {
-        match self.client.reserve(&self.name, quantity).key(key).await {
+        let mut reserve = self.client.reserve(&self.name, quantity).key(key);
+        reserve.request.confirm = true;
+        match reserve.await {
             Err(error) if matches!(error.code(), Some(Code::Held | Code::Conflict)) => Ok(false),
-            held => held?.confirm().await.map(|()| true),
+            taken => taken.map(|_| true),
         }
     }
 
@@ -213,6 +215,11 @@ awaitable!(Reserve<'a> => Result<Reservation, Error>);
 
 /// Cancels the wait, or the hold if it was already granted.
 async fn cancel(client: &Client, request: &v1::ReserveRequest) -> Result<(), Error> {
+    // `take` has no hold to cancel, and repeating it here could take the units.
+    if request.confirm {
+        return Ok(());
+    }
+
     let (pool, reserve) = (request.pool.clone(), request.request.clone());
     let cancel_wait = v1::ReservationCancelWaitRequest { pool, reserve, ..Default::default() };
     if client.change(cancel_wait).await.is_ok_and(|reply| reply.waits > 0) {

@@ -1,35 +1,114 @@
-//! The steps of a job: each runs once, and a later attempt of the job gets its stored result.
+//! The steps of a job: each runs once, and a later attempt of the job gets its stored outcome.
+//!
+//! A handler goes on only with a stored outcome, which is a value or a declared failure. Anything
+//! else ends the attempt: the delivery remembers the step's error, the worker reports it in place
+//! of what the handler returns, and the client refuses the handler's further changes (`scope.rs`).
 
-use std::sync::PoisonError;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tenure_wire::tenure::v1::OnUnknown;
+use tokio::sync::watch;
 
+use crate::causes::chain;
 use crate::error::Error;
 use crate::idempotent::{Attempt, Failure, Idempotent, RunError, RunOutcome, Settlement, StoredResult, UnknownOutcome};
-use crate::queue::Delivery;
+use crate::queue::{Delivery, JobAction, JobFailure};
+use crate::scope::Scope;
+
+/// How long a stored failure waits for the steps beside it. The handler may not be polling them.
+const FAILURE_WAIT: Duration = Duration::from_secs(30);
 
 impl Delivery {
     /// Returns the step with this name, of 1 to 128 bytes without a comma. A job can have 100. They
     /// are found by name, so a new release of the handler may add or reorder them.
     ///
-    /// Return a step's error from the handler. If the step still runs elsewhere or needs a
-    /// decision, the job then waits without using an attempt.
+    /// A step has two errors. [`RunError::Failed`] is a stored outcome, which the handler may
+    /// handle; if it returns that error, the job is dead. After [`RunError::AttemptEnded`], the
+    /// worker ignores what the handler returns, and the client refuses changes from the handler's
+    /// task, and from spawned tasks that have run a step. The handler's code still runs, so undo
+    /// effects in steps, which are refused too.
+    ///
+    /// Dropping a running step also ends the attempt. So run steps side by side with `join!`:
+    /// `try_join!` drops the others when one ends the attempt, and leaves their outcomes unknown.
     ///
     /// ```no_run
-    /// # async fn charge(_: &str) -> std::io::Result<String> { Ok(String::new()) }
-    /// # async fn example(job: tenure_client::Delivery) -> Result<(), tenure_client::RunError> {
-    /// use tenure_client::{OnUnknown, StoredResult};
+    /// # #[derive(Debug, thiserror::Error)] #[error("declined")] struct CardError { code: String }
+    /// # async fn pay(_: &str) -> Result<String, CardError> { Ok(String::new()) }
+    /// # async fn checkout(job: tenure_client::Delivery) -> Result<&'static str, tenure_client::RunError> {
+    /// use tenure_client::{OnUnknown, RunError, StoredResult};
     ///
-    /// let step = job.step("charge").on_unknown(OnUnknown::Retry);
-    /// let receipt = step.run(async |step| Ok(StoredResult::new(charge(step.effect_key()).await?))).await?;
-    /// # Ok(()) }
+    /// let charge = job.step("charge").on_unknown(OnUnknown::Retry);
+    /// let charge = charge.fails_with(|error: &CardError| Some(error.code.clone()));
+    /// match charge.run(async |step| Ok(StoredResult::new(pay(step.effect_key()).await?))).await {
+    ///     Ok(_) => Ok("paid"),
+    ///     Err(RunError::Failed(_)) => Ok("declined"),
+    ///     Err(error) => Err(error),
+    /// }
+    /// # }
     /// ```
     #[must_use = "a step does nothing before it runs"]
     pub fn step(&self, name: impl Into<String>) -> JobStep<'_> {
         let mut records = self.client.idempotent(&self.message().step_scope);
-        (records.request.job_id, records.request.job_token) = (self.id().to_owned(), self.token());
+        records.request.job_id = self.id().to_owned();
+        records.request.job_token = self.token();
         JobStep { job: self, name: name.into(), records }
+    }
+
+    /// Runs a handler, waits for the steps that it has left running in other tasks, and returns
+    /// how the attempt ends.
+    pub(crate) async fn run_handler(
+        &self,
+        handler: impl Future<Output = Result<(), JobFailure>>,
+    ) -> Result<(), JobFailure> {
+        self.steps.progress.send_modify(|progress| progress.has_handler = true);
+        let outcome = self.steps.scope.around(handler).await;
+        let had_to_stop = self.steps.scope.check().is_err() || self.has_seen_stop.load(Ordering::Relaxed);
+        let has_guessed = outcome.is_ok() && !had_to_stop && self.steps.progress.borrow().has_unawaited_step();
+        self.steps.wait_until_idle().await;
+
+        // A retry would get the step's value, although the handler may have compensated for it.
+        if has_guessed {
+            return Err(JobFailure::reject(
+                "the handler returned while a step was running, and may have acted on a guess: \
+                 wait for every step, and put timeouts inside its work",
+            ));
+        }
+
+        let progress = self.steps.progress.borrow();
+        if let Some(failure) = &progress.failure {
+            return Err(failure.clone());
+        }
+        // A handler that fails drops its other steps, so its own error comes first.
+        if let Err(failure) = &outcome {
+            if let Some(step) = failed_step(failure).filter(|_| failure.action == JobAction::Reject) {
+                return Err(failure.clone().with_hint(self.hint_for_failure(step, &progress)));
+            }
+            if !failure.is_explicit() {
+                return outcome;
+            }
+        }
+        match &progress.dropped {
+            Some(step) => Err(JobFailure::retry(format!("the step `{step}` was cancelled while it ran"))),
+            None => outcome,
+        }
+    }
+
+    fn hint_for_failure(&self, step: &str, progress: &StepProgress) -> String {
+        if progress.failed.get(step).is_some_and(|used_then| *used_then < progress.used_names.len()) {
+            return "later steps have acted on this failure, so enqueue a new job instead of retrying this one".into();
+        }
+        format!(
+            "to run the step again under a new effect key, use `tenure once delete {}`, and then `tenure job retry {}`",
+            shell_word(&self.step_key(step)),
+            self.id()
+        )
+    }
+
+    fn step_key(&self, name: &str) -> String {
+        format!("{name}@{}", self.effect_key())
     }
 }
 
@@ -48,6 +127,15 @@ impl JobStep<'_> {
         Self { records: self.records.on_unknown(on_unknown), ..self }
     }
 
+    /// See [`Idempotent::fails_with`].
+    #[must_use]
+    pub fn fails_with<E>(self, code_of: impl Fn(&E) -> Option<String> + Send + Sync + 'static) -> Self
+    where
+        E: std::error::Error + 'static,
+    {
+        Self { records: self.records.fails_with(code_of), ..self }
+    }
+
     /// See [`Idempotent::attempt_ttl`].
     #[must_use]
     pub fn attempt_ttl(self, ttl: Duration) -> Self {
@@ -63,24 +151,30 @@ impl JobStep<'_> {
         Self { records: self.records.settle(settle), ..self }
     }
 
-    /// Runs `work`, unless an earlier attempt of the job has done it.
+    /// Runs `work`, unless an earlier attempt of the job has done it. An operator may have decided
+    /// the step [without a value](StoredResult::has_value).
     ///
     /// # Errors
-    /// The errors of [`Idempotent::run`]. FENCED if the delivery has ended. [`Error::Invalid`] if
-    /// this attempt has already used the name, because a loop would otherwise skip its work.
+    /// [`RunError::Failed`] for a stored failure. Otherwise [`RunError::AttemptEnded`], with one of
+    /// these causes:
+    ///
+    /// - The work has failed, or this attempt has already used the name. The job is retried.
+    /// - The step still runs elsewhere, or needs a decision. The job waits, and uses no attempt.
+    /// - The value cannot be stored. The job is dead until an operator supplies it.
+    /// - Any other error of [`Idempotent::run`].
     pub async fn run<F, Fut>(self, work: F) -> Result<StoredResult, RunError>
     where
         F: FnOnce(Attempt) -> Fut,
         Fut: Future<Output = Result<StoredResult, Failure>>,
     {
-        let key = self.claim()?;
-        self.finish(self.records.run(key, work).await)
+        self.track(self.records.run(self.job.step_key(&self.name), work)).await
     }
 
-    /// Like [`JobStep::run`], for a result that is stored as JSON (feature `json`).
+    /// Like [`JobStep::run`], for a value that is stored as JSON (feature `json`).
     ///
     /// # Errors
-    /// The errors of [`JobStep::run`] and [`Idempotent::run_json`].
+    /// The errors of [`JobStep::run`]. The job is also dead if the stored value has another type,
+    /// or if an operator gave none, unless `T` is `()`.
     #[cfg(feature = "json")]
     pub async fn run_json<T, F, Fut>(self, work: F) -> Result<T, RunError>
     where
@@ -88,32 +182,174 @@ impl JobStep<'_> {
         F: FnOnce(Attempt) -> Fut,
         Fut: Future<Output = Result<T, Failure>>,
     {
-        let key = self.claim()?;
-        self.finish(self.records.run_json(key, work).await)
+        self.track(self.records.run_json(self.job.step_key(&self.name), work)).await
     }
 
-    /// Takes the name for this attempt, and returns the key of the record.
-    fn claim(&self) -> Result<String, Error> {
-        let name = &self.name;
-        if !self.job.steps.lock().unwrap_or_else(PoisonError::into_inner).insert(name.clone()) {
-            return Err(Error::Invalid(format!(
-                "the step `{name}` is used twice: in a loop, add the item to its name"
-            )));
-        }
-        Ok(format!("{name}@{}", self.job.effect_key()))
-    }
+    /// Runs the step, and ends the attempt unless that gives a stored outcome.
+    async fn track<T>(&self, run: impl Future<Output = Result<RunOutcome<T>, RunError>>) -> Result<T, RunError> {
+        let steps = &self.job.steps;
+        let scope = steps.scope_of_caller();
+        scope.check().map_err(|ended| RunError::AttemptEnded(Arc::new(ended.into())))?;
 
-    fn finish<T>(&self, mut outcome: Result<RunOutcome<T>, RunError>) -> Result<T, RunError> {
-        if let Err(RunError::Service(Error::Refused(problem))) = &mut outcome {
-            problem.facts.insert("step".to_owned(), self.name.clone());
-            if problem.code == crate::Code::ResultNotRetained {
-                problem.message +=
-                    ": supply it with `tenure once reconcile KEY complete --body VALUE`, and retry the job";
+        let mut running = RunningStep::new(steps, &scope, &self.name);
+        let outcome = match steps.claim(&self.name) {
+            Ok(()) => scope.around(Box::pin(run)).await,
+            Err(error) => Err(error.into()),
+        };
+        running.has_returned = true;
+
+        match outcome {
+            Ok(outcome) => Ok(outcome.result),
+            Err(RunError::Failed(mut failure)) => {
+                // `try_join!` would drop the other steps, in every attempt, so the job could never
+                // get past this failure. A nested step would wait for the step around it.
+                drop(running);
+                if scope.is_same(&steps.scope) {
+                    let _ = tokio::time::timeout(FAILURE_WAIT, steps.wait_until_idle()).await;
+                }
+
+                steps.progress.send_modify(|progress| {
+                    progress.failed.insert(self.name.clone(), progress.used_names.len());
+                });
+                failure.step = Some(self.name.clone());
+                Err(RunError::Failed(failure))
+            }
+            Err(error) => {
+                running.end_scopes();
+                Err(self.record_error(error))
             }
         }
-        if outcome.is_err() {
-            self.job.steps.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.name);
-        }
-        outcome.map(|it| it.result)
     }
+
+    /// Remembers why the attempt has ended, and returns the error for the handler.
+    fn record_error(&self, mut error: RunError) -> RunError {
+        if let RunError::Service(Error::Refused(problem)) = &mut error {
+            problem.facts.insert("step".to_owned(), self.name.clone());
+        }
+        let error = Arc::new(error);
+        if matches!(*error, RunError::Service(Error::AttemptEnded)) {
+            // Another step is the cause.
+            return RunError::AttemptEnded(error);
+        }
+
+        let mut failure = JobFailure::retry(RunError::AttemptEnded(error.clone())).classified();
+        if matches!(*error, RunError::Decode(_)) {
+            failure = failure
+                .with_hint(format!("change the step's type, and continue with `tenure job retry {}`", self.job.id()));
+        } else if failure.action == JobAction::Reject {
+            failure = failure.with_hint(format!(
+                "supply it with `tenure once reconcile {} complete --body VALUE`, \
+                 and continue with `tenure job retry {}`",
+                shell_word(&self.job.step_key(&self.name)),
+                self.job.id()
+            ));
+        }
+
+        // A snooze must not let another step fail for ever without using up the attempts.
+        self.job.steps.progress.send_modify(|progress| {
+            if progress.failure.as_ref().is_none_or(|first| first.is_release() && !failure.is_release()) {
+                progress.failure = Some(failure);
+            }
+        });
+        RunError::AttemptEnded(error)
+    }
+}
+
+/// The steps of one delivery.
+#[derive(Debug, Default)]
+pub(crate) struct Steps {
+    /// The scope of the handler.
+    pub(crate) scope: Scope,
+    progress: watch::Sender<StepProgress>,
+}
+
+#[derive(Debug, Default)]
+struct StepProgress {
+    /// False if the program has received the job without a worker.
+    has_handler: bool,
+    /// The steps with a stored failure, and how many names were used when the handler got it.
+    failed: BTreeMap<String, usize>,
+    used_names: BTreeSet<String>,
+    running: usize,
+    /// The error that has ended the attempt.
+    failure: Option<JobFailure>,
+    /// The name of a step that was dropped while it ran.
+    dropped: Option<String>,
+}
+
+impl StepProgress {
+    /// After a stored failure, a handler may rightly return before the steps beside it have ended.
+    fn has_unawaited_step(&self) -> bool {
+        self.running > 0 && self.failed.is_empty()
+    }
+}
+
+impl Steps {
+    async fn wait_until_idle(&self) {
+        // `self` has the sender, so this cannot fail.
+        let _ = self.progress.subscribe().wait_for(|progress| progress.running == 0).await;
+    }
+
+    fn scope_of_caller(&self) -> Scope {
+        if let Some(scope) = Scope::current() {
+            return scope;
+        }
+        // Without a worker, the caller's task must still report this job, and receive the next.
+        if self.progress.borrow().has_handler {
+            self.scope.adopt_task();
+        }
+        self.scope.clone()
+    }
+
+    /// Refuses a name that this attempt has used, because a loop would otherwise skip its work.
+    fn claim(&self, name: &str) -> Result<(), Error> {
+        if self.progress.send_if_modified(|progress| progress.used_names.insert(name.to_owned())) {
+            return Ok(());
+        }
+        Err(Error::Invalid(format!("the step `{name}` is used twice: in a loop, add the item to its name")))
+    }
+}
+
+/// Counts a step as running, and notices if it is dropped halfway, as by a `timeout` or a panic.
+struct RunningStep<'a> {
+    steps: &'a Steps,
+    caller: &'a Scope,
+    name: &'a str,
+    has_returned: bool,
+}
+
+impl<'a> RunningStep<'a> {
+    fn new(steps: &'a Steps, caller: &'a Scope, name: &'a str) -> Self {
+        steps.progress.send_modify(|progress| progress.running += 1);
+        Self { steps, caller, name, has_returned: false }
+    }
+
+    fn end_scopes(&self) {
+        self.caller.end();
+        // In a spawned task, the caller's scope may not be inside the handler's.
+        self.steps.scope.end();
+    }
+}
+
+impl Drop for RunningStep<'_> {
+    fn drop(&mut self) {
+        if !self.has_returned {
+            self.end_scopes();
+            self.steps.progress.send_modify(|progress| progress.dropped = Some(self.name.to_owned()));
+        }
+        self.steps.progress.send_modify(|progress| progress.running -= 1);
+    }
+}
+
+/// The name of the step whose stored failure a handler has returned.
+fn failed_step(failure: &JobFailure) -> Option<&str> {
+    chain(failure.error.as_deref()?).find_map(|cause| match cause.downcast_ref()? {
+        RunError::Failed(stored) => stored.step.as_deref(),
+        _ => None,
+    })
+}
+
+fn shell_word(text: &str) -> String {
+    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "@-_./:=".contains(c));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }

@@ -17,23 +17,39 @@
 use std::env;
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tenure_wire::tenure::v1;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::client::{Client, ClientOptions};
+use crate::idempotent::{Attempt, RunError};
+use crate::queue::RetryableError;
 
 /// The timeout for server startup and for each call. It is generous, because CI machines stall.
 const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_EVERY: Duration = Duration::from_millis(20);
+const SHORTEST_LEASE: Duration = Duration::from_secs(1);
+
+/// The steps that [`TestServer::crash_step`] has named, and that have not run since.
+static PLANNED_CRASHES: Mutex<Vec<PlannedCrash>> = Mutex::new(Vec::new());
+
+#[derive(PartialEq)]
+struct PlannedCrash {
+    /// Identifies the server, because tests run in parallel.
+    issuer: String,
+    step: String,
+}
 
 /// A server that runs until this is dropped. Its methods panic instead of returning errors.
 #[derive(Debug)]
 pub struct TestServer {
     endpoint: String,
     client: Client,
+    issuer: String,
     /// The server process. Dropping it closes its standard input, so that it deletes its data and
     /// exits.
     _process: Child,
@@ -70,7 +86,9 @@ impl TestServer {
             panic!("`{} serve --dev` ended before it was ready: see its log above", program.display());
         };
         let client = Client::with_options([&endpoint], ClientOptions::default().timeout(TIMEOUT));
-        Self { client: client.expect("the server prints its address"), endpoint, _process: process }
+        let client = client.expect("the server prints its address");
+        let issuer = client.issuer().await.expect("the server responds");
+        Self { client, issuer, endpoint, _process: process }
     }
 
     /// The address of the server, such as `127.0.0.1:40321`.
@@ -85,8 +103,9 @@ impl TestServer {
         &self.client
     }
 
-    /// Ends the running attempt at a key, in any scope, as if its worker had died and its lease had
-    /// expired. Drop or abort the work first: work that continues can still store its result.
+    /// Ends the running attempt at a key or at the step with this name, in any scope, as if its
+    /// worker had died and its lease had expired. Drop or abort the work first: work that continues
+    /// can still store its result.
     ///
     /// # Panics
     /// If no attempt at the key is running.
@@ -103,17 +122,13 @@ impl TestServer {
         let mut found = false;
         for record in running.expect("the server responds") {
             let records = self.client.idempotent(&record.scope);
+            let is_named_step = record.scope.starts_with("job-steps/") && step_name(&record.key) == key;
             // Let the server compare the keys, because their fields may be in any order.
-            if records.get(&key).await.is_ok_and(|meant| meant.key == record.key) {
-                let attempt = records.attempt(&key, record.attempt);
+            if is_named_step || records.get(&key).await.is_ok_and(|meant| meant.key == record.key) {
+                let attempt = records.attempt(&record.key, record.attempt);
                 if record.on_unknown() == v1::OnUnknown::Skip {
                     // This policy does not cover a reported error, so the lease must really expire.
-                    attempt.heartbeat(Some(Duration::from_secs(1)), None).await.expect("the attempt is still running");
-                    let expiry = records.clone().wait(Duration::from_secs(60)).begin(&key).await;
-                    assert!(
-                        matches!(expiry, Ok(crate::BeginOutcome::Replay(_))),
-                        "the attempt has not expired: {expiry:?}"
-                    );
+                    expire_lease(&self.client, &attempt).await;
                 } else {
                     attempt.abandon("a test has expired the attempt").await.expect("the attempt is still running");
                 }
@@ -121,6 +136,30 @@ impl TestServer {
             }
         }
         assert!(found, "no attempt at the key `{key}` is running");
+    }
+
+    /// Makes the next run of the step with this name end after its work, as if its worker had died
+    /// before it could store the outcome. After a second, the job is delivered again, and the
+    /// step's policy applies. The worker must run in this process.
+    ///
+    /// # Panics
+    /// When the server is dropped, if no such step has run.
+    pub fn crash_step(&self, name: &str) {
+        planned_crashes().push(PlannedCrash { issuer: self.issuer.clone(), step: name.to_owned() });
+    }
+
+    /// Waits until a job of the queue has failed, and ends the backoff of all that have.
+    ///
+    /// # Panics
+    /// If no job fails within a minute.
+    pub async fn skip_backoff(&self, queue: &str) {
+        let request = v1::RedriveRequest { queue: queue.to_owned(), backoff: true, ..Default::default() };
+        let skipping = async {
+            while self.client.change(request.clone()).await.expect("the queue exists").count == 0 {
+                sleep(POLL_EVERY).await;
+            }
+        };
+        timeout(TIMEOUT, skipping).await.unwrap_or_else(|_| panic!("no job of `{queue}` waits for a retry"));
     }
 
     /// Takes a lock away from all its holders, as if their sessions had expired. The server refuses
@@ -138,6 +177,50 @@ impl TestServer {
             self.client.change(request).await.expect("the lock is still held");
         }
     }
+}
+
+impl Drop for TestServer {
+    fn drop(&mut self) {
+        let unused: Vec<_> =
+            planned_crashes().extract_if(.., |crash| crash.issuer == self.issuer).map(|crash| crash.step).collect();
+        assert!(
+            unused.is_empty() || std::thread::panicking(),
+            "`crash_step` has named steps that never ran: {unused:?}"
+        );
+    }
+}
+
+/// Lets the attempt of a step expire, if a test has asked for that.
+pub(crate) async fn crash_if_planned(client: &Client, attempt: &Attempt) -> Result<(), RunError> {
+    let crash = PlannedCrash { issuer: client.issuer_of_tokens(), step: step_name(attempt.key()).to_owned() };
+    if planned_crashes().extract_if(.., |planned| *planned == crash).next().is_none() {
+        return Ok(());
+    }
+
+    expire_lease(client, attempt).await;
+    Err(RunError::Work(RetryableError::new("a test has crashed the step").delay(Duration::ZERO).into()))
+}
+
+async fn expire_lease(client: &Client, attempt: &Attempt) {
+    attempt.stop_heartbeats();
+    attempt.heartbeat(Some(SHORTEST_LEASE), None).await.expect("the attempt is still running");
+
+    let records = client.idempotent(attempt.scope());
+    let is_running = |record: v1::IdempotencyRecord| record.state == "running" && record.attempt == attempt.token();
+    let expiry = async {
+        while records.get(attempt.key()).await.is_ok_and(is_running) {
+            sleep(POLL_EVERY).await;
+        }
+    };
+    timeout(TIMEOUT, expiry).await.expect("the attempt has not expired");
+}
+
+fn planned_crashes() -> MutexGuard<'static, Vec<PlannedCrash>> {
+    PLANNED_CRASHES.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn step_name(key: &str) -> &str {
+    key.rsplit_once('@').map_or(key, |(name, _)| name)
 }
 
 fn program() -> PathBuf {

@@ -23,6 +23,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::causes::unless_panic;
 use crate::client::retry_until_response;
 use crate::clock::{BootTime, millis};
 use crate::declare::setters;
@@ -521,15 +522,19 @@ async fn handle(
     // A panic is a failed attempt, and does not end the worker. It may even happen before the
     // handler returns a future.
     let running = AssertUnwindSafe(async { handler(job.clone()).await }).catch_unwind();
+    let running = running.map(|ended| match ended {
+        Ok(outcome) => outcome.map_err(JobFailure::classified),
+        Err(panic) => Err(JobFailure::retry(format!("the handler panicked: {}", message(&*panic)))),
+    });
+
     let failed = tokio::select! {
         biased;
-        ended = running => match ended {
-            Ok(Ok(())) if job.has_seen_stop.load(Ordering::Relaxed) => {
+        outcome = job.run_handler(running) => match outcome {
+            Ok(()) if job.has_seen_stop.load(Ordering::Relaxed) => {
                 return Err(JobFailure::retry("the handler returned after it was asked to stop"));
             }
-            Ok(Ok(())) => return Ok(()),
-            Ok(Err(failed)) => failed.classified(),
-            Err(panic) => JobFailure::retry(format!("the handler panicked: {}", message(&*panic))),
+            Ok(()) => return Ok(()),
+            Err(failed) => failed,
         },
         _ = given_up => JobFailure::release(),
     };
@@ -545,7 +550,8 @@ fn report(failed: &JobFailure, job: &Delivery, on_error: &ErrorHook) {
             return tracing::info!(queue, job = id, reason = %failed.reason(), "a job is postponed");
         }
         // With `anyhow`, the details contain the backtrace.
-        tracing::error!(queue, job = id, attempt, error = %failed.reason(), details = ?error, "a job has failed");
+        let details = unless_panic(|| format!("{error:?}")).unwrap_or_default();
+        tracing::error!(queue, job = id, attempt, error = %failed.reason(), %details, "a job has failed");
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| on_error(error, job))) {
             tracing::error!(queue, job = id, panic = message(&*panic), "the hook `on_error` panicked");
         }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use tenure_client::http::percent_decoded;
-use tenure_client::{Client, ClientOptions, Code, Registration};
+use tenure_client::{Client, ClientOptions, Code, Decision, Registration};
 use tenure_gate::config::{Pattern, Settings, normalize_path};
 use tenure_gate::{Gate, SCOPE_PREFIX, Upstream, is_second_record};
 use tenure_server::{DirectoryError, Server, StartError};
@@ -22,7 +22,7 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::SignalKind;
 
 use crate::commands::find::RecordPages;
-use crate::commands::once::{DecisionArg, ResultArgs};
+use crate::commands::once::ResultArgs;
 use crate::commands::serve;
 use crate::common::{duration, print_deleted, quoted};
 use crate::connection::{CommonArgs, command_prefix};
@@ -111,7 +111,7 @@ enum GateCommand {
     Settle {
         /// What happened
         #[arg(value_enum)]
-        decision: DecisionArg,
+        decision: RequestDecision,
         #[command(flatten)]
         filter: RequestFilter,
         /// Settle all matching requests, not only one key
@@ -120,6 +120,14 @@ enum GateCommand {
         #[command(flatten)]
         result: ResultArgs,
     },
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum RequestDecision {
+    /// It was done, with this result
+    Complete,
+    /// It may be tried again
+    Release,
 }
 
 /// The flags that select which requests a subcommand applies to.
@@ -133,7 +141,7 @@ struct RequestFilter {
     /// Only requests for which the application returned this status
     #[arg(id = "answered", long = "answered", value_name = "STATUS")]
     response_status: Option<String>,
-    /// Only requests that arrived within this time
+    /// Only requests that ended within this time
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     since: Option<Duration>,
 }
@@ -436,7 +444,11 @@ async fn run_subcommand(common: &CommonArgs, verb: GateCommand) -> CommandResult
             }
         }
         GateCommand::Settle { decision, filter, yes, result } => {
-            let (decision, mut count, mut settled) = (decision.with(result)?, 0, 0);
+            let decision = match decision {
+                RequestDecision::Complete => Decision::Complete(result.read()?),
+                RequestDecision::Release => Decision::Release,
+            };
+            let (mut count, mut settled) = (0, 0);
             let mut settle = async |page: Vec<Request>| {
                 count += page.len();
                 for (record, _) in page {

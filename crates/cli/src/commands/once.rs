@@ -180,6 +180,8 @@ enum OnceCommand {
         token: Option<u64>,
         #[command(flatten)]
         result: ResultArgs,
+        #[command(flatten)]
+        error: ErrorArgs,
     },
     /// Decide many unknown outcomes, as after a provider's outage
     ///
@@ -195,6 +197,8 @@ enum OnceCommand {
         yes: bool,
         #[command(flatten)]
         result: ResultArgs,
+        #[command(flatten)]
+        error: ErrorArgs,
     },
     /// Forget a key, so that its work can run again, under a new key for other systems
     #[command(visible_aliases = ["del", "rm"])]
@@ -264,7 +268,7 @@ pub(crate) struct ResultArgs {
 }
 
 impl ResultArgs {
-    fn read(self) -> Result<StoredResult, Failure> {
+    pub(crate) fn read(self) -> Result<StoredResult, Failure> {
         let body = self.file.as_deref().map(read_file).transpose()?.unwrap_or(self.body.into_bytes());
         Ok(StoredResult { headers: self.header, ..StoredResult::new(body).status(self.status) })
     }
@@ -278,20 +282,44 @@ fn header(text: &str) -> Result<(String, String), String> {
     }
 }
 
+#[derive(Debug, Args)]
+struct ErrorArgs {
+    /// With `fail`: the type name that the program sees, such as CardError
+    #[arg(long, value_name = "NAME")]
+    error_type: Option<String>,
+    /// With `fail`: the code that the program sees, such as card_declined
+    #[arg(long, value_name = "CODE")]
+    error_code: Option<String>,
+}
+
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(crate) enum DecisionArg {
+enum DecisionArg {
     /// It was done, with this result
     Complete,
+    /// It has failed for good, as with a declined card; --body is the error's message
+    Fail,
     /// It may be tried again, from its checkpoints
     Release,
 }
 
 impl DecisionArg {
-    pub(crate) fn with(self, result: ResultArgs) -> Result<Decision, Failure> {
-        Ok(match self {
-            Self::Complete => Decision::Complete(result.read()?),
-            Self::Release => Decision::Release,
-        })
+    fn with(self, result: ResultArgs, error: ErrorArgs) -> Result<Decision, Failure> {
+        let ErrorArgs { error_type, error_code } = error;
+        match self {
+            Self::Fail => {
+                let failure =
+                    StoredResult::failure(&error_type.unwrap_or_default(), "", &error_code.unwrap_or_default());
+                let mut result = result.read()?;
+                result.headers.extend(failure.headers);
+                result.status = result.status.max(failure.status);
+                Ok(Decision::Fail(result))
+            }
+            _ if error_type.is_some() || error_code.is_some() => {
+                Err(Failure::usage("--error-type and --error-code are only for the decision `fail`"))
+            }
+            Self::Complete => Ok(Decision::Complete(result.read()?)),
+            Self::Release => Ok(Decision::Release),
+        }
     }
 }
 
@@ -341,18 +369,22 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
             }
             listed
         }
-        OnceCommand::Reconcile { key, decision, scope, token, result } => {
-            let decision = decision.with(result)?;
+        OnceCommand::Reconcile { key, decision, scope, token, result, error } => {
+            let decision = decision.with(result, error)?;
             let (scope, key) = locate(&client, key, scope, "decided").await?;
             client.idempotent(&scope).reconcile(&key, token.unwrap_or_default(), for_scope(&scope, decision)).await?;
             let location = if scope.is_empty() { scope } else { format!(" in the scope {}", quoted(&scope)) };
             show::<v1::IdempotencyReconcileReply>(key, || out!("decided{location}"))
         }
-        OnceCommand::ReconcileAll { decision, filter, yes, result } => {
-            reconcile_all(&client, decision.with(result)?, &filter, yes).await
+        OnceCommand::ReconcileAll { decision, filter, yes, result, error } => {
+            reconcile_all(&client, decision.with(result, error)?, &filter, yes).await
         }
         OnceCommand::Delete { key, scope, reason, token } => {
-            let (name, scope) = (key.clone(), scope.scope);
+            let name = key.clone();
+            let scope = match scope.scope {
+                given if given.is_empty() => scope_of_failed_step(&client, &key).await.unwrap_or_default(),
+                given => given,
+            };
             if token.is_none()
                 && let Some(record) = optional(client.idempotent(scope.clone()).get(&key).await)?
                 && record.state == "running"
@@ -370,6 +402,13 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
             show::<v1::IdempotencyDeleteReply>(name, || print_deleted(existed))
         }
     }
+}
+
+/// The key of a step contains its job's effect key, so finding its scope involves no guess.
+async fn scope_of_failed_step(client: &Client, key: &str) -> Option<String> {
+    key.rsplit_once('@').filter(|(_, effect_key)| effect_key.len() == 64)?;
+    let [step] = records_with_key(client, key).await.ok()?.try_into().ok()?;
+    (step.scope.starts_with(tenure_machine::STEP_SCOPE_PREFIX) && step.state == "failed").then_some(step.scope)
 }
 
 /// A handler branches on the value of its step, so `false` must not reach it as text.

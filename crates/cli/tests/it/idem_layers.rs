@@ -10,9 +10,9 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Router, routing::post};
 use http_body_util::BodyExt as _;
-use tenure_client::Attempt;
 use tenure_client::testing::TestServer;
 use tenure_client::tower::IdempotencyLayer;
+use tenure_client::{Attempt, Decision, StoredResult};
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::codegen::Service as _;
@@ -152,6 +152,16 @@ async fn a_panic_is_an_unknown_outcome_at_once() {
     let first = tokio::spawn(app.clone().call(request("/", "1").body(Body::empty()).unwrap()));
     assert!(first.await.unwrap_err().is_panic());
     assert_eq!(read(call(&app, request("/", "1"), "").await).await, "409 needs-reconcile");
+}
+
+#[tokio::test]
+async fn a_request_that_was_decided_as_failed_is_never_replayed_as_a_success() {
+    let server = TestServer::start().await;
+    let fail = |_, _| async { Ok(Some(Decision::Fail(StoredResult::failure("", "declined", "")))) };
+    let app = Router::new().route("/", post(async || StatusCode::GATEWAY_TIMEOUT)).layer(keys(&server).settle(fail));
+
+    assert_eq!(read(call(&app, request("/", "1"), "").await).await, "504 ");
+    assert_eq!(read(call(&app, request("/", "1"), "").await).await, "500 declined");
 }
 
 #[tokio::test]

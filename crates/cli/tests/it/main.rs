@@ -47,6 +47,7 @@ mod rejoin;
 mod reserve;
 mod rust_client;
 mod rust_once;
+mod rust_steps;
 mod rust_testing;
 mod rust_worker;
 mod schedule;

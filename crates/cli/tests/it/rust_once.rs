@@ -21,9 +21,9 @@ async fn a_stored_failure_is_an_error() {
     let first = records.run("migration", fail).await.unwrap_err();
     let later = records.run("migration", never).await.unwrap_err();
     let typed = records.run_json::<String, _, _>("migration", never).await.unwrap_err();
-    for (error, is_replay) in [(first, false), (later, true), (typed, true)] {
-        let RunError::Failed { status, output, replayed } = error else { panic!("{error:?}") };
-        assert_eq!((status, output, replayed), (3, Some("no such table".into()), is_replay));
+    for error in [first, later, typed] {
+        let RunError::Failed(stored) = error else { panic!("{error:?}") };
+        assert_eq!((stored.status, stored.output), (3, Some("no such table".into())));
     }
 }
 

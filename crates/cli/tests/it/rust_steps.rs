@@ -1,0 +1,225 @@
+//! Steps in the Rust client, where Rust differs from the scenarios that all clients share: dropped
+//! futures, nested work, the test kit, and hints that are followed on the command line.
+
+use std::sync::{Arc, Mutex};
+
+use tenure_client::testing::TestServer;
+use tenure_client::{Attempt, Delivery, Error, Failure, NewJob, OnUnknown, RetryableError, RunError, v1};
+
+use crate::common::LIMIT;
+use crate::rust_client::until;
+
+#[derive(Debug)]
+struct CardError;
+
+impl std::fmt::Display for CardError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("declined")
+    }
+}
+
+impl std::error::Error for CardError {}
+
+async fn time_out(_: Attempt) -> Result<(), Failure> {
+    Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into())
+}
+
+async fn start_with_job(max_attempts: u32) -> TestServer {
+    let server = TestServer::start().await;
+    server.client().queue("q").enqueue(NewJob::new("").key("k").max_attempts(max_attempts)).await.unwrap();
+    server
+}
+
+async fn read_job(server: &TestServer) -> v1::Job {
+    let request = v1::JobGetRequest { queue: "q".into(), key: "k".into(), ..Default::default() };
+    server.client().read(request).await.unwrap().job.unwrap()
+}
+
+/// Runs a worker until the job is done or dead.
+async fn run_job<Fut>(server: &TestServer, handler: impl Fn(Arc<Delivery>) -> Fut + Send + Sync + 'static) -> v1::Job
+where
+    Fut: Future<Output = Result<(), RunError>> + Send + 'static,
+{
+    let ended = until("the job has ended", async || ["done", "dead"].contains(&&*read_job(server).await.state));
+    server.client().queue("q").work(handler).run_until(ended).await.unwrap();
+    read_job(server).await
+}
+
+/// Runs a command line that begins with `tenure`.
+async fn run_command(server: &TestServer, line: &str) {
+    let mut shell = tokio::process::Command::new("sh");
+    shell.args(["-c", &line.replacen("tenure", "\"$0\"", 1), env!("CARGO_BIN_EXE_tenure")]);
+    let output = shell.env("TENURE_ENDPOINTS", server.endpoint()).output().await.unwrap();
+    assert!(output.status.success(), "{line}: {output:?}");
+}
+
+async fn follow_hint(server: &TestServer, dead: &v1::Job) {
+    assert_eq!((&*dead.state, dead.attempt), ("dead", 1));
+    for line in dead.attempts.last().unwrap().error.split('`').filter(|part| part.starts_with("tenure ")) {
+        run_command(server, &line.replace("VALUE", "true")).await;
+    }
+}
+
+#[tokio::test]
+async fn a_failed_step_runs_again_under_a_new_effect_key_if_its_hint_is_followed() {
+    static KEYS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    async fn handler(job: Arc<Delivery>) -> Result<(), RunError> {
+        let pay = |step: Attempt| async move {
+            let mut keys = KEYS.lock().unwrap();
+            keys.push(step.effect_key().to_owned());
+            if keys.len() == 1 { Err(CardError.into()) } else { Ok(()) }
+        };
+        job.step("Ann's charge").fails_with(|_: &CardError| Some(String::new())).run_json(pay).await
+    }
+
+    let server = start_with_job(5).await;
+    follow_hint(&server, &run_job(&server, handler).await).await;
+    assert_eq!(run_job(&server, handler).await.state, "done");
+
+    let keys = KEYS.lock().unwrap();
+    assert_ne!(keys[0], keys[1]);
+}
+
+#[tokio::test]
+async fn an_operator_can_decide_a_failure_and_supply_a_missing_value() {
+    async fn handler(job: Arc<Delivery>) -> Result<(), RunError> {
+        let Err(RunError::Failed(stored)) = job.step("charge").run_json(time_out).await else { panic!() };
+        assert_eq!([stored.error_type, stored.message, stored.code], ["CardError", "no", "funds"]);
+        job.step("mail").run_json(time_out).await?;
+        assert_eq!(job.step("stock").run_json(|_| async { Ok(None) }).await?, Some(true));
+        Ok(())
+    }
+
+    let server = start_with_job(5).await;
+    let fail = "fail --body no --error-type CardError --error-code funds";
+    for (step, decision) in [("charge", fail), ("mail", "complete"), ("stock", "complete")] {
+        let job = server.client().queue("q").receive().wait(LIMIT).await.unwrap().remove(0);
+        job.step(step).run_json(time_out).await.unwrap_err();
+        assert!(matches!(job.ack().await, Err(Error::AttemptEnded)));
+        job.nack(tenure_client::Snooze(std::time::Duration::ZERO)).await.unwrap();
+        run_command(&server, &format!("tenure once reconcile {step}@{} {decision}", job.effect_key())).await;
+    }
+
+    follow_hint(&server, &run_job(&server, handler).await).await;
+    assert_eq!(run_job(&server, handler).await.state, "done");
+}
+
+#[tokio::test]
+async fn a_dropped_step_ends_the_attempt() {
+    let server = start_with_job(1).await;
+    let client = server.client().clone();
+    let handler = move |job: Arc<Delivery>| {
+        let client = client.clone();
+        async move {
+            let (begun, has_begun) = tokio::sync::oneshot::channel();
+            let hang = |_| {
+                begun.send(()).unwrap();
+                std::future::pending()
+            };
+            tokio::select! {
+                _ = job.step("charge").on_unknown(OnUnknown::Retry).run(hang) => {}
+                _ = has_begun => {}
+            }
+            assert!(matches!(client.put("declined", "").await, Err(Error::AttemptEnded)));
+            Ok(())
+        }
+    };
+
+    assert_eq!(run_job(&server, handler).await.attempts[0].error, "the step `charge` was cancelled while it ran");
+}
+
+#[tokio::test]
+async fn a_spawned_task_cannot_compensate_for_its_step() {
+    let server = start_with_job(1).await;
+    let client = server.client().clone();
+    let handler = move |job: Arc<Delivery>| {
+        let client = client.clone();
+        let branch = tokio::spawn(async move {
+            let _ = job.step("charge").on_unknown(OnUnknown::Retry).run_json(time_out).await;
+            let _ = client.put("declined", "").await;
+            Ok(())
+        });
+        async { branch.await.unwrap() }
+    };
+
+    assert_eq!(run_job(&server, handler).await.state, "dead");
+    assert_eq!(server.client().get("declined").await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn a_failure_cancels_no_step_and_is_not_offered_for_a_retry_once_it_is_compensated() {
+    async fn handler(job: Arc<Delivery>) -> Result<(), RunError> {
+        let succeed = |name| job.step(name).run_json(|_| async { Ok(()) });
+        let decline = |_| async { Err(CardError.into()) };
+        let charge = job.step("charge").fails_with(|_: &CardError| Some(String::new())).run(decline);
+        let branch = async {
+            succeed("stock").await?;
+            succeed("label").await
+        };
+
+        let declined = tokio::try_join!(charge, branch).unwrap_err();
+        succeed("restock").await?;
+        Err(declined)
+    }
+
+    let job = run_job(&start_with_job(1).await, handler).await;
+    assert_eq!(job.steps.iter().filter(|step| step.state == "completed").count(), 3);
+    assert!(job.attempts[0].error.contains("enqueue a new job"), "{job:?}");
+}
+
+#[tokio::test]
+async fn a_handler_that_stops_waiting_for_a_step_is_not_retried() {
+    async fn handler(job: Arc<Delivery>) -> Result<(), RunError> {
+        let (begun, has_begun) = tokio::sync::oneshot::channel();
+        let (_returning, has_returned) = tokio::sync::oneshot::channel::<()>();
+        let pay = |_| async {
+            begun.send(()).unwrap();
+            Ok(has_returned.await.is_err())
+        };
+        tokio::spawn(async move { job.step("charge").run_json(pay).await });
+        let _ = has_begun.await;
+        Ok(())
+    }
+
+    let job = run_job(&start_with_job(5).await, handler).await;
+    assert_eq!((&*job.state, job.attempt, &*job.steps[0].state), ("dead", 1, "completed"));
+}
+
+#[tokio::test]
+async fn a_step_stores_nothing_if_a_step_inside_it_has_no_outcome() {
+    async fn handler(job: Arc<Delivery>) -> Result<(), RunError> {
+        let step = |name| job.step(name).on_unknown(OnUnknown::Retry);
+        let is_paid = |_| async { Ok(step("inner").run_json(time_out).await.is_ok()) };
+        step("outer").run_json(is_paid).await.map(drop)
+    }
+
+    let job = run_job(&start_with_job(1).await, handler).await;
+    assert_eq!(
+        [&job.steps[0].state, &job.steps[1].state, &job.attempts[0].error],
+        ["abandoned", "abandoned", "timed out"]
+    );
+}
+
+#[tokio::test]
+async fn a_test_can_crash_a_step_and_skip_a_backoff() {
+    async fn handler(job: Arc<Delivery>) -> Result<(), RunError> {
+        let pay = |step: Attempt| async move {
+            match step.number() {
+                2 => Err(RetryableError::new("busy").delay(10 * LIMIT).into()),
+                _ => Ok(()),
+            }
+        };
+        job.step("charge").on_unknown(OnUnknown::Retry).run_json(pay).await
+    }
+
+    let server = start_with_job(3).await;
+    server.crash_step("charge");
+    let (job, ()) = tokio::join!(run_job(&server, handler), server.skip_backoff("q"));
+    assert_eq!((&*job.state, job.attempt, job.steps[0].attempts), ("done", 3, 3));
+}
+
+#[tokio::test]
+#[should_panic = "steps that never ran"]
+async fn a_crash_that_never_happens_fails_the_test() {
+    TestServer::start().await.crash_step("chrage");
+}

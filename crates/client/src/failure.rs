@@ -1,0 +1,190 @@
+//! Declared failures: errors that prove the outcome of the work, such as a declined card.
+//!
+//! Such an error is stored like a result, in the same form in all languages: its message is the
+//! body, and its type and its code are headers. Every caller gets a [`StoredFailure`] that is made
+//! from this form, so the first attempt of a job takes the same branch as all later ones.
+
+use std::any::{TypeId, type_name};
+use std::error::Error as StdError;
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::causes::{chain, is_access_denied, may_hide_outcome, message_of, unless_panic};
+use crate::error::Error;
+use crate::idempotent::{RunError, StoredResult};
+
+const TYPE_HEADER: &str = "Error-Type";
+const CODE_HEADER: &str = "Error-Code";
+/// With these limits, a failure fits into the memory that the server reserves for each attempt.
+const HEADER_BYTES_MAX: usize = 100;
+const MESSAGE_BYTES_MAX: usize = 500;
+
+/// The stored failure of work that will not run again.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoredFailure {
+    /// The name of the original error's type, without its module. Empty if none is stored.
+    pub error_type: String,
+    /// The original error's message, or the start of a command's output.
+    pub message: String,
+    /// The original error's code. Empty if none is stored.
+    pub code: String,
+    /// The status of the stored result: 1 for a declared error, or a command's exit code.
+    pub status: u32,
+    /// The body of the stored result. `None` if it was not retained.
+    pub output: Option<Bytes>,
+    /// The name of the step that has failed. `None` for other work.
+    pub step: Option<String>,
+}
+
+impl From<StoredResult> for StoredFailure {
+    fn from(result: StoredResult) -> Self {
+        Self {
+            error_type: result.header(TYPE_HEADER).unwrap_or_default().to_owned(),
+            message: truncated(&String::from_utf8_lossy(&result.body), MESSAGE_BYTES_MAX),
+            code: result.header(CODE_HEADER).unwrap_or_default().to_owned(),
+            status: result.status,
+            output: result.not_retained.is_none().then_some(result.body),
+            step: None,
+        }
+    }
+}
+
+impl fmt::Display for StoredFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.step {
+            Some(step) => write!(f, "the step `{step}` has failed")?,
+            None => write!(f, "the work has failed permanently with status {}", self.status)?,
+        }
+        [&self.error_type, &self.message]
+            .iter()
+            .filter(|part| !part.is_empty())
+            .try_for_each(|part| write!(f, ": {part}"))
+    }
+}
+
+impl StoredResult {
+    /// The stored form of a failure, for [`Decision::Fail`](crate::Decision::Fail) and
+    /// [`Failure::Final`](crate::Failure::Final). The message is cut after 500 bytes. The type and
+    /// the code are cut after 100 bytes, and may be empty.
+    #[must_use]
+    pub fn failure(error_type: &str, message: &str, code: &str) -> Self {
+        let mut result = Self::new(truncated(message, MESSAGE_BYTES_MAX)).status(1);
+        for (name, value) in [(TYPE_HEADER, error_type), (CODE_HEADER, code)] {
+            if !value.is_empty() {
+                result.headers.push((name.to_owned(), truncated(value, HEADER_BYTES_MAX)));
+            }
+        }
+        result
+    }
+}
+
+fn truncated(text: &str, bytes_max: usize) -> String {
+    text[..text.floor_char_boundary(bytes_max)].to_owned()
+}
+
+/// Returns the code of an error if it is final.
+type CodeOfError = dyn Fn(&(dyn StdError + 'static)) -> Option<String> + Send + Sync;
+
+/// One call of [`Idempotent::fails_with`](crate::Idempotent::fails_with).
+#[derive(Clone)]
+pub(crate) struct Declaration {
+    type_id: TypeId,
+    type_path: &'static str,
+    code_of: Arc<CodeOfError>,
+}
+
+impl fmt::Debug for Declaration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.type_path)
+    }
+}
+
+impl Declaration {
+    pub(crate) fn new<E: StdError + 'static>(code_of: impl Fn(&E) -> Option<String> + Send + Sync + 'static) -> Self {
+        Self {
+            type_id: TypeId::of::<E>(),
+            type_path: type_name::<E>(),
+            code_of: Arc::new(move |error| code_of(error.downcast_ref()?)),
+        }
+    }
+
+    /// Refuses a type that can stand for any error. The compiler already refuses `Box<dyn Error>`
+    /// and `anyhow::Error`.
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        let catch_alls = [TypeId::of::<std::io::Error>(), TypeId::of::<Error>(), TypeId::of::<RunError>()];
+        if !catch_alls.contains(&self.type_id) {
+            return Ok(());
+        }
+        Err(Error::Invalid(format!(
+            "`fails_with` cannot declare `{}`, which also stands for a lost response: declare the provider's own error",
+            self.type_path
+        )))
+    }
+
+    /// The failure to store, if this declaration covers `error` or one of its sources.
+    pub(crate) fn failure_of(&self, error: &(dyn StdError + 'static), attempt_no: u32) -> Option<StoredResult> {
+        let (declared, code) =
+            chain(error).find_map(|cause| Some((cause, unless_panic(|| (self.code_of)(cause))??)))?;
+        if let Some(cause) =
+            chain(error).find(|cause| may_hide_outcome(*cause) || (attempt_no > 1 && is_access_denied(*cause)))
+        {
+            let cause = message_of(cause);
+            tracing::warn!(
+                declared = self.type_path,
+                cause,
+                "an error is not final, because the work may have been done"
+            );
+            return None;
+        }
+
+        let without_parameters = self.type_path.split('<').next()?;
+        let short_name = without_parameters.rsplit("::").next()?;
+        Some(StoredResult::failure(short_name, &message_of(declared), &code))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{self, ErrorKind};
+
+    use super::*;
+    use crate::idempotent::BoxError;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("declined")]
+    struct CardError(#[source] BoxError);
+
+    fn declared(cause: impl Into<BoxError>) -> Option<StoredResult> {
+        let wrapped = io::Error::other(CardError(cause.into()));
+        Declaration::new(|_: &CardError| Some("no_funds".to_owned())).failure_of(&wrapped, 2)
+    }
+
+    #[test]
+    fn a_declared_error_keeps_its_type_message_and_code() {
+        for cause in ["HTTP status client error (402 Payment Required) for url (http://a/)", "permanent error (550)"] {
+            let failure = StoredFailure::from(declared(cause).unwrap());
+            assert_eq!([failure.error_type, failure.message, failure.code], ["CardError", "declined", "no_funds"]);
+        }
+    }
+
+    #[test]
+    fn a_declaration_never_covers_a_lost_response() {
+        let causes: [BoxError; 9] = [
+            io::Error::from(ErrorKind::TimedOut).into(),
+            io::Error::from(ErrorKind::ConnectionReset).into(),
+            "HTTP status server error (502 Bad Gateway) for url (http://a/)".into(),
+            "http status: 429".into(),
+            "http status: 401".into(),
+            "operation timed out".into(),
+            tonic::Status::cancelled("").into(),
+            Error::AttemptEnded.into(),
+            RunError::Failed(Box::default()).into(),
+        ];
+        for cause in causes {
+            let text = cause.to_string();
+            assert_eq!(declared(cause), None, "{text}");
+        }
+    }
+}
