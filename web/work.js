@@ -351,9 +351,41 @@ function recordActions(records, selection, isFiltered) {
 /** States in which the attempt may or may not have done its work. */
 const UNKNOWN = ["needs-reconcile", "abandoned", "skipped"];
 
+/** The field of a reconcile request for what the user has entered. */
+function decisionField(decision, { body, type, code }, isStep) {
+  if (decision === "release") return true;
+
+  if (decision === "fail") {
+    const headers = [
+      { name: "Error-Type", value: type },
+      { name: "Error-Code", value: code },
+    ];
+    return { status: 1, body, headers: headers.filter((header) => header.value) };
+  }
+
+  // A handler branches on the value of its step, so `false` must not reach it as text.
+  const headers = isStep && isJson(body) ? [{ name: "Content-Type", value: "application/json" }] : [];
+  return { body, headers };
+}
+
+function isJson(text) {
+  try {
+    JSON.parse(text);
+    return true;
+  } catch {
+    return false;
+  }
+}
+
+function decisionFlags({ body, type, code }) {
+  const flags = { "--body": body, "--error-type": type, "--error-code": code };
+  return Object.entries(flags).flatMap(([flag, value]) => (value ? [flag, value] : []));
+}
+
 /** The buttons that decide an unknown outcome. Only a record's details offer to delete it. */
 export function decisions(record, mayForget) {
   const { scope, key, attempt } = record;
+  const isStep = scope.startsWith("job-steps/");
   const flags = [...(scope ? ["--scope", scope] : []), "--token", attempt];
   /** Another user may have decided since the dialog was opened. */
   const precondition = async () => {
@@ -368,8 +400,8 @@ export function decisions(record, mayForget) {
       confirmLabel: text,
       precondition,
       call: "idempotency:reconcile",
-      message: ({ body }) => ({ scope, key, attempt, [decision]: decision === "complete" ? { body } : true }),
-      shell: ({ body }) => command("once reconcile", [...flags, ...(body ? ["--body", body] : [])], [key, decision]),
+      message: (input) => ({ scope, key, attempt, [decision]: decisionField(decision, input, isStep) }),
+      shell: (input) => command("once reconcile", [...flags, ...decisionFlags(input)], [key, decision]),
       ...more,
     });
   return h(
@@ -384,6 +416,15 @@ export function decisions(record, mayForget) {
           reconcile("It was not done", "release", {
             description: "The next caller does the work. If it was done after all, it happens twice.",
           }),
+          isStep &&
+            reconcile("It has failed", "fail", {
+              description: "The job's handler gets this failure, as for a declined card. The work is not repeated.",
+              fields: {
+                body: { label: "Message", required: false },
+                type: { label: "Error type", required: false },
+                code: { label: "Error code", required: false },
+              },
+            }),
         ]
       : null,
     mayForget &&

@@ -1,5 +1,6 @@
 """Every button of the page, and the command that its dialog shows: both must have the same effect."""
 
+import json
 import urllib.parse
 
 import pytest
@@ -223,6 +224,31 @@ def work_was_done(shop, name):
 def work_was_not_done(shop, name):
     yield undecided(shop, name)
     assert record(shop, name)["state"] == "released"
+
+
+def decided_step(shop, name):
+    """Yields the page of a step with an unknown outcome, and returns its state, body and headers."""
+    shop.call("queues:enqueue", queue=name, jobs=[{"payload": "lamp"}])
+    job = shop.call("queues:receive", queues=[name], visibility_ms=HOUR)["jobs"][0]
+    step = traffic.begin_step(shop, job, "charge")
+    shop.call("idempotency:fail", **step, unknown=True)
+    yield details_url("work", "once", json.dumps([step["scope"], step["key"]]))
+
+    found = shop.call("idempotency:get", scope=step["scope"], key=step["key"])["record"]
+    headers = {header["name"]: header["value"] for header in found["result"]["headers"]}
+    return found["state"], found["result"]["body"], headers
+
+
+@action("It was done", body="false")
+def step_gets_its_value_as_json(shop, name):
+    stored = yield from decided_step(shop, name)
+    assert stored == ("completed", "false", {"Content-Type": "application/json"})
+
+
+@action("It has failed", body="no funds", type="CardError", code="declined")
+def step_has_failed(shop, name):
+    stored = yield from decided_step(shop, name)
+    assert stored == ("failed", "no funds", {"Error-Type": "CardError", "Error-Code": "declined"})
 
 
 @action("Forget it", reason="wrong address")
