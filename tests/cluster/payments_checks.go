@@ -257,9 +257,7 @@ func misbooked(id int, it *payment) bool {
 
 // inLostPeriod selects the payments that were open in the period that the restore has lost.
 func (p *paymentsRun) inLostPeriod(_ int, it *payment) bool {
-	// A mail can follow long after the customer's result.
-	isMailedLater := len(it.mails) > 0 && it.mails[0] >= p.lostPeriod.from
-	return it.began <= p.lostPeriod.to && (it.ended >= p.lostPeriod.from || isMailedLater)
+	return it.began <= p.lostPeriod.to && it.ended >= p.lostPeriod.from
 }
 
 // defect describes what must not have happened to a payment, or returns "".
@@ -267,6 +265,9 @@ func (p *paymentsRun) defect(id int, it *payment) string {
 	// The restore only excuses what happened after the backup's end.
 	isForgotten := func(at time.Duration) bool { return p.inLostPeriod(id, it) && at >= p.lostPeriod.from }
 	isExcused := func(times []time.Duration) bool { return len(times) == 2 && isForgotten(times[0]) }
+	// A mail can follow long after the customer's result.
+	isMailExcused := len(it.mails) == 2 && it.began <= p.lostPeriod.to && it.mails[0] >= p.lostPeriod.from
+
 	switch {
 	case chargedTwice(id, it) && (promised(id, it) || !isExcused(it.charges)):
 		return "is charged twice"
@@ -279,7 +280,7 @@ func (p *paymentsRun) defect(id int, it *payment) string {
 		return "is booked wrongly"
 	case it.jobLoss != "" && !isForgotten(it.accepted):
 		return "has lost its job"
-	case mailedTwice(id, it) && !isExcused(it.mails):
+	case mailedTwice(id, it) && !isMailExcused:
 		return "is mailed twice"
 	// Such a checkout does not run again, so nothing replaces a mail job that was lost with it.
 	case mailIsLost(id, it) && !(p.inLostPeriod(id, it) && slices.Contains(it.outcomes, finished)):
