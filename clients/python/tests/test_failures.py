@@ -87,6 +87,21 @@ def test_a_doubt_counts_wherever_it_is_wrapped(
     assert "because TimeoutError is a timeout" in caplog.text
 
 
+@pytest.mark.parametrize("code", [401, 403, "UNAUTHENTICATED", "PERMISSION_DENIED", 402])
+def test_a_denial_says_nothing_about_an_earlier_attempt(
+    client: tenure.Client, name: str, code: object
+) -> None:
+    def fails(key: str, error: BaseException) -> bool:
+        with pytest.raises(Exception) as raised:
+            client.once(key, lambda _: throw(error), fails_with=nearly_anything, on_unknown="retry")
+        return raised.type is tenure.FailedError
+
+    assert fails(f"{name}-first", with_fields(code=code))
+
+    assert not fails(name, TimeoutError())
+    assert fails(name, with_fields(code=code)) == (code == 402)
+
+
 def test_an_async_predicate_matches_nothing(client: tenure.Client, name: str) -> None:
     async def is_decline(error: Exception) -> bool:
         return False

@@ -77,6 +77,8 @@ _DOUBTFUL_CODES = (
     "UNAVAILABLE",
     "UNKNOWN",
 )
+# A provider denies access before it looks up the effect key. HTTP statuses, and gRPC's codes.
+_DENIALS = {401, 403, "UNAUTHENTICATED", "PERMISSION_DENIED"}
 
 
 def declaration(fails_with: FailsWith) -> Predicate:
@@ -126,7 +128,9 @@ def accepts(predicate: Predicate, error: BaseException) -> bool:
         return False
 
 
-def find_doubt(error: BaseException, began: float, outer: Optional[BaseException]) -> Optional[str]:
+def find_doubt(
+    error: BaseException, began: float, outer: Optional[BaseException], is_repeat: bool
+) -> Optional[str]:
     """Returns why an error cannot prove the outcome of its work, if there is a reason. `began` and
     `outer` are as in `releases_key`."""
     pending = [error]
@@ -136,6 +140,8 @@ def find_doubt(error: BaseException, began: float, outer: Optional[BaseException
             one = pending.pop()
             if doubt := _doubt_about_class(type(one)) or _doubt_about_fields(one):
                 return f"{type(one).__name__} is {doubt}"
+            if is_repeat and _DENIALS.intersection([*http_statuses(one), _code_of(one)]):
+                return f"{type(one).__name__} denies access, and an earlier attempt may have had it"
             if ended_other_work(one, began):
                 return f"{type(one).__name__} comes from the work of a nested call"
 

@@ -481,7 +481,7 @@ def _run_work(work: Work, attempt: Attempt) -> Steps[Union[Once, FailedError]]:
         result = yield from _call_in_scope(work, attempt)
         stored = work.encode(has_run(result))
     except BaseException as error:
-        doubt = find_doubt(error, began, outer)
+        doubt = find_doubt(error, began, outer, is_repeat=attempt.number > 1)
         is_declared = work.declares(error)
         if is_declared and not doubt:
             return (yield from _store_failure(work, attempt, error))
