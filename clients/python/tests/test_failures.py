@@ -7,6 +7,7 @@ import json
 import smtplib
 import urllib.request
 from typing import Any, Callable
+from unittest.mock import Mock
 
 import flask
 import httpx
@@ -127,6 +128,25 @@ def test_a_reply_that_refuses_the_whole_mail_is_retryable(
         with serving(mail_server(stage, reply)) as port:
             expected = stage == "QUIT" or reply in unclear
             assert is_unknown(client, f"{name}/a{reply}", send) == expected, reply
+
+
+@pytest.mark.parametrize("stage, reply", [("EHLO", ""), ("EHLO", "reset"), ("DATA QUIT", "421")])
+def test_a_mail_server_that_shuts_down_has_sent_nothing(stage: str, reply: str) -> None:
+    with serving(mail_server(stage, reply)) as port, pytest.raises(tenure.RetryableError):
+        with tenure.retryable_if_refused(), smtplib.SMTP("127.0.0.1", port, "shop") as smtp:
+            if reply == "reset":
+                smtp.file = Mock(readline=Mock(side_effect=ConnectionResetError))
+            smtp.sendmail("shop@example.org", "ada@example.org", "Hello")
+
+
+def test_a_failed_quit_does_not_inherit_an_older_refusal() -> None:
+    with serving(mail_server("QUIT", "421")) as port:
+        with pytest.raises(smtplib.SMTPResponseException), tenure.retryable_if_refused():
+            try:
+                raise ConnectionRefusedError
+            except OSError:
+                with smtplib.SMTP("127.0.0.1", port, "shop") as smtp:
+                    smtp.sendmail("shop@example.org", "ada@example.org", "Hello")
 
 
 def test_only_an_operator_can_fail_a_request(

@@ -30,6 +30,8 @@ _CONNECT_ERRORS = re.compile(
     r"\w+\.ConnectTimeout(Error)?|(httpx|httpcore)\.ConnectError"
     r"|aiohttp\.(ClientConnectorError|ConnectionTimeoutError)"
 )
+# The functions of smtplib that run before any mail is sent.
+_SMTP_HANDSHAKE = ("connect", "ehlo", "helo", "starttls", "login")
 # The attribute that records when an error last ended the work of a key.
 _ENDED_WORK_AT = "_tenure_ended_work_at"
 # The attribute for the error that was being handled when `retryable_if_refused` began.
@@ -43,8 +45,9 @@ def retryable_if_refused() -> _RefusalBlock:
             send_mail(address)
 
     A refusal is a connection that was never made, HTTP status 429, or a reply that refuses the
-    whole mail of `smtplib`. Other errors pass unchanged. Wrap only the call that has the effect,
-    and only if the work has had no effect before it. The block may `await`.
+    whole mail of `smtplib`. So is any error of its handshake or login. Other errors pass unchanged.
+    Wrap only the call that has the effect, and only if the work has had no effect before it. The
+    block may `await`.
 
     Never retry the block inside the work: a refusal says nothing about an earlier try.
     """
@@ -133,6 +136,9 @@ def _shows_nothing_done(
             if earlier is not None and earlier is not outer:
                 pending.append((earlier, False))  # It may come from a try that was sent.
             continue
+        if (hidden := _hidden_by_quit(one)) is not None:
+            pending.append((hidden, False))
+            continue
         # A failed call to Tenure says nothing about the effect.
         if isinstance(one, TenureError):
             return False
@@ -152,7 +158,8 @@ def _shows_nothing_done(
             # The context may be an earlier try, which was sent. But a cancellation is only how
             # asyncio implements the connect timeout.
             is_timer = is_connecting and isinstance(context, asyncio.CancelledError)
-            related.setdefault(id(context), (context, is_timer))
+            is_covered = is_timer or (is_connecting and _was_caught_in(context, "smtplib"))
+            related.setdefault(id(context), (context, is_covered))
         related.pop(id(outer), None)
         pending += related.values()
     return False
@@ -173,6 +180,8 @@ def class_names(kind: type) -> List[str]:
 
 
 def _is_connect_error(error: BaseException) -> bool:
+    if any(_was_raised_in(error, "smtplib", function) for function in _SMTP_HANDSHAKE):
+        return True
     return any(_CONNECT_ERRORS.fullmatch(name) for name in class_names(type(error)))
 
 
@@ -203,7 +212,21 @@ def _refuses_mail(error: Any) -> bool:
         smtp.SMTPSenderRefused,
         smtp.SMTPDataError,
     )
-    return isinstance(error, kinds) or _was_raised_in(error, "smtplib", "starttls")
+    return isinstance(error, kinds)
+
+
+def _hidden_by_quit(error: BaseException) -> Optional[BaseException]:
+    """The error of a `with SMTP()` block, if a failed QUIT has replaced it. The context alone could
+    also be an older error, which was being handled while the block sent its mail."""
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        if (frame.f_globals.get("__name__"), frame.f_code.co_name) == ("smtplib", "__exit__"):
+            return next(iter(errors_among(frame.f_locals.values())), None)
+    return None
+
+
+def _was_caught_in(error: BaseException, module: str) -> bool:
+    outermost = error.__traceback__
+    return outermost is not None and outermost.tb_frame.f_globals.get("__name__") == module
 
 
 def _was_raised_in(error: BaseException, module: str, function: str) -> bool:
