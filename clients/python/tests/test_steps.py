@@ -167,9 +167,6 @@ def test_a_snooze_has_its_delay_and_is_no_failure(client: tenure.Client, name: s
     on_error.assert_not_called()
     with pytest.raises(tenure.InFlightError):
         job.result()
-    for delay in (math.inf, math.nan):
-        with pytest.raises(tenure.InvalidError):
-            tenure.Snooze(delay)
 
 
 @both_workers
@@ -232,3 +229,11 @@ def test_units_are_taken_and_given_back_once(client: tenure.Client, name: str) -
 def test_an_enqueued_job_prints_as_its_id(client: tenure.Client, name: str) -> None:
     job = client.enqueue(name, "")
     assert f"{job}" == job.id
+
+
+@pytest.mark.parametrize("kind", [tenure.RetryableError, tenure.Snooze])
+def test_an_invalid_delay_is_ignored(kind: Any, caplog: pytest.LogCaptureFixture) -> None:
+    for delay in (1.8e9, math.inf, math.nan, "tomorrow", object()):
+        assert kind(delay=delay).delay is None
+        assert f"`{delay}` is ignored" in caplog.text
+    assert kind(delay="1").delay == 1

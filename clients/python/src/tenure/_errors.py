@@ -11,6 +11,7 @@ A change ends in one of four ways:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from typing import Any, Mapping, Optional
 
@@ -38,18 +39,17 @@ class RetryableError(TenureError):
     done. The work then runs again next time. Its causes are ignored, even a timeout.
 
     In a job, inside or outside a step, it uses an attempt. The next one follows after `delay`
-    seconds, which can be up to 366 days, or else after the queue's backoff."""
+    seconds, which can be up to 366 days, or else after the queue's backoff. An invalid delay is
+    logged and ignored."""
 
     delay: Optional[float] = None
 
     def __init__(self, *args: object, delay: Optional[float] = None) -> None:
         super().__init__(*args)
+        seconds = _read_delay(delay)
         # A negative delay can be computed from a time that has passed.
-        if delay is None or float(delay) < 0:
-            return
-        self.delay = float(delay)
-        if not self.delay <= 366 * 86400:
-            raise InvalidError(f"delay is {delay} s: it must be at most 366 days")
+        if seconds is not None and seconds >= 0:
+            self.delay = seconds
 
 
 class Snooze(RetryableError):
@@ -59,7 +59,21 @@ class Snooze(RetryableError):
     In the work of a step or of `once`, it also reports that this work has done nothing."""
 
     def __init__(self, delay: Optional[float] = None) -> None:
-        super().__init__(delay, delay=None if delay is None else max(float(delay), 0))
+        seconds = _read_delay(delay)
+        super().__init__(delay, delay=None if seconds is None else max(seconds, 0))
+
+
+def _read_delay(delay: Optional[float]) -> Optional[float]:
+    """Never raises, because that error would leave the outcome of the work unknown."""
+    if delay is None:
+        return None
+
+    with contextlib.suppress(Exception):
+        if float(delay) <= 366 * 86400:
+            return float(delay)
+
+    log.warning("the delay `%s` is ignored: use seconds, up to 366 days", message_of(delay))
+    return None
 
 
 class Reject(Exception):
