@@ -6,11 +6,13 @@ import asyncio
 import contextlib
 import dataclasses
 import http
+import logging
 import re
 import shlex
 import subprocess
 import sys
 import threading
+from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Callable, List, Optional
 from unittest.mock import Mock
@@ -345,11 +347,37 @@ def test_an_unused_placeholder_does_no_harm(
         outcome(client, name, lambda job: job.step("charge", lambda step: object()), is_async)
 
 
+def test_logging_a_placeholder_does_no_harm(
+    client: tenure.Client,
+    name: str,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # Unlike real handlers, those of pytest raise if a record cannot be formatted.
+    monkeypatch.setattr(type(caplog.handler), "handleError", logging.Handler.handleError)
+
+    def handle(job: tenure.Job) -> None:
+        charge = job.step("charge", lambda step: object())
+        for message in ("charged %s", "charged %d", "charged %(id)s"):
+            logging.getLogger(name).warning(message, charge)
+
+    outcome(client, name, handle)
+    assert "charged <the value of the step `charge`" in caplog.text
+
+
+def test_tuples_and_ordered_dicts_are_stored(client: tenure.Client, name: str) -> None:
+    def handle(job: tenure.Job) -> str:
+        return repr(job.step("a", lambda step: (1, OrderedDict(b=(2,), a=3))))
+
+    assert outcome(client, name, handle) == "[1, {'b': [2], 'a': 3}]"
+
+
 def test_only_values_that_keep_their_types_are_stored(client: tenure.Client, name: str) -> None:
     cycle: List[object] = []
     cycle.append(cycle)
     stored = ["", b"", None, False, {"a": [1.0]}]
-    others = [(1,), {1: 2}, [http.HTTPStatus.OK], type("Charge", (dict,), {})(), cycle, "a" * 2**19]
+    subclasses = [type("Charge", (base,), {})() for base in (dict, tuple)]
+    others = [*subclasses, {1: 2}, (http.HTTPStatus.OK,), cycle, "a" * 2**19]
     seen = []
 
     def handle(job: tenure.Job) -> None:
@@ -366,11 +394,11 @@ def test_only_values_that_keep_their_types_are_stored(client: tenure.Client, nam
 def test_using_a_placeholder_makes_the_job_dead(client: tenure.Client, name: str, use: str) -> None:
     def handle(job: tenure.Job) -> None:
         with contextlib.suppress(Exception):
-            eval(use, {"it": job.step("charge", lambda step: (1, 2))})
+            eval(use, {"it": job.step("charge", lambda step: {1, 2})})
 
     job = death(client, name, handle, attempts=5)
     assert job["attempt"] == 1
-    assert "cannot hold the type tuple" in job["error"]
+    assert "cannot hold the type set: make the step return plain data" in job["error"]
 
 
 def test_the_hint_supplies_a_value_that_settle_left_out(client: tenure.Client, name: str) -> None:

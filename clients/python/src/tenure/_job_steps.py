@@ -17,6 +17,7 @@ import inspect
 import logging
 import shlex
 import time
+import traceback
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -196,7 +197,8 @@ class JobSteps:
     def _miss_value(self, step: StepWork) -> NoReturn:
         reason = f", because {step.unstorable}" if step.unstorable else ""
         detail = (
-            f"the step `{step.name}` is done, but its value was not stored{reason}: supply it with "
+            f"the step `{step.name}` is done, but its value was not stored{reason}: "
+            "make the step return plain data; then supply the value with "
             f"`tenure once reconcile {shlex.quote(step.key)} complete --body VALUE`, "
             f"and continue with `tenure job retry {self._job.id}`"
         )
@@ -358,29 +360,49 @@ class StepWork(Work):
 class Placeholder:
     """What a step returns instead of a value that is not stored. Using it ends the attempt."""
 
+    _on_use: Callable[[], NoReturn]
+
     def __init__(self, step: str, on_use: Callable[[], NoReturn]) -> None:
         vars(self).update(_step=step, _on_use=on_use)
 
     def __repr__(self) -> str:
         return f"<the value of the step `{self._step}`, which is not stored>"
 
+    def __str__(self) -> str:
+        return repr(self) if _is_logging() else self._use()
+
+    def __format__(self, spec: str) -> str:
+        return str(self)
+
     def __getattr__(self, name: str) -> Any:
         # Debuggers and error trackers probe objects for hooks such as `__sentry_repr__`.
         if name.startswith("_") and name.endswith("_"):
             raise AttributeError(name)
-        self._on_use()
+        self._use()
 
     def __deepcopy__(self, memo: object) -> Placeholder:
         return self
 
-    def _use(self, *args: object, **options: object) -> Any:
+    def _use(self, *args: object, **options: object) -> NoReturn:
+        if _is_logging():
+            # As for `%d`. The logging module reports this error, and continues.
+            raise TypeError(f"{self!r} can only be logged as text")
         self._on_use()
+
+
+def _is_logging() -> bool:
+    """Whether a log record is being formatted. The log level must not decide if a job is dead."""
+    return any(
+        frame.f_globals.get("__name__") in ("logging", "logging.handlers")
+        and frame.f_code.co_name in ("getMessage", "format", "emit")
+        for frame, _ in traceback.walk_stack(inspect.currentframe())
+    )
 
 
 # Python looks up operators on the class, without asking `__getattr__`.
 _BINARY_OPERATORS = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
 _OTHER_OPERATORS = (
-    "bool str bytes format int float complex index round trunc floor ceil neg pos abs invert hash "
+    "bool bytes int float complex index round trunc floor ceil neg pos abs invert hash "
     "eq ne lt le gt ge len iter next reversed contains getitem setitem delitem setattr delattr "
     "call enter exit aenter aexit aiter anext fspath reduce_ex"
 )

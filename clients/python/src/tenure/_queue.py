@@ -250,8 +250,9 @@ class Job:
 
         name: 1 to 128 bytes, without a comma, and used once in an attempt. A job can have 100
         steps.
-        work: gets an `Attempt`, and returns up to 256 KiB: bytes, or plain JSON types. For anything
-        else, even a tuple, every attempt gets a placeholder, and using that makes the job dead.
+        work: gets an `Attempt`, and returns up to 256 KiB: bytes, or plain JSON types. A plain
+        tuple comes back as a list, and an `OrderedDict` as a dict. For anything else, every attempt
+        gets a placeholder, and using that makes the job dead.
         fails_with: the errors that prove a failure, as in `once`. `Reject` always counts. Every
         attempt then gets `FailedError`. If the handler does not catch it, the job is dead.
         on_unknown: what the next attempt does after a crash, or an error other than these,

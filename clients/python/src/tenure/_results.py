@@ -10,6 +10,7 @@ import base64
 import contextlib
 import hashlib
 import json
+from collections import OrderedDict
 from typing import Any, Dict, List, Optional, Tuple
 
 from ._core import Json, payload, read_payload
@@ -35,7 +36,8 @@ def encode(value: object) -> Tuple[Json, Optional[str]]:
 
 
 def encode_exactly(value: object) -> Tuple[Json, Optional[str]]:
-    """Like `encode`, but only for a value that comes back with the same types."""
+    """Like `encode`, but only for a value that comes back with the same types. A plain tuple and
+    an `OrderedDict` also pass, because a list and a dict are read in the same way."""
     try:
         if type(value) is not bytes:
             _check_types(value)
@@ -49,11 +51,11 @@ def encode_exactly(value: object) -> Tuple[Json, Optional[str]]:
 
 
 def _check_types(value: object) -> None:
-    if type(value) is dict:
+    if type(value) is dict or type(value) is OrderedDict:
         if any(type(key) is not str for key in value):
             raise TypeError("JSON cannot hold a dict whose keys are not text")
         _check_types(list(value.values()))
-    elif type(value) is list:
+    elif type(value) is list or type(value) is tuple:
         for item in value:
             _check_types(item)
     elif value is not None and type(value) not in (str, int, float, bool):
