@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import dataclasses
 import http
 import logging
@@ -208,6 +209,36 @@ def test_an_ended_handler_can_only_read_and_release(
     client.close()  # This waits for calls in the background.
     calls = network.calls("pools", "reserv", "kv", "txn", "idem", "sessions", "locks")
     assert calls == ["reservations:cancel", "txn:run", "pools:get"]
+
+
+def test_an_ended_attempt_does_not_affect_other_jobs(client: tenure.Client, name: str) -> None:
+    # A shared task keeps the context of the code that started it.
+    contexts = {}
+    jobs = []
+
+    def snooze(step: tenure.Attempt) -> None:
+        contexts["work"] = contextvars.copy_context()
+        raise tenure.Snooze(0)
+
+    def handle_other(job: tenure.Job) -> None:
+        contexts["work"].run(client.put, name, "before the report")
+        contexts["handler"].run(lambda: job.step("a", lambda step: client.put(name, "in a step")))
+
+    def handle(job: tenure.Job) -> None:
+        jobs.append(job)
+        if job is jobs[0]:
+            contexts["handler"] = contextvars.copy_context()
+            with contextlib.suppress(tenure.AttemptEnded):
+                job.step("a", snooze)
+            contextvars.Context().run(outcome, client, f"{name}-other", handle_other)
+            return
+
+        contexts["handler"].run(client.put, f"{name}-later", "after the report")
+        with pytest.raises(tenure.AttemptEnded):
+            contexts["work"].run(lambda: jobs[0].step("b", print))
+
+    outcome(client, name, handle)
+    assert until(lambda: client.get(name)).text == "in a step"
 
 
 @both_workers

@@ -102,11 +102,13 @@ class JobSteps:
         self._unstarted.pop(step, None)
         try:
             self._admit(step)
-            outcome = yield from run_once(self._job._core, step, until=0)
+            # The caller may be a shared task, with the context of another job.
+            with self._calling_scope().current():
+                outcome = yield from run_once(self._job._core, step, until=0)
         except BaseException as error:
             step.end_attempt(error)
             if issubclass(type(error), Exception):
-                step.scope.check()
+                step.scope.check_step()
             raise
         finally:
             self._running.pop(step, None)
@@ -126,7 +128,7 @@ class JobSteps:
 
     def _admit(self, step: StepWork) -> None:
         job = self._job
-        self._calling_scope().check()
+        self._calling_scope().check_step()
         # The server checks the lease, which may have survived an outage.
         if job._has_timed_out() or job._cancel_requested:
             job.check()

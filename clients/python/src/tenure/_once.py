@@ -523,7 +523,7 @@ def _call_in_scope(work: Work, attempt: Attempt) -> Steps[object]:
         work.scope.check()
         raise
     finally:
-        work.scope.has_returned = True
+        work.scope.is_over = True
 
 
 def _store_failure(work: Work, attempt: Attempt, error: BaseException) -> Steps[FailedError]:

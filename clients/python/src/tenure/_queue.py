@@ -594,6 +594,7 @@ class WorkerBase(HasCore):
             else:
                 yield from self._report(job, _NACK, _nack(error, job))
         finally:
+            job._scope.work.is_over = True
             if not is_done:
                 job._lease.end("this worker is done with it")
         return is_done

@@ -5,6 +5,9 @@ a thread that the handler starts by itself usually does not.
 
 The handler and the work of each step or `once` are nested scopes. A step's error ends the scopes
 that enclose it, and the client then refuses their changes. Work beside that step can still finish.
+
+A task can outlive the scope that started it, and serve other jobs. So changes are refused only
+until the work has returned, or the handler's attempt is reported. New steps stay refused.
 """
 
 from __future__ import annotations
@@ -52,7 +55,8 @@ class WorkScope:
 
     def __init__(self, parent: Optional[WorkScope] = None) -> None:
         self._parent = parent
-        self.has_returned = False
+        self.is_over = False
+        """The work has returned, or the handler's attempt is reported."""
         self.error: Optional[Exception] = None
         """The error of a step that has ended this scope."""
 
@@ -73,11 +77,16 @@ class WorkScope:
 
     def check(self) -> None:
         """Raises `AttemptEnded` if code in this scope may no longer change anything."""
+        if not self.is_over:
+            self.check_step()
+
+    def check_step(self) -> None:
+        """Raises `AttemptEnded` if code in this scope may no longer run a step."""
         for scope in self.enclosing():
             if scope.error is not None:
                 raise AttemptEnded(describe(scope.error)) from scope.error
             # A task that outlives its work belongs to the scope around it.
-            if not scope.has_returned:
+            if not scope.is_over:
                 return
 
 
