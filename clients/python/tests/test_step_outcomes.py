@@ -122,10 +122,59 @@ def test_the_hint_runs_a_failed_step_again(client: tenure.Client, name: str) -> 
     job = death(client, name, handle, attempts=5)
     assert job["attempt"] == 1
     assert "has failed: CardError: é" in job["error"]
+    assert "under a new effect key" in job["error"]
 
     follow_hint(job)
     with working(name, handle, False):
         assert client.job_result(job["id"], wait=SOON) == "paid"
+
+
+def test_the_hint_does_not_repeat_a_compensated_step(client: tenure.Client, name: str) -> None:
+    def handle(job: tenure.Job) -> None:
+        try:
+            job.step("charge", raises(tenure.Reject()))
+        finally:
+            job.step("restock", lambda step: None)
+
+    error = death(client, name, handle)["error"]
+    assert "enqueue a new job" in error
+    assert "once delete" not in error
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_an_uncaught_failure_of_once_is_final_unless_nested(
+    client: tenure.Client, name: str, is_nested: bool
+) -> None:
+    def charge(caller: object) -> None:
+        client.once(name, raises(CardError()), fails_with=CardError)
+
+    def nest(job: tenure.Job) -> None:
+        client.once(f"{name}-outer", charge, on_unknown="retry")
+
+    job = death(client, name, nest if is_nested else charge, attempts=2)
+    assert job["attempt"] == (2 if is_nested else 1)
+    assert "job retry" not in job["error"]
+
+
+@pytest.mark.parametrize("ending", ["paid", TimeoutError, tenure.Snooze])
+def test_returning_while_a_step_runs_makes_the_job_dead(
+    client: tenure.Client, name: str, ending: object
+) -> None:
+    def handle(job: tenure.Job) -> None:
+        began = threading.Event()
+
+        def charge(step: tenure.Attempt) -> object:
+            began.set()
+            until(lambda: job._steps.errors)
+            return Mock(side_effect=[ending])()
+
+        ThreadPoolExecutor().submit(lambda: job.step("charge", charge))
+        began.wait(SOON)
+
+    job = first_failure(client, name, handle)
+    assert job["state"] == "dead"
+    assert "`charge` was running, and may have acted on a guess" in job["error"]
+    assert (states(job).get("charge") == "completed") == (ending == "paid")
 
 
 @pytest.mark.parametrize("call", ["step", "once"])

@@ -12,6 +12,7 @@ this, each for the handlers that get past the previous one:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import inspect
 import logging
@@ -32,7 +33,7 @@ from typing import (
     cast,
 )
 
-from ._causes import readable, with_causes
+from ._causes import ended_other_work, readable, with_causes
 from ._core import Json, named
 from ._errors import (
     AttemptEnded,
@@ -46,6 +47,7 @@ from ._errors import (
     UnavailableError,
     UnknownError,
     describe,
+    message_of,
     refused,
 )
 from ._failures import is_catch_all
@@ -77,10 +79,14 @@ class JobSteps:
         self._job = job
         self.errors: List[Exception] = []
         """The errors that have ended the attempt, oldest first."""
+        self.early_return: Optional[Exception] = None
+        """Set if the handler has returned while a step was running. The job is then dead."""
         self._unstarted: Dict[StepWork, Coroutine[Any, Any, Any]] = {}
         self._used: Set[str] = set()
         self._running: Dict[StepWork, Optional[asyncio.Task[Any]]] = {}
         self._failures: List[FailedError] = []
+        self._acted_on: Set[FailedError] = set()
+        """The failures after which the handler has called another step."""
         self._missing_values: List[Exception] = []
         self._interruptions: List[Exception] = []
         self._is_closed = False
@@ -141,6 +147,7 @@ class JobSteps:
                     f"the step `{step.name}` is used twice: give each step its own name"
                 )
             self._used.add(step.name)
+            self._acted_on.update(self._failures)
             self._running[step] = asyncio.current_task() if job._is_async else None
 
     # Ending the attempt.
@@ -218,16 +225,18 @@ class JobSteps:
 
     def check_awaited(self) -> None:
         """Raises if the handler has returned without the outcome of a step."""
+        # `asyncio.gather` raises the first error without waiting for the other steps.
+        is_excused = self.errors or self._failures or self._job._scope.saw_cancellation
+        running = next(iter(self._running.copy()), None)
+        if running is not None and not is_excused:
+            self.early_return = InvalidError(
+                f"the handler returned while the step `{running.name}` was running, and may have "
+                "acted on a guess: wait for every step, and put timeouts inside its work"
+            )
+            self.end_attempt(self.early_return)
+
         for step in self._unstarted.copy():
             raise InvalidError(f"the step `{step.name}` has not run: await it")
-
-        # `asyncio.gather` raises the first failure without waiting for the other steps.
-        if self._failures:
-            return
-        for step in self._running.copy():
-            raise InvalidError(
-                f"the handler returned while the step `{step.name}` was running: wait for it"
-            )
 
     def wait(self) -> None:
         """Waits until the running steps are stored, or the worker gives up the job."""
@@ -255,6 +264,9 @@ class JobSteps:
         self, raised: Optional[Exception], only_waits: Callable[[Exception], object]
     ) -> Optional[Exception]:
         """Chooses between the errors of the steps and the one that the handler has `raised`."""
+        if self.early_return is not None:
+            return self.early_return
+
         # A failure outranks a wait, or it could repeat forever beside a step that snoozes.
         own = [error for error in self.errors if not _is_among(error, self._interruptions)]
         if own:
@@ -268,16 +280,42 @@ class JobSteps:
     def is_final(self, error: Exception) -> bool:
         """Whether no attempt can get past the error that this one reports."""
         if _is_among(error, self.errors):
-            return _is_among(error, self._missing_values)
+            return error is self.early_return or _is_among(error, self._missing_values)
         return isinstance(error, Reject) or self.uncaught_failure(error) is not None
 
     def uncaught_failure(self, error: Exception) -> Optional[FailedError]:
         """The stored failure that the error is, wraps or groups. Its context does not count: an
         outage inside `except FailedError` deserves another attempt."""
-        for one in with_causes(error, contexts=False):
-            if isinstance(one, FailedError) and one in self._failures:
-                return one
+        causes = list(with_causes(error, contexts=False))
+        failures = [one for one in causes if isinstance(one, FailedError)]
+        for failure in self._failures:
+            if failure in failures:
+                return failure
+
+        # The failure of a `once` counts too, unless it has left the work around it unknown.
+        with contextlib.suppress(Exception):  # A property may raise anything.
+            if failures and not any(ended_other_work(one, 0) for one in causes):
+                return failures[0]
         return None
+
+    def hint(self, error: Exception) -> str:
+        """A plain retry of the dead job would only meet the stored failure of its step again."""
+        failure = self.uncaught_failure(error)
+        if failure is None or failure not in self._failures:
+            return ""
+
+        # The text of a group or a wrapper may not mention the failure.
+        cause = "" if str(failure) in message_of(error) else f"; {str(failure)[:200]}"
+        if failure in self._acted_on:
+            return (
+                f"{cause}; later steps have acted on this failure, "
+                "so enqueue a new job instead of retrying this one"
+            )
+        return (
+            f"{cause}; to run the step again under a new effect key, use "
+            f"`tenure once delete {shlex.quote(failure.key)}`, "
+            f"and then `tenure job retry {self._job.id}`"
+        )
 
 
 def _is_being_cancelled(step: StepWork, task: Optional[asyncio.Task[Any]]) -> bool:

@@ -29,7 +29,6 @@ import logging
 import math
 import os
 import secrets
-import shlex
 import threading
 import traceback
 from typing import (
@@ -72,7 +71,6 @@ from ._errors import (
     UnknownError,
     describe,
     log_error,
-    message_of,
 )
 from ._failures import FailsWith
 from ._http import retire_connections
@@ -694,7 +692,10 @@ def _ack(job: Job) -> Tuple[str, Json]:
 
 
 def _put_back(job: Job) -> Tuple[str, Json]:
-    """The call that returns a job to the queue without counting the attempt."""
+    """The call that returns a job to the queue without counting the attempt. But if the handler
+    may have acted on a guess, not even a worker that stops lets the job run again."""
+    if job._steps.early_return is not None:
+        return _NACK, _nack(job._steps.early_return, job)
     return _RELEASE, {**_receipt(job), "stopping": True}
 
 
@@ -720,7 +721,7 @@ def _error_of(job: Job, call: Handler) -> Steps[Optional[Exception]]:
 
 def _nack(error: Exception, job: Job) -> Json:
     is_final = job._steps.is_final(error)
-    hint = _hint(error, job) if is_final else ""
+    hint = job._steps.hint(error) if is_final else ""
     reason = "cancelled" if job._cancel_requested else _describe(error, hint)
     nack = {**_receipt(job), "reason": reason, "dead": is_final}
 
@@ -735,20 +736,6 @@ def _nack(error: Exception, job: Job) -> Json:
     if isinstance(error, JobTimeoutError) and job._scope.is_abandoned and not job._steps.errors:
         nack["abandoned"] = True
     return nack
-
-
-def _hint(error: Exception, job: Job) -> str:
-    """A plain retry of the dead job would only meet its stored failure again."""
-    failure = job._steps.uncaught_failure(error)
-    if failure is None:
-        return ""
-
-    # The text of a group or a wrapper may not mention the failure.
-    cause = "" if str(failure) in message_of(error) else f"; {str(failure)[:200]}"
-    return (
-        f"{cause}; to run the step again, use `tenure once delete {shlex.quote(failure.key)}`, "
-        f"and then `tenure job retry {job.id}`"
-    )
 
 
 def _snooze(error: Exception, job: Job) -> Optional[Snooze]:
