@@ -16,7 +16,7 @@ import threading
 from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Callable, List, Optional
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import tenure
@@ -339,8 +339,10 @@ def test_nothing_is_undone_right_after_a_cancellation(
 
 @pytest.mark.parametrize("kind", [TimeoutError, tenure.Reject])
 def test_the_steps_that_gather_leaves_behind_are_stored(
-    client: tenure.Client, name: str, kind: Any
+    client: tenure.Client, name: str, kind: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("tenure._job_steps.HOLD_FAILURE_MAX", 0)
+
     async def handle(job: tenure.Job) -> None:
         left = asyncio.Event()
 
@@ -375,8 +377,9 @@ def test_a_failed_attempt_outranks_an_earlier_snooze(client: tenure.Client, name
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="needs TaskGroup")
 def test_a_task_group_reports_the_cause_of_its_cancellations(
-    client: tenure.Client, name: str
+    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("tenure._job_steps.HOLD_FAILURE_MAX", 0)
     errors = [tenure.Snooze(0), tenure.Reject("no funds")]
 
     async def handle(job: tenure.Job) -> None:
@@ -397,6 +400,43 @@ def test_a_task_group_reports_the_cause_of_its_cancellations(
     job = death(client, name, handle, is_async=True, attempts=5)
     assert job["attempt"] == 1
     assert "no funds" in job["error"]
+
+
+async def await_held_failures(job: tenure.Job, count: int) -> None:
+    running = job._steps._running
+    await asyncio.to_thread(until, lambda: sum(it.holds_failure for it in running.copy()) == count)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs TaskGroup")
+def test_a_failure_leaves_a_task_group_nothing_to_cancel(client: tenure.Client, name: str) -> None:
+    async def handle(job: tenure.Job) -> None:
+        async def book() -> None:
+            await job.step("quote", lambda step: await_held_failures(job, 2))
+            await job.step("book", lambda step: asyncio.sleep(0))
+
+        with pytest.raises(Exception, match="TaskGroup"):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(book())
+                for card in ("visa", "amex"):
+                    group.create_task(job.step(card, AsyncMock(side_effect=tenure.Reject)))
+        await job.step("restock", lambda step: asyncio.sleep(0))
+
+    outcome(client, name, handle, is_async=True)
+
+
+def test_a_cancellation_delivers_a_held_failure(client: tenure.Client, name: str) -> None:
+    async def handle(job: tenure.Job) -> None:
+        charge = asyncio.create_task(job.step("charge", AsyncMock(side_effect=tenure.Reject)))
+
+        async def cancel(step: tenure.Attempt) -> None:
+            await await_held_failures(job, 1)
+            charge.cancel()
+            await asyncio.wait([charge])
+
+        await job.step("cancel", cancel)
+        assert isinstance(charge.exception(), tenure.FailedError)
+
+    outcome(client, name, handle, is_async=True)
 
 
 def test_the_time_limit_ends_the_wait_for_other_steps(client: tenure.Client, name: str) -> None:

@@ -51,11 +51,12 @@ from ._errors import (
     refused,
 )
 from ._failures import is_catch_all
+from ._lease import now
 from ._once import Once, Work, run_once
 from ._results import NO_VALUE, encode_exactly, lacks_value
 from ._scope import WorkScope, current_work
 from ._settle import Done
-from ._steps import Steps
+from ._steps import Pause, Steps
 from ._threads import mutex
 
 if TYPE_CHECKING:
@@ -67,6 +68,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 # How often a worker checks on steps that have outlived their handler.
 POLL_PAUSE = 0.01
+# How long a stored failure waits for other steps. They may be waiting for its caller.
+HOLD_FAILURE_MAX = 30.0
 
 # Called between the work of a step and its report. `tenure.testing` sets it during a test.
 after_work: Optional[Callable[[StepWork], None]] = None
@@ -111,6 +114,8 @@ class JobSteps:
             # The caller may be a shared task, with the context of another job.
             with self._calling_scope().current():
                 outcome = yield from run_once(self._job._core, step, until=0)
+            if isinstance(outcome, FailedError):
+                yield from self._hold_failure(step)
         except BaseException as error:
             step.end_attempt(error)
             if issubclass(type(error), Exception):
@@ -125,6 +130,25 @@ class JobSteps:
         if outcome._missing is not None:
             return Placeholder(step.name, lambda: self._miss_value(step))
         return outcome.result
+
+    def _hold_failure(self, step: StepWork) -> Steps[None]:
+        """Waits for the other steps. A task group would cancel them when it gets the failure, and
+        so end every attempt before the handler could undo anything."""
+        job = self._job
+        if self._calling_scope() is not job._scope.work:
+            return
+
+        step.holds_failure = True
+        deadline = min(now() + HOLD_FAILURE_MAX, job._deadline)
+        try:
+            while not all(other.holds_failure for other in self._running.copy()):
+                if now() >= deadline or job._cancel_requested or job._lease.lost():
+                    return
+                yield Pause(POLL_PAUSE)
+        except asyncio.CancelledError:
+            # The outcome is known, so the program's own cancellation only ends the wait.
+            if job._scope.saw_cancellation:
+                raise
 
     def _calling_scope(self) -> WorkScope:
         """A thread that has lost the handler's context counts as the handler."""
@@ -356,6 +380,8 @@ class StepWork(Work):
         self.name = name
         self.unstorable: Optional[str] = None
         """Why the value could not be stored, if this attempt has tried."""
+        self.holds_failure = False
+        """Its failure is stored, and it only waits for other steps."""
 
     def declares(self, error: BaseException) -> bool:
         return issubclass(type(error), Reject) or super().declares(error)
