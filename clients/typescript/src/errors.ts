@@ -63,11 +63,22 @@ export class RetryableError extends TenureError {
   /** @internal */
   readonly delayMs: number | undefined;
 
-  /** `delay` is the pause before the job's next attempt. Default: the backoff of the queue. */
+  /** `delay` is the pause before the next attempt. If missing or invalid, the queue decides. */
   constructor(message: string, options?: ErrorOptions & { delay?: Duration | undefined }) {
     super("RETRYABLE", message, options);
-    const delay = options?.delay;
-    this.delayMs = delay === undefined ? undefined : Math.min(millis(delay, "delay"), DELAY_MAX_MS);
+    this.delayMs = delayMillis(options?.delay);
+  }
+}
+
+/** Never throws, because another error would turn "nothing was done" into an unknown outcome. */
+function delayMillis(delay: Duration | undefined): number | undefined {
+  if (delay === undefined) return undefined;
+
+  try {
+    return Math.min(millis(delay, "delay"), DELAY_MAX_MS);
+  } catch (error) {
+    log("an invalid delay is replaced by the default pause:", error);
+    return undefined;
   }
 }
 

@@ -45,6 +45,8 @@ const DOUBTFUL_MESSAGES =
   /^(fetch failed$|terminated$|invalid json response|(network|Response) timeout|Connection terminated|Query read timeout)/;
 /** CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, INTERNAL, UNAVAILABLE, DATA_LOSS. */
 const DOUBTFUL_GRPC_CODES = [1, 2, 4, 8, 13, 14, 15];
+/** PERMISSION_DENIED, UNAUTHENTICATED. */
+const DENIED_GRPC_CODES = [7, 16];
 /** Fields that may hold a wrapped error even as a plain object, or behind a getter. */
 const WRAPPING_FIELDS = ["cause", "errors", "error", "raw", "detail"];
 
@@ -63,7 +65,7 @@ export function declaredErrors(failsWith: FailsWith | undefined): (error: unknow
 }
 
 /** Why an error does not prove the outcome of the run that it has ended, if it does not. */
-export function doubtAbout(thrown: unknown, run: number): string | undefined {
+export function doubtAbout(thrown: unknown, run: number, isRepeat: boolean): string | undefined {
   return orElse("an error that cannot be examined", () => {
     const errors = new Set([thrown]);
     for (const error of errors) {
@@ -73,6 +75,7 @@ export function doubtAbout(thrown: unknown, run: number): string | undefined {
 
       const doubt = doubtAboutOne(error);
       if (doubt) return doubt;
+      if (isRepeat && isAccessDenied(error)) return "denied access, which says nothing about earlier attempts";
       for (const inner of wrappedBy(error)) errors.add(inner);
     }
     return undefined;
@@ -152,6 +155,14 @@ function doubtAboutOne(error: any): string | undefined {
   const status = statusOf(error) ?? 0;
   const isDoubtful = status === 408 || status === 429 || (status >= 500 && status < 600);
   return isDoubtful ? `the HTTP status ${status}` : undefined;
+}
+
+/** A provider checks access before it looks up the idempotency key. */
+function isAccessDenied(error: object): boolean {
+  if ("metadata" in error && DENIED_GRPC_CODES.includes(Reflect.get(error, "code"))) return true;
+
+  const status = statusOf(error);
+  return status === 401 || status === 403;
 }
 
 function wrappedBy(error: object): unknown[] {

@@ -173,7 +173,7 @@ async function runOrReplay<T>(
   } catch (thrown) {
     // After a nested step has ended the attempt, nothing that the work returns or throws counts.
     const error = WorkScope.current()?.endedBy ?? thrown;
-    const verdict = isAbortReason(error, signal) ? "unknown" : judge(target, error, run, isDeclared);
+    const verdict = isAbortReason(error, signal) ? "unknown" : judge(target, attempt, error, run, isDeclared);
     if (verdict === "failed") return storeFailure(target, attempt, error);
 
     const how =
@@ -202,6 +202,7 @@ function isAbortReason(error: unknown, signal: AbortSignal | undefined): boolean
 /** Decides what an error says about the work, and logs why it is not a failure. */
 function judge(
   { key, step }: Target,
+  attempt: Attempt,
   error: unknown,
   run: number,
   isDeclared: (error: unknown) => boolean,
@@ -209,7 +210,7 @@ function judge(
   if (showsNothingDone(error, run)) return "not-done";
 
   const matches = (step && isInstance(error, Reject)) || isDeclared(error);
-  const doubt = doubtAbout(error, run);
+  const doubt = doubtAbout(error, run, attempt.number > 1);
   if (matches && !doubt) return "failed";
 
   const subject = step ? `the step \`${step.name}\`` : `\`${key}\``;

@@ -277,7 +277,7 @@ export class Job {
     this.bytes = Buffer.from(job.payload ?? job.payload_bytes ?? "", job.payload === undefined ? "base64" : "utf8");
     this.trace = { traceparent: job.traceparent, tracestate: job.tracestate };
     this.#calls = calls;
-    this.steps = new Steps(calls, this, job.step_scope);
+    this.steps = new Steps(calls, this, job.step_scope, this.#stop.signal);
     this.#visibilityMs = Number(job.visibility_ms);
     this.scope = new HandlerScope(`job ${job.id}`);
     this.#lease = new Lease(`job ${job.id}`, this.#visibilityMs, sent, this.scope);
@@ -335,7 +335,7 @@ export class Job {
    *
    * Steps are found by name, so a deployment may add or reorder them. A name has 1 to 128 bytes,
    * without commas or control characters, and a job has at most 100. An attempt can use each name
-   * only once. Await every step: if the handler returns while one is running, the attempt fails.
+   * only once. Await every step: if the handler returns while one is running, the job is dead.
    *
    * A result that would not come back from JSON with its type, such as a `Response` or a `Date`, is
    * replaced by a placeholder. Reading from that ends the attempt, and makes the job a dead letter.
@@ -420,6 +420,7 @@ export class Job {
    */
   settled(): void {
     this.#lease.end("it was settled");
+    this.steps.noteReported();
   }
 
   /** @internal Abandons what a stopped handler has left running, as with `Promise.race`. */
@@ -683,6 +684,7 @@ class Worker {
     if (outcome === "left") {
       // The handler is still running, so another worker must not get the job at once.
       this.count.lost += 1;
+      job.steps.noteReported();
     } else if ("release" in outcome) {
       await this.#settle(job, "release", outcome.release);
     } else if (outcome.isUnconfirmed) {
@@ -725,10 +727,11 @@ class Worker {
       if (job.wasLeaseLost) this.#rememberLate(job);
       return "done";
     } catch (thrown) {
-      if (job.scope.isAbandoned && thrown !== timeout) return "left";
+      const isHandlerRunning = job.scope.isAbandoned && !job.steps.earlyReturn;
+      if (isHandlerRunning && thrown !== timeout) return "left";
 
       // The report of an abandoned handler must say that it is still running.
-      const ending = job.scope.isAbandoned ? undefined : decisiveEnding(job, thrown);
+      const ending = isHandlerRunning ? undefined : decisiveEnding(job, thrown);
       const error = ending ? ending.error : thrown;
       const snooze = findCause(error, Snooze);
       if (snooze) return { release: { delay_ms: snooze.delayMs } };
@@ -910,7 +913,9 @@ function unconfirmed(job: Job): Body {
  * last, because the usual reason for that is the error of another step.
  */
 function decisiveEnding(job: Job, thrown: unknown): Ending | undefined {
-  const { endings } = job.steps;
+  const { earlyReturn, endings } = job.steps;
+  if (earlyReturn) return earlyReturn;
+
   const original = endings.filter(({ error }) => !withCauses(error).some(isAbortError));
   if (original.length === 0) return uncaughtFailure(thrown) ? undefined : endings[0];
 
@@ -947,10 +952,13 @@ function failure(job: Job, error: unknown): Body {
 /** A retry of the dead job alone would get the stored failure again. */
 function rerunHint(job: Job, error: unknown): string | undefined {
   const failed = uncaughtFailure(error);
-  if (!failed) return undefined;
+  if (!failed?.step) return undefined;
+  if (job.steps.hasStepsAfterFailure(failed.step)) {
+    return "; later steps have acted on this failure, so enqueue a new job instead of retrying this one";
+  }
 
   const commands = `\`tenure once delete ${shellWord(failed.key)}\`, and then \`tenure job retry ${job.id}\``;
-  return `; to run the ${failed.step ? "step" : "work"} again, use ${commands}`;
+  return `; to run the step again under a new effect key, use ${commands}`;
 }
 
 /** The reason of a failure. Anything can be thrown, but servers accept only short, valid text. */

@@ -14,8 +14,12 @@ import { describeError, isInstance } from "./outcome.js";
 import { placeholder } from "./placeholder.js";
 import type { Job } from "./queue.js";
 import type { Settlement, UnknownAttempt } from "./settle.js";
-import { setImmediate } from "./timers.js";
+import { onAbort } from "./signals.js";
+import { clearTimeout, setImmediate, setTimeout } from "./timers.js";
 import { WorkScope } from "./work-scope.js";
+
+/** How long a stored failure waits for other steps, which may themselves be waiting for it. */
+const FAILURE_WAIT_MS = 30_000;
 
 /** The options of `job.step`, for work that returns a `T`. */
 // biome-ignore lint/suspicious/noExplicitAny: untyped options must fit work of any type
@@ -58,28 +62,36 @@ interface StepCall {
   name: string;
   promise?: StepPromise<unknown>;
   failure?: FailedError;
-  /** Whether another step failed while this one ran, so that `Promise.all` no longer waits. */
-  isBesideFailure?: boolean;
+  /** How many steps had begun when the failure was thrown. */
+  begunBeforeFailure?: number;
 }
 
 /** @internal */
 export class Steps {
   /** In the order in which they happened. */
   readonly endings: Ending[] = [];
+  /** Set if the handler has returned without waiting for a step. It overrides all `endings`. */
+  earlyReturn: Ending | undefined;
   readonly #calls: Calls;
   readonly #job: Job;
   readonly #recordScope: string;
+  readonly #stop: AbortSignal;
   readonly #handlerScope = new WorkScope();
   readonly #begun = new Map<string, StepCall>();
   readonly #running = new Set<StepCall>();
   /** The errors that the handler got for the endings. */
   readonly #thrown = new Set<unknown>();
+  /** One function for each stored failure that waits for the other steps. */
+  readonly #waitingFailures = new Set<() => void>();
+  #hasThrownFailure = false;
   #hasHandlerEnded = false;
+  #isReported = false;
 
-  constructor(calls: Calls, job: Job, recordScope: string) {
+  constructor(calls: Calls, job: Job, recordScope: string, stop: AbortSignal) {
     this.#calls = calls;
     this.#job = job;
     this.#recordScope = recordScope;
+    this.#stop = stop;
   }
 
   /** Calls the handler, and waits for its steps. Throws if the attempt has ended. */
@@ -87,9 +99,13 @@ export class Steps {
     let result: unknown;
     try {
       result = await this.#handlerScope.run(async () => handler());
-      this.#requireAwaited();
+
+      // After a failure, `Promise.all` no longer waits for its other branches. Let them finish.
+      if (this.#hasThrownFailure) await this.#waitForRunning();
+      else this.#requireAwaited();
     } finally {
       this.#hasHandlerEnded = true;
+      if (this.#isReported) this.#handlerScope.close();
       await this.#waitForRunning();
     }
 
@@ -98,6 +114,18 @@ export class Steps {
       if (failure && !promise?.isAwaited) throw failure;
     }
     return result;
+  }
+
+  /** Stops refusing changes, unless the handler was abandoned and is still running. */
+  noteReported(): void {
+    this.#isReported = true;
+    if (this.#hasHandlerEnded) this.#handlerScope.close();
+  }
+
+  /** Whether any step has begun since this one threw its failure. */
+  hasStepsAfterFailure(name: string): boolean {
+    const begunBefore = this.#begun.get(name)?.begunBeforeFailure;
+    return begunBefore !== undefined && this.#begun.size > begunBefore;
   }
 
   start<T>(name: string, rest: Rest<StepOptions<T>, Attempt, T>): Promise<T> {
@@ -118,15 +146,20 @@ export class Steps {
     this.#running.add(call);
     try {
       outcome = await scope.run(() => this.#runOrReplay(call, rest));
+      if ("failure" in outcome) {
+        call.failure = outcome.failure;
+        if (scope === this.#handlerScope) await this.#waitForOtherSteps();
+      }
     } catch (error) {
       throw this.#end(call.name, { error, isPermanent: false });
     } finally {
       this.#running.delete(call);
+      this.#releaseFailuresIfIdle();
     }
 
     if ("failure" in outcome) {
-      call.failure = outcome.failure;
-      for (const other of this.#running) other.isBesideFailure = true;
+      call.begunBeforeFailure = this.#begun.size;
+      this.#hasThrownFailure = true;
       throw outcome.failure;
     }
     if ("missing" in outcome) return this.#placeholder(call.name) as T;
@@ -166,9 +199,37 @@ export class Steps {
     }
   }
 
+  /** Holds back a failure, so that a handler that reacts to it finds no running step to abort. */
+  async #waitForOtherSteps(): Promise<void> {
+    let release = () => {};
+    const released = new Promise<void>((resolve) => {
+      release = resolve;
+    });
+    const timer = setTimeout(release, FAILURE_WAIT_MS);
+    const forget = onAbort(this.#stop, release);
+    this.#waitingFailures.add(release);
+
+    this.#releaseFailuresIfIdle();
+    await released;
+
+    this.#waitingFailures.delete(release);
+    forget();
+    clearTimeout(timer);
+  }
+
+  #releaseFailuresIfIdle(): void {
+    if (this.#waitingFailures.size === 0) return;
+
+    // First let a branch whose step has just ended call its next one.
+    setImmediate(() => {
+      if (this.#running.size > this.#waitingFailures.size) return;
+      for (const release of this.#waitingFailures) release();
+    });
+  }
+
   #placeholder(name: string, reason?: string): unknown {
     const detail =
-      `the step \`${name}\` is done, but its value was not stored: supply it with ` +
+      `the step \`${name}\` is done, but its value was not stored: make the step return plain data, supply the value with ` +
       `\`tenure once reconcile ${shellWord(this.#keyOf(name))} complete --body VALUE\`, ` +
       `and continue with \`tenure job retry ${this.#job.id}\``;
     const problem = { detail, facts: {}, outcome: "none", retryable: false, retry_after_ms: "0" };
@@ -198,15 +259,23 @@ export class Steps {
   /** A callback of a shared library may have no context, or that of another job. */
   #currentScope(): WorkScope {
     const scope = WorkScope.current();
-    return scope?.root === this.#handlerScope ? scope : this.#handlerScope;
+    return scope?.root === this.#handlerScope ? scope.active : this.#handlerScope;
   }
 
   /** No result counts if the handler has stopped waiting for a step, as in `Promise.race`. */
   #requireAwaited(): void {
-    for (const { name, isBesideFailure } of this.#running) {
-      if (isBesideFailure) continue;
-      throw new InvalidError(`the handler returned while the step \`${name}\` was running: await it`);
-    }
+    const [call] = this.#running;
+    if (!call) return;
+
+    const error = new InvalidError(
+      `the handler returned while the step \`${call.name}\` was running, and may have acted on a guess: ` +
+        "wait for every step, and put timeouts inside its work",
+    );
+
+    // A retry would get the step's real outcome, and keep what the handler has done without it.
+    const hadToReturn = this.#handlerScope.endedBy || this.#job.wasLeaseLost || this.#stop.aborted;
+    if (!hadToReturn) this.earlyReturn = { error, isPermanent: true };
+    throw error;
   }
 
   async #waitForRunning(): Promise<void> {

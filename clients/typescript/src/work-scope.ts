@@ -7,8 +7,9 @@
 // asynchronous context. A step's error ends the scopes that enclose the step. Work beside it is not
 // affected, because interrupting that would cause another unknown outcome.
 //
-// An ended scope stays ended after its handler has returned: a branch of `Promise.all` may reach
-// its `catch` only then.
+// A context can outlive its work: a shared limiter starts the next job's task in the context of the
+// previous one. So a scope closes when its work returns, and then refuses nothing. The handler's
+// scope also waits for the report, because a branch of `Promise.all` may reach its `catch` late.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 
@@ -35,7 +36,7 @@ export class WorkScope {
   readonly root: WorkScope;
   readonly #parent: WorkScope | undefined;
   #endedBy: AttemptEndedError | undefined;
-  #hasReturned = false;
+  #isClosed = false;
 
   constructor(parent?: WorkScope) {
     this.#parent = parent;
@@ -61,13 +62,26 @@ export class WorkScope {
     try {
       return await scope.run(work);
     } finally {
-      scope.#hasReturned = true;
+      scope.close();
     }
   }
 
-  /** Why changes are refused, if they are. What finished work has left running is its parent's. */
+  /** The step's error that has ended this scope, if any. */
   get endedBy(): AttemptEndedError | undefined {
-    return this.#endedBy ?? (this.#hasReturned ? this.#parent?.endedBy : undefined);
+    return this.#endedBy;
+  }
+
+  get refusesChanges(): boolean {
+    return this.#endedBy !== undefined && !this.#isClosed;
+  }
+
+  /** The nearest scope whose work is still running, or that of the handler. */
+  get active(): WorkScope {
+    return this.#isClosed && this.#parent ? this.#parent.active : this;
+  }
+
+  close(): void {
+    this.#isClosed = true;
   }
 
   run<T>(work: () => T): T {
@@ -82,15 +96,18 @@ export class WorkScope {
   }
 }
 
+/** The refusal has no cause: if it reaches another job, that job must not snooze or wait for it. */
 export function refuseIfEnded(): void {
-  const error = WorkScope.current()?.endedBy;
-  if (error) throw error;
+  const scope = WorkScope.current();
+  if (!scope?.refusesChanges) return;
+
+  const hint = "If another job made this call through a shared limiter, wrap its tasks in AsyncResource.bind";
+  throw new AttemptEndedError(`the call is refused, because ${scope.endedBy?.message}. ${hint}`);
 }
 
 /** Throws if the current scope has ended, unless this call is still allowed. */
 export function refuseChangeIfEnded(path: string, body: Body): void {
-  const error = WorkScope.current()?.endedBy;
-  if (error && !isAllowed(path, body)) throw error;
+  if (WorkScope.current()?.refusesChanges && !isAllowed(path, body)) refuseIfEnded();
 }
 
 function isAllowed(path: string, body: Body): boolean {

@@ -1,6 +1,7 @@
 // A handler goes on only with the stored outcome of a step, even with real libraries.
 
 import assert from "node:assert/strict";
+import { AsyncResource } from "node:async_hooks";
 import { exec } from "node:child_process";
 import { once } from "node:events";
 import http from "node:http";
@@ -64,6 +65,14 @@ async function attempt(handler: Handler, queue = `steps-${queues++}`) {
   return { ...job, steps, errors, reason: job.attempts.at(-1)?.error };
 }
 
+/** Waits until the server has stored the failure of a step. */
+async function failureStored({ id }: Job): Promise<void> {
+  for (;;) {
+    const { job } = await client.read<any>("jobs:get", { id });
+    if (job.steps.some(({ state }: any) => state === "failed")) return;
+  }
+}
+
 async function listen(t: TestContext, server: net.Server): Promise<number> {
   await once(server.listen(0, "127.0.0.1"), "listening");
   t.after(() => server.close());
@@ -94,6 +103,7 @@ describe("a declared failure", { concurrency: true }, () => {
       throw new Error("ü".repeat(2000), { cause });
     });
     assert.equal(state, "dead");
+    assert.match(reason, /under a new effect key/);
 
     for (const [, words] of reason.matchAll(/`tenure (.*?)`/g)) {
       await promisify(exec)(`"$TENURE" ${words} --endpoints ${address}`);
@@ -109,14 +119,46 @@ describe("a declared failure", { concurrency: true }, () => {
     assert.equal(state, "dead");
   });
 
-  test("can be caught around Promise.all, but no step begins after the handler's end", async () => {
-    for (const hasLateStep of [false, true]) {
-      const { state, steps } = await attempt(async (job) => {
-        const charge = job.step("charge", declared, decline);
-        const hotel = job.step("hotel", () => charge.catch(() => {}));
-        await caught(Promise.all([charge, hotel.then(() => hasLateStep && job.step("late", () => true))]));
-      });
-      assert.deepEqual([state, steps], [hasLateStep ? "backoff" : "done", { charge: "failed", hotel: "completed" }]);
+  test("has no hint to run it again if later steps have acted on it", async () => {
+    const { state, reason } = await attempt((job) =>
+      job.step("charge", declared, decline).finally(() => job.step("restock", () => {})),
+    );
+    assert.equal(state, "dead");
+    assert.match(reason, /no funds; later steps .* instead of retrying this one$/);
+  });
+
+  test("is thrown only after a branch of two steps has ended", async () => {
+    const { result } = await attempt(async (job) => {
+      let isBooked = false;
+      const book = async () => {
+        await job.step("hotel", () => failureStored(job));
+        isBooked = await job.step("flight", () => true);
+      };
+
+      await caught(Promise.all([job.step("charge", declared, decline), job.step("fee", declared, decline), book()]));
+      return isBooked;
+    });
+    assert.equal(result, "true");
+  });
+
+  test("can be caught around Promise.all, whose other branch then finishes", async () => {
+    const { state, steps } = await attempt(async (job) => {
+      const charge = job.step("charge", declared, decline);
+      const hotel = charge.catch(() => job.step("hotel", () => {}));
+      await caught(Promise.all([charge, hotel.then(() => job.step("flight", () => {}))]));
+    });
+    assert.deepEqual([state, steps], ["done", { charge: "failed", hotel: "completed", flight: "completed" }]);
+  });
+
+  test("can be denied access only in the first attempt", async () => {
+    const options = { ...declared, onUnknown: "retry" } as const;
+    for (const fields of [{ status: 401 }, { cause: { statusCode: 403 } }, { code: 16, metadata: {} }]) {
+      const deny = () => Promise.reject(Object.assign(new CardError(), fields));
+      await assert.rejects(client.once(queues++, options, deny), FailedError);
+
+      const key = queues++;
+      await caught(client.once(key, options, lose));
+      await assert.rejects(client.once(key, options, deny), CardError);
     }
   });
 
@@ -212,7 +254,7 @@ describe("any other error of a step", { concurrency: true }, () => {
     assert.match(logged.join(), /`undeclared` is unknown after its Error.*failsWith/);
   });
 
-  test("refuses changes, even after the handler's end, but releases locks and holds", async () => {
+  test("refuses changes, and even later steps, but releases locks and holds", async () => {
     const stock = client.pool("ended");
     await stock.create(1);
     const other = new Client({ endpoints: address });
@@ -231,7 +273,7 @@ describe("any other error of a step", { concurrency: true }, () => {
         client.lock("another"),
         client.once("ended", () => {}),
         job.step("restock", () => {}),
-        once(reported, "end").then(() => stock.take("late")),
+        once(reported, "end").then(() => job.step("late", () => {})),
       ];
       changes.push(...calls.map(caught));
     });
@@ -239,6 +281,56 @@ describe("any other error of a step", { concurrency: true }, () => {
 
     for (const error of await Promise.all(changes)) assert(error instanceof AttemptEndedError, inspect(error));
     assert.deepEqual([read, await client.get("ended"), await client.getLeader("ended")], [1, undefined, undefined]);
+  });
+
+  test("refuses nothing in the context of finished work, or after the report", async () => {
+    const put = () => client.put("shared-context", "");
+    let inWork = put;
+    let inHandler = put;
+    let beforeReport: unknown;
+
+    await attempt(async (job) => {
+      inHandler = AsyncResource.bind(put);
+      const work = () => {
+        inWork = AsyncResource.bind(put);
+        return job.step("inner", lose);
+      };
+      await caught(job.step("outer", work));
+      beforeReport = await caught(inWork().then(() => "sent"));
+    });
+
+    assert.equal(beforeReport, "sent");
+    await inHandler();
+  });
+
+  test("does not decide about other jobs whose tasks run in its handler's context", async () => {
+    const put = () => client.put("shared-limiter", "");
+    const outside = new AsyncResource("test");
+    const others: any[] = [];
+
+    await attempt(async (job) => {
+      const limit = AsyncResource.bind((task: () => unknown) => task());
+      await caught(job.step("charge", () => Promise.reject(new Snooze("1h"))));
+
+      const handlers: Handler[] = [
+        (other) => limit(() => other.step("put", put)),
+        () => limit(AsyncResource.bind(put)),
+        () => limit(put),
+      ];
+      for (const handler of handlers) others.push(await outside.runInAsyncScope(() => attempt(handler)));
+    });
+
+    const [inStep, bound, unbound] = others;
+    assert.deepEqual([inStep.state, bound.state, unbound.attempt], ["done", "done", 1]);
+    assert.match(unbound.reason, /AsyncResource.bind/);
+  });
+
+  test("still means that nothing was done if its delay is invalid", async () => {
+    for (const busy of [() => new RetryableError("busy", { delay: "1" }), () => new Snooze({ seconds: NaN })]) {
+      const { steps } = await attempt((job) => job.step("charge", () => Promise.reject(busy())));
+      assert.equal(steps.charge, "released");
+    }
+    assert.match(logged.join(), /invalid delay/);
   });
 
   test("leaves the enclosing step unknown, and lets a step beside it finish", async () => {
@@ -263,7 +355,9 @@ describe("any other error of a step", { concurrency: true }, () => {
     ] as const) {
       const job = await attempt((job) => {
         const step = job.step("first", declared, first);
-        return Promise.all([step, job.step("second", () => step.catch<unknown>(second))]);
+        const firstEnded = first === decline ? failureStored(job) : caught(step);
+        const beside = job.step("second", () => firstEnded.then<unknown>(second));
+        return caught(beside).then(() => step);
       });
       assert.deepEqual([job.state, job.attempt], expected);
     }
@@ -328,9 +422,31 @@ describe("a value that cannot be stored", { concurrency: true }, () => {
         [first.state, second.state, second.reason, work.mock.callCount()],
         ["dead", "dead", first.reason, 1],
       );
-      assert.match(first.reason, /reconcile charge@.* --body .*job retry/);
+      assert.match(first.reason, /return plain data.*reconcile charge@.* --body .*job retry/);
     }
   });
+});
+
+test("a handler that returns during a step makes its job dead, however the step ends", async () => {
+  for (const [work, expected] of [
+    [() => {}, "completed"],
+    [decline, "failed"],
+    [() => Promise.reject(new Snooze()), "released"],
+  ] as const) {
+    const { state, steps, reason } = await attempt((job) =>
+      Promise.race([job.step("charge", declared, work), "declined"]),
+    );
+    assert.deepEqual([state, steps.charge], ["dead", expected]);
+    assert.match(reason, /`charge` was running, and may have acted on a guess/);
+  }
+});
+
+test("a handler may return during a step if its attempt has already ended", async () => {
+  const { state, errors } = await attempt((job) => {
+    const charge = caught(job.step("charge", lose));
+    return Promise.race([charge, job.step("beside", () => charge.then(() => {}))]);
+  });
+  assert.deepEqual([state, errors], ["backoff", [lost]]);
 });
 
 test("settle can find a failure, empty text, or no value", async () => {
