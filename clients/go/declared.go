@@ -69,8 +69,9 @@ func (f *FailedError) Error() string {
 // that, a function is also called with a plain error before the work begins.
 //
 // An error never matches if it is or wraps a timeout, a cancellation, a failed connection, an
-// unreadable response, the HTTP status 5xx, 408 or 429, or an error of Tenure. If errors are
-// joined, all must match. ErrRetryable and Snooze keep their meaning.
+// unreadable response, the HTTP status 5xx, 408 or 429, or an error of Tenure. After the first
+// attempt, 401 and 403 do not match either. If errors are joined, all must match.
+// ErrRetryable and Snooze keep their meaning.
 func FailsWith(declarations ...any) WorkOption { return failsWith(declarations) }
 
 // ErrorType names a type of errors for [FailsWith].
@@ -137,9 +138,9 @@ func accepts(matches func(error) bool, err error) (isMatch bool) {
 }
 
 // isFinal reports whether an error of the work is stored as its failure. If not, it logs why.
-func (c *Client) isFinal(err error, key string, o options) bool {
+func (c *Client) isFinal(err error, key string, o options, isRepeat bool) bool {
 	if o.declares(err) {
-		doubt := o.veto(err)
+		doubt := o.veto(err, isRepeat)
 		if doubt != "" {
 			c.log.Warn("tenure: a declared error is not stored as a failure, because it does not prove the outcome",
 				"key", key, "type", typeOf(err), "because_of", doubt)
@@ -164,9 +165,12 @@ func (o options) declares(err error) bool {
 }
 
 // veto returns why a declared error does not prove the outcome, or "" if it does.
-func (o options) veto(err error) string {
+func (o options) veto(err error, isRepeat bool) string {
 	if doubt := doubtAbout(err); doubt != "" {
 		return doubt
+	}
+	if isRepeat && accepts(isAccessDenied, err) {
+		return "denied access, which says nothing about earlier attempts"
 	}
 
 	isUndeclared := func(err error) bool { return !o.declares(err) }
@@ -243,6 +247,18 @@ func signOfDoubt(err error) string {
 		return "an earlier request with the same key, which may have succeeded"
 	}
 	return lostResponse.FindString(messageOf(err))
+}
+
+var accessDenied = regexp.MustCompile(`rpc error: code = (Unauthenticated|PermissionDenied)|"status":40[13]\b`)
+
+// isAccessDenied reports whether a provider has refused a call before it looked up the call's key.
+func isAccessDenied(err error) bool {
+	all, _ := flatten(err, possibleCausesOf)
+	return slices.ContainsFunc(all, func(cause error) bool {
+		status := cmp.Or(statusOf(cause), parseJSONError(cause).Status)
+		return status == http.StatusUnauthorized || status == http.StatusForbidden ||
+			accessDenied.MatchString(messageOf(cause))
+	})
 }
 
 // describeFailure returns what is stored about an error.

@@ -98,6 +98,23 @@ func TestADeclaredErrorWithASignOfALostResponseIsNotStored(t *testing.T) {
 	}
 }
 
+func TestDeniedAccessIsAFailureOnlyInTheFirstAttempt(t *testing.T) {
+	t.Parallel()
+	client, declared := connect(t), FailsWith(ErrorType[*providerError]())
+	for _, cause := range []error{&stripeError{401}, &stripeError{403}, errors.New("rpc error: code = Unauthenticated")} {
+		deny := failing(&providerError{Inner: cause})
+		_, first := client.Once(t.Context(), unique(), deny, declared)
+
+		key := unique()
+		client.Once(t.Context(), key, failing(io.EOF), Retry)
+		_, repeat := client.Once(t.Context(), key, deny, Retry, declared)
+
+		if !errors.As(first, new(*FailedError)) || !errors.As(repeat, new(*providerError)) {
+			t.Errorf("%v got %v, and in a repeat %v", cause, first, repeat)
+		}
+	}
+}
+
 func TestTheCauseOfACancellationSaysNothingAboutTheWork(t *testing.T) {
 	t.Parallel()
 	client := connect(t)

@@ -70,7 +70,7 @@ func OnceJSON[T any](
 	}
 
 	caller := workScopeOf(ctx)
-	if err := caller.check("once"); err != nil {
+	if err := caller.checkChange("once"); err != nil {
 		return Done[T]{}, err
 	}
 	return tracedOnce(ctx, c, caller, name, o, work)
@@ -219,7 +219,7 @@ func runWork[T any](
 	case nothingWasDone(err):
 		didNothing = true
 		return Done[T]{}, releasedError{o.unstored(err)}
-	case a.client.isFinal(err, name, o):
+	case a.client.isFinal(err, name, o, a.Number > 1):
 		isReported = true
 		return Done[T]{}, a.storeFailure(ctx, name, o.step, err)
 	}

@@ -5,35 +5,53 @@ package tenure
 //
 // The handler and each running work are nested scopes, which calls find in their context. A step's
 // error ends the scopes that enclose the step. Work that runs beside it can finish.
+//
+// A context may outlive its work, and then serve other jobs. So it refuses changes only until the
+// work has returned or, for a handler, until the attempt has been reported too.
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 )
 
 // ErrAttemptEnded means that a step has no stored outcome, so this attempt of its job cannot
 // continue. Return from the handler. See [Step].
 var ErrAttemptEnded = errors.New("the attempt has ended")
 
+const (
+	// failureWait is how long a stored failure waits for other steps, which may be waiting for it.
+	failureWait = 30 * time.Second
+	// stepGap is how long it waits for a goroutine whose step has ended to begin its next one.
+	stepGap = 50 * time.Millisecond
+)
+
 // stepTracker holds the steps of one attempt of a job.
 type stepTracker struct {
-	ctx        context.Context // the handler's
-	root       *workScope
-	hasFailure atomic.Bool // a step has returned a *FailedError
+	ctx                  context.Context // the handler's
+	root                 *workScope
+	isReported           atomic.Bool
+	failureWait, stepGap time.Duration // equal to the constants, except in tests
 
-	mu      sync.Mutex      // also guards the scopes
-	names   map[string]bool // every name that the attempt has used
-	running map[string]runningStep
-	idle    chan struct{} // closed when the handler has returned, and no step is running
+	mu         sync.Mutex      // also guards the scopes
+	names      map[string]bool // every name that the attempt has used
+	running    map[string]*runningStep
+	failures   map[string]int // for each step that has returned a failure, how many had begun by then
+	hasOverlap bool           // two steps have run at the same time
+	changed    chan struct{}  // closed and replaced when running changes
+	idle       chan struct{}  // closed when the handler has returned, and no step is running
 }
 
 type runningStep struct {
-	ctx    context.Context // the caller's
-	caller *workScope
+	ctx       context.Context // the caller's
+	caller    *workScope
+	hasFailed bool // its failure is stored, and waits for the other steps
 }
 
 // workScope is a handler, or the work of a step or Once in it. It is nil outside a worker.
@@ -46,10 +64,14 @@ type workScope struct {
 
 func newStepTracker(ctx context.Context) *stepTracker {
 	t := &stepTracker{
-		ctx:     ctx,
-		names:   map[string]bool{},
-		running: map[string]runningStep{},
-		idle:    make(chan struct{}),
+		ctx:         ctx,
+		failureWait: failureWait,
+		stepGap:     stepGap,
+		names:       map[string]bool{},
+		running:     map[string]*runningStep{},
+		failures:    map[string]int{},
+		changed:     make(chan struct{}),
+		idle:        make(chan struct{}),
 	}
 	t.root = &workScope{steps: t}
 	return t
@@ -77,7 +99,9 @@ func (t *stepTracker) begin(ctx context.Context, caller *workScope, name string)
 	}
 
 	t.names[name] = true
-	t.running[name] = runningStep{unobserved(ctx), caller}
+	t.running[name] = &runningStep{ctx: unobserved(ctx), caller: caller}
+	t.hasOverlap = t.hasOverlap || len(t.running) > 1
+	t.announceChange()
 	return nil
 }
 
@@ -85,14 +109,84 @@ func (t *stepTracker) finish(name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
+	if t.running[name].hasFailed {
+		t.failures[name] = len(t.names)
+	} else {
+		t.announceChange()
+	}
+
 	delete(t.running, name)
 	if t.isIdle() {
 		close(t.idle)
 	}
 }
 
-// handlerReturned lets only running work begin further steps, and reports whether a step runs.
-func (t *stepTracker) handlerReturned() (hasRunningSteps bool) {
+func (t *stepTracker) announceChange() {
+	close(t.changed)
+	t.changed = make(chan struct{})
+}
+
+// holdFailure delays a step's stored failure until no other step is running. Otherwise, an errgroup
+// would cancel those steps in every attempt, and the job could never finish.
+func (t *stepTracker) holdFailure(ctx context.Context, name string) {
+	if mustWait := t.markFailed(name); !mustWait {
+		return
+	}
+
+	limit := time.After(t.failureWait)
+	for {
+		var quiet <-chan time.Time
+		isBusy, changed := t.activity()
+		if !isBusy {
+			quiet = time.After(t.stepGap)
+		}
+
+		select {
+		case <-changed:
+			continue
+		case <-quiet:
+		case <-limit:
+		case <-unobserved(ctx).Done():
+		case <-t.ctx.Done():
+		}
+		return
+	}
+}
+
+// markFailed notes a stored failure. A nested step must not wait, because other work waits for it.
+func (t *stepTracker) markFailed(name string) (mustWait bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	step := t.running[name]
+	step.hasFailed = true
+	t.announceChange()
+	return t.hasOverlap && step.caller == t.root
+}
+
+// activity reports whether a step has no outcome yet, with a channel for the next change.
+func (t *stepTracker) activity() (isBusy bool, changed <-chan struct{}) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	for _, step := range t.running {
+		isBusy = isBusy || !step.hasFailed
+	}
+	return isBusy, t.changed
+}
+
+// hasStepsAfterFailure reports whether any step has begun since this one returned its failure.
+func (t *stepTracker) hasStepsAfterFailure(name string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	begunBefore, hasFailed := t.failures[name]
+	return hasFailed && len(t.names) > begunBefore
+}
+
+// handlerReturned lets only running work begin further steps. It returns the names of the running
+// steps, and whether another step's failure or error has given the handler a reason not to wait.
+func (t *stepTracker) handlerReturned() (running []string, isExcused bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
@@ -100,7 +194,7 @@ func (t *stepTracker) handlerReturned() (hasRunningSteps bool) {
 	if t.isIdle() {
 		close(t.idle)
 	}
-	return len(t.running) > 0
+	return slices.Sorted(maps.Keys(t.running)), len(t.failures) > 0 || t.root.err != nil
 }
 
 func (t *stepTracker) isIdle() bool { return t.root.hasReturned && len(t.running) == 0 }
@@ -201,7 +295,7 @@ func (s *workScope) endedBy() error {
 	// A program that cancels a step in another goroutine may continue before that has returned.
 	s = s.active()
 	for name, step := range s.steps.running {
-		if step.caller == s && s.steps.isCancelledByProgram(step.ctx) {
+		if step.caller == s && !step.hasFailed && s.steps.isCancelledByProgram(step.ctx) {
 			err := fmt.Errorf("the step %q was cancelled while it ran: %w", name, step.ctx.Err())
 			s.endLocked(cancelledStepError{err})
 		}
@@ -218,6 +312,20 @@ func (s *workScope) check(call string) error {
 	return nil
 }
 
+// checkChange is like check, but refuses nothing once the scope's work is over.
+func (s *workScope) checkChange(call string) error {
+	if s == nil || s.isClosed() {
+		return nil
+	}
+	return s.check(call)
+}
+
+func (s *workScope) isClosed() bool {
+	s.steps.mu.Lock()
+	defer s.steps.mu.Unlock()
+	return s.hasReturned && (s.parent != nil || s.steps.isReported.Load())
+}
+
 // checkCall refuses a call from a scope that has ended, unless it is a read, renews or releases a
 // lease, or reports on work that has begun.
 func checkCall(ctx context.Context, call string) error {
@@ -230,5 +338,5 @@ func checkCall(ctx context.Context, call string) error {
 		"services:drain", "services:deregister", "idempotency:complete", "idempotency:fail":
 		return nil
 	}
-	return workScopeOf(ctx).check(call)
+	return workScopeOf(ctx).checkChange(call)
 }

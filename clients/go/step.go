@@ -36,7 +36,9 @@ import (
 //   - With ErrLost, this worker no longer has the job, and the handler's context ends.
 //
 // Steps in other goroutines continue, and the worker waits for them. If the handler returns nil
-// while a step is running, the attempt fails, unless another step has returned a *FailedError.
+// while a step is running, the job becomes a dead letter, unless another step has returned an
+// error. A step that is not nested in other work returns its *FailedError only when no other step
+// is running, after 30 s, or when ctx ends.
 func Step[T any](
 	ctx context.Context, job *Job, name string, work func(context.Context, Attempt) (T, error),
 	options ...StepOption,
@@ -68,7 +70,7 @@ func Step[T any](
 		return err
 	})
 	if _, isStored := err.(*FailedError); isStored {
-		job.steps.hasFailure.Store(true)
+		job.steps.holdFailure(ctx, name)
 	} else if err != nil {
 		err = endAttempt(err)
 	}
@@ -103,7 +105,8 @@ func runStep[T any](
 	switch {
 	case err == errNoValue:
 		err = Reject(&RefusedError{Code: ErrResultNotRetained, Detail: fmt.Sprintf(
-			"the step `%s` is done, but its value was not stored: supply it with "+
+			"the step `%s` is done, but its value was not stored: "+
+				"make the step return plain data, supply the value with "+
 				"`tenure once reconcile %s complete --body VALUE`, and continue with `tenure job retry %s`",
 			name, shellWord(key), job.ID)})
 	case hasRun: // the work's own errors say nothing about the job
@@ -170,11 +173,11 @@ func waitForStep(err error) error {
 	return &snoozeError{Fields{"reason": shortReason(err), "awaits_decision": !mayEndByItself}}
 }
 
-// uncaughtFailure returns the failure of a step in a handler's error, unless that asks for a retry.
+// uncaughtFailure returns the stored failure in a handler's error, unless that asks for a retry.
 func uncaughtFailure(err error) *FailedError {
 	var failed *FailedError
 	errors.As(err, &failed)
-	if failed == nil || failed.Step == "" || isSnooze(err) || errors.Is(err, ErrRetryable) {
+	if failed == nil || isSnooze(err) || errors.Is(err, ErrRetryable) {
 		return nil
 	}
 	return failed
@@ -186,9 +189,16 @@ func rejectIfFailed(err error, job *Job) error {
 	if failed == nil {
 		return err
 	}
+	if failed.Step == "" {
+		return Reject(err)
+	}
 
-	hint := fmt.Sprintf("; to run the step again, use `tenure once delete %s`, and then `tenure job retry %s`",
-		shellWord(failed.Key), job.ID)
+	hint := fmt.Sprintf("; to run the step again under a new effect key, "+
+		"use `tenure once delete %s`, and then `tenure job retry %s`", shellWord(failed.Key), job.ID)
+	if job.steps.hasStepsAfterFailure(failed.Step) {
+		hint = "; later steps have acted on this failure, so enqueue a new job instead of retrying this one"
+	}
+
 	reason := truncate(err.Error(), max(reasonMax-len(hint), 0)) + hint
 	return verdict{err, Fields{"dead": true, "reason": reason}}
 }

@@ -20,8 +20,13 @@ import (
 
 // working starts a worker on a new queue, and adds a job.
 func working(t *testing.T, client *Client, handle func(context.Context, *Job) error) EnqueuedJob {
+	return workingWithAttempts(t, client, 1, handle)
+}
+
+func workingWithAttempts(t *testing.T, client *Client, attempts int, handle func(context.Context, *Job) error) EnqueuedJob {
 	queue := unique()
-	check(t, client.ConfigureQueue(t.Context(), queue, MaxAttempts(1), Visibility(time.Hour)))
+	check(t, client.ConfigureQueue(t.Context(), queue,
+		MaxAttempts(attempts), Visibility(time.Hour), Backoff(time.Hour, time.Hour)))
 	started(t, client.Worker(queue, handle))
 	added, err := client.Enqueue(t.Context(), queue, nil)
 	check(t, err)
@@ -64,6 +69,16 @@ func awaitReturn(t *testing.T, job *Job) {
 		job.steps.mu.Lock()
 		defer job.steps.mu.Unlock()
 		return job.steps.root.hasReturned
+	})
+}
+
+// awaitFailure waits until a step holds back its stored failure.
+func awaitFailure(t *testing.T, job *Job, name string) {
+	eventually(t, "the step has failed", func() bool {
+		job.steps.mu.Lock()
+		defer job.steps.mu.Unlock()
+		step := job.steps.running[name]
+		return step != nil && step.hasFailed
 	})
 }
 
@@ -186,6 +201,7 @@ func TestACancelledStepDoesNotOverrideTheStepThatCausedIt(t *testing.T) {
 	client := connect(t)
 	groupWith := func(cause error) EnqueuedJob {
 		return working(t, client, func(ctx context.Context, job *Job) error {
+			job.steps.failureWait = 0
 			ctx, cancel := context.WithCancel(ctx)
 			defer cancel()
 			stepBeside(ctx, job, func(ctx context.Context) error {
@@ -198,7 +214,7 @@ func TestACancelledStepDoesNotOverrideTheStepThatCausedIt(t *testing.T) {
 	}
 
 	awaitState(t, client, groupWith(Snooze(time.Hour)).ID, "backoff")
-	wantsDead(t, groupWith(Reject(errDeclined)), "once delete")
+	wantsDead(t, groupWith(Reject(errDeclined)), "under a new effect key, use `tenure once delete")
 }
 
 func TestAHandlerCannotUndoAStepThatItHasCancelled(t *testing.T) {
@@ -217,17 +233,125 @@ func TestAHandlerCannotUndoAStepThatItHasCancelled(t *testing.T) {
 	wantsSteps(t, added, "[{completed}]")
 }
 
-func TestAHandlerThatReturnsDuringAStepHasFailed(t *testing.T) {
+func TestAHandlerThatReturnsDuringAStepMakesItsJobDead(t *testing.T) {
 	t.Parallel()
-	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
-		stepBeside(ctx, job, func(context.Context) error {
-			awaitReturn(t, job)
+	for states, workErr := range map[string]error{"[{completed}]": nil, "[{released}]": Snooze(time.Hour)} {
+		added := workingWithAttempts(t, connect(t), 2, func(ctx context.Context, job *Job) error {
+			ctx, cancel := context.WithCancel(ctx)
+			defer cancel()
+			stepBeside(ctx, job, func(context.Context) error {
+				awaitReturn(t, job)
+				return workErr
+			})
 			return nil
 		})
+		wantsDead(t, added, "`beside` was running, and may have acted on a guess")
+		wantsSteps(t, added, states)
+	}
+}
+
+func TestAFailureWaitsForABranchOfTwoSteps(t *testing.T) {
+	t.Parallel()
+	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		job.steps.failureWait, job.steps.stepGap = time.Hour, time.Hour
+		group, cancel := context.WithCancel(ctx)
+		charged := make(chan error, 1)
+		charge := func() {
+			_, err := Step(group, job, "charge", failing(Reject(errDeclined)))
+			cancel()
+			charged <- err
+		}
+
+		Step(group, job, "hotel", func(context.Context, Attempt) (string, error) {
+			go charge()
+			awaitFailure(t, job, "charge")
+			return "", nil
+		})
+		Step(group, job, "flight", returning(""))
+
+		// Cancelling a step whose failure is stored ends its wait, but not the attempt.
+		cancel()
+		_, err := Step(ctx, job, "restock", returning(""))
+		if failure := <-charged; !errors.As(failure, new(*FailedError)) {
+			return failure
+		}
+		return err
+	})
+	check(t, added.Result(t.Context(), nil, Wait(time.Minute)))
+	wantsSteps(t, added, "[{completed} {failed} {completed} {completed}]")
+}
+
+func TestFailuresDoNotWaitForEachOther(t *testing.T) {
+	t.Parallel()
+	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		job.steps.failureWait = time.Hour
+		stepBeside(ctx, job, func(context.Context) error {
+			awaitFailure(t, job, "charge")
+			return Reject(errDeclined)
+		})
+		Step(ctx, job, "charge", failing(Reject(errDeclined)))
 		return nil
 	})
-	wantsDead(t, added, "a step was running")
-	wantsSteps(t, added, "[{completed}]")
+	check(t, added.Result(t.Context(), nil, Wait(time.Minute)))
+}
+
+func TestAFailureThatLaterStepsHaveActedOnNeedsANewJob(t *testing.T) {
+	t.Parallel()
+	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		_, err := Step(ctx, job, "charge", failing(Reject(errDeclined)))
+		Step(ctx, job, "restock", returning(""))
+		return err
+	})
+	wantsDead(t, added, "declined; later steps have acted on this failure")
+}
+
+func TestAnUncaughtFailureOfOnceMakesTheJobDead(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	added := workingWithAttempts(t, client, 2, func(ctx context.Context, _ *Job) error {
+		_, err := client.Once(ctx, unique(), failing(errDeclined), FailsWith(errDeclined))
+		return err
+	})
+	wantsDead(t, added, "declined")
+}
+
+func TestAContextThatOutlivesItsWorkRefusesNoChanges(t *testing.T) {
+	t.Parallel()
+	client, contexts := connect(t), make(chan context.Context, 1)
+	added := working(t, client, func(ctx context.Context, job *Job) error {
+		Step(ctx, job, "charge", func(ctx context.Context, _ Attempt) (string, error) {
+			contexts <- context.WithoutCancel(ctx)
+			return "", errDeclined
+		}, Retry)
+		if _, err := client.Put(<-contexts, unique(), ""); err != nil {
+			t.Error(err)
+		}
+
+		contexts <- context.WithoutCancel(ctx)
+		return nil
+	})
+	wantsDead(t, added, "declined")
+
+	ofHandler := <-contexts
+	eventually(t, "the worker has reported the attempt", func() bool {
+		_, err := client.Put(ofHandler, unique(), "")
+		return err == nil
+	})
+}
+
+func TestADelayOutOfRangeStillMeansThatNothingWasDone(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	for _, busy := range []error{
+		Snooze(math.MaxInt64), RetryableAfter(math.MinInt64, nil), RetryableAfter(math.MaxInt64, nil),
+	} {
+		added := workingWithAttempts(t, client, 2, func(ctx context.Context, job *Job) error {
+			_, err := Step(ctx, job, "charge", failing(busy))
+			return err
+		})
+		awaitState(t, client, added.ID, "backoff")
+		wantsSteps(t, added, "[{released}]")
+	}
 }
 
 func TestAStepWhoseRecordIsGoneHasNoOutcome(t *testing.T) {
@@ -256,7 +380,7 @@ func TestEvenTheFirstAttemptMissesAValueThatCannotBeStored(t *testing.T) {
 			Step(ctx, job, "charge", returning(value))
 			return nil
 		})
-		wantsDead(t, added, "once reconcile charge@")
+		wantsDead(t, added, "return plain data, supply the value with `tenure once reconcile charge@")
 		wantsSteps(t, added, "[{completed}]")
 	}
 }

@@ -168,7 +168,7 @@ func (p *PanicError) Unwrap() error {
 //
 // If handle returns nil, the job is done. If it returns an error, the job is retried after a pause.
 // To decide otherwise, return Reject, RetryableAfter or Snooze. To store a result, use [Returning].
-// The *FailedError of a [Step] counts as Reject. Its other errors override what handle returns.
+// A *FailedError counts as Reject. The other errors of a [Step] override what handle returns.
 //
 // If it returns nil after its context has ended, it may have given up. The first match decides:
 //   - The job's Check has failed: the job is retried.
@@ -475,6 +475,7 @@ func (w *Worker) process(ctx, graceCtx context.Context, job *Job) (isDone bool) 
 	job.stopHeartbeat = job.lease.keep(context.Background(), job.heartbeat, stop)
 
 	result, late := w.runHandler(working, job)
+	defer job.steps.isReported.Store(true)
 	err, stopped := result.err, result.stopped
 	if wait := waitForStep(err); wait != nil && stopped == nil {
 		w.client.log.Warn("tenure: a job returns to its queue without using an attempt",
@@ -582,22 +583,33 @@ func (w *Worker) handleAndAwaitSteps(ctx context.Context, job *Job) error {
 		return rejectIfFailed(readable(err), job)
 	})
 
-	if job.steps.handlerReturned() {
-		// Only after a failure can a handler know its result without the other steps.
-		if err == nil && !job.steps.hasFailure.Load() {
-			err = invalid("the handler returned while a step was running: wait for its goroutine")
-		}
-		select {
-		case <-job.steps.idle:
-		case <-ctx.Done():
-		}
-		select {
-		case <-job.steps.idle:
-		case <-time.After(w.stopLimit()): // a cancelled step needs a moment for its report
-		}
+	running, isExcused := job.steps.handlerReturned()
+	wasStopped := ctx.Err() != nil
+	if len(running) > 0 {
+		w.awaitSteps(ctx, job)
 	}
 
+	if err == nil && len(running) > 0 && !isExcused {
+		err = invalid("the handler returned while the step `%s` was running, and may have acted on a guess: "+
+			"wait for every step, and put timeouts inside its work", running[0])
+
+		// A retry would get the step's real outcome, and keep what the handler has done without it.
+		if !wasStopped {
+			return Reject(err)
+		}
+	}
 	return job.steps.outcome(err)
+}
+
+func (w *Worker) awaitSteps(ctx context.Context, job *Job) {
+	select {
+	case <-job.steps.idle:
+	case <-ctx.Done():
+	}
+	select {
+	case <-job.steps.idle:
+	case <-time.After(w.stopLimit()): // a cancelled step needs a moment for its report
+	}
 }
 
 // sendLateOutcome waits for an abandoned handler. Its attempt has already failed, so another
