@@ -17,6 +17,7 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from datetime import datetime, timezone
+from queue import Queue
 from typing import Any, Callable, Dict, List, Optional, Tuple
 
 import tenure
@@ -30,6 +31,8 @@ trace.set_tracer_provider(TracerProvider())
 client = tenure.Client()
 # The objects that calls have created, keyed by the name in each call's `as` field.
 made: Dict[str, Any] = {}
+# Only a worker in the main thread gets SIGTERM. `None` means that the input has ended.
+main_worker: Queue[Optional[tenure.Worker]] = Queue()
 
 
 def session(a: Args) -> Any:
@@ -185,15 +188,22 @@ class Step:
     def start(self) -> Callable[[], Any]:
         """Returns a function that collects the step's value."""
         if not self.a.get("beside"):
-            value = self.run_and_catch()
+            value = self.run_and_report()
             return lambda: value
 
         threads = ThreadPoolExecutor(1)
-        running = threads.submit(contextvars.copy_context().run, self.run_and_catch)
+        running = threads.submit(contextvars.copy_context().run, self.run_and_report)
         running.add_done_callback(lambda _: self.begun.set())
         threads.shutdown(wait=False)
         self.begun.wait()
         return running.result
+
+    def run_and_report(self) -> Any:
+        value = self.run_and_catch()
+        if "seen" in self.a:
+            outcome = "failed" if isinstance(value, dict) else value or ""
+            fetch({"url": self.a["seen"] + outcome}, "")
+        return value
 
     def run_and_catch(self) -> Any:
         if not self.a.get("catch"):
@@ -215,7 +225,7 @@ class Step:
             on_unknown=a.get("on_unknown", "ask"),
             fails_with={True: ProviderError, "all": Exception}.get(a.get("declare")),
             settle=settle_at(a.get("settle")),
-            ttl=600,
+            ttl=a.get("ttl_ms", 600_000) / 1000,
         )
         bool(value)  # A placeholder raises here.
         return value
@@ -228,16 +238,23 @@ class Step:
                 time.sleep(0.02)
             client.put(a["gate"] + "/passed", "yes")
 
+        self.check(attempt)
         try:
             body = self.post(attempt.effect_key)
         except ProviderError as error:
             if a.get("declare") == "reject":
                 raise tenure.Reject from error
             raise
+        self.check(attempt)
 
         if a.get("odd"):
             raise OddError
         return object() if a.get("value") == "unstorable" else body
+
+    def check(self, attempt: tenure.Attempt) -> None:
+        if self.a.get("cancellable"):
+            self.job.check()
+            attempt.check()
 
     def post(self, effect_key: str) -> str:
         try:
@@ -251,7 +268,24 @@ class Step:
             raise tenure.Snooze(0.1)
         if not 200 <= status < 300:
             raise ProviderError(status)
+
+        if key := self.a.get("enqueue"):
+            client.enqueue("mails", key, key=key)
         return body
+
+
+def run_steps(job: tenure.Job, steps: List[Args]) -> List[Any]:
+    started = [Step(job, step).start() for step in steps]
+    return [collect() for collect in started]
+
+
+def work_generated(a: Args) -> None:
+    def handle(job: tenure.Job) -> None:
+        handler = json.loads(job.text.replace("$delivery", f"{a['url']}/{job.token}"))
+        Step(job, handler["effect"]).post(job.effect_key)
+        run_steps(job, handler["steps"])
+
+    main_worker.put(client.worker(a["queue"], handle, **keywords(a, "queue", "url")))
 
 
 class Work:
@@ -273,8 +307,7 @@ class Work:
         a = self.a
         self.trace_ids.append(f"{trace.get_current_span().get_span_context().trace_id:032x}")
         with client.lock(a["lock"], ttl=600) if "lock" in a else contextlib.nullcontext():
-            started = [Step(job, step).start() for step in a.get("steps", [])]
-            values = [collect() for collect in started]
+            values = run_steps(job, a.get("steps", []))
         if a.get("gives_up"):
             while not job.cancelled:
                 time.sleep(0.02)
@@ -412,6 +445,7 @@ CALLS: Dict[str, Callable[[Args], Any]] = {
     "idempotent": idempotent,
     "enqueue": enqueue,
     "work": Work,
+    "work.generated": work_generated,
     "settings": settings,
     "pool": lambda a: client.pool(a["name"]).create(a["size"]),
     "pool.take": lambda a: {"taken": client.pool(a["pool"]).take(a["key"], a.get("amount", 1))},
@@ -502,5 +536,15 @@ def respond(call: Args) -> None:
     sys.stdout.flush()
 
 
-for line in sys.stdin:
-    threading.Thread(target=respond, args=[json.loads(line)], daemon=True).start()
+def read_calls() -> None:
+    # Python aborts at exit if a daemon thread is reading `sys.stdin` itself.
+    with open(sys.stdin.fileno(), encoding="utf-8", closefd=False) as lines:
+        for line in lines:
+            threading.Thread(target=respond, args=[json.loads(line)], daemon=True).start()
+    main_worker.put(None)
+
+
+tenure.exit_on_sigterm()
+threading.Thread(target=read_calls, daemon=True).start()
+if worker := main_worker.get():
+    worker.run()

@@ -153,6 +153,15 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     });
     return [{ bodies, trace_ids, stop, done }, {}];
   },
+  "work.generated": ({ queue, url, concurrency, visibility_ms, grace_ms }) => {
+    const options = { concurrency, visibility: ms(visibility_ms), grace: ms(grace_ms), signal: tenure.stopSignal() };
+    const done = client.worker(queue, options, async (job) => {
+      const { effect, steps } = JSON.parse(job.text.replaceAll("$delivery", `${url}/${job.token}`));
+      await doStep(effect, job.effectKey);
+      await runSteps(job, steps);
+    });
+    void done.then(() => process.exit());
+  },
   "work.done": (_, { bodies }) => ({ bodies }),
   "work.traces": (_, { trace_ids }) => ({ trace_ids }),
   "work.stop": async (_, { bodies, stop, done }) => {
@@ -219,7 +228,7 @@ async function runSteps(job: tenure.Job, steps: Args[]): Promise<unknown[]> {
   const values: Promise<unknown>[] = [];
   for (const step of steps) {
     await new Promise<unknown>((next, fail) => {
-      const value = runStep(job, step, () => step.beside && next(undefined));
+      const value = runStep(job, step, () => step.beside && next(undefined)).then((it) => reportSeen(step, it));
       values.push(value);
       value.then(next, step.beside ? next : fail);
     });
@@ -227,17 +236,24 @@ async function runSteps(job: tenure.Job, steps: Args[]): Promise<unknown[]> {
   return Promise.all(values);
 }
 
+async function reportSeen({ seen }: Args, value: unknown): Promise<unknown> {
+  const outcome = value instanceof Object ? "failed" : (value ?? "");
+  if (seen) await charge(seen + outcome, undefined, "");
+  return value;
+}
+
 async function runStep(job: tenure.Job, step: Args, onBegin: () => void): Promise<unknown> {
   const declarations: Args = { true: ProviderError, all: Error };
   const options = {
-    ttl: "600s",
+    ttl: ms(step.ttl_ms ?? 600_000),
     onUnknown: step.on_unknown,
     failsWith: declarations[step.declare],
     settle: settleAt(step.settle, String),
   };
-  const work = ({ effectKey }: tenure.Attempt) => {
+  const work = (attempt: tenure.Attempt) => {
     onBegin();
-    return doStep(step, effectKey).catch((error) => {
+    const signal = step.cancellable ? AbortSignal.any([job.signal, attempt.signal]) : undefined;
+    return doStep(step, attempt.effectKey, signal).catch((error) => {
       throw step.declare === "reject" && error instanceof ProviderError ? new tenure.Reject(error) : error;
     });
   };
@@ -252,18 +268,20 @@ async function runStep(job: tenure.Job, step: Args, onBegin: () => void): Promis
   }
 }
 
-async function doStep({ url, gate, retry_ms, odd, value }: Args, effectKey: string): Promise<unknown> {
+async function doStep(step: Args, effectKey: string, signal?: AbortSignal): Promise<unknown> {
+  const { url, gate, retry_ms, enqueue, odd, value } = step;
   if (gate) {
     while (!(await client.get(gate))) await sleep(20);
     await client.put(`${gate}/passed`, "yes");
   }
 
-  const { status, body } = await charge(url, undefined, effectKey).catch((cause) => {
+  const { status, body } = await charge(url, signal, effectKey).catch((cause) => {
     throw new ProviderError("no response", { cause });
   });
   if (status === 429 && retry_ms !== undefined) throw new tenure.RetryableError("status 429", { delay: ms(retry_ms) });
   if (status === 429) throw new tenure.Snooze("100ms");
   if (status >= 300) throw statusError(status);
+  if (enqueue) await client.enqueue("mails", enqueue, { key: enqueue });
   if (odd) throw new OddError();
   return value === "unstorable" ? new Map() : body;
 }

@@ -61,7 +61,7 @@ type line struct {
 
 		Prefix, Append, Calendar, Group, Tenant string
 		Service, Instance, Address              string
-		Port, Priority                          int
+		Port, Priority, Concurrency             int
 		Tags                                    []string
 		Headers                                 map[string]string
 		Existing                                bool
@@ -452,6 +452,9 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		go func() { w.stopped <- worker.Run(running) }()
 		d.keep(l.As, w)
 		return nil, nil
+	case "work.generated":
+		workGenerated(c, l)
+		return nil, nil
 	case "work.done", "work.stop":
 		w, err := on[*runningWorker](d, l.On)
 		if err != nil {
@@ -564,7 +567,11 @@ func settleAt(url string) tenure.Settle {
 
 // callProvider calls the provider of a scenario on a new connection.
 func callProvider(method, url string, timeout ms, effectKey string) (status int, body string, err error) {
-	request, err := http.NewRequest(method, url, nil)
+	return callProviderContext(context.Background(), method, url, timeout, effectKey)
+}
+
+func callProviderContext(ctx context.Context, method, url string, timeout ms, effectKey string) (int, string, error) {
+	request, err := http.NewRequestWithContext(ctx, method, url, nil)
 	if err != nil {
 		return 0, "", err
 	}

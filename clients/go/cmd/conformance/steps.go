@@ -3,11 +3,16 @@ package main
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"log"
 	"net/http"
+	"os"
+	"os/signal"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"tenure"
@@ -23,6 +28,9 @@ type step struct {
 	Declare            any
 	Value, Gate        string
 	Catch, Odd, Beside bool
+	TTL                ms `json:"ttl_ms"`
+	Enqueue, Seen      string
+	Cancellable        bool
 }
 
 // ProviderError is the one error type of a provider's library.
@@ -43,6 +51,40 @@ type oddError struct{}
 
 func (e oddError) Error() string { panic(e) }
 
+// workGenerated starts a worker whose jobs describe their own handlers. SIGTERM stops it, and the
+// process then exits.
+func workGenerated(c *tenure.Client, l line) {
+	a := l.Args
+	handle := func(ctx context.Context, job *tenure.Job) error {
+		var handler struct {
+			Effect step
+			Steps  []step
+		}
+		payload := strings.ReplaceAll(string(job.Payload), "$delivery", fmt.Sprint(a.URL, "/", job.Token))
+		if err := json.Unmarshal([]byte(payload), &handler); err != nil {
+			return err
+		}
+
+		if _, err := handler.Effect.charge(ctx, c, job.EffectKey); err != nil {
+			return err
+		}
+		_, err := runSteps(ctx, c, job, handler.Steps, "")
+		return err
+	}
+	worker := c.Worker(a.Queue, handle, tenure.Concurrency(a.Concurrency),
+		tenure.Visibility(a.Visibility.duration()), tenure.Grace(a.Grace.duration()))
+
+	running, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+	go func() {
+		if err := worker.Run(running); err != nil {
+			log.Print(err)
+		}
+		stop()
+		c.Close()
+		os.Exit(0)
+	}()
+}
+
 // runSteps runs the steps of a job, and returns their values.
 func runSteps(ctx context.Context, c *tenure.Client, job *tenure.Job, steps []step, lockName string) ([]any, error) {
 	if lockName != "" {
@@ -58,7 +100,11 @@ func runSteps(ctx context.Context, c *tenure.Client, job *tenure.Job, steps []st
 		starting, begun := context.WithCancel(context.Background())
 		outcome := sync.OnceValues(func() (any, error) {
 			defer begun()
-			return s.run(ctx, c, job, begun)
+			value, err := s.run(ctx, c, job, begun)
+			if err != nil {
+				return nil, err
+			}
+			return value, s.reportSeen(value)
 		})
 		outcomes = append(outcomes, outcome)
 
@@ -83,7 +129,8 @@ func runSteps(ctx context.Context, c *tenure.Client, job *tenure.Job, steps []st
 
 func (s step) run(ctx context.Context, c *tenure.Client, job *tenure.Job, begun func()) (any, error) {
 	onUnknown := tenure.OnUnknown(strings.ToUpper(cmp.Or(s.OnUnknown, "ask")))
-	options := []tenure.StepOption{onUnknown, settleAt(s.Settle), longTTL}
+	ttl := cmp.Or(tenure.TTL(s.TTL.duration()), longTTL)
+	options := []tenure.StepOption{onUnknown, settleAt(s.Settle), ttl}
 	switch s.Declare {
 	case true:
 		options = append(options, tenure.FailsWith(tenure.ErrorType[*ProviderError]()))
@@ -96,7 +143,7 @@ func (s step) run(ctx context.Context, c *tenure.Client, job *tenure.Job, begun 
 		if err := s.passGate(ctx, c); err != nil {
 			return "", err
 		}
-		return s.charge(attempt.EffectKey)
+		return s.charge(ctx, c, attempt.EffectKey)
 	}
 	value, err := tenure.Step(ctx, job, s.Name, work, options...)
 	if err == nil || !s.Catch {
@@ -109,6 +156,18 @@ func (s step) run(ctx context.Context, c *tenure.Client, job *tenure.Job, begun 
 	}
 	c.Put(ctx, "compensated", "yes")
 	return "caught", nil
+}
+
+func (s step) reportSeen(value any) error {
+	if s.Seen == "" {
+		return nil
+	}
+	outcome, isText := value.(string)
+	if !isText {
+		outcome = "failed"
+	}
+	_, _, err := callProvider("POST", s.Seen+outcome, 0, "")
+	return err
 }
 
 func (s step) passGate(ctx context.Context, c *tenure.Client) error {
@@ -127,8 +186,13 @@ func (s step) passGate(ctx context.Context, c *tenure.Client) error {
 	}
 }
 
-func (s step) charge(effectKey string) (string, error) {
-	status, body, err := callProvider("POST", s.URL, 0, effectKey)
+func (s step) charge(ctx context.Context, c *tenure.Client, effectKey string) (string, error) {
+	requestCtx := ctx
+	if !s.Cancellable {
+		requestCtx = context.Background()
+	}
+
+	status, body, err := callProviderContext(requestCtx, "POST", s.URL, 0, effectKey)
 	switch {
 	case s.Odd:
 		return "", oddError{}
@@ -140,6 +204,8 @@ func (s step) charge(effectKey string) (string, error) {
 		return "", tenure.Snooze(100 * time.Millisecond)
 	case status >= 300:
 		err = refusedWith(status)
+	case s.Enqueue != "":
+		_, err = c.Enqueue(ctx, "mails", []byte(s.Enqueue), tenure.IdempotencyKey(s.Enqueue))
 	case s.Value == "unstorable":
 		body = strings.Repeat("x", 300<<10)
 	}
