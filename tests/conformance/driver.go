@@ -178,6 +178,11 @@ func (d *driver) kill() {
 	d.mu.Lock()
 	d.killed = true
 	d.mu.Unlock()
-	_ = d.signal(syscall.SIGKILL)
-	<-d.done
+
+	select {
+	case <-d.done: // its id may belong to another process by now
+	default:
+		_ = d.signal(syscall.SIGKILL)
+		<-d.done
+	}
 }

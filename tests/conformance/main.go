@@ -2,6 +2,8 @@
 // language.
 //
 //	conformance [-client NAME=COMMAND]... [-only RE] [-tier T] [-list] [-table FILE] [-selfcheck]
+//	conformance [-client NAME=COMMAND]... -generate [-seed N] [-seeds N] [-faults KINDS] [-selfcheck]
+//	conformance [-client NAME=COMMAND]... -replay FILE
 //
 // Each scenario has its own members, proxies that inject network faults, and one process of the
 // client (its driver). The program checks the responses of the client, and asks the members
@@ -44,6 +46,11 @@ func main() {
 	flag.StringVar(&o.table, "table", "", "compare the table in this `file` with the results; with UPDATE=1, write it")
 	flag.BoolVar(&o.selfcheck, "selfcheck", false, "add bugs to a copy of the Python client, and fail if they are not detected; with -table, beside the scenarios")
 	flag.IntVar(&o.parallel, "parallel", 32, "the number of scenarios that run at the same time")
+	flag.BoolVar(&o.generate.isOn, "generate", false, "run generated handlers and faults instead of the written scenarios")
+	flag.Uint64Var(&o.generate.seed, "seed", 0, "with -generate, start at this seed")
+	flag.Uint64Var(&o.generate.seeds, "seeds", 1, "with -generate, run this number of seeds")
+	flag.StringVar(&o.generate.faults, "faults", "", "with -generate, use only these `kinds`: "+strings.Join(faultKinds, ","))
+	flag.StringVar(&o.generate.replay, "replay", "", "run the generated scenario in this `file`")
 	flag.Parse()
 	ok, err := run(o, *only, *list)
 	if err != nil {
@@ -62,6 +69,7 @@ type options struct {
 	selfcheck bool
 	parallel  int
 	binary    string
+	generate  generateOptions
 }
 
 func (o *options) add(text string) error {
@@ -121,6 +129,14 @@ func run(o options, only string, list bool) (bool, error) {
 			return false, fmt.Errorf("%s: %w", client.Name, err)
 		}
 	}
+
+	if o.generate.isOn && o.selfcheck {
+		return selfcheckGenerated(o)
+	}
+	if o.generate.isOn || o.generate.replay != "" {
+		return runGenerated(o)
+	}
+
 	var (
 		passed, failed int
 		verdicts       []verdict

@@ -26,17 +26,24 @@ type cluster struct {
 	login   []string // environment variables for the login of a driver, if it needs one
 }
 
-func startCluster(binary, directory string, s scenario) (*cluster, error) {
+// newCluster describes the members without starting them.
+func newCluster(binary, directory string, members int, flags string) *cluster {
 	// Scenarios only kill processes, so writes survive without a sync.
-	command := binary + " serve --data-dir {dir} --listen {ip}:{port} --insecure --unsafe-no-fsync"
-	if s.Guarded {
-		command += " " + guardFlags
-	}
-	c := &cluster{
+	command := binary + " serve --data-dir {dir} --listen {ip}:{port} --insecure --unsafe-no-fsync " + flags
+	return &cluster{
 		binary:  binary,
-		members: launch.New(command, filepath.Join(directory, "data"), max(s.Members, 1)),
+		members: launch.New(command, filepath.Join(directory, "data"), members),
 		direct:  &http.Client{Timeout: 2 * launch.Timeout, Transport: &http.Transport{MaxIdleConnsPerHost: 4}},
 	}
+}
+
+func startCluster(binary, directory string, s scenario) (*cluster, error) {
+	flags := ""
+	if s.Guarded {
+		flags = guardFlags
+	}
+	c := newCluster(binary, directory, max(s.Members, 1), flags)
+
 	// A proxy keeps its member's address after a kill, so the port must be reserved.
 	if slices.ContainsFunc(s.Steps, func(s step) bool { return s.Member != "" }) {
 		for _, m := range c.members {

@@ -33,12 +33,10 @@ var bugs = []bug{
 
 // selfcheck runs the scenario of each bug twice. It must fail with the bug, and pass without it.
 func selfcheck(o options, all []scenario, only *regexp.Regexp) (passed, failed int, err error) {
-	at := slices.IndexFunc(o.clients, func(c client) bool { return c.Name == "Python" })
-	if at < 0 {
-		return 0, 0, errors.New("-selfcheck changes a copy of the Python client, which is not among the clients")
+	python, err := o.python()
+	if err != nil {
+		return 0, 0, err
 	}
-	python := o.clients[at]
-	driver := filepath.Join(python.Directory, python.Command[len(python.Command)-1])
 	var (
 		mu    sync.Mutex
 		group sync.WaitGroup
@@ -52,11 +50,10 @@ func selfcheck(o options, all []scenario, only *regexp.Regexp) (passed, failed i
 			return 0, 0, err
 		}
 		defer os.RemoveAll(directory)
-		if err := b.plant(filepath.Dir(driver), directory); err != nil {
+		spoiled, err := b.plant(python, directory)
+		if err != nil {
 			return 0, 0, err
 		}
-		spoiled := python
-		spoiled.Environment = []string{"PYTHONPATH=" + directory}
 		s := all[slices.IndexFunc(all, func(s scenario) bool { return s.Name == b.scenario })]
 		group.Go(func() {
 			var sound, broken error
@@ -84,18 +81,98 @@ func selfcheck(o options, all []scenario, only *regexp.Regexp) (passed, failed i
 	return passed, failed, nil
 }
 
-// plant copies the package into a directory, and adds the bug.
-func (b bug) plant(client, directory string) error {
-	if err := os.CopyFS(directory, os.DirFS(filepath.Join(client, "src"))); err != nil {
-		return err
+// generatedBugs show without any fault. Each has the start of the finding that it must cause.
+var generatedBugs = []struct {
+	bug
+	finding string
+}{
+	{bug{description: "a declared failure is not stored", file: "_once.py",
+		from: `{"final": stored}`, to: `{"retryable": True}`},
+		"promise 1: a stored step ran again"},
+	{bug{description: "a replay loses its value", file: "_once.py",
+		from: `return work.replay(replay["result"])`, to: "return Once(unconfirmed=True)"},
+		"promise 1: two attempts saw different outcomes"},
+	{bug{description: "every error means that nothing was done", file: "_once.py",
+		from: "if did_nothing else", to: "if True else"},
+		"promise 2: a step repeated against its policy"},
+	{bug{description: "a snooze leaves the outcome unknown", file: "_once.py",
+		from: "if did_nothing else", to: "if False else"},
+		"promise 2: a step needs a decision"},
+	{bug{description: "a failure uses no attempt", file: "_queue.py",
+		from: "_NACK, _nack(error, job))", to: "*(_put_back(job) if 'ProviderError' in repr(type(error)) else (_NACK, _nack(error, job))))"},
+		"promise 3"},
+	{bug{description: "a handler can swallow the error of a step", file: "_job_steps.py",
+		from: "self.errors.append(reported)", to: "pass"},
+		"promise 4: a job is done"},
+	{bug{description: "an ended attempt can still make changes", file: "_scope.py",
+		from: "_ALWAYS_ALLOWED.fullmatch(path)", to: "True"},
+		"promise 4: a handler made a change"},
+}
+
+// selfcheckGenerated runs the same handlers without a bug, and then with each one.
+func selfcheckGenerated(o options) (bool, error) {
+	python, err := o.python()
+	if err != nil {
+		return false, err
 	}
+	p := generate(0, []string{noFault})
+	if word, details := judgeTrial(o.binary, python, p); word == "FAIL" {
+		return false, fmt.Errorf("the handlers fail without a bug: %s", details)
+	}
+
+	failed := 0
+	for _, b := range generatedBugs {
+		directory, err := os.MkdirTemp("", "conformance-bug")
+		if err != nil {
+			return false, err
+		}
+		defer os.RemoveAll(directory)
+		spoiled, err := b.plant(python, directory)
+		if err != nil {
+			return false, err
+		}
+		result, err := runTrial(o.binary, spoiled, p)
+		if err != nil {
+			return false, fmt.Errorf("%s: %w", b.description, err)
+		}
+
+		groups := result.findings()
+		at := slices.IndexFunc(groups, func(g findingGroup) bool { return strings.HasPrefix(g.String(), b.finding) })
+		if at >= 0 {
+			fmt.Printf("found %s: %s\n", b.description, groups[at])
+		} else {
+			fmt.Printf("FAIL %s\nrepeat: -generate -selfcheck\n  wanted %q, got %v\n", b.description, b.finding, groups)
+			failed++
+		}
+	}
+	fmt.Printf("%d passed, %d failed\n", len(generatedBugs)-failed, failed)
+	return failed == 0, nil
+}
+
+func (o options) python() (client, error) {
+	at := slices.IndexFunc(o.clients, func(c client) bool { return c.Name == "Python" })
+	if at < 0 {
+		return client{}, errors.New("-selfcheck changes a copy of the Python client, which is not among the clients")
+	}
+	return o.clients[at], nil
+}
+
+// plant copies the package into a directory, adds the bug, and returns a client that uses the copy.
+func (b bug) plant(python client, directory string) (client, error) {
+	driver := filepath.Join(python.Directory, python.Command[len(python.Command)-1])
+	if err := os.CopyFS(directory, os.DirFS(filepath.Join(filepath.Dir(driver), "src"))); err != nil {
+		return client{}, err
+	}
+
 	file := filepath.Join(directory, "tenure", b.file)
 	text, err := os.ReadFile(file)
 	if err != nil {
-		return err
+		return client{}, err
 	}
 	if strings.Count(string(text), b.from) != 1 {
-		return fmt.Errorf("%s must contain %q once: update the bug `%s`", b.file, b.from, b.description)
+		return client{}, fmt.Errorf("%s must contain %q once: update the bug `%s`", b.file, b.from, b.description)
 	}
-	return os.WriteFile(file, []byte(strings.Replace(string(text), b.from, b.to, 1)), 0o644)
+
+	python.Environment = []string{"PYTHONPATH=" + directory}
+	return python, os.WriteFile(file, []byte(strings.Replace(string(text), b.from, b.to, 1)), 0o644)
 }

@@ -1,0 +1,188 @@
+package main
+
+// With -generate, the suite runs handlers and faults that come from a seed:
+//
+//   - plan.go makes them,
+//   - trial.go runs them with a client,
+//   - recorder.go is the provider that the handlers call,
+//   - oracle.go checks the promises, and
+//   - this file reports the findings.
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"time"
+)
+
+type generateOptions struct {
+	isOn        bool
+	seed, seeds uint64
+	faults      string
+	replay      string
+}
+
+// namedPlan is a plan with the flags that run it again.
+type namedPlan struct {
+	plan
+	flags string
+}
+
+func (o generateOptions) plans() (plans []namedPlan, _ error) {
+	if o.replay != "" {
+		text, err := os.ReadFile(o.replay)
+		if err != nil {
+			return nil, err
+		}
+		var p plan
+		if err := strictly(text, &p); err != nil {
+			return nil, fmt.Errorf("%s: %w", o.replay, err)
+		}
+		return []namedPlan{{p, "-replay " + o.replay}}, p.check()
+	}
+
+	kinds, flags := faultKinds, "-generate"
+	if o.faults != "" {
+		kinds = strings.Split(o.faults, ",")
+		flags += " -faults " + o.faults
+	}
+	for _, kind := range kinds {
+		if err := checkFaultKind(kind); err != nil {
+			return nil, err
+		}
+	}
+
+	for seed := o.seed; seed < o.seed+o.seeds; seed++ {
+		plans = append(plans, namedPlan{generate(seed, kinds), fmt.Sprint(flags, " -seed ", seed)})
+	}
+	return plans, nil
+}
+
+// runGenerated runs one trial at a time, because each keeps a hundred short leases alive.
+func runGenerated(o options) (bool, error) {
+	plans, err := o.generate.plans()
+	if err != nil {
+		return false, err
+	}
+
+	counts := map[string]int{}
+	for _, p := range plans {
+		for _, client := range o.clients {
+			began := time.Now()
+			word, details := judgeTrial(o.binary, client, p.plan)
+			counts[word]++
+
+			fmt.Printf("%-7s %-10s %-32s %4.1f s\n", word, client.Name, p.flags, time.Since(began).Seconds())
+			if word == "FAIL" {
+				fmt.Println("repeat:", p.flags)
+			}
+			fmt.Println("      " + strings.ReplaceAll(details, "\n", "\n      "))
+		}
+	}
+	fmt.Printf("%d passed, %d failed, %d unsure, %d skipped\n", counts["ok"], counts["FAIL"], counts["unsure"], counts["skipped"])
+	return counts["FAIL"] == 0, nil
+}
+
+func judgeTrial(binary string, client client, p plan) (word, details string) {
+	result, err := runTrial(binary, client, p)
+	if errors.Is(err, errUnsupported) || errors.Is(err, errNoPostgres) {
+		return "skipped", err.Error()
+	}
+	if err != nil {
+		return "FAIL", err.Error()
+	}
+
+	groups := result.findings()
+	if len(groups) == 0 {
+		return "ok", result.summary()
+	}
+
+	word = "unsure"
+	if groups[0].blame == violated || os.Getenv("TENURE_TIME_LIMITS") == "1" {
+		word = "FAIL"
+	}
+	lines := []string{result.summary()}
+	for _, g := range groups {
+		lines = append(lines, g.String())
+		if len(g.histories) > 0 {
+			lines = append(lines, "  "+strings.Join(g.histories[0].describe(g.step), "\n  "))
+		}
+	}
+	lines = append(lines, "save this scenario in a file, and run it with -replay FILE:", reduce(p, groups).String())
+	return word, strings.Join(lines, "\n")
+}
+
+// findingGroup is the first finding of its kind, and all handlers that have one.
+type findingGroup struct {
+	finding
+	histories []history
+}
+
+func (g findingGroup) String() string {
+	text := fmt.Sprintf("promise %d: %s", g.promise, g.summary)
+	if len(g.histories) > 0 {
+		text += fmt.Sprintf(" (jobs: %d)", len(g.histories))
+	}
+	if g.blame == unsure {
+		text += ", but the machine may have stalled"
+	}
+	return text
+}
+
+// findings returns the violations, and then the unsure findings.
+func (r trialResult) findings() (groups []findingGroup) {
+	for _, h := range r.histories {
+		isCounted := map[string]bool{}
+		for _, f := range h.check() {
+			at := slices.IndexFunc(groups, func(g findingGroup) bool { return g.summary == f.summary })
+			if at < 0 {
+				groups = append(groups, findingGroup{f, []history{h}})
+			} else if !isCounted[f.summary] {
+				groups[at].histories = append(groups[at].histories, h)
+			}
+			isCounted[f.summary] = true
+		}
+	}
+	if r.hasCompensated {
+		f := finding{4, violated, "a handler made a change after a step without a stored outcome", noStep}
+		groups = append(groups, findingGroup{finding: f})
+	}
+
+	slices.SortStableFunc(groups, func(a, b findingGroup) int { return cmp.Compare(b.blame, a.blame) })
+	return groups
+}
+
+// reduce keeps two handlers for each kind of finding. Handlers are independent, but a lighter load
+// changes their timing, so a single one could miss its fault.
+func reduce(p plan, groups []findingGroup) plan {
+	isKept := map[string]bool{}
+	for _, g := range groups {
+		for _, h := range g.histories[:min(2, len(g.histories))] {
+			isKept[h.Name] = true
+		}
+	}
+
+	if len(isKept) > 0 {
+		p.Handlers = slices.DeleteFunc(slices.Clone(p.Handlers), func(h handler) bool { return !isKept[h.Name] })
+	}
+	return p
+}
+
+func (r trialResult) summary() string {
+	states := map[string]int{}
+	for _, h := range r.histories {
+		states[h.job.State]++
+	}
+	waiting := len(r.histories) - states["done"] - states["dead"]
+	text := fmt.Sprintf("%d jobs done, %d dead, %d waiting", states["done"], states["dead"], waiting)
+
+	for _, it := range r.histories[0].incidents {
+		if it.kind != stall && it.kind != noFault {
+			text += fmt.Sprintf("; %s from %.1f to %.1f s", it.kind, it.began.Seconds(), it.ended.Seconds())
+		}
+	}
+	return text
+}

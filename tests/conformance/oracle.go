@@ -1,0 +1,423 @@
+package main
+
+// The oracle checks the history of a generated handler against the four promises in README.md. It
+// is a function of what the provider has recorded, the faults, and the job's final state.
+//
+// Promise 2 excuses a frozen worker, and a busy machine can freeze one at any time. So a finding
+// that a stall could explain is only "unsure". The other checks use the order of events alone.
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"slices"
+	"strconv"
+	"time"
+)
+
+// event is a call that has reached the provider.
+type event struct {
+	at       time.Duration
+	kind     string
+	worker   int
+	token    uint64 // identifies the delivery, and grows with each one
+	step     int
+	response string
+	value    string // the outcome that the provider has given, or the handler has seen
+}
+
+const (
+	startEvent  = "start"  // the handler has started
+	runEvent    = "run"    // the work of a step runs
+	cancelEvent = "cancel" // the work has stopped waiting for its response
+	settleEvent = "settle" // a settle function asks about a step
+	seenEvent   = "seen"   // the handler continues after a step
+)
+
+// What a handler can see instead of a value.
+const (
+	failedOutcome  = "failed"
+	skippedOutcome = ""
+	caughtError    = "caught"
+)
+
+func selectEvents(events []event, kind string, step int) (selected []event) {
+	for _, e := range events {
+		if e.kind == kind && e.step == step {
+			selected = append(selected, e)
+		}
+	}
+	return selected
+}
+
+// incident is a fault as it has happened, or a stall. A deployment lasts until the old worker exits.
+type incident struct {
+	kind         string
+	worker       int
+	began, ended time.Duration
+}
+
+const (
+	stall      = "stall" // the member or a worker was slow to respond
+	allWorkers = -1
+	never      = time.Duration(math.MaxInt64 / 2)
+)
+
+// jobStatus is a job as the HTTP API shows it.
+type jobStatus struct {
+	State     string
+	Remaining millis `json:"remaining_ms,string"`
+	Steps     []stepStatus
+	Attempts  []pastDelivery
+}
+
+type stepStatus struct{ Name, State string }
+
+type pastDelivery struct {
+	Token      uint64 `json:",string"`
+	BeganAgo   millis `json:"began_ms,string"`
+	EndedAgo   millis `json:"ended_ms,string"`
+	How, Error string
+}
+
+func (j jobStatus) stateOf(step int) string {
+	for _, s := range j.Steps {
+		if s.Name == strconv.Itoa(step) {
+			return s.State
+		}
+	}
+	return ""
+}
+
+func (j jobStatus) hasStep(state string) bool {
+	return slices.ContainsFunc(j.Steps, func(s stepStatus) bool { return s.State == state })
+}
+
+// isAtRest reports whether the job has ended, or waits for a decision that the server reports.
+func (j jobStatus) isAtRest() bool {
+	// Any other pause ends within a minute.
+	awaitsDecision := j.State == "backoff" && j.Remaining > 60_000 && j.hasStep("needs-reconcile")
+	return j.State == "done" || (j.State == "dead" || awaitsDecision) && !j.hasStep("running")
+}
+
+// history is everything that is known about one handler.
+type history struct {
+	handler
+	lease, grace time.Duration
+	events       []event
+	incidents    []incident
+	job          jobStatus
+}
+
+type blame int
+
+const (
+	excused blame = iota
+	unsure
+	violated
+)
+
+// finding is a broken promise. Findings with the same summary are reported together.
+type finding struct {
+	promise int
+	blame   blame
+	summary string
+	step    int
+}
+
+const noStep = -1
+
+func (h history) check() []finding {
+	findings := slices.Concat(h.checkStarts(), h.checkEnd())
+	for step := range h.Steps {
+		findings = slices.Concat(findings, h.checkOutcomes(step), h.checkRepeats(step), h.checkUnknown(step))
+	}
+	return slices.DeleteFunc(findings, func(f finding) bool { return f.blame == excused })
+}
+
+func (h history) starts() []event { return selectEvents(h.events, startEvent, 0) }
+
+// runs are in the order of their deliveries, because the request of a frozen worker arrives late.
+func (h history) runs(step int) []event {
+	runs := selectEvents(h.events, runEvent, step)
+	slices.SortStableFunc(runs, func(a, b event) int { return cmp.Compare(a.token, b.token) })
+	return runs
+}
+
+func (h history) outcomes(step int) []event {
+	seen := selectEvents(h.events, seenEvent, step)
+	return slices.DeleteFunc(seen, func(e event) bool { return e.value == caughtError })
+}
+
+func inDelivery(events []event, token uint64) (_ event, isFound bool) {
+	for _, e := range events {
+		if e.token == token {
+			return e, true
+		}
+	}
+	return event{}, false
+}
+
+// ---- Promise 1: a stored step never runs again, and each attempt sees the same outcome ----
+
+func (h history) checkOutcomes(step int) (findings []finding) {
+	outcomes := h.outcomes(step)
+	if len(outcomes) == 0 {
+		return nil
+	}
+	first := outcomes[0]
+	add := func(summary string) { findings = append(findings, finding{1, violated, summary, step}) }
+
+	if slices.ContainsFunc(outcomes, func(e event) bool { return e.value != first.value }) {
+		add("two attempts saw different outcomes of a step")
+	}
+
+	isGenuine := first.value == skippedOutcome && h.Steps[step].Policy == "skip"
+	for _, run := range h.runs(step) {
+		if run.value != "" && run.value == first.value {
+			isGenuine = true
+		}
+		if run.token >= first.token && run.at > first.at {
+			add("a stored step ran again")
+		}
+	}
+	if !isGenuine {
+		add("a handler saw an outcome that the provider never gave")
+	}
+	return findings
+}
+
+// ---- Promise 2: a step repeats or needs a decision only for a reason of its own ----
+
+// leavesUnknown reports whether the work has failed in a way that proves nothing.
+func (s handlerStep) leavesUnknown(response string) bool {
+	return response == broken || response == hangsUp || response == declined && !s.Declare
+}
+
+func (s handlerStep) mayRepeat() bool { return s.Policy == "retry" || s.Policy == "settle" }
+
+func (h history) checkRepeats(step int) (findings []finding) {
+	s := h.Steps[step]
+	runs := h.runs(step)
+	for i := 1; i < len(runs); i++ {
+		switch previous := runs[i-1]; {
+		case previous.response == busy:
+		case !s.mayRepeat() || previous.token == runs[i].token:
+			findings = append(findings, finding{2, violated, "a step repeated against its policy", step})
+		case h.wasSettled(runs[i]):
+			findings = append(findings, finding{2, violated, "a step repeated although settle found its outcome", step})
+		case !s.leavesUnknown(previous.response):
+			blame, cause := h.explain(previous.token, step)
+			findings = append(findings, finding{2, blame, "a step repeated " + cause, step})
+		}
+	}
+	return findings
+}
+
+func (h history) wasSettled(run event) bool {
+	answer, _ := inDelivery(selectEvents(h.events, settleEvent, run.step), run.token)
+	return answer.value != ""
+}
+
+// checkUnknown also covers a skipped step, which is a decision that was made in advance.
+func (h history) checkUnknown(step int) []finding {
+	symptom, isUnknown := map[string]string{
+		"needs-reconcile": "a step needs a decision ",
+		"skipped":         "a step was skipped ",
+	}[h.job.stateOf(step)]
+	if !isUnknown {
+		return nil
+	}
+
+	var last event
+	if runs := h.runs(step); len(runs) > 0 {
+		last = runs[len(runs)-1]
+	}
+	// Skipping a step whose work has failed would hide that failure.
+	if h.Steps[step].leavesUnknown(last.response) && h.job.stateOf(step) != "skipped" {
+		return nil
+	}
+
+	// A later delivery may have begun the step without reaching the provider. The best excuse counts.
+	couldBeginAgain := last.response == "" || last.response == busy || h.Steps[step].mayRepeat()
+	var suspects []finding
+	for _, start := range h.starts() {
+		isLater := couldBeginAgain && start.token > last.token && h.hasReached(start.token, step)
+		if start.token == last.token || isLater {
+			blame, cause := h.explain(start.token, step)
+			suspects = append(suspects, finding{2, blame, symptom + cause, step})
+		}
+	}
+	if len(suspects) == 0 {
+		return []finding{{2, violated, symptom + "although no attempt could begin it", step}}
+	}
+	return []finding{slices.MinFunc(suspects, func(a, b finding) int { return cmp.Compare(a.blame, b.blame) })}
+}
+
+func (h history) hasReached(token uint64, step int) bool {
+	for earlier, s := range h.Steps[:step] {
+		if _, isSeen := inDelivery(h.outcomes(earlier), token); !isSeen && !s.Beside {
+			return false
+		}
+	}
+	return true
+}
+
+// explain judges a delivery that has not reported how the work of a step ended.
+func (h history) explain(token uint64, step int) (_ blame, cause string) {
+	s := h.Steps[step]
+	met := map[string]bool{}
+	var stop *incident
+	for _, it := range h.incidentsOf(token) {
+		met[it.kind] = true
+		if it.kind == deploy && min(it.ended, h.endOf(token)) >= it.began+h.grace {
+			stop = &it
+		}
+	}
+
+	var past pastDelivery
+	if at := slices.IndexFunc(h.job.Attempts, func(p pastDelivery) bool { return p.Token == token }); at >= 0 {
+		past = h.job.Attempts[at]
+	}
+	keptLease := past.How == "failed" || past.How == "released"
+	neededRenewal := (past.BeganAgo - past.EndedAgo).duration() > h.lease/2
+	mayHaveStalled := met[stall] || neededRenewal
+
+	switch {
+	case met[kill] || met[freeze] || met[cutOff]:
+		return excused, ""
+	case stop != nil && h.missedHandover(token, step, *stop):
+		return violated, "because a stopping worker began it late in its grace period"
+	case stop != nil:
+		return excused, ""
+	case met[serverOutage] && s.mayRepeat():
+		// It may be cancelled when its lease ends on the worker's clock.
+		return excused, ""
+	case h.wasCancelledInOutage(token, step):
+		// No server can have asked for that, so it does not matter whether the lease expired later.
+		return violated, "after an outage of the server"
+	case !keptLease:
+		return unsure, "after its job's lease expired"
+	case met[storeOutage] && s.Enqueues && !(s.mayRepeat() && mayHaveStalled):
+		return violated, "after an outage of the store"
+	case met[serverOutage]:
+		return violated, "after an outage of the server"
+	case mayHaveStalled:
+		return unsure, "in a slow attempt"
+	}
+	return violated, "without a reason"
+}
+
+func (h history) wasCancelledInOutage(token uint64, step int) bool {
+	cancel, isCancelled := inDelivery(selectEvents(h.events, cancelEvent, step), token)
+	return isCancelled && slices.ContainsFunc(h.incidentsOf(token), func(it incident) bool {
+		return it.kind == serverOutage && it.began < cancel.at && cancel.at < it.ended
+	})
+}
+
+// endOf returns a time at which a later delivery had replaced this one.
+func (h history) endOf(token uint64) time.Duration {
+	end := never
+	for _, e := range h.events {
+		if e.token > token {
+			end = min(end, e.at)
+		}
+	}
+	return end
+}
+
+// incidentsOf returns the incidents that may have affected a delivery. An incident before the
+// handler's start counts too, because it may have delayed the delivery and used up its lease.
+func (h history) incidentsOf(token uint64) (met []incident) {
+	start, _ := inDelivery(h.starts(), token)
+	for _, it := range h.incidents {
+		isOwn := it.worker == allWorkers || it.worker == start.worker
+		if isOwn && it.began <= h.endOf(token) && start.at <= it.ended+h.lease {
+			met = append(met, it)
+		}
+	}
+	return met
+}
+
+// missedHandover reports whether a stopping worker has begun a step in the second half of its grace
+// period, although it had stored one and was running none.
+func (h history) missedHandover(token uint64, step int, stop incident) bool {
+	hasParallelSteps := slices.ContainsFunc(h.Steps[:step], func(s handlerStep) bool { return s.Beside })
+	if step == 0 || h.MaxAttempts == 1 || hasParallelSteps {
+		return false
+	}
+
+	// Count back from a time at which the grace period was over. If a stall has delayed the signal,
+	// only the worker's exit proves that.
+	graceEnd := min(stop.ended, h.endOf(token))
+	for _, it := range h.incidentsOf(token) {
+		if it.kind == stall && it.began <= stop.began && stop.began <= it.ended {
+			graceEnd = stop.ended
+		}
+	}
+
+	_, hasRun := inDelivery(h.runs(step-1), token)
+	previous, isStored := inDelivery(h.outcomes(step-1), token)
+	return hasRun && isStored && previous.at > graceEnd-h.grace/2
+}
+
+// ---- Promise 3: a handler without steps starts at most max_attempts times, unless it snoozes ----
+
+func (h history) checkStarts() []finding {
+	starts := slices.DeleteFunc(h.starts(), func(e event) bool { return e.response == busy })
+	if len(h.Steps) > 0 || len(starts) <= h.MaxAttempts {
+		return nil
+	}
+	return []finding{{3, violated, "a handler without steps started more than max_attempts times", noStep}}
+}
+
+// ---- Promise 4: each job ends or is reported, and none is done with a hidden unknown outcome ----
+
+func (h history) checkEnd() []finding {
+	if !h.job.isAtRest() {
+		return []finding{{4, violated, "a job has not ended, and waits for no decision", noStep}}
+	}
+	if h.job.State != "done" {
+		return nil
+	}
+
+	for step := range h.Steps {
+		if !slices.Contains([]string{"completed", "failed", "skipped"}, h.job.stateOf(step)) {
+			return []finding{{4, violated, "a job is done, but a step has no stored outcome", step}}
+		}
+	}
+	if !slices.ContainsFunc(h.starts(), h.hasFinished) {
+		return []finding{{4, violated, "a job is done, but no attempt saw all its outcomes", noStep}}
+	}
+	return nil
+}
+
+func (h history) hasFinished(start event) bool {
+	for step := range h.Steps {
+		if _, isSeen := inDelivery(h.outcomes(step), start.token); !isSeen {
+			return false
+		}
+	}
+	return start.response == paid
+}
+
+// describe returns the lines that show what has happened to a step, or to the whole job.
+func (h history) describe(step int) []string {
+	lines := []string{fmt.Sprintf("%s is %s, with max_attempts %d", h.Name, h.job.State, h.MaxAttempts)}
+	if step != noStep {
+		lines[0] += fmt.Sprintf("; step %d is %q: %s", step, h.job.stateOf(step), show(h.Steps[step]))
+	}
+
+	for _, e := range h.events {
+		line := fmt.Sprintf("%5.1f s  worker %d, delivery %d: %s", e.at.Seconds(), e.worker, e.token, e.kind)
+		if e.kind == startEvent {
+			lines = append(lines, line+" "+e.response)
+		} else if step == noStep || e.step == step {
+			lines = append(lines, fmt.Sprintf("%s %d %s", line, e.step, cmp.Or(e.response, e.value)))
+		}
+	}
+	for _, past := range h.job.Attempts {
+		lines = append(lines, fmt.Sprintf("delivery %d %s: %.200q", past.Token, past.How, past.Error))
+	}
+	return lines
+}

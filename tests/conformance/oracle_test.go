@@ -1,0 +1,214 @@
+package main
+
+import (
+	"fmt"
+	"reflect"
+	"slices"
+	"strconv"
+	"testing"
+	"time"
+)
+
+func seconds(s float64) time.Duration { return time.Duration(s * float64(time.Second)) }
+
+// newHistory describes a dead job whose first delivery has started at 10 s, and failed after a second.
+func newHistory(steps ...handlerStep) *history {
+	h := &history{handler: handler{MaxAttempts: 2, Steps: steps}, lease: seconds(6), grace: seconds(4)}
+	h.job = jobStatus{State: "dead", Attempts: []pastDelivery{{Token: 1, How: "failed", BeganAgo: 1000}}}
+	return h.start(10, 1, paid)
+}
+
+func (h *history) add(at float64, e event) *history {
+	e.at = seconds(at)
+	h.events = append(h.events, e)
+	return h
+}
+
+func (h *history) start(at float64, token uint64, response string) *history {
+	return h.add(at, event{kind: startEvent, token: token, response: response})
+}
+
+func (h *history) run(at float64, token uint64, step int, response string) *history {
+	value := map[string]string{paid: fmt.Sprint("receipt-", token), declined: failedOutcome}[response]
+	return h.add(at, event{kind: runEvent, token: token, step: step, response: response, value: value})
+}
+
+func (h *history) see(at float64, token uint64, step int, outcome string) *history {
+	return h.add(at, event{kind: seenEvent, token: token, step: step, value: outcome})
+}
+
+func (h *history) meet(kind string, worker int, began, ended float64) *history {
+	h.incidents = append(h.incidents, incident{kind, worker, seconds(began), seconds(ended)})
+	return h
+}
+
+func (h *history) endDelivery(how string, after millis) *history {
+	h.job.Attempts = []pastDelivery{{Token: 1, How: how, BeganAgo: after}}
+	return h
+}
+
+func (h *history) end(state string, steps ...string) *history {
+	h.job.State = state
+	for i, state := range steps {
+		h.job.Steps = append(h.job.Steps, stepStatus{strconv.Itoa(i), state})
+	}
+	return h
+}
+
+// expect compares the findings with a list such as "1" and "2 unsure".
+func (h *history) expect(t *testing.T, wanted ...string) {
+	t.Helper()
+	var got []string
+	for _, f := range h.check() {
+		got = append(got, strconv.Itoa(f.promise)+map[blame]string{unsure: " unsure"}[f.blame])
+	}
+	if !slices.Equal(got, wanted) {
+		t.Errorf("wanted the findings %q, got %v", wanted, h.check())
+	}
+}
+
+var (
+	asks    = handlerStep{}
+	retries = handlerStep{Policy: "retry"}
+	skips   = handlerStep{Policy: "skip"}
+)
+
+func stored(s handlerStep) *history {
+	return newHistory(s).run(10, 1, 0, paid).see(11, 1, 0, "receipt-1").start(20, 2, paid)
+}
+
+func repeated(s handlerStep, response string) *history {
+	return newHistory(s).run(10, 1, 0, response).start(20, 2, paid).run(20, 2, 0, paid)
+}
+
+func undecided(s handlerStep, response string) *history {
+	return newHistory(s).run(10, 1, 0, response).start(20, 2, paid).end("dead", "needs-reconcile")
+}
+
+func TestNoFaultExcusesRunningAStoredStep(t *testing.T) {
+	stored(retries).run(21, 2, 0, paid).meet(kill, 0, 12, 12).expect(t, "1")
+}
+
+func TestTheLateRequestOfAFrozenWorkerIsNotANewRun(t *testing.T) {
+	h := newHistory(retries).start(20, 2, paid).run(20, 2, 0, paid).see(21, 2, 0, "receipt-2")
+	h.run(22, 1, 0, paid).meet(freeze, 0, 10, 22).expect(t)
+}
+
+func TestAttemptsSeeTheSameOutcome(t *testing.T) {
+	stored(asks).see(21, 2, 0, "receipt-1").expect(t)
+	stored(asks).see(21, 2, 0, caughtError).expect(t)
+	stored(skips).see(21, 2, 0, skippedOutcome).expect(t, "1")
+}
+
+func TestAnOutcomeComesFromTheProvider(t *testing.T) {
+	newHistory(asks).run(10, 1, 0, declined).see(11, 1, 0, failedOutcome).expect(t)
+	newHistory(asks).run(10, 1, 0, broken).see(11, 1, 0, failedOutcome).expect(t, "1")
+	newHistory(asks).run(10, 1, 0, broken).see(11, 1, 0, skippedOutcome).expect(t, "1")
+}
+
+func TestAStepRepeatsOnlyAsItsPolicyAllows(t *testing.T) {
+	repeated(asks, busy).expect(t)
+	repeated(retries, broken).expect(t)
+	repeated(retries, paid).expect(t, "2")
+	repeated(asks, broken).meet(kill, 0, 11, 11).expect(t, "2")
+
+	found := event{kind: settleEvent, token: 2, value: "receipt-1"}
+	repeated(handlerStep{Policy: "settle"}, hangsUp).add(20, found).expect(t, "2")
+}
+
+func TestOnlyAnUndeclaredFailureNeedsADecision(t *testing.T) {
+	undecided(asks, hangsUp).expect(t)
+	undecided(asks, declined).expect(t)
+	undecided(handlerStep{Declare: true}, declined).expect(t, "2")
+	undecided(asks, paid).expect(t, "2")
+}
+
+func TestFailedWorkIsNotSkipped(t *testing.T) {
+	newHistory(skips).run(10, 1, 0, broken).end("dead", "skipped").expect(t, "2")
+}
+
+func TestAKillExcusesOnlyTheDeliveriesThatItHits(t *testing.T) {
+	undecided(asks, paid).meet(kill, 0, 11, 11).expect(t)
+	undecided(asks, paid).meet(kill, 1, 11, 11).expect(t, "2")
+	undecided(asks, paid).meet(kill, 0, 21, 21).expect(t, "2")
+
+	// The second delivery may have died between its begin and its request.
+	undecided(asks, busy).meet(kill, 0, 21, 21).expect(t)
+}
+
+func TestAServerOutageExcusesARepeatButNoDecision(t *testing.T) {
+	repeated(retries, paid).meet(serverOutage, allWorkers, 11, 19).expect(t)
+	undecided(asks, paid).meet(serverOutage, allWorkers, 11, 19).meet(stall, allWorkers, 11, 19).expect(t, "2")
+}
+
+func TestAnExpiredLeaseDoesNotExcuseACancellationDuringAnOutage(t *testing.T) {
+	cancelled := func(at float64) *history {
+		h := undecided(asks, paid).endDelivery("expired", 6000).meet(serverOutage, allWorkers, 11, 19)
+		return h.add(at, event{kind: cancelEvent, token: 1})
+	}
+	cancelled(16).expect(t, "2")
+	cancelled(21).expect(t, "2 unsure")
+}
+
+func TestAStoreOutageExcusesNothing(t *testing.T) {
+	s := handlerStep{work: work{Enqueues: true}}
+	undecided(s, paid).endDelivery("released", 5000).meet(storeOutage, allWorkers, 9, 12).expect(t, "2")
+
+	s.Policy = "retry"
+	repeated(s, paid).meet(storeOutage, allWorkers, 9, 12).expect(t, "2")
+}
+
+func TestAFindingThatAStallExplainsIsUnsure(t *testing.T) {
+	undecided(asks, paid).endDelivery("failed", 5000).expect(t, "2 unsure")
+	undecided(asks, paid).meet(stall, 0, 3, 9).expect(t, "2 unsure")
+	undecided(asks, paid).endDelivery("expired", 6000).meet(serverOutage, allWorkers, 11, 19).expect(t, "2 unsure")
+}
+
+func TestTheGracePeriodExcusesAStepUnlessAHandoverWasDue(t *testing.T) {
+	interrupted := func(first handlerStep, began float64) *history {
+		h := newHistory(first, asks).run(10, 1, 0, paid).see(began, 1, 0, "receipt-1").run(began, 1, 1, paid)
+		return h.start(15, 2, paid).meet(deploy, 0, 11, 19).end("dead", "completed", "needs-reconcile")
+	}
+	interrupted(asks, 14).expect(t, "2")
+	interrupted(asks, 12).expect(t)
+	interrupted(handlerStep{Beside: true}, 14).expect(t)
+	interrupted(asks, 14).meet(stall, 0, 10, 13).expect(t)
+
+	h := interrupted(asks, 14)
+	h.MaxAttempts = 1
+	h.expect(t)
+}
+
+func TestOnlyASnoozeGivesAnExtraStart(t *testing.T) {
+	newHistory().start(11, 2, busy).start(12, 3, paid).expect(t)
+	newHistory().start(11, 2, paid).start(12, 3, paid).meet(kill, 0, 11, 11).expect(t, "3")
+	newHistory(asks).start(11, 2, paid).start(12, 3, paid).expect(t)
+}
+
+func TestAJobEndsOrIsReported(t *testing.T) {
+	newHistory().end("leased").expect(t, "4")
+	newHistory(asks).end("dead", "running").expect(t, "4")
+
+	h := newHistory(asks).run(10, 1, 0, broken).end("backoff")
+	h.job.Remaining = 600_000
+	h.expect(t, "4")
+	h.end("backoff", "needs-reconcile").expect(t)
+}
+
+func TestADoneJobHidesNoUnknownOutcome(t *testing.T) {
+	stored(asks).end("done", "completed").expect(t)
+	stored(retries).end("done", "abandoned").expect(t, "4")
+	newHistory(asks).run(10, 1, 0, paid).see(11, 1, 0, caughtError).end("done", "completed").expect(t, "4")
+}
+
+func TestAPrintedScenarioIsThePlanOfItsSeed(t *testing.T) {
+	for seed := range uint64(20) {
+		var read plan
+		if err := strictly([]byte(generate(seed, faultKinds).String()), &read); err != nil {
+			t.Fatal(err)
+		}
+		if err := read.check(); err != nil || !reflect.DeepEqual(read, generate(seed, faultKinds)) {
+			t.Errorf("seed %d has changed or is invalid: %v", seed, err)
+		}
+	}
+}

@@ -1,0 +1,161 @@
+package main
+
+import (
+	"fmt"
+	"net/http"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+)
+
+// recorder is the provider of generated handlers. It responds as the plan says, and records each
+// call. A URL names the worker, the delivery, the handler and the step.
+type recorder struct {
+	handlers []handler
+	began    time.Time
+
+	mu     sync.Mutex
+	events [][]event // by handler
+}
+
+var statusOf = map[string]int{
+	paid:     http.StatusOK,
+	hangsUp:  http.StatusOK,
+	declined: http.StatusPaymentRequired,
+	busy:     http.StatusTooManyRequests,
+	broken:   http.StatusInternalServerError,
+}
+
+func newRecorder(handlers []handler) *recorder {
+	return &recorder{handlers: handlers, began: time.Now(), events: make([][]event, len(handlers))}
+}
+
+func (r *recorder) now() time.Duration { return time.Since(r.began) }
+
+func (r *recorder) eventsOf(handler int) []event {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Clone(r.events[handler])
+}
+
+// progress counts the steps and handlers that have been reached. A job that loops adds nothing.
+func (r *recorder) progress() (reached int) {
+	for handler := range r.handlers {
+		distinct := map[event]bool{}
+		for _, e := range r.eventsOf(handler) {
+			distinct[event{kind: e.kind, step: e.step}] = true
+		}
+		reached += len(distinct)
+	}
+	return reached
+}
+
+// payload translates a handler for a driver.
+func (p plan) payload(index int) string {
+	url := func(step int, kind string) string { return fmt.Sprintf("$delivery/%d/%d/%s", index, step, kind) }
+	fieldsOf := func(w work, step int, kind string) map[string]any {
+		fields := map[string]any{"url": url(step, kind)}
+		if w.Enqueues {
+			fields["enqueue"] = fmt.Sprintf("mail-%d-%s-%d", index, kind, step)
+		}
+		return fields
+	}
+
+	h := p.Handlers[index]
+	steps := []any{}
+	for i, s := range h.Steps {
+		fields := fieldsOf(s.work, i, runEvent)
+		fields["name"] = strconv.Itoa(i)
+		fields["ttl_ms"] = p.stepLease()
+		fields["seen"] = url(i, seenEvent) + "?outcome="
+		fields["catch"] = s.Catch
+		fields["beside"] = s.Beside
+		fields["cancellable"] = s.Cancellable
+		if s.Declare {
+			fields["declare"] = true
+		}
+		if s.Retry > 0 {
+			fields["retry_ms"] = s.Retry
+		}
+		if s.Policy == "settle" {
+			fields["settle"] = url(i, settleEvent)
+		} else if s.Policy != "" {
+			fields["on_unknown"] = s.Policy
+		}
+		steps = append(steps, fields)
+	}
+	return show(map[string]any{"effect": fieldsOf(h.Effect, 0, startEvent), "steps": steps})
+}
+
+func (r *recorder) ServeHTTP(w http.ResponseWriter, request *http.Request) {
+	var index int
+	e := event{value: request.URL.Query().Get("outcome")}
+	_, err := fmt.Sscanf(request.URL.Path, "/%d/%d/%d/%d/%s", &e.worker, &e.token, &index, &e.step, &e.kind)
+	if err != nil {
+		http.Error(w, err.Error(), http.StatusBadRequest)
+		return
+	}
+
+	takes := r.record(index, &e)
+	select {
+	case <-time.After(takes.duration()):
+	case <-request.Context().Done():
+		if e.kind == runEvent {
+			r.record(index, &event{kind: cancelEvent, worker: e.worker, token: e.token, step: e.step})
+		}
+	}
+
+	// An HTTP library may repeat a request by itself if a reused connection breaks.
+	w.Header().Set("Connection", "close")
+	switch {
+	case e.kind == seenEvent:
+	case e.kind == settleEvent && e.response == "":
+		w.WriteHeader(http.StatusNotFound)
+	case e.kind != settleEvent && e.response == hangsUp:
+		panic(http.ErrAbortHandler)
+	default:
+		w.WriteHeader(statusOf[e.response])
+		fmt.Fprint(w, e.value)
+	}
+}
+
+// record chooses the response to a call, and returns how long it takes. The effect happens at once.
+func (r *recorder) record(index int, e *event) (takes millis) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	h := r.handlers[index]
+	switch e.kind {
+	case startEvent, runEvent:
+		w := h.Effect
+		if e.kind == runEvent {
+			w = h.Steps[e.step].work
+		}
+		takes = w.Takes
+
+		earlier := len(selectEvents(r.events[index], e.kind, e.step))
+		e.response = paid
+		if earlier < len(w.Responses) {
+			e.response = w.Responses[earlier]
+		}
+
+		// Each run has its own value, so an outcome shows which run it came from.
+		switch e.response {
+		case paid, hangsUp:
+			e.value = fmt.Sprintf("receipt-%d-%d-%d", index, e.step, earlier)
+		case declined:
+			e.value = failedOutcome
+		}
+	case settleEvent:
+		for _, run := range selectEvents(r.events[index], runEvent, e.step) {
+			if run.value != "" {
+				e.response, e.value = run.response, run.value
+			}
+		}
+	}
+
+	e.at = r.now()
+	r.events[index] = append(r.events[index], *e)
+	return takes
+}
