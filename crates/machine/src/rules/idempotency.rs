@@ -244,6 +244,10 @@ fn run_begin(begin: &Begin, commit: &mut Commit<'_>) -> Result<v1::IdempotencyBe
             }
             AttemptPhase::Released => BeginResult::Granted(commit.grant_attempt(&key, begin)?),
             AttemptPhase::Abandoned if may_repeat(begin) => BeginResult::Granted(commit.grant_attempt(&key, begin)?),
+            AttemptPhase::Skipped if !begin.job_id.is_empty() => {
+                let step = record.clone();
+                commit.skip_step(&key, step)?
+            }
             AttemptPhase::Skipped => record.skipped(now),
             AttemptPhase::Abandoned | AttemptPhase::NeedsReconcile => {
                 return Err(needs_reconcile(&begin.key, record, now));
@@ -1093,6 +1097,15 @@ impl Commit<'_> {
         let open = OpenRecord { phase: AttemptPhase::NeedsReconcile, on_unknown: OnUnknown::Ask, ..(**open).clone() };
         self.put_object(key, IdempotencyRecord { state: RecordState::Open(Box::new(open)), ..record.clone() });
         true
+    }
+
+    /// Lets a handler continue without a step's value, and fences the step's worker. If that is
+    /// only frozen, its late report would give the next attempt of the job another outcome.
+    fn skip_step(&mut self, key: &ObjectKey, mut step: IdempotencyRecord) -> Result<BeginResult, Rejection> {
+        step.attempt = self.issue_token(key)?;
+        let reply = step.skipped(self.m.stamp);
+        self.put_object(key, step);
+        Ok(reply)
     }
 
     /// Extends a record's retention to the longest that any waiter requested, and returns the

@@ -159,6 +159,25 @@ fn a_step_is_skipped_only_by_code_that_says_skip() {
 }
 
 #[test]
+fn a_late_report_cannot_change_a_skip_that_a_handler_has_seen() {
+    let (mut unseen, job) = started(3);
+    let Ok(Begun::Granted(frozen)) = begin_with(&mut unseen, &job, "mail", OnUnknown::Skip) else { panic!() };
+    unseen.apply(61_000, Vec::new());
+    let mut seen = unseen.fork();
+    let job = receive(&mut seen, "q").remove(0);
+    begin_with(&mut seen, &job, "mail", OnUnknown::Skip).unwrap();
+
+    let reports: [Op; 2] = [
+        of_step!(IdempotencyCompleteRequest, job, "mail", attempt: frozen.attempt).into(),
+        of_step!(IdempotencyFailRequest, job, "mail", attempt: frozen.attempt, how: How::Retryable(true)).into(),
+    ];
+    for report in reports {
+        unseen.fork().run(report.clone());
+        assert!(call(&mut seen, report).unwrap_err().contains("Fenced"));
+    }
+}
+
+#[test]
 fn the_age_of_an_unknown_outcome_counts_from_the_end_of_its_attempt() {
     let (mut failed, job) = started(3);
     let attempt = granted(&mut failed, &job, "charge");
