@@ -15,6 +15,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 )
 
@@ -61,46 +62,75 @@ func (o generateOptions) plans() (plans []namedPlan, _ error) {
 	return plans, nil
 }
 
-// runGenerated runs one trial at a time, because each keeps a hundred short leases alive.
+// trialVerdict is the result of a plan with a client.
+type trialVerdict struct {
+	word, details  string
+	passedHandlers int // how many have no finding
+}
+
+// runGenerated runs every plan with every client.
 func runGenerated(o options) (bool, error) {
 	plans, err := o.generate.plans()
 	if err != nil {
 		return false, err
 	}
 
-	counts := map[string]int{}
+	var (
+		mu             sync.Mutex
+		group          sync.WaitGroup
+		counts         = map[string]int{}
+		passedHandlers = map[string]int{}
+	)
+	slots := make(chan struct{}, cmp.Or(o.parallel, parallelTrials))
 	for _, p := range plans {
 		for _, client := range o.clients {
-			began := time.Now()
-			word, details := judgeTrial(o.binary, client, p.plan)
-			counts[word]++
+			slots <- struct{}{}
+			group.Go(func() {
+				defer func() { <-slots }()
+				began := time.Now()
+				it := judgeTrial(o.binary, client, p.plan)
 
-			fmt.Printf("%-7s %-10s %-32s %4.1f s\n", word, client.Name, p.flags, time.Since(began).Seconds())
-			if word == "FAIL" {
-				fmt.Println("repeat:", p.flags)
-			}
-			fmt.Println("      " + strings.ReplaceAll(details, "\n", "\n      "))
+				mu.Lock()
+				defer mu.Unlock()
+				counts[it.word]++
+				passedHandlers[client.Name] += it.passedHandlers
+				it.report(client.Name, p.flags, time.Since(began))
+			})
 		}
 	}
-	fmt.Printf("%d passed, %d failed, %d unsure, %d skipped\n", counts["ok"], counts["FAIL"], counts["unsure"], counts["skipped"])
+	group.Wait()
+
+	for _, client := range o.clients {
+		fmt.Printf("%s: %d handlers kept all promises\n", client.Name, passedHandlers[client.Name])
+	}
+	fmt.Printf("%d unsure, %d skipped\n", counts["unsure"], counts["skipped"])
+	fmt.Printf("%d passed, %d failed\n", counts["ok"], counts["FAIL"])
 	return counts["FAIL"] == 0, nil
 }
 
-func judgeTrial(binary string, client client, p plan) (word, details string) {
+func (v trialVerdict) report(client, flags string, took time.Duration) {
+	fmt.Printf("%-7s %-10s %-32s %4.1f s\n", v.word, client, flags, took.Seconds())
+	if v.word == "FAIL" {
+		fmt.Println("repeat:", flags)
+	}
+	fmt.Println("      " + strings.ReplaceAll(v.details, "\n", "\n      "))
+}
+
+func judgeTrial(binary string, client client, p plan) trialVerdict {
 	result, err := runTrial(binary, client, p)
 	if errors.Is(err, errUnsupported) || errors.Is(err, errNoPostgres) {
-		return "skipped", err.Error()
+		return trialVerdict{word: "skipped", details: err.Error()}
 	}
 	if err != nil {
-		return "FAIL", err.Error()
+		return trialVerdict{word: "FAIL", details: err.Error()}
 	}
 
 	groups := result.findings()
 	if len(groups) == 0 {
-		return "ok", result.summary()
+		return trialVerdict{"ok", result.summary(), result.passedHandlers()}
 	}
 
-	word = "unsure"
+	word := "unsure"
 	if groups[0].blame == violated || os.Getenv("TENURE_TIME_LIMITS") == "1" {
 		word = "FAIL"
 	}
@@ -112,7 +142,16 @@ func judgeTrial(binary string, client client, p plan) (word, details string) {
 		}
 	}
 	lines = append(lines, "save this scenario in a file, and run it with -replay FILE:", reduce(p, groups).String())
-	return word, strings.Join(lines, "\n")
+	return trialVerdict{word, strings.Join(lines, "\n"), result.passedHandlers()}
+}
+
+func (r trialResult) passedHandlers() (count int) {
+	for _, h := range r.histories {
+		if len(h.check()) == 0 {
+			count++
+		}
+	}
+	return count
 }
 
 // findingGroup is the first finding of its kind, and all handlers that have one.

@@ -14,6 +14,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"flag"
 	"fmt"
@@ -27,6 +28,11 @@ import (
 	"time"
 
 	"tenure.dev/tests/launch"
+)
+
+const (
+	parallelScenarios = 32
+	parallelTrials    = 4 // each keeps a hundred short leases alive
 )
 
 // verdict is the result of a scenario with a client.
@@ -45,7 +51,7 @@ func main() {
 	list := flag.Bool("list", false, "list the scenarios without running them")
 	flag.StringVar(&o.table, "table", "", "compare the table in this `file` with the results; with UPDATE=1, write it")
 	flag.BoolVar(&o.selfcheck, "selfcheck", false, "add bugs to a copy of the Python client, and fail if they are not detected; with -table, beside the scenarios")
-	flag.IntVar(&o.parallel, "parallel", 32, "the number of scenarios that run at the same time")
+	flag.IntVar(&o.parallel, "parallel", 0, fmt.Sprintf("the number of scenarios that run at the same time (default %d; with -generate, %d)", parallelScenarios, parallelTrials))
 	flag.BoolVar(&o.generate.isOn, "generate", false, "run generated handlers and faults instead of the written scenarios")
 	flag.Uint64Var(&o.generate.seed, "seed", 0, "with -generate, start at this seed")
 	flag.Uint64Var(&o.generate.seeds, "seeds", 1, "with -generate, run this number of seeds")
@@ -183,7 +189,7 @@ func playAll(o options, chosen []scenario) []verdict {
 		mu    sync.Mutex
 		group sync.WaitGroup
 	)
-	slots := make(chan struct{}, o.parallel)
+	slots := make(chan struct{}, cmp.Or(o.parallel, parallelScenarios))
 	for _, s := range order {
 		for c := range o.clients {
 			slots <- struct{}{}

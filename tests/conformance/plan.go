@@ -14,6 +14,7 @@ import (
 type plan struct {
 	Lease    millis    `json:"lease_ms"`
 	Grace    millis    `json:"grace_ms"`
+	IsAsync  bool      `json:"async"` // for a client that has both threads and an event loop
 	Faults   []fault   `json:"faults"`
 	Handlers []handler `json:"handlers"`
 }
@@ -137,8 +138,8 @@ func (p plan) String() string {
 	for _, h := range p.Handlers {
 		handlers = append(handlers, show(h))
 	}
-	return fmt.Sprintf("{\"lease_ms\": %d, \"grace_ms\": %d, \"faults\": %s, \"handlers\": [\n %s\n]}",
-		p.Lease, p.Grace, show(p.Faults), strings.Join(handlers, ",\n "))
+	return fmt.Sprintf("{\"lease_ms\": %d, \"grace_ms\": %d, \"async\": %t, \"faults\": %s, \"handlers\": [\n %s\n]}",
+		p.Lease, p.Grace, p.IsAsync, show(p.Faults), strings.Join(handlers, ",\n "))
 }
 
 // ---- From a seed ----
@@ -164,6 +165,9 @@ func generate(seed uint64, kinds []string) plan {
 	if seed < round {
 		return g.plan
 	}
+
+	// Every other kind of first fault is asynchronous, and they swap in the next round.
+	g.IsAsync = (seed%round+seed/round)%2 == 0
 
 	// A harmful fault excuses much, so most seeds must have none.
 	for range 2 {

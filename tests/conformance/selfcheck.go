@@ -116,8 +116,8 @@ func selfcheckGenerated(o options) (bool, error) {
 		return false, err
 	}
 	p := generate(0, []string{noFault})
-	if word, details := judgeTrial(o.binary, python, p); word == "FAIL" {
-		return false, fmt.Errorf("the handlers fail without a bug: %s", details)
+	if it := judgeTrial(o.binary, python, p); it.word == "FAIL" {
+		return false, fmt.Errorf("the handlers fail without a bug: %s", it.details)
 	}
 
 	failed := 0

@@ -237,6 +237,7 @@ func (t *trial) putToWork(index int) error {
 		"concurrency":   len(t.Handlers),
 		"visibility_ms": t.Lease,
 		"grace_ms":      t.Grace,
+		"async":         t.IsAsync,
 	}})
 	if err != nil {
 		return err
