@@ -39,6 +39,7 @@ type attempt struct {
 	ref     Fields // identifies the attempt in API calls
 	isStep  bool
 	retries bool // when the lease has expired, another attempt may begin
+	budget  *waitBudget
 
 	users        atomic.Int32 // the work, and reports on their way: the lease is renewed for them
 	stopRenewals func()       // nil until the work starts
@@ -127,11 +128,12 @@ func (c *Client) begin(
 			a := &attempt{
 				Attempt: Attempt{granted.Key, granted.Attempt, granted.Number, lease}, client: c,
 				ref: key.with(Fields{"attempt": granted.Attempt}), isStep: o.step != "", retries: o.onUnknown == Retry,
+				budget: o.budget,
 			}
 			// After a late grant, another attempt may replace this one, or already has.
-			if now := bootTime(); now-began > lease.ttl/2 {
-				lease.sent = now
-				if err := c.Read(ctx, "idempotency:heartbeat", a.ref, nil); err != nil {
+			if bootTime()-began > lease.ttl/2 {
+				renewal := request{call: "idempotency:heartbeat", body: a.ref, leaseStart: &lease.sent}
+				if err := c.do(ctx, renewal, nil); err != nil {
 					cleanUpBriefly(func() { a.end(context.Background(), "fail", Fields{"nothing_ran": true}) })
 					return nil, nil, fmt.Errorf("tenure: the work has not begun: %w", err)
 				}
@@ -207,8 +209,8 @@ func (c *Client) sendBegin(ctx context.Context, key, body Fields) (reply beginRe
 // outlivesRecord, the removal of the record does not count as that. Call returned after the work.
 // The lease is renewed until release has been called and all reports have arrived.
 func (a *attempt) start(ctx context.Context, outlivesRecord bool) (_ context.Context, returned func()) {
-	ctx, endWork := beginWork(ctx)
 	ctx, cancel := context.WithCancelCause(ctx)
+	ctx, endWork := beginWork(ctx, begunWork{client: a.client, budget: a.budget})
 	c, ttl := a.client, a.lease.ttl
 	renew := func(timeout time.Duration) (time.Duration, error) {
 		err := c.once(context.Background(), timeout, c.renewals, "idempotency:heartbeat", a.ref, nil)

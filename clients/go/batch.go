@@ -16,7 +16,6 @@ import (
 	"crypto/tls"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"net"
 	"net/http"
 	"net/url"
@@ -73,6 +72,7 @@ type batchLane struct {
 
 // batcher sends the quick calls of one lane.
 type batcher struct {
+	resolver   *resolver
 	address    string
 	tls        *tls.Config // nil without TLS
 	headers    string      // the request head, from the end of the path to the value of Content-Length
@@ -111,9 +111,9 @@ type connection struct {
 	flight *flight  // nil while the connection is idle
 }
 
-func newBatcher(endpoint, login string, config *tls.Config) *batcher {
+func newBatcher(resolver *resolver, endpoint, login string, config *tls.Config) *batcher {
 	at, _ := url.Parse(endpoint) // parseEndpoint has validated the endpoint
-	b := &batcher{address: at.Host, hold: holdMax}
+	b := &batcher{resolver: resolver, address: at.Host, hold: holdMax}
 	if at.Scheme == "https" {
 		if b.tls = config.Clone(); config == nil {
 			b.tls = &tls.Config{}
@@ -197,7 +197,7 @@ func (b *batcher) dispatch(isDue bool) {
 
 // connect opens a connection for a flight, and then reads all responses that arrive on it.
 func (b *batcher) connect(f *flight) {
-	tcp, err := dialer.Dial("tcp", b.address)
+	tcp, err := b.resolver.dial(context.Background(), "tcp", b.address)
 	conn := &connection{Conn: tcp, tcp: tcp}
 	if err == nil {
 		defer tcp.Close()
@@ -294,7 +294,7 @@ func (b *batcher) finish(f *flight, whole rawResponse, err error) {
 			err = errNoBatches
 		} else if whole.status == http.StatusOK &&
 			(json.Unmarshal(whole.text, &batch) != nil || len(batch.Replies) != len(calls)) {
-			err = fmt.Errorf("status %d is not a response of Tenure", whole.status)
+			err = notFromTenure(whole.status)
 		}
 	}
 	for i, q := range calls {

@@ -63,15 +63,24 @@ type request struct {
 	// A wait that creates its session is the caller's first contact. Until a member may have
 	// received it, it has the limits of a call that does not wait.
 	isFirstContact bool
+	// If set, a successful call stores the bootTime from which a lease that it grants must count.
+	leaseStart *time.Duration
 }
 
+func (r request) waits() bool { return r.tryTime > 0 }
+
 // do retries a call, round robin over the endpoints, until it gets a response. A response is final,
-// unless the member has no quorum: another member may have one.
+// unless the member lacks a quorum or its record store: another member may have them.
 func (c *Client) do(ctx context.Context, r request, reply any) (err error) {
 	defer observeFailure(ctx, &err)
 	ctx = unobserved(ctx)
 	if err := checkCall(ctx, r.call); err != nil {
 		return err
+	}
+
+	work := begunWorkOf(ctx)
+	if !work.overridesTimeoutOf(c) {
+		work = nil
 	}
 
 	c, body, err := c.redirect(r.call, r.body)
@@ -83,80 +92,69 @@ func (c *Client) do(ctx context.Context, r request, reply any) (err error) {
 		return invalid("%s: %v", r.call, cmp.Or(errors.Unwrap(err), err))
 	}
 
-	timeout, pool := c.timeout, c.calls
-	if usesRecords(r.call) {
-		pool = c.records
-	}
-	if deadline, ok := ctx.Deadline(); ok && deadline != ctx.Value(jobDeadlineKey{}) {
-		// A job's deadline does not count: it would make every call of a handler retry for minutes.
-		timeout = min(time.Until(deadline), retryMax)
-	}
-	shortTry, reachBy := min(max(timeout/3, 300*time.Millisecond), 5*time.Second), bootTime()+timeout
-	waits := r.tryTime > 0
-	if waits {
-		timeout, pool = c.timeout+min(r.maxWait, 100*365*24*time.Hour), c.waits
-	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
+	retries := c.newRetrier(ctx, r, work, bootTime())
+	return c.send(ctx, &retries, text, reply)
+}
 
-	var (
-		wasSent bool
-		cause   error
-		pause   = pauseMin
-		at      = int(c.current.Load())
-		last    = bootTime()
-	)
-	for try := 1; ctx.Err() == nil; try++ {
-		tryTime := shortTry
-		if waits && (wasSent || !r.isFirstContact) {
-			tryTime = r.tryTime
-		} else if waits && try > 1 && bootTime() > reachBy {
+// send makes the tries of a call.
+func (c *Client) send(ctx context.Context, r *retrier, text []byte, reply any) error {
+	at := int(c.current.Load())
+	pause := pauseMin
+	hasWarned := false
+
+	for ctx.Err() == nil {
+		now := bootTime()
+		limit := r.beginTry(now)
+		if limit <= 0 {
 			break
 		}
-		if now := bootTime(); now-last > retryMax {
-			break // the machine slept, and the server may have forgotten the id
-		} else {
-			last = now
+		if r.left(now) <= 0 && !hasWarned {
+			hasWarned = true
+			c.log.Warn("tenure: a call keeps trying past its timeout, because its work has begun",
+				"call", r.call, "error", r.cause)
 		}
+
 		// Retries are sent alone, in case it was their batch that failed.
-		mayBatch := try == 1 && isQuick(r.call, r.body, len(text))
-		sent, err := c.try(ctx, tryTime, pool, mayBatch, c.endpoints[at], r.call, text, reply)
+		mayBatch := r.cause == nil && isQuick(r.call, r.body, len(text))
+		sent, err := c.try(ctx, limit, c.poolFor(r.request), mayBatch, c.endpoints[at], r.call, text, reply)
 		if err == nil {
 			c.current.Store(int64(at))
+			if r.leaseStart != nil {
+				*r.leaseStart = r.appliedSince()
+			}
 			return nil
 		}
-		var refused *RefusedError
-		if errors.As(err, &refused) && refused.Code != ErrNoQuorum {
+		if refused := finalRefusal(err); refused != nil {
 			c.current.Store(int64(at))
-			return afterLostTries(r, wasSent, refused)
+			return afterLostTries(r.request, r.wasSent, refused)
 		}
-		// A try that was sent may have been applied, unless a member without a quorum reports that
-		// it was not.
-		wasSent = wasSent || sent && (refused == nil || refused.outcome == "unknown")
-		if cause == nil || !errors.Is(err, context.DeadlineExceeded) && !errors.Is(cause, errOtherCluster) {
-			cause = err // keep an earlier error, which is more useful than a timeout
-		}
+
+		mustPause := r.tryFailed(bootTime(), sent, err)
 		if len(c.endpoints) == 1 && errors.Is(err, errOtherCluster) {
 			break // no other endpoint is left to try
 		}
 		at = (at + 1) % len(c.endpoints)
-		if waits && sent && refused == nil && errors.Is(err, context.DeadlineExceeded) {
-			continue // the retry has the same id, so it keeps its position in the queue
-		}
-		if try%len(c.endpoints) != 0 {
-			continue
-		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(pause - rand.N(pause/4)):
+		if mustPause {
+			sleep(ctx, r.limitPause(bootTime(), pause-rand.N(pause/4)))
 			pause = min(2*pause, pauseMax)
 		}
 	}
-	failed := &failure{call: r.call, kind: ErrUnavailable, cause: cause, ended: ctx.Err()}
-	if wasSent && r.id != nil {
-		failed.kind = ErrUnknown
+
+	// The caller may look at its context next, whose timer can be a moment late.
+	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < time.Millisecond {
+		sleep(ctx, pauseMax)
 	}
-	return failed
+	return r.giveUp(bootTime(), ctx.Err())
+}
+
+func (c *Client) poolFor(r request) *http.Transport {
+	switch {
+	case r.waits():
+		return c.waits
+	case usesRecords(r.call):
+		return c.records
+	}
+	return c.calls
 }
 
 // once makes a call with a single try, because it has no request id, or because a retry would have
@@ -174,8 +172,7 @@ func (c *Client) once(
 	}
 	at := c.current.Load()
 	_, err = c.try(ctx, timeout, pool, false, c.endpoints[at], call, text, reply)
-	var refused *RefusedError
-	if err != nil && (!errors.As(err, &refused) || refused.Code == ErrNoQuorum) {
+	if err != nil && finalRefusal(err) == nil {
 		c.current.CompareAndSwap(at, (at+1)%int64(len(c.endpoints)))
 	}
 	return err
@@ -246,7 +243,7 @@ func (f *failure) Unwrap() []error {
 // after it has forgotten it. The outcome is then unknown.
 func afterLostTries(r request, wasSent bool, refused *RefusedError) error {
 	switch refused.Code {
-	case ErrSessionExpired, ErrRateLimited, ErrQuota, ErrStoreUnavailable:
+	case ErrSessionExpired, ErrRateLimited, ErrQuota:
 		if wasSent && r.id != nil {
 			return &failure{call: r.call, kind: ErrUnknown, cause: refused}
 		}
@@ -262,6 +259,12 @@ func (c *Client) try(
 	ctx context.Context, timeout time.Duration, pool *http.Transport, mayBatch bool,
 	endpoint, call string, body []byte, reply any,
 ) (sent bool, err error) {
+	defer func() {
+		if err != nil && finalRefusal(err) == nil { // the server may have moved
+			c.resolver.refresh(hostOf(endpoint), pauseMax)
+		}
+	}()
+
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	if err := c.choose(ctx, min(timeout/2, chooseTime)); err != nil {
@@ -270,6 +273,7 @@ func (c *Client) try(
 	// Another cluster would apply the call, so it only gets a read until it is ours again.
 	if err, isForeign := c.foreign.Load(endpoint); isForeign {
 		if c.clusterAt(ctx, pool, endpoint) != c.cluster.Load() {
+			pool.CloseIdleConnections()
 			return false, err.(error)
 		}
 		c.foreign.Delete(endpoint)
@@ -289,8 +293,12 @@ func (c *Client) try(
 		}
 		return sent, fmt.Errorf("%s: %w", endpoint, err)
 	}
-	// Even a member of another cluster has applied the call.
-	return true, c.read(endpoint, call, got, reply)
+
+	err = c.read(endpoint, call, got, reply)
+	if err != nil && !errors.As(err, new(*RefusedError)) {
+		c.dropIdle(endpoint, false) // these connections may lead to the server's old address
+	}
+	return true, err // even a member of another cluster has applied the call
 }
 
 // isReceive reports whether a try is a worker's receive, which may be part of an ack.
@@ -344,7 +352,7 @@ func readResponse(response *http.Response) (rawResponse, error) {
 		return rawResponse{}, fmt.Errorf("the response is incomplete: %w", err)
 	}
 	if len(text) > responseMax {
-		return rawResponse{}, errors.New("the response is too long")
+		return rawResponse{}, unexpectedResponseError{errors.New("the response is too long"), response.StatusCode}
 	}
 	media, _, _ := strings.Cut(response.Header.Get("Content-Type"), ";")
 	return rawResponse{response.StatusCode, media, text}, nil
@@ -420,14 +428,26 @@ func (c *Client) read(endpoint, call string, got rawResponse, reply any) error {
 	case refused != nil && refused.Code != "":
 		return refused
 	case !isReply:
-		return fmt.Errorf("%s: status %d is not a response of Tenure", endpoint, got.status)
+		return fmt.Errorf("%s: %w", endpoint, notFromTenure(got.status))
 	case reply == nil:
 		return nil
 	}
 	if err := json.Unmarshal(got.text, reply); err != nil {
-		return fmt.Errorf("%s: could not decode the response: %w", endpoint, err)
+		return fmt.Errorf("%s: could not decode the response: %w", endpoint, unexpectedResponseError{err, got.status})
 	}
 	return nil
+}
+
+// unexpectedResponseError is a response that this client cannot use, such as a proxy's.
+type unexpectedResponseError struct {
+	error
+	status int
+}
+
+func (e unexpectedResponseError) Unwrap() error { return e.error }
+
+func notFromTenure(status int) error {
+	return unexpectedResponseError{fmt.Errorf("status %d is not a response of Tenure", status), status}
 }
 
 // clusterOf returns the cluster that has sent a response, or 0 if it is not known.

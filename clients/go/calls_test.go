@@ -51,13 +51,6 @@ func TestAChangeWithoutAResponseIsUnknownUnlessItWasNotSent(t *testing.T) {
 	}
 }
 
-func TestAnUnavailableStoreSaysNothingAboutAnEarlierTry(t *testing.T) {
-	t.Parallel()
-	err := afterLostTries(request{id: &requestID{}}, true, &RefusedError{Code: ErrStoreUnavailable})
-	wants(t, err, ErrUnknown)
-	wants(t, err, ErrStoreUnavailable)
-}
-
 func TestAnUnavailableStoreIsA503WithoutItsAddress(t *testing.T) {
 	t.Parallel()
 	refusal := refusalOf(&RefusedError{Code: ErrStoreUnavailable, Detail: "db.internal"})

@@ -65,6 +65,9 @@ const (
 	ErrInvalid           Code = "INVALID"             // an argument is invalid
 )
 
+// errServerTimeout means that a member has given up on a call, which may still be applied.
+const errServerTimeout Code = "TIMEOUT"
+
 // Error returns the code.
 func (c Code) Error() string { return string(c) }
 

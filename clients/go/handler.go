@@ -92,7 +92,7 @@ func (o observedContext) Err() error {
 // Cancelling a derived context makes the same lookup, but only after a call of Done.
 func (o observedContext) Value(key any) any {
 	value := o.Context.Value(key)
-	if _, isContext := value.(context.Context); isContext && key != (workKey{}) && !o.use.isListening.Load() {
+	if _, isContext := value.(context.Context); isContext && !o.use.isListening.Load() {
 		o.Err()
 	}
 	return value
@@ -112,21 +112,4 @@ func observeFailure(ctx context.Context, err *error) {
 	if *err != nil {
 		ctx.Err()
 	}
-}
-
-// workKey is the context key of a context that ends when the enclosing work returns: a handler, or
-// the work of Once. The work's own context may end long before, as a warning.
-type workKey struct{}
-
-func beginWork(ctx context.Context) (_ context.Context, end func()) {
-	running, end := context.WithCancel(context.Background())
-	return context.WithValue(ctx, workKey{}, running), end
-}
-
-// workLifetime returns a context that ends with the enclosing work, or ctx if there is none.
-func workLifetime(ctx context.Context) context.Context {
-	if running, ok := ctx.Value(workKey{}).(context.Context); ok && running.Err() == nil {
-		return running
-	}
-	return ctx
 }

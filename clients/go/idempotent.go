@@ -124,6 +124,7 @@ func (OnUnknown) forIdempotent()    {}
 //   - A different request with the same key gets 422, unless the stored response is a 4xx.
 //   - The handler runs to its end even if the client disconnects: its context does not end with the
 //     connection, but keeps its deadline. [EffectKey] returns the key for a payment provider.
+//   - Calls to Tenure with that context wait out an outage, for at most 20 s in total.
 //   - After 408, a status of 500 or more, a panic, an incomplete response, a hijacked connection or
 //     the death of the process, the work may have been done. A retry gets 409 until a person decides
 //     (`tenure once reconcile`), or [Settle] does. With Retry, the handler runs again instead,
@@ -465,9 +466,10 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 	return nil
 }
 
-// optionsFor returns options whose Settle function gets a copy of the request.
+// optionsFor returns the options of one request. Their Settle function gets a copy of it.
 func (m *middleware) optionsFor(r *http.Request, body []byte) options {
 	o := m.options
+	o.budget = new(waitBudget)
 	if m.settle != nil {
 		o.encodeSettled = encodeSettledResponse
 		o.settle = func(ctx context.Context, unknown UnknownAttempt) (Verdict, error) {

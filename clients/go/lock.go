@@ -76,9 +76,9 @@ func (c *Client) lock(ctx context.Context, name string, o options) (*Lock, error
 		SessionToken uint64 `json:"session_token,string"`
 		TTL          int64  `json:"ttl_ms,string"`
 	}
-	life := context.WithoutCancel(ctx)
+	life := context.WithoutCancel(unscoped(ctx))
 	stopRenewals := c.renewPending(life, id, o.ttl)
-	err := c.grant(ctx, life, "locks:acquire", body, o, &reply, withdraw)
+	err := c.grant(ctx, life, request{call: "locks:acquire", body: body}, o, &reply, withdraw)
 	sent := stopRenewals()
 	if errors.Is(err, ErrSessionExpired) {
 		return nil, fmt.Errorf("tenure: %w: the session ended before the lock was granted", ErrLost)
@@ -89,16 +89,14 @@ func (c *Client) lock(ctx context.Context, name string, o options) (*Lock, error
 		}
 		return nil, withCallName("lock", err)
 	}
-	if bootTime() >= sent+usable(millis(reply.TTL)) {
-		// After an outage or a pause of this process, only a renewal proves that the session lives.
-		sent = bootTime()
-		renewal := Fields{"sessions": []Fields{{"id": id, "token": reply.SessionToken}}}
-		if err := c.Read(ctx, "sessions:renew", renewal, nil); err != nil {
-			cleanUpBriefly(func() { withdraw(life, request{}) })
-			return nil, fmt.Errorf("tenure: %w: the session was not renewed in time: %w", ErrLost, err)
-		}
+
+	created := sessionCreated{id, reply.SessionToken, reply.TTL}
+	sent, err = c.renewIfLate(ctx, created, sent)
+	if err != nil {
+		cleanUpBriefly(func() { withdraw(life, request{}) })
+		return nil, err
 	}
-	s := c.keepSession(ctx, sessionCreated{id, reply.SessionToken, reply.TTL}, sent, handlerOf(ctx))
+	s := c.keepSession(ctx, created, sent, handlerOf(ctx))
 	if lost := s.Check(); lost != nil {
 		return nil, lost
 	}
@@ -126,7 +124,8 @@ func (s *Session) lock(ctx context.Context, name string, o options) (*Lock, erro
 	body := o.acquire(name, owner)
 	body["session"] = s.id
 	var reply lockGranted
-	err := s.client.grant(ctx, s.ctx, "locks:acquire", body, o, &reply, func(ctx context.Context, r request) error {
+	acquire := request{call: "locks:acquire", body: body}
+	err := s.client.grant(ctx, s.ctx, acquire, o, &reply, func(ctx context.Context, r request) error {
 		return s.withdrawLock(ctx, name, owner, r.id)
 	})
 	if lost := s.Check(); lost != nil {
@@ -182,15 +181,16 @@ func (s *Session) hold(ctx context.Context, name, owner string, granted lockGran
 // grant calls withdraw to cancel the wait and release anything that was granted, unless life has
 // ended.
 func (c *Client) grant(
-	ctx, life context.Context, call string, body Fields, o options, reply any,
+	ctx, life context.Context, r request, o options, reply any,
 	withdraw func(context.Context, request) error,
 ) (err error) {
 	defer observeFailure(ctx, &err)
 	ctx = unobserved(ctx)
-	r, ids := request{call: call, body: o.waiting(body)}, &c.changeIDs
+	r.body = o.waiting(r.body)
+	ids := &c.changeIDs
 	if o.wait > 0 {
 		r.maxWait, r.tryTime, ids = o.wait, c.waitTry, &c.waitIDs
-		r.isFirstContact = body["session_id"] != nil
+		r.isFirstContact = r.body["session_id"] != nil
 	}
 	id, done := ids.begin()
 	r.id = &id

@@ -76,6 +76,8 @@ type (
 )
 
 type options struct {
+	budget *waitBudget // set for each web request
+
 	ttl          time.Duration
 	hasTTL       bool
 	wait         time.Duration

@@ -165,10 +165,11 @@ func (c *Client) reserve(ctx context.Context, pool string, quantity int, o optio
 		Confirmed bool
 	}
 	body := o.fields.with(Fields{"pool": pool, "quantity": quantity, "hold_ms": o.ttl.Milliseconds()})
-	sent := bootTime()
+	var sent time.Duration
+	reserve := request{call: "reservations:reserve", body: body, leaseStart: &sent}
 	life := context.WithoutCancel(ctx)
 	withdraw := func(ctx context.Context, r request) error { return c.cancelWait(ctx, pool, r) }
-	if err := c.grant(ctx, life, "reservations:reserve", body, o, &reply, withdraw); err != nil {
+	if err := c.grant(ctx, life, reserve, o, &reply, withdraw); err != nil {
 		return nil, withCallName("reserve", err)
 	}
 	r := &Reservation{
@@ -185,6 +186,14 @@ func (c *Client) reserve(ctx context.Context, pool string, quantity int, o optio
 	if !reply.Confirmed && !o.isFixed {
 		// The renewals must not refer to r, or it would never be collected.
 		extension := r.ref().with(Fields{"hold_ms": reply.Hold})
+		if bootTime()-r.lease.sent > r.lease.ttl*2/3 { // the response has waited for the end of an outage
+			renewal := request{call: "reservations:extend", body: extension, leaseStart: &r.lease.sent}
+			if err := c.do(ctx, renewal, nil); err != nil {
+				cleanUpBriefly(func() { r.Cancel(life) })
+				return nil, fmt.Errorf("tenure: %w: the hold was not renewed in time: %w", ErrLost, err)
+			}
+		}
+
 		renew := func(timeout time.Duration) (time.Duration, error) {
 			return millis(reply.Hold), c.once(life, timeout, c.renewals, "reservations:extend", extension, nil)
 		}

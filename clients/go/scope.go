@@ -220,8 +220,10 @@ func workScopeOf(ctx context.Context) *workScope {
 	return scope
 }
 
-// unscoped returns a context for calls that must be sent even after the attempt has ended.
+// unscoped returns a context for the client's own calls. They are sent even after the attempt has
+// ended, and do not wait out an outage.
 func unscoped(ctx context.Context) context.Context {
+	ctx = context.WithValue(ctx, workKey{}, nil)
 	return context.WithValue(ctx, workScopeKey{}, nil)
 }
 

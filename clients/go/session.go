@@ -44,12 +44,33 @@ func (c *Client) Session(ctx context.Context, options ...SessionOption) (*Sessio
 	}
 	body := Fields{"ttl_ms": o.ttl.Milliseconds(), "name": processName(), "metadata": processMetadata()}
 	var reply sessionCreated
-	sent := bootTime()
-	if err := c.Change(ctx, "sessions:create", body, &reply); err != nil {
+	var sent time.Duration
+	id, done := c.changeIDs.begin()
+	defer done()
+	if err := c.do(ctx, request{call: "sessions:create", body: body, id: &id, leaseStart: &sent}, &reply); err != nil {
 		return nil, withCallName("session", err)
+	}
+
+	sent, err = c.renewIfLate(ctx, reply, sent)
+	if err != nil {
+		return nil, err
 	}
 	s := c.keepSession(ctx, reply, sent, nil)
 	return s, s.Check()
+}
+
+// renewIfLate returns the time from which the lease of a new session counts. After an outage or a
+// pause of this process, only a renewal proves that the session lives.
+func (c *Client) renewIfLate(ctx context.Context, created sessionCreated, sent time.Duration) (time.Duration, error) {
+	if bootTime()-sent < millis(created.TTL)*2/3 {
+		return sent, nil
+	}
+
+	body := Fields{"sessions": []Fields{{"id": created.ID, "token": created.Token}}}
+	if err := c.do(ctx, request{call: "sessions:renew", body: body, leaseStart: &sent}, nil); err != nil {
+		return 0, fmt.Errorf("tenure: %w: the session was not renewed in time: %w", ErrLost, err)
+	}
+	return sent, nil
 }
 
 // processMetadata lets errors name the process that holds a lock.

@@ -74,8 +74,8 @@ func Failed(err error) Verdict {
 func NotDone() Verdict { return Verdict{isDecided: true} }
 
 // Undecided leaves the outcome unknown. The caller gets ErrNeedsReconcile, or ErrInFlight if the
-// reason is a restore, and a request gets 409. If the handler of a Worker returns that error, its
-// job is retried without losing an attempt.
+// reason is a restore, and a request gets 409. The job of a Step is retried without losing an
+// attempt. For a Once in a handler, this is an error like any other.
 func Undecided() Verdict { return Verdict{} }
 
 // Response is what the retries of a settled request get.
@@ -103,7 +103,10 @@ func (c *Client) settle(ctx context.Context, key Fields, token string, o options
 	if r.Attempt != token || r.State != "needs-reconcile" && r.State != "abandoned" {
 		return true, nil
 	}
-	verdict, err := o.settle.ask(ctx, UnknownAttempt{
+
+	asking, endWork := beginWork(ctx, begunWork{client: c, budget: o.budget})
+	defer endWork()
+	verdict, err := o.settle.ask(asking, UnknownAttempt{
 		Key: r.Key, EffectKey: r.EffectKey, Number: r.Number, Reason: r.Reason, Age: millis(r.Age),
 	})
 	if err != nil || !verdict.isDecided {

@@ -92,6 +92,10 @@ func runStep[T any](
 	o.fields = Fields{"job_id": job.ID, "job_token": job.Token}
 	key := name + "@" + job.EffectKey
 
+	if begunWorkOf(ctx) == nil { // ctx does not come from the handler
+		ctx = context.WithValue(ctx, workKey{}, job.steps.ctx.Value(workKey{}))
+	}
+
 	hasRun := false
 	run := func(ctx context.Context, a Attempt) (_ T, err error) {
 		hasRun = true
@@ -112,6 +116,8 @@ func runStep[T any](
 	case hasRun: // the work's own errors say nothing about the job
 	case isUndecodable:
 		err = Reject(fmt.Errorf("%w: change the step's type, and continue with `tenure job retry %s`", err, job.ID))
+	case errors.Is(err, errUndecided) && errors.As(err, &refused):
+		refused.setFact("step", name)
 	case refused == nil:
 	case refused.Code == ErrFenced:
 		job.lease.end(fmt.Errorf("tenure: %w: %w", ErrLost, err))
@@ -163,13 +169,14 @@ func replayedValue[T any](key string, replay *replay) (done Done[T], _ error) {
 }
 
 // waitForStep returns the release of a job whose handler cannot continue until a step has ended
-// or can begin, an unknown outcome is decided, or the record store is back. For other errors, it
-// returns nil.
+// or can begin, or its unknown outcome is decided. For other errors, it returns nil.
 func waitForStep(err error) error {
-	mayEndByItself := errors.Is(err, errUndecided) || errors.Is(err, errStepBlocked) || errors.Is(err, ErrStoreUnavailable)
-	if !mayEndByItself && !errors.Is(err, errStepUnknown) || errors.As(err, new(verdict)) {
+	isBlocked := errors.Is(err, errStepBlocked)
+	if !isBlocked && !errors.Is(err, errStepUnknown) || errors.As(err, new(verdict)) {
 		return nil
 	}
+
+	mayEndByItself := isBlocked || errors.Is(err, errUndecided)
 	return &snoozeError{Fields{"reason": shortReason(err), "awaits_decision": !mayEndByItself}}
 }
 

@@ -6,10 +6,6 @@ import (
 	"fmt"
 	"log/slog"
 	"math"
-	"net/http"
-	"net/http/httptest"
-	"net/http/httputil"
-	"net/url"
 	"os/exec"
 	"regexp"
 	"strings"
@@ -428,22 +424,12 @@ func TestAStoredValueOfAnotherTypeMakesTheJobDead(t *testing.T) {
 
 // refusingSteps returns a client for which every begin is refused.
 func refusingSteps(t *testing.T, code Code) *Client {
-	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: address})
-	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if !strings.HasSuffix(r.URL.Path, ":begin") {
-			forward.ServeHTTP(w, r)
-			return
+	return connect(t, intercepting(t, func(call, _ string) Code {
+		if call == "idempotency:begin" {
+			return code
 		}
-		w.Header().Set("Content-Type", "application/problem+json")
-		w.WriteHeader(http.StatusTooManyRequests)
-		fmt.Fprintf(w, `{"code": %q, "outcome": "not_applied"}`, code)
+		return ""
 	}))
-	server.Config.Protocols = new(http.Protocols)
-	server.Config.Protocols.SetHTTP1(true)
-	server.Config.Protocols.SetUnencryptedHTTP2(true)
-	server.Start()
-	t.Cleanup(server.Close)
-	return connect(t, server.Listener.Addr().String())
 }
 
 func TestALimitAtTheBeginOfAStepUsesNoAttempt(t *testing.T) {
@@ -455,16 +441,6 @@ func TestALimitAtTheBeginOfAStepUsesNoAttempt(t *testing.T) {
 		}))
 		awaitState(t, client, added.ID, "backoff")
 	}
-}
-
-func TestAnUnavailableStoreUsesNoAttempt(t *testing.T) {
-	t.Parallel()
-	client := refusingSteps(t, ErrStoreUnavailable)
-	added := working(t, client, func(ctx context.Context, _ *Job) error {
-		_, err := client.Once(ctx, unique(), returning("paid"))
-		return err
-	})
-	awaitState(t, client, added.ID, "backoff")
 }
 
 func TestAStepThatIsRefusedAsCancelledStopsItsHandler(t *testing.T) {

@@ -27,7 +27,6 @@ import (
 	"encoding/base64"
 	"fmt"
 	"log/slog"
-	"net"
 	"net/http"
 	"net/url"
 	"os"
@@ -56,6 +55,9 @@ type Options struct {
 	// Namespace of all names. Default: TENURE_NAMESPACE.
 	Namespace string
 	// Timeout of a call whose context has no deadline. Default: 5 s.
+	//
+	// With the context of a Worker, Step, Once or Idempotent, a call waits out an outage instead,
+	// unless Timeout is set and another client has begun that work.
 	Timeout time.Duration
 	// Logger gets warnings. Default: slog.Default().
 	Logger *slog.Logger
@@ -75,6 +77,9 @@ type Client struct {
 	timeout   time.Duration
 	log       *slog.Logger
 	tracer    Tracer
+	resolver  *resolver
+
+	hasExplicitTimeout bool
 
 	// For tenuretest:
 	givenNamespace string      // the namespace that the program has set, if any
@@ -112,23 +117,27 @@ func New(options Options) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
+	resolver := newResolver()
 	c := &Client{
+		resolver:  resolver,
 		namespace: options.Namespace,
 		timeout:   options.Timeout,
 		log:       options.Logger,
 		tracer:    given.Tracer,
-		calls:     transport(config, connectionsMax),
-		records:   transport(config, connectionsMax),
-		waits:     transport(config, 0), // unlimited: the caller's goroutines bound the number of waits
-		renewals:  transport(config, 0),
+		calls:     transport(resolver, config, connectionsMax),
+		records:   transport(resolver, config, connectionsMax),
+		waits:     transport(resolver, config, 0), // unlimited: the caller's goroutines bound the number of waits
+		renewals:  transport(resolver, config, 0),
 		backlog:   backlog{senders: make(chan struct{}, backlogSenders)},
 		changeIDs: idAllocator{max: openMax},
 		waitIDs:   idAllocator{max: waitsMax},
 		waitTry:   10 * time.Second,
 
-		releaseTimeout: releaseTimeout,
-		givenNamespace: given.Namespace,
+		releaseTimeout:     releaseTimeout,
+		givenNamespace:     given.Namespace,
+		hasExplicitTimeout: given.Timeout != 0,
 	}
+	resolver.onMove = c.Close
 	for _, text := range options.Endpoints {
 		if strings.TrimSpace(text) == "" {
 			continue
@@ -138,6 +147,7 @@ func New(options Options) (*Client, error) {
 			return nil, err
 		}
 		c.endpoints = append(c.endpoints, endpoint)
+		resolver.add(hostOf(endpoint))
 	}
 	if len(c.endpoints) == 0 {
 		return nil, invalid("Endpoints is empty: set at least one, such as 127.0.0.1:2379")
@@ -158,8 +168,8 @@ func New(options Options) (*Client, error) {
 	}
 	c.batchers = map[batchLane]*batcher{}
 	for _, endpoint := range c.endpoints {
-		c.batchers[batchLane{endpoint, false}] = newBatcher(endpoint, c.login, config)
-		c.batchers[batchLane{endpoint, true}] = newBatcher(endpoint, c.login, config)
+		c.batchers[batchLane{endpoint, false}] = newBatcher(resolver, endpoint, c.login, config)
+		c.batchers[batchLane{endpoint, true}] = newBatcher(resolver, endpoint, c.login, config)
 	}
 	if c.timeout == 0 {
 		c.timeout = 5 * time.Second
@@ -279,11 +289,9 @@ const (
 	idleMax        = 90 * time.Second
 )
 
-var dialer = net.Dialer{Timeout: 2 * time.Second, KeepAlive: 5 * time.Second}
-
-func transport(config *tls.Config, connections int) *http.Transport {
+func transport(resolver *resolver, config *tls.Config, connections int) *http.Transport {
 	return &http.Transport{
-		DialContext:         dialer.DialContext,
+		DialContext:         resolver.dial,
 		TLSClientConfig:     config,
 		TLSHandshakeTimeout: handshakeMax,
 		MaxConnsPerHost:     connections,

@@ -529,8 +529,7 @@ type handlerResult struct {
 // runHandler runs the handler under the time limit. If it abandons the handler, it returns the
 // timeout, and a channel for the handler's own result.
 func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, late <-chan handlerResult) {
-	ctx, endWork := beginWork(context.WithValue(ctx, handlerKey{}, job.handler))
-	defer endWork()
+	ctx = context.WithValue(ctx, handlerKey{}, job.handler)
 	deadline, timeout := time.Now().Add(w.jobTimeout), jobTimeoutError(w.jobTimeout)
 	var abandon <-chan time.Time
 	if w.jobTimeout > 0 {
@@ -540,6 +539,9 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 		defer cancel()
 		abandon = time.After(time.Until(deadline.Add(w.abandonAfter)))
 	}
+
+	ctx, endWork := beginWork(ctx, begunWork{client: w.client, jobID: job.ID})
+	defer endWork()
 	job.steps = newStepTracker(ctx)
 	ctx = context.WithValue(ctx, workScopeKey{}, job.steps.root)
 

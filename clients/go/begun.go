@@ -1,0 +1,99 @@
+package tenure
+
+// Begun work: a job's handler, the work or the Settle function of a step or Once, or a request that
+// Idempotent protects.
+//
+// A call that fails in the middle of such work repeats it, or leaves its outcome to a person. So
+// calls find the work in their context, and wait out an outage. retry.go has the limits.
+
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+const (
+	// onceWaitMax limits each call in a Once outside of jobs, which has no time limit of its own.
+	onceWaitMax = 30 * time.Minute
+	// requestWaitMax limits all calls of a web request together.
+	requestWaitMax = 20 * time.Second
+)
+
+type begunWork struct {
+	client *Client     // the client that has begun it
+	jobID  string      // empty outside of jobs
+	budget *waitBudget // nil outside of web requests
+
+	parent  *begunWork
+	ctx     context.Context // ends when the work is asked to stop
+	running context.Context // ends when it returns, which may be much later
+}
+
+type workKey struct{}
+
+// beginWork returns a context for work, which inherits the job and the budget of enclosing work.
+func beginWork(ctx context.Context, w begunWork) (_ context.Context, end func()) {
+	w.parent = begunWorkOf(ctx)
+	if w.parent != nil {
+		w.jobID = or(w.jobID, w.parent.jobID)
+		if w.parent.budget != nil {
+			w.budget = w.parent.budget
+		}
+	}
+
+	w.ctx = ctx
+	w.running, end = context.WithCancel(context.Background())
+	return context.WithValue(ctx, workKey{}, &w), end
+}
+
+// begunWorkOf returns the work of a context, or nil if there is none or it has returned.
+func begunWorkOf(ctx context.Context) *begunWork {
+	if w, ok := ctx.Value(workKey{}).(*begunWork); ok && w.running.Err() == nil {
+		return w
+	}
+	return nil
+}
+
+// workLifetime returns a context that ends with the enclosing work, or ctx if there is none.
+func workLifetime(ctx context.Context) context.Context {
+	if w := begunWorkOf(ctx); w != nil {
+		return w.running
+	}
+	return ctx
+}
+
+// overridesTimeoutOf reports whether calls of this client wait past its timeout. A program that
+// gives a second client a Timeout means it.
+func (w *begunWork) overridesTimeoutOf(c *Client) bool {
+	if w == nil {
+		return false
+	}
+	return !c.hasExplicitTimeout || w.client == c || w.parent.overridesTimeoutOf(c)
+}
+
+// allowsWaiting reports whether a call that has already taken this long may continue.
+func (w *begunWork) allowsWaiting(waited time.Duration) bool {
+	if w == nil || w.ctx.Err() != nil || w.running.Err() != nil {
+		return false
+	}
+	return w.jobID != "" || waited < onceWaitMax
+}
+
+// waitBudget counts the time for which any call of a request has waited for a server.
+type waitBudget struct {
+	mu           sync.Mutex
+	spent        time.Duration
+	countedUntil time.Duration // a bootTime value
+}
+
+// spend counts a wait, but not its overlap with those of other goroutines.
+func (b *waitBudget) spend(from, until time.Duration) (left time.Duration) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+
+	if until > max(from, b.countedUntil) {
+		b.spent += until - max(from, b.countedUntil)
+		b.countedUntil = until
+	}
+	return requestWaitMax - b.spent
+}

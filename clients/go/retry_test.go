@@ -1,0 +1,190 @@
+package tenure
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+// intercepting returns an endpoint that forwards each call, unless refuse returns a code for it.
+func intercepting(t *testing.T, refuse func(call, body string) Code) string {
+	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: address})
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		body, _ := io.ReadAll(r.Body)
+		code := refuse(strings.TrimPrefix(r.URL.Path, "/v1/"), string(body))
+		if code == "" {
+			r.Body = io.NopCloser(strings.NewReader(string(body)))
+			forward.ServeHTTP(w, r)
+			return
+		}
+
+		w.Header().Set("Content-Type", mediaProblem)
+		w.WriteHeader(http.StatusServiceUnavailable)
+		fmt.Fprintf(w, `{"code": %q, "outcome": "not_applied"}`, code)
+	}))
+	t.Cleanup(server.Close)
+	return server.URL
+}
+
+var errNoStore = &RefusedError{Code: ErrStoreUnavailable}
+
+func begun(t *testing.T, work begunWork) *begunWork {
+	ctx, end := beginWork(t.Context(), work)
+	t.Cleanup(end)
+	return begunWorkOf(ctx)
+}
+
+// retrierIn returns the state of a change with the default timeout.
+func retrierIn(t *testing.T, work *begunWork, now time.Duration) *retrier {
+	r := unreachable(t).newRetrier(t.Context(), request{id: &requestID{}}, work, now)
+	return &r
+}
+
+// failTries lets each try fail after a simulated second. It returns when the call ends, or an hour.
+func failTries(r *retrier, sent bool, err error) time.Duration {
+	now := r.began
+	for now < time.Hour && r.beginTry(now) > 0 {
+		now += time.Second
+		r.tryFailed(now, sent, err)
+	}
+	return now
+}
+
+func TestOnlyBegunWorkWaitsAndOnlyForAnOutage(t *testing.T) {
+	t.Parallel()
+	inJob := begun(t, begunWork{jobID: "1"})
+	stopped := *inJob
+	ctx, cancel := context.WithCancel(t.Context())
+	stopped.ctx = ctx
+	cancel()
+
+	for name, c := range map[string]struct {
+		work        *begunWork
+		sent        bool
+		cause, want error
+		lasts       time.Duration
+	}{
+		"new work":      {nil, true, errNoStore, ErrStoreUnavailable, 5 * time.Second},
+		"no store":      {inJob, true, errNoStore, ErrStoreUnavailable, time.Hour},
+		"no connection": {inJob, false, io.EOF, ErrUnavailable, time.Hour},
+		"a proxy's 502": {inJob, true, notFromTenure(502), ErrUnknown, retryMax + time.Second},
+		"a proxy's 401": {inJob, true, notFromTenure(401), ErrUnknown, 5 * time.Second},
+		"untrusted":     {inJob, false, &tls.CertificateVerificationError{}, ErrUnavailable, 5 * time.Second},
+		"stopped job":   {&stopped, false, io.EOF, ErrUnavailable, 5 * time.Second},
+		"once":          {begun(t, begunWork{}), false, io.EOF, ErrUnavailable, onceWaitMax},
+	} {
+		r := retrierIn(t, c.work, 0)
+		end := failTries(r, c.sent, c.cause)
+		if err := r.giveUp(end, nil); end != c.lasts || !errors.Is(err, c.want) {
+			t.Errorf("%s: ended after %v with %v", name, end, err)
+		}
+	}
+}
+
+func TestAnUnavailableStoreSaysNothingAboutAnEarlierTry(t *testing.T) {
+	t.Parallel()
+	r := retrierIn(t, nil, 0)
+	r.tryFailed(0, true, io.EOF)
+	err := r.giveUp(failTries(r, true, errNoStore), nil)
+	wants(t, err, ErrUnknown)
+	wants(t, err, ErrStoreUnavailable)
+}
+
+func TestALeaseCountsFromTheFirstTryThatMayHaveBeenApplied(t *testing.T) {
+	t.Parallel()
+	r := retrierIn(t, begun(t, begunWork{jobID: "1"}), 0)
+	for i, err := range []error{errNoStore, io.EOF, io.EOF} {
+		now := time.Duration(i) * time.Minute
+		r.beginTry(now)
+		r.tryFailed(now, true, err)
+	}
+	if start := r.appliedSince(); start != time.Minute {
+		t.Fatal(start)
+	}
+}
+
+func TestTheCallsOfARequestShareOneLimit(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	var first, second time.Duration
+	handler := client.Idempotent(func(*http.Request) string { return "ada" })(
+		http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			client.Once(r.Context(), unique(), func(ctx context.Context, _ Attempt) (string, error) {
+				first = failTries(retrierIn(t, begunWorkOf(ctx), 0), false, io.EOF)
+				return "", nil
+			})
+			second = failTries(retrierIn(t, begunWorkOf(r.Context()), first), false, io.EOF)
+			w.WriteHeader(http.StatusOK)
+		}))
+
+	r := httptest.NewRequest("POST", "/pay", nil)
+	r.Header.Set("Idempotency-Key", unique())
+	handler.ServeHTTP(httptest.NewRecorder(), r)
+	if first != requestWaitMax || second != first+time.Second {
+		t.Fatal(first, second)
+	}
+}
+
+func TestAnUnavailableStoreIsTriedAtTheNextMember(t *testing.T) {
+	t.Parallel()
+	cutOff := intercepting(t, func(string, string) Code { return ErrStoreUnavailable })
+	_, err := connect(t, cutOff, address).Enqueue(t.Context(), unique(), nil)
+	check(t, err)
+}
+
+func TestACallOfAHandlerOutlastsTheDefaultTimeout(t *testing.T) {
+	t.Parallel()
+	var tries atomic.Int32
+	other, err := New(Options{Endpoints: []string{intercepting(t, func(string, string) Code {
+		if tries.Add(1) <= 3 {
+			return ErrStoreUnavailable
+		}
+		return ""
+	})}})
+	check(t, err)
+	other.timeout = time.Millisecond
+
+	added := working(t, connect(t), func(ctx context.Context, _ *Job) error {
+		_, err := other.Enqueue(ctx, unique(), nil)
+		return err
+	})
+	check(t, added.Result(t.Context(), nil, Wait(time.Minute)))
+}
+
+func TestAContextThatOutlivesItsWorkDoesNotWait(t *testing.T) {
+	t.Parallel()
+	var kept context.Context
+	_, err := connect(t).Once(t.Context(), unique(), func(ctx context.Context, _ Attempt) (string, error) {
+		kept = context.WithoutCancel(ctx)
+		return "", nil
+	})
+	check(t, err)
+
+	other := unreachable(t)
+	other.timeout = time.Millisecond
+	_, err = other.Get(kept, "key")
+	wants(t, err, ErrUnavailable)
+}
+
+func TestAnUndecidedOnceUsesAnAttemptOfItsJob(t *testing.T) {
+	t.Parallel()
+	client, key := connect(t), unique()
+	client.Once(t.Context(), key, failing(io.EOF))
+
+	undecided := Settle(func(context.Context, UnknownAttempt) (Verdict, error) { return Undecided(), nil })
+	added := working(t, client, func(ctx context.Context, _ *Job) error {
+		_, err := client.Once(ctx, key, returning("paid"), undecided)
+		return err
+	})
+	wantsDead(t, added, "NEEDS_RECONCILE")
+}
