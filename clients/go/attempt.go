@@ -22,14 +22,23 @@ type Attempt struct {
 	Number    int    // 1 for the first attempt
 
 	lease *workLease
+	task  *task
 }
 
 // Check returns ErrLost if the attempt's lease has ended, or may have. It reads the clock.
+//
+// In a handler, work without Retry or Settle cannot begin elsewhere. Its Check does not fail merely
+// because no server has responded.
 func (a Attempt) Check() error {
 	if a.lease == nil { // a test of the work has made this value
 		return nil
 	}
-	return cmp.Or(a.lease.handler.check(), a.lease.check())
+
+	lost := a.lease.check()
+	if isWorking, interrupted := a.task.check(); isWorking && !errors.Is(lost, ErrFenced) {
+		lost = interrupted
+	}
+	return cmp.Or(a.lease.handler.check(), lost)
 }
 
 // attempt is an attempt that this process runs.
@@ -41,8 +50,9 @@ type attempt struct {
 	retries bool // when the lease has expired, another attempt may begin
 	budget  *waitBudget
 
-	users        atomic.Int32 // the work, and reports on their way: the lease is renewed for them
-	stopRenewals func()       // nil until the work starts
+	users        atomic.Int32            // the work, and reports on their way: the lease is renewed for them
+	stopRenewals func()                  // nil until the work starts
+	cancelWork   context.CancelCauseFunc // likewise
 }
 
 // replay is the result of work that was done before.
@@ -126,7 +136,7 @@ func (c *Client) begin(
 		if granted := reply.Granted; granted != nil {
 			lease := &workLease{handler: handlerOf(ctx), ttl: millis(granted.TTL), sent: began}
 			a := &attempt{
-				Attempt: Attempt{granted.Key, granted.Attempt, granted.Number, lease}, client: c,
+				Attempt: Attempt{granted.Key, granted.Attempt, granted.Number, lease, o.task}, client: c,
 				ref: key.with(Fields{"attempt": granted.Attempt}), isStep: o.step != "", retries: o.onUnknown == Retry,
 				budget: o.budget,
 			}
@@ -219,10 +229,14 @@ func (a *attempt) start(ctx context.Context, outlivesRecord bool) (_ context.Con
 		}
 		return ttl, err
 	}
+
+	a.cancelWork = cancel
 	a.users.Add(1)
 	a.stopRenewals = a.lease.keep(context.Background(), renew, func(lost error) {
-		if a.retries || errors.Is(lost, ErrFenced) {
+		if a.retries && a.task == nil || errors.Is(lost, ErrFenced) {
 			cancel(fmt.Errorf("tenure: %w: another attempt may have begun", ErrLost))
+		} else if a.task != nil {
+			a.task.supervisor.enforce(false)
 		}
 	})
 	return ctx, func() {

@@ -93,7 +93,13 @@ func (c *Client) do(ctx context.Context, r request, reply any) (err error) {
 	}
 
 	retries := c.newRetrier(ctx, r, work, bootTime())
-	return c.send(ctx, &retries, text, reply)
+	err = c.send(ctx, &retries, text, reply)
+
+	// After an outage, the handler's next look at its context must not come before the heartbeat.
+	if hasWaited := work != nil && retries.failures > 0; hasWaited && !isRetryable(err) {
+		workScopeOf(ctx).supervisor().confirmLease(ctx)
+	}
+	return err
 }
 
 // send makes the tries of a call.

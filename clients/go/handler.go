@@ -27,8 +27,11 @@ type handlerRun struct {
 
 // contextUse records how a handler, or the work of Once, has used its context.
 type contextUse struct {
-	readErr     atomic.Bool // the context's Err has returned an error
-	isListening atomic.Bool // the handler can notice the end of its context without a trace
+	readErr      atomic.Bool // the context's Err has returned an error
+	isListening  atomic.Bool // the handler can notice the end of its context without a trace
+	hasTakenDone atomic.Bool // unlike isListening, this ignores the contexts of nested work
+
+	supervisor *supervisor // ends a handler's context just before it looks; nil for other work
 }
 
 type handlerKey struct{}
@@ -72,6 +75,8 @@ type observedContext struct {
 
 func (o observedContext) Done() <-chan struct{} {
 	o.use.isListening.Store(true)
+	o.use.hasTakenDone.Store(true)
+	o.use.supervisor.enforce(true)
 	return o.Context.Done()
 }
 
@@ -81,6 +86,7 @@ func (o observedContext) Deadline() (time.Time, bool) {
 }
 
 func (o observedContext) Err() error {
+	o.use.supervisor.enforce(true)
 	err := o.Context.Err()
 	if err != nil {
 		o.use.readErr.Store(true)
@@ -107,9 +113,18 @@ func unobserved(ctx context.Context) context.Context {
 	return ctx
 }
 
+// observeListening records that nested work, which has returned, could notice the end of ctx.
+func observeListening(ctx context.Context) {
+	if observed, ok := ctx.(observedContext); ok {
+		observed.use.isListening.Store(true)
+	} else {
+		ctx.Done()
+	}
+}
+
 // observeFailure counts an error after the end of a handler's context as having seen that end.
 func observeFailure(ctx context.Context, err *error) {
-	if *err != nil {
+	if *err != nil && unobserved(ctx).Err() != nil {
 		ctx.Err()
 	}
 }

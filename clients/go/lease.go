@@ -80,6 +80,21 @@ func (l *workLease) end(cause error) {
 	l.ended = cause
 }
 
+// renew makes one try to renew the lease, and records the response.
+func (l *workLease) renew(try func(timeout time.Duration) (time.Duration, error), timeout time.Duration) error {
+	sent := bootTime()
+	ttl, err := try(timeout)
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if errors.Is(err, ErrFenced) {
+		l.ended = fmt.Errorf("tenure: %w: %w", ErrLost, err)
+	} else if err == nil && sent > l.sent {
+		l.sent, l.ttl = sent, ttl
+	}
+	return err
+}
+
 // keep renews the lease until ctx ends, stop is called, or renew returns ErrFenced. renew makes one
 // try, and returns the new TTL. warn is called whenever check fails.
 func (l *workLease) keep(
@@ -99,17 +114,14 @@ func (l *workLease) keep(
 	// Most work ends before the first renewal, and needs no goroutine.
 	first := time.AfterFunc(sent+ttl/3-bootTime(), func() {
 		for ctx.Err() == nil && (l.isReporting.Load() || !l.handler.abandoned()) {
-			sent, pause := bootTime(), ttl/30
-			granted, err := renew(beforeDeadline(ttl / 6))
+			sent, pause := bootTime(), min(ttl/30, time.Second)
+			err := l.renew(renew, beforeDeadline(ttl/6))
 			if errors.Is(err, ErrFenced) {
-				l.end(fmt.Errorf("tenure: %w: %w", ErrLost, err))
 				warn(l.check())
 				return
 			}
 			if err == nil {
-				l.mu.Lock()
-				l.sent, l.ttl, pause = sent, granted, sent+ttl/3-bootTime()
-				l.mu.Unlock()
+				pause = sent + ttl/3 - bootTime()
 			}
 			select {
 			case <-ctx.Done():

@@ -82,17 +82,27 @@ func tracedOnce[T any](
 ) (Done[T], error) {
 	ran, failure := false, errPanicked
 	defer observeFailure(ctx, &failure)
+
+	task, err := caller.supervisor().enter(ctx, o)
+	if err != nil {
+		return Done[T]{}, err
+	}
+	defer func() { task.leave(unobserved(ctx), failure) }()
+	o.task = task
+
 	traced, endSpan := c.tracer.StartOnce(unobserved(ctx), name)
 	defer func() { endSpan(ran, failure) }()
-	scoped, leave := caller.enter(traced)
+	scoped, leave := caller.enter(context.WithValue(traced, taskKey{}, task))
 	defer leave()
 
 	done, failure := runOnce(scoped, c, name, o, func(working context.Context, a Attempt) (T, error) {
 		ran = true
+		defer task.endWork()
+
 		var use contextUse
 		result, err := work(observedContext{working, &use}, a)
 		if use.isListening.Load() {
-			ctx.Done() // counts for an enclosing handler too
+			observeListening(ctx)
 		}
 		if err == nil && use.readErr.Load() {
 			err = fmt.Errorf("tenure: %s returned after it was asked to stop, and may not have finished: %w",
@@ -193,6 +203,11 @@ func runWork[T any](
 	working, returned := a.start(ctx, false)
 	defer returned()
 	defer a.release()
+
+	if err := a.task.startWork(working, a.lease, a.cancelWork); err != nil {
+		a.end(ctx, "fail", Fields{"nothing_ran": true})
+		return Done[T]{}, fmt.Errorf("tenure: the work has not begun: %w", err)
+	}
 
 	reason, didNothing, isReported := "the goroutine has exited", false, false
 	defer func() {

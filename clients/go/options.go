@@ -76,8 +76,6 @@ type (
 )
 
 type options struct {
-	budget *waitBudget // set for each web request
-
 	ttl          time.Duration
 	hasTTL       bool
 	wait         time.Duration
@@ -93,6 +91,9 @@ type options struct {
 	failsWith     []func(error) bool
 	settle        Settle
 	encodeSettled func(Verdict) (Fields, error) // returns the stored form of WasDone or Failed
+
+	task   *task       // set for each step or Once in a handler
+	budget *waitBudget // set for each web request
 
 	service      string
 	maxBody      int64

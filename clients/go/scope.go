@@ -201,7 +201,7 @@ func (t *stepTracker) isIdle() bool { return t.root.hasReturned && len(t.running
 
 // isCancelledByProgram reports whether a step's context has ended, but the handler's has not.
 func (t *stepTracker) isCancelledByProgram(ctx context.Context) bool {
-	return t.ctx.Err() == nil && ctx.Err() != nil
+	return t.ctx.Err() == nil && unobserved(ctx).Err() != nil
 }
 
 // outcome returns the outcome of the attempt, given what its handler has returned.

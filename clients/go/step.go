@@ -32,8 +32,12 @@ import (
 //   - With ErrQuota or ErrRateLimited from a full or busy server, it also waits.
 //   - With ErrResultNotRetained, the work is done, but its value was not stored, or an operator
 //     has given none. The job becomes a dead letter, as it does if the stored value is not a T.
+//   - A stopping worker may hand the job over instead of beginning the step. See [Grace].
 //   - With ErrCancelled, the job is cancelled, and the handler's context ends.
 //   - With ErrLost, this worker no longer has the job, and the handler's context ends.
+//
+// If the job's lease ends during an outage, only work with Retry or Settle is cancelled, because
+// another worker could begin it. Other work continues, and so does its handler afterwards.
 //
 // Steps in other goroutines continue, and the worker waits for them. If the handler returns nil
 // while a step is running, the job becomes a dead letter, unless another step has returned an

@@ -92,8 +92,9 @@ func (Visibility) forQueue()    {}
 func (Visibility) forSchedule() {}
 
 // Grace of a Worker is how long running jobs may continue after the context of Run has ended, by
-// default 30 s. Then their own context ends, and jobs that do not succeed are returned to the queue
-// without losing an attempt.
+// default 30 s. Then their own context ends, and a handler that does not succeed uses an attempt.
+// In the second half of that time, a job is handed over to another worker between two steps. That
+// uses no attempt, and never happens with MaxAttempts(1).
 //
 // Grace of a Schedule is how late a tick may be before it is skipped: at most a day. By default, it
 // runs however late it is.
@@ -203,7 +204,12 @@ func Snooze(delay time.Duration) error {
 // snoozeError releases a job, with these fields in the call.
 type snoozeError struct{ how Fields }
 
-func (*snoozeError) Error() string { return "the job is snoozed" }
+func (e *snoozeError) Error() string {
+	if e.how["stopping"] != nil {
+		return "the worker is stopping, and hands the job over"
+	}
+	return "the job is snoozed"
+}
 
 func isSnooze(err error) bool { return errors.As(err, new(*snoozeError)) }
 
@@ -233,7 +239,7 @@ func (v verdict) Error() string {
 }
 
 // errStopping cancels a job's context when the worker's grace period is over.
-var errStopping = errors.New("tenure: the worker stops")
+var errStopping = errors.New("the worker stopped before the handler had finished")
 
 // errJobCancelled cancels the context of a job that was cancelled.
 var errJobCancelled = errors.New("cancelled")
@@ -257,7 +263,12 @@ func (w *Worker) Run(ctx context.Context) error {
 	defer stop()
 	graceCtx, end := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer end(nil)
-	defer context.AfterFunc(ctx, func() { time.AfterFunc(w.grace, func() { end(errStopping) }) })()
+
+	var isHandoverDue atomic.Bool
+	defer context.AfterFunc(ctx, func() {
+		time.AfterFunc(w.grace/2, func() { isHandoverDue.Store(true) })
+		time.AfterFunc(w.grace, func() { end(errStopping) })
+	})()
 
 	var (
 		all    sync.WaitGroup
@@ -268,7 +279,7 @@ func (w *Worker) Run(ctx context.Context) error {
 		all.Add(1)
 		go func() {
 			defer all.Done()
-			if err := w.loop(ctx, graceCtx); err != nil {
+			if err := w.loop(ctx, graceCtx, &isHandoverDue); err != nil {
 				once.Do(func() { failed = err })
 				stop()
 			}
@@ -306,7 +317,7 @@ func (r *receiver) endTry(err error) {
 	r.wasCancelled = errors.Is(err, context.Canceled)
 }
 
-func (w *Worker) loop(ctx, graceCtx context.Context) error {
+func (w *Worker) loop(ctx, graceCtx context.Context, isHandoverDue *atomic.Bool) error {
 	r := &receiver{name: fmt.Sprintf("%x", randomID())}
 	failures := 0
 	var finished *Job // the last successful job, until its ack is sent
@@ -345,8 +356,8 @@ func (w *Worker) loop(ctx, graceCtx context.Context) error {
 		}
 		for _, job := range jobs { // at most one
 			if ctx.Err() != nil {
-				w.sendOutcome(ctx, job, errStopping)
-			} else if w.process(ctx, graceCtx, job) {
+				w.sendOutcome(ctx, job, errHandover)
+			} else if w.process(ctx, graceCtx, isHandoverDue, job) {
 				finished = job
 			}
 		}
@@ -467,17 +478,19 @@ func (w *Worker) receiveOnce(ctx context.Context, r *receiver, finished *Job) ([
 
 // process runs an attempt, and reports whether the job is done and needs an ack. It sends any other
 // outcome itself. The heartbeats continue until the outcome is stored.
-func (w *Worker) process(ctx, graceCtx context.Context, job *Job) (isDone bool) {
+func (w *Worker) process(ctx, graceCtx context.Context, isHandoverDue *atomic.Bool, job *Job) (isDone bool) {
 	traced, endSpan := w.client.tracer.StartProcess(graceCtx, job)
 	working, stop := context.WithCancelCause(traced)
 	defer stop(nil)
 	job.handler = &handlerRun{stop: stop}
-	job.stopHeartbeat = job.lease.keep(context.Background(), job.heartbeat, stop)
+	job.handler.supervisor = newSupervisor(job, isHandoverDue)
+	warn := func(error) { job.handler.supervisor.enforce(false) }
+	job.stopHeartbeat = job.lease.keep(context.Background(), job.heartbeat, warn)
 
 	result, late := w.runHandler(working, job)
 	defer job.steps.isReported.Store(true)
 	err, stopped := result.err, result.stopped
-	if wait := waitForStep(err); wait != nil && stopped == nil {
+	if wait := waitForStep(err); wait != nil && (stopped == nil || stopped == errStopping) {
 		w.client.log.Warn("tenure: a job returns to its queue without using an attempt",
 			"queue", job.Queue, "job", job.ID, "error", err)
 		err = wait
@@ -696,8 +709,8 @@ func (w *Worker) sendOutcome(ctx context.Context, job *Job, err error) {
 	switch {
 	case err == nil:
 		call, body = "queues:ack", Fields{"receipts": w.ackReceipts(job)}
-	case errors.Is(err, errStopping) && !isUnconfirmed(err):
-		call, body["stopping"] = "queues:release", true
+	case err == errStopping:
+		body = body.with(Fields{"reason": err.Error(), "delay_ms": 0})
 	case errors.As(err, &snooze):
 		call, body = "queues:release", body.with(snooze.how)
 	default:
@@ -798,9 +811,16 @@ func (j *Job) UnmarshalJSON(text []byte) error {
 
 // Check returns ErrLost if another worker may have the job. It reads the clock, so call it before
 // each effect on other systems. After an error, returning nil no longer completes the job.
+//
+// While the work of a step or Once without Retry or Settle runs in any goroutine, Check does not
+// fail merely because no server has responded. So in parallel steps, use [Attempt.Check].
 func (j *Job) Check() error {
-	err := cmp.Or(j.handler.check(), j.lease.check())
-	if err != nil && j.handler != nil {
+	if j.handler == nil {
+		return j.lease.check()
+	}
+
+	err := cmp.Or(j.handler.check(), j.handler.supervisor.check())
+	if err != nil {
 		j.handler.failedCheck.Store(true)
 		j.handler.stop(err)
 	}

@@ -1,0 +1,306 @@
+package tenure
+
+// When a handler is interrupted, if no server has asked for that.
+//
+// A job's lease may end on this worker's clock alone, as in an outage. Another worker could then
+// have the job, so the handler must stop. But that would leave a running step to a person, although
+// without Retry or Settle nobody else can begin it. Such work is *protected*:
+//
+//   - While it runs, the handler's context stays alive. Only the other work is cancelled.
+//   - The same holds while a step or Once only waits for Tenure, unless other work is running.
+//
+// A context cannot be revived. So it is only cancelled once the handler could notice that, and a
+// handler that has not noticed continues after the next successful heartbeat.
+//
+// A stopping worker does not interrupt steps either. It hands the job over between two of them.
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+)
+
+// errHandover releases a job, so that another worker runs its remaining steps.
+var errHandover = &snoozeError{Fields{"stopping": true}}
+
+// supervisor watches over one delivery of a job.
+type supervisor struct {
+	job           *Job
+	isHandoverDue *atomic.Bool
+
+	mu         sync.Mutex
+	tasks      map[*task]bool
+	workEnded  chan struct{} // closed and replaced when the work of a task returns
+	hasOutcome bool          // a step has returned a stored outcome
+	lost       error         // set when the handler is stopped because of its lease
+}
+
+// task is a step or Once in a handler, from before its begin until it returns. Its methods accept
+// nil, for a Once outside of a handler.
+type task struct {
+	supervisor *supervisor
+	parent     *task
+	isStep     bool
+	mayRepeat  bool
+
+	// The supervisor's mutex guards these.
+	lease       *workLease
+	cancel      context.CancelCauseFunc // set while the work runs
+	interrupted error                   // why the supervisor has cancelled the work
+}
+
+type taskKey struct{}
+
+func newSupervisor(job *Job, isHandoverDue *atomic.Bool) *supervisor {
+	return &supervisor{job: job, isHandoverDue: isHandoverDue, tasks: map[*task]bool{}, workEnded: make(chan struct{})}
+}
+
+// supervisor returns nil outside of a handler, and after its attempt has been reported.
+func (s *workScope) supervisor() *supervisor {
+	if s == nil || s.steps.isReported.Load() {
+		return nil
+	}
+	return handlerOf(s.steps.ctx).supervisor
+}
+
+// enforce cancels whatever must not continue with the leases as they are now. isNoticed means that
+// the handler is about to learn whether its context has ended.
+func (s *supervisor) enforce(isNoticed bool) {
+	if s == nil {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	lost := s.job.lease.check()
+	if errors.Is(lost, ErrFenced) {
+		s.stopHandler(lost)
+	}
+
+	isWorking := false
+	for t := range s.tasks {
+		if t.cancel != nil {
+			isWorking = true
+			t.enforce(lost)
+		}
+	}
+
+	isDeferred := s.hasProtectedWork(nil) || len(s.tasks) > 0 && !isWorking
+	if lost != nil && !isDeferred && (isNoticed || s.job.handler.hasTakenDone.Load()) {
+		s.stopHandler(lost)
+	}
+}
+
+// check implements Job.Check. Without a context, it cannot know whether protected work is calling.
+func (s *supervisor) check() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	lost := s.job.lease.check()
+	if errors.Is(lost, ErrFenced) || lost != nil && !s.hasProtectedWork(nil) {
+		s.stopHandler(lost)
+	}
+	return s.lost
+}
+
+func (s *supervisor) stopHandler(lost error) {
+	s.lost = lost
+	s.job.handler.stop(lost)
+}
+
+// hasProtectedWork reports whether protected work is running in this task, or for nil anywhere.
+func (s *supervisor) hasProtectedWork(within *task) bool {
+	for t := range s.tasks {
+		if t.runsProtectedWork() && t.isWithin(within) {
+			return true
+		}
+	}
+	return false
+}
+
+// confirmLease waits until a server has renewed or refused a lease that has ended on our clock.
+// After an outage, another call may get through before the next regular heartbeat.
+func (s *supervisor) confirmLease(ctx context.Context) {
+	if s == nil {
+		return
+	}
+
+	lease := &s.job.lease
+	for try := 0; lease.check() != nil && s.job.steps.ctx.Err() == nil; try++ {
+		if ctx.Err() != nil || try > 0 && !sleep(ctx, pauseMax) {
+			return
+		}
+		_, ttl := lease.period()
+		lease.renew(s.job.heartbeat, ttl/6)
+		s.enforce(false)
+	}
+}
+
+// enter adds a task, or returns why a step must not begin.
+func (s *supervisor) enter(ctx context.Context, o options) (*task, error) {
+	if s == nil {
+		return nil, nil
+	}
+	t := &task{supervisor: s, isStep: o.step != "", mayRepeat: o.onUnknown == Retry || o.settle != nil}
+	if parent, _ := ctx.Value(taskKey{}).(*task); parent != nil && parent.supervisor == s {
+		t.parent = parent
+	}
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	if s.lost != nil && !t.isStep {
+		return nil, nil // its context decides: a stopped handler may clean up with WithoutCancel
+	}
+	s.tasks[t] = true
+	if err := t.refusal(); err != nil {
+		delete(s.tasks, t)
+		return nil, err
+	}
+	return t, nil
+}
+
+// refusal returns why the work must not start, or nil.
+func (t *task) refusal() error {
+	s := t.supervisor
+	if s.lost != nil {
+		return s.lost
+	}
+
+	// A handover restarts the handler, which a job with a single attempt has ruled out.
+	canHandOver := t.isStep && s.hasOutcome && len(s.tasks) == 1 && s.job.MaxAttempts != 1
+	if canHandOver && s.isHandoverDue.Load() {
+		return errHandover
+	}
+	return nil
+}
+
+// startWork is called after the grant. Unless it returns an error, call endWork after the work.
+func (t *task) startWork(ctx context.Context, lease *workLease, cancel context.CancelCauseFunc) error {
+	if t == nil {
+		return nil
+	}
+	s := t.supervisor
+	s.confirmLease(ctx)
+	if ctx.Err() != nil {
+		return ctx.Err()
+	}
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	if err := t.refusal(); err != nil {
+		return err
+	}
+	if err := lease.check(); err != nil && t.mayRepeat {
+		return err
+	}
+
+	t.lease = lease
+	t.cancel = cancel
+	return nil
+}
+
+func (t *task) endWork() {
+	if t == nil {
+		return
+	}
+	s := t.supervisor
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	t.cancel = nil
+	close(s.workEnded)
+	s.workEnded = make(chan struct{})
+}
+
+// leave removes the task, just before it returns err to the handler.
+func (t *task) leave(ctx context.Context, err error) {
+	if t == nil {
+		return
+	}
+	s := t.supervisor
+
+	_, isFailure := err.(*FailedError)
+	isStored := err == nil || isFailure
+	hasGivenUp := !isStored && t.interruption() != nil
+	if hasGivenUp {
+		t.awaitProtectedWork(ctx)
+	} else {
+		s.confirmLease(ctx)
+	}
+
+	s.mu.Lock()
+	delete(s.tasks, t)
+	s.hasOutcome = s.hasOutcome || t.isStep && isStored
+	s.mu.Unlock()
+	s.enforce(hasGivenUp)
+}
+
+// awaitProtectedWork delays the error of interrupted work, or an errgroup would cancel the rest.
+func (t *task) awaitProtectedWork(ctx context.Context) {
+	s := t.supervisor
+	for {
+		s.mu.Lock()
+		mustWait := s.hasProtectedWork(nil) && !t.isInProtectedWork()
+		workEnded := s.workEnded
+		s.mu.Unlock()
+		if !mustWait {
+			return
+		}
+
+		select {
+		case <-workEnded:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// enforce cancels running work that another worker could begin.
+func (t *task) enforce(jobLost error) {
+	if t.supervisor.hasProtectedWork(t) || t.interrupted != nil {
+		return
+	}
+
+	switch {
+	case !t.isInProtectedWork():
+		t.interrupted = cmp.Or(jobLost, t.lease.check())
+	case !t.isStep: // unlike a nested step, its key can be reached without the enclosing work
+		t.interrupted = t.lease.check()
+	}
+	if t.interrupted != nil {
+		t.cancel(t.interrupted)
+	}
+}
+
+// check returns ErrLost if the work must stop. isWorking is false once the work has returned.
+func (t *task) check() (isWorking bool, _ error) {
+	if t == nil {
+		return false, nil
+	}
+	s := t.supervisor
+	s.enforce(false)
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return t.cancel != nil, t.interrupted
+}
+
+func (t *task) interruption() error {
+	t.supervisor.mu.Lock()
+	defer t.supervisor.mu.Unlock()
+	return t.interrupted
+}
+
+func (t *task) runsProtectedWork() bool { return t.cancel != nil && !t.mayRepeat }
+
+func (t *task) isInProtectedWork() bool {
+	return t != nil && (t.runsProtectedWork() || t.parent.isInProtectedWork())
+}
+
+func (t *task) isWithin(outer *task) bool {
+	return t == outer || t != nil && t.parent.isWithin(outer)
+}

@@ -1,0 +1,197 @@
+package tenure
+
+import (
+	"context"
+	"errors"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+// endLocally lets leases end on the worker's clock, long before their next regular renewal.
+func endLocally(job *Job, others ...*workLease) {
+	for _, lease := range append(others, &job.lease) {
+		lease.mu.Lock()
+		lease.sent -= lease.ttl
+		lease.mu.Unlock()
+	}
+	job.handler.supervisor.enforce(false)
+}
+
+func wantsDone(t *testing.T, added EnqueuedJob) {
+	t.Helper()
+	check(t, added.Result(t.Context(), nil, Wait(time.Minute)))
+}
+
+func TestALocalEndDoesNotCancelProtectedWorkOrWhatIsNestedWithIt(t *testing.T) {
+	t.Parallel()
+	for _, policies := range [][2]OnUnknown{{Ask, Skip}, {Retry, Ask}, {Ask, Retry}} {
+		wantsDone(t, working(t, connect(t), func(handling context.Context, job *Job) error {
+			handling.Done()
+			inner := func(ctx context.Context, a Attempt) (string, error) {
+				endLocally(job, a.lease)
+				return "", errors.Join(ctx.Err(), handling.Err(), a.Check(), job.Check())
+			}
+			outer := func(ctx context.Context, _ Attempt) (string, error) {
+				return Step(ctx, job, "inner", inner, policies[1], TTL(time.Hour))
+			}
+
+			_, err := Step(handling, job, "outer", outer, policies[0], TTL(time.Hour))
+			return errors.Join(err, handling.Err(), job.Check())
+		}))
+	}
+}
+
+func TestAHandlerThatHasNotNoticedALocalEndContinues(t *testing.T) {
+	t.Parallel()
+	wantsDone(t, working(t, connect(t), func(ctx context.Context, job *Job) error {
+		work := func(ctx context.Context, a Attempt) (string, error) {
+			ctx.Done()
+			return "", errors.Join(a.Check(), job.Check())
+		}
+		Step(ctx, job, "charge", work)
+		endLocally(job)
+		Step(ctx, job, "mail", work, Retry, TTL(time.Hour))
+		return ctx.Err()
+	}))
+}
+
+func TestAHandlerThatHasNoticedALocalEndBeginsNoStep(t *testing.T) {
+	t.Parallel()
+	for _, notice := range []func(context.Context, *Job){
+		func(ctx context.Context, job *Job) { ctx.Done(); endLocally(job) },
+		func(ctx context.Context, job *Job) { endLocally(job); ctx.Err() },
+		func(_ context.Context, job *Job) { endLocally(job); job.Check() },
+	} {
+		added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+			notice(ctx, job)
+			job.lease.renew(job.heartbeat, time.Minute)
+			_, err := Step(context.Background(), job, "charge", returning("paid"))
+			return err
+		})
+		wantsDead(t, added, "the last renewal was")
+		wantsSteps(t, added, "[]")
+	}
+}
+
+func TestALocalEndCancelsOnlyTheWorkThatMayRepeat(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	added := working(t, client, func(ctx context.Context, job *Job) error {
+		group, cancel := context.WithCancel(ctx)
+		begun := make(chan struct{})
+		go func() {
+			defer cancel()
+			Step(group, job, "stock", func(ctx context.Context, _ Attempt) (string, error) {
+				close(begun)
+				<-ctx.Done()
+				return "", ctx.Err()
+			}, Retry)
+		}()
+		<-begun
+
+		_, err := Step(group, job, "charge", func(ctx context.Context, _ Attempt) (string, error) {
+			endLocally(job)
+			eventually(t, "the other step has given up", func() bool {
+				var reply struct{ Record struct{ State string } }
+				client.Read(t.Context(), "idempotency:get", Fields{"scope": job.stepScope, "key": "stock@" + job.EffectKey}, &reply)
+				return reply.Record.State == "abandoned"
+			})
+			_, err := client.Put(ctx, unique(), "")
+			return "", err
+		})
+		return err
+	})
+	wantsDead(t, added, "")
+	wantsSteps(t, added, "[{abandoned} {completed}]")
+}
+
+func TestARefusedHeartbeatCancelsProtectedWork(t *testing.T) {
+	t.Parallel()
+	client, causes := connect(t), make(chan error, 1)
+	working(t, client, Returning(func(ctx context.Context, job *Job) (string, error) {
+		return Step(ctx, job, "charge", func(ctx context.Context, _ Attempt) (string, error) {
+			client.Change(ctx, "queues:cancel", Fields{"id": job.ID, "force": true}, nil)
+			job.lease.renew(job.heartbeat, time.Minute)
+			endLocally(job)
+			causes <- context.Cause(ctx)
+			return "", ctx.Err()
+		})
+	}))
+	wants(t, <-causes, ErrFenced)
+}
+
+// deliveredOnce runs a job with a worker that is stopped when the handler starts.
+func deliveredOnce(
+	t *testing.T, client *Client, attempts int, grace time.Duration, handle func(context.Context, *Job) error,
+) EnqueuedJob {
+	queue := unique()
+	check(t, client.ConfigureQueue(t.Context(), queue, Visibility(time.Hour), Backoff(time.Hour, time.Hour)))
+	added, err := client.Enqueue(t.Context(), queue, nil, MaxAttempts(attempts))
+	check(t, err)
+
+	running, stop := context.WithCancel(t.Context())
+	check(t, client.Worker(queue, func(ctx context.Context, job *Job) error {
+		stop()
+		return handle(ctx, job)
+	}, Grace(grace), OnError(func(err error, _ *Job) { t.Error(err) })).Run(running))
+	return added
+}
+
+func wantsReady(t *testing.T, added EnqueuedJob, usedAttempts int) {
+	t.Helper()
+	awaitState(t, added.client, added.ID, "ready")
+	if _, attempt := job(t, added.client, added.ID); attempt != usedAttempts {
+		t.Fatalf("the job has used %d attempts", attempt)
+	}
+}
+
+func TestAStoppingWorkerHandsOverBetweenSteps(t *testing.T) {
+	t.Parallel()
+	handle := func(ctx context.Context, job *Job) error {
+		job.handler.supervisor.isHandoverDue.Store(true)
+		Step(ctx, job, "order", func(ctx context.Context, _ Attempt) (string, error) {
+			Step(ctx, job, "stock", returning(""))
+			return Step(ctx, job, "charge", returning(""))
+		})
+		Step(ctx, job, "mail", returning(""))
+		return nil
+	}
+
+	added := deliveredOnce(t, connect(t), 2, time.Hour, handle)
+	wantsReady(t, added, 0)
+	wantsSteps(t, added, "[{completed} {completed} {completed}]")
+
+	wantsDone(t, deliveredOnce(t, connect(t), 1, time.Hour, handle))
+}
+
+func TestAStepThatIsGrantedTooLateIsUndone(t *testing.T) {
+	t.Parallel()
+	var stopping atomic.Pointer[supervisor]
+	client := connect(t, intercepting(t, func(call, _ string) Code {
+		if s := stopping.Load(); s != nil && call == "idempotency:begin" {
+			s.isHandoverDue.Store(true)
+		}
+		return ""
+	}))
+	handle := Returning(func(ctx context.Context, job *Job) (string, error) {
+		Step(ctx, job, "charge", returning(""))
+		stopping.CompareAndSwap(nil, job.handler.supervisor)
+		return Step(ctx, job, "mail", returning(""))
+	})
+
+	added := deliveredOnce(t, client, 2, time.Hour, handle)
+	wantsReady(t, added, 0)
+	started(t, client.Worker(added.queue, handle))
+	wantsDone(t, added)
+}
+
+func TestTheEndOfTheGracePeriodUsesAnAttempt(t *testing.T) {
+	t.Parallel()
+	handle := func(ctx context.Context, _ *Job) error {
+		<-ctx.Done()
+		return ctx.Err()
+	}
+	wantsReady(t, deliveredOnce(t, connect(t), 2, 0, handle), 1)
+	wantsDead(t, deliveredOnce(t, connect(t), 1, 0, handle), "the worker stopped before the handler had finished")
+}
