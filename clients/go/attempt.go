@@ -187,6 +187,7 @@ func (c *Client) begin(
 func (c *Client) sendBegin(ctx context.Context, key, body Fields) (reply beginResponse, err error) {
 	id, done := c.changeIDs.begin()
 	waiter := Fields{"waiter": fmt.Sprintf("%x-%x", id.Series.Series, id.Series.Seq)}
+	body = withParentJob(ctx, "idempotency:begin", body)
 	r := request{call: "idempotency:begin", body: body.with(waiter), id: &id}
 	if err = c.do(ctx, r, &reply); !errors.Is(err, ErrUnknown) {
 		done()

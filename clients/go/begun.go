@@ -8,6 +8,7 @@ package tenure
 
 import (
 	"context"
+	"maps"
 	"sync"
 	"time"
 )
@@ -96,4 +97,52 @@ func (b *waitBudget) spend(from, until time.Duration) (left time.Duration) {
 		b.countedUntil = until
 	}
 	return requestWaitMax - b.spent
+}
+
+// withParentJob names the running job in a call that needs memory. A full server lets such a call
+// use its reserve, so that a backlog can drain. All tries with one id must have the same body.
+func withParentJob(ctx context.Context, call string, body Fields) Fields {
+	work := begunWorkOf(ctx)
+	if work == nil || work.jobID == "" {
+		return body
+	}
+
+	switch call {
+	case "queues:enqueue", "reservations:reserve", "idempotency:once", "idempotency:begin":
+		return addParentJob(body, work.jobID)
+	case "txn:run":
+		return addParentJobToTxn(body, work.jobID)
+	}
+	return body
+}
+
+func addParentJob(body Fields, id string) Fields {
+	if body["job_id"] != nil { // the begin of a step already names its job
+		return body
+	}
+	return Fields{"parent_job": id}.with(body)
+}
+
+// addParentJobToTxn changes only copies, because the caller may use an Op again in another job.
+func addParentJobToTxn(part Fields, id string) Fields {
+	part = maps.Clone(part)
+	for _, name := range []string{"job_enqueue", "reserve", "idempotency_begin", "record"} {
+		if body, ok := part[name].(Fields); ok {
+			part[name] = addParentJob(body, id)
+		}
+	}
+	if once, ok := part["once"].(Fields); ok {
+		part["once"] = addParentJobToTxn(once, id)
+	}
+
+	for _, name := range []string{"then", "otherwise", "ops"} {
+		if operations, ok := part[name].([]Fields); ok {
+			copies := make([]Fields, len(operations))
+			for i, operation := range operations {
+				copies[i] = addParentJobToTxn(operation, id)
+			}
+			part[name] = copies
+		}
+	}
+	return part
 }

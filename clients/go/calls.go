@@ -44,7 +44,7 @@ type Fields map[string]any
 func (c *Client) Change(ctx context.Context, call string, body Fields, reply any) error {
 	id, done := c.changeIDs.begin()
 	defer done()
-	return c.do(ctx, request{call: call, body: body, id: &id}, reply)
+	return c.do(ctx, request{call: call, body: withParentJob(ctx, call, body), id: &id}, reply)
 }
 
 // Read makes any call of docs/guides/http.md that changes nothing, such as "locks:get" or "queues".

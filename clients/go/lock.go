@@ -186,7 +186,7 @@ func (c *Client) grant(
 ) (err error) {
 	defer observeFailure(ctx, &err)
 	ctx = unobserved(ctx)
-	r.body = o.waiting(r.body)
+	r.body = withParentJob(ctx, r.call, o.waiting(r.body))
 	ids := &c.changeIDs
 	if o.wait > 0 {
 		r.maxWait, r.tryTime, ids = o.wait, c.waitTry, &c.waitIDs

@@ -528,3 +528,29 @@ func TestAHandleFindsItsJobAfterACancellationHasFreedTheKey(t *testing.T) {
 		t.Fatal(err)
 	}
 }
+
+func TestCallsThatNeedMemoryNameTheirJob(t *testing.T) {
+	t.Parallel()
+	var named atomic.Int64
+	client := connect(t, intercepting(t, func(_, body string) Code {
+		named.Add(int64(strings.Count(body, `"parent_job"`)))
+		return ""
+	}))
+	name := unique()
+	check(t, client.Pool(name).Create(t.Context(), 2))
+
+	checkout := func(ctx context.Context, _ Attempt) (string, error) {
+		_, enqueued := client.Enqueue(ctx, name, nil)
+		_, taken := client.Pool(name).Take(ctx, 7, 1)
+		_, reserved := client.Reserve(ctx, name, 1)
+		_, ran := client.Once(ctx, name, returning(""))
+		_, committed := client.Transaction().Then(OpOnce(unique(), OpEnqueue(name, nil))).Commit(ctx)
+		return "", errors.Join(enqueued, taken, reserved, ran, committed)
+	}
+	wantsDone(t, working(t, client, Returning(func(ctx context.Context, job *Job) (string, error) {
+		return Step(ctx, job, "checkout", checkout)
+	})))
+	if named.Load() < 6 { // a slow try may be repeated
+		t.Fatalf("only %d operations have named the job", named.Load())
+	}
+}
