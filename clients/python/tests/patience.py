@@ -6,7 +6,7 @@ import time
 from types import SimpleNamespace
 from typing import Any, Callable, Dict, List, Tuple
 
-from tenure import _client, _core, _http, _lease, _queue, _settings
+from tenure import _core, _http, _lease, _queue, _settings
 
 # The limit of every wait. It only ends a test that hangs.
 SOON = 60.0
@@ -16,7 +16,7 @@ LONG = 600.0
 # The client has some short time limits, which a busy machine would exceed by chance. Each entry is
 # a namespace, a name in it, and the value for tests.
 LIMITS: List[Tuple[Dict[str, Any], str, float]] = [
-    (_client.ClientBase.__init__.__kwdefaults__ or {}, "timeout", SOON),
+    (vars(_core), "TIMEOUT", SOON),
     (vars(_core), "EXIT_TIMEOUT", SOON),
     (vars(_core), "FORK_TIMEOUT", SOON),
     (vars(_core), "STOP_TIMEOUT", SOON),

@@ -10,6 +10,7 @@ import pickle
 import time
 from pathlib import Path
 from typing import Any, Dict, Iterator, List, Union
+from unittest.mock import MagicMock
 from urllib.parse import unquote_to_bytes
 
 import pytest
@@ -26,24 +27,27 @@ from tenure._content import (
     service_of_host,
 )
 from tenure._core import Core
+from tenure._exchange import Exchange
 from tenure._keys import key_text
 from tenure._lease import Lease
 from tenure._once import begin
+from tenure._outages import BegunWork
 from tenure._requests import IdAllocator
+from tenure._scope import WorkScope
 from tenure._session import start_with_lock
 from tenure._steps import ApiRequest, ApiResponse, NoResponse, Pause, Steps
 
 LOST = NoResponse("the connection broke", sent=True)
 REFUSED = NoResponse("connection refused", sent=False)
 DONE = ApiResponse(200, b'{"header": {}, "counter": {"value": "1"}}')
+NO_STORE = ApiResponse(503, b'{"code": "STORE_UNAVAILABLE"}')
 
 
 class Clock:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 1000.0
-        monkeypatch.setattr(_lease, "now", lambda: self.now)
-        monkeypatch.setattr("tenure._core.now", lambda: self.now)
-        monkeypatch.setattr("tenure._once.now", lambda: self.now)
+        for module in ("_lease", "_core", "_once", "_outages", "_retries"):
+            monkeypatch.setattr(f"tenure.{module}.now", lambda: self.now)
 
 
 @pytest.fixture
@@ -185,13 +189,99 @@ def test_the_refusal_of_a_retry_may_hide_that_the_first_try_happened(
     assert error.outcome == "unknown"
 
 
-def test_an_unavailable_store_is_a_refusal_without_a_failover(core: Core, clock: Clock) -> None:
-    down, member = ApiResponse(503, b'{"code": "STORE_UNAVAILABLE"}'), core.member
-    error = play(add(core), clock, [down, DONE])
-    assert isinstance(error, tenure.StoreUnavailableError)
-    assert (error.outcome, core.member) == ("not_applied", member)
-    error = play(add(core), clock, [LOST, down])
+def test_a_member_without_its_store_is_skipped(core: Core, clock: Clock) -> None:
+    tries = play(add(core), clock, [NO_STORE, DONE])
+    assert isinstance(tries, list)
+    assert tries[0].url != tries[1].url and tries[0].body == tries[1].body
+
+    error = play(add(core), clock, [NO_STORE, REFUSED])
+    assert isinstance(error, tenure.StoreUnavailableError) and error.outcome == "not_applied"
+
+    error = play(add(core), clock, [LOST, NO_STORE])
     assert isinstance(error, tenure.StoreUnavailableError) and error.outcome == "unknown"
+
+
+@pytest.fixture
+def begun(core: Core) -> Iterator[BegunWork]:
+    """Runs the test inside of begun work."""
+    scope = WorkScope()
+    scope.begun = BegunWork(core, call_wait_max=1800)
+    with scope.current():
+        yield scope.begun
+
+
+@pytest.mark.parametrize(
+    "reply, seconds, kind",
+    [
+        (REFUSED, 1800, tenure.UnavailableError),
+        (NO_STORE, 1800, tenure.StoreUnavailableError),
+        (LOST, 300, tenure.UnknownError),
+        (ApiResponse(502, b""), 300, tenure.UnknownError),
+        (ApiResponse(504, {"code": "TIMEOUT", "outcome": "unknown"}), 300, tenure.UnknownError),
+        (ApiResponse(403, b""), 5, tenure.UnknownError),
+        (NoResponse("bad certificate", sent=False, is_outage=False), 5, tenure.UnavailableError),
+        (ApiResponse(429, {"code": "QUOTA"}), 0, tenure.LimitError),
+    ],
+)
+def test_how_long_begun_work_waits(
+    core: Core, clock: Clock, begun: BegunWork, reply: Any, seconds: int, kind: type
+) -> None:
+    assert isinstance(play(add(core), clock, [reply]), kind)
+    assert clock.now == pytest.approx(1000 + seconds, abs=1)
+
+
+def test_a_call_that_waits_keeps_its_id_and_warns_once(
+    core: Core, clock: Clock, begun: BegunWork, caplog: pytest.LogCaptureFixture
+) -> None:
+    tries = play(add(core), clock, [*[NO_STORE] * 4000, LOST, DONE])
+    assert isinstance(tries, list) and len({one.body for one in tries}) == 1
+    assert caplog.text.count("`counters:add` is part of work") == 1
+
+
+def test_a_change_is_not_resent_after_a_suspend(core: Core, clock: Clock, begun: BegunWork) -> None:
+    steps = add(core)
+    next(steps)
+    steps.send(LOST)
+    assert isinstance(steps.send(LOST), Pause)
+
+    clock.now += 601
+    with pytest.raises(tenure.UnknownError):
+        next(steps)
+
+
+def test_a_report_of_begun_work_outlasts_its_id(core: Core, clock: Clock, begun: BegunWork) -> None:
+    steps = core.deliver("/v1/idempotency:complete", {})
+    assert isinstance(play(steps, clock, [*[LOST] * 400, DONE]), list)
+
+
+def test_an_explicit_timeout_or_a_cancellation_ends_the_wait(
+    core: Core, clock: Clock, begun: BegunWork
+) -> None:
+    def waits(steps: Steps[Any]) -> bool:
+        return isinstance(play(steps, clock, [*[REFUSED] * 500, DONE]), list)
+
+    assert waits(add(tenure.Client("10.0.0.1:1")._core))
+    assert not waits(add(tenure.Client("10.0.0.1:1", timeout=2)._core))
+    assert not waits(core.change("/v1/kv:put", {}, timeout=2))
+
+    begun.is_wanted = lambda: False
+    assert not waits(add(core))
+
+
+def test_the_calls_of_a_request_share_their_wait(core: Core, clock: Clock) -> None:
+    exchange = Exchange()
+    exchange.adopt(core, "key", MagicMock())
+    with exchange.as_current():
+        assert isinstance(play(add(core), clock, [*[LOST] * 6, DONE]), list)
+        assert isinstance(play(add(core), clock, [REFUSED]), tenure.UnavailableError)
+        assert clock.now == pytest.approx(1020, abs=1)
+
+        play(add(core), clock, [REFUSED])
+        assert isinstance(play(add(core), clock, [REFUSED, DONE]), list)
+        assert not isinstance(play(add(core), clock, [REFUSED, REFUSED, DONE]), list)
+
+        exchange._take_attempt()
+        assert isinstance(play(add(core), clock, [REFUSED, REFUSED, DONE]), list)
 
 
 def refusal(code: str) -> ApiResponse:

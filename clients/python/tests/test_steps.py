@@ -86,17 +86,20 @@ def test_a_limit_at_the_begin_of_a_step_uses_no_attempt(
         until(lambda: read_job(client, job.id)["returned"], "the release")
 
 
-@pytest.mark.parametrize("in_step", [False, True])
-def test_an_unavailable_store_uses_no_attempt_and_repeats_no_step(
-    client: tenure.Client, name: str, in_step: bool, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(
+    "error",
+    [
+        tenure.StoreUnavailableError({"code": "STORE_UNAVAILABLE"}),
+        tenure.NeedsReconcileError({"code": "NEEDS_RECONCILE", "facts": {"undecided": "true"}}),
+    ],
+)
+def test_an_unavailable_store_or_an_undecided_once_uses_an_attempt(
+    client: tenure.Client, name: str, error: tenure.RefusedError
 ) -> None:
-    work = Mock(side_effect=tenure.StoreUnavailableError({"code": "STORE_UNAVAILABLE"}))
-    job = client.enqueue(name, "", max_attempts=1)
-    with working(name, lambda job: job.step("mail", work) if in_step else work(), False):
-        until(lambda: read_job(client, job.id)["returned"], "the release")
-        if in_step:
-            until(lambda: "NeedsReconcileError" in caplog.text, "the next delivery")
-            assert work.call_count == 1
+    work = Mock(side_effect=error)
+    with pytest.raises(tenure.JobFailedError, match=error.code):
+        outcome(client, name, work)
+    assert work.call_count == 1
 
 
 def test_a_step_that_is_refused_as_cancelled_stops_its_handler(

@@ -51,6 +51,7 @@ from ._middleware import MAX_BODY
 from ._queue import GRACE, JOB_TIMEOUT, AsyncWorker, ErrorHook, Handler, Worker, WorkerBase
 from ._registry import AsyncRegistry, Registry
 from ._reserve import HOLD, AsyncPool, AsyncReservation, Pool, Reservation
+from ._retries import RESEND_MAX
 from ._session import TTL, AsyncSession, Session, SessionBase
 from ._settle import SettleResult, UnknownAttempt
 from ._steps import Redirectable, awaiting, blocking
@@ -59,8 +60,6 @@ from ._watch import AsyncWatch, Watch
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-# Half of the time for which the server remembers the response to a request id.
-TIMEOUT_MAX = 300.0
 # `tenure.testing` sets this variable for child processes. It lists the test's server, and then the
 # other addresses that the test allows. The command line warns about unknown `TENURE_*` names.
 TEST_ENDPOINTS = "_TENURE_TEST_ENDPOINTS"
@@ -79,7 +78,7 @@ class ClientBase(Redirectable, Generic[L, W]):
         self,
         endpoints: Union[str, Sequence[str], None] = None,
         *,
-        timeout: float = 5.0,
+        timeout: Optional[float] = None,
         namespace: Optional[str] = None,
         user: Optional[str] = None,
         password: Optional[str] = None,
@@ -93,7 +92,8 @@ class ClientBase(Redirectable, Generic[L, W]):
         endpoints: members as `host:port`, in a list or separated by commas (`TENURE_ENDPOINTS`).
         timeout: how many seconds a call may take with all its retries, without the time of a
             `wait`. After that, any call raises `UnavailableError`, or `UnknownError` if its change
-            may have happened.
+            may have happened. The default is 5. Inside a job, a `once` or a protected request,
+            calls wait out an outage instead, unless you set this and another client began the work.
         namespace: the namespace of all names (`TENURE_NAMESPACE`).
         user, password: the login (`TENURE_USER`, `TENURE_PASSWORD` or `TENURE_PASSWORD_FILE`).
         token: a login token or JWT, instead of a user.
@@ -101,9 +101,9 @@ class ClientBase(Redirectable, Generic[L, W]):
         """
         self._given = {name: value for name, value in locals().items() if name != "self"}
         env = os.environ
-        if not 0 < timeout <= TIMEOUT_MAX:
+        if timeout is not None and not 0 < timeout <= RESEND_MAX:
             raise InvalidError(
-                f"timeout is {timeout} s: it must be greater than 0, and at most {TIMEOUT_MAX:.0f}"
+                f"timeout is {timeout} s: it must be greater than 0, and at most {RESEND_MAX:.0f}"
             )
         cacert, cert = cacert or env.get("TENURE_CACERT"), cert or env.get("TENURE_CERT")
         key = key or env.get("TENURE_CERT_KEY")
@@ -219,7 +219,7 @@ class ClientBase(Redirectable, Generic[L, W]):
         If the handler returns, the job is done, and the value is its result: up to 16 KiB of JSON.
         Other values are dropped with a warning. If it raises, the job is retried later; see
         `Snooze`, `RetryableError` and `Reject`. The exception is logged with its traceback, to the
-        logger `tenure`. Waiting for a step, or for the `settle` of a `once`, uses no attempt.
+        logger `tenure`. Waiting for a step uses no attempt.
 
         queue: a name, a list of up to 64 names, or a dict with a handler for each name. The queues
             take turns.

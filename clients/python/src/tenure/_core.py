@@ -1,11 +1,11 @@
 """The core of a client: it chooses a member for each call, retries, and handles missing responses.
 
-All tries of a change have the same request id, so it happens at most once. A call ends within its
-timeout. If a change was sent but got no response, the call raises `UnknownError`, and never another
-error.
+All tries of a change have the same request id, so it happens at most once. If a change was sent but
+got no response, its error always says that the outcome is unknown. `_retries.py` decides when a
+call ends.
 
-The service remembers its responses for ten minutes. So no call lasts longer than half of that,
-except waits, which the service keeps open.
+The service remembers its responses for ten minutes. So no change is resent for longer than half of
+that, except waits, which the service keeps open.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ from typing import (
     Tuple,
     TypeVar,
     Union,
+    cast,
 )
 from urllib.parse import urlencode
 
@@ -58,12 +59,13 @@ from ._errors import (
     UnavailableError,
     UnknownError,
     is_temporary,
-    refused,
 )
 from ._http import AsyncHttp, Http
 from ._lease import Lease, PendingLease, monotonic, now
+from ._outages import enclosing_work, outside_of_work, wait_left
 from ._requests import CHANGES_SPAN, WAITS_SPAN, IdAllocator, Request
-from ._scope import NO_HANDLER, check_call, current_scope
+from ._retries import PAUSE_MAX, PAUSE_MIN, RESEND_MAX, THIS_CALL, Retries
+from ._scope import check_call, current_scope
 from ._steps import ApiRequest, ApiResponse, Do, NoResponse, Pause, Step, Steps
 
 log = logging.getLogger("tenure")
@@ -75,10 +77,7 @@ Json = Dict[str, Any]
 # import, the child inherits half a module, and waits forever for the rest.
 codecs.lookup("idna")
 
-# A long wait is resent with the same request id after this many seconds, and keeps its position in
-# the queue. This bounds the delay that a dead connection can cause.
-WAIT_TRY = 30.0
-PAUSE_MIN, PAUSE_MAX = 0.02, 0.5
+TIMEOUT = 5.0
 # How long to wait for a member's cluster id, in the first and in the second round.
 CHOOSE_TRIES = (0.2, 1.0)
 CHECK_EVERY = 5.0
@@ -108,11 +107,8 @@ _PROBE = {"name": "-", "stale": True}
 
 # Calls about the whole cluster. They have no namespace, and some of their responses have no header.
 _CLUSTER_WIDE = re.compile(r"/v1/(access|members|namespaces|roles|status|users)\b")
-# A placeholder in errors: `run` replaces it by the name of the call.
-_CALL = "this call"
-
-# The service can refuse a retry with these codes without knowing whether an earlier try succeeded.
-_INCONCLUSIVE = ("SESSION_EXPIRED", "RATE_LIMITED", "QUOTA", "STORE_UNAVAILABLE")
+# After these refusals, another member or a later try may succeed.
+_OUTAGES = ("NO_QUORUM", "TIMEOUT", "STORE_UNAVAILABLE")
 
 
 def milliseconds(seconds: float, label: str) -> int:
@@ -157,10 +153,13 @@ class Core:
         members: List[str],
         headers: Dict[str, str],
         tls: ssl.SSLContext,
-        timeout: float,
+        timeout: Optional[float],
         namespace: str,
     ) -> None:
-        self.members, self.timeout, self.namespace = members, timeout, namespace
+        self.members = members
+        self.namespace = namespace
+        self.timeout = TIMEOUT if timeout is None else timeout
+        self.has_explicit_timeout = timeout is not None
         self._headers, self._tls = headers, tls
         self.cluster = ""
         """The id of the cluster that this client uses. Responses from other clusters are
@@ -307,13 +306,20 @@ class Core:
         """Makes a call that only reads, or that may happen twice. Without `retry`, each member is
         tried only once."""
         tries_max = None if retry else len(self.members)
-        return self._call(path, body, timeout, one_try, changes=False, tries_max=tries_max)
+        retries = Retries(self, timeout, one_try, changes=False, tries_max=tries_max)
+        return self._call(path, body, retries)
+
+    def renew_now(self, path: str, body: Json) -> Steps[Tuple[Json, float]]:
+        """Renews a lease once. Returns the response, and the time from which the lease counts."""
+        retries = Retries(self, changes=False)
+        response = yield from self._call(path, body, retries)
+        return response, retries.try_began
 
     def try_once(self, path: str, body: Json, timeout: float) -> Steps[Json]:
         """Sends a call without a request id to one member. If that fails, the next call goes to
         the next member."""
         whole = timeout + self.timeout  # The extra time is for choosing the cluster.
-        return self._call(path, body, whole, timeout, changes=False, tries_max=1)
+        return self._call(path, body, Retries(self, whole, timeout, changes=False, tries_max=1))
 
     def avoid(self, member: int) -> None:
         """Moves on from a member that has failed, unless another call has already done so."""
@@ -328,7 +334,8 @@ class Core:
         try:
             body = {**body, "request": request.meta}
             tries_max = None if retry else len(self.members)
-            return (yield from self._call(path, body, timeout, tries_max=tries_max))
+            retries = Retries(self, timeout, changes=True, tries_max=tries_max)
+            return (yield from self._call(path, body, retries))
         finally:
             request.done()
 
@@ -338,124 +345,99 @@ class Core:
         """Makes a change that may have to wait for other clients, for up to `wait` seconds and only
         while `lease` lasts. If no response comes, the caller must undo it, using the request id."""
         body = {**body, "request": request.meta}
-        timeout, one_try = min(wait, 1e9) + self.timeout, WAIT_TRY if wait else None
-        return self._call(path, body, timeout, one_try, lease=lease)
+        retries = Retries(self, changes=True, wait=wait, creates_session="session_id" in body)
+        return self._call(path, body, retries, lease)
 
     def _call(
-        self,
-        path: str,
-        body: Json,
-        timeout: Optional[float],
-        one_try: Optional[float] = None,
-        *,
-        changes: bool = True,
-        tries_max: Optional[int] = None,
-        lease: Optional[Lease] = None,
+        self, path: str, body: Json, retries: Retries, lease: Optional[Lease] = None
     ) -> Steps[Json]:
         check_call(path, body)
-        timeout = self.timeout if timeout is None else timeout
-        if not timeout > 0:
-            raise InvalidError(f"timeout is {timeout} s: it must be greater than 0")
-        is_cluster_wide = _CLUSTER_WIDE.match(path) is not None
-        if self.namespace and not is_cluster_wide:
-            body = {"namespace": self.namespace, **body}
-        content = json.dumps(body).encode()
-        if ":" not in path:
-            # List and get paths use GET, which has no body.
-            query = {name: _query(value) for name, value in body.items()}
-            path, content = f"{path}?{urlencode(query, doseq=True)}", b""
-        # The timeout is enough for three tries, so a silent member does not use it up.
-        one_try = one_try or max(timeout / 3, 0.3)
-        until = now() + timeout
-        # A wait that creates its session is the caller's first contact. Until a member may have
-        # received it, it has the limits of a call that does not wait.
-        is_first_contact, reach_by = "session_id" in body, now() + self.timeout
-        sent, reason, pause, tries = (
-            False,
-            "the timeout was over before the first try",
-            PAUSE_MIN,
-            0,
-        )
+        path, content = self._encode(path, body)
+
         split = ""
-        while True:
+        while (left := retries.time_left()) > 0:
             reply: object = None
             if not self.cluster and len(self.members) > 1:
-                reply = yield from self._choose((until - now()) / 2)
-            left, whole = until - now(), timeout
-            if is_first_contact and not sent:
-                left, whole = min(left, reach_by - now()), min(timeout, self.timeout)
-            # Skip a very short last try if nothing was sent yet: it could turn a known outcome into
-            # an unknown one.
-            if left <= 0 or (tries and not sent and left < whole / 10):
-                break
-            if lease is not None:
-                lease.check()
-                left = min(left, max(lease.left(), 1.0))
+                reply = yield from self._choose(left / 2)
+
             member = self.member
             if reply is None and member in self._foreign:
-                split = (yield from self._recheck(member, min(left / 2, one_try))) or split
-                left = max(until - now(), 0.01)
-                if member in self._foreign:
-                    if len(self.members) == 1:
-                        break
-                    reply = NoResponse(split, sent=False)
+                reason = yield from self._recheck(member, min(left / 2, retries.try_timeout()))
+                if reason:
+                    reply = NoResponse(reason, sent=False, is_outage=False)
+
+            limit = min(retries.time_left(), retries.try_timeout())
+            if lease is not None:
+                lease.check()
+                limit = min(limit, max(lease.left(), 1.0))
+
             if reply is None:
-                limit, joins = min(left, one_try), not tries and may_join(path, body)
-                if is_first_contact and not sent:
-                    limit = min(limit, max(whole / 3, 0.3))
+                if limit <= 0:
+                    break
+                retries.begin_try(path)
+                joins = not retries.count and may_join(path, body)
                 reply = yield ApiRequest(self.members[member] + path, content, limit, joins)
-            tries += 1
+
             if isinstance(reply, ApiResponse):
-                response = reply.json()
-                cluster = _cluster(response)
-                self.cluster = self.cluster or cluster
-                if cluster == self.cluster:
-                    self.is_replaced = False
-                if cluster and self.cluster and cluster != self.cluster:
-                    self._foreign[member], split = cluster, self._split_reason(member, cluster)
-                    sent = True  # The other cluster may have applied the change.
-                    if len(self.members) == 1:
-                        break
-                elif (
-                    reply.status < 400
-                    and response is not None
-                    and ("header" in response or is_cluster_wide)
-                ):
-                    return response
-                elif response is None or not isinstance(response.get("code"), str):
-                    # A proxy sent this response, such as a maintenance page. The member may have
-                    # received the request.
-                    source = self.members[member]
-                    sent, reason = (
-                        True,
-                        f"{source} responded with HTTP {reply.status}, but not as Tenure does",
-                    )
-                elif response["code"] == "NO_QUORUM":
-                    sent = sent or response.get("outcome") == "unknown"
-                    reason = response.get("detail", "")
-                else:
-                    if sent and changes and response["code"] in _INCONCLUSIVE:
-                        response["outcome"] = "unknown"
-                    raise refused(response)
-            elif isinstance(reply, NoResponse):
-                sent, reason = sent or reply.sent, reply.reason
+                reply = self._interpret(reply, member, path, retries)
+            if not isinstance(reply, NoResponse):
+                return cast(Json, reply)
+
+            retries.record(reply)
             self.avoid(member)
-            if tries == tries_max:
+            if cluster := self._foreign.get(member):
+                split = self._split_reason(member, cluster)
+            if retries.count == retries.tries_max or (split and len(self.members) == 1):
                 break
-            # Another member may be available, so there is a pause only after trying all of them.
-            if tries % len(self.members) == 0:
-                yield Pause(min(pause * random.uniform(0.75, 1), max(until - now(), 0)))
-                pause = min(pause * 2, PAUSE_MAX)
+            yield from retries.pause()
+
         if split:
-            reason = split
+            retries.reason = split
             # A single try says nothing about the other members.
-            self.is_replaced |= tries_max is None or tries_max == len(self.members)
-        if sent and changes:
-            raise UnknownError(f"no response to {_CALL}, so it may have happened: {reason}")
-        where = ", ".join(self.members)
-        raise UnavailableError(
-            f"no server accepted {_CALL}. Is Tenure running at {where}? {reason}"
-        )
+            self.is_replaced |= retries.tries_max in (None, len(self.members))
+        raise retries.final_error()
+
+    def _encode(self, path: str, body: Json) -> Tuple[str, bytes]:
+        """Returns the full path and the content of a request."""
+        if self.namespace and not _CLUSTER_WIDE.match(path):
+            body = {"namespace": self.namespace, **body}
+        if ":" in path:
+            return path, json.dumps(body).encode()
+
+        # List and get paths use GET, which has no body.
+        query = {name: _query(value) for name, value in body.items()}
+        return f"{path}?{urlencode(query, doseq=True)}", b""
+
+    def _interpret(
+        self, reply: ApiResponse, member: int, path: str, retries: Retries
+    ) -> Union[Json, NoResponse]:
+        """Returns the call's result, or the reason for another try. Raises a final refusal."""
+        response = reply.json()
+        cluster = _cluster(response)
+        self.cluster = self.cluster or cluster
+        if cluster == self.cluster:
+            self.is_replaced = False
+        elif cluster:
+            # The other cluster may have applied the change.
+            self._foreign[member] = cluster
+            return NoResponse(self._split_reason(member, cluster), sent=True, is_outage=False)
+
+        is_ok = reply.status < 400
+        if is_ok and response is not None and ("header" in response or _CLUSTER_WIDE.match(path)):
+            return response
+
+        if response is None or not isinstance(response.get("code"), str):
+            # A proxy sent this response, such as a maintenance page. The member may have received
+            # the request.
+            source = self.members[member]
+            reason = f"{source} responded with HTTP {reply.status}, but not as Tenure does"
+            return NoResponse(reason, sent=True, is_outage=reply.status >= 500)
+
+        if response["code"] not in _OUTAGES:
+            raise retries.refusal(response)
+        if response["code"] == "STORE_UNAVAILABLE":
+            retries.store_refusal = response
+        return NoResponse(response.get("detail", ""), sent=response.get("outcome") == "unknown")
 
     def _recheck(self, member: int, timeout: float) -> Steps[str]:
         """Asks a member of another cluster whether it is ours again, and returns the error text if
@@ -495,7 +477,7 @@ class Core:
         most = votes.most_common(2)
         if len(most) == 2 and most[0][1] == most[1][1]:
             reason = f"{', '.join(self.members)} serve clusters {', '.join(votes)}: {_SPLIT}"
-            return NoResponse(reason, sent=False)
+            return NoResponse(reason, sent=False, is_outage=False)
         if most:
             self.cluster = self.cluster or most[0][0]
         return None
@@ -513,12 +495,14 @@ class Core:
         is_stopped = leaving is not None and not issubclass(leaving, (Exception, AttemptEnded))
         try:
             while True:
+                sent = now()
                 try:
                     timeout = STOP_TIMEOUT if is_stopped else None
                     return (yield from self.change(path, body, timeout))
                 except TenureError as error:
-                    is_over = is_stopped or self.is_replaced or now() >= began + retry_for
-                    if is_over or not is_temporary(error):
+                    if is_stopped or self.is_replaced or not is_temporary(error):
+                        raise
+                    if not self._may_repeat(began, sent, retry_for):
                         raise
                 yield Pause(PAUSE_MAX)
         except BaseException as error:
@@ -530,6 +514,15 @@ class Core:
             raise
         finally:
             _end(ends)
+
+    def _may_repeat(self, began: float, last_sent: float, retry_for: float) -> bool:
+        """Whether `deliver` tries again under a new request id."""
+        works = enclosing_work(self)
+        if any(work.budget <= 0 for work in works):
+            return False
+
+        has_outlived_id = now() >= last_sent + RESEND_MAX
+        return now() < began + retry_for or (has_outlived_id and wait_left(works, began) > 0)
 
     def deliver_later(
         self, path: str, body: Json, began: Optional[float] = None, ends: Optional[Lease] = None
@@ -653,7 +646,7 @@ class Background:
         if self._http is None:
             self._http = core.new_async_http()
         # This task has inherited its caller's context, but must outlast that caller's attempt.
-        with contextlib.suppress(TenureError), NO_HANDLER.work.current():
+        with contextlib.suppress(TenureError), outside_of_work():
             await core.run_async(steps, http=self._http, slots=slots)
 
     async def _renew_later(self, leases: List[Tuple[Lease, Steps[None]]]) -> None:
@@ -838,7 +831,7 @@ def _query(value: Any) -> Any:
 def named(error: TenureError, call: str) -> None:
     """Puts the name of the user's call into an error. One call can consist of several API calls."""
     if call and error.args:
-        error.args = (str(error.args[0]).replace(_CALL, f"`{call}`", 1),)
+        error.args = (str(error.args[0]).replace(THIS_CALL, f"`{call}`", 1),)
 
 
 def _cluster(response: Optional[Json]) -> str:

@@ -242,8 +242,7 @@ class LimitError(RefusedError):
 
 
 class StoreUnavailableError(RefusedError):
-    """The call needs the database that holds old keys, which is unavailable. Try again later. A job
-    whose handler raises this waits without using an attempt."""
+    """The call needs the database that holds old keys, which is unavailable. Try again later."""
 
 
 class DeniedError(RefusedError):

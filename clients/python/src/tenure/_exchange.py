@@ -14,16 +14,16 @@ import hashlib
 import logging
 import re
 import threading
-from contextvars import ContextVar
 from typing import Any, Callable, Generator, Iterable, Iterator, Optional, Set, Tuple
 
 from ._core import Core, Json, payload
 from ._errors import FencedError, InvalidError, TenureError, describe, is_temporary
 from ._lease import now
 from ._once import Attempt, abandon, end, unknown
+from ._outages import REQUEST_WAIT_MAX, BegunWork
 from ._responses import Headers, Response, restore, superseded
 from ._results import RESULT_BYTES_MAX, encode
-from ._scope import Binding
+from ._scope import Binding, current_exchange
 from ._settle import Done
 from ._steps import Steps
 
@@ -55,8 +55,6 @@ LOGIN_WORDS = {
 ABANDONED_SECONDS_MAX = 3600.0
 ABANDONED_BYTES_MAX = 16 << 20
 
-current: ContextVar[Optional[Exchange]] = ContextVar("tenure.exchange", default=None)
-
 
 def effect_key() -> str:
     """In a handler with `@idempotent`: a key for other systems, such as a payment provider.
@@ -64,7 +62,7 @@ def effect_key() -> str:
     It is the same for each attempt at a request, and no other request has it, even if two callers
     choose the same `Idempotency-Key`. A request without a key gets a random one.
     """
-    exchange = current.get()
+    exchange = current_exchange.get()
     if exchange is None or not exchange.effect_key:
         raise InvalidError(
             "effect_key() only works inside a handler with @idempotent. For a callback such as "
@@ -92,6 +90,7 @@ class Exchange:
         self.length: Optional[int] = None
         """The size of the body, if it is known in advance."""
         self.attempt: Optional[Tuple[Core, Attempt]] = None
+        self.begun: Optional[BegunWork] = None
         self._outcome = self._key = self._error = ""
         self._body, self._size, self._hash = bytearray(), 0, hashlib.sha256()
         self._uncommitted: Set[object] = set()
@@ -100,7 +99,7 @@ class Exchange:
         self._mutex = threading.Lock()
 
     def as_current(self) -> Binding[Optional[Exchange]]:
-        return Binding(current, self)
+        return Binding(current_exchange, self)
 
     def with_context(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
         """Lets the code that produces a stream call `effect_key`."""
@@ -122,6 +121,7 @@ class Exchange:
         with self._mutex:
             if not self.is_finished:
                 self.attempt, self._key, self.effect_key = (core, attempt), key, attempt.effect_key
+                self.begun = BegunWork(core, attempt._lease.needs_renewal, budget=REQUEST_WAIT_MAX)
             return not self.is_finished
 
     def expect_commit(self) -> Callable[[], None]:
@@ -232,6 +232,7 @@ class Exchange:
     def _take_attempt(self) -> Optional[Tuple[Core, Attempt]]:
         with self._mutex:
             taken, self.attempt, self.is_finished = self.attempt, None, True
+            self.begun = None
             return taken
 
     def _end(self, attempt: Attempt, is_complete: bool) -> Steps[None]:

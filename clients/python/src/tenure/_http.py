@@ -97,7 +97,8 @@ class RoundTrip:
         try:
             head = send(h11.Request(method=method, target=path, headers=fields))
         except h11.LocalProtocolError as error:
-            return NoResponse(f"the request is not valid HTTP: {_reason(error)}", sent=False)
+            reason = f"the request is not valid HTTP: {_reason(error)}"
+            return NoResponse(reason, sent=False, is_outage=False)
         return head + send(h11.Data(request.body)) + send(h11.EndOfMessage())
 
     def feed(self, data: bytes) -> Optional[ApiResponse]:
@@ -205,7 +206,10 @@ def _is_quiet(descriptor: int) -> bool:
 
 
 def _no_response(error: BaseException, sent: bool) -> NoResponse:
-    return NoResponse(str(error) or type(error).__name__, sent)
+    # OpenSSL can also report a connection that was cut as an error of the protocol.
+    is_tls_error = isinstance(error, ssl.SSLError) and error.errno == ssl.SSL_ERROR_SSL
+    is_rejected = is_tls_error and "EOF" not in str(error)
+    return NoResponse(str(error) or type(error).__name__, sent, is_outage=not is_rejected)
 
 
 class Http(Pool[socket.socket]):

@@ -42,14 +42,16 @@ from ._content import (
     scope,
     service_of_host,
 )
-from ._core import FOREVER_MS, PAUSE_MAX, PAUSE_MIN, Core, Json, milliseconds
+from ._core import FOREVER_MS, Core, Json, milliseconds
 from ._errors import InFlightError, InvalidError, TenureError, UnavailableError
-from ._exchange import EXCHANGE, OUTCOME, Exchange, current, settled_response
+from ._exchange import EXCHANGE, OUTCOME, Exchange, settled_response
 from ._keys import is_made_by_mistake
 from ._lease import now
 from ._middleware import KEY_HEADERS, SAFE, AsgiExchange, BodyCopy, Incomplete
 from ._once import Attempt, begin, begin_or_settle, undo
 from ._responses import Response, problem, refusal, replay
+from ._retries import PAUSE_MAX, PAUSE_MIN
+from ._scope import current_exchange
 from ._settle import Settler, UnknownAttempt, check_settle
 from ._steps import Do, HasCore, Pause, Steps
 from ._threads import is_in_greenlet
@@ -250,7 +252,7 @@ class Call:
     def serve(self, is_async: bool) -> Steps[Any]:
         """Runs the handler, or returns a replay or an error instead."""
         adapter, self.is_async = self.adapter, is_async
-        exchange = adapter.context.get(EXCHANGE) if adapter else current.get()
+        exchange = adapter.context.get(EXCHANGE) if adapter else current_exchange.get()
         if exchange is not None and exchange.attempt is not None:
             # The request already has its attempt, for example because one handler calls another.
             return (yield from self._run(exchange, is_nested=True))

@@ -210,7 +210,7 @@ class JobSteps:
     def _interpret_refusal(self, step: StepWork, error: RefusedError) -> Exception:
         """Applies the refusal of a begin to the job, and returns the error to report."""
         job = self._job
-        if error.code in ("QUOTA", "RATE_LIMITED"):
+        if error.code in ("QUOTA", "RATE_LIMITED") or "undecided" in error.facts:
             error.facts = {**error.facts, "step": step.name}
         elif error.code == "CANCELLED":
             job._cancel_requested = True

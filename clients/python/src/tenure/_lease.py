@@ -44,6 +44,11 @@ def now() -> float:
     return monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
 
 
+def is_late(sent: float, ttl: float) -> bool:
+    """Whether a grant has taken so long that it must be renewed before it is used."""
+    return now() - sent > ttl / 2
+
+
 class Lease:
     """The client's view of how long it may use a session, attempt, job or hold. Thread-safe."""
 

@@ -39,7 +39,8 @@ from ._errors import (
 )
 from ._failures import FailsWith, accepts, declaration, decode_failure, encode_failure, find_doubt
 from ._keys import Key, key_text
-from ._lease import WorkLease, now
+from ._lease import WorkLease, is_late, now
+from ._outages import ONCE_WAIT_MAX, BegunWork
 from ._requests import Request
 from ._results import decode, encode, fingerprint_of
 from ._scope import WorkScope, current_scope, current_work
@@ -223,11 +224,11 @@ def begin(core: Core, body: Json) -> Steps[Union[Attempt, Json]]:
     request.done()
     if "granted" in begun:
         granted = begun["granted"]
-        if now() - sent > _ttl(granted) / 1000 / 2:
+        if is_late(sent, _ttl(granted) / 1000):
             # The grant is late, so another attempt may replace it, or already has.
-            sent, name = now(), _name(body, granted)
+            name = _name(body, granted)
             try:
-                yield from core.read("/v1/idempotency:heartbeat", name)
+                _, sent = yield from core.renew_now("/v1/idempotency:heartbeat", name)
             except BaseException:
                 core.deliver_later("/v1/idempotency:fail", {**name, "nothing_ran": True})
                 raise
@@ -430,7 +431,13 @@ def run_once(core: Core, work: Work, until: float) -> Steps[Union[Once, FailedEr
     settle = work.settle
 
     def ask(attempt: UnknownAttempt) -> Steps[object]:
-        return has_run((yield Do(lambda: None if settle is None else settle(attempt))))
+        scope = WorkScope(current_work())
+        scope.begun = BegunWork(core, call_wait_max=ONCE_WAIT_MAX)
+        try:
+            with scope.current():
+                return has_run((yield Do(lambda: None if settle is None else settle(attempt))))
+        finally:
+            scope.finish()
 
     def begin_waiting(body: Json) -> Steps[Union[Attempt, Json]]:
         while True:
@@ -511,6 +518,8 @@ def _call_in_scope(work: Work, attempt: Attempt) -> Steps[object]:
     """Calls the work. If a step inside it has ended the job's attempt, whatever the work returns or
     raises is a guess, and `AttemptEnded` replaces it."""
     work.has_begun = True
+    is_wanted = attempt._lease.needs_renewal
+    work.scope.begun = BegunWork(attempt._core, is_wanted, call_wait_max=ONCE_WAIT_MAX)
     try:
         with work.scope.current():
             try:
@@ -523,7 +532,7 @@ def _call_in_scope(work: Work, attempt: Attempt) -> Steps[object]:
         work.scope.check()
         raise
     finally:
-        work.scope.is_over = True
+        work.scope.finish()
 
 
 def _store_failure(work: Work, attempt: Attempt, error: BaseException) -> Steps[FailedError]:

@@ -54,7 +54,7 @@ from typing import (
 
 from . import _databases, _traces
 from ._causes import readable, with_causes
-from ._core import PAUSE_MIN, Core, Json, milliseconds, named, read_payload
+from ._core import Core, Json, milliseconds, named, read_payload
 from ._errors import (
     AttemptEnded,
     InvalidError,
@@ -78,6 +78,8 @@ from ._job_results import encode_result
 from ._job_steps import JobSteps, StepWork, ends_attempt_if_misused
 from ._lease import WorkLease, now
 from ._once import Attempt, begin_body
+from ._outages import BegunWork, outside_of_work
+from ._retries import PAUSE_MIN
 from ._scope import HandlerScope
 from ._session import TTL, process
 from ._settle import SettleResult, UnknownAttempt
@@ -158,6 +160,7 @@ class Job:
         self._timeout, self._deadline = timeout, now() + timeout
         self._lease = WorkLease(f"job {self.id}", int(job["visibility_ms"]) / 1000, began)
         self._scope = HandlerScope()
+        self._scope.work.begun = BegunWork(core, self._is_wanted)
         self._stop: Callable[[], None] = lambda: None
         self._span: _traces.Span
         """The span of the attempt, once the worker has started it."""
@@ -299,6 +302,11 @@ class Job:
         self._scope.is_abandoned = True
         self._lease.end(reason)
 
+    def _is_wanted(self) -> bool:
+        """Whether the attempt may continue, at least once a server responds again."""
+        is_stopped = self._cancel_requested or self._is_interrupted
+        return not (is_stopped or self._has_timed_out() or self._lease.has_ended())
+
     def _has_timed_out(self) -> bool:
         return now() >= self._deadline
 
@@ -425,7 +433,7 @@ class WorkerBase(HasCore):
             while finished or not self._stopping:
                 try:
                     job = yield from self._next(receiver, finished)
-                except (UnavailableError, UnknownError, LimitError):
+                except (UnavailableError, UnknownError, LimitError, StoreUnavailableError):
                     self._core.background.spawn(self._check_connection())
                     if not receiver.timeouts:
                         yield Pause(pause)
@@ -758,9 +766,7 @@ def _release(error: Exception, job: Job) -> Optional[Json]:
     if isinstance(error, JobTimeoutError) or job._steps.is_final(error):
         return None
     for one in with_causes(error):
-        if isinstance(one, StoreUnavailableError):
-            return {**_receipt(job), "reason": str(one)}
-        if isinstance(one, RefusedError) and ("step" in one.facts or "undecided" in one.facts):
+        if isinstance(one, RefusedError) and "step" in one.facts:
             awaits_decision = one.code == "NEEDS_RECONCILE" and "undecided" not in one.facts
             return {**_receipt(job), "reason": str(one), "awaits_decision": awaits_decision}
     return None
@@ -1007,10 +1013,11 @@ class AsyncWorker(WorkerBase):
         """Runs jobs until `stop()`. If this is cancelled, running jobs may continue for the `grace`
         of the worker. Then they are cancelled too, and return to the queue."""
         self._core = self._client_core.active
-        loops = [
-            asyncio.ensure_future(self._core.run_async(self._loop()))
-            for _ in range(self._concurrency)
-        ]
+        with outside_of_work():
+            loops = [
+                asyncio.ensure_future(self._core.run_async(self._loop()))
+                for _ in range(self._concurrency)
+            ]
         left = set(loops)
         try:
             while left and self._has_time(math.inf):

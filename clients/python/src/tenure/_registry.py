@@ -14,7 +14,7 @@ import socket
 from dataclasses import dataclass, fields
 from typing import Dict, Generic, List, Mapping, Optional, Sequence, Type, TypeVar
 
-from ._core import PAUSE_MAX, Core, Json, milliseconds
+from ._core import Core, Json, milliseconds
 from ._errors import (
     FencedError,
     InvalidError,
@@ -23,6 +23,7 @@ from ._errors import (
     UnavailableError,
     UnknownError,
 )
+from ._retries import PAUSE_MAX
 from ._session import TTL
 from ._steps import HasCore, Pause, Redirectable, Steps, awaiting, blocking
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 from typing import Optional, Type, TypeVar
 
-from ._core import PAUSE_MAX, Core, Json, milliseconds
+from ._core import Core, Json, milliseconds
 from ._errors import (
     ConflictError,
     FencedError,
@@ -24,8 +24,9 @@ from ._errors import (
     is_temporary,
 )
 from ._keys import Id, id_text, key_fields
-from ._lease import WorkLease, now
+from ._lease import WorkLease, is_late, now
 from ._requests import Request
+from ._retries import PAUSE_MAX
 from ._scope import current_scope, current_work
 from ._session import TTL, process
 from ._steps import Handle, HasCore, Pause, Steps, awaiting, blocking
@@ -35,6 +36,7 @@ HOLD = 60.0
 EXPIRY_MARGIN = 5.0
 
 _CONFIRM = "/v1/reservations:confirm"
+_EXTEND = "/v1/reservations:extend"
 
 
 def create(pool: Handle, size: int) -> Steps[None]:
@@ -274,7 +276,7 @@ def reserve(
     if renew and not hold.confirmed:
         # The renewals must not refer to the hold: they end when it is garbage collected.
         lease, extend = hold._lease, {**_name(hold), "hold_ms": body["hold_ms"]}
-        core.background.renew(lease, core.keep(lease, "/v1/reservations:extend", extend, _ttl))
+        core.background.renew(lease, core.keep(lease, _EXTEND, extend, _ttl))
     return hold
 
 
@@ -299,7 +301,22 @@ def _try_reserve(core: Core, kind: Type[H], body: Json, wait: float) -> Steps[H]
         core.background.finish("the end of a reservation", lambda: _withdraw(core, body, request))
         raise
     request.done()
-    return kind(core, body.get("key"), response, sent)
+
+    hold = kind(core, body.get("key"), response, sent)
+    granted = sent + int(response["waited_ms"]) / 1000
+    if not hold.confirmed and is_late(granted, hold._lease.ttl):
+        yield from _renew_late_grant(hold, body["hold_ms"])
+    return hold
+
+
+def _renew_late_grant(hold: ReservationBase, hold_ms: int) -> Steps[None]:
+    core = hold._core
+    try:
+        extension, sent = yield from core.renew_now(_EXTEND, {**_name(hold), "hold_ms": hold_ms})
+    except BaseException:
+        core.deliver_later("/v1/reservations:cancel", _name(hold))
+        raise
+    hold._lease.renewed(sent, _ttl(extension) / 1000)
 
 
 def _withdraw(core: Core, body: Json, request: Request) -> Steps[None]:

@@ -15,9 +15,23 @@ from __future__ import annotations
 import contextlib
 import re
 from contextvars import ContextVar
-from typing import Any, Awaitable, Callable, Generic, Iterator, Mapping, Optional, TypeVar
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Awaitable,
+    Callable,
+    Generic,
+    Iterator,
+    Mapping,
+    Optional,
+    TypeVar,
+)
 
 from ._errors import AttemptEnded, LostError, describe
+
+if TYPE_CHECKING:
+    from ._exchange import Exchange
+    from ._outages import BegunWork
 
 T = TypeVar("T")
 
@@ -59,6 +73,8 @@ class WorkScope:
         """The work has returned, or the handler's attempt is reported."""
         self.error: Optional[Exception] = None
         """The error of a step that has ended this scope."""
+        self.begun: Optional[BegunWork] = None
+        """Set while the program's function runs."""
 
     def current(self) -> Binding[WorkScope]:
         return Binding(_current_work, self)
@@ -69,6 +85,10 @@ class WorkScope:
         while scope is not None:
             yield scope
             scope = scope._parent
+
+    def finish(self) -> None:
+        self.is_over = True
+        self.begun = None
 
     def end(self, error: Exception) -> None:
         for scope in self.enclosing():
@@ -109,6 +129,7 @@ class HandlerScope:
 
     def __exit__(self, *error: object) -> None:
         self.has_ended = True
+        self.work.begun = None
         self._bindings.close()
 
     def check(self) -> None:
@@ -121,6 +142,7 @@ class HandlerScope:
 NO_HANDLER = HandlerScope()
 _current: ContextVar[HandlerScope] = ContextVar("tenure.handler", default=NO_HANDLER)
 _current_work: ContextVar[WorkScope] = ContextVar("tenure.work", default=NO_HANDLER.work)
+current_exchange: ContextVar[Optional[Exchange]] = ContextVar("tenure.exchange", default=None)
 
 
 def current_scope() -> HandlerScope:

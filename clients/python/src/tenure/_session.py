@@ -17,7 +17,7 @@ import socket
 from dataclasses import dataclass
 from typing import Set, Tuple, Type, TypeVar
 
-from ._core import PAUSE_MAX, Core, Json, milliseconds
+from ._core import Core, Json, milliseconds
 from ._errors import (
     LostError,
     RefusedError,
@@ -26,7 +26,8 @@ from ._errors import (
     UnavailableError,
     UnknownError,
 )
-from ._lease import Lease, PendingLease, now
+from ._lease import Lease, PendingLease, is_late, now
+from ._retries import PAUSE_MAX
 from ._scope import current_scope, current_work
 from ._steps import HasCore, Pause, Steps, awaiting, blocking
 
@@ -109,8 +110,12 @@ def start(core: Core, kind: Type[S], ttl: float, name: str = "") -> Steps[S]:
     except BaseException as error:
         _undo(core, id, error)
         raise
-    lease = Lease(f"session {id}", int(created["ttl_ms"]) / 1000, sent)
-    return _keep(kind(core, id, int(created["token"]), lease))
+
+    token = int(created["token"])
+    ttl = int(created["ttl_ms"]) / 1000
+    if is_late(sent, ttl):
+        sent = yield from _renew_late_grant(core, id, token)
+    return _keep(kind(core, id, token, Lease(f"session {id}", ttl, sent)))
 
 
 def start_with_lock(
@@ -144,18 +149,24 @@ def start_with_lock(
         pending.end("the acquire has ended")
         request.done()
     token, ttl = int(grant["session_token"]), int(grant["ttl_ms"]) / 1000
-    lease = Lease(label, ttl, pending.sent, scope)
-    if lease.lost():
-        # After an outage or a pause of this process, only a renewal proves that the session lives.
-        lease = Lease(label, ttl, now(), scope)
-        try:
-            yield from core.read(_RENEW, {"sessions": [{"id": id, "token": token}]})
-        except BaseException as error:
-            core.deliver_later("/v1/sessions:end", {"id": id, "token": token})
-            if isinstance(error, TenureError):
-                raise LostError(f"{label} is lost: it was not renewed in time") from error
-            raise
-    return _keep(SessionBase(core, id, token, lease)), grant
+    sent = pending.sent
+    if is_late(sent, ttl):
+        sent = yield from _renew_late_grant(core, id, token)
+    return _keep(SessionBase(core, id, token, Lease(label, ttl, sent, scope))), grant
+
+
+def _renew_late_grant(core: Core, id: int, token: int) -> Steps[float]:
+    """After an outage or a pause of this process, only a renewal proves that the session lives.
+    Returns the time from which its lease counts."""
+    session = {"id": id, "token": token}
+    try:
+        _, sent = yield from core.renew_now(_RENEW, {"sessions": [session]})
+    except BaseException as error:
+        core.deliver_later("/v1/sessions:end", session)
+        if isinstance(error, TenureError):
+            raise LostError(f"session {id} is lost: it was not renewed in time") from error
+        raise
+    return sent
 
 
 def _new_id() -> int:

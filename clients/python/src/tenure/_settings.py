@@ -21,8 +21,9 @@ import tempfile
 import weakref
 from typing import Any, Callable, Generic, Optional, Tuple, TypeVar, Union, cast
 
-from ._core import PAUSE_MAX, PAUSE_MIN, Core, Json, read_payload
+from ._core import Core, Json, read_payload
 from ._errors import NotFoundError, TenureError
+from ._retries import PAUSE_MAX, PAUSE_MIN
 from ._steps import HasCore, Pause, Steps
 from ._threads import in_this_hub
 

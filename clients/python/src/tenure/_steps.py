@@ -79,6 +79,8 @@ class NoResponse:
     reason: str
     sent: bool
     """The member may have received the request."""
+    is_outage: bool = True
+    """False if waiting will not help, as with an untrusted certificate."""
 
 
 Reply = Union[ApiResponse, NoResponse]

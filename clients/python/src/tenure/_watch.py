@@ -12,9 +12,10 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Deque, Literal, Optional, Type, TypeVar
 
-from ._core import PAUSE_MAX, Core, Json, given, read_payload
+from ._core import Core, Json, given, read_payload
 from ._errors import InvalidError, TenureError, is_temporary
 from ._kv import snapshot
+from ._retries import PAUSE_MAX
 from ._steps import Pause, Steps
 
 log = logging.getLogger("tenure")

@@ -263,7 +263,8 @@ def _redirect(endpoint: str) -> Iterator[List[str]]:
         if core in _pinned or (is_allowed(core.members, allowed) and not is_stale):
             return core
         if core not in substitutes:
-            client = Client(f"http://{endpoint}", timeout=core.timeout)
+            timeout = core.timeout if core.has_explicit_timeout else None
+            client = Client(f"http://{endpoint}", timeout=timeout)
             substitutes.setdefault(core, client._core)
         return substitutes[core]
 
