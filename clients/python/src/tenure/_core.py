@@ -10,7 +10,6 @@ that, except waits, which the service keeps open.
 
 from __future__ import annotations
 
-import _thread
 import asyncio
 import atexit
 import base64
@@ -22,7 +21,6 @@ import logging
 import os
 import random
 import re
-import socket
 import ssl
 import sys
 import time
@@ -48,6 +46,7 @@ from urllib.parse import urlencode
 
 from . import _threads
 from ._batch import AsyncBatcher, Batcher, may_join
+from ._dns import RETRY_AFTER, wait_for_any
 from ._errors import (
     AttemptEnded,
     FencedError,
@@ -60,7 +59,7 @@ from ._errors import (
     UnknownError,
     is_temporary,
 )
-from ._http import AsyncHttp, Http
+from ._http import AsyncHttp, Http, host_of
 from ._lease import Lease, PendingLease, monotonic, now
 from ._outages import enclosing_work, outside_of_work, wait_left
 from ._requests import CHANGES_SPAN, WAITS_SPAN, IdAllocator, Request
@@ -157,6 +156,7 @@ class Core:
         namespace: str,
     ) -> None:
         self.members = members
+        self.hosts = [host_of(member) for member in members]
         self.namespace = namespace
         self.timeout = TIMEOUT if timeout is None else timeout
         self.has_explicit_timeout = timeout is not None
@@ -353,6 +353,8 @@ class Core:
     ) -> Steps[Json]:
         check_call(path, body)
         path, content = self._encode(path, body)
+        if not all(host.addresses for host in self.hosts):
+            yield from retries.wait_for_lookup()
 
         split = ""
         while (left := retries.time_left()) > 0:
@@ -384,6 +386,7 @@ class Core:
                 return cast(Json, reply)
 
             retries.record(reply)
+            host_of(self.members[member]).refresh(RETRY_AFTER)
             self.avoid(member)
             if cluster := self._foreign.get(member):
                 split = self._split_reason(member, cluster)
@@ -465,6 +468,7 @@ class Core:
             for left, member in zip(range(len(silent), 0, -1), list(silent)):
                 content = json.dumps(_PROBE).encode()
                 one_try = min(try_timeout, max((until - now()) / left, 0.01))
+                yield from wait_for_any([host_of(self.members[member])], one_try)
                 reply = yield ApiRequest(f"{self.members[member]}/v1/locks:get", content, one_try)
                 cluster = _cluster(reply.json()) if isinstance(reply, ApiResponse) else ""
                 if cluster:
@@ -746,31 +750,6 @@ class _Loop(asyncio.SelectorEventLoop):
     def run(self) -> None:
         self.run_forever()
         self.close()
-
-    async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
-        """Resolves a host name without asyncio's thread pool, which gevent may patch while this
-        loop runs."""
-        found = self.create_future()
-
-        def settle(result: object) -> None:
-            if not found.done():
-                found.set_result(result)
-
-        def resolve() -> None:
-            try:
-                result = _threads.original(socket, "getaddrinfo")(host, port, **options)
-            except (OSError, UnicodeError) as error:
-                result = error
-            with contextlib.suppress(RuntimeError):  # The loop is closed.
-                self.call_soon_threadsafe(settle, result)
-
-        try:
-            _threads.original(_thread, "start_new_thread")(resolve, ())
-        except RuntimeError:  # Python starts no new threads during exit.
-            resolve()
-        if isinstance(await found, Exception):
-            raise found.result()
-        return found.result()
 
 
 _cores: weakref.WeakSet[Core] = weakref.WeakSet()

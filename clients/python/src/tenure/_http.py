@@ -16,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import ipaddress
 import re
 import select
 import socket
@@ -41,6 +40,7 @@ from urllib.parse import quote, urlsplit
 
 import h11
 
+from ._dns import REFRESH_AFTER, RETRY_AFTER, Host, address_of, host_named
 from ._lease import now
 from ._steps import ApiRequest, ApiResponse, NoResponse, Reply
 
@@ -74,6 +74,10 @@ def locate(url: str) -> Tuple[Origin, str, bytes]:
     authority = f"[{host}]:{parts.port}" if ":" in host else f"{host}:{parts.port}"
     path = quote("/" + "".join(url.split("/", 3)[3:]), safe="!$%&'()*+,/:;=?@[]")
     return Origin(host, parts.port, parts.scheme == "https"), authority, path.encode()
+
+
+def host_of(url: str) -> Host:
+    return host_named(locate(url)[0].host)
 
 
 class BadResponse(OSError):
@@ -172,7 +176,7 @@ class Pool(Generic[C]):
             except IndexError:
                 return None
             is_fresh = since > max(now() - IDLE_SECONDS, _failed_at.get(origin, 0))
-            if is_fresh and _is_quiet(connection.fileno()):
+            if is_fresh and _is_quiet(connection.fileno()) and not _has_moved(origin, connection):
                 return connection
             connection.close()
 
@@ -192,6 +196,28 @@ class Pool(Generic[C]):
             with contextlib.suppress(IndexError):
                 while True:
                     idle.pop()[0].close()
+
+
+def _has_moved(origin: Origin, connection: Union[socket.socket, Connection]) -> bool:
+    """Whether the connection leads to an address that the host no longer has."""
+    host = host_named(origin.host)
+    if host.is_address:
+        return False
+
+    try:
+        peer = connection.getpeername()
+    except OSError:
+        return True
+    return not peer or address_of(peer) not in host.addresses
+
+
+def _not_connected(host: Host, error: OSError) -> NoResponse:
+    failure = _no_response(error, sent=False)
+    if host.addresses and (problem := host.problem()):
+        failure.reason += f", and {problem}"
+
+    host.refresh(RETRY_AFTER)
+    return failure
 
 
 def _is_quiet(descriptor: int) -> bool:
@@ -245,13 +271,25 @@ class Http(Pool[socket.socket]):
 
     def connect(self, origin: Origin, timeout: float) -> Union[socket.socket, NoResponse]:
         """Returns an idle or a new connection, for `send_on`."""
-        try:
-            return self._take(origin) or self._open(origin, timeout)
-        except OSError as error:
-            return _no_response(error, sent=False)
+        connection = self._take(origin)
+        if connection is not None:
+            return connection
 
-    def _open(self, origin: Origin, timeout: float) -> socket.socket:
-        connection = socket.create_connection(origin[:2], min(timeout, CONNECT_TIMEOUT))
+        host = host_named(origin.host)
+        host.refresh(REFRESH_AFTER)
+        failure = OSError(host.problem())
+        for address in host.addresses:
+            try:
+                connection = self._open(origin, address, min(timeout, CONNECT_TIMEOUT))
+            except OSError as error:
+                failure = error
+            else:
+                host.prefer(address)
+                return connection
+        return _not_connected(host, failure)
+
+    def _open(self, origin: Origin, address: str, timeout: float) -> socket.socket:
+        connection = socket.create_connection((address, origin.port), timeout)
         try:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if origin.is_secure:
@@ -343,6 +381,9 @@ class Connection(asyncio.Protocol):
             self._end(_no_response(error, sent=True))
         self.data_received(b"")
 
+    def getpeername(self) -> Any:
+        return self._transport and self._transport.get_extra_info("peername")
+
     def fileno(self) -> int:
         return -1 if self._transport is None or self._transport.is_closing() else self._descriptor
 
@@ -378,21 +419,19 @@ class AsyncHttp(Pool[Connection]):
         connection = self._take(origin)
         if connection is not None:
             return connection
-        loop, timeout = asyncio.get_running_loop(), min(timeout, CONNECT_TIMEOUT)
-        failure = OSError("the host has no address")
-        try:
-            addresses = [origin.host]
-            if not _is_address(origin.host):
-                lookup = loop.getaddrinfo(origin.host, origin.port, type=socket.SOCK_STREAM)
-                addresses = [str(one[4][0]) for one in await _within(timeout, lookup)]
-        except OSError as error:
-            return _no_response(error, sent=False)
-        for address in addresses:
+
+        host = host_named(origin.host)
+        host.refresh(REFRESH_AFTER)
+        failure = OSError(host.problem())
+        for address in host.addresses:
             try:
-                return await self._open(origin, address, timeout)
+                connection = await self._open(origin, address, min(timeout, CONNECT_TIMEOUT))
             except OSError as error:
                 failure = error
-        return _no_response(failure, sent=False)
+            else:
+                host.prefer(address)
+                return connection
+        return _not_connected(host, failure)
 
     async def _open(self, origin: Origin, address: str, timeout: float) -> Connection:
         loop, connection = asyncio.get_running_loop(), Connection()
@@ -407,14 +446,6 @@ class AsyncHttp(Pool[Connection]):
             connection.close()
             raise
         return connection
-
-
-def _is_address(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 async def _within(timeout: float, work: Coroutine[Any, Any, T]) -> T:

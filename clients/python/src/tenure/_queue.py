@@ -55,6 +55,7 @@ from typing import (
 from . import _databases, _traces
 from ._causes import readable, with_causes
 from ._core import Core, Json, milliseconds, named, read_payload
+from ._dns import LOOKUP_WAIT_MAX, wait_for_any
 from ._errors import (
     AttemptEnded,
     InvalidError,
@@ -509,6 +510,9 @@ class WorkerBase(HasCore):
         return None
 
     def _receive(self, receiver: Receiver, finished: Optional[Job] = None) -> Steps[Optional[Job]]:
+        # The job's lease counts from `sent`, so a slow lookup must come before that.
+        yield from wait_for_any(self._core.hosts, LOOKUP_WAIT_MAX)
+
         core, sent, wait = self._core, now(), RECEIVE_WAIT
         if finished:
             # End before its next heartbeat, which the server would count as a stale token.

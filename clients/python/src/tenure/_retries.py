@@ -10,6 +10,7 @@ import math
 import random
 from typing import TYPE_CHECKING, Any, Dict, List, Optional
 
+from ._dns import LOOKUP_WAIT_MAX, wait_for_any
 from ._errors import InvalidError, TenureError, UnavailableError, UnknownError, refused
 from ._lease import now
 from ._outages import BegunWork, enclosing_work, wait_left
@@ -62,6 +63,8 @@ class Retries:
         self._creates_session = creates_session
 
         self._began = now()
+        self._lookup_time = 0.0
+        """How long a first lookup has delayed the call."""
         self._pause = PAUSE_MIN
         self._has_warned = False
         self.count = 0
@@ -72,6 +75,14 @@ class Retries:
         self._tries_since_outage = math.inf
         self.reason = "the timeout was over before the first try"
         self.store_refusal: Optional[Dict[str, Any]] = None
+
+    def wait_for_lookup(self) -> Steps[None]:
+        hosts = self._core.hosts
+        yield from wait_for_any(hosts, self._timeout if self._has_own_timeout else LOOKUP_WAIT_MAX)
+        self._extend_for_lookup()
+
+        if not any(host.addresses for host in hosts):
+            self.reason = hosts[0].problem()
 
     def time_left(self) -> float:
         """Seconds for further tries. The call ends unless this is positive."""
@@ -104,6 +115,11 @@ class Retries:
         self._tries_since_outage = 0 if failure.is_outage else self._tries_since_outage + 1
         if failure.sent and self._first_sent is None:
             self._first_sent = self.try_began
+
+        # The only healthy member may be the one whose lookup is slow.
+        is_looking_up = any(host.awaits_first_lookup() for host in self._core.hosts)
+        if is_looking_up and self._first_sent is None:
+            self._extend_for_lookup()
         self._charge()
 
     def pause(self) -> Steps[None]:
@@ -143,7 +159,11 @@ class Retries:
 
     def _deadline(self) -> float:
         wait = self._wait if self._is_queued() else 0
-        return self._began + wait + self._timeout
+        return self._began + self._lookup_time + wait + self._timeout
+
+    def _extend_for_lookup(self) -> None:
+        if not self._has_own_timeout:
+            self._lookup_time = min(now() - self._began, LOOKUP_WAIT_MAX)
 
     def _enclosing_work(self) -> List[BegunWork]:
         """Looks the work up each time, because the calling task may outlive it."""

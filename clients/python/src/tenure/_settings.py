@@ -22,6 +22,7 @@ import weakref
 from typing import Any, Callable, Generic, Optional, Tuple, TypeVar, Union, cast
 
 from ._core import Core, Json, read_payload
+from ._dns import LOOKUP_WAIT_MAX, wait_for_any
 from ._errors import NotFoundError, TenureError
 from ._retries import PAUSE_MAX, PAUSE_MIN
 from ._steps import HasCore, Pause, Steps
@@ -127,6 +128,7 @@ def settings(
     if parse is None:
         parse = cast("Callable[[str], T]", str if isinstance(default, str) else json.loads)
     found = Settings(on._core, key, default, parse, file, on_change)
+    yield from wait_for_any(on._core.hosts, LOOKUP_WAIT_MAX)
     try:
         yield from _refresh(found, START_TIMEOUT)
     except TenureError as error:
