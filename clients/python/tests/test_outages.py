@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import contextvars
 from typing import Any, List, Optional
 from unittest.mock import Mock
@@ -84,3 +86,93 @@ def test_a_lease_is_usable_after_a_long_wait(
             held.check()
 
     client.once(name, work, ttl=LONG)
+
+
+@pytest.fixture
+def no_renewals(limits: pytest.MonkeyPatch) -> None:
+    """After an outage, the handler's own calls then always arrive before the next heartbeat."""
+    limits.setattr("tenure._core.Background.renew", Mock())
+    limits.setattr("tenure._queue.PAUSE_MAX", 0.01)
+
+
+@pytest.mark.parametrize("is_step", [False, True])
+def test_protected_work_outlasts_its_leases(
+    client: tenure.Client, name: str, no_renewals: None, is_step: bool
+) -> None:
+    async def handle(job: tenure.Job) -> None:
+        async def charge(attempt: tenure.Attempt) -> None:
+            skip(LONG)
+            await asyncio.sleep(0.1)
+            job.check()
+            attempt.check()
+
+        async with tenure.AsyncClient() as other:
+            await (job.step if is_step else other.once)(name, charge, ttl=LONG)
+            job.check()
+
+    assert deliver(client, name, handle, is_async=True)["state"] == "done"
+
+
+@pytest.mark.parametrize("is_told", [False, True])
+def test_a_lease_is_revived_unless_the_handler_has_seen_its_end(
+    client: tenure.Client, name: str, no_renewals: None, is_told: bool
+) -> None:
+    def handle(job: tenure.Job) -> None:
+        skip(LONG)
+        if is_told:
+            assert job.cancelled
+            client._core.run(job._revive())
+        job.step("mail", lambda step: bool(mail()), on_unknown="retry", ttl=LONG)
+
+    mail = Mock(return_value=None)
+    assert deliver(client, name, handle)["state"] == ("dead" if is_told else "done")
+    assert mail.call_count == (0 if is_told else 1)
+
+
+def test_a_grant_is_given_back_if_the_job_was_cancelled_meanwhile(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    def handle(job: tenure.Job) -> None:
+        network.intercept = lambda request: (
+            setattr(job, "_cancel_requested", True) if request.url.endswith(":begin") else None
+        )
+        job.step("mail", mail, ttl=LONG)
+
+    mail = Mock()
+    deliver(client, name, handle)
+    mail.assert_not_called()
+    assert any(b"nothing_ran" in request.body for request in network.requests)
+
+
+@pytest.mark.parametrize("has_protected", [False, True])
+def test_only_unprotected_work_is_cancelled(
+    client: tenure.Client, name: str, no_renewals: None, has_protected: bool
+) -> None:
+    events: List[str] = []
+
+    async def handle(job: tenure.Job) -> None:
+        is_charging = asyncio.Event()
+
+        async def charge(step: tenure.Attempt) -> None:
+            is_charging.set()
+            await asyncio.to_thread(until, lambda: events)
+            await asyncio.sleep(0.1)
+            job.check()
+            events.append("charged")
+
+        async def mail(step: tenure.Attempt) -> None:
+            skip(LONG)
+            try:
+                await asyncio.sleep(LONG)
+            finally:
+                events.append("cancelled")
+
+        # Like a task group, this cancels the charge as soon as the mail raises.
+        with contextlib.ExitStack() as group:
+            if has_protected:
+                group.callback(asyncio.ensure_future(job.step("charge", charge, ttl=LONG)).cancel)
+                await is_charging.wait()
+            await job.step("mail", mail, on_unknown="retry", ttl=LONG)
+
+    assert deliver(client, name, handle, is_async=True)["state"] == "dead"
+    assert events == (["cancelled", "charged"] if has_protected else ["cancelled"])

@@ -575,6 +575,23 @@ class Core:
                 if then is not None:
                     yield from then()
 
+    def revive(
+        self, lease: Lease, path: str, body: Json, ttl: Callable[[Json], int]
+    ) -> Steps[None]:
+        """Renews a lease that has ended locally. After an outage, another call may get through
+        before the next try of `keep`. The caller must still check the lease."""
+        if not lease.has_ended_locally():
+            return
+
+        try:
+            response, since = yield from self.renew_now(path, body)
+        except (NotFoundError, FencedError) as error:
+            lease.end(str(error))
+        except TenureError:
+            pass
+        else:
+            lease.renewed(since, ttl(response) / 1000)
+
     def retry_until_response(self, path: str, body: Json) -> Steps[None]:
         """Repeats a change until a server has accepted it, or refused it for good."""
         yield from self.persist(lambda: self.change(path, body))

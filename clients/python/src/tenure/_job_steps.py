@@ -118,6 +118,8 @@ class JobSteps:
                 yield from self._hold_failure(step)
         except BaseException as error:
             step.end_attempt(error)
+            if issubclass(type(error), (Exception, AttemptEnded)):
+                yield from self.hold_error(error)
             if issubclass(type(error), Exception):
                 step.scope.check_step()
             raise
@@ -131,6 +133,14 @@ class JobSteps:
             return Placeholder(step.name, lambda: self._miss_value(step))
         return outcome.result
 
+    def hold_error(self, error: BaseException) -> Steps[None]:
+        """Keeps an error that follows from a lost lease away from protected work."""
+        job = self._job
+        causes = [cause for one in (error, *self.errors) for cause in with_causes(readable(one))]
+        is_lost = any(issubclass(type(cause), LostError) for cause in causes)
+        if job._is_wanted() and (is_lost or job._scope.saw_cancellation):
+            yield from job._in_progress.wait_for_protected(self._calling_scope())
+
     def _hold_failure(self, step: StepWork) -> Steps[None]:
         """Waits for the other steps. A task group would cancel them when it gets the failure, and
         so end every attempt before the handler could undo anything."""
@@ -139,10 +149,13 @@ class JobSteps:
             return
 
         step.holds_failure = True
-        deadline = min(now() + HOLD_FAILURE_MAX, job._deadline)
+        deadline = now() + HOLD_FAILURE_MAX
         try:
             while not all(other.holds_failure for other in self._running.copy()):
-                if now() >= deadline or job._cancel_requested or job._lease.lost():
+                if job._lease.has_ended_locally():
+                    # The other steps cannot be stored during an outage.
+                    deadline = now() + HOLD_FAILURE_MAX
+                if now() >= deadline or not job._is_wanted():
                     return
                 yield Pause(POLL_PAUSE)
         except asyncio.CancelledError:
@@ -160,8 +173,9 @@ class JobSteps:
         job = self._job
         self._calling_scope().check_step()
         # The server checks the lease, which may have survived an outage.
-        if job._has_timed_out() or job._cancel_requested:
-            job.check()
+        if not job._is_wanted() or job._scope.saw_cancellation:
+            with self._calling_scope().current():
+                job.check()
 
         with self._mutex:
             if self._is_closed:
@@ -173,6 +187,9 @@ class JobSteps:
             self._used.add(step.name)
             self._acted_on.update(self._failures)
             self._running[step] = asyncio.current_task() if job._is_async else None
+
+    def check_start(self, step: StepWork) -> None:
+        self._job.check()
 
     # Ending the attempt.
 
@@ -385,6 +402,9 @@ class StepWork(Work):
 
     def declares(self, error: BaseException) -> bool:
         return issubclass(type(error), Reject) or super().declares(error)
+
+    def check_start(self) -> None:
+        self.steps.check_start(self)
 
     def after_call(self) -> None:
         if after_work is not None:

@@ -98,13 +98,20 @@ class Lease:
         is_lost = self.lost() is not None
         return is_lost and (self._end_reason is not None or os.getpid() != self._pid)
 
+    def has_ended_locally(self) -> bool:
+        """Whether only this process's clock has ended the lease, so a renewal may revive it."""
+        return self.lost() is not None and not self.has_ended()
+
     def needs_renewal(self) -> bool:
         is_forgotten = self.ends_with_handler and self.scope.has_ended
         is_in_use = self.is_reporting or not (self.scope.is_abandoned or is_forgotten)
         return is_in_use and not self.has_ended()
 
-    def check(self) -> None:
+    def check(self, ignore_local_end: bool = False) -> None:
         self.scope.check()
+        if ignore_local_end and not self.has_ended():
+            return
+
         reason = self.lost()
         if reason is not None:
             raise LostError(f"{self._label} is lost: {reason}")

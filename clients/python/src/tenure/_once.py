@@ -12,6 +12,7 @@ idempotency keys, send it `Attempt.effect_key`.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import inspect
 import json
@@ -23,10 +24,12 @@ from ._causes import releases_key
 from ._core import Core, Json, milliseconds, retention_ms
 from ._databases import refuse_transaction
 from ._errors import (
+    AttemptEnded,
     FailedError,
     FencedError,
     InFlightError,
     InvalidError,
+    LostError,
     NeedsReconcileError,
     NotRetainedError,
     RefusedError,
@@ -52,6 +55,8 @@ from ._traces import Span
 log = logging.getLogger("tenure")
 
 UNDECIDED_RETRY_AFTER_MS = 5000
+
+_HEARTBEAT = "/v1/idempotency:heartbeat"
 
 
 class Once:
@@ -110,16 +115,17 @@ class Attempt:
             self._since_restore = int(granted["since_restore_ms"]) / 1000
         self._core, self._name = core, _name(body, granted)
         self._is_step = "job_id" in body
+        self._is_protected = False
         ttl = int(granted["attempt_ttl_ms"]) / 1000
         label = f"attempt {self.number} of `{body['key']}`"
         self._lease = WorkLease(label, ttl, sent, current_scope())
-        heartbeats = core.keep(self._lease, "/v1/idempotency:heartbeat", self._name, _ttl)
+        heartbeats = core.keep(self._lease, _HEARTBEAT, self._name, _ttl)
         core.background.renew(self._lease, heartbeats)
 
     def check(self) -> None:
         """Raises `LostError` if another process may have taken over. Call it before each step that
-        matters."""
-        self._lease.check()
+        matters. In a job, an outage makes it raise only with `retry` or `settle`."""
+        self._lease.check(ignore_local_end=self._is_protected)
 
 
 class Work:
@@ -145,6 +151,38 @@ class Work:
         self.scope = WorkScope(current_work())
         self.has_begun = False
         """This distinguishes the errors of the work from those of its record."""
+        self._task: Optional[asyncio.Task[Any]] = None
+        """The task that is awaiting the function."""
+        self._is_cancelled = False
+
+    def call(self, attempt: Attempt) -> Steps[object]:
+        """Calls the function. If `cancel` stops it, the calling task continues with `LostError`."""
+        self._task = asyncio.current_task() if asyncio._get_running_loop() else None
+        try:
+            return (yield Do(lambda: self.function(attempt)))
+        except asyncio.CancelledError as error:
+            # Tasks count their cancellations since Python 3.11.
+            if not self._is_cancelled or getattr(self._task, "cancelling", lambda: 1)() > 1:
+                raise
+            raise LostError(
+                f"`{self.name or self.key}` is lost: its job was not renewed"
+            ) from error
+        finally:
+            if self._is_cancelled:
+                getattr(self._task, "uncancel", lambda: 0)()
+            self._task = None
+
+    def cancel(self) -> bool:
+        """Cancels the function once, if it runs on the caller's event loop."""
+        task = self._task
+        if self._is_cancelled or task is None or task.get_loop() is not asyncio.get_running_loop():
+            return False
+
+        self._is_cancelled = task.cancel()
+        return self._is_cancelled
+
+    def check_start(self) -> None:
+        """Called after the grant. Raises if the function must not start."""
 
     def declares(self, error: BaseException) -> bool:
         return accepts(self._declaration, error)
@@ -228,7 +266,7 @@ def begin(core: Core, body: Json) -> Steps[Union[Attempt, Json]]:
             # The grant is late, so another attempt may replace it, or already has.
             name = _name(body, granted)
             try:
-                _, sent = yield from core.renew_now("/v1/idempotency:heartbeat", name)
+                _, sent = yield from core.renew_now(_HEARTBEAT, name)
             except BaseException:
                 core.deliver_later("/v1/idempotency:fail", {**name, "nothing_ran": True})
                 raise
@@ -408,7 +446,13 @@ def once(
     if fingerprint is not None:
         body["fingerprint"] = fingerprint_of(fingerprint)
 
-    outcome = yield from run_once(core, Work(body, work, settle, fails_with), until)
+    try:
+        outcome = yield from run_once(core, Work(body, work, settle, fails_with), until)
+    except (Exception, AttemptEnded) as error:
+        if job := current_work().running_job():
+            yield from job._steps.hold_error(error)
+        raise
+
     if isinstance(outcome, FailedError):
         raise outcome
     return outcome
@@ -428,6 +472,27 @@ def begin_body(key: str, ttl: float, on_unknown: str, settle: object) -> Json:
 
 def run_once(core: Core, work: Work, until: float) -> Steps[Union[Once, FailedError]]:
     """Returns the stored outcome. A `FailedError` that is raised belongs to a nested call."""
+    job = work.scope.running_job()
+    if job is None:
+        return (yield from _begin_and_run(core, work, until))
+
+    work.scope.is_protected = work.settle is None and work.body["on_unknown"] != "RETRY"
+    job._in_progress.add(work)
+    try:
+        outcome = yield from _begin_and_run(core, work, until)
+    except Exception:
+        # The handler may catch an error of `once`, and continue.
+        if work.has_begun and not work.name:
+            yield from job._revive()
+        raise
+    else:
+        yield from job._revive()
+        return outcome
+    finally:
+        job._in_progress.remove(work)
+
+
+def _begin_and_run(core: Core, work: Work, until: float) -> Steps[Union[Once, FailedError]]:
     settle = work.settle
 
     def ask(attempt: UnknownAttempt) -> Steps[object]:
@@ -462,6 +527,7 @@ def run_once(core: Core, work: Work, until: float) -> Steps[Union[Once, FailedEr
             outcome = FailedError(work.key, error.number("status"), None, step=work.name)
         else:
             if isinstance(begun, Attempt):
+                yield from _prepare_in_job(work, begun)
                 span.set("tenure.once.ran", True)
                 outcome = yield from _run_work(work, begun)
             else:
@@ -470,6 +536,27 @@ def run_once(core: Core, work: Work, until: float) -> Steps[Union[Once, FailedEr
         if isinstance(outcome, FailedError):
             span.end(outcome)
         return outcome
+
+
+def _prepare_in_job(work: Work, attempt: Attempt) -> Steps[None]:
+    """Gives a grant back if the job has had to stop while the begin was waiting."""
+    job = work.scope.running_job()
+    if job is None:
+        return
+
+    # Only this job can reach a nested step, but any process may begin a nested `once`.
+    scope = work.scope
+    attempt._is_protected = scope.is_in_protected_work() if work.name else scope.is_protected
+
+    try:
+        yield from job._revive()
+        yield from attempt._core.revive(attempt._lease, _HEARTBEAT, attempt._name, _ttl)
+        attempt.check()
+        work.check_start()
+    except BaseException as error:
+        work.end_attempt(error)
+        yield from undo(attempt)
+        raise
 
 
 def _replay(work: Work, replay: Json) -> Union[Once, FailedError]:
@@ -523,7 +610,7 @@ def _call_in_scope(work: Work, attempt: Attempt) -> Steps[object]:
     try:
         with work.scope.current():
             try:
-                result = yield Do(lambda: work.function(attempt))
+                result = yield from work.call(attempt)
             finally:
                 work.after_call()
         work.scope.check()

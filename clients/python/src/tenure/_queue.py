@@ -78,10 +78,11 @@ from ._http import retire_connections
 from ._job_results import encode_result
 from ._job_steps import JobSteps, StepWork, ends_attempt_if_misused
 from ._lease import WorkLease, now
+from ._local_end import POLL_PAUSE, WorkInProgress
 from ._once import Attempt, begin_body
 from ._outages import BegunWork, outside_of_work
 from ._retries import PAUSE_MIN
-from ._scope import HandlerScope
+from ._scope import HandlerScope, current_work
 from ._session import TTL, process
 from ._settle import SettleResult, UnknownAttempt
 from ._steps import Do, HasCore, Pause, Steps, has_run
@@ -116,6 +117,7 @@ REPORT_TIMEOUT = 0.5
 REASON_BYTES_MAX = 1000
 
 _ACK = "/v1/queues:ack"
+_HEARTBEAT = "/v1/queues:heartbeat"
 _NACK = "/v1/queues:nack"
 _RELEASE = "/v1/queues:release"
 _CANCEL_WAIT = "/v1/queues:cancel-wait"
@@ -160,7 +162,7 @@ class Job:
         """An operator or a program has cancelled the job."""
         self._timeout, self._deadline = timeout, now() + timeout
         self._lease = WorkLease(f"job {self.id}", int(job["visibility_ms"]) / 1000, began)
-        self._scope = HandlerScope()
+        self._scope = HandlerScope(self)
         self._scope.work.begun = BegunWork(core, self._is_wanted)
         self._stop: Callable[[], None] = lambda: None
         self._span: _traces.Span
@@ -172,6 +174,7 @@ class Job:
         self._core, self._step_scope = core, job.get("step_scope", "")
         self._is_async = False
         self._steps = JobSteps(self)
+        self._in_progress = WorkInProgress()
         self._result: Json = {}
         core.background.renew(self._lease, self._keep(core, _receipt(self)))
 
@@ -287,16 +290,36 @@ class Job:
     def check(self) -> None:
         """Raises `LostError` if another worker may have the job, or if the job is cancelled. After
         the time limit, the error is a `JobTimeoutError`. Call it regularly during long work.
-        Once it has raised, returning from the handler no longer completes the job."""
+        Once it has raised, it keeps raising, and returning no longer completes the job.
+
+        An outage does not make it raise inside a step or `once` that has neither `retry` nor
+        `settle`, because no other worker can begin that work."""
+        is_protected = self._is_caller_protected()
         try:
             if self._has_timed_out():
                 raise self._timeout_error()
-            self._lease.check()
+            self._lease.check(ignore_local_end=is_protected)
             if self._cancel_requested:
                 raise LostError(f"job {self.id} is cancelled")
+            if self._is_interrupted:
+                raise LostError(f"job {self.id} is lost: the worker has stopped")
+            if self._scope.saw_cancellation and not is_protected:
+                raise LostError(f"job {self.id} was not renewed in time")
         except LostError:
             self._scope.saw_cancellation = True
             raise
+
+    def _is_caller_protected(self) -> bool:
+        caller = current_work()
+        if caller.running_job() is self:
+            return caller.is_in_protected_work()
+
+        # A thread without the handler's context may belong to any of its running work.
+        return self._in_progress.is_all_protected()
+
+    def _revive(self) -> Steps[None]:
+        if self._is_wanted():
+            yield from self._core.revive(self._lease, _HEARTBEAT, _receipt(self), self._extended)
 
     def _abandon(self, reason: str) -> None:
         """Stops renewing the job, and all leases of its handler."""
@@ -327,7 +350,7 @@ class Job:
         return timeout
 
     def _keep(self, core: Core, receipt: Json) -> Steps[None]:
-        yield from core.keep(self._lease, "/v1/queues:heartbeat", receipt, self._extended)
+        yield from core.keep(self._lease, _HEARTBEAT, receipt, self._extended)
         self._stop()
 
     def _extended(self, heartbeat: Json) -> int:
@@ -717,7 +740,6 @@ def _error_of(job: Job, call: Handler) -> Steps[Optional[Exception]]:
         yield Do(lambda: call(job))
         if job._scope.saw_cancellation:
             job.check()
-            raise LostError(f"the handler of job {job.id} returned after it was asked to stop")
         return None
     except (_Abandoned, *_EXITS):
         raise
@@ -930,6 +952,57 @@ def _disown(task: asyncio.Task[None]) -> None:
     asyncio.tasks._unregister_task(task)
 
 
+class _Supervisor:
+    """Waits for the task of a handler, and cancels it when its job must stop."""
+
+    def __init__(self, job: Job, task: asyncio.Task[None]) -> None:
+        self._job = job
+        self._task = task
+        self._has_cancelled = False
+        self._abandon_at = job._deadline + ABANDON_AFTER
+        job._stop = self._cancel_from_any_thread
+
+    async def wait(self) -> None:
+        """Returns when the task is done, or must be abandoned."""
+        for limit in (self._job._deadline, math.inf):
+            while not self._task.done() and (left := min(limit, self._abandon_at) - now()) > 0:
+                await self._wait_briefly(left)
+                self._check_lease()
+            self._cancel()
+
+    async def _wait_briefly(self, limit: float) -> None:
+        """Waits are short, because the loop's clock stops during a suspend."""
+        job = self._job
+        timeout = min(limit, PAUSE_MAX, max(job._lease.left(), POLL_PAUSE))
+        try:
+            # Unlike `await task`, this raises only if the worker is cancelled, not the handler.
+            await asyncio.wait([self._task], timeout=timeout)
+        except asyncio.CancelledError:
+            if job._exits:
+                raise
+            job._is_interrupted = True
+            self._cancel()
+
+    def _check_lease(self) -> None:
+        job = self._job
+        if self._has_cancelled or not job._lease.lost():
+            return
+
+        if job._lease.has_ended() or not job._in_progress.defers_cancellation():
+            self._cancel()
+        elif job._in_progress.cancel_unprotected():
+            job._scope.saw_cancellation = True
+
+    def _cancel(self) -> None:
+        if self._task.cancel():
+            self._has_cancelled = True
+            self._job._scope.saw_cancellation = True
+
+    def _cancel_from_any_thread(self) -> None:
+        with contextlib.suppress(RuntimeError):  # The program has ended its event loop.
+            self._task.get_loop().call_soon_threadsafe(self._cancel)
+
+
 class AsyncWorker(WorkerBase):
     """Runs the jobs of a queue in tasks. See `AsyncClient.worker`.
 
@@ -948,34 +1021,9 @@ class AsyncWorker(WorkerBase):
         check = self._database_check
         if _databases.uses_django() and (check is None or check.done()):
             self._database_check = asyncio.ensure_future(_databases.close_broken_async())
-        loop, task = asyncio.get_running_loop(), asyncio.ensure_future(self._run(job))
 
-        def cancel() -> None:
-            if task.cancel():
-                job._scope.saw_cancellation = True
-
-        def stop() -> None:
-            with contextlib.suppress(RuntimeError):  # The program has ended its event loop.
-                loop.call_soon_threadsafe(cancel)
-
-        job._stop = stop
-        is_stopped = False
-        for until in (job._deadline, job._deadline + ABANDON_AFTER):
-            while not task.done() and now() < until:
-                left = job._lease.left()
-                timeout = min(until - now(), PAUSE_MAX, left if left > 0 else math.inf)
-                try:
-                    # Unlike `await task`, this raises only if the worker is cancelled, not the
-                    # handler. It waits in steps, because the loop's clock stops during a suspend.
-                    await asyncio.wait([task], timeout=timeout)
-                except asyncio.CancelledError:
-                    is_stopped = True
-                    if job._exits:
-                        raise
-                    cancel()
-                if job._lease.lost() and not job._scope.saw_cancellation:
-                    cancel()
-            cancel()
+        task = asyncio.ensure_future(self._run(job))
+        await _Supervisor(job, task).wait()
         if not task.done():
             _disown(task)
             _abandon(job)
@@ -986,10 +1034,6 @@ class AsyncWorker(WorkerBase):
             await task
         except asyncio.CancelledError as error:
             job.check()
-            if is_stopped:
-                raise
-            if job._scope.saw_cancellation:
-                raise LostError(f"job {job.id} was not renewed in time") from error
             raise RuntimeError("the handler has awaited something that was cancelled") from error
 
     async def _run(self, job: Job) -> None:

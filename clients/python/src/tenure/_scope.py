@@ -32,6 +32,7 @@ from ._errors import AttemptEnded, LostError, describe
 if TYPE_CHECKING:
     from ._exchange import Exchange
     from ._outages import BegunWork
+    from ._queue import Job
 
 T = TypeVar("T")
 
@@ -69,6 +70,9 @@ class WorkScope:
 
     def __init__(self, parent: Optional[WorkScope] = None) -> None:
         self._parent = parent
+        self._job: Optional[Job] = None if parent is None else parent._job
+        self.is_protected = False
+        """No other process can begin this work, so the local end of a lease does not stop it."""
         self.is_over = False
         """The work has returned, or the handler's attempt is reported."""
         self.error: Optional[Exception] = None
@@ -85,6 +89,14 @@ class WorkScope:
         while scope is not None:
             yield scope
             scope = scope._parent
+
+    def running_job(self) -> Optional[Job]:
+        """The job that this scope belongs to, unless its handler has ended."""
+        job = self._job
+        return None if job is None or job._scope.has_ended else job
+
+    def is_in_protected_work(self) -> bool:
+        return any(scope.is_protected and not scope.is_over for scope in self.enclosing())
 
     def finish(self) -> None:
         self.is_over = True
@@ -113,13 +125,14 @@ class WorkScope:
 class HandlerScope:
     """One call of a job's handler."""
 
-    def __init__(self) -> None:
+    def __init__(self, job: Optional[Job] = None) -> None:
         self.has_ended = False
         self.is_abandoned = False
         """Its leases expire. They are not released, because it may still be using them."""
         self.saw_cancellation = False
         """It may have given up halfway, so returning does not complete its job."""
         self.work = WorkScope()
+        self.work._job = job
         self.before_async_call: Optional[Callable[[], Awaitable[None]]] = None
 
     def __enter__(self) -> None:
