@@ -186,7 +186,8 @@ func (r trialResult) findings() (groups []findingGroup) {
 		}
 	}
 	if r.hasCompensated {
-		f := finding{4, violated, "a handler made a change after a step without a stored outcome", noStep}
+		// A client refuses changes only until it has reported the attempt, and a thread can be late.
+		f := finding{4, unsure, "a handler made a change after a step without a stored outcome", noStep}
 		groups = append(groups, findingGroup{finding: f})
 	}
 
@@ -218,10 +219,17 @@ func (r trialResult) summary() string {
 	waiting := len(r.histories) - states["done"] - states["dead"]
 	text := fmt.Sprintf("%d jobs done, %d dead, %d waiting", states["done"], states["dead"], waiting)
 
+	var longestStall time.Duration
 	for _, it := range r.histories[0].incidents {
+		if r.histories[0].isStallOfMachine(it) {
+			longestStall = max(longestStall, it.ended-it.began)
+		}
 		if it.kind != stall && it.kind != noFault {
 			text += fmt.Sprintf("; %s from %.1f to %.1f s", it.kind, it.began.Seconds(), it.ended.Seconds())
 		}
+	}
+	if longestStall > 0 {
+		text += fmt.Sprintf("; stalls of up to %.1f s", longestStall.Seconds())
 	}
 	return text
 }

@@ -265,6 +265,24 @@ func (h history) hasReached(token uint64, step int) bool {
 
 // explain judges a delivery that has not reported how the work of a step ended.
 func (h history) explain(token uint64, step int) (_ blame, cause string) {
+	blame, cause := h.explainByFaults(token, step)
+	if slices.ContainsFunc(h.incidentsOf(token), h.isStallOfMachine) {
+		blame = min(blame, unsure)
+	}
+	return blame, cause
+}
+
+// isStallOfMachine reports whether an incident is a slow probe that no planned fault accounts for.
+func (h history) isStallOfMachine(it incident) bool {
+	margin := h.lease / 6
+	explains := func(fault incident) bool {
+		blocksProbe := fault.kind == serverOutage || fault.kind == serverRestart || fault.kind == freeze
+		return blocksProbe && fault.worker == it.worker && fault.began-margin <= it.began && it.ended <= fault.ended+margin
+	}
+	return it.kind == stall && !slices.ContainsFunc(h.incidents, explains)
+}
+
+func (h history) explainByFaults(token uint64, step int) (_ blame, cause string) {
 	s := h.Steps[step]
 	met := map[string]bool{}
 	var stop *incident
@@ -286,7 +304,7 @@ func (h history) explain(token uint64, step int) (_ blame, cause string) {
 	switch {
 	case met[kill] || met[freeze] || met[cutOff]:
 		return excused, ""
-	case stop != nil && h.missedHandover(token, step, *stop):
+	case stop != nil && h.missedHandover(token, step, *stop, past):
 		return violated, "because a stopping worker began it late in its grace period"
 	case stop != nil:
 		return excused, ""
@@ -341,15 +359,18 @@ func (h history) incidentsOf(token uint64) (met []incident) {
 
 // missedHandover reports whether a stopping worker has begun a step in the second half of its grace
 // period, although it had stored one and was running none.
-func (h history) missedHandover(token uint64, step int, stop incident) bool {
+func (h history) missedHandover(token uint64, step int, stop incident, past pastDelivery) bool {
 	hasParallelSteps := slices.ContainsFunc(h.Steps[:step], func(s handlerStep) bool { return s.Beside })
 	if step == 0 || h.MaxAttempts == 1 || hasParallelSteps {
 		return false
 	}
 
 	// Count back from a time at which the grace period was over. If a stall has delayed the signal,
-	// only the worker's exit proves that.
+	// or the job has moved on because its lease expired, only the worker's exit proves that.
 	graceEnd := min(stop.ended, h.endOf(token))
+	if past.How == "expired" {
+		graceEnd = stop.ended
+	}
 	for _, it := range h.incidentsOf(token) {
 		if it.kind == stall && it.began <= stop.began && stop.began <= it.ended {
 			graceEnd = stop.ended

@@ -164,12 +164,23 @@ func TestAFindingThatAStallExplainsIsUnsure(t *testing.T) {
 	undecided(asks, paid).endDelivery("expired", 6000).meet(serverOutage, allWorkers, 11, 19).expect(t, "2 unsure")
 }
 
+func TestAStallBesideAnOutageMakesItsFindingsUnsure(t *testing.T) {
+	inOutage := func(kind string) *history {
+		return undecided(handlerStep{work: work{Enqueues: true}}, paid).meet(kind, allWorkers, 11, 15)
+	}
+	inOutage(serverOutage).meet(stall, allWorkers, 10.8, 15.2).expect(t, "2")
+	inOutage(serverOutage).meet(stall, allWorkers, 10.8, 19).expect(t, "2 unsure")
+	inOutage(serverOutage).meet(stall, 0, 12, 14).expect(t, "2 unsure")
+	inOutage(storeOutage).meet(stall, allWorkers, 12, 14).expect(t, "2 unsure")
+}
+
 func TestTheGracePeriodExcusesAStepUnlessAHandoverWasDue(t *testing.T) {
 	interrupted := func(first handlerStep, began float64) *history {
 		h := newHistory(first, asks).run(10, 1, 0, paid).see(began, 1, 0, "receipt-1").run(began, 1, 1, paid)
 		return h.start(15, 2, paid).meet(deploy, 0, 11, 19).end("dead", "completed", "needs-reconcile")
 	}
 	interrupted(asks, 14).expect(t, "2")
+	interrupted(asks, 14).endDelivery("expired", 5000).expect(t)
 	interrupted(asks, 12).expect(t)
 	interrupted(handlerStep{Beside: true}, 14).expect(t)
 	interrupted(asks, 14).meet(stall, 0, 10, 13).expect(t)
