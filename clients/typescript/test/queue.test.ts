@@ -4,9 +4,8 @@ import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import http from "node:http";
 import type { AddressInfo } from "node:net";
-import { describe, mock, test, type TestContext } from "node:test";
+import { describe, test, type TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { format } from "node:util";
 
 import {
   Client,
@@ -21,14 +20,11 @@ import {
   UnknownError,
 } from "tenure-client";
 
+import { logOf } from "./logs.js";
 import { internal, LONG, LONG_MS, RENEWAL_MS, skip, SOON_MS } from "./patience.js";
 import { block, Program, serve, soon, until, TestProxy } from "./server.js";
 
 const { client, address } = await serve();
-
-const logged: string[] = [];
-mock.method(console, "error", (...parts: unknown[]) => logged.push(format(...parts)));
-const logOf = (queue: string) => logged.filter((message) => message.includes(`\`${queue}\``));
 
 /** Reads the job from the server. */
 async function jobOf(id: string): Promise<any> {

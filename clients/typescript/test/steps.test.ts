@@ -8,7 +8,7 @@ import http from "node:http";
 import net from "node:net";
 import { createInterface } from "node:readline";
 import { describe, mock, test, type TestContext } from "node:test";
-import { format, inspect, promisify } from "node:util";
+import { inspect, promisify } from "node:util";
 
 import nodemailer from "nodemailer";
 import Stripe from "stripe";
@@ -25,13 +25,11 @@ import {
   Snooze,
 } from "tenure-client";
 
+import { logged } from "./logs.js";
 import { LONG } from "./patience.js";
 import { Program, serve, soon } from "./server.js";
 
 const { client, address } = await serve();
-
-const logged: string[] = [];
-mock.method(console, "error", (...parts: unknown[]) => logged.push(format(...parts)));
 
 class CardError extends Error {
   code = "card_declined";
