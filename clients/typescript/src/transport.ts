@@ -20,6 +20,7 @@ import net from "node:net";
 import tls from "node:tls";
 
 import { InvalidError } from "./errors.js";
+import { Host } from "./hosts.js";
 import { onAbort } from "./signals.js";
 import { clearTimeout, nextTick, setImmediate, setTimeout, type Timer } from "./timers.js";
 
@@ -34,7 +35,7 @@ export type Lane = "calls" | "records" | "waits" | "renewals";
 const CONNECTIONS_MAX: Record<Lane, number> = { calls: 64, records: 64, waits: 1000, renewals: 16 };
 /** An idle connection is closed after this time. So a client does not have to be closed. */
 const IDLE_MS = 60_000;
-/** How long a server may take to accept a connection. */
+/** How long a server may take to accept a connection, once its address is known. */
 const CONNECT_MS = 1000;
 const HEADER_BYTES_MAX = 64 << 10;
 const RESPONSE_BYTES_MAX = 64 << 20;
@@ -66,6 +67,8 @@ export class NoResponseError extends Error {
     message: string,
     /** Whether the server may have received the request. */
     readonly sent: boolean,
+    /** False if waiting would not help, as with an untrusted certificate. */
+    readonly isOutage = true,
   ) {
     super(message);
   }
@@ -124,11 +127,11 @@ class Call {
     this.resolve(response);
   }
 
-  fail(reason: string): void {
+  fail(reason: string, isOutage = true): void {
     if (this.isOver) return;
     this.#end();
     const { signal } = this.exchange;
-    this.reject(signal?.aborted ? signal.reason : new NoResponseError(reason, this.isSent));
+    this.reject(signal?.aborted ? signal.reason : new NoResponseError(reason, this.isSent, isOutage));
     // Close the connection once all of its calls have ended. This also ends a wait on the server.
     if (this.request?.calls.every(({ isOver }) => isOver)) this.request.socket?.destroy();
   }
@@ -148,6 +151,8 @@ interface Request {
 }
 
 interface Connection {
+  /** The IP address of the server. */
+  address: string | undefined;
   send(request: Request): void;
   drop(reason: string): void;
 }
@@ -166,7 +171,9 @@ interface Pool {
 
 export class Server {
   readonly address: string;
-  readonly #host: string;
+  /** `undefined` if the endpoint is an IP address. */
+  readonly host: Host | undefined;
+  readonly #hostname: string;
   readonly #port: number;
   readonly #tls: TlsOptions | undefined;
   readonly #headers: Record<string, string>;
@@ -178,7 +185,8 @@ export class Server {
     this.#tls = url.protocol === "https:" ? (tls ?? {}) : undefined;
     if (this.#tls) certificates(this.#tls);
     // An IPv6 address is in brackets.
-    this.#host = url.hostname.replace(/^\[|\]$/g, "");
+    this.#hostname = url.hostname.replace(/^\[|\]$/g, "");
+    this.host = Host.named(this.#hostname);
     this.#port = Number(url.port || (this.#tls ? 443 : 80));
     this.#headers = { host: url.host, "content-type": "application/json", ...(authorization && { authorization }) };
     const pool = (lane: Lane): Pool => {
@@ -195,6 +203,9 @@ export class Server {
         // A caller's own timeout also counts as silence, but waits and renewals are often aborted.
         const isShort = exchange.lane === "calls" || exchange.lane === "records";
         if (call.isSent && (error instanceof NoResponseError || isShort)) this.dropIdle();
+
+        const dnsProblem = call.isSent ? undefined : this.host?.problem;
+        if (dnsProblem && error instanceof NoResponseError) error.message += `: ${dnsProblem}`;
         reject(error);
       });
       const size = exchange.body?.length ?? Infinity;
@@ -247,22 +258,71 @@ export class Server {
       if (request === undefined) return;
       if (request.calls.every(({ isOver }) => isOver)) continue;
       try {
-        const connection = pool.idle.pop();
+        const connection = this.#takeIdle(pool);
         if (connection) connection.send(request);
         else this.#connect(pool, request);
       } catch (error) {
-        for (const call of request.calls) call.fail((error as Error).message);
+        for (const call of request.calls) call.fail((error as Error).message, false);
       }
     }
   }
 
-  /** Opens a connection for a request. After the response, the connection becomes idle. */
-  #connect(pool: Pool, first: Request): void {
-    const to = { host: this.#host, port: this.#port };
-    const servername = net.isIP(to.host) ? undefined : to.host;
+  /** A connection to a former address of the server is closed, because it may still respond. */
+  #takeIdle(pool: Pool): Connection | undefined {
+    const connection = pool.idle.pop();
+    if (!connection || !this.host || this.host.has(connection.address)) return connection;
+
+    nextTick(() => connection.drop("the server has moved"));
+    return this.#takeIdle(pool);
+  }
+
+  /** Opens a socket, which fails if the server does not accept it in time. */
+  #open(onReady: () => void): net.Socket {
+    const { host } = this;
+    let timer: Timer | undefined;
+    let isReady = false;
+
+    const startTimer = (address?: string) => {
+      const giveUp = () => {
+        if (isReady) return;
+        host?.tryLast(address);
+        socket.destroy(new Error("it does not accept connections"));
+      };
+      // Let I/O run once before giving up: timers run first, so a busy process may not have seen
+      // the established connection yet.
+      timer = setTimeout(() => setImmediate(giveUp), CONNECT_MS);
+    };
+    const lookup: net.LookupFunction = async (_name, _options, onFound) => {
+      const addresses = await host?.addresses();
+      if (socket.destroyed) return;
+      if (!addresses?.[0]) return onFound(new Error("no address"), []);
+
+      startTimer(addresses[0].address);
+      onFound(null, addresses);
+    };
+
+    // With `autoSelectFamily`, Node.js tries all addresses in turn.
+    const to = { host: this.#hostname, port: this.#port, lookup, autoSelectFamily: true };
+    const servername = host?.name;
     // The files are read for each new connection, so new certificates do not need a restart.
     const socket = this.#tls ? tls.connect({ ...to, servername, ...certificates(this.#tls) }) : net.connect(to);
     socket.setNoDelay().setKeepAlive(true, 1000).unref();
+    if (!host) startTimer();
+
+    socket.once("close", () => clearTimeout(timer));
+    socket.once(this.#tls ? "secureConnect" : "connect", () => {
+      isReady = true;
+      clearTimeout(timer);
+      host?.tryFirst(socket.remoteAddress);
+      if (!socket.destroyed) onReady();
+    });
+    return socket;
+  }
+
+  /** Opens a connection for a request. After the response, the connection becomes idle. */
+  #connect(pool: Pool, first: Request): void {
+    // Nothing is sent before there is a connection, or before the TLS handshake.
+    const socket = this.#open(() => send(first));
     pool.sockets.add(socket);
     first.socket = socket;
     let request: Request | undefined = first;
@@ -292,32 +352,23 @@ export class Server {
       request = done.socket = undefined;
       // The socket is not free if the server refused a long request that is still being sent.
       const isFree = Object.keys(agent.freeSockets).length > 0;
-      if (isFree && !socket.destroyed) pool.idle.push({ send, drop });
+      if (isFree && !socket.destroyed) pool.idle.push({ address: socket.remoteAddress, send, drop });
       else socket.destroy();
       this.#respond(done.calls, response);
       this.#dispatch(pool);
     };
-    const onError = (error: NodeJS.ErrnoException) => drop(error.message || error.code || "no connection");
-    const drop = (reason: string) => {
+    const onError = (error: NodeJS.ErrnoException) => {
+      const isTlsRefusal = (socket as tls.TLSSocket).authorizationError || error.code?.startsWith("ERR_SSL_");
+      drop(error.message || error.code || "no connection", !isTlsRefusal);
+    };
+    const drop = (reason: string, isOutage = true) => {
       if (!pool.sockets.delete(socket)) return;
-      clearTimeout(connecting);
       socket.destroy();
       pool.idle = pool.idle.filter((other) => other.send !== send);
-      for (const call of request?.calls ?? []) call.fail(reason);
+      for (const call of request?.calls ?? []) call.fail(reason, isOutage);
       this.#dispatch(pool);
     };
 
-    let isConnected = false;
-    // Let I/O run once before giving up: timers run first, so a busy process may not have seen the
-    // established connection yet.
-    const giveUp = () => setImmediate(() => isConnected || drop("it does not accept connections"));
-    const connecting = setTimeout(giveUp, CONNECT_MS);
-    // Nothing is sent before there is a connection, or before the TLS handshake.
-    socket.once(this.#tls ? "secureConnect" : "connect", () => {
-      isConnected = true;
-      clearTimeout(connecting);
-      if (!socket.destroyed) send(first);
-    });
     socket.on("data", () => request ?? drop("it responds without a request"));
     socket.on("end", () => request ?? drop("it closed the connection"));
     socket.on("timeout", () => request ?? drop("it is idle"));
@@ -336,7 +387,7 @@ export class Server {
     return new ClientRequest({
       agent,
       protocol: this.#tls ? "https:" : "http:",
-      host: this.#host,
+      host: this.#hostname,
       port: this.#port,
       method: body === undefined ? "GET" : "POST",
       path,
