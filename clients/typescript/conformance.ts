@@ -128,8 +128,9 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     const [bodies, stop]: [string[], AbortController] = [[], new AbortController()];
     const trace_ids: string[] = [];
     const options = { visibility: ms(visibility_ms), jobTimeout: ms(job_timeout_ms), signal: stop.signal };
-    const done = within(timeout_ms).worker(queues ?? queue, options, async (job) => {
-      const run = () => steps && runSteps(job, steps);
+    const own = within(timeout_ms);
+    const done = own.worker(queues ?? queue, options, async (job) => {
+      const run = () => steps && runSteps(own, job, steps);
       const values = await (handler.lock ? client.lock(handler.lock, { ttl: "600s" }, run) : run());
       trace_ids.push(trace.getActiveSpan()?.spanContext().traceId ?? "");
       if (gives_up) {
@@ -157,8 +158,8 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     const options = { concurrency, visibility: ms(visibility_ms), grace: ms(grace_ms), signal: tenure.stopSignal() };
     const done = client.worker(queue, options, async (job) => {
       const { effect, steps } = JSON.parse(job.text.replaceAll("$delivery", `${url}/${job.token}`));
-      await doStep(effect, job.effectKey);
-      await runSteps(job, steps);
+      await doStep(client, effect, job.effectKey);
+      await runSteps(client, job, steps);
     });
     void done.then(() => process.exit());
   },
@@ -224,11 +225,11 @@ class OddError extends Error {
   }
 }
 
-async function runSteps(job: tenure.Job, steps: Args[]): Promise<unknown[]> {
+async function runSteps(client: tenure.Client, job: tenure.Job, steps: Args[]): Promise<unknown[]> {
   const values: Promise<unknown>[] = [];
   for (const step of steps) {
     await new Promise<unknown>((next, fail) => {
-      const value = runStep(job, step, () => step.beside && next(undefined)).then((it) => reportSeen(step, it));
+      const value = runStep(client, job, step, () => step.beside && next(undefined)).then((it) => reportSeen(step, it));
       values.push(value);
       value.then(next, step.beside ? next : fail);
     });
@@ -242,7 +243,7 @@ async function reportSeen({ seen }: Args, value: unknown): Promise<unknown> {
   return value;
 }
 
-async function runStep(job: tenure.Job, step: Args, onBegin: () => void): Promise<unknown> {
+async function runStep(client: tenure.Client, job: tenure.Job, step: Args, onBegin: () => void): Promise<unknown> {
   const declarations: Args = { true: ProviderError, all: Error };
   const options = {
     ttl: ms(step.ttl_ms ?? 600_000),
@@ -253,7 +254,7 @@ async function runStep(job: tenure.Job, step: Args, onBegin: () => void): Promis
   const work = (attempt: tenure.Attempt) => {
     onBegin();
     const signal = step.cancellable ? AbortSignal.any([job.signal, attempt.signal]) : undefined;
-    return doStep(step, attempt.effectKey, signal).catch((error) => {
+    return doStep(client, step, attempt.effectKey, signal).catch((error) => {
       throw step.declare === "reject" && error instanceof ProviderError ? new tenure.Reject(error) : error;
     });
   };
@@ -268,7 +269,7 @@ async function runStep(job: tenure.Job, step: Args, onBegin: () => void): Promis
   }
 }
 
-async function doStep(step: Args, effectKey: string, signal?: AbortSignal): Promise<unknown> {
+async function doStep(client: tenure.Client, step: Args, effectKey: string, signal?: AbortSignal): Promise<unknown> {
   const { url, gate, retry_ms, enqueue, odd, value } = step;
   if (gate) {
     while (!(await client.get(gate))) await sleep(20);

@@ -19,7 +19,7 @@ import {
   warn,
 } from "./errors.js";
 import { HandlerScope, refuseIfAbandoned } from "./handler.js";
-import { Lease } from "./lease.js";
+import { Lease, renewIfLate } from "./lease.js";
 import { markUndecided, settle, type SettleHook, settleRestored } from "./settle.js";
 import { sleep } from "./signals.js";
 import { clearTimeout, setTimeout } from "./timers.js";
@@ -111,16 +111,16 @@ export async function begin(
 
 /** Confirms a late grant before the work starts, because another attempt may have replaced it. */
 async function accept(calls: Calls, name: RecordName, granted: Granted, sent: number, signal?: AbortSignal) {
-  const now = bootTime();
-  if (now - sent <= Number(granted.attempt_ttl_ms) / 2) return new Attempt(calls, name, granted, sent);
   const body = { ...name, attempt: granted.attempt };
+  const renew = () => calls.read("/v1/idempotency:heartbeat", body, { signal });
+
   try {
-    await calls.read("/v1/idempotency:heartbeat", body, { signal });
+    const since = await renewIfLate(sent, Number(granted.attempt_ttl_ms), renew);
+    return new Attempt(calls, name, granted, since);
   } catch (error) {
     void undoLater(calls, name, () => calls.tryInBackground("/v1/idempotency:fail", { ...body, nothing_ran: true }));
     throw error;
   }
-  return new Attempt(calls, name, granted, now);
 }
 
 async function beginOnce(calls: Calls, name: RecordName, settings: Body, signal?: AbortSignal): Promise<BeginResponse> {
@@ -178,9 +178,11 @@ export class Attempt {
   readonly token: number;
   /** 1 for the first attempt. */
   readonly number: number;
+  /** @internal Called when the work is over, before its outcome is reported. */
+  onReport: (() => void) | undefined;
+  readonly #lease: Lease;
   readonly #calls: Calls;
   readonly #name: Body;
-  readonly #lease: Lease;
   readonly #scope = HandlerScope.current();
 
   /** @internal `sent` is when the first try of the begin call was sent. */
@@ -196,7 +198,15 @@ export class Attempt {
     this.#lease.keepUntilRefused<Beat>(calls, "/v1/idempotency:heartbeat", this.#name, (it) => it.attempt_ttl_ms);
   }
 
-  /** Aborted when the attempt is lost: another one may do the work. */
+  /** @internal */
+  get lease(): Lease {
+    return this.#lease;
+  }
+
+  /**
+   * Aborted when the attempt is lost: another one may do the work. In a job's handler, an outage
+   * causes that only with `onUnknown: "retry"` or `settle`.
+   */
   get signal(): AbortSignal {
     this.#scope?.noteSignal();
     return this.#lease.signal;
@@ -239,6 +249,7 @@ export class Attempt {
    */
   async #report(verb: string, how: Body, shouldWait = () => false): Promise<Reported> {
     const [calls, path, body] = [this.#calls, `/v1/idempotency:${verb}`, Object.assign(how, this.#name)];
+    this.onReport?.();
     this.#lease.outliveHandler();
     try {
       const reported = await calls.deliver<Reported>(path, body, shouldWait);

@@ -2,34 +2,25 @@
 //
 // All tries of a change have the same request id, so it happens at most once. If it was sent but
 // got no response, it ends with an `UnknownError`, and if it was never sent, with an
-// `UnavailableError`. No call is retried for more than five minutes, because servers forget the
-// response to a change after ten. A wait consists of many short calls with one id, and so keeps its
-// position in the queue.
+// `UnavailableError`. `tries.ts` decides how long a call is retried. A wait consists of many short
+// calls with one id, and so keeps its position in the queue.
 //
 // A caller that repeats a failed call makes a new request with a new id.
 
-import { randomInt } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { PassThrough } from "node:stream";
 
 import { Backlog } from "./backlog.js";
+import { BegunWork } from "./begun-work.js";
 import { bootTime, notAfterNow } from "./clock.js";
 import { shared } from "./copies.js";
 import { type Duration, millisOr } from "./duration.js";
-import {
-  InvalidError,
-  isTemporary,
-  type Problem,
-  refused,
-  RefusedError,
-  TenureError,
-  UnavailableError,
-  UnknownError,
-} from "./errors.js";
+import { InvalidError, isTemporary, type Problem, refused, RefusedError, TenureError } from "./errors.js";
 import { IdAllocator, type RequestId } from "./requests.js";
 import { idle, isStopping, link, sleep } from "./signals.js";
 import { clearTimeout, requireRealTicks, setTimeout } from "./timers.js";
 import { type ApiResponse, type Exchange, type Lane, Server, NoResponseError, type TlsOptions } from "./transport.js";
+import { PAUSE_MAX_MS, type Plan, RETRY_MAX_MS, Tries, WrongClusterError } from "./tries.js";
 import { refuseChangeIfEnded } from "./work-scope.js";
 
 /** The endpoints and credentials of a client. Missing options are read from the environment. */
@@ -38,6 +29,9 @@ export interface ClientOptions {
   endpoints?: string | readonly string[] | undefined;
   /**
    * How long a call may take with all its tries, at most 5 minutes; waits are added. Default: 5 s.
+   *
+   * In a handler, in the work of `once` and in a protected request, calls wait out an outage. There,
+   * this limit applies only if you have set it, and another client has begun that work.
    */
   timeout?: Duration | undefined;
   /** The namespace of all names. Default: `TENURE_NAMESPACE`. */
@@ -52,10 +46,10 @@ export interface ClientOptions {
   tls?: TlsOptions | undefined;
 }
 
-/** How long a request id is reused: half as long as servers remember it. */
-const RETRY_MAX_MS = 5 * 60_000;
-const PAUSE_MIN_MS = 20;
-const PAUSE_MAX_MS = 500;
+/** The most time that the first DNS lookup adds to the default timeout. */
+const LOOKUP_MAX_MS = 30_000;
+/** Another member, or a later try, may succeed after these refusals. */
+const OUTAGE_CODES = ["NO_QUORUM", "TIMEOUT", "STORE_UNAVAILABLE"];
 /** The length of the short calls that a wait consists of. */
 const WAIT_CALL_MS = 20_000;
 /** How many tries of a renewal can be open at once. */
@@ -78,10 +72,6 @@ const CHOOSE_MS = 1000;
 /** A read that every member serves at once. Its response contains the id of the cluster. */
 const [PROBE_PATH, PROBE_BODY] = ["/v1/locks:get", { name: "-", stale: true }];
 const CLOSED = "this client is closed";
-const SPLIT =
-  "two clusters can grant one lock twice. If one member has lost its data, stop it and add it with " +
-  "`tenure member replace`. If all have, restore a backup with `tenure restore --replace`, and this program " +
-  "continues. Restart it only if you have no backup: a new cluster changes every effect key";
 /** Calls about the whole cluster, which have no namespace. */
 const CLUSTER_WIDE = /^\/v1\/(access|members|namespaces|roles|status|users)\b/;
 /** Calls that may be part of a batch, which is as slow as its slowest call. */
@@ -123,21 +113,6 @@ export type Body = Record<string, unknown>;
  */
 type OnRenewal<T> = (response: T | undefined, error: unknown, sent: number) => boolean;
 
-interface Plan extends CallOptions {
-  changes: boolean;
-  lane: Lane;
-  /** When to give up, on a clock that also runs during a suspension. */
-  until: number;
-  /** How long one server may take before the next one is tried. */
-  tryMs: number;
-  isBackground?: boolean;
-  /**
-   * A wait that creates its session is the caller's first contact. It gives up at this time unless
-   * a server may have received it, and its first try is short, in case the server is silent.
-   */
-  reachBy?: number | undefined;
-}
-
 /** The redirection of all clients to a test's server, set by `tenure-client/testing`. */
 interface Redirection {
   endpoint: string;
@@ -165,6 +140,7 @@ const testAddresses = () => addressesOf(process.env[TEST_ENDPOINTS] ?? testing.r
 
 export class Calls {
   readonly timeoutMs: number;
+  readonly #explicitTimeout: Duration | undefined;
   readonly #servers: Server[];
   readonly addresses: string[];
   readonly #namespace: string | undefined;
@@ -194,6 +170,7 @@ export class Calls {
     const login = authorization(options, env);
     this.#servers = endpoints.map((endpoint) => new Server(urlOf(endpoint, tls !== undefined), tls, login));
     this.timeoutMs = Math.min(millisOr(options.timeout, "timeout", 5000), RETRY_MAX_MS);
+    this.#explicitTimeout = options.timeout;
     this.#namespace = options.namespace ?? env.TENURE_NAMESPACE;
     testing.redirection?.created.add(this);
   }
@@ -218,7 +195,7 @@ export class Calls {
     const { endpoint, substitutes } = redirection;
     const allowed = testAddresses().slice(1);
     if (this.addresses.every((it) => allowed.includes(it))) return this;
-    const substitute = substitutes.get(this) ?? new Calls({ endpoints: endpoint, timeout: { ms: this.timeoutMs } });
+    const substitute = substitutes.get(this) ?? new Calls({ endpoints: endpoint, timeout: this.#explicitTimeout });
     substitutes.set(this, substitute);
     return substitute;
   }
@@ -254,7 +231,7 @@ export class Calls {
 
   /** Makes a change that releases a resource. The timeout is short if the process is stopping. */
   release<T>(path: string, body: Body, isStopped = false): Promise<T> {
-    return this.change(path, body, isStopped || isStopping() ? { timeoutMs: STOP_MS } : {});
+    return this.change(path, body, isStopped || mustHurry() ? { timeoutMs: STOP_MS } : {});
   }
 
   /** Makes a change that already has an id, or that may happen twice. */
@@ -276,12 +253,13 @@ export class Calls {
     const until = notAfterNow() + RETRY_MAX_MS;
     for (;;) {
       if (stop?.aborted) return this.repeat(path, body, { timeoutMs: Math.max(2 * STOP_MS, this.workerStopMs) });
-      if (isStopping()) return this.repeat(path, body, { timeoutMs: 2 * STOP_MS });
+      if (mustHurry()) return this.repeat(path, body, { timeoutMs: 2 * STOP_MS });
       try {
         return await this.repeat(path, body, { signal: stop });
       } catch (error) {
         const isFinal = !isTemporary(error);
-        if (!stop?.aborted && (isFinal || this.closed.aborted || !shouldRetry() || bootTime() > until)) throw error;
+        const isTooLate = (bootTime() > until && !isInLiveJob()) || BegunWork.current()?.limit.isExhausted;
+        if (!stop?.aborted && (isFinal || this.closed.aborted || !shouldRetry() || isTooLate)) throw error;
         if (isFinal && error instanceof RefusedError) throw error;
       }
       await sleep(PAUSE_MAX_MS, stop).catch(() => {});
@@ -295,6 +273,7 @@ export class Calls {
         return await this.deliver(path, body, () => true, stop);
       } catch (error) {
         if (!isTemporary(error) || stop.aborted || this.closed.aborted || isStopping()) throw error;
+        if (BegunWork.current()?.limit.isExhausted) throw error;
       }
     }
   }
@@ -428,15 +407,30 @@ export class Calls {
   }
 
   /** Plans the deadline and the tries of a call. Any wait in `body` is added to the timeout. */
-  #plan(changes: boolean, body: Body, { signal, retry, timeoutMs = this.timeoutMs }: CallOptions): Plan {
-    const wait = waitMs(body);
-    const until = notAfterNow() + wait + timeoutMs;
-    if (wait > 0) {
-      const reachBy = "session_id" in body ? notAfterNow() + timeoutMs : undefined;
-      return { changes, lane: "waits", until, tryMs: WAIT_CALL_MS + this.timeoutMs, signal, retry, reachBy };
-    }
+  #plan(changes: boolean, body: Body, { signal, retry, timeoutMs }: CallOptions): Plan {
+    const until = notAfterNow() + (timeoutMs ?? this.timeoutMs);
     // Leave time for three tries, so that one unresponsive server does not use up the timeout.
-    return { changes, lane: "calls", until, tryMs: Math.max(this.timeoutMs / 3, 300), signal, retry };
+    const plan: Plan = { changes, lane: "calls", until, tryMs: Math.max(this.timeoutMs / 3, 300), signal, retry };
+
+    const wait = waitMs(body);
+    if (wait > 0) {
+      plan.lane = "waits";
+      plan.until += wait;
+      plan.tryMs = WAIT_CALL_MS + this.timeoutMs;
+      if ("session_id" in body) plan.reachBy = until;
+    }
+    if (timeoutMs !== undefined) return plan;
+
+    const work = BegunWork.current();
+    const hasDefaultTimeout = this.#explicitTimeout === undefined;
+    if (hasDefaultTimeout || work?.wasBegunBy(this)) plan.work = work;
+    if (hasDefaultTimeout && this.#cluster === undefined) plan.lookupMs = (start) => this.#lookupMs(start);
+    return plan;
+  }
+
+  #lookupMs(start: number): number {
+    const delays = this.#servers.map(({ host }) => host?.firstLookupMsSince(start) ?? 0);
+    return Math.min(Math.max(...delays), LOOKUP_MAX_MS);
   }
 
   async #run<T>(path: string, body: Body, plan: Plan): Promise<T> {
@@ -444,74 +438,49 @@ export class Calls {
     // The backlog is shared, and runs in the context of the caller that happened to start it.
     if (!plan.isBackground) refuseChangeIfEnded(path, body);
 
-    const call = path.slice("/v1/".length);
-    let [isSent, reason, pause, silent] = [false, "no response in time", PAUSE_MIN_MS, 0];
-    let { reachBy } = plan;
-    const lane = plan.lane === "calls" && RECORD_CALLS.test(path) ? "records" : plan.lane;
-    // The first try begins at once, so the faster, approximate clock is good enough.
-    let left = (reachBy ?? plan.until) - notAfterNow();
-    while (left > 0 && !this.closed.aborted) {
+    const tries = new Tries(path.slice("/v1/".length), plan, this.#servers.length);
+    while (!this.closed.aborted) {
+      const tryMs = tries.begin();
+      if (tryMs <= 0) break;
+
       const at = this.#current;
-      let again = PAUSE_MIN_MS;
       try {
-        const request = this.#request(lane, path, body, Math.min(left, plan.tryMs), plan.signal);
-        // Retries are sent alone, in case it was their batch that failed.
-        request.mayBatch = silent === 0 && plan.lane === "calls" && QUICK.has(path);
-        request.isBackground = plan.isBackground;
-        if (reachBy !== undefined) {
-          // The server ends this try before the client would, so that the connection is kept.
-          request.timeoutMs = Math.min(request.timeoutMs, Math.max((this.timeoutMs * 2) / 3, 600));
-          request.headers = timeoutHeader(request.timeoutMs / 2);
-        }
-        const result = await this.#send<T>(at, path, request);
+        const result = await this.#send<T>(at, path, this.#plannedRequest(path, body, plan, tries, tryMs));
         if ("value" in result) return result.value;
+
         const { problem } = result;
-        if (!reason.endsWith(SPLIT)) reason = problem.detail;
+        if (!OUTAGE_CODES.includes(problem.code)) throw tries.refusal(problem);
         if (problem.code === "TIMEOUT" && plan.lane === "waits") {
-          // A long wait consists of short calls. This one has timed out, so send the next.
-          if (reachBy !== undefined) [isSent, reachBy] = [true, undefined];
-          left = plan.until - bootTime();
+          tries.noteStillWaiting();
           continue;
         }
-        if (problem.code !== "NO_QUORUM" && problem.code !== "TIMEOUT") {
-          // A server may return these codes before it checks whether it has seen the request id.
-          const isUnclear = ["SESSION_EXPIRED", "RATE_LIMITED", "QUOTA", "STORE_UNAVAILABLE"].includes(problem.code);
-          const error = refused(problem);
-          if (plan.changes && ((isSent && isUnclear) || problem.outcome === "unknown")) {
-            throw new UnknownError(call, reason, { cause: error });
-          }
-          throw error;
-        }
-        isSent ||= problem.outcome === "unknown";
-        again = Number(problem.retry_after_ms);
-        this.#next(at);
+        tries.noteProblem(problem);
       } catch (error) {
         if (!(error instanceof NoResponseError)) throw error;
-        isSent ||= error.sent;
-        // Keep an earlier wrong-cluster error, which is more useful than a missing response.
-        if (!reason.endsWith(SPLIT)) reason = `${this.#server(at).address}: ${error.message}`;
-        this.#next(at);
-        // The only server belongs to another cluster, so a retry cannot succeed.
-        if (this.#servers.length === 1 && reason.endsWith(SPLIT)) break;
+        tries.noteNoResponse(this.#server(at).address, error);
       }
-      if (isSent) reachBy = undefined;
-      left = (reachBy ?? plan.until) - bootTime();
-      silent += 1;
-      // All servers are tried once before the first pause.
-      if (silent < this.#servers.length) continue;
-      if (plan.retry === false) break;
-      // Add jitter of up to 25 %, so that clients that failed together do not retry together.
-      const time = Math.max(pause, again) * (1 - randomInt(250) / 1000);
-      // A try without enough time would turn a known outcome into an unknown one.
-      const least = isSent && plan.changes ? 0 : this.timeoutMs / 10;
-      if (time + least >= left) break;
-      await sleep(time, plan.signal);
-      pause = Math.min(pause * 2, PAUSE_MAX_MS);
-      left = (reachBy ?? plan.until) - bootTime();
+      this.#next(at);
+
+      const pauseMs = tries.nextPauseMs(this.timeoutMs / 10);
+      if (pauseMs === undefined) break;
+      if (pauseMs > 0) await sleep(pauseMs, plan.signal);
     }
-    if (this.closed.aborted) reason = CLOSED;
-    if (isSent && plan.changes) throw new UnknownError(call, reason);
-    throw new UnavailableError(call, reason);
+    throw tries.failure(this.closed.aborted ? CLOSED : undefined);
+  }
+
+  #plannedRequest(path: string, body: Body, plan: Plan, tries: Tries, tryMs: number): Exchange {
+    const lane = plan.lane === "calls" && RECORD_CALLS.test(path) ? "records" : plan.lane;
+    const request = this.#request(lane, path, body, tryMs, plan.signal);
+    // Retries are sent alone, in case it was their batch that failed.
+    request.mayBatch = !tries.hasFailed && plan.lane === "calls" && QUICK.has(path);
+    request.isBackground = plan.isBackground;
+
+    if (tries.needsShortWait) {
+      // The server ends this try before the client would, so that the connection is kept.
+      request.timeoutMs = Math.min(tryMs, Math.max((this.timeoutMs * 2) / 3, 600));
+      request.headers = timeoutHeader(request.timeoutMs / 2);
+    }
+    return request;
   }
 
   async #send<T>(at: number, path: string, request: Exchange) {
@@ -520,6 +489,7 @@ export class Calls {
       request.timeoutMs -= chooseMs;
       await this.#choose(chooseMs, request);
     }
+    this.#skipIfUnresolved(at);
     if (this.#isForeign(at)) {
       request.timeoutMs /= 2;
       await this.#recheck(at, request);
@@ -533,6 +503,15 @@ export class Calls {
     return result;
   }
 
+  /** Throws instead of waiting for DNS, if another server already has an address. */
+  #skipIfUnresolved(at: number): void {
+    const { host } = this.#server(at);
+    if (!host || host.isResolved) return;
+
+    const hasAlternative = this.#servers.some((other) => other.host?.isResolved ?? true);
+    if (hasAlternative) throw new NoResponseError(`${host.problem}`, false);
+  }
+
   #isForeign(at: number): boolean {
     return this.#cluster !== undefined && (this.#reported[at] ?? this.#cluster) !== this.#cluster;
   }
@@ -541,7 +520,7 @@ export class Calls {
   #check(at: number, isSent: boolean): void {
     if (!this.#isForeign(at)) return;
     const ids = `${this.#reported[at]}, and not ${this.#cluster}`;
-    throw new NoResponseError(`it serves another cluster (${ids}): ${SPLIT}`, isSent);
+    throw new WrongClusterError(`it serves another cluster (${ids})`, isSent);
   }
 
   /** Throws unless a read shows that a server of another cluster is ours again. */
@@ -564,6 +543,8 @@ export class Calls {
    * Chooses the cluster of this client before its first call. A member that lost its data may have
    * created a cluster of its own, so the client chooses the cluster that most servers belong to,
    * not the first to respond. If no server responds in time, the first later response decides.
+   *
+   * This also starts the lookups of all names, so that a later failover does not wait for DNS.
    */
   async #choose(timeoutMs: number, { signal, isBackground }: Exchange): Promise<void> {
     const votes = new Map<string, number>();
@@ -579,7 +560,7 @@ export class Calls {
     });
     const [most, next] = [...votes].sort(([, a], [, b]) => b - a);
     if (most && most[1] === next?.[1]) {
-      throw new NoResponseError(`the endpoints serve clusters ${most[0]} and ${next[0]}: ${SPLIT}`, false);
+      throw new WrongClusterError(`the endpoints serve clusters ${most[0]} and ${next[0]}`, false);
     }
     this.#cluster ??= most?.[0];
   }
@@ -603,15 +584,26 @@ export class Calls {
     return server;
   }
 
-  /** Makes later calls use another server than this one. */
+  /** Makes later calls use another server than this one, and checks whether it has moved. */
   #next(at: number): void {
+    if (!this.closed.aborted) void this.#server(at).host?.refresh();
     if (this.#current === at) this.#current = (at + 1) % this.#servers.length;
   }
 
   #leave(at: number, error: unknown): void {
-    const cannotServe = error instanceof NoResponseError || (error as { code?: string }).code === "NO_QUORUM";
+    const { code } = error as { code?: string };
+    const cannotServe = error instanceof NoResponseError || code === "NO_QUORUM" || code === "STORE_UNAVAILABLE";
     if (cannotServe) this.#next(at);
   }
+}
+
+function isInLiveJob(): boolean {
+  return BegunWork.current()?.job?.cancellation.isStopped === false;
+}
+
+/** Whether the process is about to exit. A handler still has the rest of its grace period. */
+function mustHurry(): boolean {
+  return isStopping() && !isInLiveJob();
 }
 
 /** Makes the server end a short call of a wait, so that the connection can be reused. */
@@ -640,7 +632,11 @@ function read<T>(path: string, { status, json }: ApiResponse): { value: T } | { 
     if (typeof json.facts === "object") return { problem: json as Problem };
   }
   // The response is not from Tenure: for example, a proxy could not reach its server.
-  throw new NoResponseError(`the response does not come from a server of Tenure (status ${status})`, true);
+  throw new NoResponseError(
+    `the response does not come from a server of Tenure (status ${status})`,
+    true,
+    status >= 500,
+  );
 }
 
 function urlOf(endpoint: string, hasTls: boolean): URL {

@@ -228,10 +228,7 @@ export class DeadlockError extends RefusedError {}
 export class DeniedError extends RefusedError {}
 /** A limit of rate, size or quota is reached. */
 export class LimitError extends RefusedError {}
-/**
- * The call needs the database that holds old keys, which is unavailable. Try again later. A job
- * whose handler throws this waits without using an attempt.
- */
+/** The call needs the database that holds old keys, and no member could reach it in time. */
 export class StoreUnavailableError extends RefusedError {}
 /** The history that the call needs was compacted, or lost in a restore. */
 export class CompactedError extends RefusedError {}

@@ -1,5 +1,6 @@
 // The result of a job: its worker stores it as JSON in the ack, and producers poll for it.
 
+import { BegunWork } from "./begun-work.js";
 import type { Body, CallOptions, Calls } from "./calls.js";
 import { bootTime } from "./clock.js";
 import { type Wait, waitMillis } from "./duration.js";
@@ -70,9 +71,13 @@ export function willNotRun(state: string | undefined): state is "dead" | "cancel
 
 export async function jobResult<T>(calls: Calls, name: JobName, { wait, signal }: ResultOptions = {}): Promise<T> {
   const until = bootTime() + waitMillis(wait);
+  const poll = () => named("result", read(calls, name, signal));
+
   for (let pause = PAUSE_MIN_MS; ; pause = Math.min(pause * 1.5, PAUSE_MAX_MS)) {
     try {
-      return resultOf(await named("result", read(calls, name, signal))) as T;
+      // An explicit wait is the limit, even in an outage.
+      const job = await (wait ? BegunWork.outside(poll) : poll());
+      return resultOf(job) as T;
     } catch (error) {
       const left = until - bootTime();
       if (left <= 0 || calls.closed.aborted || !(error instanceof InFlightError || isTemporary(error))) throw error;

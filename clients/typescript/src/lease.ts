@@ -29,8 +29,32 @@ const MARGIN_MIN_MS = 200;
 const RENEW_EVERY_MS = 10_000;
 /** The longest sleep, because timers stop during a suspension. */
 const CHECK_EVERY_MS = 1000;
+/** The longest pause after a failed renewal. */
+const RETRY_PAUSE_MAX_MS = 1000;
+/** Ends the confirmation of a lease on a network where every response is late. */
+const CONFIRMATIONS_MAX = 3;
+
+/**
+ * Renews a lease before its use if half of it may have passed, as after an outage. That renewal may
+ * be late too. Returns the time from which the lease counts.
+ */
+export async function renewIfLate(
+  sent: number,
+  ttlMs: number,
+  renew: (sent: number) => Promise<unknown>,
+): Promise<number> {
+  for (let count = 0; count < CONFIRMATIONS_MAX && bootTime() - sent > ttlMs / 2; count++) {
+    sent = notAfterNow();
+    await renew(sent);
+  }
+  return sent;
+}
 
 export class Lease {
+  /** Called when the deadline is found to have passed, and when the lease ends for good. */
+  onLoss: ((reason: string) => void) | undefined;
+  /** While this returns true, nobody else can take over, so the deadline does not apply. */
+  isProtected: (() => boolean) | undefined;
   readonly #label: string;
   #ttlMs: number;
   #sent: number;
@@ -44,6 +68,8 @@ export class Lease {
   #wake: (() => void) | undefined;
   #isRenewing = true;
   #renewsAfterDeadline = false;
+  #hasEnded = false;
+  #renewNow: ((sent: number, signal?: AbortSignal) => Promise<unknown>) | undefined;
   /** Ends the open tries of a renewal. Most work ends before the first one. */
   #tries: AbortController | undefined;
   readonly #scope: HandlerScope | undefined;
@@ -66,6 +92,16 @@ export class Lease {
     return this.#sent;
   }
 
+  /** Whether the lease is lost for good, so that no renewal can revive it. */
+  get hasEnded(): boolean {
+    return this.#hasEnded;
+  }
+
+  /** Whether the latest check has found the lease lost. Does not read the clock. */
+  get wasFoundLost(): boolean {
+    return this.#lostReason !== undefined;
+  }
+
   /** Aborted with a `LostError` when the lease is lost. A timer aborts it, so this can be late. */
   get signal(): AbortSignal {
     if (this.#over === undefined) {
@@ -80,10 +116,10 @@ export class Lease {
   lostReason(): string | undefined {
     if (this.#lostReason !== undefined) return this.#lostReason;
     const now = bootTime();
-    if (now >= this.deadline) {
+    if (now >= this.deadline && !this.isProtected?.()) {
       const seconds = ((now - this.#sent) / 1000).toFixed(1);
       if (!this.#renewsAfterDeadline) this.stopRenewing();
-      this.#lose(`it was not renewed for ${seconds} s, and its deadline has passed`);
+      this.interrupt(`it was not renewed for ${seconds} s, and its deadline has passed`);
     }
     return this.#lostReason;
   }
@@ -95,8 +131,27 @@ export class Lease {
 
   /** Ends the lease and its renewals. */
   end(reason: string): void {
+    if (this.#hasEnded) return;
+    this.#hasEnded = true;
     this.stopRenewing();
-    this.#lose(reason);
+
+    if (this.wasFoundLost) this.onLoss?.(reason);
+    else this.interrupt(reason);
+  }
+
+  /** Makes the lease count as lost until its next renewal. */
+  interrupt(reason: string): void {
+    if (this.wasFoundLost) return;
+    this.#lostReason = reason;
+    this.#over?.abort(new LostError(this.#label, reason));
+    this.onLoss?.(reason);
+  }
+
+  /** Renews the lease now if its heartbeats are overdue. Never throws, so check it afterwards. */
+  async confirm(signal?: AbortSignal): Promise<void> {
+    await renewIfLate(this.#sent, this.#ttlMs, async (sent) => {
+      if (this.#isRenewing) await this.#renewNow?.(sent, signal);
+    }).catch((error: unknown) => this.#endIfRefused(error));
   }
 
   /** Keeps renewing even if the handler is abandoned, because a result is on its way. */
@@ -132,13 +187,14 @@ export class Lease {
     let due = next();
     await this.#sleep(due - notAfterNow());
     for (;;) {
-      const isLost = this.lostReason() !== undefined;
+      // Detect a deadline that has passed.
+      this.lostReason();
       if (!this.#isRenewing) return;
       const now = bootTime();
       if (now < due) await this.#sleep(due - now);
       else if (await renew(this.#ttlMs / 6)) due = next();
-      else if (isLost) due = bootTime() + Math.min(this.#ttlMs / 10, RENEW_EVERY_MS);
-      else due = Math.min(bootTime() + this.#ttlMs / 30, this.deadline);
+      else if (now >= this.deadline) due = bootTime() + Math.min(this.#ttlMs / 10, RETRY_PAUSE_MAX_MS);
+      else due = Math.min(bootTime() + Math.min(this.#ttlMs / 30, RETRY_PAUSE_MAX_MS), this.deadline);
     }
   }
 
@@ -148,11 +204,16 @@ export class Lease {
    */
   keepUntilRefused<T>(calls: Calls, path: string, body: Body, onResponse: (response: T) => string): void {
     this.#renewsAfterDeadline = true;
+    this.#renewNow = async (sent, signal) => {
+      const response = await calls.read<T>(path, body, { signal });
+      this.renewed(Number(onResponse(response)), sent);
+    };
+
     void this.keep((tryMs) => {
-      if (calls.closed.aborted && this.#lostReason !== undefined) this.stopRenewing();
+      if (calls.closed.aborted && bootTime() >= this.deadline) this.end("its client is closed");
       const { signal } = (this.#tries ??= new AbortController());
       return calls.renew<T>(path, body, tryMs, signal, (response, error, sent) => {
-        if (error instanceof FencedError || error instanceof NotFoundError) this.end(error.message);
+        this.#endIfRefused(error);
         if (response === undefined) return false;
         this.renewed(Number(onResponse(response)), sent);
         return true;
@@ -160,10 +221,8 @@ export class Lease {
     });
   }
 
-  #lose(reason: string): void {
-    if (this.#lostReason !== undefined) return;
-    this.#lostReason = reason;
-    this.#over?.abort(new LostError(this.#label, reason));
+  #endIfRefused(error: unknown): void {
+    if (error instanceof FencedError || error instanceof NotFoundError) this.end(error.message);
   }
 
   #sleep(ms: number): Promise<void> {

@@ -11,6 +11,7 @@
 
 import { randomInt } from "node:crypto";
 
+import { BegunWork } from "./begun-work.js";
 import type { Body, Calls } from "./calls.js";
 import { brand } from "./copies.js";
 import { type Wait, waitMillis } from "./duration.js";
@@ -153,7 +154,10 @@ export class LockGuard implements AsyncDisposable {
     const lost = this.#ended === ABANDONED ? this.session.lostReason : this.#lostReason();
     this.#end(lost ?? "it was released");
     const isStopped = this.#stop?.aborted === true;
-    const refusal = await release(this.#calls, this.#release, this.session, this.#isOwnSession, isStopped);
+
+    // An outage does not make a release fail, so there is no need to wait it out.
+    const send = () => release(this.#calls, this.#release, this.session, this.#isOwnSession, isStopped);
+    const refusal = await BegunWork.outside(send);
     const reason = lost ?? refusal;
     if (reason !== undefined) throw new LostError(`\`${this.name}\``, reason);
   }
@@ -213,7 +217,7 @@ async function acquireLock(calls: Calls, name: string, options: LockOptions): Pr
     return new LockGuard(calls, acquire, grant, session, options);
   } catch (error) {
     if (error instanceof RefusedError) id.close();
-    else void cancel(calls, acquire, id.meta, session).then(id.close, id.close);
+    else void BegunWork.outside(() => cancel(calls, acquire, id.meta, session)).then(id.close, id.close);
     throw error;
   } finally {
     unlink();

@@ -16,6 +16,7 @@ import { basename } from "node:path";
 import { inspect, types } from "node:util";
 
 import { Attempt, ATTEMPT_TTL_MS, begin } from "./attempt.js";
+import { BegunWork, RequestLimit } from "./begun-work.js";
 import type { Body, Calls } from "./calls.js";
 import {
   DEFAULTS,
@@ -147,7 +148,8 @@ interface RefusalDetails {
 interface RequestState {
   /** Set when the middleware has let the request through. */
   effectKey?: string;
-  hasAttempt?: boolean;
+  /** Set if the request has an attempt. */
+  work?: BegunWork;
   recorder?: Recorder;
   commits: Promise<boolean>[];
 }
@@ -224,7 +226,7 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
     const [message, response]: [IncomingMessage, ServerResponse] = [rawOf(request), rawOf(reply)];
     const state = stateOf(request);
     // Both the application and the route may have this middleware.
-    if (state.hasAttempt) return "run";
+    if (state.work) return "run";
     const target = targetOf(request, message);
     const path = target.split("?")[0] ?? "";
     const isIgnored = options.ignoreKey?.(request) ?? (isLogin(path) && !isOnRoute(middleware, request, next));
@@ -244,8 +246,9 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
     const { scope, key, note } = name;
     const body = await readBody();
     const print = isWebhook ? undefined : fingerprint(message.method ?? "", target, message.headers, body);
+    const limit = new RequestLimit();
     const hook = settle && {
-      ask: (unknown: UnknownAttempt) => settle(unknown, request),
+      ask: (unknown: UnknownAttempt) => new BegunWork(calls.active, limit).runToEnd(() => settle(unknown, request)),
       encode: encodeResponse,
       encodeFailure: refuseFailure,
     };
@@ -256,7 +259,12 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
       await attempt.fail({ nothing_ran: true });
       throw new BodyIncompleteError();
     }
-    Object.assign(state, { effectKey: attempt.effectKey, hasAttempt: true });
+
+    state.effectKey = attempt.effectKey;
+    state.work = new BegunWork(calls.active, limit);
+    attempt.onReport = () => state.work?.end();
+    emitInside(state.work, message);
+
     state.recorder = record(message, response, attempt, {
       earlierHeaders: new Map(Object.entries(reply.getHeaders()).map(([name, value]) => [name, String(value)])),
       hasForgeryToken: hasForgeryToken(message.headers, body),
@@ -271,7 +279,7 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
 
   // This function is not `async`, because Fastify rejects an async hook that takes a callback.
   const middleware: Middleware<Request> = (request, reply, next) => {
-    void admit(request, reply, next)
+    void BegunWork.outside(() => admit(request, reply, next))
       .catch((error: unknown) => problemOf(refusalOf(error, maxBody)))
       .then((decision) => {
         if (decision === "run") return void runRoute(request, next);
@@ -283,10 +291,17 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
   return middleware;
 }
 
+/** A route that continues in a listener for its body would have the context of the connection. */
+function emitInside(work: BegunWork, message: IncomingMessage): void {
+  const { emit } = message;
+  message.emit = (...event: unknown[]) => work.run(() => Reflect.apply(emit, message, event));
+}
+
 /** With `node:http`, `next` is the route. Its error is reported before it can end the process. */
 async function runRoute(request: unknown, next: () => unknown): Promise<void> {
+  const { work } = stateOf(request);
   try {
-    await next();
+    await (work ? work.run(next) : next());
   } catch (error) {
     await stateOf(request).recorder?.onUncaught(error);
     throw error;

@@ -10,6 +10,7 @@ import { Attempt, ATTEMPT_TTL_MS, begin, type RecordName, type Replay } from "./
 import type { Body, Calls } from "./calls.js";
 import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "./duration.js";
 import { type FailedError, InvalidError, log, named, NotRetainedError, Reject, warn } from "./errors.js";
+import { Execution } from "./execution.js";
 import { declaredErrors, doubtAbout, encodeFailure, failedError, type FailsWith } from "./failures.js";
 import { describeError, errorType, isInstance, markEscaped, nextRun, orElse, showsNothingDone } from "./outcome.js";
 import { decode, encode, fingerprintOf, headerOf, refuseConversion } from "./results.js";
@@ -126,7 +127,9 @@ export async function runOnce<T>(
     return span.run(() => work(attempt));
   };
   return span.endAfter(async () => {
-    const outcome = await WorkScope.nested(() => runOrReplay(calls, target, options, workInSpan));
+    const execution = new Execution(calls, options);
+    const call = () => runOrReplay(calls, target, options, execution, workInSpan);
+    const outcome = await WorkScope.nested(() => execution.run(call));
     if ("failure" in outcome) span.fail(outcome.failure);
     return outcome;
   });
@@ -136,6 +139,7 @@ async function runOrReplay<T>(
   calls: Calls,
   target: Target,
   options: OnceOptions<T>,
+  execution: Execution,
   work: Work<T>,
 ): Promise<StoredOutcome<T>> {
   const { step, ...name } = target;
@@ -150,7 +154,7 @@ async function runOrReplay<T>(
     ...step?.receipt,
   };
   const hook: SettleHook | undefined = settle && {
-    ask: settle,
+    ask: (unknown) => execution.work.run(() => settle(unknown)),
     encode: (found) => encodeSettled(target, found),
     encodeFailure,
   };
@@ -165,10 +169,18 @@ async function runOrReplay<T>(
   }
   if (!(attempt instanceof Attempt)) return replayed(target, attempt);
 
+  try {
+    await execution.confirmLeases(attempt);
+    execution.checkBeforeWork(attempt);
+  } catch (error) {
+    await attempt.fail({ nothing_ran: true }).catch(() => {});
+    throw error;
+  }
+
   const run = nextRun();
   let result: T;
   try {
-    result = await alive(() => work(attempt)).finally(step?.afterWork);
+    result = await execution.runWork(attempt, () => alive(() => work(attempt))).finally(step?.afterWork);
     refuseIfEnded();
   } catch (thrown) {
     // After a nested step has ended the attempt, nothing that the work returns or throws counts.

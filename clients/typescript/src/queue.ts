@@ -19,7 +19,9 @@ import { types } from "node:util";
 
 import type { Rest } from "./arguments.js";
 import type { Attempt } from "./attempt.js";
+import { BegunWork } from "./begun-work.js";
 import type { Body, CallOptions, Calls } from "./calls.js";
+import { Cancellation } from "./cancellation.js";
 import { notAfterNow } from "./clock.js";
 import { brand } from "./copies.js";
 import { type Duration, millis, millisOr, retentionMillis } from "./duration.js";
@@ -35,7 +37,6 @@ import {
   NeedsReconcileError,
   RefusedError,
   Reject,
-  StoreUnavailableError,
   RetryableError,
   UnavailableError,
   warn,
@@ -257,11 +258,13 @@ export class Job {
   resultFields: Body = {};
   /** @internal */
   readonly steps: Steps;
+  /** @internal */
+  readonly cancellation: Cancellation;
+  /** @internal */
+  readonly work: BegunWork;
   readonly #calls: Calls;
   readonly #visibilityMs: number;
   readonly #lease: Lease;
-  readonly #stop = new AbortController();
-  #isSignalTaken = false;
 
   /** @internal `sent` is the earliest time at which the job can have been delivered. */
   constructor(calls: Calls, job: WireJob, sent: number) {
@@ -276,18 +279,23 @@ export class Job {
     this.lastError = job.last_error || undefined;
     this.bytes = Buffer.from(job.payload ?? job.payload_bytes ?? "", job.payload === undefined ? "base64" : "utf8");
     this.trace = { traceparent: job.traceparent, tracestate: job.tracestate };
+
     this.#calls = calls;
-    this.steps = new Steps(calls, this, job.step_scope, this.#stop.signal);
     this.#visibilityMs = Number(job.visibility_ms);
     this.scope = new HandlerScope(`job ${job.id}`);
     this.#lease = new Lease(`job ${job.id}`, this.#visibilityMs, sent, this.scope);
+    this.cancellation = new Cancellation(`job ${job.id}`, this.#lease);
+    this.steps = new Steps(calls, this, job.step_scope, this.cancellation.signal);
+
+    const remainingMs = () => (this.cancellation.isStopped ? 0 : Infinity);
+    this.work = new BegunWork(calls, { remainingMs }, { job: this });
+
     type Beat = { remaining_ms: string; cancel_requested: boolean };
     this.#lease.keepUntilRefused<Beat>(calls, HEARTBEAT, this.receipt, (beat) => {
       this.isCancelRequested ||= beat.cancel_requested;
       if (beat.cancel_requested) this.stop("it was cancelled");
       return beat.remaining_ms;
     });
-    link(this.#stop, this.#lease.signal);
   }
 
   /** The payload as text. */
@@ -305,10 +313,12 @@ export class Job {
    * Aborted when the work should end: the job is lost or cancelled, its time limit has passed, or
    * the worker stops. To end early, throw. If a handler has taken this signal and returns after the
    * abort, it may or may not have finished, so the job becomes a dead letter.
+   *
+   * An outage does not abort it during a step that no other worker can begin. Read it inside each
+   * step, which then gets its own signal.
    */
   get signal(): AbortSignal {
-    this.#isSignalTaken = true;
-    return this.#stop.signal;
+    return this.cancellation.takeSignal();
   }
 
   /**
@@ -316,17 +326,17 @@ export class Job {
    * returning does not complete the job.
    */
   get isCancelled(): boolean {
-    return this.#reveal(this.wasLeaseLost || this.#stop.signal.aborted);
+    return this.#reveal(this.isLost || this.cancellation.signal.aborted);
   }
 
   /** Like `isCancelled`, but only true if another worker may have received the job. */
   get isLost(): boolean {
-    return this.#reveal(this.#lease.lostReason() !== undefined);
+    return this.#reveal(this.cancellation.noticeLoss() !== undefined);
   }
 
   /** Throws a `LostError` if `isLost` is true. */
   check(): void {
-    if (this.isLost) this.#lease.check();
+    if (this.isLost) throw this.cancellation.noticeLoss();
   }
 
   /**
@@ -352,9 +362,20 @@ export class Job {
     return this.steps.start(name, rest);
   }
 
+  /** @internal Throws if the caller must not begin a step or `once`. */
+  refuseIfCancelled(): void {
+    const { refusal } = this.cancellation;
+    if (this.#reveal(refusal !== undefined)) throw refusal;
+  }
+
+  /** @internal Asks the server about an overdue lease, unless the handler is cancelled anyway. */
+  async confirmLease(signal?: AbortSignal): Promise<void> {
+    if (!this.stopReason) await this.#lease.confirm(signal);
+  }
+
   /** @internal Learns from a refused begin. Throws the reason of `signal` if the job must stop. */
   noteRefusedStep(name: string, error: RefusedError): void {
-    if (["QUOTA", "RATE_LIMITED"].includes(error.code)) {
+    if (["QUOTA", "RATE_LIMITED"].includes(error.code) || isUndecided(error)) {
       Object.assign(error, { facts: { ...error.facts, step: name } });
     } else if (error.code === "CANCELLED") {
       this.isCancelRequested = true;
@@ -384,14 +405,14 @@ export class Job {
     return { receipts: [Object.assign(this.receipt, this.resultFields)] };
   }
 
-  /** @internal Unlike `isLost`, this stays true, and does not count as a check by the handler. */
+  /** @internal Unlike `isLost`, this does not count as a check by the handler. */
   get wasLeaseLost(): boolean {
-    return this.#lease.lostReason() !== undefined || this.#lease.signal.aborted;
+    return this.#lease.lostReason() !== undefined || this.cancellation.hasNoticedLoss;
   }
 
-  /** @internal Why `signal` is aborted, if it is. */
+  /** @internal Why the handler is cancelled, if it is. */
   get stopReason(): Error | undefined {
-    return this.#stop.signal.reason;
+    return this.cancellation.reason;
   }
 
   /**
@@ -401,17 +422,12 @@ export class Job {
   get completion(): "done" | "gave-up" | "unconfirmed" {
     const { hasSeenCancellation, isAbandoned, hasLeaseSignal } = this.scope;
     if (hasSeenCancellation) return "gave-up";
-    return (this.#isSignalTaken && this.stopReason) || (hasLeaseSignal && isAbandoned) ? "unconfirmed" : "done";
+    return this.cancellation.mayHaveInterrupted || (hasLeaseSignal && isAbandoned) ? "unconfirmed" : "done";
   }
 
   /** @internal */
   stop(reason: string): void {
-    this.#stop.abort(new LostError(`job ${this.id}`, reason));
-  }
-
-  /** @internal */
-  timeOut(error: Error): void {
-    this.#stop.abort(error);
+    this.cancellation.stop(new LostError(`job ${this.id}`, reason));
   }
 
   /**
@@ -508,7 +524,8 @@ export async function work(calls: Calls, handlers: Map<string, Handler>, options
   const worker = new Worker(calls, handlers, options);
   const unlink = link(worker.stopping, options.signal, calls.closed);
   try {
-    const loops = Array.from({ length: concurrency }, () => WorkScope.outside(() => worker.loop()));
+    const startLoop = () => WorkScope.outside(() => worker.loop());
+    const loops = BegunWork.outside(() => Array.from({ length: concurrency }, startLoop));
     // Let all loops finish their jobs before rethrowing the error of one of them.
     const ended = await Promise.allSettled(loops);
     for (const loop of ended) if (loop.status === "rejected") throw loop.reason;
@@ -670,6 +687,9 @@ class Worker {
       job.resultFields = lateResult;
       return true;
     }
+
+    // The lease counts from the start of the receive, which may have waited for DNS.
+    await job.confirmLease(this.stopping.signal);
     if (this.stopping.signal.aborted) {
       await this.#settle(job, "release", { stopping: true });
       return false;
@@ -774,12 +794,12 @@ class Worker {
       if (this.#timeoutMs > TIMER_MAX_MS) return;
       timer = setTimeout(() => {
         timer = setTimeout(() => abandon("its time limit", timedOut()), STOP_MS);
-        job.timeOut(timedOut());
+        job.cancellation.stop(timedOut());
       }, this.#timeoutMs);
     });
     const running = job.scope.run(async () => {
       const handler = this.#handlers.get(job.queue) as Handler;
-      const result = await job.steps.runHandler(() => handler(job));
+      const result = await job.work.runToEnd(() => job.steps.runHandler(() => handler(job)));
       job.resultFields = this.#encodeResult(job, result);
       return result;
     });
@@ -885,13 +905,14 @@ function lateKey(job: Job): string {
 }
 
 /**
- * The release of a job whose handler cannot continue until a step has ended or can begin, an
- * unknown outcome is decided, or the record store is back.
+ * The release of a job whose handler cannot continue until a step has ended or can begin, or until
+ * its unknown outcome is decided.
  */
 function waitForStep(error: unknown): Body | undefined {
-  const isStep = (kind: typeof RefusedError) => withCauses(error).some((it) => isInstance(it, kind) && it.facts.step);
-  const needsStore = findCause(error, StoreUnavailableError) !== undefined;
-  const mayEndByItself = needsStore || isUndecided(error) || isStep(InFlightError) || isStep(LimitError);
+  const refusals = withCauses(error).filter((it) => isInstance(it, RefusedError) && it.facts.step);
+  const isStep = (kind: typeof RefusedError) => refusals.some((it) => isInstance(it, kind));
+
+  const mayEndByItself = refusals.some(isUndecided) || isStep(InFlightError) || isStep(LimitError);
   if (!mayEndByItself && !isStep(NeedsReconcileError)) return undefined;
   return { reason: reasonOf(error), awaits_decision: !mayEndByItself };
 }

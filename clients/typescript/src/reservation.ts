@@ -3,13 +3,14 @@
 // Only a reservation with a work function is renewed. Without one, the client could not tell that
 // an error has ended the work, and would hold the units for as long as the process lives.
 
+import { BegunWork } from "./begun-work.js";
 import type { Body, CallOptions, Calls } from "./calls.js";
 import { bootTime, notAfterNow } from "./clock.js";
 import { brand } from "./copies.js";
-import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "./duration.js";
+import { type Duration, millis, millisOr, retentionMillis, type Wait, waitMillis } from "./duration.js";
 import { FencedError, InFlightError, InvalidError, isTemporary, RefusedError, UnknownError } from "./errors.js";
 import { HandlerScope, refuseIfAbandoned } from "./handler.js";
-import { Lease } from "./lease.js";
+import { Lease, renewIfLate } from "./lease.js";
 import { type Id, idText } from "./once-keys.js";
 import { alive, isStopping, onAbort, sleep } from "./signals.js";
 import { refuseIfEnded, WorkScope } from "./work-scope.js";
@@ -75,8 +76,8 @@ export class Reservation {
   /** Set from the first call of `confirm` on, because the units may have been paid for. */
   #confirmation: Promise<void> | undefined;
 
-  /** @internal `sent` is when the first try of the reserve call was sent. */
-  constructor(calls: Calls, hold: Hold, key: string | undefined, sent: number, renew: boolean) {
+  /** @internal `granted` is the earliest time from which the hold can count. */
+  constructor(calls: Calls, hold: Hold, key: string | undefined, granted: number, renew: boolean) {
     const { pool, id, token, hold_ms } = hold;
     this.token = Number(token);
     this.quantity = Number(hold.quantity);
@@ -85,7 +86,6 @@ export class Reservation {
     this.#key = key;
     this.#effectKey = hold.effect_key;
     this.#state = hold.confirmed ? "confirmed" : "held";
-    const granted = sent + Number(hold.waited_ms);
     this.#lease = new Lease(`the reservation of \`${pool}\``, Number(hold_ms), granted, this.#scope);
     if (!renew || hold.confirmed) return;
     this.#lease.keepUntilRefused<Extended>(calls, EXTEND, { ...this.#hold, hold_ms }, (it) => it.remaining_ms);
@@ -179,9 +179,16 @@ export class Reservation {
   async extend(ttl: Duration, options?: CallOptions): Promise<void> {
     if (this.confirmed) return;
     refuseIfAbandoned();
-    const [body, sent] = [{ ...this.#hold, hold_ms: millisOr(ttl, "ttl") }, notAfterNow()];
-    const { remaining_ms } = await this.#calls.change<Extended>(EXTEND, body, options);
-    this.#lease.renewed(Number(remaining_ms), sent);
+
+    const hold_ms = millis(ttl, "ttl");
+    const renew = async (sent: number) => {
+      const { remaining_ms } = await this.#calls.change<Extended>(EXTEND, { ...this.#hold, hold_ms }, options);
+      this.#lease.renewed(Number(remaining_ms), sent);
+    };
+
+    const sent = notAfterNow();
+    await renew(sent);
+    await renewIfLate(sent, hold_ms, renew);
   }
 
   /** @internal Runs `work`, and confirms unless it has cancelled. If it throws, this cancels. */
@@ -226,7 +233,8 @@ export async function reserve(calls: Calls, pool: string, options: ReserveOption
     try {
       const sent = notAfterNow();
       const hold = await reserveOnce(calls, { pool, quantity, hold_ms, wait_ms, key, key_retention_ms }, signal);
-      const reservation = new Reservation(calls, hold, key, sent, renew);
+      const granted = await extendIfLate(calls, hold, sent, signal);
+      const reservation = new Reservation(calls, hold, key, granted, renew);
       refuseIfAbandoned(() => reservation.cancel());
       return reservation;
     } catch (error) {
@@ -235,6 +243,15 @@ export async function reserve(calls: Calls, pool: string, options: ReserveOption
       wait_ms = Math.max(Math.floor(waitUntil - bootTime()), 0);
     }
   }
+}
+
+/** Returns the time from which a new hold counts. If this throws, the hold expires. */
+async function extendIfLate(calls: Calls, hold: Hold, sent: number, signal: AbortSignal | undefined): Promise<number> {
+  const { pool, id, token, hold_ms } = hold;
+  const granted = sent + Number(hold.waited_ms);
+  if (hold.confirmed) return granted;
+
+  return renewIfLate(granted, Number(hold_ms), () => calls.repeat(EXTEND, { pool, id, token, hold_ms }, { signal }));
 }
 
 /** Reserves and confirms in one commit. Waits while a call of `reserve` holds the key. */
@@ -263,7 +280,8 @@ async function reserveOnce(calls: Calls, body: Body, signal: AbortSignal | undef
   } catch (error) {
     // After a refusal, there is no wait to cancel.
     if (!(error instanceof RefusedError)) {
-      cancelled = calls.change("/v1/reservations:cancel-wait", { pool: body.pool, reserve: id.meta });
+      const wait = { pool: body.pool, reserve: id.meta };
+      cancelled = BegunWork.outside(() => calls.change("/v1/reservations:cancel-wait", wait));
     }
     throw error;
   } finally {

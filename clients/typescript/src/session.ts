@@ -15,12 +15,13 @@
 import { randomInt } from "node:crypto";
 import { hostname } from "node:os";
 
+import { BegunWork } from "./begun-work.js";
 import type { Body, CallOptions, Calls } from "./calls.js";
 import { notAfterNow } from "./clock.js";
 import { brand } from "./copies.js";
 import { type Duration, millisOr } from "./duration.js";
 import { LostError, RefusedError, SessionExpiredError, UnavailableError, UnknownError } from "./errors.js";
-import { Lease, PendingLease } from "./lease.js";
+import { Lease, PendingLease, renewIfLate } from "./lease.js";
 import { idle } from "./signals.js";
 
 /** The options of `session`, and of the session that a lock creates. */
@@ -90,13 +91,16 @@ export class Session implements AsyncDisposable {
     // Read the clock before the first try: a retry may get the remembered response, whose TTL
     // started then.
     const sent = notAfterNow();
+    let created: { token: string; ttl_ms: string };
     try {
-      const created = await calls.change<{ token: string; ttl_ms: string }>("/v1/sessions:create", body, { signal });
-      return new Session(calls, id, created.token, new Lease(`session ${id}`, Number(created.ttl_ms), sent));
+      created = await calls.change("/v1/sessions:create", body, { signal });
     } catch (error) {
       undo(calls, id, error);
       throw error;
     }
+
+    const lease = await confirmedLease(calls, { id, token: created.token }, Number(created.ttl_ms), sent, signal);
+    return new Session(calls, id, created.token, lease);
   }
 
   /**
@@ -127,20 +131,9 @@ export class Session implements AsyncDisposable {
     } finally {
       pending.end("the acquire has ended");
     }
-    const [token, ttlMs] = [grant.session_token, Number(grant.ttl_ms)];
-    let lease = new Lease(label, ttlMs, pending.sent);
-    if (lease.lostReason() !== undefined) {
-      // After an outage or a pause of this process, only a renewal proves that the session lives.
-      lease = new Lease(label, ttlMs, notAfterNow());
-      try {
-        await calls.read(RENEW, { sessions: [{ id, token }] }, { signal });
-        lease.check();
-      } catch {
-        calls.release("/v1/sessions:end", { id, token }).catch(() => {});
-        signal?.throwIfAborted();
-        throw new LostError(label, "it was not renewed in time");
-      }
-    }
+
+    const token = grant.session_token;
+    const lease = await confirmedLease(calls, { id, token }, Number(grant.ttl_ms), pending.sent, signal);
     return { session: new Session(calls, id, token, lease), grant };
   }
 
@@ -234,6 +227,31 @@ function describe({ ttl, name, metadata }: SessionOptions) {
   return { id, ttl_ms: millisOr(ttl, "ttl", TTL_MS), name, metadata: { ...PROCESS, ...metadata } };
 }
 
+/** After an outage or a pause of this process, only a renewal proves that a new session lives. */
+async function confirmedLease(
+  calls: Calls,
+  session: { id: string; token: string },
+  ttlMs: number,
+  sent: number,
+  signal: AbortSignal | undefined,
+): Promise<Lease> {
+  const label = `session ${session.id}`;
+  const renew = async () => {
+    const { renewals } = await calls.read<Renewed>(RENEW, { sessions: [session] }, { signal });
+    if (renewals[0]?.error) throw new LostError(label, "the server says that it has ended");
+  };
+
+  try {
+    const lease = new Lease(label, ttlMs, await renewIfLate(sent, ttlMs, renew));
+    lease.check();
+    return lease;
+  } catch {
+    BegunWork.outside(() => calls.release("/v1/sessions:end", session)).catch(() => {});
+    signal?.throwIfAborted();
+    throw new LostError(label, "it was not renewed in time");
+  }
+}
+
 /** A refusal proves nothing here, because the session may not exist yet: the acquire decides. */
 function renewPending(calls: Calls, id: string, lease: PendingLease, tryMs: number): Promise<boolean> {
   return calls.renew<Renewed>(RENEW, { sessions: [{ id }] }, tryMs, lease.signal, (response, _, sent) => {
@@ -248,7 +266,7 @@ function renewPending(calls: Calls, id: string, lease: PendingLease, tryMs: numb
 function undo(calls: Calls, id: string, error: unknown, waits = false): void {
   // A call that waits creates the session first, and may be refused later.
   if ((error instanceof RefusedError && !waits) || error instanceof UnavailableError) return;
-  const end = () => calls.release("/v1/sessions:end", { id });
+  const end = () => BegunWork.outside(() => calls.release("/v1/sessions:end", { id }));
   // The call may reach the server after the first end. If it is later still, the TTL applies.
   const endAgain = () => idle(END_AGAIN_MS).then(end);
   void end()

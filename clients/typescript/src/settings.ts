@@ -11,6 +11,7 @@ import { createHash, randomUUID } from "node:crypto";
 import { open, readFile, realpath, rename, stat } from "node:fs/promises";
 import { inspect } from "node:util";
 
+import { BegunWork } from "./begun-work.js";
 import type { Body, Calls } from "./calls.js";
 import { brand } from "./copies.js";
 import { NotFoundError, RefusedError, UnavailableError, warn } from "./errors.js";
@@ -71,8 +72,11 @@ export class Settings<T> implements Disposable {
   /** @internal */
   static async open<T>(calls: Calls, name: string, options: SettingsOptions<T>): Promise<Settings<T>> {
     const settings = new Settings<T>(calls, name, options);
-    await settings.#start();
-    void settings.#follow();
+    const start = () => settings.#start();
+    const hasFallback = "default" in options || options.file !== undefined;
+    await (hasFallback ? BegunWork.outside(start) : start());
+
+    void BegunWork.outside(() => settings.#follow());
     return settings;
   }
 

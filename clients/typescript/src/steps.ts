@@ -6,6 +6,7 @@
 
 import { required, type Rest, split } from "./arguments.js";
 import type { Attempt } from "./attempt.js";
+import { BegunWork } from "./begun-work.js";
 import type { Calls } from "./calls.js";
 import { shared } from "./copies.js";
 import { AttemptEndedError, type FailedError, InvalidError, log, refused, RefusedError } from "./errors.js";
@@ -107,6 +108,10 @@ export class Steps {
       this.#hasHandlerEnded = true;
       if (this.#isReported) this.#handlerScope.close();
       await this.#waitForRunning();
+
+      // The report would abort a `once` that the end of the lease has spared.
+      const { cancellation, work } = this.#job;
+      if (cancellation.hasNoticedLoss) await cancellation.waitForProtectedWork(work);
     }
 
     if (this.#handlerScope.endedBy) throw this.#handlerScope.endedBy;
@@ -145,7 +150,7 @@ export class Steps {
     let outcome: StoredOutcome<T>;
     this.#running.add(call);
     try {
-      outcome = await scope.run(() => this.#runOrReplay(call, rest));
+      outcome = await scope.run(() => this.#currentWork().run(() => this.#runOrReplay(call, rest)));
       if ("failure" in outcome) {
         call.failure = outcome.failure;
         if (scope === this.#handlerScope) await this.#waitForOtherSteps();
@@ -177,9 +182,8 @@ export class Steps {
     }
     this.#begun.set(name, call);
 
-    // After an outage, only the server knows whether the lease is really lost.
     const job = this.#job;
-    if (!job.wasLeaseLost && job.isCancelled) throw job.stopReason;
+    job.refuseIfCancelled();
 
     const key = this.#keyOf(name);
     let hasRun = false;
@@ -260,6 +264,11 @@ export class Steps {
   #currentScope(): WorkScope {
     const scope = WorkScope.current();
     return scope?.root === this.#handlerScope ? scope.active : this.#handlerScope;
+  }
+
+  #currentWork(): BegunWork {
+    const work = BegunWork.current();
+    return work?.job === this.#job ? work : this.#job.work;
   }
 
   /** No result counts if the handler has stopped waiting for a step, as in `Promise.race`. */

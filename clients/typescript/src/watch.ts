@@ -4,6 +4,7 @@
 // returned, at any server. It polls only while its reader waits, so a slow reader uses no memory,
 // but can fall behind the history that servers keep.
 
+import { BegunWork } from "./begun-work.js";
 import type { Body, Calls } from "./calls.js";
 import { InvalidError, isTemporary, warn } from "./errors.js";
 import { type Entry, entry, list, type WireRecord } from "./keys.js";
@@ -61,7 +62,7 @@ export async function watch(calls: Calls, prefix: string, options: WatchOptions)
   async function pollUntilResponse(resume: string): Promise<Poll> {
     for (let tries = 1; ; tries++) {
       try {
-        return await poll({ resume, wait_ms: POLL_WAIT_MS }, signal);
+        return await BegunWork.outside(() => poll({ resume, wait_ms: POLL_WAIT_MS }, signal));
       } catch (error) {
         if (signal.aborted || !isTemporary(error)) throw error;
         if (tries === 1) warn(`the watch of \`${prefix}\` is interrupted, and keeps trying: ${describeError(error)}`);

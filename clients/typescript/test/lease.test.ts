@@ -30,7 +30,7 @@ test("work is warned at its deadline, and may continue after a renewal", async (
   await client.enqueue("outage", "");
   const stats = await worker.worker("outage", { visibility: LONG, grace: LONG, signal: stop.signal }, async () => {
     stop.abort();
-    await worker.once("outage", { ttl: LONG }, (attempt) =>
+    await worker.once("outage", { ttl: LONG, onUnknown: "retry" }, (attempt) =>
       worker.reserve("seats", { ttl: LONG }, async (seat) => {
         const renewed = sentAfter(LONG_MS, proxy, ...RENEWALS);
         for (const held of [attempt, seat]) assert.throws(() => held.check(), LostError);

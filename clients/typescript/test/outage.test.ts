@@ -67,17 +67,23 @@ test("a begin without a response is undone after a long outage", async (t) => {
 });
 
 test("an unavailable store is a refusal, unless an earlier try may have happened", async (t) => {
-  const down = JSON.stringify({ code: "STORE_UNAVAILABLE", outcome: "not_applied", detail: "down", facts: {} });
-  const texts = [down, "a proxy's page", down];
-  const own = new Client({ endpoints: await relay(t, async () => ({ status: 503, text: `${texts.shift()}` })) });
+  const down = () => slowRefusal("STORE_UNAVAILABLE");
+  const responses = [down, () => ({ status: 503, text: "a proxy's page" }), down];
+  const own = new Client({ endpoints: await relay(t, async () => responses.shift()?.() ?? down()) });
   await assert.rejects(own.once("store-down", never), StoreUnavailableError);
   await assert.rejects(own.enqueue("store-down", ""), UnknownError);
-  assert.deepEqual(texts, []);
+  assert.deepEqual(responses, []);
+});
+
+test("a call goes to the next member if one cannot reach the store", async (t) => {
+  const text = JSON.stringify({ code: "STORE_UNAVAILABLE", outcome: "not_applied", detail: "down", facts: {} });
+  const cutOff = await relay(t, async () => ({ status: 503, text }));
+  await new Client({ endpoints: [cutOff, address] }).enqueue("next-member", "", { key: 1 });
 });
 
 test("an unavailable store is a 503 without its address", async (t) => {
   const text = JSON.stringify({ code: "STORE_UNAVAILABLE", outcome: "not_applied", detail: "db.internal", facts: {} });
-  const own = new Client({ endpoints: await relay(t, async () => ({ status: 503, text })) });
+  const own = new Client({ endpoints: await relay(t, async () => ({ ...slowRefusal("STORE_UNAVAILABLE"), text })) });
   const middleware = own.idempotent({ caller: () => "ann" });
   const shop = http.createServer((request, response) => middleware(request, response, never));
   await once(shop.listen(0, "127.0.0.1"), "listening");

@@ -575,7 +575,7 @@ describe("steps and results", () => {
     await assert.rejects(resultOf("hasty"), { lastError: /while the step `charge` was running/ });
   });
 
-  for (const code of ["QUOTA", "RATE_LIMITED", "STORE_UNAVAILABLE", "CANCELLED"]) {
+  for (const code of ["QUOTA", "RATE_LIMITED", "CANCELLED"]) {
     test(`a step whose begin gets ${code} is no failure of the handler`, async (t) => {
       const proxy = http.createServer((request, response) => {
         const { url, method, headers } = request;

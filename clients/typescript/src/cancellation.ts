@@ -1,0 +1,196 @@
+// When a job's handler is cancelled, and which parts of it.
+//
+// A stop cancels everything: the server has refused the lease, an operator has cancelled the job,
+// or a time limit has passed. But a lease may also end only on this worker's clock, as in an
+// outage. Such a local end cancels as little as is safe:
+//
+// - Protected work continues. That is a step or `once` that no other worker can begin, so
+//   interrupting it would only leave its outcome to a person.
+// - The work of any other step is cancelled, unless it encloses protected work or is inside it.
+// - The handler is cancelled once no protected work is running. A step that is only waiting for
+//   Tenure also defers that, unless another step's work needs the cancellation.
+//
+// A handler that has noticed a local end stays cancelled. Otherwise, the next heartbeat revives
+// its lease.
+
+import type { Attempt } from "./attempt.js";
+import { BegunWork } from "./begun-work.js";
+import { LostError } from "./errors.js";
+import type { Lease } from "./lease.js";
+import { link } from "./signals.js";
+
+/** A step or `once` of the handler, from its begin until it returns. */
+export interface Effect {
+  readonly work: BegunWork;
+  readonly isProtected: boolean;
+  /** Set while the work is running. */
+  attempt?: Attempt | undefined;
+  /** Behind `job.signal` inside the work, if the work has taken that. */
+  controller?: AbortController;
+  /** Whether the work has ended with a lost lease. */
+  wasInterrupted?: boolean;
+}
+
+export class Cancellation {
+  readonly #label: string;
+  readonly #lease: Lease;
+  readonly #handler = new AbortController();
+  readonly #effects = new Map<BegunWork, Effect>();
+  /** Wakes the callers of `waitForProtectedWork`. */
+  readonly #waiters: (() => void)[] = [];
+  #noticedLoss: LostError | undefined;
+  #isStopped = false;
+  #isSignalTaken = false;
+
+  constructor(label: string, lease: Lease) {
+    this.#label = label;
+    this.#lease = lease;
+    lease.onLoss = (reason) => {
+      if (lease.hasEnded) this.stop(new LostError(label, reason));
+      else this.#applyLocalEnd();
+    };
+  }
+
+  /** The handler's signal, for the client's own use. */
+  get signal(): AbortSignal {
+    return this.#handler.signal;
+  }
+
+  /** Why the handler is cancelled, if it is. Does not read the clock. */
+  get reason(): Error | undefined {
+    return this.signal.reason ?? this.#noticedLoss;
+  }
+
+  get isStopped(): boolean {
+    return this.#isStopped;
+  }
+
+  get hasNoticedLoss(): boolean {
+    return this.#noticedLoss !== undefined;
+  }
+
+  /** Whether a signal was aborted that the handler may have been using. */
+  get mayHaveInterrupted(): boolean {
+    return this.#isSignalTaken && this.signal.aborted;
+  }
+
+  get effectsInProgress(): number {
+    return this.#effects.size;
+  }
+
+  stop(reason: Error): void {
+    this.#isStopped = true;
+    this.#handler.abort(reason);
+    this.#wakeWaiters();
+  }
+
+  /** The job's signal for the calling code. The work of each effect has its own. */
+  takeSignal(): AbortSignal {
+    const effect = this.#currentEffect();
+    if (!effect) {
+      this.#isSignalTaken = true;
+    } else if (!effect.controller) {
+      effect.controller = new AbortController();
+      link(effect.controller, this.signal);
+    }
+
+    if (this.#lease.wasFoundLost) this.#applyLocalEnd();
+    return effect?.controller?.signal ?? this.signal;
+  }
+
+  /** Checks the lease for the calling code. If it is lost, the handler stays cancelled. */
+  noticeLoss(): LostError | undefined {
+    if (this.#isCallerProtected() && !this.#lease.hasEnded) return undefined;
+
+    const reason = this.#lease.lostReason();
+    if (reason === undefined) return this.#noticedLoss;
+
+    this.#noticedLoss ??= new LostError(this.#label, reason);
+    this.#applyLocalEnd();
+    return this.#noticedLoss;
+  }
+
+  /** Why the calling code must not begin an effect, whatever a heartbeat would show. */
+  get refusal(): Error | undefined {
+    return this.#isCallerProtected() ? this.signal.reason : this.reason;
+  }
+
+  add(effect: Effect): void {
+    this.#effects.set(effect.work, effect);
+  }
+
+  async runWork<T>(effect: Effect, attempt: Attempt, work: () => Promise<T>): Promise<T> {
+    effect.attempt = attempt;
+    attempt.lease.isProtected = () => this.#containsProtectedWork(effect);
+
+    try {
+      return await work();
+    } finally {
+      effect.wasInterrupted = attempt.lease.wasFoundLost || effect.controller?.signal.aborted;
+      effect.attempt = undefined;
+      if (effect.controller?.signal.aborted) this.#isSignalTaken = true;
+
+      this.#applyLocalEnd();
+      this.#wakeWaiters();
+    }
+  }
+
+  remove(effect: Effect): void {
+    this.#effects.delete(effect.work);
+    this.#applyLocalEnd();
+  }
+
+  /** Waits until the job is stopped, or no protected work is running beside `caller`. */
+  async waitForProtectedWork(caller: BegunWork): Promise<void> {
+    const isBeside = ({ isProtected, work }: Effect) => isProtected && !caller.isWithin(work);
+    while (!this.#isStopped && this.#running().some(isBeside)) {
+      await new Promise<void>((wake) => this.#waiters.push(wake));
+    }
+  }
+
+  /** Cancels whatever a local end of the lease must cancel at this moment. */
+  #applyLocalEnd(): void {
+    if (this.#isStopped || !(this.#lease.wasFoundLost || this.#noticedLoss)) return;
+    const loss = this.#noticedLoss ?? new LostError(this.#label, `${this.#lease.lostReason()}`);
+
+    const running = this.#running();
+    for (const effect of running) {
+      if (this.#containsProtectedWork(effect) || this.#isInsideProtectedWork(effect.work)) continue;
+      effect.attempt?.lease.interrupt(loss.message);
+      effect.controller?.abort(loss);
+    }
+
+    const isOnlyCallingTenure = this.#effects.size > 0 && running.length === 0;
+    if (isOnlyCallingTenure || running.some((it) => it.isProtected)) return;
+
+    const isWatching = this.#isSignalTaken || running.some((it) => it.controller);
+    if (isWatching) this.#noticedLoss = loss;
+    if (this.#noticedLoss) this.#handler.abort(loss);
+  }
+
+  #running(): Effect[] {
+    return [...this.#effects.values()].filter((it) => it.attempt);
+  }
+
+  #currentEffect(): Effect | undefined {
+    const work = BegunWork.current();
+    return work && this.#effects.get(work);
+  }
+
+  #isCallerProtected(): boolean {
+    const work = BegunWork.current();
+    return work !== undefined && this.#isInsideProtectedWork(work);
+  }
+
+  #isInsideProtectedWork(work: BegunWork): boolean {
+    return this.#running().some((it) => it.isProtected && work.isWithin(it.work));
+  }
+
+  #containsProtectedWork({ work }: Effect): boolean {
+    return this.#running().some((it) => it.isProtected && it.work.isWithin(work));
+  }
+
+  #wakeWaiters(): void {
+    for (const wake of this.#waiters.splice(0)) wake();
+  }
+}

@@ -1,0 +1,316 @@
+// An outage delays work that has begun, but does not interrupt it. These tests advance the clock.
+
+import assert from "node:assert/strict";
+import { AsyncResource } from "node:async_hooks";
+import { once } from "node:events";
+import http from "node:http";
+import type { AddressInfo } from "node:net";
+import { beforeEach, describe, mock, test } from "node:test";
+
+import { type Attempt, Client, type Handler, type Job, type WorkerOptions } from "tenure-client";
+
+import { logged } from "./logs.js";
+import { internal, LONG, LONG_MS, skip, SOON_MS } from "./patience.js";
+import { serve, soon, until } from "./server.js";
+
+const { client, address } = await serve();
+const { Server, NoResponseError } = internal("transport");
+
+/** Returns a response to a try instead of the server, or nothing. */
+type Fault = (body: any) => unknown;
+const faults = new Map<string, Fault>();
+beforeEach(() => faults.clear());
+
+const { exchange } = Server.prototype;
+Server.prototype.exchange = async function (request: { path: string; body: string }) {
+  const fault = faults.get(request.path.slice("/v1/".length));
+  return (await fault?.(JSON.parse(request.body))) ?? exchange.call(this, request);
+};
+
+const refusal = (code: string) => () => ({
+  status: 503,
+  json: { code, outcome: "not_applied", detail: code, facts: {} },
+});
+const storeDown = refusal("STORE_UNAVAILABLE");
+const noConnection = () => Promise.reject(new NoResponseError("refused", false));
+const noResponse = () => Promise.reject(new NoResponseError("reset", true));
+
+/** Makes the next tries of a call fail, each after `ms`. Returns the bodies of all its tries. */
+function failTries(call: string, ms: number, ...failures: Fault[]): any[] {
+  const bodies: any[] = [];
+  faults.set(call, (body) => {
+    const fail = failures[bodies.length];
+    bodies.push(body);
+    if (fail) skip(ms);
+    return fail?.(body);
+  });
+  return bodies;
+}
+
+let names = 0;
+const put = () => client.put("key", "");
+const codeOf = (call: Promise<unknown>) =>
+  call.then(
+    () => "OK",
+    ({ code }) => code,
+  );
+const inOnce = (work: (attempt: Attempt) => unknown) => client.once(names++, { ttl: LONG }, work);
+
+/** Runs one attempt at a new job, on a worker that is stopping. */
+async function attempt(handler: Handler, options: WorkerOptions = {}, maxAttempts = 20) {
+  const queue = `begun-${names++}`;
+  await client.configureQueue(queue, { backoffFirst: "10m" });
+  const { id } = await client.enqueue(queue, "", { maxAttempts });
+
+  const stop = new AbortController();
+  const errors: any[] = [];
+  const defaults = { signal: stop.signal, visibility: LONG, grace: LONG, onError: (it: unknown) => errors.push(it) };
+  const working = client.worker(queue, { ...defaults, ...options }, (job) => {
+    stop.abort();
+    return handler(job);
+  });
+  const stats = await soon("the attempt", working);
+
+  const { job } = await client.read<any>("jobs:get", { id });
+  return { ...job, stats, errors };
+}
+
+describe("a call inside begun work", () => {
+  test("waits out each kind of outage with one request id, and warns once", async () => {
+    const tries = failTries("kv:put", SOON_MS, storeDown, noConnection, refusal("NO_QUORUM"), noResponse, () => ({
+      status: 502,
+    }));
+    await inOnce(put);
+
+    assert.deepEqual(tries, Array(6).fill(tries[0]));
+    assert.equal(logged.filter((it) => it.includes("kv:put keeps trying")).length, 1);
+  });
+
+  for (const [promise, failures, expected] of [
+    ["waits for 20 minutes if nothing was applied", [storeDown, noConnection], "OK"],
+    ["gives up after 30 minutes outside of jobs", [storeDown, storeDown, storeDown], "STORE_UNAVAILABLE"],
+    ["is not sent again once its id may be forgotten", [noResponse], "UNKNOWN"],
+    ["does not wait for a quota", [refusal("QUOTA")], "QUOTA"],
+  ] as const) {
+    test(promise, async () => {
+      failTries("kv:put", LONG_MS, ...failures);
+      assert.equal(await codeOf(inOnce(put)), expected);
+    });
+  }
+
+  test("does not wait for a proxy that refuses its login", async () => {
+    failTries("kv:get", SOON_MS, () => ({ status: 401 }));
+    assert.equal(await codeOf(inOnce(() => client.get("key"))), "UNAVAILABLE");
+  });
+
+  test("obeys only the explicit timeout of another client", async () => {
+    const explicit = new Client({ endpoints: address, timeout: { ms: SOON_MS } });
+    for (const [owner, caller, expected] of [
+      [client, explicit, "UNAVAILABLE"],
+      [explicit, explicit, "OK"],
+      [explicit, client, "OK"],
+    ] as const) {
+      failTries("kv:put", SOON_MS, noConnection);
+      assert.equal(await codeOf(owner.once(names++, { ttl: LONG }, () => caller.put("key", ""))), expected);
+    }
+  });
+
+  test("does not wait once that work has ended", async () => {
+    let later = put;
+    await inOnce(() => {
+      later = AsyncResource.bind(put);
+    });
+
+    failTries("kv:put", SOON_MS, noConnection);
+    assert.equal(await codeOf(later()), "UNAVAILABLE");
+  });
+
+  test("ends with the job's time limit", async () => {
+    faults.set("kv:put", () => {
+      skip(SOON_MS);
+      return storeDown();
+    });
+    let code: unknown;
+    await attempt(async () => (code = await codeOf(put())), { jobTimeout: "50ms" });
+
+    await until("the call ends", () => code);
+    assert.equal(code, "STORE_UNAVAILABLE");
+  });
+
+  test("shares 20 s with the other calls of its web request", async (t) => {
+    const route = async () => {
+      skip(SOON_MS);
+      failTries("kv:put", 0, noConnection);
+      const afterBlip = await codeOf(put());
+
+      failTries("kv:put", 10_000, noConnection, noConnection);
+      const afterOutage = await codeOf(inOnce(put));
+
+      failTries("kv:put", 0, noConnection);
+      return [afterBlip, afterOutage, await codeOf(put()), await codeOf(put())].join();
+    };
+    const middleware = client.idempotent({ caller: () => "ann", ttl: LONG });
+    const shop = http.createServer((request, response) => {
+      middleware(request, response, () => request.resume().on("end", async () => response.end(await route())));
+    });
+    await once(shop.listen(0, "127.0.0.1"), "listening");
+    t.after(() => shop.close());
+
+    const url = `http://127.0.0.1:${(shop.address() as AddressInfo).port}`;
+    const response = await fetch(url, { method: "POST", headers: { "idempotency-key": "k", connection: "close" } });
+    assert.equal(await response.text(), "OK,UNAVAILABLE,UNAVAILABLE,OK");
+  });
+
+  test("gets a lease that has not expired during the wait", async () => {
+    await client.pool("seats").create(1);
+    const options = { ttl: LONG };
+    const check = (lease: { check(): void }) => lease.check();
+
+    await inOnce(async () => {
+      for (const call of ["sessions:create", "locks:acquire", "reservations:reserve", "idempotency:begin"]) {
+        failTries(call, LONG_MS, noConnection);
+      }
+      await client.session(options).then(check);
+      await client.lock("late", options, check);
+      await client.reserve("seats", options, check);
+      await inOnce(check);
+    });
+  });
+});
+
+describe("a lease that ends on the worker's clock", () => {
+  const ask = { ttl: LONG };
+  const retry = { ttl: LONG, onUnknown: "retry" } as const;
+  const reconnect = () => faults.clear();
+
+  /** Ends all leases on this process's clock, and makes the client find that out. */
+  function cutOff(job: Job): void {
+    faults.set("queues:heartbeat", noConnection);
+    faults.set("idempotency:heartbeat", noConnection);
+    skip(LONG_MS);
+    assert(Reflect.get(job, "wasLeaseLost"));
+  }
+
+  test("does not cancel protected work, or the handler around it", async () => {
+    const { state, errors } = await attempt(async (job) => {
+      const { signal } = job;
+      const work = (step: Attempt) => {
+        cutOff(job);
+        job.check();
+        step.check();
+        for (const each of [signal, job.signal, step.signal]) each.throwIfAborted();
+        reconnect();
+      };
+
+      await job.step("charge", ask, work);
+      job.check();
+      await inOnce(work);
+    });
+    assert.deepEqual([errors, state], [[], "done"]);
+  });
+
+  test("does not cancel the step around protected work", async () => {
+    const { state, errors } = await attempt((job) => {
+      const inner = (outer: Attempt) => {
+        cutOff(job);
+        outer.check();
+        reconnect();
+      };
+      return job.step("outer", retry, (outer) => job.step("inner", ask, () => inner(outer)));
+    });
+    assert.deepEqual([errors, state], [[], "done"]);
+  });
+
+  test("does not cancel work inside protected work", async () => {
+    const { state, errors } = await attempt((job) => {
+      const inner = () => {
+        cutOff(job);
+        job.check();
+        job.signal.throwIfAborted();
+        reconnect();
+      };
+      return job.step("outer", ask, () => job.step("inner", retry, inner));
+    });
+    assert.deepEqual([errors, state], [[], "done"]);
+  });
+
+  test("is revived if the handler has not noticed, or was only waiting for its step", async () => {
+    const { state, errors } = await attempt(async (job) => {
+      const work = () => job.signal.throwIfAborted();
+      await job.step("first", retry, work);
+      cutOff(job);
+      reconnect();
+      await job.step("second", retry, work);
+
+      const { signal } = job;
+      failTries("idempotency:begin", LONG_MS, noConnection);
+      failTries("idempotency:complete", LONG_MS, noConnection);
+      await job.step("third", retry, work);
+      signal.throwIfAborted();
+    });
+    assert.deepEqual([errors, state], [[], "done"]);
+  });
+
+  test("cancels the whole handler during a step that may be retried", async () => {
+    const { stats, errors } = await attempt((job) => {
+      const { signal } = job;
+      return job.step("charge", retry, () => {
+        cutOff(job);
+        signal.throwIfAborted();
+      });
+    });
+    assert.deepEqual([stats.failed, errors[0].code], [1, "LOST"]);
+  });
+
+  test("cancels only that step beside protected work, and delays its error", async () => {
+    const events: unknown[] = [];
+    await attempt(async (job) => {
+      const { signal } = job;
+      const mail = mock.fn(async () => {
+        await once(job.signal, "abort");
+        throw job.signal.reason;
+      });
+      const charge = async () => {
+        await until("the other step runs", () => mail.mock.callCount());
+        cutOff(job);
+        reconnect();
+        await until("the other step is reported", async () => {
+          const { steps } = (await client.read<any>("jobs:get", { id: job.id })).job;
+          return steps.some(({ state }: any) => state === "abandoned");
+        });
+        await put();
+        events.push(signal.aborted);
+      };
+
+      const mailing = codeOf(job.step("mail", retry, mail)).then((code) => events.push(code));
+      await Promise.all([mailing, job.step("charge", ask, charge)]);
+    });
+    assert.deepEqual(events, [false, "ATTEMPT_ENDED"]);
+  });
+
+  test("stays lost once the handler has noticed, even if a step is being granted", async () => {
+    const work = mock.fn();
+    const reports = failTries("idempotency:fail", 0);
+    const { stats } = await attempt(async (job) => {
+      const charging = job.step("charge", ask, work);
+      cutOff(job);
+      assert(job.isLost);
+      faults.delete("queues:heartbeat");
+      faults.delete("idempotency:heartbeat");
+      await charging;
+    });
+    assert.deepEqual([stats.failed, work.mock.callCount(), reports[0].nothing_ran], [1, 0, true]);
+  });
+
+  test("cancels protected work when the server refuses it", async () => {
+    const { errors } = await attempt((job) =>
+      job.step("charge", ask, async () => {
+        cutOff(job);
+        faults.set("queues:heartbeat", refusal("FENCED"));
+        await once(job.signal, "abort");
+        job.check();
+      }),
+    );
+    assert.equal(errors[0].code, "LOST");
+  });
+});
