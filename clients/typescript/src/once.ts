@@ -81,7 +81,7 @@ export interface Once<T> {
 
 /** The record of some work. */
 interface Target extends RecordName {
-  step?: { name: string; receipt: Body; afterWork(): Promise<void> };
+  step?: { name: string; receipt: Body; beforeWork(): void; afterWork(): Promise<void> };
 }
 
 type Work<T> = (attempt: Attempt) => T | Promise<T>;
@@ -172,6 +172,7 @@ async function runOrReplay<T>(
   try {
     await execution.confirmLeases(attempt);
     execution.checkBeforeWork(attempt);
+    step?.beforeWork();
   } catch (error) {
     await attempt.fail({ nothing_ran: true }).catch(() => {});
     throw error;

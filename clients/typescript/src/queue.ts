@@ -59,7 +59,7 @@ import {
 } from "./outcome.js";
 import { isUndecided } from "./settle.js";
 import { alive, idle, link, onAbort, sleep } from "./signals.js";
-import { type Ending, shellWord, type StepOptions, Steps } from "./steps.js";
+import { type Ending, Handover, shellWord, type StepOptions, Steps } from "./steps.js";
 import { clearTimeout, setTimeout, type Timer } from "./timers.js";
 import { messagingSpan, type TraceFields, traceFields } from "./tracing.js";
 import { NoResponseError } from "./transport.js";
@@ -147,6 +147,9 @@ export interface WorkerOptions {
   jobTimeout?: Duration | number | undefined;
   /**
    * How long handlers can continue after `signal`, before `job.signal` is aborted. Default: 30 s.
+   *
+   * In its second half, a job is handed over to another worker between two steps, without using an
+   * attempt. A handler that is interrupted at its end uses one.
    */
   grace?: Duration | undefined;
   /** Gets each error of the handler, for an error tracker. The error is logged in any case. */
@@ -157,7 +160,7 @@ export interface WorkerOptions {
 export interface WorkStats {
   /** Jobs that were completed. */
   done: number;
-  /** Attempts that failed or timed out. */
+  /** Attempts that failed, timed out, or were interrupted at the end of the grace period. */
   failed: number;
   /** Jobs that another worker got before their handler had ended. */
   lost: number;
@@ -199,6 +202,7 @@ const REASON_MAX = 1024;
 /** How many jobs a worker remembers that succeeded after their lease had ended. */
 const LATE_MAX = 1000;
 const UNCONFIRMED = "the handler returned after its signal was aborted, so it may not have finished";
+const INTERRUPTED = "the worker stopped before the handler had finished";
 const ON_DUPLICATE = { return: "RETURN_EXISTING", replace: "REPLACE_PAYLOAD", error: "ERROR" };
 const HEARTBEAT = "/v1/queues:heartbeat";
 /** The codes of permanent refusals, which a retry would get again. */
@@ -355,6 +359,7 @@ export class Job {
    *   job becomes a dead letter.
    * - An `AttemptEndedError` wraps any other error. A `catch` still runs, but the client refuses
    *   its changes and ignores its result. The job is retried, or waits until the step can begin.
+   *   A stopping worker also throws it to hand the job over: see `grace`.
    */
   step<T>(name: string, options: StepOptions<T>, work: (step: Attempt) => T | Promise<T>): Promise<T>;
   step<T>(name: string, work: (step: Attempt) => T | Promise<T>): Promise<T>;
@@ -558,6 +563,7 @@ class Worker {
   readonly #timeoutReason: string;
   #isCheckingConnection = false;
   #hasDroppedResult = false;
+  #isGraceOver = false;
 
   constructor(calls: Calls, handlers: Map<string, Handler>, options: WorkerOptions) {
     this.#calls = calls;
@@ -700,11 +706,10 @@ class Worker {
     if (outcome === "done") return true;
     const abandoned = job.scope.isAbandoned;
     if (job.stopReason && !abandoned) job.abandonLeftovers();
-    const isStopped = this.stopping.signal.aborted && job.stopReason && !job.isCancelRequested;
+
+    const interruption = { delay_ms: 0, reason: INTERRUPTED, abandoned };
     if (outcome === "left") {
-      // The handler is still running, so another worker must not get the job at once.
-      this.count.lost += 1;
-      job.steps.noteReported();
+      await this.#settle(job, "nack", interruption);
     } else if ("release" in outcome) {
       await this.#settle(job, "release", outcome.release);
     } else if (outcome.isUnconfirmed) {
@@ -714,10 +719,9 @@ class Worker {
       // the token, and ignores the report if another worker has the job.
       await this.#settle(job, "nack", failure(job, outcome.error));
     } else if (outcome.isTimeout) {
-      // A timeout uses up an attempt, even if the worker is stopping.
       await this.#settle(job, "nack", { ...failure(job, this.#timeoutReason), abandoned });
-    } else if (isStopped) {
-      await this.#settle(job, "release", { stopping: true });
+    } else if (this.#isGraceOver && !job.isCancelRequested) {
+      await this.#settle(job, "nack", interruption);
     } else {
       await this.#settle(job, "nack", failure(job, outcome.error));
     }
@@ -753,6 +757,8 @@ class Worker {
       // The report of an abandoned handler must say that it is still running.
       const ending = isHandlerRunning ? undefined : decisiveEnding(job, thrown);
       const error = ending ? ending.error : thrown;
+      if (ending && findCause(error, Handover)) return { release: { stopping: true } };
+
       const snooze = findCause(error, Snooze);
       if (snooze) return { release: { delay_ms: snooze.delayMs } };
 
@@ -855,8 +861,14 @@ class Worker {
 
   /** Ends handlers that take too long after the worker was stopped. */
   async #end(graceMs: number): Promise<void> {
-    await idle(graceMs);
+    const graceOver = idle(graceMs);
+    await idle(graceMs / 2);
+    for (const job of this.#running) job.steps.isHandoverDue = true;
+
+    await graceOver;
+    this.#isGraceOver = true;
     for (const job of this.#running) job.stop("its worker stops");
+
     await idle(STOP_MS);
     this.#leaving.abort();
   }
@@ -930,8 +942,8 @@ function unconfirmed(job: Job): Body {
 
 /**
  * The step's error that is reported instead of what the handler has thrown: the first that uses an
- * attempt, or else the first that makes the job wait. A step that the program has aborted comes
- * last, because the usual reason for that is the error of another step.
+ * attempt, or else the first that makes the job wait, or else a handover. A step that the program
+ * has aborted comes last, because the usual reason for that is the error of another step.
  */
 function decisiveEnding(job: Job, thrown: unknown): Ending | undefined {
   const { earlyReturn, endings } = job.steps;
@@ -940,7 +952,8 @@ function decisiveEnding(job: Job, thrown: unknown): Ending | undefined {
   const original = endings.filter(({ error }) => !withCauses(error).some(isAbortError));
   if (original.length === 0) return uncaughtFailure(thrown) ? undefined : endings[0];
 
-  return original.find(({ error }) => !findCause(error, Snooze) && !waitForStep(error)) ?? original[0];
+  const errors = original.filter(({ error }) => !findCause(error, Handover));
+  return errors.find(({ error }) => !findCause(error, Snooze) && !waitForStep(error)) ?? errors[0] ?? original[0];
 }
 
 function isAbortError(error: Error): boolean {

@@ -3,6 +3,8 @@
 // A step returns its stored value, or throws its stored failure. Any other error ends the attempt:
 // it is remembered here, and the worker reports it whatever the handler does next.
 // `work-scope.ts` refuses the handler's further changes.
+//
+// A stopping worker ends the attempt in the same way, to hand the job over between two steps.
 
 import { required, type Rest, split } from "./arguments.js";
 import type { Attempt } from "./attempt.js";
@@ -36,6 +38,13 @@ export interface Ending {
   error: unknown;
   /** Whether every later attempt would end in the same way. */
   isPermanent: boolean;
+}
+
+/** @internal Ends an attempt between two steps, so that another worker continues the job. */
+export class Handover extends Error {
+  constructor() {
+    super("the worker is stopping, and hands the job over");
+  }
 }
 
 /** @internal Lets `tenure-client/testing` crash a step between its work and its report. */
@@ -73,6 +82,8 @@ export class Steps {
   readonly endings: Ending[] = [];
   /** Set if the handler has returned without waiting for a step. It overrides all `endings`. */
   earlyReturn: Ending | undefined;
+  /** Set when half of the worker's grace period has passed. */
+  isHandoverDue = false;
   readonly #calls: Calls;
   readonly #job: Job;
   readonly #recordScope: string;
@@ -84,6 +95,7 @@ export class Steps {
   readonly #thrown = new Set<unknown>();
   /** One function for each stored failure that waits for the other steps. */
   readonly #waitingFailures = new Set<() => void>();
+  #hasStoredOutcome = false;
   #hasThrownFailure = false;
   #hasHandlerEnded = false;
   #isReported = false;
@@ -151,6 +163,7 @@ export class Steps {
     this.#running.add(call);
     try {
       outcome = await scope.run(() => this.#currentWork().run(() => this.#runOrReplay(call, rest)));
+      this.#hasStoredOutcome = true;
       if ("failure" in outcome) {
         call.failure = outcome.failure;
         if (scope === this.#handlerScope) await this.#waitForOtherSteps();
@@ -184,14 +197,16 @@ export class Steps {
 
     const job = this.#job;
     job.refuseIfCancelled();
+    this.#handOverIfDue(job.cancellation.effectsInProgress);
 
     const key = this.#keyOf(name);
     let hasRun = false;
+    const beforeWork = () => this.#handOverIfDue(job.cancellation.effectsInProgress - 1);
     const afterWork = async () => {
       hasRun = true;
       await stepHooks.afterWork?.(name, key);
     };
-    const step = { name, receipt: { job_id: job.id, job_token: job.token }, afterWork };
+    const step = { name, receipt: { job_id: job.id, job_token: job.token }, beforeWork, afterWork };
     const options = { onUnknown, failsWith, settle, ttl } as OnceOptions<T>;
 
     try {
@@ -201,6 +216,12 @@ export class Steps {
       if (!hasRun && isInstance(error, RefusedError)) job.noteRefusedStep(name, error);
       throw error;
     }
+  }
+
+  /** A handover repeats the code outside of steps, which a job with one attempt does not allow. */
+  #handOverIfDue(otherEffects: number): void {
+    const isBetweenSteps = this.#hasStoredOutcome && otherEffects === 0;
+    if (this.isHandoverDue && isBetweenSteps && this.#job.maxAttempts !== 1) throw new Handover();
   }
 
   /** Holds back a failure, so that a handler that reacts to it finds no running step to abort. */

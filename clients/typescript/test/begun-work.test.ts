@@ -314,3 +314,41 @@ describe("a lease that ends on the worker's clock", () => {
     assert.equal(errors[0].code, "LOST");
   });
 });
+
+describe("in the second half of the grace period", () => {
+  const nothing = () => {};
+  const passHalfTime = (job: Job) => {
+    Reflect.get(job, "steps").isHandoverDue = true;
+  };
+
+  test("a job is handed over after a stored step, but never from inside one", async (t) => {
+    const signals = internal("signals");
+    const { idle } = signals;
+    t.mock.method(signals, "idle", (ms: number, signal: AbortSignal) =>
+      ms === LONG_MS / 2 ? undefined : idle(ms, signal),
+    );
+
+    const job = await attempt(async (job) => {
+      await job.step("outer", () => job.step("a", nothing).then(() => job.step("b", nothing)));
+      await Promise.allSettled([job.step("c", nothing), job.step("d", nothing)]);
+    });
+    assert.deepEqual([job.state, job.attempt, job.steps.length, job.errors], ["ready", 0, 3, []]);
+  });
+
+  for (const [promise, maxAttempts, expected] of [
+    ["a grant that arrives is undone", 20, ["ready", 0]],
+    ["a job with one attempt continues", 1, ["done", 1]],
+  ] as const) {
+    test(promise, async () => {
+      const work = mock.fn();
+      const handler = async (job: Job) => {
+        await job.step("first", nothing);
+        faults.set("idempotency:begin", () => passHalfTime(job));
+        await job.step("second", work);
+      };
+
+      const { state } = await attempt(handler, {}, maxAttempts);
+      assert.deepEqual([state, work.mock.callCount()], expected);
+    });
+  }
+});

@@ -153,16 +153,18 @@ describe("workers", { concurrency: true }, () => {
     assert.deepEqual([state, attempt], ["done", 1]);
   });
 
-  test("a handler that exceeds the grace period is stopped, and its job loses no attempt", async () => {
+  test("a handler that exceeds the grace period is stopped, and uses an attempt", async () => {
     const { id } = await client.enqueue("grace", "");
     const stop = new AbortController();
     const working = client.worker("grace", { signal: stop.signal, grace: "100ms" }, async (job) => {
       stop.abort();
       await sleep(LONG_MS, undefined, { signal: job.signal });
     });
-    assert.equal((await working).released, 1);
+    assert.equal((await working).failed, 1);
     assert.deepEqual(logOf("grace"), []);
-    assert.equal((await jobOf(id)).state, "ready");
+
+    const { attempt, attempts } = await jobOf(id);
+    assert.deepEqual([attempt, attempts[0].error], [1, "the worker stopped before the handler had finished"]);
   });
 
   test("a worker continues after an outage, and repeats its last report", async () => {
@@ -331,6 +333,14 @@ describe("the time limit", { concurrency: true }, () => {
       await until(state, async () => (await jobOf(job.id)).state === state);
     });
   }
+
+  test("a handler that ignores the end of the grace period is abandoned too", async () => {
+    const id = await add("left", "");
+    const stop = new AbortController();
+    await client.worker("left", { signal: stop.signal, grace: "10ms" }, () => new Promise(() => stop.abort()));
+
+    assert.equal((await jobOf(id)).attempts[0].how, "abandoned");
+  });
 
   test("an abandoned handler does not keep the process alive", async () => {
     await client.enqueue("hung", "");
