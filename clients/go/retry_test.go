@@ -113,6 +113,22 @@ func TestALeaseCountsFromTheFirstTryThatMayHaveBeenApplied(t *testing.T) {
 	}
 }
 
+func TestASessionThatIsGrantedLateIsRenewedBeforeItsUse(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	var created sessionCreated
+	check(t, client.Change(t.Context(), "sessions:create", Fields{"ttl_ms": 600_000}, &created))
+
+	now := bootTime()
+	if start, err := client.renewIfLate(t.Context(), created, now-time.Hour); err != nil || start < now {
+		t.Fatal(start, err)
+	}
+
+	check(t, client.Change(t.Context(), "sessions:end", Fields{"id": created.ID}, nil))
+	_, err := client.renewIfLate(t.Context(), created, now-time.Hour)
+	wants(t, err, ErrLost)
+}
+
 func TestTheCallsOfARequestShareOneLimit(t *testing.T) {
 	t.Parallel()
 	client := connect(t)

@@ -132,8 +132,7 @@ func (s *supervisor) confirmLease(ctx context.Context) {
 		if ctx.Err() != nil || try > 0 && !sleep(ctx, pauseMax) {
 			return
 		}
-		_, ttl := lease.period()
-		lease.renew(s.job.heartbeat, ttl/6)
+		lease.renew(s.job.heartbeat(ctx), tryMax)
 		s.enforce(false)
 	}
 }

@@ -3,6 +3,7 @@ package tenure
 import (
 	"context"
 	"errors"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -65,13 +66,34 @@ func TestAHandlerThatHasNoticedALocalEndBeginsNoStep(t *testing.T) {
 	} {
 		added := working(t, connect(t), func(ctx context.Context, job *Job) error {
 			notice(ctx, job)
-			job.lease.renew(job.heartbeat, time.Minute)
+			job.lease.renew(job.heartbeat(t.Context()), time.Minute)
 			_, err := Step(context.Background(), job, "charge", returning("paid"))
 			return err
 		})
 		wantsDead(t, added, "the last renewal was")
 		wantsSteps(t, added, "[]")
 	}
+}
+
+func TestALocalEndDoesNotCancelAStepThatOnlyWaitsForTenure(t *testing.T) {
+	t.Parallel()
+	var running atomic.Pointer[Job]
+	var seen sync.Map
+	client := connect(t, intercepting(t, func(call, _ string) Code {
+		_, isRepeat := seen.LoadOrStore(call, true)
+		if isRepeat || call != "idempotency:begin" && call != "idempotency:complete" {
+			return ""
+		}
+		endLocally(running.Load())
+		return ErrNoQuorum
+	}))
+
+	wantsDone(t, working(t, client, func(ctx context.Context, job *Job) error {
+		ctx.Done()
+		running.Store(job)
+		_, err := Step(ctx, job, "charge", returning(""), Retry, TTL(time.Hour))
+		return errors.Join(err, ctx.Err())
+	}))
 }
 
 func TestALocalEndCancelsOnlyTheWorkThatMayRepeat(t *testing.T) {
@@ -112,7 +134,7 @@ func TestARefusedHeartbeatCancelsProtectedWork(t *testing.T) {
 	working(t, client, Returning(func(ctx context.Context, job *Job) (string, error) {
 		return Step(ctx, job, "charge", func(ctx context.Context, _ Attempt) (string, error) {
 			client.Change(ctx, "queues:cancel", Fields{"id": job.ID, "force": true}, nil)
-			job.lease.renew(job.heartbeat, time.Minute)
+			job.lease.renew(job.heartbeat(t.Context()), time.Minute)
 			endLocally(job)
 			causes <- context.Cause(ctx)
 			return "", ctx.Err()

@@ -485,7 +485,7 @@ func (w *Worker) process(ctx, graceCtx context.Context, isHandoverDue *atomic.Bo
 	job.handler = &handlerRun{stop: stop}
 	job.handler.supervisor = newSupervisor(job, isHandoverDue)
 	warn := func(error) { job.handler.supervisor.enforce(false) }
-	job.stopHeartbeat = job.lease.keep(context.Background(), job.heartbeat, warn)
+	job.stopHeartbeat = job.lease.keep(context.Background(), job.heartbeat(context.Background()), warn)
 
 	result, late := w.runHandler(working, job)
 	defer job.steps.isReported.Store(true)
@@ -827,16 +827,19 @@ func (j *Job) Check() error {
 	return err
 }
 
-// heartbeat extends the job's visibility once, and stops the handler if the job was cancelled.
-func (j *Job) heartbeat(timeout time.Duration) (time.Duration, error) {
-	var reply struct {
-		Remaining       int64 `json:"remaining_ms,string"`
-		CancelRequested bool  `json:"cancel_requested"`
+// heartbeat returns a function that extends the job's visibility once, and stops the handler if the
+// job was cancelled.
+func (j *Job) heartbeat(ctx context.Context) func(timeout time.Duration) (time.Duration, error) {
+	return func(timeout time.Duration) (time.Duration, error) {
+		var reply struct {
+			Remaining       int64 `json:"remaining_ms,string"`
+			CancelRequested bool  `json:"cancel_requested"`
+		}
+		c := j.client
+		err := c.once(ctx, timeout, c.renewals, "queues:heartbeat", j.receipt(), &reply)
+		if reply.CancelRequested {
+			j.handler.stop(errJobCancelled)
+		}
+		return millis(reply.Remaining), err
 	}
-	c := j.client
-	err := c.once(context.Background(), timeout, c.renewals, "queues:heartbeat", j.receipt(), &reply)
-	if reply.CancelRequested {
-		j.handler.stop(errJobCancelled)
-	}
-	return millis(reply.Remaining), err
 }
