@@ -11,7 +11,7 @@ import tenure
 from conftest import Server
 from patience import LONG, SOON
 from tenure._lease import WorkLease
-from test_once import leave_unknown, twice
+from test_once import twice
 
 
 @pytest.fixture
@@ -84,22 +84,16 @@ def test_work_does_not_run_if_its_lease_lapsed_during_settle(
     assert_is_asked_again(client, name)
 
 
-@pytest.mark.parametrize("has_record", [False, True])
-def test_an_undecided_job_uses_no_attempt(
-    client: tenure.Client, name: str, has_record: bool, caplog: pytest.LogCaptureFixture
+def test_an_undecided_step_uses_no_attempt(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     decisions: List[tenure.Decision] = [tenure.Undecided(), tenure.NotDone()]
     attempts: List[int] = []
 
     def handle(job: tenure.Job) -> None:
         attempts.append(job.attempt)
-        try:
-            client.once(name, lambda _: worker.stop(), settle=lambda _: decisions.pop(0))
-        except tenure.TenureError as error:
-            raise RuntimeError("the payment has failed") from error
+        job.step("charge", lambda _: worker.stop(), settle=lambda _: decisions.pop(0), ttl=LONG)
 
-    if has_record:
-        leave_unknown(client, name)
     client.enqueue(name, "", max_attempts=1)
     worker = client.worker(name, handle, visibility=LONG)
     worker.run()
