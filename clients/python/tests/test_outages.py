@@ -138,7 +138,7 @@ def test_a_grant_is_given_back_if_the_job_was_cancelled_meanwhile(
         )
         job.step("mail", mail, ttl=LONG)
 
-    mail = Mock()
+    mail: Any = Mock()
     deliver(client, name, handle)
     mail.assert_not_called()
     assert any(b"nothing_ran" in request.body for request in network.requests)

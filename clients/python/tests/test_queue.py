@@ -266,7 +266,7 @@ def test_a_cancelled_job_stops_its_task(server: Server, client: tenure.Client, n
     asyncio.run(asyncio.wait_for(test(), SOON))
 
 
-def test_a_cancelled_worker_gives_its_job_back(
+def test_a_cancelled_worker_fails_the_attempt_of_its_job(
     server: Server, client: tenure.Client, name: str
 ) -> None:
     async def test() -> str:
@@ -287,7 +287,7 @@ def test_a_cancelled_worker_gives_its_job_back(
 
     id = asyncio.run(asyncio.wait_for(test(), SOON))
     until(lambda: read_job(client, id)["state"] == "ready", "the job")
-    assert read_job(client, id)["attempts"][0]["how"] == "released"
+    assert "the worker stopped before" in read_job(client, id)["attempts"][0]["error"]
 
 
 def test_a_handler_decision_applies_even_if_the_worker_stops(

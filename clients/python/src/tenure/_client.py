@@ -232,7 +232,9 @@ class ClientBase(Redirectable, Generic[L, W]):
             without having seen any of these still completes its job. After 5 more seconds,
             the worker abandons the handler, which may then overlap the next attempt. A timeout
             does not prove that nothing was done: use `job.effect_key` or `job.token`.
-        grace: how many seconds running jobs may continue when the worker is interrupted.
+        grace: how many seconds running jobs may continue when the worker is interrupted. After
+            half of that, a job with a stored step is handed over to another worker before its next
+            step. A handler that is still running at the end uses an attempt.
         on_error: called with each exception of the handler and its job, for an error tracker.
         """
         return self._worker(

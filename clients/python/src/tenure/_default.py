@@ -5,9 +5,9 @@ from __future__ import annotations
 import functools
 import inspect
 import signal
-import sys
 from typing import TYPE_CHECKING, Callable, TypeVar
 
+from . import _sigterm
 from ._client import Client
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ def exit_on_sigterm() -> None:
     Call this in the main thread. The library never sets a signal handler by itself. If you write
     your own handler, do not use the client in it: the client may be in the middle of a call.
 
-    With asyncio, this would cancel all tasks, even jobs. Let the signal stop the worker instead:
-    `loop.add_signal_handler(signal.SIGTERM, worker.stop)`.
+    Running asyncio workers get their grace period first, and the program exits when they have
+    stopped. A second SIGTERM ends that wait.
     """
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
+    signal.signal(signal.SIGTERM, _sigterm.handle)

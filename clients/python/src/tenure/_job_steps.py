@@ -75,6 +75,10 @@ HOLD_FAILURE_MAX = 30.0
 after_work: Optional[Callable[[StepWork], None]] = None
 
 
+class Handover(Exception):
+    """A stopping worker leaves the remaining steps to another one. This uses no attempt."""
+
+
 class JobSteps:
     """The steps of one attempt. They may run in several threads or tasks."""
 
@@ -92,6 +96,7 @@ class JobSteps:
         """The failures after which the handler has called another step."""
         self._missing_values: List[Exception] = []
         self._interruptions: List[Exception] = []
+        self._has_stored_outcome = False
         self._is_closed = False
         self._mutex = mutex()
 
@@ -114,6 +119,7 @@ class JobSteps:
             # The caller may be a shared task, with the context of another job.
             with self._calling_scope().current():
                 outcome = yield from run_once(self._job._core, step, until=0)
+            self._has_stored_outcome = True
             if isinstance(outcome, FailedError):
                 yield from self._hold_failure(step)
         except BaseException as error:
@@ -184,12 +190,25 @@ class JobSteps:
                 raise InvalidError(
                     f"the step `{step.name}` is used twice: give each step its own name"
                 )
+            self._hand_over_if_due(step)
+
             self._used.add(step.name)
             self._acted_on.update(self._failures)
             self._running[step] = asyncio.current_task() if job._is_async else None
 
     def check_start(self, step: StepWork) -> None:
         self._job.check()
+        self._hand_over_if_due(step)
+
+    def _hand_over_if_due(self, step: StepWork) -> None:
+        """A handover restarts the handler, which a job with a single attempt does not allow."""
+        job = self._job
+        if not (job._is_handover_due() and self._has_stored_outcome) or job.max_attempts == 1:
+            return
+
+        other_steps = self._running.copy().keys() - {step}
+        if not other_steps and not job._in_progress.has_others(step):
+            raise Handover(f"the worker is stopping, so another one runs the step `{step.name}`")
 
     # Ending the attempt.
 

@@ -2,8 +2,11 @@
 
 A worker receives jobs, extends the visibility of each job while its handler runs, and reports the
 outcome until a server has received it. An ack is sent together with the next receive call, and
-alone if that call fails. A worker that is stopped finishes its jobs, and takes no new ones. Failed
-handlers and outages are logged to the logger `tenure`.
+alone if that call fails. Failed handlers and outages are logged to the logger `tenure`.
+
+A worker that is stopped takes no new jobs. After half its grace period, it hands jobs over between
+two steps, so that the end of that period does not interrupt one. An interrupted handler uses an
+attempt, because it may have done anything.
 
 Each loop numbers its receive calls, and names the last one that had a response. The server takes
 back the jobs that it gave to the calls in between, so a lost response costs no attempt.
@@ -52,7 +55,7 @@ from typing import (
     overload,
 )
 
-from . import _databases, _traces
+from . import _databases, _sigterm, _traces
 from ._causes import readable, with_causes
 from ._core import Core, Json, milliseconds, named, read_payload
 from ._dns import LOOKUP_WAIT_MAX, wait_for_any
@@ -76,7 +79,7 @@ from ._errors import (
 from ._failures import FailsWith
 from ._http import retire_connections
 from ._job_results import encode_result
-from ._job_steps import JobSteps, StepWork, ends_attempt_if_misused
+from ._job_steps import Handover, JobSteps, StepWork, ends_attempt_if_misused
 from ._lease import WorkLease, now
 from ._local_end import POLL_PAUSE, WorkInProgress
 from ._once import Attempt, begin_body
@@ -105,7 +108,8 @@ PAUSE_MAX = 1.0
 RETRY_PAUSE = 0.3
 GRACE = 30.0
 JOB_TIMEOUT = 1800.0
-# How long a handler may take to end after its attempt has timed out.
+# How long a handler may take to end after its attempt has timed out, or its task was cancelled
+# at the end of the grace period.
 ABANDON_AFTER = 5.0
 # With this many abandoned threads, a worker stops, because only a restart frees what they hold.
 ABANDONED_MAX = 100
@@ -124,7 +128,7 @@ _CANCEL_WAIT = "/v1/queues:cancel-wait"
 
 
 # The errors that say how an attempt ends, even after its time limit or the worker's stop.
-_EXPLICIT = (RetryableError, Reject, JobTimeoutError)
+_EXPLICIT = (RetryableError, Reject, JobTimeoutError, Handover)
 # The errors that end the program instead of an attempt.
 _EXITS = (SystemExit, KeyboardInterrupt, GeneratorExit)
 
@@ -165,6 +169,7 @@ class Job:
         self._scope = HandlerScope(self)
         self._scope.work.begun = BegunWork(core, self._is_wanted)
         self._stop: Callable[[], None] = lambda: None
+        self._is_handover_due: Callable[[], bool] = lambda: False
         self._span: _traces.Span
         """The span of the attempt, once the worker has started it."""
         self._exits = False
@@ -428,17 +433,25 @@ class WorkerBase(HasCore):
         self._unreported: Dict[Job, Tuple[str, Json]] = {}
         """The outcomes that no server has received yet."""
         self._stopping = False
+        self._stopped_at = math.inf
         self._quiet_since = 0.0
         """When the worker was stopped, or last had a new outcome to report."""
         self._checking_connection = threading.Lock()
 
     def stop(self) -> None:
-        """Takes no new jobs. `run` returns when the running jobs have ended. Any thread may call
-        this."""
-        if not self._stopping:
-            self._quiet_since, self._stopping = now(), True
+        """Takes no new jobs. `run` returns when the running jobs have ended, or were handed over
+        between two steps after half of `grace`. Any thread may call this."""
+        self._mark_stopping()
         for receiver in list(self._waiting):
             self._core.background.spawn(self._cancel_wait(receiver))
+
+    def _mark_stopping(self) -> None:
+        if not self._stopping:
+            self._stopped_at = self._quiet_since = now()
+            self._stopping = True
+
+    def _is_handover_due(self) -> bool:
+        return now() >= self._stopped_at + self._grace / 2
 
     def _cancel_wait(self, receiver: str) -> Steps[None]:
         """Cancels an open receive call. That call may not have reached the server yet, so the
@@ -596,6 +609,8 @@ class WorkerBase(HasCore):
             yield from self._report(job, *_put_back(job))
             job._lease.end("this worker is done with it")
             return False
+
+        job._is_handover_due = self._is_handover_due
         job._span = _traces.process_span(job.queue, job.id, job.attempt, job._trace_context)
         return (yield from self._attempt(job, self._handle))
 
@@ -612,16 +627,14 @@ class WorkerBase(HasCore):
                 nack = {**_receipt(job), "reason": "the handler has called sys.exit"}
                 self._core.deliver_later(_NACK, nack)
             else:
-                # The handler was stopped from outside, so the attempt does not count.
-                self._core.deliver_later(*_put_back(job))
+                self._core.deliver_later(_NACK, _nack_interrupted(job))
             raise
         else:
             if error is None:
                 self._unreported[job] = _ack(job)
                 is_done = True
             elif job._is_interrupted and not isinstance(error, _EXPLICIT):
-                # The worker has stopped the handler, so the attempt does not count.
-                self._core.deliver_later(*_put_back(job))
+                self._core.deliver_later(_NACK, _nack_interrupted(job))
             elif release := _release(error, job):
                 yield from self._report(job, _RELEASE, release)
             else:
@@ -641,7 +654,7 @@ class WorkerBase(HasCore):
         except BaseException as interruption:
             job._span.end(interruption)
             raise
-        job._span.end(error)
+        job._span.end(None if isinstance(error, Handover) else error)
         return error
 
     def _call(self, job: Job, call: Handler) -> Steps[Optional[Exception]]:
@@ -664,7 +677,7 @@ class WorkerBase(HasCore):
         is_requested = job._is_interrupted or job._cancel_requested
         if is_requested and isinstance(error, LostError) and not isinstance(error, JobTimeoutError):
             return  # The handler stopped on request, which is not a failure.
-        if _snooze(error, job):
+        if isinstance(error, Handover) or _snooze(error, job):
             return
         if _release(error, job):
             message = "job %s of `%s` will run again without using an attempt: %s"
@@ -694,8 +707,11 @@ class WorkerBase(HasCore):
     def _has_time(self, grace: float) -> bool:
         """Whether `run` should keep waiting for its loops. The grace period applies only while
         handlers run. Everything else ends soon after `stop`."""
-        timeout = grace if self._running else max(STOP_TIMEOUT, self._core.timeout / 10)
-        return not self._stopping or now() < self._quiet_since + timeout
+        if not self._stopping:
+            return True
+        if self._running:
+            return now() < self._stopped_at + grace
+        return now() < self._quiet_since + max(STOP_TIMEOUT, self._core.timeout / 10)
 
     def _report_later(self) -> None:
         """Gives up the open receive calls, and passes the outcomes that no server has received to
@@ -727,11 +743,21 @@ def _ack(job: Job) -> Tuple[str, Json]:
 
 
 def _put_back(job: Job) -> Tuple[str, Json]:
-    """The call that returns a job to the queue without counting the attempt. But if the handler
-    may have acted on a guess, not even a worker that stops lets the job run again."""
-    if job._steps.early_return is not None:
-        return _NACK, _nack(job._steps.early_return, job)
+    """The call that returns a job to the queue without counting the attempt."""
     return _RELEASE, {**_receipt(job), "stopping": True}
+
+
+def _nack_interrupted(job: Job) -> Json:
+    # If the handler may have acted on a guess, not even a worker that stops lets it run again.
+    if job._steps.early_return is not None:
+        return _nack(job._steps.early_return, job)
+
+    return {
+        **_receipt(job),
+        "delay_ms": 0,
+        "reason": "the worker stopped before the handler had finished",
+        "abandoned": not job._scope.has_ended,
+    }
 
 
 def _error_of(job: Job, call: Handler) -> Steps[Optional[Exception]]:
@@ -786,6 +812,9 @@ def _release(error: Exception, job: Job) -> Optional[Json]:
     """The request that releases the job, if the error only means that it has to wait."""
     if job._cancel_requested:
         return None
+    if isinstance(error, Handover):
+        _, release = _put_back(job)
+        return release
     if snooze := _snooze(error, job):
         delay = {} if snooze.delay is None else {"delay_ms": milliseconds(snooze.delay, "delay")}
         return {**_receipt(job), **delay}
@@ -877,6 +906,13 @@ class Worker(WorkerBase):
                 claimed.append((job, thread.name))
         return claimed
 
+    def _give_up(self, jobs: List[Job]) -> None:
+        """Ends the attempts of handlers that have ignored the end of the grace period."""
+        for job in jobs:
+            if self._threads.pop(job, None):
+                job._span.end(LostError("the worker has stopped"))
+                self._core.deliver_later(_NACK, _nack_interrupted(job))
+
     def run(self) -> None:
         """Runs jobs until `stop()`. After Ctrl-C, or SIGTERM if the program has called
         `tenure.exit_on_sigterm()`, running jobs may continue for the `grace` of the worker.
@@ -923,7 +959,7 @@ class Worker(WorkerBase):
             while left and self._has_time(self._grace):
                 left -= supervise(0.02)
             # Threads cannot be stopped from outside. But `check` raises in them, and they have a
-            # moment to report. Otherwise the job is delivered again after its visibility.
+            # moment to report.
             running = list(self._running)
             for job in running:
                 job._is_interrupted = True
@@ -931,6 +967,7 @@ class Worker(WorkerBase):
             end = now() + REPORT_TIMEOUT
             while running and left and now() < end:
                 left -= ended.acquire(timeout=0.02)
+            self._give_up(running)
             raise
         finally:
             self._report_later()
@@ -981,6 +1018,7 @@ class _Supervisor:
             if job._exits:
                 raise
             job._is_interrupted = True
+            self._abandon_at = min(self._abandon_at, now() + ABANDON_AFTER)
             self._cancel()
 
     def _check_lease(self) -> None:
@@ -1026,7 +1064,11 @@ class AsyncWorker(WorkerBase):
         await _Supervisor(job, task).wait()
         if not task.done():
             _disown(task)
-            _abandon(job)
+            if job._has_timed_out():
+                _abandon(job)
+            job._abandon("the worker has stopped")
+            raise LostError(f"job {job.id} is lost: the worker has stopped")
+
         if job._scope.saw_cancellation:
             # Cancelling a task does not stop the thread of `asyncio.to_thread`.
             job._scope.is_abandoned = True
@@ -1058,9 +1100,15 @@ class AsyncWorker(WorkerBase):
             raise
 
     async def run(self) -> None:
-        """Runs jobs until `stop()`. If this is cancelled, running jobs may continue for the `grace`
-        of the worker. Then they are cancelled too, and return to the queue."""
+        """Runs jobs until `stop()`. If this is cancelled, or after SIGTERM if the program has
+        called `tenure.exit_on_sigterm()`, running jobs may continue for the `grace` of the worker.
+        Then they are cancelled, which uses an attempt."""
         self._core = self._client_core.active
+        with _sigterm.delaying_exit(self._mark_stopping):
+            await self._run_loops()
+        await _sigterm.wait_for_exit()
+
+    async def _run_loops(self) -> None:
         with outside_of_work():
             loops = [
                 asyncio.ensure_future(self._core.run_async(self._loop()))
@@ -1068,21 +1116,29 @@ class AsyncWorker(WorkerBase):
             ]
         left = set(loops)
         try:
-            while left and self._has_time(math.inf):
+            while left and self._has_time(math.inf) and not _sigterm.is_pending:
                 pause = 0.02 if self._stopping else 0.2
                 ended, left = await asyncio.wait(left, timeout=pause)
                 if any(loop.exception() for loop in ended):
                     break
         finally:
-            self.stop()
+            results = await self._shut_down(loops)
+
+        for result in results:
+            if isinstance(result, Exception):
+                raise result
+
+    async def _shut_down(self, loops: List[asyncio.Task[None]]) -> Sequence[object]:
+        """Waits for the grace period, or for another cancellation. Returns how the loops ended."""
+        self.stop()
+        left = set(loops)
+        try:
             while left and self._has_time(self._grace):
                 _, left = await asyncio.wait(left, timeout=0.02)
+        finally:
             self._report_later()
             for job in self._running:
                 job._is_interrupted = True
             for loop in loops:
                 loop.cancel()
-            results = await asyncio.gather(*loops, return_exceptions=True)
-        for result in results:
-            if isinstance(result, Exception):
-                raise result
+        return await asyncio.gather(*loops, return_exceptions=True)
