@@ -12,6 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 import tenure
+from conftest import Network
 from patience import LONG, SOON, until
 from test_queue import await_state, read_job, working
 
@@ -240,3 +241,24 @@ def test_an_invalid_delay_is_ignored(kind: Any, caplog: pytest.LogCaptureFixture
         assert kind(delay=delay).delay is None
         assert f"`{delay}` is ignored" in caplog.text
     assert kind(delay="1").delay == 1
+
+
+def test_calls_that_need_memory_name_their_job(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    other = name + "-other"
+    transaction = {"then": [{"txn": {"then": [{"job_enqueue": {"queue": other, "jobs": [{}]}}]}}]}
+
+    def handle(job: tenure.Job) -> str:
+        job.step("stock", lambda step: client.pool(name).take("a"), ttl=LONG)
+        client.reserve(name, ttl=LONG).cancel()
+        client.once(name, lambda attempt: client.enqueue(other, "").id, ttl=LONG)
+        client.change("txn:run", transaction)
+        return job.id
+
+    client.pool(name).create(2)
+    field = f'"parent_job": "{outcome(client, name, handle)}"'.encode()
+    client.change("txn:run", transaction)
+
+    calls = [it.url.rpartition(":")[2] for it in network.requests if field in it.body]
+    assert calls == ["reserve", "reserve", "begin", "enqueue", "run"]

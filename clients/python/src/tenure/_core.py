@@ -62,6 +62,7 @@ from ._errors import (
 from ._http import AsyncHttp, Http, host_of
 from ._lease import Lease, PendingLease, monotonic, now
 from ._outages import enclosing_work, outside_of_work, wait_left
+from ._parent_job import with_parent_job
 from ._requests import CHANGES_SPAN, WAITS_SPAN, IdAllocator, Request
 from ._retries import PAUSE_MAX, PAUSE_MIN, RESEND_MAX, THIS_CALL, Retries
 from ._scope import check_call, current_scope
@@ -332,7 +333,7 @@ class Core:
         """Makes a change that happens at most once."""
         request = self.change_ids.request()
         try:
-            body = {**body, "request": request.meta}
+            body = {**with_parent_job(path, body), "request": request.meta}
             tries_max = None if retry else len(self.members)
             retries = Retries(self, timeout, changes=True, tries_max=tries_max)
             return (yield from self._call(path, body, retries))

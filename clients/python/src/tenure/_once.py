@@ -44,6 +44,7 @@ from ._failures import FailsWith, accepts, declaration, decode_failure, encode_f
 from ._keys import Key, key_text
 from ._lease import WorkLease, is_late, now
 from ._outages import ONCE_WAIT_MAX, BegunWork
+from ._parent_job import with_parent_job
 from ._requests import Request
 from ._results import decode, encode, fingerprint_of
 from ._scope import WorkScope, current_scope, current_work
@@ -247,7 +248,7 @@ def begin(core: Core, body: Json) -> Steps[Union[Attempt, Json]]:
     current_work().check()
     scope.check()
     sent, request = now(), core.change_ids.request()
-    body = {**body, "waiter": request.name}
+    body = with_parent_job("/v1/idempotency:begin", {**body, "waiter": request.name})
     try:
         begun = yield from core.wait("/v1/idempotency:begin", body, request, 0)
         scope.check()

@@ -25,6 +25,7 @@ from ._errors import (
 )
 from ._keys import Id, id_text, key_fields
 from ._lease import WorkLease, is_late, now
+from ._parent_job import with_parent_job
 from ._requests import Request
 from ._retries import PAUSE_MAX
 from ._scope import current_scope, current_work
@@ -287,6 +288,8 @@ def _ttl(extension: Json) -> int:
 def _try_reserve(core: Core, kind: Type[H], body: Json, wait: float) -> Steps[H]:
     current_work().check()
     current_scope().check()
+
+    body = with_parent_job("/v1/reservations:reserve", body)
     if wait:
         body = {**body, "wait_ms": milliseconds(wait, "wait")}
     request = (core.wait_ids if wait else core.change_ids).request()
