@@ -16,12 +16,12 @@ from tenure._steps import ApiRequest, Pause
 
 
 @pytest.fixture
-def answers(monkeypatch: pytest.MonkeyPatch) -> Iterator[queue.Queue[List[str]]]:
+def answers(name: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[queue.Queue[List[str]]]:
     """Each lookup waits for the next list in this queue, and fails if that list is empty."""
     answers: queue.Queue[List[str]] = queue.Queue()
 
-    def resolve(name: str) -> List[str]:
-        if found := answers.get():
+    def resolve(host: str) -> List[str]:
+        if host == name and (found := answers.get()):
             return found
         raise OSError("no such name")
 
