@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import sys
 from typing import Any, List, Optional
 from unittest.mock import Mock
 
@@ -176,3 +177,19 @@ def test_only_unprotected_work_is_cancelled(
 
     assert deliver(client, name, handle, is_async=True)["state"] == "dead"
     assert events == (["cancelled", "charged"] if has_protected else ["cancelled"])
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="tasks do not count their cancellations")
+def test_unprotected_work_is_cancelled_in_a_task_that_is_not_awaited_yet(
+    client: tenure.Client, name: str, no_renewals: None
+) -> None:
+    async def mail(step: tenure.Attempt) -> None:
+        skip(LONG)
+        await asyncio.sleep(LONG)
+
+    async def handle(job: tenure.Job) -> None:
+        task = asyncio.ensure_future(job.step("mail", mail, on_unknown="retry", ttl=LONG))
+        await asyncio.sleep(LONG)
+        await task
+
+    assert deliver(client, name, handle, is_async=True)["state"] == "dead"

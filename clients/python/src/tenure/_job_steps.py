@@ -52,7 +52,7 @@ from ._errors import (
 )
 from ._failures import is_catch_all
 from ._lease import now
-from ._once import Once, Work, run_once
+from ._once import Once, Work, count_cancellations, run_once
 from ._results import NO_VALUE, encode_exactly, lacks_value
 from ._scope import WorkScope, current_work
 from ._settle import Done
@@ -384,7 +384,7 @@ def _is_being_cancelled(step: StepWork, task: Optional[asyncio.Task[Any]]) -> bo
     _, *around = step.scope.enclosing()
     if current_work() not in around or task is asyncio.current_task():
         return False
-    return bool(getattr(task, "cancelling", lambda: 0)())  # Since Python 3.11.
+    return count_cancellations(task) > 0
 
 
 def _is_among(error: Exception, errors: List[Exception]) -> bool:

@@ -162,8 +162,7 @@ class Work:
         try:
             return (yield Do(lambda: self.function(attempt)))
         except asyncio.CancelledError as error:
-            # Tasks count their cancellations since Python 3.11.
-            if not self._is_cancelled or getattr(self._task, "cancelling", lambda: 1)() > 1:
+            if not self._is_cancelled or count_cancellations(self._task) > 1:
                 raise
             raise LostError(
                 f"`{self.name or self.key}` is lost: its job was not renewed"
@@ -177,6 +176,8 @@ class Work:
         """Cancels the function once, if it runs on the caller's event loop."""
         task = self._task
         if self._is_cancelled or task is None or task.get_loop() is not asyncio.get_running_loop():
+            return False
+        if count_cancellations(task):
             return False
 
         self._is_cancelled = task.cancel()
@@ -213,6 +214,11 @@ class Work:
 
     def without_stored_value(self, value: object) -> Once:
         return Once(value, ran=True)
+
+
+def count_cancellations(task: Optional[asyncio.Task[Any]]) -> int:
+    """How many cancellations of the task are under way. Always 0 before Python 3.11."""
+    return int(getattr(task, "cancelling", lambda: 0)())
 
 
 def _check_function(function: object) -> None:

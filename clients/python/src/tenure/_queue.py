@@ -32,6 +32,7 @@ import logging
 import math
 import os
 import secrets
+import sys
 import threading
 import traceback
 from typing import (
@@ -1023,10 +1024,15 @@ class _Supervisor:
 
     def _check_lease(self) -> None:
         job = self._job
-        if self._has_cancelled or not job._lease.lost():
+        if not job._lease.lost():
             return
 
-        if job._lease.has_ended() or not job._in_progress.defers_cancellation():
+        if self._has_cancelled:
+            # The cancellation has missed any task that the handler was not awaiting. Older versions
+            # of Python do not show which tasks it has reached.
+            if sys.version_info >= (3, 11):
+                job._in_progress.cancel_unprotected()
+        elif job._lease.has_ended() or not job._in_progress.defers_cancellation():
             self._cancel()
         elif job._in_progress.cancel_unprotected():
             job._scope.saw_cancellation = True
