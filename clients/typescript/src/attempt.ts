@@ -20,6 +20,7 @@ import {
 } from "./errors.js";
 import { HandlerScope, refuseIfAbandoned } from "./handler.js";
 import { Lease, renewIfLate } from "./lease.js";
+import { withParentJob } from "./parent-job.js";
 import { markUndecided, settle, type SettleHook, settleRestored } from "./settle.js";
 import { sleep } from "./signals.js";
 import { clearTimeout, setTimeout } from "./timers.js";
@@ -127,7 +128,10 @@ async function beginOnce(calls: Calls, name: RecordName, settings: Body, signal?
   signal?.throwIfAborted();
   const id = calls.changeId();
   const { series, seq } = id.meta.series;
-  const body = { request: id.meta, waiter: `${series}-${seq}`, ...name, ...settings };
+  const fields = { request: id.meta, waiter: `${series}-${seq}`, ...name, ...settings };
+  // The undo repeats this body, perhaps after the handler has ended.
+  const body = withParentJob("/v1/idempotency:begin", fields);
+
   let undone = Promise.resolve();
   try {
     return await calls.repeat<BeginResponse>("/v1/idempotency:begin", body, { signal });

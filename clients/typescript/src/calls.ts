@@ -16,6 +16,7 @@ import { bootTime, notAfterNow } from "./clock.js";
 import { shared } from "./copies.js";
 import { type Duration, millisOr } from "./duration.js";
 import { InvalidError, isTemporary, type Problem, refused, RefusedError, TenureError } from "./errors.js";
+import { withParentJob } from "./parent-job.js";
 import { IdAllocator, type RequestId } from "./requests.js";
 import { idle, isStopping, link, sleep } from "./signals.js";
 import { clearTimeout, requireRealTicks, setTimeout } from "./timers.js";
@@ -236,7 +237,7 @@ export class Calls {
 
   /** Makes a change that already has an id, or that may happen twice. */
   repeat<T>(path: string, body: Body, options: CallOptions = {}): Promise<T> {
-    return this.#run(path, body, this.#plan(true, body, options));
+    return this.#run(path, withParentJob(path, body), this.#plan(true, body, options));
   }
 
   /**

@@ -352,3 +352,21 @@ describe("in the second half of the grace period", () => {
     });
   }
 });
+
+test("a handler names its job in the calls that need memory", async () => {
+  await client.pool("stock").create(1);
+  const calls = ["queues:enqueue", "idempotency:begin", "reservations:reserve", "txn:run"];
+  const tries = calls.map((call) => failTries(call, 0));
+
+  const { id, errors } = await attempt(async (job) => {
+    await job.step("mail", () => client.enqueue("mails", ""));
+    await inOnce(() => client.pool("stock").take(1));
+
+    const once = { record: { key: "parent" }, ops: [{ enqueue: { queue: "mails", payload: "" } }] };
+    await client.transaction({ then: [{ txn: { then: [{ once }] } }] });
+  });
+
+  const mentions = (body: unknown) => JSON.stringify(body).split(`"parent_job":"${id}"`).length - 1;
+  const counts = tries.map((bodies) => bodies.map(mentions));
+  assert.deepEqual([errors, counts], [[], [[0, 1], [0, 1], [1], [2]]]);
+});
