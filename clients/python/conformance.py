@@ -5,16 +5,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import contextvars
 import functools
 import json
+import os
 import sys
 import threading
 import time
 import urllib.error
 import urllib.request
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict
 from datetime import datetime, timezone
 from queue import Queue
@@ -32,7 +34,7 @@ client = tenure.Client()
 # The objects that calls have created, keyed by the name in each call's `as` field.
 made: Dict[str, Any] = {}
 # Only a worker in the main thread gets SIGTERM. `None` means that the input has ended.
-main_worker: Queue[Optional[tenure.Worker]] = Queue()
+main_worker: Queue[Optional[Callable[[], None]]] = Queue()
 
 
 def session(a: Args) -> Any:
@@ -180,7 +182,8 @@ def enqueue(a: Args) -> Any:
 class Step:
     """One entry in the `steps` of `work`."""
 
-    def __init__(self, job: tenure.Job, a: Args) -> None:
+    def __init__(self, job: tenure.Job, a: Args, client: tenure.Client) -> None:
+        self.client = client
         self.job = job
         self.a = a
         self.begun = threading.Event()
@@ -200,9 +203,7 @@ class Step:
 
     def run_and_report(self) -> Any:
         value = self.run_and_catch()
-        if "seen" in self.a:
-            outcome = "failed" if isinstance(value, dict) else value or ""
-            fetch({"url": self.a["seen"] + outcome}, "")
+        report_seen(self.a, value)
         return value
 
     def run_and_catch(self) -> Any:
@@ -211,22 +212,14 @@ class Step:
         try:
             return self.run()
         except tenure.FailedError as error:
-            return {"type": error.type, "message": error.message, "code": error.code}
+            return failure_fields(error)
         except BaseException:
             with contextlib.suppress(BaseException):
-                client.put("compensated", "yes")
+                self.client.put("compensated", "yes")
             return "caught"
 
     def run(self) -> Any:
-        a = self.a
-        value = self.job.step(
-            a["name"],
-            self.work,
-            on_unknown=a.get("on_unknown", "ask"),
-            fails_with={True: ProviderError, "all": Exception}.get(a.get("declare")),
-            settle=settle_at(a.get("settle")),
-            ttl=a.get("ttl_ms", 600_000) / 1000,
-        )
+        value = self.job.step(self.a["name"], self.work, **step_options(self.a))
         bool(value)  # A placeholder raises here.
         return value
 
@@ -234,58 +227,181 @@ class Step:
         a = self.a
         self.begun.set()
         if "gate" in a:
-            while client.get(a["gate"]) is None:
+            while self.client.get(a["gate"]) is None:
                 time.sleep(0.02)
-            client.put(a["gate"] + "/passed", "yes")
+            self.client.put(a["gate"] + "/passed", "yes")
 
-        self.check(attempt)
-        try:
-            body = self.post(attempt.effect_key)
-        except ProviderError as error:
-            if a.get("declare") == "reject":
-                raise tenure.Reject from error
-            raise
-        self.check(attempt)
-
-        if a.get("odd"):
-            raise OddError
-        return object() if a.get("value") == "unstorable" else body
-
-    def check(self, attempt: tenure.Attempt) -> None:
-        if self.a.get("cancellable"):
-            self.job.check()
-            attempt.check()
+        check(a, self.job, attempt)
+        body = self.post(attempt.effect_key)
+        check(a, self.job, attempt)
+        return step_value(a, body)
 
     def post(self, effect_key: str) -> str:
-        try:
-            body, status = fetch(self.a, effect_key)
-        except WorkError as error:
-            raise ProviderError from error
-
-        if status == 429 and "retry_ms" in self.a:
-            raise tenure.RetryableError("status 429", delay=self.a["retry_ms"] / 1000)
-        if status == 429:
-            raise tenure.Snooze(0.1)
-        if not 200 <= status < 300:
-            raise ProviderError(status)
-
+        body = call_provider(self.a, effect_key)
         if key := self.a.get("enqueue"):
-            client.enqueue("mails", key, key=key)
+            self.client.enqueue("mails", key, key=key)
         return body
 
 
-def run_steps(job: tenure.Job, steps: List[Args]) -> List[Any]:
-    started = [Step(job, step).start() for step in steps]
+class AsyncStep:
+    """A `Step` of a generated handler in an asyncio worker."""
+
+    def __init__(self, job: tenure.Job, a: Args, client: tenure.AsyncClient) -> None:
+        self.client = client
+        self.job = job
+        self.a = a
+        self.begun = asyncio.Event()
+
+    async def start_beside(self) -> asyncio.Task[None]:
+        task = asyncio.ensure_future(self.run_and_report())
+        task.add_done_callback(lambda _: self.begun.set())
+        # If another step raises first, the handler never collects this one's error.
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())
+        await self.begun.wait()
+        return task
+
+    async def run_and_report(self) -> None:
+        value = await (self.run_and_catch() if self.a.get("catch") else self.run())
+        await in_thread(report_seen, self.a, value)
+
+    async def run_and_catch(self) -> Any:
+        try:
+            return await self.run()
+        except tenure.FailedError as error:
+            return failure_fields(error)
+        except BaseException:
+            with contextlib.suppress(BaseException):
+                await self.client.put("compensated", "yes")
+            return "caught"
+
+    async def run(self) -> Any:
+        options = step_options(self.a)
+        if settle := options["settle"]:
+            options["settle"] = functools.partial(in_thread, settle)
+
+        value = await self.job.step(self.a["name"], self.work, **options)
+        bool(value)  # A placeholder raises here.
+        return value
+
+    async def work(self, attempt: tenure.Attempt) -> object:
+        self.begun.set()
+        check(self.a, self.job, attempt)
+        body = await self.post(attempt.effect_key)
+        check(self.a, self.job, attempt)
+        return step_value(self.a, body)
+
+    async def post(self, effect_key: str) -> str:
+        body: str = await in_thread(call_provider, self.a, effect_key)
+        if key := self.a.get("enqueue"):
+            await self.client.enqueue("mails", key, key=key)
+        return body
+
+
+def in_thread(function: Callable[..., Any], *args: object) -> asyncio.Future[Any]:
+    """Unlike `asyncio.to_thread`, this has no limit on threads, and does not delay the exit."""
+    result: Future[Any] = Future()
+    result.set_running_or_notify_cancel()
+
+    def call() -> None:
+        try:
+            result.set_result(function(*args))
+        except Exception as error:
+            result.set_exception(error)
+
+    threading.Thread(target=call, daemon=True).start()
+    return asyncio.wrap_future(result)
+
+
+def step_options(a: Args) -> Args:
+    return {
+        "on_unknown": a.get("on_unknown", "ask"),
+        "fails_with": {True: ProviderError, "all": Exception}.get(a.get("declare")),
+        "settle": settle_at(a.get("settle")),
+        "ttl": a.get("ttl_ms", 600_000) / 1000,
+    }
+
+
+def check(a: Args, job: tenure.Job, attempt: tenure.Attempt) -> None:
+    if a.get("cancellable"):
+        job.check()
+        attempt.check()
+
+
+def call_provider(a: Args, effect_key: str) -> str:
+    try:
+        return post(a, effect_key)
+    except ProviderError as error:
+        if a.get("declare") == "reject":
+            raise tenure.Reject from error
+        raise
+
+
+def post(a: Args, effect_key: str) -> str:
+    try:
+        body, status = fetch(a, effect_key)
+    except WorkError as error:
+        raise ProviderError from error
+
+    if status == 429 and "retry_ms" in a:
+        raise tenure.RetryableError("status 429", delay=a["retry_ms"] / 1000)
+    if status == 429:
+        raise tenure.Snooze(0.1)
+    if not 200 <= status < 300:
+        raise ProviderError(status)
+    return body
+
+
+def step_value(a: Args, body: str) -> object:
+    if a.get("odd"):
+        raise OddError
+    return object() if a.get("value") == "unstorable" else body
+
+
+def failure_fields(error: tenure.FailedError) -> Args:
+    return {"type": error.type, "message": error.message, "code": error.code}
+
+
+def report_seen(a: Args, value: Any) -> None:
+    if "seen" in a:
+        outcome = "failed" if isinstance(value, dict) else value or ""
+        fetch({"url": a["seen"] + outcome}, "")
+
+
+def run_steps(job: tenure.Job, steps: List[Args], client: tenure.Client) -> List[Any]:
+    started = [Step(job, step, client).start() for step in steps]
     return [collect() for collect in started]
 
 
 def work_generated(a: Args) -> None:
-    def handle(job: tenure.Job) -> None:
-        handler = json.loads(job.text.replace("$delivery", f"{a['url']}/{job.token}"))
-        Step(job, handler["effect"]).post(job.effect_key)
-        run_steps(job, handler["steps"])
+    async_client = tenure.AsyncClient()
 
-    main_worker.put(client.worker(a["queue"], handle, **keywords(a, "queue", "url")))
+    def read_handler(job: tenure.Job) -> Any:
+        return json.loads(job.text.replace("$delivery", f"{a['url']}/{job.token}"))
+
+    def handle(job: tenure.Job) -> None:
+        handler = read_handler(job)
+        Step(job, handler["effect"], client).post(job.effect_key)
+        run_steps(job, handler["steps"], client)
+
+    async def handle_async(job: tenure.Job) -> None:
+        handler = read_handler(job)
+        await AsyncStep(job, handler["effect"], async_client).post(job.effect_key)
+
+        tasks = []
+        for entry in handler["steps"]:
+            step = AsyncStep(job, entry, async_client)
+            if entry.get("beside"):
+                tasks.append(await step.start_beside())
+            else:
+                await step.run_and_report()
+        await asyncio.gather(*tasks)
+
+    options = keywords(a, "queue", "url", "async")
+    if a.get("async") or os.environ.get("CONFORMANCE_ASYNC") == "1":
+        worker = async_client.worker(a["queue"], handle_async, **options)
+        main_worker.put(lambda: asyncio.run(worker.run()))
+    else:
+        main_worker.put(client.worker(a["queue"], handle, **options).run)
 
 
 class Work:
@@ -298,8 +414,8 @@ class Work:
         options: Args = {"visibility": a["visibility_ms"] / 1000}
         if "job_timeout_ms" in a:
             options["job_timeout"] = a["job_timeout_ms"] / 1000
-        own = tenure.Client(timeout=a["timeout_ms"] / 1000) if "timeout_ms" in a else client
-        self.worker = own.worker(a.get("queues") or a["queue"], self.handle, **options)
+        self.client = tenure.Client(timeout=a["timeout_ms"] / 1000) if "timeout_ms" in a else client
+        self.worker = self.client.worker(a.get("queues") or a["queue"], self.handle, **options)
         self.thread = threading.Thread(target=self.worker.run, daemon=True)
         self.thread.start()
 
@@ -307,7 +423,7 @@ class Work:
         a = self.a
         self.trace_ids.append(f"{trace.get_current_span().get_span_context().trace_id:032x}")
         with client.lock(a["lock"], ttl=600) if "lock" in a else contextlib.nullcontext():
-            values = run_steps(job, a.get("steps", []))
+            values = run_steps(job, a.get("steps", []), self.client)
         if a.get("gives_up"):
             while not job.cancelled:
                 time.sleep(0.02)
@@ -546,5 +662,5 @@ def read_calls() -> None:
 
 tenure.exit_on_sigterm()
 threading.Thread(target=read_calls, daemon=True).start()
-if worker := main_worker.get():
-    worker.run()
+if run_worker := main_worker.get():
+    run_worker()
