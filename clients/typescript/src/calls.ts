@@ -31,8 +31,8 @@ export interface ClientOptions {
   /**
    * How long a call may take with all its tries, at most 5 minutes; waits are added. Default: 5 s.
    *
-   * In a handler, in the work of `once` and in a protected request, calls wait out an outage. There,
-   * this limit applies only if you have set it, and another client has begun that work.
+   * In a handler, in the work of `once` and in a protected request, calls wait out an outage.
+   * There, this limit applies only if you have set it, and another client has begun that work.
    */
   timeout?: Duration | undefined;
   /** The namespace of all names. Default: `TENURE_NAMESPACE`. */

@@ -291,7 +291,8 @@ export class Job {
     this.cancellation = new Cancellation(`job ${job.id}`, this.#lease);
     this.steps = new Steps(calls, this, job.step_scope, this.cancellation.signal);
 
-    const remainingMs = () => (this.cancellation.isStopped ? 0 : Infinity);
+    // If a call waited on after the abort, its handler would return, and leave a dead letter.
+    const remainingMs = () => (this.cancellation.signal.aborted ? 0 : Infinity);
     this.work = new BegunWork(calls, { remainingMs }, { job: this });
 
     type Beat = { remaining_ms: string; cancel_requested: boolean };

@@ -262,6 +262,19 @@ describe("a lease that ends on the worker's clock", () => {
     assert.deepEqual([stats.failed, errors[0].code], [1, "LOST"]);
   });
 
+  test("ends a waiting call only if it aborts a signal that the handler has taken", async () => {
+    failTries("kv:put", LONG_MS, noConnection);
+    assert.equal((await attempt(put)).state, "done");
+
+    const { state, errors } = await attempt((job) => {
+      job.signal.throwIfAborted();
+      cutOff(job);
+      failTries("kv:put", SOON_MS, noConnection);
+      return put();
+    });
+    assert.deepEqual([state, errors[0].code], ["backoff", "UNAVAILABLE"]);
+  });
+
   test("cancels only that step beside protected work, and delays its error", async () => {
     const events: unknown[] = [];
     await attempt(async (job) => {
