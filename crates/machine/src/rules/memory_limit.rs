@@ -17,6 +17,12 @@
 //! Expiry is never refused either. So an object also reserves what its deadline or the end of its
 //! session will add, such as the lock delay of a Consul key.
 //!
+//! # Backlogs
+//!
+//! Jobs that have filled the memory only free it by finishing. So their steps may use the reserve,
+//! and so may the records, holds and jobs that their handlers add. These have an allowance for each
+//! delivery, or one job that fans out would take the whole reserve.
+//!
 //! # Request ids
 //!
 //! A remembered request takes memory too. If that is not available, a transaction that changed
@@ -33,9 +39,11 @@
 //! What frees memory must work even if the limit was lowered below the usage. So a namespace
 //! can always have one job delivered at a time.
 
+use std::sync::Arc;
+
 use crate::commit::{Commit, Undo};
 use crate::entry::calls::Call;
-use crate::entry::command::{Limit, Op, Put, Txn};
+use crate::entry::command::{JobId, Limit, Op, Put, Txn};
 use crate::entry::reply::{Change, Reply};
 use crate::entry::request_id::RequestId;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
@@ -44,7 +52,7 @@ use crate::state::{Machine, Memory};
 use crate::tables::memory::Tier;
 use crate::tables::objects;
 use crate::tables::requests::{BODY_BYTES_MAX, REMEMBERED_BYTES, SERIES_BYTES, outcome};
-use crate::tables::schema::{INDEXED_BYTES, JobState, Object, ObjectKey, is_step};
+use crate::tables::schema::{INDEXED_BYTES, Job, JobState, Object, ObjectKey, is_step};
 use crate::types::*;
 
 /// The size of a remembered request without the body of its reply.
@@ -63,6 +71,8 @@ const LOCK_OBJECT_BYTES: u64 = 1_280;
 const REFUSAL_BYTES: usize = 1 << 10;
 /// The most bodies of replies that one transaction drops: enough to make up for its own.
 const TRIMMED_MAX: usize = 64;
+/// How much of the reserve one delivery may use, in addition to the size of its job's payload.
+const JOB_ALLOWANCE_BYTES: u64 = 16 << 10;
 
 /// The size of the state, and the usage of a namespace that can have a quota.
 #[derive(Clone, Copy)]
@@ -115,6 +125,24 @@ fn only_finalizes(op: &Op) -> bool {
         Op::Call(logged) => logged.call.only_finalizes() || is_worker_call(op),
         _ => true,
     }
+}
+
+/// The job whose handler has sent this operation, if it names one.
+fn parent_job(op: &Op) -> Option<JobId> {
+    let Op::Call(logged) = op else { return None };
+    let id = match &logged.call {
+        Call::JobEnqueue(request) => &request.parent_job,
+        Call::Reserve(request) => &request.parent_job,
+        Call::IdempotencyBegin(request) => &request.parent_job,
+        Call::IdempotencyOnce(request) => &request.parent_job,
+        _ => return None,
+    };
+    JobId::parse(id)
+}
+
+fn enqueues_to(op: &Op, queue: &ObjectKey) -> bool {
+    let Op::Call(logged) = op else { return false };
+    matches!(&logged.call, Call::JobEnqueue(request) if request.queue.as_bytes() == queue.name())
 }
 
 impl Machine {
@@ -283,7 +311,9 @@ impl Commit<'_> {
             // Without a tier, only indexes or the revision numbers in records have grown.
             let unexplained = (added > SMALL_BYTES as u64).then_some(Tier::Upkeep);
             if let Some(tier) = self.tiers_of_growth().min().or(unexplained) {
-                self.require_capacity(tier, id_bytes)?;
+                if let Err(full) = self.require_capacity(tier, id_bytes) {
+                    return if self.use_job_allowance(ops, added, id_bytes) { Ok(true) } else { Err(full) };
+                }
                 if !matches!(tier, Tier::Growth | Tier::Upkeep) {
                     return Ok(true);
                 }
@@ -305,6 +335,33 @@ impl Commit<'_> {
         } else {
             Err(self.capacity_error(Tier::Release, id_bytes))
         }
+    }
+
+    /// Charges `added` bytes to the running job that has sent `ops`. Returns false if there is no
+    /// such job, or if its allowance or the reserve is used up.
+    fn use_job_allowance(&mut self, ops: &[Op], added: u64, id_bytes: u64) -> bool {
+        let Some(id) = ops.iter().find_map(parent_job) else { return false };
+        let key = id.key(self.txn.namespace);
+        let Some(mut job) = self.object::<Job>(&key).cloned() else { return false };
+
+        // A job that adds to its own queue does not drain it.
+        let own_queue = self.queue_of(&job);
+        if ops.iter().any(|op| enqueues_to(op, &own_queue)) {
+            return false;
+        }
+
+        let allowance = JOB_ALLOWANCE_BYTES + job.payload.len() as u64;
+        let JobState::Leased(lease) = &mut job.state else { return false };
+        // This tier is above that of steps. So a step's begin is refused before the calls in its
+        // work are, and that refusal costs no attempt.
+        let fits = self.m.has_capacity(self.txn.namespace, Tier::Growth, id_bytes);
+        if !fits || lease.reserve_used + added > allowance {
+            return false;
+        }
+
+        Arc::make_mut(lease).reserve_used += added;
+        self.put_object(&key, job);
+        true
     }
 
     /// The tier of each step of the transaction that has added something.

@@ -1357,6 +1357,8 @@ coded_struct! {
         pub(crate) late: Option<LateReport>,
         /// The call that has received the job, if its receiver numbers its calls.
         pub(crate) call: Option<ReceiveCall>,
+        /// The bytes that the handler's calls have taken from the memory reserve.
+        pub(crate) reserve_used: u64,
     }
 }
 

@@ -363,6 +363,114 @@ fn jobs_that_have_filled_the_memory_can_run_their_steps() {
     assert!(matches!(begin(&mut log, &job, "a"), Ok(Begun::Replay(_))));
 }
 
+/// Fills the memory with orders in the queue `q`, and returns their number.
+fn fill_with_orders(log: &mut Log, payload_bytes: usize) -> usize {
+    log.submit(Txn::of_member(Op::SetLimit { limit: Limit::MemoryBytes, value: 1 << 20 })).unwrap();
+    let order = |number| m!(NewJob, key: format!("order-{number}"), payload: "x".repeat(payload_bytes));
+    (0..).take_while(|number| call(log, m!(EnqueueRequest, queue: "q", jobs: [order(*number)])).is_ok()).count()
+}
+
+fn receive_one(log: &mut Log, queue: &str) -> v1::DeliveredJob {
+    match call(log, m!(ReceiveRequest, queues: [queue.to_owned()], max: 1u32)) {
+        Ok(CallReply::JobReceive(mut reply)) => reply.jobs.remove(0),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn ack(log: &mut Log, job: &v1::DeliveredJob) {
+    log.run(m!(AckRequest, receipts: [m!(JobReceipt, id: &job.id, token: job.token)]));
+}
+
+#[test]
+fn a_backlog_of_checkouts_that_has_filled_the_memory_drains() {
+    for payload_bytes in [2_000, 20] {
+        let mut log = Log::default();
+        log.run(m!(PoolCreateRequest, name: "lamps", capacity: 1_000_000u64));
+        let orders = fill_with_orders(&mut log, payload_bytes);
+
+        for done in 0..orders {
+            let job = receive_one(&mut log, "q");
+            let attempt = granted(&mut log, &job, "stock");
+            let take =
+                m!(ReserveRequest, pool: "lamps", quantity: 1u64, key: job.key(), confirm: true, parent_job: &job.id);
+            let receipt = m!(EnqueueRequest, queue: "mails", jobs: [m!(NewJob, key: job.key())], parent_job: &job.id);
+            let outcome = call(&mut log, take).and(call(&mut log, receipt));
+            assert!(outcome.is_ok(), "after {done} of {orders}: {outcome:?}");
+            log.run(of_step!(IdempotencyCompleteRequest, job, "stock", attempt: attempt));
+            ack(&mut log, &job);
+
+            let mail = receive_one(&mut log, "mails");
+            ack(&mut log, &mail);
+        }
+    }
+}
+
+#[test]
+fn only_a_running_job_gets_some_of_the_reserve() {
+    let (mut log, job) = started(3);
+    fill_with_orders(&mut log, 500);
+    let fits = |log: &mut Log, queue: &str, parent: &str| {
+        let jobs = [m!(NewJob, payload: "x".repeat(3_000))];
+        call(log, m!(EnqueueRequest, queue: queue, jobs: jobs, parent_job: parent)).is_ok()
+    };
+
+    assert!(!fits(&mut log, "mails", ""));
+    assert!(!fits(&mut log, "mails", "999999-0"));
+    assert!(!fits(&mut log, "q", &job.id));
+    let fanned_out = (0..100).take_while(|_| fits(&mut log, "mails", &job.id)).count();
+    assert!((2..=5).contains(&fanned_out), "{fanned_out} jobs of 3 KB fit into 16 KiB");
+    assert!(!fits(&mut log.fork(), "mails", &job.id));
+
+    let next = receive_one(&mut log, "q");
+    assert!(fits(&mut log, "mails", &next.id));
+    log.run(m!(JobReleaseRequest, id: &next.id, token: next.token));
+    assert!(!fits(&mut log, "mails", &next.id));
+}
+
+#[test]
+fn snoozed_jobs_let_the_others_run() {
+    let kinds: [fn(&str) -> v1::NewJob; 4] = [
+        |_| m!(NewJob),
+        |_| m!(NewJob, tenant: "limited"),
+        |name| m!(NewJob, tenant: name),
+        |name| m!(NewJob, group: name),
+    ];
+    for (kind, snoozer) in kinds.into_iter().enumerate() {
+        for delay_ms in [0u64, 5] {
+            let mut log = Log::default();
+            log.run(m!(EnqueueRequest, queue: "q", jobs: ["a", "b", "c"].map(snoozer)));
+            log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob, payload: "healthy"); 5]));
+
+            let mut healthy = 0;
+            for _ in 0..30 {
+                let job = receive_one(&mut log, "q");
+                if job.payload == "healthy" {
+                    healthy += 1;
+                    ack(&mut log, &job);
+                } else {
+                    log.run(m!(JobReleaseRequest, id: &job.id, token: job.token, delay_ms: delay_ms));
+                }
+                log.apply(10, Vec::new());
+            }
+            assert_eq!(healthy, 5, "kind {kind}, with a delay of {delay_ms} ms");
+        }
+    }
+}
+
+#[test]
+fn a_snoozed_job_stays_first_in_its_group() {
+    let mut log = Log::default();
+    log.run(
+        m!(EnqueueRequest, queue: "q", jobs: ["first", "second"].map(|name| m!(NewJob, group: "g", payload: name))),
+    );
+    for delay_ms in [0u64, 5, 0] {
+        let job = receive_one(&mut log, "q");
+        assert_eq!(job.payload, "first");
+        log.run(m!(JobReleaseRequest, id: &job.id, token: job.token, delay_ms: delay_ms));
+        log.apply(10, Vec::new());
+    }
+}
+
 #[test]
 fn a_done_job_still_shows_its_payload_and_its_steps() {
     let mut log = Log::default();

@@ -1593,6 +1593,10 @@ pub struct EnqueueRequest {
     /// Required. The jobs to add: 1 to 100.
     #[prost(message, repeated, tag = "2")]
     pub jobs: ::prost::alloc::vec::Vec<NewJob>,
+    /// The id of the job whose handler makes this call. If the memory is full, a running job may use a
+    /// little of the reserve, so that its queue can drain. Any other id is ignored.
+    #[prost(string, tag = "17")]
+    pub parent_job: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -2704,6 +2708,10 @@ pub struct IdempotencyBeginRequest {
     /// CANCELLED if the job is to be cancelled.
     #[prost(uint64, tag = "16")]
     pub job_token: u64,
+    /// The id of the job whose handler makes this call. If the memory is full, a running job may use a
+    /// little of the reserve, so that its queue can drain. Any other id is ignored.
+    #[prost(string, tag = "17")]
+    pub parent_job: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -2843,6 +2851,10 @@ pub struct IdempotencyOnceRequest {
     /// What to store if the key is new. Default: an empty result.
     #[prost(message, optional, tag = "12")]
     pub result: ::core::option::Option<IdempotencyResult>,
+    /// The id of the job whose handler makes this call. If the memory is full, a running job may use a
+    /// little of the reserve, so that its queue can drain. Any other id is ignored.
+    #[prost(string, tag = "17")]
+    pub parent_job: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -5230,6 +5242,10 @@ pub struct ReserveRequest {
     /// session.
     #[prost(bool, tag = "10")]
     pub confirm: bool,
+    /// The id of the job whose handler makes this call. If the memory is full, a running job may use a
+    /// little of the reserve, so that its queue can drain. Any other id is ignored.
+    #[prost(string, tag = "17")]
+    pub parent_job: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     /// Recommended for calls that wait: a retry with the same id finds the same waiter or hold.

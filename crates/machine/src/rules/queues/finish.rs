@@ -58,6 +58,14 @@ struct DeliveryEnd<'a> {
     dead: bool,
     /// Whether the handler is still running.
     abandoned: bool,
+    /// Whether the handler has postponed the job, which then lets the waiting jobs go first.
+    yields: bool,
+}
+
+impl<'a> DeliveryEnd<'a> {
+    fn new(how: DeliveryOutcome, error: &'a str, delay_ms: Option<u64>) -> Self {
+        Self { how, error: truncate(error), delay_ms, dead: false, abandoned: false, yields: false }
+    }
 }
 
 /// How a job is finished.
@@ -166,7 +174,6 @@ impl Rule for v1::NackRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::MoveReply, Rejection> {
         let receipt = Receipt::new("id", &self.id, self.token)?;
-        let (error, delay_ms, dead) = (truncate(&self.reason), self.delay_ms, self.dead);
         if self.unconfirmed
             && let Some(job) = commit.report_late(&receipt, LateReport::Unconfirmed)
         {
@@ -174,7 +181,8 @@ impl Rule for v1::NackRequest {
             return Ok(move_reply(if job.state.index() == LEASED { LEASED } else { DEAD }, 0, job.attempt));
         }
         let how = if self.unconfirmed { DeliveryOutcome::Unconfirmed } else { DeliveryOutcome::Failed };
-        commit.end_delivery(&receipt, DeliveryEnd { how, error, delay_ms, dead, abandoned: self.abandoned })
+        let end = DeliveryEnd::new(how, &self.reason, self.delay_ms);
+        commit.end_delivery(&receipt, DeliveryEnd { dead: self.dead, abandoned: self.abandoned, ..end })
     }
 }
 
@@ -197,11 +205,10 @@ impl Rule for v1::JobReleaseRequest {
         if is_blocked || delay_ms.is_none() {
             commit.await_steps(&job_key);
         }
-        let (delay_ms, error) = (is_blocked.then_some(DECISION_PAUSE_MS).or(delay_ms), truncate(&self.reason));
-        commit.end_delivery(
-            &receipt,
-            DeliveryEnd { how: DeliveryOutcome::Released, error, delay_ms, dead: false, abandoned: self.abandoned },
-        )
+
+        let delay_ms = if is_blocked { Some(DECISION_PAUSE_MS) } else { delay_ms };
+        let end = DeliveryEnd::new(DeliveryOutcome::Released, &self.reason, delay_ms);
+        commit.end_delivery(&receipt, DeliveryEnd { abandoned: self.abandoned, yields: !self.stopping, ..end })
     }
 }
 
@@ -258,7 +265,7 @@ impl Commit<'_> {
         }
     }
 
-    pub(super) fn queue_of(&self, job: &Job) -> ObjectKey {
+    pub(in crate::rules) fn queue_of(&self, job: &Job) -> ObjectKey {
         self.m.objects.indexes.jobs.name(job.queue).cloned().expect("a queue lasts as long as its jobs")
     }
 
@@ -437,8 +444,7 @@ impl Commit<'_> {
     /// Returns a job that has never reached its worker, without using up an attempt.
     pub(super) fn release_unreceived(&mut self, id: JobId) {
         let Some(job) = self.object::<Job>(&id.key(self.txn.namespace)) else { return };
-        let end =
-            DeliveryEnd { how: DeliveryOutcome::Released, error: "", delay_ms: Some(0), dead: false, abandoned: false };
+        let end = DeliveryEnd::new(DeliveryOutcome::Released, "", Some(0));
         // This is only refused if the delivery is just beginning or expiring.
         let _ = self.end_delivery(&Receipt { id, token: job.token }, end);
     }
@@ -504,7 +510,7 @@ impl Commit<'_> {
             self.hold_later_job_in_group(key, job.queue, group, job.position_in_group(id));
         }
         job.state = match (delay_ms, &group) {
-            (0, None) => self.ready_state(key, id, &job, true),
+            (0, None) => self.ready_state(key, id, &job, !end.yields),
             // Hold the job for now, because the group index still counts this delivery as in
             // flight. `advance_group` makes it ready below.
             (0, Some(_)) => JobState::Held,
@@ -513,7 +519,7 @@ impl Commit<'_> {
         let (job_key, mut state) = (id.key(key.namespace()), job.state.index());
         self.put_object(&job_key, job);
         if let Some(group) = &group {
-            self.advance_group(key, group, Some(id));
+            self.advance_group(key, group, (!end.yields).then_some(id));
             state = self.object::<Job>(&job_key).map_or(state, |job| job.state.index());
         }
         move_reply(state, delay_ms, attempt)
@@ -539,22 +545,17 @@ impl Commit<'_> {
                 // One expiry is usually a deployment or a lost machine. After two, a job may be the
                 // cause, and the backoff separates it from the jobs that have run beside it.
                 let delay_ms = job.last_expiry().is_none().then_some(0);
-                self.requeue_or_finish(
-                    &key,
-                    id,
-                    job,
-                    DeliveryEnd { how: DeliveryOutcome::Expired, error, delay_ms, dead: false, abandoned: false },
-                );
+                self.requeue_or_finish(&key, id, job, DeliveryEnd::new(DeliveryOutcome::Expired, error, delay_ms));
             }
             _ if job.expires().is_some_and(|expires| expires <= self.m.age()) => {
                 let reason = texts::JOB_EXPIRED;
                 self.finish_job(&key, id, job, JobOutcome::Dead(reason));
             }
             state => {
-                // A job that failed returns to the head of the queue. A job that was released is
-                // queued behind the other jobs.
-                let back = matches!(state, JobState::Backoff(_)) && job.release_count == 0;
-                job.state = self.open_job_state(&key, id, &job, back);
+                // A job that failed returns to the head of the queue. A job that was released goes to
+                // the back: it uses no attempts, so it could starve the others for ever.
+                let at_head = matches!(state, JobState::Backoff(_)) && job.has_just_failed;
+                job.state = self.open_job_state(&key, id, &job, at_head);
                 self.put_object(job_key, job);
             }
         }

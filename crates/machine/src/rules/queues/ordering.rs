@@ -119,10 +119,17 @@ impl Commit<'_> {
         let Some(queued) = self.jobs_of_queue(queue.number) else { return 0 };
         let tenant = job.tenant();
         let weight = tenant.and_then(|tenant| queue.settings.weights.get(&**tenant)).map_or(1, |weight| *weight);
+        let step = STEP / u64::from(weight.max(1));
+        let current = queued.current_sequence(job.rank);
+        let was_delivered = job.token.0 > 0;
+
         match queued.last_sequence(job.rank, &tenant.cloned()) {
             _ if at_head => queued.first_sequence(job.rank).unwrap_or(0),
-            Some(last) => last.saturating_add(STEP / u64::from(weight.max(1))),
-            None => queued.current_sequence(job.rank).unwrap_or(0),
+            Some(last) => last.saturating_add(step),
+            // Within a round, older jobs come first. So a snoozed job that rejoined the current
+            // round would keep it from ending.
+            None if was_delivered => current.map_or(0, |current| current.saturating_add(step)),
+            None => current.unwrap_or(0),
         }
     }
 

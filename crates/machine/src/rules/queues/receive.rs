@@ -318,6 +318,7 @@ impl Commit<'_> {
             cancel: false,
             progress: "".into(),
             late: None,
+            reserve_used: 0,
             call,
         };
         assert!(
