@@ -6,28 +6,33 @@ import http.server
 import subprocess
 import sys
 import threading
+import time
 
 import pytest
 
 from database import IS_RECORD, Replica, Store
 from launch import TENURE, WAIT, environment, until
-from members import FILE, HOUR, STALLED, TRY_AGAIN, UNAVAILABLE, Cluster, Member, store_flags
+from members import FILE, HOUR, STALLED, TRY_AGAIN, UNAVAILABLE, Cluster, Member, store_flags, tenure
 
 OUTAGES = pytest.mark.parametrize("fail", [Store.disconnect, lambda it: it.proxy.freeze()], ids=["down", "frozen"])
+PYTHON_WORKER = """
+import tenure
+def charge(job):
+    print("started", flush=True)
+    tenure.once("charge", lambda _: 1)
+tenure.worker("charges", charge).run()
+"""
+SCRIPT = 'echo started; TENURE_COMMAND_TIMEOUT=5s "$0" once charge-for-the-job true'
 WORKERS = {
-    "command": [TENURE, "queue", "work", "charges", TENURE, "once", "charge-for-the-job", "true"],
-    "python": [
-        sys.executable,
-        "-c",
-        "import tenure; tenure.worker('charges', lambda _: tenure.once('charge', lambda _: 1).result).run()",
-    ],
+    "command": [TENURE, "queue", "work", "charges", "sh", "-c", SCRIPT, TENURE],
+    "python": [sys.executable, "-c", PYTHON_WORKER],
 }
 
 
 class Gate(Member):
     def __init__(self, application, member):
         super().__init__(name="gate", stable=True)
-        self.flags = [application, "--endpoints", member.endpoint]
+        self.flags = [application, "--endpoints", member.endpoint, "--command-timeout=5s"]
 
     def command(self):
         return [TENURE, "gate", "--listen", self.endpoint, *self.flags]
@@ -136,7 +141,7 @@ def test_locks_begun_attempts_recent_retries_and_jobs_continue(member, store, fa
 
 
 @pytest.mark.parametrize("worker", WORKERS)
-def test_a_job_that_needs_the_store_waits_without_using_attempts(production, store, worker):
+def test_a_job_that_needs_the_store_waits_inside_its_handler(production, store, worker):
     def job():
         found = production.call("jobs:get", id=enqueued["id"])["job"]
         assert found["state"] != "dead", found
@@ -145,11 +150,32 @@ def test_a_job_that_needs_the_store_waits_without_using_attempts(production, sto
     (enqueued,) = production.call("queues:enqueue", queue="charges", jobs=[{"max_attempts": 1}])["jobs"]
     store.disconnect()
     variables = environment(TENURE_ENDPOINTS=production.endpoint)
-    with subprocess.Popen(WORKERS[worker], env=variables) as process, contextlib.ExitStack() as cleanup:
+    process = subprocess.Popen(WORKERS[worker], env=variables, stdout=subprocess.PIPE, text=True)
+    with process, contextlib.ExitStack() as cleanup:
         cleanup.callback(process.kill)
-        until(lambda: job().get("returned", 0) >= 2, "two releases")
+        assert process.stdout.readline() == "started\n"
+        time.sleep(7)  # The outage must outlast the client's timeout.
         store.connect()
         until(lambda: job()["state"] == "done", "the job")
+        assert not job().get("returned")
+
+
+def test_a_command_in_a_job_never_asks_for_a_free_restart(production, store):
+    store.disconnect()
+    done = production.run("once", "--command-timeout=5s", "old", "true", check=False, TENURE_JOB="1-0")
+    assert done.returncode == 69, done.stdout
+
+
+def test_clients_avoid_a_member_that_cannot_reach_the_store(store):
+    with Cluster(3, *store_flags(store.url)) as cluster:
+        old = cluster.leader().evict()[0]
+        cut_off, *others = *cluster.followers(), cluster.leader()
+        cut_off.restart("postgres://nobody@127.0.0.1:1/nothing")
+        others[0].await_problem(UNAVAILABLE)
+
+        endpoints = ",".join(member.endpoint for member in (cut_off, *others))
+        tenure("once", "new", "true", TENURE_ENDPOINTS=endpoints)
+        tenure("once", "get", old, TENURE_ENDPOINTS=endpoints)
 
 
 def test_a_member_restarts_while_the_store_is_down(production, store):

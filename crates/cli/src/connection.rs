@@ -46,6 +46,8 @@ use crate::output::{OutputFormat, output_format, print_table, record_response, s
 const ENDPOINT: &str = "127.0.0.1:2379";
 /// The help heading of the connection flags.
 pub(crate) const HEADING: &str = "Connection";
+/// The default of `--command-timeout`, and of the client.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const PASSWORD: &str = "connection_password";
 
 /// The connection flags shared by all commands. They have the same names as in etcdctl, so that
@@ -186,7 +188,7 @@ pub(crate) fn flags_for_completion(line: &[OsString]) -> Option<Vec<String>> {
 
 /// See [`CommonArgs::scale_timeout`].
 pub(crate) fn scale_timeout(limit: Duration, command_timeout: Duration) -> Duration {
-    limit.mul_f64((command_timeout.as_secs_f64() / 5.0).clamp(1.0, 60.0))
+    limit.mul_f64(command_timeout.div_duration_f64(DEFAULT_TIMEOUT).clamp(1.0, 60.0))
 }
 
 // ---- From flags, variables and a context to a connection ----
@@ -338,10 +340,16 @@ impl CommonArgs {
         Ok(Some(if skip { tls.danger_skip_verify() } else { tls }))
     }
 
+    /// Whether the command line has a timeout. The variable does not count, because a script
+    /// inherits it from its worker.
+    pub(crate) fn has_timeout_flag(&self) -> bool {
+        self.given.get("command-timeout").is_some_and(|timeout| timeout.is_flag)
+    }
+
     fn options(&self) -> Result<ClientOptions, Failure> {
         let Identity { namespace, user, password_file, token, .. } = &self.identity;
         let options = ClientOptions::default()
-            .timeout(self.command_timeout)
+            .set_if(self.command_timeout != DEFAULT_TIMEOUT, |it| it.timeout(self.command_timeout))
             .namespace(namespace.clone().unwrap_or_default())
             .with(self.tls()?, |it, tls| it.tls(tls))
             .with(token, |it, token| it.token(token));

@@ -436,28 +436,28 @@ fn matches(all: &[OsString]) -> clap::ArgMatches {
 
 fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
     match command {
-        CliCommand::Lock(args) => block_on(lock::run(common, args)),
-        CliCommand::Find(args) => block_on(find::run(common, args)),
-        CliCommand::Once(args) => block_on(once::run(common, args)),
-        CliCommand::Elect(args) => block_on(lock::elect(common, args)),
-        CliCommand::Call(args) => block_on(call::run(common, args)),
-        CliCommand::Queue(args) => block_on(queue::run(common, args)),
-        CliCommand::Job(args) => block_on(job::run(common, args)),
-        CliCommand::Schedule(args) => block_on(queue::schedule(common, args)),
-        CliCommand::Reserve(args) => block_on(reserve::run(common, args)),
-        CliCommand::Pool(args) => block_on(pool::run(common, args)),
-        CliCommand::Get(args) => block_on(kv::get(common, args)),
-        CliCommand::Put(args) => block_on(kv::put(common, args)),
-        CliCommand::Del(args) => block_on(kv::delete(common, args)),
-        CliCommand::Kv(args) => block_on(kv::run(common, args)),
+        CliCommand::Lock(args) => block_on_calls(common, lock::run(common, args)),
+        CliCommand::Find(args) => block_on_calls(common, find::run(common, args)),
+        CliCommand::Once(args) => block_on_calls(common, once::run(common, args)),
+        CliCommand::Elect(args) => block_on_calls(common, lock::elect(common, args)),
+        CliCommand::Call(args) => block_on_calls(common, call::run(common, args)),
+        CliCommand::Queue(args) => block_on_calls(common, queue::run(common, args)),
+        CliCommand::Job(args) => block_on_calls(common, job::run(common, args)),
+        CliCommand::Schedule(args) => block_on_calls(common, queue::schedule(common, args)),
+        CliCommand::Reserve(args) => block_on_calls(common, reserve::run(common, args)),
+        CliCommand::Pool(args) => block_on_calls(common, pool::run(common, args)),
+        CliCommand::Get(args) => block_on_calls(common, kv::get(common, args)),
+        CliCommand::Put(args) => block_on_calls(common, kv::put(common, args)),
+        CliCommand::Del(args) => block_on_calls(common, kv::delete(common, args)),
+        CliCommand::Kv(args) => block_on_calls(common, kv::run(common, args)),
         CliCommand::Watch(args) => block_on(watch::run(common, args)),
-        CliCommand::Config(args) => block_on(config::run(common, args)),
-        CliCommand::Counter(args) => block_on(counter::run(common, args)),
-        CliCommand::Sequence(args) => block_on(counter::sequence(common, args)),
-        CliCommand::Service(args) => block_on(service::run(common, args)),
-        CliCommand::Session(args) => block_on(session::run(common, args)),
+        CliCommand::Config(args) => block_on_calls(common, config::run(common, args)),
+        CliCommand::Counter(args) => block_on_calls(common, counter::run(common, args)),
+        CliCommand::Sequence(args) => block_on_calls(common, counter::sequence(common, args)),
+        CliCommand::Service(args) => block_on_calls(common, service::run(common, args)),
+        CliCommand::Session(args) => block_on_calls(common, session::run(common, args)),
         CliCommand::Znode(args) => block_on(znode::run(common, args)),
-        CliCommand::Txn(args) => block_on(call::transact(common, args)),
+        CliCommand::Txn(args) => block_on_calls(common, call::transact(common, args)),
         CliCommand::Gate(args) => gate::run(common, *args),
         CliCommand::Guard(args) => guard::run(args),
         CliCommand::Serve(args) => serve::run(*args),
@@ -494,6 +494,18 @@ fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
             completion::write_man_pages(command_line().after_help(EXAMPLES), &directory)
         }
     }
+}
+
+/// Runs a command that a script may use under `tenure once` or `tenure queue work`. There, its calls
+/// wait out an outage, because an error would repeat the script or become its stored result.
+fn block_on_calls(common: &CommonArgs, command: impl Future<Output = CommandResult>) -> CommandResult {
+    let job_id = std::env::var("TENURE_JOB").ok();
+    let is_in_begun_work = job_id.is_some() || std::env::var_os("TENURE_ONCE_TOKEN").is_some();
+
+    if is_in_begun_work && !common.has_timeout_flag() {
+        return block_on(tenure_client::as_begun_work(job_id.unwrap_or_default(), Box::pin(command)));
+    }
+    block_on(command)
 }
 
 fn block_on(work: impl Future<Output = CommandResult>) -> CommandResult {

@@ -5,8 +5,11 @@
 //! plain failure.
 //!
 //! The server remembers the responses to a series of requests for ten minutes after the last one,
-//! unless the client acknowledges them. So no call is retried for longer than [`RETRY_MAX`], which
-//! is half of that.
+//! unless the client acknowledges them. So a change that may have been applied is not retried for
+//! longer than [`RETRY_MAX`], which is half of that.
+//!
+//! A call usually ends at the client's timeout. Inside begun work (`scope.rs`), each failed try
+//! moves that deadline, so that the call outlasts an outage.
 
 use std::fmt;
 use std::future::Future;
@@ -16,7 +19,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use prost::Name;
 use tenure_wire::tenure::v1;
 use tenure_wire::{Method, Plain, ReplyMessage as _};
@@ -25,14 +30,17 @@ use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::transport::Channel;
 
+use crate::clock::BootTime;
 use crate::credentials::{Credentials, LoginOptions, Password};
 use crate::declare::setters;
+use crate::dns::HostName;
 use crate::error::{Code, Error, Outcome, Problem, read_error};
 use crate::grpc::{self, AuthToken};
 use crate::outage::Outage;
 use crate::pipeline::{Call, CallResponse, InProcess, Pipeline, SendError, wrong_cluster};
 use crate::remote::{Remote, TlsOptions};
 use crate::requests::{OPEN_MAX, RequestId, RequestIds, WAITS_SPAN, jitter};
+use crate::scope::{check_change, outage_wait_left};
 
 /// The longest time for which a request id is used.
 pub const RETRY_MAX: Duration = Duration::from_secs(5 * 60);
@@ -61,6 +69,7 @@ const WATCHED_MAX: usize = 64;
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
     timeout: Duration,
+    has_explicit_timeout: bool,
     connect_timeout: Duration,
     namespace: String,
     fail_fast: bool,
@@ -75,6 +84,7 @@ impl Default for ClientOptions {
     fn default() -> Self {
         Self {
             timeout: Duration::from_secs(5),
+            has_explicit_timeout: false,
             connect_timeout: Duration::from_secs(1),
             namespace: String::new(),
             fail_fast: false,
@@ -90,7 +100,13 @@ impl Default for ClientOptions {
 setters! { impl ClientOptions;
     /// How long a call may take in total, including retries and pauses: 5 s by default, at most
     /// [`RETRY_MAX`]. Any requested wait, for example for a lock, is added.
-    fn timeout(it, timeout: Duration) { it.timeout = timeout.min(RETRY_MAX) }
+    ///
+    /// Inside a job's handler, the work of a `once` or a protected request, a call waits out an
+    /// outage instead. To limit such a call, use a separate client with this option.
+    fn timeout(it, timeout: Duration) {
+        it.timeout = timeout.min(RETRY_MAX);
+        it.has_explicit_timeout = true;
+    }
 
     /// How long one endpoint may take to accept a connection before the next one is tried: 1 s by
     /// default. If all of them take longer, they get more time.
@@ -202,6 +218,7 @@ impl Client {
     /// reached.
     pub async fn connect<E: AsRef<str>>(endpoints: impl IntoIterator<Item = E>) -> Result<Self, Error> {
         let client = Self::with_options(endpoints, ClientOptions::default())?;
+        client.await_dns().await;
         match tokio::time::timeout(client.inner.options.timeout, client.inner.pipeline.probe()).await {
             Ok(Ok(())) => Ok(client),
             Ok(Err(undelivered)) => Err(undelivered.into()),
@@ -225,6 +242,12 @@ impl Client {
         if remotes.is_empty() {
             return Err(Error::Invalid("no endpoint: set at least one, such as 127.0.0.1:2379".to_owned()));
         }
+
+        // Look up all names now, so that a renewal that fails over does not have to wait.
+        for host_name in remotes.iter().filter_map(Remote::host_name) {
+            host_name.refresh();
+        }
+
         let members: Vec<_> = remotes.iter().map(|remote| (remote.clone(), remote.connect_lazy())).collect();
         let credentials = Credentials::new(&options.login, members.clone())?;
         let inner = ClientInner {
@@ -282,6 +305,36 @@ impl Client {
 
     pub(crate) fn timeout(&self) -> Duration {
         self.inner.options.timeout
+    }
+
+    pub(crate) fn has_explicit_timeout(&self) -> bool {
+        self.inner.options.has_explicit_timeout
+    }
+
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.inner, &other.inner)
+    }
+
+    /// Waits until the address of one member is known, or all first lookups have failed. Returns
+    /// the time that this took. One silent name server would otherwise use up the default timeout.
+    pub(crate) async fn await_dns(&self) -> Duration {
+        let names = || self.inner.members.iter().map(|(remote, _)| remote.host_name());
+        let has_address = || names().any(|name| name.is_none_or(HostName::has_address));
+        if self.has_explicit_timeout() || has_address() {
+            return Duration::ZERO;
+        }
+
+        let began = Instant::now();
+        let mut lookups: FuturesUnordered<_> = names().flatten().map(HostName::await_first_lookup).collect();
+        while lookups.next().await.is_some() && !has_address() {}
+        began.elapsed()
+    }
+
+    /// The reason for a try that has timed out without a connection.
+    fn connect_timeout_reason(&self) -> String {
+        let dns_problem = self.inner.members.iter().find_map(|(remote, _)| remote.host_name()?.problem());
+        let detail = dns_problem.map(|problem| format!(" ({problem})")).unwrap_or_default();
+        format!("timed out connecting to a member{detail}")
     }
 
     /// All members with their indexes, starting with the member that responded last.
@@ -435,7 +488,7 @@ impl Client {
 
     /// Logs in if necessary, and returns the login.
     async fn log_in(&self, until: Instant) -> Result<AuthToken, Error> {
-        let log_in = || async {
+        let log_in = |until| async move {
             let late = |_| Err(Error::Unavailable { reason: "no response to a login in time".to_owned() });
             timeout_at(until, self.inner.credentials.ensure_login()).await.unwrap_or_else(late)
         };
@@ -448,76 +501,100 @@ impl Client {
     /// If no member can be reached, or none accepts the login.
     #[doc(hidden)]
     pub async fn auth_token(&self) -> Result<AuthToken, Error> {
+        self.await_dns().await;
         self.log_in(Instant::now() + self.timeout()).await
     }
 
-    /// Retries `attempt` while no member can be reached or none has a majority.
-    async fn while_unavailable<T, Fut>(&self, until: Instant, attempt: impl Fn() -> Fut) -> Result<T, Error>
+    /// Retries `attempt` while no member can serve it. It gets the time by which it must end.
+    async fn while_unavailable<T, Fut>(&self, mut until: Instant, attempt: impl Fn(Instant) -> Fut) -> Result<T, Error>
     where
         Fut: Future<Output = Result<T, Error>>,
     {
-        let (began, mut pause) = (Instant::now(), BACKOFF_MIN);
+        let began = Instant::now();
+        let mut pause = BACKOFF_MIN;
         loop {
             let asked_at = Instant::now();
-            let error = match attempt().await {
+            let error = match attempt(until).await {
                 Err(error) if is_unavailable(&error) => error,
                 done => return done,
             };
-            self.record_outage(&error.reason());
-            let leaderless = error.code() == Some(Code::NoQuorum);
-            let is_slow = !leaderless && self.is_slow(asked_at);
-            if Instant::now() + pause >= if is_slow { until } else { self.give_up_at(began, until, leaderless) } {
+            if error.code() != Some(Code::StoreUnavailable) {
+                self.record_outage(&error.reason());
+            }
+
+            let was_refused = error.code().is_some();
+            let give_up_at = if let Some(left) = outage_wait_left(self, began) {
+                until = Instant::now() + left.min(pause + self.timeout());
+                until
+            } else if !was_refused && self.is_slow(asked_at) {
+                until
+            } else {
+                self.give_up_at(began, until, was_refused)
+            };
+            if Instant::now() + pause >= give_up_at {
                 return Err(error);
             }
+
             sleep(pause).await;
             pause = (pause * 2).min(BACKOFF_MAX);
         }
     }
 
-    /// Makes a call over the pipeline. Retries under the same request id until `plan.until`.
+    /// Makes a call over the pipeline, and retries it under the same request id.
     async fn call(&self, plan: CallPlan, path: &'static str, body: Bytes) -> Result<Bytes, Error> {
         if plan.changes {
-            crate::scope::check_change(path)?;
+            check_change(path)?;
         }
 
         let call = Call { path, body, waits: plan.try_timeout.is_none() };
-        let mut tries =
-            RetryState { plan, sent: false, reason: String::new(), refusals: 0, timeouts: 0, pause: BACKOFF_MIN };
-        let began = Instant::now();
-        self.log_in(plan.until).await?;
+        let mut tries = RetryState::new(plan);
+        tries.until += self.await_dns().await;
+        self.log_in(tries.until).await?;
+        if Instant::now() >= tries.until {
+            // The login has waited out an outage.
+            tries = RetryState::new(CallPlan { until: Instant::now() + tries.time_allowed(), ..plan });
+        }
+
         loop {
-            let (sent_at, epoch) = (Instant::now(), self.inner.pipeline.epoch());
-            let until = plan.try_timeout.map_or(plan.until, |time| plan.until.min(sent_at + time));
-            let outcome = timeout_at(until, self.send(call.clone())).await;
+            let sent_at = Instant::now();
+            let epoch = self.inner.pipeline.epoch();
+            let outcome = timeout_at(tries.begin_try(), self.send(call.clone())).await;
             let is_slow = !matches!(outcome, Ok(Ok(_))) && self.is_slow(sent_at);
+
             match outcome {
+                Ok(Ok(CallResponse { result: Ok(message), .. })) => {
+                    self.record_response();
+                    return Ok(message);
+                }
                 Ok(Ok(CallResponse { result: Err(error), link })) => {
                     let problem = Problem::from(error);
-                    if problem.code == Code::NoQuorum {
-                        self.inner.pipeline.disconnect(link);
-                    }
                     if !tries.should_retry_refusal(&problem) {
                         self.record_response();
                         return Err(tries.refused(problem));
                     }
-                    // Another member may know the leader, so try all of them before pausing.
-                    if tries.may_try_another(self.inner.members.len()) {
-                        continue;
+
+                    // Another member may reach the store or the leader, so try all before pausing.
+                    if problem.code == Code::StoreUnavailable {
+                        if let Some(response) = Box::pin(self.try_beside_pipeline(&call, &mut tries)).await {
+                            self.record_response();
+                            return response;
+                        }
+                    } else {
+                        self.inner.pipeline.disconnect(link);
+                        if tries.may_try_another(self.inner.members.len()) {
+                            continue;
+                        }
                     }
                     if !self.should_fail_fast() {
                         tries.pause = tries.pause.max(problem.retry_after.unwrap_or_default());
                     }
-                }
-                Ok(Ok(CallResponse { result: Ok(message), .. })) => {
-                    self.record_response();
-                    return Ok(message);
                 }
                 Ok(Err(SendError::NotSent(reason))) => tries.reason = reason,
                 Ok(Err(SendError::Refused(problem))) => return Err(tries.refused(*problem)),
                 Ok(Err(SendError::Broken(reason))) => tries.lost(reason),
                 Err(_) => {
                     if self.inner.pipeline.was_disconnected_since(epoch) {
-                        tries.not_sent("timed out connecting to a member");
+                        tries.not_sent(&self.connect_timeout_reason());
                     } else {
                         self.inner.pipeline.suspect(sent_at);
                         tries.lost("no response in time".to_owned());
@@ -528,21 +605,80 @@ impl Client {
                     }
                 }
             }
-            self.record_outage(&tries.reason);
-            // If the change may have been applied, retry until the deadline, because only a
-            // response reveals the outcome.
-            let unclear = tries.sent && plan.changes;
-            let until =
-                if unclear || is_slow { plan.until } else { self.give_up_at(began, plan.until, tries.refusals > 0) };
-            // Do not start an attempt with too little time left: if it timed out, a known outcome
-            // would become unknown.
-            let least = if unclear { Duration::ZERO } else { self.timeout() / 10 };
-            let next = Instant::now() + tries.pause;
-            if next >= until || next + least >= plan.until || (plan.sent_once && tries.sent) {
+
+            if tries.store_refusal.is_none() {
+                self.record_outage(&tries.reason);
+            }
+            if !self.has_time_to_retry(&mut tries, is_slow) {
                 return Err(tries.failed());
             }
             sleep(tries.next_pause()).await;
+            // The process may have been frozen during the pause.
+            if !tries.may_resend(BootTime::now()) {
+                return Err(tries.failed());
+            }
         }
+    }
+
+    /// Whether another try fits after the next pause. Inside begun work, this moves the deadline.
+    fn has_time_to_retry(&self, tries: &mut RetryState, is_slow: bool) -> bool {
+        let failing_since = *tries.failing_since.get_or_insert_with(Instant::now);
+        let outage_wait = outage_wait_left(self, failing_since);
+        if let Some(left) = outage_wait {
+            tries.extend(left);
+        }
+
+        // If the change may have been applied, retry until the deadline, because only a response
+        // reveals the outcome.
+        let may_fail_fast = !tries.is_unclear() && !is_slow && outage_wait.is_none();
+        let give_up_at =
+            if may_fail_fast { self.give_up_at(tries.began, tries.until, tries.refusals > 0) } else { tries.until };
+
+        // Do not start a try with too little time left: if it timed out, a known outcome would
+        // become unknown.
+        let least = if tries.is_unclear() { Duration::ZERO } else { self.timeout() / 10 };
+        let next = Instant::now() + tries.pause;
+        next < give_up_at && next + least < tries.until && tries.may_resend(BootTime::now())
+    }
+
+    /// Sends a call that needs the record store to each member, until one can serve it. Moving the
+    /// pipeline instead would break all other calls again and again while the store is down.
+    async fn try_beside_pipeline(&self, call: &Call, tries: &mut RetryState) -> Option<Result<Bytes, Error>> {
+        if self.inner.members.len() == 1 {
+            return None;
+        }
+
+        for (number, (_, channel)) in self.members_in_order() {
+            // A failed call does not show whether it was sent, so skip members that are down.
+            if !self.is_live_member(channel.clone()).await {
+                continue;
+            }
+            if !tries.may_resend(BootTime::now()) || Instant::now() + self.member_timeout() > tries.until {
+                break;
+            }
+
+            let calling = self.call_member(channel.clone(), call.path, call.body.clone());
+            match timeout_at(tries.begin_try(), calling).await {
+                Ok(Ok(response)) => {
+                    self.set_last_member(number);
+                    return Some(Ok(response));
+                }
+                Ok(Err(Error::Refused(problem))) if tries.should_retry_refusal(&problem) => {}
+                Ok(Err(Error::Refused(problem))) => return Some(Err(tries.refused(*problem))),
+                Ok(Err(error)) => tries.lost(error.reason()),
+                Err(_) => tries.lost("no response in time".to_owned()),
+            }
+            self.set_last_member(number + 1);
+        }
+        None
+    }
+
+    /// Whether a member responds, and belongs to this client's cluster.
+    async fn is_live_member(&self, channel: Channel) -> bool {
+        let auth_token = self.inner.credentials.current().auth_token;
+        let asking = grpc::call(channel, &auth_token, v1::StatusGetRequest::default());
+        let status = tokio::time::timeout(self.inner.options.connect_timeout, asking).await;
+        matches!(status, Ok(Ok(status)) if wrong_cluster(status.cluster_id, self.inner.pipeline.cluster()).is_none())
     }
 
     /// Reads keys over the pipeline.
@@ -689,9 +825,10 @@ impl Client {
     where
         Fut: Future<Output = Result<T, Error>>,
     {
+        self.await_dns().await;
         let until = Instant::now() + self.inner.options.timeout;
         self.log_in(until).await?;
-        self.while_unavailable(until, || self.try_each_member(until, &attempt)).await
+        self.while_unavailable(until, |until| self.try_each_member(until, &attempt)).await
     }
 
     /// Tries each member at most once, until one responds.
@@ -825,21 +962,88 @@ pub(crate) struct CallPlan {
 /// The outcomes of one call's attempts so far.
 struct RetryState {
     plan: CallPlan,
-    /// Whether the change may have been applied: an attempt was sent but got no response, or its
-    /// outcome is unknown.
-    sent: bool,
-    /// How many attempts a server refused because it has no majority.
+    began: Instant,
+    /// The current deadline, which begins as the plan's.
+    until: Instant,
+    /// When the first failed try was sent, or when it failed if the call may block.
+    failing_since: Option<Instant>,
+    /// When the latest try was sent.
+    tried_at: BootTime,
+    /// When the first try that may have been applied was sent. It got no response, or its outcome
+    /// is unknown.
+    first_lost: Option<BootTime>,
+    /// How many attempts a server refused because it has no majority or no record store.
     refusals: usize,
+    store_refusal: Option<Box<Problem>>,
     /// How many attempts timed out.
     timeouts: usize,
     reason: String,
     pause: Duration,
+    has_logged_wait: bool,
 }
 
 impl RetryState {
+    fn new(plan: CallPlan) -> Self {
+        let began = Instant::now();
+        Self {
+            plan,
+            began,
+            until: plan.until,
+            failing_since: plan.try_timeout.map(|_| began),
+            tried_at: BootTime::now(),
+            first_lost: None,
+            refusals: 0,
+            store_refusal: None,
+            timeouts: 0,
+            reason: String::new(),
+            pause: BACKOFF_MIN,
+            has_logged_wait: false,
+        }
+    }
+
+    /// The client's timeout, plus any wait that the call has asked for.
+    fn time_allowed(&self) -> Duration {
+        self.plan.until - self.began
+    }
+
+    /// Returns the time at which the new try times out.
+    fn begin_try(&mut self) -> Instant {
+        self.tried_at = BootTime::now();
+        self.plan.try_timeout.map_or(self.until, |limit| self.until.min(Instant::now() + limit))
+    }
+
     fn lost(&mut self, reason: String) {
-        self.sent = true;
+        self.first_lost.get_or_insert(self.tried_at);
         self.reason = reason;
+    }
+
+    /// Whether a change may have been applied.
+    fn is_unclear(&self) -> bool {
+        self.plan.changes && self.first_lost.is_some()
+    }
+
+    /// Whether the server would still recognise another try as a repeat.
+    fn may_resend(&self, now: BootTime) -> bool {
+        let Some(first_lost) = self.first_lost else { return true };
+        // The server remembers a blocked call for as long as it waits.
+        let is_waiting = self.plan.try_timeout.is_none() && Instant::now() < self.plan.until;
+        let is_remembered = is_waiting || now.since(first_lost) < RETRY_MAX;
+        !self.plan.sent_once && (is_remembered || !self.plan.changes)
+    }
+
+    /// Gives the next try its full time, but no more than the begun work has `left`.
+    fn extend(&mut self, left: Duration) {
+        let now = Instant::now();
+        self.until = now + left.min(self.pause + self.time_allowed());
+        if self.plan.try_timeout.is_none() {
+            // The wait that the caller has asked for is never cut short.
+            self.until = self.until.max(self.plan.until);
+        }
+
+        if now >= self.plan.until && !self.has_logged_wait {
+            self.has_logged_wait = true;
+            tracing::warn!(call = self.plan.name, reason = self.reason, "begun work waits for the end of an outage");
+        }
     }
 
     /// Records an attempt that was never sent. Keeps any earlier failure reason, which is more
@@ -853,17 +1057,22 @@ impl RetryState {
     /// Whether to try another member without pausing. Every member gets one attempt before the call
     /// may fail fast.
     fn may_try_another(&self, members: usize) -> bool {
-        let is_over = (self.plan.sent_once && self.sent) || Instant::now() >= self.plan.until;
+        let is_over = !self.may_resend(BootTime::now()) || Instant::now() >= self.until;
         self.refusals + self.timeouts < members && !is_over
     }
 
     /// Whether to retry after a refusal that is only temporary.
     fn should_retry_refusal(&mut self, problem: &Problem) -> bool {
-        if problem.code != Code::NoQuorum {
-            return false;
+        match problem.code {
+            Code::NoQuorum => {}
+            Code::StoreUnavailable => self.store_refusal = Some(Box::new(problem.clone())),
+            _ => return false,
         }
+
         self.refusals += 1;
-        self.sent |= problem.outcome == Outcome::Unknown;
+        if problem.outcome == Outcome::Unknown {
+            self.first_lost.get_or_insert(self.tried_at);
+        }
         self.reason = problem.message.clone();
         true
     }
@@ -872,7 +1081,7 @@ impl RetryState {
     /// id had been applied, the server would have returned its remembered response. So the refusal
     /// proves that no attempt was applied, unless the server may have forgotten that response.
     fn refused(&self, mut problem: Problem) -> Error {
-        if self.sent && self.plan.changes && hides_earlier_tries(problem.code) {
+        if self.is_unclear() && hides_earlier_tries(problem.code) {
             problem.outcome = Outcome::Unknown;
         }
         Error::Refused(Box::new(problem))
@@ -880,7 +1089,9 @@ impl RetryState {
 
     fn failed(self) -> Error {
         let request = self.plan.name;
-        if self.sent && self.plan.changes {
+        if let Some(problem) = &self.store_refusal {
+            self.refused(Problem::clone(problem))
+        } else if self.is_unclear() {
             Error::Unknown { request, reason: self.reason }
         } else if self.refusals > 0 {
             Error::NotApplied { request, reason: self.reason }
@@ -922,7 +1133,7 @@ fn remote(text: &str, options: &ClientOptions) -> Result<Remote, Error> {
 /// Whether the error is temporary, so that another member, or the same member later, may serve the
 /// call.
 fn is_unavailable(error: &Error) -> bool {
-    matches!(error, Error::Unavailable { .. }) || error.code() == Some(Code::NoQuorum)
+    matches!(error, Error::Unavailable { .. }) || matches!(error.code(), Some(Code::NoQuorum | Code::StoreUnavailable))
 }
 
 /// The error for a response of the wrong type.
@@ -936,7 +1147,24 @@ mod tests {
 
     fn tries(changes: bool) -> RetryState {
         let plan = CallPlan { name: "put", changes, until: Instant::now(), try_timeout: None, sent_once: false };
-        RetryState { plan, sent: false, refusals: 0, timeouts: 0, reason: "gone".to_owned(), pause: BACKOFF_MIN }
+        RetryState::new(plan)
+    }
+
+    #[test]
+    fn only_a_change_that_may_have_been_applied_ends_with_its_request_id() {
+        let later = BootTime::now().plus(RETRY_MAX * 2);
+        let mut change = tries(true);
+        assert!(change.should_retry_refusal(&Problem { code: Code::StoreUnavailable, ..Problem::default() }));
+        assert!(change.may_resend(later));
+
+        change.lost("broken".into());
+        assert!(change.may_resend(change.tried_at));
+        assert!(!change.may_resend(later));
+        assert_eq!(change.failed().outcome(), Outcome::Unknown);
+
+        let mut read = tries(false);
+        read.lost("broken".into());
+        assert!(read.may_resend(later));
     }
 
     #[test]

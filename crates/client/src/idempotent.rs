@@ -39,7 +39,7 @@ use crate::lease::{LeaseTiming, LostReason};
 use crate::once_key::check_once_key;
 use crate::queue::{RetryableError, Snooze};
 use crate::requests::{RequestId, random_name};
-use crate::scope::Scope;
+use crate::scope::{RunGuard, Scope, parent_job};
 use crate::trace::Span;
 use crate::worker::Abandonment;
 
@@ -303,7 +303,7 @@ impl fmt::Display for InFlight {
 /// ```
 #[derive(Clone, Debug)]
 pub struct Idempotent {
-    client: Client,
+    pub(crate) client: Client,
     /// A template for begin requests, without the key.
     pub(crate) request: v1::IdempotencyBeginRequest,
     settle: Option<SettleHook>,
@@ -535,7 +535,7 @@ impl Idempotent {
     ///
     /// For a day after a restore, it is also asked before new work, which the backup may have lost.
     /// The age then counts from the restore. While it is [undecided](Problem::is_undecided), the
-    /// call fails with [`Code::InFlight`], which costs a job no attempt.
+    /// call fails with [`Code::InFlight`]. In a job, only a step then waits without using an attempt.
     ///
     /// ```no_run
     /// # async fn find_charge(_: &str) -> std::io::Result<Option<String>> { Ok(None) }
@@ -693,7 +693,8 @@ impl Idempotent {
     /// Here and below, the futures of rare branches are boxed. Otherwise each call would allocate
     /// and copy their memory, which is tens of kilobytes.
     async fn try_begin(&self, key: &str) -> Result<BeginOutcome, Error> {
-        let begin = v1::IdempotencyBeginRequest { key: key.to_owned(), ..self.request.clone() };
+        let parent_job = if self.is_step() { String::new() } else { parent_job() };
+        let begin = v1::IdempotencyBeginRequest { key: key.to_owned(), parent_job, ..self.request.clone() };
         if begin.wait_ms == 0 { self.begin_at_once(begin).await } else { self.begin_or_wait(begin).boxed().await }
     }
 
@@ -865,14 +866,19 @@ impl Idempotent {
             ran.store(true, Ordering::Relaxed);
             work(attempt)
         };
-        let outcome = span.around(self.begin_and_run(&key, work)).await;
+
+        let mut run = RunGuard::new();
+        let outcome = span.around(self.begin_and_run(&key, &mut run, work)).await;
+        // The caller would be cancelled at once if the run ended while its job's lease is in doubt.
+        let _ = run.confirm_lease().await;
+
         span.set("tenure.once.ran", ran.into_inner());
         outcome.inspect_err(|error| {
             span.fail(if let RunError::Service(it) = error { it.kind_name() } else { "_OTHER" }, &describe(error))
         })
     }
 
-    async fn begin_and_run<F, Fut>(&self, key: &str, work: F) -> Result<RunOutcome, RunError>
+    async fn begin_and_run<F, Fut>(&self, key: &str, run: &mut RunGuard, work: F) -> Result<RunOutcome, RunError>
     where
         F: FnOnce(Attempt) -> Fut,
         Fut: Future<Output = Result<StoredResult, Failure>>,
@@ -889,15 +895,32 @@ impl Idempotent {
             }
         };
 
-        let scope = Scope::nested();
+        let mut unused = UndoOnDrop(Some(attempt.clone()));
+        if let Err(lost) = run.confirm_lease().await {
+            drop(unused);
+            run.end_and_await_others().await;
+            return Err(lost.into());
+        }
+        unused.0 = None;
+
+        let may_repeat = self.request.on_unknown() == OnUnknown::Retry || self.request.has_settle;
+        let scope = if may_repeat { Scope::repeatable_work(&self.client) } else { Scope::protected_work(&self.client) };
         let working = AssertUnwindSafe(scope.around(async { work(attempt.clone()).await })).catch_unwind();
         let outcome = tokio::select! {
+            biased;
             problem = attempt.superseded() => return Err(Error::Refused(Box::new(problem)).into()),
-            outcome = working => outcome,
+            outcome = working => Ok(outcome),
+            reason = scope.cancelled() => Err(reason),
         };
         let outcome = match outcome {
-            Ok(outcome) => outcome,
-            Err(panic) => {
+            Ok(Ok(outcome)) => outcome,
+            Err(reason) => {
+                attempt.abandon_in_background("the job's lease ran out while the work ran");
+                // `try_join!` would drop protected work beside this run as soon as it sees the error.
+                run.end_and_await_others().await;
+                return Err(Error::Lost(reason).into());
+            }
+            Ok(Err(panic)) => {
                 log_unreported(key, attempt.abandon("the work panicked").await);
                 resume_unwind(panic)
             }
@@ -1010,6 +1033,7 @@ impl Idempotent {
             retention_ms,
             note,
             result: Some(result.wire()),
+            parent_job: parent_job(),
             ..Default::default()
         }
     }
@@ -1321,6 +1345,11 @@ impl Attempt {
     pub async fn abandon(&self, reason: &str) -> Result<(), Error> {
         self.stop_heartbeats();
         self.end(v1::idempotency_fail_request::How::Unknown(true), reason).await.map(drop)
+    }
+
+    fn abandon_in_background(self, reason: &'static str) {
+        let client = self.inner.client.clone();
+        client.spawn(async move { _ = undo(|| self.abandon(reason)).await });
     }
 
     pub(crate) fn stop_heartbeats(&self) {

@@ -59,6 +59,7 @@ mod config;
 mod counter;
 mod credentials;
 mod declare;
+mod dns;
 mod error;
 mod executor;
 mod failure;
@@ -70,6 +71,7 @@ mod hints;
 #[cfg(feature = "http")]
 pub mod http;
 mod idempotent;
+mod job_lease;
 mod job_result;
 #[cfg(feature = "json")]
 mod json_result;
@@ -133,6 +135,8 @@ pub use remote::Remote;
 pub use remote::TlsOptions;
 pub use reservation::{Pool, Reservation, Reserve};
 pub use schedule::{PutSchedule, Schedule};
+#[doc(hidden)]
+pub use scope::as_begun_work;
 pub use session::{CreateSession, Session};
 pub use step::JobStep;
 /// The messages of the API, for [`Client::change`] and [`Client::read`].

@@ -347,7 +347,7 @@ impl Dispatcher {
                 Ok(Err(error)) => failures.push(format!("{endpoint}: {}", error.reason())),
                 Err(_) => {
                     slow += 1;
-                    failures.push(format!("{endpoint}: no response within {:?}", self.current_timeout));
+                    failures.push(remote.failure(format!("no response within {:?}", self.current_timeout)));
                 }
             }
             self.next += 1;

@@ -14,8 +14,8 @@
 
 use std::collections::BTreeMap;
 use std::future::IntoFuture;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -29,10 +29,11 @@ use crate::clock::{BootTime, millis};
 use crate::declare::setters;
 use crate::error::{Code, Error};
 use crate::idempotent::RunError;
-use crate::lease::{Lease, LeaseTiming};
+use crate::job_lease::JobLease;
 use crate::once_key::check_once_key;
 use crate::requests::random_name;
-use crate::step::Steps;
+use crate::scope::{Scope, parent_job};
+use crate::step::{Handover, Steps};
 use crate::trace::{self, Span};
 use crate::worker::Abandonment;
 
@@ -102,7 +103,8 @@ impl Queue {
         let span = Span::send(&self.name);
         let sending = span.around(async {
             jobs.iter_mut().for_each(trace::propagate);
-            self.client.change(v1::EnqueueRequest { queue: self.name.clone(), jobs, ..Default::default() }).await
+            let queue = self.name.clone();
+            self.client.change(v1::EnqueueRequest { queue, jobs, parent_job: parent_job(), ..Default::default() }).await
         });
         let enqueued = sending.await.inspect_err(|error| span.fail(error.kind_name(), error))?.jobs;
         match &enqueued[..] {
@@ -245,6 +247,8 @@ setters! { impl Receive;
 impl Receive {
     async fn send(self) -> Result<Vec<Delivery>, Error> {
         let client = &self.client;
+        client.await_dns().await;
+
         let mut plan = client.waiting_plan::<v1::ReceiveRequest>(Duration::from_millis(self.request.wait_ms));
         if let Some(limit) = self.single_try {
             (plan.until, plan.sent_once) = (tokio::time::Instant::now() + limit, true);
@@ -314,7 +318,7 @@ pub(crate) async fn cancel_wait(client: &Client, receiver: &str) -> Result<v1::Q
 pub struct Delivery {
     pub(crate) client: Client,
     job: v1::DeliveredJob,
-    lease: Mutex<Lease>,
+    pub(crate) lease: Arc<JobLease>,
     pub(crate) cancelled: AtomicBool,
     yielding: AtomicBool,
     pub(crate) stopping: AtomicBool,
@@ -329,18 +333,19 @@ pub struct Delivery {
 impl Delivery {
     /// Creates a delivery. `began` is when the receive call was sent, plus the time that it waited.
     fn new(client: Client, job: v1::DeliveredJob, began: BootTime) -> Self {
-        let lease = Lease::granted(LeaseTiming::of(Duration::from_millis(job.visibility_ms)), began);
+        let lease = Arc::new(JobLease::new(job.id.clone(), Duration::from_millis(job.visibility_ms), began));
+        let steps = Steps::new(Scope::handler(&client, lease.clone()));
         let [cancelled, yielding, stopping, has_seen_stop] = [const { AtomicBool::new(false) }; 4];
         Self {
             client,
             job,
-            lease: Mutex::new(lease),
+            lease,
             cancelled,
             yielding,
             stopping,
             has_seen_stop,
             abandonment: Abandonment::default(),
-            steps: Steps::default(),
+            steps,
             result: Default::default(),
         }
     }
@@ -432,30 +437,24 @@ impl Delivery {
         &self.job
     }
 
-    pub(crate) fn lease(&self) -> MutexGuard<'_, Lease> {
-        self.lease.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The time by which this process must stop working on the job. Each heartbeat extends it.
     #[must_use]
     pub fn deadline(&self) -> BootTime {
-        self.lease().deadline()
+        self.lease.deadline()
     }
 
     /// Checks that the job still belongs to this worker, by the clock of this machine. Call this
     /// before each effect on another system.
     ///
     /// # Errors
-    /// [`Error::Lost`] after the deadline, and after the worker has abandoned the handler.
+    /// [`Error::Lost`] after the deadline, and after the worker has abandoned the handler. The
+    /// deadline does not apply in the work of a step or a `once` without `Retry` or `settle`,
+    /// because no other worker can begin that.
     pub fn check(&self) -> Result<(), Error> {
-        let checked = self.lease().check(BootTime::now()).map_err(Error::Lost);
+        let is_protected = Scope::current().is_some_and(|scope| scope.is_protected_from(&self.lease));
+        let checked = if is_protected { self.lease.check_ignoring_deadline() } else { self.lease.check() };
         self.note_stop(checked.is_err());
-        checked
-    }
-
-    /// Like [`Delivery::check`], for the worker itself.
-    pub(crate) fn is_valid(&self) -> bool {
-        self.lease().check(BootTime::now()).is_ok()
+        checked.map_err(Error::Lost)
     }
 
     fn note_stop(&self, should_stop: bool) -> bool {
@@ -502,7 +501,7 @@ impl Delivery {
         let beat = self.client.change_raw(self.client.plan::<v1::JobHeartbeatRequest>(), request).await?;
         self.cancelled.fetch_or(beat.cancel_requested, Ordering::Relaxed);
         self.yielding.store(beat.should_yield, Ordering::Relaxed);
-        self.lease().renewed(sent, Duration::from_millis(beat.remaining_ms), BootTime::now());
+        self.lease.renewed(sent, Duration::from_millis(beat.remaining_ms));
         Ok(())
     }
 
@@ -646,6 +645,9 @@ impl JobAction {
     }
 
     fn of_error(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
+        if error.is::<Handover>() {
+            return Some(Self::PutBack);
+        }
         if let Some(Snooze(delay)) = error.downcast_ref() {
             return Some(Self::Snooze(*delay));
         }
@@ -658,14 +660,14 @@ impl JobAction {
             _ => {}
         }
 
-        let problem = error.downcast_ref::<Error>()?.problem()?;
-        match (&problem.code, problem.facts.contains_key("step")) {
+        // A release restarts the handler without using an attempt. Only a handler with steps is
+        // written for that.
+        let problem = error.downcast_ref::<Error>()?.problem().filter(|problem| problem.facts.contains_key("step"))?;
+        match problem.code {
             _ if problem.is_undecided() => Some(Self::Release),
-            (Code::NeedsReconcile, true) => Some(Self::AwaitDecision),
-            (Code::InFlight | Code::Quota | Code::RateLimited, true) | (Code::StoreUnavailable, _) => {
-                Some(Self::Release)
-            }
-            (Code::ResultNotRetained, true) => Some(Self::Reject),
+            Code::NeedsReconcile => Some(Self::AwaitDecision),
+            Code::InFlight | Code::Quota | Code::RateLimited => Some(Self::Release),
+            Code::ResultNotRetained => Some(Self::Reject),
             _ => None,
         }
     }
@@ -714,6 +716,12 @@ impl JobFailure {
         Self { error: None, action: JobAction::PutBack, hint: None }
     }
 
+    /// Ends an attempt that the worker has interrupted. The job is not at fault, so it needs no
+    /// backoff. But the handler may have had its effects, so the attempt counts.
+    pub(crate) fn interrupted(reason: &str) -> Self {
+        Self { action: JobAction::Retry(Some(Duration::ZERO)), ..Self::retry(reason) }
+    }
+
     pub(crate) fn with_hint(self, hint: String) -> Self {
         Self { hint: Some(hint), ..self }
     }
@@ -737,7 +745,7 @@ impl JobFailure {
 
     /// Whether the job waits without using an attempt.
     pub(crate) fn is_release(&self) -> bool {
-        matches!(self.action, JobAction::Release | JobAction::Snooze(_) | JobAction::AwaitDecision)
+        matches!(self.action, JobAction::Release | JobAction::PutBack | JobAction::Snooze(_) | JobAction::AwaitDecision)
     }
 
     /// Whether the handler explicitly chose what happens to the job. A plain error may only be a

@@ -32,6 +32,7 @@ use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::declare::setters;
+use crate::dns::{HostName, Resolver};
 use crate::error::{Error, root_cause};
 
 /// Certificates and other settings for TLS.
@@ -62,6 +63,8 @@ setters! { impl TlsOptions;
 #[derive(Clone, Debug)]
 pub struct Remote {
     endpoint: Endpoint,
+    /// `None` if the endpoint has an IP address.
+    host_name: Option<HostName>,
     tls: Option<Tls>,
 }
 
@@ -98,15 +101,17 @@ impl Remote {
         let wrong = |error: &dyn std::fmt::Display| Error::Invalid(format!("`{text}` is not an endpoint: {error}"));
         // This module handles TLS, so `tonic` must not.
         let endpoint = Endpoint::from_shared(format!("http://{bare}")).map_err(|error| wrong(&error))?;
+        let host = host.trim_matches(['[', ']']);
+        let host_name = HostName::new(host);
         if scheme == "http" {
-            return Ok(Self { endpoint, tls: None });
+            return Ok(Self { endpoint, host_name, tls: None });
         }
         let origin = format!("https://{bare}").parse::<Uri>().map_err(|error| wrong(&error))?;
         let options = tls.cloned().unwrap_or_default();
-        let name = options.server_name.as_deref().unwrap_or(host.trim_matches(['[', ']'])).to_owned();
+        let name = options.server_name.as_deref().unwrap_or(host).to_owned();
         let name = ServerName::try_from(name).map_err(|error| wrong(&error))?;
         let tls = Tls { options, name, last_error: Arc::default() };
-        Ok(Self { endpoint: endpoint.origin(origin), tls: Some(tls) })
+        Ok(Self { endpoint: endpoint.origin(origin), host_name, tls: Some(tls) })
     }
 
     /// Changes the connection settings.
@@ -120,11 +125,24 @@ impl Remote {
         self.endpoint.uri().authority().map_or_else(String::new, ToString::to_string)
     }
 
+    pub(crate) fn host_name(&self) -> Option<&HostName> {
+        self.host_name.as_ref()
+    }
+
+    fn tcp_connector(&self) -> HttpConnector<Resolver> {
+        let mut tcp = HttpConnector::new_with_resolver(Resolver(self.host_name.clone()));
+        tcp.set_nodelay(true);
+        // The addresses of a name share this time, so a silent one does not hide the others.
+        tcp.set_connect_timeout(self.endpoint.get_connect_timeout());
+        tcp
+    }
+
     /// Returns a channel that connects when it is first used, and reconnects.
     pub fn connect_lazy(&self) -> Channel {
-        match &self.tls {
-            None => self.endpoint.connect_lazy(),
-            Some(tls) => self.endpoint.connect_with_connector_lazy(Connector(tls.clone())),
+        let tcp = self.tcp_connector();
+        match self.tls.clone() {
+            None => self.endpoint.connect_with_connector_lazy(tcp),
+            Some(tls) => self.endpoint.connect_with_connector_lazy(Connector { tcp, tls }),
         }
     }
 
@@ -133,9 +151,15 @@ impl Remote {
     /// # Errors
     /// A human-readable message.
     pub async fn connect(&self) -> Result<Channel, String> {
-        let connected = match &self.tls {
-            None => self.endpoint.connect().await,
-            Some(tls) => self.endpoint.connect_with_connector(Connector(tls.clone())).await,
+        // The lookup must not count against the connect timeout.
+        if let Some(host_name) = &self.host_name {
+            host_name.await_first_lookup().await;
+        }
+
+        let tcp = self.tcp_connector();
+        let connected = match self.tls.clone() {
+            None => self.endpoint.connect_with_connector(tcp).await,
+            Some(tls) => self.endpoint.connect_with_connector(Connector { tcp, tls }).await,
         };
         connected.map_err(|error| self.explain(root_cause(&error)))
     }
@@ -145,8 +169,17 @@ impl Remote {
         format!("{}: {}", self.authority(), self.explain(reason))
     }
 
-    /// Returns the TLS error that ended the last connection, or `reason` if there was none.
+    /// Adds what is known about DNS and TLS to the reason for a failed call.
     pub fn explain(&self, reason: String) -> String {
+        let reason = self.explain_tls(reason);
+        match self.host_name.as_ref().and_then(HostName::problem) {
+            Some(problem) if !reason.contains(&problem) => format!("{reason} ({problem})"),
+            _ => reason,
+        }
+    }
+
+    /// Returns the TLS error that ended the last connection, or `reason` if there was none.
+    fn explain_tls(&self, reason: String) -> String {
         let Some(tls) = &self.tls else { return reason };
         match lock(&tls.last_error).take() {
             Some(last_error) => last_error,
@@ -159,7 +192,10 @@ impl Remote {
     }
 }
 
-struct Connector(Tls);
+struct Connector {
+    tcp: HttpConnector<Resolver>,
+    tls: Tls,
+}
 
 impl Service<Uri> for Connector {
     type Response = TokioIo<ErrorRecordingStream>;
@@ -171,12 +207,11 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let tls = self.0.clone();
+        let mut tcp = self.tcp.clone();
+        let tls = self.tls.clone();
         Box::pin(async move {
             *lock(&tls.last_error) = None;
             let config = tls.config().map_err(io::Error::other)?;
-            let mut tcp = HttpConnector::new();
-            tcp.set_nodelay(true);
             let stream = tcp.call(uri).await.map_err(|error| io::Error::other(root_cause(&error)))?.into_inner();
             let stream = TlsConnector::from(Arc::new(config)).connect(tls.name.clone(), stream).await;
             let stream = stream.map_err(|error| io::Error::other(tls.describe_error(&error)))?;

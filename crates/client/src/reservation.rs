@@ -22,6 +22,7 @@ use crate::error::{Code, Error, Problem};
 use crate::lease::LostReason;
 use crate::once_key::check_once_key;
 use crate::queue::KEY_RETENTION_MS;
+use crate::scope::{Scope, parent_job};
 use crate::session::Session;
 use crate::worker::Abandonment;
 
@@ -112,7 +113,8 @@ impl Client {
     /// ```
     #[must_use = "nothing is reserved before .await"]
     pub fn reserve(&self, pool: impl Into<String>, quantity: u64) -> Reserve<'_> {
-        let request = v1::ReserveRequest { pool: pool.into(), quantity, ..Default::default() };
+        let request =
+            v1::ReserveRequest { pool: pool.into(), quantity, parent_job: parent_job(), ..Default::default() };
         Reserve { client: self, request, wait: Duration::ZERO, renew: true }
     }
 }
@@ -207,7 +209,14 @@ impl<'a> Reserve<'a> {
         let (state, resolved) = (Mutex::new(HoldState { deadline, refusal: None }), grant.confirmed);
         let hold = Arc::new(Hold { client: client.clone(), grant, state, abandonment: Abandonment::current() });
         let renewals = (renew && !resolved).then(|| AbortOnDropHandle::new(tokio::spawn(keep_alive(hold.clone()))));
-        Ok(Reservation { hold, key, resolved, is_confirmed: resolved, renewals })
+        let reservation = Reservation { hold, key, resolved, is_confirmed: resolved, renewals };
+
+        // If the call has waited out an outage, that deadline is far too early.
+        let length = Duration::from_millis(reservation.hold.grant.hold_ms);
+        if !resolved && Scope::of_call().is_some() && deadline.since(BootTime::now()) < length / 2 {
+            reservation.hold.extend(length).await?;
+        }
+        Ok(reservation)
     }
 }
 

@@ -1,19 +1,36 @@
-//! Which code may still change something after a step has ended its job's attempt.
+//! The begun work that a call belongs to: a job's handler, a protected web request, or the work of
+//! a step or a `once`. These form nested scopes, which decide three things.
 //!
-//! A handler and the work of each step or `once` in it form nested scopes. A step without a stored
-//! outcome ends all scopes around it, because their code would continue on a guess. Work that runs
-//! beside that step has its own scope, and can finish.
+//! - **Whether a call waits out an outage.** Inside a scope it does, because its error would repeat
+//!   the work or leave its outcome unknown.
+//! - **Whether a change is still allowed.** A step without a stored outcome ends all scopes around
+//!   it, because their code would continue on a guess. Work beside that step can finish.
+//! - **What stops if a job's lease runs out on this machine's clock.** Work that no other worker can
+//!   begin is *protected*, and continues. Any other scope is cancelled, but only once no step or
+//!   `once` is in progress inside it, because dropping it would drop those too.
 //!
 //! A scope follows `.await`, but not `tokio::spawn`. So the client's background tasks have none. A
 //! task that the handler has spawned joins the handler's scope when it runs a step.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::task;
+use tokio::time::Instant;
 
+use crate::client::Client;
 use crate::error::Error;
+use crate::job_lease::{JobLease, Supervision};
+use crate::lease::LostReason;
+
+/// How long one call waits out an outage, unless a worker limits its time.
+const OUTAGE_WAIT: Duration = Duration::from_secs(30 * 60);
+/// How long all calls of a web request wait together. Web servers and proxies often end a request
+/// after 30 s.
+const REQUEST_OUTAGE_WAIT: Duration = Duration::from_secs(20);
 
 /// The changes that an ended scope may still make. They keep or give up what it already has.
 const LEASE_CALLS: [&str; 14] = [
@@ -40,28 +57,83 @@ tokio::task_local! {
 /// The scopes that spawned tasks have joined. An entry counts for as long as its delivery exists.
 static SPAWNED: RwLock<BTreeMap<task::Id, Weak<ScopeInner>>> = RwLock::new(BTreeMap::new());
 
-/// A handler, or the work of a step or a `once`. All clones are the same scope.
-#[derive(Clone, Debug, Default)]
+/// A piece of begun work. All clones are the same scope.
+#[derive(Clone, Debug)]
 pub(crate) struct Scope(Arc<ScopeInner>);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct ScopeInner {
+    kind: ScopeKind,
     parent: Option<Scope>,
+    /// The client that has begun the work, unless another process has.
+    client: Option<Client>,
     has_ended: AtomicBool,
+    /// The number of steps and `once` calls in progress directly inside this scope.
+    runs: watch::Sender<usize>,
+}
+
+#[derive(Debug)]
+enum ScopeKind {
+    Handler(Arc<JobLease>),
+    /// The work of a step or a `once`, which another worker could begin again.
+    RepeatableWork,
+    ProtectedWork,
+    #[cfg_attr(not(feature = "tower"), allow(dead_code))]
+    Request(Mutex<WaitBudget>),
+    /// A process that runs as part of another process's work.
+    Command {
+        job_id: String,
+    },
 }
 
 impl Scope {
+    fn new(kind: ScopeKind, parent: Option<Self>, client: Option<&Client>) -> Self {
+        let has_ended = AtomicBool::new(false);
+        Self(Arc::new(ScopeInner { kind, parent, client: client.cloned(), has_ended, runs: watch::Sender::new(0) }))
+    }
+
+    pub(crate) fn handler(client: &Client, lease: Arc<JobLease>) -> Self {
+        Self::new(ScopeKind::Handler(lease), None, Some(client))
+    }
+
+    pub(crate) fn repeatable_work(client: &Client) -> Self {
+        Self::new(ScopeKind::RepeatableWork, Self::current(), Some(client))
+    }
+
+    pub(crate) fn protected_work(client: &Client) -> Self {
+        Self::new(ScopeKind::ProtectedWork, Self::current(), Some(client))
+    }
+
+    #[cfg(feature = "tower")]
+    pub(crate) fn request(client: &Client) -> Self {
+        let budget = WaitBudget { spent: Duration::ZERO, counted_until: Instant::now() };
+        Self::new(ScopeKind::Request(Mutex::new(budget)), None, Some(client))
+    }
+
     pub(crate) fn current() -> Option<Self> {
         CURRENT.try_with(Self::clone).ok()
     }
 
-    /// A new scope inside the current one.
-    pub(crate) fn nested() -> Self {
-        Self(Arc::new(ScopeInner { parent: Self::current(), has_ended: AtomicBool::new(false) }))
+    /// The current scope, or else the scope that this task has joined.
+    pub(crate) fn of_call() -> Option<Self> {
+        Self::current().or_else(Self::of_adopted_task)
+    }
+
+    /// This scope, and then the scopes around it.
+    fn enclosing(&self) -> impl Iterator<Item = &Self> {
+        std::iter::successors(Some(self), |scope| scope.0.parent.as_ref())
+    }
+
+    fn root_kind(&self) -> &ScopeKind {
+        &self.enclosing().last().unwrap_or(self).0.kind
     }
 
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    pub(crate) fn is_child_of(&self, other: &Self) -> bool {
+        self.0.parent.as_ref().is_some_and(|parent| parent.is_same(other))
     }
 
     /// Runs `future` in this scope.
@@ -82,9 +154,14 @@ impl Scope {
         spawned.get(&task::try_id()?)?.upgrade().map(Self)
     }
 
+    /// Whether a step's error ends this scope. A request that receives a job must still report it.
+    pub(crate) fn can_end(&self) -> bool {
+        !matches!(self.0.kind, ScopeKind::Request(_) | ScopeKind::Command { .. })
+    }
+
     /// Ends this scope, and all scopes around it.
     pub(crate) fn end(&self) {
-        for scope in std::iter::successors(Some(self), |scope| scope.0.parent.as_ref()) {
+        for scope in self.enclosing().filter(|scope| scope.can_end()) {
             scope.0.has_ended.store(true, Ordering::Relaxed);
         }
     }
@@ -96,9 +173,162 @@ impl Scope {
 
 /// Refuses the change with this method path if the current scope has ended.
 pub(crate) fn check_change(path: &str) -> Result<(), Error> {
-    let Some(scope) = Scope::current().or_else(Scope::of_adopted_task) else { return Ok(()) };
+    let Some(scope) = Scope::of_call() else { return Ok(()) };
     match scope.check() {
         Err(ended) if !LEASE_CALLS.contains(&path.trim_start_matches("/tenure.v1.")) => Err(ended),
         _ => Ok(()),
+    }
+}
+
+/// The id of the job that the caller works for, or else an empty string.
+pub(crate) fn parent_job() -> String {
+    match Scope::of_call().as_ref().map(Scope::root_kind) {
+        Some(ScopeKind::Handler(lease)) => lease.job_id().to_owned(),
+        Some(ScopeKind::Command { job_id }) => job_id.clone(),
+        _ => String::new(),
+    }
+}
+
+/// Runs `future` as part of work that another process has begun. `job_id` is empty outside of a job.
+pub fn as_begun_work<F: Future>(job_id: String, future: F) -> impl Future<Output = F::Output> {
+    Scope::new(ScopeKind::Command { job_id }, None, None).around(future)
+}
+
+// ---- Outages ----
+
+/// How much longer a call may wait for the end of an outage, if it has been failing since
+/// `failing_since`. Returns `None` if only the client's timeout applies.
+pub(crate) fn outage_wait_left(client: &Client, failing_since: Instant) -> Option<Duration> {
+    let scope = Scope::of_call()?;
+
+    // A separate client with its own timeout is a way to limit a call.
+    let has_begun_work = scope.enclosing().any(|scope| scope.0.client.as_ref().is_none_or(|own| own.is_same(client)));
+    if client.has_explicit_timeout() && !has_begun_work {
+        return None;
+    }
+
+    match scope.root_kind() {
+        // The worker drops the handler at its time limit.
+        ScopeKind::Handler(lease) if lease.supervision() == Supervision::Running => Some(Duration::MAX),
+        ScopeKind::Handler(lease) if lease.supervision() == Supervision::Over => None,
+        ScopeKind::Request(budget) => {
+            let mut budget = budget.lock().unwrap_or_else(PoisonError::into_inner);
+            Some(budget.charge(failing_since, Instant::now()))
+        }
+        _ => Some(OUTAGE_WAIT.saturating_sub(failing_since.elapsed())),
+    }
+}
+
+/// The time that a web request has spent in failing calls.
+#[derive(Debug)]
+struct WaitBudget {
+    spent: Duration,
+    /// Keeps calls that wait side by side from counting twice.
+    counted_until: Instant,
+}
+
+impl WaitBudget {
+    /// Counts a period of waiting, and returns the time that is left.
+    fn charge(&mut self, from: Instant, to: Instant) -> Duration {
+        self.spent += to - from.max(self.counted_until);
+        self.counted_until = to;
+        REQUEST_OUTAGE_WAIT.saturating_sub(self.spent)
+    }
+}
+
+// ---- The end of a job's lease ----
+
+impl Scope {
+    /// Whether this is protected work of the job with this lease.
+    pub(crate) fn is_protected_from(&self, lease: &Arc<JobLease>) -> bool {
+        self.is_protected() && matches!(self.root_kind(), ScopeKind::Handler(own) if Arc::ptr_eq(own, lease))
+    }
+
+    fn is_protected(&self) -> bool {
+        self.enclosing().any(|scope| matches!(scope.0.kind, ScopeKind::ProtectedWork))
+    }
+
+    pub(crate) fn runs_in_progress(&self) -> usize {
+        *self.0.runs.borrow()
+    }
+
+    async fn wait_until_idle(&self) {
+        // `self` has the sender, so this cannot fail.
+        let _ = self.0.runs.subscribe().wait_for(|runs| *runs == 0).await;
+    }
+
+    /// The lease whose deadline cancels this scope.
+    fn limiting_lease(&self) -> Option<&JobLease> {
+        let ScopeKind::Handler(lease) = self.root_kind() else { return None };
+        (lease.supervision() != Supervision::Manual && !self.is_protected()).then_some(lease)
+    }
+
+    /// Completes when the code in this scope must be dropped, because its job's lease has run out.
+    pub(crate) async fn cancelled(&self) -> LostReason {
+        let Some(lease) = self.limiting_lease() else { return std::future::pending().await };
+        loop {
+            lease.expired().await;
+            self.wait_until_idle().await;
+            if let Err(reason) = lease.check() {
+                return reason;
+            }
+        }
+    }
+}
+
+/// Counts a step or a `once` as in progress, from before its begin until its outcome is stored.
+pub(crate) struct RunGuard {
+    caller: Option<Scope>,
+}
+
+impl RunGuard {
+    pub(crate) fn new() -> Self {
+        let caller = Scope::current();
+        if let Some(caller) = &caller {
+            caller.0.runs.send_modify(|runs| *runs += 1);
+        }
+        Self { caller }
+    }
+
+    /// Checks the job's lease. After an outage, the run's own call may have got through before the
+    /// worker's next heartbeat, so this waits for that.
+    pub(crate) async fn confirm_lease(&self) -> Result<(), Error> {
+        let Some(lease) = self.caller.as_ref().and_then(Scope::limiting_lease) else { return Ok(()) };
+        lease.resolve_doubt().await;
+        lease.check().map_err(Error::Lost)
+    }
+
+    /// Ends this run, and waits for the runs beside it.
+    pub(crate) async fn end_and_await_others(&mut self) {
+        if let Some(caller) = self.end() {
+            caller.wait_until_idle().await;
+        }
+    }
+
+    fn end(&mut self) -> Option<Scope> {
+        self.caller.take().inspect(|caller| caller.0.runs.send_modify(|runs| *runs -= 1))
+    }
+}
+
+impl Drop for RunGuard {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_pays_once_for_each_second_in_which_its_calls_fail() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut budget = WaitBudget { spent: Duration::ZERO, counted_until: start };
+
+        assert_eq!(budget.charge(at(0), at(4)).as_secs(), 16);
+        assert_eq!(budget.charge(at(1), at(5)).as_secs(), 15);
+        assert_eq!(budget.charge(at(60), at(61)).as_secs(), 14);
+        assert_eq!(budget.charge(at(60), at(90)).as_secs(), 0);
     }
 }

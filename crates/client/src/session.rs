@@ -25,6 +25,7 @@ use crate::error::{Code, Error};
 use crate::hints::Hints;
 use crate::lease::{Lease, LeaseState, LeaseTiming, LostReason};
 use crate::requests::jitter;
+use crate::scope::Scope;
 
 /// The longest sleep between checks of the deadline. Timers stop while the machine is suspended, so
 /// this limits how late the session notices an expiry after resuming.
@@ -77,10 +78,20 @@ setters! { impl CreateSession<'_>;
 impl CreateSession<'_> {
     async fn run(self) -> Result<Session, Error> {
         let Self { client, request, margin } = self;
+        client.await_dns().await;
+
         // Read the clock before the first attempt. A retry may get the remembered response, and the
         // TTL has been running since the first attempt.
-        let first_sent = BootTime::now();
-        let reply = client.change(request).await?;
+        let mut first_sent = BootTime::now();
+        let mut reply = client.change(request.clone()).await?;
+
+        // If the call has waited out an outage, the session may look expired already. It holds
+        // nothing yet, so a new one can replace it.
+        if Scope::of_call().is_some() && millis(BootTime::now().since(first_sent)) > reply.ttl_ms / 2 {
+            first_sent = BootTime::now();
+            reply = client.change(request).await?;
+        }
+
         let timing = LeaseTiming::of(Duration::from_millis(reply.ttl_ms));
         let timing = margin.map_or(timing, |margin| timing.with_margin(margin));
         Session::start(client.clone(), reply.id, reply.token, Lease::granted(timing, first_sent))

@@ -3,6 +3,9 @@
 //! A handler goes on only with a stored outcome, which is a value or a declared failure. Anything
 //! else ends the attempt: the delivery remembers the step's error, the worker reports it in place
 //! of what the handler returns, and the client refuses the handler's further changes (`scope.rs`).
+//!
+//! A stopping worker ends the attempt in the same way, between two steps. After this *handover*,
+//! another worker continues the job, so no step is interrupted at the end of the grace period.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,15 +14,22 @@ use std::time::Duration;
 
 use tenure_wire::tenure::v1::OnUnknown;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::causes::chain;
 use crate::error::Error;
 use crate::idempotent::{Attempt, Failure, Idempotent, RunError, RunOutcome, Settlement, StoredResult, UnknownOutcome};
+use crate::job_lease::Supervision;
 use crate::queue::{Delivery, JobAction, JobFailure};
 use crate::scope::Scope;
 
 /// How long a stored failure waits for the steps beside it. The handler may not be polling them.
 const FAILURE_WAIT: Duration = Duration::from_secs(30);
+
+/// The error that ends an attempt between two steps, without counting it.
+#[derive(Debug, thiserror::Error)]
+#[error("the worker is stopping, so another worker continues the job")]
+pub(crate) struct Handover;
 
 impl Delivery {
     /// Returns the step with this name, of 1 to 128 bytes without a comma. A job can have 100. They
@@ -63,7 +73,6 @@ impl Delivery {
         &self,
         handler: impl Future<Output = Result<(), JobFailure>>,
     ) -> Result<(), JobFailure> {
-        self.steps.progress.send_modify(|progress| progress.has_handler = true);
         let outcome = self.steps.scope.around(handler).await;
         let had_to_stop = self.steps.scope.check().is_err() || self.has_seen_stop.load(Ordering::Relaxed);
         let has_guessed = outcome.is_ok() && !had_to_stop && self.steps.progress.borrow().has_unawaited_step();
@@ -105,6 +114,17 @@ impl Delivery {
             shell_word(&self.step_key(step)),
             self.id()
         )
+    }
+
+    fn scope_of_caller(&self) -> Scope {
+        if let Some(scope) = Scope::current().filter(Scope::can_end) {
+            return scope;
+        }
+        // Without a worker, the caller's task must still report this job, and receive the next.
+        if self.lease.supervision() != Supervision::Manual {
+            self.steps.scope.adopt_task();
+        }
+        self.steps.scope.clone()
     }
 
     fn step_key(&self, name: &str) -> String {
@@ -160,6 +180,7 @@ impl JobStep<'_> {
     ///
     /// - The work has failed, or this attempt has already used the name. The job is retried.
     /// - The step still runs elsewhere, or needs a decision. The job waits, and uses no attempt.
+    /// - The worker is [stopping](crate::Work::grace), and hands the job over. That uses no attempt.
     /// - The value cannot be stored. The job is dead until an operator supplies it.
     /// - Any other error of [`Idempotent::run`].
     pub async fn run<F, Fut>(self, work: F) -> Result<StoredResult, RunError>
@@ -167,6 +188,7 @@ impl JobStep<'_> {
         F: FnOnce(Attempt) -> Fut,
         Fut: Future<Output = Result<StoredResult, Failure>>,
     {
+        let work = |attempt| self.unless_stopping(|| work(attempt));
         self.track(self.records.run(self.job.step_key(&self.name), work)).await
     }
 
@@ -182,21 +204,53 @@ impl JobStep<'_> {
         F: FnOnce(Attempt) -> Fut,
         Fut: Future<Output = Result<T, Failure>>,
     {
+        let work = |attempt| self.unless_stopping(|| work(attempt));
         self.track(self.records.run_json(self.job.step_key(&self.name), work)).await
+    }
+
+    /// Starts the work of a granted step, unless the worker has begun to stop since the step was
+    /// called. Its begin may have waited out an outage.
+    async fn unless_stopping<T, Fut>(&self, work: impl FnOnce() -> Fut) -> Result<T, Failure>
+    where
+        Fut: Future<Output = Result<T, Failure>>,
+    {
+        let handler = &self.job.steps.scope;
+        let is_outermost = Scope::current().is_some_and(|own| own.is_child_of(handler));
+        if is_outermost && handler.runs_in_progress() == 1 && self.is_handover_due() {
+            return Err(Failure::retryable(Handover));
+        }
+        if is_outermost && self.job.must_stop() {
+            return Err(Failure::retryable("the handler must stop, and begins no step"));
+        }
+        work().await
+    }
+
+    /// A handover restarts the handler, which `max_attempts = 1` forbids. Before the first stored
+    /// step, it would only repeat the code outside of steps.
+    fn is_handover_due(&self) -> bool {
+        let progress = self.job.steps.progress.borrow();
+        let is_late = progress.handover_from.is_some_and(|from| Instant::now() >= from);
+        is_late && progress.has_stored_step && self.job.max_attempts() > 1
     }
 
     /// Runs the step, and ends the attempt unless that gives a stored outcome.
     async fn track<T>(&self, run: impl Future<Output = Result<RunOutcome<T>, RunError>>) -> Result<T, RunError> {
         let steps = &self.job.steps;
-        let scope = steps.scope_of_caller();
+        let scope = self.job.scope_of_caller();
         scope.check().map_err(|ended| RunError::AttemptEnded(Arc::new(ended.into())))?;
 
         let mut running = RunningStep::new(steps, &scope, &self.name);
         let outcome = match steps.claim(&self.name) {
+            Ok(()) if steps.scope.runs_in_progress() == 0 && self.is_handover_due() => {
+                Err(RunError::Work(Handover.into()))
+            }
             Ok(()) => scope.around(Box::pin(run)).await,
             Err(error) => Err(error.into()),
         };
         running.has_returned = true;
+        if matches!(outcome, Ok(_) | Err(RunError::Failed(_))) {
+            steps.progress.send_modify(|progress| progress.has_stored_step = true);
+        }
 
         match outcome {
             Ok(outcome) => Ok(outcome.result),
@@ -256,7 +310,7 @@ impl JobStep<'_> {
 }
 
 /// The steps of one delivery.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Steps {
     /// The scope of the handler.
     pub(crate) scope: Scope,
@@ -265,8 +319,9 @@ pub(crate) struct Steps {
 
 #[derive(Debug, Default)]
 struct StepProgress {
-    /// False if the program has received the job without a worker.
-    has_handler: bool,
+    has_stored_step: bool,
+    /// The middle of a stopping worker's grace period.
+    handover_from: Option<Instant>,
     /// The steps with a stored failure, and how many names were used when the handler got it.
     failed: BTreeMap<String, usize>,
     used_names: BTreeSet<String>,
@@ -285,20 +340,17 @@ impl StepProgress {
 }
 
 impl Steps {
+    pub(crate) fn new(scope: Scope) -> Self {
+        Self { scope, progress: watch::Sender::default() }
+    }
+
+    pub(crate) fn hand_over_from(&self, from: Option<Instant>) {
+        self.progress.send_modify(|progress| progress.handover_from = from);
+    }
+
     async fn wait_until_idle(&self) {
         // `self` has the sender, so this cannot fail.
         let _ = self.progress.subscribe().wait_for(|progress| progress.running == 0).await;
-    }
-
-    fn scope_of_caller(&self) -> Scope {
-        if let Some(scope) = Scope::current() {
-            return scope;
-        }
-        // Without a worker, the caller's task must still report this job, and receive the next.
-        if self.progress.borrow().has_handler {
-            self.scope.adopt_task();
-        }
-        self.scope.clone()
     }
 
     /// Refuses a name that this attempt has used, because a loop would otherwise skip its work.

@@ -94,6 +94,7 @@ impl<Q: ResumableRequest> ResumableStream<Q> {
 
     /// Opens the stream within the timeout of the client, and returns the first message.
     pub(crate) async fn start(&mut self) -> Result<Q::Reply, Error> {
+        self.client.await_dns().await;
         let time = self.client.timeout();
         let attempt = async {
             loop {

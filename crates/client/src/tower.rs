@@ -103,6 +103,7 @@ use crate::http::{
     service_of_host,
 };
 use crate::idempotent::{Attempt, BeginOutcome, BoxError, Idempotent, Replay, Settlement, UnknownOutcome};
+use crate::scope::Scope;
 
 /// How long to keep reading and discarding the body of a refused request.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -329,8 +330,10 @@ where
                 status_policy: settings.status_policy,
                 not_stored_headers: settings.not_stored_headers.clone(),
             };
+            let scope = Scope::request(&settings.records.client);
             let work = async move {
-                let call = AssertUnwindSafe(async move { inner.call(Request::from_parts(parts, B::from(body))).await });
+                let call = async move { inner.call(Request::from_parts(parts, B::from(body))).await };
+                let call = AssertUnwindSafe(scope.around(call));
                 let called = tokio::select! {
                     _ = recorder.attempt.superseded() => None,
                     called = call.catch_unwind() => Some(called.map(|result| result.map(|it| it.map(boxed)))),

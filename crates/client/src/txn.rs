@@ -261,7 +261,8 @@ impl Step {
     pub fn enqueue(queue: impl Into<String>, job: impl Into<NewJob>) -> Self {
         let mut jobs = vec![job.into().0];
         crate::trace::propagate(&mut jobs[0]);
-        Op::JobEnqueue(v1::EnqueueRequest { queue: queue.into(), jobs, ..Default::default() }).into()
+        let parent_job = crate::scope::parent_job();
+        Op::JobEnqueue(v1::EnqueueRequest { queue: queue.into(), jobs, parent_job, ..Default::default() }).into()
     }
 
     /// Acknowledges a job. If the delivery is not the newest one, the whole transaction is refused.

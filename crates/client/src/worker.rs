@@ -1,11 +1,12 @@
 //! A worker receives jobs, runs a handler for each of them, and reports the outcome.
 //!
 //! - It extends the delivery while the handler runs, and drops the handler if the delivery is lost,
-//!   the job is cancelled or the attempt times out.
+//!   the job is cancelled or the attempt times out. `scope.rs` says what outlasts an outage.
 //! - It retries its report until a member responds, and extends the delivery meanwhile. It
 //!   acknowledges a job that succeeded late, unless the handler has learned that it should stop.
 //! - It logs errors and panics of the handler, and the start and end of an outage, with `tracing`.
-//! - To stop, it takes no new jobs, waits for the running ones, and then returns.
+//! - To stop, it takes no new jobs, lets the running ones finish or hands them over between two
+//!   steps, and then returns.
 
 use std::any::Any;
 use std::fmt;
@@ -28,6 +29,7 @@ use crate::client::retry_until_response;
 use crate::clock::{BootTime, millis};
 use crate::declare::setters;
 use crate::error::{Code, Error, Problem};
+use crate::job_lease::Supervision;
 use crate::job_result::JobResult;
 use crate::lease::LostReason;
 use crate::queue::{Delivery, DynError, JobAction, JobFailure, Queue, Receive, cancel_wait};
@@ -58,6 +60,10 @@ impl Queue {
     /// error or a panic means another attempt, and is logged with `tracing`. The delivery is
     /// extended while the handler runs. If the delivery is lost, the job is cancelled or
     /// [`Work::job_timeout`] has passed, the handler is dropped at its next `.await`.
+    ///
+    /// Calls in the handler wait out an outage, unless they are made in a spawned task. If the
+    /// delivery's deadline passes meanwhile, the handler is dropped too, except during a step or a
+    /// `once` that no other worker can begin.
     ///
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
@@ -129,7 +135,7 @@ impl fmt::Debug for Work {
 pub struct WorkStats {
     /// Jobs whose handler succeeded, and whose acknowledgement was accepted.
     pub acked: u64,
-    /// Jobs whose handler failed or timed out.
+    /// Jobs whose handler failed, timed out, or was interrupted at the end of the grace period.
     pub failed: u64,
     /// Deliveries that were lost or cancelled while the handler ran, or whose outcome could not be
     /// reported.
@@ -174,8 +180,11 @@ setters! { impl Work;
     /// [done](Delivery::mark_finished).
     fn job_timeout(it, limit: impl Into<Option<Duration>>) { it.job_timeout = limit.into().filter(|it| !it.is_zero()) }
 
-    /// How long running jobs may continue after the worker was stopped: 30 s by default. Then they
-    /// are dropped and released.
+    /// How long running jobs may continue after the worker was stopped: 30 s by default.
+    ///
+    /// In the second half, a job with a stored [step](Delivery::step) is handed over to another
+    /// worker before its next step. That uses no attempt, and never happens if the job has only
+    /// one. A handler that is still running at the end is dropped, which uses an attempt.
     fn grace(it, grace: Duration) { it.grace = grace }
 
     /// How long a handler may continue after [`Delivery::must_stop`] becomes true, or after its
@@ -209,7 +218,7 @@ impl Work {
     }
 
     /// Runs while the channel contains `None`. If it contains a time, the worker takes no new jobs,
-    /// and running jobs may continue until then. Afterwards, they are stopped and released. The
+    /// and running jobs may continue until then. That is their [grace period](Work::grace). The
     /// time may be changed.
     ///
     /// # Errors
@@ -313,16 +322,24 @@ impl Work {
                     }
                     JobOutcome::TimedOut(failed) => {
                         done.failed += 1;
-                        job.lease().end(LostReason::TimedOut);
+                        job.lease.end(LostReason::TimedOut);
                         self.nack(&job, &failed, &mut stopped).await;
                     }
                     JobOutcome::Cancelled => {
                         done.lost += 1;
                         self.nack(&job, &JobFailure::retry("cancelled"), &mut stopped).await;
                     }
-                    JobOutcome::Lost => done.lost += 1,
+                    JobOutcome::Fenced => done.lost += 1,
+                    JobOutcome::Lost => {
+                        done.lost += 1;
+                        let failed = JobFailure::interrupted("the worker could not renew the job in time");
+                        self.nack(&job, &failed, &mut stopped).await;
+                    }
                     JobOutcome::OutOfGrace => {
-                        done.released += u64::from(self.nack(&job, &put_back, &mut stopped).await);
+                        done.failed += 1;
+                        let failed = JobFailure::interrupted("the worker stopped before the handler had finished");
+                        report(&failed, &job, &self.on_error);
+                        self.nack(&job, &failed, &mut stopped).await;
                     }
                 }
             }
@@ -422,14 +439,20 @@ impl Work {
     /// Runs one attempt in its own span.
     async fn attempt(&self, job: &Arc<Delivery>, stopped: &mut StopSignal) -> JobOutcome {
         let span = Span::process(job.message());
-        let outcome = self.run_job(job, &span, stopped).await;
+        job.lease.set_supervision(Supervision::Running);
+        let outcome = tokio::select! {
+            never = plan_handover(job, stopped.clone()) => never,
+            outcome = self.run_job(job, &span, stopped) => outcome,
+        };
+        job.lease.set_supervision(Supervision::Over);
+
         match &outcome {
             JobOutcome::TimedOut(failed) => {
                 report(failed, job, &self.on_error);
                 span.fail("timeout", &failed.reason());
             }
             JobOutcome::Failed(failed) if failed.error.is_some() => span.fail("_OTHER", &failed.reason()),
-            JobOutcome::Lost => span.fail("lost", &"the delivery was lost"),
+            JobOutcome::Lost | JobOutcome::Fenced => span.fail("lost", &"the delivery was lost"),
             _ => {}
         }
         outcome
@@ -453,11 +476,17 @@ impl Work {
             biased;
             ended = &mut running => return JobOutcome::of(ended),
             outcome = heartbeat_loop(job) => outcome,
+            _ = job.steps.scope.cancelled() => JobOutcome::Lost,
             outcome = &mut time_limit => outcome,
             () = out_of_time(stopped) => JobOutcome::OutOfGrace,
         };
+
         // After the deadline, a handler with a `stop_time` allowance may still succeed.
-        if matches!(outcome, JobOutcome::Lost) && (job.is_valid() || self.stop_time.is_zero()) {
+        let gets_stop_time = !job.lease.is_valid() && !self.stop_time.is_zero();
+        if matches!(outcome, JobOutcome::Fenced) {
+            job.lease.end(LostReason::EndedByServer);
+        }
+        if matches!(outcome, JobOutcome::Lost | JobOutcome::Fenced) && !gets_stop_time {
             // If the process was paused, whatever the handler awaits may be ready too. Let the
             // runtime notice that first.
             sleep(Duration::from_millis(1)).await;
@@ -493,7 +522,8 @@ impl Work {
         // An aborted handler runs until its next `.await`. Wait for that, so that no other worker
         // gets the job earlier.
         running.abort();
-        let limit = if is_timeout { ABANDON_AFTER } else { job.deadline().since(BootTime::now()) };
+        let lease_left = job.deadline().since(BootTime::now());
+        let limit = if is_timeout || lease_left.is_zero() { ABANDON_AFTER } else { lease_left };
         let ended = tokio::select! {
             ended = timeout(limit, &mut running) => ended,
             never = keep_alive(job), if is_timeout => never,
@@ -504,7 +534,7 @@ impl Work {
             Ok(_) => outcome,
             Err(_) => {
                 abandon(job, running);
-                if is_timeout { outcome } else { JobOutcome::Lost }
+                outcome
             }
         }
     }
@@ -583,6 +613,18 @@ async fn log_outages(queue: Queue) {
 /// continue.
 type StopSignal = watch::Receiver<Option<Instant>>;
 
+/// Tells the job's steps when the second half of the grace period begins.
+async fn plan_handover<T>(job: &Delivery, mut stopped: StopSignal) -> T {
+    loop {
+        let now = Instant::now();
+        let middle = stopped.borrow_and_update().map(|end| now + (end - now) / 2);
+        job.steps.hand_over_from(middle);
+        if stopped.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
+}
+
 /// Waits until the worker has been stopped and its grace period is over.
 async fn out_of_time(stopped: &mut StopSignal) {
     loop {
@@ -611,7 +653,7 @@ fn is_permanent(error: &Error) -> bool {
 /// was deleted. No other worker can have finished the job while this delivery is valid.
 fn was_acked(error: &Error, job: &Delivery) -> bool {
     let is_gone = |problem: &Problem| problem.facts.get("state").is_some_and(|state| state == "gone");
-    error.code() == Some(Code::Fenced) && error.problem().is_some_and(is_gone) && job.is_valid()
+    error.code() == Some(Code::Fenced) && error.problem().is_some_and(is_gone) && job.lease.is_valid()
 }
 
 enum JobOutcome {
@@ -619,7 +661,10 @@ enum JobOutcome {
     Failed(JobFailure),
     TimedOut(JobFailure),
     Cancelled,
+    /// The lease has run out on this machine's clock.
     Lost,
+    /// The server has refused a heartbeat.
+    Fenced,
     OutOfGrace,
 }
 
@@ -640,22 +685,19 @@ async fn keep_alive<T>(job: &Delivery) -> T {
     std::future::pending().await
 }
 
-/// Extends a delivery until the handler must stop, because it is lost or cancelled.
+/// Extends a delivery until the server refuses that, or reports that the job is cancelled.
 async fn heartbeat_loop(job: &Delivery) -> JobOutcome {
-    loop {
-        let left = job.deadline().since(BootTime::now());
-        if timeout(left, renew(job)).await == Ok(false) || !job.is_valid() {
-            return JobOutcome::Lost;
-        }
+    while renew(job).await {
         if job.cancelled.load(Ordering::Relaxed) {
             return JobOutcome::Cancelled;
         }
     }
+    JobOutcome::Fenced
 }
 
 /// Sends the next heartbeat when it is due. Returns false if the server has refused it.
 async fn renew(job: &Delivery) -> bool {
-    let lease = job.lease().clone();
+    let lease = &job.lease;
     let timing = lease.timing();
     // A third of the visibility timeout leaves time for further tries.
     let due = lease.renewed_at().plus(timing.renew_every(jitter())).since(BootTime::now());
@@ -693,7 +735,7 @@ impl Abandonment {
 fn abandon(job: &Arc<Delivery>, running: AbortOnDropHandle<Result<(), JobFailure>>) {
     tracing::warn!(queue = job.queue(), job = job.id(), "a handler that had to stop is still running");
     job.abandonment.0.store(true, Ordering::Relaxed);
-    job.lease().end(LostReason::TimedOut);
+    job.lease.end(LostReason::TimedOut);
     let job = job.clone();
     tokio::spawn(async move {
         if let Ok(Ok(())) = running.await

@@ -16,6 +16,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use tenure_client::{
     BootTime, Client, ClientOptions, Code, Error, Failure, LeaseState, LostReason, Outcome, RunError, ServiceCheck,
+    as_begun_work,
 };
 use tenure_wire::Method as _;
 use tenure_wire::tenure::v1;
@@ -319,6 +320,28 @@ async fn a_lost_response_is_retried_under_the_same_id() {
     assert_eq!((put.revision, put.replayed), (7, true));
     let ids = ids.lock().unwrap();
     assert_eq!((ids.len(), &ids[0]), (2, &ids[1]));
+}
+
+#[tokio::test]
+async fn begun_work_waits_out_an_outage_under_one_id_but_no_other_refusal() {
+    for code in ["STORE_UNAVAILABLE", "NO_QUORUM"] {
+        let ids = Arc::new(Mutex::new(Vec::new()));
+        let seen = Arc::clone(&ids);
+        let address = serve(move |call| {
+            let Call::Put(put) = call else { panic!("{call:?}") };
+            let mut seen = seen.lock().unwrap();
+            seen.push(put.request.unwrap());
+            // The pauses between seven tries are longer than the client's timeout.
+            Action::Respond(refusal(if seen.len() < 7 { code } else { "QUOTA" }, v1::Outcome::NotApplied))
+        })
+        .await;
+
+        let client = client(&[address], 400);
+        let error = as_begun_work(String::new(), client.put("k", "v").into_future()).await.unwrap_err();
+        assert_eq!(error.code(), Some(Code::Quota), "{error}");
+        let ids = ids.lock().unwrap();
+        assert!(ids.iter().all(|id| *id == ids[0]));
+    }
 }
 
 #[tokio::test]

@@ -249,9 +249,10 @@ The exit code of the command decides: 0 acknowledges the job, 75 releases it wit
 attempt, and any other is a failed attempt, with the end of its standard error as the reason. If \
 the command cannot be started, the job is released, and the worker ends with 127 or 126.
 
-On Ctrl-C or SIGTERM, the worker stops taking jobs and finishes the running ones. It stops and \
-releases them on a second Ctrl-C, when --grace has passed after SIGTERM, or at once on SIGHUP \
-(the terminal was closed). A command that was stopped and still exits with 0 may have finished, so its \
+On Ctrl-C or SIGTERM, the worker stops taking jobs and finishes the running ones. It stops \
+them on a second Ctrl-C, when --grace has passed after SIGTERM, or at once on SIGHUP \
+(the terminal was closed), which uses an attempt. \
+A command that was stopped and still exits with 0 may have finished, so its \
 job becomes a dead letter.
 
 The command gets the variables TENURE_QUEUE, TENURE_JOB, TENURE_JOB_KEY, TENURE_JOB_TOKEN, \
@@ -276,7 +277,7 @@ pub(crate) struct WorkArgs {
     /// means no limit
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "30m", add = ZeroIsAValue)]
     timeout: Duration,
-    /// How long running jobs may continue after SIGTERM. Then they are stopped and released
+    /// How long running jobs may continue after SIGTERM. Then they are stopped, which uses an attempt
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "30s", add = ZeroIsAValue)]
     grace: Duration,
     /// Name of the worker; each process needs its own [default: host and process]
@@ -417,7 +418,8 @@ pub(crate) async fn put(client: &Client, args: EnqueueArgs) -> CommandResult {
         traceparent: std::env::var("TRACEPARENT").unwrap_or_default(),
         ..args.job.job(args.payload)?
     };
-    let request = v1::EnqueueRequest { queue: args.queue, jobs: vec![job], ..Default::default() };
+    let parent_job = std::env::var("TENURE_JOB").unwrap_or_default();
+    let request = v1::EnqueueRequest { queue: args.queue, jobs: vec![job], parent_job, ..Default::default() };
     let job = client.change(request).await?.jobs.pop().unwrap_or_default();
     if ["dead", "cancelled"].contains(&job.state()) {
         err!("warning: job {} has this key, but is {}, so nothing will run", job.id, job.state());
@@ -655,10 +657,10 @@ async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
                 Signal::INT | Signal::TERM if stopping.borrow().is_none() => {
                     let time = if signal == Signal::INT { FOREVER } else { args.grace };
                     stopping.send_replace(Some(Instant::now() + time));
-                    err!("stopping: finishing the running jobs (Ctrl-C again stops and releases them)");
+                    err!("stopping: finishing the running jobs (Ctrl-C again stops them)");
                 }
                 Signal::INT | Signal::TERM | Signal::HUP | Signal::QUIT => {
-                    err!("stopping at once: stopping and releasing the running jobs");
+                    err!("stopping at once: interrupting the running jobs");
                     stopping.send_replace(Some(Instant::now()));
                 }
                 signal => supervise::forward_signal(signal),
@@ -719,7 +721,11 @@ impl JobRunner {
             }
             (Some(reason), _) if job.check().is_ok() && (job.must_stop() || job.is_cancel_requested()) => {
                 err!("{name} was stopped: {reason}");
-                Err(JobFailure::release())
+                Err(if job.is_cancel_requested() {
+                    JobFailure::release()
+                } else {
+                    JobFailure::retry(reason.to_string())
+                })
             }
             (Some(reason), _) => failed(reason),
             (None, Some(0)) => {

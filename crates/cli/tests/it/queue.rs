@@ -235,7 +235,7 @@ fn a_job_that_cannot_be_passed_to_a_command_is_refused() {
 }
 
 #[test]
-fn a_signal_lets_jobs_finish_and_a_second_one_releases_them() {
+fn a_signal_lets_jobs_finish_and_a_second_one_interrupts_them() {
     let server = Server::start(&[]);
     let at = &server.address;
     let (began, ended) = (server.directory.path().join("began"), server.directory.path().join("ended"));
@@ -266,7 +266,7 @@ fn a_signal_lets_jobs_finish_and_a_second_one_releases_them() {
     assert_eq!(second.wait(), Some(0));
     let response = server.post("/v1/queues:receive", r#"{"queues":["q"],"wait_ms":20000}"#);
     let job = &serde_json::from_str::<Value>(&response.body).unwrap()["jobs"][0];
-    assert_eq!((job["attempt"].as_u64(), lines(&ended)), (Some(1), 1), "it was stopped, at no cost: {job}");
+    assert_eq!((job["attempt"].as_u64(), lines(&ended)), (Some(2), 1), "the interrupted attempt counts: {job}");
 }
 
 #[test]
@@ -521,7 +521,7 @@ async fn a_handler_that_panics_before_its_first_await_has_failed_one_attempt() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_job_is_released_when_its_handler_has_ended() {
+async fn an_interrupted_job_uses_an_attempt_and_returns_when_its_handler_has_ended() {
     let server = Server::start(&[]);
     let client = connect(&server);
     let queue = client.queue("q");
@@ -546,8 +546,8 @@ async fn a_job_is_released_when_its_handler_has_ended() {
     until("the grace is over", async || job.must_stop()).await;
     assert!(queue.receive().wait(Duration::from_millis(500)).await.unwrap().is_empty(), "two work on one job");
     drop(finish);
-    assert_eq!(queue.receive().wait(WAIT_MAX).await.unwrap().len(), 1);
-    assert_eq!(within_limit(working).await.unwrap().unwrap(), WorkStats { released: 1, ..WorkStats::default() });
+    assert_eq!(queue.receive().wait(WAIT_MAX).await.unwrap()[0].attempt(), 2);
+    assert_eq!(within_limit(working).await.unwrap().unwrap(), WorkStats { failed: 1, ..WorkStats::default() });
 }
 
 #[tokio::test(flavor = "multi_thread")]

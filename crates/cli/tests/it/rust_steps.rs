@@ -2,12 +2,15 @@
 //! futures, nested work, the test kit, and hints that are followed on the command line.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use tenure_client::testing::TestServer;
-use tenure_client::{Attempt, Delivery, Error, Failure, NewJob, OnUnknown, RetryableError, RunError, v1};
+use tenure_client::{
+    Attempt, Client, ClientOptions, Delivery, Error, Failure, NewJob, OnUnknown, RetryableError, RunError, v1,
+};
 
-use crate::common::LIMIT;
-use crate::rust_client::until;
+use crate::common::{LIMIT, Server};
+use crate::rust_client::{connect, until, within_limit};
 
 #[derive(Debug)]
 struct CardError;
@@ -96,7 +99,7 @@ async fn an_operator_can_decide_a_failure_and_supply_a_missing_value() {
         let job = server.client().queue("q").receive().wait(LIMIT).await.unwrap().remove(0);
         job.step(step).run_json(time_out).await.unwrap_err();
         assert!(matches!(job.ack().await, Err(Error::AttemptEnded)));
-        job.nack(tenure_client::Snooze(std::time::Duration::ZERO)).await.unwrap();
+        job.nack(tenure_client::Snooze(Duration::ZERO)).await.unwrap();
         run_command(&server, &format!("tenure once reconcile {step}@{} {decision}", job.effect_key())).await;
     }
 
@@ -222,4 +225,82 @@ async fn a_test_can_crash_a_step_and_skip_a_backoff() {
 #[should_panic = "steps that never ran"]
 async fn a_crash_that_never_happens_fails_the_test() {
     TestServer::start().await.crash_step("chrage");
+}
+
+#[tokio::test]
+async fn a_stopping_worker_hands_a_job_over_between_steps_unless_it_has_one_attempt() {
+    for (max_attempts, expected) in [(2, ("ready", 0)), (1, ("dead", 1))] {
+        let server = start_with_job(max_attempts).await;
+        let (stop, stopped) = tokio::sync::watch::channel(None);
+        let handler = move |job: Arc<Delivery>| {
+            let stop = stop.clone();
+            async move {
+                let charge = async |_| {
+                    stop.send_replace(Some(tokio::time::Instant::now()));
+                    while !job.must_stop() {
+                        tokio::task::yield_now().await;
+                    }
+                    // A handover here would leave the outer step unknown.
+                    job.step("first part").run_json(|_| async { Ok(()) }).await?;
+                    Ok(job.step("second part").run_json(|_| async { Ok(()) }).await?)
+                };
+                job.step("charge").run_json(charge).await?;
+                job.step("mail").run_json(time_out).await
+            }
+        };
+        server.client().queue("q").work(handler).stop_time(LIMIT).run_under(stopped).await.unwrap();
+
+        let job = read_job(&server).await;
+        assert_eq!((&*job.state, job.attempt), expected);
+        assert_eq!(job.steps.iter().filter(|step| step.state == "completed").count(), 3);
+    }
+}
+
+#[tokio::test]
+async fn a_separate_client_with_a_timeout_limits_a_call_in_a_handler() {
+    async fn handler(_: Arc<Delivery>) -> Result<(), RunError> {
+        let options = ClientOptions::default().timeout(Duration::from_millis(100));
+        let unreachable = Client::with_options(["127.0.0.1:1"], options)?;
+        assert!(matches!(unreachable.get("k").await, Err(Error::Unavailable { .. })));
+        Ok(())
+    }
+
+    assert_eq!(run_job(&start_with_job(1).await, handler).await.state, "done");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outage_cancels_a_retry_step_but_not_the_default_step_beside_it() {
+    let mut server = Server::start(&[]);
+    let client = connect(&server);
+    client.queue("q").enqueue(NewJob::new("").max_attempts(1)).await.unwrap();
+
+    let (events, mut received) = tokio::sync::mpsc::unbounded_channel();
+    let handler = move |job: Arc<Delivery>| {
+        let events = events.clone();
+        async move {
+            let (is_alive, dropped) = tokio::sync::oneshot::channel::<()>();
+            let stock = job.step("stock").on_unknown(OnUnknown::Retry).run(async |_| {
+                let _is_alive = is_alive;
+                events.send("begun").unwrap();
+                std::future::pending().await
+            });
+            let charge = job.step("charge").run_json(async |_| {
+                events.send("begun").unwrap();
+                dropped.await.unwrap_err();
+                // Give the worker and `try_join!` a chance to drop this work.
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                job.check()?;
+                Ok(events.send("charged")?)
+            });
+            tokio::try_join!(stock, charge).map(drop)
+        }
+    };
+    let work = client.queue("q").work(handler).visibility(Duration::from_secs(9));
+    tokio::spawn(work.run_until(std::future::pending()));
+
+    for _ in 0..2 {
+        assert_eq!(within_limit(received.recv()).await, Some("begun"));
+    }
+    server.kill();
+    assert_eq!(within_limit(received.recv()).await, Some("charged"));
 }
