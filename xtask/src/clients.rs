@@ -41,6 +41,14 @@ pub(crate) const GO_CLIENT: Suite = suite("own-clients/go", &[GO, POSTGRESQL], "
 pub(crate) const CONFORMANCE: Suite =
     suite("own-clients/conformance", &[GO, PYTHON, NODE], "-selfcheck -table ../docs/guides/clients.md", conformance);
 
+/// Generated handlers under a deployment, an outage of the server, and one of the record store.
+pub(crate) const HANDLERS: Suite =
+    suite("own-clients/handlers", &[GO, PYTHON, NODE, POSTGRESQL], "-seed 1 -seeds 3", |t, args| {
+        conformance(t, &[&["-generate"], args].concat())
+    });
+
+pub(crate) const HANDLERS_PROOF: Suite = HANDLERS.named("handlers").with_args("-seeds 20");
+
 pub(crate) const PYTHON_CLIENT: Suite = suite("own-clients/python", &[PYTHON, POSTGRESQL, CURL], "", |t, args| {
     let path = format!("{}/bin:{}", tools::own_python(t)?, search_path());
     with_member(t, "")?.with("PATH", &path).run("clients/python/test.sh", "", args)
@@ -70,7 +78,7 @@ pub(crate) const DEPLOY: Suite = suite("own-clients/deploy", &[PYTHON, CURL], "-
 
 /// Each client's own tests, and the scenarios that all clients must pass.
 pub(crate) const OWN: &[Suite] =
-    &[PYTHON_CLIENT, PYTHON_FRAMEWORKS, TYPESCRIPT_CLIENT, GO_CLIENT, CONFORMANCE, MISHAPS, DEPLOY];
+    &[PYTHON_CLIENT, PYTHON_FRAMEWORKS, TYPESCRIPT_CLIENT, GO_CLIENT, CONFORMANCE, HANDLERS, MISHAPS, DEPLOY];
 
 fn page(t: &Runner, args: &[&str]) -> Result {
     // pytest cuts the reason of a failure to the width of the terminal.

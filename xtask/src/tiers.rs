@@ -87,6 +87,7 @@ impl Tier {
             clients::TYPESCRIPT_CLIENT,
             clients::GO_CLIENT,
             clients::CONFORMANCE.with_args("-tier first -table ../docs/guides/clients.md"),
+            clients::HANDLERS,
             clients::MISHAPS.with_args("--sample"),
             rust::SIM.with_args("all --tier first"),
             etcd::CLUSTER.with_args("-duration 20s"),
