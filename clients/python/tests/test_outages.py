@@ -9,6 +9,7 @@ import sys
 from typing import Any, List, Optional
 from unittest.mock import Mock
 
+import flask
 import pytest
 import tenure
 from conftest import Network
@@ -67,6 +68,22 @@ def test_only_begun_work_waits(client: tenure.Client, name: str, network: Networ
     for outlived in contexts.copy():
         with pytest.raises(tenure.UnavailableError):
             outlived.run(work, None)
+
+
+def test_a_protected_request_waits(
+    client: tenure.Client, name: str, network: Network, limits: pytest.MonkeyPatch
+) -> None:
+    limits.setattr("tenure._exchange.REQUEST_WAIT_MAX", 2 * LONG)
+    app = flask.Flask(name)
+
+    @app.post("/pay")
+    @client.idempotent(caller=lambda request: "ann", ttl=LONG)
+    def pay() -> str:
+        delay_next(network, "kv:put")
+        client.put(name, "x")
+        return "paid"
+
+    assert app.test_client().post("/pay", headers={"Idempotency-Key": name}).text == "paid"
 
 
 @pytest.mark.parametrize("call", [":create", ":acquire", ":reserve"])
