@@ -184,6 +184,8 @@ export class Attempt {
   readonly number: number;
   /** @internal Called when the work is over, before its outcome is reported. */
   onReport: (() => void) | undefined;
+  /** @internal A handler must not continue with an outcome that is not stored. */
+  isStep = false;
   readonly #lease: Lease;
   readonly #calls: Calls;
   readonly #name: Body;
@@ -262,7 +264,9 @@ export class Attempt {
     } catch (error) {
       if (!isTemporary(error)) {
         this.#leave();
-        if (!(error instanceof FencedError) || error.facts.state !== "absent" || how.final) throw error;
+        const isRecordGone = error instanceof FencedError && error.facts.state === "absent";
+        if (!isRecordGone || this.isStep || how.final) throw error;
+
         // No other attempt exists, and an error would make the caller repeat the work.
         warn(`the outcome of \`${body.key}\` was not stored: a restore or a deletion removed its record`);
         return {};

@@ -168,6 +168,7 @@ async function runOrReplay<T>(
     return { failure: failedError(name.key, step?.name, Number(error.facts.status)) };
   }
   if (!(attempt instanceof Attempt)) return replayed(target, attempt);
+  attempt.isStep = step !== undefined;
 
   try {
     await execution.confirmLeases(attempt);

@@ -383,3 +383,12 @@ test("a handler names its job in the calls that need memory", async () => {
   const counts = tries.map((bodies) => bodies.map(mentions));
   assert.deepEqual([errors, counts], [[], [[0, 1], [0, 1], [1], [2]]]);
 });
+
+test("a step whose record is gone ends the attempt instead of returning its value", async () => {
+  const json = { code: "FENCED", outcome: "not_applied", detail: "", facts: { state: "absent" } };
+  faults.set("idempotency:complete", () => ({ status: 409, json }));
+
+  const next = mock.fn();
+  const { errors } = await attempt((job) => job.step("charge", () => "paid").then(next));
+  assert.deepEqual([next.mock.callCount(), errors[0]?.code], [0, "FENCED"]);
+});
