@@ -30,7 +30,7 @@ func intercepting(t *testing.T, refuse func(call, body string) Code) string {
 
 		w.Header().Set("Content-Type", mediaProblem)
 		w.WriteHeader(http.StatusServiceUnavailable)
-		fmt.Fprintf(w, `{"code": %q, "outcome": "not_applied"}`, code)
+		fmt.Fprintf(w, `{"code": %q, "outcome": "not_applied", "retryable": true}`, code)
 	}))
 	t.Cleanup(server.Close)
 	return server.URL

@@ -217,3 +217,18 @@ func TestTheEndOfTheGracePeriodUsesAnAttempt(t *testing.T) {
 	wantsReady(t, deliveredOnce(t, connect(t), 2, 0, handle), 1)
 	wantsDead(t, deliveredOnce(t, connect(t), 1, 0, handle), "the worker stopped before the handler had finished")
 }
+
+func TestAStoppingWorkerKeepsReportingItsJobs(t *testing.T) {
+	t.Parallel()
+	var seen sync.Map
+	client := connect(t, intercepting(t, func(call, _ string) Code {
+		_, isRepeat := seen.LoadOrStore(call, true)
+		if isRepeat || call != "queues:ack" && call != "queues:release" {
+			return ""
+		}
+		return ErrRateLimited // unlike an outage, this ends the call at once
+	}))
+
+	wantsDone(t, deliveredOnce(t, client, 2, time.Hour, func(context.Context, *Job) error { return nil }))
+	wantsReady(t, deliveredOnce(t, client, 2, time.Hour, func(context.Context, *Job) error { return errHandover }), 0)
+}

@@ -328,7 +328,7 @@ func (w *Worker) loop(ctx, graceCtx context.Context, isHandoverDue *atomic.Bool)
 			if err != nil {
 				// The job is done even if the call has failed. If the receive was the cause, the
 				// next one fails too.
-				w.sendOutcome(ctx, acked, nil)
+				w.sendOutcome(graceCtx, acked, nil)
 				continue
 			}
 			acked.stopHeartbeat()
@@ -357,13 +357,13 @@ func (w *Worker) loop(ctx, graceCtx context.Context, isHandoverDue *atomic.Bool)
 		for _, job := range jobs { // at most one
 			if ctx.Err() != nil {
 				w.sendOutcome(ctx, job, errHandover)
-			} else if w.process(ctx, graceCtx, isHandoverDue, job) {
+			} else if w.process(graceCtx, isHandoverDue, job) {
 				finished = job
 			}
 		}
 	}
 	if finished != nil {
-		w.sendOutcome(ctx, finished, nil)
+		w.sendOutcome(graceCtx, finished, nil)
 	}
 	if r.lastReceived < r.sequence {
 		w.releaseUnreceived(ctx, r)
@@ -478,7 +478,7 @@ func (w *Worker) receiveOnce(ctx context.Context, r *receiver, finished *Job) ([
 
 // process runs an attempt, and reports whether the job is done and needs an ack. It sends any other
 // outcome itself. The heartbeats continue until the outcome is stored.
-func (w *Worker) process(ctx, graceCtx context.Context, isHandoverDue *atomic.Bool, job *Job) (isDone bool) {
+func (w *Worker) process(graceCtx context.Context, isHandoverDue *atomic.Bool, job *Job) (isDone bool) {
 	traced, endSpan := w.client.tracer.StartProcess(graceCtx, job)
 	working, stop := context.WithCancelCause(traced)
 	defer stop(nil)
@@ -526,10 +526,10 @@ func (w *Worker) process(ctx, graceCtx context.Context, isHandoverDue *atomic.Bo
 			"queue", job.Queue, "job", job.ID, "error", err)
 		job.stopHeartbeat()
 	} else if late != nil {
-		w.sendOutcome(ctx, job, verdict{err, Fields{"abandoned": true}})
-		go w.sendLateOutcome(ctx, job, late)
+		w.sendOutcome(graceCtx, job, verdict{err, Fields{"abandoned": true}})
+		go w.sendLateOutcome(graceCtx, job, late)
 	} else if err != nil {
-		w.sendOutcome(ctx, job, err)
+		w.sendOutcome(graceCtx, job, err)
 	}
 	return err == nil
 }
@@ -697,8 +697,8 @@ func panicLocation() string {
 	return ""
 }
 
-// sendOutcome retries sending a job's outcome until a server responds. If the worker is stopping,
-// it tries only briefly.
+// sendOutcome retries sending a job's outcome until a server responds. Once ctx has ended, it tries
+// only briefly. If the handler has run, ctx must last for the grace period, or the job runs again.
 func (w *Worker) sendOutcome(ctx context.Context, job *Job, err error) {
 	if job.stopHeartbeat != nil {
 		defer job.stopHeartbeat()

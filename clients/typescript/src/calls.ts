@@ -230,6 +230,11 @@ export class Calls {
     return Math.max(STOP_MS, this.timeoutMs / 10);
   }
 
+  /** How long a worker tries to report a job after its grace period. */
+  get lastReportMs(): number {
+    return Math.max(2 * STOP_MS, this.workerStopMs);
+  }
+
   /** Makes a change that releases a resource. The timeout is short if the process is stopping. */
   release<T>(path: string, body: Body, isStopped = false): Promise<T> {
     return this.change(path, body, isStopped || mustHurry() ? { timeoutMs: STOP_MS } : {});
@@ -242,38 +247,30 @@ export class Calls {
 
   /**
    * Reports an outcome, and retries until a server responds or `shouldRetry` returns false. The
-   * report must be safe to repeat. If `stop` is aborted or the process is stopping, it tries only
-   * briefly.
+   * report must be safe to repeat. If the process is stopping, it tries only briefly.
    */
-  async deliver<T = void>(
-    path: string,
-    body: Body,
-    shouldRetry: () => boolean = () => true,
-    stop?: AbortSignal | undefined,
-  ): Promise<T> {
+  async deliver<T = void>(path: string, body: Body, shouldRetry: () => boolean = () => true): Promise<T> {
     const until = notAfterNow() + RETRY_MAX_MS;
     for (;;) {
-      if (stop?.aborted) return this.repeat(path, body, { timeoutMs: Math.max(2 * STOP_MS, this.workerStopMs) });
       if (mustHurry()) return this.repeat(path, body, { timeoutMs: 2 * STOP_MS });
       try {
-        return await this.repeat(path, body, { signal: stop });
+        return await this.repeat(path, body);
       } catch (error) {
         const isFinal = !isTemporary(error);
         const isTooLate = (bootTime() > until && !isInLiveJob()) || BegunWork.current()?.limit.isExhausted;
-        if (!stop?.aborted && (isFinal || this.closed.aborted || !shouldRetry() || isTooLate)) throw error;
-        if (isFinal && error instanceof RefusedError) throw error;
+        if (isFinal || this.closed.aborted || !shouldRetry() || isTooLate) throw error;
       }
-      await sleep(PAUSE_MAX_MS, stop).catch(() => {});
+      await sleep(PAUSE_MAX_MS);
     }
   }
 
   /** Like `deliver`, but without a time limit. */
-  async deliverEventually(path: string, body: Body, stop: AbortSignal): Promise<void> {
+  async deliverEventually(path: string, body: Body): Promise<void> {
     for (;;) {
       try {
-        return await this.deliver(path, body, () => true, stop);
+        return await this.deliver(path, body);
       } catch (error) {
-        if (!isTemporary(error) || stop.aborted || this.closed.aborted || isStopping()) throw error;
+        if (!isTemporary(error) || this.closed.aborted || isStopping()) throw error;
         if (BegunWork.current()?.limit.isExhausted) throw error;
       }
     }

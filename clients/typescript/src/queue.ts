@@ -30,6 +30,7 @@ import {
   FencedError,
   InFlightError,
   InvalidError,
+  isTemporary,
   LimitError,
   log,
   LostError,
@@ -545,6 +546,7 @@ class Worker {
   readonly count: WorkStats = { done: 0, failed: 0, lost: 0, released: 0 };
   /** Aborted when no new jobs must be taken. */
   readonly stopping = new AbortController();
+  readonly #graceOver = new AbortController();
   /** Aborted when the worker no longer waits for its handlers. */
   readonly #leaving = new AbortController();
   readonly #running = new Set<Job>();
@@ -564,7 +566,6 @@ class Worker {
   readonly #timeoutReason: string;
   #isCheckingConnection = false;
   #hasDroppedResult = false;
-  #isGraceOver = false;
 
   constructor(calls: Calls, handlers: Map<string, Handler>, options: WorkerOptions) {
     this.#calls = calls;
@@ -698,7 +699,7 @@ class Worker {
     // The lease counts from the start of the receive, which may have waited for DNS.
     await job.confirmLease(this.stopping.signal);
     if (this.stopping.signal.aborted) {
-      await this.#settle(job, "release", { stopping: true });
+      await this.#settle(job, "release", { stopping: true }, this.stopping.signal);
       return false;
     }
     this.#running.add(job);
@@ -721,7 +722,7 @@ class Worker {
       await this.#settle(job, "nack", failure(job, outcome.error));
     } else if (outcome.isTimeout) {
       await this.#settle(job, "nack", { ...failure(job, this.#timeoutReason), abandoned });
-    } else if (this.#isGraceOver && !job.isCancelRequested) {
+    } else if (this.#graceOver.signal.aborted && !job.isCancelRequested) {
       await this.#settle(job, "nack", interruption);
     } else {
       await this.#settle(job, "nack", failure(job, outcome.error));
@@ -830,13 +831,12 @@ class Worker {
 
   /** Reports that an abandoned handler has returned. Its attempt has already been counted. */
   async #reportLate(job: Job): Promise<void> {
-    const { signal } = this.stopping;
     if (job.completion === "done") {
       this.#rememberLate(job);
-      await this.#calls.deliverEventually("/v1/queues:ack", job.ack, signal);
+      await this.#report("/v1/queues:ack", job.ack);
     } else if (job.completion === "unconfirmed") {
       void this.#publishUnconfirmed(job);
-      await this.#calls.deliverEventually("/v1/queues:nack", { ...job.receipt, ...unconfirmed(job) }, signal);
+      await this.#report("/v1/queues:nack", { ...job.receipt, ...unconfirmed(job) });
     }
   }
 
@@ -867,7 +867,7 @@ class Worker {
     for (const job of this.#running) job.steps.isHandoverDue = true;
 
     await graceOver;
-    this.#isGraceOver = true;
+    this.#graceOver.abort();
     for (const job of this.#running) job.stop("its worker stops");
 
     await idle(STOP_MS);
@@ -882,7 +882,7 @@ class Worker {
 
   async #ack(job: Job): Promise<void> {
     try {
-      await this.#calls.deliverEventually("/v1/queues:ack", job.ack, this.stopping.signal);
+      await this.#report("/v1/queues:ack", job.ack);
       this.#done(job);
     } catch (error) {
       // The state "gone" means that an earlier try succeeded, and that the queue does not keep
@@ -895,14 +895,13 @@ class Worker {
   }
 
   /** Returns a job to the queue. Its visibility is extended until a server responds. */
-  async #settle(job: Job, verb: "release" | "nack", body: Body): Promise<void> {
+  async #settle(job: Job, verb: "release" | "nack", body: Body, signal = this.#graceOver.signal): Promise<void> {
     try {
       const [path, report] = [`/v1/queues:${verb}`, { ...job.receipt, ...body }];
-      const { signal } = this.stopping;
       await this.#calls.repeat(path, report, { signal, retry: false }).catch(async (error: unknown) => {
         if (error instanceof RefusedError) throw error;
         void this.#checkConnection();
-        await this.#calls.deliverEventually(path, report, signal);
+        await this.#report(path, report, signal);
       });
       this.count[verb === "nack" ? "failed" : "released"] += 1;
     } catch {
@@ -910,6 +909,21 @@ class Worker {
     } finally {
       job.settled();
     }
+  }
+
+  /** Sends a job's outcome until a server responds. Once `signal` is aborted, it tries briefly. */
+  async #report(path: string, body: Body, signal = this.#graceOver.signal): Promise<void> {
+    while (!signal.aborted) {
+      try {
+        return await this.#calls.repeat(path, body, { signal });
+      } catch (error) {
+        const mayRetry = isTemporary(error) || error === signal.reason;
+        if (!mayRetry || this.#calls.closed.aborted) throw error;
+      }
+      await sleep(PAUSE_MAX_MS, signal).catch(() => {});
+    }
+
+    await this.#calls.repeat(path, body, { timeoutMs: this.#calls.lastReportMs });
   }
 }
 

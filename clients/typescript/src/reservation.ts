@@ -172,7 +172,7 @@ export class Reservation {
     }
     if (!this.confirmed) return this.cancel(options);
     const body = { name: this.#hold.pool, quantity: this.quantity, key };
-    await waitFor(this.#calls.deliverEventually("/v1/pools:return", body, this.#calls.closed), options?.signal);
+    await waitFor(this.#calls.deliverEventually("/v1/pools:return", body), options?.signal);
   }
 
   /** Extends the reservation to `ttl` from now. Does nothing if it is confirmed. */

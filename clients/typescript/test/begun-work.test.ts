@@ -392,3 +392,24 @@ test("a step whose record is gone ends the attempt instead of returning its valu
   const { errors } = await attempt((job) => job.step("charge", () => "paid").then(next));
   assert.deepEqual([next.mock.callCount(), errors[0]?.code], [0, "FENCED"]);
 });
+
+describe("a stopping worker", () => {
+  test("reports its jobs after an outage", async (t) => {
+    t.mock.method(internal("signals"), "isStopping", () => true);
+    failTries("queues:ack", SOON_MS, noConnection);
+    failTries("queues:nack", SOON_MS, noConnection, noConnection);
+
+    assert.equal((await attempt(() => {})).state, "done");
+    assert.equal((await attempt(() => Promise.reject(new Error("failed")))).state, "backoff");
+  });
+
+  test("gives up a report after its grace period", async () => {
+    faults.set("queues:ack", () => {
+      skip(SOON_MS);
+      return noConnection();
+    });
+
+    const { stats } = await attempt(() => {}, { grace: "1ms" });
+    assert.equal(stats.lost, 1);
+  });
+});
