@@ -11,6 +11,7 @@ package tenure
 import (
 	"context"
 	"fmt"
+	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -21,7 +22,8 @@ var errAbandoned = fmt.Errorf("tenure: %w: the worker has abandoned this handler
 type handlerRun struct {
 	stop        context.CancelCauseFunc // ends the handler's context
 	isAbandoned atomic.Bool
-	failedCheck atomic.Bool // a Check has reported the loss of the job, or the abandonment
+	failedCheck atomic.Bool  // a Check has reported the loss of the job, or the abandonment
+	openHolds   atomic.Int32 // reservations that are neither confirmed nor cancelled
 	contextUse
 }
 
@@ -50,6 +52,15 @@ func (h *handlerRun) check() error {
 	}
 	h.failedCheck.Store(true)
 	return errAbandoned
+}
+
+// openHold counts a hold as open until the first call of closeHold.
+func (h *handlerRun) openHold() (closeHold func()) {
+	if h == nil {
+		return func() {}
+	}
+	h.openHolds.Add(1)
+	return sync.OnceFunc(func() { h.openHolds.Add(-1) })
 }
 
 // lateOutcome returns the outcome of a handler that has returned nil after its context had ended.

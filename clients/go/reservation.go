@@ -19,6 +19,7 @@ type Reservation struct {
 	id, token      uint64
 	lease          *workLease
 	stopRenewals   func()
+	closeHold      func() // nil if an earlier call has confirmed the units
 
 	isConfirming atomic.Bool // Confirm was called, even if it failed
 	isConfirmed  atomic.Bool
@@ -179,6 +180,10 @@ func (c *Client) reserve(ctx context.Context, pool string, quantity int, o optio
 	}
 	r.key, _ = o.fields["key"].(string)
 	r.isConfirmed.Store(reply.Confirmed)
+	if !reply.Confirmed {
+		r.closeHold = handler.openHold()
+	}
+
 	if err := handler.check(); err != nil {
 		r.Cancel(ctx)
 		return nil, err
@@ -262,6 +267,7 @@ func (r *Reservation) Confirm(ctx context.Context) error {
 		return err
 	}
 
+	defer r.closeHold()
 	r.isConfirming.Store(true)
 	r.lease.isReporting.Store(true)
 	c := r.client
@@ -298,6 +304,7 @@ func (r *Reservation) Cancel(ctx context.Context) error {
 		return nil
 	}
 	r.stopRenewals()
+	r.closeHold()
 	r.lease.end(fmt.Errorf("tenure: %w: the reservation of %q was released", ErrLost, r.pool))
 	ctx, cancel := r.client.releaseContext(ctx)
 	defer cancel()

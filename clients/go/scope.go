@@ -267,6 +267,7 @@ func (s *workScope) endLocked(err error) {
 // as in an errgroup. A job that keeps failing must use its attempts, even if another step snoozes.
 const (
 	rankCancelled = iota
+	rankHandover
 	rankWaits
 	rankFails
 )
@@ -274,6 +275,9 @@ const (
 func rankOf(err error) int {
 	if _, isCancelled := err.(cancelledStepError); isCancelled {
 		return rankCancelled
+	}
+	if errors.Is(err, errHandover) {
+		return rankHandover
 	}
 	if isSnooze(err) || waitForStep(err) != nil {
 		return rankWaits

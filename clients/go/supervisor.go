@@ -32,9 +32,10 @@ type supervisor struct {
 
 	mu         sync.Mutex
 	tasks      map[*task]bool
-	workEnded  chan struct{} // closed and replaced when the work of a task returns
-	hasOutcome bool          // a step has returned a stored outcome
-	lost       error         // set when the handler is stopped because of its lease
+	changed    chan struct{}   // closed and replaced when a task or its work ends
+	postponed  map[string]bool // the steps that have waited for a handover instead of beginning
+	hasOutcome bool            // a step has returned a stored outcome
+	lost       error           // set when the handler is stopped because of its lease
 }
 
 // task is a step or Once in a handler, from before its begin until it returns. Its methods accept
@@ -54,7 +55,13 @@ type task struct {
 type taskKey struct{}
 
 func newSupervisor(job *Job, isHandoverDue *atomic.Bool) *supervisor {
-	return &supervisor{job: job, isHandoverDue: isHandoverDue, tasks: map[*task]bool{}, workEnded: make(chan struct{})}
+	return &supervisor{
+		job:           job,
+		isHandoverDue: isHandoverDue,
+		tasks:         map[*task]bool{},
+		changed:       make(chan struct{}),
+		postponed:     map[string]bool{},
+	}
 }
 
 // supervisor returns nil outside of a handler, and after its attempt has been reported.
@@ -153,12 +160,57 @@ func (s *supervisor) enter(ctx context.Context, o options) (*task, error) {
 	if s.lost != nil && !t.isStep {
 		return nil, nil // its context decides: a stopped handler may clean up with WithoutCancel
 	}
+	if t.isStep && s.shouldHandOver() && !t.parent.isInProgress() {
+		if err := s.handOverWhenIdle(o.step); err != nil {
+			return nil, err
+		}
+	}
+
 	s.tasks[t] = true
 	if err := t.refusal(); err != nil {
 		delete(s.tasks, t)
 		return nil, err
 	}
 	return t, nil
+}
+
+// shouldHandOver reports whether no further step should begin. A handover restarts the handler,
+// which a job with a single attempt has ruled out. It would also cancel an open hold, whose units
+// may have been paid for.
+func (s *supervisor) shouldHandOver() bool {
+	return s.isHandoverDue.Load() && s.hasOutcome && s.job.MaxAttempts != 1 && s.job.handler.openHolds.Load() == 0
+}
+
+// handOverWhenIdle waits for all tasks, because parallel branches may never be idle by themselves.
+// It returns nil if a hold was opened meanwhile. The caller holds the mutex.
+func (s *supervisor) handOverWhenIdle(step string) error {
+	s.postponed[step] = true
+
+	handling := s.job.steps.ctx
+	for len(s.tasks) > 0 && handling.Err() == nil {
+		changed := s.changed
+		s.mu.Unlock()
+		select {
+		case <-changed:
+		case <-handling.Done():
+		}
+		s.mu.Lock()
+	}
+
+	if handling.Err() != nil {
+		return context.Cause(handling)
+	}
+	if s.shouldHandOver() {
+		return errHandover
+	}
+	delete(s.postponed, step)
+	return nil
+}
+
+func (s *supervisor) isPostponed(step string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.postponed[step]
 }
 
 // refusal returns why the work must not start, or nil.
@@ -168,9 +220,7 @@ func (t *task) refusal() error {
 		return s.lost
 	}
 
-	// A handover restarts the handler, which a job with a single attempt has ruled out.
-	canHandOver := t.isStep && s.hasOutcome && len(s.tasks) == 1 && s.job.MaxAttempts != 1
-	if canHandOver && s.isHandoverDue.Load() {
+	if t.isStep && len(s.tasks) == 1 && s.shouldHandOver() {
 		return errHandover
 	}
 	return nil
@@ -211,8 +261,12 @@ func (t *task) endWork() {
 	defer s.mu.Unlock()
 
 	t.cancel = nil
-	close(s.workEnded)
-	s.workEnded = make(chan struct{})
+	s.announceChange()
+}
+
+func (s *supervisor) announceChange() {
+	close(s.changed)
+	s.changed = make(chan struct{})
 }
 
 // leave removes the task, just before it returns err to the handler.
@@ -234,6 +288,7 @@ func (t *task) leave(ctx context.Context, err error) {
 	s.mu.Lock()
 	delete(s.tasks, t)
 	s.hasOutcome = s.hasOutcome || t.isStep && isStored
+	s.announceChange()
 	s.mu.Unlock()
 	s.enforce(hasGivenUp)
 }
@@ -244,14 +299,14 @@ func (t *task) awaitProtectedWork(ctx context.Context) {
 	for {
 		s.mu.Lock()
 		mustWait := s.hasProtectedWork(nil) && !t.isInProtectedWork()
-		workEnded := s.workEnded
+		changed := s.changed
 		s.mu.Unlock()
 		if !mustWait {
 			return
 		}
 
 		select {
-		case <-workEnded:
+		case <-changed:
 		case <-ctx.Done():
 			return
 		}
@@ -292,6 +347,11 @@ func (t *task) interruption() error {
 	t.supervisor.mu.Lock()
 	defer t.supervisor.mu.Unlock()
 	return t.interrupted
+}
+
+// isInProgress reports whether this task, or one that encloses it, has yet to return.
+func (t *task) isInProgress() bool {
+	return t != nil && (t.supervisor.tasks[t] || t.parent.isInProgress())
 }
 
 func (t *task) runsProtectedWork() bool { return t.cancel != nil && !t.mayRepeat }

@@ -187,6 +187,51 @@ func TestAStoppingWorkerHandsOverBetweenSteps(t *testing.T) {
 	wantsDone(t, deliveredOnce(t, connect(t), 1, time.Hour, handle))
 }
 
+func TestAHandoverWaitsForRunningWorkEvenIfTheHandlerReturns(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	added := deliveredOnce(t, client, 2, time.Hour, func(ctx context.Context, job *Job) error {
+		s := job.handler.supervisor
+		s.isHandoverDue.Store(true)
+		Step(ctx, job, "charge", returning(""))
+
+		nested := make(chan error)
+		go client.Once(ctx, unique(), func(working context.Context, _ Attempt) (string, error) {
+			defer close(nested)
+			go Step(ctx, job, "mail", returning(""))
+			eventually(t, "the step waits", func() bool { return s.isPostponed("mail") })
+			return Step(working, job, "stock", returning(""))
+		})
+		return <-nested
+	})
+
+	wantsReady(t, added, 0)
+	wantsSteps(t, added, "[{completed} {completed}]")
+}
+
+func TestAJobWithAnOpenHoldIsNotHandedOver(t *testing.T) {
+	t.Parallel()
+	client, pool := connect(t), unique()
+	check(t, client.Pool(pool).Create(t.Context(), 1))
+
+	for _, end := range []func(*Reservation, context.Context) error{(*Reservation).Cancel, (*Reservation).Confirm} {
+		added := deliveredOnce(t, client, 2, time.Hour, func(ctx context.Context, job *Job) error {
+			job.handler.supervisor.isHandoverDue.Store(true)
+			hold, err := client.Reserve(ctx, pool, 1)
+			check(t, err)
+
+			Step(ctx, job, "charge", returning(""))
+			Step(ctx, job, "ticket", returning(""))
+			check(t, end(hold, ctx))
+			Step(ctx, job, "mail", returning(""))
+			return nil
+		})
+
+		wantsReady(t, added, 0)
+		wantsSteps(t, added, "[{completed} {completed}]")
+	}
+}
+
 func TestAStepThatIsGrantedTooLateIsUndone(t *testing.T) {
 	t.Parallel()
 	var stopping atomic.Pointer[supervisor]

@@ -604,6 +604,7 @@ func (w *Worker) handleAndAwaitSteps(ctx context.Context, job *Job) error {
 		w.awaitSteps(ctx, job)
 	}
 
+	running = slices.DeleteFunc(running, job.handler.supervisor.isPostponed)
 	if err == nil && len(running) > 0 && !isExcused {
 		err = invalid("the handler returned while the step `%s` was running, and may have acted on a guess: "+
 			"wait for every step, and put timeouts inside its work", running[0])

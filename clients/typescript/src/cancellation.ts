@@ -36,7 +36,7 @@ export class Cancellation {
   readonly #lease: Lease;
   readonly #handler = new AbortController();
   readonly #effects = new Map<BegunWork, Effect>();
-  /** Wakes the callers of `waitForProtectedWork`. */
+  /** Wakes the callers of `waitForProtectedWork` and `waitForEffects`. */
   readonly #waiters: (() => void)[] = [];
   #noticedLoss: LostError | undefined;
   #isStopped = false;
@@ -138,6 +138,14 @@ export class Cancellation {
   remove(effect: Effect): void {
     this.#effects.delete(effect.work);
     this.#applyLocalEnd();
+    this.#wakeWaiters();
+  }
+
+  /** Waits until the handler is cancelled, or no effect is in progress. */
+  async waitForEffects(): Promise<void> {
+    while (!this.signal.aborted && this.#effects.size > 0) {
+      await new Promise<void>((wake) => this.#waiters.push(wake));
+    }
   }
 
   /** Waits until the job is stopped, or no protected work is running beside `caller`. */
@@ -166,6 +174,7 @@ export class Cancellation {
     const isWatching = this.#isSignalTaken || running.some((it) => it.controller);
     if (isWatching) this.#noticedLoss = loss;
     if (this.#noticedLoss) this.#handler.abort(loss);
+    this.#wakeWaiters();
   }
 
   #running(): Effect[] {

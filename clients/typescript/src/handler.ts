@@ -23,6 +23,8 @@ export class HandlerScope {
   hasLeaseSignal = false;
   /** One function for each lease that the handler holds. */
   readonly onAbandon = new Set<() => void>();
+  /** Its reservations that are neither confirmed nor cancelled. */
+  readonly openHolds = new Set<object>();
   hasEnded = false;
 
   constructor(readonly label: string) {}

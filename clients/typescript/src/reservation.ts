@@ -87,7 +87,10 @@ export class Reservation {
     this.#effectKey = hold.effect_key;
     this.#state = hold.confirmed ? "confirmed" : "held";
     this.#lease = new Lease(`the reservation of \`${pool}\``, Number(hold_ms), granted, this.#scope);
-    if (!renew || hold.confirmed) return;
+    if (hold.confirmed) return;
+
+    this.#scope?.openHolds.add(this);
+    if (!renew) return;
     this.#lease.keepUntilRefused<Extended>(calls, EXTEND, { ...this.#hold, hold_ms }, (it) => it.remaining_ms);
   }
 
@@ -145,6 +148,7 @@ export class Reservation {
     } finally {
       id.close();
       this.#lease.stopRenewing();
+      this.#scope?.openHolds.delete(this);
     }
   }
 
@@ -153,6 +157,7 @@ export class Reservation {
     if (this.confirmed) return;
     this.#state = "cancelled";
     if (this.#confirmation) return;
+    this.#scope?.openHolds.delete(this);
     this.#lease.end("it was cancelled");
     if (options) await this.#calls.change("/v1/reservations:cancel", this.#hold, options);
     else await this.#calls.release("/v1/reservations:cancel", this.#hold);

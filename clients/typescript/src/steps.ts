@@ -71,6 +71,8 @@ class StepPromise<T> extends Promise<T> {
 interface StepCall {
   name: string;
   promise?: StepPromise<unknown>;
+  /** Whether it is waiting for a handover, and has not begun. */
+  isPostponed?: boolean;
   failure?: FailedError;
   /** How many steps had begun when the failure was thrown. */
   begunBeforeFailure?: number;
@@ -197,11 +199,13 @@ export class Steps {
 
     const job = this.#job;
     job.refuseIfCancelled();
-    this.#handOverIfDue(job.cancellation.effectsInProgress);
+    if (this.#shouldHandOver && this.#currentWork() === job.work) await this.#handOverWhenIdle(call);
 
     const key = this.#keyOf(name);
     let hasRun = false;
-    const beforeWork = () => this.#handOverIfDue(job.cancellation.effectsInProgress - 1);
+    const beforeWork = () => {
+      if (this.#shouldHandOver && job.cancellation.effectsInProgress === 1) throw new Handover();
+    };
     const afterWork = async () => {
       hasRun = true;
       await stepHooks.afterWork?.(name, key);
@@ -218,10 +222,23 @@ export class Steps {
     }
   }
 
-  /** A handover repeats the code outside of steps, which a job with one attempt does not allow. */
-  #handOverIfDue(otherEffects: number): void {
-    const isBetweenSteps = this.#hasStoredOutcome && otherEffects === 0;
-    if (this.isHandoverDue && isBetweenSteps && this.#job.maxAttempts !== 1) throw new Handover();
+  /**
+   * A handover repeats the code outside of steps, which a job with one attempt does not allow. It
+   * would also cancel an open hold, whose units may have been paid for.
+   */
+  get #shouldHandOver(): boolean {
+    const { maxAttempts, scope } = this.#job;
+    return this.isHandoverDue && this.#hasStoredOutcome && maxAttempts !== 1 && scope.openHolds.size === 0;
+  }
+
+  /** Parallel branches may never be idle by themselves. Returns if a hold was opened meanwhile. */
+  async #handOverWhenIdle(call: StepCall): Promise<void> {
+    call.isPostponed = true;
+    await this.#job.cancellation.waitForEffects();
+
+    this.#job.refuseIfCancelled();
+    if (this.#shouldHandOver || this.#hasHandlerEnded) throw new Handover();
+    call.isPostponed = false;
   }
 
   /** Holds back a failure, so that a handler that reacts to it finds no running step to abort. */
@@ -294,7 +311,7 @@ export class Steps {
 
   /** No result counts if the handler has stopped waiting for a step, as in `Promise.race`. */
   #requireAwaited(): void {
-    const [call] = this.#running;
+    const call = [...this.#running].find((it) => !it.isPostponed);
     if (!call) return;
 
     const error = new InvalidError(

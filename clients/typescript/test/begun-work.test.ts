@@ -348,6 +348,30 @@ describe("in the second half of the grace period", () => {
     assert.deepEqual([job.state, job.attempt, job.steps.length, job.errors], ["ready", 0, 3, []]);
   });
 
+  test("a step waits for the work beside it, and then hands over, even if the handler has returned", async () => {
+    const job = await attempt(async (job) => {
+      await job.step("first", nothing);
+      void inOnce(() => job.step("nested", nothing));
+      passHalfTime(job);
+      void job.step("postponed", nothing);
+    });
+    assert.deepEqual([job.state, job.attempt, job.steps.length, job.errors], ["ready", 0, 2, []]);
+  });
+
+  test("a job is not handed over while it has an open hold", async () => {
+    await client.pool("tickets").create(1);
+    const job = await attempt(async (job) => {
+      passHalfTime(job);
+      await client.reserve("tickets", { ttl: LONG }, (hold) => hold.cancel());
+      await client.reserve("tickets", { ttl: LONG }, async () => {
+        await job.step("charge", nothing);
+        await job.step("ticket", nothing);
+      });
+      await job.step("mail", nothing);
+    });
+    assert.deepEqual([job.state, job.steps.length], ["ready", 2]);
+  });
+
   for (const [promise, maxAttempts, expected] of [
     ["a grant that arrives is undone", 20, ["ready", 0]],
     ["a job with one attempt continues", 1, ["done", 1]],
