@@ -28,6 +28,7 @@ type begunWork struct {
 	parent  *begunWork
 	ctx     context.Context // ends when the work is asked to stop
 	running context.Context // ends when it returns, which may be much later
+	locks   *sync.Map       // has a key for each *Lock that it has taken, and not released
 }
 
 type workKey struct{}
@@ -43,6 +44,7 @@ func beginWork(ctx context.Context, w begunWork) (_ context.Context, end func())
 	}
 
 	w.ctx = ctx
+	w.locks = new(sync.Map)
 	w.running, end = context.WithCancel(context.Background())
 	return context.WithValue(ctx, workKey{}, &w), end
 }
@@ -78,6 +80,20 @@ func (w *begunWork) allowsWaiting(waited time.Duration) bool {
 		return false
 	}
 	return w.jobID != "" || waited < onceWaitMax
+}
+
+// locksGuarding returns the locks of this and the enclosing work, if the call writes keys.
+func (w *begunWork) locksGuarding(call string) (locks []*Lock) {
+	if call != "kv:put" && call != "kv:delete" && call != "txn:run" {
+		return nil
+	}
+
+	for ; w != nil; w = w.parent {
+		for lock := range w.locks.Range {
+			locks = append(locks, lock.(*Lock))
+		}
+	}
+	return locks
 }
 
 // waitBudget counts the time for which any call of a request has waited for a server.

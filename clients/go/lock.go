@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -20,6 +21,9 @@ type Lock struct {
 	name, owner string
 	token       uint64
 	slots       []int
+
+	work              *begunWork // nil if it was taken outside of begun work
+	wasReleasedInTime atomic.Bool
 
 	life context.Context // ends when the lock is lost or released
 	end  context.CancelCauseFunc
@@ -170,6 +174,12 @@ func (s *Session) hold(ctx context.Context, name, owner string, granted lockGran
 		}
 		return ctx
 	})
+
+	l.work = begunWorkOf(ctx)
+	if l.work != nil {
+		l.work.locks.Store(l, nil)
+	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.locks = append(s.locks, l)
@@ -277,9 +287,16 @@ func (l *Lock) Check() error { return cmp.Or(l.check(), l.handler.check()) }
 
 func (l *Lock) check() error { return cmp.Or(l.session.check(), context.Cause(l.life)) }
 
+// wasLost reports whether the lock is lost, or was before its release.
+func (l *Lock) wasLost() bool { return l.check() != nil && !l.wasReleasedInTime.Load() }
+
 // Release releases the lock, even after ctx has ended, and the next waiter gets it at once. If the
 // lock was lost, Release returns ErrLost. A second Release does nothing.
 func (l *Lock) Release(ctx context.Context) error {
+	if l.work != nil {
+		l.work.locks.Delete(l)
+	}
+
 	s := l.session
 	s.mu.Lock()
 	at := slices.Index(s.locks, l)
@@ -291,6 +308,7 @@ func (l *Lock) Release(ctx context.Context) error {
 		return nil
 	}
 	lost := l.check()
+	l.wasReleasedInTime.Store(lost == nil)
 	l.end(fmt.Errorf("tenure: %w: %q was released", ErrLost, l.name))
 	if lost != nil {
 		if l.isOwn {

@@ -12,6 +12,7 @@ import (
 	"errors"
 	"net"
 	"net/http"
+	"slices"
 	"time"
 )
 
@@ -24,6 +25,7 @@ const (
 type retrier struct {
 	request
 	work              *begunWork // nil if the timeout is final
+	locks             []*Lock
 	members           int
 	timeout, shortTry time.Duration
 	queuedTimeout     time.Duration // replaces timeout while the call may be in a queue
@@ -51,7 +53,7 @@ func (c *Client) newRetrier(ctx context.Context, r request, work *begunWork, now
 		timeout = min(timeout, queuedTimeout)
 	}
 	return retrier{
-		request: r, work: work, members: len(c.endpoints),
+		request: r, work: work, locks: work.locksGuarding(r.call), members: len(c.endpoints),
 		timeout: timeout, shortTry: shortTry, queuedTimeout: queuedTimeout,
 		began: now, lastTry: now, lastAlive: now,
 	}
@@ -74,7 +76,7 @@ func (r *retrier) waitsOutOutage(now time.Duration) bool {
 
 // beginTry returns the time limit of the next try. If that is not positive, the call is over.
 func (r *retrier) beginTry(now time.Duration) time.Duration {
-	if r.mayBeForgotten(now) {
+	if r.mayBeForgotten(now) || r.hasLostLock() {
 		return 0
 	}
 	r.lastTry = now
@@ -96,6 +98,11 @@ func (r *retrier) beginTry(now time.Duration) time.Duration {
 		}
 	}
 	return limit
+}
+
+// hasLostLock reports whether a retry could overwrite what a lock's next holder has written.
+func (r *retrier) hasLostLock() bool {
+	return r.failures > 0 && slices.ContainsFunc(r.locks, (*Lock).wasLost)
 }
 
 // mayBeForgotten reports whether another try could apply a change for the second time.

@@ -204,3 +204,31 @@ func TestAnUndecidedOnceUsesAnAttemptOfItsJob(t *testing.T) {
 	})
 	wantsDead(t, added, "NEEDS_RECONCILE")
 }
+
+func TestAWriteOfKeysIsRepeatedOnlyUntilItsLockIsLost(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	ctx, end := beginWork(t.Context(), begunWork{jobID: "1"})
+	defer end()
+	nested, endNested := beginWork(ctx, begunWork{})
+	defer endNested()
+
+	wantsEndAfter := func(call string, want time.Duration) {
+		t.Helper()
+		r := client.newRetrier(nested, request{call: call}, begunWorkOf(nested), 0)
+		if got := failTries(&r, false, io.EOF); got != want {
+			t.Errorf("%s ended after %v", call, got)
+		}
+	}
+
+	lock, err := client.Lock(ctx, unique(), TTL(10*time.Minute))
+	check(t, err)
+	wantsEndAfter("kv:put", time.Hour)
+
+	lock.end(ErrLost)
+	wantsEndAfter("kv:put", time.Second)
+	wantsEndAfter("queues:enqueue", time.Hour)
+
+	lock.Release(ctx)
+	wantsEndAfter("kv:put", time.Hour)
+}

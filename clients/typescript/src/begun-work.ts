@@ -48,7 +48,14 @@ export class RequestLimit implements OutageLimit {
   }
 }
 
+export interface HeldLock {
+  /** Whether it is lost, or was before its release. Reads the clock. */
+  readonly wasLost: boolean;
+}
+
 export class BegunWork {
+  /** The locks that this work has taken, and not released. */
+  readonly ownLocks = new Set<HeldLock>();
   readonly #calls: Calls;
   readonly #limit: OutageLimit;
   readonly #parent: BegunWork | undefined;
@@ -83,6 +90,11 @@ export class BegunWork {
   /** The job whose handler this work is a part of. */
   get job(): Job | undefined {
     return this.#job ?? this.#parent?.active?.job;
+  }
+
+  /** The locks of this work, and of all that encloses it. */
+  get locks(): HeldLock[] {
+    return [...this.ownLocks, ...(this.#parent?.locks ?? [])];
   }
 
   /** Whether this client has begun this work, or any work that encloses it. */

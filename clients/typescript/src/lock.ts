@@ -79,6 +79,8 @@ export class LockGuard implements AsyncDisposable {
   /** Why the lock is no longer held, even if its session is still alive. */
   #ended: string | undefined;
   #isReleased = false;
+  #wasReleasedInTime = false;
+  readonly #work = BegunWork.current();
   readonly #scope = HandlerScope.current();
   readonly #abandon = () => {
     this.#end(ABANDONED);
@@ -108,6 +110,7 @@ export class LockGuard implements AsyncDisposable {
     };
     session.holders.add(this.#checkOwned);
     this.#scope?.onAbandon.add(this.#abandon);
+    this.#work?.ownLocks.add(this);
   }
 
   /**
@@ -128,6 +131,11 @@ export class LockGuard implements AsyncDisposable {
   get isLost(): boolean {
     this.#scope?.noteCheck();
     return this.#lostReason() !== undefined;
+  }
+
+  /** @internal Unlike `isLost`, this ignores a release, and is not a check by the handler. */
+  get wasLost(): boolean {
+    return !this.#wasReleasedInTime && this.#lostReason() !== undefined;
   }
 
   /** Whether a caller with a higher priority waits: release the lock when you can. */
@@ -153,6 +161,8 @@ export class LockGuard implements AsyncDisposable {
     // An abandoned handler that finishes before its session expires has held the lock throughout.
     const lost = this.#ended === ABANDONED ? this.session.lostReason : this.#lostReason();
     this.#end(lost ?? "it was released");
+    this.#wasReleasedInTime = lost === undefined;
+    this.#work?.ownLocks.delete(this);
     const isStopped = this.#stop?.aborted === true;
 
     // An outage does not make a release fail, so there is no need to wait it out.

@@ -6,7 +6,7 @@
 
 import { randomInt } from "node:crypto";
 
-import type { BegunWork, OutageLimit } from "./begun-work.js";
+import type { BegunWork, HeldLock, OutageLimit } from "./begun-work.js";
 import { bootTime, notAfterNow } from "./clock.js";
 import { log, type Problem, refused, type TenureError, UnavailableError, UnknownError } from "./errors.js";
 import { type Lane, NoResponseError } from "./transport.js";
@@ -19,6 +19,7 @@ const PAUSE_MIN_MS = 20;
 const RETRY_AFTER_MAX_MS = 1000;
 /** A server may return these codes before it checks whether it has seen the request id. */
 const EARLY_REFUSALS = ["SESSION_EXPIRED", "RATE_LIMITED", "QUOTA", "STORE_UNAVAILABLE"];
+const KEY_WRITES = ["kv:put", "kv:delete", "txn:run"];
 
 /** A server belongs to another cluster than its client. */
 export class WrongClusterError extends NoResponseError {
@@ -57,6 +58,8 @@ export class Tries {
   readonly #call: string;
   readonly #plan: Plan;
   readonly #serverCount: number;
+  /** After the loss of one of these, a retry could overwrite what the next holder has written. */
+  readonly #locks: HeldLock[] | undefined;
   readonly #start = notAfterNow();
   #tryStart = this.#start;
   #failingSince = this.#start;
@@ -76,6 +79,7 @@ export class Tries {
     this.#call = call;
     this.#plan = plan;
     this.#serverCount = serverCount;
+    if (KEY_WRITES.includes(call)) this.#locks = plan.work?.locks;
   }
 
   get hasFailed(): boolean {
@@ -164,6 +168,7 @@ export class Tries {
   }
 
   #remainingMs(now: number): number {
+    if (this.hasFailed && this.#locks?.some((it) => it.wasLost)) return 0;
     return Math.max(this.#deadline - now, this.#overtimeMs(now));
   }
 

@@ -98,6 +98,25 @@ describe("a call inside begun work", () => {
     });
   }
 
+  test("repeats a write of keys only until its lock is lost", async () => {
+    const { result } = await inOnce(async () => {
+      const held = await client.lock("writer", { ttl: LONG });
+      failTries("kv:put", SOON_MS, noConnection);
+      const whileHeld = await codeOf(put());
+
+      failTries("kv:put", LONG_MS, noConnection);
+      const afterLoss = await codeOf(inOnce(put));
+
+      failTries("queues:enqueue", SOON_MS, noConnection);
+      const otherCall = await codeOf(client.enqueue("mails", ""));
+
+      await assert.rejects(held.release());
+      failTries("kv:put", SOON_MS, noConnection);
+      return [whileHeld, afterLoss, otherCall, await codeOf(put())];
+    });
+    assert.deepEqual(result, ["OK", "UNAVAILABLE", "OK", "OK"]);
+  });
+
   test("does not wait for a proxy that refuses its login", async () => {
     failTries("kv:get", SOON_MS, () => ({ status: 401 }));
     assert.equal(await codeOf(inOnce(() => client.get("key"))), "UNAVAILABLE");
