@@ -101,7 +101,7 @@ func (j EnqueuedJob) Result(ctx context.Context, into any, options ...ResultOpti
 		return err
 	}
 	for began, pause := time.Now(), pauseMin; ; pause = min(pause*3/2, pauseMax) {
-		job, err := j.read(ctx, o.wait)
+		job, err := j.read(ctx)
 		if err == nil {
 			err = job.decodeResult(into)
 		}
@@ -122,10 +122,10 @@ type storedJob struct {
 }
 
 // read prefers the key, which usually outlives the job. But it may be free again, or reused.
-func (j EnqueuedJob) read(ctx context.Context, wait time.Duration) (storedJob, error) {
-	// Neither a distant deadline nor begun work may extend an explicit Wait.
+func (j EnqueuedJob) read(ctx context.Context) (storedJob, error) {
+	// A distant deadline must not extend the Wait. Begun work still waits out an outage.
 	_, hasDeadline := ctx.Deadline()
-	if isBegun := begunWorkOf(ctx) != nil; isBegun && wait > 0 || !isBegun && hasDeadline {
+	if hasDeadline && begunWorkOf(ctx) == nil {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, j.client.timeout)
 		defer cancel()

@@ -162,7 +162,7 @@ func TestACallOfAHandlerOutlastsTheDefaultTimeout(t *testing.T) {
 	t.Parallel()
 	var tries atomic.Int32
 	other, err := New(Options{Endpoints: []string{intercepting(t, func(string, string) Code {
-		if tries.Add(1) <= 3 {
+		if tries.Add(1)%4 != 0 {
 			return ErrStoreUnavailable
 		}
 		return ""
@@ -171,8 +171,10 @@ func TestACallOfAHandlerOutlastsTheDefaultTimeout(t *testing.T) {
 	other.timeout = time.Millisecond
 
 	added := working(t, connect(t), func(ctx context.Context, _ *Job) error {
-		_, err := other.Enqueue(ctx, unique(), nil)
-		return err
+		child, err := other.Enqueue(ctx, unique(), nil)
+		check(t, err)
+		wants(t, child.Result(ctx, nil, Wait(time.Millisecond)), ErrInFlight)
+		return nil
 	})
 	check(t, added.Result(t.Context(), nil, Wait(time.Minute)))
 }

@@ -1,6 +1,5 @@
 // The result of a job: its worker stores it as JSON in the ack, and producers poll for it.
 
-import { BegunWork } from "./begun-work.js";
 import type { Body, CallOptions, Calls } from "./calls.js";
 import { bootTime } from "./clock.js";
 import { type Wait, waitMillis } from "./duration.js";
@@ -22,7 +21,10 @@ const [PAUSE_MIN_MS, PAUSE_MAX_MS] = [20, 500];
 
 /** The options for reading a job's result. */
 export interface ResultOptions extends CallOptions {
-  /** How long to wait for the job to end, even through an outage. Default: 0. */
+  /**
+   * How long to wait for the job to end, even through an outage. Inside begun work, the last read
+   * waits out an outage like any other. Default: 0.
+   */
   wait?: Wait | undefined;
 }
 
@@ -71,12 +73,10 @@ export function willNotRun(state: string | undefined): state is "dead" | "cancel
 
 export async function jobResult<T>(calls: Calls, name: JobName, { wait, signal }: ResultOptions = {}): Promise<T> {
   const until = bootTime() + waitMillis(wait);
-  const poll = () => named("result", read(calls, name, signal));
 
   for (let pause = PAUSE_MIN_MS; ; pause = Math.min(pause * 1.5, PAUSE_MAX_MS)) {
     try {
-      // An explicit wait is the limit, even in an outage.
-      const job = await (wait ? BegunWork.outside(poll) : poll());
+      const job = await named("result", read(calls, name, signal));
       return resultOf(job) as T;
     } catch (error) {
       const left = until - bootTime();

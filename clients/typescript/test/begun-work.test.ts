@@ -117,6 +117,12 @@ describe("a call inside begun work", () => {
     assert.deepEqual(result, ["OK", "UNAVAILABLE", "OK", "OK"]);
   });
 
+  test("reads a job's result even if an outage outlasts its wait", async () => {
+    const { id } = await attempt(() => "sent");
+    failTries("jobs:get", SOON_MS, noConnection);
+    assert.equal((await inOnce(() => client.jobResult(id, { wait: "1s" }))).result, "sent");
+  });
+
   test("does not wait for a proxy that refuses its login", async () => {
     failTries("kv:get", SOON_MS, () => ({ status: 401 }));
     assert.equal(await codeOf(inOnce(() => client.get("key"))), "UNAVAILABLE");
