@@ -101,7 +101,8 @@ func tracedOnce[T any](
 
 		var use contextUse
 		result, err := work(observedContext{working, &use}, a)
-		if use.isListening.Load() {
+		isFinishedStep := o.step != "" && working.Err() == nil
+		if use.isListening.Load() && !isFinishedStep {
 			observeListening(ctx)
 		}
 		if err == nil && use.readErr.Load() {

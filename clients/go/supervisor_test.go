@@ -277,3 +277,15 @@ func TestAStoppingWorkerKeepsReportingItsJobs(t *testing.T) {
 	wantsDone(t, deliveredOnce(t, client, 2, time.Hour, func(context.Context, *Job) error { return nil }))
 	wantsReady(t, deliveredOnce(t, client, 2, time.Hour, func(context.Context, *Job) error { return errHandover }), 0)
 }
+
+func TestAContextThatOnlyAFinishedStepHasUsedLeavesNoDoubt(t *testing.T) {
+	t.Parallel()
+	wantsDone(t, working(t, connect(t), func(ctx context.Context, job *Job) error {
+		_, err := Step(ctx, job, "charge", func(ctx context.Context, _ Attempt) (string, error) {
+			ctx.Done()
+			return "", nil
+		})
+		job.handler.stop(errStopping)
+		return err
+	}))
+}

@@ -174,8 +174,8 @@ func (p *PanicError) Unwrap() error {
 // If it returns nil after its context has ended, it may have given up. The first match decides:
 //   - The job's Check has failed: the job is retried.
 //   - It has used the context's Done or Deadline, as most libraries do: the job becomes a dead
-//     letter that is marked as unconfirmed. This includes the work of Once. Calls of this client
-//     count only if they get a derived context.
+//     letter that is marked as unconfirmed. This includes the work of Once, but not steps that had
+//     already finished. Calls of this client count only if they get a derived context.
 //   - The context's Err or a call of this client has reported the end: the job is retried.
 //   - Otherwise, the job is done.
 func (c *Client) Worker(
