@@ -113,6 +113,43 @@ def no_renewals(limits: pytest.MonkeyPatch) -> None:
     limits.setattr("tenure._queue.PAUSE_MAX", 0.01)
 
 
+def test_a_write_is_not_resent_after_its_lock_is_lost(
+    client: tenure.Client, name: str, network: Network, no_renewals: None
+) -> None:
+    def work(attempt: tenure.Attempt) -> None:
+        with pytest.raises(tenure.LostError), client.lock(name, ttl=2 * LONG):
+            delay_next(network, "kv:put")
+            client.put(name, "still held")
+
+            delay_next(network, "kv:put")
+            with pytest.raises(tenure.UnavailableError):
+                client.put(name, "stale")
+
+            delay_next(network, "queues:enqueue")
+            client.enqueue(name, "")
+
+        delay_next(network, "kv:put")
+        client.put(name, "after the block")
+
+    client.once(name, work, ttl=LONG)
+    assert len(network.calls("kv:put")) == 5
+
+
+def test_a_lock_around_begun_work_guards_its_writes(
+    server: object, name: str, network: Network, no_renewals: None
+) -> None:
+    async def main() -> None:
+        async with tenure.AsyncClient() as client:
+            lock = client.lock(name, ttl=LONG)
+            await asyncio.ensure_future(lock.acquire())
+
+            delay_next(network, "kv:put")
+            with pytest.raises(tenure.UnavailableError):
+                await client.once(name, lambda attempt: client.put(name, "stale"), ttl=LONG)
+
+    asyncio.run(main())
+
+
 @pytest.mark.parametrize("is_step", [False, True])
 def test_protected_work_outlasts_its_leases(
     client: tenure.Client, name: str, no_renewals: None, is_step: bool

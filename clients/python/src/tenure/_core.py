@@ -59,6 +59,7 @@ from ._errors import (
     UnknownError,
     is_temporary,
 )
+from ._held_locks import guarding_locks
 from ._http import AsyncHttp, Http, host_of
 from ._lease import Lease, PendingLease, monotonic, now
 from ._outages import enclosing_work, outside_of_work, wait_left
@@ -335,7 +336,8 @@ class Core:
         try:
             body = {**with_parent_job(path, body), "request": request.meta}
             tries_max = None if retry else len(self.members)
-            retries = Retries(self, timeout, changes=True, tries_max=tries_max)
+            locks = guarding_locks(path, body)
+            retries = Retries(self, timeout, changes=True, tries_max=tries_max, locks=locks)
             return (yield from self._call(path, body, retries))
         finally:
             request.done()

@@ -31,6 +31,7 @@ from ._errors import (
     UnavailableError,
     UnknownError,
 )
+from ._held_locks import LockClaim
 from ._lease import Lease
 from ._owners import Block, BlockExit, Caller
 from ._requests import Request
@@ -54,6 +55,8 @@ class GrantBase(HasCore):
         self._shares_session = lock._session is not None
         self._owner, self._allow_transaction = owner, lock._allow_transaction
         self._released, self._scope = False, current_scope()
+        self._claim: Optional[LockClaim] = None
+        """Set until the program releases the lock, or tries to."""
         self.name = lock.name
         self.token = int(response["token"])
         """The fencing token. Every later grant of this lock has a larger one."""
@@ -111,6 +114,7 @@ def release(held: GrantBase) -> Steps[None]:
     continue in the background. Raises `LostError` or `FencedError` if others may have had the lock
     before this call. A second release has no effect, so a block may release its lock before its
     end."""
+    held._claim = None
     if held._released:
         return
     core, session = held._core, held._session
@@ -225,7 +229,7 @@ class LockBase(Redirectable):
         )
 
     def _enter(self, kind: Type[H], block: Optional[Block]) -> Steps[H]:
-        held = yield from acquire(self, kind)
+        held = yield from acquire(self, kind, LockClaim())
         if block is not None:
             block.held = held
         elif self._entered.setdefault(os.getpid(), held) is not held:
@@ -243,7 +247,7 @@ class LockBase(Redirectable):
         return leave(held, failed)
 
 
-def acquire(lock: LockBase, kind: Type[H]) -> Steps[H]:
+def acquire(lock: LockBase, kind: Type[H], claim: LockClaim) -> Steps[H]:
     current_work().check()
     current_scope().check()
     if not lock._allow_transaction:
@@ -251,6 +255,8 @@ def acquire(lock: LockBase, kind: Type[H]) -> Steps[H]:
     with Span("lock", {"tenure.lock.name": lock.name}) as span:
         held = yield from _acquire(lock, kind)
         span.set("tenure.token", held.token)
+
+    claim.attach(held)
     return held
 
 
@@ -319,7 +325,8 @@ class Lock(LockBase):
         """Acquires the lock without a block. It is held until `release()`, or until the program has
         dropped both this object and the result. If the program ends first, others wait for the
         ttl."""
-        return self._keep(self._core.run(acquire(self, Grant), self._call), Caller())
+        held = self._core.run(acquire(self, Grant, LockClaim()), self._call)
+        return self._keep(held, Caller())
 
     def release(self) -> None:
         """Releases the last `acquire()` of this thread, task or generator, or raises
@@ -344,10 +351,11 @@ class AsyncLock(LockBase):
         dropped both this object and the result. If the program ends first, others wait for the
         ttl."""
         # Identify the caller now, because `asyncio.wait_for` may run the coroutine in a new task.
-        return self._acquire(Caller())
+        return self._acquire(Caller(), LockClaim())
 
-    async def _acquire(self, caller: Caller) -> AsyncGrant:
-        return self._keep(await self._core.run_async(acquire(self, AsyncGrant), self._call), caller)
+    async def _acquire(self, caller: Caller, claim: LockClaim) -> AsyncGrant:
+        held = await self._core.run_async(acquire(self, AsyncGrant, claim), self._call)
+        return self._keep(held, caller)
 
     def release(self) -> Coroutine[Any, Any, None]:
         """Releases the last `acquire()` of this thread, task or generator, or raises

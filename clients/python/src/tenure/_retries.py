@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import math
 import random
-from typing import TYPE_CHECKING, Any, Dict, List, Optional
+from typing import TYPE_CHECKING, Any, Dict, List, Optional, Sequence
 
 from ._dns import LOOKUP_WAIT_MAX, wait_for_any
 from ._errors import InvalidError, TenureError, UnavailableError, UnknownError, refused
@@ -18,6 +18,7 @@ from ._steps import NoResponse, Pause, Steps
 
 if TYPE_CHECKING:
     from ._core import Core
+    from ._locks import GrantBase
 
 log = logging.getLogger("tenure")
 
@@ -48,6 +49,7 @@ class Retries:
         tries_max: Optional[int] = None,
         wait: float = 0,
         creates_session: bool = False,
+        locks: Sequence[GrantBase] = (),
     ) -> None:
         self._core = core
         self._has_own_timeout = timeout is not None
@@ -61,6 +63,7 @@ class Retries:
         self.tries_max = tries_max
         self._wait = wait
         self._creates_session = creates_session
+        self._locks = locks
 
         self._began = now()
         self._lookup_time = 0.0
@@ -86,6 +89,9 @@ class Retries:
 
     def time_left(self) -> float:
         """Seconds for further tries. The call ends unless this is positive."""
+        if self.count and self._has_lost_lock() and enclosing_work(self._core):
+            return 0
+
         works = self._enclosing_work()
         has_tried_all = self.count >= len(self._core.members)
         if has_tried_all and not self._is_queued() and any(work.budget <= 0 for work in works):
@@ -150,6 +156,9 @@ class Retries:
 
     def _may_have_changed(self) -> bool:
         return self._changes and self._first_sent is not None
+
+    def _has_lost_lock(self) -> bool:
+        return any(held._has_ended() and not held._released for held in self._locks)
 
     def _is_queued(self) -> bool:
         """Whether the call may be waiting for other clients. A wait that creates its session is the

@@ -174,11 +174,11 @@ def check_call(path: str, body: Mapping[str, Any]) -> None:
     try:
         current_work().check()
     except AttemptEnded:
-        if not (_ALWAYS_ALLOWED.fullmatch(path) or _releases_lock(path, body)):
+        if not (_ALWAYS_ALLOWED.fullmatch(path) or releases_lock(path, body)):
             raise
 
 
-def _releases_lock(path: str, body: Mapping[str, Any]) -> bool:
+def releases_lock(path: str, body: Mapping[str, Any]) -> bool:
     if path != "/v1/txn:run" or body.keys() - {"request"} != {"then"}:
         return False
     return all(operation.keys() <= {"lock_release", "session_end"} for operation in body["then"])
