@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 import tenure
 from conftest import Network, Programs
-from patience import LONG, SOON, skip
+from patience import LONG, SOON, skip, until
 from test_queue import read_job
 
 
@@ -21,6 +24,10 @@ from test_queue import read_job
         ("first step", False),
         ("one attempt", False),
         ("inside once", False),
+        ("thread inside once", False),
+        ("open hold", False),
+        ("confirmed hold", True),
+        ("lock", True),
     ],
 )
 def test_when_a_job_is_handed_over(
@@ -38,6 +45,19 @@ def test_when_a_job_is_handed_over(
 
         if case == "inside once":
             client.once(name, lambda attempt: job.step("mail", mail, ttl=LONG), ttl=LONG)
+        elif case == "thread inside once":
+            step: Any = job.step
+            with ThreadPoolExecutor() as pool:
+                client.once(name, lambda _: pool.submit(step, "mail", mail).result(SOON), ttl=LONG)
+        elif case.endswith("hold"):
+            client.pool(name).create(1)
+            with client.reserve(name, ttl=LONG) as hold:
+                if case == "confirmed hold":
+                    hold.confirm()
+                job.step("mail", mail, ttl=LONG)
+        elif case == "lock":
+            with client.lock(name, ttl=LONG):
+                job.step("mail", mail, ttl=LONG)
         else:
             job.step("mail", mail, ttl=LONG)
 
@@ -51,6 +71,70 @@ def test_when_a_job_is_handed_over(
     assert read_job(client, id)["state"] == ("ready" if is_handed_over else "done")
     assert not network.calls("queues:nack") and not on_error.called
     assert bool(network.calls("idempotency:fail")) == (case == "slow begin")
+
+
+@pytest.mark.parametrize("case", ["threads", "awaited", "not awaited", "cancelled"])
+def test_a_handover_waits_for_running_steps(
+    client: tenure.Client, name: str, network: Network, case: str
+) -> None:
+    def charge(job: Any) -> None:
+        worker.stop()
+        skip(SOON)
+        until(lambda: job._steps._waiting or mail.called, "the call of the next step")
+
+    def handle(job: Any) -> None:
+        job.step("order", lambda step: None, ttl=LONG)
+        with ThreadPoolExecutor() as pool:
+            pool.submit(job.step, "charge", lambda step: charge(job), ttl=LONG)
+            until(job._is_handover_due)
+            pool.submit(job.step, "mail", mail, ttl=LONG).result()
+
+    async def send_mail(job: Any) -> None:
+        await asyncio.to_thread(until, job._is_handover_due)
+        await job.step("mail", mail, ttl=LONG)
+
+    async def handle_async(job: Any) -> None:
+        await job.step("order", lambda step: None, ttl=LONG)
+        mailing = asyncio.gather(send_mail(job), return_exceptions=True)
+        await job.step("charge", lambda step: asyncio.to_thread(charge, job), ttl=LONG)
+        if case == "cancelled":
+            mailing.cancel()
+        if case != "not awaited":
+            await mailing
+
+    mail = Mock(return_value=None)
+    id = client.enqueue(name, "").id
+    worker: Any
+    if case == "threads":
+        worker = client.worker(name, handle, visibility=LONG, grace=2 * SOON)
+        worker.run()
+    else:
+        worker = tenure.AsyncClient().worker(name, handle_async, visibility=LONG, grace=2 * SOON)
+        asyncio.run(worker.run())
+
+    job = read_job(client, id)
+    assert (job["state"], job["attempt"]) == ("ready", 0)
+    assert len(network.calls("idempotency:complete")) == 2
+    assert not mail.called
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+def test_the_outcome_of_a_handler_is_reported_until_the_grace_period_ends(
+    client: tenure.Client, has_run: bool
+) -> None:
+    worker = client.worker("unused", Mock(), grace=LONG)
+    job = Mock(_has_started=False, _is_interrupted=False)
+    job._steps.error_to_report.return_value = None
+    if has_run:
+        client._core.run(worker._call(job, Mock()))
+    worker._unreported[job] = ("/v1/queues:release", {})
+    worker.stop()
+
+    skip(LONG / 2)
+    assert worker._has_time(LONG) == worker._has_time(math.inf) == has_run
+
+    skip(LONG)
+    assert not worker._has_time(math.inf)
 
 
 def test_a_job_that_ends_does_not_restart_the_grace_period(client: tenure.Client) -> None:

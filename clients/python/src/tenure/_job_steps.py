@@ -51,7 +51,7 @@ from ._errors import (
     refused,
 )
 from ._failures import is_catch_all
-from ._lease import now
+from ._lease import Lease, now
 from ._once import Once, Work, count_cancellations, run_once
 from ._results import NO_VALUE, encode_exactly, lacks_value
 from ._scope import WorkScope, current_work
@@ -78,6 +78,9 @@ after_work: Optional[Callable[[StepWork], None]] = None
 class Handover(Exception):
     """A stopping worker leaves the remaining steps to another one. This uses no attempt."""
 
+    def __str__(self) -> str:
+        return f"the worker is stopping, so another one runs the step `{self.args[0]}`"
+
 
 class JobSteps:
     """The steps of one attempt. They may run in several threads or tasks."""
@@ -91,6 +94,9 @@ class JobSteps:
         self._unstarted: Dict[StepWork, Coroutine[Any, Any, Any]] = {}
         self._used: Set[str] = set()
         self._running: Dict[StepWork, Optional[asyncio.Task[Any]]] = {}
+        self._waiting: Dict[StepWork, Optional[asyncio.Task[Any]]] = {}
+        """The calls that wait for a handover. They are not in progress."""
+        self._holds: List[Lease] = []
         self._failures: List[FailedError] = []
         self._acted_on: Set[FailedError] = set()
         """The failures after which the handler has called another step."""
@@ -114,7 +120,9 @@ class JobSteps:
 
     def _run(self, step: StepWork) -> Steps[Any]:
         self._unstarted.pop(step, None)
+        step.has_context = self._calling_scope() is current_work()
         try:
+            yield from self._wait_for_handover(step)
             self._admit(step)
             # The caller may be a shared task, with the context of another job.
             with self._calling_scope().current():
@@ -131,6 +139,7 @@ class JobSteps:
             raise
         finally:
             self._running.pop(step, None)
+            self._waiting.pop(step, None)
 
         if isinstance(outcome, FailedError):
             self._failures.append(outcome)
@@ -200,15 +209,60 @@ class JobSteps:
         self._job.check()
         self._hand_over_if_due(step)
 
-    def _hand_over_if_due(self, step: StepWork) -> None:
-        """A handover restarts the handler, which a job with a single attempt does not allow."""
+    # Handing the job over.
+
+    def add_hold(self, hold: Lease) -> None:
+        with self._mutex:
+            still_open = [other for other in self._holds if not other.has_ended()]
+            self._holds = [*still_open, hold]
+
+    def _is_handover_due(self) -> bool:
+        """A handover restarts the handler, which a job with a single attempt does not allow. It
+        would also cancel an unconfirmed hold, whose units may be paid for."""
         job = self._job
         if not (job._is_handover_due() and self._has_stored_outcome) or job.max_attempts == 1:
-            return
+            return False
+        return all(hold.has_ended() for hold in self._holds)
 
-        other_steps = self._running.copy().keys() - {step}
-        if not other_steps and not job._in_progress.has_others(step):
-            raise Handover(f"the worker is stopping, so another one runs the step `{step.name}`")
+    def _other_work(self, step: StepWork) -> Set[Work]:
+        return self._job._in_progress.all().union(self._running.copy()) - {step}
+
+    def _hand_over_if_due(self, step: StepWork) -> None:
+        if self._is_handover_due() and not self._other_work(step):
+            raise Handover(step.name)
+
+    def _wait_for_handover(self, step: StepWork) -> Steps[None]:
+        """Lets the other work end first. Parallel chains of steps would otherwise never be idle."""
+        if not self._is_handover_due() or self._may_be_nested(step):
+            return
+        self._calling_scope().check_step()
+
+        job = self._job
+        self._waiting[step] = asyncio.current_task() if job._is_async else None
+        # The other work may be waiting for this step, and `stop()` never interrupts it.
+        deadline = now() + job._grace
+        try:
+            while self._expects_handover() and self._other_work(step) and now() < deadline:
+                yield Pause(POLL_PAUSE)
+        except asyncio.CancelledError:
+            # A task group does this if the last step has stored a failure.
+            if self._expects_handover() and not (self.errors or self._other_work(step)):
+                step.end_attempt(Handover(step.name))
+            raise
+
+    def _expects_handover(self) -> bool:
+        job = self._job
+        return self._is_handover_due() and job._is_wanted() and not job._scope.saw_cancellation
+
+    def _may_be_nested(self, step: StepWork) -> bool:
+        if step.has_context:
+            *works, _handler = self._calling_scope().enclosing()
+            return not all(work.is_over for work in works)
+
+        # Any running work may have started this thread. Only steps in other threads without the
+        # context count as its siblings, as in `pool.map`.
+        siblings = {other.scope for other in self._running.copy() if not other.has_context}
+        return any(siblings.isdisjoint(work.scope.enclosing()) for work in self._other_work(step))
 
     # Ending the attempt.
 
@@ -235,7 +289,7 @@ class JobSteps:
     async def _await_cancellations(self) -> None:
         """`task.cancel()` returns before its step notices. The handler must not undo that step in
         the meantime, so its next call waits here."""
-        while any(_is_being_cancelled(*running) for running in self._running.copy().items()):
+        while any(_is_being_cancelled(*call) for call in (self._running | self._waiting).items()):
             await asyncio.sleep(POLL_PAUSE)
 
         # A step that is cancelled before its first line never notices.
@@ -317,7 +371,7 @@ class JobSteps:
     def _try_close(self) -> bool:
         is_given_up = self._job._is_interrupted or self._job._scope.is_abandoned
         with self._mutex:
-            self._is_closed = is_given_up or not self._running
+            self._is_closed = is_given_up or not (self._running or self._waiting)
             return self._is_closed
 
     def error_to_report(
@@ -416,6 +470,8 @@ class StepWork(Work):
         self.name = name
         self.unstorable: Optional[str] = None
         """Why the value could not be stored, if this attempt has tried."""
+        self.has_context = True
+        """False if its caller has lost the handler's context."""
         self.holds_failure = False
         """Its failure is stored, and it only waits for other steps."""
 

@@ -36,8 +36,8 @@ class WorkInProgress:
     def remove(self, work: Work) -> None:
         self._works.discard(work)
 
-    def has_others(self, work: Work) -> bool:
-        return bool(self._works.copy() - {work})
+    def all(self) -> Set[Work]:
+        return self._works.copy()
 
     def protected(self) -> List[Work]:
         return [work for work in self._works.copy() if work.has_begun and work.scope.is_protected]

@@ -171,8 +171,10 @@ class Job:
         self._scope.work.begun = BegunWork(core, self._is_wanted)
         self._stop: Callable[[], None] = lambda: None
         self._is_handover_due: Callable[[], bool] = lambda: False
+        self._grace = GRACE
         self._span: _traces.Span
         """The span of the attempt, once the worker has started it."""
+        self._has_started = False
         self._exits = False
         """The handler has called `sys.exit`."""
         self._is_interrupted = False
@@ -441,7 +443,8 @@ class WorkerBase(HasCore):
 
     def stop(self) -> None:
         """Takes no new jobs. `run` returns when the running jobs have ended, or were handed over
-        between two steps after half of `grace`. Any thread may call this."""
+        between two steps after half of `grace`. During an outage, it keeps reporting their outcomes
+        until `grace` is over. Any thread may call this."""
         self._mark_stopping()
         for receiver in list(self._waiting):
             self._core.background.spawn(self._cancel_wait(receiver))
@@ -612,6 +615,7 @@ class WorkerBase(HasCore):
             return False
 
         job._is_handover_due = self._is_handover_due
+        job._grace = self._grace
         job._span = _traces.process_span(job.queue, job.id, job.attempt, job._trace_context)
         return (yield from self._attempt(job, self._handle))
 
@@ -660,6 +664,7 @@ class WorkerBase(HasCore):
 
     def _call(self, job: Job, call: Handler) -> Steps[Optional[Exception]]:
         """Calls `call`. Publishes and returns the error that ends the attempt, if any."""
+        job._has_started = True
         self._running.add(job)
         try:
             raised = yield from _error_of(job, call)
@@ -707,12 +712,16 @@ class WorkerBase(HasCore):
 
     def _has_time(self, grace: float) -> bool:
         """Whether `run` should keep waiting for its loops. The grace period applies only while
-        handlers run. Everything else ends soon after `stop`."""
+        handlers run or their outcomes are unreported. Everything else ends soon after `stop`."""
         if not self._stopping:
             return True
         if self._running:
             return now() < self._stopped_at + grace
-        return now() < self._quiet_since + max(STOP_TIMEOUT, self._core.timeout / 10)
+
+        busy_until = self._quiet_since
+        if any(job._has_started for job in self._unreported.copy()):
+            busy_until = max(busy_until, self._stopped_at + self._grace)
+        return now() < busy_until + max(STOP_TIMEOUT, self._core.timeout / 10)
 
     def _report_later(self) -> None:
         """Gives up the open receive calls, and passes the outcomes that no server has received to

@@ -309,6 +309,10 @@ def _try_reserve(core: Core, kind: Type[H], body: Json, wait: float) -> Steps[H]
     granted = sent + int(response["waited_ms"]) / 1000
     if not hold.confirmed and is_late(granted, hold._lease.ttl):
         yield from _renew_late_grant(hold, body["hold_ms"])
+
+    job = current_work().running_job()
+    if job is not None and not hold.confirmed:
+        job._steps.add_hold(hold._lease)
     return hold
 
 
