@@ -234,3 +234,19 @@ func TestAWriteOfKeysIsRepeatedOnlyUntilItsLockIsLost(t *testing.T) {
 	lock.Release(ctx)
 	wantsEndAfter("kv:put", time.Hour)
 }
+
+func TestAWorkerEndsOnlyIfItsLoginIsRefusedTwice(t *testing.T) {
+	t.Parallel()
+	var tries atomic.Int32
+	client := connect(t, intercepting(t, func(call, _ string) Code {
+		if call == "queues:receive" {
+			tries.Add(1)
+		}
+		return ErrUnauthenticated
+	}))
+
+	wants(t, client.Worker(unique(), nil).Run(t.Context()), ErrUnauthenticated)
+	if tries.Load() < 2 {
+		t.Fatal("the worker did not try again")
+	}
+}

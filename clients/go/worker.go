@@ -333,7 +333,10 @@ func (w *Worker) loop(ctx, graceCtx context.Context, isHandoverDue *atomic.Bool)
 			}
 			acked.stopHeartbeat()
 		}
-		if isPermanent(err) {
+
+		// Enabling access control ends an open receive, even if it has a valid login.
+		mayLogIn := failures == 0 && errors.Is(err, ErrUnauthenticated)
+		if isPermanent(err) && !mayLogIn {
 			return err
 		}
 		if err == nil {

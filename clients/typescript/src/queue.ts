@@ -609,7 +609,7 @@ class Worker {
         // The job is done even if the next receive failed, so its ack is sent alone.
         if (finished) await this.#ack(finished);
         finished = undefined;
-        if (error instanceof RefusedError && FINAL.includes(error.code)) {
+        if (stopsWorker(error, pause === PAUSE_MIN_MS)) {
           // Stop the whole worker: its other receive loops would get the same permanent refusal.
           this.stopping.abort();
           throw error;
@@ -925,6 +925,14 @@ class Worker {
 
     await this.#calls.repeat(path, body, { timeoutMs: this.#calls.lastReportMs });
   }
+}
+
+function stopsWorker(error: unknown, isFirstFailure: boolean): boolean {
+  if (!(error instanceof RefusedError)) return false;
+
+  // Enabling access control ends an open receive, even if it has a valid login.
+  if (error.code === "UNAUTHENTICATED" && isFirstFailure) return false;
+  return FINAL.includes(error.code);
 }
 
 function lateKey(job: Job): string {

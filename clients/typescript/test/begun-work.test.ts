@@ -462,3 +462,9 @@ describe("a stopping worker", () => {
     assert.equal(stats.lost, 1);
   });
 });
+
+test("a worker ends only if its login is refused twice", async () => {
+  const refuse = refusal("UNAUTHENTICATED");
+  const tries = failTries("queues:receive", 0, refuse, refuse);
+  assert.deepEqual([await codeOf(client.worker("login", () => {})), tries.length], ["UNAUTHENTICATED", 2]);
+});
