@@ -199,15 +199,21 @@ describe("locks", { concurrency: true }, () => {
     assert(calls <= 5 + (performance.now() - began) / 20_000, `${calls} calls`);
   });
 
-  test("a malformed response renews nothing, and does not end the process", async () => {
+  test("a malformed response renews nothing, and does not end the process", async (t) => {
     const odd = http.createServer((_, response) =>
       response.end(JSON.stringify({ header: {}, token: "1", ttl_ms: "1000" })),
     );
     await new Promise<void>((ready) => odd.listen(0, "127.0.0.1", ready));
-    const session = await new Client({ endpoints: `127.0.0.1:${(odd.address() as AddressInfo).port}` }).session();
-    await until("it is lost", () => session.isLost);
-    odd.close();
-    odd.closeAllConnections();
+    t.after(() => odd.close().closeAllConnections());
+
+    // On a slow machine, the session is lost before it is returned.
+    const other = new Client({ endpoints: `127.0.0.1:${(odd.address() as AddressInfo).port}` });
+    const waitForLoss = async () => {
+      const session = await other.session();
+      await until("it is lost", () => session.isLost);
+      session.check();
+    };
+    await assert.rejects(waitForLoss, { code: "LOST" });
   });
 });
 
