@@ -14,7 +14,7 @@ import pytest
 import tenure
 from conftest import Network
 from patience import LONG, skip, until
-from tenure._steps import ApiRequest, NoResponse
+from tenure._steps import ApiRequest, ApiResponse, NoResponse
 from test_queue import read_job, working
 
 REFUSED = NoResponse("connection refused", sent=False)
@@ -247,3 +247,16 @@ def test_unprotected_work_is_cancelled_in_a_task_that_is_not_awaited_yet(
         await task
 
     assert deliver(client, name, handle, is_async=True)["state"] == "dead"
+
+
+def test_a_worker_survives_the_start_of_access_control(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    refusals = [ApiResponse(401, b'{"code": "UNAUTHENTICATED"}')]
+
+    def intercept(request: ApiRequest) -> Optional[ApiResponse]:
+        return refusals.pop() if refusals and request.url.endswith(":receive") else None
+
+    network.intercept = intercept
+    assert deliver(client, name, lambda job: None)["state"] == "done"
+    assert not refusals

@@ -470,6 +470,7 @@ class WorkerBase(HasCore):
         self._core.background.spawn(self._check_connection())
         self._receivers[receiver.id] = receiver
         finished: Optional[Job] = None
+        was_login_refused = False
         try:
             while finished or not self._stopping:
                 try:
@@ -480,7 +481,15 @@ class WorkerBase(HasCore):
                         yield Pause(pause)
                         pause = min(pause * 2, PAUSE_MAX)
                     continue
+                except RefusedError as error:
+                    # Enabling access control ends an open receive, even if it has a valid login.
+                    if error.code != "UNAUTHENTICATED" or was_login_refused:
+                        raise
+                    was_login_refused = True
+                    continue
+
                 pause = PAUSE_MIN
+                was_login_refused = False
                 finished = job if job and (yield from self._process(job)) else None
         finally:
             self._end_receiver(receiver.id)
