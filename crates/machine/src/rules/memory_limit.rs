@@ -352,9 +352,7 @@ impl Commit<'_> {
 
         let allowance = JOB_ALLOWANCE_BYTES + job.payload.len() as u64;
         let JobState::Leased(lease) = &mut job.state else { return false };
-        // This tier is above that of steps. So a step's begin is refused before the calls in its
-        // work are, and that refusal costs no attempt.
-        let fits = self.m.has_capacity(self.txn.namespace, Tier::Growth, id_bytes);
+        let fits = self.m.has_capacity(self.txn.namespace, Tier::FollowUp, id_bytes);
         if !fits || lease.reserve_used + added > allowance {
             return false;
         }
@@ -403,7 +401,7 @@ impl Commit<'_> {
     /// The error for `more` bytes of this tier that do not fit.
     pub(crate) fn capacity_error(&self, tier: Tier, more: u64) -> RuleError {
         let refused = match tier {
-            Tier::Traffic => "new records and jobs",
+            Tier::Traffic | Tier::FollowUp => "new records and jobs",
             Tier::Data => "new keys and other data",
             Tier::Delivery => "deliveries of jobs and further attempts",
             Tier::Request => "new request ids and waiting calls",

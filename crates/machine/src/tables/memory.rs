@@ -36,6 +36,8 @@ pub(crate) enum Tier {
     Traffic = 85,
     /// New keys and all other data, and larger values.
     Data = 88,
+    /// What running jobs add. It is below `Delivery`, so that the jobs that they add can still run.
+    FollowUp = 90,
     /// Deliveries of existing jobs, so that full queues can drain.
     Delivery = 91,
     /// New request ids, and callers that wait for something other than a lock.

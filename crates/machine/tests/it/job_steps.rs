@@ -428,6 +428,23 @@ fn only_a_running_job_gets_some_of_the_reserve() {
 }
 
 #[test]
+fn jobs_that_fan_out_leave_room_for_the_steps_of_their_follow_ups() {
+    let mut log = Log::default();
+    fill_with_orders(&mut log, 20);
+    loop {
+        let job = receive_one(&mut log, "q");
+        let mail = m!(EnqueueRequest, queue: "mails", jobs: [m!(NewJob)], parent_job: &job.id);
+        if (0..5).any(|_| call(&mut log, mail.clone()).is_err()) {
+            break;
+        }
+        ack(&mut log, &job);
+    }
+
+    let mail = receive_one(&mut log, "mails");
+    granted(&mut log, &mail, "send");
+}
+
+#[test]
 fn snoozed_jobs_let_the_others_run() {
     let kinds: [fn(&str) -> v1::NewJob; 4] = [
         |_| m!(NewJob),

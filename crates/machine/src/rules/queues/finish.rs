@@ -552,8 +552,8 @@ impl Commit<'_> {
                 self.finish_job(&key, id, job, JobOutcome::Dead(reason));
             }
             state => {
-                // A job that failed returns to the head of the queue. A job that was released goes to
-                // the back: it uses no attempts, so it could starve the others for ever.
+                // A job that failed returns to the head of the queue. A job that was released goes
+                // to the back: it uses no attempts, so it could starve the others for ever.
                 let at_head = matches!(state, JobState::Backoff(_)) && job.has_just_failed;
                 job.state = self.open_job_state(&key, id, &job, at_head);
                 self.put_object(job_key, job);
