@@ -24,7 +24,7 @@ EXTERNAL_URL = os.environ.get("TENURE_TEST_STORE_URL")
 # The word is the same with and without percent-encoding, so one search finds both.
 PASSWORD_WORD = "swordfish"
 PASSWORD = f"p@ss/{PASSWORD_WORD}"
-# SCRAM is slow in a debug build, so only the test of TLS uses it.
+# SCRAM is slow in a debug build, so only the tests of TLS use it.
 AUTHENTICATION = """
 host    all,replication postgres all trust
 hostssl all             all      all scram-sha-256
@@ -202,6 +202,41 @@ class Replica(Postgres):
     def close(self):
         self.link.close()
         super().close()
+
+
+class PgBouncer(Running):
+    """A pooler with its default settings, which include session mode."""
+
+    def __init__(self, server):
+        self.server = server
+        self.port = reserve_port()
+        self.url = server.url.replace(f":{server.port}/", f":{self.port}/")
+        self.process = None
+
+    def start(self):
+        users = self.server.directory / "users"
+        users.write_text(f'"tenure" "{PASSWORD}"\n')
+        settings = self.server.directory / "pgbouncer.ini"
+        settings.write_text(
+            f"[databases]\npostgres = host=127.0.0.1 port={self.server.port}\n"
+            f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {self.port}\n"
+            f"unix_socket_dir =\nauth_file = {self.server.own(users)}\n"
+        )
+
+        program = shutil.which("pgbouncer") or "/usr/sbin/pgbouncer"
+        self.process = subprocess.Popen([program, self.server.own(settings)], cwd="/", **Postgres.ACCOUNT)
+        until(self.is_ready, "PgBouncer")
+        return self
+
+    def is_ready(self):
+        assert self.process.poll() is None, "PgBouncer has ended"
+        with contextlib.suppress(psycopg.OperationalError):
+            return query(self.url, "SELECT true")
+
+    def close(self):
+        if self.process:
+            self.process.kill()
+            self.process.wait()
 
 
 class Store(Running):

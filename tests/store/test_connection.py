@@ -1,14 +1,14 @@
-"""TLS, passwords, batching, and the version of the tables."""
+"""Hosts, poolers, passwords, batching, and the version of the tables."""
 
 import json
 import pathlib
 import re
-import subprocess
+import socket
 
 import pytest
 
-from database import PASSWORD, PASSWORD_WORD
-from launch import TENURE, until
+from database import PASSWORD, PASSWORD_WORD, PgBouncer, Replica
+from launch import TENURE, reserve_port, until
 from members import STALLED, UNAVAILABLE, Member, store_flags, tenure
 
 
@@ -19,34 +19,63 @@ class Backup(Member):
         return [TENURE, "backup", "run", self.data, *self.flags]
 
 
-def certificate(postgres, name, authority=None):
-    """Creates a certificate for the host `name`, or else an authority. Returns its file and key file."""
-    file, key = postgres.directory / f"{name}.crt", postgres.directory / f"{name}.key"
-    command = f"openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN={name}".split()
-    if authority:
-        command += ["-CA", authority[0], "-CAkey", authority[1]]
-        command += ["-addext", f"subjectAltName=DNS:{name}", "-addext", "basicConstraints=CA:FALSE"]
-    subprocess.run([*command, "-out", file, "-keyout", key], check=True, capture_output=True)
-    return file, postgres.own(key)
+def with_ports(url, *ports):
+    return re.sub(r"127\.0\.0\.1:\d+", ",".join(f"127.0.0.1:{port}" for port in ports), url)
 
 
-def test_verify_full_needs_tls_with_the_right_authority_and_host(postgres, store, production):
-    def url(host, root):
-        return f"{store.url.replace('127.0.0.1', host)}&sslmode=verify-full&sslrootcert={root[0]}"
+def test_pgbouncer_works_with_its_defaults(postgres, store):
+    # PgBouncer refuses the parameter `options`.
+    postgres.sql(f"ALTER USER tenure SET search_path = {store.schema}")
+    with PgBouncer(postgres) as pooler, Member(*store_flags(pooler.url)) as member:
+        member.pay("old")
+        member.evict()
+        member.assert_paid("old")
+        assert store.rows("paid old") == 1
 
-    authority, stranger = certificate(postgres, "authority"), certificate(postgres, "stranger")
-    production.restart(url("localhost", authority)).await_problem(UNAVAILABLE, "TLS")
+        # The new process gets the same backends, and prepares statements with the same names.
+        member.restart(pooler.url).assert_paid("old")
+        member.pay("new")
 
-    file, key = certificate(postgres, "localhost", authority)
-    postgres.stop()
-    postgres.flags = ["--ssl=on", f"--ssl_cert_file={file}", f"--ssl_key_file={key}"]
-    postgres.start()
+
+def test_members_find_the_primary_among_several_hosts(postgres, store, production):
+    with Replica(postgres) as replica:
+        url = with_ports(store.url, reserve_port(), replica.port, postgres.port)
+        production.restart(f"{url}&target_session_attrs=read-write").pay("before the failover")
+        production.evict()
+
+        replica.fall_behind()
+        postgres.kill()
+        production.await_problem(UNAVAILABLE, "does not allow writes")
+
+        replica.promote()
+        production.assert_paid("old", "before the failover")
+        production.evict()
+
+
+def test_a_silent_host_is_skipped_after_the_connect_timeout(postgres, store, production):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        port = silent.getsockname()[1]
+        production.restart(f"{with_ports(store.url, port)}&connect_timeout=1")
+        production.await_problem(UNAVAILABLE, "accepts no connection within 1 s")
+
+        # This is longer than a probe waits, so connecting must continue without its caller.
+        production.restart(f"{with_ports(store.url, port, postgres.port)}&connect_timeout=4")
+        production.assert_paid("old")
+
+
+def test_a_new_password_in_the_file_needs_no_restart(postgres, store, production, tmp_path):
+    file = tmp_path / "passwords"
+    file.touch(0o600)
+    file.write_text(f"*:*:*:tenure:{PASSWORD}\n")
+    url = re.sub("tenure:.*@", "tenure@", store.url)
+    production.restart(f"{url}&passfile={file}").assert_paid("old")
+
+    postgres.sql("ALTER USER tenure PASSWORD 'changed'")
+    store.connect()
+    production.await_problem(UNAVAILABLE, "password authentication failed")
+
+    file.write_text("*:*:*:tenure:changed\n")
     production.assert_paid("old")
-    assert postgres.sql("SELECT every(ssl) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE usename = 'tenure'")
-
-    for wrong in url("localhost", stranger), url("127.0.0.1", authority):
-        production.restart(wrong).await_problem(UNAVAILABLE, "certificate")
-        production.assert_refuses("old")
 
 
 def test_tables_of_a_newer_release_are_refused(production, store):

@@ -6,8 +6,8 @@
 
 use crate::clients::with_member;
 use crate::needs::{
-    ARM64_COMPILER, GIT, GO, IP, NODE, OPENSSL, POSTGRESQL, PROMTOOL, PYTHON, PYTHON_3_11, QEMU, ROOT, SHELLCHECK,
-    SYSTEMD, XZ,
+    ARM64_COMPILER, GIT, GO, IP, NODE, OPENSSL, PGBOUNCER, POSTGRESQL, PROMTOOL, PYTHON, PYTHON_3_11, QEMU, ROOT,
+    SHELLCHECK, SYSTEMD, XZ,
 };
 use crate::run::{Result, Runner, path, search_path};
 use crate::suite::{Suite, suite};
@@ -69,9 +69,11 @@ pub(crate) const MONITORING: Suite = suite("monitoring", &[PYTHON, PROMTOOL], ""
 });
 
 /// The record store with real databases.
-pub(crate) const STORE: Suite = suite("store", &[PYTHON, POSTGRESQL, OPENSSL], "-n 3", |t, args| {
+pub(crate) const STORE: Suite = suite("store", &[PYTHON, POSTGRESQL, OPENSSL, PGBOUNCER], "-n 3", |t, args| {
     with_member(t, "tests/store")?.run(&(tools::own_python(t)? + "/bin/pytest"), "-q", args)
 });
+
+pub(crate) const STORE_SAMPLE: Suite = STORE.needing(&[PYTHON, POSTGRESQL]).with_args("test_sample.py");
 
 /// Counts double charges while the record store is turned on, killed, failed over and rebalanced.
 pub(crate) const STORE_FAULTS: Suite = suite("store/faults", &[PYTHON, POSTGRESQL], "", |t, args| {

@@ -45,6 +45,7 @@ pub(crate) const NGINX: Need = need("nginx", "command -v nginx", "nginx-light");
 pub(crate) const NODE: Need =
     need("Node", "command -v npm && node --version | grep -E '^v[2-9][0-9]'", "npm").at_least("20");
 pub(crate) const OPENSSL: Need = need("openssl", "command -v openssl", "openssl");
+pub(crate) const PGBOUNCER: Need = need("PgBouncer", "command -v pgbouncer || ls /usr/sbin/pgbouncer", "pgbouncer");
 pub(crate) const POSTGRESQL: Need =
     need("PostgreSQL", "command -v psql && ls /usr/lib/postgresql/*/bin/initdb", "postgresql");
 /// Older releases of Debian have promtool in the package of Prometheus.

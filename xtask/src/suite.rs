@@ -32,6 +32,10 @@ pub(crate) const fn suite(name: &'static str, needs: &'static [Need], default_ar
 }
 
 impl Suite {
+    pub(crate) const fn needing(self, needs: &'static [Need]) -> Self {
+        Self { needs, ..self }
+    }
+
     pub(crate) const fn wanting(self, wants: &'static [Need]) -> Self {
         Self { wants, ..self }
     }

@@ -94,7 +94,7 @@ impl Tier {
             etcd::GO_CLIENT,
             zookeeper::KAZOO.with_args("-n 2 kazoo.tests.test_lock test_locks.py"),
             consul::PROMISES.with_args("-n 2 test_python_consul.py test_forming.py"),
-            dist::STORE.with_args("test_sample.py"),
+            dist::STORE_SAMPLE,
             dist::SITE,
         ];
         Self { suites, page: clients::PAGE.with_more_args("", PAGE_SAMPLE) }

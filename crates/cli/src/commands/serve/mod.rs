@@ -144,9 +144,10 @@ pub(crate) struct ServeArgs {
     backup: Option<Location>,
     /// Move old idempotency records to this PostgreSQL or Citus database
     ///
-    /// It is postgres://USER:PASSWORD@HOST:PORT/DATABASE, with ?sslmode=verify-full for TLS. Other
-    /// users can see a command line, so put a password into the variable, or into PGPASSWORD. Give
-    /// all members the same database. Once records have moved, new keys need it.
+    /// It is postgres://USER:PASSWORD@HOST:PORT/DATABASE. For TLS, add
+    /// ?sslmode=verify-full&sslrootcert=FILE. Other users can see a command line, so put a password
+    /// into the variable, or into PGPASSWORD. Give all members the same database. Once records have
+    /// moved, new keys need it.
     #[arg(long, env = "TENURE_RECORD_STORE", hide_env_values = true, value_name = "URL")]
     record_store: Option<String>,
     /// Keep this many of the newest records in the record store at the members too
