@@ -33,7 +33,13 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 const QUERIES_MAX: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often expired rows are deleted while there is nothing to copy.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
+/// The average time between two small copies, and so the longest delay of an erasure.
+const COPY_INTERVAL: Duration = Duration::from_secs(20);
+/// How many small copies may follow each other after a quiet period.
+const COPY_BURST: u32 = 3;
+/// This many records fill a batch, so waiting for more would save no write.
+const LARGE_COPY_RECORDS: u64 = 8_192;
 const NOT_CONFIGURED: &str = "this member runs without --record-store: restart it with that option";
 
 /// The database behind `--record-store`. Its errors and its `Debug` never contain the password, and
@@ -311,10 +317,33 @@ async fn watch(member: &Handle) {
 
 // ---- Copying ----
 
+/// Limits how often the marks are rewritten. While `pg_dump` holds a snapshot, vacuum cannot remove
+/// their old versions, and every lookup walks through them.
+struct CopyPace {
+    /// When the copies so far would have ended, if each took [`COPY_INTERVAL`].
+    busy_until: Instant,
+    /// When, and up to which log time, all expired rows were deleted.
+    swept: Option<(Instant, LogTime)>,
+}
+
+impl CopyPace {
+    fn allows_small_copy(&self, now: Instant) -> bool {
+        self.busy_until <= now + COPY_INTERVAL * (COPY_BURST - 1)
+    }
+
+    fn count_small_copy(&mut self, now: Instant) {
+        self.busy_until = self.busy_until.max(now) + COPY_INTERVAL;
+    }
+
+    fn needs_sweep(&self, stamp: LogTime) -> bool {
+        self.swept.is_none_or(|(at, until)| until != stamp && at.elapsed() >= SWEEP_INTERVAL)
+    }
+}
+
 async fn copy(member: &Handle, window: u64) {
-    let mut swept = None;
+    let mut pace = CopyPace { busy_until: Instant::now(), swept: None };
     loop {
-        let result = copy_batch(member, window, &mut swept).await;
+        let result = copy_batch(member, window, &mut pace).await;
         let has_more = matches!(result, Ok(true));
         lock(&member.store.health).copy_error =
             if let Err(StoreError::Store(cause)) = result { Some(cause) } else { None };
@@ -325,25 +354,31 @@ async fn copy(member: &Handle, window: u64) {
 }
 
 /// Drops what is beyond the window, and copies one batch, if this member leads. Returns whether to
-/// continue at once. `swept` is when, and up to which log time, all expired rows were deleted.
-async fn copy_batch(member: &Handle, window: u64, swept: &mut Option<(Instant, LogTime)>) -> Result<bool, StoreError> {
+/// continue at once.
+async fn copy_batch(member: &Handle, window: u64, pace: &mut CopyPace) -> Result<bool, StoreError> {
     if !member.query(Consistency::Stale, |view| view.member.is_leader() && view.machine.cluster() != 0).await? {
         return Ok(false);
     }
+
     let writer = random_id()?;
     let decide = move |machine: &Machine, marks: &Marks| {
         let plan = machine.plan_copy(marks).ok()?.ok_or_else(|| StoreOp::begin_writer(writer, marks));
-        Some((machine.plan_drop(marks, window).map_or(plan, Err), machine.stamp(), machine.dropped_to_store()))
+        let next = machine.plan_drop(marks, window).map_or(plan, Err);
+        let is_small = !marks.is_empty() && machine.uncopied_records(marks) < LARGE_COPY_RECORDS.min(window / 2);
+        Some((next, is_small, machine.stamp(), machine.dropped_to_store()))
     };
     // The probe reports a store that cannot be used.
-    let Some((next, stamp, dropped)) = with_marks(member, decide).await? else { return Ok(false) };
+    let Some((next, is_small, stamp, dropped)) = with_marks(member, decide).await? else { return Ok(false) };
     let mut plan = match next {
         Ok(plan) => plan,
         Err(op) => return Ok(propose(member, op).await?),
     };
-    if plan.is_idle() && swept.is_some_and(|(at, until)| until == stamp || at.elapsed() < SWEEP_INTERVAL) {
+
+    let has_work = !plan.is_idle() || pace.needs_sweep(stamp);
+    if !has_work || (is_small && !pace.allows_small_copy(Instant::now())) {
         return Ok(false);
     }
+
     while let Some(file) = plan.next_file() {
         let records = member.read_records(file, None, Consistency::Linearizable).await;
         plan.add_file(&records.map_err(|error| format!("a record file cannot be read: {error}"))?);
@@ -352,10 +387,15 @@ async fn copy_batch(member: &Handle, window: u64, swept: &mut Option<(Instant, L
     if member.query(Consistency::Stale, |view| view.machine.dropped_to_store()).await? != dropped {
         return Ok(true);
     }
+
     let batch = plan.into_batch();
     let outcome = member.store.write(&batch).await?;
-    *swept = batch.expired_by.filter(|_| outcome == WriteOutcome::Written).map(|until| (Instant::now(), until));
-    Ok(swept.is_none() && outcome != WriteOutcome::Conflict)
+    pace.swept = batch.expired_by.filter(|_| outcome == WriteOutcome::Written).map(|until| (Instant::now(), until));
+    // A copy of large results takes several batches, which count as one.
+    if is_small && pace.swept.is_some() {
+        pace.count_small_copy(Instant::now());
+    }
+    Ok(pace.swept.is_none() && outcome != WriteOutcome::Conflict)
 }
 
 // ---- For operators ----
@@ -410,4 +450,24 @@ pub async fn claim(handle: &Handle, accept_loss: bool) -> Result<Result<(), Rule
         }
     }
     refuse(&"another cluster keeps writing to it: stop that cluster, and try again")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn steady_changes_are_copied_three_times_a_minute_and_rare_ones_at_once() {
+        let start = Instant::now();
+        let mut pace = CopyPace { busy_until: start, swept: None };
+        let mut copies = Vec::new();
+        for second in (0..=60).chain(200..205) {
+            let now = start + Duration::from_secs(second);
+            if pace.allows_small_copy(now) {
+                pace.count_small_copy(now);
+                copies.push(second);
+            }
+        }
+        assert_eq!(copies, [0, 1, 2, 20, 40, 60, 200, 201, 202]);
+    }
 }
