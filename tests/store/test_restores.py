@@ -147,14 +147,29 @@ def test_a_backup_from_before_the_store_can_claim_it(store, tmp_path):
         assert_owns_store(restored)
 
 
+def test_a_clone_accepts_keys_without_the_database(production, store, tmp_path):
+    production.pay("recent")
+    production.run("backup", "save", tmp_path / "backup")
+    store.disconnect()
+
+    clone = Member()
+    words = "restore", tmp_path / "backup", "--data-dir", clone.data, "--name", clone.name, "--clone"
+    hint = tenure(*words, TENURE_RECORD_STORE=store.url).stdout
+    with clone:
+        assert "start it without --record-store" in hint and "store detach" not in hint
+        clone.assert_paid("recent")
+        assert clone.once(["old", "new"]) == ["old", "new"]
+        assert not clone.count("attached") and not clone.count("stored_records")
+        assert not clone.problems()
+
+
 def test_a_clone_cannot_use_or_claim_the_store(production, store, backup):
     with restore(backup, store, "--clone") as clone:
-        clone.await_problem(UNAVAILABLE, "cluster")
+        keys = clone.fill(2)
+        clone.await_problem(STALLED, "without --record-store")
         assert_cannot_claim(clone)
-        clone.assert_refuses("old", "new")
-        clone.restart(None).store("detach", "--accept-loss")
-        clone.pay("new")
         assert_owns_store(production)
+        assert not store.rows(keys[0])
 
 
 @pytest.mark.parametrize("is_down", [False, True], ids=["up", "down"])
@@ -312,3 +327,20 @@ def test_a_detached_store_is_used_again_only_if_it_is_empty_and_claimed(producti
     production.follow(problem, "store claim")
     production.pay("old")
     assert_owns_store(production)
+
+
+def test_a_mistaken_detach_can_be_undone(production):
+    production.pay("repeated", body="the first result")
+    keys = production.evict()
+    production.store("detach", "--accept-loss")
+    production.pay("repeated")
+    production.pay("meanwhile")
+
+    production.follow(production.await_problem(STALLED, "undo"), "store claim --accept-loss")
+    production.assert_paid("old", "repeated", "meanwhile")
+
+    assert_owns_store(production)
+    production.assert_paid("repeated", "meanwhile")
+    assert not production.once(keys)
+    assert production.keys(prefix="old") == ["old"]
+    production.assert_needs_accept_loss("detach")

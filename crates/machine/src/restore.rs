@@ -83,6 +83,7 @@ impl Machine {
             (self.cluster, self.issuer) = (cluster, issuer);
             // A replacement keeps them, so that its alarms ask for the backups to be started again.
             self.backups.clear();
+            self.detach_clone_from_store();
         }
         self.restored_at = revision;
         self.compact_floor = revision.0 as i64;

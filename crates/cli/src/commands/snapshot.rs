@@ -517,7 +517,9 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
                 "start it with --record-store, and run `tenure store claim`. That shuts the old cluster out, so a drill must use a copy of the database"
             ),
             (false, false) => {
-                out!("a clone cannot use the record store: run `tenure store detach --accept-loss` in the clone")
+                out!(
+                    "the clone is detached from the record store, so those old keys are new to it: start it without --record-store"
+                )
             }
         }
         let lost_from = lost_from.as_deref().unwrap_or("the backup");

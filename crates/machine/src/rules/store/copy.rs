@@ -135,7 +135,7 @@ impl fmt::Display for StoreProblem {
             ),
             Self::Detached => write!(
                 f,
-                "it was detached: restart the members without --record-store. To use a store again, give them an empty database, and run `tenure store claim`"
+                "it was detached: restart the members without --record-store. To use a store again, give them an empty database, and run `tenure store claim`. To undo a mistaken `store detach`, keep the old database, and run `tenure store claim --accept-loss`"
             ),
             Self::Empty => write!(f, "it is empty: correct --record-store, or restore the database. {GIVE_UP}"),
             Self::Behind => write!(

@@ -158,6 +158,27 @@ impl Machine {
         self.objects.set(&ObjectKey::global::<StoreState>(""), Some(store.into_object()));
     }
 
+    /// Detaches a state that is being restored as a clone, which could never use the store.
+    pub(crate) fn detach_clone_from_store(&mut self) {
+        if !self.has_store() {
+            return;
+        }
+
+        for key in self.store_bookkeeping() {
+            self.objects.set(&key, None);
+        }
+        let detached = StoreState { is_detached: true, ..StoreState::default() };
+        self.objects.set(&ObjectKey::global::<StoreState>(""), Some(detached.into_object()));
+    }
+
+    /// The objects that only describe the store's rows: their changes, and their sums.
+    fn store_bookkeeping(&self) -> Vec<ObjectKey> {
+        let index = &self.objects.indexes.records;
+        let items = index.items_after(Revision(0)).map(|(_, item)| item);
+        let changes = items.filter(|item| matches!(item, StoreItem::RowChange(_))).map(|item| item.key());
+        changes.chain(index.sums.iter().cloned()).collect()
+    }
+
     /// Whether a restore has lost this revision, so that only the store can know of it.
     pub(super) fn is_in_lost_period(&self, revision: Revision) -> bool {
         self.store().is_some_and(|store| store.lost_periods.iter().any(|it| it.0 < revision && revision < it.1))
@@ -488,12 +509,10 @@ impl Commit<'_> {
             );
             return Err(RuleError::new(RuleErrorCode::Conflict, reason));
         }
-        let items = self.m.objects.indexes.records.items_after(Revision(0));
-        let changes = items.filter(|it| matches!(it.1, StoreItem::RowChange(_))).map(|it| it.1.key());
-        for key in changes.collect::<Vec<_>>() {
+
+        for key in self.m.store_bookkeeping() {
             self.set_object_silently(&key, None);
         }
-        self.remove_sums();
         Ok(StoreState { is_detached: true, ..StoreState::default() })
     }
 }
