@@ -174,7 +174,7 @@ def test_clients_avoid_a_member_that_cannot_reach_the_store(store):
         others[0].await_problem(UNAVAILABLE)
 
         endpoints = ",".join(member.endpoint for member in (cut_off, *others))
-        tenure("once", "new", "true", TENURE_ENDPOINTS=endpoints)
+        tenure("once", "order-2", "true", TENURE_ENDPOINTS=endpoints)
         tenure("once", "get", old, TENURE_ENDPOINTS=endpoints)
 
 

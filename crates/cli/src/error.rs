@@ -161,7 +161,8 @@ fn exit_code_for_code(code: Code) -> u8 {
         Code::Compacted => exit::COMPACTED,
         Code::Quota | Code::RateLimited => exit::QUOTA,
         Code::NoQuorum => exit::UNAVAILABLE,
-        // A script that passed on 75 would restart without using an attempt, and repeat its effects.
+        // A script that passed on 75 would restart without using an attempt, and repeat its
+        // effects.
         Code::StoreUnavailable if std::env::var_os("TENURE_JOB").is_some() => exit::UNAVAILABLE,
         Code::StoreUnavailable => exit::TEMPFAIL,
         Code::TooLarge | Code::Invalid => exit::USAGE,

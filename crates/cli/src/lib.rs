@@ -496,14 +496,15 @@ fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
     }
 }
 
-/// Runs a command that a script may use under `tenure once` or `tenure queue work`. There, its calls
-/// wait out an outage, because an error would repeat the script or become its stored result.
+/// Runs a command that a script may use under `tenure once` or `tenure queue work`. There, its
+/// calls wait out an outage, because an error would repeat the script or become its stored result.
 fn block_on_calls(common: &CommonArgs, command: impl Future<Output = CommandResult>) -> CommandResult {
     let job_id = std::env::var("TENURE_JOB").ok();
     let is_in_begun_work = job_id.is_some() || std::env::var_os("TENURE_ONCE_TOKEN").is_some();
 
     if is_in_begun_work && !common.has_timeout_flag() {
-        return block_on(tenure_client::as_begun_work(job_id.unwrap_or_default(), Box::pin(command)));
+        let job_id = job_id.unwrap_or_default();
+        return block_on(tenure_client::as_begun_work(job_id, &supervise::HAS_STOP_SIGNAL, Box::pin(command)));
     }
     block_on(command)
 }

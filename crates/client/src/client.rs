@@ -40,7 +40,7 @@ use crate::outage::Outage;
 use crate::pipeline::{Call, CallResponse, InProcess, Pipeline, SendError, wrong_cluster};
 use crate::remote::{Remote, TlsOptions};
 use crate::requests::{OPEN_MAX, RequestId, RequestIds, WAITS_SPAN, jitter};
-use crate::scope::{check_change, outage_wait_left};
+use crate::scope::{check_change, is_write_after_lost_lock, outage_wait_left};
 
 /// The longest time for which a request id is used.
 pub const RETRY_MAX: Duration = Duration::from_secs(5 * 60);
@@ -614,7 +614,7 @@ impl Client {
             }
             sleep(tries.next_pause()).await;
             // The process may have been frozen during the pause.
-            if !tries.may_resend(BootTime::now()) {
+            if !tries.may_resend(BootTime::now()) || is_write_after_lost_lock(path) {
                 return Err(tries.failed());
             }
         }

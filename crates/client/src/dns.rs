@@ -30,7 +30,7 @@ type LookUp = fn(&str) -> io::Result<Vec<SocketAddr>>;
 
 /// A host name and its addresses. All clones share them.
 #[derive(Clone, Debug)]
-pub(crate) struct HostName {
+pub struct HostName {
     name: String,
     look_up: LookUp,
     cache: watch::Sender<AddressCache>,
@@ -58,7 +58,7 @@ impl AddressCache {
 
 impl HostName {
     /// Returns `None` if `host` is an IP address.
-    pub(crate) fn new(host: &str) -> Option<Self> {
+    pub fn new(host: &str) -> Option<Self> {
         if host.parse::<IpAddr>().is_ok() {
             return None;
         }
@@ -114,8 +114,11 @@ impl HostName {
         let _ = timeout(limit, self.cache.subscribe().wait_for(|cache| !cache.is_looking_up)).await;
     }
 
-    /// The addresses for a new connection.
-    async fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
+    /// The addresses for a new connection, without a port.
+    ///
+    /// # Errors
+    /// No lookup has succeeded yet.
+    pub async fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
         self.await_first_lookup().await;
         if self.refresh() {
             self.await_lookup(REFRESH_WAIT).await;

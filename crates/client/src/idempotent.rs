@@ -535,7 +535,8 @@ impl Idempotent {
     ///
     /// For a day after a restore, it is also asked before new work, which the backup may have lost.
     /// The age then counts from the restore. While it is [undecided](Problem::is_undecided), the
-    /// call fails with [`Code::InFlight`]. In a job, only a step then waits without using an attempt.
+    /// call fails with [`Code::InFlight`]. In a job, only a step then waits without using an
+    /// attempt.
     ///
     /// ```no_run
     /// # async fn find_charge(_: &str) -> std::io::Result<Option<String>> { Ok(None) }
@@ -916,7 +917,8 @@ impl Idempotent {
             Ok(Ok(outcome)) => outcome,
             Err(reason) => {
                 attempt.abandon_in_background("the job's lease ran out while the work ran");
-                // `try_join!` would drop protected work beside this run as soon as it sees the error.
+                // `try_join!` would drop protected work beside this run as soon as it sees the
+                // error.
                 run.end_and_await_others().await;
                 return Err(Error::Lost(reason).into());
             }

@@ -115,7 +115,8 @@ impl JobLease {
         self.state.borrow().lost.clone().map_or(Ok(()), Err)
     }
 
-    /// Checks the lease for work that no other worker can begin, so that the deadline is irrelevant.
+    /// Checks the lease for work that no other worker can begin, so that the deadline is
+    /// irrelevant.
     pub(crate) fn check_ignoring_deadline(&self) -> Result<(), LostReason> {
         match &self.state.borrow().lost {
             None | Some(LostReason::DeadlinePassed { .. }) => Ok(()),

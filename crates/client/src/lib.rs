@@ -111,6 +111,8 @@ pub use client::{Client, ClientOptions, RETRY_MAX};
 pub use clock::BootTime;
 pub use config::{Config, ConfigEvent, ConfigVersion, ConfigWatch, FollowConfig, WatchConfig};
 pub use counter::{Counter, CounterAdd, Sequence};
+#[doc(hidden)]
+pub use dns::HostName;
 pub use error::{Code, Error, Holder, Outcome, Problem};
 pub use failure::StoredFailure;
 #[doc(hidden)]

@@ -30,6 +30,7 @@ use crate::error::{Code, Error, Outcome};
 use crate::hints::Hints;
 use crate::lease::{LeaseState, LostReason};
 use crate::requests::{RequestId, random_name};
+use crate::scope::Scope;
 use crate::session::{Session, SessionCore};
 use crate::trace::Span;
 
@@ -407,6 +408,7 @@ pub struct LockGuard {
     is_revoked: watch::Receiver<bool>,
     /// The tasks that watch each lock until the guard is dropped.
     _watchers: JoinSet<()>,
+    _held_in_scope: Option<Arc<Session>>,
 }
 
 impl fmt::Debug for LockGuard {
@@ -444,6 +446,7 @@ impl LockGuard {
             grant,
             is_revoked,
             _watchers: watchers,
+            _held_in_scope: Scope::of_call().map(|scope| scope.track_lock(session)),
         }
     }
 

@@ -32,7 +32,7 @@ use crate::idempotent::RunError;
 use crate::job_lease::JobLease;
 use crate::once_key::check_once_key;
 use crate::requests::random_name;
-use crate::scope::{Scope, parent_job};
+use crate::scope::{RunGuard, Scope, parent_job};
 use crate::step::{Handover, Steps};
 use crate::trace::{self, Span};
 use crate::worker::Abandonment;
@@ -455,6 +455,30 @@ impl Delivery {
         let checked = if is_protected { self.lease.check_ignoring_deadline() } else { self.lease.check() };
         self.note_stop(checked.is_err());
         checked.map_err(Error::Lost)
+    }
+
+    /// Keeps the worker from cancelling the handler at the deadline until `until` completes. It is
+    /// for a `once` that runs in another process.
+    #[doc(hidden)]
+    pub async fn protect_during(&self, until: impl Future) {
+        let protecting = async {
+            let _run = RunGuard::new();
+            until.await;
+
+            // After an outage, the worker's own heartbeat may not have got through yet.
+            if BootTime::now().since(self.lease.renewed_at()) > self.lease.timing().at_risk_after() {
+                let _ = self.heartbeat("").await;
+                self.lease.resolve_doubt().await;
+            }
+        };
+        self.steps.scope.around(protecting).await;
+    }
+
+    /// Whether [`Delivery::protect_during`] is in progress.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_protected(&self) -> bool {
+        self.steps.scope.runs_in_progress() > 0
     }
 
     fn note_stop(&self, should_stop: bool) -> bool {

@@ -209,7 +209,8 @@ impl<'a> Reserve<'a> {
         let (state, resolved) = (Mutex::new(HoldState { deadline, refusal: None }), grant.confirmed);
         let hold = Arc::new(Hold { client: client.clone(), grant, state, abandonment: Abandonment::current() });
         let renewals = (renew && !resolved).then(|| AbortOnDropHandle::new(tokio::spawn(keep_alive(hold.clone()))));
-        let reservation = Reservation { hold, key, resolved, is_confirmed: resolved, renewals };
+        let open_in_scope = Scope::of_call().filter(|_| !resolved).map(|scope| scope.track_hold());
+        let reservation = Reservation { hold, key, resolved, is_confirmed: resolved, renewals, open_in_scope };
 
         // If the call has waited out an outage, that deadline is far too early.
         let length = Duration::from_millis(reservation.hold.grant.hold_ms);
@@ -260,6 +261,8 @@ pub struct Reservation {
     /// Whether dropping the guard leaves the hold alone.
     resolved: bool,
     renewals: Option<AbortOnDropHandle<()>>,
+    /// Keeps a stopping worker from handing its job over.
+    open_in_scope: Option<Arc<()>>,
 }
 
 /// What a guard shares with the task that renews it.
@@ -412,6 +415,7 @@ impl Reservation {
             finish_if_dropped(&self.hold.client, confirming, |rest| async { drop(rest.await) }).await?;
         }
         self.is_confirmed = true;
+        self.open_in_scope = None;
         Ok(())
     }
 
@@ -439,7 +443,9 @@ impl Reservation {
     /// # Errors
     /// If the outcome is unknown. The hold then expires.
     pub async fn cancel(&mut self) -> Result<(), Error> {
-        (self.resolved, self.renewals) = (true, None);
+        self.resolved = true;
+        self.renewals = None;
+        self.open_in_scope = None;
         if self.is_confirmed {
             return Ok(());
         }

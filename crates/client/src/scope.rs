@@ -5,9 +5,9 @@
 //!   the work or leave its outcome unknown.
 //! - **Whether a change is still allowed.** A step without a stored outcome ends all scopes around
 //!   it, because their code would continue on a guess. Work beside that step can finish.
-//! - **What stops if a job's lease runs out on this machine's clock.** Work that no other worker can
-//!   begin is *protected*, and continues. Any other scope is cancelled, but only once no step or
-//!   `once` is in progress inside it, because dropping it would drop those too.
+//! - **What stops if a job's lease runs out on this machine's clock.** Work that no other worker
+//!   can begin is *protected*, and continues. Any other scope is cancelled, but only once no step
+//!   or `once` is in progress inside it, because dropping it would drop those too.
 //!
 //! A scope follows `.await`, but not `tokio::spawn`. So the client's background tasks have none. A
 //! task that the handler has spawned joins the handler's scope when it runs a step.
@@ -17,6 +17,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
+use tenure_wire::Method as _;
+use tenure_wire::tenure::v1;
 use tokio::sync::watch;
 use tokio::task;
 use tokio::time::Instant;
@@ -25,6 +27,7 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::job_lease::{JobLease, Supervision};
 use crate::lease::LostReason;
+use crate::session::Session;
 
 /// How long one call waits out an outage, unless a worker limits its time.
 const OUTAGE_WAIT: Duration = Duration::from_secs(30 * 60);
@@ -70,6 +73,10 @@ struct ScopeInner {
     has_ended: AtomicBool,
     /// The number of steps and `once` calls in progress directly inside this scope.
     runs: watch::Sender<usize>,
+    /// Each unconfirmed hold has a clone. Like `locks`, it is only used in the outermost scope.
+    open_holds: Arc<()>,
+    /// The sessions of the locks that the work has not released.
+    locks: Mutex<Vec<Weak<Session>>>,
 }
 
 #[derive(Debug)]
@@ -83,13 +90,21 @@ enum ScopeKind {
     /// A process that runs as part of another process's work.
     Command {
         job_id: String,
+        is_stopping: &'static AtomicBool,
     },
 }
 
 impl Scope {
     fn new(kind: ScopeKind, parent: Option<Self>, client: Option<&Client>) -> Self {
-        let has_ended = AtomicBool::new(false);
-        Self(Arc::new(ScopeInner { kind, parent, client: client.cloned(), has_ended, runs: watch::Sender::new(0) }))
+        Self(Arc::new(ScopeInner {
+            kind,
+            parent,
+            client: client.cloned(),
+            has_ended: AtomicBool::new(false),
+            runs: watch::Sender::new(0),
+            open_holds: Arc::default(),
+            locks: Mutex::default(),
+        }))
     }
 
     pub(crate) fn handler(client: &Client, lease: Arc<JobLease>) -> Self {
@@ -124,8 +139,12 @@ impl Scope {
         std::iter::successors(Some(self), |scope| scope.0.parent.as_ref())
     }
 
+    fn root(&self) -> &ScopeInner {
+        &self.enclosing().last().unwrap_or(self).0
+    }
+
     fn root_kind(&self) -> &ScopeKind {
-        &self.enclosing().last().unwrap_or(self).0.kind
+        &self.root().kind
     }
 
     pub(crate) fn is_same(&self, other: &Self) -> bool {
@@ -184,14 +203,51 @@ pub(crate) fn check_change(path: &str) -> Result<(), Error> {
 pub(crate) fn parent_job() -> String {
     match Scope::of_call().as_ref().map(Scope::root_kind) {
         Some(ScopeKind::Handler(lease)) => lease.job_id().to_owned(),
-        Some(ScopeKind::Command { job_id }) => job_id.clone(),
+        Some(ScopeKind::Command { job_id, .. }) => job_id.clone(),
         _ => String::new(),
     }
 }
 
-/// Runs `future` as part of work that another process has begun. `job_id` is empty outside of a job.
-pub fn as_begun_work<F: Future>(job_id: String, future: F) -> impl Future<Output = F::Output> {
-    Scope::new(ScopeKind::Command { job_id }, None, None).around(future)
+/// Runs `future` as part of work that another process has begun. `job_id` is empty outside of a
+/// job. Once `is_stopping` is set, calls no longer wait out an outage.
+pub fn as_begun_work<F: Future>(
+    job_id: String,
+    is_stopping: &'static AtomicBool,
+    future: F,
+) -> impl Future<Output = F::Output> {
+    Scope::new(ScopeKind::Command { job_id, is_stopping }, None, None).around(future)
+}
+
+// ---- Holds and locks ----
+
+impl Scope {
+    /// Counts a hold as open for as long as the result lives.
+    pub(crate) fn track_hold(&self) -> Arc<()> {
+        self.root().open_holds.clone()
+    }
+
+    pub(crate) fn has_open_hold(&self) -> bool {
+        Arc::strong_count(&self.root().open_holds) > 1
+    }
+
+    /// Counts a lock under this session as held for as long as the result lives.
+    pub(crate) fn track_lock(&self, session: &Session) -> Arc<Session> {
+        let tracked = Arc::new(session.clone());
+        let mut locks = self.root().locks.lock().unwrap_or_else(PoisonError::into_inner);
+        locks.retain(|lock| lock.strong_count() > 0);
+        locks.push(Arc::downgrade(&tracked));
+        tracked
+    }
+}
+
+/// Whether the change with this path writes keys, in work that has lost one of its locks. If it
+/// kept waiting, it could overwrite what the lock's next holder has written.
+pub(crate) fn is_write_after_lost_lock(path: &str) -> bool {
+    let writes_keys = [v1::PutRequest::PATH, v1::DeleteRequest::PATH, v1::TxnRunRequest::PATH].contains(&path);
+    let Some(scope) = Scope::of_call().filter(|_| writes_keys) else { return false };
+
+    let locks = scope.root().locks.lock().unwrap_or_else(PoisonError::into_inner);
+    locks.iter().filter_map(Weak::upgrade).any(|session| session.check().is_err())
 }
 
 // ---- Outages ----
@@ -211,6 +267,7 @@ pub(crate) fn outage_wait_left(client: &Client, failing_since: Instant) -> Optio
         // The worker drops the handler at its time limit.
         ScopeKind::Handler(lease) if lease.supervision() == Supervision::Running => Some(Duration::MAX),
         ScopeKind::Handler(lease) if lease.supervision() == Supervision::Over => None,
+        ScopeKind::Command { is_stopping, .. } if is_stopping.load(Ordering::Relaxed) => None,
         ScopeKind::Request(budget) => {
             let mut budget = budget.lock().unwrap_or_else(PoisonError::into_inner);
             Some(budget.charge(failing_since, Instant::now()))
@@ -252,7 +309,7 @@ impl Scope {
         *self.0.runs.borrow()
     }
 
-    async fn wait_until_idle(&self) {
+    pub(crate) async fn wait_until_idle(&self) {
         // `self` has the sender, so this cannot fail.
         let _ = self.0.runs.subscribe().wait_for(|runs| *runs == 0).await;
     }

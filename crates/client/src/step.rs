@@ -180,7 +180,8 @@ impl JobStep<'_> {
     ///
     /// - The work has failed, or this attempt has already used the name. The job is retried.
     /// - The step still runs elsewhere, or needs a decision. The job waits, and uses no attempt.
-    /// - The worker is [stopping](crate::Work::grace), and hands the job over. That uses no attempt.
+    /// - The worker is [stopping](crate::Work::grace), and hands the job over. That uses no
+    ///   attempt.
     /// - The value cannot be stored. The job is dead until an operator supplies it.
     /// - Any other error of [`Idempotent::run`].
     pub async fn run<F, Fut>(self, work: F) -> Result<StoredResult, RunError>
@@ -226,17 +227,22 @@ impl JobStep<'_> {
     }
 
     /// A handover restarts the handler, which `max_attempts = 1` forbids. Before the first stored
-    /// step, it would only repeat the code outside of steps.
+    /// step, it would only repeat the code outside of steps. It would also cancel an open hold,
+    /// whose units may be paid for.
     fn is_handover_due(&self) -> bool {
         let progress = self.job.steps.progress.borrow();
         let is_late = progress.handover_from.is_some_and(|from| Instant::now() >= from);
-        is_late && progress.has_stored_step && self.job.max_attempts() > 1
+        is_late && progress.has_stored_step && self.job.max_attempts() > 1 && !self.job.steps.scope.has_open_hold()
     }
 
     /// Runs the step, and ends the attempt unless that gives a stored outcome.
     async fn track<T>(&self, run: impl Future<Output = Result<RunOutcome<T>, RunError>>) -> Result<T, RunError> {
         let steps = &self.job.steps;
         let scope = self.job.scope_of_caller();
+        if scope.is_same(&steps.scope) && self.is_handover_due() {
+            // Steps that overlap would otherwise never leave a moment for the handover.
+            scope.wait_until_idle().await;
+        }
         scope.check().map_err(|ended| RunError::AttemptEnded(Arc::new(ended.into())))?;
 
         let mut running = RunningStep::new(steps, &scope, &self.name);

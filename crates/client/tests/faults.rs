@@ -9,6 +9,7 @@
 use std::collections::HashSet;
 use std::future::IntoFuture as _;
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -324,6 +325,7 @@ async fn a_lost_response_is_retried_under_the_same_id() {
 
 #[tokio::test]
 async fn begun_work_waits_out_an_outage_under_one_id_but_no_other_refusal() {
+    static IS_STOPPING: AtomicBool = AtomicBool::new(false);
     for code in ["STORE_UNAVAILABLE", "NO_QUORUM"] {
         let ids = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&ids);
@@ -337,11 +339,32 @@ async fn begun_work_waits_out_an_outage_under_one_id_but_no_other_refusal() {
         .await;
 
         let client = client(&[address], 400);
-        let error = as_begun_work(String::new(), client.put("k", "v").into_future()).await.unwrap_err();
+        let error = as_begun_work(String::new(), &IS_STOPPING, client.put("k", "v").into_future()).await.unwrap_err();
         assert_eq!(error.code(), Some(Code::Quota), "{error}");
         let ids = ids.lock().unwrap();
         assert!(ids.iter().all(|id| *id == ids[0]));
     }
+}
+
+#[tokio::test]
+async fn a_write_stops_waiting_when_its_work_has_lost_a_lock() {
+    static IS_STOPPING: AtomicBool = AtomicBool::new(false);
+    let address = serve(|call| match call {
+        Call::SessionCreate(_) => Action::Respond(created(TTL_MS)),
+        Call::LockAcquire(_) => Action::Respond(Reply::LockAcquire(v1::LockAcquireReply::default())),
+        Call::Put(_) => Action::Respond(refusal("NO_QUORUM", v1::Outcome::NotApplied)),
+        _ => Action::Respond(Reply::Other(Bytes::new())),
+    })
+    .await;
+
+    let client = client(&[address], LONG_MS);
+    let work = as_begun_work(String::new(), &IS_STOPPING, async {
+        let session = client.session().await.unwrap();
+        let _held = session.lock("report").await.unwrap();
+        let _ = session.clone().end().await;
+        client.put("k", "v").await
+    });
+    assert!(tokio::time::timeout(TEST_TIMEOUT, work).await.unwrap().is_err());
 }
 
 #[tokio::test]

@@ -349,7 +349,12 @@ fn retention(text: &str) -> Result<Duration, String> {
 }
 
 pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResult {
-    let Some(action) = args.action.take() else { return once(common, args).await };
+    let Some(action) = args.action.take() else {
+        let may_repeat = args.on_unknown == OnUnknown::Retry;
+        let running = once(common, args);
+        return if may_repeat { running.await } else { supervise::protection::protected(running).await };
+    };
+
     let client = common.client()?;
     match action {
         OnceCommand::Get { key, scope } => {

@@ -36,7 +36,7 @@ use crate::error::{CommandResult, Failure, exit, optional};
 use crate::output::{
     ListArgs, format_duration, format_duration_ms, preview, print_fields, replace_response, show, show_fields,
 };
-use crate::supervise::{self, LeaseStatus, Signals};
+use crate::supervise::{self, LeaseStatus, Signals, protection};
 
 /// The exit code (EX_TEMPFAIL) that requeues a job without using up an attempt.
 const TEMPFAIL: i32 = 75;
@@ -277,7 +277,8 @@ pub(crate) struct WorkArgs {
     /// means no limit
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "30m", add = ZeroIsAValue)]
     timeout: Duration,
-    /// How long running jobs may continue after SIGTERM. Then they are stopped, which uses an attempt
+    /// How long running jobs may continue after SIGTERM. Then they are stopped, which uses an
+    /// attempt
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "30s", add = ZeroIsAValue)]
     grace: Duration,
     /// Name of the worker; each process needs its own [default: host and process]
@@ -704,7 +705,12 @@ impl JobRunner {
             let excess = tail.len().saturating_sub(REASON_BYTES);
             tail.drain(..excess);
         });
-        let ended = command.run().await?;
+        let listener = protection::Listener::bind(job);
+        let ended = tokio::select! {
+            ended = command.env(protection::VARIABLE, &listener.name).run() => ended?,
+            never = listener.serve(job) => never,
+        };
+
         let name = format!("job {} (attempt {} of {})", job.id(), job.attempt(), job.max_attempts());
         let failed = |reason: &dyn std::fmt::Display| {
             // Log only the reason, because the command's standard error has already been printed.
@@ -761,7 +767,8 @@ impl JobRunner {
             });
         command.with_lease(move || {
             let is_too_long = |timeout: &Duration| BootTime::now().since(started) >= *timeout;
-            if delivery.check().is_err() {
+            let is_protected = delivery.is_protected();
+            if !is_protected && delivery.check().is_err() {
                 // Check first whether the job's lease was lost, because that leaves no time for a
                 // graceful stop.
                 LeaseStatus::of(delivery.check(), delivery.deadline())
@@ -774,6 +781,8 @@ impl JobRunner {
                     "the attempt timed out after {} (--timeout)",
                     format_duration(timeout)
                 ))
+            } else if is_protected {
+                LeaseStatus::Unlimited
             } else {
                 LeaseStatus::of(delivery.check(), delivery.deadline())
             }

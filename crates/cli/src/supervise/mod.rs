@@ -33,6 +33,7 @@
 //! Because of these limits, writes should carry the fencing token.
 
 mod keeper;
+pub(crate) mod protection;
 pub(crate) mod signals;
 mod tree;
 
@@ -365,6 +366,9 @@ pub(crate) fn print_nonblocking(line: String) {
 /// The signals that this program has received since [`Signals::catch`].
 pub(crate) struct Signals(tokio::sync::mpsc::Receiver<Signal>);
 
+/// Whether a signal that asks this program to stop has been caught.
+pub(crate) static HAS_STOP_SIGNAL: AtomicBool = AtomicBool::new(false);
+
 const CAUGHT: [Signal; 9] = [
     Signal::TERM,
     Signal::INT,
@@ -394,7 +398,12 @@ impl Signals {
         for number in signals_to_catch() {
             let mut stream = signal(SignalKind::from_raw(number.as_raw())).map_err(cannot_start)?;
             let sender = sender.clone();
-            tokio::spawn(async move { while stream.recv().await.is_some() && sender.send(number).await.is_ok() {} });
+            let is_stop = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT].contains(&number);
+            tokio::spawn(async move {
+                while stream.recv().await.is_some() && sender.send(number).await.is_ok() {
+                    HAS_STOP_SIGNAL.fetch_or(is_stop, Ordering::Relaxed);
+                }
+            });
         }
         Ok(Self(receiver))
     }

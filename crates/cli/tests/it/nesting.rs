@@ -20,7 +20,7 @@ const KINDS: [(&str, &str); 7] = [
     (
         "queue work # --visibility 1h",
         "TENURE_QUEUE TENURE_JOB TENURE_JOB_TOKEN TENURE_JOB_ISSUER TENURE_ATTEMPT TENURE_MAX_ATTEMPTS TENURE_GROUP \
-         TENURE_TENANT TENURE_JOB_KEY",
+         TENURE_TENANT TENURE_JOB_KEY TENURE_JOB_SOCKET",
     ),
     (
         "reserve seats 1 --ttl 1h",

@@ -270,6 +270,50 @@ fn a_signal_lets_jobs_finish_and_a_second_one_interrupts_them() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn an_outage_stops_a_script_unless_it_is_inside_a_once() {
+    let mut server = Server::start(&[]);
+    let at = &server.address.clone();
+    let [began, go, ended] = ["began", "go", "ended"].map(|name| server.directory.path().join(name));
+    let script = format!(
+        "echo x >> {}; until [ -e {} ]; do sleep 0.05; done; echo x >> {}",
+        began.display(),
+        go.display(),
+        ended.display()
+    );
+
+    ok(at, &["queue", "put", "q", "one"]);
+    let _protected =
+        worker(at, &["--visibility=9s", env!("CARGO_BIN_EXE_tenure"), "once", "order-1", "sh", "-c", &script]);
+    wait_for("the first command", || lines(&began) == 1);
+    // This lease ends last, so its end shows that the other has run out too.
+    ok(at, &["queue", "put", "q", "two"]);
+    let plain = worker(at, &["--visibility=15s", "sh", "-c", &script]);
+    wait_for("the second command", || lines(&began) == 2);
+
+    server.kill();
+    plain.await_stderr("failed: the lease");
+    std::fs::write(&go, "").unwrap();
+    wait_for("the end of the protected command", || lines(&ended) == 1);
+
+    server.start_again(&[]);
+    wait_for("both jobs", || count(at, "done") == 2);
+    assert_eq!(lines(&began), 3, "only the plain script has started again");
+}
+
+#[test]
+fn a_signal_ends_the_wait_of_a_command_inside_begun_work() {
+    let mut command = tenure_at("127.0.0.1:1");
+    command.args(["once", "order-1", "true"]).envs([("TENURE_JOB", "1-0"), ("TENURE_COMMAND_TIMEOUT", "300ms")]);
+    let mut waiting = Process::start(&mut command);
+
+    // This warning comes after a second, so the command has outlasted its timeout.
+    waiting.await_stderr("still trying");
+    waiting.signal(Signal::TERM);
+    assert_eq!(waiting.wait(), Some(69));
+}
+
+#[test]
 fn a_job_that_runs_too_long_is_stopped_and_has_failed() {
     let server = Server::start(&[]);
     let at = &server.address;

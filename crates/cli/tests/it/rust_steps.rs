@@ -304,3 +304,41 @@ async fn an_outage_cancels_a_retry_step_but_not_the_default_step_beside_it() {
     server.kill();
     assert_eq!(within_limit(received.recv()).await, Some("charged"));
 }
+
+#[tokio::test]
+async fn a_handover_waits_for_running_steps_and_for_an_open_hold() {
+    for has_hold in [false, true] {
+        let server = start_with_job(2).await;
+        run_command(&server, "tenure pool create seats 1").await;
+        let client = server.client().clone();
+        let (stop, stopped) = tokio::sync::watch::channel(None);
+
+        let handler = move |job: Arc<Delivery>| {
+            let client = client.clone();
+            let stop = stop.clone();
+            async move {
+                let _hold = if has_hold { Some(client.reserve("seats", 1).await?) } else { None };
+                job.step("charge").run_json(|_| async { Ok(()) }).await?;
+
+                let stopping = tokio::sync::Notify::new();
+                let ticket = job.step("ticket").run_json(|_| async {
+                    stop.send_replace(Some(tokio::time::Instant::now()));
+                    while !job.must_stop() {
+                        tokio::task::yield_now().await;
+                    }
+                    stopping.notify_one();
+                    Ok(())
+                });
+                let mail = async {
+                    stopping.notified().await;
+                    job.step("mail").run_json(time_out).await
+                };
+                tokio::try_join!(ticket, mail).map(drop)
+            }
+        };
+        let done = server.client().queue("q").work(handler).stop_time(LIMIT).run_under(stopped).await.unwrap();
+
+        let has_begun_mail = read_job(&server).await.steps.iter().any(|step| step.name == "mail");
+        assert_eq!((done.released, has_begun_mail), (u64::from(!has_hold), has_hold));
+    }
+}
