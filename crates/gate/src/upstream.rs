@@ -44,6 +44,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tenure_client::HostName;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf, Take};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{Instant, sleep, timeout};
@@ -82,6 +83,8 @@ pub(crate) struct BodyProgress {
 #[derive(Debug)]
 pub struct Upstream {
     host: String,
+    /// `None` if the host is an IP address.
+    host_name: Option<HostName>,
     port: u16,
     path: String,
     pub(crate) backlog: Backlog,
@@ -135,6 +138,7 @@ impl Upstream {
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let path = uri.path_and_query().map_or("/", PathAndQuery::as_str).to_owned();
         Ok(Self {
+            host_name: HostName::new(&host),
             host,
             port: uri.port_u16().unwrap_or(80),
             path,
@@ -161,10 +165,18 @@ impl Upstream {
         }
     }
 
+    async fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
+        let mut addresses = match &self.host_name {
+            Some(name) => name.addresses().await?,
+            None => lookup_host((self.host.as_str(), 0)).await?.collect(),
+        };
+        addresses.iter_mut().for_each(|address| address.set_port(self.port));
+        Ok(addresses)
+    }
+
     /// Connects to the first of the host's addresses that accepts. A machine that is off never
     /// responds, so each address only gets a share of the timeout.
-    async fn connect_tcp(&self) -> io::Result<TcpStream> {
-        let addresses: Vec<SocketAddr> = lookup_host((self.host.as_str(), self.port)).await?.collect();
+    async fn connect_tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
         let Some((last, others)) = addresses.split_last() else {
             return Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
         };
@@ -179,7 +191,9 @@ impl Upstream {
 
     async fn connect(&self, reuse: Reuse) -> Result<(TolerantStream, FirstByte), Failure> {
         let failed = |reason: &dyn std::fmt::Display| Failure::NotSent(format!("{}: {reason}", self.authority()));
-        let connecting = timeout(CONNECT_TIMEOUT, self.connect_tcp());
+        // The first lookup must not count against the connect timeout.
+        let addresses = self.addresses().await.map_err(|error| failed(&error))?;
+        let connecting = timeout(CONNECT_TIMEOUT, Self::connect_tcp(&addresses));
         let stream = connecting.await.map_err(|_| failed(&"no connection in time"))?.map_err(|error| failed(&error))?;
         stream.set_nodelay(true).map_err(|error| failed(&error))?;
         if reuse == Reuse::Never {
