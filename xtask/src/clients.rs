@@ -43,11 +43,11 @@ pub(crate) const CONFORMANCE: Suite =
 
 /// Generated handlers under a deployment, an outage of the server, and one of the record store.
 pub(crate) const HANDLERS: Suite =
-    suite("own-clients/handlers", &[GO, PYTHON, NODE, POSTGRESQL], "-seed 1 -seeds 3", |t, args| {
+    suite("own-clients/handlers", &[GO, PYTHON, NODE, POSTGRESQL], "-seed 1 -seeds 3 -parallel 2", |t, args| {
         conformance(t, &[&["-generate"], args].concat())
     });
 
-pub(crate) const HANDLERS_PROOF: Suite = HANDLERS.named("handlers").with_args("-seeds 20");
+pub(crate) const HANDLERS_PROOF: Suite = HANDLERS.named("handlers").with_args("-seeds 20 -parallel 3");
 
 pub(crate) const PYTHON_CLIENT: Suite = suite("own-clients/python", &[PYTHON, POSTGRESQL, CURL], "", |t, args| {
     let path = format!("{}/bin:{}", tools::own_python(t)?, search_path());
