@@ -82,8 +82,12 @@ impl HostName {
 
     /// Starts a lookup, unless one is running or has just ended. Returns whether it started one.
     pub(crate) fn refresh(&self) -> bool {
+        self.refresh_if_older_than(REFRESH_AFTER)
+    }
+
+    fn refresh_if_older_than(&self, age: Duration) -> bool {
         let is_due = self.cache.send_if_modified(|cache| {
-            let is_due = !cache.is_looking_up && cache.looked_up_at.is_none_or(|at| at.elapsed() >= REFRESH_AFTER);
+            let is_due = !cache.is_looking_up && cache.looked_up_at.is_none_or(|at| at.elapsed() >= age);
             cache.is_looking_up |= is_due;
             is_due
         });
@@ -108,6 +112,14 @@ impl HostName {
             self.refresh();
             self.await_lookup(FIRST_LOOKUP_WAIT).await;
         }
+    }
+
+    /// Waits for a new lookup, because the remembered addresses have failed.
+    pub async fn look_up_again(&self) {
+        // A running lookup may have begun before the server moved.
+        self.await_lookup(FIRST_LOOKUP_WAIT).await;
+        self.refresh_if_older_than(Duration::ZERO);
+        self.await_lookup(FIRST_LOOKUP_WAIT).await;
     }
 
     async fn await_lookup(&self, limit: Duration) {

@@ -189,12 +189,26 @@ impl Upstream {
         TcpStream::connect(*last).await
     }
 
+    /// Connects to the remembered addresses, or else to where the application has moved. Lookups do
+    /// not count against the connect timeout.
+    async fn dial(&self) -> io::Result<TcpStream> {
+        async fn connect_in_time(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+            let connected = timeout(CONNECT_TIMEOUT, Upstream::connect_tcp(addresses)).await;
+            connected.map_err(|_| io::Error::other("no connection in time"))?
+        }
+
+        let remembered = self.addresses().await?;
+        let connected = connect_in_time(&remembered).await;
+        let (Err(_), Some(name)) = (&connected, &self.host_name) else { return connected };
+
+        let _ = timeout(CONNECT_TIMEOUT, name.look_up_again()).await;
+        let current = self.addresses().await?;
+        if current == remembered { connected } else { connect_in_time(&current).await }
+    }
+
     async fn connect(&self, reuse: Reuse) -> Result<(TolerantStream, FirstByte), Failure> {
         let failed = |reason: &dyn std::fmt::Display| Failure::NotSent(format!("{}: {reason}", self.authority()));
-        // The first lookup must not count against the connect timeout.
-        let addresses = self.addresses().await.map_err(|error| failed(&error))?;
-        let connecting = timeout(CONNECT_TIMEOUT, Self::connect_tcp(&addresses));
-        let stream = connecting.await.map_err(|_| failed(&"no connection in time"))?.map_err(|error| failed(&error))?;
+        let stream = self.dial().await.map_err(|error| failed(&error))?;
         stream.set_nodelay(true).map_err(|error| failed(&error))?;
         if reuse == Reuse::Never {
             self.backlog.wait_for_accept(&stream).await.map_err(|error| failed(&error))?;

@@ -129,7 +129,7 @@ fn a_host_name_is_resolved_again() {
     let gate = Gate::start_by(program, &format!("http://app.test:{port}"), "", &[]);
     assert_eq!(gate.send("GET /", "", "").summary(), "200 old");
     drop(app);
-    let _app = App::start_at(&format!("127.0.0.3:{port}"), |_, conn| respond(conn, 200, "", "new"));
+    let app = App::start_at(&format!("127.0.0.3:{port}"), |_, conn| respond(conn, 200, "", "new"));
     point_to(&["127.0.0.3"]);
     assert_eq!(gate.send("GET /", "", "").summary(), "200 new");
     assert_eq!(gate.post("/", "k", "{}"), "200 new");
@@ -142,7 +142,10 @@ fn a_host_name_is_resolved_again() {
     // With a backlog of 0, one connection fills the queue, and Linux ignores all later ones.
     rustix::net::listen(&silent, 0).unwrap();
     let _first = TcpStream::connect(silent.local_addr().unwrap()).unwrap();
-    point_to(&["127.0.0.1", "127.0.0.3"]);
+    // The application moves too, so that the gate cannot use its remembered address.
+    drop(app);
+    let _app = App::start_at(&format!("127.0.0.4:{port}"), |_, conn| respond(conn, 200, "", "new"));
+    point_to(&["127.0.0.1", "127.0.0.4"]);
     assert_eq!(gate.post("/", "m", "{}"), "200 new");
 }
 
