@@ -175,6 +175,9 @@ impl Machine {
             Object::RowChange(_) | Object::StoredSum(_) => Tier::Growth,
             // Without their steps, the jobs that have filled the memory could not finish.
             Object::IdempotencyRecord(_) if is_step(key) => Tier::Request,
+            Object::Job(job) if matches!(old, Some(Object::Job(old)) if old.step_count() < job.step_count()) => {
+                Tier::Request
+            }
             Object::IdempotencyRecord(_) | Object::Job(_) | Object::Hold(_) | Object::Event(_) if old.is_none() => {
                 Tier::Traffic
             }

@@ -36,8 +36,9 @@ pub(crate) enum Tier {
     Traffic = 85,
     /// New keys and all other data, and larger values.
     Data = 88,
-    /// What running jobs add. It is below `Delivery`, so that the jobs that they add can still run.
-    FollowUp = 90,
+    /// What running jobs add. It leaves room for the steps of the jobs that they add, even after
+    /// the refused jobs have each grown by the deadline of their backoff.
+    FollowUp = 89,
     /// Deliveries of existing jobs, so that full queues can drain.
     Delivery = 91,
     /// New request ids, and callers that wait for something other than a lock.

@@ -430,14 +430,14 @@ fn only_a_running_job_gets_some_of_the_reserve() {
 #[test]
 fn jobs_that_fan_out_leave_room_for_the_steps_of_their_follow_ups() {
     let mut log = Log::default();
-    fill_with_orders(&mut log, 20);
-    loop {
+    for _ in 0..fill_with_orders(&mut log, 40) {
         let job = receive_one(&mut log, "q");
         let mail = m!(EnqueueRequest, queue: "mails", jobs: [m!(NewJob)], parent_job: &job.id);
-        if (0..5).any(|_| call(&mut log, mail.clone()).is_err()) {
-            break;
+        if (0..5).all(|_| call(&mut log, mail.clone()).is_ok()) {
+            ack(&mut log, &job);
+        } else {
+            log.run(m!(NackRequest, id: &job.id, token: job.token, delay_ms: DAY_MS));
         }
-        ack(&mut log, &job);
     }
 
     let mail = receive_one(&mut log, "mails");

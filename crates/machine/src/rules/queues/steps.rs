@@ -73,7 +73,7 @@ impl Job {
         self.options.as_ref()?.steps.as_deref()
     }
 
-    pub(super) fn step_count(&self) -> usize {
+    pub(in crate::rules) fn step_count(&self) -> usize {
         self.steps().map_or(0, |steps| steps.names.len())
     }
 
