@@ -48,6 +48,7 @@ CASES = [
     # Revocation
     ("server", "sslrootcert=ours.crt sslcrl=empty.crl", BOTH),
     ("server", "sslrootcert=ours.crt sslcrl=revoked.crl", NEITHER),
+    ("server", "sslrootcert=ours.crt sslcrl=revoked-root.crl", NEITHER),
     ("server", "sslrootcert=ours.crt sslcrl=expired.crl", NEITHER),
     ("server", "sslrootcert=ours.crt sslcrl=appended.crl", NEITHER),
     ("server", "sslrootcert=ours.crt sslcrl=intermediate.crl", NEITHER),
@@ -65,6 +66,21 @@ CASES = [
     ("self-signed", "sslmode=verify-ca sslrootcert=ours.crt", NEITHER),
     ("self-signed-leaf", "sslmode=verify-full sslrootcert=self-signed-leaf.crt", BOTH),
     ("signed-by-leaf", "sslmode=verify-full sslrootcert=self-signed-leaf.crt", NEITHER),
+    ("self-signed", "sslrootcert=self-signed.crt sslcrl=self-signed.crl", BOTH),
+    ("self-signed", "sslrootcert=self-signed.crt sslcrl=self-revoked.crl", NEITHER),
+    ("self-signed", "sslrootcert=self-signed.crt sslcrl=self-expired.crl", NEITHER),
+    ("self-signed", "sslrootcert=self-signed.crt sslcrl=empty.crl", NEITHER),
+    ("for-servers", "sslrootcert=for-servers.crt", BOTH),
+    ("for-clients", "sslrootcert=for-clients.crt", NEITHER),
+    ("signer", "sslrootcert=signer.crt", NEITHER),
+    # What an authority may sign
+    ("below-signer", "sslrootcert=signer.crt", BOTH),
+    ("below-non-signer", "sslrootcert=non-signer.crt", NEITHER),
+    ("below-non-signing-intermediate", "sslrootcert=ours.crt", NEITHER),
+    ("below-for-clients", "sslrootcert=for-clients.crt", NEITHER),
+    ("below-depth-0", "sslrootcert=depth-0.crt", BOTH),
+    ("below-depth-0-intermediate", "sslrootcert=depth-0.crt", NEITHER),
+    ("below-depth-1-intermediate", "sslrootcert=depth-1.crt", BOTH),
     # Intermediate authorities
     ("with-chain", "sslmode=verify-full sslrootcert=ours.crt", BOTH),
     ("with-chain", "sslmode=verify-full sslrootcert=intermediate.crt", NEITHER),
@@ -114,7 +130,33 @@ def files(tmp_path_factory):
     files.join("appended.crl", "empty.crl", "revoked.crl")
     files.join("valid-chain.crl", "empty.crl", "intermediate.crl")
     files.join("revoked-chain.crl", "revoked-intermediate.crl", "intermediate.crl")
+
+    files.create_list("revoked-root", "ours", revoked="ours")
+    files.create_list("self-signed", "self-signed")
+    files.create_list("self-revoked", "self-signed", revoked="self-signed")
+    files.create_list("self-expired", "self-signed", last_day=-1)
+
+    create_restricted_authorities(files)
     return files
+
+
+def create_restricted_authorities(files):
+    def create(name, *extensions, issuer=None):
+        """Also creates `below-NAME`, a server's certificate with its chain."""
+        files.create(name, *extensions, issuer=issuer)
+        files.create(f"below-{name}", LEAF, LOCALHOST, issuer=name)
+        files.join(f"below-{name}.crt", f"below-{name}.crt", f"{name}.crt")
+
+    create("for-servers", AUTHORITY, LOCALHOST, "extendedKeyUsage=serverAuth")
+    create("for-clients", AUTHORITY, LOCALHOST, "extendedKeyUsage=clientAuth")
+
+    create("signer", AUTHORITY, LOCALHOST, "keyUsage=keyCertSign")
+    create("non-signer", AUTHORITY, "keyUsage=digitalSignature")
+    create("non-signing-intermediate", AUTHORITY, "keyUsage=digitalSignature", issuer="ours")
+
+    for depth in 0, 1:
+        create(f"depth-{depth}", f"{AUTHORITY},pathlen:{depth}")
+        create(f"depth-{depth}-intermediate", AUTHORITY, issuer=f"depth-{depth}")
 
 
 class TlsPostgres(Postgres):
@@ -122,6 +164,7 @@ class TlsPostgres(Postgres):
         super().__init__()
         self.files = files
         self.certificate = None
+        self.max_version = None
         self.admin_url += "?sslmode=disable"
 
     def create(self):
@@ -132,16 +175,17 @@ class TlsPostgres(Postgres):
         self.sql("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
         return self
 
-    def present(self, certificate):
+    def present(self, certificate, max_version="TLSv1.3"):
         """Restarts with this certificate, or without TLS."""
-        if certificate == self.certificate:
+        if (certificate, max_version) == (self.certificate, self.max_version):
             return
         self.stop()
 
         self.certificate = certificate
+        self.max_version = max_version
         self.flags = []
         if certificate:
-            self.flags.append("--ssl=on")
+            self.flags += ["--ssl=on", f"--ssl_max_protocol_version={max_version}"]
             for kind, file in ("cert", f"{certificate}.crt"), ("key", f"{certificate}.key"), ("ca", "ours.crt"):
                 copy = self.own(shutil.copy(self.files / file, self.directory))
                 self.flags.append(f"--ssl_{kind}_file={copy}")
@@ -204,6 +248,15 @@ def who_connects(server, member, parameters):
 def test_a_member_is_as_strict_as_psql(server, member, certificate, parameters, expected):
     server.present(certificate)
     assert who_connects(server, member, parameters) == expected
+
+
+@pytest.mark.parametrize(
+    "offered, minimum, expected",
+    [("TLSv1.2", "TLSv1.2", BOTH), ("TLSv1.2", "TLSv1.3", NEITHER), ("TLSv1.3", "TLSv1.3", BOTH)],
+)
+def test_the_minimum_protocol_version_counts(server, member, offered, minimum, expected):
+    server.present("server", max_version=offered)
+    assert who_connects(server, member, f"ssl_min_protocol_version={minimum}") == expected
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,8 @@
 //! Three things are stricter. A file that is named must exist, a failed handshake is never followed
 //! by a connection in plain text, and the host must be among the subject alternative names.
 //!
-//! rustls does not check an authority's key usage, nor a root's path length or its revocation.
+//! rustls ignores key usages, and trusts a root whatever its certificate says. libpq does neither,
+//! so this module checks those itself.
 //!
 //! Source: "SSL Support" in the chapter on libpq of PostgreSQL's manual.
 
@@ -28,10 +29,12 @@ use tokio_rustls::rustls::{
     ALL_VERSIONS, CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
     SupportedProtocolVersion,
 };
-use x509_cert::Certificate;
+use webpki::{EndEntityCert, VerifiedPath, anchor_from_trusted_cert};
 use x509_cert::crl::CertificateList;
 use x509_cert::der::Decode as _;
-use x509_cert::ext::pkix::BasicConstraints;
+use x509_cert::der::oid::db::rfc5280::ID_KP_SERVER_AUTH;
+use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage};
+use x509_cert::{Certificate, TbsCertificate};
 
 use crate::settings::{OptionalFile, Parameters};
 
@@ -130,38 +133,81 @@ impl TlsSettings {
         };
 
         // rustls would trust each of these as it is. libpq needs a chain that ends in a valid root.
-        let (pinned, intermediates): (Vec<_>, Vec<_>) = certificates.into_iter().partition(is_valid_root);
-        let issuers: Vec<_> = pinned.iter().filter(|root| may_issue(root)).cloned().collect();
-        let only_pinned = issuers.is_empty();
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(if only_pinned { pinned.clone() } else { issuers });
-        if roots.is_empty() {
+        let (mut pinned, intermediates): (Vec<_>, Vec<_>) = certificates.into_iter().partition(is_valid_root);
+        if pinned.is_empty() {
             return Err("sslrootcert has no root certificate that is valid now".to_owned());
         }
 
-        let mut builder = WebPkiServerVerifier::builder_with_provider(roots.into(), default_provider().into());
-        if let Some(file) = self.revocations.find() {
-            builder = builder.with_crls(revocation_lists(&file)?).enforce_revocation_expiration();
+        let revocations = self.revocations.find().map(|file| revocation_lists(&file)).transpose()?;
+        if let Some(lists) = &revocations {
+            pinned.retain(|root| is_known_unrevoked(root, lists));
+            if pinned.is_empty() {
+                return Err("sslcrl has no current list of the root certificate, or has revoked it".to_owned());
+            }
         }
-        let inner = builder.build().map_err(|error| format!("sslcrl cannot be used: {error}"))?;
-        Ok(Some(Trust { verifier: ServerVerifier { inner, pinned }, intermediates, only_pinned }))
+
+        let issuers: Vec<_> = pinned.iter().filter(|root| may_issue(root)).cloned().collect();
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(if issuers.is_empty() { &pinned } else { &issuers }.iter().cloned());
+
+        let mut builder = WebPkiServerVerifier::builder_with_provider(roots.into(), default_provider().into());
+        if let Some(lists) = revocations {
+            builder = builder.with_crls(lists).enforce_revocation_expiration();
+        }
+        let inner = builder.build().map_err(|error| format!("sslrootcert or sslcrl cannot be used: {error}"))?;
+        Ok(Some(Trust { verifier: ServerVerifier { inner, pinned }, intermediates, issuers }))
     }
 }
 
+fn fields_of(certificate: &CertificateDer<'_>) -> Option<TbsCertificate> {
+    Some(Certificate::from_der(certificate).ok()?.tbs_certificate)
+}
+
 fn is_valid_root(certificate: &CertificateDer<'_>) -> bool {
-    let Ok(Certificate { tbs_certificate: fields, .. }) = Certificate::from_der(certificate) else { return false };
+    let Some(fields) = fields_of(certificate) else { return false };
     let from = fields.validity.not_before.to_unix_duration().as_secs();
     let until = fields.validity.not_after.to_unix_duration().as_secs();
     fields.issuer == fields.subject && (from..=until).contains(&UnixTime::now().as_secs())
 }
 
-fn may_issue(root: &CertificateDer<'_>) -> bool {
-    let Ok(Certificate { tbs_certificate: fields, .. }) = Certificate::from_der(root) else { return false };
-    match fields.get::<BasicConstraints>() {
+/// Whether a certificate is meant for TLS servers, with a key usage that `allows` accepts. Without
+/// these extensions, it may be used for anything.
+fn has_usage(fields: &TbsCertificate, allows: fn(&KeyUsage) -> bool) -> bool {
+    let (Ok(usage), Ok(purposes)) = (fields.get::<KeyUsage>(), fields.get::<ExtendedKeyUsage>()) else { return false };
+    usage.is_none_or(|(_, usage)| allows(&usage))
+        && purposes.is_none_or(|(_, purposes)| purposes.0.contains(&ID_KP_SERVER_AUTH))
+}
+
+fn may_serve(certificate: &CertificateDer<'_>) -> bool {
+    let allows = |usage: &KeyUsage| usage.digital_signature() || usage.key_encipherment() || usage.key_agreement();
+    fields_of(certificate).is_some_and(|fields| has_usage(&fields, allows))
+}
+
+fn may_issue(certificate: &CertificateDer<'_>) -> bool {
+    let Some(fields) = fields_of(certificate) else { return false };
+    let is_authority = match fields.get::<BasicConstraints>() {
         Ok(Some((_, constraints))) => constraints.ca,
         // A root of X.509 version 1 has no way to say so.
         _ => fields.version == x509_cert::Version::V1,
-    }
+    };
+    is_authority && has_usage(&fields, KeyUsage::key_cert_sign)
+}
+
+/// How many intermediate authorities may follow a root, if it sets a limit.
+fn path_length_limit(root: &CertificateDer<'_>) -> Option<usize> {
+    let (_, constraints) = fields_of(root)?.get::<BasicConstraints>().ok()??;
+    constraints.path_len_constraint.map(usize::from)
+}
+
+/// Whether a root's own list is current, and does not name it. `lists` has the newest first.
+fn is_known_unrevoked(root: &CertificateDer<'_>, lists: &[CertificateRevocationListDer<'_>]) -> bool {
+    let Some(root) = fields_of(root) else { return false };
+    let mut lists = lists.iter().filter_map(|list| Some(CertificateList::from_der(list).ok()?.tbs_cert_list));
+    let Some(list) = lists.find(|list| list.issuer == root.subject) else { return false };
+
+    let is_current = list.next_update.is_none_or(|next| next.to_unix_duration().as_secs() >= UnixTime::now().as_secs());
+    let is_revoked = list.revoked_certificates.iter().flatten().any(|entry| entry.serial_number == root.serial_number);
+    is_current && !is_revoked
 }
 
 fn revocation_lists(file: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
@@ -185,8 +231,8 @@ struct Trust {
     verifier: ServerVerifier,
     /// The file's other certificates, which the server need not send.
     intermediates: Vec<CertificateDer<'static>>,
-    /// The file has only self-signed certificates of servers, which cannot vouch for others.
-    only_pinned: bool,
+    /// The roots that may vouch for others, unlike the self-signed certificate of a server.
+    issuers: Vec<CertificateDer<'static>>,
 }
 
 #[derive(Debug)]
@@ -194,6 +240,31 @@ struct Verifier {
     trust: Option<Trust>,
     checks_name: bool,
     algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl Verifier {
+    /// Whether `root` has issued a certificate, by a path that is as short as the root demands.
+    fn is_issued_by(
+        &self,
+        root: &CertificateDer<'_>,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> bool {
+        let Ok(anchor) = anchor_from_trusted_cert(root) else { return false };
+        let Ok(certificate) = EndEntityCert::try_from(certificate) else { return false };
+        let check_length = |path: &VerifiedPath<'_>| match path_length_limit(root) {
+            Some(limit) if path.intermediate_certificates().count() > limit => {
+                Err(webpki::Error::PathLenConstraintViolated)
+            }
+            _ => Ok(()),
+        };
+
+        let usage = webpki::KeyUsage::server_auth();
+        certificate
+            .verify_for_usage(self.algorithms.all, &[anchor], intermediates, now, usage, None, Some(&check_length))
+            .is_ok()
+    }
 }
 
 impl ServerCertVerifier for Verifier {
@@ -206,18 +277,23 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let Some(trust) = &self.trust else { return Ok(ServerCertVerified::assertion()) };
-        if trust.only_pinned && !trust.verifier.pinned.contains(certificate) {
-            return Err(CertificateError::UnknownIssuer.into());
-        }
-
-        let intermediates = [intermediates, &trust.intermediates].concat();
+        let mut intermediates = [intermediates, &trust.intermediates].concat();
+        intermediates.retain(may_issue);
         match trust.verifier.verify_server_cert(certificate, &intermediates, name, ocsp, now) {
             // The name is checked last, so this error means that the chain is valid.
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) if !self.checks_name => Ok(ServerCertVerified::assertion()),
-            verdict => verdict,
+            )) if !self.checks_name => {}
+            Err(error) => return Err(error),
+            Ok(_) => {}
         }
+
+        if !may_serve(certificate) {
+            return Err(CertificateError::InvalidPurpose.into());
+        }
+        let is_trusted = trust.verifier.pinned.contains(certificate)
+            || trust.issuers.iter().any(|root| self.is_issued_by(root, certificate, &intermediates, now));
+        if is_trusted { Ok(ServerCertVerified::assertion()) } else { Err(CertificateError::UnknownIssuer.into()) }
     }
 
     // Signatures are checked in every mode, because channel binding relies on them.
