@@ -4,11 +4,13 @@ import json
 import pathlib
 import re
 import socket
+import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from database import PASSWORD, PASSWORD_WORD, PgBouncer, Replica
-from launch import TENURE, reserve_port, until
+from launch import TENURE, WAIT, reserve_port, until
 from members import STALLED, UNAVAILABLE, Member, store_flags, tenure
 
 
@@ -52,6 +54,18 @@ def test_members_find_the_primary_among_several_hosts(postgres, store, productio
         production.evict()
 
 
+def test_a_standby_that_returns_as_the_first_host_is_skipped(postgres, store, production):
+    with Replica(postgres) as standby:
+        standby.stop()
+        production.restart(with_ports(store.url, standby.port, postgres.port)).assert_paid("old")
+
+        # Members try the first host again once a minute.
+        standby.flags.append("--log_connections=on")
+        standby.start()
+        until(lambda: "authorized: user=tenure" in standby.log_file.read_text(), "the member's visit", 2 * WAIT)
+        production.evict()
+
+
 def test_a_silent_host_is_skipped_after_the_connect_timeout(postgres, store, production):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         port = silent.getsockname()[1]
@@ -76,6 +90,23 @@ def test_a_new_password_in_the_file_needs_no_restart(postgres, store, production
 
     file.write_text("*:*:*:tenure:changed\n")
     production.assert_paid("old")
+
+
+def test_calls_share_the_open_connections_while_the_password_is_wrong(postgres, store, production):
+    def send(path):
+        fields = {"prefix": "old"} if path == "idempotency" else {"key": uuid.uuid4().hex}
+        return production.send(path, **fields)
+
+    def needs_more_connections():
+        for reply in pool.map(send, ["idempotency", "idempotency:once"] * 4):
+            assert "password" not in reply.get("detail", "")
+        return postgres.log_file.read_text().count("password authentication failed") >= 5
+
+    # After a restart, there are too few connections for concurrent lists and lookups.
+    production.restart(store.url).assert_paid("old")
+    postgres.sql("ALTER USER tenure PASSWORD 'changed'")
+    with ThreadPoolExecutor(8) as pool:
+        until(needs_more_connections, "failed logins")
 
 
 def test_tables_of_a_newer_release_are_refused(production, store):

@@ -184,6 +184,24 @@ def test_a_record_that_is_deleted_within_the_window_loses_its_row(member, store)
     member.pay(key)
 
 
+def test_an_erasure_does_not_wait_behind_large_results(store):
+    window = 1000 * FILE
+    with Member(*store_flags(store.url, window)) as member:
+        member.pay("old")
+        member.fill(2)
+        member.await_drop(window)
+        assert store.rows("paid old") == 1
+
+        # These few records take ten batches. With a pause after each, that would be minutes.
+        store.proxy.freeze()
+        for at in range(320):
+            member.once([f"large-{at}"], result={"body": "x" * 250_000})
+        store.proxy.thaw()
+
+        member.call("idempotency:delete", key="old")
+        until(lambda: not store.rows("paid old"), "the erasure")
+
+
 def test_stored_records_expire_unless_they_are_extended(member, store):
     """One test covers all kinds of expiry, because the shortest retention is a minute."""
     member.call("namespaces:create", name="team")
