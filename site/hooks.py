@@ -38,6 +38,7 @@ UNSEARCHED = ("docs/guides/clients.md#tests-of-all-clients",)
 KEYWORDS = {
     "docs/operating/access.md": ["users", "permissions"],
     "docs/operating/backup.md": ["backup"],
+    "docs/operating/members.md": ["add a member"],
     "docs/operating/monitor.md": ["dashboard"],
     "docs/operating/tls.md": ["enable TLS"],
 }

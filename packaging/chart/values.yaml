@@ -83,6 +83,7 @@ backup:
   # With `tls`: a secret with tls.crt, tls.key and ca.crt, for the backup's connection to the members.
   # A new cluster waits for it. `tenure certs client` needs no running cluster.
   certificate: ""
-  # If the cluster has users: a secret with `user` and `password` of a user with the permission
-  # `read backups`. Create the secret before you set this. The user can be added later.
+  # If the cluster has users: a secret with `user` and `password` of a user with the permissions
+  # `read backups` and `write backups`. Create the secret before you set this. The user can be
+  # added later.
   login: ""

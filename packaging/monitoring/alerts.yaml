@@ -169,6 +169,34 @@ groups:
         annotations:
           summary: "{{ $labels.job }} was restored, and refuses writes until more members have started."
           runbook_url: docs/operating/restore.md#begin-with-one-member
+      - alert: TenureRolledBack
+        expr: max without (instance, pod) (tenure_health_problems{kind="ROLLED_BACK"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} has lost writes that its backup has, so new attempts and deliveries wait."
+          runbook_url: docs/operating/restore.md#if-the-disks-went-back
+      - alert: TenureBackupForked
+        expr: max without (instance, pod) (tenure_health_problems{kind="BACKUP_FORKED"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A backup has writes that {{ $labels.job }} lacks. Finished work may run again."
+          runbook_url: docs/operating/backup.md#two-histories
+      - alert: TenureOldClusterServes
+        expr: max without (instance, pod) (tenure_health_problems{kind="OLD_CLUSTER"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A restored copy of {{ $labels.job }} refuses writes, because the old cluster has served again."
+          runbook_url: docs/operating/restore.md#if-the-old-cluster-serves-first
+      - alert: TenureSettling
+        expr: max without (instance, pod) (tenure_health_problems{kind="SETTLING"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "New work waits in {{ $labels.job }}, because a settle function cannot decide whether it has run."
+          runbook_url: docs/operating/restore.md#settle-the-lost-writes
       - alert: TenureBackupStale
         expr: max without (instance, pod) (tenure_health_problems{kind="BACKUP_STALE"}) > 0
         for: 5m

@@ -19,6 +19,9 @@ sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
 import launch
 from launch import TENURE, WAIT, environment, reserve_port
 
+# `firewall` tells two zones apart by the users that their servers run as.
+NEAR_USER, FAR_USER = 0, 65534
+
 
 class Response:
     def __init__(self, connection):
@@ -58,6 +61,24 @@ def send(address, method, path, body=None, headers=None, timeout=WAIT):
 def request(address, method, path, body=None, headers=None, timeout=WAIT):
     with contextlib.closing(send(address, method, path, body, headers, timeout)) as connection:
         return Response(connection)
+
+
+@contextlib.contextmanager
+def firewall(user, servers):
+    """Drops the packets of a user to the peer and LAN ports of these servers."""
+
+    def ip(*commands):
+        subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
+
+    # The rule for local addresses normally precedes all others.
+    if subprocess.check_output(["ip", "rule", "list", "pref", "0"]):
+        ip("rule add pref 2 lookup local", "rule delete pref 0")
+
+    ports = [address.split(":")[1] for it in servers for address in (it.peer, it.lan)]
+    rules = [f"pref 1 uidrange {user}-{user} dport {port} unreachable" for port in ports]
+    ip(*(f"rule add {rule}" for rule in rules))
+    yield
+    ip(*(f"rule delete {rule}" for rule in rules))
 
 
 class Member(launch.Member):
@@ -111,6 +132,8 @@ class DropIn(Member):
 
     # The login of the helpers that wait for this node.
     headers = None
+    # A command that runs this node, such as `setpriv`.
+    wrapper = ()
 
     def __init__(self, role, settings, variables=()):
         super().__init__(name=settings.get("node_name") or role, stable=True)
@@ -131,7 +154,8 @@ class DropIn(Member):
         return self
 
     def command(self):
-        return ["env", *self.variables, TENURE, "consul", "agent", "-config-dir", self.files, *self.flags]
+        agent = [TENURE, "consul", "agent", "-config-dir", self.files, *self.flags]
+        return [*self.wrapper, "env", *self.variables, *agent]
 
     def consul(self, verb, *words):
         """Runs a command of `consul` that controls this node."""

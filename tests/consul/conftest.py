@@ -10,7 +10,7 @@ import subprocess
 
 import pytest
 
-from cluster import Cluster, Consul, DropIn
+from cluster import FAR_USER, Cluster, Consul, DropIn
 from results import pytest_runtest_makereport, pytest_unconfigure  # noqa: F401
 
 CLONE_NEWNET = 0x40000000
@@ -81,6 +81,20 @@ def network():
             yield
         finally:
             assert libc.setns(original.fileno(), CLONE_NEWNET) == 0
+
+
+@pytest.fixture
+def far_node(network, node):
+    """Like `node`, for a server that `firewall` can cut off."""
+    if not shutil.which("setpriv"):
+        pytest.skip("needs setpriv")
+
+    def prepare(name, **settings):
+        server = node(name, **settings)
+        server.wrapper = ["setpriv", f"--reuid={FAR_USER}", "--inh-caps=+dac_override", "--ambient-caps=+dac_override"]
+        return server
+
+    return prepare
 
 
 @pytest.fixture

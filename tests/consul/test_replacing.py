@@ -175,7 +175,7 @@ def test_with_a_spare_server_each_returns_from_a_rolling_reboot(node):
             await_voters([it for it in servers if it is not server])
             server.start(wait=False)
             await_acquainted(servers)
-    assert any("has left, and is removed" in it.log() for it in servers)
+    assert all("gives up its vote" in it.log() for it in servers)
 
 
 def test_a_removed_server_returns_repeatedly_without_a_login_and_keeps_two_old_copies(node):
@@ -331,20 +331,12 @@ def test_an_operator_lists_the_peers_and_removes_a_dead_one(node, flag, column):
 
 
 def test_a_single_server_is_replaced_by_removing_it_while_it_runs(node):
-    def exits_after_removal():
-        # A server that has just started or stalled takes its removal for a mistake, and rejoins.
-        time.sleep(3)
-        before = member_ids([old])
-        assert new.consul("operator", "raft", "remove-peer", "-address", old.peer).returncode == 0
-        until(lambda: not old.running or member_ids([old]) != before)
-        return not old.running
-
     (old,) = form(node, 1, expect=1)
     with lock_held(node, [old]) as agent:
         (new,) = add(node, [old], "new")
         await_stored(agent, "tenure-cluster.json", [new])
         assert old.consul("leave").returncode != 0
-        until(exits_after_removal)
+        assert new.consul("operator", "raft", "remove-peer", "-address", old.peer).returncode == 0
         assert old.process.wait(WAIT) == 0
         await_voters([new])
         await_voters([new, old.start()])

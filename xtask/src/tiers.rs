@@ -112,7 +112,7 @@ impl Tier {
             &[zookeeper::PROMISES, zookeeper::DIFF, zookeeper::MOVE, zookeeper::NODE_CLIENT],
             etcd::OTHER_CLIENTS,
             &[consul::GO_CLIENT, consul::PROMISES.with_args("-n 8 test_promises.py test_installed.py")],
-            &[consul::PROMISES.with_args("-n 4 test_replacing.py test_belonging.py")],
+            &[consul::PROMISES.with_args("-n 4 test_replacing.py test_belonging.py test_leaving.py test_retiring.py")],
             &[etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
             &[dist::STORE.with_args("-n 3 --ignore=test_sample.py")],
             &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK],

@@ -651,7 +651,10 @@ pub(crate) async fn attach(call: &Call) -> HandlerResult {
             None => tenure_runtime::advertise::host_of(&member.peer).to_owned(),
         });
         let (cluster, ports) = ((!is_dev).then(|| machine.cluster()), cluster_ports(machine, Some(&source)));
-        json!({"Cluster": cluster, "Members": urls, "Servers": Value::from_iter(lan), "Ports": ports})
+        json!({
+            "Cluster": cluster, "RestoredAt": machine.restored_at().0, "Members": urls,
+            "Servers": Value::from_iter(lan), "Ports": ports,
+        })
     };
     let mut reply = call.query(Consistency::Stale, read).await?;
     reply["Node"] = crate::definitions::export(call, name, fields.take("Version")).await?;

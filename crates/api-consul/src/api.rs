@@ -114,6 +114,7 @@ pub struct ConsulApi {
     /// Keeps a renewal from overwriting a newer value of `is_leaving` in the catalog.
     attaching: tokio::sync::Mutex<()>,
     pub(crate) is_dev: bool,
+    pub(crate) returns_after_removal: bool,
     /// Response digests by query and index, in two generations: the current one, then the previous
     /// one.
     digests: Mutex<[HashMap<u64, u64>; 2]>,
@@ -147,6 +148,7 @@ impl ConsulApi {
             is_attached: AtomicBool::new(false),
             attaching: Default::default(),
             is_dev: config.as_consul.as_ref().is_some_and(|it| it.is_dev),
+            returns_after_removal: config.returns_after_removal(),
             is_leaving: AtomicBool::new(false),
             digests: Mutex::default(),
             context,
@@ -194,9 +196,9 @@ impl ConsulApi {
         self.attach_self().await
     }
 
-    /// Reports to the cluster that this member stops for good, if that is possible at once.
-    pub async fn announce_leave(&self) {
-        let _ = tokio::time::timeout(RENEW_INTERVAL, self.set_left(true)).await;
+    /// Whether this member has been asked to leave, and is about to stop.
+    pub fn is_leaving(&self) -> bool {
+        self.is_leaving.load(Ordering::Relaxed)
     }
 
     /// Returns once this member has tried to register its node, which proves that it has caught up

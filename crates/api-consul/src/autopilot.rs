@@ -1,24 +1,31 @@
 //! Removes the servers of `consul agent` that have left or died, and serves `/v1/operator`.
 //!
 //! A reboot or a partition looks like a death. So the leader removes a server only while enough
-//! healthy voters remain, and a server that returns rejoins by itself. A
-//! cluster of the size that `bootstrap_expect` names therefore never changes.
+//! healthy voters remain, and a server that returns rejoins by itself. A cluster of the size that
+//! `bootstrap_expect` names therefore never shrinks by a guess.
 //!
-//! `consul leave` marks the server's node, and then checks that the unmarked voters are a majority.
-//! Of several servers that leave at once, the last one sees the marks of all others.
+//! # Leaving
+//!
+//! A server that leaves is no guess. If three healthy voters remain, it removes itself, and runs
+//! until its vote is gone. The removal names those voters, and is refused if one of them has been
+//! removed meanwhile. So servers that leave together take turns, and the last three keep their
+//! votes.
+//!
+//! `consul leave` also refuses to cost the majority. It marks the server's node, and then counts
+//! the unmarked voters. Of several servers that leave at once, the last one sees all marks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::StatusCode;
 use serde_json::{Value, json};
 use tenure_machine::consul::{CatalogVerb, CheckResult, ConsulOp, SERF_CHECK};
-use tenure_machine::{ForkState, Health, Kind, MemberId, MemberRole, Op};
+use tenure_machine::{ForkState, Health, Kind, MemberId, MemberRole, Op, Remover};
 use tenure_runtime::Consistency;
-use tenure_runtime::driver::handle::View;
+use tenure_runtime::driver::handle::{RequestError, View};
 use tenure_runtime::membership::{CHANGE_TIMEOUT, change, check_quorum_without, is_removed, wait_until};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::{ConsulApi, ConsulError, LEFT_META, new_uuid, node_id};
 use crate::call::{Call, HandlerResult, Payload};
@@ -31,6 +38,19 @@ const DEAD_CHECKS: u32 = 40;
 const VOTERS_MIN: usize = 3;
 /// How long a leave waits for the removal of other servers.
 const LEAVE_WAIT: Duration = Duration::from_secs(15);
+/// How long a server tries to give up its vote. Noticing a silent server takes five seconds.
+const VOTE_WAIT: Duration = Duration::from_secs(9);
+/// How long a server that has got a signal tries to mark its node.
+const MARK_WAIT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// What has become of the vote of a server that leaves.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Vote {
+    Gone,
+    /// The text gives the reason and the consequence.
+    Stays(String),
+}
 
 /// A member, as this one sees it.
 #[derive(Clone, Debug, Default)]
@@ -42,6 +62,9 @@ struct Server {
     is_leader: bool,
     votes: bool,
     is_connected: bool,
+    is_synced: bool,
+    /// Whether its removal is committed, but has not taken effect yet.
+    is_being_removed: bool,
     /// Whether it keeps up with the leader, and is neither leaving nor being removed.
     is_healthy: bool,
     has_left: bool,
@@ -69,6 +92,8 @@ fn servers(view: &View<'_>) -> Vec<Server> {
             is_connected: peer.is_connected || is_own,
             is_healthy: (peer.is_connected || is_own) && peer.is_synced && record.is_live() && !has_left,
             has_left,
+            is_synced: peer.is_synced,
+            is_being_removed: !record.is_live(),
             silence: if is_own {
                 Duration::ZERO
             } else {
@@ -108,6 +133,42 @@ fn voters_needed(all: &[Server], expects: &BTreeMap<String, usize>) -> usize {
     all.iter().filter(|it| it.is_healthy).filter_map(|it| expects.get(&it.name).copied()).fold(VOTERS_MIN, usize::max)
 }
 
+/// What a leaving server does next about its vote.
+#[derive(Debug, PartialEq, Eq)]
+enum LeaveStep {
+    /// It removes itself, provided that these voters remain.
+    Remove(Vec<MemberId>),
+    Wait,
+    KeepVote,
+    Done,
+}
+
+/// Plans for the server `own`. Only voters that have sent a message `within` that time count,
+/// because one that has just failed still looks connected.
+fn plan_leave(all: &[Server], own: u64, within: Duration) -> LeaveStep {
+    if all.len() == 1 || all.iter().all(|server| server.id != own) {
+        return LeaveStep::Done;
+    }
+    // A removal needs the votes of the servers that are leaving too.
+    if all.iter().any(|server| server.is_being_removed) {
+        return LeaveStep::Wait;
+    }
+
+    let others = || all.iter().filter(|server| server.votes && server.id != own);
+    let is_enough = |count: usize| count >= VOTERS_MIN && count > others().count() / 2;
+    let connected = || others().filter(|server| server.is_connected);
+    let healthy = connected().filter(|server| server.is_synced && server.silence <= within);
+    let remaining: Vec<MemberId> = healthy.map(|server| MemberId(server.id)).collect();
+
+    if is_enough(remaining.len()) {
+        LeaveStep::Remove(remaining)
+    } else if is_enough(connected().count()) {
+        LeaveStep::Wait
+    } else {
+        LeaveStep::KeepVote
+    }
+}
+
 /// For how many checks each server has been absent.
 #[derive(Default)]
 struct Absences(BTreeMap<u64, u32>);
@@ -134,25 +195,119 @@ impl ConsulApi {
 
     /// Removes servers that are gone, whenever this member leads, until the server ends.
     pub async fn run_autopilot(self: Arc<Self>) {
-        let (context, mut absences) = (self.context.clone().into_member(), Absences::default());
+        let context = self.context.clone().into_member();
+        let mut absences = Absences::default();
+        let mut replaceable = BTreeSet::new();
+        let mut logged_failure = None;
         loop {
             sleep(INTERVAL).await;
-            let of_leader = |view: &View<'_>| if view.member.is_leader() { servers(view) } else { Vec::new() };
-            let all = context.query(Consistency::Stale, of_leader).await.unwrap_or_default();
+            let expects = self.expects();
+            if !expects.keys().eq(&replaceable) {
+                replaceable = expects.keys().cloned().collect();
+                context.handle.set_replaceable_members(replaceable.clone()).await;
+            }
+
             for op in context.query(Consistency::Stale, failures_of_removed_nodes).await.unwrap_or_default() {
                 let _ = Call::own(self.clone()).write(op).await;
             }
-            let Some(gone) = absences.check(&all, &self.expects()) else { continue };
-            let (id, how) = (MemberId(gone.id), if gone.has_left { "has left" } else { "does not respond" });
-            if let Ok(Ok(_)) = change(&context, Op::MemberRemove { id }).await {
-                tracing::info!("server {} {how}, and is removed. If it returns, it rejoins", gone.name);
-                let _ = wait_until(&context, CHANGE_TIMEOUT, move |status| is_removed(status, id)).await;
+
+            let of_leader = |view: &View<'_>| if view.member.is_leader() { servers(view) } else { Vec::new() };
+            let all = context.query(Consistency::Stale, of_leader).await.unwrap_or_default();
+            let Some(gone) = absences.check(&all, &expects) else { continue };
+
+            let failure = self.remove_absent(gone, &all).await.err();
+            if let Some(failure) = failure.as_ref().filter(|_| failure != logged_failure) {
+                tracing::warn!("{failure}");
             }
+            logged_failure = failure;
         }
     }
 
-    /// Marks this server as having left, unless the others would have no majority.
-    pub(crate) async fn leave(self: &Arc<Self>) -> Result<(), ConsulError> {
+    /// Removes a server, and waits until its vote is gone. The error is a line for the log.
+    async fn remove_absent(&self, gone: &Server, all: &[Server]) -> Result<(), String> {
+        let id = MemberId(gone.id);
+        let state = format!("server {} {}", gone.name, if gone.has_left { "has left" } else { "does not respond" });
+        let remaining = all.iter().filter(|server| server.votes && server.is_healthy);
+        let remaining = remaining.map(|server| MemberId(server.id)).collect();
+
+        let removal = self.propose_removal(id, Remover::Leader, remaining).await;
+        removal.map_err(|reason| format!("{state}, but cannot be removed: {reason}"))?;
+        tracing::info!("{state}, and is removed. If it returns, it rejoins");
+
+        let context = self.context.clone().into_member();
+        match wait_until(&context, CHANGE_TIMEOUT, move |status| is_removed(status, id)).await {
+            Ok(true) => Ok(()),
+            _ => Err(format!("{state}, but its removal has not taken effect yet")),
+        }
+    }
+
+    async fn propose_removal(&self, id: MemberId, by: Remover, remaining: Vec<MemberId>) -> Result<(), String> {
+        match change(&self.context.clone().into_member(), Op::MemberRemove { id, by, remaining }).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(rejection)) => Err(rejection.to_string()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// Whether this server would get back into the cluster by itself after a removal.
+    pub(crate) fn can_rejoin(&self) -> bool {
+        self.returns_after_removal && self.context.settings.peer_tls.get().is_some()
+    }
+
+    /// Leaves as well as possible within a few seconds, because the server stops in any case.
+    pub async fn leave_on_signal(&self) {
+        let _ = timeout(MARK_WAIT, self.set_left(true)).await;
+        if let Vote::Stays(remark) = self.give_up_vote().await {
+            tracing::warn!("this server leaves, but {remark}");
+        }
+    }
+
+    /// Removes this server from the cluster if enough voters remain, and waits until that is done.
+    pub(crate) async fn give_up_vote(&self) -> Vote {
+        let stays = |reason: &str| {
+            Vote::Stays(format!(
+                "its vote stays, because {reason}. It counts as a failed voter until it returns or is replaced"
+            ))
+        };
+        let context = self.context.clone().into_member();
+        let own = context.identity.member();
+        let began = Instant::now();
+        let mut obstacle = "the other servers have not responded in time".to_owned();
+
+        let attempts = async {
+            loop {
+                let waited = began.elapsed();
+                // The member stops as soon as it has applied its own removal.
+                let all = match context.query(Consistency::Stale, servers).await {
+                    Ok(all) => all,
+                    Err(RequestError::Stopping) => return Vote::Gone,
+                    Err(_) => {
+                        sleep(POLL_INTERVAL).await;
+                        continue;
+                    }
+                };
+                match plan_leave(&all, own, waited) {
+                    LeaveStep::Done => return Vote::Gone,
+                    _ if !self.can_rejoin() => return stays("it could not rejoin by itself"),
+                    LeaveStep::KeepVote => return stays("too few healthy voters would remain"),
+                    LeaveStep::Wait => {}
+                    LeaveStep::Remove(remaining) => match self
+                        .propose_removal(MemberId(own), Remover::Itself, remaining)
+                        .await
+                    {
+                        Ok(()) => tracing::info!("this server gives up its vote. If it is started again, it rejoins"),
+                        Err(reason) => obstacle = format!("its removal has failed ({reason})"),
+                    },
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        timeout(VOTE_WAIT, attempts).await.unwrap_or_else(|_| stays(&obstacle))
+    }
+
+    /// Marks this server as having left, unless the others would have no majority. They need fewer
+    /// voters for that if it `may_give_up_vote`.
+    pub(crate) async fn mark_as_leaving(self: &Arc<Self>, may_give_up_vote: bool) -> Result<(), ConsulError> {
         let (call, until) = (Call::own(self.clone()), Instant::now() + LEAVE_WAIT);
         loop {
             self.set_left(true).await?;
@@ -166,12 +321,17 @@ impl ConsulApi {
                 all = call.query(Consistency::Stale, servers).await?;
             }
             let (healthy, voters) = count_voters(&all, self.context.identity.member());
-            if all.len() == 1 || healthy > voters / 2 {
+            let votes_after = if may_give_up_vote && healthy >= VOTERS_MIN { voters - 1 } else { voters };
+            if all.len() == 1 || healthy > votes_after / 2 {
                 return Ok(());
             }
             self.set_left(false).await?;
-            let may_improve =
-                healthy >= voters_needed(&all, &self.expects()) || all.iter().any(|it| it.is_connected && !it.votes);
+            let own = self.context.identity.member();
+            let is_joining = |server: &Server| server.is_connected && !server.votes;
+            let is_leaving = |server: &Server| server.is_connected && server.has_left && server.id != own;
+            let may_improve = healthy >= voters_needed(&all, &self.expects())
+                || all.iter().any(is_joining)
+                || (voters > VOTERS_MIN && all.iter().any(is_leaving));
             if !may_improve || Instant::now() >= until {
                 return Err(ConsulError::internal(format!(
                     "this server stays, because only {healthy} of {voters} voters would remain, which is not a majority. \
@@ -205,7 +365,7 @@ pub(crate) async fn remove_peer(call: &Call) -> HandlerResult {
     let id = MemberId(found.ok_or_else(missing)?.id);
     let checked = call.query(Consistency::Stale, move |view| check_quorum_without(&view.member.status(), id)).await?;
     checked.map_err(ConsulError::internal)?;
-    change(&call.context, Op::MemberRemove { id }).await??;
+    change(&call.context, Op::remove_member(id)).await??;
     // The removal is committed, and this member may be the removed one.
     let _ = wait_until(&call.context, CHANGE_TIMEOUT, move |status| is_removed(status, id)).await;
     Ok(call.respond(Payload::empty(StatusCode::OK)))
@@ -215,20 +375,41 @@ pub(crate) async fn remove_peer(call: &Call) -> HandlerResult {
 mod tests {
     use super::*;
 
-    /// A letter for each server: healthy, behind, new without a vote, absent, left, or absent and
-    /// not a `consul agent`.
-    fn removes(absences: &mut Absences, states: &str, expect: usize) -> bool {
+    /// A letter for each server: healthy, behind, new without a vote, silent, being removed,
+    /// absent, left, or absent and not a `consul agent`. Their ids begin with 1.
+    fn cluster(states: &str) -> Vec<Server> {
         let server = |(id, state): (u64, char)| Server {
             id,
             name: format!("{state}{id}"),
             votes: state != 'n',
-            is_connected: "hbn".contains(state),
-            is_healthy: "hn".contains(state),
+            is_connected: "hbnsr".contains(state),
+            is_synced: "hnsr".contains(state),
+            is_healthy: "hns".contains(state),
+            is_being_removed: state == 'r',
             has_left: state == 'l',
             is_removable: true,
+            silence: if state == 's' { Duration::MAX } else { Duration::ZERO },
             ..Server::default()
         };
-        let all: Vec<_> = (1..).zip(states.chars()).map(server).collect();
+        (1..).zip(states.chars()).map(server).collect()
+    }
+
+    #[test]
+    fn a_server_gives_up_its_vote_only_if_three_voters_have_responded_since() {
+        let plan = |states| plan_leave(&cluster(states), 1, INTERVAL);
+        for states in ["hhhh", "hhhhaa", "hhhhsb"] {
+            assert_eq!(plan(states), LeaveStep::Remove([2, 3, 4].map(MemberId).into()), "{states}");
+        }
+        for states in ["hhhs", "hhhb", "hhhr", "rhhh"] {
+            assert_eq!(plan(states), LeaveStep::Wait, "{states}");
+        }
+        for states in ["hhh", "hhha", "hhhn", "hhhhaaa"] {
+            assert_eq!(plan(states), LeaveStep::KeepVote, "{states}");
+        }
+    }
+
+    fn removes(absences: &mut Absences, states: &str, expect: usize) -> bool {
+        let all = cluster(states);
         let expects = all.iter().filter(|it| !it.name.starts_with('x')).map(|it| (it.name.clone(), expect));
         absences.check(&all, &expects.collect()).is_some()
     }

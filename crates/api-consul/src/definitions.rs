@@ -19,6 +19,7 @@ use tenure_runtime::tasks::probes::{HttpRequest, Probe, ProbeProtocol};
 
 use crate::agent::{NewCheck, add_service, change, read_named_check, read_service};
 use crate::api::{ConsulApi, ConsulError};
+use crate::autopilot::Vote;
 use crate::call::{Call, HandlerResult, Payload};
 use crate::catalog::removal;
 use crate::catalog_json::{self, FROM_FILE, add_detail};
@@ -199,16 +200,40 @@ pub(crate) async fn leave(call: &Call) -> HandlerResult {
 }
 
 async fn stop_member(api: Arc<ConsulApi>) -> HandlerResult {
-    if let Err(refusal) = api.leave().await {
-        // If this fails too, the next renewal removes the mark.
-        let _ = api.set_left(false).await;
-        return Err(refusal);
-    }
-    let response = apply_files(&Call::own(api), Definitions::read(Value::Null)?).await;
+    let call = Call::own(api.clone());
+    let vote = match leave_cluster(&call).await {
+        Ok(vote) => vote,
+        Err(refusal) => {
+            // If this fails too, the next renewal removes the mark.
+            let _ = api.set_left(false).await;
+            // The services of the files may have been removed already.
+            api.files.iter().for_each(|files| files.definitions.send_modify(|_| {}));
+            return Err(refusal);
+        }
+    };
+
     tracing::info!("a client has asked this member to leave");
     rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM)
         .map_err(ConsulError::internal)?;
-    response
+    Ok(call.respond(match vote {
+        Vote::Gone => Payload::empty(StatusCode::OK),
+        Vote::Stays(remark) => Payload::new("text/plain; charset=utf-8", remark),
+    }))
+}
+
+async fn leave_cluster(call: &Call) -> Result<Vote, ConsulError> {
+    let api = &call.api;
+    api.mark_as_leaving(api.can_rejoin()).await?;
+    // A server cannot write after its removal.
+    if let Err(ConsulError(_, reason)) = apply_files(call, Definitions::read(Value::Null)?).await {
+        tracing::warn!("the services of this server may stay registered: {reason}");
+    }
+
+    let vote = api.give_up_vote().await;
+    if vote != Vote::Gone {
+        api.mark_as_leaving(false).await?;
+    }
+    Ok(vote)
 }
 
 // ---- The copy that an agent keeps ----

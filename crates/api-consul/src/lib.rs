@@ -60,6 +60,8 @@ use tenure_runtime::listener::ListenerTls;
 pub const AGENT_HEADER: &str = "x-tenure-agent";
 /// The id of the cluster that an agent belongs to, once it has joined one.
 pub const CLUSTER_HEADER: &str = "x-tenure-cluster";
+/// The header with the first revision of the newest restore that an agent has followed.
+pub const RESTORE_HEADER: &str = "x-tenure-restored-at";
 /// Marks the requests of a node of `consul agent`. The value is [`datacenter_digest`].
 pub const LAN_HEADER: &str = "x-tenure-lan";
 /// The refusal of `consul join` by a node that cannot check the caller's permissions.
@@ -251,6 +253,7 @@ impl ConsulApi {
     /// Why this member refuses all requests of an agent.
     fn refusal(&self, headers: &HeaderMap) -> Option<&'static str> {
         let cluster = self.context.identity.cluster();
+        let followed_restore = headers.get(RESTORE_HEADER).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
         if self.addresses.http.is_none() {
             Some("Consul's API is turned off at this member: start it with --consul")
         } else if headers.get(LAN_HEADER).is_some_and(|it| *it != datacenter_digest(&self.datacenter)) {
@@ -262,6 +265,11 @@ impl ConsulApi {
                 "it belongs to another cluster than this agent. To move the agent there, stop it, delete \
                  tenure-cluster.json in its data directory, and start it"
             })
+        } else if followed_restore > Some(self.context.identity.restored_at()) {
+            Some(
+                "a restore has replaced its cluster, and this agent has followed the new one. If the restore was \
+                 undone, stop the agent, delete tenure-cluster.json in its data directory, and start it",
+            )
         } else {
             None
         }

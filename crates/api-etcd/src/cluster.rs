@@ -210,7 +210,7 @@ async fn member_remove(context: Context, request: pb::MemberRemoveRequest) -> Re
     if context.settings.strict_reconfig && record.role == MemberRole::Voter {
         check_remove(&context, id).await?;
     }
-    let removed = change(&context, Op::MemberRemove { id }).await.map_err(failed)?;
+    let removed = change(&context, Op::remove_member(id)).await.map_err(failed)?;
     match removed {
         Ok(_) => {}
         Err(Rejection::Invalid { .. }) => return Err(NOT_ENOUGH_STARTED.into()),

@@ -378,7 +378,7 @@ async fn remove(context: Context, request: v1::MemberRemoveRequest) -> Result<v1
     let checked =
         query(&context, Consistency::Stale, move |view| check_quorum_without(&view.member.status(), id)).await?;
     checked.map_err(|reason| crate::invalid_field("id", reason))?;
-    apply_change(&context, Op::MemberRemove { id }).await?;
+    apply_change(&context, Op::remove_member(id)).await?;
     let limit = if request.wait.unwrap_or(true) { CHANGE_TIMEOUT } else { Duration::ZERO };
     // The removal is committed, so ignore errors here: this member may be the removed one.
     let done = wait_until(&context, limit, move |status| is_removed(status, id)).await.unwrap_or(false);

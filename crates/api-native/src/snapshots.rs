@@ -53,9 +53,10 @@ async fn follow(context: Context, mut incoming: Incoming, outgoing: Outgoing) ->
     let Some(message) = incoming.next().await else { return Ok(()) };
     let mut next = v1::SnapshotFollowRequest::decode(message?).map_err(|error| Status::undecodable(&error))?.index;
     // After a linearizable read, an entry that is not applied here is not part of this history.
-    let newest = query(&context, Consistency::Linearizable, |view| view.member.status()).await.map_err(into_status)?;
+    let read = |view: &View<'_>| (view.member.status(), view.machine.is_waiting_copy());
+    let (newest, is_waiting_copy) = query(&context, Consistency::Linearizable, read).await.map_err(into_status)?;
     // Such a copy may yet be discarded, and its chain would rival that of the real cluster.
-    if newest.alarms.iter().any(|alarm| matches!(alarm, tenure_replica::Alarm::AwaitingMembers { .. })) {
+    if is_waiting_copy {
         return Err(Status::unavailable(tenure_replica::AdmissionError::AwaitingMembers.to_string()));
     }
     if next > newest.applied {
@@ -91,7 +92,15 @@ fn read_log(view: &View<'_>, index: u64) -> Result<v1::SnapshotFollowReply, Stat
     let permitted = machine.may_read(*principal, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b""));
     permitted.map_err(|denial| into_status(to_error(denial)))?;
     let entries = member.applied_entries(index).ok_or_else(|| missing_entry(index))?;
-    Ok(v1::SnapshotFollowReply { entries, cluster_id: machine.cluster(), applied_index: machine.position().index.0 })
+    Ok(v1::SnapshotFollowReply {
+        entries,
+        cluster_id: machine.cluster(),
+        applied_index: machine.position().index.0,
+        revision: machine.revision().0,
+        restored_at: machine.restored_at().0,
+        restarts: machine.restarts().to_vec(),
+        has_open_fork: machine.open_forks().next().is_some(),
+    })
 }
 
 fn missing_entry(index: u64) -> Status {

@@ -129,6 +129,7 @@ async fn get(context: Context, consistency: Consistency) -> Result<v1::StatusGet
             revision: machine.revision().0,
             compact_revision: machine.compacted().0,
             version: tenure_machine::release().to_owned(),
+            restored_at: machine.restored_at().0,
             settle_remaining_ms: machine.settle_remaining_ms(),
             stored_records: (may_see_stats && machine.has_store()).then(|| machine.stored_records().0),
             backups: if may_see_stats { machine.backups().to_vec() } else { Vec::new() },

@@ -161,7 +161,7 @@ pub enum Until {
 }
 
 impl Until {
-    pub(crate) fn includes(self, base: &Base) -> bool {
+    pub fn includes(self, base: &Base) -> bool {
         match self {
             Self::End => true,
             Self::Time(ms) => base.time_ms <= ms,

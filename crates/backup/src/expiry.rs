@@ -4,6 +4,8 @@
 //! older than the retention. Nothing from the last verified base onwards ever expires. A part is
 //! deleted when no base uses it, and deleted results leave the backup with it.
 //!
+//! While a fork waits for an operator, the other chains stay: only they have the lost writes.
+//!
 //! # Two writers
 //!
 //! A part that no base uses may belong to one that is still being stored. So it stays for a day,
@@ -75,6 +77,7 @@ pub(crate) async fn expire(
     clocks: Clocks,
     keep_ms: u64,
     is_full: bool,
+    has_open_fork: bool,
     orphans: &mut BTreeSet<String>,
 ) -> Result<(), Error> {
     let chains = Chain::of_cluster(store, &verified.chain).await?;
@@ -83,7 +86,12 @@ pub(crate) async fn expire(
         return Ok(());
     };
     verified.base.check_parts(store, &own.name).await?;
-    let plan = plan(&chains, verified, clocks, keep_ms, is_full);
+
+    let mut plan = plan(&chains, verified, clocks, keep_ms, is_full);
+    if has_open_fork {
+        plan.retain(|(chain, _)| chain.name == own.name);
+    }
+
     let (mut used, mut expired) = (BTreeSet::from_iter(verified.base.parts(store, &own.name).await?), BTreeSet::new());
     for chain in &chains {
         let index = plan.iter().find(|(of, _)| of.name == chain.name).map_or(0, |(_, index)| *index);

@@ -5,6 +5,7 @@
 //!
 //! - [`store`] reads and writes objects, which never change, and encrypts them.
 //! - [`chain`] gives them names, and decides which to restore.
+//! - [`forks`] tells the histories of one cluster apart.
 //! - `expiry` deletes old ones.
 //! - [`writer`] is `tenure backup run`: it follows a member, and uploads.
 //! - [`replay`] restores and verifies.
@@ -13,6 +14,7 @@
 
 pub mod chain;
 mod expiry;
+pub mod forks;
 pub mod replay;
 mod s3;
 pub mod store;

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
 use prost::Message as _;
 use tenure_machine::{ApplyOutput, Batch, Call, Index, Machine, MemberId, Op, Position, Term};
-use tenure_replica::{Backup, BackupError, RecordSource, count_lost_results, record_file};
+use tenure_replica::{Backup, BackupError, RecordSource, backup_part, count_lost_results, record_file};
 use tenure_runtime::backup::ReadOnlyDisk;
 use tenure_wire::tenure::v1::{LogEntry, SnapshotFollowReply};
 
@@ -58,6 +58,14 @@ pub struct LaterWork {
     pub finished_records: u64,
     pub added_jobs: u64,
     pub finished_jobs: u64,
+}
+
+/// What a replay does if a part of a base is damaged or missing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnDamage {
+    Fail,
+    /// It does without that part, which is only possible if the part is a file of results.
+    DropResults,
 }
 
 fn temp_failed(error: std::io::Error) -> Error {
@@ -121,9 +129,9 @@ impl Replayed {
     }
 }
 
-pub(crate) fn decode_segment(name: &str, content: Bytes) -> Result<Vec<LogEntry>, Error> {
+pub(crate) fn decode_segment(name: &str, content: Bytes) -> Result<SnapshotFollowReply, Error> {
     let decoded = SnapshotFollowReply::decode(content);
-    decoded.map(|it| it.entries).map_err(|error| Error::Damaged(format!("{name} cannot be read: {error}")))
+    decoded.map_err(|error| Error::Damaged(format!("{name} cannot be read: {error}")))
 }
 
 impl Replayer<'_> {
@@ -132,13 +140,26 @@ impl Replayer<'_> {
     /// # Errors
     /// [`Error::Incomplete`] if the log has a gap or damage before that point.
     pub async fn restore(&self, chain: &Chain, until: Until) -> Result<Replayed, Error> {
+        self.rebuild(chain, until, OnDamage::Fail).await
+    }
+
+    /// Like [`Self::restore`], but does without damaged files of results. Their keys stay used, and
+    /// [`Replayed::records`] counts them.
+    ///
+    /// # Errors
+    /// If anything else is damaged, the store fails, or the key is wrong.
+    pub async fn salvage(&self, chain: &Chain, until: Until) -> Result<Replayed, Error> {
+        self.rebuild(chain, until, OnDamage::DropResults).await
+    }
+
+    async fn rebuild(&self, chain: &Chain, until: Until, on_damage: OnDamage) -> Result<Replayed, Error> {
         let mut damage = "no base is old enough".to_owned();
         // A later base may seem old enough, if its clock was behind.
         let clocks = Clocks::with_log_at(chain.last_time_ms);
         let count =
             chain.bases.iter().take_while(|base| until.includes(base) || clocks.is_future(base.time_ms)).count();
         for base in chain.bases[..count].iter().rev().filter(|base| until.includes(base)) {
-            let mut state = match self.load(chain, base).await {
+            let mut state = match self.load(chain, base, on_damage).await {
                 Err(Error::Damaged(reason)) => {
                     (self.on_event)(Event::Warning(&format!("{reason}; looking for an older base")));
                     damage = reason;
@@ -151,7 +172,7 @@ impl Replayer<'_> {
                 // Only applying an entry shows how many revisions it takes.
                 let before = Until::Index(state.machine.position().index.0 - 1);
                 drop(state);
-                return Box::pin(self.restore(chain, before)).await;
+                return Box::pin(self.rebuild(chain, before, on_damage)).await;
             }
             return Ok(state);
         }
@@ -167,7 +188,7 @@ impl Replayer<'_> {
         let mut bases = chain.bases[chain.bases.len().saturating_sub(count)..].iter().peekable();
         let (mut replayed_digest, mut hole) = (None, None);
         while let Some(base) = bases.next() {
-            let mut state = self.load(chain, base).await?;
+            let mut state = self.load(chain, base, OnDamage::Fail).await?;
             if replayed_digest.is_some_and(|digest| digest != state.digest()) {
                 let name = base.name(&chain.name);
                 return Err(Error::Damaged(format!("{name} differs from the state to which the log leads")));
@@ -217,16 +238,27 @@ impl Replayer<'_> {
         Ok(work)
     }
 
-    async fn load(&self, chain: &Chain, base: &Base) -> Result<Replayed, Error> {
+    async fn load(&self, chain: &Chain, base: &Base, on_damage: OnDamage) -> Result<Replayed, Error> {
         let name = base.name(&chain.name);
-        let (file, mut len) = (tempfile::tempfile_in(self.temp_dir).map_err(temp_failed)?, 0);
-        let names = base.parts(self.store, &chain.name).await?.into_iter().map(|id| part_name(&chain.name, &id));
-        let mut parts = std::pin::pin!(self.fetch(names));
-        while let Some(part) = parts.next().await.transpose()? {
+        let file = tempfile::tempfile_in(self.temp_dir).map_err(temp_failed)?;
+        let ids = base.parts(self.store, &chain.name).await?;
+
+        // Each file of results is a part of its own, and the last part only marks the end. If a
+        // part of the state is dropped instead, its checksums fail below.
+        let mut len = 0;
+        let mut parts = std::pin::pin!(self.fetch(ids.iter().map(|id| part_name(&chain.name, id))).enumerate());
+        while let Some((number, part)) = parts.next().await {
+            let may_drop = on_damage == OnDamage::DropResults && number > 0;
+            let part = match part {
+                Err(Error::Damaged(_)) if may_drop && number + 1 == ids.len() => backup_part(0, &[]).into(),
+                Err(Error::Damaged(_)) if may_drop => continue,
+                part => part?,
+            };
             file.write_all_at(&part, len).map_err(temp_failed)?;
             len += part.len() as u64;
             (self.on_event)(Event::Progress { unit: "bytes of the base", done: len, total: base.bytes });
         }
+
         let mut disk = ReadOnlyDisk::File(file.try_clone().map_err(temp_failed)?);
         let Backup { machine, record_files, .. } = Backup::read(&mut disk, &name).map_err(|error| match error {
             BackupError::Unreadable { error, .. } => temp_failed(error),
@@ -318,7 +350,7 @@ impl Replayer<'_> {
         let (name, listed) = (|segment: &Segment| segment.name(&chain.name), segments.clone());
         let contents = self.fetch(listed.into_iter().map(move |segment| name(&segment)));
         futures_util::stream::iter(segments).zip(contents).map(move |(segment, content)| {
-            let entries = content.and_then(|content| decode_segment(&name(&segment), content));
+            let entries = content.and_then(|content| Ok(decode_segment(&name(&segment), content)?.entries));
             let is_whole = |entries: &[LogEntry]| entries.iter().map(|it| it.index).eq(segment.first..=segment.last);
             match entries {
                 Ok(entries) if !is_whole(&entries) => {

@@ -8,6 +8,7 @@
 //!
 //! The process keeps nothing on disk. After a start or a lost connection, it asks for the last
 //! entry again. If the member has the same one, the chain continues. Otherwise a new one begins.
+//! Before that, it reports each chain with entries that the cluster lacks: see `forks.rs`.
 //!
 //! A location belongs to the cluster whose base it has. Any other cluster only gets an alarm: it is
 //! usually an empty one that was founded after the loss of all disks.
@@ -35,6 +36,7 @@ use tonic::{Code, Status, Streaming};
 use crate::Error;
 use crate::chain::{self, Base, Chain, Clocks, Segment};
 use crate::expiry::{self, Verified};
+use crate::forks::{Lineage, heads};
 use crate::replay::{decode_segment, digest_of};
 use crate::store::Store;
 
@@ -102,6 +104,8 @@ struct Progress {
     buffer_bytes: usize,
     /// The newest entry that was received, in this process or an earlier one.
     received: Option<LogEntry>,
+    /// The member's newest message, without its entries. Each segment repeats it.
+    cluster: SnapshotFollowReply,
     /// The log is uploaded if it is not stored up to this index. Entries that change nothing, such
     /// as reports, wait for a change.
     needed: u64,
@@ -184,6 +188,26 @@ enum Alarm {
     Overdue,
 }
 
+/// Why a chain has entries that the cluster lacks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ForkCause {
+    Rollback,
+    DiskClone,
+    LaterRestore,
+    Unknown,
+}
+
+impl ForkCause {
+    fn explanation(self) -> &'static str {
+        match self {
+            Self::Rollback => "the members have started from old disks, so new work waits",
+            Self::DiskClone => "members with copies of its disks seem to have made them, so it keeps serving",
+            Self::LaterRestore => "they belong to a later restore, which may have been a drill, so it keeps serving",
+            Self::Unknown => "no restart explains that, so it keeps serving",
+        }
+    }
+}
+
 /// Keeps the backup in `store` up to date.
 pub struct Writer<E> {
     store: Store,
@@ -199,6 +223,11 @@ pub struct Writer<E> {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
+/// Makes a text fit for a report.
+fn brief(text: &str) -> String {
+    text[..text.floor_char_boundary(ERROR_BYTES)].replace(char::is_control, " ")
 }
 
 fn random() -> u64 {
@@ -315,14 +344,17 @@ impl<E: Environment> Writer<E> {
         let cluster = self.open_log(0).await.inspect_err(|_| self.use_next_member())?.1.cluster_id;
         *lock(&self.progress) = Progress::default();
         let own = self.own_chains(cluster).await?;
+        let forked = self.report_forks(cluster, &own).await?;
+
         // A new chain must sort last, even if this machine's clock was ahead before.
         let newest_ms = own.last().map_or(0, Chain::created_ms);
         if let Some(Chain { name, last_segment: Some(segment), .. }) = own.last().cloned()
             && Some(&*name) != broken
+            && !forked.contains(&name)
         {
             let object = segment.name(&name);
             match self.store.get(&object).await.and_then(|content| decode_segment(&object, content)) {
-                Ok(mut entries) => {
+                Ok(SnapshotFollowReply { mut entries, .. }) => {
                     let (received, stored, stored_time_ms) = (entries.pop(), segment.last, segment.time_ms);
                     *lock(&self.progress) = Progress {
                         received,
@@ -342,6 +374,92 @@ impl<E: Environment> Writer<E> {
         let name = Chain::new_name(cluster, unix_ms().max(newest_ms.saturating_add(1)), random());
         tracing::info!("beginning chain {name} in {}", self.store.location());
         Ok((cluster, name))
+    }
+
+    // Forks.
+
+    /// Reports the chains with entries that the cluster lacks, and returns their names.
+    async fn report_forks(&self, cluster_id: u64, chains: &[Chain]) -> Result<BTreeSet<String>, Error> {
+        // Another writer may be adding entries, so the cluster is asked after the store. Its leader
+        // confirms each response.
+        let lineages = Lineage::read_all(&self.store, chains).await?;
+        let (_, cluster) = self.open_log(0).await?;
+        if cluster.cluster_id != cluster_id {
+            return Err(Error::Unavailable("the member belongs to another cluster".to_owned()));
+        }
+
+        let same_restore = lineages.iter().filter(|lineage| lineage.restored_at == cluster.restored_at);
+        let of_later_restore = lineages.iter().filter(|lineage| lineage.restored_at > cluster.restored_at);
+        let later_chain = of_later_restore.map(|lineage| lineage.chain).max_by_key(|chain| chain.last_index);
+        let heads = heads(&same_restore.cloned().collect::<Vec<_>>());
+
+        let mut forked = BTreeSet::new();
+        // The newest entry that the cluster shares with the chains so far.
+        let mut shared_index = 0;
+        for lineage in lineages.iter().filter(|lineage| lineage.restored_at >= cluster.restored_at) {
+            let chain = &lineage.chain.name;
+            let (id, cause) = if lineage.restored_at > cluster.restored_at {
+                (lineage.restored_at, ForkCause::LaterRestore)
+            } else if let Some(fork) = lineage.fork_of_cluster(&cluster) {
+                // If an older chain has followed the cluster past the fork, it has not gone back.
+                let is_rollback = fork.has_restarted && shared_index < fork.index;
+                (fork.id, if is_rollback { ForkCause::Rollback } else { ForkCause::DiskClone })
+            } else if self.lacks_entry(&cluster, &lineage.last).await? {
+                (crc32c::crc32c(chain.as_bytes()).into(), ForkCause::Unknown)
+            } else {
+                shared_index = shared_index.max(lineage.last.index);
+                continue;
+            };
+
+            // The alarm names the first chain that is reported, which must have the whole history.
+            if cause != ForkCause::Rollback || heads.contains(&lineage.chain) {
+                let continued = later_chain.filter(|later| later.last_time_ms > lineage.chain.last_time_ms);
+                self.report_fork(cluster_id, id, &continued.unwrap_or(lineage.chain).name, cause).await?;
+            }
+            forked.insert(chain.clone());
+        }
+        Ok(forked)
+    }
+
+    /// Whether the cluster is known to lack an entry. A member that has dropped it proves nothing.
+    async fn lacks_entry(&self, cluster: &SnapshotFollowReply, entry: &LogEntry) -> Result<bool, Error> {
+        if entry.index > cluster.applied_index {
+            return Ok(true);
+        }
+        match self.open_log(entry.index).await {
+            Ok((_, reply)) => Ok(reply.entries.first().is_some_and(|theirs| digest_of(theirs) != digest_of(entry))),
+            Err(Error::Damaged(_)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn report_fork(&self, cluster_id: u64, id: u64, chain: &str, cause: ForkCause) -> Result<(), Error> {
+        let (channel, token) = self.connect().await?;
+        let send = |holds_work| {
+            let location = brief(self.store.location());
+            let request = v1::BackupReportForkRequest {
+                cluster_id,
+                id,
+                location,
+                chain: chain.to_owned(),
+                holds_work,
+                request: None,
+            };
+            response(SILENCE, grpc::call(channel.clone(), &token, request))
+        };
+
+        let (reply, explanation) = match send(cause == ForkCause::Rollback).await {
+            Err(Error::Setting(_)) => {
+                let explanation = "the members have started from old disks, but holding new work back needs the \
+                                   permission `write backups`. Grant it, and restart this process";
+                (send(false).await?, explanation)
+            }
+            reply => (reply?, cause.explanation()),
+        };
+        if !reply.accepted {
+            tracing::error!("chain {chain} has writes that the cluster lacks: {explanation}. See `tenure status`");
+        }
+        Ok(())
     }
 
     // Following the log.
@@ -462,7 +580,7 @@ impl<E: Environment> Writer<E> {
         let time_ms = entries.iter().rev().find_map(|it| Batch::time_of(&it.data)).map_or(earlier_ms, |time| time.0);
         let mut segment = Segment { first: first.index, last: last.index, time_ms, writer, ..Segment::default() };
         let (count, size) = (entries.len(), entries.iter().map(size_of_entry).sum::<usize>());
-        let content = SnapshotFollowReply { entries, ..Default::default() }.encode_to_vec();
+        let content = SnapshotFollowReply { entries, ..lock(&self.progress).cluster.clone() }.encode_to_vec();
         segment.bytes = self.store.stored_len(&content);
         self.store.put(&segment.name(chain), &content).await?;
         let mut progress = lock(&self.progress);
@@ -655,7 +773,17 @@ impl<E: Environment> Writer<E> {
             }
         }
         let Some(verified) = &state.verified else { return Ok(()) };
-        expiry::expire(&self.store, verified, self.clocks(), self.keep_ms(), state.is_full, &mut state.orphans).await
+        let has_open_fork = lock(&self.progress).cluster.has_open_fork;
+        expiry::expire(
+            &self.store,
+            verified,
+            self.clocks(),
+            self.keep_ms(),
+            state.is_full,
+            has_open_fork,
+            &mut state.orphans,
+        )
+        .await
     }
 
     /// Whether the base before the newest is whole, and the log between them too. If not, the
@@ -817,15 +945,14 @@ impl<E: Environment> Writer<E> {
 
     async fn send_report(&self, has_news: bool) -> Result<(), Error> {
         let (channel, token) = self.connect().await?;
-        let brief = |text: &String| text[..text.floor_char_boundary(ERROR_BYTES)].replace(char::is_control, " ");
         let request = {
             let report = lock(&self.report);
-            let alarm = report.alarms.iter().flatten().next().map(brief);
+            let alarm = report.alarms.iter().flatten().next().map(|alarm| brief(alarm));
             v1::BackupReportRequest {
                 name: self.options.name.clone(),
                 lag_ms: report.stored_at.map(|at| at.elapsed().as_millis() as u64),
                 worst_lag_ms: report.worst_lag.as_millis() as u64,
-                error: report.errors.iter().flatten().next().map(brief).unwrap_or_default(),
+                error: report.errors.iter().flatten().next().map(|error| brief(error)).unwrap_or_default(),
                 verification_error: alarm.or_else(|| (has_news && report.has_verdict).then(String::new)),
                 ..Default::default()
             }
@@ -835,8 +962,8 @@ impl<E: Environment> Writer<E> {
 }
 
 impl Progress {
-    fn receive(&mut self, reply: SnapshotFollowReply) {
-        for entry in reply.entries {
+    fn receive(&mut self, mut reply: SnapshotFollowReply) {
+        for entry in std::mem::take(&mut reply.entries) {
             let previous = self.received.as_ref().and_then(|it| it.checksum);
             self.buffer_bytes += size_of_entry(&entry);
             if let Some(time) = Batch::time_of(&entry.data) {
@@ -855,6 +982,7 @@ impl Progress {
         if self.received.as_ref().is_some_and(|entry| entry.index >= reply.applied_index) {
             self.caught_up_at = Some(Instant::now());
         }
+        self.cluster = reply;
     }
 
     /// Has the log stored up to `index`, and returns whether that is still to come.

@@ -42,6 +42,8 @@ fn is_from_caller(op: &Op) -> bool {
         | Op::MemberRegister { .. }
         | Op::MemberFork { .. }
         | Op::EndReceives { .. }
+        | Op::MajorityRestarted { .. }
+        | Op::OldClusterServed
         | Op::Store(_)
         | Op::MemberSeen { .. } => false,
         _ => true,

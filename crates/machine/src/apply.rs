@@ -389,7 +389,7 @@ impl Machine {
                 // These errors are not stored for retries, because a retry may succeed.
                 let is_temporary = matches!(&result, Err(Rejection::Refused(reason))
                     if matches!(reason.code, RuleErrorCode::Quota | RuleErrorCode::RateLimited))
-                    || result.as_ref().is_err_and(Rejection::needs_lookup);
+                    || result.as_ref().is_err_and(|it| it.needs_lookup() || it.is_held_back());
                 let reply = self.reply(result);
                 if rememberable && !is_temporary && self.has_capacity_for_reply(txn.namespace, &reply) {
                     self.requests.ensure_series(&txn.principal, request, txn.namespace, self.stamp);
@@ -563,6 +563,14 @@ impl Commit<'_> {
             }
             Op::EndReceives { member, boot } => {
                 self.end_receives_at(*member, *boot);
+                Ok(OpReply::Done)
+            }
+            Op::MajorityRestarted { id, committed } => {
+                self.m.record_restart(*id, *committed);
+                Ok(OpReply::Done)
+            }
+            Op::OldClusterServed => {
+                self.m.record_old_cluster();
                 Ok(OpReply::Done)
             }
             Op::Store(op) => Ok(self.store_op(op).map(|()| OpReply::Done)?),

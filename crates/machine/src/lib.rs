@@ -61,6 +61,7 @@ pub use rules::reads::QueryContext;
 pub use rules::record_list::file_of_page;
 pub use rules::registry::NOT_CHECKED;
 pub use rules::registry::reads::{ProbedInstance, check_get};
+pub use rules::rollbacks::RESTARTS_MAX;
 pub use rules::schedules::DueSchedule;
 pub use rules::store::copy::{
     BUCKETS, CopyPlan, Mark, Marks, RowContents, RowSlot, RowWrite, StoreBatch, StoreProblem, bucket_of,
@@ -77,10 +78,11 @@ pub use tables::memory::format_size;
 pub use tables::permissions::{PermissionSet, UserAuth, Verb};
 pub use tables::requests::{forgotten_with_session, too_many_retries};
 pub use tables::schema::{
-    Access, AccessMode, CheckDeadline, Config, ConfigCandidate, ConfigSchema, ConfigVersion, Counter, Health, Hold,
-    HoldState, IdempotencyRecord, Instance, JOB_STATES, Job, Kind, LOCKS, LockEvent, LockEventKind, LockEvents,
-    NameHash, Namespace, Object, Permission, Pool, Queue, ROOT, RecordFile, RecordState, Role, SESSIONS,
-    STEP_SCOPE_PREFIX, Schedule, Sequence, Service, Stored, TickFailure, User, is_busy, kind_of,
+    Access, AccessMode, BackupFork, BackupForkState, CheckDeadline, Config, ConfigCandidate, ConfigSchema,
+    ConfigVersion, Counter, Health, Hold, HoldState, IdempotencyRecord, Instance, JOB_STATES, Job, Kind, LOCKS,
+    LockEvent, LockEventKind, LockEvents, NameHash, Namespace, Object, Permission, Pool, Queue, ROOT, RecordFile,
+    RecordState, Role, SESSIONS, STEP_SCOPE_PREFIX, Schedule, Sequence, Service, Stored, TickFailure, User, is_busy,
+    kind_of,
 };
 pub use tables::sessions::{ResourceKind, SessionInfo, SessionResource};
 #[cfg(debug_assertions)]

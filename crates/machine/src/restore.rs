@@ -45,7 +45,7 @@ use crate::entry::rule_error::{RuleError, RuleErrorCode};
 use crate::entry::tree::Znode;
 use crate::state::{Machine, Position};
 use crate::tables::history::{ChangeRing, CompactionMarks};
-use crate::tables::schema::{Config, Object, ObjectKey, Pool, Service, Stored};
+use crate::tables::schema::{Config, Object, ObjectKey, Pool, Rollbacks, Service, Stored};
 use crate::types::*;
 
 /// Revisions stay below this limit, so that they are exact as JSON numbers.
@@ -73,6 +73,7 @@ impl Machine {
         }
         self.snapshot_abort();
         self.begin_recovery();
+        self.rollbacks = Rollbacks::default();
         self.release_store(revision);
         // Members go first: Consul's catalog keeps the node of a member whose session ends.
         self.members.clear();

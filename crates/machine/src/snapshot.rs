@@ -125,8 +125,9 @@ impl Machine {
         b.varint(self.gap);
         if self.gap > 0 {
             (self.restored_at, self.first_znode_sequence).write(&mut b);
-            self.recovery.write(&mut b);
         }
+        self.recovery.write(&mut b);
+        self.rollbacks.write(&mut b);
         b.varint(self.waits.next);
         b.varint(self.requests.next_order);
         b.varint(self.ring.floor().0);
@@ -322,8 +323,9 @@ impl SnapshotLoader {
         m.gap = r.varint(SUBJECT)?;
         if m.gap > 0 {
             (m.restored_at, m.first_znode_sequence) = Coded::read(r, SUBJECT)?;
-            m.recovery = Coded::read(r, SUBJECT)?;
         }
+        m.recovery = Coded::read(r, SUBJECT)?;
+        m.rollbacks = Coded::read(r, SUBJECT)?;
         m.waits.next = r.varint(SUBJECT)?;
         m.requests.next_order = r.varint(SUBJECT)?;
         self.ring_floor = Revision(r.varint(SUBJECT)?);

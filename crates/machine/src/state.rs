@@ -14,7 +14,7 @@ use crate::tables::members::Members;
 use crate::tables::memory::Tier;
 use crate::tables::objects::Objects;
 use crate::tables::requests::Requests;
-use crate::tables::schema::{ObjectKey, Recovery, Stored, is_busy, kind_of};
+use crate::tables::schema::{ObjectKey, Recovery, Rollbacks, Stored, is_busy, kind_of};
 use crate::tables::sessions::{Session, Sessions};
 use crate::tables::waits::Waits;
 use crate::types::*;
@@ -137,6 +137,7 @@ pub struct Machine {
     /// The first revision after the newest restore, or zero.
     pub(crate) restored_at: Revision,
     pub(crate) recovery: Recovery,
+    pub(crate) rollbacks: Rollbacks,
     /// etcd's compacted revision, which is -1 before the first compaction and can become 0.
     pub(crate) compact_floor: i64,
     pub(crate) keys: AllKeys,
@@ -195,6 +196,7 @@ impl Machine {
             first_znode_sequence: 0,
             restored_at: Revision(0),
             recovery: Recovery::default(),
+            rollbacks: Rollbacks::default(),
             compact_floor: -1,
             keys: AllKeys::default(),
             sessions: Sessions::default(),

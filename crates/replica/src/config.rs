@@ -23,6 +23,8 @@ pub struct Config {
     pub peers: Vec<(MemberId, String, String)>,
     /// Whether a majority of `peers` may found the cluster, instead of all of them.
     pub bootstrap_with_majority: bool,
+    /// Whether a majority of `peers` may begin with a restored copy, instead of all of them.
+    pub restore_with_majority: bool,
     /// Whether this member has set its copy of migrated or restored data aside for a newer one.
     pub had_copy: bool,
     /// Why this member must not found an empty cluster, such as a backup that it should restore.
@@ -170,6 +172,7 @@ impl Config {
             cluster_token: "tenure".to_owned(),
             peers: Vec::new(),
             bootstrap_with_majority: false,
+            restore_with_majority: false,
             had_copy: false,
             founding_obstacle: None,
             peer_port: 0,

@@ -188,12 +188,18 @@ pub enum Alarm {
     /// The states of the voters differ, and none has a majority, so writes are refused. Each group
     /// has the names of the voters with one state.
     StatesDiffer { groups: Vec<Vec<String>> },
-    /// This member has an empty log, and waits for the `absent` initial members.
-    FirstStart { absent: Vec<String> },
+    /// This member has an empty log or a copy, and waits for the `absent` initial members.
+    FirstStart { absent: Vec<String>, is_restore: bool },
     /// This member has no data, and founds no cluster for this reason.
     NotFounded { reason: String },
     /// The restored cluster accepts no writes until this many more voters have started.
     AwaitingMembers { missing: u32 },
+    /// This restored cluster of `voters` waits for an operator, because the old one serves again.
+    OldCluster { voters: u32 },
+    /// A `settle` function has recently kept new work from beginning, in the settle period.
+    Settling,
+    /// A chain of a continuous backup has entries that the cluster lacks.
+    BackupForked { location: String, chain: String, cluster_token: String, holds_work: bool },
     /// A peer cannot use its data directory, and cannot rejoin without a person.
     RejoinRefused { member: String, reason: String },
     /// A peer has applied entries that this member's cluster lacks.
@@ -338,9 +344,53 @@ impl fmt::Display for Alarm {
             Self::NotFounded { reason } => write!(f, "this member is empty, and founds no cluster, because {reason}"),
             Self::AwaitingMembers { missing } => write!(
                 f,
-                "this restored cluster accepts no writes until {missing} more of its members have started. If you have restored on several machines, keep only one of the copies. Run `tenure member add NAME --peer HOST:PORT` there for each other member, and start these with empty directories. For a smaller cluster, stop all other copies for good, and run `tenure member expect N`"
+                "this restored cluster accepts no writes until {missing} more of its members have started. If you have restored on several machines, keep only one of the copies. Run `tenure member add NAME --peer HOST:PORT` there for each other member, and start these with empty directories. Servers of `consul agent` only need to start. For a smaller cluster, stop all other copies for good, and run `tenure member expect N`"
             ),
-            Self::FirstStart { absent } => write!(
+            Self::OldCluster { voters } => write!(
+                f,
+                "the old cluster has served since this restore, so this copy accepts no writes, and retires no member. \
+                 To keep the old cluster and its newer writes, stop this copy, and start its machine as a member of \
+                 the old cluster, with an empty directory. To give those writes up, so that their work can run again, \
+                 run `tenure member expect {voters} --accept-loss` at this copy, once it has a leader"
+            ),
+            Self::Settling => write!(
+                f,
+                "the cluster has lost its newest writes, so new work first asks its `settle` function, which cannot \
+                 decide yet. That usually ends once no request from before the loss can still reach your provider. \
+                 Only if you have made sure that no lost work is retried, run `tenure backup settle-period 0s`"
+            ),
+            Self::BackupForked { location, chain, cluster_token, holds_work } => {
+                f.write_str(match holds_work {
+                    true => {
+                        "the members have started from old copies of their disks, and lack writes that the backup has. \
+                         Finished work would run again, so new attempts and deliveries wait."
+                    }
+                    false => {
+                        "the backup has writes that this cluster lacks. If a copy of the cluster has made them, give \
+                         that copy its own location. Otherwise finished work can run again: the log of the backup says \
+                         why it is not held back."
+                    }
+                })?;
+                write!(
+                    f,
+                    " To get those writes back, stop all members, move their directories away, run `tenure restore {} \
+                     --chain {} --data-dir DIR --name NAME --cluster-token {} --replace`, and start the members. That \
+                     command says if it would forget newer writes. To give the lost writes up, \
+                     although work and fencing tokens may then repeat, run `tenure backup accept-loss`",
+                    shell_word(location),
+                    shell_word(chain),
+                    shell_word(cluster_token)
+                )
+            }
+            Self::FirstStart { absent, is_restore: true } => write!(
+                f,
+                "this member waits for {0}, because a restored cluster begins with all listed members: start {0}, \
+                 restored or empty. If that is impossible, and the old cluster is gone, restore a majority, and start \
+                 each of those members with --bootstrap-with-majority. Never give that flag to an empty member, which \
+                 could found an empty cluster, and remove it once they serve",
+                absent.join(" and ")
+            ),
+            Self::FirstStart { absent, is_restore: false } => write!(
                 f,
                 "this member waits for {0}, because a first start needs all listed members: start {0}. Only if this cluster has never run, --bootstrap-with-majority lets a majority begin",
                 absent.join(" and ")

@@ -111,6 +111,10 @@ problem_kinds! {
     36 AwaitingMembers "AWAITING_MEMBERS" Unavailable "the restored cluster waits for more members"
     37 StoreUnavailable "STORE_UNAVAILABLE" Degraded "record store unavailable at {}"
     38 StoreStalled "STORE_STALLED" Warning "record store stalled at {}"
+    39 RolledBack "ROLLED_BACK" Degraded "new work waits, because the cluster has lost writes"
+    40 BackupForked "BACKUP_FORKED" Warning "a backup has writes that the cluster lacks"
+    41 OldCluster "OLD_CLUSTER" Unavailable "the old cluster has served since this restore"
+    42 Settling "SETTLING" Warning "`settle` holds new work back"
 }
 
 impl ProblemKind {
@@ -152,6 +156,10 @@ impl Alarm {
             Self::Fork { .. } | Self::OwnFork { .. } => ProblemKind::Forked,
             Self::Duplicate { .. } => ProblemKind::Duplicate,
             Self::SecondCluster { .. } => ProblemKind::SecondCluster,
+            Self::BackupForked { holds_work: true, .. } => ProblemKind::RolledBack,
+            Self::BackupForked { holds_work: false, .. } => ProblemKind::BackupForked,
+            Self::OldCluster { .. } => ProblemKind::OldCluster,
+            Self::Settling => ProblemKind::Settling,
             Self::BackupStale { .. } => ProblemKind::BackupStale,
             Self::BackupFailed { .. } => ProblemKind::BackupFailed,
             Self::RecordStore { refuses_calls: true, .. } => ProblemKind::StoreUnavailable,

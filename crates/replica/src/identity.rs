@@ -23,7 +23,7 @@ pub(crate) const REFUSED_START_FILE: &str = "turned-away";
 pub(crate) const DIVERGED_FILE: &str = "diverged";
 /// The file that marks the data directory of a member whose cluster a restore has replaced. It
 /// contains the reason.
-pub(crate) const RETIRED_FILE: &str = "retired";
+pub const RETIRED_FILE: &str = "retired";
 /// An empty file that exists while this member has applied entries that its peers lack.
 pub const FORKED_FILE: &str = "forked";
 /// Renaming [`FORKED_FILE`] to this name gives up those entries, so that the member rejoins.
@@ -31,6 +31,8 @@ pub const FORK_ACCEPTED_FILE: &str = "fork-accepted";
 /// The file that exists while another cluster dials this single member as one of its own. It
 /// contains the name of the caller.
 pub const CALLED_FILE: &str = "called";
+/// The peers that a waiting copy has seen serve. It stays when the copy is set aside.
+pub(crate) const OLD_CLUSTER_FILE: &str = "old-cluster";
 /// The start of the identity file. These are stored bytes, so they keep their old wording.
 const FIRST_LINE: &str = "tenure member folder, format ";
 const FORMAT: u32 = 1;

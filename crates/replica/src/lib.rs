@@ -62,10 +62,14 @@ pub use effects::{AdmissionError, Alarm, Completion, Effects, PeerStatus, PollTo
 pub use fault::{Fault, OpenError};
 pub use health::{Health, HealthLevel, Problem, ProblemKind};
 pub use history::Epoch;
-pub use identity::{CALLED_FILE, FILE as IDENTITY_FILE, FORK_ACCEPTED_FILE, FORKED_FILE, owner_of, read_name};
+pub use identity::{
+    CALLED_FILE, FILE as IDENTITY_FILE, FORK_ACCEPTED_FILE, FORKED_FILE, RETIRED_FILE, owner_of, read_name,
+};
 pub use job::{Job, JobResult, run_job};
 pub use log::{LOSS_ACCEPTED_FILE, TORN_LOG_FILE, is_spare_file};
-pub use member::{Member, RecordPin, TTL_QUERY, is_member_file, is_unused, join_digest, removals_to_keep};
+pub use member::{
+    Member, RecordPin, TTL_QUERY, is_member_file, is_unused, join_digest, removals_to_keep, retirement_reason,
+};
 pub use peer::{
     DataLoss, HeartbeatKind, Hello, Lane, PeerRefusal, PeerStats, RefusalKind, RejoinRequest, RejoinResponse,
     heartbeat_kind,

@@ -81,8 +81,16 @@ pub struct Hello {
     pub restored_at: u64,
     /// The wall-clock time of the last entry that the sender has applied, to compare copies.
     pub applied_wall_ms: u64,
-    /// How many more voters the sender's restored cluster needs before it serves.
-    pub missing_voters: u64,
+    /// Whether the sender's cluster was restored, and accepts no writes yet.
+    pub is_waiting_copy: bool,
+    /// Whether the sender is in contact with a majority.
+    pub has_majority: bool,
+    /// The time of the last entry of the backup from which the sender's cluster was restored.
+    pub backup_wall_ms: u64,
+    /// The initial members without which the sender's restored cluster has begun.
+    pub late_founders: Vec<u64>,
+    /// The `restored_at` of the cluster from whose backup the sender was restored.
+    pub previous_restore: u64,
 }
 
 const HELLO_VERSION: u64 = 1;
@@ -134,6 +142,10 @@ pub enum RefusalKind {
 }
 
 impl PeerRefusal {
+    pub(crate) fn temporary(reason: String) -> Self {
+        Self { kind: RefusalKind::Temporary, reason }
+    }
+
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         self.put(&mut out);
@@ -483,7 +495,8 @@ fields! {
     Hello {
         cluster_token, cluster, member, name, boot, storage, boots, last_term, last_index, cluster_version, release, wall_ms,
         join, addresses, port, found_at, skipped_entries, applied, torn_term, dialled, copy_revision,
-        dialled_name, history, restored_at, applied_wall_ms, missing_voters
+        dialled_name, history, restored_at, applied_wall_ms, is_waiting_copy, has_majority, backup_wall_ms,
+        late_founders, previous_restore
     }
     RejoinRequest { cluster_token, name, peer, id, cluster_version, release, loss, cluster }
     Join { cluster, secret, peers }
@@ -687,7 +700,11 @@ mod tests {
             history: vec![Epoch { first_index: 1, term: 3, tag: 5 }],
             restored_at: 4,
             applied_wall_ms: 6,
-            missing_voters: 2,
+            is_waiting_copy: true,
+            has_majority: true,
+            backup_wall_ms: 7,
+            late_founders: vec![3],
+            previous_restore: 2,
         }
     }
 
@@ -825,7 +842,7 @@ mod tests {
             hex(hello().encode()),
             "010174ac0207026e3009abababababababababababababababab02039003020\
              5302e312e3001cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd0203683a3103693a31ac02036a3a310105020308040609016e\
-             01010305040602"
+             010103050406010107010302"
         );
         let all: Vec<String> = messages().iter().map(|m| hex(m.encode())).collect();
         assert_eq!(

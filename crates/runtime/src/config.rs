@@ -508,6 +508,8 @@ pub struct ConsulLan {
     pub expect: usize,
     /// How many voters a new cluster needs before it serves clients. 0 once it has had them.
     pub awaited_voters: std::sync::atomic::AtomicUsize,
+    /// The servers that this one has seen serve while it waited with a restored copy.
+    pub old_servers: Mutex<BTreeSet<SocketAddr>>,
     /// The known servers of this cluster, including this one, by name.
     pub servers: tokio::sync::watch::Sender<std::collections::BTreeMap<String, LanServer>>,
     /// The `host:port` of other servers, from `retry_join` and `consul join`.

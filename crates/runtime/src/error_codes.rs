@@ -55,7 +55,8 @@ pub fn code_of_rule_error(code: RuleErrorCode) -> &'static str {
         RuleErrorCode::NotFound => "NOT_FOUND",
         RuleErrorCode::Invalid => "INVALID",
         RuleErrorCode::Duplicate => "DUPLICATE",
-        RuleErrorCode::StoreUnavailable => "STORE_UNAVAILABLE",
+        // To a client, both mean that the record of a key is out of reach for now.
+        RuleErrorCode::StoreUnavailable | RuleErrorCode::RolledBack => "STORE_UNAVAILABLE",
         RuleErrorCode::Denied => "DENIED",
         RuleErrorCode::Unauthenticated => "UNAUTHENTICATED",
     }

@@ -435,12 +435,12 @@ pub async fn claim(handle: &Handle, accept_loss: bool) -> Result<Result<(), Rule
         let epoch = random_id()?;
         let decide = move |machine: &Machine, marks: &Marks| {
             let plan = machine.check_store(marks).is_err().then(|| machine.plan_claim(marks, epoch, accept_loss));
-            (plan, machine.missing_voters())
+            (plan, machine.is_waiting_copy())
         };
         let (batch, op) = match with_marks(handle, decide).await? {
             (None, _) => return Ok(Ok(())),
             // It could not log the claim, but would already have shut the old cluster out.
-            (_, 1..) => return refuse(&"this restored cluster waits for more members: see `tenure status`"),
+            (_, true) => return refuse(&"this restored cluster waits for more members: see `tenure status`"),
             (Some(Err(problem)), _) => return refuse(&problem),
             (Some(Ok(plan)), _) => plan,
         };

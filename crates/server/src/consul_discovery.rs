@@ -13,6 +13,7 @@
 //! - It is part of a second cluster: it has founded one alone although another misses it, or
 //!   removed servers have started from old images and elected a leader. Both clusters would grant
 //!   locks, so it stops, and keeps its files for an operator.
+//! - A later restore of its own cluster serves. It retires, and keeps its files too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -20,9 +21,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use serde_json::{Value, json};
-use tenure_machine::{AccessMode, MemberId, MemberRecord};
-use tenure_replica::DataLoss;
+use tenure_machine::{AccessMode, MemberId, MemberRecord, Op, Txn};
+use tenure_replica::{DataLoss, Fault, RETIRED_FILE, retirement_reason};
 use tenure_runtime::config::{ConsulLan, LAN_SERVERS_FILE, LanServer, SECOND_CLUSTER_FILE};
 use tenure_runtime::driver::disk_fs::replace_file;
 use tenure_runtime::driver::handle::View;
@@ -79,6 +81,7 @@ impl LanApi {
             "State": "member", "Cluster": identity.cluster(), "Member": identity.member(), "Name": self.config.name,
             "Address": self.lan.address, "Peer": peer.map(|it| strip_scheme(it)),
             "Expect": self.config.returns_after_removal().then_some(self.lan.expect),
+            "RestoredAt": identity.restored_at(),
         })
     }
 
@@ -100,17 +103,27 @@ impl LanApi {
                 .find(|it| is_caller(&it.record) && (it.is_connected || it.record.id == status.member));
             let is_missed = has_majority(&status) && present.is_none() && machine.members().any(is_caller);
             let has_namesake = present.is_some_and(|it| caller["Peer"] != *it.record.peer);
-            let record = caller["Member"].as_u64().and_then(|id| machine.member(MemberId(id)));
+            let is_same_restore = caller["RestoredAt"].as_u64().unwrap_or(0) == machine.restored_at().0;
+            let record =
+                caller["Member"].as_u64().filter(|_| is_same_restore).and_then(|id| machine.member(MemberId(id)));
             if let Some((name, server)) = parse(&caller)
                 && server.address.ip() == source
                 && record.is_some_and(|it| it.is_live() && *it.name == name && server.is_at(&it.peer))
             {
                 lan.servers.send_if_modified(|all| !all.contains_key(&name) && all.insert(name, server).is_none());
             }
-            [is_forming && machine.restored_at().0 > 0, is_missed, has_namesake, record.is_some_and(|it| !it.is_live())]
+            let is_complete = !is_forming && !machine.is_waiting_copy();
+            [
+                ("Restoring", !is_complete && machine.restored_at().0 > 0),
+                ("Serving", is_complete && has_majority(&status)),
+                ("Missed", is_missed),
+                ("Namesake", has_namesake),
+                ("Removed", record.is_some_and(|it| !it.is_live())),
+            ]
         };
-        let flags = self.context.handle.query(Consistency::Stale, read).await.unwrap_or_default();
-        [reply["Restoring"], reply["Missed"], reply["Namesake"], reply["Removed"]] = flags.map(Value::from);
+        for (name, flag) in self.context.handle.query(Consistency::Stale, read).await.into_iter().flatten() {
+            reply[name] = flag.into();
+        }
         reply
     }
 
@@ -145,13 +158,27 @@ impl LanApi {
                 Some((address, reply.ok()?.ok()?))
             };
             let mut of_members = Vec::new();
-            for (address, reply) in join_all(targets.into_iter().map(greet)).await.into_iter().flatten() {
+            // A silent address must not delay the reply that stops this server.
+            let mut replies: FuturesUnordered<_> = targets.into_iter().map(greet).collect();
+            while let Some(reply) = replies.next().await {
+                let Some((address, reply)) = reply else { continue };
+                let is_same_restore = reply["RestoredAt"].as_u64().unwrap_or(0) == self.context.identity.restored_at();
                 let clusters = [reply["Cluster"].as_u64().unwrap_or(0), self.context.identity.cluster()];
                 if reply["Namesake"] == true && unrelated.len() < KNOWN_MAX {
                     unrelated.insert(clusters[0]);
                 }
                 if clusters.contains(&0) {
                     continue;
+                } else if clusters[0] == clusters[1] && !is_same_restore {
+                    if let Some(exit) = self.compare_restores(address, seeds.contains(&address), &reply).await {
+                        return exit;
+                    }
+                    if warned.len() < KNOWN_MAX && warned.insert(address) {
+                        tracing::warn!(
+                            "{address} and this server are on different sides of a restore. If both keep running, stop \
+                             the servers of one side, and start them with an empty `data_dir`"
+                        );
+                    }
                 } else if clusters[0] == clusters[1] {
                     // A reply only speaks for the address that it came from.
                     match parse(&reply).filter(|(_, server)| server.address != address) {
@@ -179,6 +206,43 @@ impl LanApi {
             rounds += 1;
             next_round.await;
         }
+    }
+
+    /// Handles the reply of a server on the other side of a restore. Returns how this server must
+    /// end, if that side has replaced its own.
+    async fn compare_restores(&self, address: SocketAddr, is_seed: bool, reply: &Value) -> Option<DriverExit> {
+        let restored_at = reply["RestoredAt"].as_u64().filter(|_| reply["Serving"] == true)?;
+        let handle = &self.context.handle;
+
+        // This only makes a waiting copy ask an operator, so it needs no proof.
+        if restored_at < self.context.identity.restored_at() {
+            if handle.query(Consistency::Stale, |view| view.machine.watches_old_cluster()).await == Ok(true) {
+                self.context.clone().into_member().write_detached(Txn::of(Op::OldClusterServed));
+            }
+            return None;
+        }
+
+        if self.lan.tls.is_none() || !(is_seed || self.may_retire_servers(address).await) {
+            return None;
+        }
+        let (name, _) = parse(reply)?;
+        let reason = retirement_reason(&name.escape_default().to_string(), restored_at);
+        // Without the file, the next start is retired in the same way.
+        let _ = replace_file(&self.config, RETIRED_FILE, reason.as_bytes());
+        Some(DriverExit::Fault(Fault::Retired { reason }.to_string()))
+    }
+
+    /// Whether to believe a node that has the key, but is not a seed. Every agent has that key, so
+    /// with access control, the node must be at the address of a server.
+    async fn may_retire_servers(&self, address: SocketAddr) -> bool {
+        let is_lan_port = address.port() == self.lan.address.port()
+            || self.lan.servers.borrow().values().any(|server| server.address == address);
+        let is_believed = move |View { machine, .. }: &View<'_>| {
+            let is_there =
+                |member: &MemberRecord| member.peer.parse().is_ok_and(|peer: SocketAddr| peer.ip() == address.ip());
+            machine.access_mode() != AccessMode::On || (is_lan_port && machine.members().any(is_there))
+        };
+        self.context.handle.query(Consistency::Stale, is_believed).await == Ok(true)
     }
 
     /// The removed servers that may have founded this cluster, by their likely LAN address. One

@@ -51,7 +51,7 @@ use tenure_certs::lan::LanTls;
 use tenure_http::body::{Body, plain};
 use tenure_http::pages::{CheckFuture, Health};
 use tenure_http::server::{HttpApi, HttpServer};
-use tenure_machine::MemberId;
+use tenure_machine::{MemberId, Op, Txn};
 use tenure_replica::Alarm;
 use tenure_runtime::backup::RestoredCopy;
 use tenure_runtime::call::{Encoding, RequestMetadata, Router};
@@ -352,6 +352,10 @@ impl Lobby {
             Err(_) => return Greeting::Starting,
         };
         self.other_address(&reply["Address"]).into_iter().for_each(|address| lock(&self.known).add(address));
+        if self.own.copy_ms.is_some() {
+            self.track_old_server(address, &reply);
+        }
+
         let number = |field: &str| reply[field].as_u64().unwrap_or(0);
         match reply["State"].as_str() {
             Some("member") => Greeting::Member { is_restoring: reply["Restoring"] == true },
@@ -362,6 +366,17 @@ impl Lobby {
                 Greeting::Waiting { candidate: Candidate { id, expect, copy_ms }, known }
             }
             _ => Greeting::Starting,
+        }
+    }
+
+    /// Remembers a server of a cluster that serves, even if it vanishes again. An operator who
+    /// empties its directory has given up its writes.
+    fn track_old_server(&self, address: SocketAddr, reply: &Value) {
+        let mut old_servers = lock(&self.lan.old_servers);
+        if reply["State"] == "waiting" {
+            old_servers.remove(&address);
+        } else if reply["Serving"] == true && old_servers.len() < KNOWN_MAX {
+            old_servers.insert(address);
         }
     }
 
@@ -544,6 +559,7 @@ impl LanApi {
     /// needs the permissions of `tenure member add`.
     async fn join(&self, call: RequestMetadata, request: Value) -> Result<Value, String> {
         let [name, peer] = ["Name", "Peer"].map(|field| request[field].as_str().unwrap_or_default().to_owned());
+        self.report_old_servers().await?;
         let listed = self.native(&call, v1::MemberListRequest {}).await?;
         let known =
             listed.members.iter().find(|it| it.peer == peer).or(listed.members.iter().find(|it| it.name == name));
@@ -574,6 +590,17 @@ impl LanApi {
         }
     }
 
+    /// Makes a restored copy wait for an operator, if it has seen the old cluster serve. This must
+    /// precede the join that would complete it.
+    async fn report_old_servers(&self) -> Result<(), String> {
+        if lock(&self.lan.old_servers).is_empty() {
+            return Ok(());
+        }
+        self.context.clone().into_member().write(Txn::of(Op::OldClusterServed)).await.map_err(text)?;
+        lock(&self.lan.old_servers).clear();
+        Ok(())
+    }
+
     /// Opens the API once the new cluster has its voters.
     pub(crate) async fn await_voters(self: Arc<Self>) {
         let (mut awaited, mut logged) = (self.lan.awaited_voters.load(Ordering::Relaxed), 0);
@@ -583,7 +610,7 @@ impl LanApi {
         let mut expected_before = 0;
         loop {
             let count = |view: &View<'_>| {
-                (view.member.status().voters.len(), view.machine.voters_to_restore(), view.machine.missing_voters() > 0)
+                (view.member.status().voters.len(), view.machine.voters_to_restore(), view.machine.is_waiting_copy())
             };
             let counted = self.context.handle.query(Consistency::Stale, count).await;
             let (voters, expected, is_restoring) = counted.unwrap_or((0, expected_before, true));
@@ -671,7 +698,12 @@ fn respond(value: &Value) -> Response<Body> {
 /// All addresses of the seeds. In Kubernetes and Docker, one name may stand for all servers.
 pub(crate) async fn resolve_seeds(lan: &ConsulLan) -> BTreeSet<SocketAddr> {
     let seeds = lock(&lan.seeds).clone();
-    let found = join_all(seeds.into_iter().map(|seed| timeout(HELLO_TIMEOUT, tokio::net::lookup_host(seed)))).await;
+    resolve_all(seeds).await
+}
+
+/// All addresses of these names, each of which has a port.
+pub(crate) async fn resolve_all(names: BTreeSet<String>) -> BTreeSet<SocketAddr> {
+    let found = join_all(names.into_iter().map(|name| timeout(HELLO_TIMEOUT, tokio::net::lookup_host(name)))).await;
     found.into_iter().flatten().flatten().flatten().take(KNOWN_MAX).collect()
 }
 
@@ -682,13 +714,25 @@ pub(crate) async fn call(
     login: Option<&str>,
     body: Value,
 ) -> Result<Value, String> {
+    call_with_key(lan.tls.as_ref(), &lan.datacenter_digest, address, path, login, body).await
+}
+
+/// Like [`call`], for a node that has no LAN port itself.
+pub(crate) async fn call_with_key(
+    tls: Option<&LanTls>,
+    datacenter_digest: &str,
+    address: SocketAddr,
+    path: &str,
+    login: Option<&str>,
+    body: Value,
+) -> Result<Value, String> {
     let stream = timeout(HELLO_TIMEOUT, TcpStream::connect(address)).await.map_err(|_| "no response")?.map_err(text)?;
-    let mut request = Request::put(path).header("host", address.to_string()).header(LAN_HEADER, &lan.datacenter_digest);
+    let mut request = Request::put(path).header("host", address.to_string()).header(LAN_HEADER, datacenter_digest);
     if let Some(login) = login {
         request = request.header("x-consul-token", login);
     }
     let request = request.body(Full::new(Bytes::from(body.to_string()))).map_err(text)?;
-    match &lan.tls {
+    match tls {
         Some(tls) => exchange(handshake(tls, stream).await.map_err(text)?, request).await,
         None => exchange(stream, request).await,
     }

@@ -75,7 +75,7 @@ async fn read(context: &Context, consistency: Consistency) -> Result<(), String>
 
 /// Keeps load balancers away from a restored copy that accepts no writes yet.
 async fn has_its_voters(context: &Context) -> Result<(), String> {
-    let is_complete = check(context, Consistency::Stale, |view| view.machine.missing_voters() == 0).await?;
+    let is_complete = check(context, Consistency::Stale, |view| !view.machine.is_waiting_copy()).await?;
     if is_complete { Ok(()) } else { Err(tenure_replica::AdmissionError::AwaitingMembers.to_string()) }
 }
 

@@ -151,7 +151,7 @@ impl Ports {
         tasks: &mut Vec<JoinHandle<()>>,
         stop: BoxFuture<'static, ()>,
         exit: &watch::Sender<Option<DriverExit>>,
-    ) -> JoinHandle<io::Result<()>> {
+    ) -> (JoinHandle<io::Result<()>>, Arc<ConsulApi>) {
         let first = |protocol| self.of(protocol).next().map(|port| port.address);
         let addresses = ConsulAddresses { http: first(PortProtocol::Consul), dns: first(PortProtocol::Dns) };
         let consul = Arc::new(ConsulApi::new(context.clone(), config, addresses));
@@ -204,14 +204,10 @@ impl Ports {
                 (PortProtocol::Dns, Socket::Tcp(_)) => unreachable!("`bind` gives DNS its own kind of socket"),
             }
         }
-        if config.as_consul.as_ref().is_some_and(|it| it.leaves_on_terminate) {
-            let consul = consul.clone();
-            serving.push(stop.then(|()| async move { consul.announce_leave().await }).map(Ok).boxed());
-        }
         if addresses.is_used() {
             tasks.push(tokio::spawn(consul.clone().keep_files_registered()));
-            tasks.push(tokio::spawn(consul.keep_node_registered()));
+            tasks.push(tokio::spawn(consul.clone().keep_node_registered()));
         }
-        tokio::spawn(try_join_all(serving).map_ok(drop))
+        (tokio::spawn(try_join_all(serving).map_ok(drop)), consul)
     }
 }

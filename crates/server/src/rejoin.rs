@@ -191,6 +191,13 @@ impl Rejoin {
         if let Verdict::Removed(reason) = self.request_all().await { Some(reason) } else { None }
     }
 
+    /// Whether a member confirms that an operator has removed the member `id`.
+    pub(crate) async fn confirm_dismissal(mut self, id: MemberId) -> bool {
+        // A request with an id that was used before changes nothing.
+        self.request.id = id;
+        matches!(self.request_all().await, Verdict::Removed(_))
+    }
+
     /// If the data directory is empty although the cluster knows an earlier one, rejoins: puts a
     /// join token into `config`.
     pub(crate) async fn run_if_wiped(mut self, config: &mut Config) -> Result<(), StartError> {

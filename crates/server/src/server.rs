@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
+use tenure_api_consul::ConsulApi;
 use tenure_http::server::HttpServer;
 use tenure_http::transcode::problem;
-use tenure_machine::{MemberId, Memory};
+use tenure_machine::{MemberId, Memory, Remover};
 use tenure_replica::{CALLED_FILE, DataLoss, Member, OpenError, Status};
 use tenure_runtime::audit::Audit;
 use tenure_runtime::auth::Logins;
@@ -33,7 +34,6 @@ use tenure_wire::tenure::v1;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
 
 use crate::health::{MemberHealth, watch_files};
 use crate::ports::{self, Ports};
@@ -45,16 +45,12 @@ use crate::{as_etcd, consul_lan, founding};
 const PROPOSE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a start waits for a single member to serve, if another cluster may prevent that.
 const CALLED_TIMEOUT: Duration = Duration::from_secs(5);
-/// A server of `consul agent` that has had no contact for this long may be removed as dead.
-const ABSENT_TIME: Duration = Duration::from_secs(5);
-/// After this much contact, an earlier absence no longer explains a removal.
-const PRESENT_TIME: Duration = Duration::from_secs(2);
 /// How often `ready` checks the member.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A running member.
 pub struct Server {
-    name: String,
+    config: Config,
     address: SocketAddr,
     pub(crate) driver: Arc<Driver>,
     peers: Arc<OnceLock<Peers>>,
@@ -62,7 +58,9 @@ pub struct Server {
     wanted: tokio::sync::watch::Receiver<PeerList>,
     /// Set if other servers have shown that this member must not continue.
     exit: tokio::sync::watch::Sender<Option<DriverExit>>,
-    returns_after_removal: bool,
+    /// Whether the data directory already had this member's removal at the start.
+    was_removed: bool,
+    consul: Arc<ConsulApi>,
     /// Background tasks.
     tasks: Vec<JoinHandle<()>>,
     stop_listeners: Mutex<Option<oneshot::Sender<()>>>,
@@ -110,7 +108,7 @@ impl Server {
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             // The member may have taken its name from its directory or its cluster.
-            config.name.clone_from(&self.name);
+            config.name.clone_from(&self.config.name);
             let known = self.wanted.borrow().clone();
             let Some(mut rejoin) = Rejoin::of(&config, &known)? else { return Err(StartError::Lost(cause)) };
             // Disconnect first, so that the others elect a leader at once.
@@ -181,6 +179,7 @@ impl Server {
             OpenMember::open(&mut config, trust, &ports).await?;
 
         let (own_id, is_secure) = (member.status().member, !matches!(trust, PeerSecurity::Plain));
+        let was_removed = member.machine().member(own_id).is_some_and(|record| !record.is_live());
         let logins = Logins::new(&config, address).map_err(StartError::Logins)?;
         let settings = Arc::new(settings(&config, address, &own_peer, is_secure, crash_loop, logins, audit.clone()));
         if let PeerSecurity::Tls(tls) = &trust {
@@ -220,11 +219,13 @@ impl Server {
         let services = http_server(&config, &own_peer, ports.client_tls(), &context, audit.as_ref());
         let (stop_listeners, stopped) = oneshot::channel::<()>();
         let exit = tokio::sync::watch::Sender::new(None);
-        let listeners = ports.serve(&config, &context, &services, &mut tasks, stopped.map(drop).boxed(), &exit);
+        let (listeners, consul) =
+            ports.serve(&config, &context, &services, &mut tasks, stopped.map(drop).boxed(), &exit);
         let (stop_listeners, listeners) = (Mutex::new(Some(stop_listeners)), Mutex::new(Some(listeners)));
         Ok(Self {
-            returns_after_removal: config.returns_after_removal(),
-            name: config.name,
+            config,
+            was_removed,
+            consul,
             address,
             driver,
             peers,
@@ -277,35 +278,54 @@ impl Server {
 
     /// Returns when the member cannot continue. The caller must then replace it, or exit.
     pub async fn wait(&self) -> DriverExit {
-        let (mut exit, mut present_since) = (self.exit.subscribe(), Instant::now());
-        loop {
-            let began = Instant::now();
-            let ended = tokio::select! {
-                ended = self.driver.ended() => Some(ended),
-                Ok(exit) = exit.wait_for(Option::is_some).map_ok(|exit| exit.clone()) => exit,
-                () = tokio::time::sleep(PRESENT_TIME / 8), if self.returns_after_removal => None,
-            };
-            let silence = Duration::from_millis(self.driver.handle.identity.contact().age_ms());
-            if began.elapsed() > ABSENT_TIME {
-                // After a freeze, the old messages in the sockets look like contact.
-                present_since = Instant::now() + ABSENT_TIME;
-            } else if silence > ABSENT_TIME {
-                present_since = present_since.max(Instant::now());
-            }
-            let was_present = present_since.elapsed().saturating_sub(silence) > PRESENT_TIME;
+        let mut exit = self.exit.subscribe();
+        let ended = tokio::select! {
+            ended = self.driver.ended() => ended,
+            Ok(Some(ended)) = exit.wait_for(Option::is_some).map_ok(|exit| exit.clone()) => ended,
+        };
+
+        if !self.config.returns_after_removal() {
             return match ended {
-                None => continue,
-                Some(DriverExit::Lost { loss: DataLoss::Removed, reason }) if !self.returns_after_removal => {
+                DriverExit::Removed { reason, .. } | DriverExit::Lost { loss: DataLoss::Removed, reason } => {
                     DriverExit::Fault(reason)
                 }
-                // The cluster only removes absent servers, so this is an operator's wish.
-                Some(DriverExit::Lost { loss: DataLoss::Removed, .. }) if was_present => {
-                    tracing::info!("an operator has removed this server. If it is started again, it rejoins");
-                    DriverExit::Stopped
-                }
-                Some(ended) => ended,
+                ended => ended,
             };
         }
+        if self.is_dismissed(&ended).await {
+            tracing::info!("an operator has removed this server. If it is started again, it rejoins");
+            return DriverExit::Stopped;
+        }
+        match ended {
+            DriverExit::Removed { .. } | DriverExit::Lost { .. } if self.consul.is_leaving() => DriverExit::Stopped,
+            DriverExit::Removed { reason, .. } => DriverExit::Lost { loss: DataLoss::Removed, reason },
+            ended => ended,
+        }
+    }
+
+    /// Whether an operator has removed this server while this process was part of the cluster.
+    async fn is_dismissed(&self, ended: &DriverExit) -> bool {
+        let identity = &self.driver.handle.identity;
+        if self.was_removed || identity.contact().is_never() {
+            return false;
+        }
+
+        match ended {
+            DriverExit::Removed { by, .. } => *by == Remover::Operator,
+            // A server that was cut off has missed that entry.
+            DriverExit::Lost { .. } => {
+                let known = self.wanted.borrow().clone();
+                let Ok(Some(rejoin)) = Rejoin::of(&self.config, &known) else { return false };
+                rejoin.confirm_dismissal(MemberId(identity.member())).await
+            }
+            _ => false,
+        }
+    }
+
+    /// Lets a server of `consul agent` give up its vote, if the others can do without it. Call this
+    /// before [`Self::stop`]. It takes at most 11 s.
+    pub fn leave(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.consul.leave_on_signal())
     }
 
     /// Lets calls finish, then closes the data directory. Calling it again is harmless.

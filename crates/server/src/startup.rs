@@ -187,6 +187,7 @@ pub(crate) fn member_config(
         peers,
         join,
         bootstrap_with_majority: config.bootstrap_with_majority || config.as_etcd.is_some(),
+        restore_with_majority: config.bootstrap_with_majority,
         founding_obstacle: crate::founding::first_obstacle(config),
         release: tenure_runtime::build::release_and_build(),
         clients: advertise::client_urls(config, address),

@@ -564,7 +564,7 @@ impl EntryGenerator {
                 join: [1; 32],
             },
             1 => Op::MemberPromote { id },
-            2 => Op::MemberRemove { id },
+            2 => Op::remove_member(id),
             3 => Op::MemberUpdate { id, peer },
             4 => Op::MemberRegister {
                 id,

@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use serde_json::json;
 use tenure_backup::Error;
 use tenure_backup::chain::{Chain, Until, choose};
+use tenure_backup::forks::{Lineage, heads};
 use tenure_backup::replay::{Event, LaterWork, Replayed, Replayer};
 use tenure_backup::store::{Key, Store};
 use tenure_backup::writer::{Environment, Options, Writer};
@@ -76,6 +77,12 @@ pub(crate) enum BackupCommand {
         /// The name in `tenure status`
         name: String,
     },
+    /// Give up the writes that a backup has and the cluster lacks, and let new work begin again
+    ///
+    /// This ends the alarms ROLLED_BACK and BACKUP_FORKED. Work that was finished in those writes
+    /// can run again, and their fencing tokens can be issued again. `tenure restore` brings the
+    /// writes back instead.
+    AcceptLoss,
     /// Show or set how much longer a restored cluster has `settle` asked before new work
     ///
     /// The backup may lack work that has run. For a day after a restore, clients and gates with a
@@ -194,6 +201,13 @@ pub(crate) async fn run(common: &CommonArgs, command: BackupCommand) -> CommandR
                 return Err(failure.hint("`tenure status` shows the names"));
             }
             show::<v1::BackupForgetReply>(&name, || out!("forgot backup {name}"))
+        }
+        BackupCommand::AcceptLoss => {
+            let forks = common.client()?.change(v1::BackupAcceptLossRequest::default()).await?.forks;
+            show::<v1::BackupAcceptLossReply>(forks, || match forks {
+                0 => out!("there is nothing to accept: no backup reports writes that the cluster lacks"),
+                _ => out!("the writes that only the backup has are given up, and will expire with its retention"),
+            })
         }
         BackupCommand::SettlePeriod { remaining } => {
             let client = common.client()?;
@@ -401,24 +415,17 @@ pub(crate) async fn read(
     let warn = |error: &Error| err!("warning: {error}; retrying for up to {} s", RESTORE_PATIENCE.as_secs());
     let store = Store::open(url, source.key.read()?, false)?.with_retries(RESTORE_PATIENCE, warn);
     let chains = Chain::list(&store).await?;
-    let chain = choose(&chains, source.chain.as_deref().unwrap_or_default(), intent.until)?;
     let listed_at = tokio::time::Instant::now();
-    let of_cluster =
-        |chains: &[Chain]| Vec::from_iter(chains.iter().filter(|it| it.cluster() == chain.cluster()).cloned());
-    let related = of_cluster(&chains);
+
+    let prefix = source.chain.as_deref().unwrap_or_default();
+    check_one_history(&store, &chains, prefix, intent.until).await?;
+    let chain = choose(&chains, prefix, intent.until)?;
+    let related = of_same_cluster(&chains, chain);
+
     let temp_dir = std::path::absolute(data_dir)?;
     let temp_dir = temp_dir.ancestors().find(|it| it.is_dir()).unwrap_or(&temp_dir);
     let replayer = Replayer { store: &store, temp_dir, on_event: &print_events() };
-    let state = replayer.restore(chain, intent.until).await?;
-    let newest_ms = related
-        .iter()
-        .filter(|it| it.name >= chain.name || it.last_index >= chain.last_index)
-        .map(|it| it.last_time_ms)
-        .max()
-        .unwrap_or(0);
-    if intent.replaces && tenure_runtime::clock::unix_ms() < newest_ms + REPORT_INTERVAL.as_millis() as u64 {
-        tokio::time::sleep_until(listed_at + GROWTH_WAIT).await;
-    }
+    let state = replay(&replayer, chain, &intent).await?;
     if let Until::Revision(wanted) = intent.until
         && state.machine.position().index.0 == chain.last_index
         && state.machine.revision().0 < wanted
@@ -428,30 +435,124 @@ pub(crate) async fn read(
             Failure::usage(reason).hint("write a time like 2030-01-31T08:00Z; without --until, all is restored")
         );
     }
-    let index = state.machine.position().index.0;
-    if intent.replaces
-        && of_cluster(&Chain::list(&store).await?)
-            .iter()
-            .map(|it| it.last_index)
-            .ne(related.iter().map(|it| it.last_index))
-    {
-        return Err(Failure::new(exit::CONFLICT, "the backup has grown during the restore, so its cluster still runs")
-            .hint("stop the old members first. To look at old data beside a running cluster, use --clone"));
-    }
-    if intent.replaces && related.iter().any(|it| it.last_index > index) {
-        let LaterWork { finished_records, added_jobs, finished_jobs } = replayer.later_work(&related, index).await?;
-        let loss = format!(
-            "the backup has writes after {} that this restore forgets (finished idempotency records: \
-             {finished_records}, finished jobs: {finished_jobs}, added jobs: {added_jobs}). Finished work can run again",
-            format_timestamp(state.machine.wall().0.0)
-        );
-        if !intent.accepts_loss {
-            return Err(Failure::new(exit::CONFLICT, loss).hint(
-                "to recover deleted data, restore with --clone and copy it from there. --accept-loss forgets them",
-            ));
+
+    let newer = related.iter().filter(|other| other.name >= chain.name || other.last_index >= chain.last_index);
+    let newest_ms = newer.map(|other| other.last_time_ms).max().unwrap_or(0);
+    if intent.replaces {
+        if tenure_runtime::clock::unix_ms() < newest_ms + REPORT_INTERVAL.as_millis() as u64 {
+            tokio::time::sleep_until(listed_at + GROWTH_WAIT).await;
         }
-        err!("warning: {loss}");
+        check_not_grown(&related, &of_same_cluster(&Chain::list(&store).await?, chain))?;
+        check_forgotten_writes(&replayer, &related, chain, &state, &intent).await?;
     }
+
     let newest_revision = related.iter().flat_map(|it| &it.bases).map(|base| base.revision).max().unwrap_or(0);
     Ok(Restorable { state, newest_ms, newest_revision })
+}
+
+fn of_same_cluster(chains: &[Chain], chain: &Chain) -> Vec<Chain> {
+    chains.iter().filter(|other| other.cluster() == chain.cluster()).cloned().collect()
+}
+
+/// Fails if the chains from which a restore would choose have forked.
+async fn check_one_history(store: &Store, chains: &[Chain], prefix: &str, until: Until) -> Result<(), Failure> {
+    let is_candidate =
+        |chain: &&Chain| chain.name.starts_with(prefix) && chain.bases.first().is_some_and(|base| until.includes(base));
+    let candidates: Vec<Chain> = chains.iter().filter(is_candidate).cloned().collect();
+    // `choose` has its own error for several clusters.
+    if candidates.len() < 2 || candidates.iter().any(|chain| chain.cluster() != candidates[0].cluster()) {
+        return Ok(());
+    }
+
+    let heads = heads(&Lineage::read_all(store, &candidates).await?);
+    if heads.len() < 2 {
+        return Ok(());
+    }
+    let choice = |chain: &&Chain| format!("\n  --chain {}  (until {})", chain.name, exact_time(chain.last_time_ms));
+    let choices: String = heads.iter().map(choice).collect();
+    let reason = "the backup has different histories, because members have started from old or copied disks";
+    Err(Failure::usage(reason).hint(format!("choose one. After a rollback, the first has the lost writes:{choices}")))
+}
+
+/// Rebuilds the state. If only files of results are damaged, the operator may do without them.
+async fn replay(replayer: &Replayer<'_>, chain: &Chain, intent: &Intent) -> Result<Replayed, Failure> {
+    let damage = match replayer.restore(chain, intent.until).await {
+        Err(damage @ (Error::Damaged(_) | Error::Incomplete { .. })) => damage,
+        restored => return Ok(restored?),
+    };
+    let state = match replayer.salvage(chain, intent.until).await {
+        Err(Error::Damaged(_)) => return Err(damage.into()),
+        salvaged => salvaged?,
+    };
+
+    let (_, lost) = state.records()?;
+    if lost > 0 && !intent.accepts_loss {
+        let reason = format!("{damage}, so the results of {lost} idempotency records are lost");
+        return Err(Failure::new(exit::DAMAGED, reason).hint(
+            "--accept-loss restores everything else. Those keys stay used: a retry gets an error, and does not run again",
+        ));
+    }
+    Ok(state)
+}
+
+fn check_not_grown(before: &[Chain], after: &[Chain]) -> Result<(), Failure> {
+    let end = |chain: &Chain| chain.last_index;
+    if before.iter().map(end).eq(after.iter().map(end)) {
+        return Ok(());
+    }
+    Err(Failure::new(exit::CONFLICT, "the backup has grown during the restore, so its cluster still runs")
+        .hint("stop the old members first. To look at old data beside a running cluster, use --clone"))
+}
+
+/// Fails if the `related` chains have writes that `state` lacks, unless the operator accepts that.
+async fn check_forgotten_writes(
+    replayer: &Replayer<'_>,
+    related: &[Chain],
+    chain: &Chain,
+    state: &Replayed,
+    intent: &Intent,
+) -> Result<(), Failure> {
+    let lineages = Lineage::read_all(replayer.store, related).await?;
+    let own = lineages.iter().find(|lineage| lineage.chain.name == chain.name);
+    let mut same_history = related.to_vec();
+    let mut losses = Vec::new();
+
+    for other in &lineages {
+        let Some(fork) = own.and_then(|own| own.fork_from(other)) else { continue };
+        same_history.retain(|chain| chain.name != other.chain.name);
+        if other.revision > fork.revision {
+            let work = replayer.later_work(std::slice::from_ref(other.chain), fork.index - 1).await?;
+            losses.push(format!(
+                "chain {} has another history, with {} revisions that this restore forgets (as far as its log reaches, {})",
+                other.chain.name,
+                other.revision - fork.revision,
+                describe(&work)
+            ));
+        }
+    }
+
+    let index = state.machine.position().index.0;
+    if same_history.iter().any(|chain| chain.last_index > index) {
+        let work = replayer.later_work(&same_history, index).await?;
+        let time = format_timestamp(state.machine.wall().0.0);
+        losses.push(format!("the backup has writes after {time} that this restore forgets ({})", describe(&work)));
+    }
+
+    if losses.is_empty() {
+        return Ok(());
+    }
+    let loss = format!("{}. Finished work can run again", losses.join("; "));
+    if !intent.accepts_loss {
+        return Err(Failure::new(exit::CONFLICT, loss)
+            .hint("to recover deleted data, restore with --clone and copy it from there. --accept-loss forgets them"));
+    }
+    err!("warning: {loss}");
+    Ok(())
+}
+
+fn describe(work: &LaterWork) -> String {
+    let LaterWork { finished_records, added_jobs, finished_jobs } = work;
+    format!(
+        "finished idempotency records: {finished_records}, finished jobs: {finished_jobs}, added jobs: {added_jobs}"
+    )
 }

@@ -63,13 +63,19 @@ impl BackupLocation for Location {
     fn founding_obstacle(&self, member: &Config) -> Pin<Box<dyn Future<Output = Option<String>> + Send + '_>> {
         let (directory, name) = (quoted(&member.data_dir.display().to_string()), quoted(&member.name));
         let flags = format!("--data-dir {directory} --name {name} --cluster-token {}", quoted(&member.cluster_token));
+        let others = match member.cluster.len() > 1 || member.consul_lan().is_some() {
+            true => "restore ONE member, and the others get its data, if none of them has --join",
+            false => {
+                "restore this member. If it had peers, first give all of them the same --cluster and secret, without --join"
+            }
+        };
         Box::pin(async move {
             let location = &self.0;
             let source = if self.is_port() { "BACKUP".to_owned() } else { quoted(location).to_string() };
             Some(match timeout(TIMEOUT, self.owner()).await.unwrap_or_else(|_| Err("no response".into())) {
                 Ok(owner) => format!(
                     "{location} has a backup of cluster {}, whose finished work would run again. If that cluster is \
-                     lost, restore ONE member, and the others get its data: stop it, empty its directory, and run \
+                     lost, {others}. Stop it, empty its directory, and run \
                      `tenure restore {source} {flags} --replace`. The Helm chart's README has its own steps. To start \
                      afresh instead, give the backup an empty location",
                     owner?

@@ -11,7 +11,9 @@ use std::time::Duration;
 use clap::Subcommand;
 use prost::{Message as _, Name as _};
 use tenure_certs::authority::ClusterSecret;
+use tenure_client::grpc;
 use tenure_machine::MemberId;
+use tenure_replica::ProblemKind;
 use tenure_wire::Method;
 use tenure_wire::tenure::v1::{self, Member};
 
@@ -54,6 +56,9 @@ pub(crate) enum MemberCommand {
         /// Number of voters, including those that have started; 1 lets a member run alone
         #[arg(value_name = "N")]
         voters: u32,
+        /// Replace the old cluster although it has served since the restore, and lose those writes
+        #[arg(long)]
+        accept_loss: bool,
     },
     /// Make a learner a voter as soon as it has caught up
     Promote {
@@ -144,8 +149,14 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
             replace_response(&v1::MemberUpdateReply { member: Some(member.clone()) });
             show_fields::<v1::MemberUpdateReply>(member.name)
         }
-        MemberCommand::Expect { voters } => {
-            let request = v1::RestoreConfigureRequest { voters: Some(voters), ..Default::default() };
+        MemberCommand::Expect { voters, accept_loss } => {
+            // Such a member has no leader, so the call would only time out.
+            if let Some(alarm) = alarm_text(common, ProblemKind::FirstStart).await {
+                let reason = "this member was started with a list of members, which `member expect` cannot change";
+                return Err(Failure::new(exit::CONFLICT, reason).hint(alarm));
+            }
+
+            let request = v1::RestoreConfigureRequest { voters: Some(voters), accept_loss, ..Default::default() };
             let missing = common.client()?.change(request).await?.missing_voters;
             show::<v1::RestoreConfigureReply>(missing, || match missing {
                 0 => out!("the cluster waits for no more members"),
@@ -171,6 +182,9 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
                 err!(
                     "warning: with two voters, every write needs both: add a third one as soon as this one has joined"
                 );
+            }
+            if let Some(alarm) = alarm_text(common, ProblemKind::OldCluster).await {
+                err!("warning: {alarm}");
             }
             Ok(exit_code)
         }
@@ -203,6 +217,15 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
             })
         }
     }
+}
+
+/// The text of a member's alarm, if the member responds and has raised it.
+async fn alarm_text(common: &CommonArgs, kind: ProblemKind) -> Option<String> {
+    let token = common.credentials().await.ok().flatten();
+    let (_, channel) = common.connect(Duration::ZERO).await.ok()?;
+    let status = grpc::call(channel, &token, v1::StatusGetRequest::default()).await.ok()?;
+    let mut alarms = status.alarms.iter().zip(status.alarm_texts);
+    alarms.find(|(name, _)| *name == kind.name()).map(|(_, text)| text)
 }
 
 async fn keep(common: &CommonArgs, member: &str) -> CommandResult {

@@ -5,6 +5,7 @@
 //! A pipe or a device gets the bytes as they arrive: check them at the other end with `tenure
 //! backup inspect`.
 
+use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -15,7 +16,7 @@ use tenure_backup::chain::Until;
 use tenure_client::file::NewFile;
 use tenure_client::{AuthToken, grpc};
 use tenure_machine::consul::{CatalogService, MEMBERS_SERVICE};
-use tenure_machine::{JOB_STATES, Machine};
+use tenure_machine::{JOB_STATES, Machine, MemberRole};
 use tenure_migrate::import;
 use tenure_replica::ProblemKind;
 use tenure_runtime::backup::{
@@ -380,7 +381,8 @@ pub(crate) struct RestoreArgs {
     /// Stop at this time or revision of a continuous backup [default: its last write]
     #[arg(long, value_name = "TIME|REVISION", value_parser = continuous::parse_until)]
     until: Option<Until>,
-    /// With --replace, forget the later writes in the backup, whose work can then run again
+    /// Do without damaged results. With --replace, also forget the later writes in the backup, and
+    /// those of another history, whose work can then run again
     #[arg(long)]
     accept_loss: bool,
     #[command(flatten)]
@@ -421,16 +423,42 @@ pub(crate) struct NewMemberArgs {
 const DEFAULT_TOKEN: &str = "tenure-cluster";
 
 impl NewMemberArgs {
-    /// Prints the commands that start the member and grow its cluster.
-    pub(crate) fn print_next_steps(&self) {
+    fn serve_command(&self) -> String {
         let Self { data_dir, name, cluster_token } = self;
         let token = match cluster_token.as_str() {
             DEFAULT_TOKEN => String::new(),
             token => format!(" --cluster-token {}", quoted(token)),
         };
-        let (name, directory) = (quoted(name), quoted(&data_dir.display().to_string()));
-        out!("start it:     tenure serve --name {name} --data-dir {directory}{token}");
+        format!("tenure serve --name {} --data-dir {}{token}", quoted(name), quoted(&data_dir.display().to_string()))
+    }
+
+    /// Prints the commands that start the member and grow its cluster.
+    pub(crate) fn print_next_steps(&self) {
+        out!("start it:     {}", self.serve_command());
         out!("then grow it: tenure member add NAME --peer HOST:PORT");
+    }
+
+    /// Prints how to start a restored cluster of `voters`. `old_members` has the peer address of
+    /// each voter in the backup, by name.
+    fn print_restored_steps(&self, voters: u32, old_members: &BTreeMap<String, String>) {
+        // A copy that has once run alone ignores the list, so only one of the two ways is offered.
+        if voters > 1 && old_members.len() == voters as usize && old_members.contains_key(&self.name) {
+            let list: Vec<String> = old_members.iter().map(|(name, peer)| format!("{name}={peer}")).collect();
+            out!("now start all members with their usual commands. The others may be restored too, or empty");
+            out!(
+                "each needs the same secret and list instead of --join, such as --cluster {}",
+                quoted(&list.join(","))
+            );
+            out!("`tenure etcd`, `tenure zookeeper` and `consul agent` need only their usual settings");
+            return;
+        }
+
+        if voters > 1 {
+            out!("start all members with one --cluster that lists this name, the others restored or empty");
+            out!("or, without any --cluster, start only this copy. It accepts writes once there are {voters} voters:");
+        }
+        self.print_next_steps();
+        out!("add the old members' flags for ports, TLS and limits, but neither --cluster nor --join");
     }
 }
 
@@ -497,6 +525,10 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
             "warning: Consul services are registered at member `{member}`: they stay critical until a member has that name"
         );
     }
+    // A clone must not be given the addresses of the original.
+    let old_voters = machine.members().filter(|member| args.replace && member.role == MemberRole::Voter);
+    let old_voters = old_voters.map(|member| (member.name.to_string(), member.peer.to_string())).collect();
+
     let made = backup::restore(machine, records, &config).map_err(restore_failure)?;
     let (file, directory, issuer) = (args.file.display(), data_dir.display(), hex(&made.issuer));
     let (lost_from, lost_until) = (made.lost_from_ms.map(format_timestamp), format_timestamp(made.lost_until_ms));
@@ -537,26 +569,16 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
              then only fencing protects its locks",
             made.sessions_ended
         );
-        if config.voters > 1 {
-            out!(
-                "start all members with their usual --cluster, the others restored or empty: they wait for each other"
-            );
-            out!("servers of `consul agent` do so too, with their usual settings");
-            out!(
-                "otherwise start only this copy, and add empty members. It accepts writes once there are {}:",
-                config.voters
-            );
-        }
-        args.member.print_next_steps();
-        out!("add the other flags that the old members had, such as --listen, TLS, --zookeeper, --consul and limits");
+
+        args.member.print_restored_steps(config.voters, &old_voters);
         out!(
-            "it has a new certificate authority: all clients need the new `tenure certs ca`, and those with \
-             certificates need new ones (tenure certs client NAME)"
+            "without the old secret, it has a new certificate authority: all clients need the new `tenure certs ca`, \
+             and those with certificates need new ones (tenure certs client NAME)"
         );
         if args.replace {
             out!(
-                "to keep the old ones, add --cluster-secret-file DIR/cluster-secret, where DIR is the data directory of \
-                 any old member"
+                "to keep the old ones, keep --cluster-secret-file, or add --cluster-secret-file DIR/cluster-secret, \
+                 where DIR is the data directory of any old member"
             );
             out!(
                 "with that secret and an old peer address, a new cluster that serves retires the old members that reach it. Make sure that no \

@@ -36,6 +36,8 @@ struct Probe {
     response: Result<StatusGetReply, String>,
     /// Set if the member has responded by refusing the caller.
     denial: Option<tenure_client::Error>,
+    /// Whether the user has given the endpoint, as opposed to a member.
+    is_given: bool,
 }
 
 pub(crate) async fn run(common: &CommonArgs, checks_health: bool) -> CommandResult {
@@ -111,26 +113,45 @@ fn may_be_settling(all: &[Probe]) -> bool {
     best_view(all).is_some_and(|view| view.has_majority && problems(view).any(is_pending))
 }
 
-/// Whether a member belongs to another cluster than `cluster_id`. That happens if it was started on
-/// an empty directory without `--join`. It may even have the same member id.
-fn is_other_cluster(response: &StatusGetReply, cluster_id: u64) -> bool {
-    ![0, cluster_id].contains(&response.cluster_id)
+/// Whether a member belongs to another cluster than `view`. That happens after a restore, or if it
+/// was started on an empty directory without `--join`. It may even have the same member id.
+fn is_other_cluster(response: &StatusGetReply, view: &StatusGetReply) -> bool {
+    response.cluster_id != 0 && (response.cluster_id, response.restored_at) != (view.cluster_id, view.restored_at)
+}
+
+/// Whether the member's cluster has not begun to accept writes.
+fn is_waiting(response: &StatusGetReply) -> bool {
+    let kinds = [ProblemKind::AwaitingMembers, ProblemKind::OldCluster, ProblemKind::FirstStart].map(ProblemKind::name);
+    response.alarms.iter().any(|alarm| kinds.contains(&alarm.as_str()))
+}
+
+/// What a member of another cluster is, as seen from `view`.
+fn describe_other(other: &StatusGetReply, view: &StatusGetReply) -> &'static str {
+    if other.cluster_id != view.cluster_id {
+        "serves ANOTHER CLUSTER. Two clients could hold the same lock: stop this member"
+    } else if is_waiting(other) || (other.restored_at > view.restored_at && !other.has_majority) {
+        "has ANOTHER RESTORED COPY of this cluster, which accepts no writes. To keep this cluster, start that member \
+         with an empty directory. Its own status has the other choice"
+    } else if other.restored_at < view.restored_at {
+        "belongs to the OLD CLUSTER from before this restore, and may have newer writes. Keep only one of the two"
+    } else {
+        "serves a LATER RESTORE of this cluster. Two clients could hold the same lock: stop the old members"
+    }
 }
 
 /// Adds a problem to the health in every response if the endpoints belong to several clusters.
 fn add_other_clusters(all: &mut [Probe]) {
-    let Some(cluster_id) = best_view(all).map(|view| view.cluster_id) else { return };
-    let others = all.iter().filter(|probe| probe.response.as_ref().is_ok_and(|it| is_other_cluster(it, cluster_id)));
-    let problem = |probe: &Probe| v1::HealthProblem {
-        kind: OTHER_CLUSTER.to_owned(),
-        level: HealthLevel::Degraded.name().to_owned(),
-        member: probe.name.clone(),
-        text: format!(
-            "{} serves ANOTHER CLUSTER. Two clients could hold the same lock: stop this member",
-            probe.endpoint
-        ),
+    let Some(view) = best_view(all) else { return };
+    let problem = |probe: &Probe| {
+        let other = probe.response.as_ref().ok().filter(|response| is_other_cluster(response, view))?;
+        Some(v1::HealthProblem {
+            kind: OTHER_CLUSTER.to_owned(),
+            level: HealthLevel::Degraded.name().to_owned(),
+            member: probe.name.clone(),
+            text: format!("{} {}", probe.endpoint, describe_other(other, view)),
+        })
     };
-    let found: Vec<_> = others.map(problem).collect();
+    let found: Vec<_> = all.iter().filter_map(problem).collect();
     if found.is_empty() {
         return;
     }
@@ -167,8 +188,9 @@ async fn probe_one(endpoint: String, name: String, (tls, proof): Credentials, ti
         }
         Err(reason) => Err(reason),
     };
+    let is_given = name.is_empty();
     let name = response.as_ref().map_or(name, |response| response.name.clone());
-    Probe { endpoint, name, response, denial }
+    Probe { endpoint, name, response, denial, is_given }
 }
 
 fn without_scheme(endpoint: &str) -> &str {
@@ -179,15 +201,20 @@ fn responses(all: &[Probe]) -> impl Iterator<Item = &StatusGetReply> {
     all.iter().filter_map(|probe| probe.response.as_ref().ok())
 }
 
-/// Selects the most reliable response. Prefers a member with a majority, then the leader, then the
-/// newest term.
+/// Selects the most reliable response of the cluster that the user has asked. Prefers a member that
+/// serves, then the leader, then the newest term.
 fn best_view(all: &[Probe]) -> Option<&StatusGetReply> {
-    let rank = |s: &&StatusGetReply| (s.has_majority, s.leader == s.member_id, s.raft_term, s.applied_index);
-    responses(all).max_by_key(rank)
+    let rank = |status: &&StatusGetReply| {
+        let serves = status.has_majority && !is_waiting(status);
+        (serves, status.has_majority, status.leader == status.member_id, status.raft_term, status.applied_index)
+    };
+    let given = all.iter().filter(|probe| probe.is_given).filter_map(|probe| probe.response.as_ref().ok());
+    let asked = given.max_by_key(rank)?;
+    responses(all).filter(|response| !is_other_cluster(response, asked)).max_by_key(rank)
 }
 
 fn print(view: &StatusGetReply, all: &[Probe]) {
-    let is_other = |response: &StatusGetReply| is_other_cluster(response, view.cluster_id);
+    let is_other = |response: &StatusGetReply| is_other_cluster(response, view);
     let response_of =
         |member: &v1::Member| responses(all).find(|response| response.member_id == member.id && !is_other(response));
     // A member that is running but cut off from the majority cannot serve clients.
@@ -260,6 +287,9 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     for response in members.into_iter().filter(|member| !member.connected).filter_map(response_of) {
         response.alarm_texts.iter().for_each(|alarm| out!("ALARM at {}: {alarm}", response.name));
     }
+    // The directory of such a member belongs to another cluster, so restarting it would not help.
+    let is_elsewhere = |member: &v1::Member| responses(all).any(|it| it.name == member.name && is_other(it));
+    let down: Vec<_> = down.into_iter().filter(|member| !is_elsewhere(member)).collect();
     if let Some(hint) = recovery_hint(view, &down) {
         err!("hint: {hint}");
     }

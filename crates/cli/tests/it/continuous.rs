@@ -375,6 +375,10 @@ async fn another_history_or_a_lost_log_begins_a_new_chain() {
     server.data = image;
     server.start_again(&[NO_FSYNC]);
     assert_eq!(back_up(&server).await, 3);
+    let begin = || server.post("/v1/idempotency:begin", r#"{"key": "paid"}"#).status;
+    assert_eq!(begin(), 503);
+    ok(&server.address, &["backup", "accept-loss"]);
+    assert_eq!(begin(), 200);
     let refusal = location.restore(Until::End).await.err().unwrap();
     assert!(refusal.to_string().contains("different histories"), "{refusal}");
     // A cluster that has started empty must not replace the backup of the real one.

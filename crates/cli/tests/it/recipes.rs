@@ -121,7 +121,7 @@ fn a_member_starts_with_the_settings_file_for_operators() {
 fn the_operating_guides_work_one_after_the_other() {
     let computer = Computer::new();
     let mut operator = Operator::new(&computer);
-    operator.follow("operating/start.md", "## Three members", 0..2);
+    operator.follow("operating/start.md", "## Add members one by one", 0..2);
     // The worker keeps its connection, and each round of the loop opens new ones. The lock
     // `billing/idle` has a holder and a waiter, which must both outlast the test.
     operator.run("tenure certs client invoices --data-dir /var/lib/tenure && touch done failures");

@@ -163,7 +163,7 @@ fn a_restore_retires_the_old_members_and_can_be_undone() {
     // A copy that waits may be a mistaken repair, so the old cluster continues.
     members[1].server.await_log("`n0` was restored, but `n1` has run");
     ok(members[1].address(), &["put", "k", "old"]);
-    ok(members[0].address(), &["member", "expect", "1"]);
+    ok(members[0].address(), &["member", "expect", "1", "--accept-loss"]);
     for old in &mut members[1..] {
         assert!(old.server.await_end().1.contains("this member is retired"));
     }

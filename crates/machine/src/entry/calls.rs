@@ -107,6 +107,8 @@ macro_rules! list_of_changes {
                 BackupReport(BackupReportRequest) = 170: itself;
                 BackupForget(BackupForgetRequest) = 171: itself;
                 RestoreConfigure(RestoreConfigureRequest) = 172: itself;
+                BackupReportFork(BackupReportForkRequest) = 173: itself;
+                BackupAcceptLoss(BackupAcceptLossRequest) = 174: itself;
             }
         }
     };

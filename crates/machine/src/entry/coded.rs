@@ -162,7 +162,8 @@ macro_rules! coded_messages {
 }
 
 coded_messages!(
-    BackupStatus ConfigAt ConfigRollout EnqueuedJob NamespaceQuota NewJob QueueSettings ReceiveRequest RegisteredInstance
+    BackupStatus ClusterRestart
+    ConfigAt ConfigRollout EnqueuedJob NamespaceQuota NewJob QueueSettings ReceiveRequest RegisteredInstance
     Schedule ScheduleAt ServiceInstance
 );
 

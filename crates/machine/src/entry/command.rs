@@ -502,6 +502,10 @@ coded_enum! {
         } = 225,
         MemberRemove {
             id: MemberId,
+            by: Remover,
+            /// The voters on which this decision relies. It is refused if one of them has been
+            /// removed meanwhile.
+            remaining: Vec<MemberId>,
         } = 226,
         /// Changes the peer address.
         MemberUpdate {
@@ -550,10 +554,24 @@ coded_enum! {
             boot: u64,
         } = 232,
         Store(StoreOp) = 233,
+        /// Records that a majority has started from its disks: see `rules/rollbacks.rs`. It
+        /// directly follows the empty entry with which the new leader's term begins.
+        MajorityRestarted {
+            id: u64,
+            /// The last entry that the new leader knew to be committed.
+            committed: Index,
+        } = 234,
+        /// Records that the cluster which this waiting copy would replace has served again.
+        OldClusterServed = 235,
     }
 }
 
 impl Op {
+    /// An operator's removal of a member.
+    pub fn remove_member(id: MemberId) -> Self {
+        Self::MemberRemove { id, by: Remover::Operator, remaining: Vec::new() }
+    }
+
     /// Whether the caller wrote this operation, as opposed to the server adding it when it decoded
     /// the request.
     pub(crate) fn is_from_caller(&self) -> bool {
@@ -839,6 +857,18 @@ coded_enum! {
         Open = 1,
         /// If it has, an operator has given them up.
         Accepted = 2,
+    }
+}
+
+coded_enum! {
+    /// Who has asked for the removal of a member. The numbers are stored and never change.
+    #[derive(Copy, Eq)]
+    pub enum Remover as "the origin of a removal" {
+        Operator = 0,
+        /// The member was absent, or has rejoined under another id.
+        Leader = 1,
+        /// The member has left.
+        Itself = 2,
     }
 }
 

@@ -4,7 +4,7 @@
 use crate::entry::calls::CallReply;
 use crate::entry::codec::{DecodeError, Reader, Write as _};
 use crate::entry::coded::{Coded, coded_enum, coded_struct, decode_all};
-use crate::entry::command::{ForkState, MemberRole, Ticket};
+use crate::entry::command::{ForkState, MemberRole, Remover, Ticket};
 use crate::entry::consul;
 use crate::entry::record::Record;
 use crate::entry::rule_error::{RuleError, text};
@@ -195,6 +195,8 @@ coded_struct! {
         pub join: [u8; 32],
         /// Whether the member has applied entries that the cluster has lost.
         pub fork: ForkState,
+        /// `None` while the member is live.
+        pub removed_by: Option<Remover>,
     }
 }
 

@@ -32,6 +32,8 @@ coded_enum! {
         Unauthenticated = 20,
         /// A key is not in memory, and there is no valid lookup in the record store.
         StoreUnavailable = 21,
+        /// The cluster has lost writes that its backup has, so no key is known to be new.
+        RolledBack = 22,
     }
 }
 

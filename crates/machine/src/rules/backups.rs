@@ -25,6 +25,12 @@ impl Machine {
     }
 }
 
+/// Checks a text that alarms will show.
+pub(super) fn check_text(field: &str, text: &str) -> Result<(), RuleError> {
+    let is_valid = text.len() <= TEXT_BYTES_MAX && !text.contains(char::is_control);
+    ensure(is_valid, field, "the text must have at most 512 bytes, and no control characters")
+}
+
 impl CheckPermissions for v1::BackupReportRequest {
     fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
         caller.may_in(NamespaceId::DEFAULT, Kind::Backups, Verb::Read, NameSet::Prefix(b""))
@@ -35,12 +41,10 @@ impl Rule for v1::BackupReportRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn check(&self) -> Result<(), RuleError> {
-        let texts = [("name", &*self.name), ("error", &self.error), ("verification_error", self.verification_error())];
         ensure(!self.name.is_empty(), "name", "a backup needs a name")?;
-        texts.into_iter().try_for_each(|(field, text)| {
-            let is_valid = text.len() <= TEXT_BYTES_MAX && !text.contains(char::is_control);
-            ensure(is_valid, field, "the text must have at most 512 bytes, and no control characters")
-        })
+        check_text("name", &self.name)?;
+        check_text("error", &self.error)?;
+        check_text("verification_error", self.verification_error())
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::BackupReportReply, Rejection> {

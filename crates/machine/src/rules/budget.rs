@@ -108,6 +108,8 @@ fn budget_class(ops: &[Op]) -> BudgetClass {
         | Op::MemberRegister { .. }
         | Op::MemberFork { .. }
         | Op::EndReceives { .. }
+        | Op::MajorityRestarted { .. }
+        | Op::OldClusterServed
         | Op::Store(_)
         | Op::MemberSeen { .. } => true,
     };

@@ -502,7 +502,15 @@ impl Rule for v1::IdempotencyFailRequest {
         open.given_up = matches!(self.how, Some(How::Unknown(_))).then(|| reason.into());
 
         match self.how {
-            Some(How::NothingRan(_)) => commit.undo_attempt(&key, record, open)?,
+            Some(How::NothingRan(_)) => {
+                let was_settled = open.before.as_ref().is_some_and(|before| before.was_settled);
+                let has_asked_settle = open.is_settled && !was_settled;
+                commit.undo_attempt(&key, record, open)?;
+                // This change could not be undone if a later operation were rejected.
+                if has_asked_settle && commit.alone {
+                    commit.m.recovery.undecided_at = Some(commit.m.wall);
+                }
+            }
             _ if is_retryable => commit.release_attempt(&key, record, open)?,
             _ => commit.end_unknown(&key, record, open)?,
         }
@@ -1152,6 +1160,10 @@ impl Commit<'_> {
         begin: &Begin,
         first: Arc<IdempotencyRecord>,
     ) -> Result<v1::IdempotencyGranted, Rejection> {
+        // A refused begin may keep its changes, and must not erase the first result.
+        if self.m.holds_work() {
+            return Err(RuleError::rolled_back().into());
+        }
         self.remove_object(key);
         self.start_attempt(key, begin, Some(first))
     }
@@ -1162,6 +1174,10 @@ impl Commit<'_> {
         begin: &Begin,
         corrects: Option<Arc<IdempotencyRecord>>,
     ) -> Result<v1::IdempotencyGranted, Rejection> {
+        if self.m.holds_work() {
+            return Err(RuleError::rolled_back().into());
+        }
+
         let attempt = self.issue_token(key)?;
         let now = self.m.stamp;
         let before = self.object::<IdempotencyRecord>(key);
@@ -1445,6 +1461,10 @@ impl Commit<'_> {
             self.replay_to_waiters(&own, &first, done);
         }
         let Some((number, begin)) = others.into_iter().next() else { return Ok(()) };
+        if self.m.holds_work() {
+            self.cancel_held_begins(key);
+            return Ok(());
+        }
         let granted = self.grant_correction(key, &begin, first)?;
         self.end_begin(number, &begin, Ok(BeginResult::Granted(granted)));
         self.reject_mismatched_waiters(key);
@@ -1527,6 +1547,11 @@ impl Commit<'_> {
             begins.find(|(_, begin)| may(begin)).map(|(number, begin)| (number, begin.clone()))
         };
         let Some((number, begin)) = found else { return Ok(false) };
+        if self.m.holds_work() {
+            self.cancel_held_begins(key);
+            return Ok(false);
+        }
+
         let had_none = self.object::<IdempotencyRecord>(key).is_none_or(|record| record.fingerprint.is_empty());
         let granted = self.grant_attempt(key, &begin)?;
         self.end_begin(number, &begin, Ok(BeginResult::Granted(granted)));
@@ -1534,6 +1559,15 @@ impl Commit<'_> {
             self.reject_mismatched_waiters(key);
         }
         Ok(true)
+    }
+
+    /// Ends the waits for a key that has become free while the cluster holds work back. The end of
+    /// a wait is stored under its request id, so it must not be an error that clients retry.
+    fn cancel_held_begins(&mut self, key: &ObjectKey) {
+        let refusal = RuleError { code: RuleErrorCode::Cancelled, ..RuleError::rolled_back() };
+        for (number, begin) in self.waiting_begins(key) {
+            self.end_begin(number, &begin, Err(refusal.clone().into()));
+        }
     }
 
     /// Ends the waits of callers whose fingerprint does not match the record's. Call this when the

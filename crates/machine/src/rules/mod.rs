@@ -26,6 +26,7 @@ pub(crate) mod record_list;
 mod recovery;
 pub(crate) mod registry;
 pub(crate) mod reservations;
+pub(crate) mod rollbacks;
 pub(crate) mod schedules;
 mod search;
 pub(crate) mod sessions;

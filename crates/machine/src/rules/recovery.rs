@@ -6,6 +6,9 @@
 //! copy accepts no writes until as many voters have started as its backup had. Members join only
 //! with an empty directory, so those machines can complete only one copy.
 //!
+//! A complete copy retires the old cluster. If that has served again meanwhile, it has newer
+//! writes, so the copy also waits for an operator who accepts their loss.
+//!
 //! # The settle period
 //!
 //! The backup lacks the last attempts of the old cluster, so their keys look new. While their
@@ -16,7 +19,7 @@ use tenure_wire::tenure::v1;
 use crate::commit::{Commit, sum_event};
 use crate::entry::command::MemberRole;
 use crate::entry::reply::Rejection;
-use crate::entry::rule_error::{RuleError, ensure};
+use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
 use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::calls::Rule;
 use crate::state::Machine;
@@ -29,7 +32,45 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
 
 impl Machine {
     pub(crate) fn begin_recovery(&mut self) {
-        self.recovery = Recovery { began: self.stamp, settle_until: self.stamp.plus(DAY_MS), awaited_voters: 0 };
+        self.recovery = Recovery { backup_wall: self.wall, previous_restore: self.restored_at, ..Recovery::default() };
+        self.begin_settle_period();
+    }
+
+    pub(super) fn begin_settle_period(&mut self) {
+        self.recovery.began = self.stamp;
+        self.recovery.settle_until = self.recovery.settle_until.max(self.stamp.plus(DAY_MS));
+    }
+
+    /// The time of the last entry of the backup from which this state was restored.
+    pub fn backup_wall(&self) -> WallTime {
+        self.recovery.backup_wall
+    }
+
+    /// The `restored_at` of the cluster from whose backup this state was restored.
+    pub fn previous_restore(&self) -> Revision {
+        self.recovery.previous_restore
+    }
+
+    /// Whether this restored cluster accepts no writes yet.
+    pub fn is_waiting_copy(&self) -> bool {
+        self.recovery.awaited_voters > 0
+    }
+
+    /// Whether the old cluster has served again, and no operator has given up its writes.
+    pub fn is_blocked_by_old_cluster(&self) -> bool {
+        self.recovery.has_old_cluster_served && !self.recovery.is_loss_accepted
+    }
+
+    /// Whether `Op::OldClusterServed` would change anything.
+    pub fn watches_old_cluster(&self) -> bool {
+        self.is_waiting_copy() && !self.recovery.has_old_cluster_served
+    }
+
+    pub(crate) fn record_old_cluster(&mut self) {
+        if self.watches_old_cluster() {
+            self.recovery.has_old_cluster_served = true;
+            self.sums.event([sum_event::RESTORED, 0, 0]);
+        }
     }
 
     /// The number of voters for which a restored copy of this state waits by default.
@@ -52,11 +93,16 @@ impl Machine {
 
     /// Ends the wait for good once the voters have started, so that they can be removed again.
     pub(crate) fn count_awaited_voters(&mut self) {
-        if self.recovery.awaited_voters > 0 && self.missing_voters() == 0 {
-            // Old members are only retired from now on, so they may have granted work until now.
-            let period_ms = self.recovery.settle_until.0.saturating_sub(self.recovery.began.0);
-            self.recovery = Recovery { began: self.stamp, settle_until: self.stamp.plus(period_ms), awaited_voters: 0 };
+        if !self.is_waiting_copy() || self.missing_voters() > 0 || self.is_blocked_by_old_cluster() {
+            return;
         }
+
+        // Old members are only retired from now on, so they may have granted work until now.
+        let recovery = &mut self.recovery;
+        let period_ms = recovery.settle_until.0.saturating_sub(recovery.began.0);
+        recovery.began = self.stamp;
+        recovery.settle_until = self.stamp.plus(period_ms);
+        recovery.awaited_voters = 0;
     }
 
     /// A voter and its replacement count as one.
@@ -68,6 +114,11 @@ impl Machine {
     /// The rest of the settle period, in milliseconds of log time.
     pub fn settle_remaining_ms(&self) -> u64 {
         self.recovery.settle_until.0.saturating_sub(self.stamp.0)
+    }
+
+    /// When a `settle` function last kept new work from beginning, while the period lasts.
+    pub fn settle_undecided_at(&self) -> Option<WallTime> {
+        self.recovery.undecided_at.filter(|_| self.settle_remaining_ms() > 0)
     }
 
     /// The time since the restore, or `None` outside of the settle period.
@@ -96,18 +147,28 @@ impl Rule for v1::RestoreConfigureRequest {
         // The change could not be undone if a later operation were rejected.
         ensure(commit.alone, "request", "this call must be the only one of its transaction")?;
         let machine = &mut *commit.m;
-        let has_period = self.settle_remaining_ms() == 0 || machine.restored_at.0 > 0;
-        ensure(has_period, "settle_remaining_ms", "this cluster was never restored, so it has no settle period")?;
-        if let Some(ms) = self.settle_remaining_ms.filter(|_| machine.restored_at.0 > 0) {
+        let has_period = machine.restored_at.0 > 0 || machine.recovery.settle_until.0 > 0;
+        let reason = "this cluster was never restored, so it has no settle period";
+        ensure(has_period || self.settle_remaining_ms() == 0, "settle_remaining_ms", reason)?;
+        if self.voters.is_some() && machine.is_blocked_by_old_cluster() && !self.accept_loss {
+            let reason = "the old cluster has served since this restore, and completing this copy would retire it: see \
+                          `tenure status`. To give up its newer writes, whose work can then run again, add --accept-loss";
+            return Err(RuleError::new(RuleErrorCode::Conflict, reason).into());
+        }
+
+        if let Some(ms) = self.settle_remaining_ms.filter(|_| has_period) {
             // While the cluster waits, the period has not begun.
-            let from = if machine.missing_voters() > 0 { machine.recovery.began } else { machine.stamp };
+            let from = if machine.is_waiting_copy() { machine.recovery.began } else { machine.stamp };
             machine.recovery.settle_until = from.plus(ms);
         }
+
         // A cluster that serves never waits again.
-        if let Some(voters) = self.voters.filter(|_| machine.missing_voters() > 0) {
-            machine.recovery.awaited_voters = voters;
+        if machine.is_waiting_copy() {
+            machine.recovery.is_loss_accepted |= self.accept_loss;
+            machine.recovery.awaited_voters = self.voters.unwrap_or(machine.recovery.awaited_voters);
             machine.count_awaited_voters();
         }
+
         let Recovery { settle_until, awaited_voters, .. } = machine.recovery;
         machine.sums.event([sum_event::RESTORED, settle_until.0, awaited_voters.into()]);
         Ok(v1::RestoreConfigureReply { missing_voters: machine.missing_voters(), header: None })

@@ -28,7 +28,7 @@
 
 use crate::entry::codec::{DecodeError, Reader, Write};
 use crate::entry::coded::Coded;
-use crate::entry::command::{ForkState, MemberRole, Op};
+use crate::entry::command::{ForkState, MemberRole, Op, Remover};
 use crate::entry::reply::{MemberRecord, Rejection, name};
 use crate::tables::counts::subtract;
 use crate::types::*;
@@ -98,9 +98,10 @@ impl Members {
                 release: "".into(),
                 join: *join,
                 fork: ForkState::None,
+                removed_by: None,
             })?,
             Op::MemberPromote { id } => self.promoted(*id)?,
-            Op::MemberRemove { id } => self.removed(*id)?,
+            Op::MemberRemove { id, by, remaining } => self.removed(*id, *by, remaining)?,
             Op::MemberUpdate { id, peer } => self.updated(*id, peer)?,
             Op::MemberInvite { id, join } => self.invited(*id, *join)?,
             Op::MemberRegister { id, storage, boots, peer, clients, ports, cluster_version: supported, release } => {
@@ -185,10 +186,13 @@ impl Members {
     }
 
     /// Turns a member's record into a tombstone, dropping its URLs.
-    fn removed(&self, id: MemberId) -> Result<MemberRecord, Rejection> {
+    fn removed(&self, id: MemberId, by: Remover, remaining: &[MemberId]) -> Result<MemberRecord, Rejection> {
         let record = self.live(id)?;
         self.check_not_last(record, "removed")?;
-        Ok(MemberRecord { role: MemberRole::Removed, clients: Vec::new(), ..record.clone() })
+        for voter in remaining {
+            self.live(*voter)?;
+        }
+        Ok(MemberRecord { role: MemberRole::Removed, removed_by: Some(by), clients: Vec::new(), ..record.clone() })
     }
 
     fn updated(&self, id: MemberId, peer: &str) -> Result<MemberRecord, Rejection> {

@@ -656,6 +656,49 @@ coded_struct! {
         pub(crate) settle_until: LogTime,
         /// How many voters must start before the cluster accepts writes. Zero once they have.
         pub(crate) awaited_voters: u32,
+        /// The time of the backup's last entry.
+        pub(crate) backup_wall: WallTime,
+        /// The first revision after the restore before this one, or zero.
+        pub(crate) previous_restore: Revision,
+        /// Whether the old cluster has served while this one waited.
+        pub(crate) has_old_cluster_served: bool,
+        /// Whether an operator has given up the old cluster's newer writes.
+        pub(crate) is_loss_accepted: bool,
+        /// When a `settle` function last kept new work from beginning.
+        pub(crate) undecided_at: Option<WallTime>,
+    }
+}
+
+coded_struct! {
+    /// What shows that the cluster has gone back to old disks: see `rules/rollbacks.rs`.
+    #[derive(Default)]
+    pub(crate) struct Rollbacks as "the rollbacks" {
+        /// Oldest first.
+        pub(crate) restarts: Vec<v1::ClusterRestart>,
+        pub(crate) forks: Vec<BackupFork>,
+    }
+}
+
+coded_struct! {
+    /// Entries that a backup has, and the cluster lacks.
+    pub struct BackupFork as "a fork in a backup" {
+        pub id: u64,
+        pub location: Box<str>,
+        pub chain: Box<str>,
+        pub state: BackupForkState,
+    }
+}
+
+coded_enum! {
+    /// What the cluster does about a fork. The numbers are stored and never change.
+    #[derive(Copy, Eq, PartialOrd, Ord)]
+    pub enum BackupForkState as "the state of a fork in a backup" {
+        /// An operator has given up the entries.
+        Accepted = 0,
+        /// The cluster raises an alarm.
+        Reported = 1,
+        /// It also begins no new work.
+        HoldsWork = 2,
     }
 }
 

@@ -82,7 +82,7 @@ fn live_members_are_limited() {
     let refused = log.try_apply(add(100, MemberRole::Learner)).unwrap();
     assert_eq!(refused, Err(Rejection::Quota { subject: "members", limit: MEMBERS_MAX }));
     for id in 100..200 {
-        log.apply(Op::MemberRemove { id: MemberId(if id == 100 { 2 } else { id - 1 }) });
+        log.apply(Op::remove_member(MemberId(if id == 100 { 2 } else { id - 1 })));
         log.apply(add(id, MemberRole::Learner));
     }
     assert_eq!(log.machine.members().count(), MEMBERS_MAX as usize + 100);
@@ -109,7 +109,7 @@ fn a_replaced_member_stays_until_its_replacement_votes() {
     check(&log, &[1, 2], [Voter, Voter, Learner, Voter, Removed]);
     check(&log, &[1, 4], [Voter, Removed, Learner, Voter, Removed]);
     // The replacement is removed before it votes, so the old member remains in the cluster.
-    log.apply(Op::MemberRemove { id: MemberId(4) });
+    log.apply(Op::remove_member(MemberId(4)));
     check(&log, &[1, 2], [Voter, Voter, Learner, Removed, Removed]);
     check(&log, &[1, 2, 4], [Voter, Voter, Learner, Removed, Removed]);
 }
@@ -131,7 +131,7 @@ fn an_older_release_is_waited_for() {
     // A removed member does not prevent raising the cluster version. If it still receives that
     // entry, it stops.
     for log in [&mut new, &mut old] {
-        log.apply(Op::MemberRemove { id: MemberId(2) });
+        log.apply(Op::remove_member(MemberId(2)));
     }
     new.apply(Op::RaiseVersion { to: 2 });
     let fault = old.try_apply(Op::RaiseVersion { to: 2 }).unwrap_err();
@@ -282,11 +282,90 @@ fn a_restored_copy_waits_for_started_voters_and_only_once() {
         (add(3, MemberRole::Learner), 1, 3),
         (register(3, CLUSTER_VERSION), 1, 3),
         (Op::MemberPromote { id: MemberId(3) }, 0, 3),
-        (Op::MemberRemove { id: MemberId(3) }, 0, 2),
+        (Op::remove_member(MemberId(3)), 0, 2),
         (expect(5), 0, 2),
     ] {
         log.apply(op);
         log = log.reloaded();
         assert_eq!((log.machine.missing_voters(), log.machine.voters_to_restore()), (missing, of_its_backup));
     }
+}
+
+fn founded() -> Log {
+    let mut log = Log::new();
+    log.apply(Op::Genesis { cluster: 1, issuer: [1; 16], cluster_version: CLUSTER_VERSION });
+    log
+}
+
+#[test]
+fn a_complete_copy_waits_for_an_operator_if_the_old_cluster_has_served() {
+    let mut log = founded();
+    log.machine.restore(Revision(1 << 20), None).unwrap();
+    log.machine.await_voters(2);
+    log.apply(Op::OldClusterServed);
+    for id in [1, 2] {
+        log.apply(add(id, MemberRole::Voter));
+        log.apply(register(id, CLUSTER_VERSION));
+    }
+
+    let expect = |accept_loss| v1::RestoreConfigureRequest { voters: Some(1), accept_loss, ..Default::default() };
+    log = log.reloaded();
+    assert!(log.try_apply(expect(false).into()).unwrap().is_err());
+    assert!(log.machine.is_waiting_copy());
+
+    log.apply(expect(true).into());
+    log.apply(Op::OldClusterServed);
+    assert!(!log.machine.is_waiting_copy() && !log.machine.is_blocked_by_old_cluster());
+}
+
+#[test]
+fn of_two_members_that_count_on_each_other_only_one_leaves() {
+    let mut log = founded();
+    for id in 1..=4 {
+        log.apply(add(id, MemberRole::Voter));
+    }
+    let leave =
+        |id, other| Op::MemberRemove { id: MemberId(id), by: Remover::Itself, remaining: vec![MemberId(other)] };
+
+    log.apply(leave(1, 2));
+    assert!(log.try_apply(leave(2, 1)).unwrap().is_err());
+    assert_eq!(log.reloaded().machine.member(MemberId(1)).unwrap().removed_by, Some(Remover::Itself));
+}
+
+fn report_fork(id: u64, holds_work: bool) -> Op {
+    v1::BackupReportForkRequest { cluster_id: 1, id, holds_work, ..Default::default() }.into()
+}
+
+impl Log {
+    fn begins(&mut self, key: &str) -> bool {
+        let begin = v1::IdempotencyBeginRequest { key: key.into(), ..Default::default() };
+        self.try_apply(begin.into()).unwrap().is_ok()
+    }
+}
+
+#[test]
+fn a_fork_at_an_own_restart_holds_new_attempts_until_its_loss_is_accepted() {
+    let mut log = founded();
+    log.apply(Op::MajorityRestarted { id: 7, committed: Index(0) });
+    log.apply(report_fork(8, true));
+    log.apply(report_fork(7, false));
+    assert!(log.begins("running"), "those reports only raise an alarm");
+    let attempt = log.machine.revision().0;
+
+    log.apply(report_fork(7, true));
+    for id in 0..100 {
+        log.apply(report_fork(id, false));
+    }
+    log = log.reloaded();
+    assert!(!log.begins("new"), "no other report ends the hold");
+    log.apply(v1::IdempotencyCompleteRequest { key: "running".into(), attempt, ..Default::default() }.into());
+    assert!(log.begins("running"), "results are still replayed");
+
+    log.apply(v1::BackupAcceptLossRequest::default().into());
+    for id in 100..200 {
+        log.apply(report_fork(id, false));
+    }
+    log.apply(report_fork(7, true));
+    assert!(log.begins("new"), "a restarted backup does not undo the decision");
+    assert!(log.machine.settle_remaining_ms() > 0);
 }

@@ -19,7 +19,7 @@ use crate::work::{Log, code_of, m, node, of_consul, put, service_spec, session};
 /// The operations that only members and operators propose. They cannot be undone, or are small.
 const OF_MEMBERS: &str = "Compact Genesis RaiseVersion SetLimit SetTokenKey CutHistory ReclaimMemory EndLogin \
     MemberAdd MemberPromote MemberRemove MemberUpdate MemberInvite MemberRegister MemberSeen MemberFork \
-    SessionCheckpoint EndReceives Store";
+    SessionCheckpoint EndReceives Store MajorityRestarted OldClusterServed";
 
 /// The commands that end, delete or renew something. Alone, they may exceed the work budget.
 const UNLIMITED: &str = "Delete SessionEnd SessionExpire Probed Tick UserDelete \
@@ -29,6 +29,7 @@ const UNLIMITED: &str = "Delete SessionEnd SessionExpire Probed Tick UserDelete 
     IdempotencyCancelWait JobAck JobNack JobRelease JobHeartbeat JobCancel JobPurge QueueCancelWait \
     ServiceDeregister ServiceHeartbeat ServiceDrain ScheduleDelete SchedulePause ConfigAbort ConfigDelete \
     LockRelease LockCancelWait LockForceRelease BackupReport BackupForget RestoreConfigure ZnodeDelete Tree/Delete \
+    BackupReportFork BackupAcceptLoss \
     Consul/Key/Unlock Consul/Key/Delete Consul/Key/DeleteCas Consul/Key/DeleteTree Consul/Node/Delete \
     Consul/Service/Delete Consul/Check/Delete Consul/SessionDestroy Consul/SessionsDestroy \
     Consul/Agent/RemoveService Consul/Agent/RemoveCheck Consul/Agent/Probed";
@@ -284,6 +285,10 @@ fn members(w: &mut Walk) {
     w.run(Op::Genesis { cluster: 1, issuer: [1; 16], cluster_version: CLUSTER_VERSION });
     w.run(Op::RaiseVersion { to: CLUSTER_VERSION });
     w.run(m!(BackupReportRequest, name: "b"));
+    w.run(Op::MajorityRestarted { id: 7, committed: Index(1) });
+    w.run(Op::OldClusterServed);
+    w.run(m!(BackupReportForkRequest, cluster_id: 1u64, id: 8u64, holds_work: true));
+    w.run(v1::BackupAcceptLossRequest::default());
     w.run(m!(BackupForgetRequest, name: "b"));
     w.run(m!(RestoreConfigureRequest, voters: Some(1)));
     w.run(Op::SetLimit { limit: Limit::LockWaiters, value: 100 });
@@ -312,7 +317,7 @@ fn members(w: &mut Walk) {
     w.run(Op::MemberFork { id, fork: ForkState::Open });
     w.run(Op::MemberUpdate { id, peer: "h:3".into() });
     w.run(Op::MemberPromote { id });
-    w.run(Op::MemberRemove { id });
+    w.run(Op::remove_member(id));
 }
 
 fn keys(w: &mut Walk) {

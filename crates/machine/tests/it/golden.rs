@@ -108,7 +108,9 @@ fn ops() -> Vec<(&'static str, Op)> {
         ("member add, learner", member_add(2, MemberRole::Learner, None)),
         ("member add, voter that replaces", member_add(3, MemberRole::Voter, Some(MemberId(2)))),
         ("member promote", Op::MemberPromote { id: MemberId(300) }),
-        ("member remove", Op::MemberRemove { id: MemberId(300) }),
+        ("member remove", Op::MemberRemove { id: MemberId(300), by: Remover::Itself, remaining: vec![MemberId(301)] }),
+        ("majority restarted", Op::MajorityRestarted { id: 300, committed: Index(301) }),
+        ("old cluster served", Op::OldClusterServed),
         ("member invite", Op::MemberInvite { id: MemberId(300), join: [8; 32] }),
         ("member update", Op::MemberUpdate { id: MemberId(300), peer: "h9:1".into() }),
         ("member register", member_register(1)),
@@ -169,6 +171,7 @@ fn member() -> MemberRecord {
         role: MemberRole::Removed,
         replaces: Some(MemberId(7)),
         fork: ForkState::Accepted,
+        removed_by: Some(Remover::Leader),
         storage: [5; 16],
         boots: 3,
         seen: Index(301),
@@ -330,7 +333,7 @@ fn with_members() -> Machine {
         member_add(2, MemberRole::Learner, None),
         member_add(3, MemberRole::Voter, Some(MemberId(2))),
         Op::MemberSeen { id: MemberId(1), index: Index(300) },
-        Op::MemberRemove { id: MemberId(2) },
+        Op::remove_member(MemberId(2)),
     ];
     let at = Position { index: Index(2), term: Term(1) };
     let mut out = ApplyOutput::default();

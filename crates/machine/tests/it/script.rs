@@ -486,7 +486,7 @@ impl Script {
                         join: [number("join") as u8; 32],
                     },
                     "promote" => Op::MemberPromote { id },
-                    "remove" => Op::MemberRemove { id },
+                    "remove" => Op::remove_member(id),
                     "update" => Op::MemberUpdate { id, peer },
                     "invite" => Op::MemberInvite { id, join: [number("join") as u8; 32] },
                     "seen" => Op::MemberSeen { id, index: Index(number("index")) },

@@ -577,6 +577,8 @@ fn access(w: &mut World) {
     w.user = ROOT;
     let permission = || m!(Permission, kind: "locks", write: true);
     w.call(FEW, m!(BackupReportRequest, name: "b"));
+    w.call(FEW, m!(BackupReportForkRequest, cluster_id: w.machine.cluster()));
+    w.call(FEW, v1::BackupAcceptLossRequest::default());
     w.call(FEW, m!(BackupForgetRequest, name: "b"));
     w.call(FEW, m!(RestoreConfigureRequest, voters: Some(1)));
     w.call(FEW, m!(RoleAddRequest, name: "new"));

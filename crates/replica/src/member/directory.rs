@@ -91,8 +91,10 @@ impl DataDirectory {
             return Ok(());
         }
         newest.meta.conf = (index, conf.clone());
-        // The election already waits for all listed members.
-        machine.await_voters(0);
+        // The election already waits for the listed members. A restored copy also waits until its
+        // voters have registered, so that they can first report an old cluster that serves.
+        let majority = conf.voters.len() as u32 / 2 + 1;
+        machine.await_voters(if machine.restored_at().0 > 0 { majority } else { 0 });
         // The others get their configuration from the snapshot. After a crash, so does this member.
         write_snapshot(disk, machine, newest.meta.clone())?;
         newest.bytes = disk.len(&snapshot::file(index)).during("measure", &snapshot::file(index))?;
@@ -356,7 +358,8 @@ pub fn is_unused<D: Disk>(disk: &mut D) -> bool {
 fn check_leftover<D: Disk>(disk: &mut D, name: &str) -> Result<(), OpenError> {
     let foreign = |reason: &str| Err(OpenError::Foreign { file: name.to_owned(), reason: reason.to_owned() });
     // These files contain no data that could be lost.
-    let is_harmless = ["lock", "admin.token", "lost+found", replay_check::FILE].contains(&name);
+    let is_harmless =
+        ["lock", "admin.token", "lost+found", replay_check::FILE, identity::OLD_CLUSTER_FILE].contains(&name);
     if is_temporary(name) || is_harmless || name.starts_with('.') {
         return Ok(());
     }

@@ -19,6 +19,7 @@
 //! After a migration or a restore, some initial members start with a copy of the old data, and the
 //! copies may differ. A member that meets a newer copy gives up its own, and starts again empty.
 //! The last copy waits for all others, is the only log that they elect, and becomes their snapshot.
+//! If the operator allows it, a majority is enough for a restored copy: see `restores.rs`.
 
 use super::Member;
 use super::links::Link;
@@ -66,6 +67,7 @@ pub(super) fn allowed_while_awaiting(txn: &Txn) -> bool {
             Op::SetTokenKey { .. }
                 | Op::EndLogin { .. }
                 | Op::SetLimit { .. }
+                | Op::OldClusterServed
                 | Op::RaiseVersion { .. }
                 | Op::MemberAdd { .. }
                 | Op::MemberPromote { .. }
@@ -105,6 +107,8 @@ impl<D: Disk> Member<D> {
         }
         let is_founder = hello.cluster_token == self.config.cluster_token && self.raft.is_configured(hello.member);
         let Some(own) = self.copy_revision().filter(|_| is_founder && hello.last_index > 0) else { return Ok(()) };
+        self.sightings.record_other_data(self.clock.elapsed);
+
         let (name, own_name) = (&hello.name, &self.config.name);
         let reason = match hello.copy_revision {
             None => format!(
@@ -166,6 +170,20 @@ impl<D: Disk> Member<D> {
         others.filter(|id| !self.links.get(*id).is_some_and(has_accepted))
     }
 
+    /// Whether this member, or a connected one, has a restored copy that waits for its members.
+    fn knows_restored_copy(&self) -> bool {
+        self.machine.is_waiting_copy() || self.links.iter().any(|(_, link)| link.hello().is_waiting_copy)
+    }
+
+    /// Whether enough initial members have accepted this one for an election.
+    fn has_enough_founders(&self) -> bool {
+        let absent = self.absent_founders().count();
+        let is_majority_enough = self.config.restore_with_majority
+            && self.knows_restored_copy()
+            && self.sightings.is_uncontested(self.clock.elapsed);
+        absent == 0 || (is_majority_enough && 2 * absent < self.raft.conf().voters.len())
+    }
+
     /// Whether a message may reach the Raft library, which assumes that no directory is ever wiped.
     pub(super) fn admit_at_first_start(&self, message: &Message) -> bool {
         if self.founding_obstacle().is_some() && elects_empty_log(message) {
@@ -174,7 +192,7 @@ impl<D: Disk> Member<D> {
         if !self.is_first_start() {
             return true;
         }
-        let is_complete = self.absent_founders().next().is_none();
+        let is_complete = self.has_enough_founders();
         let may_elect = |end| is_complete && self.links.iter().all(|(_, link)| link.log_end() <= end);
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => {
@@ -207,6 +225,7 @@ impl<D: Disk> Member<D> {
         }
         let mut absent: Vec<_> = self.absent_founders().map(|id| view!(self).name_of(id)).collect();
         absent.sort();
-        (!absent.is_empty()).then_some(Alarm::FirstStart { absent })
+        let is_restore = self.knows_restored_copy();
+        (!absent.is_empty()).then_some(Alarm::FirstStart { absent, is_restore })
     }
 }

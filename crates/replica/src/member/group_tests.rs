@@ -1543,7 +1543,7 @@ fn the_state_that_an_operator_keeps_survives_a_restart() {
     let (mut group, leader, followers) = Group::settled(2, |_| {});
     group.corrupt(leader);
     group.until("the tie", |g| g.refuses_writes(leader));
-    group.member(leader).submit(Txn::of(Op::MemberRemove { id: MemberId(followers[0]) })).unwrap();
+    group.member(leader).submit(Txn::of(Op::remove_member(MemberId(followers[0])))).unwrap();
     group.until("writes resume", |g| !g.refuses_writes(leader));
     group.crash(leader);
     group.start(leader);
@@ -1587,7 +1587,7 @@ fn a_lagging_voter_gets_a_snapshot_that_no_majority_can_confirm() {
 #[test]
 fn the_last_voter_survives_a_power_loss_right_after_the_other_has_left() {
     let (mut group, leader, followers) = Group::settled(2, |_| {});
-    group.member(leader).submit(Txn::of(Op::MemberRemove { id: MemberId(followers[0]) })).unwrap();
+    group.member(leader).submit(Txn::of(Op::remove_member(MemberId(followers[0])))).unwrap();
     group.until("the other has stopped", |g| g.fault(followers[0]).is_some());
     group.crash(leader);
     group.start(leader);
@@ -1601,7 +1601,7 @@ fn the_last_member_gives_up_a_request_that_never_reached_the_former_leader() {
     let (last, now) = (followers[0], Millis(group.now));
     let lost = group.member(last).submit(put("a", b"1")).unwrap();
     group.member(last).poll(now, &mut Effects::default(), &mut |_, _, _| {}).unwrap();
-    group.member(leader).submit(Txn::of(Op::MemberRemove { id: MemberId(leader) })).unwrap();
+    group.member(leader).submit(Txn::of(Op::remove_member(MemberId(leader)))).unwrap();
     assert_eq!(group.wait_for_completion(lost), Completion::Unknown);
     assert_eq!(group.member(last).status().voters, [MemberId(last)]);
 }
@@ -2183,7 +2183,10 @@ fn a_first_start_waits_for_all_members_and_names_them() {
     group.pass(10_000);
     for id in [1, 2] {
         let status = group.member(id).status();
-        assert_eq!((status.term, status.alarms), (0, vec![Alarm::FirstStart { absent: vec!["n3".to_owned()] }]));
+        assert_eq!(
+            (status.term, status.alarms),
+            (0, vec![Alarm::FirstStart { absent: vec!["n3".to_owned()], is_restore: false }])
+        );
     }
     group.start(3);
     group.await_voters(&[1, 2, 3]);
@@ -2262,7 +2265,7 @@ fn a_member_that_an_operator_removes_or_replaces_does_not_rejoin() {
     let (mut group, leader, followers) = Group::settled(5, |_| {});
     group.crash(followers[0]);
     group.grant(followers[0], 7);
-    group.done(leader, Txn::of(Op::MemberRemove { id: MemberId(followers[0]) }));
+    group.done(leader, Txn::of(Op::remove_member(MemberId(followers[0]))));
     group.await_voters(&[leader, followers[1], followers[2], followers[3]]);
     group.crash(followers[1]);
     group.done(leader, member_add(8, 1, Some(followers[1])));
@@ -2279,7 +2282,7 @@ fn a_member_that_an_operator_removes_or_replaces_does_not_rejoin() {
 fn a_removed_member_returns_only_if_it_asks_for_that() {
     let (mut group, leader, followers) = Group::settled(4, |_| {});
     group.crash(followers[0]);
-    group.done(leader, Txn::of(Op::MemberRemove { id: MemberId(followers[0]) }));
+    group.done(leader, Txn::of(Op::remove_member(MemberId(followers[0]))));
     group.await_voters(&[leader, followers[1], followers[2]]);
     assert!(matches!(group.request_rejoin(&rejoin_request(followers[0], 9)), RejoinResponse::Removed(_)));
     let returning = RejoinRequest { loss: DataLoss::Removed, ..rejoin_request(followers[0], 9) };
@@ -2481,7 +2484,7 @@ fn only_a_trusted_member_of_a_later_restore_retires_a_member() {
     let harmless = [
         Hello { cluster: 77, ..restored.clone() },
         Hello { copy_revision: Some(5), ..restored.clone() },
-        Hello { missing_voters: 2, ..restored.clone() },
+        Hello { is_waiting_copy: true, ..restored.clone() },
     ];
     for hello in harmless {
         let _ = group.member(leader).handle_hello(&hello, 0);
@@ -2523,4 +2526,41 @@ fn a_member_without_a_state_is_not_healthy() {
         assert!(health.voters > 0 || health.level == crate::HealthLevel::Unavailable, "{health:?}");
         health.voters > 0
     });
+}
+
+#[test]
+fn only_the_start_of_a_majority_is_recorded_as_a_restart() {
+    let (mut group, ..) = Group::settled(3, |_| {});
+    for id in 1..=3 {
+        group.crash(id);
+        group.start(id);
+        group.pass(5_000);
+    }
+    assert_eq!(group.member(1).machine().restarts(), []);
+
+    group.agree();
+    let last_index = group.member(1).status().last_index;
+    (1..=3).for_each(|id| group.crash(id));
+    (1..=3).for_each(|id| group.start(id));
+    group.pass(5_000);
+    let indexes: Vec<u64> = group.member(1).machine().restarts().iter().map(|restart| restart.index).collect();
+    assert_eq!(indexes, [last_index + 1]);
+}
+
+#[test]
+fn a_newcomer_takes_the_place_of_a_silent_voter_that_could_rejoin() {
+    for (is_silent, could_rejoin, voters) in [(true, true, 3), (true, false, 4), (false, true, 4)] {
+        let (mut group, leader, followers) = Group::settled(3, |_| {});
+        if could_rejoin {
+            group.member(leader).set_replaceable_members(["n1", "n2", "n3"].map(String::from).into());
+        }
+        if is_silent {
+            group.cut.insert(followers[0]);
+        }
+
+        group.done(leader, member_add(4, 7, None));
+        group.add(join(4, 7, &[1, 2, 3]));
+        group.until("it votes", |g| g.member(leader).status().voters.contains(&MemberId(4)));
+        assert_eq!(group.member(leader).status().voters.len(), voters);
+    }
 }

@@ -401,6 +401,7 @@ pub(super) fn is_leader_only(from: MemberId, txn: &Txn, supported: u16) -> bool 
         | Op::SessionExpire { .. }
         | Op::SessionCheckpoint { .. }
         | Op::EndReceives { .. }
+        | Op::MajorityRestarted { .. }
         | Op::MemberSeen { .. } => true,
         Op::RaiseVersion { to } => *to > supported,
         Op::MemberRegister { id, .. } => *id != from,

@@ -6,7 +6,7 @@
 //! - The peer belongs to this cluster. The cluster token separates clusters that were started with
 //!   different tokens, and the cluster id separates clusters whose members were started
 //!   independently.
-//! - Neither side's cluster has been replaced by a restore (`registration.rs`).
+//! - Neither side's cluster has been replaced by a restore (`restores.rs`).
 //! - The peer is a member: it is in the membership table or this start's flags, or another member
 //!   lists it.
 //! - The peer has the data directory that is registered in the log. A member has cast votes and
@@ -23,6 +23,7 @@
 //! the only voter, because that copy has no peer to check with.
 
 use super::registration::is_conflicting_start;
+use super::restores::keep_one;
 use super::torn_log::TornLog;
 use super::{Member, join_digest, removed};
 use crate::config::has_bug;
@@ -43,21 +44,12 @@ struct RegisteredDirectory {
 }
 
 fn refusal(reason: String) -> Result<(), PeerRefusal> {
-    Err(PeerRefusal { kind: RefusalKind::Temporary, reason })
+    Err(PeerRefusal::temporary(reason))
 }
 
 /// Returns a refusal that makes the refused member stop.
 fn fatal(reason: String) -> Result<(), PeerRefusal> {
     Err(PeerRefusal { kind: RefusalKind::Fatal, reason })
-}
-
-/// Explains why a member with a restored copy waits for a member of the old cluster.
-fn keep_one(restored: &str, old: &str) -> String {
-    format!(
-        "`{restored}` was restored, but `{old}` has run, and may have newer writes. To keep them, start `{restored}` \
-         with an empty directory, or, if no majority is left, restore from `tenure backup save --stale FILE` at \
-         `{old}`. To give them up, start `{old}` with an empty directory"
-    )
 }
 
 impl<D: Disk> Member<D> {
@@ -90,7 +82,11 @@ impl<D: Disk> Member<D> {
             torn_term: self.torn_log.as_ref().map(TornLog::term),
             restored_at: self.machine.restored_at().0,
             applied_wall_ms: self.machine.wall().0.0,
-            missing_voters: self.machine.missing_voters().into(),
+            is_waiting_copy: self.machine.is_waiting_copy(),
+            has_majority: self.has_majority(),
+            backup_wall_ms: self.machine.backup_wall().0,
+            late_founders: self.late_founders(),
+            previous_restore: self.machine.previous_restore().0,
         }
     }
 
@@ -106,7 +102,10 @@ impl<D: Disk> Member<D> {
         // These two raise alarms of their own.
         self.check_caller(hello)?;
         self.check_history(hello)?;
-        let checked = self.compare_copies(hello).and_then(|()| self.check_hello(hello));
+        let checked = self
+            .compare_late_copy(hello)
+            .and_then(|()| self.compare_copies(hello))
+            .and_then(|()| self.check_hello(hello));
         if let Err(refusal) = checked.and_then(|()| self.compare_skipped_entries(hello)) {
             // Refusing a copy of a peer's data directory raises no alarm while the real peer is
             // connected.
@@ -182,6 +181,7 @@ impl<D: Disk> Member<D> {
         let is_restored = self.copy_revision().is_some() && self.machine.restored_at().0 > 0;
         let awaits_copy = self.config.had_copy && self.is_empty() && self.config.join.is_none();
         if refusal.kind == RefusalKind::Fatal && (is_restored || awaits_copy) {
+            self.sightings.record_other_data(self.clock.elapsed);
             return self.links.record_problem(
                 by,
                 keep_one(&self.config.name, &view!(self).name_of(by)),
@@ -198,44 +198,6 @@ impl<D: Disk> Member<D> {
     }
 
     // Validating a peer's `Hello`.
-
-    /// Retires the side whose cluster a later restore has replaced. A clone has another cluster id,
-    /// an empty member has none, and a copy has not become a cluster yet.
-    fn compare_restores(&mut self, hello: &Hello) -> Result<(), PeerRefusal> {
-        let own = self.machine.restored_at().0;
-        let is_copy = hello.copy_revision.or(self.copy_revision()).is_some();
-        if hello.cluster == 0 || hello.cluster != self.machine.cluster() || hello.restored_at == own || is_copy {
-            return Ok(());
-        }
-        let replaced = |name: &str, revision: u64| {
-            format!(
-                "`tenure restore --replace` has replaced its cluster, and member `{name}` serves the new one, from \
-                 revision {revision} on"
-            )
-        };
-        let name = &hello.name;
-        // A restored cluster that does not serve yet may be a mistaken attempt to repair a member.
-        if hello.restored_at > own && hello.missing_voters > 0 {
-            return refusal(keep_one(name, &self.config.name));
-        }
-        if hello.restored_at < own && self.machine.missing_voters() > 0 {
-            let problem = keep_one(&self.config.name, name);
-            self.links.record_problem(hello.member, problem.clone(), false, self.clock.elapsed);
-            return refusal(problem);
-        }
-        if hello.restored_at < own {
-            if !self.links.contains(hello.member) {
-                let problem = format!("`{name}` belongs to the cluster before the restore, so it has been retired");
-                self.links.record_problem(hello.member, problem, false, self.clock.elapsed);
-            }
-            return Err(PeerRefusal { kind: RefusalKind::Retired, reason: replaced(&self.config.name, own) });
-        }
-        // Without TLS, any process could send this. Only the response to a dial counts then.
-        if self.config.peers_authenticated {
-            self.registration.retire(replaced(name, hello.restored_at));
-        }
-        refusal(format!("`{}` belongs to the cluster before the restore", self.config.name))
-    }
 
     /// Refuses a peer of this cluster that has applied other entries. This comes before the checks
     /// that make a peer rejoin, because they assume that this member's history is the right one.

@@ -193,7 +193,30 @@ impl<D: Disk> Member<D> {
         if index <= last && self.machine.member(old).is_some_and(|r| r.is_live() && r.seen.0 < index) {
             self.propose_soon(Op::MemberSeen { id: old, index: Index(index) });
         }
-        if applied == 0 && last == 0 { self.genesis() } else { Ok(()) }
+        if applied == 0 && last == 0 { self.genesis() } else { self.record_restart() }
+    }
+
+    /// Marks this point of the log if a majority has just started from its disks, which may be old
+    /// copies. A start counts as recent until the membership table has its number.
+    fn record_restart(&mut self) -> Result<(), Fault> {
+        let has_restarted = |id: MemberId| {
+            let boots = match id == self.config.member {
+                true => Some(self.registration.boots()),
+                false => self.links.get(id).map(|link| link.hello().boots),
+            };
+            let record = self.machine.member(id).filter(|record| record.has_registered());
+            record.zip(boots).is_some_and(|(record, boots)| record.boots != boots)
+        };
+        let voters = &self.raft.conf().voters;
+        let restarted = voters.iter().filter(|id| has_restarted(MemberId(**id))).count();
+        if restarted <= voters.len() / 2 {
+            return Ok(());
+        }
+
+        let origin = Origin { member: self.config.member, boot: self.config.boot, first: 0 };
+        let id = mix(self.config.boot ^ self.raft.term());
+        let restart = Op::MajorityRestarted { id, committed: Index(self.raft.committed()) };
+        self.propose_batch(origin, vec![Txn::of_member(restart)], self.clock.elapsed).map(drop)
     }
 
     /// The entries in the log that are not applied yet.

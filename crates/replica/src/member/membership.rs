@@ -8,6 +8,7 @@
 //!
 //! - A new member starts as a learner, and becomes a voter when it has caught up.
 //! - A member that replaces another is added in the same change that removes the other.
+//! - A new voter may take the place of an absent one: see `newcomers.rs`.
 //! - A leader that is to be removed first transfers leadership.
 //!
 //! Each member keeps its own row of the table correct: its directory, its release, and its address.
@@ -22,6 +23,7 @@
 
 use super::leading::LeaderState;
 use super::links::Link;
+use super::newcomers::PromotionStep;
 use super::requests::Requester;
 use super::successor::{self, TransferReason};
 use super::timers::Timer;
@@ -34,13 +36,17 @@ use crate::fault::Fault;
 use crate::peer::{ANY_MEMBER, Lane, PeerMessage};
 use crate::store::all_members;
 use raft::ProgressState;
-use raft::eraftpb::{ConfChangeType, ConfChangeV2};
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 use raft_proto::new_conf_change_single;
 use std::collections::BTreeSet;
-use tenure_machine::{ForkState, MemberId, MemberRecord, MemberRole, Op, Txn};
+use tenure_machine::{ForkState, MemberId, MemberRecord, MemberRole, Op, Remover, Txn};
 
 /// A learner has caught up when it is at most this many entries behind.
 const CAUGHT_UP_LAG_MAX: u64 = 256;
+
+fn conf_change(changes: Vec<ConfChangeSingle>) -> ConfChangeV2 {
+    ConfChangeV2 { changes, ..ConfChangeV2::default() }
+}
 
 impl<D: Disk> Member<D> {
     // Addresses of members.
@@ -221,50 +227,77 @@ impl<D: Disk> Member<D> {
             // empty change to leave it.
             return Some(ConfChangeV2::default());
         }
-        let mut changes = Vec::new();
-        let mut is_leaving = false;
-        for record in self.machine.members() {
-            let (id, is_voter, is_learner) =
-                (record.id, conf.voters.contains(&record.id.0), conf.learners.contains(&record.id.0));
-            match self.machine.desired_role(id, |id| conf.voters.contains(&id.0)) {
-                MemberRole::Removed if is_voter || is_learner => {
-                    if id == self.config.member {
-                        is_leaving = true;
-                        continue;
-                    }
-                    changes.push(new_conf_change_single(id.0, ConfChangeType::RemoveNode));
-                }
-                MemberRole::Learner | MemberRole::Voter if !is_voter && !is_learner => {
-                    changes.push(new_conf_change_single(id.0, ConfChangeType::AddLearnerNode));
-                }
-                MemberRole::Voter if is_learner && self.has_caught_up(id) => {
-                    changes.push(new_conf_change_single(id.0, ConfChangeType::AddNode));
-                    if let Some(old) = record.replaces.filter(|old| conf.voters.contains(&old.0))
-                        && old != self.config.member
-                    {
-                        changes.push(new_conf_change_single(old.0, ConfChangeType::RemoveNode));
-                    }
-                }
-                _ => continue,
-            }
-            if !changes.is_empty() {
-                break;
-            }
+        self.remove_replaced();
+
+        let own = self.config.member;
+        let is_removed = |id| self.machine.desired_role(id, |id| conf.voters.contains(&id.0)) == MemberRole::Removed;
+        let single = |id: MemberId, kind| Some(conf_change(vec![new_conf_change_single(id.0, kind)]));
+        let ids = || self.machine.members().map(|record| record.id);
+
+        // Removals go first, because a dead voter makes the quorum larger.
+        if let Some(id) = ids().find(|id| *id != own && self.raft.is_configured(*id) && is_removed(*id)) {
+            return single(id, ConfChangeType::RemoveNode);
         }
-        // A member that was replaced is removed from the table too.
-        let replaced = self.machine.members().find_map(|r| {
-            let old = r.replaces.filter(|_| conf.voters.contains(&r.id.0))?;
-            let stays = self.machine.member(old).is_some_and(|o| o.is_live());
-            stays.then_some(old)
-        });
-        if let Some(old) = replaced {
-            self.propose_soon(Op::MemberRemove { id: old });
+        if let Some(id) = ids().find(|id| !self.raft.is_configured(*id) && !is_removed(*id)) {
+            return single(id, ConfChangeType::AddLearnerNode);
         }
-        if changes.is_empty() && is_leaving {
+
+        let is_ready = |record: &&MemberRecord| {
+            record.role == MemberRole::Voter && conf.learners.contains(&record.id.0) && self.has_caught_up(record.id)
+        };
+        let newcomer = self.machine.members().find(is_ready).cloned();
+        if let Some(newcomer) = newcomer {
+            return self.promote(&newcomer);
+        }
+
+        if self.machine.member(own).is_some() && is_removed(own) {
             // Transfer leadership first, because a leader must not remove itself.
             let _ = self.transfer_leadership(None);
         }
-        (!changes.is_empty()).then(|| ConfChangeV2 { changes, ..ConfChangeV2::default() })
+        None
+    }
+
+    /// Removes a member from the table once its replacement votes.
+    fn remove_replaced(&mut self) {
+        let removal = self.machine.members().find_map(|new| {
+            let id = new.replaces.filter(|_| self.raft.conf().voters.contains(&new.id.0))?;
+            let has_rejoined = new.join == [0; 32];
+            let by = if has_rejoined { Remover::Leader } else { Remover::Operator };
+            self.machine.member(id)?.is_live().then(|| Op::MemberRemove { id, by, remaining: Vec::new() })
+        });
+        if let Some(removal) = removal {
+            self.propose_soon(removal);
+        }
+    }
+
+    /// The change that gives a learner its vote, unless an absent voter must be removed first.
+    fn promote(&mut self, newcomer: &MemberRecord) -> Option<ConfChangeV2> {
+        let mut changes = vec![new_conf_change_single(newcomer.id.0, ConfChangeType::AddNode)];
+        if let Some(old) = newcomer.replaces {
+            if old != self.config.member && view!(self).is_voter(old) {
+                changes.push(new_conf_change_single(old.0, ConfChangeType::RemoveNode));
+            }
+            return Some(conf_change(changes));
+        }
+
+        match self.newcomers.next_step(view!(self), newcomer.id) {
+            PromotionStep::Promote => return Some(conf_change(changes)),
+            PromotionStep::Wait => {}
+            PromotionStep::Remove(id) => {
+                self.notices.push(format!(
+                    "member `{}` does not respond, so `{}` takes its place. If it returns, it rejoins",
+                    view!(self).name_of(id),
+                    newcomer.name
+                ));
+                self.propose_soon(Op::MemberRemove { id, by: Remover::Leader, remaining: vec![newcomer.id] });
+            }
+        }
+        None
+    }
+
+    /// Sets the names of the members that rejoin by themselves after a removal.
+    pub fn set_replaceable_members(&mut self, names: BTreeSet<String>) {
+        self.newcomers.set_replaceable(names);
     }
 
     /// Whether a learner may be promoted to voter. It must have responded recently: promoting a

@@ -50,6 +50,8 @@
 //! | `comparison` | whether the members have the same state |
 //! | `checkpoint` (`replay_check.rs`) | the state that another release must reach too |
 //! | `forks` | whether they have applied the same history |
+//! | `sightings` (`restores.rs`) | the peers with other data, which a restored copy has met |
+//! | `newcomers` | whose place a new voter takes |
 //! | `timers`, `alarms` | periodic work, and problems to report |
 //!
 //! Each part keeps its fields private, and reads the rest through a `ClusterView`.
@@ -80,6 +82,7 @@ use forks::Forks;
 use guard::{DecodedEntries, DiscardReason, Inbox, MessageChecker};
 use leading::LeaderState;
 use links::Links;
+use newcomers::Newcomers;
 use outbox::Outbox;
 use raft::Ready;
 use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType, SnapshotMetadata};
@@ -89,6 +92,7 @@ use registration::Registration;
 use repair::Scrubber;
 use replay_check::CheckpointFile;
 use requests::{Requests, allowed_on_full_disk, only_replays, weight};
+use restores::Sightings;
 use sha2::Digest as _;
 use snapshot_fetch::SnapshotFetch;
 use snapshot_sender::SnapshotSender;
@@ -105,6 +109,7 @@ use torn_log::TornLog;
 pub use comparison::removals_to_keep;
 pub use directory::{is_member_file, is_unused};
 pub use records::RecordPin;
+pub use restores::retirement_reason;
 
 /// Makes a `ClusterView`. Unlike a method, it leaves the member's other parts free to change.
 macro_rules! view {
@@ -133,6 +138,7 @@ mod leading;
 mod links;
 mod membership;
 mod memory_trend;
+mod newcomers;
 mod outbox;
 mod reads;
 mod records;
@@ -141,6 +147,7 @@ mod rejoin;
 mod repair;
 mod replay_check;
 mod requests;
+mod restores;
 mod snapshot_fetch;
 mod snapshot_sender;
 mod snapshots;
@@ -225,6 +232,8 @@ pub struct Member<D: Disk> {
     comparison: Comparison,
     checkpoint: CheckpointFile,
     forks: Forks,
+    sightings: Sightings,
+    newcomers: Newcomers,
 
     snapshots: Snapshots,
     sender: SnapshotSender,
@@ -284,6 +293,7 @@ impl<D: Disk> Member<D> {
             clock: Clock::new(now, config.tick_ms, config.election_ms()),
             registration: Registration::new(log.life, config.boot, &mut disk)?,
             forks: Forks::new(history, &mut disk),
+            sightings: Sightings::read(&mut disk)?,
             checkpoint: CheckpointFile::open(&mut disk, &machine, &config.release),
             applied: ApplyOutput { callers: Some((config.member, config.boot)), ..ApplyOutput::default() },
             requests: Requests::new(config.member, config.boot),
@@ -309,6 +319,7 @@ impl<D: Disk> Member<D> {
             inbox: Inbox::default(),
             decoded: DecodedEntries::default(),
             links: Links::default(),
+            newcomers: Newcomers::default(),
             synced: SyncedMembers::default(),
             sent_stats: Default::default(),
             comparison: Comparison::default(),
@@ -368,7 +379,7 @@ impl<D: Disk> Member<D> {
         if self.comparison.is_in_stalemate(view!(self)) && !allowed_in_stalemate(txn) {
             return Err(AdmissionError::StatesDiffer);
         }
-        if self.machine.missing_voters() > 0 && !first_start::allowed_while_awaiting(txn) {
+        if self.machine.is_waiting_copy() && !first_start::allowed_while_awaiting(txn) {
             return Err(AdmissionError::AwaitingMembers);
         }
         if size > self.config.max_request_bytes {
@@ -846,6 +857,7 @@ impl<D: Disk> Member<D> {
         self.refresh_free_space();
         self.memory_trend.record(self.clock.elapsed, &self.machine.memory());
         self.propose_due();
+        self.report_old_cluster();
         self.reconcile()?;
         self.register();
         self.propose()?;
@@ -1234,6 +1246,7 @@ impl<D: Disk> Member<D> {
         self.scrubber.snapshot_stored(index);
         self.raft.mut_store().newest = Some(offer);
         out.restored = true;
+        self.disconnect_other_copies();
         self.requests.after_restore(&self.machine, &mut self.outbox);
         Ok(())
     }

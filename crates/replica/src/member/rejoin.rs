@@ -14,7 +14,7 @@ use crate::disk::Disk;
 use crate::effects::Alarm;
 use crate::fault::Fault;
 use crate::peer::{DataLoss, RejoinRequest, RejoinResponse};
-use tenure_machine::{MemberId, MemberRecord, MemberRole, Op, Origin, Txn, without_build};
+use tenure_machine::{MemberId, MemberRecord, MemberRole, Op, Origin, Remover, Txn, without_build};
 
 /// How long a replacement may take to connect, before the leader stops waiting for it.
 const CONNECT_MS: u64 = 5_000;
@@ -56,6 +56,9 @@ impl<D: Disk> Member<D> {
             return Err(RejoinResponse::Unknown);
         }
         if let Some(record) = self.machine.member(request.id) {
+            if record.removed_by == Some(Remover::Operator) {
+                return Err(RejoinResponse::Removed(removed(&record.name)));
+            }
             let is_granted = record.is_live() && *record.name == *request.name && !record.has_registered();
             let refused = || RejoinResponse::Refused("the cluster has withdrawn its consent".to_owned());
             return Err(if is_granted { RejoinResponse::Granted(self.join_of(record)) } else { refused() });
@@ -83,7 +86,10 @@ impl<D: Disk> Member<D> {
             true if predecessor.is_some() => wait("its last replacement is not complete"),
             true => Ok(vec![add(MemberRole::Voter, Some(old.id))]),
             false if predecessor != old.replaces => Err(RejoinResponse::Refused(removed(&old.name))),
-            false => Ok(vec![Op::MemberRemove { id: old.id }, add(old.role, predecessor)]),
+            false => Ok(vec![
+                Op::MemberRemove { id: old.id, by: Remover::Leader, remaining: Vec::new() },
+                add(old.role, predecessor),
+            ]),
         }
     }
 
@@ -238,7 +244,8 @@ impl<D: Disk> Member<D> {
             is_rejoining && !view!(self).is_voter(new.id) && (is_back || !old.is_live())
         };
         let Some(id) = self.machine.members().find(is_obsolete).map(|new| new.id) else { return Ok(false) };
-        self.propose_member_changes(vec![Op::MemberRemove { id }]).map(|()| true)
+        self.propose_member_changes(vec![Op::MemberRemove { id, by: Remover::Leader, remaining: Vec::new() }])
+            .map(|()| true)
     }
 
     pub(super) fn rejoin_alarms(&self) -> impl Iterator<Item = Alarm> {

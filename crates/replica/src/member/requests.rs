@@ -564,6 +564,8 @@ pub(super) fn allowed_on_full_disk(txn: &Txn) -> bool {
         | Op::SessionEnd { .. }
         | Op::EndLogin { .. }
         | Op::EndReceives { .. }
+        | Op::MajorityRestarted { .. }
+        | Op::OldClusterServed
         | Op::Store(_)
         | Op::Probed(_)
         | Op::MemberAdd { .. }

@@ -13,7 +13,7 @@ use crate::store::all_members;
 use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType};
 use std::collections::{BTreeMap, BTreeSet};
-use tenure_machine::{Index, Machine, MemberId, MemoryLevel, SessionId, WallTime, v1, without_build};
+use tenure_machine::{BackupForkState, Index, Machine, MemberId, MemoryLevel, SessionId, WallTime, v1, without_build};
 
 /// How long after a start a torn log is an alarm. Nothing needs repair, so the alarm must end by
 /// itself, or the cluster would never be healthy again.
@@ -22,6 +22,8 @@ const TORN_TAIL_ALARM_MS: u64 = 600_000;
 const DISK_LOW_RESERVES: u64 = 4;
 /// A backup reports once a minute, so it may miss two reports before it counts as stale.
 const BACKUP_STALE_MS: u64 = 180_000;
+/// How long the alarm lasts after a `settle` function has kept new work from beginning.
+const SETTLING_ALARM_MS: u64 = 30_000;
 
 impl<D: Disk> Member<D> {
     pub fn machine(&self) -> &Machine {
@@ -132,14 +134,40 @@ impl<D: Disk> Member<D> {
         alarms.extend(self.forks.alarms(view!(self), self.has_majority()));
         alarms.extend(self.registration.caller().map(|name| Alarm::SecondCluster { caller: name.to_owned() }));
         alarms.extend(self.torn_log.as_ref().and_then(|torn| torn.alarm(view!(self))));
-        alarms.extend(
-            Some(self.machine.missing_voters()).filter(|it| *it > 0).map(|missing| Alarm::AwaitingMembers { missing }),
-        );
+        alarms.extend(self.restore_alarm());
+        alarms.extend(self.fork_alarm());
         alarms.extend(self.first_start_alarm().into_iter().chain(self.rejoin_alarms()));
         alarms.extend(self.scrubber.alarms().chain(self.records.alarm(&self.machine)));
         alarms.extend(self.backup_alarms());
         alarms.extend(self.disk.slow_sync_ms().map(|ms| Alarm::SlowDisk { ms }));
         alarms
+    }
+
+    fn restore_alarm(&self) -> Option<Alarm> {
+        let machine = &self.machine;
+        let will_be_blocked = self.copy_revision().is_some() && self.sightings.has_old_cluster_served(machine);
+        if machine.is_blocked_by_old_cluster() || will_be_blocked {
+            let voters = machine.voters_to_restore();
+            return Some(Alarm::OldCluster { voters });
+        }
+        // A copy with a list of members raises `FIRST_START` instead.
+        if machine.is_waiting_copy() && self.copy_revision().is_none() {
+            return Some(Alarm::AwaitingMembers { missing: machine.missing_voters() });
+        }
+
+        let undecided_ms = self.clock.wall.0.abs_diff(machine.settle_undecided_at()?.0);
+        (undecided_ms < SETTLING_ALARM_MS).then_some(Alarm::Settling)
+    }
+
+    /// The alarm about the most serious fork. One decision ends them all.
+    fn fork_alarm(&self) -> Option<Alarm> {
+        let fork = self.machine.open_forks().max_by_key(|fork| fork.state)?;
+        Some(Alarm::BackupForked {
+            location: fork.location.to_string(),
+            chain: fork.chain.to_string(),
+            cluster_token: self.config.cluster_token.clone(),
+            holds_work: fork.state == BackupForkState::HoldsWork,
+        })
     }
 
     fn backup_alarms(&self) -> impl Iterator<Item = Alarm> {

@@ -29,10 +29,12 @@ pub(super) enum Timer {
     RecordForks,
     /// Ends the receives that wait at lost members.
     EndReceives,
+    /// Records that the cluster which this copy would replace has served again.
+    RecordOldCluster,
 }
 
 impl Timer {
-    const COUNT: usize = 13;
+    const COUNT: usize = 14;
 
     pub(super) fn interval_ms(self) -> u64 {
         match self {
@@ -43,6 +45,7 @@ impl Timer {
             | Self::RaiseVersion
             | Self::SendStats
             | Self::RecordForks
+            | Self::RecordOldCluster
             | Self::CompactHistory
             | Self::CompareStates => 1_000,
             Self::RetryJobs => 5_000,

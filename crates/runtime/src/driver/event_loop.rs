@@ -26,7 +26,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tenure_machine::{
-    AccessMode, FinishedRecord, MemberId, NameHash, OpReply, Rejection, Reply, Revision, RuleError, Ticket, Txn,
+    AccessMode, FinishedRecord, MemberId, NameHash, OpReply, Rejection, Remover, Reply, Revision, RuleError, Ticket,
+    Txn,
 };
 use tenure_replica::{
     Alarm, Completion, DataLoss, Effects, Fault, Job, JobResult, Lane, Member, Millis, TTL_QUERY, run_job,
@@ -119,6 +120,7 @@ pub enum DriverEvent {
     LookedUp(StoreResponse),
     ResultsRead(StoreResponse),
     FoundingObstacle(Option<String>),
+    ReplaceableMembers(std::collections::BTreeSet<String>),
     /// Wakes the driver, because the channel of a long read may have capacity again.
     Wake,
     /// The majority is lost: fail all pending writes with an unknown outcome.
@@ -221,6 +223,8 @@ pub enum DriverExit {
     Fault(String),
     /// The cluster refuses the data directory or its state. The member may be able to rejoin.
     Lost { loss: DataLoss, reason: String },
+    /// The member has applied its own removal.
+    Removed { by: Remover, reason: String },
     /// Another member has a newer copy of the migrated data.
     Superseded(String),
 }
@@ -512,22 +516,34 @@ impl DriverLoop {
             self.fail_all_pending();
             // A member that rejoins may have learned of its peers only in the last iteration.
             self.update_peer_list();
-            if let Fault::Superseded { reason } = fault {
-                return DriverExit::Superseded(reason);
-            }
-            tracing::error!(%fault, "the member stops");
-            let (loss, reason) =
-                (if self.member.is_empty() { DataLoss::Empty } else { DataLoss::Damaged }, fault.to_string());
-            let own = self.member.machine().member(MemberId(self.handle.identity.member()));
-            let is_removed = own.is_some_and(|own| !own.is_live());
-            return match fault {
-                Fault::Expelled { .. } | Fault::Diverged { .. } if !is_removed => DriverExit::Lost { loss, reason },
-                Fault::Expelled { .. } => DriverExit::Lost { loss: DataLoss::Removed, reason },
-                _ => DriverExit::Fault(reason),
-            };
+            return self.exit_after(&fault);
         }
         self.refuse_queue(queue);
         self.stop()
+    }
+
+    fn exit_after(&self, fault: &Fault) -> DriverExit {
+        let reason = fault.to_string();
+        let own = self.member.machine().member(MemberId(self.handle.identity.member()));
+        let removed_by = own.and_then(|record| record.removed_by);
+
+        let is_planned = matches!(
+            (fault, removed_by),
+            (Fault::Superseded { .. }, _) | (Fault::Expelled { .. }, Some(Remover::Itself))
+        );
+        if !is_planned {
+            tracing::error!(%fault, "the member stops");
+        }
+
+        match (fault, removed_by) {
+            (Fault::Superseded { .. }, _) => DriverExit::Superseded(reason),
+            (Fault::Expelled { .. }, Some(by)) => DriverExit::Removed { by, reason },
+            (Fault::Expelled { .. } | Fault::Diverged { .. }, None) => {
+                let loss = if self.member.is_empty() { DataLoss::Empty } else { DataLoss::Damaged };
+                DriverExit::Lost { loss, reason }
+            }
+            _ => DriverExit::Fault(reason),
+        }
     }
 
     /// Runs one iteration: propose, persist, apply, reply. Returns how long the driver may sleep.
@@ -712,6 +728,7 @@ impl DriverLoop {
             machine.stamp(),
             self.member.contact_at(),
         );
+        self.handle.identity.set_restored_at(machine.restored_at().0);
         self.handle.identity.set_dropped(machine.dropped_bytes());
     }
 
@@ -826,6 +843,7 @@ impl DriverLoop {
             }
             DriverEvent::ServerAlarms(alarms) => self.member.set_server_alarms(alarms),
             DriverEvent::FoundingObstacle(obstacle) => self.member.set_founding_obstacle(obstacle),
+            DriverEvent::ReplaceableMembers(names) => self.member.set_replaceable_members(names),
             DriverEvent::StoreAlarm(alarm) => self.member.set_store_alarm(alarm),
             DriverEvent::LookedUp(response) => self.finish_lookups(&response),
             DriverEvent::ResultsRead(response) => self.finish_results(&response),
@@ -1246,7 +1264,10 @@ impl std::fmt::Display for DriverExit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Stopped => f.write_str("stopped"),
-            Self::Fault(reason) | Self::Superseded(reason) | Self::Lost { reason, .. } => f.write_str(reason),
+            Self::Fault(reason)
+            | Self::Superseded(reason)
+            | Self::Lost { reason, .. }
+            | Self::Removed { reason, .. } => f.write_str(reason),
         }
     }
 }

@@ -684,6 +684,11 @@ impl Handle {
         let _ = self.send_waiting(DriverEvent::FoundingObstacle(obstacle)).await;
     }
 
+    /// Replaces the names of the members that rejoin by themselves after a removal.
+    pub async fn set_replaceable_members(&self, names: std::collections::BTreeSet<String>) {
+        let _ = self.send_waiting(DriverEvent::ReplaceableMembers(names)).await;
+    }
+
     /// Returns the member's statistics, which are updated about once a second.
     pub fn stats(&self) -> MemberStats {
         lock(&self.stats).clone()

@@ -12,6 +12,11 @@ use crate::clock::now;
 pub struct LastContact(u64);
 
 impl LastContact {
+    /// Whether the member has had no contact since its start.
+    pub fn is_never(self) -> bool {
+        self.0 == 0
+    }
+
     /// An upper bound on the age of the data in a stale read. Call this when building the reply,
     /// because the driver may have been delayed.
     pub fn age_ms(self) -> u64 {
@@ -32,6 +37,7 @@ pub struct Identity {
     contact_at: AtomicU64,
     /// The total bytes of old key versions that compaction has dropped.
     dropped: AtomicU64,
+    restored_at: AtomicU64,
 }
 
 impl Identity {
@@ -44,6 +50,15 @@ impl Identity {
         self.cluster.store(cluster, Ordering::Relaxed);
         self.term.store(term, Ordering::Relaxed);
         self.stamp.store(stamp.0, Ordering::Relaxed);
+    }
+
+    pub fn set_restored_at(&self, revision: u64) {
+        self.restored_at.store(revision, Ordering::Relaxed);
+    }
+
+    /// The first revision after the cluster's newest restore, or zero.
+    pub fn restored_at(&self) -> u64 {
+        self.restored_at.load(Ordering::Relaxed)
     }
 
     pub fn set_dropped(&self, bytes: u64) {

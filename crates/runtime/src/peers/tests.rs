@@ -905,6 +905,7 @@ mod secret {
 
     fn record(id: u64, join: [u8; 32]) -> MemberRecord {
         MemberRecord {
+            removed_by: None,
             fork: tenure_machine::ForkState::None,
             id: MemberId(id),
             name: format!("n{id}").into(),

@@ -59,8 +59,10 @@ fn describe_missing(status: &Status, links: &[LinkStats]) -> String {
     }
     for alarm in &status.alarms {
         let (absent, reason) = match alarm {
-            Alarm::NotFounded { .. } => return format!("{alarm}{missing}"),
-            Alarm::FirstStart { absent } => (absent, "a first start needs all listed members"),
+            Alarm::NotFounded { .. } | Alarm::FirstStart { is_restore: true, .. } => {
+                return format!("{alarm}{missing}");
+            }
+            Alarm::FirstStart { absent, .. } => (absent, "a first start needs all listed members"),
             Alarm::LogIncomplete { absent, .. } if !absent.is_empty() => (absent, "this member's log was cut"),
             _ => continue,
         };

@@ -4,6 +4,7 @@
 //! renews the node's session, and runs the probes for the node's checks. It keeps a copy
 //! of the node's services and checks, which it registers again if the cluster has removed the node.
 //! It also remembers its cluster, and uses no other: that one would grant locks that are held.
+//! For the same reason, it follows a restore of that cluster, and never goes back.
 //!
 //! Connections, requests and responses are charged to a memory budget, as at a member. A response
 //! is read completely before it is passed on, because all clients share one connection to the
@@ -29,7 +30,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
 use tenure_api_consul::dns::{DnsListener, Transport};
-use tenure_api_consul::{BODY_MAX, CLUSTER_HEADER, LAN_HEADER, SNAPSHOT_MAX, datacenter_digest};
+use tenure_api_consul::{BODY_MAX, CLUSTER_HEADER, LAN_HEADER, RESTORE_HEADER, SNAPSHOT_MAX, datacenter_digest};
 use tenure_http::body::{Body, full, plain, read_whole};
 use tenure_http::origin_check::OriginCheck;
 use tenure_machine::consul::CheckResult;
@@ -50,9 +51,12 @@ use tokio::time::{Instant, sleep, timeout};
 use self::cache::Cache;
 use self::local_state::LocalState;
 pub use self::members::{Credentials, MemberPool, percent_encode};
+use crate::consul_lan::{HELLO, HELLO_TIMEOUT, call_with_key, resolve_all};
 
 /// How often the agent renews the node's session, which lasts 20 s.
 const RENEW_EVERY: Duration = Duration::from_secs(2);
+/// How often an agent with an `encrypt` key asks all servers whether their cluster was restored.
+const GREET_EVERY: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(250);
 /// How long a request for the health of a service waits for a member, before the agent responds
 /// from its own state.
@@ -159,7 +163,7 @@ pub struct Agent {
 #[derive(Default)]
 struct NodeState {
     address: Option<IpAddr>,
-    /// Its `ID` and `Addresses`.
+    /// Its `ID`, `RestoredAt` and `Addresses`.
     cluster: Value,
     /// The node as a member has last described it: `Created`, `Version` and `Definitions`.
     copy: Value,
@@ -244,6 +248,7 @@ impl Agent {
             () = self.keep_node_registered(on_registered) => {}
             () = self.run_probes(&self.config.name) => {}
             () = self.follow_health() => {}
+            () = self.follow_restores() => {}
             // Give that client time to get its response.
             () = async { self.left.notified().await; sleep(RETRY).await } => {}
         }
@@ -354,6 +359,7 @@ impl Agent {
     fn set_cluster(&self, node: &mut NodeState, cluster: Value) {
         if let Some(id) = cluster["ID"].as_u64() {
             self.members.set_header(CLUSTER_HEADER, id.into());
+            self.members.set_header(RESTORE_HEADER, cluster["RestoredAt"].as_u64().unwrap_or(0).into());
         }
         let kept = || texts(&cluster["Addresses"]).chain(self.config.join.iter().map(|it| &**it));
         let gone =
@@ -387,13 +393,49 @@ impl Agent {
         let is_reachable = |url: &String| address.is_loopback() || !tenure_replica::is_loopback(strip_scheme(url));
         let urls = texts(&cluster["Members"]).filter(|_| config.credentials.lan_tls.is_none()).map(str::to_owned);
         let on_lan = texts(&cluster["Servers"]).filter_map(|it| Some(with_default_port(it, config.lan.as_ref()?.port)));
-        let known =
-            json!({"ID": cluster["Cluster"], "Addresses": Value::from_iter(urls.chain(on_lan).filter(is_reachable))});
+        let addresses = Value::from_iter(urls.chain(on_lan).filter(is_reachable));
+        let known = json!({"ID": cluster["Cluster"], "RestoredAt": cluster["RestoredAt"], "Addresses": addresses});
         if known != state.cluster {
             config.store(CLUSTER_FILE, &known);
             self.set_cluster(state, known);
         }
         Ok(cluster["Node"].take())
+    }
+
+    /// Moves to a later restore of the cluster, even while the old servers still respond. They may
+    /// be unable to reach the new ones.
+    async fn follow_restores(&self) {
+        loop {
+            sleep(GREET_EVERY).await;
+            let cluster = self.node.lock().await.cluster.clone();
+            let Some((restored_at, address)) = self.find_newest_restore(&cluster).await else { continue };
+
+            let mut node = self.node.lock().await;
+            if restored_at > node.cluster["RestoredAt"].as_u64().unwrap_or(0) {
+                (self.config.log)(&format!("the cluster was restored, so this agent moves to the server at {address}"));
+                let known = json!({"ID": cluster["ID"], "RestoredAt": restored_at, "Addresses": [address]});
+                self.config.store(CLUSTER_FILE, &known);
+                self.set_cluster(&mut node, known);
+                self.changed.notify_one();
+            }
+        }
+    }
+
+    /// The first revision of the newest restore of `cluster` that serves, and one of its servers.
+    /// Only former servers and those of `retry_join` are asked, and they must have the key.
+    async fn find_newest_restore(&self, cluster: &Value) -> Option<(u64, SocketAddr)> {
+        let tls = self.config.credentials.lan_tls.as_ref()?;
+        let digest = &datacenter_digest(&self.config.lan.as_ref()?.datacenter);
+        let names = texts(&cluster["Addresses"]).chain(self.config.join.iter().map(String::as_str));
+        let addresses = resolve_all(names.map(|name| strip_scheme(name).to_owned()).collect()).await;
+
+        let greet = |address| async move {
+            let greeting = call_with_key(Some(tls), digest, address, HELLO, None, Value::Null);
+            let reply = timeout(HELLO_TIMEOUT, greeting).await.ok()?.ok()?;
+            let serves = reply["Cluster"] == cluster["ID"] && reply["Serving"] == true;
+            serves.then_some((reply["RestoredAt"].as_u64()?, address))
+        };
+        futures_util::future::join_all(addresses.into_iter().map(greet)).await.into_iter().flatten().max()
     }
 
     /// Keeps the members' description of this node up to date.

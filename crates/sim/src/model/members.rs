@@ -22,7 +22,7 @@ impl Members {
     pub(super) fn change(&mut self, op: &Op) -> Result<OpReply, Rejection> {
         let (Op::MemberAdd { id, .. }
         | Op::MemberPromote { id }
-        | Op::MemberRemove { id }
+        | Op::MemberRemove { id, .. }
         | Op::MemberUpdate { id, .. }
         | Op::MemberRegister { id, .. }
         | Op::MemberSeen { id, .. }) = op
@@ -34,7 +34,11 @@ impl Members {
             Op::MemberPromote { .. } if new.role == MemberRole::Voter => return invalid("it is a voter"),
             Op::MemberPromote { .. } => new.role = MemberRole::Voter,
             Op::MemberRemove { .. } if self.is_last(&new) => return invalid("it is the last voter"),
-            Op::MemberRemove { .. } => (new.role, new.clients) = (MemberRole::Removed, Vec::new()),
+            Op::MemberRemove { by, .. } => {
+                new.role = MemberRole::Removed;
+                new.removed_by = Some(*by);
+                new.clients.clear();
+            }
             Op::MemberUpdate { peer, .. } if peer.is_empty() => return invalid("an address"),
             Op::MemberUpdate { peer, .. } => new.peer = peer.clone(),
             Op::MemberRegister { storage, boots, peer, clients, ports, cluster_version, release, .. } => {
@@ -94,6 +98,7 @@ impl Members {
             release: "".into(),
             join: *join,
             fork: ForkState::None,
+            removed_by: None,
         })
     }
 

@@ -159,7 +159,7 @@ impl World {
                     !it.machine().member(id).is_some_and(MemberRecord::is_live) && !it.status().voters.contains(&id)
                 })
             };
-            self.request_change(MemberChange::Remove, Op::MemberRemove { id })?;
+            self.request_change(MemberChange::Remove, Op::remove_member(id))?;
             self.wait_for("a member is removed", is_removed)?;
         }
         // A restart would undo a change that is only in memory.

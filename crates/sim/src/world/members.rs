@@ -53,7 +53,7 @@ impl World {
                 let lost = self.nodes.iter().any(|n| n.is_lost() && voters.contains(&n.id));
                 match lost {
                     true => Ok(()),
-                    false => self.request_change(MemberChange::Remove, Op::MemberRemove { id }),
+                    false => self.request_change(MemberChange::Remove, Op::remove_member(id)),
                 }
             }
             6 if may_add && voters.len() >= 3 => {

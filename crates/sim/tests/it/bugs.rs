@@ -101,7 +101,7 @@ fn a_vote_of_a_member_whose_last_write_was_damaged() {
         Options { bug, disks: true, ..Options::default() },
         0..60,
         // If a member has applied the lost write, it forks, and no longer serves.
-        &["gave", "here and was", "as the previous version", "does not serve"],
+        &["gave", "here and was", "as the previous version", "had been reported", "does not serve"],
     );
 }
 

@@ -6598,6 +6598,36 @@ pub struct SnapshotFollowReply {
     /// The index of the newest entry that the member has applied.
     #[prost(uint64, tag = "3")]
     pub applied_index: u64,
+    /// The revision after that entry.
+    #[prost(uint64, tag = "4")]
+    pub revision: u64,
+    /// The first revision after the newest restore. 0 if the cluster was never restored.
+    #[prost(uint64, tag = "5")]
+    pub restored_at: u64,
+    /// The newest 64 restarts since then, oldest first.
+    #[prost(message, repeated, tag = "6")]
+    pub restarts: ::prost::alloc::vec::Vec<ClusterRestart>,
+    /// A reported fork waits for an operator's decision.
+    #[prost(bool, tag = "7")]
+    pub has_open_fork: bool,
+}
+/// A point in the log at which a majority of the voters started from their disks. If those were old
+/// copies, the cluster's history forks here.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClusterRestart {
+    /// A random number, which differs between two starts from the same disks.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// The index of the first entry after the start.
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+    /// The revision before that entry.
+    #[prost(uint64, tag = "3")]
+    pub revision: u64,
+    /// The last entry that was known to be committed. The disks may have had later ones, which another
+    /// start from the same disks can discard.
+    #[prost(uint64, tag = "4")]
+    pub committed_index: u64,
 }
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6670,6 +6700,49 @@ pub struct BackupReportReply {
     pub header: ::core::option::Option<Header>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupReportForkRequest {
+    /// Required. The id of the cluster whose history was compared. Another cluster refuses the call.
+    #[prost(uint64, tag = "1")]
+    pub cluster_id: u64,
+    /// Identifies the fork, so that it is decided only once: the id of the restart at which the two
+    /// histories part, if there is one.
+    #[prost(fixed64, tag = "2")]
+    pub id: u64,
+    /// Where the backup is, up to 512 bytes.
+    #[prost(string, tag = "3")]
+    pub location: ::prost::alloc::string::String,
+    /// The chain with the entries that the cluster lacks, up to 512 bytes.
+    #[prost(string, tag = "4")]
+    pub chain: ::prost::alloc::string::String,
+    /// Hold new attempts and deliveries back until an operator decides. This has no effect unless `id`
+    /// is one of the cluster's own restarts.
+    #[prost(bool, tag = "5")]
+    pub holds_work: bool,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupReportForkReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// An operator has already given up those entries.
+    #[prost(bool, tag = "2")]
+    pub accepted: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupAcceptLossRequest {
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupAcceptLossReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// How many forks were waiting for a decision.
+    #[prost(uint32, tag = "2")]
+    pub forks: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupForgetRequest {
     /// Required. The name of the backup.
     #[prost(string, tag = "1")]
@@ -6695,6 +6768,9 @@ pub struct RestoreConfigureRequest {
     /// 32. Default: unchanged.
     #[prost(uint32, optional, tag = "2")]
     pub voters: ::core::option::Option<u32>,
+    /// Replace the old cluster although it has served since the restore. Its newer writes are lost.
+    #[prost(bool, tag = "3")]
+    pub accept_loss: bool,
     #[prost(message, optional, tag = "15")]
     pub request: ::core::option::Option<RequestMeta>,
 }
@@ -6712,6 +6788,10 @@ method!(SnapshotFollowRequest, "/tenure.v1.Snapshots/Follow", SnapshotFollowRepl
 reply!(SnapshotFollowReply, "tenure.v1", "SnapshotFollowReply");
 method!(BackupReportRequest, "/tenure.v1.Backups/Report", BackupReportReply);
 reply!(BackupReportReply, "tenure.v1", "BackupReportReply", header);
+method!(BackupReportForkRequest, "/tenure.v1.Backups/ReportFork", BackupReportForkReply);
+reply!(BackupReportForkReply, "tenure.v1", "BackupReportForkReply", header);
+method!(BackupAcceptLossRequest, "/tenure.v1.Backups/AcceptLoss", BackupAcceptLossReply);
+reply!(BackupAcceptLossReply, "tenure.v1", "BackupAcceptLossReply", header);
 method!(BackupForgetRequest, "/tenure.v1.Backups/Forget", BackupForgetReply);
 reply!(BackupForgetReply, "tenure.v1", "BackupForgetReply", header);
 method!(
@@ -6916,6 +6996,10 @@ pub struct StatusGetReply {
     /// Absent without a store, and for callers who may not manage members.
     #[prost(uint64, optional, tag = "50")]
     pub stored_records: ::core::option::Option<u64>,
+    /// The first revision after the newest restore, or 0. A cluster and its replacement share their
+    /// `cluster_id`, and differ in this.
+    #[prost(uint64, tag = "51")]
+    pub restored_at: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClusterHealth {

@@ -129,10 +129,10 @@ pub(crate) struct ServeArgs {
     /// Keep the flag: a member that has lost its data finds the others with it, and rejoins.
     #[arg(long, env = "TENURE_CLUSTER", value_delimiter = ',', value_name = "NAME=HOST:PORT,...")]
     cluster: Vec<String>,
-    /// Begin a new cluster as soon as a majority of --cluster is up, instead of all members
+    /// Begin a new or restored cluster as soon as a majority of --cluster is up, instead of all
     ///
     /// Use it for the first start only. If it stays, a majority that has lost its data would begin
-    /// a second, empty cluster.
+    /// a second, empty cluster. For the same reason, give it only to restored members in a restore.
     #[arg(long, env = "TENURE_BOOTSTRAP_WITH_MAJORITY")]
     bootstrap_with_majority: bool,
     /// Location of the continuous backup: found no empty cluster while it has a backup
@@ -503,6 +503,11 @@ pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 /// Runs a member until a signal or a fatal error stops it. `announce` runs concurrently with the
 /// member, and may take a long time. It runs again after a rejoin.
 pub(crate) fn run_member(config: Config, announce: impl AsyncFn(&Server)) -> CommandResult {
+    let leaves = config.as_consul.as_ref().is_some_and(|consul| consul.leaves_on_terminate);
+    if leaves {
+        DRAIN_TIME.get_or_init(|| LEAVE_TIME);
+    }
+
     let runtime = runtime()?;
     let ended = runtime.block_on(async {
         let mut starting = Server::start_unless_dialled(config.clone());
@@ -545,6 +550,9 @@ pub(crate) fn run_member(config: Config, announce: impl AsyncFn(&Server)) -> Com
         };
         tracing::info!("{}: stopping", STOP_REASON.get().unwrap_or(&""));
         notify_systemd("STOPPING=1");
+        if leaves {
+            server.leave().await;
+        }
         server.stop().await;
         Ok(ExitCode::SUCCESS)
     });
@@ -567,7 +575,9 @@ pub(crate) fn notify_systemd(state: &str) {
 /// The longest time from a signal to the end of the process. Many supervisors kill after ten
 /// seconds.
 const STOP_TIMEOUT: Duration = Duration::from_secs(9);
-/// What a gate adds to that, to finish its requests.
+/// What a server of `consul agent` adds to that, to give up its vote.
+const LEAVE_TIME: Duration = Duration::from_secs(5);
+/// What this process adds to [`STOP_TIMEOUT`]. A gate finishes its requests in that time.
 pub(crate) static DRAIN_TIME: OnceLock<Duration> = OnceLock::new();
 
 /// Notify this to stop the member that runs in this process. A notification sent before the member
@@ -762,14 +772,16 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
              damaged: treat the directory as lost",
         ),
         StartError::Member(OpenError::Retired { .. }) => Some(
-            "to use this machine in the new cluster, run `tenure member add` there, and start it with an empty directory.\n  \
+            "to use this machine in the new cluster, run `tenure member add` there, and start it with an empty directory. \
+             A server of `consul agent` needs only the empty directory.\n  \
              If the restore was a mistake, stop the new cluster first. Then delete the file `retired` in each old data \
              directory, and start the old members",
         ),
         StartError::Member(OpenError::OtherMember { found_name, wanted_name, .. }) if found_name == wanted_name => {
             Some(
-                "a member joins only with an empty directory. After a restore, start one restored member without --join, \
-             and run `tenure member add` there for each other member: the old tokens are no longer valid",
+                "a restored member cannot use its old join token. Start every member with the same --cluster \
+                 NAME=HOST:PORT,... and --cluster-secret-file, and without --join. If the cluster serves already, this \
+                 member joins it only with an empty directory and a new token from `tenure member add`",
             )
         }
         StartError::CrashLoop(_) => {

@@ -39,7 +39,10 @@ pub(super) async fn run(words: &[String]) -> CommandResult {
             }
             out!("the node tries to join; its log shows the result");
         }
-        (["leave"], []) => call(Method::PUT, "agent/leave").await.map(|_| out!("the node has left"))?,
+        (["leave"], []) => match String::from_utf8_lossy(&call(Method::PUT, "agent/leave").await?).trim() {
+            "" => out!("the node has left"),
+            remark => out!("the node has left, but {remark}"),
+        },
         (["reload"], []) => call(Method::PUT, "agent/reload").await.map(|_| out!("the configuration is reloaded"))?,
         (["operator", "raft", "list-peers"], flags @ ([] | [("stale", _)])) => {
             let query = if flags == [("stale", "true")] { "?stale" } else { "" };

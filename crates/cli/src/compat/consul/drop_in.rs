@@ -542,6 +542,7 @@ fn open_ports(config: &mut Config, node: &Node, address: IpAddr, expect: usize) 
         trusted: Default::default(),
         expect,
         awaited_voters: Default::default(),
+        old_servers: Default::default(),
         servers: Default::default(),
         seeds: Default::default(),
         login: CommonArgs::from_env()?.consul_token()?,

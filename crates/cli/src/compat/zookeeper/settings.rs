@@ -128,6 +128,13 @@ impl ZooCfg {
         settings.check_refused()?;
         settings.logins()?;
         let data_dir = PathBuf::from(settings.keys.remove("dataDir").ok_or("dataDir is not set")?);
+        if data_dir.join(tenure_replica::IDENTITY_FILE).exists() {
+            return Err(format!(
+                "{} has the files of a member, which belong in {}: move them away, and restore into that directory",
+                data_dir.display(),
+                data_dir.join("tenure").display()
+            ));
+        }
         // Use a subdirectory, because a member owns every file in its data directory.
         settings.set("data-dir", data_dir.join("tenure").display());
         let client = settings.members(&data_dir)?;

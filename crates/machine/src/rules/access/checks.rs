@@ -589,6 +589,8 @@ impl<'a> Caller<'a> {
             | Op::MemberRegister { .. }
             | Op::MemberFork { .. }
             | Op::EndReceives { .. }
+            | Op::MajorityRestarted { .. }
+            | Op::OldClusterServed
             | Op::Store(_)
             | Op::MemberSeen { .. } => self.is_root(),
         }

@@ -240,7 +240,17 @@ impl Commit<'_> {
     /// Ends the receives that wait at one incarnation of a member and cannot be resumed elsewhere,
     /// as if they had timed out. A caller that is still there simply asks again.
     pub(crate) fn end_receives_at(&mut self, member: MemberId, boot: u64) {
-        for number in self.m.waits.receives_at(member, boot).collect::<Vec<_>>() {
+        self.end_receives(self.m.waits.receives_at(member, boot).collect());
+    }
+
+    /// Makes every waiting receiver ask again.
+    pub(crate) fn end_all_receives(&mut self) {
+        self.end_receives(self.m.waits.table.iter().map(|(number, _)| *number).collect());
+    }
+
+    /// Ends those of `waits` that are receives, as if they had timed out.
+    fn end_receives(&mut self, waits: Vec<WaiterNumber>) {
+        for number in waits {
             let Some((waiting, waited_ms)) = self.waiting(number) else { continue };
             self.end_wait(number, Ok(waiting.reply_with(Vec::new(), waited_ms)));
         }
@@ -270,6 +280,10 @@ impl Commit<'_> {
         receive: &v1::ReceiveRequest,
         call: Option<ReceiveCall>,
     ) -> Vec<v1::DeliveredJob> {
+        if self.m.holds_work() {
+            return Vec::new();
+        }
+
         let (mut jobs, mut bytes) = (Vec::new(), 0);
         for name in &receive.queues {
             let key = ObjectKey::of::<Queue>(namespace, name.as_bytes());

@@ -1,0 +1,180 @@
+//! Finds out whether two logs of one cluster belong to the same history.
+//!
+//! A history forks when members start from old disks, or from copies of their disks. Both sides
+//! then reuse the same indexes and terms, and either may be the longer one. But each start of a
+//! majority leaves a random id in the state, and each stored segment has the list of those ids. So
+//! two logs can be compared long after the members have dropped their entries.
+
+use tenure_machine::RESTARTS_MAX;
+use tenure_wire::tenure::v1::{ClusterRestart, LogEntry, SnapshotFollowReply};
+
+use crate::Error;
+use crate::chain::{Chain, segments};
+use crate::replay::decode_segment;
+use crate::store::Store;
+
+/// The end of a chain, and the restarts that have led there.
+#[derive(Clone, Debug)]
+pub struct Lineage<'a> {
+    pub chain: &'a Chain,
+    pub(crate) restored_at: u64,
+    restarts: Vec<ClusterRestart>,
+    /// The newest entry with content. An empty one may precede a restart that is not listed yet.
+    pub(crate) last: LogEntry,
+    /// The cluster's revision at about that entry.
+    pub revision: u64,
+}
+
+/// The point at which a history parts from another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fork {
+    /// The id of the restart at that point.
+    pub(crate) id: u64,
+    /// The first entry that differs, and the revision before it.
+    pub index: u64,
+    pub revision: u64,
+    /// Whether this history has started from disk there. If not, the other one is that of a copy.
+    pub(crate) has_restarted: bool,
+}
+
+impl<'a> Lineage<'a> {
+    /// Reads the end of each chain. A chain whose newest log is unreadable is left out.
+    ///
+    /// # Errors
+    /// If the store fails, or the key is wrong.
+    pub async fn read_all(store: &Store, chains: &'a [Chain]) -> Result<Vec<Self>, Error> {
+        let mut lineages = Vec::new();
+        for chain in chains {
+            lineages.extend(Self::read(store, chain).await?);
+        }
+        Ok(lineages)
+    }
+
+    async fn read(store: &Store, chain: &'a Chain) -> Result<Option<Self>, Error> {
+        let newest_base = chain.bases.last().map_or(0, |base| base.index);
+        let mut segments = segments(store, &chain.name, newest_base).await?;
+        segments.sort_by_key(|segment| segment.last);
+
+        for segment in segments.iter().rev() {
+            let name = segment.name(&chain.name);
+            let decoded = match store.get(&name).await.and_then(|content| decode_segment(&name, content)) {
+                Err(Error::Damaged(_)) => continue,
+                decoded => decoded?,
+            };
+            let SnapshotFollowReply { entries, restored_at, restarts, revision, .. } = decoded;
+            if let Some(last) = entries.into_iter().rfind(|entry| !entry.data.is_empty()) {
+                return Ok(Some(Self { chain, restored_at, restarts, last, revision }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Where this chain parts from another chain of the same cluster and restore.
+    pub fn fork_from(&self, other: &Self) -> Option<Fork> {
+        if self.restored_at != other.restored_at {
+            return None;
+        }
+        find_fork(&self.restarts, &other.restarts, self.last.index.min(other.last.index))
+    }
+
+    /// Where a running cluster parts from this chain, which must be of the same restore.
+    pub(crate) fn fork_of_cluster(&self, cluster: &SnapshotFollowReply) -> Option<Fork> {
+        find_fork(&cluster.restarts, &self.restarts, self.last.index)
+    }
+}
+
+/// The chains in which the histories since the newest restore end. Without a fork, there is one.
+pub fn heads<'a>(lineages: &[Lineage<'a>]) -> Vec<&'a Chain> {
+    let newest_restore = lineages.iter().map(|lineage| lineage.restored_at).max();
+    let current = || lineages.iter().filter(|lineage| Some(lineage.restored_at) == newest_restore);
+
+    let continues = |later: &Lineage<'a>, earlier: &Lineage<'a>| {
+        let is_longer = (later.last.index, &later.chain.name) > (earlier.last.index, &earlier.chain.name);
+        is_longer && later.fork_from(earlier).is_none()
+    };
+    current().filter(|lineage| !current().any(|later| continues(later, lineage))).map(|head| head.chain).collect()
+}
+
+/// Compares two histories, given by their restarts, up to the entry `last_index`.
+fn find_fork(own: &[ClusterRestart], other: &[ClusterRestart], last_index: u64) -> Option<Fork> {
+    let own_restart = first_unshared(own, other);
+    let other_restart = first_unshared(other, own);
+    let first = own_restart.into_iter().chain(other_restart).min_by_key(|restart| restart.index)?;
+    if first.index > last_index {
+        return None;
+    }
+
+    // Two starts from the same disks may keep different numbers of uncommitted entries.
+    let restart_here = own_restart.filter(|restart| restart.committed_index < first.index);
+    let id = restart_here.unwrap_or(first).id;
+    Some(Fork { id, index: first.index, revision: first.revision, has_restarted: restart_here.is_some() })
+}
+
+/// The oldest of `restarts` that `others` lacks, although that list reaches back far enough.
+fn first_unshared<'a>(restarts: &'a [ClusterRestart], others: &[ClusterRestart]) -> Option<&'a ClusterRestart> {
+    let known_from = if others.len() >= RESTARTS_MAX { others[0].index } else { 0 };
+    restarts.iter().find(|restart| restart.index >= known_from && !others.contains(restart))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn restart(id: u64, index: u64) -> ClusterRestart {
+        ClusterRestart { id, index, revision: index, committed_index: index - 1 }
+    }
+
+    /// Whether the cluster has restarted at the fork, if there is one in a log of 50 entries.
+    fn has_gone_back(cluster: &[ClusterRestart], stored: &[ClusterRestart]) -> Option<bool> {
+        find_fork(cluster, stored, 50).map(|fork| fork.has_restarted)
+    }
+
+    #[test]
+    fn ordinary_restarts_are_no_fork() {
+        assert_eq!(has_gone_back(&[], &[]), None);
+        assert_eq!(has_gone_back(&[restart(1, 10), restart(2, 51)], &[restart(1, 10)]), None);
+    }
+
+    #[test]
+    fn a_start_from_old_disks_is_a_rollback() {
+        assert_eq!(has_gone_back(&[restart(1, 50)], &[]), Some(true));
+        assert_eq!(has_gone_back(&[restart(1, 10), restart(2, 90)], &[restart(3, 20)]), Some(true));
+
+        // The disks were copied while the cluster was stopped, so both histories restart there.
+        assert_eq!(has_gone_back(&[restart(1, 10)], &[restart(2, 10)]), Some(true));
+        let with_uncommitted = ClusterRestart { index: 12, ..restart(1, 10) };
+        assert_eq!(has_gone_back(&[with_uncommitted], &[restart(2, 10)]), Some(true));
+    }
+
+    #[test]
+    fn the_start_of_a_disk_clone_is_no_rollback_of_the_original() {
+        assert_eq!(has_gone_back(&[], &[restart(1, 10)]), Some(false));
+        assert_eq!(has_gone_back(&[restart(2, 11)], &[restart(1, 10)]), Some(false));
+    }
+
+    #[test]
+    fn forgotten_restarts_are_no_fork() {
+        let all: Vec<_> = (1..200).map(|n| restart(n, n)).collect();
+        for end in 50..all.len() {
+            assert_eq!(has_gone_back(&all[end.saturating_sub(RESTARTS_MAX)..end], &all[..50]), None);
+        }
+    }
+
+    #[test]
+    fn each_history_has_one_head_whichever_is_longer() {
+        let chains = ["early", "lost", "new", "restored"].map(|name| Chain { name: name.into(), ..Chain::default() });
+        let lineage = |number: usize, restarts, index| {
+            let last = LogEntry { index, ..LogEntry::default() };
+            Lineage { chain: &chains[number], restored_at: 0, restarts, last, revision: index }
+        };
+
+        for new_end in [20, 90] {
+            let mut all =
+                vec![lineage(0, vec![], 5), lineage(1, vec![], 50), lineage(2, vec![restart(1, 10)], new_end)];
+            assert_eq!(heads(&all), [&chains[1], &chains[2]]);
+
+            all.push(Lineage { restored_at: 100, ..lineage(3, vec![], 101) });
+            assert_eq!(heads(&all), [&chains[3]]);
+        }
+    }
+}

@@ -1,0 +1,298 @@
+"""All disks return from old images. Only the backup knows that the cluster has forgotten work."""
+
+import os
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from clusters import Cluster, Listed, find, hinted, refusal, request, run, tenure
+from launch import until
+
+DENIED = 77
+HOUR_MS = 3_600_000
+
+
+def take_images(cluster):
+    """Copies the disks of the running members, as a volume snapshot does."""
+    for member in cluster:
+        member.freeze()
+    for member in cluster:
+        shutil.copytree(member.data, f"{member.data}.image")
+    for member in cluster:
+        member.thaw()
+
+
+def roll_back(cluster):
+    for member in cluster:
+        member.destroy()
+        os.rename(f"{member.data}.image", member.data)
+    cluster.start_members()
+
+
+def lose_a_payment(cluster):
+    """Returns the chain that has the payment `lost`. The backup is left stopped."""
+    take_images(cluster)
+    cluster.pay("lost")
+    chain = cluster.backup.await_stored(cluster[0])
+    cluster.backup.kill()
+    roll_back(cluster)
+    return chain
+
+
+def drop_log(member):
+    """Each saved file makes the member drop its log up to the previous snapshot."""
+    for _ in range(3):
+        assert member.call("kv:put", key="tick", value="")
+        member.save()
+
+
+def receive(member, wait_ms=0):
+    return member.call("queues:receive", queues=["mails"], visibility_ms=HOUR_MS, wait_ms=wait_ms).get("jobs", [])
+
+
+def has_waiting_worker(member):
+    return int(member.status().get("waiters", 0)) > 0
+
+
+def enqueue(member):
+    assert member.call("queues:enqueue", queue="mails", jobs=[{"payload": "to=ada"}])
+
+
+def assert_holds_work(member):
+    member.await_alarm("ROLLED_BACK")
+    for call in "begin", "once":
+        _, text = request(f"http://{member.endpoint}/v1/idempotency:{call}", {"key": "lost"})
+        assert "STORE_UNAVAILABLE" in text
+
+
+def assert_serves(member):
+    assert not {"ROLLED_BACK", "BACKUP_FORKED"} & set(member.alarms())
+    assert not member.has_paid("new")
+
+
+def test_a_running_backup_holds_work_back_until_the_hinted_restore(cluster):
+    first = cluster[0]
+    take_images(cluster)
+    cluster.pay("lost")
+    lost = cluster.backup.await_stored(first)
+    roll_back(cluster)
+
+    for member in cluster:
+        assert_holds_work(member)
+    assert "DEGRADED" in first.tenure("status")
+    alarm = first.await_alarm("ROLLED_BACK")
+    until(lambda: len(cluster.backup.chains()) == 2, "a new chain")
+
+    cluster.backup.kill()
+    for member in cluster:
+        member.destroy()
+    assert find(r"--chain (\S+)", refusal(*first.restore_command())) == lost
+    tenure(*hinted(alarm, "restore", DIR=first.data, NAME=first.name))
+    cluster.start().assert_paid("lost")
+    cluster.backup.await_stored(first)
+    assert_serves(first)
+
+
+def test_after_a_second_try_of_the_images_the_alarm_still_names_the_lost_chain(lone, backup):
+    take_images(lone.cluster)
+    shutil.copytree(f"{lone.data}.image", f"{lone.data}.spare")
+    lone.pay("lost")
+    lost = backup.await_stored(lone)
+    roll_back(lone.cluster)
+    until(lambda: len(backup.chains()) == 2, "a new chain")
+
+    os.rename(f"{lone.data}.spare", f"{lone.data}.image")
+    roll_back(lone.cluster)
+    until(lambda: len(backup.chains()) == 3, "a third chain")
+    assert lost in lone.await_alarm("ROLLED_BACK")
+
+
+def test_begun_work_continues_while_deliveries_wait(lone, backup):
+    attempt = {"key": "begun"}
+    attempt["attempt"] = lone.call("idempotency:begin", **attempt, attempt_ttl_ms=HOUR_MS)["granted"]["attempt"]
+    enqueue(lone)
+    (job,) = receive(lone)
+    lose_a_payment(lone.cluster)
+    backup.follow(lone)
+    alarm = lone.await_alarm("ROLLED_BACK")
+
+    receipt = {"id": job["id"], "token": job["token"]}
+    assert lone.call("queues:heartbeat", **receipt) and lone.call("queues:ack", receipts=[receipt])
+    assert lone.call("idempotency:heartbeat", **attempt)
+    assert lone.call("idempotency:complete", **attempt, result={"body": "paid"})
+    assert lone.has_paid("old") and lone.has_paid("begun")
+    lone.tenure("lock", "report", "true")
+
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(receive, lone, wait_ms=20_000)
+        until(lambda: has_waiting_worker(lone), "the waiting worker")
+        enqueue(lone)
+        assert not receive(lone) and has_waiting_worker(lone)
+
+        lone.tenure(*hinted(alarm, "backup accept-loss"))
+        until(lambda: not has_waiting_worker(lone), "the end of the wait")
+        assert waiting.result() or receive(lone)
+
+
+def test_only_accepting_the_loss_ends_the_hold(lone, backup):
+    lost = lose_a_payment(lone.cluster)
+    backup.follow(lone, flags=["--name=offsite"])
+    alarm = lone.await_alarm("ROLLED_BACK")
+    backup.await_stored(lone, other_than=[lost])
+
+    backup.kill()
+    lone.tenure("backup", "forget", "offsite")
+    drop_log(lone)
+    lone.kill()
+    assert_holds_work(lone.start())
+
+    lone.tenure(*hinted(alarm, "backup accept-loss"))
+    assert int(lone.status()["settle_remaining_ms"]) > 23 * HOUR_MS
+    assert not lone.has_paid("lost")
+
+    # The backup finds the same fork again when it starts.
+    backup.follow(lone)
+    backup.await_stored(lone, other_than=[lost])
+    assert_serves(lone)
+    lone.destroy()
+    assert "--chain" in refusal(*lone.restore_command())
+
+
+@pytest.mark.parametrize("kept", ["lost", "later"])
+def test_a_longer_history_without_its_log_is_noticed_and_either_can_be_restored(lone, backup, kept):
+    chains = {"lost": lose_a_payment(lone.cluster)}
+    lone.pay("later")
+    last_index = backup.chains()[chains["lost"]]
+    while int(lone.status()["applied_index"]) <= last_index:
+        assert lone.call("kv:put", key="tick", value="")
+    drop_log(lone)
+
+    backup.follow(lone)
+    assert_holds_work(lone)
+    chains["later"] = backup.await_stored(lone, other_than=[chains["lost"]])
+    backup.kill()
+    lone.destroy()
+
+    error = refusal(*lone.restore_command())
+    choice = find(f"--chain {chains[kept]}", error).split()
+    lone.restore(*choice, find("--accept-loss", refusal(*lone.restore_command(*choice))))
+    assert [key for key in chains if lone.start().has_paid(key)] == [kept]
+
+    backup.follow(lone)
+    backup.await_stored(lone)
+    assert_serves(lone)
+
+
+def test_the_lost_history_does_not_expire_before_a_decision(lone, backup):
+    lost = lose_a_payment(lone.cluster)
+    backup.follow(lone, flags=["--base-interval=1s", "--retention=1s"])
+    assert_holds_work(lone)
+
+    seen = set()
+
+    def has_expired_a_base():
+        lone.call("kv:put", key="tick", value="")
+        bases = set(backup.objects("bases"))
+        seen.update(bases)
+        return seen - bases
+
+    until(has_expired_a_base)
+    backup.kill()
+    lone.restore("--clone", "--chain", lost)
+    assert lone.start().has_paid("lost")
+
+
+def test_holding_work_back_needs_the_permission_to_write_backups(lone, backup):
+    lose_a_payment(lone.cluster)
+    password = "--password-file", lone.write("password", "secret")
+    lone.tenure("role", "add", "backup")
+    lone.tenure("role", "grant", "backup", "read", "backups")
+    lone.tenure("user", "add", "backup", "--role=backup", *password)
+    lone.tenure("user", "add", "root", *password)
+    lone.tenure("access", "enable")
+    as_root, as_backup = (("--user", name, *password) for name in ("root", "backup"))
+
+    def await_status(alarm):
+        until(lambda: alarm in lone.tenure(*as_root, "status", "-o", "json"), alarm)
+        return lone.tenure(*as_root, "status")
+
+    backup.follow(lone, flags=as_backup)
+    await_status("BACKUP_FORKED")
+    lone.tenure(*as_root, "once", "first", "--", "true")
+
+    backup.await_log("Grant it, and restart")
+    lone.tenure(*as_root, "role", "grant", "backup", *find("permission `(.*?)`", backup.log()).split())
+    backup.follow(lone, flags=as_backup)
+    accept = hinted(await_status("ROLLED_BACK"), "backup accept-loss")
+    assert run("--endpoints", lone.endpoint, *as_backup, *accept).returncode == DENIED
+    lone.tenure(*as_root, *accept)
+    lone.tenure(*as_root, "once", "second", "--", "true")
+
+
+@pytest.mark.parametrize("origin", ["disk clone", "restore"])
+def test_the_chain_of_a_copy_only_warns_production(lone, backup, origin):
+    copy = lone.cluster.spare(lone.name)
+    if origin == "restore":
+        copy.restore(source=lone.save())
+    else:
+        take_images(lone.cluster)
+        os.rename(f"{lone.data}.image", copy.data)
+    lone.pay("production")
+    production = backup.await_stored(lone)
+
+    copy.start().pay("drill")
+    backup.follow(copy)
+    backup.await_stored(copy, other_than=[production])
+    assert ("ROLLED_BACK" in copy.alarms()) == (origin == "disk clone")
+
+    # A later restart of production does not explain the difference.
+    lone.kill()
+    backup.follow(lone.start())
+    alarm = lone.await_alarm("BACKUP_FORKED")
+    assert not lone.has_paid("drill")
+    lone.tenure(*hinted(alarm, "backup accept-loss"))
+    assert_serves(lone)
+
+
+def test_a_wrong_address_holds_neither_cluster(lone, backup):
+    with Cluster(Listed, size=1) as other:
+        other.kill()
+        backup.follow(*other.start_members())
+        other[0].await_alarm("BACKUP_FAILED")
+        assert_serves(other[0])
+
+    lone.pay("later")
+    backup.follow(lone)
+    backup.await_stored(lone)
+    assert_serves(lone)
+
+
+def test_a_lagging_member_is_not_a_rollback(cluster):
+    first, _, lagging = cluster
+    lagging.kill()
+    first.pay("later")
+    cluster.backup.await_stored(first)
+    cluster.kill()
+
+    lagging.start(wait=False).until(lagging.status, "its port")
+    cluster.backup.follow(lagging)
+    cluster.backup.await_log("WARN")
+    cluster.start_members().pay("last")
+    cluster.backup.await_stored(lagging)
+    assert_serves(lagging)
+
+
+def test_a_restart_during_a_gap_in_the_backup_is_not_a_rollback(lone, backup):
+    backup.kill()
+    lone.kill()
+    lone.start().pay("later")
+    drop_log(lone)
+
+    backup.follow(lone)
+    backup.await_stored(lone)
+    assert len(backup.chains()) == 2
+    assert_serves(lone)
+    backup.kill()
+    lone.restore()
+    assert lone.start().has_paid("later")
