@@ -155,7 +155,7 @@ class Job:
         self.token = int(job["token"])
         """The fencing token, larger for each delivery. Have it checked where the job writes."""
         self._trace_context = _traces.carrier_of(job)
-        self._effect_key: str = job.get("effect_key", "")
+        self._effect_key: str = job["effect_key"]
         self.queue: str = job["queue"]
         self.payload = read_payload(job, "payload")
         self.attempt: int = job["attempt"]
@@ -179,7 +179,7 @@ class Job:
         """The handler has called `sys.exit`."""
         self._is_interrupted = False
         """The worker has stopped, and no longer waits for the handler."""
-        self._core, self._step_scope = core, job.get("step_scope", "")
+        self._core, self._step_scope = core, job["step_scope"]
         self._is_async = False
         self._steps = JobSteps(self)
         self._in_progress = WorkInProgress()
@@ -190,9 +190,6 @@ class Job:
     def effect_key(self) -> str:
         """Send this key to other systems as their idempotency key. It is the same for each attempt,
         even after a redrive or a restore. A later job that reuses this job's key gets it too."""
-        if not self._effect_key:
-            # A provider might ignore an empty key, and charge twice.
-            raise TenureError(f"job {self.id} has no effect key: upgrade the server")
         return self._effect_key
 
     @property
@@ -276,8 +273,6 @@ class Job:
         Every error but a stored failure ends the attempt with `AttemptEnded`. If the step runs
         elsewhere, needs a decision or meets a full server, the job waits without using an attempt.
         """
-        if not self._step_scope:
-            raise TenureError(f"job {self.id} cannot have steps: upgrade the server")
         body = begin_body(name + "@" + self.effect_key, ttl, on_unknown, settle)
         body.update(scope=self._step_scope, job_id=self.id, job_token=self.token)
         if not allow_transaction:
