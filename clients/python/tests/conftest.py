@@ -19,7 +19,7 @@ import pytest
 import tenure
 from patience import LIMITS, SOON, until
 from tenure._batch import AsyncBatcher, Batcher
-from tenure._steps import ApiRequest, Reply
+from tenure._flows import ApiRequest, Reply
 
 HERE = Path(__file__).parent
 

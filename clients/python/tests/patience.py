@@ -53,9 +53,9 @@ def until(condition: Callable[[], Any], description: str = "it") -> Any:
 
 def renew(lease: _lease.Lease) -> None:
     """Advances the clock until a lease is due, and waits until the server has renewed it."""
-    step = 0.4 * lease.ttl
-    due = _lease.now() + step
-    skip(step)
+    interval = 0.4 * lease.ttl
+    due = _lease.now() + interval
+    skip(interval)
     until(lambda: lease._sent >= due, "the renewal")
 
 

@@ -15,7 +15,7 @@ import pytest
 import tenure
 from conftest import Server
 from patience import SOON, skip
-from tenure._steps import ApiRequest, NoResponse, Step
+from tenure._flows import Action, ApiRequest, NoResponse
 
 
 def hurried(endpoint: str) -> tenure.Client:
@@ -23,9 +23,9 @@ def hurried(endpoint: str) -> tenure.Client:
     client = tenure.Client(endpoint)
     perform = client._core._perform
 
-    def slow(step: Step) -> object:
+    def slow(action: Action) -> object:
         skip(SOON)
-        return perform(step)
+        return perform(action)
 
     client._core._perform = slow  # type: ignore[method-assign]
     return client

@@ -28,6 +28,7 @@ from tenure._content import (
 )
 from tenure._core import Core
 from tenure._exchange import Exchange
+from tenure._flows import ApiRequest, ApiResponse, Flow, NoResponse, Pause
 from tenure._keys import key_text
 from tenure._lease import Lease
 from tenure._once import begin
@@ -35,7 +36,6 @@ from tenure._outages import BegunWork
 from tenure._requests import IdAllocator
 from tenure._scope import WorkScope
 from tenure._session import start_with_lock
-from tenure._steps import ApiRequest, ApiResponse, NoResponse, Pause, Steps
 
 LOST = NoResponse("the connection broke", sent=True)
 REFUSED = NoResponse("connection refused", sent=False)
@@ -63,30 +63,30 @@ def core() -> Iterator[Core]:
 
 
 def play(
-    steps: Steps[Any], clock: Clock, responses: List[Union[ApiResponse, NoResponse]]
+    flow: Flow[Any], clock: Clock, responses: List[Union[ApiResponse, NoResponse]]
 ) -> Union[List[ApiRequest], tenure.TenureError]:
     """Feeds `responses` to the tries, repeating the last one. Returns the tries, or the error."""
     tries: List[ApiRequest] = []
     result: object = None
     try:
         while True:
-            step = steps.send(result)
+            action = flow.send(result)
             result = None
-            if isinstance(step, Pause):
-                clock.now += step.seconds
-            elif isinstance(step, ApiRequest):
-                tries.append(step)
+            if isinstance(action, Pause):
+                clock.now += action.seconds
+            elif isinstance(action, ApiRequest):
+                tries.append(action)
                 result = responses.pop(0) if len(responses) > 1 else responses[0]
                 # A refused connection takes almost no time. A lost response takes the whole
                 # timeout.
-                clock.now += step.timeout if result is LOST else 0.001
+                clock.now += action.timeout if result is LOST else 0.001
     except StopIteration:
         return tries
     except tenure.TenureError as error:
         return error
 
 
-def add(core: Core) -> Steps[Dict[str, Any]]:
+def add(core: Core) -> Flow[Dict[str, Any]]:
     return core.change("/v1/counters:add", {"name": "a", "delta": 1})
 
 
@@ -114,19 +114,19 @@ def test_what_was_never_sent_is_unavailable(core: Core, clock: Clock) -> None:
 
 
 def test_a_wait_that_reaches_no_member_is_unavailable(core: Core, clock: Clock) -> None:
-    steps = start_with_lock(core, {"name": "a", "forever": True}, 3600, math.inf)
-    assert isinstance(play(steps, clock, [REFUSED]), tenure.UnavailableError)
+    flow = start_with_lock(core, {"name": "a", "forever": True}, 3600, math.inf)
+    assert isinstance(play(flow, clock, [REFUSED]), tenure.UnavailableError)
 
 
 def test_the_first_try_of_a_wait_with_its_own_session_is_short(core: Core, clock: Clock) -> None:
-    steps = core.wait("/v1/locks:acquire", {"session_id": 1}, core.wait_ids.request(), math.inf)
-    tries = play(steps, clock, [LOST, DONE])
+    flow = core.wait("/v1/locks:acquire", {"session_id": 1}, core.wait_ids.request(), math.inf)
+    tries = play(flow, clock, [LOST, DONE])
     assert isinstance(tries, list) and [one.timeout for one in tries] == [5 / 3, 30]
 
 
 def test_a_read_is_never_unknown(core: Core, clock: Clock) -> None:
-    steps = core.read("/v1/kv:get", {"key": "a"})
-    assert isinstance(play(steps, clock, [LOST]), tenure.UnavailableError)
+    flow = core.read("/v1/kv:get", {"key": "a"})
+    assert isinstance(play(flow, clock, [LOST]), tenure.UnavailableError)
 
 
 def of_cluster(id: str) -> ApiResponse:
@@ -239,26 +239,26 @@ def test_a_call_that_waits_keeps_its_id_and_warns_once(
 
 
 def test_a_change_is_not_resent_after_a_suspend(core: Core, clock: Clock, begun: BegunWork) -> None:
-    steps = add(core)
-    next(steps)
-    steps.send(LOST)
-    assert isinstance(steps.send(LOST), Pause)
+    flow = add(core)
+    next(flow)
+    flow.send(LOST)
+    assert isinstance(flow.send(LOST), Pause)
 
     clock.now += 601
     with pytest.raises(tenure.UnknownError):
-        next(steps)
+        next(flow)
 
 
 def test_a_report_of_begun_work_outlasts_its_id(core: Core, clock: Clock, begun: BegunWork) -> None:
-    steps = core.deliver("/v1/idempotency:complete", {})
-    assert isinstance(play(steps, clock, [*[LOST] * 400, DONE]), list)
+    flow = core.deliver("/v1/idempotency:complete", {})
+    assert isinstance(play(flow, clock, [*[LOST] * 400, DONE]), list)
 
 
 def test_an_explicit_timeout_or_a_cancellation_ends_the_wait(
     core: Core, clock: Clock, begun: BegunWork
 ) -> None:
-    def waits(steps: Steps[Any]) -> bool:
-        return isinstance(play(steps, clock, [*[REFUSED] * 500, DONE]), list)
+    def waits(flow: Flow[Any]) -> bool:
+        return isinstance(play(flow, clock, [*[REFUSED] * 500, DONE]), list)
 
     assert waits(add(tenure.Client("10.0.0.1:1")._core))
     assert not waits(add(tenure.Client("10.0.0.1:1", timeout=2)._core))
@@ -292,11 +292,11 @@ GRANTED = ApiResponse(200, {"header": {}, "granted": {"attempt": "7", "attempt_t
 
 
 @pytest.fixture
-def backlog(core: Core, monkeypatch: pytest.MonkeyPatch) -> List[Steps[None]]:
-    """The steps that were left to the background thread."""
-    steps: List[Steps[None]] = []
-    monkeypatch.setattr(core.background, "finish", lambda _, make, *rest: steps.append(make()))
-    return steps
+def backlog(core: Core, monkeypatch: pytest.MonkeyPatch) -> List[Flow[None]]:
+    """The flows that were left to the background thread."""
+    flows: List[Flow[None]] = []
+    monkeypatch.setattr(core.background, "finish", lambda _, make, *rest: flows.append(make()))
+    return flows
 
 
 @pytest.mark.parametrize("last", [LOST, refusal("RATE_LIMITED")])
@@ -304,7 +304,7 @@ def backlog(core: Core, monkeypatch: pytest.MonkeyPatch) -> List[Steps[None]]:
     "response, undo", [(GRANTED, ":fail"), (refusal("NEEDS_RECONCILE"), ":cancel-wait")]
 )
 def test_a_lost_begin_is_undone_after_any_outage(
-    core: Core, clock: Clock, backlog: List[Steps[None]], last: Any, response: Any, undo: str
+    core: Core, clock: Clock, backlog: List[Flow[None]], last: Any, response: Any, undo: str
 ) -> None:
     assert isinstance(play(begin(core, {"key": "a"}), clock, [LOST, last]), tenure.TenureError)
     outage: Any = [LOST] * 500 + [refusal("NO_QUORUM"), refusal("QUOTA"), refusal("QUOTA")]
@@ -315,14 +315,14 @@ def test_a_lost_begin_is_undone_after_any_outage(
 
 
 def test_a_late_grant_is_not_used_if_it_was_replaced(
-    core: Core, clock: Clock, backlog: List[Steps[None]]
+    core: Core, clock: Clock, backlog: List[Flow[None]]
 ) -> None:
     error = play(begin(core, {"key": "a"}), clock, [LOST, GRANTED, refusal("FENCED")])
     assert isinstance(error, tenure.FencedError)
 
 
 def test_a_report_outlasts_a_rate_limit_and_another_cluster(
-    core: Core, clock: Clock, backlog: List[Steps[None]]
+    core: Core, clock: Clock, backlog: List[Flow[None]]
 ) -> None:
     core.member, core.members = 0, core.members[:1]
     play(core.deliver("/v1/idempotency:complete", {}), clock, [refusal("RATE_LIMITED")])
@@ -338,7 +338,7 @@ def test_the_backlog_is_bounded_and_fair(
     monkeypatch.setattr("tenure._core.BACKLOG_SLOTS", 1)
     started: List[str] = []
 
-    def report(label: str) -> Steps[None]:
+    def report(label: str) -> Flow[None]:
         started.append(label)
         while "end" not in started:
             yield Pause(0.01)
@@ -462,7 +462,7 @@ def test_a_form_that_was_read_before_is_the_same() -> None:
 def test_only_leases_that_last_are_renewed(core: Core) -> None:
     started: List[str] = []
 
-    def renewal(name: str) -> Steps[None]:
+    def renewal(name: str) -> Flow[None]:
         started.append(name)
         yield Pause(0)
 

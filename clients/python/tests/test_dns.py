@@ -12,7 +12,7 @@ import tenure
 from conftest import Programs, Server
 from patience import SOON, skip, until
 from tenure import _dns
-from tenure._steps import ApiRequest, Pause
+from tenure._flows import ApiRequest, Pause
 
 
 @pytest.fixture
@@ -74,13 +74,13 @@ def test_a_server_that_has_moved_is_found(answers: Any, url: str, name: str) -> 
 
 
 def test_the_first_lookup_extends_the_timeout(answers: Any, url: str, name: str) -> None:
-    steps = tenure.Client(url)._core.read("/v1/status", {})
-    assert isinstance(next(steps), Pause)
+    flow = tenure.Client(url)._core.read("/v1/status", {})
+    assert isinstance(next(flow), Pause)
 
     answers.put(["127.0.0.1"])
     until(lambda: _dns.host_named(name).addresses, "the lookup")
     skip(SOON)
-    assert isinstance(next(steps), ApiRequest)
+    assert isinstance(next(flow), ApiRequest)
 
 
 def test_a_dead_name_does_not_hold_up_other_members(

@@ -19,8 +19,8 @@ from patience import SOON, until
 from tenure import _batch, _http
 from tenure._batch import CALLS_MAX, may_join
 from tenure._core import Json
+from tenure._flows import ApiRequest, ApiResponse, NoResponse, Reply
 from tenure._http import BadResponse, RoundTrip
-from tenure._steps import ApiRequest, ApiResponse, NoResponse, Reply
 
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
@@ -36,10 +36,10 @@ def lasting_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_http, "IDLE_SECONDS", 10 * SOON)
 
 
-def parse(data: bytes, step: int) -> Tuple[Optional[ApiResponse], bool]:
+def parse(data: bytes, piece_size: int) -> Tuple[Optional[ApiResponse], bool]:
     trip = RoundTrip()
     trip.encode(ApiRequest("http://member:2379/", b"{}", SOON), {})
-    for piece in [data[at : at + step] for at in range(0, len(data), step)] + [b""]:
+    for piece in [data[at : at + piece_size] for at in range(0, len(data), piece_size)] + [b""]:
         if response := trip.feed(piece):
             break
     return response, trip.keeps_alive
@@ -59,8 +59,8 @@ def parse(data: bytes, step: int) -> Tuple[Optional[ApiResponse], bool]:
     ],
 )
 def test_a_response_may_arrive_in_any_pieces(data: bytes, keeps_alive: bool) -> None:
-    for step in range(1, len(data) + 1):
-        assert parse(data, step) == (ApiResponse(200, b"hello"), keeps_alive)
+    for piece_size in range(1, len(data) + 1):
+        assert parse(data, piece_size) == (ApiResponse(200, b"hello"), keeps_alive)
 
 
 @pytest.mark.parametrize("data", [HELLO, EARLY_HINTS + HELLO, WITH_TRAILERS])

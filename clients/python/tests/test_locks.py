@@ -18,8 +18,8 @@ import pytest
 import tenure
 from conftest import Network, Server
 from patience import LONG, SOON, outlive, renew, skip, until
+from tenure._flows import Action, ApiRequest, ApiResponse, Flow, NoResponse, Pause
 from tenure._lease import Lease
-from tenure._steps import ApiRequest, ApiResponse, NoResponse, Pause, Step, Steps
 
 
 def run(work: Coroutine[Any, Any, None]) -> None:
@@ -271,9 +271,9 @@ def test_a_session_is_renewed_while_its_lock_waits(client: tenure.Client, name: 
     held = client.lock(name, ttl=3 * LONG).acquire()
     leases, keep = [], client._core.background.renew
 
-    def spied(lease: Lease, steps: Steps[None]) -> None:
+    def spied(lease: Lease, flow: Flow[None]) -> None:
         leases.append(lease)
-        keep(lease, steps)
+        keep(lease, flow)
 
     client._core.background.renew = spied  # type: ignore[method-assign]
     with ThreadPoolExecutor(1) as thread:
@@ -524,10 +524,10 @@ def test_an_effect_happens_once(client: tenure.Client, name: str) -> None:
 
     perform, is_waiting = client._core._perform, threading.Event()
 
-    def spied(step: Step) -> object:
-        if isinstance(step, Pause):
+    def spied(action: Action) -> object:
+        if isinstance(action, Pause):
             is_waiting.set()
-        return perform(step)
+        return perform(action)
 
     def sends(attempt: tenure.Attempt) -> str:
         attempts.append(attempt)
@@ -594,12 +594,12 @@ def test_an_effect_whose_claim_was_not_received_has_not_begun(
     with tenure.Client(server.address) as unlucky:
         perform = unlucky._core._perform
 
-        def lose_responses(step: Step) -> object:
-            result = perform(step)
+        def lose_responses(action: Action) -> object:
+            result = perform(action)
             if isinstance(instead, BaseException):
                 raise instead
             skip(SOON)  # Use up the call's timeout, so that it is not retried.
-            return instead if isinstance(step, ApiRequest) else result
+            return instead if isinstance(action, ApiRequest) else result
 
         unlucky._core._perform = lose_responses  # type: ignore[method-assign]
         with pytest.raises((KeyboardInterrupt, tenure.UnknownError)):
@@ -615,8 +615,8 @@ def test_an_effect_whose_task_was_cancelled_while_it_was_claimed_has_not_begun(
             perform, has_begun = client._core._perform_async, asyncio.Event()
             loop = asyncio.get_running_loop()
 
-            async def hang(http: Any, step: Step) -> object:
-                result = await perform(http, step)
+            async def hang(http: Any, action: Action) -> object:
+                result = await perform(http, action)
                 if asyncio.get_running_loop() is loop and not has_begun.is_set():
                     has_begun.set()
                     await asyncio.sleep(LONG)

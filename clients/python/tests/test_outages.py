@@ -14,7 +14,7 @@ import pytest
 import tenure
 from conftest import Network
 from patience import LONG, skip, until
-from tenure._steps import ApiRequest, ApiResponse, NoResponse
+from tenure._flows import ApiRequest, ApiResponse, NoResponse
 from test_queue import read_job, working
 
 REFUSED = NoResponse("connection refused", sent=False)

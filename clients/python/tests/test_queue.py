@@ -24,8 +24,8 @@ import tenure
 from conftest import Network, Programs, Server
 from patience import LONG, SOON, outlive, outstay, skip, until
 from tenure import _queue
+from tenure._flows import ApiRequest, ApiResponse, Do, Flow, NoResponse
 from tenure._http import Http
-from tenure._steps import ApiRequest, ApiResponse, Do, NoResponse, Steps
 
 
 def read_job(client: tenure.Client, job: str) -> Dict[str, Any]:
@@ -852,7 +852,7 @@ def test_a_short_job_starts_no_heartbeat_task(
     keep, has_caught_up = Mock(wraps=client._core.keep), threading.Event()
     monkeypatch.setattr(client._core, "keep", keep)
 
-    def catch_up() -> Steps[None]:
+    def catch_up() -> Flow[None]:
         yield Do(has_caught_up.set)
 
     with Running(client.worker(name, lambda job: "done", visibility=10 * SOON)):

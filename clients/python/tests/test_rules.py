@@ -15,7 +15,7 @@ import tenure
 from conftest import Network
 from patience import LONG, SOON, outlive, skip, until
 from tenure import _queue, _reserve
-from tenure._steps import NoResponse
+from tenure._flows import NoResponse
 from test_queue import await_state, both_workers, read_job, working
 
 

@@ -30,8 +30,8 @@ from patience import LONG, SOON, skip, until
 from starlette.applications import Starlette
 from starlette.routing import Route, Router
 from tenure._core import Core
+from tenure._flows import NoResponse, Pause
 from tenure._idempotent import WAIT
-from tenure._steps import NoResponse, Pause
 
 
 class ProviderError(Exception):

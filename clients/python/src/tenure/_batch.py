@@ -15,8 +15,8 @@ import asyncio
 import threading
 from typing import Any, Dict, List, Mapping, Optional, Sequence, Set, Tuple, Union
 
+from ._flows import ApiRequest, ApiResponse, NoResponse, Reply
 from ._http import CONNECT_TIMEOUT, AsyncHttp, Http, Origin, locate
-from ._steps import ApiRequest, ApiResponse, NoResponse, Reply
 
 CALLS_MAX = 128
 # The server accepts 1 MiB. Calls above `CALL_BYTES_MAX` are sent alone, so a batch always fits.

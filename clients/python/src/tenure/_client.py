@@ -41,6 +41,7 @@ from . import (
 from ._core import Core, payload
 from ._counters import AsyncCounter, Counter
 from ._errors import InvalidError
+from ._flows import Redirectable, awaiting, blocking
 from ._http import locate
 from ._idempotent import KEY_RETENTION, RETENTION, Rule
 from ._job_results import AsyncEnqueuedJob, job_result
@@ -54,7 +55,6 @@ from ._reserve import HOLD, AsyncPool, AsyncReservation, Pool, Reservation
 from ._retries import RESEND_MAX
 from ._session import TTL, AsyncSession, Session, SessionBase
 from ._settle import SettleResult, UnknownAttempt
-from ._steps import Redirectable, awaiting, blocking
 from ._watch import AsyncWatch, Watch
 
 if TYPE_CHECKING:
@@ -350,8 +350,8 @@ class Client(ClientBase[Lock, Worker]):
         existing: starts with a `put` for each key that exists.
         from_revision: starts with the changes of this revision instead.
         """
-        steps = _watch.start(self._core, Watch, prefix, existing, from_revision)
-        return self._core.run(steps, "watch")
+        flow = _watch.start(self._core, Watch, prefix, existing, from_revision)
+        return self._core.run(flow, "watch")
 
     def session(self, ttl: float = TTL, name: str = "") -> Session:
         """Creates a session, which is renewed in the background until it is ended or lost.
@@ -393,8 +393,8 @@ class Client(ClientBase[Lock, Worker]):
             ends. Without a block, that is until the program drops it, or its job's handler ends.
         """
         fields = key_fields(key, key_retention)
-        steps = _reserve.reserve(self._core, Reservation, pool, quantity, ttl, wait, renew, fields)
-        return self._core.run(steps, "reserve")
+        flow = _reserve.reserve(self._core, Reservation, pool, quantity, ttl, wait, renew, fields)
+        return self._core.run(flow, "reserve")
 
     def close(self) -> None:
         """Closes the connections and stops the background thread."""
@@ -460,13 +460,13 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         self, prefix: str, *, existing: bool = False, from_revision: Optional[int] = None
     ) -> AsyncWatch:
         """Returns the changes of keys, for `async for`. See `Client.watch`."""
-        steps = _watch.start(self._core, AsyncWatch, prefix, existing, from_revision)
-        return await self._core.run_async(steps, "watch")
+        flow = _watch.start(self._core, AsyncWatch, prefix, existing, from_revision)
+        return await self._core.run_async(flow, "watch")
 
     async def session(self, ttl: float = TTL, name: str = "") -> AsyncSession:
         """Creates a session. See `Client.session`."""
-        steps = _session.start(self._core, AsyncSession, ttl, name)
-        return await self._core.run_async(steps, "session")
+        flow = _session.start(self._core, AsyncSession, ttl, name)
+        return await self._core.run_async(flow, "session")
 
     async def reserve(
         self,
@@ -481,10 +481,10 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     ) -> AsyncReservation:
         """Reserves units of a pool. See `Client.reserve`."""
         fields = key_fields(key, key_retention)
-        steps = _reserve.reserve(
+        flow = _reserve.reserve(
             self._core, AsyncReservation, pool, quantity, ttl, wait, renew, fields
         )
-        return await self._core.run_async(steps, "reserve")
+        return await self._core.run_async(flow, "reserve")
 
     async def close(self) -> None:
         """Closes the connections and stops the background thread."""

@@ -59,6 +59,7 @@ from ._errors import (
     UnknownError,
     is_temporary,
 )
+from ._flows import Action, ApiRequest, ApiResponse, Do, Flow, NoResponse, Pause
 from ._held_locks import guarding_locks
 from ._http import AsyncHttp, Http, host_of
 from ._lease import Lease, PendingLease, monotonic, now
@@ -67,7 +68,6 @@ from ._parent_job import with_parent_job
 from ._requests import CHANGES_SPAN, WAITS_SPAN, IdAllocator, Request
 from ._retries import PAUSE_MAX, PAUSE_MIN, RESEND_MAX, THIS_CALL, Retries
 from ._scope import check_call, current_scope
-from ._steps import ApiRequest, ApiResponse, Do, NoResponse, Pause, Step, Steps
 
 log = logging.getLogger("tenure")
 
@@ -190,21 +190,21 @@ class Core:
         """The core for new calls: this one, unless a test has redirected it to its server."""
         return self if redirect is None else redirect(self)
 
-    # Executing the steps (I/O requests) that generators yield.
+    # Performing the actions that flows yield.
 
-    def run(self, steps: Steps[T], call: str = "") -> T:
-        """Runs steps in this thread. `call` names the call of the user, for errors."""
+    def run(self, flow: Flow[T], call: str = "") -> T:
+        """Runs a flow in this thread. `call` names the call of the user, for errors."""
         _threads.refuse_eventlet()
         try:
-            step = next(steps)
+            action = next(flow)
             while True:
                 try:
-                    result = self._perform(step)
+                    result = self._perform(action)
                 except BaseException as error:
-                    # Pass on even Ctrl-C, so that the steps can release what they have acquired.
-                    step = steps.throw(error)
+                    # Pass on even Ctrl-C, so that the flow can release what it has acquired.
+                    action = flow.throw(error)
                 else:
-                    step = steps.send(result)
+                    action = flow.send(result)
         except StopIteration as end:
             return end.value  # type: ignore[no-any-return]
         except (UnavailableError, UnknownError) as error:
@@ -213,13 +213,13 @@ class Core:
 
     async def run_async(
         self,
-        steps: Steps[T],
+        flow: Flow[T],
         call: str = "",
         http: Optional[AsyncBatcher] = None,
         slots: Optional[asyncio.Semaphore] = None,
     ) -> T:
-        """Runs steps on the current event loop. If the caller holds one of `slots`, it queues for
-        that slot again after each pause, so that endless retries cannot starve other steps."""
+        """Runs a flow on the current event loop. If the caller holds one of `slots`, it queues for
+        that slot again after each pause, so that endless retries cannot starve other flows."""
         _threads.refuse_eventlet()
         http = http or self.active._async_http()
         # Cleanup and background work have no name, and never wait.
@@ -227,40 +227,40 @@ class Core:
             await prepare()
 
         try:
-            step = next(steps)
+            action = next(flow)
             while True:
                 try:
-                    result = await self._perform_async(http, step)
-                    if slots is not None and isinstance(step, Pause):
+                    result = await self._perform_async(http, action)
+                    if slots is not None and isinstance(action, Pause):
                         slots.release()
                         await asyncio.sleep(0)  # Older semaphores would return the slot at once.
                         await slots.acquire()
                 except BaseException as error:
-                    step = steps.throw(error)
+                    action = flow.throw(error)
                 else:
-                    step = steps.send(result)
+                    action = flow.send(result)
         except StopIteration as end:
             return end.value  # type: ignore[no-any-return]
         except (UnavailableError, UnknownError) as error:
             named(error, call)
             raise
 
-    def _perform(self, step: Step) -> object:
-        if isinstance(step, Do):
-            return step.call()
-        if isinstance(step, Pause):
-            time.sleep(step.seconds)
+    def _perform(self, action: Action) -> object:
+        if isinstance(action, Do):
+            return action.call()
+        if isinstance(action, Pause):
+            time.sleep(action.seconds)
             return None
-        return self.active._http.send(step)
+        return self.active._http.send(action)
 
-    async def _perform_async(self, http: AsyncBatcher, step: Step) -> object:
-        if isinstance(step, Do):
-            result = step.call()
+    async def _perform_async(self, http: AsyncBatcher, action: Action) -> object:
+        if isinstance(action, Do):
+            result = action.call()
             return await result if inspect.isawaitable(result) else result
-        if isinstance(step, Pause):
-            await asyncio.sleep(step.seconds)
+        if isinstance(action, Pause):
+            await asyncio.sleep(action.seconds)
             return None
-        return await http.send(step)
+        return await http.send(action)
 
     def _async_http(self) -> AsyncBatcher:
         loop = asyncio.get_running_loop()
@@ -304,20 +304,20 @@ class Core:
         one_try: Optional[float] = None,
         *,
         retry: bool = True,
-    ) -> Steps[Json]:
+    ) -> Flow[Json]:
         """Makes a call that only reads, or that may happen twice. Without `retry`, each member is
         tried only once."""
         tries_max = None if retry else len(self.members)
         retries = Retries(self, timeout, one_try, changes=False, tries_max=tries_max)
         return self._call(path, body, retries)
 
-    def renew_now(self, path: str, body: Json) -> Steps[Tuple[Json, float]]:
+    def renew_now(self, path: str, body: Json) -> Flow[Tuple[Json, float]]:
         """Renews a lease once. Returns the response, and the time from which the lease counts."""
         retries = Retries(self, changes=False)
         response = yield from self._call(path, body, retries)
         return response, retries.try_began
 
-    def try_once(self, path: str, body: Json, timeout: float) -> Steps[Json]:
+    def try_once(self, path: str, body: Json, timeout: float) -> Flow[Json]:
         """Sends a call without a request id to one member. If that fails, the next call goes to
         the next member."""
         whole = timeout + self.timeout  # The extra time is for choosing the cluster.
@@ -330,7 +330,7 @@ class Core:
 
     def change(
         self, path: str, body: Json, timeout: Optional[float] = None, *, retry: bool = True
-    ) -> Steps[Json]:
+    ) -> Flow[Json]:
         """Makes a change that happens at most once."""
         request = self.change_ids.request()
         try:
@@ -344,7 +344,7 @@ class Core:
 
     def wait(
         self, path: str, body: Json, request: Request, wait: float, lease: Optional[Lease] = None
-    ) -> Steps[Json]:
+    ) -> Flow[Json]:
         """Makes a change that may have to wait for other clients, for up to `wait` seconds and only
         while `lease` lasts. If no response comes, the caller must undo it, using the request id."""
         body = {**body, "request": request.meta}
@@ -353,7 +353,7 @@ class Core:
 
     def _call(
         self, path: str, body: Json, retries: Retries, lease: Optional[Lease] = None
-    ) -> Steps[Json]:
+    ) -> Flow[Json]:
         check_call(path, body)
         path, content = self._encode(path, body)
         if not all(host.addresses for host in self.hosts):
@@ -445,7 +445,7 @@ class Core:
             retries.store_refusal = response
         return NoResponse(response.get("detail", ""), sent=response.get("outcome") == "unknown")
 
-    def _recheck(self, member: int, timeout: float) -> Steps[str]:
+    def _recheck(self, member: int, timeout: float) -> Flow[str]:
         """Asks a member of another cluster whether it is ours again, and returns the error text if
         it is not. Until then it gets only this read, because it would apply a change."""
         content = json.dumps(_PROBE).encode()
@@ -459,7 +459,7 @@ class Core:
         source = self.members[member]
         return f"{source} serves another cluster ({cluster}, not {self.cluster}): {_SPLIT}"
 
-    def _choose(self, timeout: float) -> Steps[Optional[NoResponse]]:
+    def _choose(self, timeout: float) -> Flow[Optional[NoResponse]]:
         """Chooses the cluster of this client before its first call. A member that lost its data may
         serve a cluster of its own, so the client chooses the cluster that most members serve, not
         the first to respond. Members that did not respond are asked again, with a longer timeout.
@@ -491,7 +491,7 @@ class Core:
 
     def deliver(
         self, path: str, body: Json, retry_for: float = 0, ends: Optional[Lease] = None
-    ) -> Steps[Json]:
+    ) -> Flow[Json]:
         """Makes a change that must reach the server, and is safe to repeat. If no response arrives
         within the timeout and `retry_for`, or if the caller is stopped, retries continue in the
         background. The lease `ends` is renewed until the change has arrived."""
@@ -536,7 +536,7 @@ class Core:
     ) -> None:
         """Like `deliver`, but entirely in the background."""
 
-        def send() -> Steps[None]:
+        def send() -> Flow[None]:
             yield from self.retry_until_response(path, body)
             _end(ends)
 
@@ -550,15 +550,15 @@ class Core:
         path: str,
         body: Json,
         ttl: Callable[[Json], int],
-        then: Optional[Callable[[], Steps[None]]] = None,
-    ) -> Steps[None]:
+        then: Optional[Callable[[], Flow[None]]] = None,
+    ) -> Flow[None]:
         """Renews a lease until it ends. The tries are so short that three of them fit into the
         ttl. `ttl` reads the new ttl from a response, in milliseconds. `then` runs after each
         renewal."""
         while lease.needs_renewal():
             pause = lease.pause()
             if pause > 0:
-                # Sleep in short steps, because the lease may be ended long before its next renewal.
+                # Sleep in short intervals, because the lease may be ended long before its next renewal.
                 yield Pause(min(pause, CHECK_EVERY))
                 continue
             sent, short = now(), max(lease.ttl / 6, 0.1)
@@ -578,9 +578,7 @@ class Core:
                 if then is not None:
                     yield from then()
 
-    def revive(
-        self, lease: Lease, path: str, body: Json, ttl: Callable[[Json], int]
-    ) -> Steps[None]:
+    def revive(self, lease: Lease, path: str, body: Json, ttl: Callable[[Json], int]) -> Flow[None]:
         """Renews a lease that has ended locally. After an outage, another call may get through
         before the next try of `keep`. The caller must still check the lease."""
         if not lease.has_ended_locally():
@@ -595,11 +593,11 @@ class Core:
         else:
             lease.renewed(since, ttl(response) / 1000)
 
-    def retry_until_response(self, path: str, body: Json) -> Steps[None]:
+    def retry_until_response(self, path: str, body: Json) -> Flow[None]:
         """Repeats a change until a server has accepted it, or refused it for good."""
         yield from self.persist(lambda: self.change(path, body))
 
-    def persist(self, call: Callable[[], Steps[Json]]) -> Steps[Json]:
+    def persist(self, call: Callable[[], Flow[Json]]) -> Flow[Json]:
         """Repeats a call until it gets a definite response. The result is empty after a refusal."""
         pause = PAUSE_MIN
         while True:
@@ -627,34 +625,34 @@ class Background:
         self._http: Optional[AsyncBatcher] = None
         self._slots: Optional[asyncio.Semaphore] = None
         self._tasks: Set[asyncio.Task[Any]] = set()
-        self._new_leases: List[Tuple[Lease, Steps[None]]] = []
+        self._new_leases: List[Tuple[Lease, Flow[None]]] = []
         self._gathers_until = 0.0
         """Until this time, new leases in `_new_leases` are picked up by an already started task."""
-        self._unfinished: Dict[Callable[[], Steps[None]], Optional[float]] = {}
-        """Steps that must finish before the program exits, each with the time at which that wait
+        self._unfinished: Dict[Callable[[], Flow[None]], Optional[float]] = {}
+        """Flows that must finish before the program exits, each with the time at which that wait
         started."""
         self._pauses: List[_threads.Signal] = []
 
-    def spawn(self, steps: Steps[None]) -> None:
-        """Runs steps until they end, or until the program ends."""
-        self._start(self._run(steps))
+    def spawn(self, flow: Flow[None]) -> None:
+        """Runs a flow until it ends, or until the program ends."""
+        self._start(self._run(flow))
 
-    def renew(self, lease: Lease, steps: Steps[None]) -> None:
-        """Runs the steps that renew a lease, after a short delay. Most leases end before then, and
+    def renew(self, lease: Lease, flow: Flow[None]) -> None:
+        """Runs the flow that renews a lease, after a short delay. Most leases end before then, and
         waking the background thread for each of them would cost more than their calls."""
         if lease.pause() < 2 * RENEW_AFTER:
-            return self.spawn(steps)
+            return self.spawn(flow)
         with self._mutex:
             if now() >= self._gathers_until:
                 self._gathers_until, self._new_leases = 0, []
                 self._start(self._renew_later(self._new_leases))
                 self._gathers_until = now() + RENEW_AFTER
-            self._new_leases.append((lease, steps))
+            self._new_leases.append((lease, flow))
 
     def finish(
-        self, label: str, make: Callable[[], Steps[None]], began: Optional[float] = None
+        self, label: str, make: Callable[[], Flow[None]], began: Optional[float] = None
     ) -> bool:
-        """Runs steps in the background. An exiting program waits briefly for them. Returns false
+        """Runs a flow in the background. An exiting program waits briefly for it. Returns false
         if the backlog is full."""
         if len(self._unfinished) >= BACKLOG_MAX:
             log.error("dropped %s: %d calls are already waiting for a server", label, BACKLOG_MAX)
@@ -663,7 +661,7 @@ class Background:
         self._start(self._finish(make))
         return True
 
-    async def _run(self, steps: Steps[None], slots: Optional[asyncio.Semaphore] = None) -> None:
+    async def _run(self, flow: Flow[None], slots: Optional[asyncio.Semaphore] = None) -> None:
         core = self._core()
         if core is None:
             return
@@ -671,18 +669,18 @@ class Background:
             self._http = core.new_async_http()
         # This task has inherited its caller's context, but must outlast that caller's attempt.
         with contextlib.suppress(TenureError), outside_of_work():
-            await core.run_async(steps, http=self._http, slots=slots)
+            await core.run_async(flow, http=self._http, slots=slots)
 
-    async def _renew_later(self, leases: List[Tuple[Lease, Steps[None]]]) -> None:
+    async def _renew_later(self, leases: List[Tuple[Lease, Flow[None]]]) -> None:
         await asyncio.sleep(RENEW_AFTER)
         with self._mutex:
             if leases is self._new_leases:
                 self._gathers_until, self._new_leases = 0, []
-        for lease, steps in leases:
+        for lease, flow in leases:
             if lease.needs_renewal():
-                self._begin(self._run(steps))
+                self._begin(self._run(flow))
 
-    async def _finish(self, make: Callable[[], Steps[None]]) -> None:
+    async def _finish(self, make: Callable[[], Flow[None]]) -> None:
         slots = self._slots = self._slots or asyncio.Semaphore(BACKLOG_SLOTS)
         try:
             async with slots:
@@ -706,7 +704,7 @@ class Background:
         task.add_done_callback(self._tasks.discard)
 
     def pause(self) -> None:
-        """Pauses the background thread between two steps, until `resume`. A fork needs this: after
+        """Pauses the background thread between two actions, until `resume`. A fork needs this: after
         a fork during an import, for example, the child inherits half a module."""
         loop = self._loop
         if loop is None or loop is asyncio._get_running_loop():
@@ -726,7 +724,7 @@ class Background:
             self._pauses.pop(0).set()
 
     def end(self) -> None:
-        """Waits for the unfinished steps, and stops."""
+        """Waits for the unfinished flows, and stops."""
         with self._mutex:
             loop, self._loop = self._loop, None
             self._gathers_until, self._new_leases = 0, []

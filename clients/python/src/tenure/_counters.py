@@ -6,7 +6,7 @@ from typing import Optional
 
 from ._core import Json, given
 from ._errors import NotFoundError
-from ._steps import Handle, HasCore, Steps, awaiting, blocking
+from ._flows import Flow, Handle, HasCore, awaiting, blocking
 
 
 def add(
@@ -16,7 +16,7 @@ def add(
     min: Optional[int] = None,
     max: Optional[int] = None,
     timeout: Optional[float] = None,
-) -> Steps[int]:
+) -> Flow[int]:
     """Adds `by`, which may be negative, and returns the sum. Raises `ConflictError` if that would
     be below `min` or above `max`.
 
@@ -30,7 +30,7 @@ def add_body(name: str, by: int, min: Optional[int], max: Optional[int]) -> Json
     return given(name=name, delta=by, min=min, max=max)
 
 
-def get(counter: Handle) -> Steps[int]:
+def get(counter: Handle) -> Flow[int]:
     """Returns the value, or 0 if the counter does not exist."""
     try:
         return _value((yield from counter._core.read("/v1/counters:get", {"name": counter.name})))
@@ -38,7 +38,7 @@ def get(counter: Handle) -> Steps[int]:
         return 0
 
 
-def set(counter: Handle, value: int) -> Steps[int]:
+def set(counter: Handle, value: int) -> Flow[int]:
     """Sets the counter to `value`, and returns it."""
     body = {"name": counter.name, "value": value}
     return _value((yield from counter._core.change("/v1/counters:set", body)))
@@ -64,7 +64,7 @@ class AsyncCounter(Handle):
     set = awaiting(set)
 
 
-def next(on: HasCore, name: str, count: int = 1) -> Steps[int]:
+def next(on: HasCore, name: str, count: int = 1) -> Flow[int]:
     """Takes `count` consecutive numbers from the sequence `name`, and returns the first. No other
     caller gets them. A sequence starts at 1, and may have gaps."""
     response = yield from on._core.change("/v1/sequences:next", {"name": name, "block": count})

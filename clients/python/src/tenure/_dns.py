@@ -15,8 +15,8 @@ import socket
 from typing import Any, Dict, List, Sequence
 
 from . import _threads
+from ._flows import Flow, Pause
 from ._lease import now
-from ._steps import Pause, Steps
 
 # A new connection starts a lookup if the last one is this old.
 REFRESH_AFTER = 5.0
@@ -90,7 +90,7 @@ def host_named(name: str) -> Host:
     return _hosts.get(name) or _hosts.setdefault(name, Host(name))
 
 
-def wait_for_any(hosts: Sequence[Host], timeout: float) -> Steps[None]:
+def wait_for_any(hosts: Sequence[Host], timeout: float) -> Flow[None]:
     """Waits until one of the hosts has an address, or all their lookups have failed."""
     for host in hosts:
         if not host.addresses:

@@ -18,6 +18,7 @@ from typing import Any, Callable, Generator, Iterable, Iterator, Optional, Set, 
 
 from ._core import Core, Json, payload
 from ._errors import FencedError, InvalidError, TenureError, describe, is_temporary
+from ._flows import Flow
 from ._lease import now
 from ._once import Attempt, abandon, end, unknown
 from ._outages import REQUEST_WAIT_MAX, BegunWork
@@ -25,7 +26,6 @@ from ._responses import Headers, Response, restore, superseded
 from ._results import RESULT_BYTES_MAX, encode
 from ._scope import Binding, current_exchange
 from ._settle import Done
-from ._steps import Steps
 
 log = logging.getLogger("tenure")
 
@@ -235,7 +235,7 @@ class Exchange:
             self.begun = None
             return taken
 
-    def _end(self, attempt: Attempt, is_complete: bool) -> Steps[None]:
+    def _end(self, attempt: Attempt, is_complete: bool) -> Flow[None]:
         call, outcome = self._decide(is_complete)
         if "unknown" in outcome:
             log.warning("the outcome of the request with key `%s` is unknown", self._key)

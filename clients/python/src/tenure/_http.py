@@ -41,8 +41,8 @@ from urllib.parse import quote, urlsplit
 import h11
 
 from ._dns import REFRESH_AFTER, RETRY_AFTER, Host, address_of, host_named
+from ._flows import ApiRequest, ApiResponse, NoResponse, Reply
 from ._lease import now
-from ._steps import ApiRequest, ApiResponse, NoResponse, Reply
 
 T = TypeVar("T")
 

@@ -45,6 +45,7 @@ from ._content import (
 from ._core import FOREVER_MS, Core, Json, milliseconds
 from ._errors import InFlightError, InvalidError, TenureError, UnavailableError
 from ._exchange import EXCHANGE, OUTCOME, Exchange, settled_response
+from ._flows import Do, Flow, HasCore, Pause
 from ._keys import is_made_by_mistake
 from ._lease import now
 from ._middleware import KEY_HEADERS, SAFE, AsgiExchange, BodyCopy, Incomplete
@@ -53,7 +54,6 @@ from ._responses import Response, problem, refusal, replay
 from ._retries import PAUSE_MAX, PAUSE_MIN
 from ._scope import current_exchange
 from ._settle import Settler, UnknownAttempt, check_settle
-from ._steps import Do, HasCore, Pause, Steps
 from ._threads import is_in_greenlet
 from ._web import Adapter, Django, Starlette, adapter_for, install
 
@@ -249,7 +249,7 @@ class Call:
             return _is_async(getattr(self.adapter.request.resolver_match, "func", None))
         return _is_async(inspect.unwrap(self.handler, stop=_is_async))
 
-    def serve(self, is_async: bool) -> Steps[Any]:
+    def serve(self, is_async: bool) -> Flow[Any]:
         """Runs the handler, or returns a replay or an error instead."""
         adapter, self.is_async = self.adapter, is_async
         exchange = adapter.context.get(EXCHANGE) if adapter else current_exchange.get()
@@ -282,7 +282,7 @@ class Call:
             yield Do(lambda: watch(exchange))
         return result
 
-    def _run(self, exchange: Exchange, is_nested: bool = False) -> Steps[Any]:
+    def _run(self, exchange: Exchange, is_nested: bool = False) -> Flow[Any]:
         exchange.effect_key = exchange.effect_key or secrets.token_hex(32)
         exchange.did_nothing, began, outer = False, now(), sys.exc_info()[1]
         with exchange.as_current():
@@ -294,7 +294,7 @@ class Call:
                     exchange.did_nothing = releases_key(error, began, outer)
                 raise
 
-    def _serve_test(self, adapter: Adapter) -> Steps[Any]:
+    def _serve_test(self, adapter: Adapter) -> Flow[Any]:
         """Serves a handler that a test calls directly. No framework will finish this request, so it
         ends when the handler returns. A result that only the framework could serialize is not
         stored."""
@@ -338,7 +338,7 @@ class Call:
         is_async = inspect.isasyncgenfunction(inspect.unwrap(self.handler, stop=_yields))
         return async_items() if is_async else items()
 
-    def _admit(self, adapter: Adapter, exchange: Exchange) -> Steps[Optional[Response]]:
+    def _admit(self, adapter: Adapter, exchange: Exchange) -> Flow[Optional[Response]]:
         """Returns the response to a request that must not run. Otherwise the exchange has an
         attempt afterwards, unless the request has no key and needs none."""
         rule, request = self.rule, adapter.request
@@ -397,8 +397,8 @@ class Call:
 
     def _begin_or_settle(
         self, adapter: Adapter, exchange: Exchange, body: Json
-    ) -> Steps[Union[Attempt, Json]]:
-        def ask(attempt: UnknownAttempt) -> Steps[object]:
+    ) -> Flow[Union[Attempt, Json]]:
+        def ask(attempt: UnknownAttempt) -> Flow[object]:
             settle = functools.partial(self.rule.settle, attempt)
             function = adapter.off_loop(settle) if self.is_async else settle
             return self._await(exchange, lambda: function(adapter.request))
@@ -411,7 +411,7 @@ class Call:
 
     def _begin(
         self, adapter: Adapter, exchange: Exchange, body: Json
-    ) -> Steps[Union[Attempt, Json]]:
+    ) -> Flow[Union[Attempt, Json]]:
         """Waits while another request has the key. If too many threads wait, the oldest retry gives
         up, because its client has most likely disconnected."""
         wait = self.rule.wait
@@ -437,7 +437,7 @@ class Call:
             with contextlib.suppress(ValueError):
                 _waiters.remove(self)
 
-    def _waiters_max(self, adapter: Adapter, exchange: Exchange) -> Steps[float]:
+    def _waiters_max(self, adapter: Adapter, exchange: Exchange) -> Flow[float]:
         """Waiting retries must leave threads for other requests. In FastAPI, even the request that
         they wait for needs another thread to respond."""
         if "wsgi.input" in adapter.context:
@@ -449,7 +449,7 @@ class Call:
         # Under ASGI, Django starts a thread for each request.
         return math.inf
 
-    def _read_key(self, adapter: Adapter, exchange: Exchange) -> Steps[object]:
+    def _read_key(self, adapter: Adapter, exchange: Exchange) -> Flow[object]:
         """Returns the key, `None`, or the response to a request whose body cannot be read."""
         source, headers = self.rule.key, adapter.request.headers
         if callable(source):
@@ -462,7 +462,7 @@ class Call:
             return content
         return key_in_json(content, source) if isinstance(content, bytes) else None
 
-    def _read_caller(self, adapter: Adapter, exchange: Exchange) -> Steps[Optional[str]]:
+    def _read_caller(self, adapter: Adapter, exchange: Exchange) -> Flow[Optional[str]]:
         caller = self.caller
         if not self.has_caller:
             if not callable(caller):
@@ -480,9 +480,7 @@ class Call:
         text = str(caller)
         return None if is_placeholder(text) or is_made_by_mistake(text) else text
 
-    def _read_content(
-        self, adapter: Adapter, exchange: Exchange
-    ) -> Steps[Union[Content, Response]]:
+    def _read_content(self, adapter: Adapter, exchange: Exchange) -> Flow[Union[Content, Response]]:
         """Reads the body, and leaves it for the handler to read."""
         request, limit = adapter.request, self.rule.max_body
         detail = (
@@ -502,7 +500,7 @@ class Call:
         is_too_large = isinstance(content, bytes) and len(content) > limit
         return too_large if is_too_large else cast(Content, content)
 
-    def _read(self, adapter: Adapter, exchange: Exchange, function: Any) -> Steps[Any]:
+    def _read(self, adapter: Adapter, exchange: Exchange, function: Any) -> Flow[Any]:
         """Calls the user's `key` or `caller` function. A `KeyError`, as from
         `request.headers["X-User"]` without that header, yields `None`."""
         function = adapter.off_loop(function) if self.is_async else function
@@ -511,7 +509,7 @@ class Call:
         except KeyError:
             return None
 
-    def _await(self, exchange: Exchange, call: Callable[[], Any]) -> Steps[Any]:
+    def _await(self, exchange: Exchange, call: Callable[[], Any]) -> Flow[Any]:
         """Calls a function that may return an awaitable, even if the handler runs in a thread."""
         result = yield Do(call)
         if not inspect.isawaitable(result):

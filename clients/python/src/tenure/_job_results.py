@@ -15,10 +15,10 @@ from ._errors import (
     is_temporary,
     refused,
 )
+from ._flows import Flow, HasCore, Pause, awaiting, blocking
 from ._keys import Id, id_text
 from ._lease import now
 from ._results import to_json
-from ._steps import HasCore, Pause, Steps, awaiting, blocking
 
 RESULT_BYTES_MAX = 16 << 10
 POLL_PAUSE_MIN, POLL_PAUSE_MAX = 0.02, 0.5
@@ -41,7 +41,7 @@ def job_result(
     queue: Optional[str] = None,
     key: Optional[Id] = None,
     wait: float = 0,
-) -> Steps[Any]:
+) -> Flow[Any]:
     """Returns what the handler of a job has returned. Name the job by its `id`, or by its `queue`
     and `key`. A result that is not JSON is returned as text or bytes.
 
@@ -61,12 +61,12 @@ def job_result(
     return (yield from _poll(lambda: _read(on._core, name), wait))
 
 
-def _read(core: Core, name: Json) -> Steps[Json]:
+def _read(core: Core, name: Json) -> Flow[Json]:
     job: Json = (yield from core.read("/v1/jobs:get", name))["job"]
     return job
 
 
-def _poll(read: Callable[[], Steps[Json]], wait: float) -> Steps[Any]:
+def _poll(read: Callable[[], Flow[Json]], wait: float) -> Flow[Any]:
     until, pause = now() + wait, POLL_PAUSE_MIN
     while True:
         try:
@@ -116,12 +116,12 @@ class EnqueuedJobBase(HasCore):
         return f"<{type(self).__name__} {self.id} of {self._queue}>"
 
 
-def result(job: EnqueuedJobBase, wait: float = 0) -> Steps[Any]:
+def result(job: EnqueuedJobBase, wait: float = 0) -> Flow[Any]:
     """Returns what the job's handler has returned. See `Client.job_result`."""
     return (yield from _poll(lambda: _read_own(job), wait))
 
 
-def _read_own(job: EnqueuedJobBase) -> Steps[Json]:
+def _read_own(job: EnqueuedJobBase) -> Flow[Json]:
     """Prefers the key, which usually outlives the job. But it may be free again, or reused."""
     if job._key is not None:
         try:

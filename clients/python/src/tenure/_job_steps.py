@@ -51,12 +51,12 @@ from ._errors import (
     refused,
 )
 from ._failures import is_catch_all
+from ._flows import Flow, Pause
 from ._lease import Lease, now
 from ._once import Once, Work, count_cancellations, run_once
 from ._results import NO_VALUE, encode_exactly, lacks_value
 from ._scope import WorkScope, current_work
 from ._settle import Done
-from ._steps import Pause, Steps
 from ._threads import mutex
 
 if TYPE_CHECKING:
@@ -118,7 +118,7 @@ class JobSteps:
         self._unstarted[step] = coroutine
         return coroutine
 
-    def _run(self, step: StepWork) -> Steps[Any]:
+    def _run(self, step: StepWork) -> Flow[Any]:
         self._unstarted.pop(step, None)
         step.has_context = self._calling_scope() is current_work()
         try:
@@ -148,7 +148,7 @@ class JobSteps:
             return Placeholder(step.name, lambda: self._miss_value(step))
         return outcome.result
 
-    def hold_error(self, error: BaseException) -> Steps[None]:
+    def hold_error(self, error: BaseException) -> Flow[None]:
         """Keeps an error that follows from a lost lease away from protected work."""
         job = self._job
         causes = [cause for one in (error, *self.errors) for cause in with_causes(readable(one))]
@@ -156,7 +156,7 @@ class JobSteps:
         if job._is_wanted() and (is_lost or job._scope.saw_cancellation):
             yield from job._in_progress.wait_for_protected(self._calling_scope())
 
-    def _hold_failure(self, step: StepWork) -> Steps[None]:
+    def _hold_failure(self, step: StepWork) -> Flow[None]:
         """Waits for the other steps. A task group would cancel them when it gets the failure, and
         so end every attempt before the handler could undo anything."""
         job = self._job
@@ -231,7 +231,7 @@ class JobSteps:
         if self._is_handover_due() and not self._other_work(step):
             raise Handover(step.name)
 
-    def _wait_for_handover(self, step: StepWork) -> Steps[None]:
+    def _wait_for_handover(self, step: StepWork) -> Flow[None]:
         """Lets the other work end first. Parallel chains of steps would otherwise never be idle."""
         if not self._is_handover_due() or self._may_be_nested(step):
             return

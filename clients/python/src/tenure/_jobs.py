@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Dict, List, Literal, Optional, TypedDict, Unio
 from . import _core, _traces
 from ._core import Json, given, milliseconds
 from ._errors import InvalidError, NotFoundError
+from ._flows import Flow, Handle, HasCore, awaiting, blocking
 from ._job_results import EnqueuedJob
 from ._keys import Id, id_text, key_fields
 from ._results import to_json
-from ._steps import Handle, HasCore, Steps, awaiting, blocking
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -53,7 +53,7 @@ class JobOptions(ScheduledJobOptions, total=False):
 
 def enqueue(
     on: HasCore, queue: str, payload: object, **options: Unpack[JobOptions]
-) -> Steps[EnqueuedJob]:
+) -> Flow[EnqueuedJob]:
     """Adds a job to `queue`, and returns a handle with its `id` and `result()`. Raises `LimitError`
     if the queue is full.
 
@@ -91,7 +91,7 @@ def enqueue(
     return EnqueuedJob(on._core, queue, options.get("key"), added)
 
 
-def add_job(on: HasCore, queue: str, payload: object, options: JobOptions) -> Steps[Json]:
+def add_job(on: HasCore, queue: str, payload: object, options: JobOptions) -> Flow[Json]:
     job = new_job(payload, options)
     with _traces.send_span(queue) as span:
         request = {"queue": queue, "jobs": [span.inject(job)]}
@@ -119,7 +119,7 @@ def configure_queue(
     dead_retention: Optional[float] = None,
     jobs_max: Optional[int] = None,
     paused: Optional[bool] = None,
-) -> Steps[None]:
+) -> Flow[None]:
     """Changes the given settings of the queue `name`, and creates it if necessary. Raises
     `RefusedError` for a value that is out of range.
 
@@ -224,7 +224,7 @@ def put(
     no_overlap: bool = False,
     grace: Optional[float] = None,
     **options: Unpack[ScheduledJobOptions],
-) -> Steps[None]:
+) -> Flow[None]:
     """Creates or changes the schedule. A repeat changes nothing, so every process may call this
     when it starts. Raises `RefusedError` for an invalid calendar or time zone.
 
@@ -247,7 +247,7 @@ def put(
     yield from schedule._core.change("/v1/schedules:put", body)
 
 
-def get(schedule: Handle) -> Steps[Optional[ScheduleInfo]]:
+def get(schedule: Handle) -> Flow[Optional[ScheduleInfo]]:
     """Returns the state of the schedule, or `None` if it does not exist."""
     try:
         response = yield from schedule._core.read("/v1/schedules:get", {"name": schedule.name})
@@ -259,28 +259,28 @@ def get(schedule: Handle) -> Steps[Optional[ScheduleInfo]]:
     return ScheduleInfo(info["calendar"], zone, info["queue"], info["paused"], info["state"], ticks)
 
 
-def pause(schedule: Handle) -> Steps[None]:
+def pause(schedule: Handle) -> Flow[None]:
     """Skips all ticks until `resume`. Raises `NotFoundError` if the schedule does not exist."""
     yield from _change(schedule, "pause")
 
 
-def resume(schedule: Handle) -> Steps[None]:
+def resume(schedule: Handle) -> Flow[None]:
     """Continues a paused schedule from now. Raises `NotFoundError` if it does not exist."""
     yield from _change(schedule, "resume")
 
 
-def run(schedule: Handle) -> Steps[str]:
+def run(schedule: Handle) -> Flow[str]:
     """Enqueues the job now, even during a pause, and returns its id. With `no_overlap`, that may be
     an unfinished earlier job. Raises `NotFoundError` if the schedule does not exist."""
     return str((yield from _change(schedule, "run"))["job"]["id"])
 
 
-def delete(schedule: Handle) -> Steps[bool]:
+def delete(schedule: Handle) -> Flow[bool]:
     """Deletes the schedule, but not its jobs. Returns whether it existed."""
     return bool((yield from _change(schedule, "delete"))["deleted"])
 
 
-def _change(schedule: Handle, call: str) -> Steps[Json]:
+def _change(schedule: Handle, call: str) -> Flow[Json]:
     return schedule._core.change(f"/v1/schedules:{call}", {"name": schedule.name})
 
 

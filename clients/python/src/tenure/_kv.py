@@ -30,11 +30,11 @@ from ._errors import (
     UnavailableError,
     UnknownError,
 )
+from ._flows import Do, Flow, HasCore, Pause, has_run
 from ._jobs import JobOptions, new_job
 from ._keys import with_checked_keys
 from ._locks import GrantBase
 from ._session import SessionBase
-from ._steps import Do, HasCore, Pause, Steps, has_run
 from ._traces import with_current_context
 
 if TYPE_CHECKING:
@@ -89,10 +89,10 @@ def put(
     if_version: Optional[int] = None,
     session: Optional[SessionBase] = None,
     timeout: Optional[float] = None,
-) -> Steps[int]:
+) -> Flow[int]:
     """Writes `value` to `key`, and returns the revision.
 
-    lock: writes only if this lock is still held. The check and the write are one step, so a process
+    lock: writes only if this lock is still held. The check and the write are atomic, so a process
     that was frozen for too long gets `LostError` or `FencedError`.
     if_revision: writes only if the key still has this `Record.revision`, or for 0, if it does not
     exist. Otherwise `ConflictError` is raised.
@@ -114,7 +114,7 @@ def put(
     return int(response["header"]["revision"])
 
 
-def get(on: HasCore, key: str) -> Steps[Optional[Record]]:
+def get(on: HasCore, key: str) -> Flow[Optional[Record]]:
     """Reads `key`. Returns `None` if it does not exist."""
     try:
         response = yield from on._core.read("/v1/kv:get", {"key": key})
@@ -125,7 +125,7 @@ def get(on: HasCore, key: str) -> Steps[Optional[Record]]:
 
 def delete(
     on: HasCore, key: str, *, lock: Optional[GrantBase] = None, if_revision: Optional[int] = None
-) -> Steps[bool]:
+) -> Flow[bool]:
     """Deletes `key`. Returns whether it existed. `lock` and `if_revision` are as for `put`."""
     body = {"key": key, **_expect("mod_revision", if_revision)}
     if lock is not None:
@@ -140,7 +140,7 @@ def update(
     change: Callable[[Optional[str]], Union[Value, Awaitable[Value]]],
     *,
     timeout: Optional[float] = None,
-) -> Steps[int]:
+) -> Flow[int]:
     """Changes `key` without overwriting the change of another client, and returns the revision:
 
         client.update("guests", lambda text: (text or "") + "ann,")
@@ -165,13 +165,13 @@ def update(
         yield Pause(random.uniform(0, 0.01 * tries))
 
 
-def list_keys(on: HasCore, prefix: str) -> Steps[List[Record]]:
+def list_keys(on: HasCore, prefix: str) -> Flow[List[Record]]:
     """Reads all keys that begin with `prefix`, in order, as they were at one moment. Raises
     `CompactedError` if compactions interrupt five tries in a row."""
     return (yield from snapshot(on._core, prefix))[0]
 
 
-def snapshot(core: Core, prefix: str) -> Steps[Tuple[List[Record], int]]:
+def snapshot(core: Core, prefix: str) -> Flow[Tuple[List[Record], int]]:
     """Returns the keys with a prefix, and the revision at which they were read."""
     for _ in range(LIST_TRIES - 1):
         with contextlib.suppress(CompactedError):
@@ -179,7 +179,7 @@ def snapshot(core: Core, prefix: str) -> Steps[Tuple[List[Record], int]]:
     return (yield from _read_pages(core, prefix))
 
 
-def _read_pages(core: Core, prefix: str) -> Steps[Tuple[List[Record], int]]:
+def _read_pages(core: Core, prefix: str) -> Flow[Tuple[List[Record], int]]:
     records: List[Record] = []
     body: Json = {"key": prefix, "prefix": True}
     while True:
@@ -193,7 +193,7 @@ def _read_pages(core: Core, prefix: str) -> Steps[Tuple[List[Record], int]]:
 
 
 class Transaction:
-    """Conditions and changes that happen in one step: all of them, or none.
+    """Conditions and changes that happen atomically: all of them, or none.
 
         booking = Transaction().if_absent("seat/12").put("seat/12", "ann").add("sold", max=200)
         booked = client.transaction(booking)
@@ -295,8 +295,8 @@ class TransactionResult:
 
 def transaction(
     on: HasCore, transaction: Transaction, *, timeout: Optional[float] = None
-) -> Steps[TransactionResult]:
-    """Runs `transaction` in one step. If a requirement or an operation fails, this raises its
+) -> Flow[TransactionResult]:
+    """Runs `transaction` atomically. If a requirement or an operation fails, this raises its
     `RefusedError`, and nothing changes.
 
     timeout: seconds for this call, instead of the client's timeout.
@@ -306,7 +306,7 @@ def transaction(
     return TransactionResult(response["succeeded"], response["replies"], response.get("failed"))
 
 
-def issuer(on: HasCore) -> Steps[str]:
+def issuer(on: HasCore) -> Flow[str]:
     """Returns the issuer of the fencing tokens: 32 hexadecimal digits. Pass it to a guard, because
     the tokens of two clusters cannot be compared."""
     return str((yield from on._core.read("/v1/status", {"linearizable": True}))["issuer_id"])
@@ -314,7 +314,7 @@ def issuer(on: HasCore) -> Steps[str]:
 
 def change(
     on: HasCore, call: str, body: Optional[Json] = None, *, timeout: Optional[float] = None
-) -> Steps[Json]:
+) -> Flow[Json]:
     """Makes any other changing call of the HTTP API, at most once:
 
         client.change("counters:delete", {"name": "visits"})
@@ -332,7 +332,7 @@ def change(
 
 def read(
     on: HasCore, call: str, body: Optional[Json] = None, *, timeout: Optional[float] = None
-) -> Steps[Json]:
+) -> Flow[Json]:
     """Makes any other reading call, such as `client.read("locks:get", {"name": "a"})`,
     `client.read("queues/mails")` or `client.read("queues")`. `call`, `body` and `timeout` are as in
     `change`."""

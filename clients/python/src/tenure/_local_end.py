@@ -14,8 +14,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, List, Set
 
+from ._flows import Flow, Pause
 from ._scope import WorkScope
-from ._steps import Pause, Steps
 
 if TYPE_CHECKING:
     from ._once import Work
@@ -60,7 +60,7 @@ class WorkInProgress:
         cancelled = [work.cancel() for work in outermost]
         return any(cancelled)
 
-    def wait_for_protected(self, caller: WorkScope) -> Steps[None]:
+    def wait_for_protected(self, caller: WorkScope) -> Flow[None]:
         """Delays an error, because a task group that gets it would cancel the protected work."""
         if asyncio._get_running_loop() is None or caller.is_in_protected_work():
             return

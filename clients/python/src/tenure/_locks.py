@@ -31,6 +31,7 @@ from ._errors import (
     UnavailableError,
     UnknownError,
 )
+from ._flows import Flow, HasCore, Pause, Redirectable, awaiting, blocking
 from ._held_locks import LockClaim
 from ._lease import Lease
 from ._owners import Block, BlockExit, Caller
@@ -38,7 +39,6 @@ from ._requests import Request
 from ._scope import current_scope, current_work
 from ._session import TTL, Holding, SessionBase, abandon, process, reference, start_with_lock
 from ._session import end as end_session
-from ._steps import HasCore, Pause, Redirectable, Steps, awaiting, blocking
 from ._traces import Span
 
 log = logging.getLogger("tenure")
@@ -87,7 +87,7 @@ class GrantBase(HasCore):
         return self.name in self._session._lease.should_yield
 
     def check(self) -> None:
-        """Raises `LostError` if the lock is lost. Call it before each step that matters."""
+        """Raises `LostError` if the lock is lost. Call it before each effect that matters."""
         self._scope.check()
         if self._released:
             raise LostError(f"`{self.name}` is lost: this process has released it")
@@ -109,7 +109,7 @@ class GrantBase(HasCore):
         return f"<{type(self).__name__} {self.name} token={self.token}{lost}>"
 
 
-def release(held: GrantBase) -> Steps[None]:
+def release(held: GrantBase) -> Flow[None]:
     """Releases the lock, and the next waiter gets it at once. If no server responds, retries
     continue in the background. Raises `LostError` or `FencedError` if others may have had the lock
     before this call. A second release has no effect, so a block may release its lock before its
@@ -146,7 +146,7 @@ def release(held: GrantBase) -> Steps[None]:
         session._lease.end("its lock is released")
 
 
-def leave(held: GrantBase, failed: bool) -> Steps[None]:
+def leave(held: GrantBase, failed: bool) -> Flow[None]:
     """Releases the lock after a block. An exception from the block takes precedence over an error
     from the release."""
     try:
@@ -228,7 +228,7 @@ class LockBase(Redirectable):
             "generator. To release it elsewhere, use `held = lock.acquire()` and `held.release()`"
         )
 
-    def _enter(self, kind: Type[H], block: Optional[Block]) -> Steps[H]:
+    def _enter(self, kind: Type[H], block: Optional[Block]) -> Flow[H]:
         held = yield from acquire(self, kind, LockClaim())
         if block is not None:
             block.held = held
@@ -240,14 +240,14 @@ class LockBase(Redirectable):
             )
         return held
 
-    def _exit(self, held: Optional[GrantBase], failed: bool) -> Steps[None]:
+    def _exit(self, held: Optional[GrantBase], failed: bool) -> Flow[None]:
         held = held or self._entered.pop(os.getpid(), None)
         if held is None:
             raise InvalidError(f"`{self.name}` is not held by this block")
         return leave(held, failed)
 
 
-def acquire(lock: LockBase, kind: Type[H], claim: LockClaim) -> Steps[H]:
+def acquire(lock: LockBase, kind: Type[H], claim: LockClaim) -> Flow[H]:
     current_work().check()
     current_scope().check()
     if not lock._allow_transaction:
@@ -260,7 +260,7 @@ def acquire(lock: LockBase, kind: Type[H], claim: LockClaim) -> Steps[H]:
     return held
 
 
-def _acquire(lock: LockBase, kind: Type[H]) -> Steps[H]:
+def _acquire(lock: LockBase, kind: Type[H]) -> Flow[H]:
     # Each acquire is its own owner, so two parts of a program can share a session and still exclude
     # each other.
     owner = {"owner_id": f"{process()}/{secrets.token_hex(4)}"}
@@ -272,7 +272,7 @@ def _acquire(lock: LockBase, kind: Type[H]) -> Steps[H]:
     return kind(lock, session, owner, response)
 
 
-def _wait(lock: LockBase, session: SessionBase, owner: Json) -> Steps[Json]:
+def _wait(lock: LockBase, session: SessionBase, owner: Json) -> Flow[Json]:
     """Acquires the lock under an existing session, and waits for it if necessary."""
     core = lock._core
     request = (core.wait_ids if lock._wait else core.change_ids).request()
@@ -296,7 +296,7 @@ def _wait(lock: LockBase, session: SessionBase, owner: Json) -> Steps[Json]:
     return response
 
 
-def _withdraw(core: Core, wait: Json, request: Request, lease: Lease) -> Steps[None]:
+def _withdraw(core: Core, wait: Json, request: Request, lease: Lease) -> Flow[None]:
     """Leaves the queue of a lock, or releases the lock if it was granted first."""
     unknown = 0
     # The acquire may reach the server after the first cancel, so only a second "not found" is
@@ -400,7 +400,7 @@ class Leader:
         return self.value.decode()
 
 
-def get_leader(on: HasCore, name: str) -> Steps[Optional[Leader]]:
+def get_leader(on: HasCore, name: str) -> Flow[Optional[Leader]]:
     """Returns the current leader of `name`, or `None`."""
     body = {"name": name, "waiters_limit": 1, "events_limit": 0}
     response = yield from on._core.read("/v1/locks:get", body)

@@ -41,6 +41,7 @@ from ._errors import (
     refused,
 )
 from ._failures import FailsWith, accepts, declaration, decode_failure, encode_failure, find_doubt
+from ._flows import Do, Flow, HasCore, Pause, has_run
 from ._keys import Key, key_text
 from ._lease import WorkLease, is_late, now
 from ._outages import ONCE_WAIT_MAX, BegunWork
@@ -50,7 +51,6 @@ from ._results import decode, encode, fingerprint_of
 from ._scope import WorkScope, current_scope, current_work
 from ._session import TTL, process
 from ._settle import Done, Settler, SettleResult, UnknownAttempt, check_settle
-from ._steps import Do, HasCore, Pause, Steps, has_run
 from ._traces import Span
 
 log = logging.getLogger("tenure")
@@ -124,7 +124,7 @@ class Attempt:
         core.background.renew(self._lease, heartbeats)
 
     def check(self) -> None:
-        """Raises `LostError` if another process may have taken over. Call it before each step that
+        """Raises `LostError` if another process may have taken over. Call it before each effect that
         matters. In a job, an outage makes it raise only with `retry` or `settle`."""
         self._lease.check(ignore_local_end=self._is_protected)
 
@@ -156,7 +156,7 @@ class Work:
         """The task that is awaiting the function."""
         self._is_cancelled = False
 
-    def call(self, attempt: Attempt) -> Steps[object]:
+    def call(self, attempt: Attempt) -> Flow[object]:
         """Calls the function. If `cancel` stops it, the calling task continues with `LostError`."""
         self._task = asyncio.current_task() if asyncio._get_running_loop() else None
         try:
@@ -247,7 +247,7 @@ def _ttl(heartbeat: Json) -> int:
     return int(heartbeat["attempt_ttl_ms"])
 
 
-def begin(core: Core, body: Json) -> Steps[Union[Attempt, Json]]:
+def begin(core: Core, body: Json) -> Flow[Union[Attempt, Json]]:
     """Returns an attempt, or the `replay` of work that is done. Raises `InFlightError` if another
     caller is doing it."""
     core, scope = core.active, current_scope()
@@ -292,9 +292,9 @@ def _in_flight(detail: str, retry_after_ms: int, **facts: str) -> RefusedError:
 def begin_or_settle(
     core: Core,
     body: Json,
-    begin_waiting: Callable[[Json], Steps[Union[Attempt, Json]]],
+    begin_waiting: Callable[[Json], Flow[Union[Attempt, Json]]],
     settler: Optional[Settler],
-) -> Steps[Union[Attempt, Json]]:
+) -> Flow[Union[Attempt, Json]]:
     """Like `begin_waiting`, but asks `settle` first if the work may have run. Without a decision,
     the error has the fact `undecided`."""
     if settler is None:
@@ -313,7 +313,7 @@ def begin_or_settle(
             return begun
 
 
-def _may_run(attempt: Attempt, settler: Settler) -> Steps[bool]:
+def _may_run(attempt: Attempt, settler: Settler) -> Flow[bool]:
     """Settles work that a restore may have forgotten. If it has ended, this stores its outcome and
     returns false, and the next begin gets the replay."""
     key, age = attempt._name["key"], attempt._since_restore
@@ -349,14 +349,14 @@ def _may_run(attempt: Attempt, settler: Settler) -> Steps[bool]:
     raise _in_flight(detail, UNDECIDED_RETRY_AFTER_MS, undecided="true")
 
 
-def undo(attempt: Attempt) -> Steps[None]:
+def undo(attempt: Attempt) -> Flow[None]:
     """Ends an attempt whose work never started. Unlike `retryable`, this does not claim that the
     work never ran before a restore."""
     with contextlib.suppress(TenureError):
         yield from end(attempt, "fail", {"nothing_ran": True})
 
 
-def _undo_begin(core: Core, body: Json, request: Request) -> Steps[None]:
+def _undo_begin(core: Core, body: Json, request: Request) -> Flow[None]:
     """Ends an attempt that may have been granted although no response came: nothing was done."""
     # Get the response first. Otherwise a delayed begin could arrive after its cancellation.
     begun = yield from core.persist(lambda: core.wait("/v1/idempotency:begin", body, request, 0))
@@ -381,7 +381,7 @@ def abandon(attempt: Attempt, reason: str) -> None:
     attempt._core.deliver_later("/v1/idempotency:fail", body, ends=attempt._lease)
 
 
-def end(attempt: Attempt, call: str, outcome: Json, retry_for: float = 0) -> Steps[Json]:
+def end(attempt: Attempt, call: str, outcome: Json, retry_for: float = 0) -> Flow[Json]:
     """Reports the outcome of an attempt. If no server responds, retries continue in the background:
     the report is accepted until another attempt starts."""
     body = {**attempt._name, **outcome}
@@ -410,7 +410,7 @@ def once(
     settle: Optional[Callable[[UnknownAttempt], SettleResult]] = None,
     retention: Optional[float] = None,
     allow_transaction: bool = False,
-) -> Steps[Once]:
+) -> Flow[Once]:
     """Does `work` unless it was done before, and returns its result in both cases:
 
         tenure.once({"mail": "welcome", "user": user.id}, lambda attempt: send(user))
@@ -477,7 +477,7 @@ def begin_body(key: str, ttl: float, on_unknown: str, settle: object) -> Json:
     }
 
 
-def run_once(core: Core, work: Work, until: float) -> Steps[Union[Once, FailedError]]:
+def run_once(core: Core, work: Work, until: float) -> Flow[Union[Once, FailedError]]:
     """Returns the stored outcome. A `FailedError` that is raised belongs to a nested call."""
     job = work.scope.running_job()
     if job is None:
@@ -499,10 +499,10 @@ def run_once(core: Core, work: Work, until: float) -> Steps[Union[Once, FailedEr
         job._in_progress.remove(work)
 
 
-def _begin_and_run(core: Core, work: Work, until: float) -> Steps[Union[Once, FailedError]]:
+def _begin_and_run(core: Core, work: Work, until: float) -> Flow[Union[Once, FailedError]]:
     settle = work.settle
 
-    def ask(attempt: UnknownAttempt) -> Steps[object]:
+    def ask(attempt: UnknownAttempt) -> Flow[object]:
         scope = WorkScope(current_work())
         scope.begun = BegunWork(core, call_wait_max=ONCE_WAIT_MAX)
         try:
@@ -511,7 +511,7 @@ def _begin_and_run(core: Core, work: Work, until: float) -> Steps[Union[Once, Fa
         finally:
             scope.finish()
 
-    def begin_waiting(body: Json) -> Steps[Union[Attempt, Json]]:
+    def begin_waiting(body: Json) -> Flow[Union[Attempt, Json]]:
         while True:
             try:
                 return (yield from begin(core, body))
@@ -545,7 +545,7 @@ def _begin_and_run(core: Core, work: Work, until: float) -> Steps[Union[Once, Fa
         return outcome
 
 
-def _prepare_in_job(work: Work, attempt: Attempt) -> Steps[None]:
+def _prepare_in_job(work: Work, attempt: Attempt) -> Flow[None]:
     """Gives a grant back if the job has had to stop while the begin was waiting."""
     job = work.scope.running_job()
     if job is None:
@@ -574,7 +574,7 @@ def _replay(work: Work, replay: Json) -> Union[Once, FailedError]:
     return work.replay(replay["result"])
 
 
-def _run_work(work: Work, attempt: Attempt) -> Steps[Union[Once, FailedError]]:
+def _run_work(work: Work, attempt: Attempt) -> Flow[Union[Once, FailedError]]:
     began = now()
     outer = sys.exc_info()[1]
     result = None
@@ -608,7 +608,7 @@ def _run_work(work: Work, attempt: Attempt) -> Steps[Union[Once, FailedError]]:
     return Once(decode(stored), ran=True)
 
 
-def _call_in_scope(work: Work, attempt: Attempt) -> Steps[object]:
+def _call_in_scope(work: Work, attempt: Attempt) -> Flow[object]:
     """Calls the work. If a step inside it has ended the job's attempt, whatever the work returns or
     raises is a guess, and `AttemptEnded` replaces it."""
     work.has_begun = True
@@ -629,7 +629,7 @@ def _call_in_scope(work: Work, attempt: Attempt) -> Steps[object]:
         work.scope.finish()
 
 
-def _store_failure(work: Work, attempt: Attempt, error: BaseException) -> Steps[FailedError]:
+def _store_failure(work: Work, attempt: Attempt, error: BaseException) -> Flow[FailedError]:
     stored = encode_failure(error)
     reply = yield from _store(attempt, "fail", {"final": stored})
     if reply.get("not_retained"):
@@ -637,7 +637,7 @@ def _store_failure(work: Work, attempt: Attempt, error: BaseException) -> Steps[
     return decode_failure(work.key, work.name, stored)
 
 
-def _store(attempt: Attempt, call: str, outcome: Json) -> Steps[Json]:
+def _store(attempt: Attempt, call: str, outcome: Json) -> Flow[Json]:
     try:
         # Until the lease expires, no other attempt can begin.
         return (yield from end(attempt, call, outcome, retry_for=attempt._lease.left()))

@@ -78,6 +78,7 @@ from ._errors import (
     log_error,
 )
 from ._failures import FailsWith
+from ._flows import Do, Flow, HasCore, Pause, has_run
 from ._http import retire_connections
 from ._job_results import encode_result
 from ._job_steps import Handover, JobSteps, StepWork, ends_attempt_if_misused
@@ -89,7 +90,6 @@ from ._retries import PAUSE_MIN
 from ._scope import HandlerScope, current_work
 from ._session import TTL, process
 from ._settle import SettleResult, UnknownAttempt
-from ._steps import Do, HasCore, Pause, Steps, has_run
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -320,7 +320,7 @@ class Job:
         # A thread without the handler's context may belong to any of its running work.
         return self._in_progress.is_all_protected()
 
-    def _revive(self) -> Steps[None]:
+    def _revive(self) -> Flow[None]:
         if self._is_wanted():
             yield from self._core.revive(self._lease, _HEARTBEAT, _receipt(self), self._extended)
 
@@ -352,7 +352,7 @@ class Job:
         timeout.__cause__ = error
         return timeout
 
-    def _keep(self, core: Core, receipt: Json) -> Steps[None]:
+    def _keep(self, core: Core, receipt: Json) -> Flow[None]:
         yield from core.keep(self._lease, _HEARTBEAT, receipt, self._extended)
         self._stop()
 
@@ -452,7 +452,7 @@ class WorkerBase(HasCore):
     def _is_handover_due(self) -> bool:
         return now() >= self._stopped_at + self._grace / 2
 
-    def _cancel_wait(self, receiver: str) -> Steps[None]:
+    def _cancel_wait(self, receiver: str) -> Flow[None]:
         """Cancels an open receive call. That call may not have reached the server yet, so the
         cancellation is repeated until the call has ended."""
         while receiver in self._waiting:
@@ -460,7 +460,7 @@ class WorkerBase(HasCore):
                 yield from self._core.read(_CANCEL_WAIT, {"receiver": receiver})
             yield Pause(RETRY_PAUSE)
 
-    def _loop(self) -> Steps[None]:
+    def _loop(self) -> Flow[None]:
         receiver, pause = Receiver(), PAUSE_MIN
         self._core.background.spawn(self._check_connection())
         self._receivers[receiver.id] = receiver
@@ -499,12 +499,12 @@ class WorkerBase(HasCore):
             retire_connections(core.members[receiver.member])
         body = receiver.next_call()
 
-        def cancel() -> Steps[None]:
+        def cancel() -> Flow[None]:
             yield from core.read(_CANCEL_WAIT, body, retry=False)
 
         core.background.finish(_CANCEL_WAIT, cancel, self._quiet_since)
 
-    def _next(self, receiver: Receiver, finished: Optional[Job]) -> Steps[Optional[Job]]:
+    def _next(self, receiver: Receiver, finished: Optional[Job]) -> Flow[Optional[Job]]:
         """Acknowledges the `finished` job, and receives the next one in the same call. The
         heartbeats continue until the response, because the call may not have arrived."""
         if finished is None:
@@ -519,7 +519,7 @@ class WorkerBase(HasCore):
         finally:
             finished._lease.end("this worker is done with it")
 
-    def _check_connection(self) -> Steps[None]:
+    def _check_connection(self) -> Flow[None]:
         """Logs the beginning and the end of an outage, if there is one. No job waits for this.
 
         A receive call cannot detect an outage in time, because a healthy server is also silent
@@ -542,7 +542,7 @@ class WorkerBase(HasCore):
         finally:
             self._checking_connection.release()
 
-    def _probe(self) -> Steps[Optional[UnavailableError]]:
+    def _probe(self) -> Flow[Optional[UnavailableError]]:
         """Returns the error if no server responds, or `None` if one does or the worker has
         stopped."""
         try:
@@ -553,7 +553,7 @@ class WorkerBase(HasCore):
             return None if self._stopping else error
         return None
 
-    def _receive(self, receiver: Receiver, finished: Optional[Job] = None) -> Steps[Optional[Job]]:
+    def _receive(self, receiver: Receiver, finished: Optional[Job] = None) -> Flow[Optional[Job]]:
         # The job's lease counts from `sent`, so a slow lookup must come before that.
         yield from wait_for_any(self._core.hosts, LOOKUP_WAIT_MAX)
 
@@ -610,7 +610,7 @@ class WorkerBase(HasCore):
                 message = "job %s of `%s` is done, but its result is dropped: %s"
                 log.warning(message, job.id, job.queue, describe(error))
 
-    def _process(self, job: Job) -> Steps[bool]:
+    def _process(self, job: Job) -> Flow[bool]:
         """Runs the handler. Returns whether the job is done and needs an ack."""
         if self._stopping:
             self._quiet_since = now()
@@ -623,7 +623,7 @@ class WorkerBase(HasCore):
         job._span = _traces.process_span(job.queue, job.id, job.attempt, job._trace_context)
         return (yield from self._attempt(job, self._handle))
 
-    def _attempt(self, job: Job, call: Handler) -> Steps[bool]:
+    def _attempt(self, job: Job, call: Handler) -> Flow[bool]:
         """Returns whether `call` has succeeded, and reports any other outcome."""
         is_done = False
         try:
@@ -654,7 +654,7 @@ class WorkerBase(HasCore):
                 job._lease.end("this worker is done with it")
         return is_done
 
-    def _traced_call(self, job: Job, call: Handler) -> Steps[Optional[Exception]]:
+    def _traced_call(self, job: Job, call: Handler) -> Flow[Optional[Exception]]:
         try:
             with job._span.current():
                 error = yield from self._call(job, call)
@@ -666,7 +666,7 @@ class WorkerBase(HasCore):
         job._span.end(None if isinstance(error, Handover) else error)
         return error
 
-    def _call(self, job: Job, call: Handler) -> Steps[Optional[Exception]]:
+    def _call(self, job: Job, call: Handler) -> Flow[Optional[Exception]]:
         """Calls `call`. Publishes and returns the error that ends the attempt, if any."""
         job._has_started = True
         self._running.add(job)
@@ -682,7 +682,7 @@ class WorkerBase(HasCore):
             self._quiet_since = now()
             self._running.discard(job)
 
-    def _publish_error(self, error: Exception, job: Job) -> Steps[None]:
+    def _publish_error(self, error: Exception, job: Job) -> Flow[None]:
         """Logs the error of a handler, and passes it to `on_error`."""
         is_requested = job._is_interrupted or job._cancel_requested
         if is_requested and isinstance(error, LostError) and not isinstance(error, JobTimeoutError):
@@ -701,7 +701,7 @@ class WorkerBase(HasCore):
             except (Exception, SystemExit, AttemptEnded) as failure:
                 log_error(failure, "on_error of the worker of `%s` has failed", self._name)
 
-    def _report(self, job: Job, path: str, body: Json) -> Steps[None]:
+    def _report(self, job: Job, path: str, body: Json) -> Flow[None]:
         """Reports the outcome of a job, even after the worker has stopped."""
         self._unreported[job] = (path, body)
         if not job._is_interrupted:
@@ -774,7 +774,7 @@ def _nack_interrupted(job: Job) -> Json:
     }
 
 
-def _error_of(job: Job, call: Handler) -> Steps[Optional[Exception]]:
+def _error_of(job: Job, call: Handler) -> Flow[Optional[Exception]]:
     """Returns the handler's error. Raises only what ends the worker's thread or task."""
     try:
         yield Do(lambda: call(job))

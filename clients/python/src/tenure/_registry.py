@@ -23,9 +23,9 @@ from ._errors import (
     UnavailableError,
     UnknownError,
 )
+from ._flows import Flow, HasCore, Pause, Redirectable, awaiting, blocking
 from ._retries import PAUSE_MAX
 from ._session import TTL
-from ._steps import HasCore, Pause, Redirectable, Steps, awaiting, blocking
 
 log = logging.getLogger("tenure")
 
@@ -57,14 +57,14 @@ class RegistrationBase(HasCore):
     def _name(self) -> Json:
         return {"service": self.service, "instance": self.instance, "token": self._token}
 
-    def _register(self) -> Steps[None]:
+    def _register(self) -> Flow[None]:
         response = yield from self._core.change("/v1/services:register", self._body)
         self._token = int(response["token"])
         if self._has_ended or self._is_drained:
             # The program's own call came in between, with the old token.
             self._core.deliver_later(_DEREGISTER if self._has_ended else _DRAIN, self._name())
 
-    def _keep(self, ttl: float) -> Steps[None]:
+    def _keep(self, ttl: float) -> Flow[None]:
         label, is_missing, is_failing = f"`{self.instance}` of `{self.service}`", False, False
         while True:
             yield Pause(min(ttl / 6, PAUSE_MAX) if is_missing or is_failing else ttl / 3)
@@ -89,7 +89,7 @@ class RegistrationBase(HasCore):
                 is_failing = True
 
 
-def drain(registration: RegistrationBase) -> Steps[None]:
+def drain(registration: RegistrationBase) -> Flow[None]:
     """Hides the instance from `find`, so that it can finish its requests. If no server responds,
     this raises, and retries continue in the background."""
     registration._is_drained = True
@@ -97,7 +97,7 @@ def drain(registration: RegistrationBase) -> Steps[None]:
         yield from registration._core.deliver(_DRAIN, registration._name())
 
 
-def deregister(registration: RegistrationBase) -> Steps[None]:
+def deregister(registration: RegistrationBase) -> Flow[None]:
     """Removes the instance, unless a newer registration has replaced it. If no server responds,
     this raises, and retries continue in the background."""
     registration._has_ended = True
@@ -105,7 +105,7 @@ def deregister(registration: RegistrationBase) -> Steps[None]:
         yield from registration._core.deliver(_DEREGISTER, registration._name())
 
 
-def leave(registration: RegistrationBase) -> Steps[None]:
+def leave(registration: RegistrationBase) -> Flow[None]:
     """Ends a `with` block. A forked child that exits leaves its parent registered."""
     if registration._pid == os.getpid():
         with contextlib.suppress(UnavailableError, UnknownError):
@@ -159,7 +159,7 @@ def register(
     meta: Optional[Mapping[str, str]] = None,
     weight: int = 1,
     ttl: float = TTL,
-) -> Steps[R]:
+) -> Flow[R]:
     """Registers an instance of `service`, and keeps it registered until `deregister()` or until the
     client is closed. Raises `HeldError` if another machine uses the same instance id.
 
@@ -187,7 +187,7 @@ def register(
     return registration
 
 
-def find(on: HasCore, service: str, tags: Sequence[str] = ()) -> Steps[List[ServiceInstance]]:
+def find(on: HasCore, service: str, tags: Sequence[str] = ()) -> Flow[List[ServiceInstance]]:
     """Returns the usable instances of `service` that have all of the `tags`, sorted by id. An
     instance may have died since its last heartbeat, so be ready to try another one."""
     body = {"service": service, "tags": _tags(tags)}

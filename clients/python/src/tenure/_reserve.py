@@ -23,6 +23,7 @@ from ._errors import (
     UnknownError,
     is_temporary,
 )
+from ._flows import Flow, Handle, HasCore, Pause, awaiting, blocking
 from ._keys import Id, id_text, key_fields
 from ._lease import WorkLease, is_late, now
 from ._parent_job import with_parent_job
@@ -30,7 +31,6 @@ from ._requests import Request
 from ._retries import PAUSE_MAX
 from ._scope import current_scope, current_work
 from ._session import TTL, process
-from ._steps import Handle, HasCore, Pause, Steps, awaiting, blocking
 
 HOLD = 60.0
 # A repeat waits this much longer than the hold of a dead predecessor can last.
@@ -40,12 +40,12 @@ _CONFIRM = "/v1/reservations:confirm"
 _EXTEND = "/v1/reservations:extend"
 
 
-def create(pool: Handle, size: int) -> Steps[None]:
+def create(pool: Handle, size: int) -> Flow[None]:
     """Creates the pool with `size` units. Raises `ConflictError` if it exists."""
     yield from pool._core.change("/v1/pools:create", {"name": pool.name, "capacity": size})
 
 
-def available(pool: Handle) -> Steps[int]:
+def available(pool: Handle) -> Flow[int]:
     """Returns how many units are free. Raises `NotFoundError` if the pool does not exist."""
     response = yield from pool._core.read("/v1/pools:get", {"name": pool.name, "limit": 1})
     return int(response["pool"]["available"])
@@ -53,7 +53,7 @@ def available(pool: Handle) -> Steps[int]:
 
 def take(
     pool: Handle, key: Id, quantity: int = 1, *, key_retention: Optional[float] = None
-) -> Steps[bool]:
+) -> Flow[bool]:
     """Takes `quantity` units in one commit, once for each `key`. Returns whether the key has
     them: false if too few are free, or if it has given them back. Raises `NotFoundError` if the
     pool does not exist, and `MismatchError` for a repeat with another quantity.
@@ -92,7 +92,7 @@ def _pause_before_retry(error: InFlightError, until: float) -> float:
     return min(max(error.retry_after, 0.1), left)
 
 
-def return_units(pool: Handle, key: Id, quantity: int = 1) -> Steps[None]:
+def return_units(pool: Handle, key: Id, quantity: int = 1) -> Flow[None]:
     """Returns the `quantity` units that `key` has taken or confirmed. A repeat changes nothing.
     Raises `NotFoundError` if the key has taken none or has expired, and `MismatchError` for another
     quantity."""
@@ -158,7 +158,7 @@ def _name(hold: ReservationBase) -> Json:
     return {"pool": hold.pool, "id": hold.id, "token": hold.token}
 
 
-def confirm(hold: ReservationBase) -> Steps[None]:
+def confirm(hold: ReservationBase) -> Flow[None]:
     """Makes the reservation final, unless it already is. Raises `FencedError` if the hold has
     expired or was cancelled. The units may be paid for by now, so this waits until a server
     responds. If it is interrupted, retries continue in the background."""
@@ -188,7 +188,7 @@ def confirm(hold: ReservationBase) -> Steps[None]:
         request.done()
 
 
-def cancel(hold: ReservationBase) -> Steps[None]:
+def cancel(hold: ReservationBase) -> Flow[None]:
     """Returns the units to the pool, unless the hold is confirmed or has expired."""
     if not (hold.confirmed or hold._is_confirming or hold._lease.has_ended()):
         hold._lease.end("it is cancelled")
@@ -196,7 +196,7 @@ def cancel(hold: ReservationBase) -> Steps[None]:
             yield from hold._core.deliver("/v1/reservations:cancel", _name(hold))
 
 
-def give_back(hold: ReservationBase) -> Steps[None]:
+def give_back(hold: ReservationBase) -> Flow[None]:
     """Returns confirmed units to the pool, once for each key. Reserving with the key then raises
     `ConflictError`. An unconfirmed hold is cancelled. Raises `InvalidError` if the reservation has
     no key."""
@@ -213,7 +213,7 @@ def give_back(hold: ReservationBase) -> Steps[None]:
         yield from cancel(hold)
 
 
-def leave(hold: ReservationBase) -> Steps[None]:
+def leave(hold: ReservationBase) -> Flow[None]:
     """Ends the hold after a `with` block. An unreachable server does not fail the block."""
     with contextlib.suppress(UnavailableError, UnknownError):
         yield from cancel(hold)
@@ -261,7 +261,7 @@ def reserve(
     wait: float,
     renew: bool,
     keyed: Json,
-) -> Steps[H]:
+) -> Flow[H]:
     _check_quantity(quantity)
     body: Json = {"pool": pool, "quantity": quantity, "hold_ms": milliseconds(ttl, "ttl")}
     body.update(keyed, owner_id=process())
@@ -285,7 +285,7 @@ def _ttl(extension: Json) -> int:
     return int(extension["remaining_ms"])
 
 
-def _try_reserve(core: Core, kind: Type[H], body: Json, wait: float) -> Steps[H]:
+def _try_reserve(core: Core, kind: Type[H], body: Json, wait: float) -> Flow[H]:
     current_work().check()
     current_scope().check()
 
@@ -316,7 +316,7 @@ def _try_reserve(core: Core, kind: Type[H], body: Json, wait: float) -> Steps[H]
     return hold
 
 
-def _renew_late_grant(hold: ReservationBase, hold_ms: int) -> Steps[None]:
+def _renew_late_grant(hold: ReservationBase, hold_ms: int) -> Flow[None]:
     core = hold._core
     try:
         extension, sent = yield from core.renew_now(_EXTEND, {**_name(hold), "hold_ms": hold_ms})
@@ -326,7 +326,7 @@ def _renew_late_grant(hold: ReservationBase, hold_ms: int) -> Steps[None]:
     hold._lease.renewed(sent, _ttl(extension) / 1000)
 
 
-def _withdraw(core: Core, body: Json, request: Request) -> Steps[None]:
+def _withdraw(core: Core, body: Json, request: Request) -> Flow[None]:
     """Stops waiting, or cancels the reservation if it was granted first."""
     try:
         wait = {"pool": body["pool"], "reserve": request.meta}

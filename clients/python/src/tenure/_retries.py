@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, Dict, List, Optional, Sequence
 
 from ._dns import LOOKUP_WAIT_MAX, wait_for_any
 from ._errors import InvalidError, TenureError, UnavailableError, UnknownError, refused
+from ._flows import Flow, NoResponse, Pause
 from ._lease import now
 from ._outages import BegunWork, enclosing_work, wait_left
-from ._steps import NoResponse, Pause, Steps
 
 if TYPE_CHECKING:
     from ._core import Core
@@ -79,7 +79,7 @@ class Retries:
         self.reason = "the timeout was over before the first try"
         self.store_refusal: Optional[Dict[str, Any]] = None
 
-    def wait_for_lookup(self) -> Steps[None]:
+    def wait_for_lookup(self) -> Flow[None]:
         hosts = self._core.hosts
         yield from wait_for_any(hosts, self._timeout if self._has_own_timeout else LOOKUP_WAIT_MAX)
         self._extend_for_lookup()
@@ -128,7 +128,7 @@ class Retries:
             self._extend_for_lookup()
         self._charge()
 
-    def pause(self) -> Steps[None]:
+    def pause(self) -> Flow[None]:
         """Another member may be available, so there is a pause only after trying all of them."""
         if self.count % len(self._core.members) == 0:
             jittered = self._pause * random.uniform(0.75, 1)

@@ -26,10 +26,10 @@ from ._errors import (
     UnavailableError,
     UnknownError,
 )
+from ._flows import Flow, HasCore, Pause, awaiting, blocking
 from ._lease import Lease, PendingLease, is_late, now
 from ._retries import PAUSE_MAX
 from ._scope import current_scope, current_work
-from ._steps import HasCore, Pause, Steps, awaiting, blocking
 
 TTL = 15.0
 # Servers grant at least this ttl.
@@ -69,7 +69,7 @@ class SessionBase(HasCore):
         return self._lease.lost() is not None
 
     def check(self) -> None:
-        """Raises `LostError` if the session is lost. Call it before each step that matters."""
+        """Raises `LostError` if the session is lost. Call it before each effect that matters."""
         self._lease.check()
 
     def _enter(self) -> None:
@@ -93,7 +93,7 @@ def process() -> str:
     return f"{socket.gethostname()}/{os.getpid()}"
 
 
-def start(core: Core, kind: Type[S], ttl: float, name: str = "") -> Steps[S]:
+def start(core: Core, kind: Type[S], ttl: float, name: str = "") -> Flow[S]:
     current_work().check()
     current_scope().check()
     id = _new_id()
@@ -120,7 +120,7 @@ def start(core: Core, kind: Type[S], ttl: float, name: str = "") -> Steps[S]:
 
 def start_with_lock(
     core: Core, acquire: Json, ttl: float, wait: float
-) -> Steps[Tuple[SessionBase, Json]]:
+) -> Flow[Tuple[SessionBase, Json]]:
     """Creates a session and acquires a lock under it, in one call. Returns the session and the
     grant. If the lock is refused, no session remains."""
     id = _new_id()
@@ -155,7 +155,7 @@ def start_with_lock(
     return _keep(SessionBase(core, id, token, Lease(label, ttl, sent, scope))), grant
 
 
-def _renew_late_grant(core: Core, id: int, token: int) -> Steps[float]:
+def _renew_late_grant(core: Core, id: int, token: int) -> Flow[float]:
     """After an outage or a pause of this process, only a renewal proves that the session lives.
     Returns the time from which its lease counts."""
     session = {"id": id, "token": token}
@@ -181,10 +181,10 @@ def _undo(core: Core, id: int, error: BaseException, waits: bool = False) -> Non
     """Ends the session in the background, if a call that failed may have created it. A call that
     waits creates it first, and may be refused later."""
 
-    def end_once() -> Steps[Json]:
+    def end_once() -> Flow[Json]:
         return core.persist(lambda: core.change("/v1/sessions:end", {"id": id}))
 
-    def end_twice() -> Steps[None]:
+    def end_twice() -> Flow[None]:
         # The call may reach the server after the first end. If it is later still, the ttl applies.
         if not (yield from end_once()):
             yield Pause(PAUSE_MAX)
@@ -212,7 +212,7 @@ def _renewed(lease: Lease, response: Json) -> int:
     return int(renewal["ttl_ms"])
 
 
-def _check_holdings(core: Core, id: int, lease: Lease, holdings: Set[Holding]) -> Steps[None]:
+def _check_holdings(core: Core, id: int, lease: Lease, holdings: Set[Holding]) -> Flow[None]:
     """Detects locks that were taken away, which a renewal does not report."""
     before, short = list(holdings), lease.ttl / 6
     if not before:
@@ -230,7 +230,7 @@ def _check_holdings(core: Core, id: int, lease: Lease, holdings: Set[Holding]) -
             one.is_taken = True
 
 
-def end(session: SessionBase) -> Steps[None]:
+def end(session: SessionBase) -> Flow[None]:
     """Ends the session. Everything it holds is released at once, and granted to the next waiters.
     If no server responds, retries continue in the background."""
     if not session.lost:
@@ -246,7 +246,7 @@ def abandon(session: SessionBase) -> None:
         session._core.deliver_later("/v1/sessions:end", reference(session))
 
 
-def leave(session: SessionBase) -> Steps[None]:
+def leave(session: SessionBase) -> Flow[None]:
     """Ends the session after a `with` block. An unreachable server does not fail the block."""
     with contextlib.suppress(UnavailableError, UnknownError):
         yield from end(session)

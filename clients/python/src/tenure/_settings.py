@@ -24,8 +24,8 @@ from typing import Any, Callable, Generic, Optional, Tuple, TypeVar, Union, cast
 from ._core import Core, Json, read_payload
 from ._dns import LOOKUP_WAIT_MAX, wait_for_any
 from ._errors import NotFoundError, TenureError
+from ._flows import Flow, HasCore, Pause
 from ._retries import PAUSE_MAX, PAUSE_MIN
-from ._steps import HasCore, Pause, Steps
 from ._threads import in_this_hub
 
 log = logging.getLogger("tenure")
@@ -114,7 +114,7 @@ def settings(
     parse: Optional[Callable[[str], T]] = None,
     file: Union[str, os.PathLike[str], None] = None,
     on_change: Optional[Callable[[T], object]] = None,
-) -> Steps[Settings[T]]:
+) -> Flow[Settings[T]]:
     """Returns settings that follow their changes: `limits.value` is always the current value.
 
     key: the name under which `tenure config` publishes them.
@@ -145,7 +145,7 @@ def settings(
     return found
 
 
-def _refresh(settings: Settings[Any], timeout: Optional[float] = None) -> Steps[None]:
+def _refresh(settings: Settings[Any], timeout: Optional[float] = None) -> Flow[None]:
     """Reads the settings for this machine. Raises `NotFoundError` if they do not exist."""
     body = {"key": settings.key, "instance": socket.gethostname()}
     try:
@@ -159,7 +159,7 @@ def _refresh(settings: Settings[Any], timeout: Optional[float] = None) -> Steps[
     settings._apply(int(given["version"]), content, int(given["revision"]))
 
 
-def _follow(reference: weakref.ref[Settings[Any]], core: Core) -> Steps[None]:
+def _follow(reference: weakref.ref[Settings[Any]], core: Core) -> Flow[None]:
     """Waits for changes, as long as the program refers to the settings."""
     cursor, pause = "", PAUSE_MIN
     while True:

@@ -25,7 +25,7 @@ from ._errors import (
     log_error,
 )
 from ._failures import encode_failure
-from ._steps import Steps
+from ._flows import Flow
 
 log = logging.getLogger("tenure")
 
@@ -104,11 +104,11 @@ def check_settle(settle: object, on_unknown: str) -> None:
 class Settler:
     """The program's `settle` function, and how its results are stored."""
 
-    ask: Callable[[UnknownAttempt], Steps[object]]
+    ask: Callable[[UnknownAttempt], Flow[object]]
     encode: Callable[[Done], Json]
     can_fail: bool = True
 
-    def decide(self, attempt: UnknownAttempt) -> Steps[Json]:
+    def decide(self, attempt: UnknownAttempt) -> Flow[Json]:
         """Returns the decision as the field `complete`, `fail` or `release`, or else no field."""
         try:
             decision = yield from self.ask(attempt)
@@ -130,7 +130,7 @@ class Settler:
             log_error(error, "settle has failed, so the outcome of `%s` stays unknown", attempt.key)
         return {}
 
-    def reconcile(self, core: Core, begin: Json, refusal: NeedsReconcileError) -> Steps[bool]:
+    def reconcile(self, core: Core, begin: Json, refusal: NeedsReconcileError) -> Flow[bool]:
         """Asks for a decision and stores it. Returns whether the caller should begin again."""
         key, token = begin["key"], refusal.number("attempt")
         name = {"scope": begin.get("scope", ""), "key": key}

@@ -14,9 +14,9 @@ from typing import Deque, Literal, Optional, Type, TypeVar
 
 from ._core import Core, Json, given, read_payload
 from ._errors import InvalidError, TenureError, is_temporary
+from ._flows import Flow, Pause
 from ._kv import snapshot
 from ._retries import PAUSE_MAX
-from ._steps import Pause, Steps
 
 log = logging.getLogger("tenure")
 
@@ -50,7 +50,7 @@ class WatchBase:
         """Ends the iteration. A reader that is waiting stops after its poll, usually within 5 s."""
         self._is_closed = True
 
-    def _poll(self, position: Json, wait: float) -> Steps[None]:
+    def _poll(self, position: Json, wait: float) -> Flow[None]:
         body = {"key": self._prefix, "prefix": True, "wait_ms": int(wait * 1000), **position}
         timeout = wait + self._core.timeout if wait else None
         response = yield from self._core.read("/v1/watch:poll", body, timeout, timeout)
@@ -58,7 +58,7 @@ class WatchBase:
         self._events += changes
         self._resume = response["resume"]
 
-    def _next(self) -> Steps[Optional[WatchEvent]]:
+    def _next(self) -> Flow[Optional[WatchEvent]]:
         failures = 0
         while not (self._events or self._is_closed):
             try:
@@ -85,7 +85,7 @@ W = TypeVar("W", bound=WatchBase)
 
 def start(
     core: Core, kind: Type[W], prefix: str, existing: bool, from_revision: Optional[int]
-) -> Steps[W]:
+) -> Flow[W]:
     watch = kind(core, prefix)
     if existing:
         if from_revision is not None:

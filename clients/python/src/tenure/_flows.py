@@ -1,8 +1,9 @@
-"""Steps: how the same code serves both `Client` and `AsyncClient`.
+"""Flows: how the same code serves both `Client` and `AsyncClient`.
 
-All decisions are made in generators that do no I/O. They *yield* a step (an `ApiRequest`, a `Pause`
-or a `Do`), and receive its result. `Core` (`_core.py`) runs the steps, in a thread or on an event
-loop. `blocking` and `awaiting` turn such generators into the methods of the two clients.
+All decisions are made in *flows*: generators that do no I/O. A flow yields an action (an
+`ApiRequest`, a `Pause` or a `Do`), and receives its result. `Core` (`_core.py`) performs the
+actions, in a thread or on an event loop. `blocking` and `awaiting` turn flows into the methods of
+the two clients.
 """
 
 from __future__ import annotations
@@ -84,9 +85,9 @@ class NoResponse:
 
 
 Reply = Union[ApiResponse, NoResponse]
-Step = Union[ApiRequest, Pause, Do]
-# An `ApiRequest` step results in a `Reply`, and a `Do` step in the function's return value.
-Steps = Generator[Step, object, T]
+Action = Union[ApiRequest, Pause, Do]
+# An `ApiRequest` action results in a `Reply`, and a `Do` action in the function's return value.
+Flow = Generator[Action, object, T]
 
 
 def has_run(result: T) -> T:
@@ -134,31 +135,31 @@ class Handle(Redirectable):
 S = TypeVar("S", bound=HasCore)
 
 
-def blocking(steps: Callable[Concatenate[S, P], Steps[T]]) -> Callable[Concatenate[S, P], T]:
-    """Returns a method that runs the steps in the thread of its caller."""
+def blocking(flow: Callable[Concatenate[S, P], Flow[T]]) -> Callable[Concatenate[S, P], T]:
+    """Returns a method that runs the flow in the thread of its caller."""
 
     def method(self: S, *args: P.args, **kwargs: P.kwargs) -> T:
-        return self._core.run(steps(self, *args, **kwargs), steps.__name__)
+        return self._core.run(flow(self, *args, **kwargs), flow.__name__)
 
-    return cast("Callable[Concatenate[S, P], T]", _described(method, steps))
+    return cast("Callable[Concatenate[S, P], T]", _described(method, flow))
 
 
 def awaiting(
-    steps: Callable[Concatenate[S, P], Steps[T]],
+    flow: Callable[Concatenate[S, P], Flow[T]],
 ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]:
-    """Returns a coroutine method that runs the steps on the current event loop."""
+    """Returns a coroutine method that runs the flow on the current event loop."""
 
     async def method(self: S, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await self._core.run_async(steps(self, *args, **kwargs), steps.__name__)
+        return await self._core.run_async(flow(self, *args, **kwargs), flow.__name__)
 
-    return cast("Callable[Concatenate[S, P], Coroutine[Any, Any, T]]", _described(method, steps))
+    return cast("Callable[Concatenate[S, P], Coroutine[Any, Any, T]]", _described(method, flow))
 
 
-def _described(method: Callable[..., Any], steps: Callable[..., Any]) -> Callable[..., Any]:
-    """Copies the docstring and signature of `steps` to `method`, with the return type that the
+def _described(method: Callable[..., Any], flow: Callable[..., Any]) -> Callable[..., Any]:
+    """Copies the docstring and signature of `flow` to `method`, with the return type that the
     caller sees."""
-    functools.update_wrapper(method, steps)
-    signature = inspect.signature(steps)
-    gives = str(signature.return_annotation)[len("Steps[") : -1]
+    functools.update_wrapper(method, flow)
+    signature = inspect.signature(flow)
+    gives = str(signature.return_annotation)[len("Flow[") : -1]
     method.__signature__ = signature.replace(return_annotation=gives)  # type: ignore[attr-defined]
     return method
