@@ -60,7 +60,7 @@ def death(client: tenure.Client, queue: str, handler: Any, **options: Any) -> An
 
 
 def await_failure(client: tenure.Client, id: str) -> Any:
-    """Returns the job, with its first error as `error`. An undecided step keeps a job alive."""
+    """Returns the job, with its first error as `error`. An unknown outcome keeps a job alive."""
     until(lambda: read_job(client, id)["state"] in ("backoff", "dead"), "the failure")
     job = read_job(client, id)
     return {**job, "error": job["attempts"][0]["error"]}

@@ -4,7 +4,7 @@ The program names them with `fails_with`. Such an error is stored like a result,
 gets a `FailedError` that is built from the stored form.
 
 A declaration can be too wide: Stripe's base class also covers a lost response. So an error never
-matches if it, or anything that it wraps, leaves the outcome in doubt. A needless doubt costs a
+matches if it, or anything that it wraps, leaves the outcome unknown. A needless doubt costs a
 retry or a decision. A missed one tells a customer who has paid that the card was declined.
 """
 
