@@ -67,7 +67,7 @@ export type Change = {
     | "range"
     | "counter_delete"
     | `job_${"enqueue" | "ack" | "nack" | "release" | "cancel"}`
-    | `idempotency_${"begin" | "complete" | "fail" | "checkpoint" | "delete"}`
+    | `idempotency_${"begin" | "complete" | "fail" | "delete"}`
     | `reservation_${"confirm" | "cancel" | "extend"}`
     | `pool_${"create" | "resize" | "restock" | "return" | "delete"}`
     | `config_${"publish" | "rollback" | "promote" | "abort" | "delete"}`

@@ -23,7 +23,7 @@ const ALLOWED_CALLS = [
   /^[^:]*$|:(get|range|history|poll|watch)$/,
   /:(heartbeat|renew|extend|cancel-wait)$/,
   /\/(locks:release|sessions:end|reservations:cancel|services:drain|services:deregister)$/,
-  /\/idempotency:(complete|fail|checkpoint)$/,
+  /\/idempotency:(complete|fail)$/,
 ];
 const ALLOWED_OPERATIONS = ["lock_release", "session_end"];
 
