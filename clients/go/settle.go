@@ -15,7 +15,7 @@ const undecidedPause = 5 * time.Second
 
 // Settle decides an unknown outcome without a person, by asking a provider or a ledger. Step, Once
 // and Idempotent call it if they find such an outcome. An error or a panic is logged, and leaves
-// the outcome undecided. Settle cannot be combined with Retry, Skip or Webhook.
+// the outcome unknown. Settle cannot be combined with Retry, Skip or Webhook.
 //
 // For a day after the cluster was restored from a backup, Settle is also called before the work of
 // a new key, because the restore may have lost its record.
