@@ -414,7 +414,8 @@ export function decisions(record, mayForget) {
             fields: { body: { label: "Result", required: false } },
           }),
           reconcile("It was not done", "release", {
-            description: "The next caller does the work. If it was done after all, it happens twice.",
+            description:
+              "This releases the key, so the next caller does the work. If it was done after all, it happens twice.",
           }),
           isStep &&
             reconcile("It has failed", "fail", {
@@ -490,7 +491,6 @@ const once = {
           record.state === "running" ? "Lease" : "Stored",
           Number(record.remaining_ms) ? left(record.remaining_ms) : "until you decide",
         ],
-        ["Checkpoints", record.checkpoint_count || ""],
         ["Status", record.result?.status || ""],
         ["Result", record.result && result(record.result)],
         effectKey(record),

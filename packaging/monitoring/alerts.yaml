@@ -335,13 +335,13 @@ groups:
         annotations:
           summary: "{{ $value }} jobs in {{ with $labels.queue }}the queue {{ . }} of {{ end }}{{ $labels.job }} have used up their attempts."
           runbook_url: docs/operating/applications.md#failing-jobs
-      - alert: TenureUndecidedRecords
+      - alert: TenureUnknownOutcomes
         expr: max without (instance, pod) (tenure_idempotency_undecided) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} idempotency records in {{ $labels.job }} need a decision: their work may or may not have run."
-          runbook_url: docs/operating/applications.md#undecided-records
+          runbook_url: docs/operating/applications.md#unknown-outcomes
   - name: tenure-protocols
     rules:
       - alert: TenureNativeRequestsFail

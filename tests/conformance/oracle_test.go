@@ -81,7 +81,7 @@ func repeated(s handlerStep, response string) *history {
 	return newHistory(s).run(10, 1, 0, response).start(20, 2, paid).run(20, 2, 0, paid)
 }
 
-func undecided(s handlerStep, response string) *history {
+func unknownOutcome(s handlerStep, response string) *history {
 	return newHistory(s).run(10, 1, 0, response).start(20, 2, paid).end("dead", "needs-reconcile")
 }
 
@@ -117,10 +117,10 @@ func TestAStepRepeatsOnlyAsItsPolicyAllows(t *testing.T) {
 }
 
 func TestOnlyAnUndeclaredFailureNeedsADecision(t *testing.T) {
-	undecided(asks, hangsUp).expect(t)
-	undecided(asks, declined).expect(t)
-	undecided(handlerStep{Declare: true}, declined).expect(t, "2")
-	undecided(asks, paid).expect(t, "2")
+	unknownOutcome(asks, hangsUp).expect(t)
+	unknownOutcome(asks, declined).expect(t)
+	unknownOutcome(handlerStep{Declare: true}, declined).expect(t, "2")
+	unknownOutcome(asks, paid).expect(t, "2")
 }
 
 func TestFailedWorkIsNotSkipped(t *testing.T) {
@@ -128,22 +128,22 @@ func TestFailedWorkIsNotSkipped(t *testing.T) {
 }
 
 func TestAKillExcusesOnlyTheDeliveriesThatItHits(t *testing.T) {
-	undecided(asks, paid).meet(kill, 0, 11, 11).expect(t)
-	undecided(asks, paid).meet(kill, 1, 11, 11).expect(t, "2")
-	undecided(asks, paid).meet(kill, 0, 21, 21).expect(t, "2")
+	unknownOutcome(asks, paid).meet(kill, 0, 11, 11).expect(t)
+	unknownOutcome(asks, paid).meet(kill, 1, 11, 11).expect(t, "2")
+	unknownOutcome(asks, paid).meet(kill, 0, 21, 21).expect(t, "2")
 
 	// The second delivery may have died between its begin and its request.
-	undecided(asks, busy).meet(kill, 0, 21, 21).expect(t)
+	unknownOutcome(asks, busy).meet(kill, 0, 21, 21).expect(t)
 }
 
 func TestAServerOutageExcusesARepeatButNoDecision(t *testing.T) {
 	repeated(retries, paid).meet(serverOutage, allWorkers, 11, 19).expect(t)
-	undecided(asks, paid).meet(serverOutage, allWorkers, 11, 19).meet(stall, allWorkers, 11, 19).expect(t, "2")
+	unknownOutcome(asks, paid).meet(serverOutage, allWorkers, 11, 19).meet(stall, allWorkers, 11, 19).expect(t, "2")
 }
 
 func TestAnExpiredLeaseDoesNotExcuseACancellationDuringAnOutage(t *testing.T) {
 	cancelled := func(at float64) *history {
-		h := undecided(asks, paid).endDelivery("expired", 6000).meet(serverOutage, allWorkers, 11, 19)
+		h := unknownOutcome(asks, paid).endDelivery("expired", 6000).meet(serverOutage, allWorkers, 11, 19)
 		return h.add(at, event{kind: cancelEvent, token: 1})
 	}
 	cancelled(16).expect(t, "2")
@@ -152,21 +152,21 @@ func TestAnExpiredLeaseDoesNotExcuseACancellationDuringAnOutage(t *testing.T) {
 
 func TestAStoreOutageExcusesNothing(t *testing.T) {
 	s := handlerStep{work: work{Enqueues: true}}
-	undecided(s, paid).endDelivery("released", 5000).meet(storeOutage, allWorkers, 9, 12).expect(t, "2")
+	unknownOutcome(s, paid).endDelivery("released", 5000).meet(storeOutage, allWorkers, 9, 12).expect(t, "2")
 
 	s.Policy = "retry"
 	repeated(s, paid).meet(storeOutage, allWorkers, 9, 12).expect(t, "2")
 }
 
 func TestAFindingThatAStallExplainsIsUnsure(t *testing.T) {
-	undecided(asks, paid).endDelivery("failed", 5000).expect(t, "2 unsure")
-	undecided(asks, paid).meet(stall, 0, 3, 9).expect(t, "2 unsure")
-	undecided(asks, paid).endDelivery("expired", 6000).meet(serverOutage, allWorkers, 11, 19).expect(t, "2 unsure")
+	unknownOutcome(asks, paid).endDelivery("failed", 5000).expect(t, "2 unsure")
+	unknownOutcome(asks, paid).meet(stall, 0, 3, 9).expect(t, "2 unsure")
+	unknownOutcome(asks, paid).endDelivery("expired", 6000).meet(serverOutage, allWorkers, 11, 19).expect(t, "2 unsure")
 }
 
 func TestAStallBesideAnOutageMakesItsFindingsUnsure(t *testing.T) {
 	inOutage := func(kind string) *history {
-		return undecided(handlerStep{work: work{Enqueues: true}}, paid).meet(kind, allWorkers, 11, 15)
+		return unknownOutcome(handlerStep{work: work{Enqueues: true}}, paid).meet(kind, allWorkers, 11, 15)
 	}
 	inOutage(serverOutage).meet(stall, allWorkers, 10.8, 15.2).expect(t, "2")
 	inOutage(serverOutage).meet(stall, allWorkers, 10.8, 19).expect(t, "2 unsure")

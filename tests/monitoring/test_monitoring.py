@@ -76,7 +76,7 @@ CAUSES = {
     "TenureQueueWithoutWorker": {RUNNING_JOBS: 0},
     "TenureJobsFailing": {"tenure_jobs_failing": 1},
     "TenureDeadJobs": {'tenure_jobs{state="dead"': 1},
-    "TenureUndecidedRecords": {"tenure_idempotency_undecided": 1},
+    "TenureUnknownOutcomes": {"tenure_idempotency_undecided": 1},
     "TenureNativeRequestsFail": {'grpc_server_handled_total{grpc_code="Unavailable".*"tenure.v1': per_minute(1)},
     "TenureEtcdRequestsFail": {'grpc_server_handled_total{grpc_code="Unavailable".*"etcdserverpb': per_minute(1)},
     "TenureZooKeeperSlow": {"tenure_zookeeper_request(s|_seconds)_total": per_minute(60)},

@@ -204,7 +204,7 @@ def schedule_runs_now(shop, name):
     assert shop.call("queues:get", name=name)["queue"]["ready"] == "1"
 
 
-def undecided(shop, name):
+def unknown_outcome(shop, name):
     traffic.unknown(shop, name, "a scope")
     return details_url("work", "once", f'["a scope","{name}"]')
 
@@ -215,14 +215,14 @@ def record(shop, name):
 
 @action("It was done", body="receipt 7")
 def work_was_done(shop, name):
-    yield undecided(shop, name)
+    yield unknown_outcome(shop, name)
     assert record(shop, name)["state"] == "completed"
     assert record(shop, name)["result"]["body"] == "receipt 7"
 
 
 @action("It was not done")
 def work_was_not_done(shop, name):
-    yield undecided(shop, name)
+    yield unknown_outcome(shop, name)
     assert record(shop, name)["state"] == "released"
 
 

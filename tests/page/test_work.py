@@ -20,7 +20,7 @@ SEARCH = re.compile(r"/v1/search\?")
 
 @pytest.fixture(scope="module")
 def shop():
-    """A member with more finished and more undecided records than one page of the API has."""
+    """A member with more finished records and more unknown outcomes than one page of the API has."""
     with Member() as member:
         member.batch("idempotency:once", [{"scope": f"customer-{at}", "key": f"paid-{at}"} for at in range(1_100)])
         names = [{"scope": "shop", "key": f"lost-{at:04}"} for at in range(1_100)]
@@ -113,7 +113,7 @@ def test_a_finished_job_has_a_story_and_a_link(shop, reader, shot):
     shot(page, "job")
 
 
-def test_an_undecided_step_and_its_job_link_to_each_other(shop, reader):
+def test_a_step_with_an_unknown_outcome_and_its_job_link_to_each_other(shop, reader):
     payload = "x" * 200
     (job,) = enqueue(shop, "checkouts", {"key": "order-10005", "payload": payload})
     step = traffic.begin_step(shop, traffic.receive_checkout(shop, "worker-1"), "charge")
