@@ -6,11 +6,20 @@ import os
 from pathlib import Path
 from typing import Tuple
 
+import pytest
+
 import tenure
 
 
-def test_a_new_file_is_private_and_an_existing_one_keeps_its_mode_and_owner(
-    client: tenure.Client, name: str, tmp_path: Path
+@pytest.mark.parametrize(
+    "changed",
+    [
+        "mode",
+        pytest.param("owner", marks=pytest.mark.skipif(os.getuid() != 0, reason="needs root")),
+    ],
+)
+def test_a_new_file_is_private_and_an_existing_one_keeps_its_permissions(
+    client: tenure.Client, name: str, tmp_path: Path, changed: str
 ) -> None:
     def store(content: str) -> Tuple[int, int, int]:
         client.change("configs:publish", {"key": name, "content": content})
@@ -22,7 +31,7 @@ def test_a_new_file_is_private_and_an_existing_one_keeps_its_mode_and_owner(
     file = tmp_path / "settings"
     mode, *owner = store("old")
     assert mode == 0o600
-    if os.getuid() == 0:
+    if changed == "owner":
         owner = [65534, 65534]
         os.chown(file, *owner)
     file.chmod(0o664)

@@ -162,7 +162,9 @@ class Core:
         self.namespace = namespace
         self.timeout = TIMEOUT if timeout is None else timeout
         self.has_explicit_timeout = timeout is not None
-        self._headers, self._tls = headers, tls
+        self._headers = headers
+        self._tls = tls
+
         self.cluster = ""
         """The id of the cluster that this client uses. Responses from other clusters are
         ignored."""
@@ -170,6 +172,7 @@ class Core:
         """A call has reached only another cluster, and ours has not responded since."""
         self._foreign: Dict[int, str] = {}
         """The members that last responded as another cluster, with the id of that cluster."""
+
         # Objects whose background work restarts in a forked child, such as `Settings`.
         self.followers: weakref.WeakSet[Any] = weakref.WeakSet()
         self.begin()
@@ -178,7 +181,8 @@ class Core:
     def begin(self) -> None:
         """Creates the state that processes cannot share: connections, request ids and the
         background thread."""
-        self.change_ids, self.wait_ids = IdAllocator(CHANGES_SPAN), IdAllocator(WAITS_SPAN)
+        self.change_ids = IdAllocator(CHANGES_SPAN)
+        self.wait_ids = IdAllocator(WAITS_SPAN)
         self.background = Background(self)
         self.member = random.randrange(len(self.members))
         self._http = Batcher(Http(self._headers, self._tls))
@@ -268,10 +272,10 @@ class Core:
         if http is None:
             # Drop the connections of closed loops. They refer to their loop, so each `asyncio.run`
             # would otherwise leak it. Other threads may add and remove loops at the same time.
-            for known in self._loops.keyrefs():
-                ended = known()
-                if ended is not None and ended.is_closed():
-                    self._loops.pop(ended, None)
+            for reference in self._loops.keyrefs():
+                other_loop = reference()
+                if other_loop is not None and other_loop.is_closed():
+                    self._loops.pop(other_loop, None)
             http = self._loops[loop] = self.new_async_http()
         return http
 
@@ -354,51 +358,57 @@ class Core:
     def _call(
         self, path: str, body: Json, retries: Retries, lease: Optional[Lease] = None
     ) -> Flow[Json]:
+        """Tries one member after another, until one gives a result or a final refusal, or `retries`
+        gives up. Raises `LostError` if `lease` is lost before a try."""
         check_call(path, body)
         path, content = self._encode(path, body)
         if not all(host.addresses for host in self.hosts):
             yield from retries.wait_for_lookup()
 
-        split = ""
-        while (left := retries.time_left()) > 0:
+        split_reason = ""  # Set once a member has turned out to serve another cluster.
+        while (remaining := retries.time_left()) > 0:
+            # Only our own cluster may get the request. A failed check counts as a failed try.
             reply: object = None
             if not self.cluster and len(self.members) > 1:
-                reply = yield from self._choose(left / 2)
+                reply = yield from self._choose(remaining / 2)
 
             member = self.member
             if reply is None and member in self._foreign:
-                reason = yield from self._recheck(member, min(left / 2, retries.try_timeout()))
+                probe_timeout = min(remaining / 2, retries.try_timeout())
+                reason = yield from self._recheck(member, probe_timeout)
                 if reason:
                     reply = NoResponse(reason, sent=False, is_outage=False)
 
-            limit = min(retries.time_left(), retries.try_timeout())
+            timeout = min(retries.time_left(), retries.try_timeout())
             if lease is not None:
                 lease.check()
-                limit = min(limit, max(lease.left(), 1.0))
+                timeout = min(timeout, max(lease.left(), 1.0))
 
+            # Send the request. Only its first try may be part of a batch.
             if reply is None:
-                if limit <= 0:
+                if timeout <= 0:
                     break
                 retries.begin_try(path)
-                joins = not retries.count and may_join(path, body)
-                reply = yield ApiRequest(self.members[member] + path, content, limit, joins)
+                may_batch = not retries.count and may_join(path, body)
+                reply = yield ApiRequest(self.members[member] + path, content, timeout, may_batch)
 
             if isinstance(reply, ApiResponse):
                 reply = self._interpret(reply, member, path, retries)
             if not isinstance(reply, NoResponse):
                 return cast(Json, reply)
 
+            # The try has failed. Look up the member's address again, and move on to the next one.
             retries.record(reply)
             host_of(self.members[member]).refresh(RETRY_AFTER)
             self.avoid(member)
             if cluster := self._foreign.get(member):
-                split = self._split_reason(member, cluster)
-            if retries.count == retries.tries_max or (split and len(self.members) == 1):
+                split_reason = self._split_reason(member, cluster)
+            if retries.count == retries.tries_max or (split_reason and len(self.members) == 1):
                 break
             yield from retries.pause()
 
-        if split:
-            retries.reason = split
+        if split_reason:
+            retries.reason = split_reason
             # A single try says nothing about the other members.
             self.is_replaced |= retries.tries_max in (None, len(self.members))
         raise retries.final_error()
@@ -464,30 +474,44 @@ class Core:
         serve a cluster of its own, so the client chooses the cluster that most members serve, not
         the first to respond. Members that did not respond are asked again, with a longer timeout.
         If none responds, the first later response decides."""
-        votes, until = Counter[str](), now() + timeout
+        votes = Counter[str]()
+        deadline = now() + timeout
         count = len(self.members)
         silent = [(self.member + i) % count for i in range(count)]
+
         for try_timeout in CHOOSE_TRIES:
-            for left, member in zip(range(len(silent), 0, -1), list(silent)):
-                content = json.dumps(_PROBE).encode()
-                one_try = min(try_timeout, max((until - now()) / left, 0.01))
-                yield from wait_for_any([host_of(self.members[member])], one_try)
-                reply = yield ApiRequest(f"{self.members[member]}/v1/locks:get", content, one_try)
-                cluster = _cluster(reply.json()) if isinstance(reply, ApiResponse) else ""
-                if cluster:
-                    silent.remove(member)
-                    votes[cluster] += 1
-                    self.member = member
+            this_round = list(silent)
+            for position, member in enumerate(this_round):
+                # The members still to be asked share the remaining time.
+                time_share = (deadline - now()) / (len(this_round) - position)
+                probe_timeout = min(try_timeout, max(time_share, 0.01))
+                cluster = yield from self._ask_cluster(member, probe_timeout)
+                if not cluster:
+                    continue
+
+                silent.remove(member)
+                votes[cluster] += 1
+                self.member = member
                 if votes[cluster] > count // 2:
                     self.cluster = self.cluster or cluster
                     return None
-        most = votes.most_common(2)
-        if len(most) == 2 and most[0][1] == most[1][1]:
+
+        # No cluster has a majority. Take the one with the most votes, but refuse a tie.
+        most_votes = max(votes.values(), default=0)
+        winners = [cluster for cluster in votes if votes[cluster] == most_votes]
+        if len(winners) > 1:
             reason = f"{', '.join(self.members)} serve clusters {', '.join(votes)}: {_SPLIT}"
             return NoResponse(reason, sent=False, is_outage=False)
-        if most:
-            self.cluster = self.cluster or most[0][0]
+        if winners:
+            self.cluster = self.cluster or winners[0]
         return None
+
+    def _ask_cluster(self, member: int, timeout: float) -> Flow[str]:
+        """Returns the id of the cluster that a member serves, or "" if it does not say."""
+        content = json.dumps(_PROBE).encode()
+        yield from wait_for_any([host_of(self.members[member])], timeout)
+        reply = yield ApiRequest(f"{self.members[member]}/v1/locks:get", content, timeout)
+        return _cluster(reply.json()) if isinstance(reply, ApiResponse) else ""
 
     def deliver(
         self, path: str, body: Json, retry_for: float = 0, ends: Optional[Lease] = None
@@ -497,9 +521,11 @@ class Core:
         background. The lease `ends` is renewed until the change has arrived."""
         check_call(path, body)
 
-        began, leaving = now(), sys.exc_info()[0]
+        began = now()
         # SystemExit, Ctrl-C or a cancelled task: the program must end without waiting for a server.
-        is_stopped = leaving is not None and not issubclass(leaving, (Exception, AttemptEnded))
+        exception = sys.exc_info()[0]
+        is_stopped = exception is not None and not issubclass(exception, (Exception, AttemptEnded))
+
         try:
             while True:
                 sent = now()
@@ -515,6 +541,8 @@ class Core:
         except BaseException as error:
             if isinstance(error, RefusedError) and not is_temporary(error):
                 raise
+
+            # The background thread takes over the change, and with it the duty to end the lease.
             since = began if is_stopped else None
             self.deliver_later(path, body, since, ends)
             ends = None
@@ -558,21 +586,23 @@ class Core:
         while lease.needs_renewal():
             pause = lease.pause()
             if pause > 0:
-                # Sleep in short intervals, because the lease may be ended long before its next renewal.
+                # Wake up regularly, because the lease may be ended long before its next renewal.
                 yield Pause(min(pause, CHECK_EVERY))
                 continue
-            sent, short = now(), max(lease.ttl / 6, 0.1)
+
+            sent = now()
+            timeout = max(lease.ttl / 6, 0.1)
             try:
-                response = yield from self.read(path, body, short, short)
+                response = yield from self.read(path, body, timeout, one_try=timeout)
             except (SessionExpiredError, NotFoundError, FencedError) as error:
                 if isinstance(lease, PendingLease):
                     # The session may not exist yet. The call that creates it decides.
-                    yield Pause(min(short, PAUSE_MAX))
+                    yield Pause(min(timeout, PAUSE_MAX))
                 else:
                     lease.end(str(error))
             except TenureError:
                 # Retry even after a failed login: an operator may fix it before the lease expires.
-                yield Pause(min(short, PAUSE_MAX) if lease.lost() else PAUSE_MIN)
+                yield Pause(min(timeout, PAUSE_MAX) if lease.lost() else PAUSE_MIN)
             else:
                 lease.renewed(sent, ttl(response) / 1000)
                 if then is not None:
@@ -625,6 +655,7 @@ class Background:
         self._http: Optional[AsyncBatcher] = None
         self._slots: Optional[asyncio.Semaphore] = None
         self._tasks: Set[asyncio.Task[Any]] = set()
+
         self._new_leases: List[Tuple[Lease, Flow[None]]] = []
         self._gathers_until = 0.0
         """Until this time, new leases in `_new_leases` are picked up by an already started task."""
@@ -642,9 +673,11 @@ class Background:
         waking the background thread for each of them would cost more than their calls."""
         if lease.pause() < 2 * RENEW_AFTER:
             return self.spawn(flow)
+
         with self._mutex:
             if now() >= self._gathers_until:
-                self._gathers_until, self._new_leases = 0, []
+                self._gathers_until = 0
+                self._new_leases = []
                 self._start(self._renew_later(self._new_leases))
                 self._gathers_until = now() + RENEW_AFTER
             self._new_leases.append((lease, flow))
@@ -675,7 +708,8 @@ class Background:
         await asyncio.sleep(RENEW_AFTER)
         with self._mutex:
             if leases is self._new_leases:
-                self._gathers_until, self._new_leases = 0, []
+                self._gathers_until = 0
+                self._new_leases = []
         for lease, flow in leases:
             if lease.needs_renewal():
                 self._begin(self._run(flow))
@@ -704,12 +738,14 @@ class Background:
         task.add_done_callback(self._tasks.discard)
 
     def pause(self) -> None:
-        """Pauses the background thread between two actions, until `resume`. A fork needs this: after
-        a fork during an import, for example, the child inherits half a module."""
+        """Pauses the background thread between two actions, until `resume`. A fork needs this:
+        after a fork during an import, for example, the child inherits half a module."""
         loop = self._loop
         if loop is None or loop is asyncio._get_running_loop():
             return
-        paused, resumed = _threads.Signal(), _threads.Signal()
+
+        paused = _threads.Signal()
+        resumed = _threads.Signal()
 
         def pause() -> None:
             paused.set()
@@ -727,21 +763,38 @@ class Background:
         """Waits for the unfinished flows, and stops."""
         with self._mutex:
             loop, self._loop = self._loop, None
-            self._gathers_until, self._new_leases = 0, []
+            self._gathers_until = 0
+            self._new_leases = []
         if loop is None:
             return
-        start, core = now(), self._core()
-        while any(now() < (one or start) + EXIT_TIMEOUT for one in [*self._unfinished.values()]):
+
+        self._wait_for_unfinished()
+
+        # Cancel the remaining tasks and close their connections, while the loop still runs.
+        stopped = _threads.Signal()
+
+        def stop_tasks() -> None:
+            task = loop.create_task(self._stop())
+            task.add_done_callback(lambda _: stopped.set())
+
+        loop.call_soon_threadsafe(stop_tasks)
+        stopped.wait(EXIT_TIMEOUT)
+
+        loop.call_soon_threadsafe(loop.stop)
+        loop.ended.wait(EXIT_TIMEOUT)
+
+    def _wait_for_unfinished(self) -> None:
+        """Gives each flow `EXIT_TIMEOUT`, counted from now unless its wait has begun earlier."""
+        start = now()
+        core = self._core()
+
+        def has_time(began: Optional[float]) -> bool:
+            return now() < (began or start) + EXIT_TIMEOUT
+
+        while any(has_time(began) for began in list(self._unfinished.values())):
             if core is None or core.is_replaced:
                 break
             time.sleep(0.005)
-        stopped = _threads.Signal()
-        loop.call_soon_threadsafe(
-            lambda: loop.create_task(self._stop()).add_done_callback(lambda _: stopped.set())
-        )
-        stopped.wait(EXIT_TIMEOUT)
-        loop.call_soon_threadsafe(loop.stop)
-        loop.ended.wait(EXIT_TIMEOUT)
 
     def __del__(self) -> None:
         if self._loop is not None:
@@ -752,7 +805,9 @@ class Background:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        http, self._http, self._slots = self._http, None, None
+        http = self._http
+        self._http = None
+        self._slots = None
         if http is not None:
             await http.close()
 
@@ -796,11 +851,13 @@ def _in_child() -> None:
         frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe())
     )
     will_exec = "gevent.subprocess" in callers
+
     for core in list(_cores):
         _inherited.append(dict(vars(core)))
         core.begin()
-        for follower in [] if will_exec else list(core.followers):
-            follower.follow()
+        if not will_exec:
+            for follower in list(core.followers):
+                follower.follow()
 
 
 if hasattr(os, "register_at_fork"):

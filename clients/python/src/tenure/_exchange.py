@@ -83,16 +83,20 @@ class Exchange:
         self.effect_key = ""
         self.has_forgery_token = False
         self.stores_only_success = False
+
         self.replay: Optional[Response] = None
         """The stored response to send to the client, if this request is a replay."""
         self.head: Optional[Response] = None
         """The status and the headers that the application has sent."""
         self.length: Optional[int] = None
         """The size of the body, if it is known in advance."""
+
         self.attempt: Optional[Tuple[Core, Attempt]] = None
         self.begun: Optional[BegunWork] = None
         self._outcome = self._key = self._error = ""
-        self._body, self._size, self._hash = bytearray(), 0, hashlib.sha256()
+        self._body = bytearray()
+        self._size = 0
+        self._hash = hashlib.sha256()
         self._uncommitted: Set[object] = set()
         self._is_superseded = False
         # Guards the exchange, because a handler in a thread may outlive its request.
@@ -120,14 +124,17 @@ class Exchange:
         """Takes over the attempt, unless the request has already ended."""
         with self._mutex:
             if not self.is_finished:
-                self.attempt, self._key, self.effect_key = (core, attempt), key, attempt.effect_key
+                self.attempt = (core, attempt)
+                self._key = key
+                self.effect_key = attempt.effect_key
                 self.begun = BegunWork(core, attempt._lease.needs_renewal, budget=REQUEST_WAIT_MAX)
             return not self.is_finished
 
     def expect_commit(self) -> Callable[[], None]:
         """Registers a pending commit, and returns the function that confirms it. A successful
         response is stored only if that function is called before `finish`."""
-        uncommitted, transaction = self._uncommitted, object()
+        uncommitted = self._uncommitted
+        transaction = object()
         uncommitted.add(transaction)
         return lambda: uncommitted.discard(transaction)
 
@@ -136,9 +143,12 @@ class Exchange:
     def start(self, status: int, headers: Headers) -> Headers:
         """Records the head of the response, and returns the headers for the client."""
         head = Response(status, headers)
-        self._outcome, head.headers = head.header(OUTCOME), head.without(OUTCOME)
+        self._outcome = head.header(OUTCOME)
+        head.headers = head.without(OUTCOME)
+
         length = "0" if status in (204, 304) else head.header("content-length")
-        self.head, self.length = head, int(length) if length.isdecimal() else None
+        self.length = int(length) if length.isdecimal() else None
+        self.head = head
         return head.headers
 
     def write(self, chunk: bytes) -> None:
@@ -192,9 +202,9 @@ class Exchange:
             raise
         except BaseException as error:
             self.record_error(error)
-            self.finish(False)
+            self.finish(is_complete=False)
             raise
-        self.finish(True)
+        self.finish(is_complete=True)
         if last:
             yield last
 
@@ -213,25 +223,30 @@ class Exchange:
         fail."""
         taken = self._take_attempt()
         if taken is not None:
-            taken[0].run(self._end(taken[1], is_complete))
+            core, attempt = taken
+            core.run(self._end(attempt, is_complete))
 
     async def finish_async(self, is_complete: bool) -> None:
         taken = self._take_attempt()
         if taken is not None:
-            await taken[0].run_async(self._end(taken[1], is_complete))
+            core, attempt = taken
+            await core.run_async(self._end(attempt, is_complete))
 
     def _abandon(self) -> None:
         """Ends the attempt without blocking, because the garbage collector may be the caller."""
         taken = self._take_attempt()
         if taken is not None:
-            abandon(taken[1], self._error or "the response was not sent completely")
+            _, attempt = taken
+            abandon(attempt, self._error or "the response was not sent completely")
 
     # Without this, heartbeats would keep the attempt of a dropped request alive forever.
     __del__ = _abandon
 
     def _take_attempt(self) -> Optional[Tuple[Core, Attempt]]:
         with self._mutex:
-            taken, self.attempt, self.is_finished = self.attempt, None, True
+            taken = self.attempt
+            self.attempt = None
+            self.is_finished = True
             self.begun = None
             return taken
 
@@ -252,12 +267,18 @@ class Exchange:
         return "fail", unknown(self._error or reason)
 
     def _decide(self, is_complete: bool) -> Tuple[str, Json]:
+        """Decides whether to store the response, free the key, or leave the outcome unknown.
+        Returns the call that ends the attempt, and its fields."""
         head = self.head
-        # After a success, other code has caught the error, and may have done the work itself.
+
+        # The handler's error says that it did nothing. But if the response is a success, other code
+        # has caught that error, and may have done the work itself.
         if self.did_nothing and self._outcome != "final" and (head is None or head.status >= 300):
             return "fail", {"retryable": True}
         if head is None:
             return self._unknown("the request ended without a response")
+
+        # The status decides, unless the handler has set the outcome header.
         if self._outcome == "retryable":
             return "fail", {"retryable": True}
         if self._outcome != "final":
@@ -269,13 +290,20 @@ class Exchange:
                 return self._unknown(f"status {head.status}")
             if self.stores_only_success and not 200 <= head.status < 300:
                 return "fail", {"nothing_ran": True}
+
+        # Never replay a success that was rolled back, or half a response.
         if head.status < 400 and self._uncommitted:
             return self._unknown(f"status {head.status}, but the transaction was not committed")
         if not is_complete or self._size < (self.length or 0):
             return self._unknown(f"status {head.status}, but the request did not finish")
+        return "complete", {"result": self._encode_response(head)}
+
+    def _encode_response(self, head: Response) -> Json:
+        """The stored form of the response. If it is too large, a hash replaces its content."""
         # After a 4xx or a redirect to a login page, a different request may reuse the key.
         is_replaceable = 400 <= head.status < 500 or _leads_to_login(head)
         result: Json = {"status": head.status, "replaceable": is_replaceable}
+
         headers = head.without(*NOT_STORED)
         header_bytes = sum(len(f"{name}{value}".encode()) for name, value in headers)
         if self._size <= RESULT_BYTES_MAX and header_bytes <= HEADER_BYTES_MAX:
@@ -284,7 +312,7 @@ class Exchange:
         else:
             digest = base64.b64encode(self._hash.digest()).decode()
             result["not_retained"] = {"size": self._size, "sha256": digest}
-        return "complete", {"result": result}
+        return result
 
 
 def settled_response(done: Done) -> Json:
@@ -294,11 +322,13 @@ def settled_response(done: Done) -> Json:
         raise InvalidError(f"the response body cannot be stored: {reason}")
     if not 200 <= done.status <= 599:
         raise InvalidError(f"status is {done.status}: it must be from 200 to 599")
+
     head = Response(done.status, list(done.headers.items()))
     headers = [{"name": name, "value": str(value)} for name, value in head.without(*NOT_STORED)]
     if not head.header("content-type"):
         text = {"name": "Content-Type", "value": "text/plain; charset=utf-8"}
         headers += result["headers"] or [text]
+
     is_replaceable = 400 <= done.status < 500
     return {**result, "status": done.status, "headers": headers, "replaceable": is_replaceable}
 

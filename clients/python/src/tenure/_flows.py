@@ -126,7 +126,8 @@ class Handle(Redirectable):
     """Refers to an object in the service, which need not exist."""
 
     def __init__(self, core: Core, name: str) -> None:
-        self._core, self.name = core, name
+        self._core = core
+        self.name = name
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name}>"

@@ -68,7 +68,8 @@ KEY_RETENTION = 7 * RETENTION
 # The methods that need a key. All other methods are safe to repeat without one.
 UNSAFE = ("POST", "PATCH")
 # The parameters in which FastAPI passes the request, and the result of the caller's dependency.
-REQUEST, CALLER = "tenure_request", "tenure_caller"
+REQUEST = "tenure_request"
+CALLER = "tenure_caller"
 KEY_MISSING = (
     "this request needs an idempotency key{where}: a new random one, and the same for each retry"
 )
@@ -101,6 +102,7 @@ class Rule:
     profile: Optional[str]
 
     def __post_init__(self) -> None:
+        """Checks the options, fills in their defaults, and prepares the frameworks."""
         if self.profile not in (None, "webhook"):
             raise InvalidError(f"profile is `{self.profile}`: use webhook, or leave it out")
         self.is_webhook = self.profile == "webhook"
@@ -108,6 +110,7 @@ class Rule:
             if not self.is_webhook:
                 raise InvalidError("caller is missing: pass a function that returns the user's id")
             self.caller = lambda request: "webhook"
+
         if self.on_unknown is None:
             self.on_unknown = "retry" if self.is_webhook else "ask"
         if self.is_webhook and self.on_unknown != "retry":
@@ -117,6 +120,7 @@ class Rule:
         if self.on_unknown not in ("ask", "retry"):
             raise InvalidError(f"on_unknown is `{self.on_unknown}`: use ask or retry")
         check_settle(self.settle, self.on_unknown)
+
         if not self.max_body > 0:
             raise InvalidError(f"max_body is {self.max_body} bytes: it must be greater than 0")
         self.service = self.service or os.environ.get("TENURE_SERVICE")
@@ -129,6 +133,7 @@ class Rule:
         }
         if self.retention < 60:
             raise InvalidError(f"retention is {self.retention} s: it must be at least 60")
+
         BodyCopy.limit = max(BodyCopy.limit, self.max_body)
         BodyCopy.has_custom_keys |= self.key is not None
         install()
@@ -166,9 +171,12 @@ class Rule:
             for name, one in signature.parameters.items()
         ]
         signature = signature.replace(parameters=parameters)
+
         fastapi = sys.modules.get("fastapi")
         if fastapi is None or _is_of_ninja(signature):
             return signature
+
+        # Add our dependencies as the last parameters, in place of any `**kwargs`.
         added = {REQUEST: fastapi.Depends(_request_dependency(has_header=self.key is None))}
         if isinstance(self.caller, fastapi.params.Depends):
             added[CALLER] = self.caller
@@ -225,13 +233,16 @@ class Call:
     def __init__(
         self, rule: Rule, handler: Any, args: Tuple[Any, ...], options: Dict[str, Any]
     ) -> None:
-        self.rule, self.handler = rule, handler
+        self.rule = rule
+        self.handler = handler
         self.core: Core = rule.client._core
         self.adapter = adapter_for([options.pop(REQUEST, None), *args, *options.values()])
         self.caller = options.pop(CALLER, rule.caller)
         self.has_caller = self.caller is not rule.caller
+        """FastAPI has already resolved the caller, as a dependency."""
         self.work = functools.partial(handler, *args, **options)
         self.is_async = False
+
         # A test may call a function of FastAPI with only its own arguments.
         values = (*args, *options.values())
         has_request = any(hasattr(one, "method") and hasattr(one, "headers") for one in values)
@@ -251,8 +262,11 @@ class Call:
 
     def serve(self, is_async: bool) -> Flow[Any]:
         """Runs the handler, or returns a replay or an error instead."""
-        adapter, self.is_async = self.adapter, is_async
+        adapter = self.adapter
+        self.is_async = is_async
         exchange = adapter.context.get(EXCHANGE) if adapter else current_exchange.get()
+
+        # Some calls need no attempt of their own.
         if exchange is not None and exchange.attempt is not None:
             # The request already has its attempt, for example because one handler calls another.
             return (yield from self._run(exchange, is_nested=True))
@@ -260,20 +274,26 @@ class Call:
             raise TypeError("@idempotent did not get the request: put it directly below the route")
         if adapter is None or adapter.request.method in SAFE:
             return (yield from self._run(Exchange()))
+
+        # The request may have bypassed the middleware: see `_web.py`.
         if exchange is None:
             exchange = adapter.unwrapped_exchange()
             if exchange is None:
                 return (yield from self._serve_test(adapter))
             adapter.context[EXCHANGE] = exchange
+
+        # Admission must not block the event loop.
         loop = asyncio._get_running_loop()
         is_on_loop = isinstance(adapter, Starlette) and loop is not None
         if is_on_loop and isinstance(exchange, AsgiExchange) and _is_generator(self.handler):
             return self._stream(adapter, exchange)
         if isinstance(exchange, AsgiExchange) and not is_async and exchange.loop is loop:
             raise TypeError(BLOCKS_LOOP)
+
         response = yield from self._admit(adapter, exchange)
         if response is not None:
             return adapter.respond(response)
+
         adapter.before_handler()
         result = yield from self._run(exchange)
         if exchange.attempt is not None:
@@ -283,8 +303,11 @@ class Call:
         return result
 
     def _run(self, exchange: Exchange, is_nested: bool = False) -> Flow[Any]:
+        """Calls the handler, and notes in the exchange what its error means for the key."""
         exchange.effect_key = exchange.effect_key or secrets.token_hex(32)
-        exchange.did_nothing, began, outer = False, now(), sys.exc_info()[1]
+        exchange.did_nothing = False
+        began = now()
+        outer = sys.exc_info()[1]
         with exchange.as_current():
             try:
                 return (yield Do(self.work))
@@ -302,6 +325,7 @@ class Call:
         response = yield from self._admit(adapter, exchange)
         if response is not None:
             return adapter.respond(response)
+
         not_stored = Response(200, [(OUTCOME, "retryable")])
         response = Response(500, [])
         try:
@@ -309,12 +333,14 @@ class Call:
             response = adapter.read_result(result) or not_stored
             return result
         except Exception as error:
-            response = not_stored if adapter.status_of(error) < 500 else response
+            if adapter.status_of(error) < 500:
+                response = not_stored
             raise
         finally:
             exchange.start(response.status, response.headers)
             exchange.write(response.body)
-            yield Do(lambda: (exchange.finish_async if self.is_async else exchange.finish)(True))
+            finish = exchange.finish_async if self.is_async else exchange.finish
+            yield Do(lambda: finish(is_complete=True))
 
     def _stream(self, adapter: Adapter, exchange: AsgiExchange) -> Any:
         """FastAPI calls a generator function on the event loop, and starts the response before it
@@ -341,59 +367,83 @@ class Call:
     def _admit(self, adapter: Adapter, exchange: Exchange) -> Flow[Optional[Response]]:
         """Returns the response to a request that must not run. Otherwise the exchange has an
         attempt afterwards, unless the request has no key and needs none."""
-        rule, request = self.rule, adapter.request
-        given = yield from self._read_key(adapter, exchange)
-        if isinstance(given, Response):
-            return given
-        if given is None:
+        rule = self.rule
+        request = adapter.request
+
+        raw_key = yield from self._read_key(adapter, exchange)
+        if isinstance(raw_key, Response):
+            return raw_key
+        if raw_key is None:
             if request.method not in UNSAFE:
                 return None
             where = "" if callable(rule.key) else f" in `{rule.key or 'Idempotency-Key'}`"
             return problem(400, "key-missing", "new-key", KEY_MISSING.format(where=where))
+
         caller = yield from self._read_caller(adapter, exchange)
         try:
-            key = key_in(str(given))
-            if rule.key is not None and is_made_by_mistake(key):
-                raise ValueError("the key was built from a missing value or from an object")
-            if caller is not None and caller.lower() in GUESTS and not rule.is_webhook:
-                check_guest_key(key)
+            key = self._parse_key(raw_key, caller)
         except ValueError as error:
             return problem(400, "key-malformed", "new-key", str(error))
         if caller is None:
             detail = "a request with a key needs a known caller"
             return problem(401, "caller-missing", "same-key", detail)
-        exchange.is_claimed, exchange.stores_only_success = True, rule.is_webhook
+
+        # From here on, the middleware records the response.
+        exchange.is_claimed = True
+        exchange.stores_only_success = rule.is_webhook
         content = yield from self._read_content(adapter, exchange)
         if isinstance(content, Response):
             return content
-        path, query = adapter.target()
-        # A provider sends an event to each registered URL, and these may differ only in the query.
-        address = f"{path}?{query}" if rule.is_webhook and query else path
-        service = (
-            rule.service or service_of_host(request.headers.get("host", "")) or self._program()
-        )
-        body = {
-            "scope": scope(service, caller, request.method, _raw(address)),
-            "key": key,
-            "note": _raw(f"{request.method} {path}")[:200].decode(errors="ignore"),
-            **rule.options,
-        }
+
+        # The server grants an attempt, returns the stored response, or refuses.
+        body = self._begin_body(adapter, key, caller)
         if not rule.is_webhook:
             body["fingerprint"] = _fingerprint(adapter, exchange, content)
         try:
             begun = yield from self._begin_or_settle(adapter, exchange, body)
         except TenureError as error:
             return refusal(error)
+
         if not isinstance(begun, Attempt):
-            origin, encodings = (
-                request.headers.get(one, "") for one in ("origin", "accept-encoding")
-            )
+            origin = request.headers.get("origin", "")
+            encodings = request.headers.get("accept-encoding", "")
             response, exchange.replay = replay(begun, origin, encodings)
             return response
-        if not exchange.adopt(self.core, key, begun):
+
+        is_adopted = exchange.adopt(self.core, key, begun)
+        if not is_adopted:
             yield from undo(begun)
             return refusal(UnavailableError("the request was cancelled before its handler began"))
         return None
+
+    def _parse_key(self, raw_key: object, caller: Optional[str]) -> str:
+        """Raises `ValueError` if the key is malformed, or if unrelated requests could share it."""
+        key = key_in(str(raw_key))
+        if self.rule.key is not None and is_made_by_mistake(key):
+            raise ValueError("the key was built from a missing value or from an object")
+
+        is_guest = caller is not None and caller.lower() in GUESTS
+        if is_guest and not self.rule.is_webhook:
+            check_guest_key(key)
+        return key
+
+    def _begin_body(self, adapter: Adapter, key: str, caller: str) -> Json:
+        """Names the request's record. Each service, caller and route has its own keys."""
+        rule = self.rule
+        request = adapter.request
+        path, query = adapter.target()
+
+        # A provider sends an event to each registered URL, and these may differ only in the query.
+        address = f"{path}?{query}" if rule.is_webhook and query else path
+        service = (
+            rule.service or service_of_host(request.headers.get("host", "")) or self._program()
+        )
+        return {
+            "scope": scope(service, caller, request.method, _raw(address)),
+            "key": key,
+            "note": _raw(f"{request.method} {path}")[:200].decode(errors="ignore"),
+            **rule.options,
+        }
 
     def _begin_or_settle(
         self, adapter: Adapter, exchange: Exchange, body: Json
@@ -415,54 +465,70 @@ class Call:
         """Waits while another request has the key. If too many threads wait, the oldest retry gives
         up, because its client has most likely disconnected."""
         wait = self.rule.wait
-        until, pause, limit = now() + (WAIT if wait is None else wait), PAUSE_MIN, None
+        deadline = now() + (WAIT if wait is None else wait)
+        pause = PAUSE_MIN
+        waiters_max = None
+
         try:
             while True:
                 try:
                     return (yield from begin(self.core, body))
                 except InFlightError:
-                    if now() >= until:
+                    if now() >= deadline:
                         raise
-                    if limit is None:
-                        limit = yield from self._waiters_max(adapter, exchange)
-                        if limit < math.inf:
+
+                    # If threads are scarce, a retry waits only if the route has set `wait`.
+                    if waiters_max is None:
+                        waiters_max = yield from self._waiters_max(adapter, exchange)
+                        if waiters_max < math.inf:
                             if wait is None:
                                 raise
                             _waiters.append(self)
-                    if limit < math.inf and self not in _waiters[::-1][: int(limit)]:
-                        raise
-                yield Pause(min(pause, max(until - now(), 0)))
+
+                    if waiters_max < math.inf:
+                        newest_waiters = _waiters[::-1][: int(waiters_max)]
+                        if self not in newest_waiters:
+                            raise
+
+                yield Pause(min(pause, max(deadline - now(), 0)))
                 pause = min(pause * 2, PAUSE_MAX)
         finally:
             with contextlib.suppress(ValueError):
                 _waiters.remove(self)
 
     def _waiters_max(self, adapter: Adapter, exchange: Exchange) -> Flow[float]:
-        """Waiting retries must leave threads for other requests. In FastAPI, even the request that
-        they wait for needs another thread to respond."""
+        """How many retries may wait at once. They must leave threads for other requests. In
+        FastAPI, even the request that they wait for needs another thread to respond."""
         if "wsgi.input" in adapter.context:
             return math.inf if is_in_greenlet() else WSGI_WAITERS_MAX
+
         handler = inspect.unwrap(self.handler, stop=_yields)
         has_thread = not self.is_async or inspect.isgeneratorfunction(handler)
         if has_thread and isinstance(adapter, Starlette) and isinstance(exchange, AsgiExchange):
-            return float((yield from self._await(exchange, adapter.thread_pool_size))) / 4
+            pool_size = yield from self._await(exchange, adapter.thread_pool_size)
+            return float(pool_size) / 4
+
         # Under ASGI, Django starts a thread for each request.
         return math.inf
 
     def _read_key(self, adapter: Adapter, exchange: Exchange) -> Flow[object]:
         """Returns the key, `None`, or the response to a request whose body cannot be read."""
-        source, headers = self.rule.key, adapter.request.headers
+        source = self.rule.key
+        headers = adapter.request.headers
         if callable(source):
             return (yield from self._read(adapter, exchange, source))
         if source is None or not source.startswith("/"):
             names = KEY_HEADERS if source is None else (source,)
             return next((headers[name] for name in names if name in headers), None)
+
+        # The source is a JSON pointer into the body.
         content = yield from self._read_content(adapter, exchange)
         if isinstance(content, Response):
             return content
         return key_in_json(content, source) if isinstance(content, bytes) else None
 
     def _read_caller(self, adapter: Adapter, exchange: Exchange) -> Flow[Optional[str]]:
+        """Returns the caller's id as text, or `None` if the request has no known caller."""
         caller = self.caller
         if not self.has_caller:
             if not callable(caller):
@@ -470,6 +536,7 @@ class Call:
                     "caller must be a function of the request, or `Depends` in FastAPI"
                 )
             caller = yield from self._read(adapter, exchange, caller)
+
         if isinstance(caller, bool) or not isinstance(caller, (str, int, uuid.UUID, type(None))):
             # Reject objects, whose text can differ in a retry, which would then run again. Reject
             # booleans, because all logged-in users would share `True`, and therefore their keys.
@@ -477,19 +544,24 @@ class Call:
             raise InvalidError(
                 f"the caller is a {kind}: return something that never changes, like user.id"
             )
+
         text = str(caller)
         return None if is_placeholder(text) or is_made_by_mistake(text) else text
 
     def _read_content(self, adapter: Adapter, exchange: Exchange) -> Flow[Union[Content, Response]]:
         """Reads the body, and leaves it for the handler to read."""
-        request, limit = adapter.request, self.rule.max_body
+        request = adapter.request
+        limit = self.rule.max_body
         detail = (
             f"a request with a key can have at most {limit} bytes here: `max_body` sets this limit"
         )
         too_large = problem(413, "request-too-large", "new-key", detail)
+
         length = str(request.headers.get("content-length", ""))
         if length.isdecimal() and int(length) > limit:
             return too_large
+
+        # Prefer the middleware's copy, because a parser may have consumed the framework's stream.
         try:
             content = yield from self._await(exchange, lambda: exchange.read_body(limit))
             if content is None:
@@ -497,6 +569,7 @@ class Call:
         except Incomplete:
             detail = "the request is incomplete: nothing was done"
             return problem(400, "request-unreadable", "same-key", detail)
+
         is_too_large = isinstance(content, bytes) and len(content) > limit
         return too_large if is_too_large else cast(Content, content)
 
@@ -531,9 +604,13 @@ class Call:
 
 
 def _fingerprint(adapter: Adapter, exchange: Exchange, content: Content) -> Json:
+    """Hashes what must match in a retry. Also notes whether the request has a CSRF token."""
     request = adapter.request
-    body, fields = (content, None) if isinstance(content, bytes) else (b"", content)
-    kind, (path, query) = request.headers.get("content-type", ""), adapter.target()
+    body = content if isinstance(content, bytes) else b""
+    fields = None if isinstance(content, bytes) else content
+    kind = request.headers.get("content-type", "")
+    path, query = adapter.target()
+
     exchange.has_forgery_token = has_forgery_token(request.headers.keys(), kind, body, fields)
     digest = fingerprint(request.method, _raw(path), query, kind, body, fields)
     return {"algorithm": ALGORITHM, "digest": base64.b64encode(digest).decode()}

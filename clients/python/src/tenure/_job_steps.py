@@ -91,17 +91,20 @@ class JobSteps:
         """The errors that have ended the attempt, oldest first."""
         self.early_return: Optional[Exception] = None
         """Set if the handler has returned while a step was running. The job is then dead."""
+
         self._unstarted: Dict[StepWork, Coroutine[Any, Any, Any]] = {}
         self._used: Set[str] = set()
         self._running: Dict[StepWork, Optional[asyncio.Task[Any]]] = {}
         self._waiting: Dict[StepWork, Optional[asyncio.Task[Any]]] = {}
         """The calls that wait for a handover. They are not in progress."""
+
         self._holds: List[Lease] = []
         self._failures: List[FailedError] = []
         self._acted_on: Set[FailedError] = set()
         """The failures after which the handler has called another step."""
         self._missing_values: List[Exception] = []
         self._interruptions: List[Exception] = []
+
         self._has_stored_outcome = False
         self._is_closed = False
         self._mutex = mutex()
@@ -119,14 +122,19 @@ class JobSteps:
         return coroutine
 
     def _run(self, step: StepWork) -> Flow[Any]:
+        """Runs or replays a step. Returns its stored value, or raises its stored failure. Any other
+        error ends the attempt."""
         self._unstarted.pop(step, None)
         step.has_context = self._calling_scope() is current_work()
+
         try:
             yield from self._wait_for_handover(step)
             self._admit(step)
+
             # The caller may be a shared task, with the context of another job.
             with self._calling_scope().current():
                 outcome = yield from run_once(self._job._core, step, until=0)
+
             self._has_stored_outcome = True
             if isinstance(outcome, FailedError):
                 yield from self._hold_failure(step)
@@ -135,7 +143,7 @@ class JobSteps:
             if issubclass(type(error), (Exception, AttemptEnded)):
                 yield from self.hold_error(error)
             if issubclass(type(error), Exception):
-                step.scope.check_step()
+                step.scope.check_step()  # Raises `AttemptEnded` in place of the error.
             raise
         finally:
             self._running.pop(step, None)
@@ -185,8 +193,10 @@ class JobSteps:
         return current if handler in current.enclosing() else handler
 
     def _admit(self, step: StepWork) -> None:
+        """Registers the step as running, or raises if it may not begin."""
         job = self._job
         self._calling_scope().check_step()
+
         # The server checks the lease, which may have survived an outage.
         if not job._is_wanted() or job._scope.saw_cancellation:
             with self._calling_scope().current():
@@ -255,6 +265,7 @@ class JobSteps:
         return self._is_handover_due() and job._is_wanted() and not job._scope.saw_cancellation
 
     def _may_be_nested(self, step: StepWork) -> bool:
+        """Whether the step may be inside other running work, which it must not wait for."""
         if step.has_context:
             *works, _handler = self._calling_scope().enclosing()
             return not all(work.is_over for work in works)
@@ -274,6 +285,7 @@ class JobSteps:
         if isinstance(error, RefusedError) and not step.has_begun:
             error = self._interpret_refusal(step, error)
 
+        # The cause is already recorded, for example by a nested step.
         if isinstance(error, AttemptEnded) and self.errors:
             step.scope.end(self.errors[0])
             return
@@ -301,6 +313,7 @@ class JobSteps:
         """Applies the refusal of a begin to the job, and returns the error to report."""
         job = self._job
         if error.code in ("QUOTA", "RATE_LIMITED") or "undecided" in error.facts:
+            # With this fact, the worker releases the job instead of using an attempt.
             error.facts = {**error.facts, "step": step.name}
         elif error.code == "CANCELLED":
             job._cancel_requested = True
@@ -318,6 +331,7 @@ class JobSteps:
         return error
 
     def _miss_value(self, step: StepWork) -> NoReturn:
+        """Ends the attempt of a handler that has used the placeholder of a step's value."""
         reason = f", because {step.unstorable}" if step.unstorable else ""
         detail = (
             f"the step `{step.name}` is done, but its value was not stored{reason}: "
@@ -349,8 +363,9 @@ class JobSteps:
             )
             self.end_attempt(self.early_return)
 
-        for step in self._unstarted.copy():
-            raise InvalidError(f"the step `{step.name}` has not run: await it")
+        unstarted = next(iter(self._unstarted.copy()), None)
+        if unstarted is not None:
+            raise InvalidError(f"the step `{unstarted.name}` has not run: await it")
 
     def wait(self) -> None:
         """Waits until the running steps are stored, or the worker gives up the job."""
@@ -369,6 +384,7 @@ class JobSteps:
             raise
 
     def _try_close(self) -> bool:
+        """Refuses new steps if there is nothing left to wait for. Returns whether that is so."""
         is_given_up = self._job._is_interrupted or self._job._scope.is_abandoned
         with self._mutex:
             self._is_closed = is_given_up or not (self._running or self._waiting)
@@ -382,9 +398,12 @@ class JobSteps:
             return self.early_return
 
         # A failure outranks a wait, or it could repeat forever beside a step that snoozes.
-        own = [error for error in self.errors if not _is_among(error, self._interruptions)]
-        if own:
-            return next((error for error in own if not only_waits(error)), own[0])
+        step_errors = [error for error in self.errors if not _is_among(error, self._interruptions)]
+        for error in step_errors:
+            if not only_waits(error):
+                return error
+        if step_errors:
+            return step_errors[0]
 
         # Interruptions come last, because a task group cancels its steps when one of them fails.
         if raised is not None and self.uncaught_failure(raised):
@@ -413,7 +432,8 @@ class JobSteps:
         return None
 
     def hint(self, error: Exception) -> str:
-        """A plain retry of the dead job would only meet the stored failure of its step again."""
+        """Advice for a job that has died of a step's stored failure. A plain retry would only meet
+        that failure again."""
         failure = self.uncaught_failure(error)
         if failure is None or failure not in self._failures:
             return ""

@@ -58,7 +58,9 @@ class Lease:
         self, label: str, ttl: float, sent: float, scope: HandlerScope = NO_HANDLER
     ) -> None:
         """`sent` is when the first try of the call that created the lease was sent."""
-        self._label, self._ttl, self._sent = label, ttl, sent
+        self._label = label
+        self._ttl = ttl
+        self._sent = sent
         self._end_reason: Optional[str] = None
         self.scope = scope
         self.ends_with_handler = False
@@ -121,7 +123,8 @@ class Lease:
         if not self.has_ended():
             with self._mutex:
                 if sent > self._sent:
-                    self._sent, self._ttl = sent, ttl
+                    self._sent = sent
+                    self._ttl = ttl
 
     def end(self, reason: str) -> None:
         if not self.has_ended():

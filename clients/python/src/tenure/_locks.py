@@ -51,17 +51,22 @@ class GrantBase(HasCore):
     """A lock that this process holds."""
 
     def __init__(self, lock: LockBase, session: SessionBase, owner: Json, response: Json) -> None:
-        self._core, self._session = lock._core, session
+        self._core = lock._core
+        self._session = session
         self._shares_session = lock._session is not None
-        self._owner, self._allow_transaction = owner, lock._allow_transaction
-        self._released, self._scope = False, current_scope()
+        self._owner = owner
+        self._allow_transaction = lock._allow_transaction
+        self._released = False
+        self._scope = current_scope()
         self._claim: Optional[LockClaim] = None
         """Set until the program releases the lock, or tries to."""
+
         self.name = lock.name
         self.token = int(response["token"])
         """The fencing token. Every later grant of this lock has a larger one."""
         self.slots: List[int] = response["slots"]
         """The indexes of the permits held, starting at 0."""
+
         self._holding = Holding(self.name, self.token)
         session._holdings.add(self._holding)
 
@@ -117,12 +122,15 @@ def release(held: GrantBase) -> Flow[None]:
     held._claim = None
     if held._released:
         return
-    core, session = held._core, held._session
+
+    core = held._core
+    session = held._session
     if held._holding.is_taken and not held._shares_session:
         abandon(session)
     # Even an abandoned handler may release a lock that has not expired yet.
     if held._has_ended():
         held.check()
+
     if not held._allow_transaction and (alias := open_transaction()):
         log.warning(
             "`%s` is released before the open transaction of Django's database `%s` ends, so %s",
@@ -130,15 +138,18 @@ def release(held: GrantBase) -> Flow[None]:
             alias,
             _STALE_READ,
         )
+
     held._released = True
     session._holdings.discard(held._holding)
     body = {"name": held.name, "token": held.token, "session": session.id, **held._owner}
     if held._shares_session:
         yield from core.deliver("/v1/locks:release", body)
         return
-    both = [{"lock_release": body}, {"session_end": reference(session)}]
+
+    # The session exists only for this lock, so one commit ends both.
+    operations = [{"lock_release": body}, {"session_end": reference(session)}]
     try:
-        yield from core.deliver("/v1/txn:run", {"then": both})
+        yield from core.deliver("/v1/txn:run", {"then": operations})
     except RefusedError:
         yield from end_session(session)
         raise
@@ -192,17 +203,22 @@ class LockBase(Redirectable):
             raise InvalidError("use ttl or session, not both: a session has its own ttl")
         if not wait >= 0:
             raise InvalidError(f"wait is {wait} s: use 0, a number of seconds, or math.inf")
-        self._core, self._session, self._call = core, session, call
+
+        self._core = core
+        self._session = session
+        self._call = call
         self.name = name
         self._allow_transaction = allow_transaction
+
         # The grant of a plain `__enter__()` call, by process id. Each process may have only one,
         # because a plain `__exit__()` call could not choose between two.
         self._entered: Dict[int, GrantBase] = {}
         # The results of `acquire()`. Programs may drop them, as with `threading.Lock`, and still
         # hold the lock for as long as this object exists.
         self._acquired: Dict[GrantBase, Caller] = {}
+
         self._ttl = TTL if ttl is None else ttl
-        milliseconds(self._ttl, "ttl")
+        milliseconds(self._ttl, "ttl")  # Raises now if the ttl is invalid.
         self._wait = wait
         self._body = {"name": name, **body}
         if wait == math.inf:
@@ -229,10 +245,14 @@ class LockBase(Redirectable):
         )
 
     def _enter(self, kind: Type[H], block: Optional[Block]) -> Flow[H]:
+        """Acquires the lock, and leaves the grant where the matching exit will find it."""
         held = yield from acquire(self, kind, LockClaim())
         if block is not None:
             block.held = held
-        elif self._entered.setdefault(os.getpid(), held) is not held:
+            return held
+
+        first_grant = self._entered.setdefault(os.getpid(), held)
+        if first_grant is not held:
             yield from leave(held, failed=True)
             raise InvalidError(
                 f"two callers have entered one object for `{self.name}` without `with`, so they "
@@ -277,6 +297,7 @@ def _wait(lock: LockBase, session: SessionBase, owner: Json) -> Flow[Json]:
     core = lock._core
     request = (core.wait_ids if lock._wait else core.change_ids).request()
     body = {**lock._body, **owner, "session": session.id}
+
     try:
         response = yield from core.wait(
             "/v1/locks:acquire", body, request, lock._wait, session._lease
@@ -288,6 +309,7 @@ def _wait(lock: LockBase, session: SessionBase, owner: Json) -> Flow[Json]:
         if isinstance(error, RefusedError):
             request.done()
         else:
+            # This caller may still be in the queue, or already hold the lock.
             wait = {"name": lock.name, "session": session.id, "acquire": request.meta, **owner}
             label = f"the end of the wait for `{lock.name}`"
             core.background.finish(label, lambda: _withdraw(core, wait, request, session._lease))
@@ -298,14 +320,14 @@ def _wait(lock: LockBase, session: SessionBase, owner: Json) -> Flow[Json]:
 
 def _withdraw(core: Core, wait: Json, request: Request, lease: Lease) -> Flow[None]:
     """Leaves the queue of a lock, or releases the lock if it was granted first."""
-    unknown = 0
+    not_found_count = 0
     # The acquire may reach the server after the first cancel, so only a second "not found" is
     # final.
-    while unknown < 2 and lease.lost() is None:
+    while not_found_count < 2 and lease.lost() is None:
         try:
             response = yield from core.change("/v1/locks:cancel-wait", wait)
         except NotFoundError:
-            unknown += 1
+            not_found_count += 1
         except TenureError:
             pass
         else:

@@ -66,6 +66,7 @@ class BodyCopy:
 
 
 def _passes(request: Dict[str, Any], method: Optional[str]) -> bool:
+    """Whether a request needs no new exchange: it is not HTTP, is safe, or already has one."""
     outer = request.get(EXCHANGE)
     return method is None or method in SAFE or (outer is not None and not outer.is_finished)
 
@@ -95,29 +96,38 @@ class WsgiExchange(Exchange):
     def __init__(self, environ: Dict[str, Any], start_response: Any) -> None:
         super().__init__()
         self._input = WsgiInput(environ)
-        self._start_response, self._status, self._is_started = start_response, "", False
+        self._start_response = start_response
+        self._status = ""
+        self._is_started = False
         self._written: List[bytes] = []
 
     def read_body(self, limit: int) -> Optional[bytes]:
         return self._input.read_all(limit)
 
     def serve(self, app: Any, environ: Dict[str, Any]) -> Iterable[bytes]:
+        """Calls the application, and records its response if the decorator claims the request."""
         environ[EXCHANGE] = self
         if self._input.copy.is_kept():
             environ["wsgi.input"] = self._input
+
         try:
             body: Iterable[bytes] = app(environ, self._start)
         except BaseException as error:
             self.record_error(error)
-            self.finish(False)
+            self.finish(is_complete=False)
             raise
+
         if self._is_started and not self.is_claimed:
-            self.finish(True)
+            self.finish(is_complete=True)
             return body
+
         # Django does not always send the length of a body that is already complete.
         is_stream = getattr(body, "streaming", not isinstance(body, list))
         close = getattr(body, "close", lambda: None)
         chunks = self.record(itertools.chain(self._written, body), close, is_stream)
+
+        # Produce the first chunk before sending the head. Unless the body is a stream, this ends
+        # the attempt while the response can still be replaced.
         first = next(chunks, b"")
         if self.head is not None and not self._is_started:
             self._is_started = True
@@ -131,8 +141,10 @@ class WsgiExchange(Exchange):
         return WsgiBody(first, chunks, lambda: self.drain(chunks))
 
     def _start(self, status: str, headers: Headers, *error: Any) -> Any:
+        """The application's `start_response`. It holds back the head of a claimed request."""
         if self.is_claimed:
-            self._status, headers = status, self.start(int(status[:3]), headers)
+            headers = self.start(int(status[:3]), headers)
+            self._status = status
             if not self._is_started:
                 return self._written.append
         self._is_started = True
@@ -142,7 +154,8 @@ class WsgiExchange(Exchange):
 class WsgiBody:
     def __init__(self, first: bytes, rest: Iterator[bytes], close: Callable[[], None]) -> None:
         self._first: Optional[bytes] = first
-        self._rest, self.close = rest, close
+        self._rest = rest
+        self.close = close
 
     def __iter__(self) -> Iterator[bytes]:
         return self
@@ -158,7 +171,9 @@ class WsgiInput(io.BufferedIOBase):
     def __init__(self, environ: Dict[str, Any]) -> None:
         names = ("HTTP_" + name.upper().replace("-", "_") for name in KEY_HEADERS)
         self.copy = BodyCopy(any(name in environ for name in names))
-        self._stream, self._rest = environ.get("wsgi.input", io.BytesIO()), io.BytesIO()
+        self._stream = environ.get("wsgi.input", io.BytesIO())
+        self._rest = io.BytesIO()
+
         length = str(environ.get("CONTENT_LENGTH", ""))
         self._length: float = int(length) if length.isdecimal() else 0
         if not self._length and environ.get("wsgi.input_terminated"):
@@ -182,9 +197,12 @@ class WsgiInput(io.BufferedIOBase):
         """Reads ahead of the application, which can still read the rest afterwards."""
         if not self.copy.is_kept():
             return None
-        position, wanted = self.copy.size - len(self._rest.read()), min(self._length, limit + 1)
-        while self.copy.size < wanted:
-            size = math.ceil(min(wanted - self.copy.size, MAX_BODY))
+
+        position = self.copy.size - len(self._rest.read())
+        # One byte beyond the limit shows that the body is too large.
+        target_size = min(self._length, limit + 1)
+        while self.copy.size < target_size:
+            size = math.ceil(min(target_size - self.copy.size, MAX_BODY))
             try:
                 chunk = self.copy.add(self._stream.read(size))
             except OSError as error:
@@ -193,6 +211,8 @@ class WsgiInput(io.BufferedIOBase):
                 break
             if not chunk:
                 raise Incomplete
+
+        # The application continues in the copy, from where it had stopped reading.
         self._rest = io.BytesIO(self.copy.value())
         self._rest.seek(position)
         return self._rest.getvalue()
@@ -241,16 +261,26 @@ class AsgiExchange(Exchange):
         self.admission: Optional[Future[Optional[Response]]] = None
         """Set for a handler that runs only after its response has started. The future's result is a
         response to send instead, if any."""
-        self._receive, self._send = receive, send
+
+        # The request.
+        self._receive = receive
         names = (bytes(name).decode("latin-1") for name, _ in scope.get("headers", ()))
         self._copy = BodyCopy(any(name.lower() in KEY_HEADERS for name in names))
         self._received: Deque[Message] = deque()
-        self._receiving, self._may_disconnect = asyncio.Lock(), asyncio.Event()
-        self._has_body = self._is_sent = False
-        self._abandoned: Optional[float] = None
+        """The messages that the application has not read yet."""
+        self._receiving = asyncio.Lock()
+        self._has_body = False
+        self._disconnected_at: Optional[float] = None
+        self._may_disconnect = asyncio.Event()
+
+        # The response.
+        self._send = send
         self._start: Optional[Message] = None
-        self._refusal: Optional[Response] = None
+        """The head of the response, while it is held back."""
         self._last = b""
+        """The end of the body, which is held back until the response is stored."""
+        self._refusal: Optional[Response] = None
+        self._is_sent = False
 
     async def serve(self, app: Any, scope: Message) -> None:
         scope[EXCHANGE] = self
@@ -270,7 +300,7 @@ class AsgiExchange(Exchange):
         if not self._copy.is_kept():
             return None
         while not self._has_body and self._copy.size <= limit:
-            if self._abandoned is not None:
+            if self._disconnected_at is not None:
                 raise Incomplete
             await self._fetch(lambda: not self._has_body)
         return self._copy.value()
@@ -280,6 +310,8 @@ class AsgiExchange(Exchange):
             await self._fetch(lambda: not self._received)
         if self._received[0]["type"] != "http.disconnect":
             return self._received.popleft()
+
+        # Hide the disconnect while the application works on a claimed request.
         if self.is_claimed and self._has_body:
             timer = self.loop.call_later(ABANDONED_SECONDS_MAX, self._may_disconnect.set)
             try:
@@ -298,7 +330,7 @@ class AsgiExchange(Exchange):
                 self._copy.add_within_limit(message.get("body", b""))
                 self._has_body = not message.get("more_body", False)
             elif message["type"] == "http.disconnect":
-                self._abandoned = self._abandoned or now()
+                self._disconnected_at = self._disconnected_at or now()
 
     async def send(self, message: Message) -> None:
         if not self.is_claimed:
@@ -310,20 +342,26 @@ class AsgiExchange(Exchange):
         else:
             if message["type"] == "http.response.start":
                 # A middleware tries to report an error, but the response has already started.
-                await self.finish_async(False)
+                await self.finish_async(is_complete=False)
             await self._forward(message)
 
     async def _send_start(self, message: Message) -> None:
+        """Records the head. Only that of a stream is sent at once: others may still be replaced."""
         if self.admission is not None:
             self._refusal = await asyncio.wrap_future(self.admission)
-        given = message.get("headers", ())
-        headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in given]
-        self._start = {**message, "headers": _encoded(self.start(message["status"], headers))}
+
+        raw_headers = message.get("headers", ())
+        headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in raw_headers]
+        headers = self.start(message["status"], headers)
+        self._start = {**message, "headers": _encoded(headers)}
         if self.length is None and self.replacement() is None:
             await self._flush()
 
     async def _send_body(self, chunk: bytes, is_last: bool) -> None:
+        """Records a chunk and passes it on. If the application can no longer commit, the response
+        is stored before the client gets its end."""
         self.write(chunk)
+
         # Without a length, Starlette's `BaseHTTPMiddleware` ends a broken stream like a whole one,
         # and only raises afterwards.
         ends_now = not self.may_commit_late and self.is_full()
@@ -331,12 +369,17 @@ class AsgiExchange(Exchange):
             self._last += chunk
             return
         if ends_now:
-            await self.finish_async(True)
-        chunk, response = self._last + chunk, self.replacement() if self._start else None
+            await self.finish_async(is_complete=True)
+        chunk = self._last + chunk
+
+        # While the head is held back, another response can replace the whole of this one.
+        response = self.replacement() if self._start else None
         if response is not None:
             if not is_last:
                 return
-            self._start, chunk = _start_message(response), response.body
+            self._start = _start_message(response)
+            chunk = response.body
+
         await self._flush()
         await self._forward({"type": "http.response.body", "body": chunk, "more_body": not is_last})
         if is_last:
@@ -354,17 +397,23 @@ class AsgiExchange(Exchange):
             await self._forward(start)
 
     async def _forward(self, message: Message) -> None:
-        if self._abandoned and self.attempt and not self.is_worth_finishing(self._abandoned):
+        """Sends a message to the client. During an attempt, a disconnect does not raise."""
+        if (
+            self._disconnected_at
+            and self.attempt
+            and not self.is_worth_finishing(self._disconnected_at)
+        ):
             # The application may now end its stream early, so the recording is not the whole
             # response.
-            await self.finish_async(False)
+            await self.finish_async(is_complete=False)
             self._may_disconnect.set()
+
         try:
             await self._send(message)
         except OSError:
             if self.attempt is None:
                 raise
-            self._abandoned = self._abandoned or now()
+            self._disconnected_at = self._disconnected_at or now()
 
 
 def _encoded(headers: Headers) -> List[Any]:

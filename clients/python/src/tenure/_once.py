@@ -71,7 +71,8 @@ class Once:
         unconfirmed: bool = False,
         missing: Optional[RefusedError] = None,
     ) -> None:
-        self._result, self._missing = result, missing
+        self._result = result
+        self._missing = missing
         self.ran = ran
         """True if this call ran the work."""
         self.unconfirmed = unconfirmed
@@ -92,7 +93,9 @@ class Once:
         result = self.result
         if isinstance(result, (bytes, bytearray)):
             return result.decode()
-        return result if isinstance(result, str) else "" if result is None else json.dumps(result)
+        if isinstance(result, str):
+            return result
+        return "" if result is None else json.dumps(result)
 
     def __repr__(self) -> str:
         result = "<not retained>" if self._missing else repr(self._result)
@@ -110,13 +113,16 @@ class Attempt:
         """1 for the first attempt."""
         self.token = int(granted["attempt"])
         """The fencing token, larger than that of every earlier attempt."""
+
         self._since_restore: Optional[float] = None
         """Seconds since a restore that may have lost an earlier attempt."""
         if granted.get("may_have_run"):
             self._since_restore = int(granted["since_restore_ms"]) / 1000
-        self._core, self._name = core, _name(body, granted)
+        self._core = core
+        self._name = _name(body, granted)
         self._is_step = "job_id" in body
         self._is_protected = False
+
         ttl = int(granted["attempt_ttl_ms"]) / 1000
         label = f"attempt {self.number} of `{body['key']}`"
         self._lease = WorkLease(label, ttl, sent, current_scope())
@@ -124,8 +130,8 @@ class Attempt:
         core.background.renew(self._lease, heartbeats)
 
     def check(self) -> None:
-        """Raises `LostError` if another process may have taken over. Call it before each effect that
-        matters. In a job, an outage makes it raise only with `retry` or `settle`."""
+        """Raises `LostError` if another process may have taken over. Call it before each effect
+        that matters. In a job, an outage makes it raise only with `retry` or `settle`."""
         self._lease.check(ignore_local_end=self._is_protected)
 
 
@@ -222,7 +228,8 @@ def count_cancellations(task: Optional[asyncio.Task[Any]]) -> int:
 
 
 def _check_function(function: object) -> None:
-    """After the begin, this mistake would look like work with an unknown outcome."""
+    """Refuses work that cannot be called with an attempt. After the begin, this mistake would look
+    like work with an unknown outcome."""
     hint = "pass a function with one parameter, such as `lambda attempt: send(mail)`"
     if not callable(function):
         raise InvalidError(f"the work is a {type(function).__name__}: {hint}")
@@ -250,38 +257,48 @@ def _ttl(heartbeat: Json) -> int:
 def begin(core: Core, body: Json) -> Flow[Union[Attempt, Json]]:
     """Returns an attempt, or the `replay` of work that is done. Raises `InFlightError` if another
     caller is doing it."""
-    core, scope = core.active, current_scope()
+    core = core.active
+    scope = current_scope()
     current_work().check()
     scope.check()
-    sent, request = now(), core.change_ids.request()
+
+    sent = now()
+    request = core.change_ids.request()
     body = with_parent_job("/v1/idempotency:begin", {**body, "waiter": request.name})
     try:
-        begun = yield from core.wait("/v1/idempotency:begin", body, request, 0)
+        response = yield from core.wait("/v1/idempotency:begin", body, request, 0)
         scope.check()
     except BaseException as error:
         is_refused = isinstance(error, RefusedError) and error.outcome == "not_applied"
         if is_refused or isinstance(error, UnavailableError):
             request.done()
         else:
+            # The server may have granted an attempt that will never run.
             label = f"the report that `{body['key']}` never ran"
             core.background.finish(label, lambda: _undo_begin(core, body, request))
         raise
     request.done()
-    if "granted" in begun:
-        granted = begun["granted"]
+
+    if "granted" in response:
+        granted = response["granted"]
         if is_late(sent, _ttl(granted) / 1000):
-            # The grant is late, so another attempt may replace it, or already has.
-            name = _name(body, granted)
-            try:
-                _, sent = yield from core.renew_now(_HEARTBEAT, name)
-            except BaseException:
-                core.deliver_later("/v1/idempotency:fail", {**name, "nothing_ran": True})
-                raise
+            sent = yield from _renew_late_grant(core, _name(body, granted))
         return Attempt(core, body, granted, sent)
-    if "in_flight" in begun:
-        after = begun["in_flight"]["retry_after_ms"]
-        raise _in_flight(f"another caller is working on `{body['key']}`", after)
-    return begun["replay"]  # type: ignore[no-any-return]
+    if "in_flight" in response:
+        retry_after_ms = response["in_flight"]["retry_after_ms"]
+        raise _in_flight(f"another caller is working on `{body['key']}`", retry_after_ms)
+    return response["replay"]  # type: ignore[no-any-return]
+
+
+def _renew_late_grant(core: Core, name: Json) -> Flow[float]:
+    """Makes sure that no other attempt has replaced a grant that arrived late. Returns the time
+    from which its lease counts."""
+    try:
+        _, sent = yield from core.renew_now(_HEARTBEAT, name)
+    except BaseException:
+        core.deliver_later("/v1/idempotency:fail", {**name, "nothing_ran": True})
+        raise
+    return sent
 
 
 def _in_flight(detail: str, retry_after_ms: int, **facts: str) -> RefusedError:
@@ -299,37 +316,50 @@ def begin_or_settle(
     the error has the fact `undecided`."""
     if settler is None:
         return (yield from begin_waiting(body))
-    body, has_reconciled = {**body, "has_settle": True}, False
+
+    body = {**body, "has_settle": True}
+    has_reconciled = False
     while True:
         try:
             begun = yield from begin_waiting(body)
         except NeedsReconcileError as error:
-            if has_reconciled or not (yield from settler.reconcile(core, body, error)):
-                facts = {**error.facts, "undecided": "true"}
-                raise refused({**error.args[0], "facts": facts}) from None
-            has_reconciled = True
-            continue
-        if not isinstance(begun, Attempt) or (yield from _may_run(begun, settler)):
+            # Each call settles at most one unknown outcome.
+            if not has_reconciled:
+                has_reconciled = yield from settler.reconcile(core, body, error)
+                if has_reconciled:
+                    continue
+            facts = {**error.facts, "undecided": "true"}
+            raise refused({**error.args[0], "facts": facts}) from None
+
+        if not isinstance(begun, Attempt):
+            return begun
+        may_run = yield from _may_run(begun, settler)
+        if may_run:
             return begun
 
 
 def _may_run(attempt: Attempt, settler: Settler) -> Flow[bool]:
     """Settles work that a restore may have forgotten. If it has ended, this stores its outcome and
     returns false, and the next begin gets the replay."""
-    key, age = attempt._name["key"], attempt._since_restore
+    key = attempt._name["key"]
+    age = attempt._since_restore
     if age is None:
         return True
+
     reason = "the cluster was restored from a backup"
     try:
-        lost = UnknownAttempt(key, attempt.effect_key, attempt.number, reason, age)
-        decision = yield from settler.decide(lost)
+        lost_attempt = UnknownAttempt(key, attempt.effect_key, attempt.number, reason, age)
+        decision = yield from settler.decide(lost_attempt)
         if "release" in decision:
+            # The work never ran. It may run now, if the lease has outlasted `settle`.
             attempt._lease.scope.check()
             if not attempt._lease.lost():
                 return True
     except BaseException:
         yield from undo(attempt)
         raise
+
+    # The work ended before the restore, so store its outcome again.
     if "complete" in decision or "fail" in decision:
         try:
             if "fail" in decision:
@@ -341,6 +371,8 @@ def _may_run(attempt: Attempt, settler: Settler) -> Flow[bool]:
             if is_temporary(error):
                 raise
             log.warning("the outcome of `%s` could not be settled: %s", key, error)
+
+    # Nothing is settled. Give the grant back, so that a later call asks again.
     yield from undo(attempt)
     detail = (
         f"`{key}` may have run before the cluster was restored, and settle has not decided yet: "
@@ -444,7 +476,9 @@ def once(
 
     Raises `FailedError` if a failure is stored under the key, as `tenure once` does for a command.
     """
-    core, until = on._core, now() + wait
+    core = on._core
+    until = now() + wait
+
     body = begin_body(key_text(key), ttl, on_unknown, settle)
     if not allow_transaction:
         refuse_transaction("once", body["key"], "it would stay done after a rollback")
@@ -478,7 +512,8 @@ def begin_body(key: str, ttl: float, on_unknown: str, settle: object) -> Json:
 
 
 def run_once(core: Core, work: Work, until: float) -> Flow[Union[Once, FailedError]]:
-    """Returns the stored outcome. A `FailedError` that is raised belongs to a nested call."""
+    """Runs or replays the work, and tracks it in the surrounding job, if any. Returns the stored
+    outcome. A `FailedError` that is raised belongs to a nested call."""
     job = work.scope.running_job()
     if job is None:
         return (yield from _begin_and_run(core, work, until))
@@ -500,6 +535,7 @@ def run_once(core: Core, work: Work, until: float) -> Flow[Union[Once, FailedErr
 
 
 def _begin_and_run(core: Core, work: Work, until: float) -> Flow[Union[Once, FailedError]]:
+    """Runs the work if this call is granted an attempt, and otherwise replays its outcome."""
     settle = work.settle
 
     def ask(attempt: UnknownAttempt) -> Flow[object]:
@@ -512,15 +548,7 @@ def _begin_and_run(core: Core, work: Work, until: float) -> Flow[Union[Once, Fai
             scope.finish()
 
     def begin_waiting(body: Json) -> Flow[Union[Attempt, Json]]:
-        while True:
-            try:
-                return (yield from begin(core, body))
-            except InFlightError as error:
-                left = until - now()
-                if left <= 0:
-                    raise
-                pause = min(max(error.retry_after, 0.1), left)
-            yield Pause(pause)
+        return _begin_waiting(core, body, until)
 
     settler = None if settle is None else Settler(ask, work.encode_decision)
     span = Span("once", {"tenure.once.key": work.key, "tenure.once.ran": False})
@@ -529,6 +557,7 @@ def _begin_and_run(core: Core, work: Work, until: float) -> Flow[Union[Once, Fai
         try:
             begun = yield from begin_or_settle(core, work.body, begin_waiting, settler)
         except NotRetainedError as error:
+            # The work has ended, but its value or error is not stored.
             if error.facts.get("failed") != "true":
                 return Once(missing=error)
             outcome = FailedError(work.key, error.number("status"), None, step=work.name)
@@ -543,6 +572,19 @@ def _begin_and_run(core: Core, work: Work, until: float) -> Flow[Union[Once, Fai
         if isinstance(outcome, FailedError):
             span.end(outcome)
         return outcome
+
+
+def _begin_waiting(core: Core, body: Json, deadline: float) -> Flow[Union[Attempt, Json]]:
+    """Like `begin`, but retries until `deadline` while another caller is doing the work."""
+    while True:
+        try:
+            return (yield from begin(core, body))
+        except InFlightError as error:
+            remaining = deadline - now()
+            if remaining <= 0:
+                raise
+            pause = min(max(error.retry_after, 0.1), remaining)
+        yield Pause(pause)
 
 
 def _prepare_in_job(work: Work, attempt: Attempt) -> Flow[None]:
@@ -575,8 +617,10 @@ def _replay(work: Work, replay: Json) -> Union[Once, FailedError]:
 
 
 def _run_work(work: Work, attempt: Attempt) -> Flow[Union[Once, FailedError]]:
+    """Calls the work, and stores its value or its declared failure. Any other error is reported
+    and raised."""
     began = now()
-    outer = sys.exc_info()[1]
+    outer = sys.exc_info()[1]  # An error that the caller is handling says nothing about this work.
     result = None
     try:
         result = yield from _call_in_scope(work, attempt)
@@ -587,6 +631,8 @@ def _run_work(work: Work, attempt: Attempt) -> Flow[Union[Once, FailedError]]:
         if is_declared and not doubt:
             return (yield from _store_failure(work, attempt, error))
 
+        # The key is free again if the work has certainly done nothing. Otherwise the outcome is
+        # unknown.
         work.end_attempt(error)
         did_nothing = _is_unstarted(result, work.function) or releases_key(error, began, outer)
         if is_declared and not did_nothing:
@@ -601,6 +647,8 @@ def _run_work(work: Work, attempt: Attempt) -> Flow[Union[Once, FailedError]]:
         raise
 
     reply = yield from _store(attempt, "complete", {"result": stored})
+
+    # Return what later callers will get, unless the client or the server has dropped the value.
     if "not_retained" in stored:
         return work.without_stored_value(result)
     if reply.get("not_retained"):

@@ -26,7 +26,8 @@ class Block:
 
     def __init__(self, leave: Callable[..., Any], lock: object, frame: FrameType) -> None:
         self.held: Any = None
-        self._leave, self._lock = leave, lock
+        self._leave = leave
+        self._lock = lock
         # This reference prevents another frame from getting the same id.
         self._frame: Optional[FrameType] = frame
         _unclaimed[id(frame)] = self
@@ -43,7 +44,9 @@ class Block:
     def __call__(self, *args: object) -> Any:
         # `ExitStack` looks the method up in the class, and passes the lock as an argument.
         lock, error, *_ = args if self._lock is None else (self._lock, *args)
-        held, self.held, self._frame = self.held, None, None
+        held = self.held
+        self.held = None
+        self._frame = None
         return self._leave(lock, held, error is not None)
 
 
@@ -67,7 +70,8 @@ class Caller:
     """The generator that has called `acquire()`, or else the thread, task or greenlet."""
 
     def __init__(self) -> None:
-        self._generator, self._token = _generator(), _context.set(None)
+        self._generator = _generator()
+        self._token = _context.set(None)
 
     def is_current(self) -> bool:
         generator = _generator()

@@ -119,6 +119,9 @@ ABANDONED_MAX = 100
 STOP_TIMEOUT = 0.5
 # How long handler threads may still report their outcome after the grace period.
 REPORT_TIMEOUT = 0.5
+# How often `run` checks on its loops, before and after `stop`.
+RUNNING_POLL = 0.2
+STOPPING_POLL = 0.02
 REASON_BYTES_MAX = 1000
 
 _ACK = "/v1/queues:ack"
@@ -154,8 +157,6 @@ class Job:
         """The idempotency key that the job was enqueued with, or `None`."""
         self.token = int(job["token"])
         """The fencing token, larger for each delivery. Have it checked where the job writes."""
-        self._trace_context = _traces.carrier_of(job)
-        self._effect_key: str = job["effect_key"]
         self.queue: str = job["queue"]
         self.payload = read_payload(job, "payload")
         self.attempt: int = job["attempt"]
@@ -163,28 +164,40 @@ class Job:
         self.max_attempts: int = job["max_attempts"]
         self.headers: Dict[str, str] = job["headers"]
         self.last_error: str = job["last_error"]
+
+        self._core = core
+        self._effect_key: str = job["effect_key"]
+        self._step_scope: str = job["step_scope"]
+        self._trace_context = _traces.carrier_of(job)
+
+        # What can end the attempt early.
+        self._timeout = timeout
+        self._deadline = now() + timeout
+        self._lease = WorkLease(f"job {self.id}", int(job["visibility_ms"]) / 1000, began)
         self._cancel_requested = False
         """An operator or a program has cancelled the job."""
-        self._timeout, self._deadline = timeout, now() + timeout
-        self._lease = WorkLease(f"job {self.id}", int(job["visibility_ms"]) / 1000, began)
-        self._scope = HandlerScope(self)
-        self._scope.work.begun = BegunWork(core, self._is_wanted)
+        self._is_interrupted = False
+        """The worker has stopped, and no longer waits for the handler."""
+
+        # The worker sets these when it starts the handler.
         self._stop: Callable[[], None] = lambda: None
+        """Cancels the task of an async handler."""
         self._is_handover_due: Callable[[], bool] = lambda: False
         self._grace = GRACE
         self._span: _traces.Span
-        """The span of the attempt, once the worker has started it."""
         self._has_started = False
-        self._exits = False
-        """The handler has called `sys.exit`."""
-        self._is_interrupted = False
-        """The worker has stopped, and no longer waits for the handler."""
-        self._core, self._step_scope = core, job["step_scope"]
         self._is_async = False
+
+        # The handler's progress.
+        self._scope = HandlerScope(self)
+        self._scope.work.begun = BegunWork(core, self._is_wanted)
         self._steps = JobSteps(self)
         self._in_progress = WorkInProgress()
         self._result: Json = {}
-        core.background.renew(self._lease, self._keep(core, _receipt(self)))
+        self._exits = False
+        """The handler has called `sys.exit`."""
+
+        core.background.renew(self._lease, self._send_heartbeats())
 
     @property
     def effect_key(self) -> str:
@@ -321,8 +334,11 @@ class Job:
         return self._in_progress.is_all_protected()
 
     def _revive(self) -> Flow[None]:
+        """Renews the lease at once if it has only ended on this worker's clock."""
         if self._is_wanted():
-            yield from self._core.revive(self._lease, _HEARTBEAT, _receipt(self), self._extended)
+            yield from self._core.revive(
+                self._lease, _HEARTBEAT, _receipt(self), self._on_heartbeat
+            )
 
     def _abandon(self, reason: str) -> None:
         """Stops renewing the job, and all leases of its handler."""
@@ -352,11 +368,13 @@ class Job:
         timeout.__cause__ = error
         return timeout
 
-    def _keep(self, core: Core, receipt: Json) -> Flow[None]:
-        yield from core.keep(self._lease, _HEARTBEAT, receipt, self._extended)
+    def _send_heartbeats(self) -> Flow[None]:
+        """Renews the lease until it ends, and then stops the handler."""
+        yield from self._core.keep(self._lease, _HEARTBEAT, _receipt(self), self._on_heartbeat)
         self._stop()
 
-    def _extended(self, heartbeat: Json) -> int:
+    def _on_heartbeat(self, heartbeat: Json) -> int:
+        """Acts on the response to a heartbeat. Returns the lease's new ttl in milliseconds."""
         if heartbeat["cancel_requested"] and not self._cancel_requested:
             self._cancel_requested = True
             self._stop()
@@ -377,7 +395,8 @@ class Receiver:
     """The receive calls of one loop of a worker."""
 
     def __init__(self) -> None:
-        self.id, self.worker = secrets.token_hex(8), process()
+        self.id = secrets.token_hex(8)
+        self.worker = process()
         self.sequence = self.last_received = 0
         self.member = 0
         """The member that got the last call."""
@@ -410,26 +429,29 @@ class WorkerBase(HasCore):
             raise InvalidError(
                 f"job_timeout is {job_timeout!r}: use seconds greater than 0, or None"
             )
+
         # `run` chooses the core and keeps it, so a test's worker never gets real jobs.
         self._core = self._client_core = core
-        self._handlers, self._grace = _handlers(queue, handler), grace
-        self._queues, self._concurrency, self._on_error = (
-            list(self._handlers),
-            concurrency,
-            on_error,
-        )
+        self._handlers = _handlers(queue, handler)
+        self._queues = list(self._handlers)
         self._name = ", ".join(self._queues)
-        self._turns = itertools.count()
-        self._has_dropped_result = False
-        self._body: Json = {}
+        self._concurrency = concurrency
+        self._grace = grace
+        self._on_error = on_error
+        self._receive_options: Json = {}
         if visibility is not None:
-            self._body["visibility_ms"] = milliseconds(visibility, "visibility")
+            self._receive_options["visibility_ms"] = milliseconds(visibility, "visibility")
+
+        self._turns = itertools.count()
         self._receivers: Dict[str, Receiver] = {}
         self._waiting: Set[str] = set()
+        """The ids of the receivers that have an open call."""
         self._running: Set[Job] = set()
         """Jobs whose handler is running."""
         self._unreported: Dict[Job, Tuple[str, Json]] = {}
         """The outcomes that no server has received yet."""
+        self._has_dropped_result = False
+
         self._stopping = False
         self._stopped_at = math.inf
         self._quiet_since = 0.0
@@ -461,10 +483,13 @@ class WorkerBase(HasCore):
             yield Pause(RETRY_PAUSE)
 
     def _loop(self) -> Flow[None]:
-        receiver, pause = Receiver(), PAUSE_MIN
+        """Receives and runs one job after another, until the worker stops."""
+        receiver = Receiver()
         self._core.background.spawn(self._check_connection())
         self._receivers[receiver.id] = receiver
-        finished: Optional[Job] = None
+
+        finished: Optional[Job] = None  # Its ack goes with the next receive call.
+        pause = PAUSE_MIN
         was_login_refused = False
         try:
             while finished or not self._stopping:
@@ -472,6 +497,7 @@ class WorkerBase(HasCore):
                     job = yield from self._next(receiver, finished)
                 except (UnavailableError, UnknownError, LimitError, StoreUnavailableError):
                     self._core.background.spawn(self._check_connection())
+                    # A call that has timed out has already waited long enough.
                     if not receiver.timeouts:
                         yield Pause(pause)
                         pause = min(pause * 2, PAUSE_MAX)
@@ -485,18 +511,25 @@ class WorkerBase(HasCore):
 
                 pause = PAUSE_MIN
                 was_login_refused = False
-                finished = job if job and (yield from self._process(job)) else None
+                is_done = False
+                if job:
+                    is_done = yield from self._process(job)
+                finished = job if is_done else None
         finally:
             self._end_receiver(receiver.id)
 
     def _end_receiver(self, id: str) -> None:
         """Asks the server to take back any job whose response a stopped loop has not received."""
-        core, receiver = self._core, self._receivers.pop(id, None)
+        core = self._core
+        receiver = self._receivers.pop(id, None)
         if receiver is None or receiver.last_received == receiver.sequence:
             return
+
+        # The call is still open although it was cancelled, so its member may be frozen.
         if id in self._waiting:
             core.avoid(receiver.member)
             retire_connections(core.members[receiver.member])
+
         body = receiver.next_call()
 
         def cancel() -> Flow[None]:
@@ -509,10 +542,14 @@ class WorkerBase(HasCore):
         heartbeats continue until the response, because the call may not have arrived."""
         if finished is None:
             return (yield from self._receive(receiver))
+
         try:
             with contextlib.suppress(TenureError):
-                if job := (yield from self._receive(receiver, finished)):
+                job = yield from self._receive(receiver, finished)
+                if job:
                     return job
+
+            # The combined call has failed or was never made, so send the ack alone.
             if finished in self._unreported:
                 yield from self._report(finished, *_ack(finished))
             return None
@@ -532,8 +569,10 @@ class WorkerBase(HasCore):
             error = yield from self._probe()
             if error is None:
                 return
+
             message = "the worker of `%s` cannot reach a server, and keeps trying: %s"
             log.warning(message, self._name, error)
+
             while (yield from self._probe()):
                 yield Pause(RETRY_PAUSE)
             if not self._stopping:
@@ -554,23 +593,24 @@ class WorkerBase(HasCore):
         return None
 
     def _receive(self, receiver: Receiver, finished: Optional[Job] = None) -> Flow[Optional[Job]]:
+        """Makes one receive call, which also acknowledges `finished`. Returns `None` if no job
+        arrives in time, or if the worker is stopping."""
         # The job's lease counts from `sent`, so a slow lookup must come before that.
         yield from wait_for_any(self._core.hosts, LOOKUP_WAIT_MAX)
 
-        core, sent, wait = self._core, now(), RECEIVE_WAIT
-        if finished:
-            # End before its next heartbeat, which the server would count as a stale token.
-            wait = min(wait, max(finished._lease.pause() - finished._lease.ttl / 10, 0))
-        timeout = RECEIVE_TIMEOUT if receiver.timeouts < 2 else SLOW_RECEIVE_TIMEOUT + core.timeout
-        # Without a request id, the wait ends with its connection, and a dead client gets no job.
-        receive = {**self._body, "worker": receiver.worker, "wait_ms": int(wait * 1000)}
-        # The server searches the queues in order, so rotate them, or the last one could starve.
-        first = next(self._turns) % len(self._queues)
-        receive["queues"] = self._queues[first:] + self._queues[:first]
-        path, body = "/v1/queues:receive", receive
+        core = self._core
+        sent = now()
+        may_be_slow = receiver.timeouts >= 2
+        timeout = SLOW_RECEIVE_TIMEOUT + core.timeout if may_be_slow else RECEIVE_TIMEOUT
+
+        receive = self._receive_request(receiver, finished)
         if finished:
             path, body = _ack(finished)
             body["receive"] = receive
+        else:
+            path = "/v1/queues:receive"
+            body = receive
+
         # Register before reading `_stopping`, because `stop` sets `_stopping` before it reads
         # `_waiting`.
         self._waiting.add(receiver.id)
@@ -579,28 +619,52 @@ class WorkerBase(HasCore):
                 return None
             receive.update(receiver.next_call())
             receiver.member = core.member
+            # Without a request id, the wait ends with its connection, so a dead client gets no job.
             response = yield from core.try_once(path, body, timeout)
-            receiver.last_received, receiver.timeouts = receive["sequence"], 0
+            receiver.last_received = receive["sequence"]
+            receiver.timeouts = 0
         except TenureError:
             # The timers of an event loop can be slightly early.
-            receiver.timeouts = receiver.timeouts + 1 if now() - sent > 0.99 * timeout else 0
+            has_timed_out = now() - sent > 0.99 * timeout
+            receiver.timeouts = receiver.timeouts + 1 if has_timed_out else 0
             raise
         finally:
             self._waiting.discard(receiver.id)
+
         if finished:
             del self._unreported[finished]
+
         began = sent + int(response["waited_ms"]) / 1000
         jobs = response["jobs"]
         return Job(core, jobs[0], began, self._job_timeout) if jobs else None
+
+    def _receive_request(self, receiver: Receiver, finished: Optional[Job]) -> Json:
+        wait = RECEIVE_WAIT
+        if finished:
+            # End before its next heartbeat, which the server would count as a stale token.
+            until_heartbeat = finished._lease.pause()
+            margin = finished._lease.ttl / 10
+            wait = min(wait, max(until_heartbeat - margin, 0))
+
+        # The server searches the queues in order, so rotate them, or the last one could starve.
+        first = next(self._turns) % len(self._queues)
+        return {
+            **self._receive_options,
+            "worker": receiver.worker,
+            "wait_ms": int(wait * 1000),
+            "queues": self._queues[first:] + self._queues[:first],
+        }
 
     def _handle(self, job: Job) -> object:
         """Calls the handler."""
         raise NotImplementedError
 
     def _set_result(self, job: Job, value: object) -> None:
-        """The work is done, so a value that cannot be stored does not fail the job."""
+        """Encodes the handler's value for the ack. The work is done, so a value that cannot be
+        stored does not fail the job."""
         if job._steps.errors:
             return
+
         try:
             job._result = encode_result(value)
         except Exception as error:
@@ -629,8 +693,9 @@ class WorkerBase(HasCore):
         try:
             error = yield from self._traced_call(job, call)
         except _Abandoned:
-            raise
+            raise  # The thread that has taken over reports the outcome.
         except BaseException:
+            # This thread or task is ending, so the background thread has to report.
             if job._exits:
                 # Count `sys.exit` as a failed attempt, as in `Worker._handle`.
                 nack = {**_receipt(job), "reason": "the handler has called sys.exit"}
@@ -684,8 +749,9 @@ class WorkerBase(HasCore):
 
     def _publish_error(self, error: Exception, job: Job) -> Flow[None]:
         """Logs the error of a handler, and passes it to `on_error`."""
-        is_requested = job._is_interrupted or job._cancel_requested
-        if is_requested and isinstance(error, LostError) and not isinstance(error, JobTimeoutError):
+        is_stop_requested = job._is_interrupted or job._cancel_requested
+        is_lost = isinstance(error, LostError) and not isinstance(error, JobTimeoutError)
+        if is_stop_requested and is_lost:
             return  # The handler stopped on request, which is not a failure.
         if isinstance(error, Handover) or _snooze(error, job):
             return
@@ -693,11 +759,13 @@ class WorkerBase(HasCore):
             message = "job %s of `%s` will run again without using an attempt: %s"
             log.warning(message, job.id, job.queue, describe(error))
             return
+
         _log_failure(error, job)
         hook = self._on_error
         if hook is not None:
             try:
-                has_run((yield Do(lambda: hook(error, job))))
+                result = yield Do(lambda: hook(error, job))
+                has_run(result)
             except (Exception, SystemExit, AttemptEnded) as failure:
                 log_error(failure, "on_error of the worker of `%s` has failed", self._name)
 
@@ -710,6 +778,8 @@ class WorkerBase(HasCore):
             except TenureError:
                 self._core.background.spawn(self._check_connection())
                 yield from self._core.retry_until_response(path, body)
+
+        # Check again, because the interruption may have come during the call.
         if job._is_interrupted:
             self._core.deliver_later(path, body)
         self._unreported.pop(job, None)
@@ -762,6 +832,7 @@ def _put_back(job: Job) -> Tuple[str, Json]:
 
 
 def _nack_interrupted(job: Job) -> Json:
+    """The nack for a handler that was still running when its worker stopped."""
     # If the handler may have acted on a guess, not even a worker that stops lets it run again.
     if job._steps.early_return is not None:
         return _nack(job._steps.early_return, job)
@@ -787,6 +858,7 @@ def _error_of(job: Job, call: Handler) -> Flow[Optional[Exception]]:
         error = readable(raised)
         if isinstance(error, asyncio.CancelledError) and asyncio._get_running_loop():
             raise
+
         if not isinstance(error, Exception):
             error = RuntimeError(f"the handler was interrupted by {describe(raised)}")
             error.__cause__ = raised
@@ -794,17 +866,19 @@ def _error_of(job: Job, call: Handler) -> Flow[Optional[Exception]]:
 
 
 def _nack(error: Exception, job: Job) -> Json:
+    """The nack for an attempt that has failed with `error`."""
     is_final = job._steps.is_final(error)
     hint = job._steps.hint(error) if is_final else ""
     reason = "cancelled" if job._cancel_requested else _describe(error, hint)
     nack = {**_receipt(job), "reason": reason, "dead": is_final}
 
-    for one in with_causes(error, contexts=False):
-        if isinstance(one, RetryableError) and not is_final:
+    # The first `RetryableError` among the causes may set the delay of the next attempt.
+    for cause in with_causes(error, contexts=False):
+        if isinstance(cause, RetryableError) and not is_final:
             # A subclass may use the name `delay` for something else.
             with contextlib.suppress(TypeError, InvalidError):
-                if one.delay is not None:
-                    nack["delay_ms"] = milliseconds(one.delay, "delay")
+                if cause.delay is not None:
+                    nack["delay_ms"] = milliseconds(cause.delay, "delay")
             break
 
     if isinstance(error, JobTimeoutError) and job._scope.is_abandoned and not job._steps.errors:
@@ -818,26 +892,35 @@ def _snooze(error: Exception, job: Job) -> Optional[Snooze]:
         return error
     if isinstance(error, _EXPLICIT) or job._steps.is_final(error):
         return None
+
     # A bug in an `except Snooze` block must not snooze the job silently forever.
-    return next((it for it in with_causes(error, contexts=False) if isinstance(it, Snooze)), None)
+    for cause in with_causes(error, contexts=False):
+        if isinstance(cause, Snooze):
+            return cause
+    return None
 
 
 def _release(error: Exception, job: Job) -> Optional[Json]:
     """The request that releases the job, if the error only means that it has to wait."""
     if job._cancel_requested:
         return None
+
     if isinstance(error, Handover):
         _, release = _put_back(job)
         return release
     if snooze := _snooze(error, job):
         delay = {} if snooze.delay is None else {"delay_ms": milliseconds(snooze.delay, "delay")}
         return {**_receipt(job), **delay}
+
     if isinstance(error, JobTimeoutError) or job._steps.is_final(error):
         return None
-    for one in with_causes(error):
-        if isinstance(one, RefusedError) and "step" in one.facts:
-            awaits_decision = one.code == "NEEDS_RECONCILE" and "undecided" not in one.facts
-            return {**_receipt(job), "reason": str(one), "awaits_decision": awaits_decision}
+
+    # A refusal names a step if that step cannot begin yet: it runs elsewhere, needs a decision, or
+    # has met a limit. If `settle` was undecided, the next run asks it again, and needs no person.
+    for cause in with_causes(error):
+        if isinstance(cause, RefusedError) and "step" in cause.facts:
+            awaits_decision = cause.code == "NEEDS_RECONCILE" and "undecided" not in cause.facts
+            return {**_receipt(job), "reason": str(cause), "awaits_decision": awaits_decision}
     return None
 
 
@@ -856,6 +939,7 @@ def _log_failure(error: BaseException, job: Job) -> None:
 
 
 def _describe(error: Exception, hint: str) -> str:
+    """The reason in a nack: the error, where it was raised, and the hint."""
     if isinstance(error, JobTimeoutError):
         return str(error) + hint
 
@@ -869,7 +953,8 @@ def _describe(error: Exception, hint: str) -> str:
 def _origin(error: Exception) -> str:
     """Names the innermost frame of a traceback that is not part of this library."""
     for frame, line in reversed(list(traceback.walk_tb(error.__traceback__))):
-        file, function = frame.f_code.co_filename, frame.f_code.co_name
+        file = frame.f_code.co_filename
+        function = frame.f_code.co_name
         if os.path.dirname(file) != os.path.dirname(__file__):
             return f" (at {os.path.basename(file)}:{line} in {function})"
     return ""
@@ -886,6 +971,8 @@ class Worker(WorkerBase):
         self._abandoned: List[threading.Thread] = []
 
     def _handle(self, job: Job) -> None:
+        """Calls the handler in this thread. Raises `_Abandoned` if the worker has given up on the
+        handler in the meantime."""
         self._threads[job] = threading.current_thread()
         is_done = False
         try:
@@ -905,7 +992,9 @@ class Worker(WorkerBase):
             raise RuntimeError(f"the handler has called sys.exit({error.code!r})") from error
         finally:
             _databases.close_old()
-            if self._threads.pop(job, None) is None:
+
+            was_abandoned = self._threads.pop(job, None) is None
+            if was_abandoned:
                 if is_done:
                     self._core.deliver_later(*_ack(job))
                 raise _Abandoned
@@ -915,7 +1004,10 @@ class Worker(WorkerBase):
         the name of its thread."""
         claimed = []
         for job in self._threads.copy():
-            if job._is_overdue() and (thread := self._threads.pop(job, None)):
+            if not job._is_overdue():
+                continue
+            thread = self._threads.pop(job, None)
+            if thread:
                 self._abandoned = [one for one in (*self._abandoned, thread) if one.is_alive()]
                 claimed.append((job, thread.name))
         return claimed
@@ -923,7 +1015,8 @@ class Worker(WorkerBase):
     def _give_up(self, jobs: List[Job]) -> None:
         """Ends the attempts of handlers that have ignored the end of the grace period."""
         for job in jobs:
-            if self._threads.pop(job, None):
+            thread = self._threads.pop(job, None)
+            if thread:
                 job._span.end(LostError("the worker has stopped"))
                 self._core.deliver_later(_NACK, _nack_interrupted(job))
 
@@ -934,59 +1027,86 @@ class Worker(WorkerBase):
         Raises `TenureError` if 100 abandoned handlers are still running. Restart the process
         then."""
         self._core = self._client_core.active
-        ended = threading.Semaphore(0)
-        failures: List[BaseException] = []
+        slots = _Slots(self._concurrency)
+        try:
+            for number in range(self._concurrency):
+                self._start_thread(slots, f"tenure-worker-{number}")
+            while slots.active and self._has_time(math.inf):
+                self._supervise(slots, STOPPING_POLL if self._stopping else RUNNING_POLL)
+        except BaseException:  # Ctrl-C or a signal.
+            self.stop()
+            while slots.active and self._has_time(self._grace):
+                self._supervise(slots, STOPPING_POLL)
+            self._interrupt_handlers(slots)
+            raise
+        finally:
+            self._report_later()
 
-        def slot(overdue: Optional[Job] = None) -> None:
+        if slots.failures:
+            raise slots.failures[0]
+
+    def _start_thread(self, slots: _Slots, name: str, overdue: Optional[Job] = None) -> None:
+        """Starts the thread of a slot. If it replaces the thread of an `overdue` job, it first
+        reports that job's timeout."""
+
+        def run_slot() -> None:
             try:
                 if overdue is not None:
                     self._core.run(self._attempt(overdue, _abandon))
                 self._core.run(self._loop())
             except _Abandoned:
-                return
+                return  # The slot continues in another thread.
             except BaseException as error:
-                failures.append(error)
+                slots.failures.append(error)
                 self.stop()
-            ended.release()
+            slots.signal_end()
 
-        def supervise(timeout: float) -> bool:
-            """Replaces the threads of overdue handlers, and waits for a slot to end."""
-            for job, name in self._claim_overdue():
-                if len(self._abandoned) >= ABANDONED_MAX and not self._stopping:
-                    message = (
-                        f"the worker of `{self._name}` has stopped, because {ABANDONED_MAX} "
-                        "handlers are still running after their timeout: restart this process"
-                    )
-                    failures.append(TenureError(message))
-                    self.stop()
-                threading.Thread(target=slot, args=[job], name=name, daemon=True).start()
-            return ended.acquire(timeout=timeout)
+        threading.Thread(target=run_slot, name=name, daemon=True).start()
 
-        left = self._concurrency
-        try:
-            for number in range(self._concurrency):
-                threading.Thread(target=slot, name=f"tenure-worker-{number}", daemon=True).start()
-            while left and self._has_time(math.inf):
-                left -= supervise(0.02 if self._stopping else 0.2)
-        except BaseException:  # Ctrl-C or a signal.
-            self.stop()
-            while left and self._has_time(self._grace):
-                left -= supervise(0.02)
-            # Threads cannot be stopped from outside. But `check` raises in them, and they have a
-            # moment to report.
-            running = list(self._running)
-            for job in running:
-                job._is_interrupted = True
-                job._abandon("the worker has stopped")
-            end = now() + REPORT_TIMEOUT
-            while running and left and now() < end:
-                left -= ended.acquire(timeout=0.02)
-            self._give_up(running)
-            raise
-        finally:
-            self._report_later()
-        if failures:
-            raise failures[0]
+    def _supervise(self, slots: _Slots, timeout: float) -> None:
+        """Replaces the threads of overdue handlers, and waits for a slot to end."""
+        for job, thread_name in self._claim_overdue():
+            if len(self._abandoned) >= ABANDONED_MAX and not self._stopping:
+                message = (
+                    f"the worker of `{self._name}` has stopped, because {ABANDONED_MAX} "
+                    "handlers are still running after their timeout: restart this process"
+                )
+                slots.failures.append(TenureError(message))
+                self.stop()
+            self._start_thread(slots, thread_name, overdue=job)
+
+        slots.wait_for_end(timeout)
+
+    def _interrupt_handlers(self, slots: _Slots) -> None:
+        """Ends the attempts that have outlasted the grace period. Threads cannot be stopped from
+        outside. But `check` raises in them, and they have a moment to report."""
+        running = list(self._running)
+        for job in running:
+            job._is_interrupted = True
+            job._abandon("the worker has stopped")
+
+        deadline = now() + REPORT_TIMEOUT
+        while running and slots.active and now() < deadline:
+            slots.wait_for_end(STOPPING_POLL)
+        self._give_up(running)
+
+
+class _Slots:
+    """Tracks the slots of one `run`. Each slot runs one job at a time."""
+
+    def __init__(self, count: int) -> None:
+        self.active = count
+        self.failures: List[BaseException] = []
+        """The errors that have stopped the worker."""
+        self._ended = threading.Semaphore(0)
+
+    def signal_end(self) -> None:
+        self._ended.release()
+
+    def wait_for_end(self, timeout: float) -> None:
+        has_ended = self._ended.acquire(timeout=timeout)
+        if has_ended:
+            self.active -= 1
 
 
 # The tasks of abandoned handlers. An event loop keeps only weak references to its tasks.
@@ -1015,11 +1135,21 @@ class _Supervisor:
 
     async def wait(self) -> None:
         """Returns when the task is done, or must be abandoned."""
-        for limit in (self._job._deadline, math.inf):
-            while not self._task.done() and (left := min(limit, self._abandon_at) - now()) > 0:
-                await self._wait_briefly(left)
-                self._check_lease()
-            self._cancel()
+        await self._wait_until(self._job._deadline)
+        self._cancel()
+
+        # Give a cancelled handler time to end.
+        await self._wait_until(math.inf)
+        self._cancel()
+
+    async def _wait_until(self, deadline: float) -> None:
+        """Returns early if the task is done, or must be abandoned."""
+        while not self._task.done():
+            remaining = min(deadline, self._abandon_at) - now()
+            if remaining <= 0:
+                return
+            await self._wait_briefly(remaining)
+            self._check_lease()
 
     async def _wait_briefly(self, limit: float) -> None:
         """Waits are short, because the loop's clock stops during a suspend."""
@@ -1036,6 +1166,8 @@ class _Supervisor:
             self._cancel()
 
     def _check_lease(self) -> None:
+        """If the lease is lost, cancels whatever another worker could repeat: see
+        `_local_end.py`."""
         job = self._job
         if not job._lease.lost():
             return
@@ -1047,8 +1179,10 @@ class _Supervisor:
                 job._in_progress.cancel_unprotected()
         elif job._lease.has_ended() or not job._in_progress.defers_cancellation():
             self._cancel()
-        elif job._in_progress.cancel_unprotected():
-            job._scope.saw_cancellation = True
+        else:
+            has_cancelled_work = job._in_progress.cancel_unprotected()
+            if has_cancelled_work:
+                job._scope.saw_cancellation = True
 
     def _cancel(self) -> None:
         if self._task.cancel():
@@ -1081,7 +1215,9 @@ class AsyncWorker(WorkerBase):
 
         task = asyncio.ensure_future(self._run(job))
         await _Supervisor(job, task).wait()
+
         if not task.done():
+            # The handler has ignored its cancellation.
             _disown(task)
             if job._has_timed_out():
                 _abandon(job)
@@ -1098,12 +1234,15 @@ class AsyncWorker(WorkerBase):
             raise RuntimeError("the handler has awaited something that was cancelled") from error
 
     async def _run(self, job: Job) -> None:
+        """Calls the handler, and waits for its remaining steps unless the program is exiting."""
         job._is_async = True
         try:
             with job._scope:
                 try:
                     result = self._handlers[job.queue](job)
-                    result = has_run(await result if inspect.isawaitable(result) else result)
+                    if inspect.isawaitable(result):
+                        result = await result
+                    has_run(result)
                     job._steps.check_awaited()
                 except _EXITS:
                     raise
@@ -1128,16 +1267,18 @@ class AsyncWorker(WorkerBase):
         await _sigterm.wait_for_exit()
 
     async def _run_loops(self) -> None:
+        """Runs the loops until the worker is stopped or one of them fails, and then shuts down."""
         with outside_of_work():
             loops = [
                 asyncio.ensure_future(self._core.run_async(self._loop()))
                 for _ in range(self._concurrency)
             ]
-        left = set(loops)
+
+        pending = set(loops)
         try:
-            while left and self._has_time(math.inf) and not _sigterm.is_pending:
-                pause = 0.02 if self._stopping else 0.2
-                ended, left = await asyncio.wait(left, timeout=pause)
+            while pending and self._has_time(math.inf) and not _sigterm.is_pending:
+                pause = STOPPING_POLL if self._stopping else RUNNING_POLL
+                ended, pending = await asyncio.wait(pending, timeout=pause)
                 if any(loop.exception() for loop in ended):
                     break
         finally:
@@ -1150,10 +1291,10 @@ class AsyncWorker(WorkerBase):
     async def _shut_down(self, loops: List[asyncio.Task[None]]) -> Sequence[object]:
         """Waits for the grace period, or for another cancellation. Returns how the loops ended."""
         self.stop()
-        left = set(loops)
+        pending = set(loops)
         try:
-            while left and self._has_time(self._grace):
-                _, left = await asyncio.wait(left, timeout=0.02)
+            while pending and self._has_time(self._grace):
+                _, pending = await asyncio.wait(pending, timeout=STOPPING_POLL)
         finally:
             self._report_later()
             for job in self._running:

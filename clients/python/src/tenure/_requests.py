@@ -35,10 +35,13 @@ class Request:
     """The id of one change, for all its tries. `meta` is the field `request` of the body."""
 
     def __init__(self, allocator: IdAllocator, series: Series) -> None:
-        self._allocator, self._series, self._number = allocator, series, series.next
+        self._allocator = allocator
+        self._series = series
+        self._number = series.next
         series.next += 1
         series.open.add(self._number)
-        seq, oldest = str(self._number), str(series.oldest())
+        seq = str(self._number)
+        oldest = str(series.oldest())
         self.name = f"{series.id}-{seq}"
         self.meta: Dict[str, Any] = {
             "series": {"series": series.id, "seq": seq, "acked_below": oldest}

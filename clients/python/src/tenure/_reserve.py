@@ -120,15 +120,19 @@ class AsyncPool(Handle):
 
 class ReservationBase(HasCore):
     def __init__(self, core: Core, key: Optional[str], response: Json, sent: float) -> None:
-        self._core, self._key = core, key
+        self._core = core
+        self._key = key
         self.pool: str = response["pool"]
         self.quantity = int(response["quantity"])
-        self.id, self.token = int(response["id"]), int(response["token"])
+        self.id = int(response["id"])
+        self.token = int(response["token"])
         self.confirmed: bool = response["confirmed"]
         """Whether the reservation is final, through this hold or an earlier one with its key."""
         self._effect_key: str = response["effect_key"]
         self._is_confirming = False
-        ttl, began = int(response["hold_ms"]) / 1000, sent + int(response["waited_ms"]) / 1000
+
+        ttl = int(response["hold_ms"]) / 1000
+        began = sent + int(response["waited_ms"]) / 1000
         self._lease = WorkLease(f"hold {self.id} of `{self.pool}`", ttl, began, current_scope())
         self._lease.ends_with_handler = True
 
@@ -164,7 +168,8 @@ def confirm(hold: ReservationBase) -> Flow[None]:
     responds. If it is interrupted, retries continue in the background."""
     current_work().check()
 
-    core, lease = hold._core, hold._lease
+    core = hold._core
+    lease = hold._lease
     hold._is_confirming = lease.is_reporting = True
     # All tries share a request id, because the server remembers that longer than an ended hold.
     request = core.change_ids.request()
@@ -262,9 +267,12 @@ def reserve(
     renew: bool,
     keyed: Json,
 ) -> Flow[H]:
+    """Takes a hold, and starts renewing it if `renew` is set. While an earlier hold has the same
+    key, this waits for it to be confirmed or to end."""
     _check_quantity(quantity)
     body: Json = {"pool": pool, "quantity": quantity, "hold_ms": milliseconds(ttl, "ttl")}
     body.update(keyed, owner_id=process())
+
     wait_until = now() + wait
     while True:
         try:
@@ -274,9 +282,11 @@ def reserve(
             pause = _pause_before_retry(error, wait_until + ttl + EXPIRY_MARGIN)
         yield Pause(pause)
         wait = max(wait_until - now(), 0)
+
     if renew and not hold.confirmed:
         # The renewals must not refer to the hold: they end when it is garbage collected.
-        lease, extend = hold._lease, {**_name(hold), "hold_ms": body["hold_ms"]}
+        lease = hold._lease
+        extend = {**_name(hold), "hold_ms": body["hold_ms"]}
         core.background.renew(lease, core.keep(lease, _EXTEND, extend, _ttl))
     return hold
 
@@ -286,12 +296,14 @@ def _ttl(extension: Json) -> int:
 
 
 def _try_reserve(core: Core, kind: Type[H], body: Json, wait: float) -> Flow[H]:
+    """Makes one reserve call. If it is interrupted or gets no response, it is withdrawn."""
     current_work().check()
     current_scope().check()
 
     body = with_parent_job("/v1/reservations:reserve", body)
     if wait:
         body = {**body, "wait_ms": milliseconds(wait, "wait")}
+
     request = (core.wait_ids if wait else core.change_ids).request()
     sent = now()
     try:
@@ -310,6 +322,7 @@ def _try_reserve(core: Core, kind: Type[H], body: Json, wait: float) -> Flow[H]:
     if not hold.confirmed and is_late(granted, hold._lease.ttl):
         yield from _renew_late_grant(hold, body["hold_ms"])
 
+    # A stopping worker must not hand the job over while this hold is open.
     job = current_work().running_job()
     if job is not None and not hold.confirmed:
         job._steps.add_hold(hold._lease)
@@ -332,6 +345,7 @@ def _withdraw(core: Core, body: Json, request: Request) -> Flow[None]:
         wait = {"pool": body["pool"], "reserve": request.meta}
         response = yield from core.change("/v1/reservations:cancel-wait", wait)
         if response["waits"] == "0":
+            # Nothing was waiting. Repeat the request under its id to find out what it got.
             held = yield from core.wait("/v1/reservations:reserve", body, request, 0)
             if not held["confirmed"]:
                 name = {"pool": body["pool"], "id": held["id"], "token": held["token"]}

@@ -67,21 +67,29 @@ def replay(stored: Json, origin: str, accept_encoding: str) -> Tuple[Response, R
     headers.append(("idempotent-replayed", "true"))
     headers.append(("age", str(int(stored["finished_ms"]) // 1000)))
     headers.append(("idempotency-first-seen", str(int(stored["first_seen_ms"]) // 1000)))
+
+    # The stored CORS headers may be meant for another origin.
     if response.header("access-control-allow-origin") not in ("", "*", origin):
         response.headers = [header for header in headers if not _is_cors(header[0])]
+
     encoding = response.header("content-encoding").lower()
     if encoding in ("", "identity"):
         return response, response
+
+    # The middleware gets the plain body. The client gets the stored bytes if it accepts them.
     is_accepted = _accepts(accept_encoding, encoding)
     body = _decompress(encoding, response.body)
     if body is None:
         detail = (
             f"the request has run, but its response is stored as {encoding}: accept this encoding"
         )
-        response = response if is_accepted else problem(409, "result-not-retained", "ask", detail)
+        if not is_accepted:
+            response = problem(409, "result-not-retained", "ask", detail)
         return response, response
+
     plain = Response(response.status, response.without("content-encoding"), body)
-    return plain, response if is_accepted else plain
+    for_client = response if is_accepted else plain
+    return plain, for_client
 
 
 def _valid_response(result: Json, default_status: int) -> Response:
@@ -107,12 +115,21 @@ def restore(original: Response, head: Response) -> Response:
     for name, spelling in spellings.items():
         if name in OF_BODY:
             continue
-        stored, values = original.values(name), head.values(name)
+
+        stored = original.values(name)
+        values = head.values(name)
         added = values[len(stored) :]
-        values = stored[: -len(added)] + added if added else values or stored
+        if added:
+            values = stored[: -len(added)] + added
+        elif not values:
+            values = stored
+
         if name == "vary":
-            values = [", ".join(dict.fromkeys(re.findall(r"[^\s,]+", ",".join(values))))]
+            # Merge the values into one list without duplicates.
+            field_names = re.findall(r"[^\s,]+", ",".join(values))
+            values = [", ".join(dict.fromkeys(field_names))]
         headers += [(spelling, value) for value in values]
+
     if original.status not in (204, 304):
         headers.append(("content-length", str(len(original.body))))
     return Response(original.status, headers, original.body)
@@ -152,6 +169,7 @@ def refusal(error: TenureError) -> Response:
         if isinstance(error, InFlightError):
             return problem(409, "in-flight", "same-key", detail, error.retry_after)
         return problem(409, "needs-reconcile", "same-key", detail, 30)
+
     if isinstance(error, InFlightError):
         detail = "a request with this key is still running: retry later"
         return problem(409, "in-flight", "same-key", detail, error.retry_after)
@@ -174,6 +192,7 @@ def refusal(error: TenureError) -> Response:
         return problem(409, "result-not-retained", "ask", detail)
     if isinstance(error, RefusedError) and error.code == "INVALID":
         return problem(400, "key-malformed", "new-key", str(error))
+
     # Only log the error, because it contains internal addresses and names.
     log.warning("a request is refused because its key cannot be checked: %s", error)
     # The message says "this try", because an earlier try may have done the work.

@@ -52,7 +52,8 @@ class SessionBase(HasCore):
     """The state that `Session` and `AsyncSession` share."""
 
     def __init__(self, core: Core, id: int, token: int, lease: Lease) -> None:
-        self._core, self._lease = core, lease
+        self._core = core
+        self._lease = lease
         self._holdings: Set[Holding] = set()
         self.id = id
         self.token = token
@@ -94,8 +95,10 @@ def process() -> str:
 
 
 def start(core: Core, kind: Type[S], ttl: float, name: str = "") -> Flow[S]:
+    """Creates a session, and starts renewing it."""
     current_work().check()
     current_scope().check()
+
     id = _new_id()
     body = {
         "id": id,
@@ -103,6 +106,7 @@ def start(core: Core, kind: Type[S], ttl: float, name: str = "") -> Flow[S]:
         "name": name or socket.gethostname(),
         "metadata": _metadata(),
     }
+
     # The ttl counts from the first try, even if a later one gets the response.
     sent = now()
     try:
@@ -131,13 +135,17 @@ def start_with_lock(
         "session_name": socket.gethostname(),
         "session_metadata": _metadata(),
     }
-    label, renewal = f"session {id}", {"sessions": [{"id": id}]}
+
+    # The server creates the session before the wait, so it needs renewals while the call is open.
+    label = f"session {id}"
     scope = current_scope()
     pending = PendingLease(label, max(ttl, TTL_MIN), now(), scope)
+
     request = (core.wait_ids if wait else core.change_ids).request()
     try:
         if wait:
-            renewals = core.keep(pending, _RENEW, renewal, lambda it: _renewed(pending, it))
+            renewal = {"sessions": [{"id": id}]}
+            renewals = core.keep(pending, _RENEW, renewal, functools.partial(_renewed, pending))
             core.background.renew(pending, renewals)
         grant = yield from core.wait("/v1/locks:acquire", body, request, wait)
     except SessionExpiredError as error:
@@ -148,11 +156,14 @@ def start_with_lock(
     finally:
         pending.end("the acquire has ended")
         request.done()
-    token, ttl = int(grant["session_token"]), int(grant["ttl_ms"]) / 1000
+
+    token = int(grant["session_token"])
+    ttl = int(grant["ttl_ms"]) / 1000
     sent = pending.sent
     if is_late(sent, ttl):
         sent = yield from _renew_late_grant(core, id, token)
-    return _keep(SessionBase(core, id, token, Lease(label, ttl, sent, scope))), grant
+    session = SessionBase(core, id, token, Lease(label, ttl, sent, scope))
+    return _keep(session), grant
 
 
 def _renew_late_grant(core: Core, id: int, token: int) -> Flow[float]:
@@ -197,16 +208,19 @@ def _undo(core: Core, id: int, error: BaseException, waits: bool = False) -> Non
 
 def _keep(session: S) -> S:
     """Starts renewing a new session."""
-    core, lease = session._core, session._lease
+    core = session._core
+    lease = session._lease
     # The renewal task must not refer to the session, which ends when it is garbage collected.
     check = functools.partial(_check_holdings, core, session.id, lease, session._holdings)
-    body, renewed = {"sessions": [reference(session)]}, functools.partial(_renewed, lease)
+    body = {"sessions": [reference(session)]}
+    renewed = functools.partial(_renewed, lease)
     core.background.renew(lease, core.keep(lease, _RENEW, body, renewed, check))
     session.check()
     return session
 
 
 def _renewed(lease: Lease, response: Json) -> int:
+    """Notes which locks the session should yield. Returns its new ttl in milliseconds."""
     [renewal] = response["renewals"]
     lease.should_yield = renewal["should_yield"]
     return int(renewal["ttl_ms"])
@@ -214,20 +228,25 @@ def _renewed(lease: Lease, response: Json) -> int:
 
 def _check_holdings(core: Core, id: int, lease: Lease, holdings: Set[Holding]) -> Flow[None]:
     """Detects locks that were taken away, which a renewal does not report."""
-    before, short = list(holdings), lease.ttl / 6
-    if not before:
+    # A lock that is acquired during the call may be missing from the response.
+    expected = list(holdings)
+    timeout = lease.ttl / 6
+    if not expected:
         return
+
     try:
         body = {"id": id, "owned": True}
-        session = (yield from core.read("/v1/sessions:get", body, short, short))["session"]
+        response = yield from core.read("/v1/sessions:get", body, timeout, one_try=timeout)
     except TenureError:
         return
+    session = response["session"]
     if len(session["owned"]) < int(session["owned_count"]):
         return  # The server has truncated the list.
+
     held = {(one["name"], int(one["token"])) for one in session["owned"] if one["kind"] == "LOCK"}
-    for one in before:
-        if (one.name, one.token) not in held:
-            one.is_taken = True
+    for holding in expected:
+        if (holding.name, holding.token) not in held:
+            holding.is_taken = True
 
 
 def end(session: SessionBase) -> Flow[None]:

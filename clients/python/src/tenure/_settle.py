@@ -132,18 +132,24 @@ class Settler:
 
     def reconcile(self, core: Core, begin: Json, refusal: NeedsReconcileError) -> Flow[bool]:
         """Asks for a decision and stores it. Returns whether the caller should begin again."""
-        key, token = begin["key"], refusal.number("attempt")
+        key = begin["key"]
+        token = refusal.number("attempt")
         name = {"scope": begin.get("scope", ""), "key": key}
         try:
-            record = (yield from core.read("/v1/idempotency:get", name))["record"]
+            # Ask only if the attempt that caused the refusal is still the unknown one.
+            response = yield from core.read("/v1/idempotency:get", name)
+            record = response["record"]
             is_unknown = record["state"] in ("needs-reconcile", "abandoned")
             if int(record["attempt"]) != token or not is_unknown:
                 return True
-            number, age = record["attempt_no"], int(record["since_ms"]) / 1000
+
+            number = record["attempt_no"]
+            age = int(record["since_ms"]) / 1000
             attempt = UnknownAttempt(key, record["effect_key"], number, record["reason"], age)
             decision = yield from self.decide(attempt)
             if not decision:
                 return False
+
             body = {**name, "attempt": token, **decision}
             yield from core.change("/v1/idempotency:reconcile", body)
         except (ConflictError, FencedError, NotFoundError, InFlightError):

@@ -85,6 +85,7 @@ def _django() -> None:
 
     _wrap_wsgi(WSGIHandler)
     _wrap_asgi(ASGIHandler)
+
     original = HttpResponseBase.__init__
 
     @functools.wraps(original)
@@ -119,13 +120,15 @@ def _wrap_asgi(kind: Any) -> None:
 
 def adapter_for(arguments: Iterable[Any]) -> Optional[Adapter]:
     """Finds the request of a handler. It is one of the arguments, except in Flask."""
-    starlette, django = sys.modules.get("starlette.requests"), sys.modules.get("django.http")
+    starlette = sys.modules.get("starlette.requests")
+    django = sys.modules.get("django.http")
     for argument in arguments:
         if starlette and isinstance(argument, starlette.Request):
             return Starlette(argument)
         # The REST framework wraps the request of Django.
         if django and isinstance(getattr(argument, "_request", argument), django.HttpRequest):
             return Django(argument)
+
     flask = sys.modules.get("flask")
     if flask and flask.has_request_context():
         return Flask(flask.request._get_current_object())
@@ -177,7 +180,8 @@ class Adapter:
 
 class Flask(Adapter):
     def __init__(self, request: Any) -> None:
-        self.request, self.context = request, request.environ
+        self.request = request
+        self.context = request.environ
 
     def target(self) -> Tuple[str, str]:
         # `path` lacks the part under which the application is mounted.
@@ -221,7 +225,8 @@ class Flask(Adapter):
 
 class Django(Adapter):
     def __init__(self, request: Any) -> None:
-        self.request, self._plain = request, getattr(request, "_request", request)
+        self.request = request
+        self._plain = getattr(request, "_request", request)
         self.context = getattr(self._plain, "scope", self._plain.META)
 
     def target(self) -> Tuple[str, str]:
@@ -237,28 +242,28 @@ class Django(Adapter):
         return exchange
 
     def read_body(self, limit: int) -> Union[bytes, List[Field]]:
+        """Recovers the body from wherever Django has left it. The view can still read it."""
         request = self._plain
         if request.META.get("wsgi.input_terminated") and not request.META.get("CONTENT_LENGTH"):
             # Django ignores a body without a length. Read it anyway, because retries are compared
             # with it.
             stream = request.META["wsgi.input"] = WsgiInput(request.META)
             return stream.read_all(limit) or b""
+
         if hasattr(request, "_body") or not hasattr(request, "_stream"):
             return bytes(getattr(request, "body", b""))
+
         if not request._read_started:
             # Read the stream directly: `request.body` enforces a smaller size limit, which Django
             # does not apply to uploads.
             body: bytes = request._stream.read(limit + 1)
             request._stream = io.BytesIO(body)
             return body
-        # The CSRF middleware parses each form. Its fields have the same fingerprint as its bytes,
-        # unless the parser has replaced invalid characters.
+
+        # The CSRF middleware parses each form, which consumes the stream.
         if request.content_type == "multipart/form-data":
-            texts = [(name, one) for name, values in request.POST.lists() for one in values]
-            fields = [(name.encode(), b"", text.encode()) for name, text in texts]
-            for name, files in request.FILES.lists():
-                fields += [(name.encode(), one.name.encode(), _peek(one, limit)) for one in files]
-            if fields and not any("\ufffd" in name + text for name, text in texts):
+            fields = _form_fields(request, limit)
+            if fields:
                 return fields
         raise InvalidError(BODY_IS_GONE.format("`request.body`"))
 
@@ -300,11 +305,25 @@ class Django(Adapter):
 
         for database in connections.all(initialized_only=True):
             if database.needs_rollback or _is_aborted(database):
+                # This commit is never confirmed, so a successful response is not stored.
                 exchange.expect_commit()
+
             # The transaction of a `TestCase` never commits.
             is_in_test = any(block._from_testcase for block in database.atomic_blocks)
             if database.in_atomic_block and database.commit_on_exit and not is_in_test:
                 database.on_commit(exchange.expect_commit())
+
+
+def _form_fields(request: Any, limit: int) -> Optional[List[Field]]:
+    """The fields of a parsed form, which have the same fingerprint as its bytes. Returns `None` if
+    they do not, because the parser has replaced invalid characters."""
+    texts = [(name, text) for name, values in request.POST.lists() for text in values]
+    fields = [(name.encode(), b"", text.encode()) for name, text in texts]
+    for name, files in request.FILES.lists():
+        fields += [(name.encode(), file.name.encode(), _peek(file, limit)) for file in files]
+
+    has_replacements = any("\ufffd" in name + text for name, text in texts)
+    return None if has_replacements else fields
 
 
 def _is_aborted(database: Any) -> bool:
@@ -357,7 +376,8 @@ class ResourceClosers(List[Callable[[], None]]):
 
 class RequestCloser:
     def __init__(self, close: Callable[[], None], exchange: DjangoExchange) -> None:
-        self._close, self.exchange = close, exchange
+        self._close = close
+        self.exchange = exchange
 
     def __call__(self) -> None:
         self._close()
@@ -382,7 +402,7 @@ class DjangoExchange(Exchange):
 
         closer = getattr(request, "close", None)
         if isinstance(closer, RequestCloser) and settings.DEBUG_PROPAGATE_EXCEPTIONS:
-            closer.exchange.finish(False)
+            closer.exchange.finish(is_complete=False)
 
     @staticmethod
     def on_asgi_finished(**signal: Any) -> None:
@@ -390,23 +410,28 @@ class DjangoExchange(Exchange):
         context = _asgi_context()
         exchange = DjangoExchange._of_asgi.pop(context, None) if context else None
         if exchange is not None and exchange.head is None:
-            exchange.finish(False)
+            exchange.finish(is_complete=False)
 
     def observe(self, response: Any) -> None:
+        """Hooks into Django's final response, to record its body and to see when it is closed."""
         self.start(response.status_code, list(response.items()))
         del response[OUTCOME]
         replacement = self.replacement()
         if replacement is not None:
             _overwrite(response, replacement)
             return
-        # `close` sends the signal `request_finished`, whose receivers may commit.
-        close, self._is_sent, chunks = response.close, not response.streaming, None
+
+        self._is_sent = not response.streaming
+        chunks = None
         if not response.streaming:
             self.write(response.content)
         elif response.is_async:
             response.streaming_content = self._record_async(response.streaming_content)
         else:
             response.streaming_content = chunks = self._record(response.streaming_content)
+
+        # `close` sends the signal `request_finished`, whose receivers may commit.
+        close = response.close
 
         def close_and_finish() -> None:
             is_complete = False
@@ -448,7 +473,8 @@ def _asgi_context() -> object:
 
 class Starlette(Adapter):
     def __init__(self, request: Any) -> None:
-        self.request, self.context = request, request.scope
+        self.request = request
+        self.context = request.scope
 
     def target(self) -> Tuple[str, str]:
         return self.context["path"], self.context.get("query_string", b"").decode(errors="replace")
@@ -506,6 +532,7 @@ class Starlette(Adapter):
             if is_late and getattr(stack, "_exit_callbacks", True):
                 may_commit_late = True
                 _on_clean_exit(stack, exchange.expect_commit())
+
         if isinstance(exchange, AsgiExchange):
             exchange.may_commit_late = may_commit_late or self._has_asgi_middleware(exchange.owner)
 
@@ -514,9 +541,12 @@ class Starlette(Adapter):
         function with `@app.middleware("http")` cannot: it has returned by then."""
         from starlette.middleware.base import BaseHTTPMiddleware
 
+        # The layers can only be inspected if the route belongs directly to `app`.
         is_mounted = "app_root_path" in self.context
         if app is not self.context.get("app", self) or is_mounted or "route" not in self.context:
             return True
+
+        # Middleware can wrap the application, its router, or the route.
         around_router = getattr(app.router, "middleware_stack", None)
         for layer in (app.middleware_stack, around_router, self.context["route"].app):
             while layer is not None and layer is not app.router:
