@@ -6,7 +6,15 @@ import time
 from types import SimpleNamespace
 from typing import Any, Callable, Dict, List, Tuple
 
-from tenure import _core, _http, _lease, _queue, _settings
+from tenure import (
+    _core,
+    _http,
+    _lease,
+    _running_job,
+    _settings,
+    _thread_worker,
+    _worker,
+)
 
 # The limit of every wait. It only ends a test that hangs.
 SOON = 60.0
@@ -21,10 +29,10 @@ LIMITS: List[Tuple[Dict[str, Any], str, float]] = [
     (vars(_core), "FORK_TIMEOUT", SOON),
     (vars(_core), "STOP_TIMEOUT", SOON),
     (vars(_http), "CONNECT_TIMEOUT", SOON),
-    (vars(_queue), "ABANDON_AFTER", SOON),
-    (vars(_queue), "RECEIVE_TIMEOUT", SOON),
-    (vars(_queue), "REPORT_TIMEOUT", SOON),
-    (vars(_queue), "STOP_TIMEOUT", SOON),
+    (vars(_running_job), "ABANDON_AFTER", SOON),
+    (vars(_worker), "RECEIVE_TIMEOUT", SOON),
+    (vars(_thread_worker), "REPORT_TIMEOUT", SOON),
+    (vars(_worker), "STOP_TIMEOUT", SOON),
     (vars(_settings), "START_TIMEOUT", SOON),
     # Check often, so that renewals notice soon when `skip` advances the clock.
     (vars(_core), "CHECK_EVERY", 0.05),
@@ -66,7 +74,7 @@ def outlive(lease: _lease.Lease) -> None:
     lease.check()
 
 
-def outstay(worker: _queue.WorkerBase) -> None:
+def outstay(worker: _worker.WorkerBase) -> None:
     """Blocks a handler until its worker, long after `stop()`, has chosen to keep waiting for it."""
     until(lambda: worker._stopping, "the stop")
     skip(2 * SOON)

@@ -187,7 +187,7 @@ def test_a_handler_that_ignores_the_stop_uses_an_attempt(
 ) -> None:
     source = f"""
 import asyncio, contextlib, os, signal, time, tenure
-tenure._queue.REPORT_TIMEOUT = tenure._queue.ABANDON_AFTER = 0
+tenure._thread_worker.REPORT_TIMEOUT = tenure._running_job.ABANDON_AFTER = 0
 
 def handle(job):
     print(job.token)

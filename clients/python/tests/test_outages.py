@@ -110,7 +110,8 @@ def test_a_lease_is_usable_after_a_long_wait(
 def no_renewals(limits: pytest.MonkeyPatch) -> None:
     """After an outage, the handler's own calls then always arrive before the next heartbeat."""
     limits.setattr("tenure._core.Background.renew", Mock())
-    limits.setattr("tenure._queue.PAUSE_MAX", 0.01)
+    limits.setattr("tenure._worker.PAUSE_MAX", 0.01)
+    limits.setattr("tenure._async_worker.CHECK_EVERY", 0.01)
 
 
 def test_a_write_is_not_resent_after_its_lock_is_lost(

@@ -23,7 +23,7 @@ import pytest
 import tenure
 from conftest import Network, Programs, Server
 from patience import LONG, SOON, outlive, outstay, skip, until
-from tenure import _queue
+from tenure import _async_worker, _running_job, _thread_worker, _worker
 from tenure._flows import ApiRequest, ApiResponse, Do, Flow, NoResponse
 from tenure._http import Http
 
@@ -550,7 +550,7 @@ def test_a_job_that_went_to_a_silent_member_loses_no_attempt(
 ) -> None:
     def intercept(request: ApiRequest) -> None:
         if receive_in(request).get("sequence") == 1:
-            limits.setattr(_queue, "RECEIVE_TIMEOUT", SOON)
+            limits.setattr(_worker, "RECEIVE_TIMEOUT", SOON)
             # The member has passed the call on before it froze.
             url = request.url.replace(silent, server.address)
             lose_response(client, ApiRequest(url, request.body, SOON))
@@ -558,7 +558,7 @@ def test_a_job_that_went_to_a_silent_member_loses_no_attempt(
                 worker._has_time = lambda grace: False
                 worker.stop()
 
-    limits.setattr(_queue, "RECEIVE_TIMEOUT", LONG if stops else 0.2)
+    limits.setattr(_worker, "RECEIVE_TIMEOUT", LONG if stops else 0.2)
     network.intercept = intercept
     id = client.enqueue(name, "", max_attempts=1).id
     other = (tenure.AsyncClient if is_async else tenure.Client)([silent, server.address])
@@ -573,7 +573,7 @@ def test_a_job_that_went_to_a_silent_member_loses_no_attempt(
 def test_a_receive_gets_more_time_after_two_timeouts_in_a_row(
     client: tenure.Client, name: str, limits: pytest.MonkeyPatch
 ) -> None:
-    limits.setattr(_queue, "RECEIVE_TIMEOUT", 8)
+    limits.setattr(_worker, "RECEIVE_TIMEOUT", 8)
     worker: Any = client.worker(name, print)
     worker._check_connection = worker._end_receiver = lambda *_: iter(())
     with contextlib.closing(worker._loop()) as loop:
@@ -591,7 +591,7 @@ def test_a_worker_is_named_after_the_process_that_runs_it(
     client: tenure.Client, name: str, network: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as before_fork:
-        before_fork.setattr(_queue, "process", lambda: "parent")
+        before_fork.setattr(_worker, "process", lambda: "parent")
         worker = client.worker(name, print)
     with Running(worker):
         receive = until(lambda: next(filter(None, map(receive_in, network.requests)), None))
@@ -664,7 +664,7 @@ def test_only_an_explicit_decision_counts_after_a_handler_saw_its_timeout(
 def test_heartbeats_continue_while_a_handler_ends(
     client: tenure.Client, name: str, is_async: bool, limits: pytest.MonkeyPatch
 ) -> None:
-    limits.setattr(_queue, "ABANDON_AFTER", math.inf)
+    limits.setattr(_running_job, "ABANDON_AFTER", math.inf)
     id = client.enqueue(name, "", max_attempts=1).id
     outlived: List[tenure.Job] = []
 
@@ -707,13 +707,13 @@ def test_a_handler_that_ignores_its_timeout_is_abandoned(
     options: Dict[str, Any] = {"job_timeout": 60, "on_error": lambda e, job: errors.append(e)}
     with working(name, in_task if is_async else in_thread, is_async, visibility=LONG, **options):
         until(lambda: hung, "the handler")
-        skip(60 + _queue.ABANDON_AFTER)
+        skip(60 + _running_job.ABANDON_AFTER)
         await_state(client, second, "done")
         assert hung[0]._lease.lost()
         with pytest.raises(tenure.JobTimeoutError):
             hung[0].check()
         may_end.set()
-        until(lambda: not _queue._disowned, "the end of the task")
+        until(lambda: not _async_worker._disowned, "the end of the task")
         for thread in threads:
             thread.join()
     gc.collect()
@@ -730,7 +730,7 @@ def test_a_program_ends_without_waiting_for_an_abandoned_handler(
 ) -> None:
     text = """
 import asyncio, contextlib, sys, threading, tenure
-tenure._queue.ABANDON_AFTER = 0.1
+tenure._running_job.ABANDON_AFTER = 0.1
 def in_threads():
     def work(job):
         worker.stop()
@@ -755,7 +755,7 @@ async def in_tasks():
 def test_a_handler_that_blocks_the_event_loop_loses_its_job_after_the_timeout(
     client: tenure.Client, name: str, limits: pytest.MonkeyPatch
 ) -> None:
-    limits.setattr(_queue, "ABANDON_AFTER", 0.1)
+    limits.setattr(_running_job, "ABANDON_AFTER", 0.1)
     id = client.enqueue(name, "", max_attempts=1).id
     expired = threading.Event()
 
@@ -770,8 +770,8 @@ def test_a_handler_that_blocks_the_event_loop_loses_its_job_after_the_timeout(
 def test_a_worker_with_too_many_abandoned_threads_stops(
     client: tenure.Client, name: str, limits: pytest.MonkeyPatch
 ) -> None:
-    limits.setattr(_queue, "ABANDON_AFTER", 0)
-    limits.setattr(_queue, "ABANDONED_MAX", 3)
+    limits.setattr(_running_job, "ABANDON_AFTER", 0)
+    limits.setattr(_thread_worker, "ABANDONED_MAX", 3)
     ids = [client.enqueue(name, "", max_attempts=1).id for _ in range(4)]
     may_end = threading.Event()
     worker = client.worker(name, lambda job: may_end.wait(SOON), job_timeout=0.01)

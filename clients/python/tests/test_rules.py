@@ -14,7 +14,7 @@ import pytest
 import tenure
 from conftest import Network
 from patience import LONG, SOON, outlive, skip, until
-from tenure import _queue, _reserve
+from tenure import _reserve, _running_job
 from tenure._flows import NoResponse
 from test_queue import await_state, both_workers, read_job, working
 
@@ -216,7 +216,7 @@ def test_an_abandoned_handler_loses_its_leases_but_its_results_count(
     id = client.enqueue(name, "", max_attempts=1).id
     with working(name, handle, False, job_timeout=SOON, visibility=LONG):
         thread, *leased = until(lambda: held, "the work")
-        skip(SOON + _queue.ABANDON_AFTER)
+        skip(SOON + _running_job.ABANDON_AFTER)
         await_state(client, id, "dead")
         assert not any(one._lease.needs_renewal() for one in leased)
         assert shared._lease.needs_renewal()

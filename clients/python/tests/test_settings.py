@@ -6,20 +6,11 @@ import os
 from pathlib import Path
 from typing import Tuple
 
-import pytest
-
 import tenure
 
 
-@pytest.mark.parametrize(
-    "changed",
-    [
-        "mode",
-        pytest.param("owner", marks=pytest.mark.skipif(os.getuid() != 0, reason="needs root")),
-    ],
-)
 def test_a_new_file_is_private_and_an_existing_one_keeps_its_permissions(
-    client: tenure.Client, name: str, tmp_path: Path, changed: str
+    client: tenure.Client, name: str, tmp_path: Path
 ) -> None:
     def store(content: str) -> Tuple[int, int, int]:
         client.change("configs:publish", {"key": name, "content": content})
@@ -31,7 +22,7 @@ def test_a_new_file_is_private_and_an_existing_one_keeps_its_permissions(
     file = tmp_path / "settings"
     mode, *owner = store("old")
     assert mode == 0o600
-    if changed == "owner":
+    if os.getuid() == 0:
         owner = [65534, 65534]
         os.chown(file, *owner)
     file.chmod(0o664)

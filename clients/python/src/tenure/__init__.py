@@ -9,6 +9,7 @@ The functions of this module share one client, which is configured by the enviro
 `Client` for other servers, or an `AsyncClient` for asyncio.
 """
 
+from ._async_worker import AsyncWorker
 from ._causes import retryable_if_refused
 from ._client import AsyncClient, Client
 from ._counters import AsyncCounter, Counter
@@ -74,12 +75,13 @@ from ._kv import Record, Transaction, TransactionResult
 from ._locks import AsyncGrant, Grant, Leader
 from ._middleware import AsgiMiddleware, WsgiMiddleware
 from ._once import Attempt, Once
-from ._queue import AsyncWorker, Job, Worker
 from ._registry import AsyncRegistration, AsyncRegistry, Registration, Registry, ServiceInstance
 from ._reserve import AsyncPool, AsyncReservation, Pool, Reservation
+from ._running_job import Job
 from ._session import AsyncSession, Session
 from ._settings import Settings
 from ._settle import Decision, Done, Failed, NotDone, Undecided, UnknownAttempt
+from ._thread_worker import Worker
 from ._watch import AsyncWatch, Watch, WatchEvent
 
 __all__ = [

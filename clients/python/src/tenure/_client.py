@@ -38,6 +38,7 @@ from . import (
     _settings,
     _watch,
 )
+from ._async_worker import AsyncWorker
 from ._core import Core, payload
 from ._counters import AsyncCounter, Counter
 from ._errors import InvalidError
@@ -49,13 +50,15 @@ from ._jobs import AsyncSchedule, JobOptions, Schedule
 from ._keys import Id, key_fields
 from ._locks import AsyncLock, Lock, LockBase
 from ._middleware import MAX_BODY
-from ._queue import GRACE, JOB_TIMEOUT, AsyncWorker, ErrorHook, Handler, Worker, WorkerBase
 from ._registry import AsyncRegistry, Registry
 from ._reserve import HOLD, AsyncPool, AsyncReservation, Pool, Reservation
 from ._retries import RESEND_MAX
+from ._running_job import GRACE
 from ._session import TTL, AsyncSession, Session, SessionBase
 from ._settle import SettleResult, UnknownAttempt
+from ._thread_worker import Worker
 from ._watch import AsyncWatch, Watch
+from ._worker import JOB_TIMEOUT, ErrorHook, Handler, WorkerBase
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

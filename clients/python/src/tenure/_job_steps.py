@@ -60,7 +60,7 @@ from ._settle import Done
 from ._threads import mutex
 
 if TYPE_CHECKING:
-    from ._queue import Job
+    from ._running_job import Job
 
 log = logging.getLogger("tenure")
 

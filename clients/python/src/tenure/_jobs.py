@@ -1,4 +1,4 @@
-"""Adding jobs to a queue: directly, in a transaction, or by a schedule. `_queue.py` runs them."""
+"""Adding jobs to a queue: directly, in a transaction, or by a schedule. `_worker.py` runs them."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ from ._errors import AttemptEnded, LostError, describe
 if TYPE_CHECKING:
     from ._exchange import Exchange
     from ._outages import BegunWork
-    from ._queue import Job
+    from ._running_job import Job
 
 T = TypeVar("T")
 

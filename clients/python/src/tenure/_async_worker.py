@@ -1,0 +1,219 @@
+"""The worker of `AsyncClient`, which runs each loop of `_worker.py` in a task.
+
+Each handler gets its own task, so that its loop can cancel or abandon it, and still report.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import math
+import sys
+from typing import List, Optional, Sequence, Set
+
+from . import _databases, _running_job, _sigterm
+from ._errors import LostError
+from ._flows import has_run
+from ._lease import now
+from ._local_end import POLL_PAUSE
+from ._outages import outside_of_work
+from ._running_job import Job
+from ._worker import EXITS, RUNNING_POLL, STOPPING_POLL, WorkerBase, abandon_overdue, log_failure
+
+# The longest time between two checks of a job's lease and time limit.
+CHECK_EVERY = 1.0
+
+# The tasks of abandoned handlers. An event loop keeps only weak references to its tasks.
+_disowned: Set[asyncio.Task[None]] = set()
+
+
+def _disown(task: asyncio.Task[None]) -> None:
+    """Lets a task continue, but discards its result, and keeps `asyncio.run` from waiting for it
+    when the program ends."""
+    _disowned.add(task)
+    task.add_done_callback(_disowned.discard)
+    task.add_done_callback(lambda _: task.cancelled() or task.exception())
+    # Despite its name, this function is documented: see "Extending" in the manual of asyncio.
+    asyncio.tasks._unregister_task(task)
+
+
+class _Supervisor:
+    """Waits for the task of a handler, and cancels it when its job must stop."""
+
+    def __init__(self, job: Job, task: asyncio.Task[None]) -> None:
+        self._job = job
+        self._task = task
+        self._has_cancelled = False
+        self._abandon_at = job._deadline + _running_job.ABANDON_AFTER
+        job._stop = self._cancel_from_any_thread
+
+    async def wait(self) -> None:
+        """Returns when the task is done, or must be abandoned."""
+        await self._wait_until(self._job._deadline)
+        self._cancel()
+
+        # Give a cancelled handler time to end.
+        await self._wait_until(math.inf)
+        self._cancel()
+
+    async def _wait_until(self, deadline: float) -> None:
+        """Returns early if the task is done, or must be abandoned."""
+        while not self._task.done():
+            remaining = min(deadline, self._abandon_at) - now()
+            if remaining <= 0:
+                return
+            await self._wait_briefly(remaining)
+            self._check_lease()
+
+    async def _wait_briefly(self, limit: float) -> None:
+        """Waits are short, because the loop's clock stops during a suspend."""
+        job = self._job
+        timeout = min(limit, CHECK_EVERY, max(job._lease.left(), POLL_PAUSE))
+        try:
+            # Unlike `await task`, this raises only if the worker is cancelled, not the handler.
+            await asyncio.wait([self._task], timeout=timeout)
+        except asyncio.CancelledError:
+            if job._exits:
+                raise
+            job._is_interrupted = True
+            self._abandon_at = min(self._abandon_at, now() + _running_job.ABANDON_AFTER)
+            self._cancel()
+
+    def _check_lease(self) -> None:
+        """If the lease is lost, cancels whatever another worker could repeat: see
+        `_local_end.py`."""
+        job = self._job
+        if not job._lease.lost():
+            return
+
+        if self._has_cancelled:
+            # The cancellation has missed any task that the handler was not awaiting. Older versions
+            # of Python do not show which tasks it has reached.
+            if sys.version_info >= (3, 11):
+                job._in_progress.cancel_unprotected()
+        elif job._lease.has_ended() or not job._in_progress.defers_cancellation():
+            self._cancel()
+        else:
+            has_cancelled_work = job._in_progress.cancel_unprotected()
+            if has_cancelled_work:
+                job._scope.saw_cancellation = True
+
+    def _cancel(self) -> None:
+        if self._task.cancel():
+            self._has_cancelled = True
+            self._job._scope.saw_cancellation = True
+
+    def _cancel_from_any_thread(self) -> None:
+        with contextlib.suppress(RuntimeError):  # The program has ended its event loop.
+            self._task.get_loop().call_soon_threadsafe(self._cancel)
+
+
+class AsyncWorker(WorkerBase):
+    """Runs the jobs of a queue in tasks. See `AsyncClient.worker`.
+
+    Cancelling a handler does not stop a thread that it awaits, as with `asyncio.to_thread`. The
+    thread is abandoned, and the job runs again even if the thread finishes. So call `once` inside
+    the thread, or use `Client.worker` for blocking work.
+    """
+
+    _database_check: Optional[asyncio.Future[None]] = None
+
+    async def _handle(self, job: Job) -> None:
+        """Calls the handler in its own task, which is cancelled when the job is lost or cancelled,
+        or when the attempt times out."""
+        # All tasks share Django's connections, so only broken ones may be closed. The job need not
+        # wait: its queries run in the same thread, after the check.
+        check = self._database_check
+        if _databases.uses_django() and (check is None or check.done()):
+            self._database_check = asyncio.ensure_future(_databases.close_broken_async())
+
+        task = asyncio.ensure_future(self._run(job))
+        await _Supervisor(job, task).wait()
+
+        if not task.done():
+            # The handler has ignored its cancellation.
+            _disown(task)
+            if job._has_timed_out():
+                abandon_overdue(job)
+            job._abandon("the worker has stopped")
+            raise LostError(f"job {job.id} is lost: the worker has stopped")
+
+        if job._scope.saw_cancellation:
+            # Cancelling a task does not stop the thread of `asyncio.to_thread`.
+            job._scope.is_abandoned = True
+        try:
+            await task
+        except asyncio.CancelledError as error:
+            job.check()
+            raise RuntimeError("the handler has awaited something that was cancelled") from error
+
+    async def _run(self, job: Job) -> None:
+        """Calls the handler, and waits for its remaining steps unless the program is exiting."""
+        job._is_async = True
+        try:
+            with job._scope:
+                try:
+                    result = self._handlers[job.queue](job)
+                    if inspect.isawaitable(result):
+                        result = await result
+                    has_run(result)
+                    job._steps.check_awaited()
+                except EXITS:
+                    raise
+                except BaseException:
+                    await job._steps.wait_async()
+                    raise
+                await job._steps.wait_async()
+            self._set_result(job, result)
+        except SystemExit as error:
+            # On `SystemExit`, asyncio ends the program, and `_process` only sees a cancelled task.
+            job._exits = True
+            log_failure(error, job)
+            raise
+
+    async def run(self) -> None:
+        """Runs jobs until `stop()`. If this is cancelled, or after SIGTERM if the program has
+        called `tenure.exit_on_sigterm()`, running jobs may continue for the `grace` of the worker.
+        Then they are cancelled, which uses an attempt."""
+        self._core = self._client_core.active
+        with _sigterm.delaying_exit(self._mark_stopping):
+            await self._run_loops()
+        await _sigterm.wait_for_exit()
+
+    async def _run_loops(self) -> None:
+        """Runs the loops until the worker is stopped or one of them fails, and then shuts down."""
+        with outside_of_work():
+            loops = [
+                asyncio.ensure_future(self._core.run_async(self._loop()))
+                for _ in range(self._concurrency)
+            ]
+
+        pending = set(loops)
+        try:
+            while pending and self._has_time(math.inf) and not _sigterm.is_pending:
+                pause = STOPPING_POLL if self._stopping else RUNNING_POLL
+                ended, pending = await asyncio.wait(pending, timeout=pause)
+                if any(loop.exception() for loop in ended):
+                    break
+        finally:
+            results = await self._shut_down(loops)
+
+        for result in results:
+            if isinstance(result, Exception):
+                raise result
+
+    async def _shut_down(self, loops: List[asyncio.Task[None]]) -> Sequence[object]:
+        """Waits for the grace period, or for another cancellation. Returns how the loops ended."""
+        self.stop()
+        pending = set(loops)
+        try:
+            while pending and self._has_time(self._grace):
+                _, pending = await asyncio.wait(pending, timeout=STOPPING_POLL)
+        finally:
+            self._report_later()
+            for job in self._running:
+                job._is_interrupted = True
+            for loop in loops:
+                loop.cancel()
+        return await asyncio.gather(*loops, return_exceptions=True)

@@ -1,0 +1,559 @@
+"""Workers, which run the jobs of a queue.
+
+A worker receives jobs, extends the visibility of each job while its handler runs, and reports the
+outcome until a server has received it. An ack is sent together with the next receive call, and
+alone if that call fails. Failed handlers and outages are logged to the logger `tenure`.
+
+A worker that is stopped takes no new jobs. After half its grace period, it hands jobs over between
+two steps, so that the end of that period does not interrupt one. An interrupted handler uses an
+attempt, because it may have done anything.
+
+Each loop numbers its receive calls, and names the last one that had a response. The server takes
+back the jobs that it gave to the calls in between, so a lost response costs no attempt.
+
+Each attempt has a time limit. When it passes, the handler is cancelled, and the heartbeats continue
+for a few seconds while it ends. Python cannot kill a thread or a task, so a handler that keeps
+running is abandoned: the attempt fails, and the worker takes the next job. A handler that returns
+late still completes its job, unless it has seen its cancellation.
+
+A job can run twice: a worker may die after the work, or be frozen while another one takes over.
+Put each effect into a step, which is a `once` that belongs to the job: see `_job_steps.py`. A job
+whose step runs elsewhere or needs a decision is released, and wakes when that step ends.
+
+This module has the loop that both workers share. `_thread_worker.py` and `_async_worker.py` call
+the handlers, `_running_job.py` has the job, and `_job_reports.py` turns outcomes into requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import math
+import secrets
+import threading
+from typing import Callable, Dict, Mapping, NoReturn, Optional, Sequence, Set, Tuple, Union
+
+from . import _job_reports as reports
+from . import _traces
+from ._causes import readable
+from ._core import Core, Json, milliseconds, named
+from ._dns import LOOKUP_WAIT_MAX, wait_for_any
+from ._errors import (
+    AttemptEnded,
+    InvalidError,
+    JobTimeoutError,
+    LimitError,
+    LostError,
+    RefusedError,
+    RetryableError,
+    StoreUnavailableError,
+    TenureError,
+    UnavailableError,
+    UnknownError,
+    describe,
+    log_error,
+)
+from ._flows import Do, Flow, HasCore, Pause, has_run
+from ._http import retire_connections
+from ._job_results import encode_result
+from ._job_steps import Handover
+from ._lease import now
+from ._retries import PAUSE_MIN
+from ._running_job import EXPLICIT_ERRORS, GRACE, Job, receipt
+from ._session import process
+
+log = logging.getLogger("tenure")
+
+# How long one call waits for a job.
+RECEIVE_WAIT = 5.0
+# When a receive call is given up. This bounds the delay that a frozen member can cause.
+RECEIVE_TIMEOUT = 8.0
+# After two timeouts in a row, the cluster may only be slow. A call then gets this long, plus the
+# client's timeout.
+SLOW_RECEIVE_TIMEOUT = 10.0
+PAUSE_MAX = 1.0
+RETRY_PAUSE = 0.3
+JOB_TIMEOUT = 1800.0
+# How long a worker that is stopped waits for its open receive calls, or a tenth of the client's
+# timeout if that is longer.
+STOP_TIMEOUT = 0.5
+# How often `run` checks on its loops, before and after `stop`.
+RUNNING_POLL = 0.2
+STOPPING_POLL = 0.02
+
+_CANCEL_WAIT = "/v1/queues:cancel-wait"
+
+
+# The errors that end the program instead of an attempt.
+EXITS = (SystemExit, KeyboardInterrupt, GeneratorExit)
+
+
+class Abandoned(BaseException):
+    """Ends the thread of an abandoned handler. Another thread has taken over its job and slot."""
+
+
+Handler = Callable[[Job], object]
+ErrorHook = Callable[[Exception, Job], object]
+
+
+class Receiver:
+    """The receive calls of one loop of a worker."""
+
+    def __init__(self) -> None:
+        self.id = secrets.token_hex(8)
+        self.worker = process()
+        self.sequence = self.last_received = 0
+        self.member = 0
+        """The member that got the last call."""
+        self.timeouts = 0
+        """How many calls in a row have timed out."""
+
+    def next_call(self) -> Json:
+        self.sequence += 1
+        return {"receiver": self.id, "sequence": self.sequence, "last_received": self.last_received}
+
+
+class WorkerBase(HasCore):
+    """The code that both workers share."""
+
+    def __init__(
+        self,
+        core: Core,
+        queue: Union[str, Sequence[str], Mapping[str, Handler]],
+        handler: Optional[Handler],
+        concurrency: int = 1,
+        visibility: Optional[float] = None,
+        job_timeout: Optional[float] = JOB_TIMEOUT,
+        grace: float = GRACE,
+        on_error: Optional[ErrorHook] = None,
+    ) -> None:
+        if concurrency < 1:
+            raise InvalidError(f"concurrency is {concurrency}: it must be at least 1")
+        self._job_timeout = math.inf if job_timeout is None else job_timeout
+        if not (isinstance(self._job_timeout, (int, float)) and self._job_timeout > 0):
+            raise InvalidError(
+                f"job_timeout is {job_timeout!r}: use seconds greater than 0, or None"
+            )
+
+        # `run` chooses the core and keeps it, so a test's worker never gets real jobs.
+        self._core = self._client_core = core
+        self._handlers = _handlers(queue, handler)
+        self._queues = list(self._handlers)
+        self._name = ", ".join(self._queues)
+        self._concurrency = concurrency
+        self._grace = grace
+        self._on_error = on_error
+        self._receive_options: Json = {}
+        if visibility is not None:
+            self._receive_options["visibility_ms"] = milliseconds(visibility, "visibility")
+
+        self._turns = itertools.count()
+        self._receivers: Dict[str, Receiver] = {}
+        self._waiting: Set[str] = set()
+        """The ids of the receivers that have an open call."""
+        self._running: Set[Job] = set()
+        """Jobs whose handler is running."""
+        self._unreported: Dict[Job, Tuple[str, Json]] = {}
+        """The outcomes that no server has received yet."""
+        self._has_dropped_result = False
+
+        self._stopping = False
+        self._stopped_at = math.inf
+        self._quiet_since = 0.0
+        """When the worker was stopped, or last had a new outcome to report."""
+        self._checking_connection = threading.Lock()
+
+    def stop(self) -> None:
+        """Takes no new jobs. `run` returns when the running jobs have ended, or were handed over
+        between two steps after half of `grace`. During an outage, it keeps reporting their outcomes
+        until `grace` is over. Any thread may call this."""
+        self._mark_stopping()
+        for receiver in list(self._waiting):
+            self._core.background.spawn(self._cancel_wait(receiver))
+
+    def _mark_stopping(self) -> None:
+        if not self._stopping:
+            self._stopped_at = self._quiet_since = now()
+            self._stopping = True
+
+    def _is_handover_due(self) -> bool:
+        return now() >= self._stopped_at + self._grace / 2
+
+    def _cancel_wait(self, receiver: str) -> Flow[None]:
+        """Cancels an open receive call. That call may not have reached the server yet, so the
+        cancellation is repeated until the call has ended."""
+        while receiver in self._waiting:
+            with contextlib.suppress(TenureError):
+                yield from self._core.read(_CANCEL_WAIT, {"receiver": receiver})
+            yield Pause(RETRY_PAUSE)
+
+    def _loop(self) -> Flow[None]:
+        """Receives and runs one job after another, until the worker stops."""
+        receiver = Receiver()
+        self._core.background.spawn(self._check_connection())
+        self._receivers[receiver.id] = receiver
+
+        finished: Optional[Job] = None  # Its ack goes with the next receive call.
+        pause = PAUSE_MIN
+        was_login_refused = False
+        try:
+            while finished or not self._stopping:
+                try:
+                    job = yield from self._next(receiver, finished)
+                except (UnavailableError, UnknownError, LimitError, StoreUnavailableError):
+                    self._core.background.spawn(self._check_connection())
+                    # A call that has timed out has already waited long enough.
+                    if not receiver.timeouts:
+                        yield Pause(pause)
+                        pause = min(pause * 2, PAUSE_MAX)
+                    continue
+                except RefusedError as error:
+                    # Enabling access control ends an open receive, even if it has a valid login.
+                    if error.code != "UNAUTHENTICATED" or was_login_refused:
+                        raise
+                    was_login_refused = True
+                    continue
+
+                pause = PAUSE_MIN
+                was_login_refused = False
+                is_done = False
+                if job:
+                    is_done = yield from self._process(job)
+                finished = job if is_done else None
+        finally:
+            self._end_receiver(receiver.id)
+
+    def _end_receiver(self, id: str) -> None:
+        """Asks the server to take back any job whose response a stopped loop has not received."""
+        core = self._core
+        receiver = self._receivers.pop(id, None)
+        if receiver is None or receiver.last_received == receiver.sequence:
+            return
+
+        # The call is still open although it was cancelled, so its member may be frozen.
+        if id in self._waiting:
+            core.avoid(receiver.member)
+            retire_connections(core.members[receiver.member])
+
+        body = receiver.next_call()
+
+        def cancel() -> Flow[None]:
+            yield from core.read(_CANCEL_WAIT, body, retry=False)
+
+        core.background.finish(_CANCEL_WAIT, cancel, self._quiet_since)
+
+    def _next(self, receiver: Receiver, finished: Optional[Job]) -> Flow[Optional[Job]]:
+        """Acknowledges the `finished` job, and receives the next one in the same call. The
+        heartbeats continue until the response, because the call may not have arrived."""
+        if finished is None:
+            return (yield from self._receive(receiver))
+
+        try:
+            with contextlib.suppress(TenureError):
+                job = yield from self._receive(receiver, finished)
+                if job:
+                    return job
+
+            # The combined call has failed or was never made, so send the ack alone.
+            if finished in self._unreported:
+                yield from self._report(finished, *reports.ack(finished))
+            return None
+        finally:
+            finished._lease.end("this worker is done with it")
+
+    def _check_connection(self) -> Flow[None]:
+        """Logs the beginning and the end of an outage, if there is one. No job waits for this.
+
+        A receive call cannot detect an outage in time, because a healthy server is also silent
+        while it has no job. The call may also fail because of a single member, or a proxy that ends
+        long calls.
+        """
+        if not self._checking_connection.acquire(blocking=False):
+            return
+        try:
+            error = yield from self._probe()
+            if error is None:
+                return
+
+            message = "the worker of `%s` cannot reach a server, and keeps trying: %s"
+            log.warning(message, self._name, error)
+
+            while (yield from self._probe()):
+                yield Pause(RETRY_PAUSE)
+            if not self._stopping:
+                # Log the recovery at the same level as the outage, so that both are visible.
+                log.warning("the worker of `%s` is connected again", self._name)
+        finally:
+            self._checking_connection.release()
+
+    def _probe(self) -> Flow[Optional[UnavailableError]]:
+        """Returns the error if no server responds, or `None` if one does or the worker has
+        stopped."""
+        try:
+            with contextlib.suppress(RefusedError):
+                yield from self._core.read("/v1/queues:get", {"name": self._queues[0]}, retry=False)
+        except UnavailableError as error:
+            named(error, "worker")
+            return None if self._stopping else error
+        return None
+
+    def _receive(self, receiver: Receiver, finished: Optional[Job] = None) -> Flow[Optional[Job]]:
+        """Makes one receive call, which also acknowledges `finished`. Returns `None` if no job
+        arrives in time, or if the worker is stopping."""
+        # The job's lease counts from `sent`, so a slow lookup must come before that.
+        yield from wait_for_any(self._core.hosts, LOOKUP_WAIT_MAX)
+
+        core = self._core
+        sent = now()
+        may_be_slow = receiver.timeouts >= 2
+        timeout = SLOW_RECEIVE_TIMEOUT + core.timeout if may_be_slow else RECEIVE_TIMEOUT
+
+        receive = self._receive_request(receiver, finished)
+        if finished:
+            path, body = reports.ack(finished)
+            body["receive"] = receive
+        else:
+            path = "/v1/queues:receive"
+            body = receive
+
+        # Register before reading `_stopping`, because `stop` sets `_stopping` before it reads
+        # `_waiting`.
+        self._waiting.add(receiver.id)
+        try:
+            if self._stopping:
+                return None
+            receive.update(receiver.next_call())
+            receiver.member = core.member
+            # Without a request id, the wait ends with its connection, so a dead client gets no job.
+            response = yield from core.try_once(path, body, timeout)
+            receiver.last_received = receive["sequence"]
+            receiver.timeouts = 0
+        except TenureError:
+            # The timers of an event loop can be slightly early.
+            has_timed_out = now() - sent > 0.99 * timeout
+            receiver.timeouts = receiver.timeouts + 1 if has_timed_out else 0
+            raise
+        finally:
+            self._waiting.discard(receiver.id)
+
+        if finished:
+            del self._unreported[finished]
+
+        began = sent + int(response["waited_ms"]) / 1000
+        jobs = response["jobs"]
+        return Job(core, jobs[0], began, self._job_timeout) if jobs else None
+
+    def _receive_request(self, receiver: Receiver, finished: Optional[Job]) -> Json:
+        wait = RECEIVE_WAIT
+        if finished:
+            # End before its next heartbeat, which the server would count as a stale token.
+            until_heartbeat = finished._lease.pause()
+            margin = finished._lease.ttl / 10
+            wait = min(wait, max(until_heartbeat - margin, 0))
+
+        # The server searches the queues in order, so rotate them, or the last one could starve.
+        first = next(self._turns) % len(self._queues)
+        return {
+            **self._receive_options,
+            "worker": receiver.worker,
+            "wait_ms": int(wait * 1000),
+            "queues": self._queues[first:] + self._queues[:first],
+        }
+
+    def _handle(self, job: Job) -> object:
+        """Calls the handler."""
+        raise NotImplementedError
+
+    def _set_result(self, job: Job, value: object) -> None:
+        """Encodes the handler's value for the ack. The work is done, so a value that cannot be
+        stored does not fail the job."""
+        if job._steps.errors:
+            return
+
+        try:
+            job._result = encode_result(value)
+        except Exception as error:
+            job._result = {"result_dropped": True}
+            if not self._has_dropped_result:
+                self._has_dropped_result = True
+                message = "job %s of `%s` is done, but its result is dropped: %s"
+                log.warning(message, job.id, job.queue, describe(error))
+
+    def _process(self, job: Job) -> Flow[bool]:
+        """Runs the handler. Returns whether the job is done and needs an ack."""
+        if self._stopping:
+            self._quiet_since = now()
+            yield from self._report(job, *reports.put_back(job))
+            job._lease.end("this worker is done with it")
+            return False
+
+        job._is_handover_due = self._is_handover_due
+        job._grace = self._grace
+        job._span = _traces.process_span(job.queue, job.id, job.attempt, job._trace_context)
+        return (yield from self._attempt(job, self._handle))
+
+    def _attempt(self, job: Job, call: Handler) -> Flow[bool]:
+        """Returns whether `call` has succeeded, and reports any other outcome."""
+        is_done = False
+        try:
+            error = yield from self._traced_call(job, call)
+        except Abandoned:
+            raise  # The thread that has taken over reports the outcome.
+        except BaseException:
+            # This thread or task is ending, so the background thread has to report.
+            if job._exits:
+                # Count `sys.exit` as a failed attempt, as in `Worker._handle`.
+                nack = {**receipt(job), "reason": "the handler has called sys.exit"}
+                self._core.deliver_later(reports.NACK, nack)
+            else:
+                self._core.deliver_later(reports.NACK, reports.nack_interrupted(job))
+            raise
+        else:
+            if error is None:
+                self._unreported[job] = reports.ack(job)
+                is_done = True
+            elif job._is_interrupted and not isinstance(error, EXPLICIT_ERRORS):
+                self._core.deliver_later(reports.NACK, reports.nack_interrupted(job))
+            elif release := reports.release(error, job):
+                yield from self._report(job, reports.RELEASE, release)
+            else:
+                yield from self._report(job, reports.NACK, reports.nack(error, job))
+        finally:
+            job._scope.work.is_over = True
+            if not is_done:
+                job._lease.end("this worker is done with it")
+        return is_done
+
+    def _traced_call(self, job: Job, call: Handler) -> Flow[Optional[Exception]]:
+        try:
+            with job._span.current():
+                error = yield from self._call(job, call)
+        except Abandoned:
+            raise  # The thread that has taken over ends the span.
+        except BaseException as interruption:
+            job._span.end(interruption)
+            raise
+        job._span.end(None if isinstance(error, Handover) else error)
+        return error
+
+    def _call(self, job: Job, call: Handler) -> Flow[Optional[Exception]]:
+        """Calls `call`. Publishes and returns the error that ends the attempt, if any."""
+        job._has_started = True
+        self._running.add(job)
+        try:
+            raised = yield from _error_of(job, call)
+            error = job._steps.error_to_report(raised, lambda one: reports.release(one, job))
+            if error is not None:
+                yield from self._publish_error(error, job)
+            return error
+        finally:
+            # Update `_quiet_since` first, or `run` could see no running handler and return before
+            # the job's outcome is reported.
+            self._quiet_since = now()
+            self._running.discard(job)
+
+    def _publish_error(self, error: Exception, job: Job) -> Flow[None]:
+        """Logs the error of a handler, and passes it to `on_error`."""
+        is_stop_requested = job._is_interrupted or job._cancel_requested
+        is_lost = isinstance(error, LostError) and not isinstance(error, JobTimeoutError)
+        if is_stop_requested and is_lost:
+            return  # The handler stopped on request, which is not a failure.
+        if isinstance(error, Handover) or reports.find_snooze(error, job):
+            return
+        if reports.release(error, job):
+            message = "job %s of `%s` will run again without using an attempt: %s"
+            log.warning(message, job.id, job.queue, describe(error))
+            return
+
+        log_failure(error, job)
+        hook = self._on_error
+        if hook is not None:
+            try:
+                result = yield Do(lambda: hook(error, job))
+                has_run(result)
+            except (Exception, SystemExit, AttemptEnded) as failure:
+                log_error(failure, "on_error of the worker of `%s` has failed", self._name)
+
+    def _report(self, job: Job, path: str, body: Json) -> Flow[None]:
+        """Reports the outcome of a job, even after the worker has stopped."""
+        self._unreported[job] = (path, body)
+        if not job._is_interrupted:
+            try:
+                yield from self._core.change(path, body, retry=False)
+            except TenureError:
+                self._core.background.spawn(self._check_connection())
+                yield from self._core.retry_until_response(path, body)
+
+        # Check again, because the interruption may have come during the call.
+        if job._is_interrupted:
+            self._core.deliver_later(path, body)
+        self._unreported.pop(job, None)
+
+    def _has_time(self, grace: float) -> bool:
+        """Whether `run` should keep waiting for its loops. The grace period applies only while
+        handlers run or their outcomes are unreported. Everything else ends soon after `stop`."""
+        if not self._stopping:
+            return True
+        if self._running:
+            return now() < self._stopped_at + grace
+
+        busy_until = self._quiet_since
+        if any(job._has_started for job in self._unreported.copy()):
+            busy_until = max(busy_until, self._stopped_at + self._grace)
+        return now() < busy_until + max(STOP_TIMEOUT, self._core.timeout / 10)
+
+    def _report_later(self) -> None:
+        """Gives up the open receive calls, and passes the outcomes that no server has received to
+        the background thread."""
+        for id in list(self._receivers):
+            self._end_receiver(id)
+        for path, body in list(self._unreported.values()):
+            self._core.deliver_later(path, body, self._quiet_since)
+
+
+def _handlers(
+    queue: Union[str, Sequence[str], Mapping[str, Handler]], handler: Optional[Handler]
+) -> Dict[str, Handler]:
+    if queue and isinstance(queue, Mapping) and handler is None:
+        return dict(queue)
+    if queue and not isinstance(queue, Mapping) and handler is not None:
+        return dict.fromkeys([queue] if isinstance(queue, str) else queue, handler)
+    raise InvalidError(
+        "a worker needs queues and a handler, or a dict with a handler for each queue"
+    )
+
+
+def _error_of(job: Job, call: Handler) -> Flow[Optional[Exception]]:
+    """Returns the handler's error. Raises only what ends the worker's thread or task."""
+    try:
+        yield Do(lambda: call(job))
+        if job._scope.saw_cancellation:
+            job.check()
+        return None
+    except (Abandoned, *EXITS):
+        raise
+    except BaseException as raised:
+        error = readable(raised)
+        if isinstance(error, asyncio.CancelledError) and asyncio._get_running_loop():
+            raise
+
+        if not isinstance(error, Exception):
+            error = RuntimeError(f"the handler was interrupted by {describe(raised)}")
+            error.__cause__ = raised
+        return job._as_reported(error)
+
+
+def abandon_overdue(job: Job) -> NoReturn:
+    """Stops the heartbeats of a job whose handler does not end, and raises the timeout."""
+    job._abandon("it has timed out")
+    message = "the handler of job %s of `%s` is still running after attempt %d timed out"
+    log.error(message + ", and may overlap the next attempt", job.id, job.queue, job.attempt)
+    raise job._timeout_error()
+
+
+def log_failure(error: BaseException, job: Job) -> None:
+    level = logging.WARNING if isinstance(error, RetryableError) else logging.ERROR
+    message = "job %s of `%s` has failed in attempt %d of %d"
+    log_error(error, message, job.id, job.queue, job.attempt, job.max_attempts, level=level)
