@@ -17,6 +17,7 @@ from patience import LONG, SOON, until
 from test_queue import await_state, read_job, working
 
 both_workers = pytest.mark.parametrize("is_async", [False, True])
+needs_task_group = pytest.mark.skipif(sys.version_info < (3, 11), reason="needs TaskGroup")
 
 
 def outcome(
@@ -112,13 +113,13 @@ def test_a_step_that_is_refused_as_cancelled_stops_its_handler(
         outcome(client, name, lambda job: job.step("mail", Mock()))
 
 
-@pytest.mark.parametrize("is_grouped", [False, True])
+@pytest.mark.parametrize("is_grouped", [False, pytest.param(True, marks=needs_task_group)])
 @pytest.mark.parametrize("error", [tenure.Snooze(), tenure.InFlightError({"facts": {"step": "a"}})])
 def test_a_job_waits_although_the_error_is_wrapped(
     client: tenure.Client, name: str, error: Exception, is_grouped: bool
 ) -> None:
     async def handle(job: tenure.Job) -> None:
-        if sys.version_info >= (3, 11) and is_grouped:
+        if is_grouped:
             async with asyncio.TaskGroup() as group:
                 group.create_task(asyncio.to_thread(Mock(side_effect=error)))
         raise RuntimeError from error
