@@ -57,10 +57,14 @@ export interface Replay {
   first_seen_ms: string;
 }
 
-type BeginResponse =
-  | { granted: Granted }
-  | { replay: Replay }
-  | { in_flight: { attempt: string; attempt_no: number; retry_after_ms: string } };
+/** Another caller's running attempt. */
+interface InFlight {
+  attempt: string;
+  attempt_no: number;
+  retry_after_ms: string;
+}
+
+type BeginResponse = { granted: Granted } | { replay: Replay } | { in_flight: InFlight };
 
 /**
  * Starts an attempt for a key, or returns the stored result. While another caller does the work, it
@@ -75,39 +79,52 @@ export async function begin(
   signal?: AbortSignal,
 ): Promise<Attempt | Replay> {
   calls = calls.active;
-  const until = waitMs > 0 ? bootTime() + waitMs : 0;
+  const deadline = waitMs > 0 ? bootTime() + waitMs : 0;
   if (hook) settings = { ...settings, has_settle: true };
-  let hasAsked = false;
+
+  let hasAskedHook = false;
   for (;;) {
     refuseIfAbandoned();
     const sent = notAfterNow();
-    let begun: BeginResponse;
+    let response: BeginResponse;
     try {
-      begun = await beginOnce(calls, name, settings, signal);
+      response = await beginOnce(calls, name, settings, signal);
     } catch (error) {
       if (!hook || !(error instanceof NeedsReconcileError)) throw error;
-      if (hasAsked || !(await settle(calls, name, error, hook, signal))) throw markUndecided(error);
-      hasAsked = true;
+
+      // An earlier attempt's outcome is unknown. The hook gets one chance to decide it.
+      if (hasAskedHook) throw markUndecided(error);
+      const isDecided = await settle(calls, name, error, hook, signal);
+      if (!isDecided) throw markUndecided(error);
+      hasAskedHook = true;
       continue;
     }
-    if ("granted" in begun) {
-      const attempt = await accept(calls, name, begun.granted, sent, signal);
+
+    if ("granted" in response) {
+      const { granted } = response;
+      const attempt = await accept(calls, name, granted, sent, signal);
       refuseIfAbandoned(() => attempt.fail({ nothing_ran: true }));
-      if (!hook || !begun.granted.may_have_run) return attempt;
-      const ageMs = Number(begun.granted.since_restore_ms);
-      if ((await settleRestored(attempt, name.key, ageMs, hook, signal)) === "not-done") return attempt;
-      // The next begin returns the replay.
+      if (!hook || !granted.may_have_run) return attempt;
+
+      // A restore may have lost this key's record. If the hook finds that the work has run, the
+      // next begin returns the replay.
+      const finding = await settleRestored(attempt, name.key, Number(granted.since_restore_ms), hook, signal);
+      if (finding === "not-done") return attempt;
       continue;
     }
-    if ("replay" in begun) return begun.replay;
-    const { attempt, attempt_no, retry_after_ms } = begun.in_flight;
-    if (bootTime() >= until) {
-      const detail = `attempt ${attempt_no} of \`${name.key}\` is running`;
-      const facts = { name: name.key, attempt, attempt_no: `${attempt_no}` };
-      throw refused({ code: "IN_FLIGHT", detail, facts, outcome: "none", retryable: true, retry_after_ms });
-    }
-    await sleep(Math.min(Number(retry_after_ms), POLL_EVERY_MS), signal);
+
+    if ("replay" in response) return response.replay;
+
+    // Another caller is doing the work, so poll for its result.
+    if (bootTime() >= deadline) throw inFlightError(name, response.in_flight);
+    await sleep(Math.min(Number(response.in_flight.retry_after_ms), POLL_EVERY_MS), signal);
   }
+}
+
+function inFlightError({ key }: RecordName, { attempt, attempt_no, retry_after_ms }: InFlight): RefusedError {
+  const detail = `attempt ${attempt_no} of \`${key}\` is running`;
+  const facts = { name: key, attempt, attempt_no: `${attempt_no}` };
+  return refused({ code: "IN_FLIGHT", detail, facts, outcome: "none", retryable: true, retry_after_ms });
 }
 
 /** Confirms a late grant before the work starts, because another attempt may have replaced it. */
@@ -124,8 +141,10 @@ async function accept(calls: Calls, name: RecordName, granted: Granted, sent: nu
   }
 }
 
+/** Makes one begin call. If that gets no response, it is undone in the background. */
 async function beginOnce(calls: Calls, name: RecordName, settings: Body, signal?: AbortSignal): Promise<BeginResponse> {
   signal?.throwIfAborted();
+
   const id = calls.changeId();
   const { series, seq } = id.meta.series;
   const fields = { request: id.meta, waiter: `${series}-${seq}`, ...name, ...settings };
@@ -136,10 +155,11 @@ async function beginOnce(calls: Calls, name: RecordName, settings: Body, signal?
   try {
     return await calls.repeat<BeginResponse>("/v1/idempotency:begin", body, { signal });
   } catch (error) {
-    const isClear = error instanceof RefusedError || error instanceof UnavailableError;
-    if (!isClear) undone = undoBegin(calls, name, body);
+    const hadNoEffect = error instanceof RefusedError || error instanceof UnavailableError;
+    if (!hadNoEffect) undone = undoBegin(calls, name, body);
     throw error;
   } finally {
+    // The undo needs the request id, so that stays open until then.
     void undone.then(() => id.close());
   }
 }
@@ -150,11 +170,17 @@ async function undoBegin(calls: Calls, name: RecordName, body: Body): Promise<vo
     // The same id gets the response to the first try, and keeps a late try from being applied.
     const begun = await calls.tryInBackground<{ granted?: Granted }>("/v1/idempotency:begin", body);
     if (begun?.granted) return ["/v1/idempotency:fail", { ...name, attempt: begun.granted.attempt, nothing_ran: true }];
+
     // After a long outage, the server has forgotten the id, but still knows the waiter's name.
     return ["/v1/idempotency:cancel-wait", { ...name, waiter: body.waiter }];
   };
+
   let undo: [string, Body] | undefined;
-  await undoLater(calls, name, async () => calls.tryInBackground(...(undo ??= await findUndo())));
+  await undoLater(calls, name, async () => {
+    undo ??= await findUndo();
+    const [path, request] = undo;
+    return calls.tryInBackground(path, request);
+  });
 }
 
 async function undoLater(calls: Calls, name: RecordName, undo: () => Promise<unknown>): Promise<void> {
@@ -198,10 +224,11 @@ export class Attempt {
     this.number = granted.attempt_no;
     this.#calls = calls;
     this.#name = { attempt: granted.attempt, ...name };
+
     const ttlMs = Number(granted.attempt_ttl_ms);
     this.#lease = new Lease(`\`${name.key}\``, ttlMs, sent, this.#scope);
     type Beat = { attempt_ttl_ms: string };
-    this.#lease.keepUntilRefused<Beat>(calls, "/v1/idempotency:heartbeat", this.#name, (it) => it.attempt_ttl_ms);
+    this.#lease.keepUntilRefused<Beat>(calls, "/v1/idempotency:heartbeat", this.#name, (beat) => beat.attempt_ttl_ms);
   }
 
   /** @internal */
@@ -254,9 +281,13 @@ export class Attempt {
    * true. After that it moves the report to the backlog, and throws an `UnknownError`.
    */
   async #report(verb: string, how: Body, shouldWait = () => false): Promise<Reported> {
-    const [calls, path, body] = [this.#calls, `/v1/idempotency:${verb}`, Object.assign(how, this.#name)];
+    const calls = this.#calls;
+    const path = `/v1/idempotency:${verb}`;
+    const body = Object.assign(how, this.#name);
+
     this.onReport?.();
     this.#lease.outliveHandler();
+
     try {
       const reported = await calls.deliver<Reported>(path, body, shouldWait);
       this.#leave();
@@ -271,9 +302,11 @@ export class Attempt {
         warn(`the outcome of \`${body.key}\` was not stored: a restore or a deletion removed its record`);
         return {};
       }
+
       // Heartbeats continue until the report arrives, so that no other caller repeats the work.
       const key = `${body.key}`;
       void calls.backlog.add(key, () => calls.tryInBackground(path, body)).then(() => this.#leave());
+
       // An `UnavailableError` would claim that nothing has changed, although the work has run.
       throw new UnknownError(`the report of \`${key}\``, (error as Error).message, { cause: error });
     }

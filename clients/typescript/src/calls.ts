@@ -134,7 +134,7 @@ export const TEST_ENDPOINTS = "_TENURE_TEST_ENDPOINTS";
 /** Each endpoint as `host:port`. */
 export function addressesOf(endpoints: string | readonly string[]): string[] {
   const all = typeof endpoints === "string" ? endpoints.split(",") : endpoints;
-  return all.map((it) => it.trim().replace(/^\w+:\/\/|\/$/g, "")).filter((it) => it !== "");
+  return all.map((address) => address.trim().replace(/^\w+:\/\/|\/$/g, "")).filter((address) => address !== "");
 }
 
 const testAddresses = () => addressesOf(process.env[TEST_ENDPOINTS] ?? testing.redirection?.endpoint ?? "");
@@ -160,13 +160,13 @@ export class Calls {
     const env = process.env;
     let given = options.endpoints ?? (env.TENURE_ENDPOINTS || "127.0.0.1:2379");
     const allowed = testAddresses();
-    if (allowed.length > 0 && !addressesOf(given).every((it) => allowed.includes(it))) {
+    if (allowed.length > 0 && !addressesOf(given).every((address) => allowed.includes(address))) {
       // The test may have loaded a module that creates a client for the real server.
       [given, options] = [`http://${allowed[0]}`, { timeout: options.timeout }];
     }
     this.addresses = addressesOf(given);
     const tls = options.tls ?? tlsOf(env);
-    const endpoints = (typeof given === "string" ? given.split(",") : given).filter((it) => it.trim() !== "");
+    const endpoints = (typeof given === "string" ? given.split(",") : given).filter((address) => address.trim() !== "");
     if (endpoints.length === 0) throw new InvalidError("endpoints: name at least one server");
     const login = authorization(options, env);
     this.#servers = endpoints.map((endpoint) => new Server(urlOf(endpoint, tls !== undefined), tls, login));
@@ -195,7 +195,7 @@ export class Calls {
     if (redirection === undefined || redirection.created.has(this)) return this;
     const { endpoint, substitutes } = redirection;
     const allowed = testAddresses().slice(1);
-    if (this.addresses.every((it) => allowed.includes(it))) return this;
+    if (this.addresses.every((address) => allowed.includes(address))) return this;
     const substitute = substitutes.get(this) ?? new Calls({ endpoints: endpoint, timeout: this.#explicitTimeout });
     substitutes.set(this, substitute);
     return substitute;
@@ -532,7 +532,7 @@ export class Calls {
   /** Returns the cluster id of a server, if it responds. */
   async #probe(at: number, request: Exchange): Promise<string | undefined> {
     const response = this.#server(at).exchange(request);
-    const cluster = await response.then((it) => clusterOf(read(PROBE_PATH, it))).catch(() => undefined);
+    const cluster = await response.then((reply) => clusterOf(read(PROBE_PATH, reply))).catch(() => undefined);
     if (cluster !== undefined) this.#reported[at] = cluster;
     return cluster;
   }

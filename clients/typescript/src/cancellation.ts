@@ -161,6 +161,7 @@ export class Cancellation {
     if (this.#isStopped || !(this.#lease.wasFoundLost || this.#noticedLoss)) return;
     const loss = this.#noticedLoss ?? new LostError(this.#label, `${this.#lease.lostReason()}`);
 
+    // Interrupt the work that another worker could begin.
     const running = this.#running();
     for (const effect of running) {
       if (this.#containsProtectedWork(effect) || this.#isInsideProtectedWork(effect.work)) continue;
@@ -168,17 +169,19 @@ export class Cancellation {
       effect.controller?.abort(loss);
     }
 
+    // Spare the handler while protected work runs, or while its effects only wait for Tenure.
     const isOnlyCallingTenure = this.#effects.size > 0 && running.length === 0;
-    if (isOnlyCallingTenure || running.some((it) => it.isProtected)) return;
+    if (isOnlyCallingTenure || running.some((effect) => effect.isProtected)) return;
 
-    const isWatching = this.#isSignalTaken || running.some((it) => it.controller);
+    // A handler that cannot have noticed the loss may continue after the next renewal.
+    const isWatching = this.#isSignalTaken || running.some((effect) => effect.controller);
     if (isWatching) this.#noticedLoss = loss;
     if (this.#noticedLoss) this.#handler.abort(loss);
     this.#wakeWaiters();
   }
 
   #running(): Effect[] {
-    return [...this.#effects.values()].filter((it) => it.attempt);
+    return [...this.#effects.values()].filter((effect) => effect.attempt);
   }
 
   #currentEffect(): Effect | undefined {
@@ -192,11 +195,11 @@ export class Cancellation {
   }
 
   #isInsideProtectedWork(work: BegunWork): boolean {
-    return this.#running().some((it) => it.isProtected && work.isWithin(it.work));
+    return this.#running().some((effect) => effect.isProtected && work.isWithin(effect.work));
   }
 
   #containsProtectedWork({ work }: Effect): boolean {
-    return this.#running().some((it) => it.isProtected && it.work.isWithin(work));
+    return this.#running().some((effect) => effect.isProtected && effect.work.isWithin(work));
   }
 
   #wakeWaiters(): void {

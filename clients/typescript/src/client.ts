@@ -5,8 +5,10 @@ import { required, type Rest, split } from "./arguments.js";
 import type { Attempt } from "./attempt.js";
 import { type Body, type CallOptions, Calls, type ClientOptions } from "./calls.js";
 import { brand } from "./copies.js";
+import { enqueue, type EnqueueOptions } from "./enqueue.js";
 import { ConflictError, InvalidError, named, NotFoundError } from "./errors.js";
 import { refuseIfAbandoned } from "./handler.js";
+import type { Job } from "./job.js";
 import { type EnqueuedJob, jobResult, type ResultOptions } from "./job-result.js";
 import { type LockGuard, lock, type LockOptions, withLock } from "./lock.js";
 import {
@@ -23,15 +25,6 @@ import { idempotent, type IdempotentOptions, type Middleware } from "./middlewar
 import { Counter, Pool } from "./numbers.js";
 import { once, type Once, type OnceOptions } from "./once.js";
 import { type Id, type IdempotencyKey, idText, keyText } from "./once-keys.js";
-import {
-  enqueue,
-  type EnqueueOptions,
-  type Handler,
-  type Job,
-  work,
-  type WorkerOptions,
-  type WorkStats,
-} from "./queue.js";
 import { type QueueSettings, wireSettings } from "./queue-settings.js";
 import { Registry } from "./registry.js";
 import { type Reservation, reserve, type ReserveOptions } from "./reservation.js";
@@ -42,6 +35,7 @@ import { Settings, type SettingsOptions } from "./settings.js";
 import { sleep } from "./signals.js";
 import { type Transaction, type TransactionResult, wire } from "./transaction.js";
 import { type Watch, watch, type WatchOptions } from "./watch.js";
+import { type Handler, work, type WorkerOptions, type WorkStats } from "./worker.js";
 
 /** How many times `update` tries. A key with more contention needs a lock. */
 const UPDATE_TRIES = 100;
@@ -244,8 +238,10 @@ export class Client {
     ...rest: Rest<WorkerOptions, Job, unknown>
   ): Promise<WorkStats> {
     const [options, handler] = split(rest);
-    const pairs = isPlainObject(queues) ? Object.entries(queues) : [queues].flat().map((it) => [it, handler] as const);
-    return work(this.#calls, new Map(pairs.map(([queue, it]) => [queue, required(it)])), options);
+    const pairs = isPlainObject(queues)
+      ? Object.entries(queues)
+      : [queues].flat().map((queue) => [queue, handler] as const);
+    return work(this.#calls, new Map(pairs.map(([queue, handle]) => [queue, required(handle)])), options);
   }
 
   /**
@@ -290,8 +286,8 @@ export class Client {
    *
    * Without `work`, it returns a reservation for a fixed time, and requires `renew: false`.
    */
-  reserve<T>(pool: string, options: ReserveOptions, work: (it: Reservation) => T | Promise<T>): Promise<T>;
-  reserve<T>(pool: string, work: (it: Reservation) => T | Promise<T>): Promise<T>;
+  reserve<T>(pool: string, options: ReserveOptions, work: (reservation: Reservation) => T | Promise<T>): Promise<T>;
+  reserve<T>(pool: string, work: (reservation: Reservation) => T | Promise<T>): Promise<T>;
   reserve(pool: string, options: ReserveOptions & { renew: false }): Promise<Reservation>;
   async reserve<T>(pool: string, ...rest: Rest<ReserveOptions, Reservation, T>): Promise<T | Reservation> {
     const [options, work] = split(rest);

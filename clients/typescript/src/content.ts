@@ -100,7 +100,7 @@ export function fieldIn(body: Buffer, pointer: string): string | undefined {
     JSON.parse(json);
     // Quote the numbers: rounding would give two events with 64-bit ids the same key.
     value = JSON.parse(
-      json.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g, (it) => (it[0] === '"' ? it : `"${it}"`)),
+      json.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g, (token) => (token[0] === '"' ? token : `"${token}"`)),
     );
   } catch {
     return undefined;

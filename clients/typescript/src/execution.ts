@@ -11,9 +11,9 @@ import type { Effect } from "./cancellation.js";
 import { notAfterNow } from "./clock.js";
 import { isTemporary } from "./errors.js";
 import { refuseIfAbandoned } from "./handler.js";
+import type { Job } from "./job.js";
 import type { OnceOptions } from "./once.js";
 import { orElse } from "./outcome.js";
-import type { Job } from "./queue.js";
 import { unknownPolicy } from "./settle.js";
 
 /** How long a call waits out an outage in a `once` outside of jobs and requests. */

@@ -61,7 +61,7 @@ export function declaredErrors(failsWith: FailsWith | undefined): (error: unknow
   }
 
   const classes = [failsWith].flat().map(checkedClass);
-  return (error) => orElse(false, () => classes.some((it) => error instanceof it));
+  return (error) => orElse(false, () => classes.some((kind) => error instanceof kind));
 }
 
 /** Why an error does not prove the outcome of the run that it has ended, if it does not. */

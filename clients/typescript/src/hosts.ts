@@ -67,7 +67,7 @@ export class Host {
   }
 
   has(address: string | undefined): boolean {
-    return this.#addresses.some((it) => it.address === address);
+    return this.#addresses.some((entry) => entry.address === address);
   }
 
   tryFirst(address: string | undefined): void {

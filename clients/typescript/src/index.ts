@@ -2,6 +2,7 @@ export type { Attempt } from "./attempt.js";
 export type { CallOptions, ClientOptions } from "./calls.js";
 export { Client } from "./client.js";
 export type { Duration, Wait } from "./duration.js";
+export type { EnqueueOptions, JobOptions } from "./enqueue.js";
 export {
   AttemptEndedError,
   CompactedError,
@@ -31,6 +32,7 @@ export {
   UnknownError,
 } from "./errors.js";
 export type { FailsWith } from "./failures.js";
+export { Job, Snooze } from "./job.js";
 export type { EnqueuedJob, ResultOptions } from "./job-result.js";
 export { LockGuard, type LockOptions } from "./lock.js";
 export type { Entry, PutOptions, Requirements } from "./keys.js";
@@ -39,15 +41,6 @@ export { Counter, Pool } from "./numbers.js";
 export type { Once, OnceOptions } from "./once.js";
 export type { IdempotencyKey } from "./once-keys.js";
 export { retryableIfRefused } from "./outcome.js";
-export {
-  type EnqueueOptions,
-  type Handler,
-  Job,
-  type JobOptions,
-  Snooze,
-  type WorkerOptions,
-  type WorkStats,
-} from "./queue.js";
 export type { QueueSettings } from "./queue-settings.js";
 export type { RegisterOptions, Registration, Registry, ServiceInstance } from "./registry.js";
 export { Reservation, type ReserveOptions } from "./reservation.js";
@@ -60,3 +53,4 @@ export type { StepOptions } from "./steps.js";
 export type { Change, Condition, Transaction, TransactionResult } from "./transaction.js";
 export type { TlsOptions } from "./transport.js";
 export type { Watch, WatchEvent, WatchOptions } from "./watch.js";
+export type { Handler, WorkerOptions, WorkStats } from "./worker.js";

@@ -46,7 +46,7 @@ const bodies = shared("bodies", new WeakMap<IncomingMessage, () => Promise<Buffe
 const demand = shared("demand", { isSubscribed: false, maxBody: 0, hasCustomKey: false });
 
 /** Intercepts all future requests that may have a key. A custom key can be in any request. */
-export function interceptRequests(maxBody: number, hasCustomKey: boolean): void {
+export function interceptRequests(maxBody: number, { hasCustomKey }: { hasCustomKey: boolean }): void {
   if (!demand.isSubscribed) subscribe("http.server.request.start", onRequest);
   demand.isSubscribed = true;
   demand.maxBody = Math.max(demand.maxBody, maxBody);
@@ -57,37 +57,58 @@ function onRequest(event: unknown): void {
   const { request, response } = event as { request: IncomingMessage; response: ServerResponse };
   if (SAFE_METHODS.includes(request.method ?? "")) return;
   if (!demand.hasCustomKey && !KEY_HEADERS.some((name) => name in request.headers)) return;
+
   interceptorOf(response);
   if (declaredLength(request) > demand.maxBody) return;
   bodies.set(request, observeBody(request, demand.maxBody));
 }
 
+/** Returns the interceptor of a response. The first call wraps the response's methods. */
 export function interceptorOf(response: ServerResponse): Interceptor {
   const known = interceptors.get(response);
   if (known) return known;
+
   const interceptor: Interceptor = { original: {} as Methods, overrides: {} };
   for (const name of METHODS) {
-    const own = Object.hasOwn(response, name) ? response[name] : undefined;
-    // Look the method up on each call, because Express replaces the prototype later.
-    interceptor.original[name] = (...args) => (own ?? Object.getPrototypeOf(response)[name]).apply(response, args);
+    const ownMethod = Object.hasOwn(response, name) ? response[name] : undefined;
+    interceptor.original[name] = (...args) => {
+      // Look the method up on each call, because Express replaces the prototype later.
+      const method = ownMethod ?? Object.getPrototypeOf(response)[name];
+      return method.apply(response, args);
+    };
     response[name] = (...args: unknown[]) => (interceptor.overrides[name] ?? interceptor.original[name])(...args);
   }
+
   interceptors.set(response, interceptor);
   return interceptor;
 }
 
 /** Sets the headers among the arguments of `writeHead`, and returns the other arguments. */
 export function applyHeaders(response: ServerResponse, [status, ...rest]: unknown[]): [number, ...string[]] {
-  const headers = rest.find((it) => typeof it === "object" && it !== null) ?? {};
-  const list = (Array.isArray(headers) ? headers : Object.entries(headers)) as unknown[];
-  const pairs = Array.isArray(list[0]) ? list : list.flatMap((name, at) => (at % 2 ? [] : [[name, list[at + 1]]]));
-  const seen = new Set<string>();
-  for (const [name, value] of pairs as [string, OutgoingHttpHeader][]) {
-    if (seen.has(name.toLowerCase())) response.appendHeader(name, value as string);
+  const headers = rest.find((arg) => typeof arg === "object" && arg !== null) ?? {};
+
+  // The first value of each name replaces earlier headers, and further values are added to it.
+  const names = new Set<string>();
+  for (const [name, value] of headerPairs(headers)) {
+    if (names.has(name.toLowerCase())) response.appendHeader(name, value as string);
     else response.setHeader(name, value);
-    seen.add(name.toLowerCase());
+    names.add(name.toLowerCase());
   }
-  return typeof rest[0] === "string" ? [Number(status), rest[0]] : [Number(status)];
+
+  const [statusText] = rest;
+  return typeof statusText === "string" ? [Number(status), statusText] : [Number(status)];
+}
+
+/** `writeHead` accepts an object, a list of pairs, or a flat list of names and values. */
+function headerPairs(headers: object): [string, OutgoingHttpHeader][] {
+  if (!Array.isArray(headers)) return Object.entries(headers);
+  if (Array.isArray(headers[0])) return headers;
+
+  const pairs: [string, OutgoingHttpHeader][] = [];
+  headers.forEach((name, index) => {
+    if (index % 2 === 0) pairs.push([name, headers[index + 1]]);
+  });
+  return pairs;
 }
 
 /**
@@ -96,31 +117,43 @@ export function applyHeaders(response: ServerResponse, [status, ...rest]: unknow
  */
 export async function bodyOf(request: unknown, message: IncomingMessage, maxBody: number): Promise<Buffer> {
   if (declaredLength(message) > maxBody) throw new BodyTooLargeError();
-  const observed = bodies.get(message);
+
+  const waitForBody = bodies.get(message);
   bodies.delete(message);
   const isUnread = !message.readableDidRead && !message.readableFlowing;
-  const body = await (observed?.() ?? (isUnread ? peek(message, maxBody) : savedBody(request, message)));
+
+  let body: Buffer;
+  if (waitForBody) body = await waitForBody();
+  else if (isUnread) body = await peek(message, maxBody);
+  else body = await savedBody(request, message);
+
   if (body.length > maxBody) throw new BodyTooLargeError();
   return body;
 }
 
 const declaredLength = (message: IncomingMessage) => Number(message.headers["content-length"]);
 
-/** Keeps what the HTTP parser pushes into the stream. Readers of the stream do not notice this. */
+/**
+ * Keeps what the HTTP parser pushes into the stream. Readers of the stream do not notice this.
+ * Returns a function that waits for the whole body.
+ */
 function observeBody(message: IncomingMessage, maxBody: number): () => Promise<Buffer> {
   const { push } = message;
   const parts: Buffer[] = [];
   let size = 0;
   let onProgress: (() => void) | undefined;
+
   message.push = (part: Buffer | null, encoding) => {
     size += part?.length ?? 0;
     if (size > maxBody) parts.length = 0;
     else if (part) parts.push(part);
+
     const wantsMore = push.call(message, part, encoding);
     onProgress?.();
     // Disable backpressure while we wait for the whole body, because nothing may be reading it yet.
     return wantsMore || onProgress !== undefined;
   };
+
   return () =>
     new Promise<Buffer>((resolve, reject) => {
       const check = () => {
@@ -128,9 +161,11 @@ function observeBody(message: IncomingMessage, maxBody: number): () => Promise<B
         else if (message.complete) resolve(Buffer.concat(parts.splice(0)));
         else if (message.destroyed) reject(new BodyIncompleteError());
         else return;
+
         onProgress = undefined;
         message.off("close", check);
       };
+
       onProgress = check;
       message.on("close", check);
       // Resume the socket, which Node.js pauses when the stream's buffer is full.
@@ -143,9 +178,11 @@ function observeBody(message: IncomingMessage, maxBody: number): () => Promise<B
 async function peek(message: IncomingMessage, maxBody: number): Promise<Buffer> {
   // Do not read an empty body: that would end the stream, with nothing to put back.
   if (declaredLength(message) === 0) return Buffer.alloc(0);
+
   // Injected requests have no `complete` property, and the `end` event is too late to put the body
   // back.
   const isComplete = () => message.complete || (message as any)._readableState.ended;
+
   const parts: Buffer[] = [];
   let size = 0;
   for (;;) {
@@ -159,12 +196,14 @@ async function peek(message: IncomingMessage, maxBody: number): Promise<Buffer> 
     } else if (isComplete()) {
       break;
     } else {
+      // Wait for more data or a disconnect, and then remove both listeners.
       const received = new AbortController();
       const events = ["readable", "close"].map((event) => once(message, event, { signal: received.signal }));
       await Promise.race(events).catch(() => {});
       received.abort();
     }
   }
+
   const whole = Buffer.concat(parts);
   if (whole.length > 0) message.unshift(whole);
   return whole;
@@ -173,10 +212,12 @@ async function peek(message: IncomingMessage, maxBody: number): Promise<Buffer> 
 /** The body of a request that was not announced, and that a parser has consumed. */
 function savedBody(request: any, message: any): Buffer {
   if (message.readableEnded && !message.readableDidRead) return Buffer.alloc(0);
+
   // `fastify.inject` keeps its payload. `rawBody` is a convention of platforms and plugins.
   const copies = [message._lightMyRequest?.payload, request.rawBody, message.rawBody];
-  const saved = copies.find((it) => typeof it === "string" || types.isUint8Array(it));
+  const saved = copies.find((copy) => typeof copy === "string" || types.isUint8Array(copy));
   if (saved !== undefined) return Buffer.from(saved);
+
   throw new InvalidError(
     "idempotent: a parser has consumed the body of this request, so it cannot be compared with a retry. Create " +
       "the middleware before the server starts. Without a Node.js server, put it before the parser, or let the " +

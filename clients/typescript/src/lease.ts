@@ -115,6 +115,7 @@ export class Lease {
   /** Returns why the lease is lost, or `undefined` if it is not. Reads the clock. */
   lostReason(): string | undefined {
     if (this.#lostReason !== undefined) return this.#lostReason;
+
     const now = bootTime();
     if (now >= this.deadline && !this.isProtected?.()) {
       const seconds = ((now - this.#sent) / 1000).toFixed(1);
@@ -171,6 +172,7 @@ export class Lease {
   renewed(ttlMs: number, sent: number): void {
     // Detect a deadline that has passed before moving it.
     this.lostReason();
+
     if (sent < this.#sent) return;
     this.#ttlMs = ttlMs;
     this.#sent = sent;
@@ -183,19 +185,37 @@ export class Lease {
    * returns whether it succeeded.
    */
   async keep(renew: (tryMs: number) => Promise<boolean>): Promise<void> {
-    const next = () => this.#sent + Math.min(this.#ttlMs / 3, RENEW_EVERY_MS) * (1 - Math.random() / 10);
-    let due = next();
+    let due = this.#nextRenewal();
     await this.#sleep(due - notAfterNow());
+
     for (;;) {
       // Detect a deadline that has passed.
       this.lostReason();
       if (!this.#isRenewing) return;
+
       const now = bootTime();
-      if (now < due) await this.#sleep(due - now);
-      else if (await renew(this.#ttlMs / 6)) due = next();
-      else if (now >= this.deadline) due = bootTime() + Math.min(this.#ttlMs / 10, RETRY_PAUSE_MAX_MS);
-      else due = Math.min(bootTime() + Math.min(this.#ttlMs / 30, RETRY_PAUSE_MAX_MS), this.deadline);
+      if (now < due) {
+        await this.#sleep(due - now);
+        continue;
+      }
+
+      const isRenewed = await renew(this.#ttlMs / 6);
+      due = isRenewed ? this.#nextRenewal() : this.#nextRetry(now);
     }
+  }
+
+  #nextRenewal(): number {
+    const intervalMs = Math.min(this.#ttlMs / 3, RENEW_EVERY_MS);
+    const jitter = Math.random() / 10;
+    return this.#sent + intervalMs * (1 - jitter);
+  }
+
+  /** When to retry a renewal that began at `start`. Retries slow down after the deadline. */
+  #nextRetry(start: number): number {
+    if (start >= this.deadline) return bootTime() + Math.min(this.#ttlMs / 10, RETRY_PAUSE_MAX_MS);
+
+    const pauseMs = Math.min(this.#ttlMs / 30, RETRY_PAUSE_MAX_MS);
+    return Math.min(bootTime() + pauseMs, this.deadline);
   }
 
   /**
@@ -211,8 +231,9 @@ export class Lease {
 
     void this.keep((tryMs) => {
       if (calls.closed.aborted && bootTime() >= this.deadline) this.end("its client is closed");
-      const { signal } = (this.#tries ??= new AbortController());
-      return calls.renew<T>(path, body, tryMs, signal, (response, error, sent) => {
+
+      this.#tries ??= new AbortController();
+      return calls.renew<T>(path, body, tryMs, this.#tries.signal, (response, error, sent) => {
         this.#endIfRefused(error);
         if (response === undefined) return false;
         this.renewed(Number(onResponse(response)), sent);

@@ -104,6 +104,8 @@ export class LockGuard implements AsyncDisposable {
     this.#release = releaseOf(acquire, grant);
     this.#isOwnSession = given === undefined;
     this.#stop = signal;
+
+    // Notice if an operator takes the lock away, or if the handler that holds it is abandoned.
     this.#checkOwned = (owned: readonly Owned[]) => {
       const isThis = ({ kind, name, token }: Owned) => kind === "LOCK" && name === this.name && token === grant.token;
       if (!owned.some(isThis)) this.#end("it was taken away");
@@ -158,16 +160,18 @@ export class LockGuard implements AsyncDisposable {
   async release(): Promise<void> {
     if (this.#isReleased) return;
     this.#isReleased = true;
+
     // An abandoned handler that finishes before its session expires has held the lock throughout.
     const lost = this.#ended === ABANDONED ? this.session.lostReason : this.#lostReason();
     this.#end(lost ?? "it was released");
     this.#wasReleasedInTime = lost === undefined;
     this.#work?.ownLocks.delete(this);
-    const isStopped = this.#stop?.aborted === true;
 
     // An outage does not make a release fail, so there is no need to wait it out.
-    const send = () => release(this.#calls, this.#release, this.session, this.#isOwnSession, isStopped);
+    const options = { endsSession: this.#isOwnSession, isStopped: this.#stop?.aborted === true };
+    const send = () => release(this.#calls, this.#release, this.session, options);
     const refusal = await BegunWork.outside(send);
+
     const reason = lost ?? refusal;
     if (reason !== undefined) throw new LostError(`\`${this.name}\``, reason);
   }
@@ -202,30 +206,41 @@ export function lock(calls: Calls, name: string, options: LockOptions): Promise<
   });
 }
 
+function modeOf({ permits, shared }: LockOptions): string {
+  if (permits) return "PERMITS";
+  return shared ? "SHARED" : "EXCLUSIVE";
+}
+
+/** Acquires a lock under the caller's session, or else under a new one. */
 async function acquireLock(calls: Calls, name: string, options: LockOptions): Promise<LockGuard> {
-  const { shared, permits, priority, value, signal } = options;
+  const { permits, priority, value, session, signal } = options;
   const waitMs = waitMillis(options.wait);
-  const mode = permits ? "PERMITS" : shared ? "SHARED" : "EXCLUSIVE";
+  const mode = modeOf(options);
   // Each acquire has its own owner id, so two tasks under one session exclude each other.
   const owner_id = `${PROCESS.host}/${PROCESS.pid}/${randomInt(2 ** 32).toString(16)}`;
   const fields = { name, owner_id, mode, permits: permits?.take, of: permits?.of, priority, value };
   const wait = waitMs === Infinity ? { forever: true } : { wait_ms: waitMs };
-  const { session } = options;
+
   if (!session) {
-    const own = await Session.createWithLock<Grant>(calls, options, Object.assign(fields, wait), waitMs > 0);
-    return new LockGuard(calls, { name, owner_id, session: own.session.id }, own.grant, own.session, options);
+    Object.assign(fields, wait);
+    const created = await Session.createWithLock<Grant>(calls, options, fields, { waits: waitMs > 0 });
+    const acquire = { name, owner_id, session: created.session.id };
+    return new LockGuard(calls, acquire, created.grant, created.session, options);
   }
+
+  // Wait until the lock is granted, the session is lost, or the caller gives up.
   const acquire = { ...fields, session: session.id };
   const id = calls.waitId();
-  const either = new AbortController();
-  const unlink = link(either, session.signal, signal);
+  const stopWaiting = new AbortController();
+  const unlink = link(stopWaiting, session.signal, signal);
   try {
     session.check();
     const body = { ...acquire, ...wait, request: id.meta };
-    const grant = await calls.repeat<Grant>("/v1/locks:acquire", body, { signal: either.signal });
+    const grant = await calls.repeat<Grant>("/v1/locks:acquire", body, { signal: stopWaiting.signal });
     id.close();
     return new LockGuard(calls, acquire, grant, session, options);
   } catch (error) {
+    // Without a refusal, this caller may still be in the queue, or may even hold the lock.
     if (error instanceof RefusedError) id.close();
     else void BegunWork.outside(() => cancel(calls, acquire, id.meta, session)).then(id.close, id.close);
     throw error;
@@ -243,6 +258,7 @@ export async function withLock<T>(held: LockGuard, work: (held: LockGuard) => T 
     await held.release().catch(() => {});
     throw error;
   }
+
   await held.release();
   return result;
 }
@@ -250,15 +266,17 @@ export async function withLock<T>(held: LockGuard, work: (held: LockGuard) => T 
 /** Leaves the queue, and releases the lock if it was granted first. */
 async function cancel(calls: Calls, acquire: Acquire, id: object, session: Session): Promise<void> {
   const { name, owner_id } = acquire;
+
   // The acquire may arrive after the first cancel, so only the second "not found" is final.
-  for (let missed = 0; missed < 2 && !session.isLost; ) {
+  let misses = 0;
+  while (misses < 2 && !session.isLost) {
     try {
       const body = { name, session: session.id, owner_id, acquire: id };
       const { granted } = await calls.change<{ granted?: Grant }>("/v1/locks:cancel-wait", body);
-      if (granted) await release(calls, releaseOf(acquire, granted), session, false);
+      if (granted) await release(calls, releaseOf(acquire, granted), session, { endsSession: false });
       return;
     } catch (error) {
-      if (error instanceof NotFoundError) missed += 1;
+      if (error instanceof NotFoundError) misses += 1;
       else if (error instanceof RefusedError && !error.retryable) return;
     }
     await idle(RETRY_MS);
@@ -277,18 +295,20 @@ async function release(
   calls: Calls,
   change: Body,
   session: Session,
-  isOwnSession: boolean,
-  isStopped = false,
+  { endsSession, isStopped = false }: { endsSession: boolean; isStopped?: boolean },
 ): Promise<string | undefined> {
-  const then = isOwnSession ? [change, { session_end: { id: session.id } }] : [change];
-  if (isOwnSession) session.close();
+  const then = endsSession ? [change, { session_end: { id: session.id } }] : [change];
+  if (endsSession) session.close();
+
   try {
     await calls.release("/v1/txn:run", { then }, isStopped);
     return undefined;
   } catch (error) {
-    if (isOwnSession) void session.end().catch(() => {});
+    if (endsSession) void session.end().catch(() => {});
     if (error instanceof RefusedError && !error.retryable) return error.message;
-    if (!isOwnSession) void releaseLater(calls, change, session);
+
+    // A session that lives on would keep the lock, so the release must get through eventually.
+    if (!endsSession) void releaseLater(calls, change, session);
     return undefined;
   }
 }

@@ -50,10 +50,10 @@ import {
   KEY_HEADERS,
   SAFE_METHODS,
 } from "./intercept.js";
-import { isReplaceable, record, type Recorder } from "./record.js";
+import { isReplaceable, Recorder } from "./record.js";
 import { type FixedResponse, replayOf, respond } from "./respond.js";
 import { watchExpress, watchFastify } from "./route-errors.js";
-import { isUndecided, type Settlement, type UnknownAttempt, unknownPolicy } from "./settle.js";
+import { isUndecided, type SettleHook, type Settlement, type UnknownAttempt, unknownPolicy } from "./settle.js";
 
 /** The options of `idempotent`. Invalid ones throw an `InvalidError` at once. */
 export interface IdempotentOptions<Request = any> {
@@ -132,6 +132,9 @@ export type Middleware<Request = any> = (request: Request, response: any, next: 
 const IDLE_TTLS = 4;
 /** When a client should retry after `settle` could not decide. */
 const SETTLE_AGAIN_MS = 30_000;
+const RETENTION_MIN_MS = 60_000;
+/** How much of a request's method and path is shown in the list of records. */
+const NOTE_MAX = 80;
 /** The default service, if the host name of the request is an IP address. */
 const PROGRAM = basename(process.argv[1] ?? "node");
 
@@ -143,6 +146,18 @@ interface RefusalDetails {
   /** What the client should do: retry with this key or a new one, or ask someone to check. */
   retry: "same-key" | "new-key" | "ask";
   retryAfterMs?: number | undefined;
+}
+
+/** The validated options of one middleware. */
+interface Config<Request> {
+  calls: Calls;
+  options: IdempotentOptions<Request>;
+  settle: IdempotentOptions<Request>["settle"];
+  isWebhook: boolean;
+  maxBody: number;
+  waitMs: number;
+  /** The fields of each begin call. */
+  settings: Body & { attempt_ttl_ms: number };
 }
 
 interface RequestState {
@@ -191,104 +206,145 @@ export function storeAfter(request: object, commit: PromiseLike<unknown>): void 
   stateOf(request).commits.push(Promise.resolve(commit).then(() => true, onError));
 }
 
+/** Creates the middleware that runs each request once for its idempotency key. */
 export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Request>): Middleware<Request> {
-  const isWebhook = options?.profile === "webhook";
-  if (isWebhook) {
-    if ((options.onUnknown ?? "retry") !== "retry") {
-      throw new InvalidError('onUnknown: remove it, because with profile "webhook" the next delivery always runs');
-    }
-    options = { ...options, caller: options.caller ?? (() => "webhook"), onUnknown: "retry" };
-    options.ignoreKey ??= () => false;
-  } else if (options?.profile !== undefined) {
-    throw new InvalidError(`profile: ${inspect(options.profile)} is unknown: use "webhook", or leave it out`);
-  }
-  if (typeof options?.caller !== "function") {
-    throw new InvalidError("caller: give a function that returns who sent a request, or customers share their keys");
-  }
-  const { maxBody = DEFAULTS.max_body_bytes, settle } = options;
-  if (typeof maxBody !== "number" || !(maxBody >= 0)) {
-    throw new InvalidError(`maxBody: ${inspect(maxBody)} is not a number of bytes, such as 64 * 1024 * 1024`);
-  }
-  const settings = {
-    retention_ms: retentionMillis(options.retention, "retention") ?? DEFAULTS.retention_ms,
-    key_retention_ms: retentionMillis(options.keyRetention, "keyRetention") ?? DEFAULTS.key_retention_ms,
-    attempt_ttl_ms: millisOr(options.ttl, "ttl", ATTEMPT_TTL_MS),
-    on_unknown: unknownPolicy(options),
-  };
-  if (settings.retention_ms < 60_000) {
-    throw new InvalidError(`retention: ${inspect(options.retention)} is too short: use at least a minute`);
-  }
-  const waitMs = waitMillis(options.wait ?? { ms: DEFAULTS.wait_ms });
-  interceptRequests(maxBody, options.key !== undefined);
-
-  /** Returns the response to send instead of running the route, if there is one. */
-  async function admit(request: Request, reply: any, next: unknown): Promise<FixedResponse | "run"> {
-    const [message, response]: [IncomingMessage, ServerResponse] = [rawOf(request), rawOf(reply)];
-    const state = stateOf(request);
-    // Both the application and the route may have this middleware.
-    if (state.work) return "run";
-    const target = targetOf(request, message);
-    const path = target.split("?")[0] ?? "";
-    const isIgnored = options.ignoreKey?.(request) ?? (isLogin(path) && !isOnRoute(middleware, request, next));
-    // Reject a promise: it is truthy, so no request would be protected.
-    if (types.isPromise(isIgnored)) throw new InvalidError("ignoreKey: return true or false, not a promise");
-    let reading: Promise<Buffer> | undefined;
-    const readBody = () => (reading ??= bodyOf(request, message, maxBody));
-    const name = isIgnored ? undefined : await nameOf(request, message, path, options, readBody);
-    if (name === undefined) {
-      state.effectKey ??= randomUUID();
-      return "run";
-    }
-    if ("status" in name) return problemOf(name);
-    if (!("detachSocket" in response)) {
-      throw new InvalidError("idempotency keys require HTTP/1.1: put a proxy in front that speaks HTTP/2");
-    }
-    const { scope, key, note } = name;
-    const body = await readBody();
-    const print = isWebhook ? undefined : fingerprint(message.method ?? "", target, message.headers, body);
-    const limit = new RequestLimit();
-    const hook = settle && {
-      ask: (unknown: UnknownAttempt) => new BegunWork(calls.active, limit).runToEnd(() => settle(unknown, request)),
-      encode: encodeResponse,
-      encodeFailure: refuseFailure,
-    };
-    const attempt = await begin(calls, { scope, key }, { ...settings, fingerprint: print, note }, waitMs, hook);
-    if (!(attempt instanceof Attempt)) return replayOf(message, attempt);
-    if (!message.socket || message.socket.destroyed || message.socket.readableEnded || response.writableEnded) {
-      // The client has disconnected, or a timeout has responded, before the route could run.
-      await attempt.fail({ nothing_ran: true });
-      throw new BodyIncompleteError();
-    }
-
-    state.effectKey = attempt.effectKey;
-    state.work = new BegunWork(calls.active, limit);
-    attempt.onReport = () => state.work?.end();
-    emitInside(state.work, message);
-
-    state.recorder = record(message, response, attempt, {
-      earlierHeaders: new Map(Object.entries(reply.getHeaders()).map(([name, value]) => [name, String(value)])),
-      hasForgeryToken: hasForgeryToken(message.headers, body),
-      isWebhook,
-      idleMs: IDLE_TTLS * settings.attempt_ttl_ms,
-      commits: state.commits,
-    });
-    if (reply === response) watchExpress(request, state.recorder.onError);
-    else watchFastify(reply, state.recorder.onError);
-    return "run";
-  }
+  const config = configure(calls, withProfile(options));
+  interceptRequests(config.maxBody, { hasCustomKey: config.options.key !== undefined });
 
   // This function is not `async`, because Fastify rejects an async hook that takes a callback.
   const middleware: Middleware<Request> = (request, reply, next) => {
-    void BegunWork.outside(() => admit(request, reply, next))
-      .catch((error: unknown) => problemOf(refusalOf(error, maxBody)))
+    const isAddedToRoute = () => isOnRoute(middleware, request, next);
+    void BegunWork.outside(() => admit(config, request, reply, isAddedToRoute))
+      .catch((error: unknown) => problemOf(refusalOf(error, config.maxBody)))
       .then((decision) => {
         if (decision === "run") return void runRoute(request, next);
+
         // Drain the body, or it would block the next request on this connection.
         rawOf(request).resume();
         respond(reply, rawOf(reply), decision);
       });
   };
   return middleware;
+}
+
+/** Adds the options that `profile` implies. */
+function withProfile<Request>(options: IdempotentOptions<Request>): IdempotentOptions<Request> {
+  if (options?.profile === undefined) return options;
+  if (options.profile !== "webhook") {
+    throw new InvalidError(`profile: ${inspect(options.profile)} is unknown: use "webhook", or leave it out`);
+  }
+  if ((options.onUnknown ?? "retry") !== "retry") {
+    throw new InvalidError('onUnknown: remove it, because with profile "webhook" the next delivery always runs');
+  }
+
+  options = { ...options, profile: "webhook", caller: options.caller ?? (() => "webhook"), onUnknown: "retry" };
+  options.ignoreKey ??= () => false;
+  return options;
+}
+
+/** Validates the options, and fills in their defaults. */
+function configure<Request>(calls: Calls, options: IdempotentOptions<Request>): Config<Request> {
+  if (typeof options?.caller !== "function") {
+    throw new InvalidError("caller: give a function that returns who sent a request, or customers share their keys");
+  }
+
+  const { maxBody = DEFAULTS.max_body_bytes, settle } = options;
+  if (typeof maxBody !== "number" || !(maxBody >= 0)) {
+    throw new InvalidError(`maxBody: ${inspect(maxBody)} is not a number of bytes, such as 64 * 1024 * 1024`);
+  }
+
+  const settings = {
+    retention_ms: retentionMillis(options.retention, "retention") ?? DEFAULTS.retention_ms,
+    key_retention_ms: retentionMillis(options.keyRetention, "keyRetention") ?? DEFAULTS.key_retention_ms,
+    attempt_ttl_ms: millisOr(options.ttl, "ttl", ATTEMPT_TTL_MS),
+    on_unknown: unknownPolicy(options),
+  };
+  if (settings.retention_ms < RETENTION_MIN_MS) {
+    throw new InvalidError(`retention: ${inspect(options.retention)} is too short: use at least a minute`);
+  }
+
+  const waitMs = waitMillis(options.wait ?? { ms: DEFAULTS.wait_ms });
+  return { calls, options, settle, isWebhook: options.profile === "webhook", maxBody, waitMs, settings };
+}
+
+/** Decides whether the route runs. If not, returns the replay or the refusal to send instead. */
+async function admit<Request>(
+  config: Config<Request>,
+  request: Request,
+  reply: any,
+  isAddedToRoute: () => boolean,
+): Promise<FixedResponse | "run"> {
+  const { calls, options, settings, isWebhook } = config;
+  const message: IncomingMessage = rawOf(request);
+  const response: ServerResponse = rawOf(reply);
+
+  // Both the application and the route may have this middleware.
+  const state = stateOf(request);
+  if (state.work) return "run";
+
+  const target = targetOf(request, message);
+  const path = target.split("?")[0] ?? "";
+  const isIgnored = options.ignoreKey?.(request) ?? (isLogin(path) && !isAddedToRoute());
+  // Reject a promise: it is truthy, so no request would be protected.
+  if (types.isPromise(isIgnored)) throw new InvalidError("ignoreKey: return true or false, not a promise");
+
+  // Find the name of the request's record. A request that needs none runs unprotected.
+  let reading: Promise<Buffer> | undefined;
+  const readBody = () => (reading ??= bodyOf(request, message, config.maxBody));
+  const name = isIgnored ? undefined : await nameOf(request, message, path, options, readBody);
+  if (name === undefined) {
+    state.effectKey ??= randomUUID();
+    return "run";
+  }
+  if ("status" in name) return problemOf(name);
+  if (!("detachSocket" in response)) {
+    throw new InvalidError("idempotency keys require HTTP/1.1: put a proxy in front that speaks HTTP/2");
+  }
+
+  // Begin an attempt, or replay the response of an earlier one.
+  const { scope, key, note } = name;
+  const body = await readBody();
+  const digest = isWebhook ? undefined : fingerprint(message.method ?? "", target, message.headers, body);
+  const limit = new RequestLimit();
+  const hook = settleHook(config, request, limit);
+  const attempt = await begin(calls, { scope, key }, { ...settings, fingerprint: digest, note }, config.waitMs, hook);
+  if (!(attempt instanceof Attempt)) return replayOf(message, attempt);
+
+  // Free the key if the client has disconnected, or a timeout has responded, in the meantime.
+  const hasClientLeft = !message.socket || message.socket.destroyed || message.socket.readableEnded;
+  if (hasClientLeft || response.writableEnded) {
+    await attempt.fail({ nothing_ran: true });
+    throw new BodyIncompleteError();
+  }
+
+  // From here on, the route's calls to Tenure wait out an outage.
+  state.effectKey = attempt.effectKey;
+  state.work = new BegunWork(calls.active, limit);
+  attempt.onReport = () => state.work?.end();
+  emitInside(state.work, message);
+
+  // The route's response or error will end the attempt.
+  state.recorder = new Recorder(message, response, attempt, {
+    earlierHeaders: new Map(Object.entries(reply.getHeaders()).map(([name, value]) => [name, String(value)])),
+    hasForgeryToken: hasForgeryToken(message.headers, body),
+    isWebhook,
+    idleMs: IDLE_TTLS * settings.attempt_ttl_ms,
+    commits: state.commits,
+  });
+  const isFastify = reply !== response;
+  if (isFastify) watchFastify(reply, state.recorder.onError);
+  else watchExpress(request, state.recorder.onError);
+  return "run";
+}
+
+/** Binds the option `settle` to one request, whose outage limit it shares. */
+function settleHook<R>({ calls, settle }: Config<R>, request: R, limit: RequestLimit): SettleHook | undefined {
+  if (!settle) return undefined;
+  return {
+    ask: (unknown) => new BegunWork(calls.active, limit).runToEnd(() => settle(unknown, request)),
+    encode: encodeResponse,
+    encodeFailure: refuseFailure,
+  };
 }
 
 /** A route that continues in a listener for its body would have the context of the connection. */
@@ -312,30 +368,41 @@ function refuseFailure(): never {
   throw new InvalidError('"failed" decides nothing for a request: return "done" with a response, such as a 402');
 }
 
+/** Converts the response that `settle` has returned to a stored result. */
 function encodeResponse({ result }: { result: SettledResponse }): Body {
   const { status, headers = {}, body = "" } = result;
   if (!Number.isInteger(status) || status < 200 || status > 599) {
     throw new InvalidError("result: give a response with an HTTP status, such as { status: 201, body }");
   }
-  const list = Object.entries(headers).flatMap(([name, all]) => [all].flat().map((it) => ({ name, value: `${it}` })));
+
+  const list = Object.entries(headers).flatMap(([name, values]) =>
+    [values].flat().map((value) => ({ name, value: `${value}` })),
+  );
+  const findHeader = (wanted: string) => list.find(({ name }) => name.toLowerCase() === wanted);
+
+  // Anything other than text or bytes becomes JSON.
   const isRaw = typeof body === "string" || types.isUint8Array(body);
-  const hasType = list.some(({ name }) => name.toLowerCase() === "content-type");
-  if (!isRaw && !hasType) list.push({ name: "content-type", value: "application/json" });
-  const replaceable = isReplaceable(status, list.find(({ name }) => name.toLowerCase() === "location")?.value);
+  if (!isRaw && !findHeader("content-type")) list.push({ name: "content-type", value: "application/json" });
+
+  const replaceable = isReplaceable(status, findHeader("location")?.value);
   const bytes = Buffer.from(isRaw ? body : JSON.stringify(body));
   return { status, replaceable, headers: list, body_bytes: bytes.toString("base64") };
 }
 
 /** Whether the middleware was added to the route of this request, rather than to many routes. */
 function isOnRoute(middleware: unknown, request: any, next: unknown): boolean {
-  if (rawOf(request) !== request) {
+  const isFastify = rawOf(request) !== request;
+  if (isFastify) {
     // Fastify has no public way to list the hooks that `addHook` has added.
-    const symbol = Object.getOwnPropertySymbols(request.server).find((it) => it.description === "fastify.hooks");
+    const symbol = Object.getOwnPropertySymbols(request.server).find((key) => key.description === "fastify.hooks");
     const isShared = !symbol || Object.values(request.server[symbol]).flat().includes(middleware);
     return !isShared && !request.routeOptions.url?.includes("*");
   }
+
   // In Express, `request.next` leads to the next route, and each route has a `next` of its own.
   if (request.route && next !== request.next) return !String(request.route.path).includes("*");
+
+  // Otherwise it counts if it is mounted at exactly this path, as by `app.use("/login", ...)`.
   return Boolean(request.baseUrl) && /^\/(\?|$)/.test(request.url);
 }
 
@@ -346,7 +413,10 @@ interface Name {
   note: string;
 }
 
-/** Returns `undefined` for a request that has no key and does not need one. */
+/**
+ * Finds and validates a request's key, and returns the name of its record or a refusal. Returns
+ * `undefined` for a request that has no key and does not need one.
+ */
 async function nameOf<R>(
   request: R,
   message: IncomingMessage,
@@ -356,32 +426,51 @@ async function nameOf<R>(
 ): Promise<Name | RefusalDetails | undefined> {
   const method = message.method ?? "";
   if (SAFE_METHODS.includes(method)) return undefined;
+
+  // The key comes from a function, a field of the body, or a header.
   const source = options.key ?? KEY_HEADERS.find((name) => name in message.headers) ?? "";
-  let given: unknown;
-  if (typeof source === "function") given = source(request) ?? undefined;
-  else if (source.startsWith("/")) given = fieldIn(await readBody(), source);
-  else given = message.headers[source.toLowerCase()];
-  // PUT and DELETE can be repeated without a key.
-  if (given === undefined && (options.required === false || !["POST", "PATCH"].includes(method))) return undefined;
-  const malformed = (reason: string): RefusalDetails => {
-    const detail = `${reason}. Send the same key with each retry`;
-    return { status: 400, type: "key-malformed", detail, retry: "new-key" };
-  };
-  if (given === undefined) {
+  let rawKey: unknown;
+  if (typeof source === "function") rawKey = source(request) ?? undefined;
+  else if (source.startsWith("/")) rawKey = fieldIn(await readBody(), source);
+  else rawKey = message.headers[source.toLowerCase()];
+
+  if (rawKey === undefined) {
+    // PUT and DELETE can be repeated without a key.
+    const needsKey = options.required !== false && ["POST", "PATCH"].includes(method);
+    if (!needsKey) return undefined;
+
     const where = typeof source === "function" ? "" : ` in \`${source || "Idempotency-Key"}\``;
     const detail = `this request needs an idempotency key${where}: a new random one, and the same for each retry`;
     return { status: 400, type: "key-missing", detail, retry: "new-key" };
   }
+
   // Check `headersDistinct`, because `headers` joins duplicate headers into one value.
-  if (typeof source === "string" && (message.headersDistinct?.[source.toLowerCase()]?.length ?? 0) > 1) {
-    return malformed("a request must have only one idempotency key");
-  }
-  if (typeof given === "number" && Math.abs(given) > Number.MAX_SAFE_INTEGER) {
+  const isRepeated = typeof source === "string" && (message.headersDistinct?.[source.toLowerCase()]?.length ?? 0) > 1;
+  if (isRepeated) return malformedKey("a request must have only one idempotency key");
+  if (typeof rawKey === "number" && Math.abs(rawKey) > Number.MAX_SAFE_INTEGER) {
     throw new InvalidError('key: the number was rounded, so other requests may share it. Name its field: key: "/id"');
   }
-  const found = keyIn(`${given}`);
-  if ("reason" in found) return malformed(found.reason);
-  const { key } = found;
+
+  const parsed = keyIn(`${rawKey}`);
+  if ("reason" in parsed) return malformedKey(parsed.reason);
+  return scopedName(request, message, path, options, parsed.key);
+}
+
+function malformedKey(reason: string): RefusalDetails {
+  const detail = `${reason}. Send the same key with each retry`;
+  return { status: 400, type: "key-malformed", detail, retry: "new-key" };
+}
+
+/** Puts a key in the scope of its service, caller, method and path. Refuses an unknown caller. */
+function scopedName<R>(
+  request: R,
+  message: IncomingMessage,
+  path: string,
+  options: IdempotentOptions<R>,
+  key: string,
+): Name | RefusalDetails {
+  const method = message.method ?? "";
+
   const caller: unknown = options.caller?.(request);
   // Reject objects: they all convert to the same string, so all customers would share their keys.
   if (!["string", "number", "bigint", "undefined"].includes(typeof caller) && caller !== null) {
@@ -391,12 +480,15 @@ async function nameOf<R>(
     const detail = "a request with a key needs a known caller";
     return { status: 401, type: "caller-missing", detail, retry: "same-key" };
   }
+
+  // All guests share one scope, so their keys must be hard to guess.
   const isWebhook = options.profile === "webhook";
   if (!isWebhook && isGuest(`${caller}`) && !isGuestKey(key)) {
-    return malformed("without a login, a key needs at least 16 random characters: use a UUID");
+    return malformedKey("without a login, a key needs at least 16 random characters: use a UUID");
   }
+
   const service = options.service || process.env.TENURE_SERVICE || serviceOfHost(message.headers.host ?? "") || PROGRAM;
-  const note = `${method} ${path}`.slice(0, 80).replace(/[^ -~]/g, "?");
+  const note = `${method} ${path}`.slice(0, NOTE_MAX).replace(/[^ -~]/g, "?");
   // A provider sends an event to each registered URL, and these may differ only in the query.
   const query = isWebhook ? targetOf(request, message).slice(path.length + 1) : "";
   return { scope: scopeOf(service, `${caller}`, method, query ? `${path}?${query}` : path), key, note };
@@ -414,10 +506,12 @@ function problemOf({ status, type, detail, retry, retryAfterMs }: RefusalDetails
     ["idempotency-retry", retry],
   ]);
   if (retryAfterMs !== undefined) headers.set("retry-after", `${Math.max(1, Math.ceil(retryAfterMs / 1000))}`);
+
   const problem = { type: `urn:tenure:idempotency:${type}`, title: STATUS_CODES[status], status, detail };
   return { status, headers, body: Buffer.from(JSON.stringify(problem)) };
 }
 
+/** The refusal for an error that has kept the route from running. */
 function refusalOf(error: unknown, maxBody: number): RefusalDetails {
   if (error instanceof InFlightError) {
     const detail = isUndecided(error)
@@ -425,12 +519,14 @@ function refusalOf(error: unknown, maxBody: number): RefusalDetails {
       : "a request with this key is still running: retry later";
     return { status: 409, type: "in-flight", detail, retry: "same-key", retryAfterMs: error.retryAfterMs };
   }
+
   if (error instanceof MismatchError) {
     const detail =
       "the key was first used for another request. Use a new key for a new request. If this is a " +
       "retry, something in it has changed: with a new key, the work may be done twice";
     return { status: 422, type: "mismatch", detail, retry: "ask" };
   }
+
   if (error instanceof NeedsReconcileError) {
     // The error's own message has the reason, which the caller must not see.
     if (isUndecided(error)) {
@@ -440,10 +536,12 @@ function refusalOf(error: unknown, maxBody: number): RefusalDetails {
     const detail = "an earlier request with this key may have done its work: someone has to check this, and decide";
     return { status: 409, type: "needs-reconcile", detail, retry: "ask" };
   }
+
   if (error instanceof RefusedError && error.code === "RESULT_NOT_RETAINED") {
     const detail = "the request has run, but its response is no longer stored: read what it has changed";
     return { status: 409, type: "result-not-retained", detail, retry: "ask" };
   }
+
   if (error instanceof BodyTooLargeError) {
     const detail = `a request with a key can have at most ${maxBody} bytes here: \`maxBody\` sets this limit`;
     return { status: 413, type: "request-too-large", detail, retry: "new-key" };
@@ -452,6 +550,7 @@ function refusalOf(error: unknown, maxBody: number): RefusalDetails {
     const detail = "the request is incomplete: nothing was done";
     return { status: 400, type: "request-unreadable", detail, retry: "same-key" };
   }
+
   // The caller must not see internal errors of this service.
   warn(`a request with a key was refused: ${inspect(error)}`);
   if (!(error instanceof TenureError) || error instanceof InvalidError) {
@@ -460,6 +559,7 @@ function refusalOf(error: unknown, maxBody: number): RefusalDetails {
     const detail = "the request was not carried out, because of an error in the service";
     return { status: 500, type: "failed", detail, retry: "same-key" };
   }
+
   const detail = "the service that stores the keys is unavailable, so this try did nothing";
   return { status: 503, type: "unavailable", detail, retry: "same-key", retryAfterMs: 1000 };
 }

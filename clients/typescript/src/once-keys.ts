@@ -63,7 +63,9 @@ export function idText(key: unknown): string {
 export function withCheckedKeys(part: unknown, name = ""): unknown {
   if (Array.isArray(part)) return part.map((item) => withCheckedKeys(item, name));
   if (!isPlainObject(part) || name === "headers" || name === "metadata") return part;
-  const checked = Object.fromEntries(Object.entries(part).map(([field, it]) => [field, withCheckedKeys(it, field)]));
+  const checked = Object.fromEntries(
+    Object.entries(part).map(([field, value]) => [field, withCheckedKeys(value, field)]),
+  );
   if (KEYED.includes(name)) checked.key = keyText(part.key);
   if (OPTIONALLY_KEYED.includes(name) && "key" in part) checked.key = idText(part.key);
   if (part.merge_key !== undefined) checked.merge_key = idText(part.merge_key);

@@ -6,7 +6,7 @@
 
 import { types } from "node:util";
 
-import { Attempt, ATTEMPT_TTL_MS, begin, type RecordName, type Replay } from "./attempt.js";
+import { Attempt, ATTEMPT_TTL_MS, begin, type Failure, type RecordName, type Replay } from "./attempt.js";
 import type { Body, Calls } from "./calls.js";
 import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "./duration.js";
 import { type FailedError, InvalidError, log, named, NotRetainedError, Reject, warn } from "./errors.js";
@@ -126,6 +126,7 @@ export async function runOnce<T>(
     span.set("tenure.once.ran", true);
     return span.run(() => work(attempt));
   };
+
   return span.endAfter(async () => {
     const execution = new Execution(calls, options);
     const call = () => runOrReplay(calls, target, options, execution, workInSpan);
@@ -135,6 +136,7 @@ export async function runOnce<T>(
   });
 }
 
+/** Begins the key. If that grants an attempt, it runs the work and reports how that has ended. */
 async function runOrReplay<T>(
   calls: Calls,
   target: Target,
@@ -143,22 +145,16 @@ async function runOrReplay<T>(
   work: Work<T>,
 ): Promise<StoredOutcome<T>> {
   const { step, ...name } = target;
-  const { fingerprint, retention, settle, signal } = options;
+  const { settle, signal } = options;
   const isDeclared = declaredErrors(options.failsWith);
-  const settings = {
-    attempt_ttl_ms: millisOr(options.ttl, "ttl", ATTEMPT_TTL_MS),
-    retention_ms: retentionMillis(retention, "retention"),
-    fingerprint: fingerprint === undefined ? undefined : fingerprintOf(fingerprint),
-    on_unknown: unknownPolicy(options),
-    note: `${PROCESS.host}/${PROCESS.pid}`,
-    ...step?.receipt,
-  };
+  const settings = beginSettings(target, options);
   const hook: SettleHook | undefined = settle && {
     ask: (unknown) => execution.work.run(() => settle(unknown)),
     encode: (found) => encodeSettled(target, found),
     encodeFailure,
   };
 
+  // Get an attempt, or else the outcome of an earlier one, whose result may not have been stored.
   let attempt: Attempt | Replay;
   try {
     attempt = await named("once", begin(calls, name, settings, waitMillis(options.wait), hook, signal));
@@ -170,6 +166,7 @@ async function runOrReplay<T>(
   if (!(attempt instanceof Attempt)) return replayed(target, attempt);
   attempt.isStep = step !== undefined;
 
+  // The begin may have taken long. If the work must no longer start, free the key.
   try {
     await execution.confirmLeases(attempt);
     execution.checkBeforeWork(attempt);
@@ -190,14 +187,28 @@ async function runOrReplay<T>(
     const verdict = isAbortReason(error, signal) ? "unknown" : judge(target, attempt, error, run, isDeclared);
     if (verdict === "failed") return storeFailure(target, attempt, error);
 
-    const how =
-      verdict === "not-done" ? { retryable: true as const } : { unknown: true as const, reason: describeError(error) };
+    const failure: Failure =
+      verdict === "not-done" ? { retryable: true } : { unknown: true, reason: describeError(error) };
     // Wait while the lease lasts, because the error may end the process, and the backlog with it.
-    await attempt.fail(how, () => !attempt.isLost).catch(() => {});
+    await attempt.fail(failure, () => !attempt.isLost).catch(() => {});
     markEscaped(error);
     throw error;
   }
+
   return storeResult(target, attempt, result);
+}
+
+/** The options as fields of the begin call. */
+function beginSettings({ step }: Target, options: OnceOptions): Body {
+  const { fingerprint, retention } = options;
+  return {
+    attempt_ttl_ms: millisOr(options.ttl, "ttl", ATTEMPT_TTL_MS),
+    retention_ms: retentionMillis(retention, "retention"),
+    fingerprint: fingerprint === undefined ? undefined : fingerprintOf(fingerprint),
+    on_unknown: unknownPolicy(options),
+    note: `${PROCESS.host}/${PROCESS.pid}`,
+    ...step?.receipt,
+  };
 }
 
 function replayed<T>({ key, step }: Target, { result, failed, unconfirmed }: Replay): StoredOutcome<T> {

@@ -179,7 +179,7 @@ function isMailRefused({ responseCode, command, message, recipient }: any): bool
 /** The HTTP status on an error of axios, got, ky, Stripe, the AWS SDK or a similar library. */
 export function statusOf({ status, statusCode, response, $metadata }: any): number | undefined {
   const candidates = [response?.status, response?.statusCode, status, statusCode, $metadata?.httpStatusCode];
-  return candidates.find((it) => typeof it === "number" && it >= 100);
+  return candidates.find((candidate) => typeof candidate === "number" && candidate >= 100);
 }
 
 /** Whether an error of ky, axios, got or superagent shows that a redirect was followed. */

@@ -27,7 +27,7 @@ export function withParentJob(path: string, body: Body): Body {
 }
 
 function withJobId(path: string, body: unknown, id: string): unknown {
-  if (Array.isArray(body)) return body.map((it) => withJobId(path, it, id));
+  if (Array.isArray(body)) return body.map((item) => withJobId(path, item, id));
   if (typeof body !== "object" || body === null) return body;
 
   // The begin of a step already names its job.

@@ -91,7 +91,8 @@ export class Reservation {
 
     this.#scope?.openHolds.add(this);
     if (!renew) return;
-    this.#lease.keepUntilRefused<Extended>(calls, EXTEND, { ...this.#hold, hold_ms }, (it) => it.remaining_ms);
+    const extension = { ...this.#hold, hold_ms };
+    this.#lease.keepUntilRefused<Extended>(calls, EXTEND, extension, (response) => response.remaining_ms);
   }
 
   /** Whether this call, or an earlier one with the same key, has confirmed the units. */
@@ -130,9 +131,11 @@ export class Reservation {
     await waitFor(this.#confirmation, signal);
   }
 
+  /** Repeats the confirmation under one request id, until a server responds or the client stops. */
   async #confirm(): Promise<void> {
     this.#lease.outliveHandler();
     const id = this.#calls.changeId();
+
     try {
       while (!this.confirmed) {
         try {
@@ -157,6 +160,7 @@ export class Reservation {
     if (this.confirmed) return;
     this.#state = "cancelled";
     if (this.#confirmation) return;
+
     this.#scope?.openHolds.delete(this);
     this.#lease.end("it was cancelled");
     if (options) await this.#calls.change("/v1/reservations:cancel", this.#hold, options);
@@ -176,6 +180,7 @@ export class Reservation {
       if (!(error instanceof FencedError)) throw error;
     }
     if (!this.confirmed) return this.cancel(options);
+
     const body = { name: this.#hold.pool, quantity: this.quantity, key };
     await waitFor(this.#calls.deliverEventually("/v1/pools:return", body), options?.signal);
   }
@@ -197,7 +202,7 @@ export class Reservation {
   }
 
   /** @internal Runs `work`, and confirms unless it has cancelled. If it throws, this cancels. */
-  async run<T>(work: (it: Reservation) => T | Promise<T>): Promise<T> {
+  async run<T>(work: (reservation: Reservation) => T | Promise<T>): Promise<T> {
     let result: T;
     try {
       result = await alive(() => work(this));
@@ -206,6 +211,7 @@ export class Reservation {
       await this.cancel().catch(() => {});
       throw error;
     }
+
     if (this.#state === "held") await this.confirm();
     return result;
   }
@@ -226,11 +232,13 @@ function waitFor(call: Promise<void>, signal: AbortSignal | undefined): Promise<
   });
 }
 
+/** Reserves units of a pool. Waits while another call holds the same key. */
 export async function reserve(calls: Calls, pool: string, options: ReserveOptions): Promise<Reservation> {
   const { quantity = 1, renew = true, signal } = options;
   const key = "key" in options ? idText(options.key) : undefined;
   const key_retention_ms = retentionMillis(options.keyRetention, "keyRetention");
   const hold_ms = millisOr(options.ttl, "ttl", TTL_MS);
+
   let wait_ms = Math.min(waitMillis(options.wait), WAIT_MAX_MS);
   const waitUntil = bootTime() + wait_ms;
   for (;;) {
@@ -243,7 +251,10 @@ export async function reserve(calls: Calls, pool: string, options: ReserveOption
       refuseIfAbandoned(() => reservation.cancel());
       return reservation;
     } catch (error) {
-      if (!(error instanceof InFlightError) || bootTime() >= waitUntil + hold_ms + EXPIRY_MARGIN_MS) throw error;
+      // Another call with this key gets enough time for its hold to expire.
+      const deadline = waitUntil + hold_ms + EXPIRY_MARGIN_MS;
+      if (!(error instanceof InFlightError) || bootTime() >= deadline) throw error;
+
       await sleep(error.retryAfterMs ?? RETRY_MS, signal);
       wait_ms = Math.max(Math.floor(waitUntil - bootTime()), 0);
     }
@@ -277,6 +288,7 @@ export async function take(calls: Calls, pool: string, key: Id, options: Reserve
   }
 }
 
+/** Makes one reserve call. If that gets no response, its wait is cancelled in the background. */
 async function reserveOnce(calls: Calls, body: Body, signal: AbortSignal | undefined): Promise<Hold> {
   const id = calls.waitId();
   let cancelled: Promise<unknown> = Promise.resolve();

@@ -18,32 +18,42 @@ const express = shared("express", { wrapped: new WeakSet<object>(), listeners: n
 export function watchFastify(reply: any, onError: OnError): void {
   const { send } = reply;
   // This flag marks a thrown value that is not an `Error`.
-  const flag = Object.getOwnPropertySymbols(reply).find((it) => it.description === "fastify.reply.isError");
+  const flag = Object.getOwnPropertySymbols(reply).find((symbol) => symbol.description === "fastify.reply.isError");
   reply.send = (...args: unknown[]) => {
     if (isError(args[0]) || (flag && reply[flag])) onError(args[0]);
     return send.apply(reply, args);
   };
 }
 
-/** Does nothing for a request of another framework. */
+/** Passes the errors of a request's handlers to `onError`. Does nothing in another framework. */
 export function watchExpress(request: any, onError: OnError): void {
   express.listeners.set(request, onError);
+
   // The route may come from another copy of Express than the application.
   for (const owner of [request.route, request.app?._router ?? request.app?.router]) {
     const layer = owner?.stack?.[0] && Object.getPrototypeOf(owner.stack[0]);
-    const name = ["handleRequest", "handle_request"].find((it) => typeof layer?.[it] === "function");
-    if (name === undefined || express.wrapped.has(layer)) continue;
-    express.wrapped.add(layer);
-    const handle = layer[name];
-    layer[name] = function (request: object, response: unknown, next: OnError) {
-      const listener = express.listeners.get(request);
-      if (!listener) return handle.call(this, request, response, next);
-      return handle.call(this, request, response, (error: unknown) => {
-        if (error && error !== "route" && error !== "router") listener(error);
-        return next(error);
-      });
-    };
+    wrapLayer(layer);
   }
+}
+
+/** Wraps the method through which Express calls handlers, once for each prototype of layers. */
+function wrapLayer(layer: any): void {
+  // Express 5 and Express 4 have different names for it.
+  const name = ["handleRequest", "handle_request"].find((method) => typeof layer?.[method] === "function");
+  if (name === undefined || express.wrapped.has(layer)) return;
+  express.wrapped.add(layer);
+
+  const handle = layer[name];
+  layer[name] = function (request: object, response: unknown, next: OnError) {
+    const listener = express.listeners.get(request);
+    if (!listener) return handle.call(this, request, response, next);
+
+    return handle.call(this, request, response, (error: unknown) => {
+      // `next("route")` and `next("router")` only skip handlers.
+      if (error && error !== "route" && error !== "router") listener(error);
+      return next(error);
+    });
+  };
 }
 
 /** How an error ends the attempt, or `undefined` if the response decides. */
@@ -54,7 +64,9 @@ export function failureOf(error: unknown, run: number): Failure | undefined {
 
 /** Whether the application has chosen this 4xx, with `http-errors` or an error of Fastify. */
 function isOwnRefusal(error: any): boolean {
-  const isForeign = (it: any): boolean => Boolean(it && (it.response || it.$metadata || isForeign(it.cause)));
+  // HTTP clients and the AWS SDK attach these properties to the errors of other services.
+  const isForeign = (link: any): boolean => Boolean(link && (link.response || link.$metadata || isForeign(link.cause)));
+
   try {
     const isOwn = typeof error.expose === "boolean" || error.name === "FastifyError" || error.validationContext;
     return Boolean(isOwn) && (error.statusCode ?? error.status) < 500 && !isForeign(error);

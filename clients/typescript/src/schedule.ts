@@ -2,8 +2,8 @@
 
 import type { Body, CallOptions, Calls } from "./calls.js";
 import { type Duration, millisOr } from "./duration.js";
+import { type EnqueueOptions, newJob } from "./enqueue.js";
 import { NotFoundError } from "./errors.js";
-import { type EnqueueOptions, newJob } from "./queue.js";
 
 /** The options of a schedule and of its jobs. */
 export interface ScheduleOptions extends Omit<EnqueueOptions, "at" | "key" | "keyRetention" | "onDuplicate"> {

@@ -88,6 +88,7 @@ export class Session implements AsyncDisposable {
     const { id } = body;
     const { signal } = options;
     signal?.throwIfAborted();
+
     // Read the clock before the first try: a retry may get the remembered response, whose TTL
     // started then.
     const sent = notAfterNow();
@@ -111,14 +112,17 @@ export class Session implements AsyncDisposable {
     calls: Calls,
     options: SessionOptions & CallOptions,
     acquire: Body,
-    waits: boolean,
+    { waits }: { waits: boolean },
   ): Promise<{ session: Session; grant: G }> {
     const { id, ttl_ms, name, metadata } = describe(options);
     const { signal } = options;
     signal?.throwIfAborted();
+
+    // The wait for the lock may be longer than the TTL, so renew the session in the meantime.
     const label = `session ${id}`;
     const pending = new PendingLease(label, Math.max(ttl_ms, TTL_MIN_MS), notAfterNow());
     if (waits) void pending.keep((tryMs) => renewPending(calls, id, pending, tryMs));
+
     const body = Object.assign({ session_id: id, ttl_ms, session_name: name, session_metadata: metadata }, acquire);
     let grant: G & { session_token: string; ttl_ms: string };
     try {
@@ -126,7 +130,7 @@ export class Session implements AsyncDisposable {
     } catch (error) {
       const cause = error instanceof UnknownError ? error.cause : error;
       if (cause instanceof SessionExpiredError) throw new LostError(label, "it ended before the lock was granted");
-      undo(calls, id, error, waits);
+      undo(calls, id, error, { waits });
       throw error;
     } finally {
       pending.end("the acquire has ended");
@@ -196,8 +200,10 @@ export class Session implements AsyncDisposable {
       const hasEnded = error instanceof SessionExpiredError || renewal?.error?.code === "SESSION_EXPIRED";
       if (hasEnded) this.#lease.end("the server says that it has ended");
       if (renewal === undefined || renewal.error) return false;
+
       this.#lease.renewed(Number(renewal.ttl_ms), sent);
       this.#yields = renewal.should_yield;
+
       // If this check fails, the next renewal repeats it.
       void this.#checkHolders(tryMs).catch(() => {});
       return true;
@@ -210,10 +216,15 @@ export class Session implements AsyncDisposable {
     // response.
     const holders = [...this.holders];
     if (holders.length === 0) return;
-    type Got = { session: { owned: Owned[] } };
+
+    type Response = { session: { owned: Owned[] } };
     const body = { id: this.id, owned: true };
-    const { owned } = (await this.#calls.once<Got>("renewals", "/v1/sessions:get", body, tryMs, this.signal)).session;
-    if (owned.length < OWNED_MAX) holders.forEach((check) => check(owned));
+    const response = await this.#calls.once<Response>("renewals", "/v1/sessions:get", body, tryMs, this.signal);
+    const { owned } = response.session;
+
+    // A truncated list does not prove that a lock is gone.
+    if (owned.length >= OWNED_MAX) return;
+    for (const check of holders) check(owned);
   }
 }
 
@@ -242,7 +253,8 @@ async function confirmedLease(
   };
 
   try {
-    const lease = new Lease(label, ttlMs, await renewIfLate(sent, ttlMs, renew));
+    const since = await renewIfLate(sent, ttlMs, renew);
+    const lease = new Lease(label, ttlMs, since);
     lease.check();
     return lease;
   } catch {
@@ -263,9 +275,10 @@ function renewPending(calls: Calls, id: string, lease: PendingLease, tryMs: numb
 }
 
 /** Ends the session if a call that failed may have created it, or others would wait for its TTL. */
-function undo(calls: Calls, id: string, error: unknown, waits = false): void {
+function undo(calls: Calls, id: string, error: unknown, { waits = false } = {}): void {
   // A call that waits creates the session first, and may be refused later.
   if ((error instanceof RefusedError && !waits) || error instanceof UnavailableError) return;
+
   const end = () => BegunWork.outside(() => calls.release("/v1/sessions:end", { id }));
   // The call may reach the server after the first end. If it is later still, the TTL applies.
   const endAgain = () => idle(END_AGAIN_MS).then(end);

@@ -68,6 +68,7 @@ export function unknownPolicy(options: { onUnknown?: string | undefined; settle?
   if ("onDeath" in options) throw new InvalidError("onDeath: this option is now called onUnknown");
   const policy = (options.onUnknown ?? "ask").toUpperCase();
   if (options.settle === undefined) return policy;
+
   if (typeof options.settle !== "function") throw new InvalidError("settle: give a function that checks the outcome");
   if (policy === "ASK") return policy;
   throw new InvalidError('settle: it would never be called. Use it with onUnknown "ask", and without a profile');
@@ -85,10 +86,13 @@ export async function settle(
   try {
     const { record } = await calls.read<{ record: WireRecord }>("/v1/idempotency:get", { ...name }, { signal });
     // An attempt that allowed a retry is `abandoned`, but this caller has not allowed one.
-    if (record.attempt !== attempt || !["needs-reconcile", "abandoned"].includes(record.state)) return true;
+    const isStillUnknown = record.attempt === attempt && ["needs-reconcile", "abandoned"].includes(record.state);
+    if (!isStillUnknown) return true;
+
     const { effect_key: effectKey, attempt_no: number, reason, since_ms } = record;
     const decision = await decide(hook, { key: name.key, effectKey, number, reason, ageMs: Number(since_ms) });
     if (decision === undefined) return false;
+
     await calls.change("/v1/idempotency:reconcile", { ...name, attempt, ...decision }, { signal });
     return true;
   } catch (error) {
@@ -113,8 +117,11 @@ export async function settleRestored(
   const { effectKey, number } = attempt;
   const reason = "the cluster was restored from a backup";
   const decision = await decide(hook, { key, effectKey, number, reason, ageMs });
+
   const isWanted = () => !attempt.isLost && !signal?.aborted;
   if (decision?.release && isWanted()) return "not-done";
+
+  // The work has run before, so store its outcome under this attempt.
   if (decision && !decision.release) {
     try {
       if (decision.complete) await attempt.complete(decision.complete, isWanted);
@@ -126,9 +133,11 @@ export async function settleRestored(
       warn(`\`${key}\` could not be settled: ${describeError(error)}`);
     }
   }
-  // Any other end would count as a decision.
+
+  // Withdraw the attempt. Any other end would count as a decision.
   await attempt.fail({ nothing_ran: true }, isWanted).catch(() => {});
   signal?.throwIfAborted();
+
   const detail = `\`${key}\` may have run before the cluster was restored, and settle has not decided: try again later`;
   const retry = { retryable: true, retry_after_ms: `${UNDECIDED_PAUSE_MS}` };
   throw markUndecided(refused({ code: "IN_FLIGHT", detail, facts: { name: key }, outcome: "none", ...retry }));
@@ -145,6 +154,7 @@ export function isUndecided(thrown: unknown): boolean {
   return withCauses(thrown).some((error) => isInstance(error, RefusedError) && error.facts.undecided === "true");
 }
 
+/** Calls the hook, and returns its answer as fields of the reconcile call, if it has decided. */
 async function decide(
   hook: SettleHook,
   unknown: UnknownAttempt,

@@ -70,7 +70,7 @@ export async function alive<T>(run: () => T | Promise<T>): Promise<T> {
  */
 export function link(controller: AbortController, ...signals: (AbortSignal | undefined)[]): () => void {
   const forget = signals.map((signal) => onAbort(signal, () => controller.abort(signal?.reason)));
-  return () => forget.forEach((it) => it());
+  return () => forget.forEach((unsubscribe) => unsubscribe());
 }
 
 const stopping = shared("stopping", { hasBegun: false });

@@ -12,10 +12,10 @@ import { BegunWork } from "./begun-work.js";
 import type { Calls } from "./calls.js";
 import { shared } from "./copies.js";
 import { AttemptEndedError, type FailedError, InvalidError, log, refused, RefusedError } from "./errors.js";
+import type { Job } from "./job.js";
 import { type OnceOptions, runOnce, type StoredOutcome } from "./once.js";
 import { describeError, isInstance } from "./outcome.js";
 import { placeholder } from "./placeholder.js";
-import type { Job } from "./queue.js";
 import type { Settlement, UnknownAttempt } from "./settle.js";
 import { onAbort } from "./signals.js";
 import { clearTimeout, setImmediate, setTimeout } from "./timers.js";
@@ -129,6 +129,8 @@ export class Steps {
     }
 
     if (this.#handlerScope.endedBy) throw this.#handlerScope.endedBy;
+
+    // A stored failure that the handler has never awaited counts as uncaught.
     for (const { failure, promise } of this.#begun.values()) {
       if (failure && !promise?.isAwaited) throw failure;
     }
@@ -154,6 +156,7 @@ export class Steps {
     return promise;
   }
 
+  /** Returns a step's stored value, or throws its stored failure. Other errors end the attempt. */
   async #run<T>(call: StepCall, rest: Rest<StepOptions<T>, Attempt, T>): Promise<T> {
     const scope = this.#currentScope();
     if (this.#hasHandlerEnded && scope === this.#handlerScope) {
@@ -161,6 +164,7 @@ export class Steps {
     }
     if (scope.endedBy) throw scope.endedBy;
 
+    // Get the stored outcome. The step counts as running while its failure is held back.
     let outcome: StoredOutcome<T>;
     this.#running.add(call);
     try {
@@ -182,13 +186,17 @@ export class Steps {
       this.#hasThrownFailure = true;
       throw outcome.failure;
     }
+
+    // A value that was not stored is withheld even from this attempt, so that all attempts agree.
     if ("missing" in outcome) return this.#placeholder(call.name) as T;
     return (outcome.isStored ? outcome.result : this.#placeholder(call.name, outcome.reason)) as T;
   }
 
+  /** Runs a step as a `once` of the job, unless the job must stop or be handed over. */
   async #runOrReplay<T>(call: StepCall, rest: Rest<StepOptions<T>, Attempt, T>): Promise<StoredOutcome<T>> {
     const { name } = call;
     const [{ onUnknown, failsWith, settle, ttl }, work] = split(rest);
+
     if (typeof name !== "string") throw new InvalidError('step: give its name first, such as "charge"');
     if (this.#begun.has(name)) {
       throw new InvalidError(
@@ -197,14 +205,18 @@ export class Steps {
     }
     this.#begun.set(name, call);
 
+    // A job is handed over only between steps, and never inside other work.
     const job = this.#job;
     job.refuseIfCancelled();
-    if (this.#shouldHandOver && this.#currentWork() === job.work) await this.#handOverWhenIdle(call);
+    const isTopLevel = this.#currentWork() === job.work;
+    if (this.#shouldHandOver && isTopLevel) await this.#handOverWhenIdle(call);
 
     const key = this.#keyOf(name);
     let hasRun = false;
     const beforeWork = () => {
-      if (this.#shouldHandOver && job.cancellation.effectsInProgress === 1) throw new Handover();
+      // The handover may have become due during the begin call.
+      const isOnlyEffect = job.cancellation.effectsInProgress === 1;
+      if (this.#shouldHandOver && isOnlyEffect) throw new Handover();
     };
     const afterWork = async () => {
       hasRun = true;
@@ -269,6 +281,7 @@ export class Steps {
     });
   }
 
+  /** Replaces a value that was not stored. Reading from it makes the job a dead letter. */
   #placeholder(name: string, reason?: string): unknown {
     const detail =
       `the step \`${name}\` is done, but its value was not stored: make the step return plain data, supply the value with ` +
@@ -277,8 +290,9 @@ export class Steps {
     const problem = { detail, facts: {}, outcome: "none", retryable: false, retry_after_ms: "0" };
 
     return placeholder(name, () => {
-      if (reason)
+      if (reason) {
         log(`the value of the step \`${name}\` cannot be stored: ${reason}. Return plain data, such as an id`);
+      }
       const error = refused({ ...problem, code: "RESULT_NOT_RETAINED" });
       return this.#end(name, { error, isPermanent: true });
     });
@@ -311,7 +325,7 @@ export class Steps {
 
   /** No result counts if the handler has stopped waiting for a step, as in `Promise.race`. */
   #requireAwaited(): void {
-    const call = [...this.#running].find((it) => !it.isPostponed);
+    const call = [...this.#running].find(({ isPostponed }) => !isPostponed);
     if (!call) return;
 
     const error = new InvalidError(

@@ -1,10 +1,11 @@
 // Several changes in one step, or none.
 
 import type { Body } from "./calls.js";
+import { type JobOptions, newJob } from "./enqueue.js";
+import { Job } from "./job.js";
 import type { LockGuard } from "./lock.js";
 import { content, lockHeld, type WireRecord } from "./keys.js";
 import { type IdempotencyKey, withCheckedKeys } from "./once-keys.js";
-import { Job, type JobOptions, newJob } from "./queue.js";
 import { isPlainObject } from "./results.js";
 import { traceFields } from "./tracing.js";
 
@@ -133,7 +134,7 @@ function addTraceFields(body: any): void {
   }
 }
 
-function required(it: LockGuard | Job): Condition {
-  it.check();
-  return it instanceof Job ? { receipt_valid: it.receipt } : { lock_held: lockHeld(it) };
+function required(guard: LockGuard | Job): Condition {
+  guard.check();
+  return guard instanceof Job ? { receipt_valid: guard.receipt } : { lock_held: lockHeld(guard) };
 }

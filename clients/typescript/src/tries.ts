@@ -168,7 +168,7 @@ export class Tries {
   }
 
   #remainingMs(now: number): number {
-    if (this.hasFailed && this.#locks?.some((it) => it.wasLost)) return 0;
+    if (this.hasFailed && this.#locks?.some((lock) => lock.wasLost)) return 0;
     return Math.max(this.#deadline - now, this.#overtimeMs(now));
   }
 

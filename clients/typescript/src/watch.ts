@@ -86,7 +86,7 @@ export async function watch(calls: Calls, prefix: string, options: WatchOptions)
     }
   }
 
-  const puts = (listed?.entries ?? []).map((it): WatchEvent => ({ type: "put", ...it }));
+  const puts = (listed?.entries ?? []).map((entry): WatchEvent => ({ type: "put", ...entry }));
   return Object.assign(follow(puts.concat(eventsOf(first)), first.resume), { close: () => closed.abort() });
 }
 

@@ -97,20 +97,33 @@ describe("settings", { concurrency: true }, () => {
     await assert.rejects(away().settings("damaged", { file }), UnavailableError);
   });
 
-  test("a new file is private, and an existing one keeps its mode, its owner and links to it", async () => {
+  test("a new file is private, and an existing one keeps its mode and links to it", async () => {
     const [file, link] = [join(directory, "shared"), join(directory, "link")];
     const permissions = () => (({ mode, uid, gid }) => [mode & 0o777, uid, gid])(fs.statSync(file));
     await publish("shared", "old");
     (await client.settings("shared", { file })).close();
     assert.equal(permissions()[0], 0o600);
     fs.chmodSync(file, 0o664);
-    if (process.getuid?.() === 0) fs.chownSync(file, 65534, 65534);
     fs.symlinkSync(file, link);
     const before = permissions();
     await publish("shared", "new");
     (await client.settings("shared", { file: link })).close();
     assert(readFileSync(file, "utf8").endsWith('"new"'));
     assert.deepEqual(permissions(), before);
+  });
+
+  test("an existing file keeps its owner", { skip: process.getuid?.() !== 0 && "needs root" }, async () => {
+    const file = join(directory, "owned");
+    await publish("owned", "old");
+    (await client.settings("owned", { file })).close();
+    fs.chownSync(file, 65534, 65534);
+
+    await publish("owned", "new");
+    (await client.settings("owned", { file })).close();
+
+    assert(readFileSync(file, "utf8").endsWith('"new"'));
+    const { uid, gid } = fs.statSync(file);
+    assert.deepEqual([uid, gid], [65534, 65534]);
   });
 
   test("an invalid version is ignored", async () => {

@@ -1,0 +1,295 @@
+// A job as its handler sees it: the payload, the steps, and whether the work should end.
+//
+// A job's visibility is extended while its handler runs. `job.check()` reads a clock that also runs
+// while the machine is suspended, so a handler that was frozen or busy for too long detects this at
+// its next call.
+//
+// Work that has run to its end is not repeated: a late return completes the job, unless the handler
+// may have given up. `Job.completion` decides that.
+
+import type { Rest } from "./arguments.js";
+import type { Attempt } from "./attempt.js";
+import { BegunWork } from "./begun-work.js";
+import type { Body, Calls } from "./calls.js";
+import { Cancellation } from "./cancellation.js";
+import { notAfterNow } from "./clock.js";
+import { brand } from "./copies.js";
+import type { Duration } from "./duration.js";
+import { FencedError, LostError, type RefusedError, RetryableError } from "./errors.js";
+import { HandlerScope } from "./handler.js";
+import { Lease } from "./lease.js";
+import { isUndecided } from "./settle.js";
+import { type StepOptions, Steps } from "./steps.js";
+import type { TraceFields } from "./tracing.js";
+
+const HEARTBEAT = "/v1/queues:heartbeat";
+
+/**
+ * Thrown by a handler to return its job to the queue without losing an attempt. In the work of a
+ * step or of `once`, it also states that this work did nothing.
+ */
+export class Snooze extends RetryableError {
+  /**
+   * `delay` is at most 366 days. By default, the pause is 1 s, and doubles each time in a row, up
+   * to a minute.
+   */
+  constructor(delay?: Duration) {
+    super("the job is snoozed", { delay });
+  }
+}
+
+/** A delivery in the JSON of the API. */
+export interface WireJob {
+  id: string;
+  token: string;
+  queue: string;
+  payload?: string;
+  payload_bytes?: string;
+  attempt: number;
+  max_attempts: number;
+  visibility_ms: string;
+  headers: Record<string, string>;
+  last_error: string;
+  key?: string;
+  effect_key: string;
+  step_scope: string;
+  traceparent: string;
+  tracestate: string;
+}
+
+/** A job that this process has received. */
+export class Job {
+  /** Identifies the job, as in the result of `enqueue`. */
+  readonly id: string;
+  /** The fencing token of this delivery, larger than that of every earlier one. */
+  readonly token: number;
+  /**
+   * Send this key to other systems, so that they can detect a second attempt. It is the same for
+   * every attempt at this job, even after a redrive or a restore. A later job that reuses
+   * this job's `key` has it too.
+   */
+  readonly effectKey: string;
+  /** The idempotency key that the job was enqueued with. */
+  readonly key: string | undefined;
+  /** The queue that has delivered the job. */
+  readonly queue: string;
+  /** 1 for the first delivery. */
+  readonly attempt: number;
+  /** The number of attempts before the job becomes a dead letter. */
+  readonly maxAttempts: number;
+  /** The headers that the job was enqueued with. */
+  readonly headers: Readonly<Record<string, string>>;
+  /** Why the last attempt failed. */
+  readonly lastError: string | undefined;
+  /** The payload. */
+  readonly bytes: Uint8Array;
+  /** @internal The trace context of the job's producer. */
+  readonly trace: TraceFields;
+  /** @internal */
+  readonly scope: HandlerScope;
+  /** @internal Whether an operator has cancelled the job. */
+  isCancelRequested = false;
+  /** @internal The fields of the ack that store the handler's result. */
+  resultFields: Body = {};
+  /** @internal */
+  readonly steps: Steps;
+  /** @internal */
+  readonly cancellation: Cancellation;
+  /** @internal */
+  readonly work: BegunWork;
+  readonly #calls: Calls;
+  readonly #visibilityMs: number;
+  readonly #lease: Lease;
+
+  /** @internal `sent` is the earliest time at which the job can have been delivered. */
+  constructor(calls: Calls, job: WireJob, sent: number) {
+    this.id = job.id;
+    this.token = Number(job.token);
+    this.effectKey = job.effect_key;
+    this.key = job.key || undefined;
+    this.queue = job.queue;
+    this.attempt = job.attempt;
+    this.maxAttempts = job.max_attempts;
+    this.headers = job.headers;
+    this.lastError = job.last_error || undefined;
+    this.bytes = Buffer.from(job.payload ?? job.payload_bytes ?? "", job.payload === undefined ? "base64" : "utf8");
+    this.trace = { traceparent: job.traceparent, tracestate: job.tracestate };
+
+    this.#calls = calls;
+    this.#visibilityMs = Number(job.visibility_ms);
+    this.scope = new HandlerScope(`job ${job.id}`);
+    this.#lease = new Lease(`job ${job.id}`, this.#visibilityMs, sent, this.scope);
+    this.cancellation = new Cancellation(`job ${job.id}`, this.#lease);
+    this.steps = new Steps(calls, this, job.step_scope, this.cancellation.signal);
+
+    // If a call waited on after the abort, its handler would return, and leave a dead letter.
+    const remainingMs = () => (this.cancellation.signal.aborted ? 0 : Infinity);
+    this.work = new BegunWork(calls, { remainingMs }, { job: this });
+
+    // Heartbeats extend the job's visibility, and their responses report a cancellation.
+    type Beat = { remaining_ms: string; cancel_requested: boolean };
+    this.#lease.keepUntilRefused<Beat>(calls, HEARTBEAT, this.receipt, (beat) => {
+      this.isCancelRequested ||= beat.cancel_requested;
+      if (beat.cancel_requested) this.stop("it was cancelled");
+      return beat.remaining_ms;
+    });
+  }
+
+  /** The payload as text. */
+  get text(): string {
+    return Buffer.from(this.bytes).toString();
+  }
+
+  /** The payload, read as JSON. */
+  // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
+  json<T = any>(): T {
+    return JSON.parse(this.text) as T;
+  }
+
+  /**
+   * Aborted when the work should end: the job is lost or cancelled, its time limit has passed, or
+   * the worker stops. To end early, throw. If a handler has taken this signal and returns after the
+   * abort, it may or may not have finished, so the job becomes a dead letter.
+   *
+   * An outage does not abort it during a step that no other worker can begin. Read it inside each
+   * step, which then gets its own signal.
+   */
+  get signal(): AbortSignal {
+    return this.cancellation.takeSignal();
+  }
+
+  /**
+   * Whether the work should end, as for `signal`. Reads the clock. Once this has been true,
+   * returning does not complete the job.
+   */
+  get isCancelled(): boolean {
+    return this.#reveal(this.isLost || this.cancellation.signal.aborted);
+  }
+
+  /** Like `isCancelled`, but only true if another worker may have received the job. */
+  get isLost(): boolean {
+    return this.#reveal(this.cancellation.noticeLoss() !== undefined);
+  }
+
+  /** Throws a `LostError` if `isLost` is true. */
+  check(): void {
+    if (this.isLost) throw this.cancellation.noticeLoss();
+  }
+
+  /**
+   * Runs one effect of this job once, and returns its result. Later attempts of the job get the
+   * stored result, as with `once`. Each step has its own effect key.
+   *
+   * Steps are found by name, so a deployment may add or reorder them. A name has 1 to 128 bytes,
+   * without commas or control characters, and a job has at most 100. An attempt can use each name
+   * only once. Await every step: if the handler returns while one is running, the job is dead.
+   *
+   * A result that would not come back from JSON with its type, such as a `Response` or a `Date`, is
+   * replaced by a placeholder. Reading from that ends the attempt, and makes the job a dead letter.
+   *
+   * A step throws one of two errors:
+   * - A `FailedError` is a stored failure: see `failsWith`. If the handler does not catch it, the
+   *   job becomes a dead letter.
+   * - An `AttemptEndedError` wraps any other error. A `catch` still runs, but the client refuses
+   *   its changes and ignores its result. The job is retried, or waits until the step can begin.
+   *   A stopping worker also throws it to hand the job over: see `grace`.
+   */
+  step<T>(name: string, options: StepOptions<T>, work: (step: Attempt) => T | Promise<T>): Promise<T>;
+  step<T>(name: string, work: (step: Attempt) => T | Promise<T>): Promise<T>;
+  step<T>(name: string, ...rest: Rest<StepOptions<T>, Attempt, T>): Promise<T> {
+    return this.steps.start(name, rest);
+  }
+
+  /** @internal Throws if the caller must not begin a step or `once`. */
+  refuseIfCancelled(): void {
+    const { refusal } = this.cancellation;
+    if (this.#reveal(refusal !== undefined)) throw refusal;
+  }
+
+  /** @internal Asks the server about an overdue lease, unless the handler is cancelled anyway. */
+  async confirmLease(signal?: AbortSignal): Promise<void> {
+    if (!this.stopReason) await this.#lease.confirm(signal);
+  }
+
+  /** @internal Learns from a refused begin. Throws the reason of `signal` if the job must stop. */
+  noteRefusedStep(name: string, error: RefusedError): void {
+    if (["QUOTA", "RATE_LIMITED"].includes(error.code) || isUndecided(error)) {
+      Object.assign(error, { facts: { ...error.facts, step: name } });
+    } else if (error.code === "CANCELLED") {
+      this.isCancelRequested = true;
+      this.stop("it was cancelled");
+      if (this.isCancelled) throw this.stopReason;
+    } else if (error instanceof FencedError) {
+      this.#lease.end(error.message);
+      this.check();
+    }
+  }
+
+  /** Reports a human-readable progress message, and extends the job's visibility. */
+  async progress(text: string): Promise<void> {
+    this.check();
+    const sent = notAfterNow();
+    await this.#calls.repeat(HEARTBEAT, { ...this.receipt, progress: text });
+    this.#lease.renewed(this.#visibilityMs, sent);
+  }
+
+  /** @internal */
+  get receipt(): Body {
+    return { id: this.id, token: this.token };
+  }
+
+  /** @internal The body of the call that completes the job. */
+  get ack(): Body {
+    return { receipts: [Object.assign(this.receipt, this.resultFields)] };
+  }
+
+  /** @internal Unlike `isLost`, this does not count as a check by the handler. */
+  get wasLeaseLost(): boolean {
+    return this.#lease.lostReason() !== undefined || this.cancellation.hasNoticedLoss;
+  }
+
+  /** @internal Why the handler is cancelled, if it is. */
+  get stopReason(): Error | undefined {
+    return this.cancellation.reason;
+  }
+
+  /**
+   * @internal What a normal return of the handler means. This does not read the clock: a loss that
+   * has not aborted the signal yet cannot have interrupted anything.
+   */
+  get completion(): "done" | "gave-up" | "unconfirmed" {
+    const { hasSeenCancellation, isAbandoned, hasLeaseSignal } = this.scope;
+    if (hasSeenCancellation) return "gave-up";
+
+    const mayHaveStoppedEarly = this.cancellation.mayHaveInterrupted || (hasLeaseSignal && isAbandoned);
+    return mayHaveStoppedEarly ? "unconfirmed" : "done";
+  }
+
+  /** @internal */
+  stop(reason: string): void {
+    this.cancellation.stop(new LostError(`job ${this.id}`, reason));
+  }
+
+  /**
+   * @internal Ends the job's lease in this process. If no server has its result, the job is
+   * delivered again.
+   */
+  settled(): void {
+    this.#lease.end("it was settled");
+    this.steps.noteReported();
+  }
+
+  /** @internal Abandons what a stopped handler has left running, as with `Promise.race`. */
+  abandonLeftovers(): void {
+    this.#lease.outliveHandler();
+    this.scope.abandon();
+  }
+
+  #reveal(isCancelled: boolean): boolean {
+    /** Returns `isCancelled`, and records that the handler knows of it. See `completion`. */
+    this.scope.hasSeenCancellation ||= isCancelled;
+    return isCancelled;
+  }
+}
+
+brand({ Snooze, Job });
