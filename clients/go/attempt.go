@@ -80,16 +80,18 @@ func (r *replay) header(name string) string {
 	return ""
 }
 
-type beginResponse struct {
-	Granted *struct {
-		Attempt uint64 `json:"attempt,string"`
-		Number  int    `json:"attempt_no"`
-		TTL     int64  `json:"attempt_ttl_ms,string"`
-		Key     string `json:"effect_key"`
+type attemptGranted struct {
+	Attempt uint64 `json:"attempt,string"`
+	Number  int    `json:"attempt_no"`
+	TTL     int64  `json:"attempt_ttl_ms,string"`
+	Key     string `json:"effect_key"`
 
-		MayHaveRun   bool  `json:"may_have_run"`
-		SinceRestore int64 `json:"since_restore_ms,string"`
-	}
+	MayHaveRun   bool  `json:"may_have_run"`
+	SinceRestore int64 `json:"since_restore_ms,string"`
+}
+
+type beginResponse struct {
+	Granted  *attemptGranted
 	InFlight struct {
 		Running    int64 `json:"running_ms,string"`
 		RetryAfter int64 `json:"retry_after_ms,string"`
@@ -109,17 +111,21 @@ func (c *Client) begin(
 	if o.settle != nil {
 		body["has_settle"] = true
 	}
-	hasAsked := false
-	for end := time.Now().Add(o.wait); ; {
+
+	deadline := time.Now().Add(o.wait)
+	hasAskedSettle := false
+	for {
 		if err := handlerOf(ctx).check(); err != nil {
 			return nil, nil, err
 		}
-		began := bootTime()
+		sent := bootTime()
 		reply, err := c.sendBegin(ctx, key, body)
+
+		// If an earlier attempt's outcome is unknown, Settle gets one chance to decide it.
 		var refused *RefusedError
 		if o.settle != nil && errors.As(err, &refused) && refused.Code == ErrNeedsReconcile {
-			if !hasAsked {
-				hasAsked = true
+			if !hasAskedSettle {
+				hasAskedSettle = true
 				hasChanged, err := c.settle(waiting, key, refused.Facts["attempt"], o)
 				if err != nil {
 					c.log.Warn("tenure: could not settle an unknown outcome", "key", key["key"], "error", err)
@@ -133,27 +139,14 @@ func (c *Client) begin(
 		if err != nil {
 			return nil, nil, err
 		}
+
 		if granted := reply.Granted; granted != nil {
-			lease := &workLease{handler: handlerOf(ctx), ttl: millis(granted.TTL), sent: began}
-			a := &attempt{
-				Attempt: Attempt{granted.Key, granted.Attempt, granted.Number, lease, o.task}, client: c,
-				ref: key.with(Fields{"attempt": granted.Attempt}), isStep: o.step != "", retries: o.onUnknown == Retry,
-				budget: o.budget,
+			a := c.newAttempt(ctx, key, granted, sent, o)
+			if err := a.confirmGrant(ctx, waiting); err != nil {
+				return nil, nil, fmt.Errorf("tenure: the work has not begun: %w", err)
 			}
-			// After a late grant, another attempt may replace this one, or already has.
-			if bootTime()-began > lease.ttl/2 {
-				renewal := request{call: "idempotency:heartbeat", body: a.ref, leaseStart: &lease.sent}
-				if err := c.do(ctx, renewal, nil); err != nil {
-					cleanUpBriefly(func() { a.end(context.Background(), "fail", Fields{"nothing_ran": true}) })
-					return nil, nil, fmt.Errorf("tenure: the work has not begun: %w", err)
-				}
-			}
-			// Work whose context has already ended would fail, and leave its outcome unknown.
-			stopped := cmp.Or(lease.handler.check(), ctx.Err())
-			if stopped != nil || waiting.Err() == context.DeadlineExceeded {
-				a.end(waiting, "fail", Fields{"nothing_ran": true})
-				return nil, nil, fmt.Errorf("tenure: the work has not begun: %w", cmp.Or(stopped, waiting.Err()))
-			}
+
+			// A restore may have lost this key's record, so ask Settle before the work runs.
 			if granted.MayHaveRun && o.settle != nil {
 				hasEnded, err := a.settleRestored(waiting, millis(granted.SinceRestore), o)
 				if err != nil {
@@ -165,20 +158,76 @@ func (c *Client) begin(
 			}
 			return a, nil, nil
 		}
+
 		if reply.Replay != nil {
 			return nil, reply.Replay, nil
 		}
-		inFlight := &RefusedError{Code: ErrInFlight, Retryable: true, RetryAfter: millis(reply.InFlight.RetryAfter),
-			Detail: fmt.Sprintf("another process began this %v ago", millis(reply.InFlight.Running))}
-		pause := min(max(inFlight.RetryAfter, pauseMin), pauseMax)
-		if !time.Now().Add(pause).Before(end) {
-			return nil, nil, inFlight
+
+		if err := pauseWhileInFlight(waiting, reply, deadline); err != nil {
+			return nil, nil, err
 		}
-		select {
-		case <-waiting.Done():
-			return nil, nil, errors.Join(inFlight, waiting.Err())
-		case <-time.After(pause):
+	}
+}
+
+// newAttempt returns the attempt of a grant. Its lease counts from sent, a bootTime value.
+func (c *Client) newAttempt(
+	ctx context.Context, key Fields, granted *attemptGranted, sent time.Duration, o options,
+) *attempt {
+	return &attempt{
+		Attempt: Attempt{
+			EffectKey: granted.Key,
+			Token:     granted.Attempt,
+			Number:    granted.Number,
+			lease:     &workLease{handler: handlerOf(ctx), ttl: millis(granted.TTL), sent: sent},
+			task:      o.task,
+		},
+		client:  c,
+		ref:     key.with(Fields{"attempt": granted.Attempt}),
+		isStep:  o.step != "",
+		retries: o.onUnknown == Retry,
+		budget:  o.budget,
+	}
+}
+
+// confirmGrant checks that the work of a new attempt may still start. If not, it frees the key.
+func (a *attempt) confirmGrant(ctx, waiting context.Context) error {
+	// After a late grant, another attempt may replace this one, or already has.
+	if bootTime()-a.lease.sent > a.lease.ttl/2 {
+		renewal := request{call: "idempotency:heartbeat", body: a.ref, leaseStart: &a.lease.sent}
+		if err := a.client.do(ctx, renewal, nil); err != nil {
+			cleanUpBriefly(func() { a.end(context.Background(), "fail", Fields{"nothing_ran": true}) })
+			return err
 		}
+	}
+
+	// Work whose context has already ended would fail, and leave its outcome unknown.
+	stopped := cmp.Or(a.lease.handler.check(), ctx.Err())
+	if stopped != nil || waiting.Err() == context.DeadlineExceeded {
+		a.end(waiting, "fail", Fields{"nothing_ran": true})
+		return cmp.Or(stopped, waiting.Err())
+	}
+	return nil
+}
+
+// pauseWhileInFlight waits until the next poll for another process's result. It returns ErrInFlight
+// if that poll would not be before the deadline, or if ctx ends.
+func pauseWhileInFlight(ctx context.Context, reply beginResponse, deadline time.Time) error {
+	inFlight := &RefusedError{
+		Code:       ErrInFlight,
+		Retryable:  true,
+		RetryAfter: millis(reply.InFlight.RetryAfter),
+		Detail:     fmt.Sprintf("another process began this %v ago", millis(reply.InFlight.Running)),
+	}
+	pause := min(max(inFlight.RetryAfter, pauseMin), pauseMax)
+	if !time.Now().Add(pause).Before(deadline) {
+		return inFlight
+	}
+
+	select {
+	case <-ctx.Done():
+		return errors.Join(inFlight, ctx.Err())
+	case <-time.After(pause):
+		return nil
 	}
 }
 
@@ -189,10 +238,14 @@ func (c *Client) sendBegin(ctx context.Context, key, body Fields) (reply beginRe
 	waiter := Fields{"waiter": fmt.Sprintf("%x-%x", id.Series.Series, id.Series.Seq)}
 	body = withParentJob(ctx, "idempotency:begin", body)
 	r := request{call: "idempotency:begin", body: body.with(waiter), id: &id}
-	if err = c.do(ctx, r, &reply); !errors.Is(err, ErrUnknown) {
+
+	err = c.do(ctx, r, &reply)
+	if !errors.Is(err, ErrUnknown) {
 		done()
 		return reply, err
 	}
+
+	// Repeat the request to get the lost response, and then give back what it has granted.
 	var lost beginResponse
 	hasResponse := false
 	undo := func(ctx context.Context) error {
@@ -203,12 +256,14 @@ func (c *Client) sendBegin(ctx context.Context, key, body Fields) (reply beginRe
 			}
 			hasResponse = true
 		}
+
 		if lost.Granted == nil { // the server may have forgotten the id, but it knows the waiter
 			return c.Change(ctx, "idempotency:cancel-wait", key.with(waiter), nil)
 		}
 		nothing := Fields{"attempt": lost.Granted.Attempt, "nothing_ran": true}
 		return c.Change(ctx, "idempotency:fail", key.with(nothing), nil)
 	}
+
 	cleanUpBriefly(func() {
 		defer done()
 		c.persist(key["key"], undo)
@@ -216,30 +271,45 @@ func (c *Client) sendBegin(ctx context.Context, key, body Fields) (reply beginRe
 	return reply, err
 }
 
-// start returns the context of the work, which ends if another attempt may have started. With
-// outlivesRecord, the removal of the record does not count as that. Call returned after the work.
-// The lease is renewed until release has been called and all reports have arrived.
-func (a *attempt) start(ctx context.Context, outlivesRecord bool) (_ context.Context, returned func()) {
+// onRecordRemoval says what happens to running work if a restore or a deletion removes its record.
+type onRecordRemoval int
+
+const (
+	endWithRecord onRecordRemoval = iota
+	outliveRecord
+)
+
+// start returns the context of the work, which ends if another attempt may have started. Call
+// returned after the work. The lease is renewed until release has been called and all reports have
+// arrived.
+func (a *attempt) start(ctx context.Context, onRemoval onRecordRemoval) (_ context.Context, returned func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	ctx, endWork := beginWork(ctx, begunWork{client: a.client, budget: a.budget})
-	c, ttl := a.client, a.lease.ttl
+
+	c := a.client
+	ttl := a.lease.ttl
 	renew := func(timeout time.Duration) (time.Duration, error) {
 		err := c.once(context.Background(), timeout, c.renewals, "idempotency:heartbeat", a.ref, nil)
-		if outlivesRecord && isRecordGone(err) {
+		if onRemoval == outliveRecord && isRecordGone(err) {
 			return ttl, nil
 		}
 		return ttl, err
 	}
 
-	a.cancelWork = cancel
-	a.users.Add(1)
-	a.stopRenewals = a.lease.keep(context.Background(), renew, func(lost error) {
-		if a.retries && a.task == nil || errors.Is(lost, ErrFenced) {
+	// A refused renewal always cancels the work. If the lease has only ended on our clock, the
+	// supervisor decides in a handler. Elsewhere, that matters only with Retry.
+	onLoss := func(lost error) {
+		if (a.retries && a.task == nil) || errors.Is(lost, ErrFenced) {
 			cancel(fmt.Errorf("tenure: %w: another attempt may have begun", ErrLost))
 		} else if a.task != nil {
-			a.task.supervisor.enforce(false)
+			a.task.supervisor.enforce(handlerUnaware)
 		}
-	})
+	}
+
+	a.cancelWork = cancel
+	a.users.Add(1)
+	a.stopRenewals = a.lease.keep(context.Background(), renew, onLoss)
+
 	return ctx, func() {
 		endWork()
 		cancel(nil)
@@ -264,7 +334,8 @@ func (a *attempt) store(ctx context.Context, call string, outcome Fields) (isRet
 	var reply struct {
 		NotRetained bool `json:"not_retained"`
 	}
-	call, body := "idempotency:"+call, a.ref.with(outcome)
+	call = "idempotency:" + call
+	body := a.ref.with(outcome)
 	report := func(ctx context.Context) error { return a.client.Change(ctx, call, body, &reply) }
 
 	a.users.Add(1)
@@ -303,6 +374,8 @@ func (a *attempt) complete(
 		}
 		a.client.log.Warn("tenure: the result of finished work could not be stored", "key", a.ref["key"], "error", err)
 	}
-	lost := Fields{"size": size, "sha256": digest}
-	return false, a.end(ctx, "complete", Fields{"result": result.with(Fields{"not_retained": lost})})
+
+	// The work is done in any case, so record that without the content.
+	summary := Fields{"size": size, "sha256": digest}
+	return false, a.end(ctx, "complete", Fields{"result": result.with(Fields{"not_retained": summary})})
 }

@@ -87,7 +87,7 @@ type observedContext struct {
 func (o observedContext) Done() <-chan struct{} {
 	o.use.isListening.Store(true)
 	o.use.hasTakenDone.Store(true)
-	o.use.supervisor.enforce(true)
+	o.use.supervisor.enforce(handlerWillNotice)
 	return o.Context.Done()
 }
 
@@ -97,7 +97,7 @@ func (o observedContext) Deadline() (time.Time, bool) {
 }
 
 func (o observedContext) Err() error {
-	o.use.supervisor.enforce(true)
+	o.use.supervisor.enforce(handlerWillNotice)
 	err := o.Context.Err()
 	if err != nil {
 		o.use.readErr.Store(true)

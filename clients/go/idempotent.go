@@ -140,48 +140,63 @@ func (OnUnknown) forIdempotent()    {}
 func (c *Client) Idempotent(
 	caller func(*http.Request) string, options ...IdempotentOption,
 ) func(http.Handler) http.Handler {
-	defaults := []IdempotentOption{MaxBody(defaultMaxBody), Wait(defaultWait),
-		Retention(defaultRetention), KeyRetention(defaultKeyRetention), IgnoreKey(isUnmarkedLogin)}
-	if slices.Contains(options, Webhook()) {
-		defaults = append(defaults, IgnoreKey(func(*http.Request) bool { return false }))
-	}
-	o, err := collect(append(defaults, options...))
-	if err == nil && o.onUnknown == Skip {
-		err = invalid("Skip leaves no response to repeat: use Ask or Retry")
-	}
+	o, err := middlewareOptions(options)
 	if err != nil {
 		panic(err)
 	}
-	if o.isWebhook {
-		if o.hasOnUnknown && o.onUnknown != Retry {
-			panic(invalid("with Webhook, the next delivery always runs: remove Ask"))
-		}
-		o.onUnknown = Retry
-		if caller == nil {
-			caller = func(*http.Request) string { return "webhook" }
-		}
+
+	if caller == nil && o.isWebhook {
+		caller = func(*http.Request) string { return "webhook" }
 	}
 	if caller == nil {
 		panic(invalid("caller is nil: pass a function that returns who sent a request"))
 	}
-	o.service = cmp.Or(o.service, os.Getenv("TENURE_SERVICE"))
+
 	cors := new(corsCache)
 	return func(next http.Handler) http.Handler {
 		return &middleware{client: c, caller: caller, options: o, cors: cors, next: next}
 	}
 }
 
+// middlewareOptions validates the options of Idempotent, and fills in their defaults.
+func middlewareOptions(explicit []IdempotentOption) (options, error) {
+	defaults := []IdempotentOption{MaxBody(defaultMaxBody), Wait(defaultWait),
+		Retention(defaultRetention), KeyRetention(defaultKeyRetention), IgnoreKey(isUnmarkedLogin)}
+	if slices.Contains(explicit, Webhook()) {
+		defaults = append(defaults, IgnoreKey(func(*http.Request) bool { return false }))
+	}
+	o, err := collect(append(defaults, explicit...))
+	if err != nil {
+		return o, err
+	}
+
+	if o.onUnknown == Skip {
+		return o, invalid("Skip leaves no response to repeat: use Ask or Retry")
+	}
+	if o.isWebhook {
+		if o.hasOnUnknown && o.onUnknown != Retry {
+			return o, invalid("with Webhook, the next delivery always runs: remove Ask")
+		}
+		o.onUnknown = Retry
+	}
+
+	o.service = cmp.Or(o.service, os.Getenv("TENURE_SERVICE"))
+	return o, nil
+}
+
 // isUnmarkedLogin reports whether a request is a login, and the middleware covers many routes
 // instead of being registered for exactly this one.
 func isUnmarkedLogin(r *http.Request) bool {
-	isSingleRoute := r.Pattern != "" && !slices.ContainsFunc([]string{"/", "...}", "*"},
-		func(rest string) bool { return strings.HasSuffix(r.Pattern, rest) })
+	endsWith := func(suffix string) bool { return strings.HasSuffix(r.Pattern, suffix) }
+	isWildcard := endsWith("/") || endsWith("...}") || endsWith("*")
+	isSingleRoute := r.Pattern != "" && !isWildcard
+
 	path, _ := target(r)
 	return !isSingleRoute && isLogin(path)
 }
 
-// EffectKey returns Attempt.Key for the request that has this context, or "" if Idempotent does not
-// protect the request. Send it to a provider that supports idempotency keys.
+// EffectKey returns Attempt.EffectKey for the request that has this context, or "" if Idempotent
+// does not protect the request. Send it to a provider that supports idempotency keys.
 func EffectKey(ctx context.Context) string {
 	if run, ok := ctx.Value(runContextKey{}).(*keyedRun); ok {
 		return run.attempt.EffectKey
@@ -204,6 +219,8 @@ func WrapServer(next http.Handler) http.Handler {
 			next.ServeHTTP(w, r)
 			return
 		}
+
+		// Share the request with Idempotent. If it has a key, keep a copy of its body.
 		wrapped := &wrappedRequest{name: requestName(r), target: r.RequestURI, path: r.URL.Path}
 		ctx := context.WithValue(r.Context(), wrappedContextKey{}, wrapped)
 		if key, _ := keyOf(r.Method, "Idempotency-Key", keyHeader(r)); key == "" {
@@ -215,8 +232,14 @@ func WrapServer(next http.Handler) http.Handler {
 			r.Body = wrapped.body
 		}
 		defer removeUploads(r)
-		response, returned := newRecorder(w), false
-		response.ignoresClient, response.isProtected = true, &wrapped.isProtected
+
+		response := newRecorder(w)
+		response.ignoresClient = true
+		response.isProtected = &wrapped.isProtected
+
+		// After all middleware has ended, even with a panic, finish the attempt that Idempotent has
+		// handed over. Without one, send what was buffered, such as a replay.
+		returned := false
 		defer func() {
 			if run := wrapped.end(); run != nil {
 				run.finish(response, returned)
@@ -274,11 +297,13 @@ func (w *wrappedRequest) setReplay(stored *storedResponse) {
 func (w *wrappedRequest) restoreReplay(response *recorder) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	stored := w.replay
 	if stored == nil || response.isLive || response.status != stored.status ||
 		!haveSameEncoding(response.header, stored.header) {
 		return
 	}
+
 	maps.Copy(response.header, stored.header)
 	response.header.Del("Content-Length")
 	response.body = []byte(stored.body)
@@ -298,10 +323,12 @@ func wrappedOf(r *http.Request) *wrappedRequest {
 	if !ok {
 		return nil
 	}
+
 	// Recognize the request by its target too, because middleware may have set the idempotency key.
 	// A router may have removed a prefix of the path.
 	isSameTarget := wrapped.target == r.RequestURI && strings.HasSuffix(wrapped.path, r.URL.Path)
-	if wrapped.name == requestName(r) || isSameTarget && r.Context().Value(runContextKey{}) == nil {
+	isInsideAttempt := r.Context().Value(runContextKey{}) != nil
+	if wrapped.name == requestName(r) || (isSameTarget && !isInsideAttempt) {
 		return wrapped
 	}
 	return nil
@@ -343,19 +370,19 @@ type middleware struct {
 }
 
 func (m *middleware) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	// If both the application and the route have the middleware, the outer one does the work.
-	outer, _ := r.Context().Value(runContextKey{}).(*keyedRun)
-	isProtected := outer != nil && outer.name == requestName(r)
 	var key string
 	var refusal *refusal
-	if !isSafe(r.Method) && !isProtected && (m.ignoreKey == nil || !m.ignoreKey(r)) {
+	if m.appliesTo(r) {
 		key, refusal = m.findKey(r)
 	}
+
+	// A request that needs no key runs unprotected.
 	if key == "" && refusal == nil {
 		m.next.ServeHTTP(w, r)
 		m.cors.learn(r, w.Header())
 		return
 	}
+
 	if refusal == nil {
 		refusal = m.serveOnce(w, r, key)
 	}
@@ -363,6 +390,17 @@ func (m *middleware) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		m.cors.apply(r, w.Header(), nil)
 		refusal.write(w)
 	}
+}
+
+// appliesTo reports whether this middleware must look for a key in the request.
+func (m *middleware) appliesTo(r *http.Request) bool {
+	// If both the application and the route have the middleware, the outer one does the work.
+	outer, _ := r.Context().Value(runContextKey{}).(*keyedRun)
+	isProtected := outer != nil && outer.name == requestName(r)
+	if isSafe(r.Method) || isProtected {
+		return false
+	}
+	return m.ignoreKey == nil || !m.ignoreKey(r)
 }
 
 // findKey is keyOf for the header or field that KeyFrom names. It leaves the body readable.
@@ -373,6 +411,8 @@ func (m *middleware) findKey(r *http.Request) (string, *refusal) {
 	if !strings.HasPrefix(m.keyFrom, "/") {
 		return keyOf(r.Method, m.keyFrom, r.Header.Values(m.keyFrom))
 	}
+
+	// The key is a field of the JSON body.
 	copied := copyBody(r, m.maxBody)
 	body, refusal := m.readBody(r, copied, wrappedOf(r))
 	if refusal != nil {
@@ -392,20 +432,18 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 		return m.misconfigured(r, fmt.Sprintf("outer middleware holds the response back in a %T, "+
 			"so the client may get a different one than is stored", buffer))
 	}
-	waiting := r.Context()
+
 	// A client that disconnects ends the wait, but not a call that may have started the attempt.
+	waiting := r.Context()
 	ctx := context.WithoutCancel(waiting)
 	r = plainRequest(ctx, r)
+
+	// The caller function may read the body, so keep a copy for the fingerprint and the handler.
 	copied := copyBody(r, m.maxBody)
-	r.Body = copied // the caller function may read the body
+	r.Body = copied
 	caller := m.caller(r)
-	if isPlaceholder(caller) {
-		return refuse(401, "caller-missing", "same-key", "a request with a key needs a known caller")
-	}
-	if !m.isWebhook && slices.Contains(guests, strings.ToLower(caller)) {
-		if err := checkGuestKey(key); err != nil {
-			return refuse(400, "key-malformed", "new-key", err.Error())
-		}
+	if refusal := m.checkCaller(caller, key); refusal != nil {
+		return refusal
 	}
 	body, refusal := m.readBody(r, copied, wrapped)
 	if refusal != nil {
@@ -413,13 +451,8 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 	}
 	r.Body = io.NopCloser(bytes.NewReader(copied.bytes))
 
-	path, query := target(r)
-	if m.isWebhook && query != "" { // a provider sends an event to each registered URL
-		decoded, _ := url.PathUnescape(query)
-		path += "?" + cmp.Or(decoded, query)
-	}
-	service := cmp.Or(m.service, serviceOfHost(r.Host), filepath.Base(os.Args[0]))
-	scope := scopeOf(service, caller, r.Method, path)
+	// Begin an attempt, or get the response of an earlier one.
+	scope := m.scopeFor(r, caller)
 	details := Fields{"note": note(r), "key_retention_ms": m.keyRetention.Milliseconds()}
 	if !m.isWebhook {
 		details["fingerprint"] = Fields{"algorithm": fingerprintRules, "digest": fingerprint(r, body)}
@@ -433,6 +466,7 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 		}
 		return refusal
 	}
+
 	if wrapped != nil {
 		wrapped.isProtected.Store(true)
 	}
@@ -446,11 +480,52 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 		ctx, cancel = context.WithDeadline(ctx, deadline)
 		defer cancel()
 	}
-	working, returned := a.start(ctx, true)
+	m.runHandler(ctx, w, r, a, body, wrapped)
+	return nil
+}
+
+// checkCaller refuses an unknown caller, and a guest's key that another guest could guess.
+func (m *middleware) checkCaller(caller, key string) *refusal {
+	if isPlaceholder(caller) {
+		return refuse(401, "caller-missing", "same-key", "a request with a key needs a known caller")
+	}
+	if !m.isWebhook && slices.Contains(guests, strings.ToLower(caller)) {
+		if err := checkGuestKey(key); err != nil {
+			return refuse(400, "key-malformed", "new-key", err.Error())
+		}
+	}
+	return nil
+}
+
+// scopeFor returns the scope of a request's key: its service, caller, method and path.
+func (m *middleware) scopeFor(r *http.Request, caller string) string {
+	// A provider sends an event to each registered URL, and these may differ only in the query.
+	path, query := target(r)
+	if m.isWebhook && query != "" {
+		decoded, _ := url.PathUnescape(query)
+		path += "?" + cmp.Or(decoded, query)
+	}
+
+	service := cmp.Or(m.service, serviceOfHost(r.Host), filepath.Base(os.Args[0]))
+	return scopeOf(service, caller, r.Method, path)
+}
+
+// runHandler runs the handler under an attempt, and records the response that will end it.
+func (m *middleware) runHandler(
+	ctx context.Context, w http.ResponseWriter, r *http.Request, a *attempt, body []byte, wrapped *wrappedRequest,
+) {
+	working, returned := a.start(ctx, outliveRecord)
 	defer returned()
-	run := &keyedRun{attempt: a, name: requestName(r), note: note(r),
-		hasForgeryToken: hasForgeryToken(r, body), isWebhook: m.isWebhook,
-		before: w.Header().Clone(), response: newRecorder(w)}
+
+	run := &keyedRun{
+		attempt:         a,
+		name:            requestName(r),
+		note:            note(r),
+		hasForgeryToken: hasForgeryToken(r, body),
+		isWebhook:       m.isWebhook,
+		before:          w.Header().Clone(),
+		response:        newRecorder(w),
+	}
 	run.response.ignoresClient = true
 	defer func() { // even if the handler panics
 		if run.returned {
@@ -458,12 +533,12 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 		}
 		run.handlerEnded(wrapped)
 	}()
+
 	r = r.WithContext(context.WithValue(working, runContextKey{}, run))
 	defer removeUploads(r)
 	defer notePanic(&run.panicReason, &run.didNothing)
 	m.next.ServeHTTP(run.response, r)
 	run.returned = true
-	return nil
 }
 
 // optionsFor returns the options of one request. Their Settle function gets a copy of it.
@@ -487,19 +562,28 @@ func (m *middleware) optionsFor(r *http.Request, body []byte) options {
 // readBody returns the bytes that the client has sent.
 func (m *middleware) readBody(r *http.Request, copied *bodyCopy, wrapped *wrappedRequest) ([]byte, *refusal) {
 	body, err := copied.all()
-	isGone := errors.Is(err, http.ErrBodyReadAfterClose) || err == nil && isIncomplete(r, body)
+	isConsumed := errors.Is(err, http.ErrBodyReadAfterClose) || (err == nil && isIncomplete(r, body))
+
+	// Prefer the copy of WrapServer, which includes what outer middleware has read.
 	if wrapped != nil && wrapped.body != nil && err == nil {
-		if original, failed := wrapped.body.all(); !wrapped.body.isTooLarge() {
-			body, err, isGone = original, failed, false
+		original, originalErr := wrapped.body.all()
+		if !wrapped.body.isTooLarge() {
+			body = original
+			err = originalErr
+			isConsumed = false
 		}
 	}
+
+	// A webhook has no fingerprint, so its body matters only if it contains the key.
+	needsBody := !m.isWebhook || strings.HasPrefix(m.keyFrom, "/")
 	tooLarge := &http.MaxBytesError{Limit: m.maxBody}
 	switch {
 	case errors.As(err, &tooLarge) || max(int64(len(body)), r.ContentLength) > m.maxBody:
 		return nil, refuse(413, "request-too-large", "new-key", fmt.Sprintf(
 			"a request with a key can have at most %d bytes here: tenure.MaxBody sets this limit", tooLarge.Limit))
-	case isGone && m.isWebhook && !strings.HasPrefix(m.keyFrom, "/"): // nothing here needs the body
-	case isGone:
+	case isConsumed && !needsBody:
+		return body, nil
+	case isConsumed:
 		return nil, m.misconfigured(r, "outer middleware has read the body, for example with ParseForm, "+
 			"so the request cannot be compared with its retries")
 	case err != nil:
@@ -528,14 +612,10 @@ func (m *middleware) misconfigured(r *http.Request, detail string) *refusal {
 // replay sends a stored response. Its headers replace those of outer middleware, as they did the
 // first time.
 func (m *middleware) replay(w http.ResponseWriter, r *http.Request, replay *replay) {
-	header, stored := w.Header(), http.Header{}
-	for _, one := range replay.Result.Headers {
-		// An operator can store any header, such as a wrong Content-Length.
-		hasControl := strings.ContainsFunc(one.Value, func(c rune) bool { return c < ' ' && c != '\t' || c == 0x7f })
-		if !hasControl && !slices.Contains(notStored, http.CanonicalHeaderKey(one.Name)) {
-			stored.Add(one.Name, one.Value)
-		}
-	}
+	header := w.Header()
+	stored := replay.httpHeader()
+
+	// The CORS headers must fit this retry's origin, and Vary keeps what outer middleware has set.
 	m.cors.apply(r, header, stored)
 	for _, name := range corsHeaders {
 		stored.Del(name)
@@ -545,25 +625,51 @@ func (m *middleware) replay(w http.ResponseWriter, r *http.Request, replay *repl
 			stored.Add("Vary", name)
 		}
 	}
+
 	maps.Copy(header, stored)
 	header.Set("Idempotent-Replayed", "true")
 	header.Set("Age", strconv.FormatInt(replay.Finished/1000, 10))
 	header.Set("Idempotency-First-Seen", strconv.FormatInt(replay.FirstSeen/1000, 10))
-	status, body := replay.Result.Status, replay.body()
-	if status < 200 || status > 599 { // an operator may have stored no status, or an exit code
-		status = http.StatusOK
-		if replay.Failed {
-			status = http.StatusInternalServerError
-		}
-	}
+
+	status := replay.httpStatus()
+	body := replay.body()
 	if status == http.StatusNoContent || status == http.StatusNotModified {
 		body = ""
 	}
+
+	// WrapServer undoes what outer middleware does to the replay.
 	if wrapped := wrappedOf(r); wrapped != nil {
 		wrapped.setReplay(&storedResponse{status, stored.Clone(), body})
 	}
 	w.WriteHeader(status)
 	io.WriteString(w, body)
+}
+
+// httpHeader returns the stored headers that are safe to send. An operator can store any header,
+// such as a wrong Content-Length.
+func (r *replay) httpHeader() http.Header {
+	isControl := func(c rune) bool { return (c < ' ' && c != '\t') || c == 0x7f }
+
+	header := http.Header{}
+	for _, field := range r.Result.Headers {
+		isValid := !strings.ContainsFunc(field.Value, isControl)
+		if isValid && !slices.Contains(notStored, http.CanonicalHeaderKey(field.Name)) {
+			header.Add(field.Name, field.Value)
+		}
+	}
+	return header
+}
+
+// httpStatus returns the status of a replay. An operator may have stored none, or an exit code.
+func (r *replay) httpStatus() int {
+	switch {
+	case r.Result.Status >= 200 && r.Result.Status <= 599:
+		return r.Result.Status
+	case r.Failed:
+		return http.StatusInternalServerError
+	default:
+		return http.StatusOK
+	}
 }
 
 // keyedRun is a request whose handler runs under an attempt.
@@ -585,7 +691,8 @@ func (run *keyedRun) handlerEnded(wrapped *wrappedRequest) {
 	if wrapped == nil {
 		// The server sends 200 if nothing was written. But a framework may still turn an error of
 		// the handler into a response, or may have let the handler write past the recorder.
-		if run.returned && response.status == 0 && !response.isBroken && !isServerWriter(response.next) {
+		wroteNothing := run.returned && response.status == 0 && !response.isBroken
+		if wroteNothing && !isServerWriter(response.next) {
 			response.isDone = true
 			run.end(run.unknown("the handler has written no response: call WriteHeader, or use tenure.WrapServer"))
 			return
@@ -593,6 +700,8 @@ func (run *keyedRun) handlerEnded(wrapped *wrappedRequest) {
 		run.finish(response, run.returned)
 		return
 	}
+
+	// Pass the response on to outer middleware. WrapServer stores what that makes of it.
 	if run.returned {
 		response.release()
 	}
@@ -615,10 +724,14 @@ func (run *keyedRun) finish(final *recorder, returned bool) {
 		run.end(run.unknown("the client got a response before the handler had begun"))
 		return
 	}
+
 	if !final.isBroken {
 		final.WriteHeader(http.StatusOK) // no effect if a status was already written
 	}
-	if err := run.end(run.outcome(final)); errors.Is(err, ErrFenced) && !final.isLive {
+	err := run.end(run.outcome(final))
+
+	// If another attempt has taken over, its response counts. Replace ours unless it has been sent.
+	if errors.Is(err, ErrFenced) && !final.isLive {
 		final.isDone = true
 		clear(final.Header())
 		maps.Copy(final.Header(), run.before)
@@ -636,14 +749,22 @@ var released = []int{307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428,
 // outcome returns the API call that ends the attempt, chosen from the response that the client
 // receives.
 func (run *keyedRun) outcome(final *recorder) func() error {
-	response, status, stated := final, final.status, final.header.Get(outcomeHeader)
+	response := final
+	status := final.status
+	stated := final.header.Get(outcomeHeader)
 	isTruncated := final.isTruncated()
+
+	// If outer middleware has kept the handler's status, what the handler wrote counts too.
 	if run.returned && run.response.status == status {
-		stated, isTruncated = cmp.Or(stated, run.response.header.Get(outcomeHeader)), isTruncated || run.response.isTruncated()
+		stated = cmp.Or(stated, run.response.header.Get(outcomeHeader))
+		isTruncated = isTruncated || run.response.isTruncated()
 		if !haveSameEncoding(final.header, run.response.header) { // a retry may accept other encodings
 			response = run.response
 		}
 	}
+
+	// After a stale CSRF token, the page sends the same request with a new one.
+	mayHaveStaleToken := run.hasForgeryToken && (status == 400 || status == 422)
 	switch {
 	case stated == "retryable", run.didNothing && stated != "final":
 		return run.fail("retryable")
@@ -652,16 +773,26 @@ func (run *keyedRun) outcome(final *recorder) func() error {
 	case !run.returned && (status < 400 || run.response.isLive):
 		return run.unknown("a panic")
 	case stated == "final":
-	// After a stale CSRF token, the page sends the same request with a new one.
-	case slices.Contains(released, status), run.hasForgeryToken && (status == 400 || status == 422):
+		return run.complete(response)
+	case slices.Contains(released, status), mayHaveStaleToken:
 		return run.fail("nothing_ran")
 	case status == 408 || status >= 500:
 		return run.unknown("status " + strconv.Itoa(status))
 	case run.isWebhook && status >= 300:
 		return run.fail("nothing_ran")
+	default:
+		return run.complete(response)
 	}
+}
+
+// complete returns the call that stores a response. After a 4xx, another request may reuse the key.
+func (run *keyedRun) complete(response *recorder) func() error {
+	status := response.status
 	result := Fields{"status": status, "replaceable": status >= 400 && status < 500}
-	content, size, digest := response.content(run.before), response.size, response.digest.Sum(nil)
+	content := response.content(run.before)
+	size := response.size
+	digest := response.digest.Sum(nil)
+
 	return func() error {
 		_, err := run.attempt.complete(context.Background(), result, content, size, digest)
 		return err
@@ -672,10 +803,13 @@ func (run *keyedRun) fail(how string) func() error {
 	return func() error { return run.attempt.end(context.Background(), "fail", Fields{how: true}) }
 }
 
+// unknown logs that the work may have been done, and returns the call that reports this. A panic
+// with ErrRetryable frees the key instead.
 func (run *keyedRun) unknown(reason string) func() error {
 	if run.didNothing {
 		return run.fail("retryable")
 	}
+
 	reason = cmp.Or(run.panicReason, reason)
 	run.attempt.client.log.Warn("tenure: the outcome of a request is unknown",
 		"request", run.note, "key", run.attempt.ref["key"], "reason", reason)
@@ -690,6 +824,7 @@ func (run *keyedRun) end(call func() error) error {
 		defer run.attempt.release()
 		ended <- call()
 	}()
+
 	select {
 	case err := <-ended:
 		return err
@@ -722,6 +857,7 @@ func keyOf(method, source string, given []string) (string, *refusal) {
 	if len(given) > 1 {
 		return "", refuse(400, "key-malformed", "new-key", "a request must have only one idempotency key")
 	}
+
 	key, err := keyIn(given[0])
 	if err != nil {
 		return "", refuse(400, "key-malformed", "new-key", err.Error())
@@ -754,8 +890,10 @@ func (r *refusal) write(w http.ResponseWriter) {
 	w.Header().Set("Content-Type", "application/problem+json")
 	w.Header().Set("Idempotency-Retry", r.retry)
 	if r.retryAfter > 0 {
-		w.Header().Set("Retry-After", strconv.Itoa(int((r.retryAfter+time.Second-1)/time.Second)))
+		secondsRoundedUp := int((r.retryAfter + time.Second - 1) / time.Second)
+		w.Header().Set("Retry-After", strconv.Itoa(secondsRoundedUp))
 	}
+
 	w.WriteHeader(r.status)
 	json.NewEncoder(w).Encode(Fields{"type": "urn:tenure:idempotency:" + r.kind,
 		"title": http.StatusText(r.status), "status": r.status, "detail": r.detail})

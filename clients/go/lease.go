@@ -42,7 +42,8 @@ func (l *lease) check(now time.Duration) error {
 // renewed extends the lease when the response to a renewal arrives. The new period starts at sent.
 func (l *lease) renewed(sent, ttl, now time.Duration) {
 	if l.check(now) == nil && sent > l.sent {
-		l.sent, l.ttl = sent, ttl
+		l.sent = sent
+		l.ttl = ttl
 	}
 }
 
@@ -90,7 +91,8 @@ func (l *workLease) renew(try func(timeout time.Duration) (time.Duration, error)
 	if errors.Is(err, ErrFenced) {
 		l.ended = fmt.Errorf("tenure: %w: %w", ErrLost, err)
 	} else if err == nil && sent > l.sent {
-		l.sent, l.ttl = sent, ttl
+		l.sent = sent
+		l.ttl = ttl
 	}
 	return err
 }
@@ -102,8 +104,22 @@ func (l *workLease) keep(
 ) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	sent, ttl := l.period()
-	// beforeDeadline shortens a wait, so that the warning is not late.
-	beforeDeadline := func(wait time.Duration) time.Duration {
+
+	// Most work ends before the first renewal, and needs no goroutine.
+	first := time.AfterFunc(sent+ttl/3-bootTime(), func() { l.renewRepeatedly(ctx, ttl, renew, warn) })
+	return func() {
+		first.Stop()
+		cancel()
+	}
+}
+
+// renewRepeatedly is the loop of keep. It renews after each third of the TTL, and retries sooner.
+func (l *workLease) renewRepeatedly(
+	ctx context.Context, ttl time.Duration, renew func(timeout time.Duration) (time.Duration, error), warn func(error),
+) {
+	// warnOrLimit warns if the lease may have ended. Otherwise, it limits a wait to the deadline,
+	// so that the warning will not be late.
+	warnOrLimit := func(wait time.Duration) time.Duration {
 		if err := l.check(); err != nil {
 			warn(err)
 			return wait
@@ -111,26 +127,27 @@ func (l *workLease) keep(
 		sent, ttl := l.period()
 		return min(wait, sent+usable(ttl)-bootTime())
 	}
-	// Most work ends before the first renewal, and needs no goroutine.
-	first := time.AfterFunc(sent+ttl/3-bootTime(), func() {
-		for ctx.Err() == nil && (l.isReporting.Load() || !l.handler.abandoned()) {
-			sent, pause := bootTime(), min(ttl/30, time.Second)
-			err := l.renew(renew, beforeDeadline(ttl/6))
-			if errors.Is(err, ErrFenced) {
-				warn(l.check())
-				return
-			}
-			if err == nil {
-				pause = sent + ttl/3 - bootTime()
-			}
-			select {
-			case <-ctx.Done():
-			case <-time.After(beforeDeadline(pause)):
-			}
+
+	for ctx.Err() == nil && l.isNeeded() {
+		sent := bootTime()
+		timeout := warnOrLimit(ttl / 6)
+		err := l.renew(renew, timeout)
+		if errors.Is(err, ErrFenced) {
+			warn(l.check())
+			return
 		}
-	})
-	return func() {
-		first.Stop()
-		cancel()
+
+		pause := min(ttl/30, time.Second)
+		if err == nil {
+			pause = sent + ttl/3 - bootTime()
+		}
+		pause = warnOrLimit(pause)
+		select {
+		case <-ctx.Done():
+		case <-time.After(pause):
+		}
 	}
 }
+
+// isNeeded is false once the handler is abandoned, unless its result is on its way.
+func (l *workLease) isNeeded() bool { return l.isReporting.Load() || !l.handler.abandoned() }

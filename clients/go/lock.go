@@ -13,11 +13,19 @@ import (
 	"time"
 )
 
+// sessionUse says whether a session was created for one lock alone.
+type sessionUse int
+
+const (
+	sharedSession sessionUse = iota
+	dedicatedSession
+)
+
 // Lock is a lock that this process holds.
 type Lock struct {
 	session     *Session
 	handler     *handlerRun
-	isOwn       bool // the session was created for this lock alone
+	sessionUse  sessionUse
 	name, owner string
 	token       uint64
 	slots       []int
@@ -50,6 +58,7 @@ func (c *Client) traceLock(
 	if err := handlerOf(ctx).check(); err != nil {
 		return nil, err
 	}
+
 	endSpan := c.tracer.StartLock(ctx, name)
 	lock, err := acquire()
 	if err != nil {
@@ -63,10 +72,14 @@ func (c *Client) traceLock(
 // lock creates a session and acquires the lock in one call. The client chooses the session's id, so
 // that it can renew the session while the call waits, and end it if no response comes.
 func (c *Client) lock(ctx context.Context, name string, o options) (*Lock, error) {
-	id, owner := max(randomID()>>1, 1), newOwner() // ids are below 2^63
+	id := max(randomID()>>1, 1) // ids are below 2^63
+	owner := newOwner()
 	body := o.acquire(name, owner)
-	body["session_id"], body["ttl_ms"] = id, o.ttl.Milliseconds()
-	body["session_name"], body["session_metadata"] = processName(), processMetadata()
+	body["session_id"] = id
+	body["ttl_ms"] = o.ttl.Milliseconds()
+	body["session_name"] = processName()
+	body["session_metadata"] = processMetadata()
+
 	// Ending the session also cancels the wait, and releases the lock if it was granted.
 	withdraw := func(ctx context.Context, _ request) error {
 		err := c.Change(ctx, "sessions:end", Fields{"id": id}, nil)
@@ -75,6 +88,8 @@ func (c *Client) lock(ctx context.Context, name string, o options) (*Lock, error
 		}
 		return err
 	}
+
+	// Wait for the lock, and renew the session in the meantime.
 	var reply struct {
 		lockGranted
 		SessionToken uint64 `json:"session_token,string"`
@@ -86,15 +101,18 @@ func (c *Client) lock(ctx context.Context, name string, o options) (*Lock, error
 	sent := stopRenewals()
 	if errors.Is(err, ErrSessionExpired) {
 		return nil, fmt.Errorf("tenure: %w: the session ended before the lock was granted", ErrLost)
-	} else if err != nil {
+	}
+	if err != nil {
 		// A call that waits creates the session first, and may be refused later.
-		if refused := new(*RefusedError); o.wait > 0 && errors.As(err, refused) && !errors.Is(err, ErrUnknown) {
+		isRefused := errors.As(err, new(*RefusedError)) && !errors.Is(err, ErrUnknown)
+		if o.wait > 0 && isRefused {
 			cleanUpBriefly(func() { withdraw(life, request{}) })
 		}
 		return nil, withCallName("lock", err)
 	}
 
-	created := sessionCreated{id, reply.SessionToken, reply.TTL}
+	// The response may be old, so make sure that the session still lives.
+	created := sessionCreated{ID: id, Token: reply.SessionToken, TTL: reply.TTL}
 	sent, err = c.renewIfLate(ctx, created, sent)
 	if err != nil {
 		cleanUpBriefly(func() { withdraw(life, request{}) })
@@ -104,7 +122,7 @@ func (c *Client) lock(ctx context.Context, name string, o options) (*Lock, error
 	if lost := s.Check(); lost != nil {
 		return nil, lost
 	}
-	return s.hold(ctx, name, owner, reply.lockGranted, true), nil
+	return s.hold(ctx, name, owner, reply.lockGranted, dedicatedSession), nil
 }
 
 // Lock takes a lock under this session.
@@ -124,21 +142,24 @@ func (s *Session) lock(ctx context.Context, name string, o options) (*Lock, erro
 	if err := s.Check(); err != nil {
 		return nil, err
 	}
+
 	owner := newOwner()
 	body := o.acquire(name, owner)
 	body["session"] = s.id
-	var reply lockGranted
 	acquire := request{call: "locks:acquire", body: body}
-	err := s.client.grant(ctx, s.ctx, acquire, o, &reply, func(ctx context.Context, r request) error {
-		return s.withdrawLock(ctx, name, owner, r.id)
-	})
+	withdraw := func(ctx context.Context, r request) error { return s.withdrawLock(ctx, name, owner, r.id) }
+
+	var reply lockGranted
+	err := s.client.grant(ctx, s.ctx, acquire, o, &reply, withdraw)
 	if lost := s.Check(); lost != nil {
 		return nil, lost // this process may have been frozen before it read the response
 	}
 	if err != nil {
 		return nil, withCallName("lock", err)
 	}
-	lock := s.hold(ctx, name, owner, reply, false)
+
+	// A handler that was abandoned during the wait must not keep the lock.
+	lock := s.hold(ctx, name, owner, reply, sharedSession)
 	if err := lock.handler.check(); err != nil {
 		lock.Release(ctx)
 		return nil, err
@@ -161,15 +182,18 @@ type lockGranted struct {
 	Slots []int  `json:"slots"`
 }
 
-func (s *Session) hold(ctx context.Context, name, owner string, granted lockGranted, isOwn bool) *Lock {
-	l := &Lock{session: s, isOwn: isOwn, name: name, owner: owner, token: granted.Token, slots: granted.Slots}
+// hold creates the Lock for a grant, and registers it with the session and the enclosing work.
+func (s *Session) hold(ctx context.Context, name, owner string, granted lockGranted, use sessionUse) *Lock {
+	l := &Lock{session: s, sessionUse: use, name: name, owner: owner, token: granted.Token, slots: granted.Slots}
 	l.handler = handlerOf(ctx)
 	l.life, l.end = context.WithCancelCause(s.ctx)
+
 	// This context costs a goroutine when it ends, so it is only created if it is used.
 	l.ctx = sync.OnceValue(func() context.Context {
 		ctx, cancel := context.WithCancelCause(ctx)
 		end := func() { cancel(context.Cause(l.life)) }
-		if context.AfterFunc(l.life, end); l.life.Err() != nil {
+		context.AfterFunc(l.life, end)
+		if l.life.Err() != nil { // AfterFunc would end it only later, in another goroutine
 			end()
 		}
 		return ctx
@@ -196,32 +220,41 @@ func (c *Client) grant(
 ) (err error) {
 	defer observeFailure(ctx, &err)
 	ctx = unobserved(ctx)
+
 	r.body = withParentJob(ctx, r.call, o.waiting(r.body))
 	ids := &c.changeIDs
 	if o.wait > 0 {
-		r.maxWait, r.tryTime, ids = o.wait, c.waitTry, &c.waitIDs
+		ids = &c.waitIDs
+		r.maxWait = o.wait
+		r.tryTime = c.waitTry
 		r.isFirstContact = r.body["session_id"] != nil
 	}
 	id, done := ids.begin()
 	r.id = &id
+
+	// The call ends with ctx or with life, whichever ends first.
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	defer context.AfterFunc(life, func() { cancel(context.Cause(life)) })()
+	unregister := context.AfterFunc(life, func() { cancel(context.Cause(life)) })
+	defer unregister()
 
 	err = c.do(ctx, r, reply)
 	if !errors.Is(err, ErrUnknown) || life.Err() != nil {
 		done()
 		return err
 	}
+
+	// Without a response, the caller may still be in the queue, or may have got its grant.
 	cleanUpBriefly(func() {
 		defer done()
 		life, cancel := context.WithTimeout(unscoped(life), retryMax)
 		defer cancel()
+
 		// The original call may reach the server after the first withdrawal, so withdraw again if
 		// nothing was found.
 		for range 2 {
-			again := retryUntilResponse(life, func() error { return withdraw(life, r) })
-			if !errors.Is(again, ErrNotFound) {
+			err := retryUntilResponse(life, func() error { return withdraw(life, r) })
+			if !errors.Is(err, ErrNotFound) {
 				return
 			}
 			time.Sleep(pauseMax)
@@ -298,27 +331,26 @@ func (l *Lock) Release(ctx context.Context) error {
 	}
 
 	s := l.session
-	s.mu.Lock()
-	at := slices.Index(s.locks, l)
-	if at >= 0 {
-		s.locks = slices.Delete(s.locks, at, at+1)
-	}
-	s.mu.Unlock()
-	if at < 0 {
+	if wasHeld := s.forget(l); !wasHeld {
 		return nil
 	}
+
+	// End the lock in this process before another one can get it.
 	lost := l.check()
 	l.wasReleasedInTime.Store(lost == nil)
 	l.end(fmt.Errorf("tenure: %w: %q was released", ErrLost, l.name))
 	if lost != nil {
-		if l.isOwn {
+		if l.sessionUse == dedicatedSession {
 			s.End(ctx) // the session may still be alive although the lock was revoked
 		}
 		return lost
 	}
-	if l.isOwn {
+
+	if l.sessionUse == dedicatedSession {
 		return l.endSession(ctx)
 	}
+
+	// A shared session lives on and would keep the lock, so retry in the background if necessary.
 	release := func(ctx context.Context) error { return s.release(ctx, l.name, l.owner, l.token) }
 	releasing, cancel := s.client.releaseContext(ctx)
 	defer cancel()
@@ -329,12 +361,26 @@ func (l *Lock) Release(ctx context.Context) error {
 	return withCallName("release", err)
 }
 
+// forget removes a lock from the session's list, and reports whether it was there.
+func (s *Session) forget(l *Lock) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	index := slices.Index(s.locks, l)
+	if index < 0 {
+		return false
+	}
+	s.locks = slices.Delete(s.locks, index, index+1)
+	return true
+}
+
 // endSession ends the session that was created for this lock, which also frees the lock. The same
 // transaction checks that the lock was not taken away before.
 func (l *Lock) endSession(ctx context.Context) error {
 	s := l.session
 	s.keeper.Stop()
 	s.end(errEnded)
+
 	ctx, cancel := s.client.releaseContext(ctx)
 	defer cancel()
 	ending := Fields{"id": s.id, "token": s.token}
@@ -343,6 +389,7 @@ func (l *Lock) endSession(ctx context.Context) error {
 		"then":     []Fields{{"session_end": ending}},
 	}, nil)
 	if errors.Is(err, ErrFenced) {
+		// The lock was taken away, so the transaction has not ended the session.
 		s.client.Change(ctx, "sessions:end", ending, nil)
 		return fmt.Errorf("tenure: %w: %w", ErrLost, err)
 	}

@@ -76,11 +76,13 @@ func OnceJSON[T any](
 	return tracedOnce(ctx, c, caller, name, o, work)
 }
 
+// tracedOnce calls runOnce in its own span and work scope, and in a handler as a supervised task.
 func tracedOnce[T any](
 	ctx context.Context, c *Client, caller *workScope, name string, o options,
 	work func(context.Context, Attempt) (T, error),
 ) (Done[T], error) {
-	ran, failure := false, errPanicked
+	// The deferred calls see errPanicked unless runOnce returns.
+	failure := errPanicked
 	defer observeFailure(ctx, &failure)
 
 	task, err := caller.supervisor().enter(ctx, o)
@@ -90,6 +92,7 @@ func tracedOnce[T any](
 	defer func() { task.leave(unobserved(ctx), failure) }()
 	o.task = task
 
+	ran := false
 	traced, endSpan := c.tracer.StartOnce(unobserved(ctx), name)
 	defer func() { endSpan(ran, failure) }()
 	scoped, leave := caller.enter(context.WithValue(traced, taskKey{}, task))
@@ -99,12 +102,15 @@ func tracedOnce[T any](
 		ran = true
 		defer task.endWork()
 
+		// How the work uses its context shows whether it may have stopped early. That also counts
+		// for the enclosing handler, except for a step that has finished undisturbed.
 		var use contextUse
 		result, err := work(observedContext{working, &use}, a)
 		isFinishedStep := o.step != "" && working.Err() == nil
 		if use.isListening.Load() && !isFinishedStep {
 			observeListening(ctx)
 		}
+
 		if err == nil && use.readErr.Load() {
 			err = fmt.Errorf("tenure: %s returned after it was asked to stop, and may not have finished: %w",
 				name, working.Err())
@@ -146,15 +152,18 @@ func fingerprintBytes(value reflect.Value) ([]byte, error) {
 	case value.Kind() == reflect.Slice && value.Type().Elem().Kind() == reflect.Uint8:
 		return value.Bytes(), nil
 	}
+
 	text, err := json.Marshal(value.Interface())
 	if err != nil {
 		return nil, err
 	}
+
 	// The round trip turns structs into maps, whose keys the encoder sorts.
 	var plain any
 	var sorted strings.Builder
-	decoder, encoder := json.NewDecoder(bytes.NewReader(text)), json.NewEncoder(&sorted)
+	decoder := json.NewDecoder(bytes.NewReader(text))
 	decoder.UseNumber()
+	encoder := json.NewEncoder(&sorted)
 	encoder.SetEscapeHTML(false)
 	if err = decoder.Decode(&plain); err == nil {
 		err = encoder.Encode(plain)
@@ -165,6 +174,7 @@ func fingerprintBytes(value reflect.Value) ([]byte, error) {
 // errPanicked ends the span of work that never returns.
 var errPanicked = errors.New("the work has panicked or ended its goroutine")
 
+// runOnce begins the key, and then either runs the work or returns an earlier attempt's outcome.
 func runOnce[T any](
 	ctx context.Context, c *Client, name string, o options,
 	work func(context.Context, Attempt) (T, error),
@@ -176,6 +186,7 @@ func runOnce[T any](
 	}
 	a, replay, err := c.begin(ctx, ctx, key, o.fields.with(Fields{"note": processName()}), o)
 
+	// An earlier attempt may have ended with a result or a failure whose content was not stored.
 	var refused *RefusedError
 	isDropped := errors.As(err, &refused) && refused.Code == ErrResultNotRetained
 	switch {
@@ -201,7 +212,7 @@ func runOnce[T any](
 func runWork[T any](
 	ctx context.Context, a *attempt, name string, o options, work func(context.Context, Attempt) (T, error),
 ) (Done[T], error) {
-	working, returned := a.start(ctx, false)
+	working, returned := a.start(ctx, endWithRecord)
 	defer returned()
 	defer a.release()
 
@@ -210,13 +221,17 @@ func runWork[T any](
 		return Done[T]{}, fmt.Errorf("tenure: the work has not begun: %w", err)
 	}
 
-	reason, didNothing, isReported := "the goroutine has exited", false, false
+	// Every exit that has not reported an outcome gives the attempt up, even a panic or Goexit.
+	isReported := false
+	reason := "the goroutine has exited"
+	didNothing := false
 	defer func() {
 		if !isReported {
 			a.giveUp(ctx, reason, didNothing)
 		}
 	}()
 	defer notePanic(&reason, &didNothing)
+
 	result, err := work(working, a.Attempt)
 
 	// Work that has continued without the outcome of a step inside it proves nothing.
@@ -238,9 +253,10 @@ func runWork[T any](
 	case a.client.isFinal(err, name, o, a.Number > 1):
 		isReported = true
 		return Done[T]{}, a.storeFailure(ctx, name, o.step, err)
+	default: // the outcome is unknown
+		reason = reasonOf(err)
+		return Done[T]{}, o.unstored(err)
 	}
-	reason = reasonOf(err)
-	return Done[T]{}, o.unstored(err)
 }
 
 // giveUp ends an attempt that has neither a result nor a declared failure.
@@ -264,7 +280,8 @@ func storeResult[T any](ctx context.Context, a *attempt, name string, result T) 
 	if err != nil {
 		a.client.log.Warn("tenure: the work is done, but its result cannot be stored", "key", name, "error", readable(err))
 	} else {
-		result, content = decoded, resultContent(media, body)
+		result = decoded
+		content = resultContent(media, body)
 	}
 
 	digest := sha256.Sum256(body)
@@ -289,7 +306,8 @@ func (a *attempt) storeFailure(ctx context.Context, name, step string, cause err
 	if !isRetained {
 		failed = FailedError{Status: failed.Status}
 	}
-	failed.Key, failed.Step = name, step
+	failed.Key = name
+	failed.Step = step
 	return &failed
 }
 
@@ -327,43 +345,54 @@ func resultContent(media string, body []byte) Fields {
 // encodeResult returns the stored form of a result, and the value that later callers get from it.
 func encodeResult[T any](result T) (media string, body []byte, decoded T, err error) {
 	defer catchPanic(&err) // of a MarshalJSON method
+
 	switch result := any(result).(type) {
 	case string:
-		if body = []byte(result); !utf8.Valid(body) {
+		body = []byte(result)
+		if !utf8.Valid(body) {
 			media = mediaBytes
 		}
 	case []byte:
-		media, body = mediaBytes, result
+		media = mediaBytes
+		body = result
 	default:
-		if media = mediaJSON; hasOnlyUnexportedFields(reflect.ValueOf(result)) {
+		media = mediaJSON
+		if hasOnlyUnexportedFields(reflect.ValueOf(result)) {
 			err = fmt.Errorf("%T has no exported fields", result)
 		} else {
 			body, err = json.Marshal(result)
 		}
 	}
-	if err == nil && len(body) > resultMax {
-		err = fmt.Errorf("it has %d bytes, and the limit is %d", len(body), resultMax)
+	if err != nil {
+		return media, body, decoded, err
 	}
-	if err == nil {
-		decoded, err = decodeResult[T](media, body)
+	if len(body) > resultMax {
+		return media, body, decoded, fmt.Errorf("it has %d bytes, and the limit is %d", len(body), resultMax)
 	}
-	if err == nil && media == mediaJSON {
-		// Detect lossy round trips: for example, an int64 in an `any` is decoded as a float64 and
-		// loses its last digits.
-		again, _ := json.Marshal(decoded)
-		before, _ := canonical(body)
-		if after, _ := canonical(again); after != before {
-			err = fmt.Errorf("a %T changes when it is decoded from JSON", result)
-		}
+
+	decoded, err = decodeResult[T](media, body)
+	if err == nil && media == mediaJSON && !encodesTo(decoded, body) {
+		err = fmt.Errorf("a %T changes when it is decoded from JSON", result)
 	}
 	return media, body, decoded, err
 }
 
+// encodesTo reports whether a decoded value still has the JSON that it came from. For example, an
+// int64 in an `any` is decoded as a float64, and loses its last digits.
+func encodesTo(decoded any, original []byte) bool {
+	encoded, _ := json.Marshal(decoded)
+	before, _ := canonical(original)
+	after, _ := canonical(encoded)
+	return after == before
+}
+
 // hasOnlyUnexportedFields reports whether JSON would reduce a value with content to {}.
 func hasOnlyUnexportedFields(value reflect.Value) bool {
-	if value = reflect.Indirect(value); value.Kind() != reflect.Struct || value.IsZero() {
+	value = reflect.Indirect(value)
+	if value.Kind() != reflect.Struct || value.IsZero() {
 		return false
 	}
+
 	pointer := reflect.PointerTo(value.Type())
 	_, isJSON := pointer.MethodByName("MarshalJSON")
 	_, isText := pointer.MethodByName("MarshalText")
@@ -375,6 +404,7 @@ func hasOnlyUnexportedFields(value reflect.Value) bool {
 // decoding also works with the output of a command, or with a result that an operator has entered.
 func decodeResult[T any](media string, body []byte) (result T, err error) {
 	defer catchPanic(&err) // of an UnmarshalJSON method
+
 	switch target := any(&result).(type) {
 	case *string:
 		if media != mediaJSON || json.Unmarshal(body, target) != nil {
@@ -386,12 +416,14 @@ func decodeResult[T any](media string, body []byte) (result T, err error) {
 		return result, nil
 	case *any:
 		if media != mediaJSON {
-			if *target = body; media != mediaBytes && utf8.Valid(body) {
+			*target = body
+			if media != mediaBytes && utf8.Valid(body) {
 				*target = string(body)
 			}
 			return result, nil
 		}
 	}
+
 	if len(body) > 0 {
 		err = json.Unmarshal(body, &result)
 	}

@@ -74,7 +74,9 @@ func (r *recorder) WriteHeader(status int) {
 	case status < 200 || r.isPassThrough():
 		r.next.WriteHeader(status)
 	case r.status == 0:
-		r.status, r.header, r.began = status, r.Header().Clone(), time.Now()
+		r.status = status
+		r.header = r.Header().Clone()
+		r.began = time.Now()
 	case r.status < 400 && status >= 400:
 		// Something has failed after the handler reported success, such as a commit. net/http would
 		// ignore this status.
@@ -82,7 +84,10 @@ func (r *recorder) WriteHeader(status int) {
 		if r.isLive {
 			return
 		}
-		r.status, r.header = status, r.Header().Clone()
+
+		// Nothing has been sent yet, so replace the success with the error.
+		r.status = status
+		r.header = r.Header().Clone()
 		r.header.Del("Location")
 		r.header.Del("Content-Length")
 		if r.header.Get("Content-Encoding") == "" { // a compressed stream is unreadable without its first bytes
@@ -96,17 +101,22 @@ func (r *recorder) Write(part []byte) (int, error) {
 	if r.isPassThrough() {
 		return r.next.Write(part)
 	}
+
 	r.WriteHeader(http.StatusOK) // no effect if a status was already written
 	r.size += len(part)
 	r.digest.Write(part)
+
+	// Stop holding back a large or slow response. A slow one can still be stored.
 	if r.size > resultMax || time.Since(r.began) > responseHoldMax {
 		r.goLive()
 	}
 	if r.size <= resultMax {
 		r.body = append(r.body, part...)
 	}
+
 	if r.isLive {
-		if n, err := r.next.Write(part); !r.ignoresClient {
+		n, err := r.next.Write(part)
+		if !r.ignoresClient {
 			return n, err
 		}
 	}
@@ -128,7 +138,9 @@ func (r *recorder) FlushError() error {
 		}
 		r.goLive()
 	}
-	if err := http.NewResponseController(r.next).Flush(); r.isDone || !r.ignoresClient {
+
+	err := http.NewResponseController(r.next).Flush()
+	if r.isDone || !r.ignoresClient {
 		return err
 	}
 	return nil
@@ -139,7 +151,8 @@ func (r *recorder) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	r.goLive()
 	conn, buffers, err := http.NewResponseController(r.next).Hijack()
 	if err == nil {
-		r.isBroken, r.isLive = true, true
+		r.isBroken = true
+		r.isLive = true
 	}
 	return conn, buffers, err
 }
@@ -158,11 +171,15 @@ func (r *recorder) goLive() {
 		return
 	}
 	r.isLive = true
-	header, trailers := r.Header(), r.trailers()
+
+	// Send the headers as they were when the response started, and keep the trailers set since.
+	header := r.Header()
+	trailers := r.trailers()
 	clear(header)
 	maps.Copy(header, r.header.Clone())
 	header.Del(outcomeHeader)
 	maps.Copy(header, trailers)
+
 	r.next.WriteHeader(r.status)
 	if len(r.body) > 0 {
 		r.next.Write(r.body)
@@ -204,6 +221,7 @@ func (r *recorder) content(before http.Header) Fields {
 			stored[name] = values
 		}
 	}
+
 	headers := []Fields{}
 	for name, values := range stored {
 		for _, value := range values {
@@ -240,20 +258,24 @@ func packageOf(w http.ResponseWriter) string {
 func bufferAround(w http.ResponseWriter, r *http.Request) http.ResponseWriter {
 	isInServer := r.Context().Value(http.ServerContextKey) != nil
 	for packageOf(w) != "net/http" {
+		// In a real server, a recorder of httptest can only be some middleware's buffer.
 		if isInServer && hasPart(reflect.TypeOf(w), isTestRecorder) {
 			return w
 		}
-		if wrapper, ok := w.(interface{ Unwrap() http.ResponseWriter }); ok {
-			w = wrapper.Unwrap()
-			if w == nil {
-				break
+
+		wrapper, canUnwrap := w.(interface{ Unwrap() http.ResponseWriter })
+		if !canUnwrap {
+			_, canFlush := w.(http.Flusher)
+			if !canFlush && hasPart(reflect.TypeOf(w), storesBytes) {
+				return w
 			}
-			continue
+			return nil
 		}
-		if _, canFlush := w.(http.Flusher); !canFlush && hasPart(reflect.TypeOf(w), storesBytes) {
-			return w
+
+		w = wrapper.Unwrap()
+		if w == nil {
+			return nil
 		}
-		break
 	}
 	return nil
 }
@@ -273,7 +295,9 @@ func hasPart(kind reflect.Type, matches func(reflect.Type) bool) bool {
 		}
 		return kind
 	}
-	if kind = direct(kind); kind.Kind() != reflect.Struct || matches(kind) {
+
+	kind = direct(kind)
+	if kind.Kind() != reflect.Struct || matches(kind) {
 		return matches(kind)
 	}
 	return slices.ContainsFunc(reflect.VisibleFields(kind), func(field reflect.StructField) bool {
@@ -314,9 +338,11 @@ func (b *bodyCopy) isTooLarge() bool { return int64(len(b.bytes)) > b.limit }
 
 // all reads the rest, and returns the whole body.
 func (b *bodyCopy) all() ([]byte, error) {
-	for part := make([]byte, 4<<10); b.err == nil && !b.isTooLarge(); {
+	part := make([]byte, 4<<10)
+	for b.err == nil && !b.isTooLarge() {
 		b.Read(part)
 	}
+
 	if b.isTooLarge() {
 		return nil, &http.MaxBytesError{Limit: b.limit}
 	}

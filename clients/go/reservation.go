@@ -10,6 +10,13 @@ import (
 	"time"
 )
 
+const (
+	// takeWait is how long Take waits while a Reserve with its key holds units.
+	takeWait = 20 * time.Second
+	// expiryMargin is the time that a repeat allows for the server to expire a dead process's hold.
+	expiryMargin = 5 * time.Second
+)
+
 // Reservation holds units of a pool, such as seats while their buyer pays.
 type Reservation struct {
 	client         *Client
@@ -80,7 +87,7 @@ func (p Pool) Take(ctx context.Context, key Key, quantity int, options ...TakeOp
 	}
 
 	body := o.fields.with(Fields{"pool": p.name, "quantity": quantity, "key": text, "confirm": true})
-	err = retryWhileInFlight(ctx, 20*time.Second, func() error {
+	err = retryWhileInFlight(ctx, takeWait, func() error {
 		if err := handlerOf(ctx).check(); err != nil {
 			return err
 		}
@@ -131,7 +138,7 @@ func (c *Client) Reserve(
 	}
 
 	var reservation *Reservation
-	err = retryWhileInFlight(ctx, o.wait+o.ttl+5*time.Second, func() (err error) {
+	err = retryWhileInFlight(ctx, o.wait+o.ttl+expiryMargin, func() (err error) {
 		reservation, err = c.reserve(ctx, pool, quantity, o)
 		return err
 	})
@@ -140,23 +147,29 @@ func (c *Client) Reserve(
 
 // retryWhileInFlight repeats a call while another reservation with its key is open.
 func retryWhileInFlight(ctx context.Context, limit time.Duration, call func() error) error {
-	for end := time.Now().Add(limit); ; {
+	deadline := time.Now().Add(limit)
+	for {
 		err := call()
 		var refused *RefusedError
-		if !errors.As(err, &refused) || refused.Code != ErrInFlight || time.Now().After(end) {
+		isInFlight := errors.As(err, &refused) && refused.Code == ErrInFlight
+		if !isInFlight || time.Now().After(deadline) {
 			return err
 		}
-		if !sleep(ctx, min(max(refused.RetryAfter, pauseMin), time.Until(end))) {
+
+		pause := min(max(refused.RetryAfter, pauseMin), time.Until(deadline))
+		if !sleep(ctx, pause) {
 			return errors.Join(err, ctx.Err())
 		}
 	}
 }
 
+// reserve makes one call to reserve units, and starts renewing the hold if it needs that.
 func (c *Client) reserve(ctx context.Context, pool string, quantity int, o options) (*Reservation, error) {
 	handler := handlerOf(ctx)
 	if err := handler.check(); err != nil {
 		return nil, err
 	}
+
 	var reply struct {
 		ID        uint64 `json:"id,string"`
 		Token     uint64 `json:"token,string"`
@@ -173,10 +186,16 @@ func (c *Client) reserve(ctx context.Context, pool string, quantity int, o optio
 	if err := c.grant(ctx, life, reserve, o, &reply, withdraw); err != nil {
 		return nil, withCallName("reserve", err)
 	}
+
 	r := &Reservation{
-		client: c, pool: pool, quantity: quantity, effectKey: reply.EffectKey,
-		id: reply.ID, token: reply.Token, stopRenewals: func() {},
-		lease: &workLease{handler: handler, ttl: millis(reply.Hold), sent: sent + millis(reply.Waited)},
+		client:       c,
+		pool:         pool,
+		quantity:     quantity,
+		effectKey:    reply.EffectKey,
+		id:           reply.ID,
+		token:        reply.Token,
+		stopRenewals: func() {},
+		lease:        &workLease{handler: handler, ttl: millis(reply.Hold), sent: sent + millis(reply.Waited)},
 	}
 	r.key, _ = o.fields["key"].(string)
 	r.isConfirmed.Store(reply.Confirmed)
@@ -184,28 +203,43 @@ func (c *Client) reserve(ctx context.Context, pool string, quantity int, o optio
 		r.closeHold = handler.openHold()
 	}
 
+	// A handler that was abandoned during the wait must not keep the units.
 	if err := handler.check(); err != nil {
 		r.Cancel(ctx)
 		return nil, err
 	}
-	if !reply.Confirmed && !o.isFixed {
-		// The renewals must not refer to r, or it would never be collected.
-		extension := r.ref().with(Fields{"hold_ms": reply.Hold})
-		if bootTime()-r.lease.sent > r.lease.ttl*2/3 { // the response has waited for the end of an outage
-			renewal := request{call: "reservations:extend", body: extension, leaseStart: &r.lease.sent}
-			if err := c.do(ctx, renewal, nil); err != nil {
-				cleanUpBriefly(func() { r.Cancel(life) })
-				return nil, fmt.Errorf("tenure: %w: the hold was not renewed in time: %w", ErrLost, err)
-			}
-		}
 
-		renew := func(timeout time.Duration) (time.Duration, error) {
-			return millis(reply.Hold), c.once(life, timeout, c.renewals, "reservations:extend", extension, nil)
+	if !reply.Confirmed && !o.isFixed {
+		if err := r.startRenewals(ctx, life); err != nil {
+			cleanUpBriefly(func() { r.Cancel(life) })
+			return nil, fmt.Errorf("tenure: %w: the hold was not renewed in time: %w", ErrLost, err)
 		}
-		r.stopRenewals = r.lease.keep(workLifetime(ctx), renew, func(error) {})
-		runtime.AddCleanup(r, func(stop func()) { stop() }, r.stopRenewals)
 	}
 	return r, nil
+}
+
+// startRenewals renews a new hold until the work of ctx ends, or r is garbage collected. life is
+// ctx without its cancellation.
+func (r *Reservation) startRenewals(ctx, life context.Context) error {
+	c := r.client
+	ttl := r.lease.ttl
+	extension := r.ref().with(Fields{"hold_ms": ttl.Milliseconds()})
+
+	// If the response has waited for the end of an outage, only a renewal proves that the hold lives.
+	if bootTime()-r.lease.sent > ttl*2/3 {
+		renewal := request{call: "reservations:extend", body: extension, leaseStart: &r.lease.sent}
+		if err := c.do(ctx, renewal, nil); err != nil {
+			return err
+		}
+	}
+
+	// The renewals must not refer to r, or it would never be collected.
+	renew := func(timeout time.Duration) (time.Duration, error) {
+		return ttl, c.once(life, timeout, c.renewals, "reservations:extend", extension, nil)
+	}
+	r.stopRenewals = r.lease.keep(workLifetime(ctx), renew, func(error) {})
+	runtime.AddCleanup(r, func(stop func()) { stop() }, r.stopRenewals)
+	return nil
 }
 
 // cancelWait leaves the queue of a pool, and cancels the reservation if it was already granted.
@@ -217,20 +251,25 @@ func (c *Client) cancelWait(ctx context.Context, pool string, r request) error {
 	if err != nil || reply.Waits > 0 {
 		return err
 	}
+
 	// The request no longer waits, so a retry with the same id returns its outcome at once. If the
 	// request had not arrived before, the retry waits, and the next call of cancelWait ends that.
 	var hold struct {
 		ID, Token string
 		Confirmed bool
 	}
-	r.maxWait, r.tryTime = 0, 0
+	r.maxWait = 0
+	r.tryTime = 0
 	retrying, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	if err := c.do(retrying, r, &hold); hold.Confirmed || errors.Is(err, ErrInFlight) {
+	err = c.do(retrying, r, &hold)
+	if hold.Confirmed || errors.Is(err, ErrInFlight) {
 		return nil // the units belong to another call with this key
-	} else if err != nil {
+	}
+	if err != nil {
 		return err
 	}
+
 	return c.Change(ctx, "reservations:cancel", Fields{"pool": pool, "id": hold.ID, "token": hold.Token}, nil)
 }
 
@@ -270,6 +309,7 @@ func (r *Reservation) Confirm(ctx context.Context) error {
 	defer r.closeHold()
 	r.isConfirming.Store(true)
 	r.lease.isReporting.Store(true)
+
 	c := r.client
 	// All tries share an id, which the server remembers for longer than a confirmed hold.
 	id, done := c.changeIDs.begin()
@@ -292,7 +332,9 @@ func (r *Reservation) deliver(
 ) error {
 	waiting, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
-	defer context.AfterFunc(unobserved(ctx), func() { time.AfterFunc(r.client.timeout, cancel) })()
+	unregister := context.AfterFunc(unobserved(ctx), func() { time.AfterFunc(r.client.timeout, cancel) })
+	defer unregister()
+
 	return r.client.deliver(waiting, call, r.pool, report, finished)
 }
 
@@ -306,6 +348,7 @@ func (r *Reservation) Cancel(ctx context.Context) error {
 	r.stopRenewals()
 	r.closeHold()
 	r.lease.end(fmt.Errorf("tenure: %w: the reservation of %q was released", ErrLost, r.pool))
+
 	ctx, cancel := r.client.releaseContext(ctx)
 	defer cancel()
 	return r.client.Change(ctx, "reservations:cancel", r.ref(), nil)
@@ -321,6 +364,7 @@ func (r *Reservation) GiveBack(ctx context.Context) error {
 	if !r.isConfirming.Load() && !r.Confirmed() {
 		return r.Cancel(ctx)
 	}
+
 	body := Fields{"name": r.pool, "quantity": r.quantity, "key": r.key}
 	giveBack := func(ctx context.Context) error { return r.client.Change(ctx, "pools:return", body, nil) }
 	return r.deliver(ctx, "give back", giveBack, func() {})

@@ -42,6 +42,7 @@ func (c *Client) Session(ctx context.Context, options ...SessionOption) (*Sessio
 	if err := handlerOf(ctx).check(); err != nil {
 		return nil, err
 	}
+
 	body := Fields{"ttl_ms": o.ttl.Milliseconds(), "name": processName(), "metadata": processMetadata()}
 	var reply sessionCreated
 	var sent time.Duration
@@ -87,10 +88,12 @@ type sessionCreated struct {
 // lease counts, which is now or the sending of the last successful renewal.
 func (c *Client) renewPending(ctx context.Context, id uint64, ttl time.Duration) (stop func() time.Duration) {
 	pending := &workLease{handler: handlerOf(ctx), ttl: ttl, sent: bootTime()}
-	stopRenewals := pending.keep(ctx, func(timeout time.Duration) (time.Duration, error) {
+	renew := func(timeout time.Duration) (time.Duration, error) {
 		body := Fields{"sessions": []Fields{{"id": id}}}
 		return ttl, c.once(ctx, timeout, c.renewals, "sessions:renew", body, nil)
-	}, func(error) {})
+	}
+	stopRenewals := pending.keep(ctx, renew, func(error) {})
+
 	return func() time.Duration {
 		stopRenewals()
 		sent, _ := pending.period()
@@ -110,6 +113,7 @@ func (c *Client) keepSession(
 		due:   sent + millis(created.TTL)/3,
 	}
 	s.ctx, s.lose = context.WithCancelCause(context.WithoutCancel(ctx))
+
 	// Many sessions end before their first renewal, and need no goroutine.
 	s.keeper = time.AfterFunc(min(s.due-bootTime(), time.Second), s.keepAlive)
 	return s
@@ -151,6 +155,7 @@ func (s *Session) End(ctx context.Context) error {
 	if lost != nil {
 		return lost
 	}
+
 	ctx, cancel := s.client.releaseContext(ctx)
 	defer cancel()
 	body := Fields{"id": s.id, "token": s.token}
@@ -181,6 +186,7 @@ func (s *Session) keepAlive() {
 			s.renew()
 			continue
 		}
+
 		// Timers stop while the machine sleeps, so wait for at most a second at a time.
 		select {
 		case <-s.ctx.Done():
@@ -194,12 +200,15 @@ func (s *Session) keepAlive() {
 func (s *Session) renew() {
 	for range s.client.endpoints {
 		s.mu.Lock()
-		sent, ttl := bootTime(), s.lease.ttl
-		left := s.lease.left(sent)
+		sent := bootTime()
+		ttl := s.lease.ttl
+		remaining := s.lease.left(sent)
 		s.mu.Unlock()
-		if left <= 0 {
+		if remaining <= 0 {
 			return
 		}
+
+		// A refusal may come for the whole call, or for this session in it.
 		var reply struct {
 			Renewals []struct {
 				TTL   int64 `json:"ttl_ms,string"`
@@ -207,7 +216,7 @@ func (s *Session) renew() {
 			}
 		}
 		body := Fields{"sessions": []Fields{{"id": s.id, "token": s.token}}}
-		err := s.client.once(s.ctx, min(ttl/6, left), s.client.renewals, "sessions:renew", body, &reply)
+		err := s.client.once(s.ctx, min(ttl/6, remaining), s.client.renewals, "sessions:renew", body, &reply)
 		if err == nil && len(reply.Renewals) == 1 && reply.Renewals[0].Error != nil {
 			err = reply.Renewals[0].Error
 		}
@@ -218,6 +227,7 @@ func (s *Session) renew() {
 		if err != nil || len(reply.Renewals) != 1 {
 			continue
 		}
+
 		s.mu.Lock()
 		third := ttl / 3
 		s.lease.renewed(sent, millis(reply.Renewals[0].TTL), bootTime())
@@ -226,13 +236,22 @@ func (s *Session) renew() {
 		s.checkLocks()
 		return
 	}
+
+	// No member has renewed the session, so try again soon.
 	s.mu.Lock()
 	s.due = bootTime() + min(max(s.lease.ttl/30, pauseMin), pauseMax)
 	s.mu.Unlock()
 }
 
+// ownedObject is something that a session owns, such as a lock.
+type ownedObject struct {
+	Kind, Name string
+	Token      uint64 `json:"token,string"`
+}
+
 // checkLocks detects locks that an operator has released by force while the session lives.
 func (s *Session) checkLocks() {
+	// Copy the locks before the call: one that is granted during it may be missing in the response.
 	s.mu.Lock()
 	locks := slices.Clone(s.locks)
 	ttl := s.lease.ttl
@@ -240,13 +259,11 @@ func (s *Session) checkLocks() {
 	if len(locks) == 0 {
 		return
 	}
+
 	var reply struct {
 		Session struct {
 			OwnedCount int `json:"owned_count,string"`
-			Owned      []struct {
-				Kind, Name string
-				Token      uint64 `json:"token,string"`
-			}
+			Owned      []ownedObject
 		}
 	}
 	body := Fields{"id": s.id, "owned": true}
@@ -254,12 +271,9 @@ func (s *Session) checkLocks() {
 	if err != nil || len(reply.Session.Owned) < reply.Session.OwnedCount {
 		return // no response, or the list of owned objects is incomplete
 	}
+
 	for _, lock := range locks {
-		isOwned := false
-		for _, o := range reply.Session.Owned {
-			isOwned = isOwned || o.Kind == "LOCK" && o.Name == lock.name && o.Token == lock.token
-		}
-		if !isOwned {
+		if !slices.Contains(reply.Session.Owned, ownedObject{Kind: "LOCK", Name: lock.name, Token: lock.token}) {
 			lock.end(fmt.Errorf("tenure: %w: %q was taken away from its holder", ErrLost, lock.name))
 		}
 	}

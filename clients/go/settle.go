@@ -42,7 +42,7 @@ func (Settle) forIdempotent() {}
 // UnknownAttempt is an attempt that may or may not have done its work.
 type UnknownAttempt struct {
 	Key       string        // the key of Once, or the Idempotency-Key
-	EffectKey string        // what the work got from Attempt.Key or EffectKey
+	EffectKey string        // what the work got from Attempt.EffectKey or EffectKey
 	Number    int           // 1 for the first attempt
 	Reason    string        // its error or status; empty if its process died or lost contact
 	Age       time.Duration // the time since it failed or its lease ended, or since a later restore
@@ -99,20 +99,28 @@ func (c *Client) settle(ctx context.Context, key Fields, token string, o options
 	if err := c.Read(ctx, "idempotency:get", key, &reply); err != nil && !isAny(err, ErrNotFound) {
 		return false, err
 	}
-	r := reply.Record
-	if r.Attempt != token || r.State != "needs-reconcile" && r.State != "abandoned" {
+
+	// An attempt that allowed a retry is "abandoned", but this caller has not allowed one.
+	record := reply.Record
+	isUnknown := record.State == "needs-reconcile" || record.State == "abandoned"
+	if record.Attempt != token || !isUnknown {
 		return true, nil
 	}
 
 	asking, endWork := beginWork(ctx, begunWork{client: c, budget: o.budget})
 	defer endWork()
 	verdict, err := o.settle.ask(asking, UnknownAttempt{
-		Key: r.Key, EffectKey: r.EffectKey, Number: r.Number, Reason: r.Reason, Age: millis(r.Age),
+		Key:       record.Key,
+		EffectKey: record.EffectKey,
+		Number:    record.Number,
+		Reason:    record.Reason,
+		Age:       millis(record.Age),
 	})
 	if err != nil || !verdict.isDecided {
 		return false, err
 	}
 
+	// The decision names the attempt that was checked, so it cannot affect a later one.
 	body := key.with(Fields{"attempt": token})
 	switch {
 	case verdict.failure != nil:
@@ -127,7 +135,8 @@ func (c *Client) settle(ctx context.Context, key Fields, token string, o options
 	}
 
 	err = c.Change(ctx, "idempotency:reconcile", body, nil)
-	if err != nil && !isAny(err, ErrConflict, ErrFenced, ErrNotFound, ErrInFlight) {
+	isDecidedElsewhere := isAny(err, ErrConflict, ErrFenced, ErrNotFound, ErrInFlight)
+	if err != nil && !isDecidedElsewhere {
 		return false, err
 	}
 	return true, nil
@@ -136,12 +145,14 @@ func (c *Client) settle(ctx context.Context, key Fields, token string, o options
 // settleRestored asks the Settle function about work whose record a restore may have lost. The
 // attempt stays open only if the work was not done, and may start now.
 func (a *attempt) settleRestored(ctx context.Context, age time.Duration, o options) (hasEnded bool, _ error) {
-	asking, returned := a.start(ctx, false)
+	asking, returned := a.start(ctx, endWithRecord)
 	defer returned()
 	defer a.release()
+
+	// Without a decision, withdraw the attempt. Any other end would count as one.
 	isDecided := false
 	defer func() {
-		if !isDecided { // any other end would count as a decision
+		if !isDecided {
 			ctx, cancel := context.WithTimeout(ctx, a.client.timeout)
 			defer cancel()
 			a.end(ctx, "fail", Fields{"nothing_ran": true})
@@ -157,9 +168,12 @@ func (a *attempt) settleRestored(ctx context.Context, age time.Duration, o optio
 	if err == nil && verdict.hasEnded {
 		result, err = o.encodeSettled(verdict)
 	}
+
 	switch {
 	case err != nil || !verdict.isDecided:
+		// The caller is refused below.
 	case verdict.hasEnded:
+		// The work has run before, so store its outcome under this attempt.
 		if verdict.failure != nil {
 			err = a.end(ctx, "fail", Fields{"final": result})
 		} else {
@@ -167,12 +181,14 @@ func (a *attempt) settleRestored(ctx context.Context, age time.Duration, o optio
 		}
 		isDecided = err == nil || isTemporary(err) // the backlog delivers it
 	default:
+		// The work was not done. It may start if the attempt has outlasted the question.
 		err = cmp.Or(a.Check(), ctx.Err())
 		isDecided = err == nil
 	}
 	if isDecided {
 		return verdict.hasEnded, err
 	}
+
 	if err != nil {
 		a.client.log.Warn("tenure: could not settle an unknown outcome", "key", key, "error", err)
 	}
@@ -197,6 +213,7 @@ func encodeSettledResult[T any](verdict Verdict, isStep bool) (Fields, error) {
 	if !ok && value != nil {
 		return nil, invalid("WasDone got a %T, but the work returns a %T", value, result)
 	}
+
 	media, body, _, err := encodeResult(result)
 	if err != nil {
 		return notRetained(body), nil
@@ -222,10 +239,12 @@ func encodeSettledResponse(verdict Verdict) (Fields, error) {
 	if status < 200 || status > 599 {
 		return nil, invalid("WasDone got the status %d: it must be from 200 to 599", status)
 	}
+
 	result := Fields{"status": status, "replaceable": status >= 400 && status < 500}
 	if len(response.Body) > resultMax {
 		return result.with(notRetained([]byte(response.Body))), nil
 	}
+
 	headers := []Fields{}
 	for name, values := range response.Header {
 		for _, value := range values {

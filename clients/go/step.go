@@ -54,7 +54,10 @@ func Step[T any](
 	if err := caller.check(fmt.Sprintf("the step %q", name)); err != nil {
 		return value, err
 	}
+
+	// Every error except a stored failure ends the job's attempt.
 	endAttempt := func(err error) error {
+		// A program usually cancels a step because of another error, which should decide instead.
 		if job.steps.isCancelledByProgram(ctx) && rankOf(err) == rankFails && !isRejection(err) {
 			err = cancelledStepError{err}
 		}
@@ -81,6 +84,7 @@ func Step[T any](
 	return value, err
 }
 
+// runStep runs or replays a step as a Once that belongs to the job.
 func runStep[T any](
 	ctx context.Context, job *Job, name string, work func(context.Context, Attempt) (T, error),
 	options []StepOption,
@@ -92,7 +96,9 @@ func runStep[T any](
 	if work == nil {
 		return value, invalid("the work of the step %q is nil", name)
 	}
-	o.step, o.scope = name, job.stepScope
+
+	o.step = name
+	o.scope = job.stepScope
 	o.fields = Fields{"job_id": job.ID, "job_token": job.Token}
 	key := name + "@" + job.EffectKey
 
@@ -108,31 +114,46 @@ func runStep[T any](
 	}
 	done, err := tracedOnce(ctx, job.client, job.steps.callerOf(ctx), key, o, run)
 
-	refused, _ := err.(*RefusedError)
-	_, isUndecodable := err.(undecodableError)
-	switch {
-	case err == errNoValue:
-		err = Reject(&RefusedError{Code: ErrResultNotRetained, Detail: fmt.Sprintf(
-			"the step `%s` is done, but its value was not stored: "+
-				"make the step return plain data, supply the value with "+
-				"`tenure once reconcile %s complete --body VALUE`, and continue with `tenure job retry %s`",
-			name, shellWord(key), job.ID)})
-	case hasRun: // the work's own errors say nothing about the job
-	case isUndecodable:
-		err = Reject(fmt.Errorf("%w: change the step's type, and continue with `tenure job retry %s`", err, job.ID))
-	case errors.Is(err, errUndecided) && errors.As(err, &refused):
-		refused.setFact("step", name)
-	case refused == nil:
-	case refused.Code == ErrFenced:
-		job.lease.end(fmt.Errorf("tenure: %w: %w", ErrLost, err))
-		err = job.Check()
-	case refused.Code == ErrCancelled:
-		job.handler.failedCheck.Store(true)
-		job.handler.stop(err)
-	case isAny(err, ErrQuota, ErrRateLimited):
-		refused.setFact("step", name)
+	if err == errNoValue {
+		err = Reject(missingValueError(job, name, key))
+	} else if !hasRun { // the work's own errors say nothing about the job
+		err = job.handleBeginError(name, err)
 	}
 	return done.Result, err
+}
+
+func missingValueError(job *Job, step, key string) error {
+	return &RefusedError{Code: ErrResultNotRetained, Detail: fmt.Sprintf(
+		"the step `%s` is done, but its value was not stored: "+
+			"make the step return plain data, supply the value with "+
+			"`tenure once reconcile %s complete --body VALUE`, and continue with `tenure job retry %s`",
+		step, shellWord(key), job.ID)}
+}
+
+// handleBeginError acts on the error, if any, of a step whose work has not run in this attempt. It
+// stops a lost or cancelled job, and returns the error for the handler.
+func (j *Job) handleBeginError(step string, err error) error {
+	if _, isUndecodable := err.(undecodableError); isUndecodable {
+		return Reject(fmt.Errorf("%w: change the step's type, and continue with `tenure job retry %s`", err, j.ID))
+	}
+
+	// A refusal with the fact "step" makes the job wait without using an attempt: see waitForStep.
+	refused, _ := err.(*RefusedError)
+	switch {
+	case errors.Is(err, errUndecided) && errors.As(err, &refused):
+		refused.setFact("step", step)
+	case refused == nil:
+		return err
+	case refused.Code == ErrFenced:
+		j.lease.end(fmt.Errorf("tenure: %w: %w", ErrLost, err))
+		return j.Check()
+	case refused.Code == ErrCancelled:
+		j.handler.failedCheck.Store(true)
+		j.handler.stop(err)
+	case isAny(err, ErrQuota, ErrRateLimited):
+		refused.setFact("step", step)
+	}
+	return err
 }
 
 // valueHeader is "none" in the result of a step that was declared done without a value.
@@ -143,6 +164,7 @@ var errNoValue = errors.New("the step is done, but has no stored value")
 // replayedValue decodes the value of a step. Unlike Once, it never takes a missing value for the
 // zero value, because false may mean "sold out".
 func replayedValue[T any](key string, replay *replay) (done Done[T], _ error) {
+	// Only struct{} and any can do without a value.
 	valueType := reflect.TypeFor[T]()
 	if valueType.Kind() == reflect.Struct && valueType.NumField() == 0 {
 		return done, nil
@@ -163,7 +185,7 @@ func replayedValue[T any](key string, replay *replay) (done Done[T], _ error) {
 		return done, nil
 	}
 
-	// encoding/json accepts null for every type.
+	// encoding/json accepts null for every type, so check that a T can really be null.
 	if body := strings.TrimSpace(replay.body()); body == "" || body == "null" {
 		if encoded, _ := json.Marshal(done.Result); string(encoded) != body {
 			return done, undecodable[T](key, fmt.Errorf("it is %q", body))
@@ -176,7 +198,8 @@ func replayedValue[T any](key string, replay *replay) (done Done[T], _ error) {
 // or can begin, or its unknown outcome is decided. For other errors, it returns nil.
 func waitForStep(err error) error {
 	isBlocked := errors.Is(err, errStepBlocked)
-	if !isBlocked && !errors.Is(err, errStepUnknown) || errors.As(err, new(verdict)) {
+	mustWait := isBlocked || errors.Is(err, errStepUnknown)
+	if !mustWait || errors.As(err, new(verdict)) {
 		return nil
 	}
 

@@ -72,15 +72,23 @@ func (s *workScope) supervisor() *supervisor {
 	return handlerOf(s.steps.ctx).supervisor
 }
 
-// enforce cancels whatever must not continue with the leases as they are now. isNoticed means that
-// the handler is about to learn whether its context has ended.
-func (s *supervisor) enforce(isNoticed bool) {
+// awareness says whether a handler is about to learn if its context has ended.
+type awareness int
+
+const (
+	handlerUnaware awareness = iota
+	handlerWillNotice
+)
+
+// enforce cancels whatever must not continue with the leases as they are now.
+func (s *supervisor) enforce(handler awareness) {
 	if s == nil {
 		return
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
+	// A server's refusal stops the handler, even during protected work.
 	lost := s.job.lease.check()
 	if errors.Is(lost, ErrFenced) {
 		s.stopHandler(lost)
@@ -94,8 +102,12 @@ func (s *supervisor) enforce(isNoticed bool) {
 		}
 	}
 
-	isDeferred := s.hasProtectedWork(nil) || len(s.tasks) > 0 && !isWorking
-	if lost != nil && !isDeferred && (isNoticed || s.job.handler.hasTakenDone.Load()) {
+	// A lease that has only ended on our clock may be renewed, so stop the handler as late as
+	// possible.
+	onlyWaitsForServer := len(s.tasks) > 0 && !isWorking
+	isDeferred := s.hasProtectedWork(nil) || onlyWaitsForServer
+	couldNotice := handler == handlerWillNotice || s.job.handler.hasTakenDone.Load()
+	if lost != nil && !isDeferred && couldNotice {
 		s.stopHandler(lost)
 	}
 }
@@ -136,11 +148,14 @@ func (s *supervisor) confirmLease(ctx context.Context) {
 
 	lease := &s.job.lease
 	for try := 0; lease.check() != nil && s.job.steps.ctx.Err() == nil; try++ {
-		if ctx.Err() != nil || try > 0 && !sleep(ctx, pauseMax) {
+		if ctx.Err() != nil {
+			return
+		}
+		if try > 0 && !sleep(ctx, pauseMax) {
 			return
 		}
 		lease.renew(s.job.heartbeat(ctx), tryMax)
-		s.enforce(false)
+		s.enforce(handlerUnaware)
 	}
 }
 
@@ -160,6 +175,8 @@ func (s *supervisor) enter(ctx context.Context, o options) (*task, error) {
 	if s.lost != nil && !t.isStep {
 		return nil, nil // its context decides: a stopped handler may clean up with WithoutCancel
 	}
+
+	// A job is handed over only between steps, and never inside other work.
 	if t.isStep && s.shouldHandOver() && !t.parent.isInProgress() {
 		if err := s.handOverWhenIdle(o.step); err != nil {
 			return nil, err
@@ -279,7 +296,9 @@ func (t *task) leave(ctx context.Context, err error) {
 	_, isFailure := err.(*FailedError)
 	isStored := err == nil || isFailure
 	hasGivenUp := !isStored && t.interruption() != nil
+	handler := handlerUnaware
 	if hasGivenUp {
+		handler = handlerWillNotice
 		t.awaitProtectedWork(ctx)
 	} else {
 		s.confirmLease(ctx)
@@ -287,10 +306,13 @@ func (t *task) leave(ctx context.Context, err error) {
 
 	s.mu.Lock()
 	delete(s.tasks, t)
-	s.hasOutcome = s.hasOutcome || t.isStep && isStored
+	if t.isStep && isStored {
+		s.hasOutcome = true
+	}
 	s.announceChange()
 	s.mu.Unlock()
-	s.enforce(hasGivenUp)
+
+	s.enforce(handler)
 }
 
 // awaitProtectedWork delays the error of interrupted work, or an errgroup would cancel the rest.
@@ -336,7 +358,7 @@ func (t *task) check() (isWorking bool, _ error) {
 		return false, nil
 	}
 	s := t.supervisor
-	s.enforce(false)
+	s.enforce(handlerUnaware)
 
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -16,7 +16,7 @@ func endLocally(job *Job, others ...*workLease) {
 		lease.sent -= lease.ttl
 		lease.mu.Unlock()
 	}
-	job.handler.supervisor.enforce(false)
+	job.handler.supervisor.enforce(handlerUnaware)
 }
 
 func wantsDone(t *testing.T, added EnqueuedJob) {

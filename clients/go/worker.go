@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"path/filepath"
 	"runtime"
 	"runtime/debug"
@@ -71,7 +72,10 @@ func Concurrency(jobs int) WorkerOption {
 // Also makes a worker serve another queue, up to 64 in total. The queues share its Concurrency, and
 // take turns.
 func Also(queue string, handle func(context.Context, *Job) error) WorkerOption {
-	return workerOption(func(w *Worker) { w.queues, w.handlers[queue] = append(w.queues, queue), handle })
+	return workerOption(func(w *Worker) {
+		w.queues = append(w.queues, queue)
+		w.handlers[queue] = handle
+	})
 }
 
 // Visibility is how soon another worker gets a job if its worker has died, from 1 s to 12 hours. It
@@ -181,9 +185,16 @@ func (p *PanicError) Unwrap() error {
 func (c *Client) Worker(
 	queue string, handle func(context.Context, *Job) error, options ...WorkerOption,
 ) *Worker {
-	w := &Worker{client: c, queues: []string{queue}, concurrency: 1, grace: 30 * time.Second,
-		jobTimeout: 30 * time.Minute, abandonAfter: abandonAfter, receiveTimeout: receiveTimeout}
-	w.handlers = map[string]func(context.Context, *Job) error{queue: handle}
+	w := &Worker{
+		client:         c,
+		queues:         []string{queue},
+		handlers:       map[string]func(context.Context, *Job) error{queue: handle},
+		concurrency:    1,
+		grace:          30 * time.Second,
+		jobTimeout:     30 * time.Minute,
+		abandonAfter:   abandonAfter,
+		receiveTimeout: receiveTimeout,
+	}
 	for _, option := range options {
 		option.configure(w)
 	}
@@ -223,6 +234,7 @@ func isRejection(err error) bool {
 	return errors.As(err, &v) && v.how["dead"] != nil
 }
 
+// verdict is an error that says what must happen to its job, with these fields in the nack.
 type verdict struct {
 	error
 	how Fields
@@ -248,6 +260,44 @@ var errJobCancelled = errors.New("cancelled")
 // handler does not end with ctx. Run returns an error only if no later call could succeed, for
 // example if the name of the queue is invalid.
 func (w *Worker) Run(ctx context.Context) error {
+	if err := w.validate(); err != nil {
+		return err
+	}
+
+	// Receiving ends with ctx. Handlers continue until graceCtx ends.
+	ctx, stop := context.WithCancel(unscoped(ctx))
+	defer stop()
+	graceCtx, endGrace := context.WithCancelCause(context.WithoutCancel(ctx))
+	defer endGrace(nil)
+
+	var isHandoverDue atomic.Bool
+	unregister := context.AfterFunc(ctx, func() {
+		time.AfterFunc(w.grace/2, func() { isHandoverDue.Store(true) })
+		time.AfterFunc(w.grace, func() { endGrace(errStopping) })
+	})
+	defer unregister()
+
+	// Each loop runs one job at a time. The first loop that fails stops the others.
+	var (
+		loops    sync.WaitGroup
+		once     sync.Once
+		firstErr error
+	)
+	for range w.concurrency {
+		loops.Add(1)
+		go func() {
+			defer loops.Done()
+			if err := w.loop(ctx, graceCtx, &isHandoverDue); err != nil {
+				once.Do(func() { firstErr = err })
+				stop()
+			}
+		}()
+	}
+	loops.Wait()
+	return firstErr
+}
+
+func (w *Worker) validate() error {
 	if w.concurrency < 1 || w.visibility != 0 && w.visibility < time.Second || w.grace < 0 {
 		return invalid("a worker needs Concurrency >= 1, Visibility >= 1s and Grace >= 0, not %d, %v and %v",
 			w.concurrency, w.visibility, w.grace)
@@ -259,34 +309,7 @@ func (w *Worker) Run(ctx context.Context) error {
 	if len(w.handlers) < len(w.queues) {
 		return invalid("a worker can have only one handler for each queue, but has the queues %q", w.queues)
 	}
-	ctx, stop := context.WithCancel(unscoped(ctx))
-	defer stop()
-	graceCtx, end := context.WithCancelCause(context.WithoutCancel(ctx))
-	defer end(nil)
-
-	var isHandoverDue atomic.Bool
-	defer context.AfterFunc(ctx, func() {
-		time.AfterFunc(w.grace/2, func() { isHandoverDue.Store(true) })
-		time.AfterFunc(w.grace, func() { end(errStopping) })
-	})()
-
-	var (
-		all    sync.WaitGroup
-		once   sync.Once
-		failed error
-	)
-	for range w.concurrency {
-		all.Add(1)
-		go func() {
-			defer all.Done()
-			if err := w.loop(ctx, graceCtx, &isHandoverDue); err != nil {
-				once.Do(func() { failed = err })
-				stop()
-			}
-		}()
-	}
-	all.Wait()
-	return failed
+	return nil
 }
 
 // receiver numbers the tries of one loop. From these numbers, the server learns which responses
@@ -317,12 +340,15 @@ func (r *receiver) endTry(err error) {
 	r.wasCancelled = errors.Is(err, context.Canceled)
 }
 
+// loop receives and processes one job at a time, until ctx ends or a receive is refused for good.
 func (w *Worker) loop(ctx, graceCtx context.Context, isHandoverDue *atomic.Bool) error {
 	r := &receiver{name: fmt.Sprintf("%x", randomID())}
-	failures := 0
+	failures := 0     // how many receives in a row have failed
 	var finished *Job // the last successful job, until its ack is sent
+
 	for ctx.Err() == nil {
 		jobs, err := w.receive(ctx, r, finished)
+
 		if acked := finished; acked != nil {
 			finished = nil
 			if err != nil {
@@ -339,32 +365,33 @@ func (w *Worker) loop(ctx, graceCtx context.Context, isHandoverDue *atomic.Bool)
 		if isPermanent(err) && !mayLogIn {
 			return err
 		}
+
 		if err == nil {
 			failures = 0
 			if w.isDisconnected.CompareAndSwap(true, false) {
 				w.client.log.Info("tenure: the worker can receive jobs again", "queue", strings.Join(w.queues, ","))
 			}
-		} else if failures++; failures > 1 && failures%len(w.client.endpoints) == 0 && ctx.Err() == nil {
-			// Every endpoint has failed. A single failure may only be a closed connection.
-			if w.isDisconnected.CompareAndSwap(false, true) {
-				w.client.log.Warn("tenure: the worker cannot receive jobs from any server, and keeps trying",
-					"queue", strings.Join(w.queues, ","), "error", err)
-			}
-			if r.timeouts == 0 {
-				select {
-				case <-ctx.Done():
-				case <-time.After(pauseMax):
-				}
+		} else {
+			failures++
+			// A single failure may only be a closed connection.
+			haveAllEndpointsFailed := failures > 1 && failures%len(w.client.endpoints) == 0
+			if haveAllEndpointsFailed && ctx.Err() == nil {
+				w.pauseInOutage(ctx, r, err)
 			}
 		}
+
 		for _, job := range jobs { // at most one
 			if ctx.Err() != nil {
 				w.sendOutcome(ctx, job, errHandover)
-			} else if w.process(graceCtx, isHandoverDue, job) {
+				continue
+			}
+			if isDone := w.process(graceCtx, isHandoverDue, job); isDone {
 				finished = job
 			}
 		}
 	}
+
+	// No further receive will carry the last ack, or reveal a lost response.
 	if finished != nil {
 		w.sendOutcome(graceCtx, finished, nil)
 	}
@@ -372,6 +399,21 @@ func (w *Worker) loop(ctx, graceCtx context.Context, isHandoverDue *atomic.Bool)
 		w.releaseUnreceived(ctx, r)
 	}
 	return nil
+}
+
+// pauseInOutage logs the start of an outage, and pauses unless the last try has timed out anyway.
+func (w *Worker) pauseInOutage(ctx context.Context, r *receiver, err error) {
+	if w.isDisconnected.CompareAndSwap(false, true) {
+		w.client.log.Warn("tenure: the worker cannot receive jobs from any server, and keeps trying",
+			"queue", strings.Join(w.queues, ","), "error", err)
+	}
+
+	if r.timeouts == 0 {
+		select {
+		case <-ctx.Done():
+		case <-time.After(pauseMax):
+		}
+	}
 }
 
 // releaseUnreceived tries to return the jobs of lost responses when no further receive will.
@@ -406,6 +448,8 @@ func (w *Worker) receive(ctx context.Context, r *receiver, finished *Job) ([]*Jo
 		jobs []*Job
 		err  error
 	}
+
+	// The call does not end with ctx, because its response may contain a job.
 	waiting, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
 	results := make(chan received, 1)
@@ -414,58 +458,48 @@ func (w *Worker) receive(ctx context.Context, r *receiver, finished *Job) ([]*Jo
 		results <- received{jobs, err}
 	}()
 	select {
-	case got := <-results:
-		return got.jobs, got.err
+	case result := <-results:
+		return result.jobs, result.err
 	case <-ctx.Done():
 	}
+
+	// The worker is stopping, so ask the server to end the wait.
 	stopping, done := w.client.releaseContextAfter(ctx, w.stopLimit())
 	defer done()
 	for stopping.Err() == nil {
 		w.client.Change(stopping, "queues:cancel-wait", Fields{"receiver": r.name}, nil)
 		select {
-		case got := <-results:
-			return got.jobs, got.err
+		case result := <-results:
+			return result.jobs, result.err
 		case <-stopping.Done():
 		case <-time.After(pauseMax): // repeat: the wait may have started after this cancellation
 		}
 	}
-	cancel() // closing the connection ends the wait
-	got := <-results
-	return got.jobs, got.err
+
+	// That has not worked in time. Closing the connection ends the wait too.
+	cancel()
+	result := <-results
+	return result.jobs, result.err
 }
 
 // receiveOnce makes one call to receive jobs. The call has no request id, so the wait ends with its
 // connection, and a killed process gets no job.
 func (w *Worker) receiveOnce(ctx context.Context, r *receiver, finished *Job) ([]*Job, error) {
-	wait := receiveWait
-	if finished != nil {
-		// End before its next heartbeat, which the server would count as a stale token.
-		sent, visibility := finished.lease.period()
-		wait = min(wait, max(sent+visibility/4-bootTime(), 0))
-	}
-	body := r.beginTry()
-	// The server searches the queues in order, so a busy one must not always be first.
-	first := (r.sequence - 1) % uint64(len(w.queues))
-	body["queues"] = slices.Concat(w.queues[first:], w.queues[:first])
-	body["worker"], body["wait_ms"] = hostname()+"/"+pid, wait.Milliseconds()
-	// During an outage, do not wait for a job, so that the reply shows the recovery at once.
-	if w.isDisconnected.Load() {
-		delete(body, "wait_ms")
-	}
-	if w.visibility > 0 {
-		body["visibility_ms"] = w.visibility.Milliseconds()
-	}
 	call := "queues:receive"
+	body := w.nextReceive(r, finished)
 	if finished != nil {
-		call, body = "queues:ack", Fields{"receipts": w.ackReceipts(finished), "receive": body}
+		call = "queues:ack"
+		body = Fields{"receipts": w.ackReceipts(finished), "receive": body}
 	}
-	var reply struct {
-		Jobs   []*Job
-		Waited int64 `json:"waited_ms,string"`
-	}
+
 	timeout := w.receiveTimeout
 	if r.timeouts >= 2 { // the cluster or the network may just be slow
 		timeout = 2*receiveWait + w.client.timeout
+	}
+
+	var reply struct {
+		Jobs   []*Job
+		Waited int64 `json:"waited_ms,string"`
 	}
 	sent := bootTime()
 	err := w.client.once(ctx, timeout, w.client.waits, call, body, &reply)
@@ -473,10 +507,39 @@ func (w *Worker) receiveOnce(ctx context.Context, r *receiver, finished *Job) ([
 	if err != nil {
 		return nil, err
 	}
+
+	// A lease counts from the earliest time at which its job can have been delivered.
 	for _, job := range reply.Jobs {
-		job.client, job.lease.sent = w.client, sent+millis(reply.Waited)
+		job.client = w.client
+		job.lease.sent = sent + millis(reply.Waited)
 	}
 	return reply.Jobs, nil
+}
+
+// nextReceive begins a try of the receiver, and returns its request.
+func (w *Worker) nextReceive(r *receiver, finished *Job) Fields {
+	wait := receiveWait
+	if finished != nil {
+		// End before that job's next heartbeat, which the server would count as a stale token.
+		sent, visibility := finished.lease.period()
+		wait = min(wait, max(sent+visibility/4-bootTime(), 0))
+	}
+
+	body := r.beginTry()
+	body["worker"] = hostname() + "/" + pid
+	if w.visibility > 0 {
+		body["visibility_ms"] = w.visibility.Milliseconds()
+	}
+
+	// The server searches the queues in order, so a busy one must not always be first.
+	first := (r.sequence - 1) % uint64(len(w.queues))
+	body["queues"] = slices.Concat(w.queues[first:], w.queues[:first])
+
+	// During an outage, do not wait for a job, so that the reply shows the recovery at once.
+	if !w.isDisconnected.Load() {
+		body["wait_ms"] = wait.Milliseconds()
+	}
+	return body
 }
 
 // process runs an attempt, and reports whether the job is done and needs an ack. It sends any other
@@ -485,56 +548,82 @@ func (w *Worker) process(graceCtx context.Context, isHandoverDue *atomic.Bool, j
 	traced, endSpan := w.client.tracer.StartProcess(graceCtx, job)
 	working, stop := context.WithCancelCause(traced)
 	defer stop(nil)
+
+	// The supervisor decides whether a lease that may have ended stops the handler.
 	job.handler = &handlerRun{stop: stop}
 	job.handler.supervisor = newSupervisor(job, isHandoverDue)
-	warn := func(error) { job.handler.supervisor.enforce(false) }
+	warn := func(error) { job.handler.supervisor.enforce(handlerUnaware) }
 	job.stopHeartbeat = job.lease.keep(context.Background(), job.heartbeat(context.Background()), warn)
 
 	result, late := w.runHandler(working, job)
 	defer job.steps.isReported.Store(true)
-	err, stopped := result.err, result.stopped
+
+	// If a step cannot begin yet, the job waits for it in the queue.
+	err := result.err
+	stopped := result.stopped
 	if wait := waitForStep(err); wait != nil && (stopped == nil || stopped == errStopping) {
 		w.client.log.Warn("tenure: a job returns to its queue without using an attempt",
 			"queue", job.Queue, "job", job.ID, "error", err)
 		err = wait
 	}
-	// Report the handler's explicit decision even if the worker is stopping. The server uses the
-	// token to check whether another worker has the job.
-	isVerdict := errors.As(err, new(verdict)) || isSnooze(err)
+
+	// Pass a failure to the log and to OnError.
 	isTimeout := errors.Is(stopped, ErrJobTimeout)
-	isInterrupted := stopped != nil &&
-		(errors.Is(err, context.Canceled) || errors.Is(err, stopped))
-	switch {
-	case err == nil || isSnooze(err):
-	case isTimeout && !isVerdict:
-		// Keep what the handler adds, such as the call that hung.
-		if err != stopped && err != context.DeadlineExceeded {
-			stopped = fmt.Errorf("%w: %w", stopped, err)
-		}
+	if err != nil && isTimeout && !isDecision(err) {
+		stopped = timeoutWithDetail(stopped, err)
 		w.report(stopped, job)
-	case isTimeout || !isInterrupted || isUnconfirmed(err):
+	} else if isHandlerFailure(err, stopped) {
 		w.report(err, job)
 	}
+
+	// A stopped handler fails with the reason for the stop, unless it has made an explicit
+	// decision. The server uses the token to check whether another worker has the job by now.
 	isLost := false
-	if err != nil && stopped != nil && !isVerdict {
-		err, isLost = stopped, !isTimeout && errors.Is(stopped, ErrFenced)
+	if err != nil && stopped != nil && !isDecision(err) {
+		err = stopped
+		isLost = !isTimeout && errors.Is(stopped, ErrFenced)
 	}
+
 	if isSnooze(err) {
 		endSpan(nil) // the attempt has not failed
 	} else {
 		endSpan(err)
 	}
-	if isLost {
+
+	switch {
+	case isLost:
 		w.client.log.Warn("tenure: a job was lost while it ran, and may run again",
 			"queue", job.Queue, "job", job.ID, "error", err)
 		job.stopHeartbeat()
-	} else if late != nil {
+	case late != nil:
 		w.sendOutcome(graceCtx, job, verdict{err, Fields{"abandoned": true}})
 		go w.sendLateOutcome(graceCtx, job, late)
-	} else if err != nil {
+	case err != nil:
 		w.sendOutcome(graceCtx, job, err)
 	}
 	return err == nil
+}
+
+// isDecision reports whether an error says what must happen to the job, as Reject and Snooze do.
+func isDecision(err error) bool { return errors.As(err, new(verdict)) || isSnooze(err) }
+
+// timeoutWithDetail keeps what the handler's error adds to its timeout, such as the call that hung.
+func timeoutWithDetail(timeout, err error) error {
+	if err == timeout || err == context.DeadlineExceeded {
+		return timeout
+	}
+	return fmt.Errorf("%w: %w", timeout, err)
+}
+
+// isHandlerFailure reports whether a handler's error deserves a report. A handler that was asked to
+// stop, and did, has not failed, unless the reason was its time limit.
+func isHandlerFailure(err, stopped error) bool {
+	if err == nil || isSnooze(err) {
+		return false
+	}
+
+	hasObeyed := stopped != nil && (errors.Is(err, context.Canceled) || errors.Is(err, stopped))
+	return !hasObeyed || errors.Is(stopped, ErrJobTimeout) || isUnconfirmed(err)
 }
 
 type handlerResult struct {
@@ -546,7 +635,10 @@ type handlerResult struct {
 // timeout, and a channel for the handler's own result.
 func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, late <-chan handlerResult) {
 	ctx = context.WithValue(ctx, handlerKey{}, job.handler)
-	deadline, timeout := time.Now().Add(w.jobTimeout), jobTimeoutError(w.jobTimeout)
+
+	// The context ends at the time limit, and the handler is abandoned a little later.
+	deadline := time.Now().Add(w.jobTimeout)
+	timeout := jobTimeoutError(w.jobTimeout)
 	var abandon <-chan time.Time
 	if w.jobTimeout > 0 {
 		var cancel context.CancelFunc
@@ -556,6 +648,7 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 		abandon = time.After(time.Until(deadline.Add(w.abandonAfter)))
 	}
 
+	// Calls and steps find their job through the context.
 	ctx, endWork := beginWork(ctx, begunWork{client: w.client, jobID: job.ID})
 	defer endWork()
 	job.steps = newStepTracker(ctx)
@@ -564,10 +657,13 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 	returned := make(chan handlerResult, 1)
 	go func() {
 		err := w.handleAndAwaitSteps(ctx, job)
+
 		// A socket with the same deadline may time out just before the context does.
 		if w.jobTimeout > 0 && !time.Now().Before(deadline) {
 			<-ctx.Done()
 		}
+
+		// A handler that returns nil after it was stopped may have given up.
 		stopped := context.Cause(ctx)
 		if err == nil && stopped != nil {
 			err = job.handler.lateOutcome(stopped)
@@ -577,6 +673,7 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 		}
 		returned <- handlerResult{err, stopped}
 	}()
+
 	select {
 	case result := <-returned:
 		return result, nil
@@ -585,6 +682,8 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 		w.client.log.Warn("tenure: the handler of a job is still running after its timeout, "+
 			"and may overlap the next attempt",
 			"queue", job.Queue, "job", job.ID, "attempt", job.Attempt)
+
+		// If a step has ended the attempt, the handler's own result no longer matters.
 		if ended := job.steps.root.endedBy(); ended != nil {
 			return handlerResult{ended, timeout}, nil
 		}
@@ -607,6 +706,7 @@ func (w *Worker) handleAndAwaitSteps(ctx context.Context, job *Job) error {
 		w.awaitSteps(ctx, job)
 	}
 
+	// Success does not count while a step was running, unless that only waited for a handover.
 	running = slices.DeleteFunc(running, job.handler.supervisor.isPostponed)
 	if err == nil && len(running) > 0 && !isExcused {
 		err = invalid("the handler returned while the step `%s` was running, and may have acted on a guess: "+
@@ -657,12 +757,18 @@ func (w *Worker) report(err error, job *Job) {
 		}
 		w.client.log.Error(message, details...)
 	}
+
 	log("tenure: the handler of a job failed", err)
 	if w.onError == nil {
 		return
 	}
-	if err := recovering(func() error { w.onError(err, job); return nil }); err != nil {
-		log("tenure: the OnError hook failed", err)
+
+	hookErr := recovering(func() error {
+		w.onError(err, job)
+		return nil
+	})
+	if hookErr != nil {
+		log("tenure: the OnError hook failed", hookErr)
 	}
 }
 
@@ -703,29 +809,13 @@ func panicLocation() string {
 
 // sendOutcome retries sending a job's outcome until a server responds. Once ctx has ended, it tries
 // only briefly. If the handler has run, ctx must last for the grace period, or the job runs again.
-func (w *Worker) sendOutcome(ctx context.Context, job *Job, err error) {
+func (w *Worker) sendOutcome(ctx context.Context, job *Job, outcome error) {
 	if job.stopHeartbeat != nil {
 		defer job.stopHeartbeat()
 	}
-	call, body := "queues:nack", job.receipt()
-	var how verdict
-	var snooze *snoozeError
-	switch {
-	case err == nil:
-		call, body = "queues:ack", Fields{"receipts": w.ackReceipts(job)}
-	case err == errStopping:
-		body = body.with(Fields{"reason": err.Error(), "delay_ms": 0})
-	case errors.As(err, &snooze):
-		call, body = "queues:release", body.with(snooze.how)
-	default:
-		body["reason"] = shortReason(err)
-		if errors.As(err, &how) {
-			for field, value := range how.how {
-				body[field] = value
-			}
-		}
-	}
-	err = retryUntilResponse(ctx, func() error {
+
+	call, body := w.outcomeCall(job, outcome)
+	err := retryUntilResponse(ctx, func() error {
 		releasing, cancel := w.client.releaseContextAfter(ctx, w.stopLimit())
 		defer cancel()
 		return w.client.Change(releasing, call, body, nil)
@@ -734,6 +824,27 @@ func (w *Worker) sendOutcome(ctx context.Context, job *Job, err error) {
 		w.client.log.Warn("tenure: could not store the outcome of a job, which may run again",
 			"queue", job.Queue, "job", job.ID, "error", err)
 	}
+}
+
+// outcomeCall returns the ack, release or nack for an attempt that has ended with err.
+func (w *Worker) outcomeCall(job *Job, err error) (call string, body Fields) {
+	var snooze *snoozeError
+	switch {
+	case err == nil:
+		return "queues:ack", Fields{"receipts": w.ackReceipts(job)}
+	case err == errStopping:
+		return "queues:nack", job.receipt().with(Fields{"reason": err.Error(), "delay_ms": 0})
+	case errors.As(err, &snooze):
+		return "queues:release", job.receipt().with(snooze.how)
+	}
+
+	body = job.receipt()
+	body["reason"] = shortReason(err)
+	var decision verdict
+	if errors.As(err, &decision) {
+		maps.Copy(body, decision.how)
+	}
+	return "queues:nack", body
 }
 
 func shortReason(err error) string { return truncate(messageOf(err), reasonMax) }
@@ -805,11 +916,21 @@ func (j *Job) UnmarshalJSON(text []byte) error {
 	if err := json.Unmarshal(text, &wire); err != nil {
 		return err
 	}
-	j.ID, j.Queue, j.Token, j.Headers = wire.ID, wire.Queue, wire.Token, wire.Headers
+
+	j.ID = wire.ID
+	j.Key = wire.Key
+	j.EffectKey = wire.EffectKey
+	j.Token = wire.Token
+	j.Queue = wire.Queue
 	j.Payload = []byte(either(wire.Payload, wire.PayloadBytes))
-	j.Attempt, j.MaxAttempts, j.LastError = wire.Attempt, wire.MaxAttempts, wire.LastError
-	j.Traceparent, j.Tracestate, j.stepScope = wire.Traceparent, wire.Tracestate, wire.StepScope
-	j.Key, j.EffectKey, j.lease.ttl = wire.Key, wire.EffectKey, millis(wire.Visibility)
+	j.Attempt = wire.Attempt
+	j.MaxAttempts = wire.MaxAttempts
+	j.LastError = wire.LastError
+	j.Headers = wire.Headers
+	j.Traceparent = wire.Traceparent
+	j.Tracestate = wire.Tracestate
+	j.stepScope = wire.StepScope
+	j.lease.ttl = millis(wire.Visibility)
 	return nil
 }
 
