@@ -285,8 +285,8 @@ export class Job {
     this.scope.abandon();
   }
 
+  /** Returns `isCancelled`, and records that the handler knows of it. See `completion`. */
   #reveal(isCancelled: boolean): boolean {
-    /** Returns `isCancelled`, and records that the handler knows of it. See `completion`. */
     this.scope.hasSeenCancellation ||= isCancelled;
     return isCancelled;
   }
