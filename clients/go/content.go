@@ -143,6 +143,21 @@ func isLogin(path string) bool { return loginPath.MatchString(path) }
 var loginPath = regexp.MustCompile(`(?i)(/(log[-_]?in|logon|wp-login|sign[-_]?in|authenticate)|` +
 	`(oauth2?|openid-connect)/token)(\.[^/]*)?/*$`)
 
+// isReplaceable reports whether a different request may reuse the key after this response: a 4xx,
+// or a redirect to a login page.
+func isReplaceable(status int, header http.Header) bool {
+	if status >= 300 && status < 400 {
+		page, _, _ := strings.Cut(header.Get("Location"), "?")
+		return loginPage.MatchString(page)
+	}
+	return status >= 400 && status < 500
+}
+
+// loginPage matches whole words in the URLs of login pages. "auth" is left out, because banks use
+// it in URLs that continue a card payment.
+var loginPage = regexp.MustCompile(
+	`(?i)(^|[^\w-])(log[-_]?in|wp-login|sign[-_]?in|oauth2?|openid-connect)($|[^\w-])`)
+
 var forgeryHeader = regexp.MustCompile(`(?i)csrf|xsrf|requestverificationtoken`)
 
 // hasForgeryToken reports whether a request comes from a page with a CSRF token.

@@ -121,7 +121,8 @@ func (OnUnknown) forIdempotent()    {}
 //     This does not apply with Webhook, or if the handler was registered for exactly this route.
 //   - While the first request runs, others wait for its response for 10 s, or as long as Wait
 //     allows. Then they get 409 with Retry-After.
-//   - A different request with the same key gets 422, unless the stored response is a 4xx.
+//   - A different request with the same key gets 422, unless the stored response is a 4xx or a
+//     redirect to a login page.
 //   - The handler runs to its end even if the client disconnects: its context does not end with the
 //     connection, but keeps its deadline. [EffectKey] returns the key for a payment provider.
 //   - Calls to Tenure with that context wait out an outage, for at most 20 s in total.
@@ -785,10 +786,10 @@ func (run *keyedRun) outcome(final *recorder) func() error {
 	}
 }
 
-// complete returns the call that stores a response. After a 4xx, another request may reuse the key.
+// complete returns the call that stores a response.
 func (run *keyedRun) complete(response *recorder) func() error {
 	status := response.status
-	result := Fields{"status": status, "replaceable": status >= 400 && status < 500}
+	result := Fields{"status": status, "replaceable": isReplaceable(status, response.header)}
 	content := response.content(run.before)
 	size := response.size
 	digest := response.digest.Sum(nil)

@@ -58,8 +58,11 @@ type received struct {
 
 func (r received) is(kind string) bool { return strings.Contains(r.body, "idempotency:"+kind) }
 
-// rawClient neither decompresses responses nor repeats requests.
-var rawClient = &http.Client{Transport: &http.Transport{DisableCompression: true, DisableKeepAlives: true}}
+// rawClient does not decompress responses, repeat requests or follow redirects.
+var rawClient = &http.Client{
+	Transport:     &http.Transport{DisableCompression: true, DisableKeepAlives: true},
+	CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+}
 
 func newRequest(t *testing.T, method, url string, body io.Reader, headers ...string) *http.Request {
 	request, err := http.NewRequest(method, url, body)
@@ -632,5 +635,38 @@ func TestAKeyCanHaveTheOlderHeader(t *testing.T) {
 	}
 	if runs.Load() != 2 {
 		t.Fatal(runs.Load())
+	}
+}
+
+func TestAfterARedirectToALoginPageAnotherRequestMayUseTheKey(t *testing.T) {
+	t.Parallel()
+	redirect := func(w http.ResponseWriter, r *http.Request) {
+		http.Redirect(w, r, r.Header.Get("Target"), http.StatusFound)
+	}
+	fail := func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(504) }
+	settle := Settle(func(_ context.Context, attempt UnknownAttempt) (Verdict, error) {
+		header := http.Header{"Location": {attempt.Request.Header.Get("Target")}}
+		return WasDone(Response{Status: http.StatusFound, Header: header}), nil
+	})
+	urls := []string{serve(t, redirect, protect(t)) + "/handled", serve(t, fail, protect(t, settle)) + "/settled"}
+
+	for target, isLoginPage := range map[string]bool{
+		"/accounts/login/?next=/pay":         true,
+		"/users/Sign_In":                     true,
+		"https://login.shop.test/":           true,
+		"/orders/7?from=login":               false,
+		"/contracts/7/signing":               false,
+		"https://bank.test/3ds/authenticate": false,
+	} {
+		headers := []string{"Target", target, "Idempotency-Key", fmt.Sprintf("%x", target)}
+		for _, url := range urls {
+			post(t, url, "visa", headers...)
+			if replay := post(t, url, "visa", headers...); replay.header.Get("Idempotent-Replayed") != "true" {
+				t.Error(url, target, replay)
+			}
+			if changed := post(t, url, "amex", headers...); changed.is("mismatch") == isLoginPage {
+				t.Error(url, target, changed.status)
+			}
+		}
 	}
 }

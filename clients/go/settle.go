@@ -240,7 +240,7 @@ func encodeSettledResponse(verdict Verdict) (Fields, error) {
 		return nil, invalid("WasDone got the status %d: it must be from 200 to 599", status)
 	}
 
-	result := Fields{"status": status, "replaceable": status >= 400 && status < 500}
+	result := Fields{"status": status, "replaceable": isReplaceable(status, response.Header)}
 	if len(response.Body) > resultMax {
 		return result.with(notRetained([]byte(response.Body))), nil
 	}
