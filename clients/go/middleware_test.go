@@ -670,3 +670,26 @@ func TestAfterARedirectToALoginPageAnotherRequestMayUseTheKey(t *testing.T) {
 		}
 	}
 }
+
+func TestAReplayHasTheNonceOfItsPage(t *testing.T) {
+	t.Parallel()
+	const policy = "Content-Security-Policy"
+	var requests atomic.Int32
+	setNonce := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		w.Header().Set(policy, fmt.Sprintf("script-src 'nonce-%d'", requests.Add(1)))
+		next.ServeHTTP(w, r)
+	})
+	page := func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, w.Header().Get(policy)) }
+
+	for name, layers := range map[string][]layer{
+		"/outside": {setNonce, protect(t)},
+		"/wrapped": {WrapServer, setNonce, protect(t)},
+	} {
+		url := serve(t, page, layers...) + name
+		first := post(t, url, "")
+		replay := post(t, url, "")
+		if replay.body != first.body || !slices.Equal(replay.header[policy], []string{first.body}) {
+			t.Error(name, replay.body, replay.header[policy])
+		}
+	}
+}

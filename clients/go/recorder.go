@@ -213,11 +213,15 @@ func (r *recorder) trailers() http.Header {
 }
 
 // content returns the headers and the body that are stored. Headers that outer middleware had set
-// before are left out, because it sets them again for each retry.
+// before are left out unless they belong to the body, because it sets them again for each retry.
 func (r *recorder) content(before http.Header) Fields {
 	stored := r.trailers()
 	for name, values := range r.header {
-		if !slices.Contains(notStored, http.CanonicalHeaderKey(name)) && !slices.Equal(values, before[name]) {
+		if slices.Contains(notStored, http.CanonicalHeaderKey(name)) {
+			continue
+		}
+		wasSetBefore := slices.Equal(values, before[name])
+		if !wasSetBefore || belongsToBody(name) {
 			stored[name] = values
 		}
 	}
@@ -229,6 +233,13 @@ func (r *recorder) content(before http.Header) Fields {
 		}
 	}
 	return Fields{"headers": headers}.set("body", r.body)
+}
+
+// belongsToBody reports whether a header must be replayed with its body, as Content-Security-Policy
+// must for its nonce. The exception is Content-Encoding: outer middleware compresses each replay anew.
+func belongsToBody(name string) bool {
+	name = http.CanonicalHeaderKey(name)
+	return strings.HasPrefix(name, "Content-") && name != "Content-Encoding"
 }
 
 // names returns the header names in the values of Vary or Trailer.
