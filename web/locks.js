@@ -325,7 +325,7 @@ const lock = {
           reason,
         }),
         shell: ({ reason }) =>
-          command("lock", ["--force-release", "--token", holder.token, "--reason", reason || "…"], [lock.name]),
+          command("lock release", ["--token", holder.token, "--reason", reason || "…"], [lock.name]),
       });
     return [
       summary(lock),
@@ -381,7 +381,7 @@ const lock = {
         ],
         empty: "No events in the last seven days.",
       }),
-      shell(command("lock", ["--show"], [lock.name])),
+      shell(command("lock get", [], [lock.name])),
     ];
   },
 };
