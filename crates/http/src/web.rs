@@ -67,7 +67,24 @@ fn without_comments(text: &str) -> String {
         !(is_comment || line.is_empty() || line.starts_with("//"))
     };
     let end = |line: &str| if line.ends_with([',', ';', '{', '(', '[']) && !line.contains("//") { "" } else { "\n" };
-    text.lines().map(str::trim_start).filter(is_code).flat_map(|line| [line, end(line)]).collect()
+    text.lines().map(str::trim_start).filter(is_code).map(|line| without_spaces(line) + end(line)).collect()
+}
+
+/// Drops the spaces around punctuation, except in double quotes. It stops at the first character
+/// that may begin another kind of string, a regular expression, a comment or an escape.
+fn without_spaces(line: &str) -> String {
+    const PADDED: [&str; 14] =
+        [" = ", " => ", " === ", " !== ", " && ", " || ", " ?? ", " ? ", " : ", ": ", ", ", "; ", "{ ", " }"];
+    let (head, tail) = line.split_at(line.find(['`', '\'', '/', '\\']).unwrap_or(line.len()));
+
+    // Every second part is inside a string.
+    let mut parts: Vec<String> = head.split('"').map(String::from).collect();
+    for code in parts.iter_mut().step_by(2) {
+        for padded in PADDED {
+            *code = code.replace(padded, padded.trim());
+        }
+    }
+    parts.join("\"") + tail
 }
 
 /// Serves a file under `/ui/`, or the page itself at `/`.
@@ -131,13 +148,19 @@ mod tests {
 
     #[test]
     fn dropping_comments_drops_no_code() {
-        assert_eq!(without_comments("// a\n/**\n * b\n */\n  c();\n\n/* d */\n* { e }"), "c();* { e }\n");
+        assert_eq!(without_comments("// a\n/**\n * b\n */\n  c();\n\n/* d */\n* { e }"), "c();* {e}\n");
         for line in FILES.iter().flat_map(|(_, text)| text.lines()).map(str::trim) {
             let is_comment = ["//", "/*", "*"].iter().any(|start| line.starts_with(start));
             assert!(!is_comment || line.split_once("*/").is_none_or(|(_, rest)| rest.is_empty()), "{line}");
             let quotes = line.matches('`').count() - line.matches("\\`").count();
             assert!(is_comment || quotes.is_multiple_of(2), "a string spans lines: {line}");
         }
+    }
+
+    #[test]
+    fn dropping_spaces_changes_no_string() {
+        assert_eq!(without_spaces(r#"a = f("b, c", `d, e`)"#), r#"a=f("b, c",`d, e`)"#);
+        assert_eq!(without_spaces("f(a, /b, c/)"), "f(a,/b, c/)");
     }
 
     #[test]
