@@ -36,6 +36,7 @@ const byPrefix =
   ({ prefix, after }) =>
     all(resource, { prefix, after });
 
+/** For each tab: its title, and the function that loads its rows. */
 const PARTS = {
   keys: ["Keys", ({ prefix, after }) => all("kv", { key: prefix, prefix: true, keys_only: true, after }, "records")],
   settings: ["Settings", byPrefix("configs")],
@@ -48,7 +49,8 @@ const PARTS = {
 
 export async function load(route) {
   const part = Object.hasOwn(PARTS, route.part) ? route.part : "keys";
-  const [reply, hasConsul] = await Promise.all([PARTS[part][1](route), part === "consul" || hasConsulKeys()]);
+  const [, loadRows] = PARTS[part];
+  const [reply, hasConsul] = await Promise.all([loadRows(route), part === "consul" || hasConsulKeys()]);
   return { part, reply, hasConsul };
 }
 
@@ -73,7 +75,7 @@ export function draw({ part, reply, hasConsul }, route) {
 const keyLink = (record) =>
   record.key === undefined ? link("bytes", record.key_bytes, `base64: ${record.key_bytes}`) : link("key", record.key);
 
-const endsWith = ({ session }) => session !== "0" && link("session", session, `session …${session.slice(-4)}`);
+const sessionLink = ({ session }) => session !== "0" && link("session", session, `session …${session.slice(-4)}`);
 
 const children = (path, text) => h("a", { href: to({ section: "data", part: "nodes" }, { path }) }, text);
 
@@ -96,6 +98,11 @@ function keyActions(records, selection) {
   ];
 }
 
+function poolState(pool) {
+  if (Number(pool.waiter_count)) return ["waiting", "has waiters"];
+  return Number(pool.available) ? ["done", "available"] : ["over", "used up"];
+}
+
 const TABLES = {
   keys: (found, route) =>
     namedList("keys", route, {
@@ -111,7 +118,7 @@ const TABLES = {
         ["Size", (record) => size(record.size), null, "size"],
         numberColumn("Version", "version"),
         numberColumn("Last revision", "mod_revision", "less"),
-        ["Owned by", endsWith, "less"],
+        ["Owned by", sessionLink, "less"],
       ],
       empty: [h("p", {}, "No keys yet. Try:"), shell(command("put", [], ["greeting", "hello"]))],
     }),
@@ -155,13 +162,7 @@ const TABLES = {
       label: "Pools",
       ...found,
       waiters: "waiter_count",
-      states: (pool) => [
-        Number(pool.waiter_count)
-          ? ["waiting", "has waiters"]
-          : Number(pool.available)
-            ? ["done", "available"]
-            : ["over", "used up"],
-      ],
+      states: (pool) => [poolState(pool)],
       key: (pool) => pool.name,
       columns: [
         ["Pool", (pool) => link("pool", pool.name)],
@@ -183,7 +184,7 @@ const TABLES = {
         ["Znode", (node) => (node.protected ? drawName(node.path) : link("node", node.path))],
         ["Children", (node) => node.children > 0 && children(node.path, count(node.children)), null, "children"],
         ["Size", (node) => (node.protected ? "protected by its ACL" : size(node.size ?? 0))],
-        ["Owned by", endsWith, "less"],
+        ["Owned by", sessionLink, "less"],
       ],
       empty: "No children.",
     }),
@@ -198,7 +199,7 @@ const TABLES = {
         ["Key", (record) => link("consul-key", record.key)],
         ["Size", (record) => size(record.size), null, "size"],
         numberColumn("Last revision", "mod_revision", "less"),
-        ["Locked by", endsWith],
+        ["Locked by", sessionLink],
       ],
       empty: "No Consul keys.",
     }),
@@ -212,24 +213,44 @@ const TABLES = {
  */
 let cached = [];
 
+/** Reads the latest versions of a key, newest first, as far back as they can be read. */
 async function versions(name) {
   const { record } = await get("kv", { key: name });
-  const all = [record];
-  while (all.length < VERSIONS && Number(all.at(-1).version) > 1) {
-    const { mod_revision: at } = all.at(-1);
-    if (cached[0]?.key === name && cached[0].mod_revision === at) {
-      all.push(...cached.slice(1));
+  const records = [record];
+
+  while (records.length < VERSIONS && Number(records.at(-1).version) > 1) {
+    const revision = records.at(-1).mod_revision;
+    const isCached = cached[0]?.key === name && cached[0].mod_revision === revision;
+    if (isCached) {
+      records.push(...cached.slice(1));
       break;
     }
-    const before = await get("kv", { key: name, revision: String(BigInt(at) - 1n) }).catch(() => null);
+
+    // One revision before a change, the key still had its previous version.
+    const before = await get("kv", { key: name, revision: String(BigInt(revision) - 1n) }).catch(() => null);
     if (!before) break;
-    all.push(before.record);
+    records.push(before.record);
   }
-  cached = all.slice(0, VERSIONS);
+
+  cached = records.slice(0, VERSIONS);
   return cached;
 }
 
 const directory = (name) => (name.endsWith("/") ? name : `${name}/`);
+
+/** Lists the first keys under `name/`, with a link to the rest. */
+function drawKeysBelow(name, below) {
+  const records = below.records.filter((record) => record.key !== name).slice(0, BELOW);
+  if (!records.length) return null;
+
+  const items = records.map((record) => h("li", { key: record.key ?? record.key_bytes }, keyLink(record)));
+  const href = `#data?${new URLSearchParams({ prefix: directory(name) })}`;
+  return [
+    h("h3", {}, `Keys under ${directory(name)}`),
+    h("ul", {}, items),
+    Number(below.count) > BELOW ? h("p", {}, h("a", { href }, `All ${count(below.count)}`)) : null,
+  ];
+}
 
 const key = {
   title: "Key",
@@ -241,31 +262,10 @@ const key = {
     return { name, records, below };
   },
   draw({ name, records, below }) {
-    const [record] = records;
-    const names = below.records.filter((one) => one.key !== name).slice(0, BELOW);
-    const more = names.length
-      ? [
-          h("h3", {}, `Keys under ${directory(name)}`),
-          h(
-            "ul",
-            {},
-            names.map((one) => h("li", { key: one.key ?? one.key_bytes }, keyLink(one))),
-          ),
-          Number(below.count) > BELOW
-            ? h(
-                "p",
-                {},
-                h(
-                  "a",
-                  { href: `#data?${new URLSearchParams({ prefix: directory(name) })}` },
-                  `All ${count(below.count)}`,
-                ),
-              )
-            : null,
-        ]
-      : null;
-    if (!record) return [h("p", { class: "lead" }, "This key does not exist."), more];
-    const old = records.slice(1);
+    const [record, ...old] = records;
+    const keysBelow = drawKeysBelow(name, below);
+    if (!record) return [h("p", { class: "lead" }, "This key does not exist."), keysBelow];
+
     return [
       facts([
         ["Version", count(record.version)],
@@ -273,6 +273,7 @@ const key = {
         ["Owned by", record.session !== "0" && link("session", record.session)],
       ]),
       secret(record.value, record.value_bytes),
+
       h(
         "div",
         { class: "buttons" },
@@ -288,7 +289,8 @@ const key = {
           shell: command("del", ["--if-revision", record.mod_revision], [name]),
         }),
       ),
-      more,
+
+      keysBelow,
       old.length
         ? [
             h("h3", {}, "Earlier versions"),
@@ -326,17 +328,21 @@ const base64 = (text) => btoa(Array.from(new TextEncoder().encode(text), (byte) 
  * supports only one kind of line break, so values that mix them are edited as base64.
  */
 function editable({ value, value_bytes: bytes }) {
-  const asBytes = { back: (text) => ({ value_bytes: text.trim() }) };
+  const asBytes = { toValue: (text) => ({ value_bytes: text.trim() }) };
   if (value === undefined) return { ...asBytes, text: bytes, hint: "The value is not text, so it is shown as base64." };
+
+  if (!value.includes("\r")) return { text: value, toValue: (text) => ({ value: text }) };
+
   const bare = value.replaceAll("\r\n", "\n");
-  if (bare === value && !value.includes("\r")) return { text: value, back: (text) => ({ value: text }) };
-  if (bare.replaceAll("\n", "\r\n") === value && !bare.includes("\r")) {
+  const hasOnlyCrLf = bare.replaceAll("\n", "\r\n") === value && !bare.includes("\r");
+  if (hasOnlyCrLf) {
     return {
       text: bare,
-      back: (text) => ({ value: text.replaceAll("\n", "\r\n") }),
+      toValue: (text) => ({ value: text.replaceAll("\n", "\r\n") }),
       hint: "Lines end with CR LF, and are saved that way.",
     };
   }
+
   return {
     ...asBytes,
     text: base64(value),
@@ -356,7 +362,8 @@ const TYPED_MAX = 2_000;
  */
 const PASTED_MAX = 20_000;
 
-function put(key, flags, { value, value_bytes: bytes }) {
+/** The command line that stores a value. */
+function putCommand(key, flags, { value, value_bytes: bytes }) {
   if ((value ?? bytes).length > PASTED_MAX) return `${command("put", flags, [key, "-"])} < FILE`;
   const isTyped = value !== undefined && value !== "-" && !value.includes("\0") && value.length <= TYPED_MAX;
   return isTyped
@@ -369,9 +376,11 @@ function put(key, flags, { value, value_bytes: bytes }) {
  * the difference before the user can save again.
  */
 function editDialog(first) {
-  const { text, back, hint } = editable(first);
+  const { text, toValue, hint } = editable(first);
+  // The version that saving replaces. It changes after a conflict.
   let current = first;
   const exists = () => current.version !== "0";
+
   return {
     title: `Edit ${first.key}`,
     confirmLabel: "Save",
@@ -384,37 +393,26 @@ function editDialog(first) {
       key: first.key,
       session: current.session,
       expect: exists() ? { mod_revision: current.mod_revision } : { absent: true },
-      ...back(text),
+      ...toValue(text),
     }),
-    shell: ({ text }) =>
-      put(
-        first.key,
-        [
-          ...(exists() ? ["--if-revision", current.mod_revision] : ["--if-absent"]),
-          ...(current.session === "0" ? [] : ["--session", current.session]),
-        ],
-        back(text),
-      ),
+    shell({ text }) {
+      const flags = exists() ? ["--if-revision", current.mod_revision] : ["--if-absent"];
+      if (current.session !== "0") flags.push("--session", current.session);
+      return putCommand(first.key, flags, toValue(text));
+    },
     refused(error, { text }) {
       if (error.code === "SESSION_EXPIRED") {
         current = { ...current, session: "0" };
         const description = "The key was deleted when its session ended. Saving recreates it without a session.";
         return h("p", { role: "alert" }, description);
       }
+
       if (error.code !== "CONFLICT") return null;
       current = error.current ?? { version: "0", value: "", session: first.session };
-      return h(
-        "div",
-        { role: "alert" },
-        h(
-          "p",
-          {},
-          exists()
-            ? `The key has changed and is now at version ${count(current.version)}. Saving replaces it with your text:`
-            : "The key has been deleted. Saving recreates it.",
-        ),
-        diff(valueText(current), valueText(back(text))),
-      );
+      const description = exists()
+        ? `The key has changed and is now at version ${count(current.version)}. Saving replaces it with your text:`
+        : "The key has been deleted. Saving recreates it.";
+      return h("div", { role: "alert" }, h("p", {}, description), diff(valueText(current), valueText(toValue(text))));
     },
   };
 }
@@ -430,6 +428,8 @@ const config = {
       get("configs", { key: name }),
       list("configs:history", { key: name }),
     ]);
+
+    // Read the selected version, and the previous one to show what changed.
     const number = tab ?? current.version?.version;
     const read = (version) => (Number(version) ? get("configs", { key: name, version }) : null);
     const chosen = await read(number);
@@ -438,127 +438,103 @@ const config = {
   },
   draw({ current, history, chosen, before }, route) {
     const key = route.name;
+    const currentVersion = current.version?.version ?? "0";
     const candidate = history.candidate_version;
-    const at = current.version?.version ?? "0";
-    const publish = (text, verb, message, description, fields, line) =>
-      button(text, {
-        title: `${text}: ${key}?`,
-        confirmLabel: text,
-        description,
-        fields,
-        call: `configs:${verb}`,
-        message,
-        shell: line,
-      });
+    const { rollout } = current;
+    const share = rollout ? ` to ${rollout.share / 100} % of the instances` : "";
+
     return [
       h(
         "p",
         { class: "lead" },
-        `Version ${count(at)} is current.`,
-        Number(candidate)
-          ? ` Version ${count(candidate)} is being rolled out${current.rollout ? ` to ${current.rollout.share / 100} % of the instances` : ""}.`
-          : "",
+        `Version ${count(currentVersion)} is current.`,
+        Number(candidate) ? ` Version ${count(candidate)} is being rolled out${share}.` : "",
       ),
-      Number(candidate)
-        ? h(
-            "div",
-            { class: "buttons" },
-            publish(
-              "Expand rollout",
-              "stage",
-              ({ percent }) => ({
-                key,
-                version: candidate,
-                rollout: { share: Math.round(percent * 100), labels: current.rollout?.labels },
-              }),
-              "These instances get it immediately.",
-              {
-                percent: {
-                  label: "Percentage of instances",
-                  type: "number",
-                  step: "any",
-                  value: Math.min(100, (current.rollout?.share ?? 2_500) / 50),
-                },
-              },
-            ),
-            publish(
-              "Finish rollout",
-              "promote",
-              () => ({ key, version: candidate }),
-              `Version ${count(candidate)} becomes current, and all instances get it.`,
-            ),
-            publish(
-              "Abort rollout",
-              "abort",
-              () => ({ key, version: candidate }),
-              "All instances return to the current version.",
-            ),
-          )
-        : null,
+      Number(candidate) ? rolloutButtons(key, candidate, rollout) : null,
+
       h("h3", {}, "Versions"),
-      table({
-        id: "versions",
-        label: "Versions",
-        rows: [...history.versions].sort((a, b) => b.version - a.version),
-        key: (version) => version.version,
-        columns: [
-          [
-            "Version",
-            (version) =>
-              h(
-                "a",
-                {
-                  href: to(route, { tab: version.version }),
-                  "aria-current": version.version === chosen?.version ? "true" : null,
-                },
-                `Version ${count(version.version)}`,
-              ),
-          ],
-          [
-            "State",
-            (version) =>
-              version.version === at
-                ? state("held", "current")
-                : version.version === candidate
-                  ? state("waiting", "candidate")
-                  : version.deleted
-                    ? state("over", "deleted")
-                    : "",
-          ],
-          ["By", (version) => version.author],
-          ["Comment", (version) => version.comment],
-          ["When", (version) => Number(version.time_ms) > 0 && exactTime(version.time_ms)],
-        ],
-        empty: "No versions.",
-      }),
-      chosen
-        ? [
-            h("h3", {}, `Version ${count(chosen.version)}`),
-            secret(chosen.content, chosen.content_bytes, "content"),
-            before
-              ? collapsible(`changed ${chosen.version}`, "Show changes", () => diff(text(before), text(chosen)))
-              : null,
-            chosen.version !== at
-              ? publish(
-                  "Roll back",
-                  "rollback",
-                  ({ comment }) => ({ key, version: chosen.version, comment, expect_version: at }),
-                  "A copy of this version becomes the current one, and all instances get it.",
-                  { comment: { label: "Comment", required: false } },
-                  ({ comment }) =>
-                    command(
-                      "config rollback",
-                      ["--if-version", at, ...(comment ? ["--reason", comment] : [])],
-                      [key, chosen.version],
-                    ),
-                )
-              : null,
-          ]
-        : null,
+      versionTable(history, currentVersion, chosen, route),
+
+      chosen && [
+        h("h3", {}, `Version ${count(chosen.version)}`),
+        secret(chosen.content, chosen.content_bytes, "content"),
+        before && collapsible(`changed ${chosen.version}`, "Show changes", () => diff(text(before), text(chosen))),
+        chosen.version !== currentVersion && rollbackButton(key, chosen.version, currentVersion),
+      ],
       shell(command("config history", [], [key])),
     ];
   },
 };
+
+function versionTable(history, currentVersion, chosen, route) {
+  const versionLink = ({ version }) =>
+    tab(to(route, { tab: version }), version === chosen?.version, `Version ${count(version)}`);
+  const versionState = ({ version, deleted }) => {
+    if (version === currentVersion) return state("held", "current");
+    if (version === history.candidate_version) return state("waiting", "candidate");
+    return deleted ? state("over", "deleted") : "";
+  };
+
+  return table({
+    id: "versions",
+    label: "Versions",
+    rows: [...history.versions].sort((a, b) => b.version - a.version),
+    key: (version) => version.version,
+    columns: [
+      ["Version", versionLink],
+      ["State", versionState],
+      ["By", (version) => version.author],
+      ["Comment", (version) => version.comment],
+      ["When", (version) => Number(version.time_ms) > 0 && exactTime(version.time_ms)],
+    ],
+    empty: "No versions.",
+  });
+}
+
+const configButton = (text, key, options) =>
+  button(text, { title: `${text}: ${key}?`, confirmLabel: text, ...options });
+
+function rolloutButtons(key, version, rollout) {
+  // Suggest twice the current share, which is in hundredths of a percent.
+  const value = Math.min(100, (rollout?.share ?? 2_500) / 50);
+  return h(
+    "div",
+    { class: "buttons" },
+    configButton("Expand rollout", key, {
+      description: "These instances get it immediately.",
+      fields: { percent: { label: "Percentage of instances", type: "number", step: "any", value } },
+      call: "configs:stage",
+      message: ({ percent }) => ({
+        key,
+        version,
+        rollout: { share: Math.round(percent * 100), labels: rollout?.labels },
+      }),
+    }),
+    configButton("Finish rollout", key, {
+      description: `Version ${count(version)} becomes current, and all instances get it.`,
+      call: "configs:promote",
+      message: () => ({ key, version }),
+    }),
+    configButton("Abort rollout", key, {
+      description: "All instances return to the current version.",
+      call: "configs:abort",
+      message: () => ({ key, version }),
+    }),
+  );
+}
+
+const rollbackButton = (key, version, currentVersion) =>
+  configButton("Roll back", key, {
+    description: "A copy of this version becomes the current one, and all instances get it.",
+    fields: { comment: { label: "Comment", required: false } },
+    call: "configs:rollback",
+    message: ({ comment }) => ({ key, version, comment, expect_version: currentVersion }),
+    shell({ comment }) {
+      const flags = ["--if-version", currentVersion];
+      if (comment) flags.push("--reason", comment);
+      return command("config rollback", flags, [key, version]);
+    },
+  });
 
 // ---- Counters, sequences, pools ----
 
@@ -611,6 +587,7 @@ const pool = {
           message: ({ quantity }) => ({ name, quantity }),
         }),
       ),
+
       h("h3", {}, "Holds"),
       sortableTable(route, {
         age: "age_ms",
@@ -641,6 +618,7 @@ const pool = {
         ],
         empty: "Nothing is held.",
       }),
+
       waiters.length
         ? [
             h("h3", {}, "Waiting"),
@@ -671,7 +649,7 @@ const node = {
       ["Version", count(node.version)],
       ["Changed", node.changed_ms !== "0" && exactTime(node.changed_ms)],
       ["Children", children(node.path, count(node.children))],
-      ["Owned by", endsWith(node)],
+      ["Owned by", sessionLink(node)],
       ["ACL", node.acl.join(", ")],
     ]),
     secret(node.data, node.data_bytes),
@@ -690,7 +668,7 @@ const consulKey = {
         ["ModifyIndex", copyButton(record.mod_revision)],
         ["CreateIndex", copyButton(record.create_revision)],
         ["Flags", record.flags !== "0" && record.flags],
-        ["Locked by", endsWith(record)],
+        ["Locked by", sessionLink(record)],
       ]),
       secret(record.value, record.value_bytes),
       h("p", { class: "quiet" }, "To change this key, use Consul's API."),

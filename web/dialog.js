@@ -13,6 +13,8 @@ function quoted(word) {
   // zsh reads `=word` as a command.
   if (/^[\w@%+:,./-][\w@%+=:,./-]*$/.test(word)) return word;
   if (word.search(INVISIBLE) < 0) return `'${word.replaceAll("'", `'\\''`)}'`;
+
+  // Only the `$'…'` form has escapes, in which invisible characters can be spelled out.
   const octal = (char) =>
     Array.from(new TextEncoder().encode(char), (byte) => `\\${byte.toString(8).padStart(3, "0")}`).join("");
   return `$'${word.replace(/[\\']/g, "\\$&").replace(INVISIBLE, octal)}'`;
@@ -37,7 +39,7 @@ export const REASON = { label: "Reason (kept for later review)" };
 
 export const shell = (text) => h("div", { class: "shell" }, copyButton(text));
 
-const ended = (text) => (/[.!?]$/.test(text) ? text : `${text}.`);
+const withPeriod = (text) => (/[.!?]$/.test(text) ? text : `${text}.`);
 
 /** Renders an error with its consequence and advice, in the same order as on the command line. */
 export function drawError(error) {
@@ -47,7 +49,7 @@ export function drawError(error) {
     "div",
     { class: "refusal", role: "alert" },
     h("strong", {}, error.title, ": "),
-    ended(error.message),
+    withPeriod(error.message),
     " ",
     error.consequence,
     error.retryable && wait ? ` Try again in ${Math.ceil(wait / 1_000)} s.` : "",
@@ -110,15 +112,23 @@ export function openDialog({
         control.type === "checkbox" ? control.checked : control.value,
       ]),
     );
+
   const output = h("div", {});
   const preview = h("div", {});
   const button = h("button", { type: "submit", class: harmful ? "harmful" : "main" }, confirmLabel);
-  const redraw = () => line && patch(preview, h("div", {}, shell(typeof line === "function" ? line(values()) : line)));
+  const redraw = () => {
+    if (!line) return;
+    const text = typeof line === "function" ? line(values()) : line;
+    patch(preview, h("div", {}, shell(text)));
+  };
+
+  /** Shows the progress of `send`, and returns whether it should continue. */
   const report = (progress) => {
     output.replaceChildren(progress);
     return dialog.open;
   };
-  const from = location.hash;
+
+  const initialHash = location.hash;
   // After an unknown outcome, skip the precondition: it could mistake our own change for a
   // conflict.
   let isUnknown = false;
@@ -135,17 +145,20 @@ export function openDialog({
     event.preventDefault();
     button.disabled = true;
     output.replaceChildren(h("p", { class: "quiet" }, "Sending…"));
+
     try {
       if (!isUnknown) await precondition?.();
       const reply = await send(values(), report);
-      const more = done?.(reply);
-      if (!more) dialog.close();
+
+      const result = done?.(reply);
+      if (!result) dialog.close();
       // Close the details only if the user has not navigated elsewhere during the call.
-      if (closesDetails && location.hash === from) location.hash = address();
+      if (closesDetails && location.hash === initialHash) location.hash = address();
       dispatchEvent(new Event("changed"));
-      if (!more) return;
+      if (!result) return;
+
       button.hidden = true;
-      showOutput(h("p", { role: "status" }, more));
+      showOutput(h("p", { role: "status" }, result));
     } catch (error) {
       showOutput(refused?.(error, values()) ?? drawError(error));
       redraw();
@@ -153,17 +166,18 @@ export function openDialog({
       isUnknown = error.outcome === "unknown";
       for (const { control } of Object.values(inputs)) control.disabled = isUnknown;
     }
+
     button.disabled = false;
     // The button lost the focus while it was disabled.
     if (dialog.open && !dialog.contains(document.activeElement)) button.focus();
   };
 
-  const isWritten = () =>
+  const hasUnsavedText = () =>
     Object.values(inputs).some(({ control }) => control.matches("textarea") && control.value !== control.defaultValue);
 
   /** Pressing Escape by mistake must not discard typed text. */
   const confirmClose = (event) => {
-    if (!isWritten() || output.querySelector(".kept")) return;
+    if (!hasUnsavedText() || output.querySelector(".kept")) return;
     event.preventDefault();
     output.replaceChildren(
       h("p", { class: "kept", role: "alert" }, "Your text is not saved. Press Escape again to discard it."),
@@ -197,15 +211,17 @@ export function openDialog({
       preview,
     ),
   );
+
   redraw();
   document.body.append(dialog);
   dialog.showModal();
   // Closing or reloading the tab would also discard the text.
   window.onbeforeunload = (event) => {
-    if (isWritten()) event.preventDefault();
+    if (hasUnsavedText()) event.preventDefault();
   };
 }
 
+/** Creates the control for one field of a dialog, and the labelled row that contains it. */
 function input(
   name,
   { label, value = "", type = "text", step, pattern, hint, choices, required = true, autocomplete = "off" },
@@ -224,8 +240,10 @@ function input(
     const isRequired = required && type !== "checkbox";
     control = h("input", { id, type, step, pattern, required: isRequired, autocomplete, autocapitalize: "none" });
   }
+
   if (type === "checkbox") control.checked = Boolean(value);
   else if (!choices) control.value = value;
+
   return {
     control,
     row: h(
@@ -271,16 +289,19 @@ function missingPermission(call) {
  * missing. If `isReady` returns false for the button, the click is ignored.
  */
 export function button(text, { isReady = () => true, ...options }) {
-  const right = missingPermission(options.call);
+  const permission = missingPermission(options.call);
   return h(
     "button",
     {
       key: `${options.call} ${options.confirmLabel}`,
       type: "button",
       class: options.harmful ? "harmful" : null,
-      "aria-disabled": right ? "true" : null,
-      title: right ? `Your roles do not let you ${right}` : null,
-      onclick: ({ currentTarget }) => (right ? explain(text, right) : isReady(currentTarget) && openDialog(options)),
+      "aria-disabled": permission ? "true" : null,
+      title: permission ? `Your roles do not let you ${permission}` : null,
+      onclick({ currentTarget }) {
+        if (permission) explain(text, permission);
+        else if (isReady(currentTarget)) openDialog(options);
+      },
     },
     text,
   );
@@ -297,54 +318,85 @@ const CALLS_MAX = 100;
  * - `message` receives the fields and one row. With `byIds` it receives a part of the rows, and
  *   the reply has a `count`.
  * - `past` is the verb for a finished row, and `skipped` explains why the member skipped rows.
+ * - `precondition` receives a part of the rows, and returns the rows to skip.
  * - `done` receives all replies.
  * - `filter` and `isReady` come from the list: see `sortableTable`.
  */
 export function bulkButton(text, rows, { call, message, byIds, past, skipped, precondition, done, ...options }) {
   const size = byIds ? IDS_MAX : CALLS_MAX;
   const messages = (values, part) => (byIds ? [message(values, part)] : part.map((row) => message(values, row)));
-  const [replies, failed, unknown] = [[], [], new Set()];
-  let left = rows;
+
+  // The progress, which lasts from one submit to the next. Rows with an unknown outcome also stay
+  // in `remaining`.
+  const replies = [];
+  const errors = [];
+  const unknown = new Set();
+  let remaining = rows;
   let changed = 0;
+
   const summary = () => {
-    const unchanged = rows.length - left.length - changed - failed.length;
+    const unchanged = rows.length - remaining.length - changed - errors.length;
     return [
       `${count(changed)} of ${count(rows.length)} ${past}.`,
       unchanged ? ` ${count(unchanged)} skipped: ${skipped}.` : "",
-      failed.length ? ` ${count(failed.length)} failed. First error: ${ended(failed[0].message)}` : "",
+      errors.length ? ` ${count(errors.length)} failed. First error: ${withPeriod(errors[0].message)}` : "",
       unknown.size ? ` ${count(unknown.size)} may have been ${past}: the outcome is unknown.` : "",
-      left.length > unknown.size ? ` ${count(left.length - unknown.size)} remaining.` : "",
+      remaining.length > unknown.size ? ` ${count(remaining.length - unknown.size)} remaining.` : "",
     ].join("");
   };
+
+  /**
+   * Adds the responses for a part to the progress, and returns the rows to send again. There is one
+   * response for each row, or a single one with `byIds` or if the whole request failed.
+   */
+  const recordResponses = (part, responses) => {
+    const retries = [];
+    for (const [at, row] of part.entries()) {
+      const response = responses[at] ?? responses;
+      const isUnknown = response.outcome === "unknown";
+      if (isUnknown && !isRead(call)) unknown.add(row);
+      if (responses instanceof Error || response.retryable || isUnknown) {
+        retries.push(row);
+        continue;
+      }
+
+      unknown.delete(row);
+      if (response instanceof Error) errors.push(response);
+      else if (!byIds || at === 0) {
+        replies.push(response);
+        // Count the rows that really changed: a delete also succeeds if the object did not exist.
+        changed += Number(response.count ?? response.deleted ?? 1);
+      }
+    }
+    return retries;
+  };
+
   const send = async (values, report) => {
-    const progress = () =>
-      h("progress", { "aria-label": "Progress", max: rows.length, value: rows.length - left.length });
-    while (left.length && report(h("p", {}, progress(), summary(), " Close this to stop."))) {
-      const part = left.slice(0, size);
+    while (remaining.length) {
+      const progress = h("progress", {
+        "aria-label": "Progress",
+        max: rows.length,
+        value: rows.length - remaining.length,
+      });
+      const isOpen = report(h("p", {}, progress, summary(), " Close this to stop."));
+      if (!isOpen) return;
+
+      const part = remaining.slice(0, size);
       // Do not check rows with an unknown outcome: they may reflect our own change.
       const stale = (await precondition?.(part.filter((row) => !unknown.has(row)))) ?? [];
-      left = left.filter((row) => !stale.includes(row));
+      remaining = remaining.filter((row) => !stale.includes(row));
       if (stale.length) continue;
-      const sent = messages(values, part);
-      const responses = await (byIds ? change(call, sent[0]) : batch(call, sent)).catch((error) => error);
-      const isRefused = responses instanceof Error;
-      const open = part.filter((row, at) => {
-        const response = responses[at] ?? responses;
-        if (response.outcome === "unknown" && !isRead(call)) unknown.add(row);
-        if (isRefused || response.retryable || response.outcome === "unknown") return true;
-        unknown.delete(row);
-        if (response instanceof Error) failed.push(response);
-        else if (!byIds || !at) {
-          replies.push(response);
-          // Count the rows that really changed: a delete also succeeds if the object did not exist.
-          changed += Number(response.count ?? response.deleted ?? 1);
-        }
-        return false;
-      });
-      left = [...open, ...left.slice(size)];
-      if (open.length === part.length) throw isRefused ? responses : responses[0];
+
+      const requests = messages(values, part);
+      const responses = await (byIds ? change(call, requests[0]) : batch(call, requests)).catch((error) => error);
+      const retries = recordResponses(part, responses);
+      remaining = [...retries, ...remaining.slice(size)];
+
+      // Stop if a request made no progress at all.
+      if (retries.length === part.length) throw responses instanceof Error ? responses : responses[0];
     }
   };
+
   return button(text, {
     call,
     shell: (values) =>
@@ -356,8 +408,12 @@ export function bulkButton(text, rows, { call, message, byIds, past, skipped, pr
     ...(rows.length > size && { shell: null }),
     send,
     refused: (error) =>
-      left.length < rows.length || unknown.size
-        ? h("p", { class: "refusal", role: "alert" }, `${ended(error.message)} ${summary()} It is safe to try again.`)
+      remaining.length < rows.length || unknown.size
+        ? h(
+            "p",
+            { class: "refusal", role: "alert" },
+            `${withPeriod(error.message)} ${summary()} It is safe to try again.`,
+          )
         : null,
     done() {
       const more = done?.(replies);
@@ -385,14 +441,15 @@ export const exportButton = (countLabel, rows, call, message, description, selec
     },
   });
 
-function explain(text, right) {
+/** Opens a dialog that names the permission that an action lacks, and how to grant it. */
+function explain(text, permission) {
   const dialog = h(
     "dialog",
     { "aria-labelledby": "question", onclose: () => dialog.remove() },
     h("p", { class: "quiet" }, fullLabel()),
     h("h2", { id: "question" }, `Not allowed: ${text}`),
-    h("p", {}, `Your roles do not let you ${right}.${ASK_ADMIN}`),
-    grant({ permission: right }),
+    h("p", {}, `Your roles do not let you ${permission}.${ASK_ADMIN}`),
+    grant({ permission }),
     h("div", { class: "buttons" }, h("button", { type: "button", onclick: () => dialog.close() }, "Close")),
   );
   document.body.append(dialog);

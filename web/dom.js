@@ -11,6 +11,8 @@ export function h(tag, props = {}, ...children) {
     tag === "svg" || props.xmlns
       ? document.createElementNS("http://www.w3.org/2000/svg", tag)
       : document.createElement(tag);
+
+  // `own` has the properties that are not attributes, so that `patch` can copy them.
   node.own = {};
   for (const [name, value] of Object.entries(props)) {
     if (value === undefined || value === null || value === false || name === "xmlns") continue;
@@ -19,7 +21,9 @@ export function h(tag, props = {}, ...children) {
     else if (name.startsWith("on") || name === "clock") node[name] = node.own[name] = value;
     else node.setAttribute(name, value === true ? "" : value);
   }
+
   node.append(...children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false));
+  // `patch` leaves typed text alone until the view supplies a value other than this one.
   if (props["data-keep"]) node.given = node.value;
   return node;
 }
@@ -36,13 +40,18 @@ export function patch(old, next) {
   }
   // Keep a `<time>` element that refers to the same instant: a timer updates its text.
   if (old.clock && next.clock?.how === old.clock.how && Math.abs(next.clock.at - old.clock.at) < 1_000) return;
+
+  // Replace the event handlers and the clock.
   for (const name of Object.keys(old.own ?? {})) if (!(name in next.own)) old[name] = null;
-  Object.assign(old, (old.own = next.own ?? {}));
+  old.own = next.own ?? {};
+  Object.assign(old, old.own);
+
   // Preserve typed text and expanded sections until the view removes them or supplies a new value.
   if (old.hasAttribute("data-keep") && next.hasAttribute("data-keep")) {
     if (old.given !== next.given) old.value = old.given = next.given;
     return;
   }
+
   for (const { name } of [...old.attributes]) if (!next.hasAttribute(name)) old.removeAttribute(name);
   for (const { name, value } of next.attributes) {
     if (old.getAttribute(name) === value) continue;
@@ -50,27 +59,35 @@ export function patch(old, next) {
     if (name === "style") old.style.cssText = value;
     else old.setAttribute(name, value);
   }
+
   patchChildren(old, next);
 }
 
+/** Matches children by their keys, and children without a key by their position. */
 function patchChildren(old, next) {
-  const wanted = new Set([...next.childNodes].map((child) => child.key));
-  const known = new Map(
+  const nextKeys = new Set([...next.childNodes].map((child) => child.key));
+  const oldByKey = new Map(
     [...old.childNodes].filter((child) => child.key !== undefined).map((child) => [child.key, child]),
   );
-  let at = old.firstChild;
+
+  // The children before the cursor are up to date.
+  let cursor = old.firstChild;
   for (const child of [...next.childNodes]) {
-    while (at && at.key !== undefined && !wanted.has(at.key)) at = removeAndAdvance(at);
-    const match = child.key === undefined ? (at?.key === undefined ? at : null) : known.get(child.key);
+    while (cursor?.key !== undefined && !nextKeys.has(cursor.key)) cursor = removeAndAdvance(cursor);
+
+    const isByPosition = child.key === undefined && cursor?.key === undefined;
+    const match = isByPosition ? cursor : oldByKey.get(child.key);
     if (!match) {
-      old.insertBefore(child, at);
+      old.insertBefore(child, cursor);
       continue;
     }
-    if (match === at) at = at.nextSibling;
-    else old.insertBefore(match, at);
+
+    if (match === cursor) cursor = cursor.nextSibling;
+    else old.insertBefore(match, cursor);
     patch(match, child);
   }
-  while (at) at = removeAndAdvance(at);
+
+  while (cursor) cursor = removeAndAdvance(cursor);
 }
 
 function removeAndAdvance(node) {
@@ -102,11 +119,14 @@ export function span(ms) {
   ms = Math.max(0, Number(ms));
   const at = UNITS.findIndex(([length]) => ms >= length);
   if (at < 0) return ms < 1 ? "0 s" : "under 1 s";
+
   const [length, unit] = UNITS[at];
   const whole = Math.floor(ms / length);
-  const [less, smaller] = UNITS[at + 1] ?? [1];
-  const rest = Math.floor((ms % length) / less);
-  return smaller && whole < 10 && rest ? `${whole} ${unit} ${rest} ${smaller}` : `${whole} ${unit}`;
+
+  // Add the next smaller unit while the first number has only one digit.
+  const [nextLength, nextUnit] = UNITS[at + 1] ?? [1];
+  const rest = Math.floor((ms % length) / nextLength);
+  return nextUnit && whole < 10 && rest ? `${whole} ${unit} ${rest} ${nextUnit}` : `${whole} ${unit}`;
 }
 
 /** Like `span`, but in milliseconds if it is short. */
@@ -184,6 +204,7 @@ function updateTimes() {
     const { top, bottom } = time.getBoundingClientRect();
     return bottom >= 0 && top <= innerHeight;
   };
+
   [...document.querySelectorAll("time")]
     .filter((time, at) => at % OFFSCREEN_PERIOD === tick || isVisible(time))
     .forEach(update);
@@ -199,10 +220,13 @@ const PAUSE_MAX = 15_000;
 setInterval(async () => {
   const began = performance.now();
   if (document.hidden || began < pausedUntil) return;
+
   pausedUntil = began + PAUSE_MAX;
   updateTimes();
   dispatchEvent(new Event("tick"));
   await afterPaint();
+
+  // Spend at most a fifth of the time on ticks.
   const ended = performance.now();
   pausedUntil = ended + Math.min(4 * (ended - began), PAUSE_MAX);
 }, 1_000);
@@ -248,11 +272,12 @@ export function copyButton(text, label = text) {
 
 /** `navigator.clipboard` requires https. */
 function toClipboard(text) {
-  if (navigator.clipboard) return void navigator.clipboard.writeText(text).catch(() => select(text));
-  select(text);
+  if (navigator.clipboard) return void navigator.clipboard.writeText(text).catch(() => copyBySelection(text));
+  copyBySelection(text);
 }
 
-function select(text) {
+/** Copies a text without the clipboard API, by selecting it in a hidden text box. */
+function copyBySelection(text) {
   const area = h("textarea", { class: "away", "aria-hidden": "true" });
   area.value = text;
   const before = document.activeElement;
@@ -280,6 +305,7 @@ export function drawName(name) {
     // other spaces.
     const isPlainSpace = char === " " && /\S/.test(name[index - 1] ?? " ") && index < name.length - 1;
     if (isPlainSpace || JOINERS.includes(char)) continue;
+
     const code = char.codePointAt(0).toString(16).toUpperCase().padStart(4, "0");
     parts.push(
       name.slice(at, index),
@@ -290,12 +316,14 @@ export function drawName(name) {
   return [...parts, name.slice(at)];
 }
 
+/** A link that opens the details of an object. */
 export function link(kind, name, text = name, more = {}) {
   const href = address(kind, name);
+  const label = text === name ? drawName(text) : text;
   return h(
     "a",
     { href, "aria-current": href === location.hash ? "true" : null, ...more },
-    text === "" ? "(no name)" : text === name ? drawName(text) : text,
+    text === "" ? "(no name)" : label,
   );
 }
 
@@ -321,7 +349,9 @@ export function address(kind, name) {
  * `key` must therefore change whenever its content does.
  */
 export function collapsible(key, summary, make) {
-  const fill = ({ target }) => target.open && target.children.length === 1 && target.append(make());
+  const fill = ({ target }) => {
+    if (target.open && target.children.length === 1) target.append(make());
+  };
   return h("details", { key, "data-keep": true, ontoggle: fill }, h("summary", {}, summary));
 }
 
@@ -368,50 +398,50 @@ export function table({ id, columns, rows, key, empty, label, heading = () => nu
   const byKey = new Map(rows.map((row) => [key(row), row]));
   const element = document.getElementById(id);
   const before = drawn.get(id);
+
   // Changing the filter or page replaces the rows immediately, except during a click, which must
   // end on the row where it began. A new table is not in the document yet, so its pane is unknown
   // and the URLs of both panes are stored.
   const urls = { list: address(), open: location.hash };
-  const part = element?.closest("#open") ? "open" : "list";
-  const isSame = before?.urls[part] === urls[part] && element?.matches(":hover, :focus-within");
-  const isFrozen = Boolean(before && performance.now() > changedUntil && (isSame || element?.matches(":active")));
-  let order = [...byKey.keys()];
-  let fresh = 0;
+  const pane = element?.closest("#open") ? "open" : "list";
+  const isInUse = before?.urls[pane] === urls[pane] && element?.matches(":hover, :focus-within");
+  const isFrozen = before && performance.now() > changedUntil && (isInUse || element?.matches(":active"));
+
+  // A frozen table updates its rows in place, keeps those that are gone, and only counts new ones.
+  let visibleRows = byKey;
+  let newCount = 0;
   if (isFrozen) {
-    fresh = order.filter((name) => !before.rows.has(name)).length;
-    order = before.order;
+    visibleRows = new Map(before.rows);
+    for (const [name, row] of byKey) {
+      if (visibleRows.has(name)) visibleRows.set(name, row);
+      else newCount += 1;
+    }
   }
-  const all = new Map([
-    ...(isFrozen ? before.rows : []),
-    ...[...byKey].filter(([name]) => !isFrozen || before.rows.has(name)),
-  ]);
-  drawn.set(id, { order, rows: all, urls: isFrozen ? before.urls : urls });
-  if (!order.length && !fresh) return h("div", { key: id, class: "empty" }, empty);
+  drawn.set(id, { rows: visibleRows, urls: isFrozen ? before.urls : urls });
+  if (!visibleRows.size && !newCount) return h("div", { key: id, class: "empty" }, empty);
+
+  const drawHeading = (column) => {
+    const [name, , rank] = column;
+    return heading(column) || h("th", { scope: "col", class: rank }, name);
+  };
   // On small screens a row is a block, and each cell shows its own heading.
   const cells = (row) => columns.map(([name, cell, rank]) => h("td", { "data-label": name, class: rank }, cell(row)));
-  const line = (name) => h("tr", { key: name, class: byKey.has(name) ? null : "gone" }, cells(all.get(name)));
-  const flush = (event) => {
+  const drawRow = ([name, row]) => h("tr", { key: name, class: byKey.has(name) ? null : "gone" }, cells(row));
+  const showNewRows = (event) => {
     drawn.delete(id);
     event.currentTarget.blur();
     dispatchEvent(new Event("redraw"));
   };
+
   return h(
     "div",
     { key: id, class: "table" },
-    fresh ? h("button", { type: "button", class: "fresh", onclick: flush }, `${fresh} new`) : null,
+    newCount ? h("button", { type: "button", class: "fresh", onclick: showNewRows }, `${newCount} new`) : null,
     h(
       "table",
       { id, "aria-label": label, style: { "--columns": columns.length } },
-      h(
-        "thead",
-        {},
-        h(
-          "tr",
-          {},
-          columns.map((column) => heading(column) || h("th", { scope: "col", class: column[2] }, column[0])),
-        ),
-      ),
-      h("tbody", {}, order.map(line)),
+      h("thead", {}, h("tr", {}, columns.map(drawHeading))),
+      h("tbody", {}, [...visibleRows].map(drawRow)),
     ),
   );
 }

@@ -29,42 +29,52 @@ const POLLS_MAX = 30;
 const OVERLAP = 10_000;
 /** For each kind of object, its display name and the kind of permission needed to read it. */
 const KINDS = {
-  key: ["keys", "keys"],
-  lock: ["locks", "locks"],
-  session: ["sessions", "sessions"],
-  service: ["services", "services"],
-  config: ["settings", "configs"],
-  counter: ["counters", "counters"],
-  sequence: ["sequences", "counters"],
-  pool: ["pools", "pools"],
+  key: { title: "keys", permission: "keys" },
+  lock: { title: "locks", permission: "locks" },
+  session: { title: "sessions", permission: "sessions" },
+  service: { title: "services", permission: "services" },
+  config: { title: "settings", permission: "configs" },
+  counter: { title: "counters", permission: "counters" },
+  sequence: { title: "sequences", permission: "counters" },
+  pool: { title: "pools", permission: "pools" },
 };
 /** The kinds of objects that record who made a change. */
 const KINDS_WITH_ACTOR = ["lock", "session", "config"];
 
+/**
+ * The sources of the current filter. A source is one kind and prefix, with the rows that it has
+ * read and the position from which it continues.
+ */
 let cache = { filter: null };
 
 export async function load({ of = "", prefix = "", actor = "" }) {
   const filter = JSON.stringify([of, prefix, actor]);
   if (cache.filter !== filter) cache = { filter, sources: {} };
   const { sources } = cache;
+
   // Sessions have no names that a prefix could match.
   const kinds = (actor ? KINDS_WITH_ACTOR : Object.keys(KINDS)).filter((kind) =>
     of ? kind === of : !prefix || kind !== "session",
   );
-  const reads = kinds.flatMap((kind) => {
-    const right = KINDS[kind][1];
+
+  const reads = [];
+  for (const kind of kinds) {
+    const { permission } = KINDS[kind];
     // For a user who may read only some prefixes, watch each of those prefixes.
-    const parts = mayReadAll(right, prefix)
+    const prefixes = mayReadAll(permission, prefix)
       ? [prefix]
-      : readPermissions(right, prefix).flatMap((one) => one.prefix || []);
-    return parts.map((prefix) => {
+      : readPermissions(permission, prefix).flatMap((one) => one.prefix || []);
+    for (const prefix of prefixes) {
       const source = (sources[`${kind} ${prefix}`] ??= { kind, prefix, actor: actor.toLowerCase(), rows: [] });
-      return kind === "lock" ? readLocks(source) : readChanges(source);
-    });
-  });
+      reads.push(kind === "lock" ? readLocks(source) : readChanges(source));
+    }
+  }
   await Promise.all(reads);
-  const read = Object.values(sources);
-  return { rows: newest(read.flatMap((source) => source.rows)), missed: read.some((source) => source.missed) };
+
+  return {
+    rows: newest(Object.values(sources).flatMap((source) => source.rows)),
+    missed: Object.values(sources).some((source) => source.missed),
+  };
 }
 
 const newest = (rows) =>
@@ -73,12 +83,15 @@ const newest = (rows) =>
 /** Adds the rows that match the actor filter. Reads overlap, so duplicate rows are dropped. */
 function add(source, rows) {
   const matches = (row) => !source.actor || row.people?.join("\n").toLowerCase().includes(source.actor);
-  source.rows = newest([...new Map([...source.rows, ...rows.filter(matches)].map((row) => [row.key, row])).values()]);
+  const byKey = new Map([...source.rows, ...rows.filter(matches)].map((row) => [row.key, row]));
+  source.rows = newest([...byKey.values()]);
 }
 
+/** Adds the lock events since the last read or, the first time, those of the recent past. */
 async function readLocks(source) {
   const began = Date.now();
-  for (const ms of source.readAt ? [Math.abs(began - source.readAt) + OVERLAP] : PAST_MS) {
+  const spans = source.readAt ? [Math.abs(began - source.readAt) + OVERLAP] : PAST_MS;
+  for (const ms of spans) {
     const { rows, more } = await all("locks", { prefix: source.prefix, history_ms: ms });
     source.missed ||= Boolean(more);
     add(source, rows.flatMap(lockRows));
@@ -101,6 +114,7 @@ const lockRows = ({ name, events }) =>
     details: [`token ${event.token}`, event.detail].filter(Boolean).join(" · "),
   }));
 
+/** Adds the changes since the last read. */
 async function readChanges(source) {
   if (source.resume !== undefined) {
     const { resume, isFull } = await poll(source, { resume: source.resume });
@@ -109,22 +123,27 @@ async function readChanges(source) {
     source.resume = isFull ? "" : resume;
     return;
   }
+
+  // The first read starts in the past, and polls until it reaches the current revision.
   const end = Number(cluster.status?.revision ?? 0);
-  let read;
+  let position;
   for (const past of PAST_REVISIONS) {
-    read = await poll(source, { revision: Math.max(1, end - past) });
-    for (let polls = 0; polls < POLLS_MAX && read.revision < end; polls += 1)
-      read = await poll(source, { resume: read.resume });
+    position = await poll(source, { revision: Math.max(1, end - past) });
+    for (let polls = 0; polls < POLLS_MAX && position.revision < end; polls += 1)
+      position = await poll(source, { resume: position.resume });
     if (source.rows.length === ROWS_MAX || end <= past) break;
   }
-  source.resume = read.resume;
+  source.resume = position.resume;
 }
 
 /** Reads the next changes. With an empty `resume`, it only finds the newest position. */
 async function poll(source, from) {
   const { kind, prefix } = source;
+  let target = { kind, name: prefix };
+  if (kind === "key") target = { key: prefix };
   // Request the previous state, because only that identifies the owner of an ended session.
-  const target = kind === "key" ? { key: prefix } : kind === "session" ? { kind, prev: true } : { kind, name: prefix };
+  if (kind === "session") target = { kind, prev: true };
+
   try {
     const { events, resume, header } = await changes({ ...target, ...from, prefix: true, brief: true, wait_ms: 1 });
     add(source, events.filter((event) => event.type === "PUT" || event.type === "DELETE").map(changeRow));
@@ -136,20 +155,28 @@ async function poll(source, from) {
   }
 }
 
-/** The labels for a put and a delete. */
-const words = (kind) => (kind === "session" ? ["began", "ended"] : ["changed", "deleted"]);
+function describeFact([fact, value]) {
+  if (fact.endsWith("_size")) return `${fact.slice(0, -"_size".length)} of ${size(value)}`;
+  return `${fact.replaceAll("_", " ")} ${value}`;
+}
 
+/** The row for a watch event. Keys come with a `record`, and all other objects with `facts`. */
 function changeRow({ type, revision, index, kind, name, record, facts, prev_facts: before, unix_ms: at }) {
-  const known = { ...before, ...facts };
-  const metadata = Object.fromEntries(["host", "command", "user"].map((fact) => [fact, known[`metadata.${fact}`]]));
+  const allFacts = { ...before, ...facts };
+  const metadata = Object.fromEntries(["host", "command", "user"].map((fact) => [fact, allFacts[`metadata.${fact}`]]));
   const isSession = kind === "session";
-  const details = record
-    ? [type === "PUT" ? `version ${record.version}, ${size(record.size)}` : ""]
-    : Object.entries(isSession ? {} : facts)
-        .filter(([fact, value]) => value !== "" && fact !== "author")
-        .map(([fact, value]) =>
-          fact.endsWith("_size") ? `${fact.slice(0, -5)} of ${size(value)}` : `${fact.replaceAll("_", " ")} ${value}`,
-        );
+  const [putLabel, deleteLabel] = isSession ? ["began", "ended"] : ["changed", "deleted"];
+
+  let details = "";
+  if (record) {
+    if (type === "PUT") details = `version ${record.version}, ${size(record.size)}`;
+  } else if (!isSession) {
+    details = Object.entries(facts)
+      .filter(([fact, value]) => value !== "" && fact !== "author")
+      .map(describeFact)
+      .join(" · ");
+  }
+
   return {
     key: `${revision} ${index} ${kind}`,
     at: Number(at),
@@ -157,22 +184,24 @@ function changeRow({ type, revision, index, kind, name, record, facts, prev_fact
     index,
     kind: record ? "key" : kind,
     name: record ? (record.key ?? record.key_bytes) : name,
-    action: () => (type === "PUT" ? state("held", words(kind)[0]) : state("over", words(kind)[1])),
-    actor: () => (isSession ? holder({ session: name, session_name: known.name, metadata }) : known.author),
-    people: [...Object.values(metadata), known.name, known.author],
-    details: details.join(" · "),
+    action: () => (type === "PUT" ? state("held", putLabel) : state("over", deleteLabel)),
+    actor: () => (isSession ? holder({ session: name, session_name: allFacts.name, metadata }) : allFacts.author),
+    people: [...Object.values(metadata), allFacts.name, allFacts.author],
+    details,
   };
 }
 
 /** Instances have no details of their own, so their link opens the service. */
-const linked = ({ kind, name }) => link(kind, kind === "service" ? name.slice(0, name.lastIndexOf("/")) : name, name);
+const objectLink = ({ kind, name }) =>
+  link(kind, kind === "service" ? name.slice(0, name.lastIndexOf("/")) : name, name);
 
 const note = (text) => h("p", { key: text, class: "quiet" }, text);
 
 export function draw({ rows, missed }, route) {
   const { of = "", prefix = "", actor } = route;
   const kinds = { "": "everything" };
-  for (const kind in KINDS) kinds[kind] = KINDS[kind][0];
+  for (const kind in KINDS) kinds[kind] = KINDS[kind].title;
+
   return [
     top(
       title,
@@ -183,6 +212,7 @@ export function draw({ rows, missed }, route) {
     isRoot() ? null : note("Only changes that you have permission to see are shown."),
     actor ? note("Only locks, sessions and settings record who made a change. The audit log has all changes.") : null,
     missed ? note("There are too many changes to show. Use a filter to narrow them down.") : null,
+
     table({
       id: "events",
       label: "Events",
@@ -193,12 +223,13 @@ export function draw({ rows, missed }, route) {
         ["When", (row) => (row.at ? when(row.at) : "earlier")],
         ["What", (row) => row.action()],
         ["Kind", (row) => row.kind, "less"],
-        ["Name", linked],
+        ["Name", objectLink],
         ["Who", (row) => row.actor()],
         ["Details", (row) => row.details],
       ],
       empty:
-        (Object.hasOwn(KINDS, of) && hidden(KINDS[of][1], prefix)) || "No recent changes. New ones will appear here.",
+        (Object.hasOwn(KINDS, of) && hidden(KINDS[of].permission, prefix)) ||
+        "No recent changes. New ones will appear here.",
     }),
     rows.length === ROWS_MAX ? note(`These are the newest ${count(ROWS_MAX)}. Use a filter to see older ones.`) : null,
   ];

@@ -17,32 +17,35 @@ const LINES_MAX = 4;
  * then relative to the other end, which may be long ago.
  */
 export function lanes(rows, label, start) {
+  // The oldest bar or mark sets the scale. Positions are measured from the right edge.
   const longest = Math.max(
     start ? 1 : 1_000,
     ...rows.flatMap((row) => [...row.bars.map((bar) => bar.from), ...row.marks.map((mark) => mark.at)]),
   );
   const step = start ? longest : (STEPS.find((step) => longest / step <= LINES_MAX) ?? longest / LINES_MAX);
-  const part = (ms) => `${((100 * ms) / longest).toFixed(2)}%`;
+  const percent = (ms) => `${((100 * ms) / longest).toFixed(2)}%`;
+
   const bar = ({ from, to, tone, text }) =>
     h(
       "span",
       {
         class: `bar ${tone}`,
         title: `${text}, for ${span(from - to)}${to && !start ? `, until ${span(to)} ago` : ""}`,
-        style: { right: part(to), width: part(from - to) },
+        style: { right: percent(to), width: percent(from - to) },
       },
       h("span", {}, text),
     );
   const mark = ({ at, tone, text }) =>
     h(
       "span",
-      { class: `mark ${tone}`, title: `${text} ${span(at)} ago`, style: { right: part(at) } },
+      { class: `mark ${tone}`, title: `${text} ${span(at)} ago`, style: { right: percent(at) } },
       h("span", { class: "away" }, text),
     );
-  const lines = Array.from({ length: Math.floor(longest / step) }, (_, at) => step * (at + 1));
+
+  const ticks = Array.from({ length: Math.floor(longest / step) }, (_, at) => step * (at + 1));
   return h(
     "figure",
-    { class: "lanes", "aria-label": label, style: { "--step": part(step) } },
+    { class: "lanes", "aria-label": label, style: { "--step": percent(step) } },
     rows.map((row) =>
       h(
         "div",
@@ -55,7 +58,7 @@ export function lanes(rows, label, start) {
       "figcaption",
       {},
       h("span", {}, start ? `+${duration(longest)}` : "now"),
-      lines.map((ms) => h("span", { style: { right: part(ms) } }, start ?? span(ms))),
+      ticks.map((ms) => h("span", { style: { right: percent(ms) } }, start ?? span(ms))),
     ),
   );
 }
@@ -69,30 +72,40 @@ const TIME = new Intl.DateTimeFormat(undefined, { timeStyle: "medium", hourCycle
  * A line chart, captioned with its newest value. `value` extracts a number or null from a sample,
  * and each sample has its time in `at`.
  */
-export function chart(title, all, value, words) {
+export function chart(title, all, value, format) {
+  // The x axis covers at least a minute, from 0 to 100.
   const end = now();
   const begin = Math.min(all[0]?.at ?? end, end - 60_000);
   const x = (at) => ((100 * (at - begin)) / (end - begin)).toFixed(2);
-  const samples = all.filter((one) => value(one) !== null);
+
+  // The line has one segment for each run of samples without a gap. The picture is 32 high, with
+  // zero at 31 and the peak at 3.
+  const samples = all.filter((sample) => value(sample) !== null);
   const highest = Math.max(...samples.map(value), 1e-9);
-  const parts = [];
-  samples.forEach((one, index) => {
-    const point = [x(one.at), (31 - (28 * value(one)) / highest).toFixed(1)];
+  const segments = [];
+  samples.forEach((sample, index) => {
+    const point = [x(sample.at), (31 - (28 * value(sample)) / highest).toFixed(1)];
     // The first point of a segment is added twice, so that a lone point is drawn as a dot.
-    if (!index || one.at - samples[index - 1].at > GAP) parts.push([point]);
-    parts.at(-1).push(point);
+    if (!index || sample.at - samples[index - 1].at > GAP) segments.push([point]);
+    segments.at(-1).push(point);
   });
-  const newest = end - samples.at(-1)?.at < GAP ? words(value(samples.at(-1))) : "no data";
+
+  const last = samples.at(-1);
+  const isCurrent = last && end - last.at < GAP;
+  const newest = isCurrent ? format(value(last)) : "no data";
+
   const step = STEPS.find((step) => (end - begin) / step <= LINES_MAX) ?? end - begin;
   const ticks = [];
   for (let at = Math.ceil(begin / step) * step; at < end; at += step) ticks.push(at);
+  const timeLength = step < 60_000 ? "hh:mm:ss".length : "hh:mm".length;
+
   return h(
     "figure",
     { class: "chart" },
     h(
       "figcaption",
       {},
-      h("span", {}, title, samples.length ? h("small", {}, `peak ${words(highest)}`) : null),
+      h("span", {}, title, samples.length ? h("small", {}, `peak ${format(highest)}`) : null),
       h("strong", {}, newest),
     ),
     h(
@@ -101,10 +114,10 @@ export function chart(title, all, value, words) {
         viewBox: "0 0 100 32",
         preserveAspectRatio: "none",
         role: "img",
-        "aria-label": `${title}: now ${newest}, at most ${words(highest)}`,
+        "aria-label": `${title}: now ${newest}, at most ${format(highest)}`,
       },
       ticks.map((at) => h("path", { xmlns: true, d: `M${x(at)} 0V32` })),
-      parts.map((points) => [
+      segments.map((points) => [
         h("polygon", { xmlns: true, points: `${points[0][0]},32 ${points.join(" ")} ${points.at(-1)[0]},32` }),
         h("polyline", { xmlns: true, points: points.join(" ") }),
       ]),
@@ -115,7 +128,7 @@ export function chart(title, all, value, words) {
       // Labels near the edges would be cut off.
       ticks
         .filter((at) => x(at) > 9 && x(at) < 91)
-        .map((at) => h("span", { style: { left: `${x(at)}%` } }, TIME.format(at).slice(0, step < 60_000 ? 8 : 5))),
+        .map((at) => h("span", { style: { left: `${x(at)}%` } }, TIME.format(at).slice(0, timeLength))),
     ),
   );
 }

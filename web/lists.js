@@ -81,6 +81,7 @@ export const tabs = (route, names, current) =>
  */
 export function hidden(kind, prefix = "") {
   if (mayReadAll(kind, prefix)) return null;
+
   const some = readPermissions(kind, prefix);
   const subject = [KINDS[kind], prefix ? [" that begin with ", h("code", {}, prefix)] : ""];
   return h(
@@ -139,6 +140,7 @@ function isFiltered(route, id, button) {
   // Compare without line breaks, because a text box drops them.
   const typed = boxes.find((box) => box.value !== (route[box.dataset.field] ?? "").replace(/[\r\n]/g, ""));
   if (!typed) return true;
+
   // On a touch screen, the box may keep the focus, and then fires no change event.
   typed.onchange({ target: typed });
   earlyClick = { id, button, hash: location.hash };
@@ -151,6 +153,69 @@ function repeatEarlyClick(id) {
   earlyClick = null;
   // After the redraw, the button acts on the new rows, or has been removed because nothing matches.
   queueMicrotask(() => button.isConnected && hash === location.hash && button.click());
+}
+
+/** Reads a value from a row. `field` is a function of the row, or the name of a numeric field. */
+const fieldValue = (field, row) => (typeof field === "function" ? field(row) : Number(row[field]));
+
+const toneRank = (tone) => TONES.indexOf(tone);
+
+/** One tab for each word among these states, with its number of rows, the most urgent first. */
+function stateTabs(states, selected, choose) {
+  // If a word has several tones, its tab gets the most urgent one, which comes last.
+  states.sort(([a], [b]) => toneRank(b) - toneRank(a));
+  const counts = new Map();
+  for (const [tone, word] of states) counts.set(word, { tone, number: (counts.get(word)?.number ?? 0) + 1 });
+  if (selected && !counts.has(selected)) counts.set(selected, { tone: "plain", number: 0 });
+
+  return [...counts]
+    .sort(([, a], [, b]) => toneRank(a.tone) - toneRank(b.tone))
+    .map(([word, { tone, number }]) =>
+      tab(choose("state", word), word === selected, state(tone, `${word} ${count(number)}`)),
+    );
+}
+
+/**
+ * Sorts rows by `order`: the name of a column, after a `-` if it is descending. Also returns the
+ * function that renders the headings, which change the order when they are clicked.
+ */
+function sortRows(rows, columns, order, choose) {
+  const isAscending = order[0] !== "-";
+  const sign = isAscending ? 1 : -1;
+  const sortColumn = columns.find(([name]) => name === order.replace(/^-/, "")) ?? columns[0];
+  const [, , , sortField] = sortColumn;
+  const sortedRows = rows
+    .map((row, at) => [sortField ? fieldValue(sortField, row) : at, row])
+    .sort(([a], [b]) => sign * ((a > b) - (a < b)))
+    .map(([, row]) => row);
+
+  const heading = (column) => {
+    const [name, , rank, field] = column;
+    const isFirst = column === columns[0];
+    if (!field && !isFirst) return null;
+
+    // The first click sorts names in ascending order, and numbers in descending order.
+    const isNextDescending = column === sortColumn ? isAscending : !isFirst;
+    const next = isNextDescending ? `-${name}` : name;
+    const direction = column === sortColumn && (isAscending ? "ascending" : "descending");
+    const button = h("button", { type: "button", onclick: () => (location.hash = choose("sort", next)) }, name);
+    return h("th", { scope: "col", class: rank, "aria-sort": direction }, button);
+  };
+  return { sortedRows, heading };
+}
+
+/** The position in the loaded rows, with links to the previous and the next page. */
+function pageLinks(id, from, total, choose) {
+  const end = Math.min(from + PAGE_SIZE, total);
+  const onclick = () => document.getElementById(id).scrollIntoView();
+  const pageLink = (text, at) => h("a", { key: text, href: choose("from", at), onclick }, text);
+  return h(
+    "p",
+    { key: `${id} pages`, class: "pages" },
+    `${count(from + 1)} to ${count(end)} of ${count(total)}`,
+    from > 0 && pageLink("Previous page", Math.max(0, from - PAGE_SIZE)),
+    end < total && pageLink("Next page", end),
+  );
 }
 
 /**
@@ -174,102 +239,78 @@ export function sortableTable(
   const { id, columns, empty } = options;
   const chosen = (name) => route[`${id}.${name}`] ?? "";
   const choose = (name, value) => to(route, { [`${id}.${name}`]: value });
-  const value = (of, row) => (of.call ? of(row) : Number(row[of]));
-  const statesOf = (row) => states?.(row).filter(Boolean) ?? [];
-  const rank = ([tone]) => TONES.indexOf(tone);
-  const drawStates = (row) => statesOf(row).map((pair) => [state(...pair), " "]);
-  if (states) columns.splice(1, 0, ["State", drawStates, null, (row) => -Math.min(...statesOf(row).map(rank))]);
 
-  const within = rows.filter(
+  // The state column sorts by the most urgent state of each row.
+  const statesOf = (row) => states?.(row).filter(Boolean) ?? [];
+  if (states) {
+    const drawStates = (row) => statesOf(row).map((pair) => [state(...pair), " "]);
+    const urgency = (row) => -Math.min(...statesOf(row).map(([tone]) => toneRank(tone)));
+    columns.splice(1, 0, ["State", drawStates, null, urgency]);
+  }
+
+  // Filter by state last, because the tabs count the rows of all states.
+  const candidates = rows.filter(
     (row) =>
       (!matches || matches(row)) &&
-      (!age || isWithin(1_000 * chosen("age"), value(age, row))) &&
-      (!waiters || isWithin(Number(chosen("waiters")), value(waiters, row))),
+      (!age || isWithin(1_000 * chosen("age"), fieldValue(age, row))) &&
+      (!waiters || isWithin(Number(chosen("waiters")), fieldValue(waiters, row))),
   );
-  const word = chosen("state");
-  const found = within.filter((row) => !word || statesOf(row).some((pair) => pair[1] === word));
-  const counts = new Map();
-  // If a word has several tones, its tab gets the most urgent one.
-  for (const [tone, word] of within.flatMap(statesOf).sort((a, b) => rank(b) - rank(a)))
-    counts.set(word, [tone, (counts.get(word)?.[1] ?? 0) + 1]);
-  if (word && !counts.has(word)) counts.set(word, ["plain", 0]);
+  const stateFilter = chosen("state");
+  const results = candidates.filter((row) => !stateFilter || statesOf(row).some(([, word]) => word === stateFilter));
 
   const order = chosen("sort") || (options.order ?? (states ? "-State" : ""));
-  const sign = order[0] === "-" ? -1 : 1;
-  const by = columns.find(([name]) => name === order.replace(/^-/, "")) ?? columns[0];
-  const ordered = found
-    .map((row, at) => [by[3] ? value(by[3], row) : at, row])
-    .sort(([a], [b]) => sign * ((a > b) - (a < b)))
-    .map(([, row]) => row);
-  const heading = (column) => {
-    const [name, , rank, of] = column;
-    const isFirst = column === columns[0];
-    // The first click sorts names in ascending order, and numbers in descending order.
-    const next = (column === by ? sign > 0 : !isFirst) ? `-${name}` : name;
-    const direction = column === by && (sign > 0 ? "ascending" : "descending");
-    const button = h("button", { type: "button", onclick: () => (location.hash = choose("sort", next)) }, name);
-    return (of || isFirst) && h("th", { scope: "col", class: rank, "aria-sort": direction }, button);
-  };
+  const { sortedRows, heading } = sortRows(results, columns, order, choose);
 
-  const from = chosen("from") > 0 && chosen("from") < found.length ? Number(chosen("from")) : 0;
-  const end = Math.min(from + PAGE_SIZE, found.length);
-  const onclick = () => document.getElementById(id).scrollIntoView();
-  const pageLink = (text, at) => h("a", { key: text, href: choose("from", at), onclick }, text);
-  const ofAge = age && chosen("age") && `age: ${AGES[chosen("age")] ?? "other"}`;
-  const filters = [filtered, word && `state: ${word}`, ofAge].filter(Boolean);
+  // Bulk actions apply to all results, so their dialogs say how those were selected.
+  const hasPages = results.length > PAGE_SIZE;
+  const ageFilter = age && chosen("age") && `age: ${AGES[chosen("age")] ?? "other"}`;
+  const filters = [filtered, stateFilter && `state: ${stateFilter}`, ageFilter].filter(Boolean);
   const selection = {
-    filter: [
-      filters.length ? `Filter: ${filters.join("; ")}.` : "No filter is set.",
-      found.length > PAGE_SIZE ? " This includes the rows on all pages of the list." : "",
-    ].join(""),
+    filter: filters.length ? `Filter: ${filters.join("; ")}.` : "No filter is set.",
     isReady: (button) => isFiltered(route, id, button),
   };
+  if (hasPages) selection.filter += " This includes the rows on all pages of the list.";
   repeatEarlyClick(id);
-  return [
-    rows.length
-      ? h(
-          "div",
-          { key: `${id} tools`, class: "tools" },
-          states &&
-            h(
-              "p",
-              { class: "tabs" },
-              tab(choose("state", ""), !word, `all ${count(within.length)}`),
-              [...counts]
-                .sort(([, a], [, b]) => rank(a) - rank(b))
-                .map(([one, [tone, number]]) =>
-                  tab(choose("state", one), one === word, state(tone, `${one} ${count(number)}`)),
-                ),
-            ),
-          age && choice(route, "Age", `${id}.age`, AGES),
-          waiters && choice(route, "Waiting", `${id}.waiters`, WAITERS),
-          found.length && actions ? h("div", { key: "actions", class: "buttons" }, actions(ordered, selection)) : null,
-        )
-      : null,
-    more || route[page]
-      ? h(
+
+  const drawTools = () =>
+    h(
+      "div",
+      { key: `${id} tools`, class: "tools" },
+      states &&
+        h(
           "p",
-          { key: `${id} cut`, class: "pages cut" },
-          `The list is too long to load at once. Sorting, filters and buttons apply only to these ${count(rows.length)}.`,
-          route[page] && h("a", { href: to(route, { [page]: "" }) }, "First part"),
-          page && more ? h("a", { href: to(route, { [page]: more }) }, "Next part") : null,
-        )
-      : null,
+          { class: "tabs" },
+          tab(choose("state", ""), !stateFilter, `all ${count(candidates.length)}`),
+          stateTabs(candidates.flatMap(statesOf), stateFilter, choose),
+        ),
+      age && choice(route, "Age", `${id}.age`, AGES),
+      waiters && choice(route, "Waiting", `${id}.waiters`, WAITERS),
+      results.length && actions ? h("div", { key: "actions", class: "buttons" }, actions(sortedRows, selection)) : null,
+    );
+
+  // A very long list is loaded in parts, and each part is displayed in pages.
+  const hasParts = more || route[page];
+  const partLinks = () =>
+    h(
+      "p",
+      { key: `${id} cut`, class: "pages cut" },
+      `The list is too long to load at once. Sorting, filters and buttons apply only to these ${count(rows.length)}.`,
+      route[page] && h("a", { href: to(route, { [page]: "" }) }, "First part"),
+      page && more ? h("a", { href: to(route, { [page]: more }) }, "Next part") : null,
+    );
+  const from = chosen("from") > 0 && chosen("from") < results.length ? Number(chosen("from")) : 0;
+  const noRows = hasParts ? "This part is empty." : empty;
+
+  return [
+    rows.length ? drawTools() : null,
+    hasParts ? partLinks() : null,
     table({
       ...options,
       heading,
-      rows: ordered.slice(from, end),
-      empty: rows.length ? "Nothing matches the filters." : more || route[page] ? "This part is empty." : empty,
+      rows: sortedRows.slice(from, from + PAGE_SIZE),
+      empty: rows.length ? "Nothing matches the filters." : noRows,
     }),
-    found.length > PAGE_SIZE
-      ? h(
-          "p",
-          { key: `${id} pages`, class: "pages" },
-          `${count(from + 1)} to ${count(end)} of ${count(found.length)}`,
-          from > 0 && pageLink("Previous page", Math.max(0, from - PAGE_SIZE)),
-          end < found.length && pageLink("Next page", end),
-        )
-      : null,
+    hasPages ? pageLinks(id, from, results.length, choose) : null,
   ];
 }
 

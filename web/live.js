@@ -37,40 +37,46 @@ export const isLogin = (response) =>
  */
 export function follow(root, report, login = null) {
   let failures = 0;
-  let current;
+  let connection;
   let isPaused = false;
   let wake = () => {};
   let renewal;
 
+  /** Keeps one stream open, and reports why whenever it ends. */
   const run = async () => {
     for (;;) {
-      current = new AbortController();
+      connection = new AbortController();
       let reason = "it closed the connection";
-      let isUnknown = isPaused;
+      let waitsForWake = isPaused;
       let isLoggedOut = false;
+
       try {
         if (!isPaused)
-          await listen(root, login, current, (status) => {
+          await listen(root, login, connection, (status) => {
             failures = 0;
             report({ live: true, isLoggedOut: false, status });
           });
       } catch (error) {
-        if (current.signal.reason === OTHER_USER) continue;
+        if (connection.signal.reason === OTHER_USER) continue;
         // Each browser has its own message for a broken connection.
         reason = error instanceof TypeError ? "it cannot be reached" : error.message;
-        isUnknown ||= error.isUnknown;
+        waitsForWake ||= error.isUnknown;
         isLoggedOut = error.isLoggedOut;
         if (error.isUnknown && login) use(null);
       }
-      if (!isPaused) report({ live: false, reason, isUnknown, isLoggedOut });
+      if (!isPaused) report({ live: false, reason, isUnknown: waitsForWake, isLoggedOut });
+
       // After an authentication error, wait for a login instead of retrying.
       await new Promise((done) => {
         wake = done;
-        if (!isUnknown) setTimeout(done, RETRY_DELAYS[Math.min(failures++, RETRY_DELAYS.length - 1)]);
+        if (waitsForWake) return;
+        setTimeout(done, RETRY_DELAYS[Math.min(failures, RETRY_DELAYS.length - 1)]);
+        failures += 1;
       });
     }
   };
 
+  /** Switches to a login, or to none. `isOut` means that the user has chosen to log out. */
   const use = (next, isOut = false) => {
     const before = login;
     const isOther = next?.user !== before?.user;
@@ -78,8 +84,11 @@ export function follow(root, report, login = null) {
     clearTimeout(renewal);
     if (login) renewal = setTimeout(renew, login.ttl_ms / 3);
     report({ login, isOut });
-    if (isOther) current?.abort(OTHER_USER);
+
+    // Reconnect, because the stream still has the previous user's token.
+    if (isOther) connection?.abort(OTHER_USER);
     wake();
+
     // Log out on the server, so that copies of the token stop working. `keepalive` sends the
     // request even if the page closes.
     if (isOut && before) call("access:logout", before, { keepalive: true }).catch(() => {});
@@ -98,7 +107,9 @@ export function follow(root, report, login = null) {
     const before = login;
     const response = await call("access:login", before).catch(() => null);
     const renewed = response?.ok && (await response.json().catch(() => null));
+    // A login or logout during the call takes precedence.
     if (login !== before) return;
+
     if (renewed) use({ ...before, ...renewed });
     else if (response?.status === 401) use(null);
     else renewal = setTimeout(renew, RENEW_RETRY_DELAY);
@@ -113,7 +124,7 @@ export function follow(root, report, login = null) {
     /** Ends the stream while the page is hidden. */
     setPaused(isHidden) {
       isPaused = isHidden;
-      if (isHidden) current.abort();
+      if (isHidden) connection.abort();
       else wake();
     },
   };
@@ -122,14 +133,15 @@ export function follow(root, report, login = null) {
 /** Reads lines of JSON until the stream ends or is silent for too long. */
 async function listen(root, login, control, onStatus) {
   let timer;
-  const wait = () => {
+  const resetTimer = () => {
     clearTimeout(timer);
     timer = setTimeout(
       () => control.abort(new Error(`it has sent nothing for ${IDLE_TIMEOUT / 1_000} s`)),
       IDLE_TIMEOUT,
     );
   };
-  wait();
+  resetTimer();
+
   try {
     const response = await fetch(new URL("v1/status:watch", root), {
       signal: control.signal,
@@ -138,14 +150,19 @@ async function listen(root, login, control, onStatus) {
       headers: commonHeaders(login),
     });
     if (!response.ok) throw await responseError(response);
+
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-    for (let text = ""; ; ) {
+    let buffer = "";
+    for (;;) {
       const { value, done } = await reader.read();
       if (done) return;
-      wait();
-      if (!(text + value).startsWith("{")) throw proxyError(response);
-      const lines = (text + value).split("\n");
-      text = lines.pop();
+      resetTimer();
+      buffer += value;
+      if (!buffer.startsWith("{")) throw proxyError(response);
+
+      // Each status replaces the previous one, so only the last complete line matters.
+      const lines = buffer.split("\n");
+      buffer = lines.pop();
       const last = lines.filter(Boolean).pop();
       if (!last) continue;
       const { result, error } = JSON.parse(last);
@@ -174,6 +191,7 @@ const proxyError = (response) =>
     isLoggedOut: isLogin(response),
   });
 
+// As a shared worker: follow the member once, and forward each update to all tabs.
 if (typeof SharedWorkerGlobalScope !== "undefined") {
   const pages = new Set();
   let member;
@@ -184,6 +202,7 @@ if (typeof SharedWorkerGlobalScope !== "undefined") {
     newest = { ...newest, ...update };
     for (const page of pages) page.postMessage(update);
   };
+
   self.onconnect = ({ ports: [page] }) => {
     const calls = {
       /** Sent by a new or restored tab, which may have a stored login. */

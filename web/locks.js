@@ -61,6 +61,8 @@ export async function load({ prefix = "", after = "" }) {
     // A separate query, so that contended locks are found even if the main list is truncated.
     waited: all("locks", { prefix, waited: true }),
   });
+
+  // The wait graph needs the waiters of each lock.
   const longest = (waited.rows ?? [])
     .filter(isNative)
     .sort((a, b) => b.waited_ms - a.waited_ms)
@@ -122,6 +124,7 @@ export function draw({ locks, waits }, route) {
   const age = (lock) => Number(first(lock)?.held_ms ?? 0);
   const [, drawWaiters] = numberColumn("Waiting", "waiter_count");
   const seesOthers = ["keys", "nodes"].every((kind) => mayReadAll(kind, route.prefix));
+
   return [
     top(title, filter(route, "Names that begin with")),
     drawResponse(locks, (found) => [
@@ -171,6 +174,7 @@ export function draw({ locks, waits }, route) {
           "Locks of etcd, Consul and ZooKeeper clients are listed only if you can read their keys or znodes.",
         ),
     ]),
+
     waits.length ? [h("h2", {}, "Who waits for whom"), graph(waits)] : null,
   ];
 }
@@ -180,16 +184,19 @@ export function draw({ locks, waits }, route) {
  * for two appears below both.
  */
 function graph(waits) {
-  const below = new Map();
+  // For each session, collect the waiters of the locks whose first holder it is.
+  const waitersOf = new Map();
   const waiting = new Set();
   for (const lock of waits) {
     for (const holder of lock.holders.slice(0, 1)) {
       for (const waiter of lock.waiters) {
-        below.set(holder.session, [...(below.get(holder.session) ?? []), { lock, owner: waiter }]);
+        waitersOf.set(holder.session, [...(waitersOf.get(holder.session) ?? []), { lock, owner: waiter }]);
         waiting.add(waiter.session);
       }
     }
   }
+
+  // `above` has the sessions on the path from the root. Meeting one of them again is a deadlock.
   const drawn = new Set();
   const node = (owner, lock, above) => {
     drawn.add(owner.session);
@@ -203,10 +210,11 @@ function graph(waits) {
         : h(
             "ul",
             {},
-            (below.get(owner.session) ?? []).map((next) => node(next.owner, next.lock, [...above, owner.session])),
+            (waitersOf.get(owner.session) ?? []).map((next) => node(next.owner, next.lock, [...above, owner.session])),
           ),
     );
   };
+
   const holders = waits.flatMap((lock) => lock.holders.slice(0, 1));
   // In a deadlock every holder waits, so the tree can begin with any of them.
   const roots = [...holders.filter((owner) => !waiting.has(owner.session)), ...holders];
@@ -226,21 +234,23 @@ export const eventState = ({ kind }) => state(ENDS[kind] ?? (kind === "granted" 
 const ENDED_MAX = 8;
 const WAITERS_MAX = 8;
 
+/** A timeline with one row per session: its past holds, its current hold, and its wait. */
 function history(lock) {
   const rows = new Map();
   // Prefer current holders and waiters as the source of a row's label: they have more details than
   // events.
-  const known = new Map([...lock.holders, ...lock.waiters].map((owner) => [owner.session, owner]));
+  const owners = new Map([...lock.holders, ...lock.waiters].map((owner) => [owner.session, owner]));
   const row = (owner) => {
     if (!rows.has(owner.session))
       rows.set(owner.session, {
         key: owner.session,
-        name: holder(known.get(owner.session) ?? owner, lock),
+        name: holder(owners.get(owner.session) ?? owner, lock),
         bars: [],
         marks: [],
       });
     return rows.get(owner.session);
   };
+
   for (const event of lock.events.filter((event) => event.kind in ENDS).slice(-ENDED_MAX)) {
     const ended = Math.max(0, now() - event.unix_ms);
     row(event).bars.push({
@@ -251,10 +261,12 @@ function history(lock) {
     });
     if (event.kind !== "released") row(event).marks.push({ at: ended, tone: "wrong", text: event.kind });
   }
+
   for (const one of lock.holders)
     row(one).bars.push({ from: Number(one.held_ms), to: 0, tone: "held", text: `token ${one.token}` });
   for (const one of lock.waiters.slice(0, WAITERS_MAX))
     row(one).bars.push({ from: Number(one.waited_ms), to: 0, tone: "waiting", text: "waiting" });
+
   return lanes([...rows.values()], `Who held ${lock.name} when`);
 }
 
@@ -268,6 +280,7 @@ function heldAt({ events, holders }, route) {
     ...events.filter((one) => one.kind in ENDS).map((one) => hold(one, Number(one.unix_ms), one.after_ms)),
     ...holders.filter((one) => one.depth).map((one) => hold(one, now(), one.held_ms)),
   ];
+
   const found = holds.filter(({ begin, end }) => begin < from + 60_000 && end >= from);
   const oldest = Number(events[0]?.unix_ms ?? now());
   const line = ({ owner, begin, end }) =>
@@ -277,10 +290,19 @@ function heldAt({ events, holders }, route) {
       [holder(owner), ` with token ${owner.token}, from `, when(begin)],
       owner.kind ? [" to ", when(end), " ", eventState(owner), " ", owner.detail] : " until now",
     );
-  const onchange = ({ target }) => location.replace(to(route, { at: (target.given = target.value) }));
+
+  const onchange = ({ target }) => {
+    target.given = target.value;
+    location.replace(to(route, { at: target.value }));
+  };
   const input = h("input", { type: "datetime-local", "data-keep": true, value: route.at ?? "", onchange });
-  const none = from > now() ? "That is in the future." : from >= oldest ? "No one held it in that minute." : null;
+
+  // Before the oldest event, finding no holder does not prove that there was none.
+  let none = null;
+  if (from > now()) none = "That is in the future.";
+  else if (from >= oldest) none = "No one held it in that minute.";
   const cut = `The history begins at ${exactTime(oldest)}. A lock keeps its newest 128 events, for up to seven days.`;
+
   return h(
     "section",
     { key: "held-at", id: "held-at", class: "card" },
@@ -292,12 +314,12 @@ function heldAt({ events, holders }, route) {
 function summary(lock) {
   const [first] = lock.holders;
   if (!first) return h("p", { class: "lead" }, "This lock is free.");
+
   const number = waiterCount(lock);
-  const waiters = Number.isNaN(number)
-    ? "Consul clients do not report that they are waiting."
-    : number
-      ? `${plural(number, "caller")} ${verb(number, "are", "is")} waiting.`
-      : "No one is waiting.";
+  let waiters = "No one is waiting.";
+  if (Number.isNaN(number)) waiters = "Consul clients do not report that they are waiting.";
+  else if (number) waiters = `${plural(number, "caller")} ${verb(number, "are", "is")} waiting.`;
+
   const held = ["Held by ", holder(first, lock), " for ", since(first.held_ms), others(lock), ". "];
   return h("p", { class: "lead" }, held, waiters);
 }
@@ -327,9 +349,11 @@ const lock = {
         shell: ({ reason }) =>
           command("lock release", ["--token", holder.token, "--reason", reason || "…"], [lock.name]),
       });
+
     return [
       summary(lock),
       lock.events.length || first ? history(lock) : null,
+
       lock.holders.map((one) =>
         h(
           "section",
@@ -347,6 +371,7 @@ const lock = {
           release(one),
         ),
       ),
+
       Number(lock.waiter_count)
         ? [
             h("h3", {}, "Waiters, in order"),
@@ -365,6 +390,7 @@ const lock = {
             }),
           ]
         : null,
+
       h("h3", {}, "History"),
       heldAt(lock, route),
       table({
@@ -397,6 +423,7 @@ const recipeLock = (protocol, objectTitle, kind) => ({
       const text = isVisible && kind !== "node" ? "This lock is free." : "This lock is free, or you may not see it.";
       return h("p", { class: "lead" }, text);
     }
+
     const object = (owner) => link(kind, owner.owner_id);
     return [
       summary(lock),
@@ -415,6 +442,7 @@ const recipeLock = (protocol, objectTitle, kind) => ({
         ),
       ),
       h("p", { class: "quiet" }, "To free this lock, open its holder's session and end it."),
+
       lock.waiters.length
         ? [
             h("h3", {}, "Waiters, in order"),

@@ -25,6 +25,7 @@ function reason(error) {
 
 const seconds = (error) => Math.max(1, Math.ceil(Number(error.retry_after_ms ?? 0) / 1_000));
 
+/** Opens the login dialog. If a login `isNeeded`, the user cannot dismiss it. */
 function show(isNeeded) {
   const field = (more) => h("input", { required: true, autocapitalize: "none", spellcheck: "false", ...more });
   // Password managers recognize the fields by these names.
@@ -37,6 +38,7 @@ function show(isNeeded) {
     event.preventDefault();
     if (button.disabled) return;
     button.disabled = true;
+
     let wait = 0;
     try {
       await logIn(user.value, password.value);
@@ -52,8 +54,8 @@ function show(isNeeded) {
     }
   };
 
-  const ended = lastUser && isNeeded;
-  const own = h(
+  const isExpired = lastUser && isNeeded;
+  const element = h(
     "dialog",
     { id: "login", "aria-labelledby": "login-title", closedby: isNeeded ? "none" : "any" },
     h(
@@ -61,7 +63,7 @@ function show(isNeeded) {
       { method: "post", onsubmit: submit },
       h("p", { class: "quiet" }, label()),
       h("h2", { id: "login-title" }, "Log in"),
-      ended ? h("p", {}, "Your login has expired. Log in again to continue where you left off.") : null,
+      isExpired ? h("p", {}, "Your login has expired. Log in again to continue where you left off.") : null,
       h("label", { class: "field" }, "Name", user),
       h("label", { class: "field" }, "Password", password),
       errorText,
@@ -72,22 +74,24 @@ function show(isNeeded) {
         "div",
         { class: "buttons" },
         button,
-        isNeeded ? null : h("button", { type: "button", onclick: () => own.close() }, "Close"),
+        isNeeded ? null : h("button", { type: "button", onclick: () => element.close() }, "Close"),
       ),
     ),
   );
-  own.isNeeded = isNeeded;
+
+  element.isNeeded = isNeeded;
   const timer = isNeeded && setInterval(refresh, CHECK_INTERVAL);
-  own.onclose = () => {
+  element.onclose = () => {
     clearInterval(timer);
-    own.remove();
+    element.remove();
     dialog = null;
     // Some browsers let the user close a required dialog.
     updateDialog();
   };
-  dialog = own;
-  document.body.append(own);
-  own.showModal();
+
+  dialog = element;
+  document.body.append(element);
+  element.showModal();
   (user.value ? password : user).focus();
 }
 
@@ -96,13 +100,22 @@ function show(isNeeded) {
 export const frame = h("div", { id: "who" });
 
 export function draw() {
-  const others = access.namespaces.filter((name) => name !== (namespace || "default"));
-  const names = [...others, namespace || "default"].sort();
+  const current = namespace || "default";
+  const others = access.namespaces.filter((name) => name !== current);
+  const names = [...others, current].sort();
   const switchNamespace = ({ target }) => {
     const search = target.value === "default" ? "" : `?${new URLSearchParams({ namespace: target.value })}`;
     // The selected object may not exist in the other namespace, so the URL keeps only the section.
     location.assign(`${location.pathname}${search}${location.hash.split("?")[0]}`);
   };
+
+  let button = null;
+  if (hasLogin()) {
+    button = h("button", { key: "out", type: "button", onclick: logOut }, "Log out");
+  } else if (access.mode && access.mode !== "off" && !access.isOut) {
+    button = h("button", { key: "in", type: "button", onclick: () => dialog || show(false) }, "Log in");
+  }
+
   patch(
     frame,
     h(
@@ -112,15 +125,11 @@ export function draw() {
         ? h(
             "select",
             { key: `names ${names}`, "aria-label": "Namespace", "data-keep": true, onchange: switchNamespace },
-            names.map((name) => h("option", { value: name, selected: name === (namespace || "default") }, name)),
+            names.map((name) => h("option", { value: name, selected: name === current }, name)),
           )
         : null,
       access.user ? h("strong", { key: "user", title: access.roles.join(", ") || "no roles" }, access.user) : null,
-      hasLogin()
-        ? h("button", { key: "out", type: "button", onclick: logOut }, "Log out")
-        : access.mode && access.mode !== "off" && !access.isOut
-          ? h("button", { key: "in", type: "button", onclick: () => dialog || show(false) }, "Log in")
-          : null,
+      button,
     ),
   );
 }

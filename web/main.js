@@ -51,9 +51,10 @@ function currentRoute() {
   };
 }
 
+/** The list or the details: displays one view, and keeps its data up to date. */
 class Pane {
   constructor(root) {
-    Object.assign(this, { root, view: null, generation: 0, rest: 0, readAt: 0, revision: null });
+    Object.assign(this, { root, view: null, generation: 0, pause: 0, readAt: 0, revision: null });
   }
 
   /**
@@ -62,7 +63,7 @@ class Pane {
    */
   show(view, route, contentKey) {
     const isOther = contentKey !== this.contentKey || route.after !== this.route.after;
-    Object.assign(this, { view, route, contentKey, data: undefined, error: null, rest: 0, revision: null });
+    Object.assign(this, { view, route, contentKey, data: undefined, error: null, pause: 0, revision: null });
     this.root.hidden = !view;
     if (isOther) {
       this.root.replaceChildren(h("div", {}, view?.head?.(), view ? h("p", { class: "quiet" }, "Loading…") : null));
@@ -79,41 +80,47 @@ class Pane {
     if (!this.view || document.hidden || !this.root.offsetParent) return;
     if (this.majority !== cluster.status?.has_majority || this.live !== cluster.live) return this.read();
     if (this.busy) return;
-    const passed = performance.now() - this.readAt;
+
+    const elapsed = performance.now() - this.readAt;
     const hasChanged = this.revision !== cluster.status?.revision;
-    if (passed >= Math.max(this.rest, hasChanged ? RELOAD_AFTER_CHANGE : RELOAD_IDLE)) this.read();
+    if (elapsed >= Math.max(this.pause, hasChanged ? RELOAD_AFTER_CHANGE : RELOAD_IDLE)) this.read();
   }
 
   /** Loads and draws the view. The response is dropped if another read has begun since. */
   async read() {
     if (!this.view) return;
-    const { route } = this;
-    const generation = (this.generation += 1);
+    this.generation += 1;
+    const { route, generation } = this;
     this.busy = true;
     await statusKnown;
     if (generation !== this.generation) return;
+
+    // `tick` compares these with the cluster to decide when to read again.
     this.majority = cluster.status?.has_majority;
     this.live = cluster.live;
     this.revision = cluster.status?.revision;
+
     const began = performance.now();
-    let data,
-      error = null;
+    let data;
+    let error = null;
     try {
       data = await this.view.load(route);
     } catch (failure) {
       error = failure;
     }
     if (generation !== this.generation) return;
+
     this.error = error;
     if (!error) this.data = data;
     this.draw();
-    menu();
+    drawMenu();
+
     // Wait for the next frame, so that the measured time includes the layout of a long table.
     await afterPaint();
     if (generation !== this.generation) return;
     this.busy = false;
     this.readAt = performance.now();
-    this.rest = Math.min(10 * (this.readAt - began), RELOAD_PAUSE_MAX);
+    this.pause = Math.min(10 * (this.readAt - began), RELOAD_PAUSE_MAX);
   }
 
   /**
@@ -131,20 +138,23 @@ class Pane {
   }
 
   draw() {
-    if (!this.view || (this.data === undefined && !this.error)) return;
-    const old = this.data !== undefined && (this.error || !cluster.live || cluster.status?.has_majority === false);
+    const hasData = this.data !== undefined;
+    if (!this.view || (!hasData && !this.error)) return;
+
+    const isStale = hasData && (this.error || !cluster.live || cluster.status?.has_majority === false);
     // The banner at the top already reports that the member is not responding.
-    const isKnownError = (!cluster.live || cluster.isLoggedOut) && this.data !== undefined;
+    const isKnownError = hasData && (!cluster.live || cluster.isLoggedOut);
     const next = h(
       "div",
-      { class: old ? "old" : null },
+      { class: isStale ? "old" : null },
       // Always render the header: on a phone it has the only way to close the details.
       this.view.head?.(),
       this.error && !isKnownError
         ? h("div", { key: "error", class: "error" }, h("p", {}, "Could not load this."), drawError(this.error))
         : null,
-      this.data === undefined ? null : h("div", { key: "view" }, this.content()),
+      hasData ? h("div", { key: "view" }, this.content()) : null,
     );
+
     const hadFocus = this.root.contains(document.activeElement);
     patch(this.root.firstChild, next);
     // The focused element, such as the button that was just pressed, may have been removed.
@@ -170,6 +180,7 @@ const health = h("p", { id: "health", role: "status" });
 const list = h("section", { id: "list", "aria-label": "Section", tabindex: -1 });
 const open = h("aside", { id: "open", "aria-label": "Details", tabindex: -1 });
 
+/** Replaces the start message with the parts of the page that all views share. */
 function frame() {
   document.getElementById("starting").remove();
   document.body.prepend(
@@ -200,11 +211,14 @@ function frame() {
   );
 }
 
-const panes = [new Pane(list), new Pane(open)];
+const listPane = new Pane(list);
+const detailPane = new Pane(open);
+const panes = [listPane, detailPane];
 let listKey = "";
 let isStarted = false;
 
-function menu() {
+/** Draws the navigation, with the number of problems beside each section. */
+function drawMenu() {
   const { section } = currentRoute();
   const links = Object.entries(SECTIONS).map(([name, { title }]) => {
     const [number, tone] = now.badge(name);
@@ -215,36 +229,41 @@ function menu() {
   patch(nav, h("nav", { "aria-label": "Sections" }, links));
 }
 
+/** Shows the list and the details that the URL selects. */
 function navigate() {
   const route = currentRoute();
   const view = SECTIONS[route.section];
-  menu();
+  drawMenu();
   const { kind, name } = route;
+
+  // Load the list again only if its own parameters have changed.
   // Parameters with a dot only sort and filter rows that are already loaded: see `sortableTable`.
-  const ofList = JSON.stringify(
+  const nextListKey = JSON.stringify(
     Object.entries(route).filter(([field]) => !isDetailParam(field) && !field.includes(".")),
   );
-  if (listKey !== ofList) {
-    listKey = ofList;
+  if (listKey !== nextListKey) {
+    listKey = nextListKey;
     list.setAttribute("aria-label", view.title);
-    panes[0].show(view, route, route.section);
+    listPane.show(view, route, route.section);
   } else {
-    panes[0].route = route;
-    panes[0].draw();
+    listPane.route = route;
+    listPane.draw();
   }
+
   const detailView = Object.hasOwn(DETAIL_VIEWS, kind) ? DETAIL_VIEWS[kind] : null;
-  const before = panes[1].contentKey && panes[1].route;
-  panes[1].show(
+  const before = detailPane.contentKey && detailPane.route;
+  detailPane.show(
     detailView && { ...detailView, head: () => head(name, detailView) },
     route,
     detailView && `${kind} ${name}`,
   );
+
   // On a small screen the details cover the list, so the row must be scrolled into view when they
   // close.
   const isCovered = !list.offsetParent;
   document.body.classList.toggle("opened", Boolean(detailView));
   title();
-  if (isStarted) follow(before, detailView && route, isCovered);
+  if (isStarted) moveFocus(before, detailView && route, isCovered);
   isStarted = true;
 }
 
@@ -252,7 +271,7 @@ function navigate() {
  * Moves the focus to the details when they open, and back to their link in the list when they
  * close.
  */
-function follow(before, after, wasCovered) {
+function moveFocus(before, after, wasCovered) {
   if (after && (before?.kind !== after.kind || before.name !== after.name)) open.focus({ preventScroll: true });
   if (after || !before) return;
   const href = address(before.kind, before.name);
@@ -295,43 +314,50 @@ function drawHealth() {
   patch(health, h("p", { id: "health", role: "status", class: tone }, at, word));
 }
 
+/** Updates everything that shows the state of the cluster: header, banner, views and navigation. */
 function onStatus() {
   const { status, live, isLoggedOut } = cluster;
   const name = document.getElementById("label");
   if (name.title !== label()) name.textContent = name.title = label();
   drawHealth();
-  const wrong = now.trouble();
+
+  const warning = now.trouble();
   // The age of the data is outside of the alert element, or a screen reader would repeat the alert
   // every second.
-  const old = wrong ? now.dataAge() : null;
-  const again = isLoggedOut && h("button", { type: "button", onclick: () => location.reload() }, "Log in again");
-  patch(alarm, h("p", { id: "trouble", hidden: !wrong }, h("span", { role: "alert" }, wrong), " ", again || old));
+  const age = warning ? now.dataAge() : null;
+  const button = isLoggedOut && h("button", { type: "button", onclick: () => location.reload() }, "Log in again");
+  patch(alarm, h("p", { id: "trouble", hidden: !warning }, h("span", { role: "alert" }, warning), " ", button || age));
   title();
+
   const members = status?.members.map((member) => [member.name, member.connected, member.leader]);
   const before = renderedMembers;
   const progress = [status?.backups, status?.upgrade];
   renderedMembers = JSON.stringify([live, status?.has_majority, status?.health, members, progress]);
   if (renderedMembers !== before) panes.forEach((pane) => pane.draw());
   for (const pane of panes) pane.tick();
-  menu();
+  drawMenu();
 }
 
 // ---- Search ----
 
 const PAUSE = 150;
-let searching = 0;
+let searchGeneration = 0;
 
+/** Searches for the typed text and shows the results, unless a newer search has begun. */
 async function onSearch() {
-  const generation = (searching += 1);
+  searchGeneration += 1;
+  const generation = searchGeneration;
   const text = search.value.trim();
   found.hidden = !text;
   if (!text) return;
   found.replaceChildren(h("p", { class: "quiet" }, "Searching…"));
+
   // Wait until the user stops typing.
   await new Promise((done) => setTimeout(done, PAUSE));
-  if (generation !== searching) return;
-  const { matches, failed, note } = await find(text, () => generation === searching);
-  if (generation !== searching) return;
+  if (generation !== searchGeneration) return;
+  const { matches, failed, note } = await find(text, () => generation === searchGeneration);
+  if (generation !== searchGeneration) return;
+
   const url = ({ namespace, section, kind, name }) =>
     `${namespace ? namespaceUrl(namespace) : ""}#${section}?${new URLSearchParams({ kind, name })}`;
   found.replaceChildren(
@@ -344,7 +370,7 @@ async function onSearch() {
           columns: [
             [
               "Name",
-              (row) => [h("a", { href: url(row), onclick: leave }, row.displayName), h("small", {}, row.summary)],
+              (row) => [h("a", { href: url(row), onclick: closeSearch }, row.displayName), h("small", {}, row.summary)],
             ],
             ["Kind", (row) => DETAIL_VIEWS[row.kind].title],
           ],
@@ -355,14 +381,17 @@ async function onSearch() {
   );
 }
 
-function leave(event) {
+function closeSearch(event) {
   // Keep the results open if one is opened in another tab: the user may want to open more.
   if (event?.ctrlKey || event?.metaKey || event?.shiftKey) return;
   search.value = "";
   found.hidden = true;
 }
 
+// ---- Event handlers and start ----
+
 frame();
+
 let finding;
 search.addEventListener("input", () => (finding = onSearch()));
 search.addEventListener("keydown", async (event) => {
@@ -374,13 +403,14 @@ search.addEventListener("keydown", async (event) => {
 search.parentNode.addEventListener("keydown", (event) => {
   if (event.key !== "Escape") return;
   event.stopPropagation();
-  leave();
+  closeSearch();
   search.focus();
 });
 search.parentNode.addEventListener("focusout", (event) => {
   if (!search.parentNode.contains(event.relatedTarget)) found.hidden = true;
 });
 search.addEventListener("focus", () => (found.hidden = !search.value));
+
 // Ignore the second click of a double click: it would hit whatever has just appeared under the
 // pointer.
 document.addEventListener(
@@ -393,6 +423,7 @@ document.addEventListener(
   },
   true,
 );
+
 document.addEventListener("keydown", (event) => {
   // Ignore auto-repeat of Enter: it would confirm the dialog that has just opened.
   if (event.repeat && event.key === "Enter" && !event.target.closest("textarea")) event.preventDefault();
@@ -402,35 +433,43 @@ document.addEventListener("keydown", (event) => {
   }
   // In a dialog, Escape only closes the dialog.
   const isFree = !event.target.closest("input, textarea, select") && !document.querySelector("dialog[open]");
-  if (event.key === "Escape" && isFree && panes[1].contentKey) location.hash = address();
+  if (event.key === "Escape" && isFree && detailPane.contentKey) location.hash = address();
 });
+
 addEventListener("hashchange", navigate);
 addEventListener("status", onStatus);
 addEventListener("tick", () => {
   renderedRevision = cluster.status?.revision;
   if (cluster.status) drawHealth();
 });
+
 let reader;
 addEventListener("access", () => {
   login.updateDialog();
   login.redirectToNamespace();
   login.draw();
+
   const before = reader;
   reader = JSON.stringify([access.mode, access.user, access.permissions]);
   // No reload is needed for the first login, because the initial load waits for it.
   if (before && before !== reader) panes.forEach((pane) => pane.read());
   else panes.forEach((pane) => pane.draw());
 });
+
 addEventListener("redraw", () => panes.forEach((pane) => pane.draw()));
 addEventListener("changed", () => {
   navigate();
-  panes[0].read();
+  listPane.read();
 });
 document.addEventListener("visibilitychange", () => panes.forEach((pane) => pane.tick()));
 setInterval(() => panes.forEach((pane) => pane.tick()), RELOAD_AFTER_CHANGE);
+
 // Keep the problem counts in the navigation up to date, whichever section is open.
-const mark = () => document.hidden || currentRoute().section === "now" || now.loadProblems().then(menu);
-setInterval(mark, BADGE_INTERVAL);
-statusKnown.then(mark);
+function updateBadges() {
+  if (!document.hidden && currentRoute().section !== "now") now.loadProblems().then(drawMenu);
+}
+setInterval(updateBadges, BADGE_INTERVAL);
+statusKnown.then(updateBadges);
+
 navigate();
 listen();

@@ -66,12 +66,10 @@ export function draw({ of, sessions }, route) {
   return [head, of === undefined ? drawMembers(sessions, route) : users.draw(of)];
 }
 
-function drawMembers(sessions, route) {
-  const { status } = cluster;
+function memberTable(status) {
   const members = [...(status?.members ?? [])].sort((a, b) => (a.name < b.name ? -1 : 1));
-  const zookeeper = status?.zookeeper;
-  const consulKeys = isRoot() ? status?.consul?.keys : 0;
-  const lead = (member) =>
+  const canLead = (member) => status.has_majority && !member.leader && member.role === "VOTER" && isUp(member);
+  const leaderButton = (member) =>
     button("Make leader", {
       title: `Make ${member.name} the leader?`,
       confirmLabel: "Make leader",
@@ -80,44 +78,51 @@ function drawMembers(sessions, route) {
       message: () => ({ id: member.id }),
       shell: command("member move-leader", [], [member.name]),
     });
+
+  return table({
+    id: "members",
+    label: "Members",
+    rows: members,
+    key: (member) => member.id,
+    columns: [
+      ["Member", (member) => [h("strong", {}, member.name), " ", member.leader ? state("held", "leader") : ""]],
+      ["State", (member) => health(member, status)],
+      ["Address", (member) => member.client_urls[0]],
+      ["Behind by", (member) => member.lag !== undefined && plural(member.lag, "entry", "entries")],
+      ["Memory", (member) => member.memory_used_bytes && size(member.memory_used_bytes)],
+      ["Disk free", (member) => member.disk_free_bytes && size(member.disk_free_bytes)],
+      ["Version", (member) => member.version],
+      ["Action", (member) => canLead(member) && leaderButton(member)],
+    ],
+  });
+}
+
+function clusterFacts(status) {
+  const consulKeys = isRoot() ? status.consul?.keys : 0;
+  return facts([
+    ["Term", status.raft_term],
+    ["Revision", count(status.revision)],
+    ["State", `${size(status.memory_used_bytes)} of ${size(status.memory_hard_limit_bytes)}`],
+    ["On disk", size(status.db_bytes)],
+    // The server reports the numbers of keys and watchers only to root.
+    ["Keys", isRoot() && count(status.keys)],
+    ["Consul keys", consulKeys > 0 && h("a", { href: "#data?part=consul" }, count(consulKeys))],
+    ["Watchers", isRoot() && count(status.watchers)],
+    ["This member", [status.name, ", up for ", since(status.uptime_ms)]],
+    ["Upgrade", status.upgrade && withCode(status.upgrade)],
+    [
+      "Record store",
+      status.stored_records && `${plural(status.stored_records, "old key")}, in no backup of the cluster`,
+    ],
+  ]);
+}
+
+function drawMembers(sessions, route) {
+  const { status } = cluster;
+  const zookeeper = status?.zookeeper;
   return [
-    table({
-      id: "members",
-      label: "Members",
-      rows: members,
-      key: (member) => member.id,
-      columns: [
-        ["Member", (member) => [h("strong", {}, member.name), " ", member.leader ? state("held", "leader") : ""]],
-        ["State", (member) => health(member, status)],
-        ["Address", (member) => member.client_urls[0]],
-        ["Behind by", (member) => member.lag !== undefined && plural(member.lag, "entry", "entries")],
-        ["Memory", (member) => member.memory_used_bytes && size(member.memory_used_bytes)],
-        ["Disk free", (member) => member.disk_free_bytes && size(member.disk_free_bytes)],
-        ["Version", (member) => member.version],
-        [
-          "Action",
-          (member) => status.has_majority && !member.leader && member.role === "VOTER" && isUp(member) && lead(member),
-        ],
-      ],
-    }),
-    status
-      ? facts([
-          ["Term", status.raft_term],
-          ["Revision", count(status.revision)],
-          ["State", `${size(status.memory_used_bytes)} of ${size(status.memory_hard_limit_bytes)}`],
-          ["On disk", size(status.db_bytes)],
-          // The server reports the numbers of keys and watchers only to root.
-          ["Keys", isRoot() && count(status.keys)],
-          ["Consul keys", consulKeys > 0 && h("a", { href: "#data?part=consul" }, count(consulKeys))],
-          ["Watchers", isRoot() && count(status.watchers)],
-          ["This member", [status.name, ", up for ", since(status.uptime_ms)]],
-          ["Upgrade", status.upgrade && withCode(status.upgrade)],
-          [
-            "Record store",
-            status.stored_records && `${plural(status.stored_records, "old key")}, in no backup of the cluster`,
-          ],
-        ])
-      : null,
+    memberTable(status),
+    status ? clusterFacts(status) : null,
     status?.backups?.length ? drawBackups(status.backups) : null,
     zookeeper
       ? [
@@ -130,6 +135,7 @@ function drawMembers(sessions, route) {
           ]),
         ]
       : null,
+
     h("h2", {}, "Sessions"),
     drawResponse(sessions, (found) => [
       namedList("sessions", route, {
@@ -154,6 +160,7 @@ function drawMembers(sessions, route) {
         empty: "No client has a session.",
       }),
     ]),
+
     h("h2", {}, "APIs on this port"),
     h(
       "ul",
@@ -208,27 +215,33 @@ function recipeOf({ kind, name }, session) {
 /** Reads a session. Objects that hold or wait for a lock get the fields `lock` and `isHeld`. */
 async function loadSession({ name: id }) {
   const { session } = await get("sessions", { id, owned: true });
-  for (const one of session.owned) {
-    const protocol = { LOCK: "TENURE", CONSUL_KEY: "CONSUL" }[one.kind];
-    if (protocol) Object.assign(one, { lock: { protocol, name: one.name }, isHeld: true });
+
+  // For native and Consul locks, the kind of the object already says that it is a held lock.
+  for (const object of session.owned) {
+    const protocol = { LOCK: "TENURE", CONSUL_KEY: "CONSUL" }[object.kind];
+    if (protocol) Object.assign(object, { lock: { protocol, name: object.name }, isHeld: true });
   }
-  const candidates = session.owned.filter((one) => recipeOf(one, session));
-  const fetchRow = async (one) => {
-    const lock = await findLock(recipeOf(one, session), one.name.slice(0, one.name.lastIndexOf("/")));
+
+  // An etcd key or a znode may only look like part of a lock, so ask for the lock at its parent.
+  const candidates = session.owned.filter((object) => recipeOf(object, session));
+  const addLock = async (object) => {
+    const lock = await findLock(recipeOf(object, session), object.name.slice(0, object.name.lastIndexOf("/")));
     if (!lock) return;
-    const isOwn = (owner) => owner.owner_id === one.name;
-    const own = lock.holders.find(isOwn);
-    if (own || lock.waiters.some(isOwn)) Object.assign(one, { lock, isHeld: Boolean(own), token: own?.token ?? "0" });
+    const isOwn = (owner) => owner.owner_id === object.name;
+    const holder = lock.holders.find(isOwn);
+    if (holder || lock.waiters.some(isOwn))
+      Object.assign(object, { lock, isHeld: Boolean(holder), token: holder?.token ?? "0" });
   };
+
   // The session can be shown and ended even if a lookup fails.
-  const results = await Promise.allSettled(candidates.slice(0, LOOKUPS_MAX).map(fetchRow));
+  const results = await Promise.allSettled(candidates.slice(0, LOOKUPS_MAX).map(addLock));
   const isComplete = candidates.length <= LOOKUPS_MAX && results.every(({ reason }) => !reason);
   return { session, isComplete: isComplete && session.owned.length >= session.owned_count };
 }
 
 /** A sentence that names the locks that a session loses when it ends. */
 function lostLocks({ owned }, isComplete) {
-  const held = owned.filter((one) => one.isHeld);
+  const held = owned.filter((object) => object.isHeld);
   const names = held.slice(0, NAMED_LOCKS_MAX).map(({ lock }, at) => [at ? ", " : "", h("code", {}, lock.name)]);
   const rest = held.length > NAMED_LOCKS_MAX ? ` and ${count(held.length - NAMED_LOCKS_MAX)} more` : "";
   return [
@@ -252,20 +265,22 @@ const session = {
         ["Lease", lease(session.remaining_ms)],
         ...Object.entries(session.metadata),
       ]),
+
       h("h3", {}, `Owns ${count(session.owned_count)}`),
       table({
         id: "owned",
         label: "Owned by the session",
         rows: [...session.owned].sort((a, b) => Boolean(b.lock) - Boolean(a.lock)),
-        key: (one) => `${one.kind} ${one.name}`,
+        key: (object) => `${object.kind} ${object.name}`,
         columns: [
-          ["Relation", (one) => (one.lock && !one.isHeld ? "waits for" : (OWNED[one.kind][1] ?? "holds"))],
+          ["Relation", (object) => (object.lock && !object.isHeld ? "waits for" : (OWNED[object.kind][1] ?? "holds"))],
           ["Name", owned],
           ["Kind", ownedKind],
-          ["Token", (one) => one.token !== "0" && copyButton(one.token)],
+          ["Token", (object) => object.token !== "0" && copyButton(object.token)],
         ],
         empty: Number(session.owned_count) ? "Nothing that you can see." : "Nothing.",
       }),
+
       h("p", { class: "quiet" }, lostLocks(session, isComplete)),
       button("End session", {
         title: `End the session ${session.name || session.id}?`,

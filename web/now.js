@@ -52,23 +52,33 @@ const PARTS = {
 
 /** Reads the objects of one namespace that may indicate a problem. */
 async function check(name) {
-  const read = await Promise.allSettled(Object.values(PARTS).map((part) => part({ namespace: name })));
-  const of = { name, failed: [], cut: [] };
+  const results = await Promise.allSettled(Object.values(PARTS).map((part) => part({ namespace: name })));
+
+  // `failed` describes the lists that could not be read, and `cut` names the incomplete ones.
+  const lists = { name, failed: [], cut: [] };
   Object.keys(PARTS).forEach((part, at) => {
-    const { value, reason } = read[at];
-    of[part] = value?.rows ?? [];
-    if (value?.more) of.cut.push(part);
+    const { value, reason } = results[at];
+    lists[part] = value?.rows ?? [];
+    if (value?.more) lists.cut.push(part);
     // NOT_FOUND: the namespace has just been deleted.
-    if (reason && reason.code !== "NOT_FOUND") of.failed.push(`${part}${name && ` of ${name}`}: ${reason.message}`);
+    if (reason && reason.code !== "NOT_FOUND") lists.failed.push(`${part}${name && ` of ${name}`}: ${reason.message}`);
   });
+
   // A holder that publishes a value is an elected leader, and is expected to hold its lock for a
   // long time. In the other protocols, any lock may be an election.
-  const long = of.locks.filter(isNative).filter(({ holders: [first] }) => first?.held_ms > LONG_HELD && !first.value);
-  if (long.length > HISTORIES_MAX) of.cut.push("locks");
-  const checked = long.sort((a, b) => b.waited_ms - a.waited_ms).slice(0, HISTORIES_MAX);
-  await Promise.all(checked.map(async (lock) => (lock.usual = await longestHold(lock.name, name))));
-  of.long = checked.filter((lock) => lock.holders[0].held_ms > 2 * lock.usual);
-  return of;
+  const long = lists.locks
+    .filter(isNative)
+    .filter(({ holders: [first] }) => first?.held_ms > LONG_HELD && !first.value);
+  if (long.length > HISTORIES_MAX) lists.cut.push("locks");
+
+  // Report only the holds that have lasted over twice as long as any earlier one.
+  const candidates = long.sort((a, b) => b.waited_ms - a.waited_ms).slice(0, HISTORIES_MAX);
+  const addUsualHold = async (lock) => {
+    lock.usual = await longestHold(lock.name, name);
+  };
+  await Promise.all(candidates.map(addUsualHold));
+  lists.long = candidates.filter((lock) => lock.holders[0].held_ms > 2 * lock.usual);
+  return lists;
 }
 
 /** The longest earlier hold of a lock, as a baseline: a nightly backup is slow every night. */
@@ -112,8 +122,10 @@ async function addReason(service) {
   service.reason = reply?.instances.find((one) => one.health === "CRITICAL" && one.reason)?.reason;
 }
 
+/** Checks the selected namespace (`own`) and all others, and updates the badges. */
 export async function loadProblems() {
-  const [own, others] = [await check(namespace), []];
+  const own = await check(namespace);
+
   // A verdict needs all namespaces, and the list in `access` may be missing or old.
   const names = await loadNamespaces().catch((error) => {
     own.failed.push(`namespaces: ${error.message}`);
@@ -121,11 +133,16 @@ export async function loadProblems() {
   });
   // Check namespaces sequentially, so that the user's next request does not queue behind all of
   // them.
+  const others = [];
   for (const name of names.slice(0, NAMESPACES_MAX)) others.push(await check(name));
+
   badges = {};
-  for (const [section, , problem, pick] of KINDS) {
-    const { length } = pick(own);
-    if (length) (badges[section] ??= [0, WARNINGS.includes(problem) ? "waiting" : "wrong"])[0] += length;
+  for (const { section, problem, find } of KINDS) {
+    const { length } = find(own);
+    if (!length) continue;
+    // The first problem of a section is its worst, and sets the colour.
+    const [number, tone] = badges[section] ?? [0, WARNINGS.includes(problem) ? "waiting" : "wrong"];
+    badges[section] = [number + length, tone];
   }
   return { own, others, isCut: names.length > NAMESPACES_MAX };
 }
@@ -167,16 +184,22 @@ const WELL = "All is well.";
 function headline(problems, { failed, cut }) {
   const { status } = cluster;
   if (trouble()) return null;
+
   const { level, summary, voters, synced_voters: synced, tolerated_failures: spare } = status.health;
   const isWeakened = ofKinds("DOWN", "BEHIND").length > 0;
   const leader = status.members.find((member) => member.id === status.leader)?.name;
   const members = voters > 1 ? `${synced} of ${voters} members are up, and ${leader} is the leader. ` : "";
+
   const locks = `${plural(status.locks, "lock")} ${verb(status.locks, "are", "is")} held`;
   const callers = `${plural(status.lock_waiters, "caller")} ${verb(status.lock_waiters, "are", "is")} waiting`;
   // The lock and waiter counts cover all namespaces.
   const counts = isRoot() ? `${access.namespaces.length > 1 ? "In all namespaces, " : ""}${locks} and ${callers}.` : "";
-  const refused = level === "unavailable" && `${summary}.`;
-  const message = refused || (isWeakened ? loss(spare) : verdict(problems, failed, cut));
+
+  let message;
+  if (level === "unavailable") message = `${summary}.`;
+  else if (isWeakened) message = loss(spare);
+  else message = verdict(problems, failed, cut);
+
   return [
     h("h1", { class: isWeakened || problems ? "wrong" : message === WELL && "done" }, message),
     h("p", { class: "quiet" }, members, counts),
@@ -184,6 +207,7 @@ function headline(problems, { failed, cut }) {
   ];
 }
 
+/** Says which members are down or behind, and how many more the cluster can lose. */
 function loss(spare) {
   const sentence = (kind) => {
     const names = ofKinds(kind).map((problem) => problem.member);
@@ -194,6 +218,7 @@ function loss(spare) {
   return sentence("DOWN") + sentence("BEHIND") + then;
 }
 
+/** The headline of a working cluster. It says that all is well only if everything was checked. */
 function verdict(problems, failed, cut) {
   if (problems)
     return `${cut.length || failed.length ? "At least " : ""}${plural(problems, "problem")} ${verb(problems, "need")} attention.`;
@@ -228,10 +253,12 @@ const wrong = (text) => state("wrong", text);
 function alarms() {
   const { status } = cluster;
   if (!status) return [];
+
   const down = ofKinds("DOWN").map((problem) => `member \`${problem.member}\``);
   // The headline already names the members that are down.
   const isNamed = ({ kind, text }) =>
     ["NO_MAJORITY", "DOWN"].includes(kind) || down.some((name) => text.includes(name));
+
   return [
     ...status.health.problems
       .filter((problem) => !isNamed(problem))
@@ -259,59 +286,71 @@ const WARNINGS = ["without workers", "partly critical", "held unusually long"];
  * it in a namespace, and a function that renders its row.
  */
 const KINDS = [
-  ["services", "service", "down", (of) => of.services.filter(isDown), critical],
-  [
-    "work",
-    "queue",
-    "failing",
-    (of) => of.queues.filter(isFailing),
-    (queue) => [link("queue", queue.name), failure(queue)],
-  ],
-  [
-    "work",
-    "attempt",
-    "with an unknown outcome",
-    (of) => of.attempts,
-    (record) => [
+  {
+    section: "services",
+    kind: "service",
+    problem: "down",
+    find: (lists) => lists.services.filter(isDown),
+    draw: critical,
+  },
+  {
+    section: "work",
+    kind: "queue",
+    problem: "failing",
+    find: (lists) => lists.queues.filter(isFailing),
+    draw: (queue) => [link("queue", queue.name), failure(queue)],
+  },
+  {
+    section: "work",
+    kind: "attempt",
+    problem: "with an unknown outcome",
+    find: (lists) => lists.attempts,
+    draw: (record) => [
       link("once", recordName(record), record.key),
       wrong("outcome unknown"),
       excerpt(["for ", since(record.since_ms), record.note && ` · ${record.note}`, ` · ${unknownReason(record)}`]),
       decisions(record),
     ],
-  ],
-  [
-    "work",
-    "queue",
-    "with dead jobs",
-    (of) => of.queues.filter((queue) => Number(queue.dead)),
-    (queue) => [link("queue", queue.name), wrong(plural(queue.dead, "dead job"))],
-  ],
-  [
-    "work",
-    "schedule",
-    "late or failing",
-    (of) => of.schedules.filter((schedule) => scheduleState(schedule)[0] === "wrong"),
-    (schedule) => [link("schedule", schedule.name), wrong(`schedule ${schedule.state}`), schedule.last_error],
-  ],
-  [
-    "work",
-    "queue",
-    "without workers",
-    (of) => of.queues.filter((queue) => queue.isIdle),
-    (queue) => [
+  },
+  {
+    section: "work",
+    kind: "queue",
+    problem: "with dead jobs",
+    find: (lists) => lists.queues.filter((queue) => Number(queue.dead)),
+    draw: (queue) => [link("queue", queue.name), wrong(plural(queue.dead, "dead job"))],
+  },
+  {
+    section: "work",
+    kind: "schedule",
+    problem: "late or failing",
+    find: (lists) => lists.schedules.filter((schedule) => scheduleState(schedule)[0] === "wrong"),
+    draw: (schedule) => [link("schedule", schedule.name), wrong(`schedule ${schedule.state}`), schedule.last_error],
+  },
+  {
+    section: "work",
+    kind: "queue",
+    problem: "without workers",
+    find: (lists) => lists.queues.filter((queue) => queue.isIdle),
+    draw: (queue) => [
       link("queue", queue.name),
       state("waiting", `${plural(queue.ready, "job")} and no worker`),
       h("span", {}, "for ", since(queue.oldest_ready_ms)),
     ],
-  ],
-  ["services", "service", "partly critical", (of) => of.services.filter(isPartlyCritical), critical],
-  [
-    "locks",
-    "lock",
-    "held unusually long",
+  },
+  {
+    section: "services",
+    kind: "service",
+    problem: "partly critical",
+    find: (lists) => lists.services.filter(isPartlyCritical),
+    draw: critical,
+  },
+  {
+    section: "locks",
+    kind: "lock",
+    problem: "held unusually long",
     // All long-held locks together count as one problem.
-    (of) => (of.long.length ? [of.long] : []),
-    (locks) => [
+    find: (lists) => (lists.long.length ? [lists.long] : []),
+    draw: (locks) => [
       state("waiting", "Held unusually long while others wait:"),
       locks.map((lock) =>
         h(
@@ -324,44 +363,58 @@ const KINDS = [
         ),
       ),
     ],
-  ],
+  },
 ];
 
 /** The number of problems, and their list. `only` limits them to one section. */
 export function problems({ own, others }, only) {
+  // A row's rank is the position of its problem in `KINDS`. Alarms come before all of those.
   const texts = only ? [] : alarms();
-  const rows = texts.map((text) => [-1, h("li", { key: text }, wrong(withCode(text)))]);
-  let all = texts.length;
+  const rows = texts.map((text) => ({ rank: -1, item: h("li", { key: text }, wrong(withCode(text))) }));
+  let total = texts.length;
+
   // Each namespace other than the selected one gets one summary row, which links to it.
-  for (const of of others) {
-    const numbers = KINDS.map(([, kind, problem, pick], at) => [pick(of).length, kind, problem, at]);
-    const kinds = numbers.filter(([number]) => number);
+  for (const other of others) {
+    const counts = KINDS.map(({ kind, problem, find }, rank) => ({ number: find(other).length, kind, problem, rank }));
+    const kinds = counts.filter(({ number }) => number);
     if (!kinds.length) continue;
-    all += kinds.reduce((sum, [number]) => sum + number, 0);
-    const href = `${namespaceUrl(of.name)}#now`;
-    const message = kinds.map(([number, kind, problem]) => `${plural(number, kind)} ${problem}`).join(", ");
-    const row = h("li", { key: `namespace ${of.name}` }, "Namespace ", h("a", { href }, of.name), wrong(message));
-    rows.push([kinds[0][3], row]);
-  }
-  KINDS.forEach(([section, kind, problem, pick, draw], at) => {
-    if (only && section !== only) return;
-    const found = pick(own);
-    all += found.length;
-    const visible = found.slice(0, found.length > ROWS_MAX + 1 ? ROWS_MAX : found.length).map(draw);
-    // The first part of a row is the link to the object, which serves as the row's key.
-    rows.push(
-      ...visible.map((parts) => [at, h("li", { key: `${at} ${parts[0].href ?? ""}`, "data-kind": kind }, parts)]),
+    for (const { number } of kinds) total += number;
+
+    const href = `${namespaceUrl(other.name)}#now`;
+    const message = kinds.map(({ number, kind, problem }) => `${plural(number, kind)} ${problem}`).join(", ");
+    const item = h(
+      "li",
+      { key: `namespace ${other.name}` },
+      "Namespace ",
+      h("a", { href }, other.name),
+      wrong(message),
     );
-    const rest = found.length - visible.length;
+    rows.push({ rank: kinds[0].rank, item });
+  }
+
+  // The selected namespace gets a row for each of the first problems of a kind.
+  for (const [rank, { section, kind, problem, find, draw }] of KINDS.entries()) {
+    if (only && section !== only) continue;
+    const objects = find(own);
+    total += objects.length;
+
+    const visible = objects.length > ROWS_MAX + 1 ? objects.slice(0, ROWS_MAX) : objects;
+    for (const parts of visible.map(draw)) {
+      // The first part of a row is the link to the object, which serves as the row's key.
+      rows.push({ rank, item: h("li", { key: `${rank} ${parts[0].href ?? ""}`, "data-kind": kind }, parts) });
+    }
+
+    const rest = objects.length - visible.length;
+    if (!rest) continue;
     const text = `${own.cut.includes(`${kind}s`) ? "At least " : ""}${plural(rest, `more ${kind}`)} ${problem}`;
     const more = kind === "attempt" ? h("a", { href: "#work?part=records" }, text) : text;
-    if (rest) rows.push([at, h("li", { key: `${at} more`, class: "quiet" }, more)]);
-  });
-  const list = rows.sort(([a], [b]) => a - b).map(([, row]) => row);
-  return [
-    all,
-    all ? h("section", { key: "problems", class: "problems", "aria-label": "Problems" }, h("ul", {}, list)) : null,
-  ];
+    rows.push({ rank, item: h("li", { key: `${rank} more`, class: "quiet" }, more) });
+  }
+
+  if (!total) return { total, list: null };
+  const items = rows.sort((a, b) => a.rank - b.rank).map((row) => row.item);
+  const list = h("section", { key: "problems", class: "problems", "aria-label": "Problems" }, h("ul", {}, items));
+  return { total, list };
 }
 
 /** What clients and jobs wait for. */
@@ -372,6 +425,7 @@ function waiting({ locks, pools, queues }) {
     const text = callers(lock) + (first ? ` for ${holder(first, lock).textContent}` : "");
     return [lockLink(lock), lock.waited_ms, isNative(lock) ? text : `${PROTOCOLS[lock.protocol].title}: ${text}`];
   };
+
   const waits = [
     ...locks.filter(isNative).map(ofLock),
     ...pools.map((pool) => [link("pool", pool.name), pool.waited_ms, callers(pool)]),
@@ -379,6 +433,7 @@ function waiting({ locks, pools, queues }) {
       .filter((queue) => Number(queue.ready) && queue.oldest_ready_ms > LONG_READY)
       .map((queue) => [link("queue", queue.name), queue.oldest_ready_ms, `${plural(queue.ready, "job")} ready`]),
   ];
+
   // The standbys of an election wait for weeks, so they get a neutral colour and their own scale.
   const standbys = locks.filter((lock) => !isNative(lock)).map(ofLock);
   return [waitPanel("Waiting", "waiting", waits), waitPanel("Waiting or on standby", "plain", standbys)];
@@ -388,7 +443,7 @@ function waiting({ locks, pools, queues }) {
 function waitPanel(title, tone, rows) {
   if (!rows.length) return null;
   const bars = rows
-    .sort((a, b) => b[1] - a[1])
+    .sort(([, aMs], [, bMs]) => bMs - aMs)
     .slice(0, WAITS_MAX)
     .map(([name, ms, text]) => ({ key: name.href, name, bars: [{ from: Number(ms), to: 0, tone, text }], marks: [] }));
   return h(
@@ -401,17 +456,21 @@ function waitPanel(title, tone, rows) {
 }
 
 export function draw(data) {
-  const every = [data.own, ...data.others];
-  const [all, list] = problems(data);
-  const failed = every.flatMap((of) => of.failed);
-  const cut = [...new Set([...every.flatMap((of) => of.cut), ...(data.isCut ? ["namespaces"] : [])])];
+  const { total, list } = problems(data);
+  const namespaces = [data.own, ...data.others];
+  const failed = namespaces.flatMap((lists) => lists.failed);
+  const cut = [...new Set(namespaces.flatMap((lists) => lists.cut))];
+  if (data.isCut) cut.push("namespaces");
+
+  const isEmpty = isRoot() && cluster.status?.revision === NEW && access.namespaces.length < 2;
   const { samples } = data;
   return [
-    h("div", { id: "headline" }, headline(all, { failed, cut })),
+    h("div", { id: "headline" }, headline(total, { failed, cut })),
     failed.map((text) => h("p", { class: "refusal", key: text }, `Could not load ${text}`)),
     list,
     waiting(data.own),
-    isRoot() && cluster.status?.revision === NEW && access.namespaces.length < 2 ? examples() : null,
+    isEmpty ? examples() : null,
+
     h(
       "section",
       { class: "charts", "aria-label": "The last hour" },

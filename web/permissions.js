@@ -44,10 +44,14 @@ function below(prefix) {
   return [prefix, end || undefined];
 }
 
+/** The range of names that a permission covers: one name, a prefix, or an etcd key range. */
 function range({ prefix, name, key, range_end: end }) {
   if (name) return [toBytes(name), `${toBytes(name)}\0`];
   if (!key) return below(toBytes(prefix));
-  const [first, last] = [atob(key), atob(end)];
+
+  // As in etcd, an end of one zero byte means no end, and an empty one means only the key itself.
+  const first = atob(key);
+  const last = atob(end);
   return [first, last === "\0" ? undefined : last || `${first}\0`];
 }
 
@@ -68,11 +72,13 @@ export const may = (verb, kind) => isRoot() || granted(verb, kind).length > 0;
 export function mayReadAll(kind, prefix = "") {
   if (isRoot()) return true;
   const [first, end] = below(toBytes(prefix));
+  const ranges = granted("read", kind).map(range);
+  ranges.sort(([a], [b]) => (a < b ? -1 : 1));
+
+  // Look for a gap between the ranges. `at` is the first name that is not covered yet.
   // Names are not empty, so a zero byte is the first possible one.
   let at = first || "\0";
-  for (const [from, to] of granted("read", kind)
-    .map(range)
-    .sort(([a], [b]) => (a < b ? -1 : 1))) {
+  for (const [from, to] of ranges) {
     if (from > at) return false;
     if (to === undefined) return true;
     if (to > at) at = to;
@@ -80,16 +86,22 @@ export function mayReadAll(kind, prefix = "") {
   return end !== undefined && at >= end;
 }
 
+/** Describes the names that a permission covers. */
 export function names({ prefix, name, key, range_end: end }) {
   if (name) return ["only ", h("code", {}, name)];
   if (prefix) return ["names that begin with ", h("code", {}, prefix)];
   if (!key) return "all";
-  const [first, last] = [atob(key), atob(end)];
+
+  const first = atob(key);
+  const last = atob(end);
   return ["names from ", h("code", {}, first), last === "\0" ? "" : [" up to but excluding ", h("code", {}, last)]];
 }
 
 /** The flags of `tenure role grant` that select a permission's names. */
-export const flags = ({ prefix, name }) => (name ? ["--name", name] : prefix ? ["--prefix", prefix] : []);
+export function flags({ prefix, name }) {
+  if (name) return ["--name", name];
+  return prefix ? ["--prefix", prefix] : [];
+}
 
 /** The user's read permissions that overlap the names beginning with `prefix`. */
 export function readPermissions(kind, prefix) {

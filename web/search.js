@@ -61,11 +61,13 @@ export async function find(typed, isCurrent) {
   // A copied key often comes with spaces, or with the quotes and the comma of a log line.
   const exact = typed.trim();
   const text = exact.replace(/^["'\x60“‘]\s*(.+?)\s*["'\x60”’][,;]?$/, "$1");
+
   const failed = [];
   // The quotes may also be part of the key.
   const texts = [...new Set([text, exact])].filter((key) => valueSize(key) <= KEY_BYTES_MAX);
   const [keys, names] = await Promise.all([findKeys(texts, failed, isCurrent), findNames(text, failed)]);
   const matches = [...keys.matches, ...names.matches];
+
   const note = () => {
     if (keys.more) return "Not everything was searched. For the rest, use `tenure find`.";
     if (names.more) return "Not all names were searched. To search the rest, type the start of the name.";
@@ -86,6 +88,7 @@ async function findKeys(keys, failed, isCurrent) {
     return [];
   });
   const queries = [namespace, ...others].flatMap((namespace) => keys.map((key) => ({ namespace, key })));
+
   const matches = [];
   let more = others.length + 1 >= PAGE;
   const search = async (query) => {
@@ -98,13 +101,24 @@ async function findKeys(keys, failed, isCurrent) {
       return [];
     }
   };
-  while (queries.length && matches.length < RESULTS_MAX && isCurrent())
-    matches.push(...(await Promise.all(queries.splice(0, CONCURRENCY).map(search))).flat());
+
+  while (queries.length && matches.length < RESULTS_MAX && isCurrent()) {
+    const batch = queries.splice(0, CONCURRENCY);
+    const results = await Promise.all(batch.map(search));
+    matches.push(...results.flat());
+  }
   return { matches, more: more || queries.length };
 }
 
+/** The kind of details view for a row of `searchKey`. */
+function keyKind(row) {
+  if (row.pool) return "reservation";
+  if (row.details_expired) return "job-key";
+  return row.queue ? "job" : "once";
+}
+
 function keyMatch(row, query) {
-  const kind = row.pool ? "reservation" : row.details_expired ? "job-key" : row.queue ? "job" : "once";
+  const kind = keyKind(row);
   const scope = row.pool ?? row.queue ?? row.scope;
   const key = row.key || query.key;
   const other = query.namespace === namespace ? "" : query.namespace;
@@ -118,13 +132,14 @@ function keyMatch(row, query) {
   };
 }
 
+/** Finds the names of all kinds that contain a text, the shortest first. */
 async function findNames(text, failed) {
-  const wanted = text.toLowerCase();
+  const lowerText = text.toLowerCase();
   const found = new Map();
   let more = false;
-  // Their permissions have the same names as their rows.
-  const searches = SEARCHES.filter(({ api, rows }) => cluster.status?.[api] && may("read", rows));
-  const searched = searches.map(async ({ kind, call, rows, name, narrow }) => {
+
+  /** Lets the member search. If it does not finish, also tries names that begin with the text. */
+  const searchAtMember = async ({ kind, call, rows, name, narrow }) => {
     const search = (fields) => all(call, { contains: text, ...fields }, rows, SEARCH_PAGES_MAX, RESULTS_MAX);
     try {
       const first = await search({});
@@ -136,30 +151,35 @@ async function findNames(text, failed) {
     } catch (error) {
       failed.push(`${call}: ${error.message}`);
     }
-  });
-  await Promise.all(
-    LISTS.map(async ([section, kind, name = "name", prefix = "prefix"]) => {
-      const [call, fields] = kind === "key" ? ["kv", { prefix: true, keys_only: true }] : [`${kind}s`];
-      try {
-        const replies = [await list(call, { ...fields, limit: PAGE })];
-        const [{ next }] = replies;
-        if (next && next !== "0") {
-          more = true;
-          if (prefix) replies.push(await list(call, { ...fields, [prefix]: text, limit: RESULTS_MAX }));
-        }
-        for (const row of replies.flatMap((reply) => reply[call] ?? reply.records)) {
-          // A binary key has no name.
-          const words = kind === "session" ? `${row.name} ${row.id}`.trim() : row[name];
-          const rowKind = kind === "lock" ? lockKind(row) : kind;
-          if (words?.toLowerCase().includes(wanted))
-            found.set(`${rowKind} ${row[name]}`, { section, kind: rowKind, name: row[name], displayName: words });
-        }
-      } catch (error) {
-        failed.push(`${call}: ${error.message}`);
+  };
+
+  /** Searches the first page of a list and, if there are more, names that begin with the text. */
+  const searchList = async ([section, kind, name = "name", prefix = "prefix"]) => {
+    const [call, fields] = kind === "key" ? ["kv", { prefix: true, keys_only: true }] : [`${kind}s`];
+    try {
+      const replies = [await list(call, { ...fields, limit: PAGE })];
+      const [{ next }] = replies;
+      if (next && next !== "0") {
+        more = true;
+        if (prefix) replies.push(await list(call, { ...fields, [prefix]: text, limit: RESULTS_MAX }));
       }
-    }),
-  );
-  await Promise.all(searched);
+
+      for (const row of replies.flatMap((reply) => reply[call] ?? reply.records)) {
+        // A binary key has no name.
+        const words = kind === "session" ? `${row.name} ${row.id}`.trim() : row[name];
+        const rowKind = kind === "lock" ? lockKind(row) : kind;
+        if (words?.toLowerCase().includes(lowerText))
+          found.set(`${rowKind} ${row[name]}`, { section, kind: rowKind, name: row[name], displayName: words });
+      }
+    } catch (error) {
+      failed.push(`${call}: ${error.message}`);
+    }
+  };
+
+  // The permissions for these kinds have the same names as their rows.
+  const searches = SEARCHES.filter(({ api, rows }) => cluster.status?.[api] && may("read", rows));
+  await Promise.all([...searches.map(searchAtMember), ...LISTS.map(searchList)]);
+
   const matches = [...found.values()].sort(
     (a, b) => a.displayName.length - b.displayName.length || (a.displayName < b.displayName ? -1 : 1),
   );

@@ -78,6 +78,7 @@ let entry = new Promise((done) => (open = done));
 
 let isOpen = false;
 
+/** Makes calls wait for a login, or lets the waiting calls proceed. */
 function setOut(isOut) {
   access.isOut = isOut;
   if (isOut && isOpen) entry = new Promise((done) => (open = done));
@@ -99,26 +100,31 @@ export const refresh = () => accessLoaded === accessRequested && loadAccess();
  * call is used.
  */
 export async function loadAccess() {
-  const generation = (accessRequested += 1);
+  accessRequested += 1;
+  const generation = accessRequested;
   const { token } = login ?? {};
   // A stale read also works without a majority.
   const reply = await send("access?stale=true", {}, false).catch((error) => error);
   if (generation !== accessRequested) return;
   accessLoaded = generation;
+
   if (reply.code === "UNAUTHENTICATED" && token) return onUnauthenticated(token);
   // Another tab may be logged in, so wait for the shared worker to report its login.
   if (reply.mode === "on" && !reply.user) await greeted;
   if (generation !== accessRequested) return;
+
   if (reply.mode) {
     const { mode, user, roles, permissions, would_refuse } = reply;
     Object.assign(access, { mode, user, roles, permissions, would_refuse });
     lastUser = user || lastUser;
-    setOut(mode === "on" && !login && (!user || user === unknownCertName));
+    const isAnonymous = !login && (!user || user === unknownCertName);
+    setOut(mode === "on" && isAnonymous);
   } else if (!access.mode) {
     // The access mode is unknown, so let waiting calls proceed: their errors will explain the
     // problem.
     setOut(false);
   }
+
   if (!access.isOut) await loadNamespaces(send).catch(() => {});
   if (generation === accessRequested) reportAccess();
 }
@@ -149,8 +155,11 @@ async function onUnauthenticated(token) {
     store(null);
     live.refused(token);
   }
+
   await loadAccess();
   if (login || access.mode !== "on" || access.isOut) return;
+
+  // The member knows a name for us but refuses it, as for a certificate that belongs to no user.
   unknownCertName = access.user;
   setOut(true);
   reportAccess();
@@ -201,8 +210,13 @@ async function request(path, init, isChange) {
   }
 }
 
+/** Sends a call once, and returns its reply or throws an `ApiError`. */
 async function send(path, init, isChange) {
-  let response, text;
+  // Without a response from the member, a change may or may not have been made.
+  const outcome = isChange ? "unknown" : "none";
+
+  let response;
+  let text;
   try {
     response = await fetch(new URL(`v1/${path}`, ROOT), {
       ...init,
@@ -214,8 +228,10 @@ async function send(path, init, isChange) {
   } catch (error) {
     const detail =
       error.name === "TimeoutError" ? "The member did not respond within 10 s." : "The member cannot be reached.";
-    throw new ApiError({ code: "NO_RESPONSE", title: "No response", detail, outcome: isChange ? "unknown" : "none" });
+    throw new ApiError({ code: "NO_RESPONSE", title: "No response", detail, outcome });
   }
+
+  // The member responds with JSON, so anything else comes from a proxy.
   let message;
   try {
     message = JSON.parse(text);
@@ -224,14 +240,10 @@ async function send(path, init, isChange) {
     const detail = cluster.isLoggedOut
       ? "The proxy in front of this page requires a login."
       : `A proxy or load balancer responded with status ${response.status}.`;
-    throw new ApiError({
-      code: "NO_RESPONSE",
-      title: "No response from the member",
-      detail,
-      outcome: isChange ? "unknown" : "none",
-    });
+    throw new ApiError({ code: "NO_RESPONSE", title: "No response from the member", detail, outcome });
   }
   setLoggedOut(false);
+
   if (!response.ok) throw new ApiError(isChange ? message : { ...message, outcome: "none" });
   // The response to a stale read includes its age, so backdate the time of the read.
   cluster.readAt = now() - Number(message.header?.stale_ms ?? 0);
@@ -316,7 +328,9 @@ async function withIds(call, messages, send) {
   const texts = messages.map((message) => JSON.stringify([call, message]));
   const wasUnknown = texts.map((text) => pendingIds.has(text));
   texts.forEach((text) => pendingIds.set(text, pendingIds.get(text) ?? requestId()));
+
   const responses = await send(texts.map((text) => pendingIds.get(text))).catch((error) => error);
+
   texts.forEach((text, at) => {
     const { outcome, retryable } = responses[at] ?? responses;
     // If a retry is rejected with a retryable error, the first attempt may still have succeeded.
@@ -379,9 +393,11 @@ export const statusKnown = new Promise((done) => {
   setTimeout(done, 2_000);
 });
 
+/** Handles a report from `follow` in live.js. */
 function onUpdate(update) {
   if ("login" in update) onLogin(update);
   if (!("live" in update)) return;
+
   if (update.isUnknown) loadAccess();
   Object.assign(cluster, { live: update.live, reason: update.reason ?? "" });
   // An open stream may outlive the proxy's login, so only the response to a call resets
@@ -391,6 +407,7 @@ function onUpdate(update) {
     cluster.status = update.status;
     setTime(Number(update.status.unix_ms) + (update.age_ms ?? 0));
   }
+
   setStatusKnown();
   dispatchEvent(new CustomEvent("status"));
 }
@@ -405,10 +422,12 @@ let history = { member: null, samples: [] };
 export async function readHistory() {
   const member = cluster.status?.member_id;
   if (history.member !== member) history = { member, samples: [] };
+
   const known = history;
   const newest = () => known.samples.at(-1)?.at ?? 0;
   const reply = await request(`status:history?after_unix_ms=${newest()}`, {}, false).catch(() => null);
   const samples = (reply?.samples ?? []).map((one) => ({ ...one, at: Number(one.unix_ms) }));
+
   // A concurrent call may have added some of them.
   const added = samples.filter((one) => one.at > newest());
   known.samples = [...known.samples, ...added].filter((one) => one.at > now() - HISTORY_SPAN);
@@ -422,9 +441,11 @@ function onLogin({ login: next, isOut }) {
   greet();
   const before = login;
   if (before?.token === next?.token) return;
+
   store(next);
   // Calls wait until the new user is known.
   if (!next && access.mode === "on") setOut(true);
+
   // Reload, so that nothing remains of what another user saw or typed.
   const isOther = next && lastUser && next.user !== lastUser;
   if (isOther || (isOut && before)) {
@@ -444,6 +465,7 @@ const greeted = new Promise((done) => {
 /** The state that all pages of the browser share: see live.js. */
 let live = { use: () => {}, refused: () => {} };
 
+/** Connects to the shared worker, which holds the login and the status stream for all tabs. */
 function share() {
   const worker = new SharedWorker(new URL("live.js", import.meta.url), { type: "module", name: "tenure" });
   const { port } = worker;
@@ -451,8 +473,10 @@ function share() {
   port.onmessage = ({ data }) => onUpdate(data);
   call("hello", login);
   live = { use: (next, isOut) => call("use", next, isOut), refused: (token) => call("refused", token) };
+
   addEventListener("pagehide", () => call("bye"));
   addEventListener("pageshow", (event) => event.persisted && call("hello", login));
+
   // During an upgrade, the request may reach another member, which does not have this build's
   // files.
   worker.onerror = () => {
@@ -472,14 +496,17 @@ export async function listen() {
   const isShared = mayStore && typeof SharedWorker === "function";
   if (isShared) share();
   else greet();
+
   loadAccess();
   setInterval(() => document.hidden || refresh(), ACCESS_INTERVAL);
+
   // The shared worker needs half a second to start, so read the first status directly.
   request("status", {}, false).then(
     (status) => cluster.status ?? onUpdate({ live: true, status }),
     () => {},
   );
   if (isShared) return;
+
   const { follow } = await import("./live.js");
   live = follow(ROOT, onUpdate, login);
   live.setPaused(document.hidden);

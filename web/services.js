@@ -14,16 +14,13 @@ export const load = ({ after }) => all("services", { after });
 
 export const isDown = (service) => Number(service.critical) && !Number(service.passing) && !Number(service.warning);
 
-const states = (service) => [
-  isDown(service)
-    ? ["wrong", "down"]
-    : Number(service.critical) + Number(service.warning)
-      ? ["waiting", "degraded"]
-      : Number(service.passing)
-        ? ["done", "healthy"]
-        : ["over", "not serving"],
-  service.guarded && ["wrong", "guarded"],
-];
+function healthState(service) {
+  if (isDown(service)) return ["wrong", "down"];
+  if (Number(service.critical) + Number(service.warning)) return ["waiting", "degraded"];
+  return Number(service.passing) ? ["done", "healthy"] : ["over", "not serving"];
+}
+
+const states = (service) => [healthState(service), service.guarded && ["wrong", "guarded"]];
 
 export const draw = (found, route) => [
   top(title),
@@ -45,25 +42,64 @@ export const draw = (found, route) => [
   }),
 ];
 
+/** For longer metadata, only the size is shown. */
+const VALUE_MAX = 80;
+
+function drawInstance(service, instance) {
+  const host = instance.address.includes(":") ? `[${instance.address}]` : instance.address;
+  return h(
+    "section",
+    { key: instance.instance, class: "card" },
+    h("h3", {}, instance.instance, " ", state(TONES[instance.health], instance.health.toLowerCase())),
+    facts([
+      ["Address", copyButton(`${host}:${instance.port}`)],
+      ["Reason", instance.reason && h("span", { class: "lines" }, withCode(instance.reason))],
+      ["Host", instance.host],
+      ["Tags", instance.tags.join(", ")],
+      ["Weight", instance.weight !== 1 && instance.weight],
+      ["Owned by", instance.session !== "0" && link("session", instance.session)],
+      ...Object.entries(instance.meta).map(([name, value]) => [
+        name,
+        value.length > VALUE_MAX ? size(value.length) : value,
+      ]),
+    ]),
+    h("div", { class: "buttons" }, instanceButtons(service, instance)),
+  );
+}
+
+function instanceButtons(service, { instance, token, health }) {
+  const action = (text, options) =>
+    button(text, {
+      title: `${text} ${instance}?`,
+      confirmLabel: text,
+      message: () => ({ service, instance, token }),
+      ...options,
+    });
+
+  return [
+    health === "DRAINING"
+      ? action("Undrain", {
+          description: "New clients get this instance again.",
+          call: "services:drain",
+          message: () => ({ service, instance, token, undo: true }),
+        })
+      : action("Drain", {
+          description: "New clients do not get this instance. Existing connections stay open.",
+          call: "services:drain",
+        }),
+    action("Remove", {
+      harmful: true,
+      description: "The instance may register itself again.",
+      call: "services:deregister",
+    }),
+  ];
+}
+
 const service = {
   title: "Service",
   load: ({ name }) => get("services", { service: name, all: true }),
   draw({ instances, guarded, guard_percent: percent }, { name: service }) {
     const passing = instances.filter((one) => one.health === "PASSING").length;
-    const act = (text, verb, instance, description, harmful) =>
-      button(text, {
-        title: `${text} ${instance.instance}?`,
-        confirmLabel: text,
-        description,
-        harmful,
-        call: `services:${verb === "undrain" ? "drain" : verb}`,
-        message: () => ({
-          service,
-          instance: instance.instance,
-          token: instance.token,
-          ...(verb === "undrain" ? { undo: true } : {}),
-        }),
-      });
     return [
       h("p", { class: "lead" }, `${passing} of ${plural(instances.length, "instance")} healthy.`),
       guarded
@@ -73,35 +109,7 @@ const service = {
             `More than ${percent} % of the instances became critical at once, so clients still get all of them.`,
           )
         : null,
-      [...instances]
-        .sort(worstFirst)
-        .map((one) =>
-          h(
-            "section",
-            { key: one.instance, class: "card" },
-            h("h3", {}, one.instance, " ", state(TONES[one.health], one.health.toLowerCase())),
-            facts([
-              ["Address", copyButton(`${one.address.includes(":") ? `[${one.address}]` : one.address}:${one.port}`)],
-              ["Reason", one.reason && h("span", { class: "lines" }, withCode(one.reason))],
-              ["Host", one.host],
-              ["Tags", one.tags.join(", ")],
-              ["Weight", one.weight !== 1 && one.weight],
-              ["Owned by", one.session !== "0" && link("session", one.session)],
-              ...Object.entries(one.meta).map(([name, value]) => [
-                name,
-                value.length > 80 ? size(value.length) : value,
-              ]),
-            ]),
-            h(
-              "div",
-              { class: "buttons" },
-              one.health === "DRAINING"
-                ? act("Undrain", "undrain", one, "New clients get this instance again.")
-                : act("Drain", "drain", one, "New clients do not get this instance. Existing connections stay open."),
-              act("Remove", "deregister", one, "The instance may register itself again.", true),
-            ),
-          ),
-        ),
+      [...instances].sort(worstFirst).map((instance) => drawInstance(service, instance)),
       shell(command("service get", ["--all"], [service])),
     ];
   },

@@ -21,9 +21,11 @@ export async function load() {
 }
 
 export function draw(data) {
-  if (!data) return [mode(), own()];
+  if (!data) return [mode(), drawCurrentUser()];
+
   return [
     mode(data.users),
+
     h("h2", {}, "Users"),
     drawResponse(data.users, ({ users, next }) => [
       table({
@@ -41,6 +43,7 @@ export function draw(data) {
       more(next),
     ]),
     h("div", { class: "buttons" }, addUser(data)),
+
     h("h2", {}, "Roles"),
     drawResponse(data.roles, ({ roles, next }) => [
       table({
@@ -61,6 +64,7 @@ export function draw(data) {
       more(next),
     ]),
     h("div", { class: "buttons" }, addRole()),
+
     h("h2", {}, "Namespaces"),
     drawResponse(data.namespaces, ({ namespaces, next }) => [
       table({
@@ -90,10 +94,9 @@ const more = (next) =>
 /**
  * Reads one user, role or namespace. Among all names with this prefix, the exact name comes first.
  */
-async function one(resource, name) {
-  const {
-    [resource]: [found],
-  } = await list(resource, { prefix: name, limit: 1 });
+async function getByName(resource, name) {
+  const reply = await list(resource, { prefix: name, limit: 1 });
+  const [found] = reply[resource];
   if (found?.name === name) return found;
   throw new ApiError({ code: "NOT_FOUND", title: "Not found", detail: `\`${name}\` no longer exists` });
 }
@@ -109,34 +112,64 @@ function summary(right) {
 
 // ---- The mode ----
 
-function mode(users) {
+/** For each mode: its summary, the modes that it offers next, and the button that switches to it. */
+const MODES = {
+  off: {
+    summary: "Access control is off: anyone who can reach a member has full access.",
+    next: ["observe", "on"],
+    label: "Turn off access control",
+    description: "Anyone who can reach a member will have full access.",
+  },
+  observe: {
+    summary: "Access control is in observe mode: calls that would be refused are counted, but allowed.",
+    next: ["on", "off"],
+    label: "Only observe",
+    description: "Nothing is refused. Calls that would be refused are counted by user.",
+  },
+  on: {
+    summary: "Access control is on.",
+    next: ["observe", "off"],
+    label: "Turn on access control",
+    description: "All clients must then log in, including this page.",
+  },
+};
+
+function modeButton(target) {
+  const { label, description } = MODES[target];
+  const isOff = target === "off";
+  const observe = target === "observe";
+  return button(label, {
+    title: `${label}?`,
+    confirmLabel: label,
+    description,
+    harmful: isOff || access.mode === "on",
+    call: isOff ? "access:disable" : "access:enable",
+    message: () => (isOff ? {} : { observe }),
+    shell: command(isOff ? "access disable" : "access enable", observe ? ["--observe"] : []),
+    done: () => void loadAccess(),
+  });
+}
+
+/** The buttons that change the mode, or a hint if the user `root` is known to be missing. */
+function modeButtons(users) {
   const hasRoot = !users?.users || users.users.some(({ name, roles }) => name === "root" && roles.includes("root"));
-  const set = (text, description, on, harmful) =>
-    button(text, {
-      title: `${text}?`,
-      confirmLabel: text,
-      description,
-      harmful,
-      call: on ? "access:enable" : "access:disable",
-      message: () => (on ? { observe: on === "observe" } : {}),
-      shell: command(on ? "access enable" : "access disable", on === "observe" ? ["--observe"] : []),
-      done: () => void loadAccess(),
-    });
-  const on = () => set("Turn on access control", "All clients must then log in, including this page.", "on");
-  const observe = () =>
-    set(
-      "Only observe",
-      "Nothing is refused. Calls that would be refused are counted by user.",
-      "observe",
-      access.mode === "on",
-    );
-  const off = () => set("Turn off access control", "Anyone who can reach a member will have full access.", null, true);
+  if (hasRoot) return h("div", { class: "buttons" }, MODES[access.mode]?.next.map(modeButton));
+
+  return h(
+    "p",
+    {},
+    "To turn on access control, first add a user ",
+    h("code", {}, "root"),
+    " with the role ",
+    h("code", {}, "root"),
+    ".",
+  );
+}
+
+/** The card that shows the mode of access control. */
+function mode(users) {
+  const text = MODES[access.mode]?.summary ?? "The access control mode is unknown.";
   const refused = Object.entries(access.would_refuse ?? {}).map(([user, times]) => ({ user, times }));
-  const [text, ...buttons] = {
-    off: ["Access control is off: anyone who can reach a member has full access.", observe, on],
-    observe: ["Access control is in observe mode: calls that would be refused are counted, but allowed.", on, off],
-    on: ["Access control is on.", observe, off],
-  }[access.mode] ?? ["The access control mode is unknown."];
   return h(
     "section",
     { key: "mode", class: "card", "aria-label": "Access control" },
@@ -154,27 +187,12 @@ function mode(users) {
           empty: "Nothing would have been refused since this member started.",
         })
       : null,
-    !isRoot()
-      ? null
-      : hasRoot
-        ? h(
-            "div",
-            { class: "buttons" },
-            buttons.map((one) => one()),
-          )
-        : h(
-            "p",
-            {},
-            "To turn on access control, first add a user ",
-            h("code", {}, "root"),
-            " with the role ",
-            h("code", {}, "root"),
-            ".",
-          ),
+    isRoot() ? modeButtons(users) : null,
   );
 }
 
-const own = () => [
+/** The roles and permissions of the current user, for users who may not see anyone else's. */
+const drawCurrentUser = () => [
   h("p", { class: "lead" }, "You are ", h("strong", {}, access.user), ", with ", roles(access.roles), "."),
   permissionTable(access.permissions),
   h(
@@ -238,23 +256,24 @@ function addUser({ users, roles }) {
 const user = {
   title: "User",
   async load({ name }) {
-    const [user, { roles }] = await Promise.all([one("users", name), list("roles", { limit: LIMIT })]);
+    const [user, { roles }] = await Promise.all([getByName("users", name), list("roles", { limit: LIMIT })]);
     return { user, roles };
   },
   draw({ user, roles: all }) {
     const { name } = user;
-    const has = all.filter((role) => user.roles.includes(role.name));
-    const others = ["root", ...all.map((role) => role.name)].filter(
-      (role, at, list) => !user.roles.includes(role) && list.indexOf(role) === at,
-    );
+    const userRoles = all.filter((role) => user.roles.includes(role.name));
+    const roleNames = new Set(["root", ...all.map((role) => role.name)]);
+    const others = [...roleNames].filter((role) => !user.roles.includes(role));
+
     return [
       h("p", { class: "lead" }, "This user has ", roles(user.roles), "."),
       user.roles.includes("root")
         ? h("p", {}, "This user has all permissions.")
         : permissionTable(
-            has.flatMap((role) => role.permissions.map((right) => ({ ...right, role: role.name }))),
+            userRoles.flatMap((role) => role.permissions.map((right) => ({ ...right, role: role.name }))),
             [["From role", (right) => link("role", right.role)]],
           ),
+
       h(
         "div",
         { class: "buttons" },
@@ -304,6 +323,7 @@ const user = {
           shell: command("user delete", [], [name]),
         }),
       ),
+
       facts([["Login", user.no_password ? "certificate with this name" : "password"]]),
       shell(callCommand("users:get", { name })),
     ];
@@ -323,6 +343,7 @@ const addRole = () =>
     shell: ({ name }) => command("role add", [], [name || "NAME"]),
   });
 
+/** Converts the fields of the "Add permission" dialog to a permission of the API. */
 const permission = ({ verbs, kind, prefix, where }) => ({
   kind,
   prefix: OF_CLUSTER.includes(kind) ? "" : prefix,
@@ -337,7 +358,7 @@ const role = {
   async load({ name }) {
     const [role, { users }] = await Promise.all([
       // The built-in role `root` is not in the list of roles.
-      name === "root" ? { name, permissions: [] } : one("roles", name),
+      name === "root" ? { name, permissions: [] } : getByName("roles", name),
       list("users", { limit: LIMIT }),
     ]);
     return { role, users: users.filter((user) => user.roles.includes(name)) };
@@ -352,6 +373,7 @@ const role = {
         call: "roles:revoke",
         message: () => ({ name, permission: right }),
       });
+
     return [
       h(
         "p",
@@ -362,63 +384,59 @@ const role = {
       ),
       name === "root"
         ? h("p", {}, "This role has all permissions.")
-        : [
-            permissionTable(permissions, [["Action", revoke]]),
-            h(
-              "div",
-              { class: "buttons" },
-              button("Add permission", {
-                title: `Add a permission to ${name}`,
-                confirmLabel: "Add",
-                fields: {
-                  verbs: {
-                    label: "Permission",
-                    value: "read",
-                    choices: [
-                      ["read", "read"],
-                      ["read,write", "read and write: use and change objects"],
-                      ["read,write,manage", "everything: also override other users and change rules"],
-                    ],
-                  },
-                  kind: { label: "Kind", value: "locks", choices: Object.entries(KINDS) },
-                  prefix: { label: "Names that begin with", hint: "Leave empty for all names.", required: false },
-                  where: { label: "Namespace", value: "default", choices: access.namespaces.map((one) => [one, one]) },
-                },
-                call: "roles:grant",
-                message: (values) => ({ name, permission: permission(values) }),
-                shell(values) {
-                  const right = permission(values);
-                  return command(
-                    "role grant",
-                    [...flags(right), ...inNamespace(right)],
-                    [name, values.verbs, right.kind],
-                  );
-                },
-              }),
-              button("Delete", {
-                title: `Delete the role ${name}?`,
-                confirmLabel: "Delete",
-                harmful: true,
-                closesDetails: true,
-                description: "All users lose this role.",
-                call: "roles:delete",
-                message: () => ({ name }),
-              }),
-            ),
-          ],
+        : [permissionTable(permissions, [["Action", revoke]]), roleButtons(name)],
       name === "root" ? null : shell(callCommand("roles:get", { name })),
     ];
   },
 };
 
+const roleButtons = (name) =>
+  h(
+    "div",
+    { class: "buttons" },
+    button("Add permission", {
+      title: `Add a permission to ${name}`,
+      confirmLabel: "Add",
+      fields: {
+        verbs: {
+          label: "Permission",
+          value: "read",
+          choices: [
+            ["read", "read"],
+            ["read,write", "read and write: use and change objects"],
+            ["read,write,manage", "everything: also override other users and change rules"],
+          ],
+        },
+        kind: { label: "Kind", value: "locks", choices: Object.entries(KINDS) },
+        prefix: { label: "Names that begin with", hint: "Leave empty for all names.", required: false },
+        where: { label: "Namespace", value: "default", choices: access.namespaces.map((one) => [one, one]) },
+      },
+      call: "roles:grant",
+      message: (values) => ({ name, permission: permission(values) }),
+      shell(values) {
+        const right = permission(values);
+        return command("role grant", [...flags(right), ...inNamespace(right)], [name, values.verbs, right.kind]);
+      },
+    }),
+    button("Delete", {
+      title: `Delete the role ${name}?`,
+      confirmLabel: "Delete",
+      harmful: true,
+      closesDetails: true,
+      description: "All users lose this role.",
+      call: "roles:delete",
+      message: () => ({ name }),
+    }),
+  );
+
 // ---- Namespaces ----
 
-const of = (used, most, word = count) => [word(used), Number(most) ? ` of ${word(most)}` : ""];
+const usage = (used, most, word = count) => [word(used), Number(most) ? ` of ${word(most)}` : ""];
 
 const USED = [
-  ["Memory", ({ name, bytes, quota }) => (name === "default" ? "" : of(bytes, quota.bytes, size))],
-  ["Sessions", ({ name, sessions, quota }) => (name === "default" ? "" : of(sessions, quota.sessions))],
-  ["Jobs", ({ name, jobs, quota }) => (name === "default" ? "" : of(jobs, quota.jobs))],
+  ["Memory", ({ name, bytes, quota }) => (name === "default" ? "" : usage(bytes, quota.bytes, size))],
+  ["Sessions", ({ name, sessions, quota }) => (name === "default" ? "" : usage(sessions, quota.sessions))],
+  ["Jobs", ({ name, jobs, quota }) => (name === "default" ? "" : usage(jobs, quota.jobs))],
   [
     "Requests per second",
     ({ quota }) => (Number(quota.requests_per_second) ? `at most ${count(quota.requests_per_second)}` : ""),
@@ -456,7 +474,7 @@ const addNamespace = () =>
 
 const namespace = {
   title: "Namespace",
-  load: ({ name }) => one("namespaces", name),
+  load: ({ name }) => getByName("namespaces", name),
   draw(found) {
     const { name, quota } = found;
     const address = name === "default" ? location.pathname : `?${new URLSearchParams({ namespace: name })}`;

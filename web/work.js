@@ -62,6 +62,7 @@ const rate = ({ done_last_minute: done, failed_last_minute: failed }) =>
   [Number(done) && `${count(done)} done`, Number(failed) && `${count(failed)} failed`].filter(Boolean).join(", ");
 const oldest = (queue) => (Number(queue.ready) ? Number(queue.oldest_ready_ms) : NaN);
 
+/** The problems of this section, followed by the lists of queues and schedules. */
 function drawOverview({ queues, schedules, records }, route) {
   const own = {
     queues: queues.rows ?? [],
@@ -69,9 +70,11 @@ function drawOverview({ queues, schedules, records }, route) {
     attempts: records.rows ?? [],
     cut: records.more ? ["attempts"] : [],
   };
+
   return [
     drawResponse(records, () => null),
-    route.prefix ? null : problems({ own, others: [] }, "work")[1],
+    route.prefix ? null : problems({ own, others: [] }, "work").list,
+
     h("h2", {}, "Queues"),
     drawResponse(queues, (found) =>
       namedList("queues", route, {
@@ -99,6 +102,7 @@ function drawOverview({ queues, schedules, records }, route) {
         empty: [h("p", {}, "No queues yet. Try:"), shell(command("queue put", [], ["mails", "hello"]))],
       }),
     ),
+
     h("h2", {}, "Schedules"),
     drawResponse(schedules, (found) =>
       namedList("schedules", route, {
@@ -135,13 +139,15 @@ function drawOverview({ queues, schedules, records }, route) {
  */
 const RECHECK_DELAY = 300;
 
-const isIdle = (queue) => Number(queue.ready) && !stopped(queue) && ![queue.leased, queue.receivers].some(Number);
+const isIdle = (queue) => Number(queue.ready) && !pauseState(queue) && ![queue.leased, queue.receivers].some(Number);
 
 /** Lists queues, and sets `isIdle` if their jobs wait without a worker. */
 export async function listQueues(query) {
   const before = await all("queues", query);
   const idle = new Map(before.rows.filter(isIdle).map((queue) => [queue.name, queue.ready]));
   if (!idle.size) return before;
+
+  // If a queue has shrunk in the meantime, it has a worker after all.
   await new Promise((done) => setTimeout(done, RECHECK_DELAY));
   const queues = await all("queues", query);
   for (const queue of queues.rows) queue.isIdle = isIdle(queue) && Number(queue.ready) >= Number(idle.get(queue.name));
@@ -156,6 +162,7 @@ export async function addLastError(queue) {
     if (queue.lastError || !Number(queue[state])) continue;
     const reply = await list("jobs", { queue: queue.name, state, brief: true }).catch(() => null);
     const attempts = reply?.jobs.flatMap((job) => job.attempts).filter((attempt) => attempt.error);
+    // `ended_ms` is an age, so the smallest is the newest.
     queue.lastError = attempts?.sort((a, b) => a.ended_ms - b.ended_ms)[0]?.error;
   }
 }
@@ -163,7 +170,7 @@ export async function addLastError(queue) {
 /** Describes the problem of a failing queue, and offers the action for after the fix. */
 export const failure = (queue) => [
   queue.failing > 0 && state("wrong", plural(queue.failing, "failing job")),
-  stopped(queue) && state(...stopped(queue)),
+  pauseState(queue) && state(...pauseState(queue)),
   excerpt(queue.lastError),
   queue.backoff > 0 && h("div", { class: "buttons" }, retryNow(queue.name)),
 ];
@@ -177,7 +184,8 @@ const retryNow = (queue, id) =>
     call: "queues:redrive",
     shell: command(id ? "job retry" : "queue retry", [], [id ?? queue]),
     async send(_, report) {
-      let [after, total] = ["", 0];
+      let after = "";
+      let total = 0;
       do {
         const reply = await change("queues:redrive", { queue, ids: id && [id], backoff: true, after });
         total += Number(reply.count);
@@ -188,7 +196,8 @@ const retryNow = (queue, id) =>
     done: (total) => `${plural(total, "job")} will be retried.`,
   });
 
-const stopped = (queue) =>
+/** The state of a queue that is paused, by a user or by its failures. False for any other queue. */
+const pauseState = (queue) =>
   queue.settings.paused
     ? ["over", "paused"]
     : Number(queue.pause_remaining_ms) > 0 && ["wrong", "paused: too many failures"];
@@ -205,7 +214,7 @@ function activity(queue) {
 const queueStates = (queue) => [
   Number(queue.failing) && ["wrong", "failing"],
   Number(queue.dead) && ["wrong", "dead jobs"],
-  stopped(queue) || activity(queue),
+  pauseState(queue) || activity(queue),
 ];
 
 // ---- Done once: idempotency records ----
@@ -274,6 +283,7 @@ export async function searchKey(query) {
     ...reply.reservations,
     ...reply.records.filter((record) => !isSecondRecord(record)),
   ];
+
   const found = { rows: [], more: "" };
   for (let pages = 0; pages < SEARCH_PAGES_MAX && found.rows.length < RESULTS_MAX; pages += 1) {
     const reply = await list("search", { ...query, after: found.more });
@@ -295,6 +305,7 @@ function drawRecords(found, route) {
       choice(route, "State", "state", states),
       filter(route, "Keys that begin with", "key", "once.from"),
     ),
+
     sortableTable(route, {
       id: "once",
       label: "Unfinished records",
@@ -383,10 +394,11 @@ function decisionFlags({ body, type, code }) {
 }
 
 /** The buttons that decide an unknown outcome. Only a record's details offer to delete it. */
-export function decisions(record, mayForget) {
+export function decisions(record, { mayForget } = {}) {
   const { scope, key, attempt } = record;
   const isStep = scope.startsWith("job-steps/");
   const flags = [...(scope ? ["--scope", scope] : []), "--token", attempt];
+
   /** Another user may have decided since the dialog was opened. */
   const precondition = async () => {
     const { record: current } = await get("idempotency", { scope, key });
@@ -394,6 +406,7 @@ export function decisions(record, mayForget) {
     const detail = `\`${key}\` is now ${current.state}`;
     throw new ApiError({ code: "CONFLICT", title: "Too late", detail, outcome: "not_applied" });
   };
+
   const reconcile = (text, decision, more) =>
     button(text, {
       title: `${key}: ${text.toLowerCase()}?`,
@@ -404,6 +417,7 @@ export function decisions(record, mayForget) {
       shell: (input) => command("once reconcile", [...flags, ...decisionFlags(input)], [key, decision]),
       ...more,
     });
+
   return h(
     "div",
     { class: "buttons" },
@@ -428,6 +442,7 @@ export function decisions(record, mayForget) {
             }),
         ]
       : null,
+
     mayForget &&
       button("Forget it", {
         title: `Forget ${key}?`,
@@ -476,7 +491,8 @@ const once = {
       record.state === "needs-reconcile"
         ? h("p", {}, "The outcome is unknown. Find out whether the work was done, and decide:")
         : null,
-      decisions(record, true),
+      decisions(record, { mayForget: true }),
+
       facts([
         ["Unknown because", UNKNOWN.includes(record.state) ? unknownReason(record) : ""],
         ["Step of", job && link("job", job.id, job.key)],
@@ -565,6 +581,7 @@ const queue = {
     const { name, jobs: after } = route;
     const { queue, samples } = await get("queues", { name, samples: true });
     if (isFailing(queue)) await addLastError(queue);
+
     // Remember the initial tab, so that the buttons do not suddenly act on jobs in another state.
     route.tab ??= ["dead", "backoff", "leased"].find((state) => Number(queue[state])) ?? "ready";
     const state = route.tab;
@@ -572,7 +589,8 @@ const queue = {
     const { rows, more } = await all("jobs", { queue: name, state, after, brief: true }, "jobs", undefined, rowsMax);
     return { queue, samples, state, rows, more };
   },
-  draw({ queue, samples, state: selected, rows, more }, route) {
+  draw(data, route) {
+    const { queue, samples, state: selected } = data;
     const { name } = queue;
     const pause = (paused) =>
       button(paused ? "Pause" : "Resume", {
@@ -583,61 +601,68 @@ const queue = {
         message: () => ({ queue: name, settings: { paused } }),
         shell: command("queue configure", [paused ? "--pause" : "--resume"], [name]),
       });
+
     return [
       h(
         "p",
         { class: "lead" },
         `${plural(queue.ready, "job")} ready, ${count(queue.leased)} running, ${count(queue.dead)} dead. `,
         `${plural(queue.receivers, "worker")} waiting. `,
-        stopped(queue) && state(...stopped(queue)),
+        pauseState(queue) && state(...pauseState(queue)),
       ),
       queue.failing > 0 &&
         h("p", { key: "failing" }, state("wrong", plural(queue.failing, "failing job")), h("pre", {}, queue.lastError)),
-      h("div", { class: "buttons" }, pause(!stopped(queue)), queue.backoff > 0 && retryNow(name)),
+      h("div", { class: "buttons" }, pause(!pauseState(queue)), queue.backoff > 0 && retryNow(name)),
+
       h(
         "section",
         { class: "charts" },
         minuteChart("Jobs done per minute", samples, "done"),
         minuteChart("Failures per minute", samples, "failed"),
       ),
+
       tabs(
         route,
         STATES.map((name) => [name, `${JOB_WORDS[name] ?? name} ${count(queue[name])}`]),
         selected,
       ),
       selected === "dead" ? filter(route, "Only reasons that contain", "reason", "jobs") : null,
-      sortableTable(route, {
-        id: "jobs",
-        label: "Jobs",
-        rows,
-        more,
-        page: "jobs",
-        matches: (job) => !route.reason || errors(job).some((text) => text.includes(route.reason)),
-        filtered: route.reason && `reasons that contain “${route.reason}”`,
-        age: "age_ms",
-        actions: (jobs, selection) => jobActions(jobs, selection, queue, selected),
-        key: (job) => job.id,
-        columns: [
-          ["Job", (job) => link("job", job.id, job.key)],
-          ["Age", (job) => since(job.age_ms), null, "age_ms"],
-          numberColumn("Attempt", "attempt"),
-          ...(selected === "dead"
-            ? [
-                // Payloads may be secret, but a user must be able to tell dead jobs apart.
-                ["Payload", payloadStart],
-                ["Last error", (job) => excerpt(errors(job)[0])],
-              ]
-            : [
-                ["Payload", (job) => size(job.payload_size), null, "payload_size"],
-                ["Worker or reason", (job) => job.worker || (errors(job)[0] ?? "")],
-              ]),
-        ],
-        empty: `No jobs are ${JOB_WORDS[selected] ?? selected}.`,
-      }),
+      jobTable(data, route),
       shell(callCommand("queues:get", { name })),
     ];
   },
 };
+
+/** The jobs of a queue that are in the selected state. */
+const jobTable = ({ queue, state: selected, rows, more }, route) =>
+  sortableTable(route, {
+    id: "jobs",
+    label: "Jobs",
+    rows,
+    more,
+    page: "jobs",
+    matches: (job) => !route.reason || errors(job).some((text) => text.includes(route.reason)),
+    filtered: route.reason && `reasons that contain “${route.reason}”`,
+    age: "age_ms",
+    actions: (jobs, selection) => jobActions(jobs, selection, queue, selected),
+    key: (job) => job.id,
+    columns: [
+      ["Job", (job) => link("job", job.id, job.key)],
+      ["Age", (job) => since(job.age_ms), null, "age_ms"],
+      numberColumn("Attempt", "attempt"),
+      ...(selected === "dead"
+        ? [
+            // Payloads may be secret, but a user must be able to tell dead jobs apart.
+            ["Payload", payloadStart],
+            ["Last error", (job) => excerpt(errors(job)[0])],
+          ]
+        : [
+            ["Payload", (job) => size(job.payload_size), null, "payload_size"],
+            ["Worker or reason", (job) => job.worker || (errors(job)[0] ?? "")],
+          ]),
+    ],
+    empty: `No jobs are ${JOB_WORDS[selected] ?? selected}.`,
+  });
 
 const SAMPLES_PER_MINUTE = 12;
 
@@ -656,21 +681,21 @@ function minuteChart(title, samples, field) {
   );
 }
 
+/** The bulk actions that are possible for these jobs, which are all in the `selected` state. */
 function jobActions(jobs, selection, queue, selected) {
   const { name } = queue;
   const isAll = jobs.length > 1 && jobs.length === Number(queue[selected]);
   const countLabel = `${isAll ? "all " : ""}${plural(jobs.length, "job")}`;
+  const stateLabel = selected === "leased" ? "running" : selected;
+  const ids = jobs.map((job) => job.id);
   const act = (confirmLabel, options) =>
-    bulkButton(
-      `${confirmLabel} ${countLabel}`,
-      jobs.map((job) => job.id),
-      {
-        title: `${confirmLabel} ${plural(jobs.length, `${selected === "leased" ? "running" : selected} job`)} of ${name}?`,
-        confirmLabel,
-        ...selection,
-        ...options,
-      },
-    );
+    bulkButton(`${confirmLabel} ${countLabel}`, ids, {
+      title: `${confirmLabel} ${plural(jobs.length, `${stateLabel} job`)} of ${name}?`,
+      confirmLabel,
+      ...selection,
+      ...options,
+    });
+
   return [
     exportButton(countLabel, jobs, "jobs:get", ({ id }) => ({ id }), "its payload", selection),
     selected === "dead" &&
@@ -679,7 +704,7 @@ function jobActions(jobs, selection, queue, selected) {
         call: "queues:redrive",
         byIds: true,
         message: (_, ids) => ({ queue: name, ids }),
-        shell: () => command("queue redrive", [], [name, ...jobs.map((job) => job.id)]),
+        shell: () => command("queue redrive", [], [name, ...ids]),
         past: "retried",
         skipped: "no longer dead, or a newer job has the same key",
       }),
@@ -721,6 +746,7 @@ function payloadStart({ payload_start: start, payload_size: bytes }) {
 /** The error of the last attempt, and the reason why the job ended. */
 const errors = (job) => [job.attempts.at(-1)?.error, job.reason].filter(Boolean);
 
+/** Explains why a retry left jobs dead. Null if it left none. */
 function retried({ count: retried, skipped, key_holder: holder }) {
   if (!Number(skipped)) return null;
   return [
@@ -768,12 +794,43 @@ function timeline(attempts, steps) {
 
 const took = ({ began_ms: from, ended_ms: to }) => to !== undefined && duration(from - to);
 
+const retryButton = (job) =>
+  button("Retry", {
+    title: `Retry job ${job.id}?`,
+    confirmLabel: "Retry",
+    call: "queues:redrive",
+    message: () => ({ queue: job.queue, ids: [job.id] }),
+    shell: command("queue redrive", [], [job.queue, job.id]),
+    done: retried,
+  });
+
+function cancelButton(job) {
+  const isRunning = job.state === "leased";
+  const fields = { reason: REASON };
+  if (isRunning) fields.force = { label: "Force", type: "checkbox" };
+
+  return button("Cancel", {
+    title: `Cancel job ${job.id}?`,
+    confirmLabel: "Cancel job",
+    harmful: true,
+    description: isRunning
+      ? "Its worker is asked to stop. If you force it, the job ends now and the worker's result is refused."
+      : "No worker will get it.",
+    fields,
+    call: "queues:cancel",
+    message: ({ reason, force }) => ({ id: job.id, reason, force: Boolean(force) }),
+  });
+}
+
 const job = {
   title: "Job",
   load: ({ name }) => get("jobs", { id: name }),
   draw({ job }) {
     const isOpen = !ENDED.includes(job.state);
     const attempts = deliveries(job);
+    let remainingLabel = "Stored";
+    if (isOpen) remainingLabel = job.state === "leased" ? "Lease" : "Delay";
+
     return [
       lead(job, "queue", isOpen),
       facts([
@@ -783,43 +840,16 @@ const job = {
         ["Reason", job.reason],
         ["Progress", job.progress],
         ["Enqueued", ago(job.age_ms)],
-        [
-          job.state === "leased" ? "Lease" : isOpen ? "Delay" : "Stored",
-          Number(job.remaining_ms) ? left(job.remaining_ms) : "",
-        ],
+        [remainingLabel, Number(job.remaining_ms) ? left(job.remaining_ms) : ""],
       ]),
       h(
         "div",
         { class: "buttons" },
-        job.state === "dead"
-          ? button("Retry", {
-              title: `Retry job ${job.id}?`,
-              confirmLabel: "Retry",
-              call: "queues:redrive",
-              message: () => ({ queue: job.queue, ids: [job.id] }),
-              shell: command("queue redrive", [], [job.queue, job.id]),
-              done: retried,
-            })
-          : null,
+        job.state === "dead" && retryButton(job),
         job.state === "backoff" && retryNow(job.queue, job.id),
-        isOpen
-          ? button("Cancel", {
-              title: `Cancel job ${job.id}?`,
-              confirmLabel: "Cancel job",
-              harmful: true,
-              description:
-                job.state === "leased"
-                  ? "Its worker is asked to stop. If you force it, the job ends now and the worker's result is refused."
-                  : "No worker will get it.",
-              fields: {
-                reason: REASON,
-                ...(job.state === "leased" ? { force: { label: "Force", type: "checkbox" } } : {}),
-              },
-              call: "queues:cancel",
-              message: ({ reason, force }) => ({ id: job.id, reason, force: Boolean(force) }),
-            })
-          : null,
+        isOpen && cancelButton(job),
       ),
+
       attempts.length ? timeline(attempts, job.steps) : null,
       job.steps.length
         ? [
@@ -838,6 +868,7 @@ const job = {
             }),
           ]
         : null,
+
       h("h3", {}, "Attempts"),
       table({
         id: "attempts",
@@ -855,6 +886,7 @@ const job = {
         ],
         empty: "No worker has received this job.",
       }),
+
       facts([
         ["Token", Number(job.token) ? copyButton(job.token) : ""],
         ["Group", job.group],
@@ -898,7 +930,7 @@ const schedule = {
   load: ({ name }) => get("schedules", { name }),
   draw({ schedule }) {
     const { name, time_zone: zone } = schedule;
-    const there = (unixMs) =>
+    const inZone = (unixMs) =>
       new Date(Number(unixMs)).toLocaleString(undefined, {
         timeZone: isSupportedZone(zone) ? zone || "UTC" : undefined,
         weekday: "short",
@@ -910,7 +942,8 @@ const schedule = {
         minute: "2-digit",
         timeZoneName: "short",
       });
-    const simple = (text, verb, description) =>
+
+    const action = (text, verb, description) =>
       button(text, {
         title: `${text}: ${name}?`,
         confirmLabel: text,
@@ -919,6 +952,7 @@ const schedule = {
         message: () => ({ name }),
         done: ({ job }) => (job ? ["Job ", link("job", job.id), " was enqueued."] : null),
       });
+
     return [
       h(
         "p",
@@ -934,9 +968,10 @@ const schedule = {
         ? h(
             "p",
             { class: "refusal" },
-            `Its queue refused the job due ${there(schedule.last_error_unix_ms)}: ${schedule.last_error}`,
+            `Its queue refused the job due ${inZone(schedule.last_error_unix_ms)}: ${schedule.last_error}`,
           )
         : null,
+
       facts([
         ["State", state(...scheduleState(schedule))],
         ["Calendar", schedule.calendar],
@@ -947,19 +982,21 @@ const schedule = {
         ["Skipped since", schedule.skipped > 0 && plural(schedule.skipped, "run")],
         ["Failed job", schedule.failed_job_id && link("job", schedule.failed_job_id)],
       ]),
+
       h("h3", {}, "Next"),
       h(
         "ol",
         {},
-        schedule.next_unix_ms.map((unixMs) => h("li", { key: unixMs }, there(unixMs), ", ", moment(unixMs))),
+        schedule.next_unix_ms.map((unixMs) => h("li", { key: unixMs }, inZone(unixMs), ", ", moment(unixMs))),
       ),
+
       h(
         "div",
         { class: "buttons" },
         schedule.paused
-          ? simple("Resume", "resume", "The next job is enqueued at the next scheduled time.")
-          : simple("Pause", "pause", "No jobs are enqueued until you resume it."),
-        simple("Run now", "run", "Enqueues a job now, in addition to the scheduled ones."),
+          ? action("Resume", "resume", "The next job is enqueued at the next scheduled time.")
+          : action("Pause", "pause", "No jobs are enqueued until you resume it."),
+        action("Run now", "run", "Enqueues a job now, in addition to the scheduled ones."),
       ),
       shell(callCommand("schedules:get", { name })),
     ];
