@@ -21,7 +21,7 @@ use tenure_client::{AuthToken, grpc};
 use tenure_wire::tenure::v1;
 use tonic::transport::Channel;
 
-use crate::common::{LIMIT, NO_FSYNC, Server, TENURE, has_time_limits, isolated, json, metric, ok, tenure, wait_for};
+use crate::common::{LIMIT, NO_FSYNC, Server, TENURE, isolated, json, metric, ok, tenure, wait_for};
 use crate::members::{secret_in, stable_three, wait_for_roles};
 
 const KEY: &str = "0123456789abcdef0123456789abcdef";
@@ -190,12 +190,15 @@ async fn a_failure_at_each_operation_of_the_store_loses_nothing() {
     futures_util::stream::iter(0..servers.len()).for_each_concurrent(None, run_share).await;
 }
 
+/// Each snapshot comes while the continuous backup has yet to read the newest entry.
+/// `SnapshotPacer`, which gives it the time to do so before the next one, has its own tests.
 #[tokio::test]
 async fn other_backups_do_not_end_the_chain() {
     let (server, location) = (Server::start(&[NO_FSYNC]), Location::new());
     let work = async {
         location.reach(0).await;
         for _ in 0..6 {
+            location.reach(put(&server).await).await;
             put(&server).await;
             let request = v1::SnapshotSaveRequest { stale: false };
             let mut chunks = grpc::stream(channel(&server.address).await.unwrap(), &None, request).await.unwrap();
@@ -204,9 +207,8 @@ async fn other_backups_do_not_end_the_chain() {
         location.reach(put(&server).await).await;
     };
     with_writer(&server.address, location.store(), FOREVER, work).await;
-    // A member does not wait for a stream that lacks CPU time.
     let chains = location.chains().await;
-    assert!(chains.len() == 1 || !has_time_limits(), "{chains:?}");
+    assert_eq!(chains.len(), 1, "{chains:?}");
 }
 
 /// Stores a history with record files, and returns the checksum that the member had after each of

@@ -93,7 +93,7 @@ fn pause(started: Instant) {
 
 /// Whether `TENURE_TIME_LIMITS=1` is set, which declares the machine idle enough for latency
 /// assertions.
-pub(crate) fn has_time_limits() -> bool {
+fn has_time_limits() -> bool {
     std::env::var_os("TENURE_TIME_LIMITS").is_some_and(|value| value == "1")
 }
 
