@@ -8,8 +8,8 @@
 //! If the work returns an error, or its process dies, it is unknown whether the work was done, and
 //! [`Idempotent::on_unknown`] decides what the next caller gets. With [`OnUnknown::Retry`], an
 //! attempt whose process freezes for longer than its lease may be followed by another while it is
-//! still running. Then have other systems check [`Attempt::token`], or store checkpoints before and
-//! after each effect.
+//! still running. Then have other systems check [`Attempt::token`], or send them the
+//! [effect key](Attempt::effect_key).
 
 use std::fmt;
 use std::future::Future;
@@ -214,17 +214,6 @@ impl BodySink {
     }
 }
 
-mirror! {
-    /// A point from which the next attempt can continue.
-    #[derive(Clone, Debug, PartialEq, Eq)]
-    pub struct Checkpoint from wire: v1::IdempotencyCheckpoint {
-        /// The checkpoint's name, 1 to 255 bytes.
-        pub name: String,
-        /// The checkpoint's data, at most 16 KiB.
-        pub data: Bytes = either(wire.data, wire.data_bytes),
-    }
-}
-
 /// The outcome of [`Idempotent::begin`].
 #[derive(Debug)]
 pub enum BeginOutcome {
@@ -294,7 +283,6 @@ impl fmt::Display for InFlight {
 /// let ran = orders
 ///     .run("8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60", |attempt| async move {
 ///         let receipt = charge(attempt.token()).await?;
-///         attempt.checkpoint("charged", receipt.clone()).await?;
 ///         Ok(StoredResult::new(receipt).status(201))
 ///     })
 ///     .await?;
@@ -797,15 +785,12 @@ impl Idempotent {
 
     /// Starts sending heartbeats for a granted attempt.
     async fn start(&self, key: &str, sent: BootTime, granted: v1::IdempotencyGranted) -> Result<Attempt, Error> {
-        let known =
-            if granted.more_checkpoints { self.get(key).boxed().await?.checkpoints } else { granted.checkpoints };
         let (may_repeat, ttl) =
             (self.request.on_unknown() == OnUnknown::Retry, Duration::from_millis(granted.attempt_ttl_ms));
         let inner = Arc::new(AttemptInner {
             number: granted.attempt_no,
             effect_key: granted.effect_key,
             since_restore: granted.may_have_run.then(|| Duration::from_millis(granted.since_restore_ms)),
-            checkpoints: known.into_iter().map(Checkpoint::from).collect(),
             state: watch::Sender::new(AttemptState { may_repeat, last_heartbeat: Some((sent, ttl)), fenced: None }),
             ..self.inner(key, granted.attempt)
         });
@@ -835,7 +820,6 @@ impl Idempotent {
             number: 0,
             effect_key: String::new(),
             since_restore: None,
-            checkpoints: Vec::new(),
             state: watch::Sender::default(),
             abandonment: Abandonment::current(),
         }
@@ -1088,7 +1072,7 @@ pub enum Decision {
     /// The work has failed for good, with this [failure](StoredResult::failure). For an HTTP
     /// request, complete it with the error response instead.
     Fail(StoredResult),
-    /// The work may be tried again, from the checkpoints.
+    /// The work was not done. This frees the key, so the next caller runs it.
     Release,
 }
 
@@ -1121,7 +1105,6 @@ struct AttemptInner {
     number: u32,
     effect_key: String,
     since_restore: Option<Duration>,
-    checkpoints: Vec<Checkpoint>,
     state: watch::Sender<AttemptState>,
     abandonment: Abandonment,
 }
@@ -1176,18 +1159,6 @@ impl Attempt {
         &self.inner.key
     }
 
-    /// The checkpoints of earlier attempts, oldest first.
-    #[must_use]
-    pub fn checkpoints(&self) -> &[Checkpoint] {
-        &self.inner.checkpoints
-    }
-
-    /// The checkpoint of an earlier attempt with this name.
-    #[must_use]
-    pub fn reached(&self, name: &str) -> Option<&Checkpoint> {
-        self.checkpoints().iter().find(|checkpoint| checkpoint.name == name)
-    }
-
     /// Waits until a heartbeat is refused because the attempt is over, and returns the refusal. The
     /// caller must then stop the work: another attempt may be running.
     pub async fn fenced(&self) -> Problem {
@@ -1234,20 +1205,6 @@ impl Attempt {
             }
             _ => Ok(()),
         }
-    }
-
-    /// Stores a point from which the next attempt can continue.
-    ///
-    /// # Errors
-    /// [`Code::Fenced`], [`Code::Quota`] for more than 64 names, [`Code::Invalid`].
-    pub async fn checkpoint(&self, name: impl Into<String>, data: impl Into<Bytes>) -> Result<(), Error> {
-        self.inner.client.change(self.checkpoint_at(name.into(), data.into())).await.map(drop)
-    }
-
-    pub(crate) fn checkpoint_at(&self, name: String, data_bytes: Bytes) -> v1::IdempotencyCheckpointRequest {
-        let checkpoint = Some(v1::IdempotencyCheckpoint { name, data_bytes, ..Default::default() });
-        let (scope, key, attempt) = self.inner.names();
-        v1::IdempotencyCheckpointRequest { scope, key, attempt, checkpoint, ..Default::default() }
     }
 
     /// Extends the lease now, and optionally changes its TTL or the [`OnUnknown`] policy. Regular
@@ -1311,7 +1268,7 @@ impl Attempt {
         Ok(!not_retained)
     }
 
-    /// Ends the attempt. The work may be tried again at once, from the checkpoints.
+    /// Ends the attempt. The work may be tried again at once.
     ///
     /// # Errors
     /// The errors of [`Attempt::complete`].

@@ -118,8 +118,8 @@ pub use failure::StoredFailure;
 #[doc(hidden)]
 pub use grpc::AuthToken;
 pub use idempotent::{
-    Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, Checkpoint, Decision, FOREVER, Failure, Fingerprint, Idempotent,
-    InFlight, Replay, RunError, RunOutcome, Settlement, StoredResult, UnknownOutcome, derive,
+    Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, Decision, FOREVER, Failure, Fingerprint, Idempotent, InFlight,
+    Replay, RunError, RunOutcome, Settlement, StoredResult, UnknownOutcome, derive,
 };
 pub use job_result::{JobResult, JobResultError, ReadJobResult};
 pub use kv::{Delete, DeleteReply, Get, LockProof, Put, PutReply, Range, RangeReply};

@@ -13,7 +13,7 @@
 //! - 409 without it: the process died during the first request, or responded with 5xx, so the work
 //!   may be done. A person has to decide (`tenure once reconcile`). With [`OnUnknown::Retry`], the
 //!   request runs again instead. The extension [`Attempt`] has an [effect
-//!   key](Attempt::effect_key) and checkpoints, with which the service can avoid doing parts twice.
+//!   key](Attempt::effect_key), with which other systems can detect the repeat.
 //! - 413: the body is too large.
 //! - 422: the key was first used for another request.
 //! - 503: Tenure is unavailable, and nothing ran.

@@ -283,12 +283,6 @@ impl Step {
         Op::IdempotencyComplete(attempt.completion(result)).into()
     }
 
-    /// Stores a point from which the next attempt can continue.
-    #[must_use]
-    pub fn checkpoint(attempt: &Attempt, name: impl Into<String>, data: impl Into<Bytes>) -> Self {
-        Op::IdempotencyCheckpoint(attempt.checkpoint_at(name.into(), data.into())).into()
-    }
-
     /// Confirms a reservation that is not [confirmed](Reservation::is_confirmed) yet. After the
     /// commit, drop its guard with [`Reservation::forget`].
     #[must_use]

@@ -49,7 +49,9 @@ const USELESS_ALONE: &str = "clear free info kill reset rm view watch";
 
 /// Hints for wrong guesses. Each entry has the command (empty for `tenure` itself), the guessed
 /// words, and the hint.
-const HINTS: [(&str, &str, &str); 30] = [
+const HINTS: [(&str, &str, &str); 32] = [
+    ("job", "put add enqueue", "`tenure queue put QUEUE PAYLOAD` adds a job"),
+    ("job", "list ls", "`tenure queue jobs` lists jobs"),
     ("", "dump", "`tenure backup save FILE` saves a backup"),
     ("", "recover", "`tenure restore` creates a data directory from a backup"),
     ("", "unlock release", "a lock is released when its command ends; `tenure lock release NAME` takes it away"),
@@ -212,10 +214,7 @@ pub(crate) fn refuse_ambiguous(cli: &Command, matches: &ArgMatches, all: &[OsStr
         return Ok(());
     }
 
-    // With `--list`, `--show` or `--force-release`, the flag selects the action, so the argument
-    // cannot be a verb.
-    let is_set = |flag: &&str| matches.try_get_one::<bool>(flag).is_ok_and(|value| value == Some(&true));
-    if !takes_a_name || ["list", "show", "force_release"].iter().any(is_set) {
+    if !takes_a_name {
         return Ok(());
     }
     let is_verb = |word: &str| {

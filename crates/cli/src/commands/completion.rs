@@ -34,7 +34,7 @@ const NAMES: [(&str, &str, &str); 21] = [
     ("KEY", "config", "config list PREFIX --limit 200"),
     ("KEY", "get, put, del, kv, watch", "kv list PREFIX --limit 200"),
     ("QUEUE", "queue, job, schedule", "queue list PREFIX --limit 200"),
-    ("JOB", "job", "job list --limit 200"),
+    ("JOB", "job", "queue jobs --limit 200"),
     ("NAME", "schedule", "schedule list PREFIX --limit 200"),
     ("POOL", "reserve, pool", "pool list PREFIX --limit 200"),
     ("NAME", "counter", "counter list PREFIX --limit 200"),

@@ -8,7 +8,6 @@ use clap::{Args, Subcommand};
 use tenure_client::{Client, Code, JobResultError};
 use tenure_wire::tenure::v1;
 
-use crate::commands::queue;
 use crate::common::{duration, print_deleted, quoted, readable, text_or_bytes};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, optional};
@@ -16,22 +15,18 @@ use crate::output::listing::Listing;
 use crate::output::{format_duration_ms, preview, print_extra_table, print_fields, show};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tenure job list mails
   tenure job get 5-0      its payload, its attempts and their errors
   tenure job retry 5-0    if it is dead
   tenure job cancel 5-0
-  tenure job delete 5-0";
+  tenure job delete 5-0
+
+`tenure queue put` adds a job, and `tenure queue jobs` lists their ids.";
 
 /// The job states, in the order in which a job usually passes through them.
 pub(crate) const STATES: [&str; 8] = ["scheduled", "held", "backoff", "ready", "leased", "dead", "cancelled", "done"];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum JobCommand {
-    /// Add a job
-    #[command(alias = "add")]
-    Put(Box<queue::EnqueueArgs>),
-    /// List jobs in every state, without taking them
-    List(JobListArgs),
     /// Show a job with its attempts and its steps
     Get { job: String },
     /// Print what the handler of a job has returned
@@ -84,8 +79,6 @@ pub(crate) async fn run(common: &CommonArgs, command: JobCommand) -> CommandResu
     let client = common.client()?;
     let get = |id: &String| client.read(v1::JobGetRequest { id: id.clone(), ..Default::default() });
     match command {
-        JobCommand::Put(args) => queue::put(&client, *args).await,
-        JobCommand::List(args) => list(&client, args).await,
         JobCommand::Get { job } => {
             let found = get(&job).await?.job.unwrap_or_default();
             show::<v1::JobGetReply>(job, || print_job(&found))

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::builder::TypedValueParser;
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use rustix::process::Signal;
 use tenure_client::{Acquire, Client, Code, Error, LockGuard, Session};
 use tenure_wire::tenure::v1;
@@ -29,10 +29,7 @@ use crate::common::{BuilderExt as _, duration, hostname, one_of, quoted, text_or
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit};
 use crate::output::waiting::{WaitStatus, describe_owner, with_wait_status};
-use crate::output::{
-    ListArgs, OutputFormat, format_duration, format_duration_ms, preview, print_extra_table, set_output_format, show,
-    single_line,
-};
+use crate::output::{ListArgs, format_duration, format_duration_ms, preview, print_extra_table, show, single_line};
 use crate::supervise::{self, CommandExit, LeaseStatus, Leftovers, Signals};
 
 /// How long to wait for a server to release the lock or the session after the command.
@@ -69,7 +66,7 @@ pub(crate) struct LockArgs {
     #[command(subcommand)]
     verb: Option<LockCommand>,
     /// Name of the lock
-    #[arg(required_unless_present = "list", add = ZeroIsAValue)]
+    #[arg(required = true, add = ZeroIsAValue)]
     name: Option<String>,
     /// Wait at most this long for the lock
     #[arg(long, short = 'w', visible_alias = "timeout", conflicts_with = "nonblock")]
@@ -98,20 +95,6 @@ pub(crate) struct LockArgs {
     /// Keep the lock at least this long, even if the command ends sooner
     #[arg(long, value_name = "DURATION", value_parser = duration, add = ZeroIsAValue)]
     min_hold: Option<Duration>,
-    /// The same as the verb `list`. This flag and the following ones work with any name, even a
-    /// verb
-    #[arg(long, hide = true, conflicts_with_all = ["show", "force_release", "resize"])]
-    list: bool,
-    #[arg(long, hide = true, conflicts_with_all = ["force_release", "resize"])]
-    show: bool,
-    #[arg(long, hide = true, requires = "token", requires = "reason", conflicts_with = "resize")]
-    force_release: bool,
-    #[arg(long, hide = true, value_name = "N", requires = "force_release")]
-    token: Option<u64>,
-    #[arg(long, hide = true, value_name = "TEXT", requires = "force_release")]
-    reason: Option<String>,
-    #[arg(long, hide = true, value_name = "N")]
-    resize: Option<u32>,
     /// Hold it alone; this is the default
     #[arg(long, short = 'x')]
     exclusive: bool,
@@ -206,35 +189,6 @@ impl LockArgs {
         self.name.as_deref().unwrap_or_default()
     }
 
-    /// Without a command, `-o` sets the output format instead of flock's `--close`. clap has then
-    /// parsed the format as the lock name or as a command, so it is extracted from there.
-    fn read_format(&mut self) -> Result<(), Failure> {
-        if self.close {
-            let at = self.command.iter().rposition(|word| parse_format(word).is_some());
-            let word = at.map(|at| self.command.remove(at)).or_else(|| self.name.take().map(OsString::from));
-            let wrong = || Failure::usage("-o takes table, json, yaml, jsonl or name");
-            set_output_format(word.as_deref().and_then(parse_format).ok_or_else(wrong)?);
-        }
-        if self.name.is_none() && !self.command.is_empty() {
-            self.name = Some(self.command.remove(0).to_string_lossy().into_owned());
-        }
-        if self.command.is_empty() {
-            return Ok(());
-        }
-        Err(Failure::usage("--list, --show, --force-release and --resize do not run a command")
-            .hint("leave them out to run one"))
-    }
-
-    fn command_from_flags(&self) -> LockCommand {
-        let name = self.name().to_owned();
-        LockCommand::Shared(match (self.resize, self.reason.clone()) {
-            (Some(permits), _) => return LockCommand::Resize { name, permits },
-            (_, Some(reason)) => LockVerb::Release { name, token: self.token, reason },
-            _ if self.list => LockVerb::List(ListArgs { prefix: name, limit: None }),
-            _ => LockVerb::Get { name },
-        })
-    }
-
     fn check(&self) -> Result<(), Failure> {
         let name = self.name();
         if let (Some(permits), Some(of)) = (self.permits, self.of)
@@ -269,15 +223,7 @@ impl LockArgs {
     }
 }
 
-fn parse_format(word: &std::ffi::OsStr) -> Option<OutputFormat> {
-    OutputFormat::from_str(word.to_str()?, true).ok()
-}
-
 pub(crate) async fn run(common: &CommonArgs, mut args: LockArgs) -> CommandResult {
-    if args.list || args.show || args.force_release || args.resize.is_some() {
-        args.read_format()?;
-        args.verb = Some(args.command_from_flags());
-    }
     match args.verb.take() {
         Some(LockCommand::Shared(verb)) => return run_verb(&common.client()?, "lock", verb).await,
         Some(LockCommand::Resize { name, permits }) => return resize(&common.client()?, &name, permits).await,

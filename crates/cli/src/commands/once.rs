@@ -40,7 +40,7 @@ use crate::error::{CommandResult, Failure, exit, found, optional, print_failure}
 use crate::output::listing::Listing;
 use crate::output::waiting::{WaitStatus, with_wait_status};
 use crate::output::{
-    ListArgs, OutputFormat, format_duration_ms, output_format, preview, print_table, show, show_document,
+    ListArgs, OutputFormat, format_duration_ms, output_format, print_table, show, show_document,
     take_latest_response,
 };
 use crate::supervise::{self, LeaseStatus, Signals};
@@ -52,7 +52,7 @@ const SCOPES_MAX: usize = 20;
 const UNDO_WAIT: Duration = Duration::from_secs(60);
 /// The exit code of timeout(1) for a command that it has stopped.
 const TIMED_OUT: u8 = 124;
-const HEADINGS: &str = "KEY, SCOPE, STATE, ATTEMPT, NO, SINCE, REMAINING, CHECKPOINTS, NOTE";
+const HEADINGS: &str = "KEY, SCOPE, STATE, ATTEMPT, NO, SINCE, REMAINING, NOTE";
 
 #[derive(Debug, Args)]
 #[command(
@@ -160,9 +160,6 @@ enum OnceCommand {
         /// prefix]
         #[arg(long, value_name = "TEXT", add = ZeroIsAValue)]
         scope: Option<String>,
-        /// Keys of all scopes, which is the default
-        #[arg(long, hide = true, conflicts_with_all = ["prefix", "scope"])]
-        all_scopes: bool,
         /// Only keys in this state
         #[arg(long, value_parser = state(), value_name = "STATE")]
         state: Option<String>,
@@ -298,7 +295,7 @@ enum DecisionArg {
     Complete,
     /// It has failed for good, as with a declined card; --body is the error's message
     Fail,
-    /// It may be tried again, from its checkpoints
+    /// It was not done: free the key, so that the work runs again
     Release,
 }
 
@@ -361,7 +358,7 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
             let (scope, key) = locate(&client, key, scope, "shown").await?;
             show_record(&client.idempotent(scope), &key).await
         }
-        OnceCommand::List { of, scope, all_scopes: _, state } => {
+        OnceCommand::List { of, scope, state } => {
             // The server can search for a prefix only within one scope.
             let (all_scopes, omits_scopes) =
                 (scope.is_none() && of.prefix.is_empty(), scope.is_none() && !of.prefix.is_empty());
@@ -507,7 +504,7 @@ async fn locate(client: &Client, key: String, given: Option<String>, verb: &str)
     }
 }
 
-/// Enough of the records with a key for a hint, the undecided ones first.
+/// Enough of the records with a key for a hint. Unknown outcomes come first.
 async fn records_with_key(client: &Client, key: &str) -> Result<Vec<v1::IdempotencyRecord>, Error> {
     let (mut pages, mut records) = (RecordPages::new(client, Some(key), ""), Vec::new());
     while let Some(page) = pages.next().await? {
@@ -530,7 +527,7 @@ fn row(it: &v1::IdempotencyRecord) -> Vec<String> {
         format_duration_ms(it.since_ms),
         if it.remaining_ms == 0 { "-".to_owned() } else { format_duration_ms(it.remaining_ms) },
     );
-    row![it.key, it.scope, it.state, it.attempt, it.attempt_no, since, left, it.checkpoint_count, it.note]
+    row![it.key, it.scope, it.state, it.attempt, it.attempt_no, since, left, it.note]
 }
 
 async fn show_record(records: &Idempotent, key: &str) -> CommandResult {
@@ -545,9 +542,6 @@ pub(crate) fn print_record(record: &v1::IdempotencyRecord) {
     print_table(HEADINGS, [row(record)]);
     if ["needs-reconcile", "abandoned", "skipped"].contains(&&*record.state) {
         out!("outcome unknown: {}", unknown_reason(record));
-    }
-    for point in &record.checkpoints {
-        out!("checkpoint {}: {}", point.name, preview(text_or_bytes(&point.data, &point.data_bytes)));
     }
     out!("key for other systems: {}", record.effect_key);
     if let Some(user) = &record.decided_by {
@@ -627,8 +621,8 @@ fn finish_without_attempt(error: Error, key: &str, scope: &str, needs_output: bo
             (true, false) => Err(Failure::from(error).hint("with --quiet, this is not an error")),
         };
     }
-    let is_undecided = error.code() == Some(Code::NeedsReconcile);
-    Err(Failure::from(error).hint_if(is_undecided.then(|| reconcile_hint(key, scope))))
+    let is_unknown = error.code() == Some(Code::NeedsReconcile);
+    Err(Failure::from(error).hint_if(is_unknown.then(|| reconcile_hint(key, scope))))
 }
 
 /// Prints the output of the first run, and returns its exit code.

@@ -380,7 +380,7 @@ fn readers_and_permit_holders_run_concurrently_and_are_listed() {
     // total.
     let inner = r#"echo "in $TENURE_SLOTS"; "$TENURE" lock p -n --permits 1 --of 2 -- true; echo "third $?""#;
     let script = format!(
-        r#"echo "out $TENURE_SLOTS"; "$TENURE" lock p --permits 1 --of 2 -- sh -c '{inner}'; "$TENURE" lock p -n --permits 1 --of 3 -- true; echo "other $?"; "$TENURE" lock p --show; "$TENURE" lock p --resize 3"#
+        r#"echo "out $TENURE_SLOTS"; "$TENURE" lock p --permits 1 --of 2 -- sh -c '{inner}'; "$TENURE" lock p -n --permits 1 --of 3 -- true; echo "other $?"; "$TENURE" lock get p; "$TENURE" lock resize p 3"#
     );
     let out = server.run(&["p", "--permits", "1", "--of", "2"], &script);
     let said = text(&out.stdout);
@@ -392,9 +392,8 @@ fn readers_and_permit_holders_run_concurrently_and_are_listed() {
     assert_eq!(usage(&["lock", "p", "--permits", "1", "--", "true"]), Some(64));
     assert_eq!(usage(&["lock", "p", "--permits", "3", "--of", "2", "--", "true"]), Some(64));
     assert_eq!(usage(&["lock", "p", "--lock-delay", "61s", "--", "true"]), Some(64));
-    assert_eq!(usage(&["lock", "p", "--force-release"]), Some(64));
     assert_eq!(usage(&["lock", "p"]), Some(64));
-    assert_eq!(usage(&["lock", "never", "--resize", "3"]), Some(19));
+    assert_eq!(usage(&["lock", "resize", "never", "3"]), Some(19));
 }
 
 #[test]
@@ -418,12 +417,12 @@ fn an_operator_takes_a_lock_away_and_the_events_say_why() {
     let mut job = server.spawn(&["l", "--ttl", "1h"], "echo $TENURE_TOKEN > token; exec sleep 600");
     let token = server.await_file("token");
     let take = |token: &str| {
-        let args = ["lock", "l", "--force-release", "--token", token, "--reason", "its machine burns"];
+        let args = ["lock", "release", "l", "--token", token, "--reason", "its machine burns"];
         server.tenure(&args).output().unwrap().status.code()
     };
     assert_eq!((take("1"), take(&token)), (Some(12), Some(0)));
     assert_eq!(job.wait(), Some(76), "the lock was lost while the command ran");
-    let printed = server.tenure(&["lock", "l", "--show", "-o", "json"]).output().unwrap();
+    let printed = server.tenure(&["lock", "get", "l", "-o", "json"]).output().unwrap();
     let printed: Value = serde_json::from_slice(&printed.stdout).unwrap();
     let printed = &printed["lock"];
     let kinds: Vec<_> = printed["events"].as_array().unwrap().iter().map(|event| event["kind"].clone()).collect();

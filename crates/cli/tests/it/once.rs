@@ -255,8 +255,8 @@ fn records_are_printed_and_deleted() {
     assert_eq!((&record["state"], &record["result"]["body"]), (&"completed".into(), &first.out.as_str().into()));
     assert_eq!(tenure(at, &["once", "get", "order-1", "--scope", ""]).code, 19, "another scope");
     assert_eq!(json(at, &["once", "get", "order-1"])["record"]["scope"], "shop");
-    assert!(ok(at, &["once", "list", "--all-scopes", "--state", "completed"]).contains("order-1"));
-    assert_eq!(json(at, &["once", "list", "--all-scopes", "--state", "failed"])["records"], json!([]));
+    assert!(ok(at, &["once", "list", "--state", "completed"]).contains("order-1"));
+    assert_eq!(json(at, &["once", "list", "--state", "failed"])["records"], json!([]));
 
     let delete = ["once", "delete", "order-1", "--scope", "shop", "--reason", "wrong address"];
     assert_eq!(tenure(at, &[&delete[..], &["--token", "1"]].concat()).code, 12, "another attempt");
@@ -381,8 +381,6 @@ fn bad_input_over_http_is_refused() {
         ("cancel-wait", json!({"key": "k"}), 400),
         ("heartbeat", json!({"key": "k"}), 400),
         ("heartbeat", json!({"key": "k", "attempt": "1"}), 412),
-        ("checkpoint", of(json!({})), 400),
-        ("checkpoint", of(json!({"checkpoint": {"name": "n", "data": "x".repeat(16_385)}})), 400),
         ("complete", json!({"key": "k", "attempt": "1"}), 412),
         ("complete", of(json!({"result": {"body": "a", "body_bytes": "YQ=="}})), 400),
         ("complete", of(json!({"result": {"not_retained": {"size": "1", "sha256": "YQ=="}}})), 400),
@@ -422,9 +420,8 @@ async fn the_library_runs_work_once() {
     let runs = (0..50).map(|_| {
         let (orders, ran, mut may_finish) = (orders.clone(), ran.clone(), may_finish.clone());
         tokio::spawn(async move {
-            let work = |attempt: Attempt| async move {
+            let work = |_: Attempt| async move {
                 ran.fetch_add(1, Ordering::SeqCst);
-                attempt.checkpoint("charged", "ch_1").await?;
                 may_finish.wait_for(|may| *may).await.unwrap();
                 Ok::<_, Failure>(StoredResult::new("receipt").status(201))
             };

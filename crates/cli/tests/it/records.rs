@@ -87,7 +87,7 @@ fn the_pages_of_a_list_form_one_table_or_document() {
             (first..first + 100).map(|n| json!({"key": format!("order-{n}"), "payload": "a\nb"})).collect();
         assert_eq!(server.post("/v1/queues:enqueue", json!({"queue": "q", "jobs": jobs}).to_string()).status, 200);
     }
-    let list = |format| ok(&server.address, &["job", "list", "--limit", "1050", "-o", format]);
+    let list = |format| ok(&server.address, &["queue", "jobs", "--limit", "1050", "-o", format]);
     assert_eq!(["table", "name", "jsonl"].map(|format| list(format).lines().count()), [1_051, 1_050, 1_050]);
     let documents: [Value; 2] =
         [serde_json::from_str(&list("json")).unwrap(), serde_saphyr::from_str(&list("yaml")).unwrap()];

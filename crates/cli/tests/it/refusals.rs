@@ -46,7 +46,7 @@ fn a_missing_server_is_reported_at_once() {
         &["put", "k", "v"],
         &["kv", "list"],
         &["lock", "l", "true"],
-        &["lock", "--list"],
+        &["lock", "list"],
         &["elect", "e", "true"],
         &["queue", "put", "q", "x"],
         &["call", "queues:receive", r#"{"queues":["q"]}"#],
@@ -78,7 +78,7 @@ fn a_missing_majority_is_reported_soon() {
     ok(&at, &["put", "k", "v"]);
     members[1].kill();
     members[2].kill();
-    for args in [&["put", "k", "w"][..], &["get", "k"], &["lock", "l", "true"], &["lock", "--list"]] {
+    for args in [&["put", "k", "w"][..], &["get", "k"], &["lock", "l", "true"], &["lock", "list"]] {
         let output = in_time(&at, args);
         assert!(output.code == 69 && output.err.contains("hint: "), "{args:?}: {} {}", output.code, output.err);
     }
@@ -121,7 +121,7 @@ fn a_wait_names_the_holder() {
     let at = &server.address;
     let kinds = [["lock", "l"], ["elect", "e"]];
     let holders = kinds.map(|[kind, name]| Background::start(at, &[kind, name, "--ttl", "10m", "sleep", "600"]));
-    let is_held = || ok(at, &["lock", "--list"]).contains("sleep 600") && ok(at, &["elect", "e"]).contains("sleep 600");
+    let is_held = || ok(at, &["lock", "list"]).contains("sleep 600") && ok(at, &["elect", "e"]).contains("sleep 600");
     wait_for("both to be held", is_held);
     for ([kind, name], holder) in kinds.into_iter().zip(&holders) {
         let holder = format!("`sleep 600` (process {} on ", holder.process.id());
@@ -169,7 +169,7 @@ fn commands_in_hints_run_as_printed() {
         &["lock", "l/1", "-n", "true"][..],
         &["elect", "l/1", "-n", "true"],
         &["lock", "l/1"],
-        &["lock", "l/1", "--force-release", "--token", "1", "--reason", "x"],
+        &["lock", "release", "l/1", "--token", "1", "--reason", "x"],
         &["put", "k", "v", "--require-lock", "l/1:1"],
         &["get", "k", "--revision", "99"],
         &["reserve", "full", "1"],

@@ -451,7 +451,7 @@ fn a_command_that_cannot_start_releases_its_grant() {
             assert!(process.stderr().contains(&format!("cannot run {program}: ")), "{words:?}");
         }
     }
-    assert_eq!(json(at, &["lock", "--list"])["locks"], serde_json::json!([]));
+    assert_eq!(json(at, &["lock", "list"])["locks"], serde_json::json!([]));
     for (words, mut process) in COMMANDS.map(|words| (words, start(words, &["echo", "ran"]))) {
         assert_eq!((process.wait(), process.stdout().as_str()), (Some(0), "ran\n"), "{words:?}");
         // The only allowed output is the "waiting for" message of a slow grant.
@@ -666,7 +666,7 @@ fn a_lock_that_is_taken_away_stops_its_command() {
         wait_for("watches of the session and the lock", || metric(at, "tenure_watch_streams ") >= 2.0);
         let began = Instant::now();
         match how {
-            "force" => ok(at, &["lock", "l", "--force-release", "--token", &token, "--reason", "a test"]),
+            "force" => ok(at, &["lock", "release", "l", "--token", &token, "--reason", "a test"]),
             _ => ok(at, &["session", "end", &session]),
         };
         assert_eq!(supervisor.wait(), Some(76), "{how}");

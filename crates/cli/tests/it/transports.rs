@@ -369,7 +369,6 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ("Locks.Release", r#"{"name":"held","session":"$live","token":"$lock","to":"$other"}"#, "NOT_FOUND"),
     ("Idempotency.Heartbeat", r#"{"key":"running","attempt":"1"}"#, "FENCED"),
     ("Idempotency.Heartbeat", r#"{"key":"never","attempt":"$attempt"}"#, "FENCED"),
-    ("Idempotency.Checkpoint", r#"{"key":"running","attempt":"1","checkpoint":{"name":"c"}}"#, "FENCED"),
     ("Idempotency.Complete", r#"{"key":"running","attempt":"1","result":{"body":"x"}}"#, "FENCED"),
     ("Idempotency.Complete", r#"{"key":"done","attempt":"1","result":{"body":"x"}}"#, "FENCED"),
     ("Idempotency.Fail", r#"{"key":"running","attempt":"1","retryable":true}"#, "FENCED"),

@@ -193,7 +193,7 @@ fn jobs_are_listed_in_every_state() {
     out(&server, &format!("job cancel {} --force", cancelled.0));
     let jobs = json!([{ "delay_ms": 600_000 }, { "group": "g" }, { "group": "g" }]);
     post(&server, "queues:enqueue", &json!({ "queue": "q", "jobs": jobs }));
-    for list in [&["queue", "jobs", "q"][..], &["job", "list"]] {
+    for list in [&["queue", "jobs", "q"][..], &["queue", "jobs"]] {
         let jobs = crate::common::json(&server.address, list)["jobs"].clone();
         let states: Vec<_> = jobs.as_array().unwrap().iter().map(|job| job["state"].as_str().unwrap()).collect();
         assert_eq!(states, ["done", "dead", "backoff", "leased", "cancelled", "scheduled", "ready", "held"]);

@@ -42,7 +42,6 @@ macro_rules! list_of_changes {
                 ReservationExtend(ReservationExtendRequest) = 18: write Pools pool;
                 IdempotencyBegin(IdempotencyBeginRequest) = 50: write Idempotency scope;
                 IdempotencyHeartbeat(IdempotencyHeartbeatRequest) = 51: write Idempotency scope;
-                IdempotencyCheckpoint(IdempotencyCheckpointRequest) = 52: write Idempotency scope;
                 IdempotencyComplete(IdempotencyCompleteRequest) = 53: write Idempotency scope;
                 IdempotencyFail(IdempotencyFailRequest) = 54: write Idempotency scope;
                 IdempotencyReconcile(IdempotencyReconcileRequest) = 55: manage Idempotency scope;

@@ -5,7 +5,7 @@
 //! the stored result until its retention ends, counted in log time from the completion.
 //!
 //! The token of an attempt is the revision of the commit that granted it. Only the newest attempt
-//! can send heartbeats, store checkpoints, complete or fail. Older attempts are fenced.
+//! can send heartbeats, complete or fail. Older attempts are fenced.
 //!
 //! # Retention
 //!
@@ -22,10 +22,10 @@
 //!
 //! When the lease of an attempt expires, or its worker reports `unknown` with a reason, the work
 //! may have been done. The attempt's `on_unknown` decides: `ASK` refuses later callers until the
-//! record is reconciled, `RETRY` gives the next caller that also sets `RETRY` a new attempt with
-//! the checkpoints, and `SKIP` counts the work as done, unless its worker has reported an error:
-//! that needs a decision too. Until a new attempt or a result replaces the old attempt, it can
-//! still complete, or report that nothing ran.
+//! record is reconciled, `RETRY` gives the next caller that also sets `RETRY` a new attempt, and
+//! `SKIP` counts the work as done, unless its worker has reported an error: that needs a decision
+//! too. Until a new attempt or a result replaces the old attempt, it can still complete, or report
+//! that nothing ran.
 //!
 //! # Corrections
 //!
@@ -73,7 +73,7 @@ use crate::commit::{Commit, NewWaiter};
 use crate::entry::calls::{Call, CallReply};
 use crate::entry::command::{JobId, Limit, RecordName, ServerInput, Txn};
 use crate::entry::reply::{OpReply, Rejection};
-use crate::entry::rule_error::{RuleError, RuleErrorCode, check_token, ensure, text_or_bytes, text_or_bytes_field};
+use crate::entry::rule_error::{RuleError, RuleErrorCode, check_token, ensure};
 use crate::entry::store::StoreLookup;
 use crate::entry::texts;
 use crate::release::NextChange;
@@ -87,8 +87,8 @@ use crate::tables::locks::OwnerKey;
 use crate::tables::memory::Tier;
 use crate::tables::record_index::{fingerprint_hash, split_name};
 use crate::tables::schema::{
-    AttemptPhase, Checkpoint, DoneRecord, IdempotencyRecord, ObjectKey, OpenRecord, PreviousAttempt,
-    RESULT_RESERVED_BYTES, RecordState, RecordTombstone, Stored, Tracked, is_step,
+    AttemptPhase, DoneRecord, IdempotencyRecord, ObjectKey, OpenRecord, PreviousAttempt, RESULT_RESERVED_BYTES,
+    RecordState, RecordTombstone, Stored, Tracked, is_step,
 };
 use crate::tables::waits::{Waiter, WaiterNumber};
 use crate::types::*;
@@ -101,8 +101,6 @@ const HEADER_BYTES: usize = 64 << 10;
 /// How much of a fingerprint's digest is part of the effect key.
 const EFFECT_DIGEST_BYTES: usize = 32;
 const NOTE_BYTES: usize = 256;
-const CHECKPOINTS: usize = 64;
-const CHECKPOINT_BYTES: usize = 16 << 10;
 const LEASE_MS: std::ops::RangeInclusive<u64> = 1_000..=60 * 60 * 1_000;
 const LEASE_DEFAULT_MS: u64 = 60_000;
 /// The allowed retention of a record: from a minute to a hundred years.
@@ -113,9 +111,6 @@ const REASON_BYTES: usize = 1_024;
 const WAIT_MS: u64 = 24 * 60 * 60 * 1_000;
 /// The bounds of the retry delay that is suggested to a caller.
 const RETRY_MS: (u64, u64) = (100, 5_000);
-/// The maximum size of the checkpoints that are returned with a new attempt. It keeps the reply
-/// small enough to be stored for retries.
-const GRANTED_CHECKPOINTS_BYTES: usize = 8 << 10;
 
 impl RecordName {
     pub fn new(scope: &str, key: &str) -> Self {
@@ -159,10 +154,7 @@ impl Rule for Begin {
         ensure(self.wait_ms <= WAIT_MS, "wait_ms", "a wait can last at most a day")?;
         check_on_unknown(self.on_unknown)?;
         ensure(self.waiter.len() <= 64, "waiter", "the name of a waiter can have at most 64 bytes")?;
-        let has_own = self.fingerprint.is_some() || self.older_fingerprints.is_empty();
-        ensure(has_own, "fingerprint", "`older_fingerprints` also needs a `fingerprint`")?;
-        ensure(self.older_fingerprints.len() <= 3, "fingerprints", "a request can have at most 4 fingerprints")?;
-        fingerprints(self).try_for_each(check_fingerprint)
+        self.fingerprint.iter().try_for_each(check_fingerprint)
     }
 
     fn may_wait(&self) -> bool {
@@ -398,38 +390,6 @@ impl Rule for v1::IdempotencyHeartbeatRequest {
     }
 }
 
-impl Rule for v1::IdempotencyCheckpointRequest {
-    fn normalize(&mut self) -> Result<(), RuleError> {
-        sort_fields(&mut self.key);
-        Ok(())
-    }
-
-    fn check(&self) -> Result<(), RuleError> {
-        check_name(&self.scope, &self.key)?;
-        check_attempt(self.attempt)?;
-        let Some(point) = &self.checkpoint else { return Err(RuleError::invalid("checkpoint", "set a checkpoint")) };
-        ensure((1..=255).contains(&point.name.len()), "checkpoint", "its name must have 1 to 255 bytes")?;
-        let data = text_or_bytes_field("checkpoint.data", &point.data, &point.data_bytes)?;
-        ensure(data.len() <= CHECKPOINT_BYTES, "data", "a checkpoint can have at most 16 KiB")
-    }
-
-    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyCheckpointReply, Rejection> {
-        let key = commit.idempotency_key(&self.scope, &self.key)?;
-        let (record, mut open) = commit.attempt_of(&key, &self.key, self.attempt)?;
-        let v1::IdempotencyCheckpoint { name, data, data_bytes } = self.checkpoint.as_ref().expect("it is checked");
-        open.checkpoints.retain(|kept| *kept.name != **name);
-        if open.checkpoints.len() >= CHECKPOINTS {
-            let reason = format!("`{}` already has {CHECKPOINTS} checkpoints", self.key);
-            return Err(RuleError::new(RuleErrorCode::Quota, reason).fact("limit", CHECKPOINTS).into());
-        }
-        let data = text_or_bytes_field("checkpoint.data", data, data_bytes)?.into();
-        open.checkpoints.push(Checkpoint { name: name.as_str().into(), data });
-        let kept = open.checkpoints.len() as u32;
-        commit.put_object(&key, IdempotencyRecord { state: RecordState::Open(Box::new(open)), ..record });
-        Ok(v1::IdempotencyCheckpointReply { checkpoint_count: kept, ..Default::default() })
-    }
-}
-
 impl Rule for v1::IdempotencyCompleteRequest {
     const ONLY_FINALIZES: bool = true;
 
@@ -563,7 +523,8 @@ impl Rule for v1::IdempotencyReconcileRequest {
             Some(Decision::Fail(result)) => check_result("fail", result),
             Some(Decision::Release(true)) => Ok(()),
             Some(Decision::Release(false)) | None => {
-                Err(RuleError::invalid("decision", "set `complete` or `fail` with a result, or `release`"))
+                let reason = "set `complete` or `fail` with a result, or `release` to let the work run again";
+                Err(RuleError::invalid("decision", reason))
             }
         }
     }
@@ -630,7 +591,6 @@ impl Read for v1::IdempotencyGetRequest {
         let record = view.machine.live_record(view.namespace, &name, &view.lookups(&key))?;
         let record = &*record.ok_or_else(|| RuleError::not_found("record", &self.key))?;
         let mut message = view.record_message(&key, record);
-        message.checkpoints = record.checkpoints().iter().map(Checkpoint::to_message).collect();
         if let RecordState::Done(done) = &record.state {
             message.result = Some(done.result());
         }
@@ -639,7 +599,7 @@ impl Read for v1::IdempotencyGetRequest {
 }
 
 impl QueryContext<'_> {
-    /// A record without checkpoints and result. Its ages include the time since the newest entry.
+    /// A record without its result. Its ages include the time since the newest entry.
     pub(super) fn record_message(&self, key: &ObjectKey, record: &IdempotencyRecord) -> v1::IdempotencyRecord {
         let record = self.machine.record_message(key, record);
         let (first_seen_ms, since_ms) = (record.first_seen_ms + self.idle_ms, record.since_ms + self.idle_ms);
@@ -749,10 +709,6 @@ fn without_body(result: &v1::IdempotencyResult) -> v1::IdempotencyResult {
 /// Encodes a result without its body.
 fn encoded_without_body(result: &v1::IdempotencyResult) -> Arc<[u8]> {
     without_body(result).encode_to_vec().into()
-}
-
-fn fingerprints(begin: &Begin) -> impl Iterator<Item = &v1::Fingerprint> {
-    begin.fingerprint.iter().chain(&begin.older_fingerprints)
 }
 
 fn may_repeat(begin: &Begin) -> bool {
@@ -894,13 +850,6 @@ impl IdempotencyRecord {
         }
     }
 
-    pub fn checkpoints(&self) -> &[Checkpoint] {
-        match &self.state {
-            RecordState::Open(open) => &open.checkpoints,
-            RecordState::Done(_) => &[],
-        }
-    }
-
     /// The time until the lease ends or the record expires; zero if the record stays until it is
     /// reconciled.
     pub fn remaining_ms(&self, now: LogTime) -> u64 {
@@ -923,15 +872,15 @@ impl IdempotencyRecord {
     /// The error for a caller whose request may differ from the recorded one, according to their
     /// fingerprints. A caller without a fingerprint is not checked.
     fn fingerprint_mismatch(&self, begin: &Begin) -> Option<Rejection> {
-        begin.fingerprint.as_ref()?;
+        let print = begin.fingerprint.as_ref()?;
         let stored = self.fingerprint();
         let is_same = |print: &v1::Fingerprint, stored: &v1::Fingerprint| match self.archived() {
             Some(_) => print.algorithm == stored.algorithm && fingerprint_hash(&print.digest) == *stored.digest,
             None => print == stored,
         };
         let (algorithm, reason) = match &stored {
-            Some(stored) if fingerprints(begin).any(|print| is_same(print, stored)) => return None,
-            Some(stored) if fingerprints(begin).any(|print| print.algorithm == stored.algorithm) => {
+            Some(stored) if is_same(print, stored) => return None,
+            Some(stored) if print.algorithm == stored.algorithm => {
                 (&*stored.algorithm, "for another request".to_owned())
             }
             Some(stored) => {
@@ -983,7 +932,7 @@ impl IdempotencyRecord {
         }
     }
 
-    /// Converts the record to a message, without checkpoints and result.
+    /// Converts the record to a message, without its result.
     fn to_message(&self, scope: &str, key: &str, now: LogTime) -> v1::IdempotencyRecord {
         let (since, on_unknown) = match &self.state {
             RecordState::Open(open) if self.attempt_end(open) > now => (open.began, open.on_unknown),
@@ -1004,7 +953,6 @@ impl IdempotencyRecord {
             retention_ms: self.retention_ms,
             on_unknown: on_unknown.into(),
             fingerprint: self.fingerprint(),
-            checkpoint_count: self.checkpoints().len() as u32,
             note: self.note.to_string(),
             decided_by: self.decided_by.as_deref().map(str::to_owned),
             began_unix_ms: match &self.state {
@@ -1028,13 +976,6 @@ impl IdempotencyRecord {
 impl DoneRecord {
     pub(super) fn without_body(&self) -> Self {
         Self { result: encoded_without_body(&self.stored_result()), ..self.clone() }
-    }
-}
-
-impl Checkpoint {
-    fn to_message(&self) -> v1::IdempotencyCheckpoint {
-        let (data, data_bytes) = text_or_bytes(&self.data);
-        v1::IdempotencyCheckpoint { name: self.name.to_string(), data, data_bytes }
     }
 }
 
@@ -1185,9 +1126,6 @@ impl Commit<'_> {
         assert!(newest < attempt, "attempt {attempt} of {key:?} is not newer than {newest}");
         let stored = before.map(|record| record.fingerprint.clone()).filter(|stored| !stored.is_empty());
         let given = || begin.fingerprint.as_ref().map(|print| print.encode_to_vec().into());
-        let checkpoints = before.map(|record| record.checkpoints().to_vec()).unwrap_or_default();
-        let bytes: usize = checkpoints.iter().map(|c| c.name.len() + c.data.len() + 8).sum();
-        let more_checkpoints = bytes > GRANTED_CHECKPOINTS_BYTES;
         let lease_ms = begin.attempt_ttl_ms.unwrap_or(LEASE_DEFAULT_MS);
         let tombstone_key = key.sibling::<RecordTombstone>();
         let tombstone = self.object::<RecordTombstone>(&tombstone_key).cloned();
@@ -1201,8 +1139,6 @@ impl Commit<'_> {
             attempt: attempt.0,
             attempt_no: before.map_or(1, |record| record.number.saturating_add(1)),
             attempt_ttl_ms: lease_ms,
-            checkpoints: checkpoints.iter().filter(|_| !more_checkpoints).map(Checkpoint::to_message).collect(),
-            more_checkpoints,
             ..Default::default()
         };
         let followed = before.and_then(|record| {
@@ -1237,7 +1173,6 @@ impl Commit<'_> {
                 until: now.plus(lease_ms),
                 on_unknown: begin.on_unknown(),
                 given_up: None,
-                checkpoints,
                 waiter: begin.waiter.as_str().into(),
                 before: followed,
                 corrects,
@@ -1640,10 +1575,7 @@ fn needs_reconcile(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejec
     if let Some(reason) = record.unknown_reason() {
         refusal = refusal.fact("reason", reason);
     }
-    match record.checkpoints().last() {
-        Some(checkpoint) => refusal.fact("checkpoint", &checkpoint.name).into(),
-        None => refusal.into(),
-    }
+    refusal.into()
 }
 
 fn fenced(key: &str, presented: u64, record: Option<&IdempotencyRecord>, now: LogTime) -> Rejection {
@@ -1688,7 +1620,7 @@ impl Machine {
         }
     }
 
-    /// A record as callers see it, without checkpoints and result.
+    /// A record as callers see it, without its result.
     fn record_message(&self, key: &ObjectKey, record: &IdempotencyRecord) -> v1::IdempotencyRecord {
         let name = String::from_utf8_lossy(key.name());
         let (scope, name) = name.split_once('\0').unwrap_or(("", &name));

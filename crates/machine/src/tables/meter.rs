@@ -87,13 +87,7 @@ pub(crate) fn written_bytes(old: Option<&Object>, new: &Object) -> usize {
         Object::Znode(node) => node.acl.iter().map(|it| 32 + it.scheme.len() + it.id.len()).sum(),
         Object::ConsulKey(pair) => pair.key.len(),
         Object::Job(job) => encoded(&Job { payload: Default::default(), ..(**job).clone() }).len(),
-        Object::IdempotencyRecord(record) => {
-            let names: usize = match &record.state {
-                RecordState::Open(open) => open.checkpoints.iter().map(|it| 32 + it.name.len()).sum(),
-                RecordState::Done(_) => 0,
-            };
-            names + record.note.len() + record.fingerprint.len()
-        }
+        Object::IdempotencyRecord(record) => record.note.len() + record.fingerprint.len(),
         Object::RecordFile(file) => 64 * file.slots.len(),
         other => logical_bytes(other),
     };
@@ -107,8 +101,7 @@ fn payload(object: &Object) -> &[u8] {
         Object::Job(job) => &job.payload,
         Object::IdempotencyRecord(record) => match &record.state {
             RecordState::Done(done) => &done.result,
-            // Only the newest checkpoint can be new.
-            RecordState::Open(open) => open.checkpoints.last().map_or(&[][..], |it| &it.data),
+            RecordState::Open(_) => &[],
         },
         _ => &[],
     }

@@ -572,11 +572,9 @@ impl Tracked for ConfigVersion {
 const END_RESERVED_BYTES: usize = 448;
 /// The size of an encoded result for which a running attempt has memory reserved.
 pub(crate) const RESULT_RESERVED_BYTES: usize = 1_344;
-/// The accounted sizes of an unfinished idempotency record, a finished one and a checkpoint,
-/// excluding their contents.
+/// The accounted sizes of an unfinished and a finished idempotency record, without their contents.
 const OPEN_BYTES: usize = 224;
 const DONE_BYTES: usize = 48;
-const CHECKPOINT_SLOT: usize = 72;
 
 coded_struct! {
     /// The record of one idempotency key in a scope. The first attempt creates it. It is removed
@@ -631,8 +629,6 @@ coded_struct! {
         /// The worker's reason, if it has abandoned this attempt by reporting an unknown outcome.
         /// The attempt can then only report a result.
         pub(crate) given_up: Option<Box<str>>,
-        /// The saved checkpoints, oldest first, with at most one per name.
-        pub(crate) checkpoints: Vec<Checkpoint>,
         /// The `waiter` name of the caller that was granted this attempt but may not have received
         /// the reply yet. Empty if the reply has arrived, or if the caller gave no name.
         pub(crate) waiter: Box<str>,
@@ -699,15 +695,6 @@ coded_enum! {
         Reported = 1,
         /// It also begins no new work.
         HoldsWork = 2,
-    }
-}
-
-coded_struct! {
-    /// A point from which the next attempt can continue. The data is shared, because heartbeats
-    /// copy the record.
-    pub struct Checkpoint as "a checkpoint" {
-        pub name: Box<str>,
-        pub data: Arc<[u8]>,
     }
 }
 
@@ -883,14 +870,13 @@ impl Tracked for IdempotencyRecord {
     fn bytes(&self) -> u64 {
         let held = match &self.state {
             RecordState::Open(open) => {
-                let points = open.checkpoints.iter().map(|c| CHECKPOINT_SLOT + c.name.len() + c.data.len());
                 let corrected = open.corrects.as_ref().map_or(0, |first| (RECORD_BYTES + first.bytes()) as usize);
                 let reasons = open.given_up.iter().chain(open.before.iter().flat_map(|it| &it.given_up));
                 let rest = match open.phase {
                     AttemptPhase::Running => RESULT_RESERVED_BYTES + END_RESERVED_BYTES,
                     _ => reasons.map(|reason| reason.len()).sum(),
                 };
-                OPEN_BYTES + open.waiter.len() + points.sum::<usize>() + corrected + rest
+                OPEN_BYTES + open.waiter.len() + corrected + rest
             }
             RecordState::Done(done) => DONE_BYTES + done.result.len(),
         };
@@ -908,8 +894,6 @@ impl Tracked for IdempotencyRecord {
     fn digest(&self) -> Option<u64> {
         Some(match &self.state {
             RecordState::Open(open) => {
-                // Hashing all checkpoints at each heartbeat would be slow, so only their total size
-                // is hashed.
                 let mut b = Vec::with_capacity(64);
                 (self.attempt, open.until).write(&mut b);
                 b.push(open.phase as u8);
@@ -917,7 +901,6 @@ impl Tracked for IdempotencyRecord {
                 open.waiter.write(&mut b);
                 open.before.write(&mut b);
                 b.varint(open.corrects.as_ref().map_or(0, |first| first.attempt.0));
-                b.varint(open.checkpoints.iter().map(|c| 1 + c.data.len() as u64).sum());
                 codec::fold(self.retention_ms, &b)
             }
             RecordState::Done(done) => {

@@ -380,8 +380,6 @@ fn idempotency(w: &mut Walk) {
     w.run(m!(IdempotencyBeginRequest, key: "a", wait_ms: 1_000u64, waiter: "other"));
     w.run(m!(IdempotencyCancelWaitRequest, key: "a", waiter: "other"));
     w.run(m!(IdempotencyHeartbeatRequest, key: "a", attempt: attempt));
-    let checkpoint = m!(IdempotencyCheckpoint, name: "half", data: value('c'));
-    w.run(m!(IdempotencyCheckpointRequest, key: "a", attempt: attempt, checkpoint: checkpoint));
     w.run(m!(IdempotencyCompleteRequest, key: "a", attempt: attempt, result: result()));
     w.run(m!(IdempotencyDeleteRequest, key: "a", reason: "test"));
     for (key, how) in [("b", How::Final(result())), ("c", How::Unknown(true))] {

@@ -435,8 +435,6 @@ fn idempotency(w: &mut World) {
     w.run(v1::IdempotencyBeginRequest { wait_ms: 1_000, waiter: "other".into(), ..begin("a") });
     w.call(FEW, m!(IdempotencyCancelWaitRequest, key: "a", waiter: "other"));
     w.call(FEW, m!(IdempotencyHeartbeatRequest, key: "a", attempt: attempt));
-    let checkpoint = m!(IdempotencyCheckpoint, name: "half");
-    w.call(FEW, m!(IdempotencyCheckpointRequest, key: "a", attempt: attempt, checkpoint: checkpoint));
     w.call(FEW, m!(IdempotencyCompleteRequest, key: "a", attempt: attempt, result: m!(IdempotencyResult)));
     w.call(FEW, m!(IdempotencyDeleteRequest, key: "a", reason: "test"));
     w.call(FEW, begin("b"));

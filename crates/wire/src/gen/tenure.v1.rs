@@ -2632,18 +2632,6 @@ pub struct IdempotencyBodyLost {
     pub sha256: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct IdempotencyCheckpoint {
-    /// Required. Identifies the step that was finished: 1 to 255 bytes.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// What the next attempt needs to continue after this step: at most 16 KiB.
-    #[prost(string, tag = "2")]
-    pub data: ::prost::alloc::string::String,
-    /// Replaces `data` for data that is not valid UTF-8.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub data_bytes: ::prost::bytes::Bytes,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct IdempotencyBeginRequest {
     /// Separates identical keys of different callers or services: at most 1,024 bytes, no control
     /// characters. Default: the empty scope.
@@ -2657,10 +2645,6 @@ pub struct IdempotencyBeginRequest {
     /// record keeps the first fingerprint that it gets. Default: requests are not compared.
     #[prost(message, optional, tag = "3")]
     pub fingerprint: ::core::option::Option<Fingerprint>,
-    /// Fingerprints of the same request by other algorithms, at most 3, for comparison with
-    /// records that were created with those algorithms.
-    #[prost(message, repeated, tag = "4")]
-    pub older_fingerprints: ::prost::alloc::vec::Vec<Fingerprint>,
     /// How long the attempt lasts without a heartbeat: 1,000 to 3,600,000 ms (one hour). Make it
     /// longer than any single wait inside the work. Default: 60,000.
     #[prost(uint64, optional, tag = "5")]
@@ -2742,7 +2726,7 @@ pub mod idempotency_begin_reply {
         Replay(super::IdempotencyReplay),
     }
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdempotencyGranted {
     /// The token of the attempt: the revision of the commit that granted it.
     #[prost(uint64, tag = "1")]
@@ -2753,12 +2737,6 @@ pub struct IdempotencyGranted {
     /// The attempt's lease in milliseconds. Finish or send a heartbeat before it expires.
     #[prost(uint64, tag = "3")]
     pub attempt_ttl_ms: u64,
-    /// The checkpoints of earlier attempts, oldest first.
-    #[prost(message, repeated, tag = "4")]
-    pub checkpoints: ::prost::alloc::vec::Vec<IdempotencyCheckpoint>,
-    /// The checkpoints have more than 8 KiB and are not included: read the record.
-    #[prost(bool, tag = "5")]
-    pub more_checkpoints: bool,
     /// Send this with the work to other systems, so that they can detect a second attempt: 64
     /// hexadecimal digits. It is derived from the cluster, the namespace, the scope, the key and
     /// the fingerprint, so it stays the same after `nothing_ran`, a restore, or the end of the
@@ -2905,33 +2883,6 @@ pub struct IdempotencyHeartbeatReply {
     #[prost(uint64, tag = "2")]
     pub attempt_ttl_ms: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct IdempotencyCheckpointRequest {
-    /// The scope that was passed to Begin. Default: the empty scope.
-    #[prost(string, tag = "1")]
-    pub scope: ::prost::alloc::string::String,
-    /// Required. The idempotency key that was passed to Begin.
-    #[prost(string, tag = "2")]
-    pub key: ::prost::alloc::string::String,
-    /// Required. The attempt's token, which Begin returned in `granted.attempt`.
-    #[prost(uint64, tag = "3")]
-    pub attempt: u64,
-    /// Required. The progress to save.
-    #[prost(message, optional, tag = "4")]
-    pub checkpoint: ::core::option::Option<IdempotencyCheckpoint>,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct IdempotencyCheckpointReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// Number of stored checkpoints.
-    #[prost(uint32, tag = "2")]
-    pub checkpoint_count: u32,
-}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct IdempotencyCompleteRequest {
     /// The scope that was passed to Begin. Default: the empty scope.
@@ -3072,7 +3023,7 @@ pub mod idempotency_reconcile_request {
         /// empty value.
         #[prost(message, tag = "4")]
         Complete(super::IdempotencyResult),
-        /// The work may be tried again, from its checkpoints. Must be `true` if set.
+        /// The work was not done. Frees the key, so the next caller runs it. Must be `true` if set.
         #[prost(bool, tag = "5")]
         Release(bool),
         /// The work has failed for good, as with `final` in Fail. Later callers get this failure.
@@ -3159,12 +3110,6 @@ pub struct IdempotencyRecord {
     /// has moved to disk.
     #[prost(message, optional, tag = "11")]
     pub fingerprint: ::core::option::Option<Fingerprint>,
-    /// How many checkpoints are stored. 0 once the record has a result.
-    #[prost(uint32, tag = "12")]
-    pub checkpoint_count: u32,
-    /// The progress that attempts have saved, oldest first. Omitted in lists.
-    #[prost(message, repeated, tag = "13")]
-    pub checkpoints: ::prost::alloc::vec::Vec<IdempotencyCheckpoint>,
     /// What the finished attempt stored. Absent until then, and in lists.
     #[prost(message, optional, tag = "14")]
     pub result: ::core::option::Option<IdempotencyResult>,
@@ -3204,7 +3149,7 @@ pub struct IdempotencyGetRequest {
 pub struct IdempotencyGetReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// The key's state, with its checkpoints or its result.
+    /// The key's state, with its result.
     #[prost(message, optional, tag = "2")]
     pub record: ::core::option::Option<IdempotencyRecord>,
 }
@@ -3238,7 +3183,7 @@ pub struct IdempotencyListRequest {
 pub struct IdempotencyListReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// One page of records, without their checkpoints and results.
+    /// One page of records, without their results.
     #[prost(message, repeated, tag = "2")]
     pub records: ::prost::alloc::vec::Vec<IdempotencyRecord>,
     /// Pass this as `after` to get the next page. Empty on the last page.
@@ -3264,7 +3209,7 @@ pub struct SearchRequest {
 pub struct SearchReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// The matching records, without their checkpoints and results.
+    /// The matching records, without their results.
     #[prost(message, repeated, tag = "2")]
     pub records: ::prost::alloc::vec::Vec<IdempotencyRecord>,
     /// The matching jobs, as in a `brief` list. GetJob returns their details.
@@ -3320,11 +3265,6 @@ method!(
     IdempotencyHeartbeatReply, namespace
 );
 reply!(IdempotencyHeartbeatReply, "tenure.v1", "IdempotencyHeartbeatReply", header);
-method!(
-    IdempotencyCheckpointRequest, "/tenure.v1.Idempotency/Checkpoint",
-    IdempotencyCheckpointReply, namespace
-);
-reply!(IdempotencyCheckpointReply, "tenure.v1", "IdempotencyCheckpointReply", header);
 method!(
     IdempotencyCompleteRequest, "/tenure.v1.Idempotency/Complete",
     IdempotencyCompleteReply, namespace
@@ -7378,7 +7318,7 @@ pub struct TxnOnceReply {
 pub struct TxnOp {
     #[prost(
         oneof = "txn_op::Op",
-        tags = "1, 2, 3, 4, 5, 10, 11, 20, 21, 22, 40, 41, 42, 43, 60, 61, 62, 63, 64, 65, 66, 80, 81, 82, 83, 84, 85, 86, 87, 88, 70, 71, 72, 73, 74, 75, 76, 100, 101, 102, 103, 104, 105, 110, 111, 112, 113, 114, 120, 121, 122, 123, 124"
+        tags = "1, 2, 3, 4, 5, 10, 11, 20, 21, 22, 40, 41, 42, 43, 60, 61, 63, 64, 65, 66, 80, 81, 82, 83, 84, 85, 86, 87, 88, 70, 71, 72, 73, 74, 75, 76, 100, 101, 102, 103, 104, 105, 110, 111, 112, 113, 114, 120, 121, 122, 123, 124"
     )]
     pub op: ::core::option::Option<txn_op::Op>,
 }
@@ -7434,9 +7374,6 @@ pub mod txn_op {
         /// Extends the lease of an attempt.
         #[prost(message, tag = "61")]
         IdempotencyHeartbeat(super::IdempotencyHeartbeatRequest),
-        /// Saves the progress of an attempt.
-        #[prost(message, tag = "62")]
-        IdempotencyCheckpoint(super::IdempotencyCheckpointRequest),
         /// Ends an attempt and stores its result.
         #[prost(message, tag = "63")]
         IdempotencyComplete(super::IdempotencyCompleteRequest),
@@ -7553,7 +7490,7 @@ pub mod txn_op {
 pub struct TxnOpReply {
     #[prost(
         oneof = "txn_op_reply::Reply",
-        tags = "1, 2, 3, 4, 5, 10, 11, 20, 21, 22, 40, 41, 42, 43, 60, 61, 62, 63, 64, 65, 66, 80, 81, 82, 83, 84, 85, 86, 87, 88, 70, 71, 72, 73, 74, 75, 76, 100, 101, 102, 103, 104, 105, 110, 111, 112, 113, 114, 120, 121, 122, 123, 124"
+        tags = "1, 2, 3, 4, 5, 10, 11, 20, 21, 22, 40, 41, 42, 43, 60, 61, 63, 64, 65, 66, 80, 81, 82, 83, 84, 85, 86, 87, 88, 70, 71, 72, 73, 74, 75, 76, 100, 101, 102, 103, 104, 105, 110, 111, 112, 113, 114, 120, 121, 122, 123, 124"
     )]
     pub reply: ::core::option::Option<txn_op_reply::Reply>,
 }
@@ -7609,9 +7546,6 @@ pub mod txn_op_reply {
         /// The attempt's new lease.
         #[prost(message, tag = "61")]
         IdempotencyHeartbeat(super::IdempotencyHeartbeatReply),
-        /// How many checkpoints are now stored.
-        #[prost(message, tag = "62")]
-        IdempotencyCheckpoint(super::IdempotencyCheckpointReply),
         /// How long the result is stored.
         #[prost(message, tag = "63")]
         IdempotencyComplete(super::IdempotencyCompleteReply),

@@ -226,7 +226,7 @@ fn unknown_outcomes_are_listed_and_settled_one_by_one() {
     assert_eq!(tenure(at, &["gate", "get", "fine"]).code, 19);
 
     ok(at, &["gate", "settle", "release", "one"]);
-    let undecided = json(at, &["once", "list", "--all-scopes", "--state", "needs-reconcile"])["records"].clone();
+    let undecided = json(at, &["once", "list", "--state", "needs-reconcile"])["records"].clone();
     let two = undecided.as_array().unwrap().iter().find(|record| record["key"] == "two").unwrap();
     ok(at, &["once", "delete", "two", "--scope", two["scope"].as_str().unwrap()]);
     // The work was done, and the operator enters the response that the client should have got.

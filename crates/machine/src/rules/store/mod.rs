@@ -115,7 +115,6 @@ fn collect_names(op: &Op, names: &mut Vec<Vec<u8>>) {
             | Call::IdempotencyOnce(v1::IdempotencyOnceRequest { scope, key, .. })
             | Call::IdempotencyDelete(v1::IdempotencyDeleteRequest { scope, key, .. })
             | Call::IdempotencyHeartbeat(v1::IdempotencyHeartbeatRequest { scope, key, .. })
-            | Call::IdempotencyCheckpoint(v1::IdempotencyCheckpointRequest { scope, key, .. })
             | Call::IdempotencyComplete(v1::IdempotencyCompleteRequest { scope, key, .. })
             | Call::IdempotencyFail(v1::IdempotencyFailRequest { scope, key, .. })
             | Call::IdempotencyReconcile(v1::IdempotencyReconcileRequest { scope, key, .. }) => {

@@ -1,7 +1,7 @@
 //! Idempotency records in scripts: `idem-begin KEY [wait=] [waiter=] [ttl=] [keep=] [retry|skip]
-//! [print=ALG:DIGEST,..] [known=] [note=]`, `idem-once KEY [new|done] [keep=] [note=]
+//! [print=ALG:DIGEST] [known=] [note=]`, `idem-once KEY [new|done] [keep=] [note=]
 //! [result=RESULT]`, `idem-delete KEY [attempt=2]`, `idem-beat KEY 2 [ask|retry|skip]`,
-//! `idem-checkpoint KEY 2 NAME data=..`, `idem-complete KEY 2 RESULT`, `idem-fail KEY 2
+//! `idem-complete KEY 2 RESULT`, `idem-fail KEY 2
 //! [final=RESULT|nothing-ran|unknown]`, `idem-cancel-wait KEY WAITER`, `idem-reconcile KEY
 //! complete=RESULT|release [attempt=2]`. All of them accept `scope=`, and `key=a=1` for a key with
 //! fields. `100*x` is a long key or name, and `\t` in it a tab.
@@ -28,29 +28,25 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
     let on_unknown = policies.into_iter().find(|(word, _)| line.has(word)).map(|(_, policy)| policy);
     let attempt_ttl_ms = line.optional_ms("ttl");
     Some(match line.verb {
-        "idem-begin" => {
-            let mut prints = line.option("print").map(prints).unwrap_or_default().into_iter();
-            v1::IdempotencyBeginRequest {
-                scope,
-                key,
-                fingerprint: prints.next(),
-                older_fingerprints: prints.collect(),
-                attempt_ttl_ms,
-                retention_ms: line.optional_ms("keep"),
-                wait_ms: line.ms("wait"),
-                on_unknown: on_unknown.unwrap_or_default().into(),
-                waiter: line.option("waiter").unwrap_or_default().into(),
-                key_retention_ms: line.ms("known"),
-                note: line.option("note").map(long).unwrap_or_default(),
-                ..Default::default()
-            }
-            .into()
+        "idem-begin" => v1::IdempotencyBeginRequest {
+            scope,
+            key,
+            fingerprint: line.option("print").map(parse_fingerprint),
+            attempt_ttl_ms,
+            retention_ms: line.optional_ms("keep"),
+            wait_ms: line.ms("wait"),
+            on_unknown: on_unknown.unwrap_or_default().into(),
+            waiter: line.option("waiter").unwrap_or_default().into(),
+            key_retention_ms: line.ms("known"),
+            note: line.option("note").map(long).unwrap_or_default(),
+            ..Default::default()
         }
+        .into(),
         "idem-once" => {
             let call = v1::IdempotencyOnceRequest {
                 scope,
                 key,
-                fingerprint: line.option("print").and_then(|text| prints(text).pop()),
+                fingerprint: line.option("print").map(parse_fingerprint),
                 retention_ms: line.optional_ms("keep"),
                 note: line.option("note").map(long).unwrap_or_default(),
                 result: Some(line.option("result").map(result).unwrap_or_default()),
@@ -73,11 +69,6 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
             let attempt = attempt();
             v1::IdempotencyHeartbeatRequest { scope, key, attempt, attempt_ttl_ms, on_unknown, ..Default::default() }
                 .into()
-        }
-        "idem-checkpoint" => {
-            let (name, data) = (long(line.plain(2).unwrap()), text(line.option("data").unwrap_or_default()));
-            let checkpoint = Some(v1::IdempotencyCheckpoint { name, data, ..Default::default() });
-            v1::IdempotencyCheckpointRequest { scope, key, attempt: attempt(), checkpoint, ..Default::default() }.into()
         }
         "idem-complete" => {
             let result = Some(result(line.plain(2).unwrap()));
@@ -120,12 +111,9 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
     })
 }
 
-fn prints(said: &str) -> Vec<v1::Fingerprint> {
-    let print = |said: &str| {
-        let (algorithm, digest) = said.split_once(':').unwrap();
-        v1::Fingerprint { algorithm: algorithm.into(), digest: digest.as_bytes().to_vec().into() }
-    };
-    said.split(',').map(print).collect()
+fn parse_fingerprint(text: &str) -> v1::Fingerprint {
+    let (algorithm, digest) = text.split_once(':').unwrap();
+    v1::Fingerprint { algorithm: algorithm.into(), digest: digest.as_bytes().to_vec().into() }
 }
 
 /// Expands the script notation `100*x` to 100 copies of `x`.
@@ -168,9 +156,8 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest:
         return Some(format!("no record of {}", rest[0]));
     };
     let state = record.state_at(machine.stamp()).unwrap();
-    let points: Vec<_> = record.checkpoints().iter().map(|c| format!("{}={}", c.name, c.data.escape_ascii())).collect();
     let (number, attempt, left) = (record.number, record.attempt, record.remaining_ms(machine.stamp()));
-    Some(format!("{} is {state}: attempt {number} token={attempt} left={left}ms [{}]", rest[0], points.join(" ")))
+    Some(format!("{} is {state}: attempt {number} token={attempt} left={left}ms", rest[0]))
 }
 
 struct Log {
@@ -305,9 +292,9 @@ fn an_expiry_of_many_is_spread() {
 }
 
 impl Log {
-    /// Begins the key `k` with these fingerprints, ends the attempt, and returns its effect key.
+    /// Begins the key `k` with this fingerprint, ends the attempt, and returns its effect key.
     fn try_request(&mut self, print: Option<&str>, how: How) -> String {
-        let fingerprint = print.and_then(|it| prints(it).pop());
+        let fingerprint = print.map(parse_fingerprint);
         let request = v1::IdempotencyBeginRequest { fingerprint, ..begin("k") };
         let BeginResult::Granted(granted) = begun(self.one(request)) else { panic!("not granted") };
         let (scope, key, attempt) = (SCOPE.into(), "k".into(), granted.attempt);
@@ -414,14 +401,6 @@ fn requests(key: &str, attempt: u64) -> Vec<Op> {
             ..Default::default()
         }
         .into(),
-        v1::IdempotencyCheckpointRequest {
-            scope: scope.clone(),
-            key: key.clone(),
-            attempt,
-            checkpoint: Some(v1::IdempotencyCheckpoint { name: "sent".into(), data: "d".into(), ..Default::default() }),
-            ..Default::default()
-        }
-        .into(),
     ];
     for how in [How::Retryable(true), How::Final(lost)] {
         let (scope, key) = (scope.clone(), key.clone());
@@ -445,12 +424,12 @@ fn stored_bytes() {
         Txn::of(op).encode(&mut bytes);
         lines.push((format!("request {n}"), golden::hex(&bytes)));
     }
-    // One key is begun, kept alive, checkpointed and completed. Another one has an open record.
+    // One key is begun, kept alive and completed. Another one has an open record.
     let mut log = Log::new();
     let mut ops = requests("done", 2);
-    ops.drain(3..8);
+    ops.drain(2..7);
     ops.push(requests("done", 0).remove(0));
-    ops.extend(requests("open", 6).drain(..4));
+    ops.extend(requests("open", 5).drain(..3));
     for (n, op) in ops.into_iter().enumerate() {
         let result = log.apply(vec![Txn::of(op)]).pop().unwrap();
         let mut bytes = Vec::new();
