@@ -59,9 +59,9 @@ const SLOW_RUST_TESTS: &[&str] = &[
     "every_change_has_its_line_even_if",
     "formats::every_response_is_printed",
     "a_public_validator",
-    "no_call_takes_more_steps",
+    "no_call_takes_more_visits",
     "no_call_sees_whether_a_record_is_archived",
-    "the_steps_and_the_reply_of_every_request_are_bounded",
+    "the_visits_and_the_reply_of_every_request_are_bounded",
     "every_example_in_the_help_runs",
 ];
 

@@ -20,7 +20,7 @@ const TOKENS_MAX: usize = 512;
 const TEXT_MAX: usize = 16 << 10;
 const PATTERNS_MAX: usize = 32;
 /// The work limit for one match of a regular expression: a few milliseconds.
-const MATCH_STEPS: u64 = 100_000;
+const MATCH_BUDGET: u64 = 100_000;
 
 /// Fields that responses omit when they are empty.
 const OPTIONAL: [&str; 6] = ["Kind", "SocketPath", "TaggedAddresses", "Locality", "Proxy", "Connect"];
@@ -127,7 +127,7 @@ impl Predicate {
             (Self::IsEmpty, Value::Object(map)) => map.is_empty(),
             (Self::IsEmpty, value) => is_blank(value),
             (Self::Matches(regex), Value::String(value)) => {
-                let found = regex.is_match(value, &mut { MATCH_STEPS });
+                let found = regex.is_match(value, &mut { MATCH_BUDGET });
                 found.ok_or_else(|| invalid_filter("the regular expression takes too long"))?
             }
             _ => false,

@@ -30,7 +30,7 @@ const TTL_MIN: Duration = Duration::from_secs(10);
 const TTL_MAX: Duration = Duration::from_secs(86_400);
 /// The work limit for matching all filters of one event against a node. An event that exceeds it
 /// is not listed, so that it cannot keep the other events from their readers.
-const EVENT_STEPS: u64 = 100_000;
+const EVENT_BUDGET: u64 = 100_000;
 
 pub(crate) async fn create(call: &Call) -> HandlerResult {
     let mut fields = call.fields().await?;
@@ -232,24 +232,24 @@ pub(crate) async fn events(call: &Call) -> HandlerResult {
 }
 
 /// Whether the filters of an event select a node with these services. `None` if that takes more
-/// than [`EVENT_STEPS`].
+/// than [`EVENT_BUDGET`].
 fn targets_node(event: &Event, node: &str, services: &[Arc<CatalogService>]) -> Option<bool> {
     let compile = |pattern: &str| (!pattern.is_empty()).then(|| Regex::new(pattern).ok()).flatten();
-    let steps = &mut { EVENT_STEPS };
+    let budget = &mut { EVENT_BUDGET };
     if let Some(of_node) = compile(&event.node_filter)
-        && !of_node.is_match(node, steps)?
+        && !of_node.is_match(node, budget)?
     {
         return Some(false);
     }
     let Some(of_service) = compile(&event.service_filter) else { return Some(true) };
     let of_tag = compile(&event.tag_filter);
     for service in services {
-        if !of_service.is_match(&service.spec.name, steps)? {
+        if !of_service.is_match(&service.spec.name, budget)? {
             continue;
         }
         let Some(of_tag) = &of_tag else { return Some(true) };
         for tag in &service.spec.tags {
-            if of_tag.is_match(tag, steps)? {
+            if of_tag.is_match(tag, budget)? {
                 return Some(true);
             }
         }

@@ -483,8 +483,8 @@ impl GateState {
                 Some(Code::Mismatch) => {}
                 Some(Code::NeedsReconcile) => match Box::pin(self.run_settle_hook(keyed, &records, &error)).await {
                     Some(true) => continue,
-                    Some(false) => return Err(self.refuse(self.undecided(keyed, &error))),
-                    None => return Err(self.refuse(self.undecided(keyed, &error).until_settled())),
+                    Some(false) => return Err(self.refuse(self.unknown_outcome(keyed, &error))),
+                    None => return Err(self.refuse(self.unknown_outcome(keyed, &error).until_settled())),
                 },
                 _ => return Err(self.refuse(Rejection::of(&error))),
             }
@@ -715,7 +715,7 @@ impl GateState {
         records.try_settle(&keyed.key, error, |unknown| ask_hook(url, keyed, unknown)).await
     }
 
-    fn undecided(&self, keyed: &KeyedRequest, error: &Error) -> Rejection {
+    fn unknown_outcome(&self, keyed: &KeyedRequest, error: &Error) -> Rejection {
         let mut refusal = Rejection::of(error);
         // The client is untrusted, so suggest the settle command only if it does not reveal the
         // Tenure server's address.

@@ -2,14 +2,14 @@
 //!
 //! This is a custom implementation, because published validators have no limit on their work. A
 //! schema of 1 KB can keep one busy forever, and a thread cannot be cancelled. This validator
-//! counts its steps and stops at a limit. It also builds in a tenth of the time that `jsonschema`
-//! and its 35 crates took.
+//! counts its operations and stops at a limit. It also builds in a tenth of the time that
+//! `jsonschema` and its 35 crates took.
 //!
-//! - A check ends after `STEPS_MAX` steps, for any schema and content. So it takes a fraction of
-//!   a second at most, and has the same result on every machine.
+//! - A check ends after `OPERATIONS_MAX` operations, for any schema and content. So it takes a
+//!   fraction of a second at most, and has the same result on every machine.
 //! - Nothing is fetched or read. A `$ref` can only point into the schema itself.
-//! - Patterns run in linear time. Their steps are counted too, and the work of compiling them is
-//!   limited.
+//! - Patterns run in linear time. Their operations are counted too, and the work of compiling them
+//!   is limited.
 //! - The rules are those of the official test suite for 2020-12. `cargo xtask test` fetches it with
 //!   pip, and runs it.
 //!
@@ -28,9 +28,10 @@ use std::fmt;
 
 pub use self::read::Schema;
 
-/// The step limit of one check. A step is about as much work as comparing two numbers. Content has
-/// at most 256 KiB, or about 100,000 values, so each value may take dozens of steps.
-const STEPS_MAX: u64 = 5_000_000;
+/// The operation limit of one check. An operation is about as much work as comparing two numbers.
+/// Content has at most 256 KiB, or about 100,000 values, so each value may take dozens of
+/// operations.
+const OPERATIONS_MAX: u64 = 5_000_000;
 
 /// The stack that a check needs: `run::DEPTH_MAX` levels of a few KiB each.
 pub const STACK_BYTES: usize = 16 << 20;
@@ -54,14 +55,14 @@ pub enum ValidationError {
 /// The resource limit that aborted a validation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LimitExceeded {
-    Steps,
+    Operations,
     Depth,
 }
 
 impl fmt::Display for LimitExceeded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Steps => write!(f, "checking this content takes more than {STEPS_MAX} steps"),
+            Self::Operations => write!(f, "checking this content takes more than {OPERATIONS_MAX} operations"),
             Self::Depth => {
                 write!(f, "checking this content needs more than {} nested schemas", run::DEPTH_MAX)
             }
@@ -77,34 +78,34 @@ impl Regex {
         pattern::Pattern::read(text, &mut 2_000).map(Self)
     }
 
-    /// Whether the regular expression matches anywhere in `text`. Subtracts its work from `steps`,
-    /// and returns `None` if they do not suffice.
-    pub fn is_match(&self, text: &str, steps: &mut u64) -> Option<bool> {
-        let mut budget = StepBudget::new(*steps);
+    /// Whether the regular expression matches anywhere in `text`. Subtracts its work from
+    /// `operations`, and returns `None` if they do not suffice.
+    pub fn is_match(&self, text: &str, operations: &mut u64) -> Option<bool> {
+        let mut budget = Budget::new(*operations);
         let found = self.0.is_match(text, &mut budget).ok();
-        *steps = if found.is_some() { budget.remaining / 4 } else { 0 };
+        *operations = if found.is_some() { budget.remaining / 4 } else { 0 };
         found
     }
 }
 
 /// The remaining work budget of one validation.
-struct StepBudget {
-    /// The remaining work, in quarters of a step.
+struct Budget {
+    /// The remaining work, in quarters of an operation.
     remaining: u64,
 }
 
-impl StepBudget {
-    fn new(steps: u64) -> Self {
-        Self { remaining: 4 * steps }
+impl Budget {
+    fn new(operations: u64) -> Self {
+        Self { remaining: 4 * operations }
     }
 
     fn take(&mut self, count: usize) -> Result<(), LimitExceeded> {
         self.take_quarters(4 * count)
     }
 
-    /// Takes quarter steps, for pattern matching, whose steps are cheaper.
+    /// Takes quarter operations, for pattern matching, whose operations are cheaper.
     fn take_quarters(&mut self, count: usize) -> Result<(), LimitExceeded> {
-        self.remaining = self.remaining.checked_sub(count as u64).ok_or(LimitExceeded::Steps)?;
+        self.remaining = self.remaining.checked_sub(count as u64).ok_or(LimitExceeded::Operations)?;
         Ok(())
     }
 }
@@ -129,7 +130,7 @@ mod tests {
     fn check_here(schema: &Value, content: &Value) -> Result<(), String> {
         let schema = Schema::read(schema).map_err(|wrong| format!("schema {}: {}", wrong.at, wrong.problem))?;
         // Tests are compiled without optimization, so they use a lower limit.
-        schema.check_within(content, STEPS_MAX / 8).map_err(|refusal| match refusal {
+        schema.check_within(content, OPERATIONS_MAX / 8).map_err(|refusal| match refusal {
             ValidationError::Content(wrong) => format!("{}: {}", wrong.at, wrong.problem),
             ValidationError::Schema(endless) => endless.to_string(),
         })
@@ -203,7 +204,7 @@ mod tests {
             defs.insert("a40".to_owned(), last);
             json!({"$defs": defs, "$ref": "#/$defs/a0"})
         };
-        let spent = Err(LimitExceeded::Steps.to_string());
+        let spent = Err(LimitExceeded::Operations.to_string());
         assert_eq!(check(&doubling("allOf", json!(true)), &json!({})), spent);
         assert_eq!(check(&doubling("anyOf", json!(false)), &json!({})), spent);
         assert_eq!(check(&doubling("oneOf", json!({"unevaluatedItems": false})), &json!([])), spent);

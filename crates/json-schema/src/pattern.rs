@@ -1,5 +1,5 @@
 //! Regular expressions in a schema: JavaScript's syntax, matched in linear time, with counted
-//! steps.
+//! operations.
 //!
 //! `regex-syntax` parses the pattern. The matcher is a Thompson NFA simulation: it follows all
 //! paths through the pattern together, one character at a time, and never backtracks.
@@ -11,7 +11,7 @@ use regex_syntax::ast::{self, Ast, ClassSetItem, Flag};
 use regex_syntax::hir::translate::Translator;
 use regex_syntax::hir::{Class, Hir, HirKind, Look};
 
-use crate::{LimitExceeded, StepBudget};
+use crate::{Budget, LimitExceeded};
 
 /// The maximum total number of instructions in all patterns of a schema.
 pub(crate) const INSTRUCTIONS_MAX: usize = 50_000;
@@ -39,7 +39,7 @@ enum Instruction {
 /// A compiled pattern.
 #[derive(Debug)]
 pub(crate) struct Pattern {
-    steps: Vec<Instruction>,
+    program: Vec<Instruction>,
     classes: Vec<Box<[(char, char)]>>,
     /// Whether the pattern can only match at the start of the text.
     is_anchored: bool,
@@ -51,7 +51,7 @@ impl Pattern {
         let text = translated(text);
         let parsed = ast::parse::ParserBuilder::new().nest_limit(NESTED_MAX).build().parse(&text);
         let parsed = parsed.map_err(|error| error.kind().to_string())?;
-        let pattern = Self { steps: Vec::new(), classes: Vec::new(), is_anchored: false };
+        let pattern = Self { program: Vec::new(), classes: Vec::new(), is_anchored: false };
         let mut compiler = Compiler { pattern, known: HashMap::new(), budget };
         let Ok(cost) = ast::visit(&parsed, ClassCost::default());
         compiler.take(cost)?;
@@ -63,15 +63,15 @@ impl Pattern {
     }
 
     /// True if the pattern matches somewhere in the text.
-    pub(crate) fn is_match(&self, text: &str, steps: &mut StepBudget) -> Result<bool, LimitExceeded> {
-        steps.take(1 + self.steps.len() / 8)?;
-        let (mut now, mut next) = (Threads::new(self.steps.len()), Threads::new(self.steps.len()));
+    pub(crate) fn is_match(&self, text: &str, budget: &mut Budget) -> Result<bool, LimitExceeded> {
+        budget.take(1 + self.program.len() / 8)?;
+        let (mut now, mut next) = (Threads::new(self.program.len()), Threads::new(self.program.len()));
         let mut rest = text.chars();
         let mut before = None;
         loop {
             let after = rest.clone().next();
             // An unanchored match may start at any position.
-            if (before.is_none() || !self.is_anchored) && self.follow(&mut now, 0, (before, after), steps)? {
+            if (before.is_none() || !self.is_anchored) && self.follow(&mut now, 0, (before, after), budget)? {
                 return Ok(true);
             }
             let Some(char) = rest.next() else { return Ok(false) };
@@ -80,14 +80,14 @@ impl Pattern {
             }
             let around = (Some(char), rest.clone().next());
             next.clear();
-            steps.take_quarters(1 + now.list.len())?;
+            budget.take_quarters(1 + now.list.len())?;
             for &at in &now.list {
-                let fits = match &self.steps[at] {
+                let fits = match &self.program[at] {
                     Instruction::Char(wanted) => *wanted == char,
                     Instruction::Class(class) => is_in(&self.classes[*class], char),
                     _ => false,
                 };
-                if fits && self.follow(&mut next, at + 1, around, steps)? {
+                if fits && self.follow(&mut next, at + 1, around, budget)? {
                     return Ok(true);
                 }
             }
@@ -103,16 +103,16 @@ impl Pattern {
         threads: &mut Threads,
         from: usize,
         (before, after): (Option<char>, Option<char>),
-        steps: &mut StepBudget,
+        budget: &mut Budget,
     ) -> Result<bool, LimitExceeded> {
         threads.open.push(from);
         while let Some(at) = threads.open.pop() {
-            steps.take_quarters(1)?;
+            budget.take_quarters(1)?;
             if threads.seen[at] == threads.generation {
                 continue;
             }
             threads.seen[at] = threads.generation;
-            match &self.steps[at] {
+            match &self.program[at] {
                 Instruction::Char(_) | Instruction::Class(_) => threads.list.push(at),
                 Instruction::Assert(assertion) if holds(*assertion, before, after) => threads.open.push(at + 1),
                 Instruction::Assert(_) => {}
@@ -138,8 +138,8 @@ struct Threads {
 }
 
 impl Threads {
-    fn new(steps: usize) -> Self {
-        Self { list: Vec::new(), seen: vec![0; steps], generation: 1, open: Vec::new() }
+    fn new(instructions: usize) -> Self {
+        Self { list: Vec::new(), seen: vec![0; instructions], generation: 1, open: Vec::new() }
     }
 
     fn clear(&mut self) {
@@ -232,14 +232,14 @@ impl Compiler<'_> {
         Ok(())
     }
 
-    fn push(&mut self, step: Instruction) -> Result<usize, String> {
+    fn push(&mut self, instruction: Instruction) -> Result<usize, String> {
         self.take(1)?;
-        self.pattern.steps.push(step);
-        Ok(self.pattern.steps.len() - 1)
+        self.pattern.program.push(instruction);
+        Ok(self.pattern.program.len() - 1)
     }
 
     fn here(&self) -> usize {
-        self.pattern.steps.len()
+        self.pattern.program.len()
     }
 
     fn add(&mut self, hir: &Hir) -> Result<(), String> {
@@ -302,10 +302,10 @@ impl Compiler<'_> {
             let split = self.push(Instruction::Match)?;
             self.add(choice)?;
             ends.push(self.push(Instruction::Match)?);
-            self.pattern.steps[split] = Instruction::Split(split + 1, self.here());
+            self.pattern.program[split] = Instruction::Split(split + 1, self.here());
         }
         let here = self.here();
-        ends.into_iter().for_each(|end| self.pattern.steps[end] = Instruction::Jump(here));
+        ends.into_iter().for_each(|end| self.pattern.program[end] = Instruction::Jump(here));
         Ok(())
     }
 
@@ -313,7 +313,7 @@ impl Compiler<'_> {
         let split = self.push(Instruction::Match)?;
         self.add(sub)?;
         self.push(Instruction::Jump(split))?;
-        self.pattern.steps[split] = Instruction::Split(split + 1, self.here());
+        self.pattern.program[split] = Instruction::Split(split + 1, self.here());
         Ok(())
     }
 
@@ -324,7 +324,7 @@ impl Compiler<'_> {
             self.add(sub)?;
         }
         let here = self.here();
-        splits.into_iter().for_each(|split| self.pattern.steps[split] = Instruction::Split(split + 1, here));
+        splits.into_iter().for_each(|split| self.pattern.program[split] = Instruction::Split(split + 1, here));
         Ok(())
     }
 }
@@ -384,7 +384,7 @@ mod tests {
         let check = |pattern: &str, text: &str, expected: bool| {
             let read = Pattern::read(pattern, &mut INSTRUCTIONS_MAX.clone())
                 .unwrap_or_else(|reason| panic!("{pattern}: {reason}"));
-            assert_eq!(read.is_match(text, &mut StepBudget::new(100_000)), Ok(expected), "{pattern} in {text:?}");
+            assert_eq!(read.is_match(text, &mut Budget::new(100_000)), Ok(expected), "{pattern} in {text:?}");
         };
         check("", "", true);
         check("b", "abc", true);

@@ -5,12 +5,13 @@ use std::cmp::Ordering;
 use serde_json::{Number, Value};
 
 use crate::read::{Bound, Id, Rule, Schema, Size};
-use crate::{LimitExceeded, STEPS_MAX, StepBudget, ValidationError, Violation};
+use crate::{Budget, LimitExceeded, OPERATIONS_MAX, ValidationError, Violation};
 
 /// The limit of nested schemas, including references. JSON itself is at most 128 levels deep.
 pub(crate) const DEPTH_MAX: usize = 1_000;
-/// The cost of a `multipleOf` check in steps. It works on the decimal digits of fractional numbers.
-const DIVISION_STEPS: usize = 10;
+/// The cost of a `multipleOf` check in operations. It works on the decimal digits of fractional
+/// numbers.
+const DIVISION_COST: usize = 10;
 /// An error quotes at most this many characters of the content, because clients reject long errors.
 const QUOTED_CHARS_MAX: usize = 100;
 
@@ -34,7 +35,7 @@ type EvaluatedFlags = Vec<bool>;
 /// A location in the value, as a linked list that leads up to the root.
 struct PathNode<'a> {
     above: Option<&'a PathNode<'a>>,
-    step: PathSegment<'a>,
+    segment: PathSegment<'a>,
 }
 
 enum PathSegment<'a> {
@@ -46,7 +47,7 @@ impl PathNode<'_> {
     fn pointer(at: Option<&Self>) -> String {
         let Some(at) = at else { return String::new() };
         let above = Self::pointer(at.above);
-        match at.step {
+        match at.segment {
             PathSegment::Name(name) => format!("{above}/{}", escaped(name)),
             PathSegment::Index(index) => format!("{above}/{index}"),
         }
@@ -62,12 +63,12 @@ type Location<'a> = Option<&'a PathNode<'a>>;
 
 impl Schema<'_> {
     pub fn check(&self, value: &Value) -> Result<(), ValidationError> {
-        self.check_within(value, STEPS_MAX)
+        self.check_within(value, OPERATIONS_MAX)
     }
 
-    pub(crate) fn check_within(&self, value: &Value, steps: u64) -> Result<(), ValidationError> {
-        let steps = StepBudget::new(steps);
-        let mut run = Validator { schema: self, steps, quiet: 0, depth: 0, following: Vec::new() };
+    pub(crate) fn check_within(&self, value: &Value, operations: u64) -> Result<(), ValidationError> {
+        let budget = Budget::new(operations);
+        let mut run = Validator { schema: self, budget, quiet: 0, depth: 0, following: Vec::new() };
         run.node(0, value, None, None).map_err(|end| match end {
             RuleFailure::Aborted(limit) => ValidationError::Schema(limit),
             RuleFailure::Invalid(wrong) => {
@@ -80,7 +81,7 @@ impl Schema<'_> {
 
 struct Validator<'r> {
     schema: &'r Schema<'r>,
-    steps: StepBudget,
+    budget: Budget,
     /// The number of enclosing rules that only need to know whether the value matches. While it is
     /// above zero, no error messages are built.
     quiet: usize,
@@ -100,7 +101,7 @@ impl Validator<'_> {
     ) -> Result<(), RuleFailure> {
         let schema = self.schema;
         let rules = &schema.rules[id];
-        self.steps.take(1 + rules.len())?;
+        self.budget.take(1 + rules.len())?;
         if rules.is_empty() {
             return Ok(());
         }
@@ -140,8 +141,8 @@ impl Validator<'_> {
             Value::Object(members) => members.len(),
             _ => 0,
         };
-        // Charging one step for each member also limits the memory of the `EvaluatedFlags`.
-        self.steps.take(count)?;
+        // Charging one operation for each member also limits the memory of the `EvaluatedFlags`.
+        self.budget.take(count)?;
         Ok(vec![false; count])
     }
 
@@ -151,8 +152,14 @@ impl Validator<'_> {
     }
 
     /// Checks an item or a member of the value at `above`.
-    fn member(&mut self, id: Id, value: &Value, above: Location<'_>, step: PathSegment<'_>) -> Result<(), RuleFailure> {
-        self.node(id, value, Some(&PathNode { above, step }), None)
+    fn member(
+        &mut self,
+        id: Id,
+        value: &Value,
+        above: Location<'_>,
+        segment: PathSegment<'_>,
+    ) -> Result<(), RuleFailure> {
+        self.node(id, value, Some(&PathNode { above, segment }), None)
     }
 
     /// Whether the value matches, without an error message. For rules that continue after a
@@ -203,7 +210,7 @@ impl Validator<'_> {
             Rule::Types(types) if types.iter().any(|name| is_of(value, name)) => Ok(()),
             Rule::Types(types) => self.fail(at, || format!("{} is not of type {}", quoted(value), types.join(" or "))),
             Rule::Among { values, heaviest } => {
-                self.steps.take((values.len().max(1).ilog2() as usize + 1) * heaviest)?;
+                self.budget.take((values.len().max(1).ilog2() as usize + 1) * heaviest)?;
                 if values.binary_search_by(|known| order(known, value)).is_ok() {
                     return Ok(());
                 }
@@ -222,7 +229,7 @@ impl Validator<'_> {
             },
             Rule::MultipleOf(of) => {
                 let Value::Number(number) = value else { return Ok(()) };
-                self.steps.take(DIVISION_STEPS)?;
+                self.budget.take(DIVISION_COST)?;
                 match is_multiple(number, of) {
                     true => Ok(()),
                     false => self.fail(at, || format!("{number} is not a multiple of {of}")),
@@ -230,7 +237,7 @@ impl Validator<'_> {
             }
             Rule::Size { of, is_most, limit } => self.size(*of, *is_most, *limit, value, at),
             Rule::Pattern(text, pattern) => match value {
-                Value::String(string) if !pattern.is_match(string, &mut self.steps)? => {
+                Value::String(string) if !pattern.is_match(string, &mut self.budget)? => {
                     self.fail(at, || format!("{} does not match the pattern {}", quoted(value), short(text)))
                 }
                 _ => Ok(()),
@@ -350,7 +357,7 @@ impl Validator<'_> {
         let of_value = self.following.iter().rev().take_while(|(_, of)| std::ptr::eq(*of, value_here));
         let mut visited = 0;
         let is_cycle = of_value.inspect(|_| visited += 1).any(|(known, _)| *known == schema);
-        self.steps.take(visited / 4)?;
+        self.budget.take(visited / 4)?;
         if is_cycle {
             return Ok(());
         }
@@ -370,14 +377,14 @@ impl Validator<'_> {
         let Rule::Properties { named, patterns, rest } = rule else { return Ok(()) };
         let Value::Object(members) = value else { return Ok(()) };
         for (index, (name, member)) in members.iter().enumerate() {
-            self.steps.take(1)?;
+            self.budget.take(1)?;
             let mut is_known = false;
             if let Some(schema) = named.get(name.as_str()) {
                 is_known = true;
                 self.member(*schema, member, at, PathSegment::Name(name))?;
             }
             for (pattern, schema) in patterns {
-                if pattern.is_match(name, &mut self.steps)? {
+                if pattern.is_match(name, &mut self.budget)? {
                     is_known = true;
                     self.member(*schema, member, at, PathSegment::Name(name))?;
                 }
@@ -395,7 +402,7 @@ impl Validator<'_> {
 
     fn required(&mut self, names: &[&str], value: &Value, at: Location<'_>) -> Result<(), RuleFailure> {
         let Value::Object(members) = value else { return Ok(()) };
-        self.steps.take(names.len())?;
+        self.budget.take(names.len())?;
         match names.iter().find(|name| !members.contains_key(**name)) {
             Some(missing) => self.fail(at, || format!("`{}` is missing", short(missing))),
             None => Ok(()),
@@ -405,7 +412,7 @@ impl Validator<'_> {
     fn unique(&mut self, value: &Value, at: Location<'_>) -> Result<(), RuleFailure> {
         let Value::Array(items) = value else { return Ok(()) };
         let weight = weight(value);
-        self.steps.take(weight * (items.len().max(1).ilog2() as usize + 1) / 4)?;
+        self.budget.take(weight * (items.len().max(1).ilog2() as usize + 1) / 4)?;
         let mut sorted: Vec<&Value> = items.iter().collect();
         sorted.sort_by(|a, b| order(a, b));
         match sorted.windows(2).any(|pair| order(pair[0], pair[1]).is_eq()) {
@@ -435,7 +442,7 @@ impl Validator<'_> {
     ) -> Result<(), RuleFailure> {
         let (found, unit) = match (of, value) {
             (Size::Characters, Value::String(text)) => {
-                self.steps.take(text.len() / 16)?;
+                self.budget.take(text.len() / 16)?;
                 (text.chars().count() as u64, "characters")
             }
             (Size::Items, Value::Array(items)) => (items.len() as u64, "items"),
@@ -483,7 +490,7 @@ fn short(text: &str) -> String {
     }
 }
 
-/// The worst-case cost, in steps, of comparing this value with another.
+/// The worst-case cost, in operations, of comparing this value with another.
 pub(crate) fn weight(value: &Value) -> usize {
     match value {
         Value::String(text) => 1 + text.len() / 64,

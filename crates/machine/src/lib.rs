@@ -86,7 +86,7 @@ pub use tables::schema::{
 };
 pub use tables::sessions::{ResourceKind, SessionInfo, SessionResource};
 #[cfg(debug_assertions)]
-pub use tables::steps::steps_taken;
+pub use tables::visits::visit_count;
 pub use tables::waits::OnDeadlock;
 /// The messages of the native API.
 pub use tenure_wire::tenure::v1;

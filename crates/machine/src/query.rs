@@ -396,8 +396,8 @@ impl Machine {
     }
 
     /// The number of idempotency records, in all namespaces, that wait for a reconciliation.
-    pub fn undecided_records(&self) -> u64 {
-        self.objects.indexes.undecided_records
+    pub fn unknown_outcomes(&self) -> u64 {
+        self.objects.indexes.unknown_outcomes
     }
 }
 

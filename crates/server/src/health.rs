@@ -420,7 +420,7 @@ fn primitives(out: &mut Exposition, stats: &MemberStats) {
         out.counter("tenure_idempotency_begins_total", help, &[("outcome", outcome)], count as f64);
     }
     let help = "Idempotency records whose outcome is unknown, and that wait for a reconciliation.";
-    out.gauge("tenure_idempotency_undecided", help, &[], stats.undecided_records as f64);
+    out.gauge("tenure_idempotency_undecided", help, &[], stats.unknown_outcomes as f64);
     for kind in FENCED_KINDS {
         let count = counters.fenced.get(kind).copied().unwrap_or(0);
         let help = "Requests refused because of a stale token, by the kind of object.";

@@ -110,7 +110,7 @@ fn a_cluster_that_refuses_a_write_for_lack_of_memory_is_not_healthy() {
 }
 
 #[test]
-fn undecided_records_and_requests_of_consul_are_counted() {
+fn unknown_outcomes_and_requests_of_consul_are_counted() {
     let mut server = Server::start(&["--consul=127.0.0.1:0"]);
     let consul = server.logged_address("clients of Consul connect to ");
     assert_eq!(http(&consul, "GET", "/v1/kv/none", "", b"").unwrap().status, 404);

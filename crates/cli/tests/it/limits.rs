@@ -573,7 +573,7 @@ mod work {
                 (0..2).map(|_| scope.spawn(|| server.post("/v1/configs:set-schema", &set))).collect();
             for response in requests {
                 let response = response.join().unwrap();
-                assert!(response.status == 400 && response.body.contains("steps"), "{response:?}");
+                assert!(response.status == 400 && response.body.contains("operations"), "{response:?}");
             }
         });
         assert_eq!(server.post("/v1/configs:publish", r#"{"key":"a","content":"{}"}"#).status, 200);

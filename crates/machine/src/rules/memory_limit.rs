@@ -47,7 +47,7 @@ use crate::entry::command::{JobId, Limit, Op, Put, Txn};
 use crate::entry::reply::{Change, Reply};
 use crate::entry::request_id::RequestId;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
-use crate::rules::quota::{STEPS_MAX, Usage};
+use crate::rules::quota::{EVICTIONS_MAX, Usage};
 use crate::state::{Machine, Memory};
 use crate::tables::memory::Tier;
 use crate::tables::objects;
@@ -393,8 +393,8 @@ impl Commit<'_> {
     /// namespace if necessary. That may remove finished jobs and empty queues.
     pub(crate) fn reclaim_for(&mut self, tier: Tier, more: u64) -> bool {
         let [over_quota, over_limit] = self.m.excess(self.txn.namespace, tier, more);
-        let (needed, mut steps) = (over_quota.max(over_limit), STEPS_MAX);
-        needed == 0 || self.reclaim_memory_in(self.txn.namespace, needed, &mut steps) >= needed
+        let (needed, mut evictions_left) = (over_quota.max(over_limit), EVICTIONS_MAX);
+        needed == 0 || self.reclaim_memory_in(self.txn.namespace, needed, &mut evictions_left) >= needed
     }
 
     fn require_capacity(&mut self, tier: Tier, more: u64) -> Result<(), RuleError> {

@@ -25,7 +25,7 @@ use crate::tables::schema::{DropRank, ObjectKey};
 use crate::types::*;
 
 /// The maximum number of items that one commit drops, because all other commits wait for it.
-pub(super) const STEPS_MAX: usize = 4_096;
+pub(super) const EVICTIONS_MAX: usize = 4_096;
 
 /// An item that can be dropped to free memory.
 enum Droppable {
@@ -99,21 +99,21 @@ impl Machine {
 impl Commit<'_> {
     /// Frees about `bytes` of finished work, in all namespaces.
     pub(crate) fn reclaim_memory(&mut self, bytes: u64) {
-        let (mut freed, mut steps) = (0, STEPS_MAX);
+        let (mut freed, mut evictions_left) = (0, EVICTIONS_MAX);
         for namespace in self.m.namespaces_by_size() {
-            freed += self.reclaim_memory_in(namespace, bytes.saturating_sub(freed), &mut steps);
+            freed += self.reclaim_memory_in(namespace, bytes.saturating_sub(freed), &mut evictions_left);
         }
     }
 
     /// Frees about `bytes` of finished work in one namespace. Returns how many bytes were freed.
-    pub(super) fn reclaim_memory_in(&mut self, namespace: NamespaceId, bytes: u64, steps: &mut usize) -> u64 {
+    pub(super) fn reclaim_memory_in(&mut self, namespace: NamespaceId, bytes: u64, evictions_left: &mut usize) -> u64 {
         let before = self.m.usage(namespace).bytes;
         let freed = |m: &Machine| before.saturating_sub(m.usage(namespace).bytes);
-        while *steps > 0
+        while *evictions_left > 0
             && freed(self.m) < bytes
             && let Some(next) = self.m.next_droppable(namespace)
         {
-            *steps -= 1;
+            *evictions_left -= 1;
             match next {
                 Droppable::Object(key) => self.drop_unneeded(&key),
                 Droppable::Queue(key) => self.set_object_silently(&key, None),

@@ -8,7 +8,7 @@ use crate::entry::record::Record;
 use crate::entry::reply::Change;
 use crate::tables::keys::{KeyStore, SnapshotCursor};
 use crate::tables::memory::KeysMemory;
-use crate::tables::steps::{Map, Set};
+use crate::tables::visits::{Map, Set};
 use crate::types::*;
 
 #[derive(Default)]

@@ -4,7 +4,7 @@
 //! stall, and a position is found without a search.
 
 use crate::entry::record::Record;
-use crate::tables::steps;
+use crate::tables::visits;
 use std::collections::VecDeque;
 
 /// Changes per chunk: 16 KiB.
@@ -53,7 +53,7 @@ impl ChangeLog {
     pub(crate) fn iter(&self, from: usize) -> impl Iterator<Item = &Record> {
         let first = (self.popped + from) / CHUNK;
         let skipped = if first == 0 { from } else { (self.popped + from) % CHUNK };
-        self.chunks.range(first.min(self.chunks.len())..).flatten().skip(skipped).inspect(|_| steps::count(1))
+        self.chunks.range(first.min(self.chunks.len())..).flatten().skip(skipped).inspect(|_| visits::count(1))
     }
 
     pub(crate) fn push(&mut self, record: Record) {
@@ -68,7 +68,7 @@ impl ChangeLog {
     }
 
     pub(crate) fn pop_first(&mut self) -> Option<Record> {
-        steps::count(1);
+        visits::count(1);
         let chunk = self.chunks.front_mut()?;
         let record = chunk.pop_front()?;
         self.popped += 1;

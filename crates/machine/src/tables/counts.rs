@@ -3,7 +3,7 @@
 use std::borrow::Borrow;
 use std::ops::RangeFrom;
 
-use crate::tables::steps::Map;
+use crate::tables::visits::Map;
 use crate::types::NamespaceId;
 
 /// Subtracts from a count, and panics on underflow. A count that wrapped around would corrupt the

@@ -6,13 +6,13 @@ use crate::entry::consul::{CatalogCheck, CatalogNode, CatalogService, ConsulKey,
 use crate::entry::tree::Znode;
 use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::jobs::JobIndex;
-use crate::tables::meter::{STEP_BYTES, logical_bytes};
+use crate::tables::meter::{OPERATION_BYTES, logical_bytes};
 use crate::tables::permissions::AccessIndex;
 use crate::tables::queue_settings::default_settings;
 use crate::tables::recipe_locks::RecipeLocks;
 use crate::tables::record_index::RecordIndex;
 use crate::tables::schema::*;
-use crate::tables::steps::{Map, Set};
+use crate::tables::visits::{Map, Set};
 use crate::types::*;
 
 #[derive(Default)]
@@ -34,7 +34,7 @@ pub(crate) struct Indexes {
     pub(crate) consul_keys: u64,
     pub(crate) consul_services: u64,
     /// The number of idempotency records that wait for a reconciliation.
-    pub(crate) undecided_records: u64,
+    pub(crate) unknown_outcomes: u64,
     /// The number of idempotency records that are not archived.
     pub(crate) records_in_memory: u64,
 }
@@ -99,10 +99,10 @@ impl Indexes {
                 subtract(count, u64::from(old.is_some()));
             }
             IdempotencyRecord::KIND => {
-                let is_undecided = |record: &IdempotencyRecord| matches!(&record.state, RecordState::Open(open) if open.phase == AttemptPhase::NeedsReconcile);
+                let is_unknown = |record: &IdempotencyRecord| matches!(&record.state, RecordState::Open(open) if open.phase == AttemptPhase::NeedsReconcile);
                 let (old, new) = both(old, new);
-                self.undecided_records += u64::from(new.is_some_and(is_undecided));
-                subtract(&mut self.undecided_records, u64::from(old.is_some_and(is_undecided)));
+                self.unknown_outcomes += u64::from(new.is_some_and(is_unknown));
+                subtract(&mut self.unknown_outcomes, u64::from(old.is_some_and(is_unknown)));
                 self.records_in_memory += u64::from(new.is_some());
                 subtract(&mut self.records_in_memory, u64::from(old.is_some()));
                 self.records.update_record(key, old, new);
@@ -142,7 +142,7 @@ fn share_of_node(object: &Object) -> Option<(String, u64)> {
     };
     // Outputs change without a registration. If they counted, a restore could exceed the limit.
     let outputs = CatalogCheck::of(object).map_or(0, |it| it.result.output.len() + it.newest_output.len());
-    Some((node.to_ascii_lowercase(), STEP_BYTES + (logical_bytes(object) - outputs) as u64))
+    Some((node.to_ascii_lowercase(), OPERATION_BYTES + (logical_bytes(object) - outputs) as u64))
 }
 
 /// Indexes of Consul's catalog and sessions.

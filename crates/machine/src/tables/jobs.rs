@@ -11,7 +11,7 @@ use crate::entry::codec;
 use crate::entry::command::JobId;
 use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::schema::{DONE, Job, JobState, LEASED, ObjectKey, READY, ReceiveCall};
-use crate::tables::steps::{Map, Set};
+use crate::tables::visits::{Map, Set};
 use crate::types::{Age, LogTime, NamespaceId};
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -20,7 +20,7 @@ use crate::entry::reply::Holder;
 use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::schema::{LOCKS, ObjectKey};
 use crate::tables::snapmap::SnapMap;
-use crate::tables::steps::{Map, Set};
+use crate::tables::visits::{Map, Set};
 use crate::types::*;
 
 /// The largest number of permits of a lock.

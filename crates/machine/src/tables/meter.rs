@@ -1,7 +1,7 @@
 //! The meter of a commit: how much work it has done so far, and how much it may do.
 //!
 //! Work is counted in logical bytes: the encoded size of what is written or copied, plus a fixed
-//! charge for each step. It never depends on allocations, `size_of`, time, or whether a caller
+//! charge for each operation. It never depends on allocations, `size_of`, time, or whether a caller
 //! waits at this member, so all members and builds refuse the same transactions. The charges are
 //! therefore rules: changing one needs a new cluster version.
 //!
@@ -14,7 +14,7 @@ use crate::entry::coded::encoded;
 use crate::tables::schema::{Job, Object, RecordState};
 
 /// The work of one change of a table with its undo record, in logical bytes.
-pub(crate) const STEP_BYTES: u64 = 256;
+pub(crate) const OPERATION_BYTES: u64 = 256;
 /// The charge for examining one entry of a table.
 const READ_BYTES: u64 = 64;
 
@@ -30,9 +30,9 @@ impl Meter {
         Self { spent: Cell::new(0), limit: u64::MAX }
     }
 
-    /// Charges one step that writes or copies `bytes`.
+    /// Charges one operation that writes or copies `bytes`.
     pub(crate) fn charge(&self, bytes: usize) {
-        self.add(STEP_BYTES + bytes as u64);
+        self.add(OPERATION_BYTES + bytes as u64);
     }
 
     /// Charges for examining `count` entries.

@@ -23,5 +23,5 @@ pub(crate) mod requests;
 pub(crate) mod schema;
 pub(crate) mod sessions;
 pub(crate) mod snapmap;
-pub(crate) mod steps;
+pub(crate) mod visits;
 pub(crate) mod waits;

@@ -13,7 +13,7 @@ use crate::tables::schema::{
     DropRank, INDEXED_BYTES, LockEvent, LockEvents, OBJECT_BYTES, Object, ObjectKey, Stored, is_signal,
 };
 use crate::tables::snapmap::SnapMap;
-use crate::tables::steps::Set;
+use crate::tables::visits::Set;
 use crate::types::*;
 use std::ops::Bound;
 use std::sync::Arc;

@@ -8,7 +8,7 @@
 //! bytes for a slot of 16, where this list takes 16 (in random order 25 and 22). It cannot count
 //! without walking, and takes a fifth longer to find one of a million keys.
 
-use crate::tables::steps;
+use crate::tables::visits;
 
 /// The maximum number of items in a chunk. With 16-byte items, an insertion moves at most 2 KiB,
 /// and a million keys need about ten thousand chunks.
@@ -70,7 +70,7 @@ impl<T> ChunkedList<T> {
     }
 
     pub(crate) fn next(&self, position: ItemPosition) -> ItemPosition {
-        steps::count(1);
+        visits::count(1);
         match self.chunks.get(position.chunk) {
             Some(c) if position.slot + 1 < c.len() => ItemPosition { slot: position.slot + 1, ..position },
             _ => ItemPosition { chunk: position.chunk + 1, slot: 0 },
@@ -79,16 +79,16 @@ impl<T> ChunkedList<T> {
 
     /// The number of items in `from..to`.
     pub(crate) fn between(&self, from: ItemPosition, to: ItemPosition) -> usize {
-        self.parts(from, to).inspect(|_| steps::count(1)).map(<[T]>::len).sum()
+        self.parts(from, to).inspect(|_| visits::count(1)).map(<[T]>::len).sum()
     }
 
     pub(crate) fn iter(&self, from: ItemPosition, to: ItemPosition) -> impl Iterator<Item = &T> {
-        self.parts(from, to).flatten().inspect(|_| steps::count(1))
+        self.parts(from, to).flatten().inspect(|_| visits::count(1))
     }
 
     /// The items in `from..to`, as one slice per chunk.
     pub(crate) fn slices(&self, from: ItemPosition, to: ItemPosition) -> impl DoubleEndedIterator<Item = &[T]> {
-        self.parts(from, to).inspect(|slice| steps::count(slice.len()))
+        self.parts(from, to).inspect(|slice| visits::count(slice.len()))
     }
 
     /// Like `slices`, but without adding to the step counter that tests use to detect scans.

@@ -20,7 +20,7 @@ use tenure_wire::tenure::v1::LockProtocol;
 use crate::entry::consul::ConsulKey;
 use crate::entry::tree::Znode;
 use crate::tables::schema::ObjectKey;
-use crate::tables::steps::{Map, Set};
+use crate::tables::visits::{Map, Set};
 use crate::types::*;
 
 /// Objects with longer names are not indexed, because the index copies the names.

@@ -13,7 +13,7 @@ use crate::tables::schema::{
     Hold, IdempotencyRecord, Job, NameHash, Object, ObjectKey, RecordFile, RecordSlot, RecordState, RowChange,
     StoreState, Stored as _, StoredSum, is_step,
 };
-use crate::tables::steps::{Map, Set};
+use crate::tables::visits::{Map, Set};
 use crate::types::*;
 
 /// The start of a SHA-256 digest.

@@ -35,7 +35,7 @@ use crate::entry::request_id::RequestId;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
 use crate::tables::counts::{ByNamespace, CountBy};
 use crate::tables::snapmap::SnapMap;
-use crate::tables::steps::{Set, StepCounter};
+use crate::tables::visits::{Set, VisitCounter};
 use crate::tables::waits::WaiterNumber;
 use crate::types::*;
 use std::collections::VecDeque;
@@ -157,7 +157,7 @@ pub(crate) struct Requests {
     pub(crate) next_order: u64,
     /// One-shot requests in the order of their replies. An entry is skipped if its request was
     /// removed, or has got a newer reply.
-    drop_order: StepCounter<VecDeque<(u64, OneShotId)>>,
+    drop_order: VisitCounter<VecDeque<(u64, OneShotId)>>,
     pub(crate) series: SnapMap<SeriesId, Series>,
     pub(crate) in_series: SnapMap<SeriesRequestId, RememberedRequest>,
     /// All series by the time of their last use.

@@ -23,7 +23,7 @@ use crate::tables::counts::{ByNamespace, CountBy};
 use crate::tables::locks::{read_key, write_key};
 use crate::tables::schema::ObjectKey;
 use crate::tables::snapmap::SnapMap;
-use crate::tables::steps::Set;
+use crate::tables::visits::Set;
 use crate::types::*;
 
 /// How many lock releases a session remembers, so that repeating a release succeeds again.

@@ -6,7 +6,7 @@
 
 use std::ops::{Bound, RangeBounds};
 
-use crate::tables::steps::{self, Map};
+use crate::tables::visits::{self, Map};
 
 #[derive(Clone, Debug)]
 pub(crate) struct SnapMap<K, V> {
@@ -119,7 +119,7 @@ impl<K: Ord + Clone, V: Clone> SnapMap<K, V> {
     }
 
     fn save_old_value(&mut self, key: &K) {
-        steps::count(1);
+        visits::count(1);
         let Some(snapshot) = &mut self.snapshot else { return };
         let unwritten = snapshot.written.as_ref().is_none_or(|w| w < key);
         if unwritten && !snapshot.old_values.contains_key(key) {

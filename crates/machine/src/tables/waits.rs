@@ -22,7 +22,7 @@ use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::locks::{HoldMode, OwnerKey, owner_digest};
 use crate::tables::schema::{self, LOCKS, ObjectKey, ReceiveCall};
 use crate::tables::snapmap::SnapMap;
-use crate::tables::steps::{Map, Set};
+use crate::tables::visits::{Map, Set};
 use crate::types::*;
 
 /// A waiter's number, in order of arrival across all queues. Never used twice.

@@ -284,7 +284,7 @@ fn grown(op: Op, widths: &[usize]) -> Txn {
 /// With 50,000 keys in the state, no request visits them more than a few times, however often it
 /// repeats an expensive operation.
 #[test]
-fn the_steps_and_the_reply_of_every_request_are_bounded() {
+fn the_visits_and_the_reply_of_every_request_are_bounded() {
     const LONG: Duration = Duration::from_millis(if cfg!(debug_assertions) { 3_000 } else { 300 });
     let mut log = Log::filled(50_000, 100);
     for op in expensive_ops() {
@@ -292,15 +292,15 @@ fn the_steps_and_the_reply_of_every_request_are_bounded() {
         for widths in shapes {
             let txn = grown(op.clone(), widths);
             #[cfg(debug_assertions)]
-            let steps_before = steps_taken();
+            let visits_before = visit_count();
             let begun = Instant::now();
             let is_admitted = log.machine.cost(&txn).is_ok();
             let reply = log.apply(&txn);
             let took = begun.elapsed();
             #[cfg(debug_assertions)]
             {
-                let steps = steps_taken() - steps_before;
-                assert!(steps <= 5 * 50_000, "{op:?}, {widths:?}: {steps} steps");
+                let visits = visit_count() - visits_before;
+                assert!(visits <= 5 * 50_000, "{op:?}, {widths:?}: {visits} visits");
             }
             assert!(is_admitted || reply.result.is_err());
             let (_, bytes) = reply.result.map_or((0, 0), |reply| size(&reply.results));

@@ -3,10 +3,10 @@
 //!
 //! Each load runs in two sizes, the second ten times the first. If the test measures the whole
 //! load, the second may cost about ten times as much; if it measures a fixed part, about the same.
-//! A quadratic step would cost a hundred times as much, or ten times.
+//! A quadratic algorithm would cost a hundred times as much, or ten times.
 //!
-//! The cost is the number of steps in the tables, which is the same in every run: see
-//! `src/tables/steps.rs`. Copies and work outside the tables are not steps, so `cargo xtask proof
+//! The cost is the number of visits in the tables, which is the same in every run: see
+//! `src/tables/visits.rs`. Copies and work outside the tables are not visits, so `cargo xtask proof
 //! latency` also compares the CPU time, which other processes disturb through the caches.
 
 use tenure_machine::*;
@@ -125,7 +125,7 @@ fn check(label: &str, factor: u64, load: impl Fn(&mut World, u64) -> Box<dyn FnO
     check_except(label, factor, |_| 0, load);
 }
 
-/// Like [`check`], but exempts `known(size)` table steps, which are known to grow faster than
+/// Like [`check`], but exempts `known(size)` table visits, which are known to grow faster than
 /// allowed.
 #[cfg_attr(not(debug_assertions), allow(unused_variables))]
 fn check_except(
@@ -143,10 +143,10 @@ fn check_except(
     };
     #[cfg(debug_assertions)]
     {
-        let [small, large] = [SMALL, LARGE].map(|size| cost(size, || steps_taken() as u64).saturating_sub(known(size)));
-        assert!(large <= small * factor * 2, "{label}: {SMALL} took {small} steps, {LARGE} took {large}");
+        let [small, large] = [SMALL, LARGE].map(|size| cost(size, || visit_count() as u64).saturating_sub(known(size)));
+        assert!(large <= small * factor * 2, "{label}: {SMALL} took {small} visits, {LARGE} took {large}");
     }
-    // Only builds with debug assertions count steps.
+    // Only builds with debug assertions count visits.
     if checks_time_limits() || !cfg!(debug_assertions) {
         let [small, large] = [SMALL, LARGE].map(|size| (0..3).map(|_| cost(size, cpu)).min().unwrap());
         // Use at least 0.1 ms as the baseline, because shorter times are dominated by clock noise.
@@ -344,7 +344,7 @@ fn callers_of_an_attempt_and_of_a_pool_give_up() {
 fn instances_of_a_guarded_service_lose_their_sessions() {
     // At each change, the mass-failure guard counts the recent failures one by one: see
     // `failures_since`. That is quadratic, and only bounded by the limit of 10,000 instances. No
-    // other step may be quadratic.
+    // other part may be quadratic.
     check_except(
         "instances",
         10,

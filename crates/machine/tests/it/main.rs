@@ -19,7 +19,7 @@ mod memory;
 mod native;
 mod outside_view;
 mod script;
-#[cfg(debug_assertions)]
-mod steps;
 mod tree;
+#[cfg(debug_assertions)]
+mod visits;
 mod work;

@@ -792,7 +792,7 @@ impl DriverLoop {
             counters: machine.metrics().clone(),
             memory: machine.memory(),
             memory_by_kind: machine.memory_by_kind(),
-            undecided_records: machine.undecided_records(),
+            unknown_outcomes: machine.unknown_outcomes(),
             stored_records: machine.has_store().then(|| machine.stored_records().0),
             backups: machine.backups().to_vec(),
             znodes: machine.znode_count(),

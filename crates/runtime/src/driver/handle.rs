@@ -312,7 +312,7 @@ pub struct MemberStats {
     pub counters: MachineMetrics,
     pub memory: Memory,
     pub memory_by_kind: [(&'static str, u64); 10],
-    pub undecided_records: u64,
+    pub unknown_outcomes: u64,
     /// `None` without a record store.
     pub stored_records: Option<u64>,
     pub backups: Vec<tenure_machine::v1::BackupStatus>,

@@ -201,7 +201,7 @@ impl Rule for v1::JobReleaseRequest {
         let delay_ms = self.stopping.then_some(0).or(self.delay_ms);
         // The decision may have been made since the worker looked.
         let job_key = receipt.id.key(commit.txn.namespace);
-        let is_blocked = self.awaits_decision && commit.has_undecided_step(&job_key, commit.leased_job(&receipt)?.0);
+        let is_blocked = self.awaits_decision && commit.has_unknown_step(&job_key, commit.leased_job(&receipt)?.0);
         if is_blocked || delay_ms.is_none() {
             commit.await_steps(&job_key);
         }
@@ -487,7 +487,7 @@ impl Commit<'_> {
         let max = max_attempts(&job, &queue.settings);
         let is_spent = job.attempt >= max && queue.tripped.is_none();
         // A step with an unknown outcome may have succeeded, so the job gets to use its decision.
-        let is_spent = is_spent && !(job.attempt == max && self.has_undecided_step(&id.key(key.namespace()), &job));
+        let is_spent = is_spent && !(job.attempt == max && self.has_unknown_step(&id.key(key.namespace()), &job));
         let delay_ms = end.delay_ms.unwrap_or_else(|| match end.how {
             DeliveryOutcome::Released => release_pause_ms(job.release_count),
             _ => backoff_ms(&queue.settings, id, job.attempt),

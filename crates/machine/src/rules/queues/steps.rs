@@ -9,7 +9,7 @@
 //! then remains as an ordinary record. No attempt will repeat it, so it needs a decision even if
 //! its policy was `RETRY`.
 //!
-//! A worker that meets a running or undecided step releases the job. The step's end wakes it.
+//! A worker that meets a running or unknown step releases the job. The step's end wakes it.
 
 use std::sync::Arc;
 
@@ -202,7 +202,7 @@ impl Commit<'_> {
     }
 
     /// Whether a step needs a decision, or will if its worker has died.
-    pub(super) fn has_undecided_step(&self, job_key: &ObjectKey, job: &Job) -> bool {
+    pub(super) fn has_unknown_step(&self, job_key: &ObjectKey, job: &Job) -> bool {
         self.meter.charge_reads(job.step_count() as _);
         self.m.step_records(job_key, job).into_iter().filter_map(|(.., record)| open(record)).any(|open| {
             matches!(

@@ -1,7 +1,7 @@
 //! The work of a call depends on what it asks for, and not on what exists.
 //!
-//! One state has very many objects of every kind. Every call runs against it, and its steps in the
-//! tables are counted: see `src/tables/steps.rs`. No bound depends on the size, and the size is
+//! One state has very many objects of every kind. Every call runs against it, and its visits in the
+//! tables are counted: see `src/tables/visits.rs`. No bound depends on the size, and the size is
 //! above all of them, so a scan fails the test. So does a new call without a case here.
 //!
 //! `TENURE_OBJECTS` sets the size, and `--nocapture` shows the counts. Users, roles, namespaces and
@@ -59,7 +59,7 @@ macro_rules! m {
 }
 
 #[test]
-fn no_call_takes_more_steps_because_more_objects_exist() {
+fn no_call_takes_more_visits_because_more_objects_exist() {
     #[allow(clippy::disallowed_methods, reason = "this is the test, not the machine")]
     let objects = std::env::var("TENURE_OBJECTS").map_or(OBJECTS, |objects| objects.parse().unwrap());
     let w = &mut World::new(objects);
@@ -89,7 +89,7 @@ struct World {
     connection: (Revision, u64),
     /// The method paths of the calls that have been measured, to detect calls without a test case.
     covered: BTreeSet<&'static str>,
-    /// The table steps of the last entry, and the work that it was charged.
+    /// The table visits of the last entry, and the work that it was charged.
     metered: (usize, u64),
     failures: Vec<String>,
 }
@@ -174,9 +174,9 @@ impl World {
         let origin = Origin { member: MemberId(1), boot: 1, first: index };
         let txns = vec![Txn { principal: self.user.into(), ..txn }];
         let batch = Batch { cluster_version: self.machine.cluster_version(), origin, txns, ..Batch::default() };
-        let (mut out, before) = (ApplyOutput::default(), steps_taken());
+        let (mut out, before) = (ApplyOutput::default(), visit_count());
         self.machine.apply(Position { index: Index(index), term: Term(1) }, batch, &mut out).unwrap();
-        self.metered = (steps_taken() - before, out.work);
+        self.metered = (visit_count() - before, out.work);
         let (_, reply) = out.replies.into_iter().find(|(ticket, _)| ticket.number == index)?;
         Some(reply.result.map(|mut txn| txn.results.remove(0)))
     }
@@ -214,12 +214,12 @@ impl World {
     /// Runs `work`, and checks that it visits at most `bound` table entries.
     #[track_caller]
     fn count<T>(&mut self, bound: usize, label: &str, work: impl FnOnce(&mut Self) -> T) -> T {
-        let before = steps_taken();
+        let before = visit_count();
         let result = work(self);
-        let (steps, line) = (steps_taken() - before, std::panic::Location::caller().line());
-        let report = format!("{steps} steps of {bound} in line {line}: {label}");
+        let (visits, line) = (visit_count() - before, std::panic::Location::caller().line());
+        let report = format!("{visits} visits of {bound} in line {line}: {label}");
         println!("{report}");
-        self.failures.extend((steps > bound).then_some(report));
+        self.failures.extend((visits > bound).then_some(report));
         result
     }
 
@@ -240,9 +240,9 @@ impl World {
             let _ = (machine.may_change(&txn), machine.cost(&txn), machine.admit(&txn));
             w.apply(txn)
         })?;
-        let (steps, work) = self.metered;
-        let is_unpaid = steps > FEW + work as usize / 32;
-        self.failures.extend(is_unpaid.then(|| format!("{label} takes {steps} steps, but is charged only {work}")));
+        let (visits, work) = self.metered;
+        let is_unpaid = visits > FEW + work as usize / 32;
+        self.failures.extend(is_unpaid.then(|| format!("{label} takes {visits} visits, but is charged only {work}")));
         let has_failed = matches!(
             result,
             Err(_)
@@ -369,8 +369,8 @@ fn keys_and_sessions(w: &mut World) {
         let range = |span: &Span| Range { revision, limit: 100, ..Range::of(span.clone()) };
         w.query(FEW, "get", |m| m.range(&range(&one)).unwrap());
         w.query(FEW, "an empty range", |m| m.range(&range(&none)).unwrap());
-        // As in etcd, the reply includes the total key count. Counting costs one table step per 128
-        // keys.
+        // As in etcd, the reply includes the total key count. Counting costs one table visit per
+        // 128 keys.
         w.query(BATCH, "a page of keys", |m| m.range(&range(&all)).unwrap());
     }
     w.change(FEW, "get in a transaction", Op::Range(Range::of(one.clone())));

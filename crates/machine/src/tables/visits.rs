@@ -1,7 +1,7 @@
-//! Counts the steps that calls take in the tables, so that a test can prove that no call scans one:
-//! see `tests/it/steps.rs`.
+//! Counts the table entries that calls visit, so that a test can prove that no call scans a table:
+//! see `tests/it/visits.rs`.
 //!
-//! A step is an entry that an iterator visits, or a change of an entry in a `SnapMap`. Lookups are
+//! A visit is an entry that an iterator yields, or a change of an entry in a `SnapMap`. Lookups are
 //! free. Tables that can grow large use [`Map`] and [`Set`], which are the standard B-trees with
 //! iterators that count.
 //!
@@ -14,28 +14,28 @@ use std::ops::{Deref, DerefMut, RangeBounds};
 
 #[cfg(debug_assertions)]
 thread_local! {
-    static STEPS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+    static VISITS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
 /// The number of table entries that all state machines on this thread have scanned or changed.
 #[cfg(debug_assertions)]
-pub fn steps_taken() -> usize {
-    STEPS.get()
+pub fn visit_count() -> usize {
+    VISITS.get()
 }
 
 #[inline(always)]
-pub(crate) fn count(_steps: usize) {
+pub(crate) fn count(_visits: usize) {
     #[cfg(debug_assertions)]
-    STEPS.set(STEPS.get().wrapping_add(_steps));
+    VISITS.set(VISITS.get().wrapping_add(_visits));
 }
 
-pub(crate) type Map<K, V> = StepCounter<BTreeMap<K, V>>;
-pub(crate) type Set<T> = StepCounter<BTreeSet<T>>;
+pub(crate) type Map<K, V> = VisitCounter<BTreeMap<K, V>>;
+pub(crate) type Set<T> = VisitCounter<BTreeSet<T>>;
 
 /// A collection wrapper that counts the entries visited, so that tests can detect scans. Its
 /// methods shadow the collection's methods of the same name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct StepCounter<C>(C);
+pub(crate) struct VisitCounter<C>(C);
 
 #[allow(dead_code, reason = "a new scan must count, whichever method it uses")]
 impl<K: Ord, V> Map<K, V> {
@@ -89,7 +89,7 @@ impl<T: Ord> Set<T> {
 }
 
 #[allow(dead_code, reason = "a new scan must count, whichever method it uses")]
-impl<T> StepCounter<VecDeque<T>> {
+impl<T> VisitCounter<VecDeque<T>> {
     pub(crate) fn iter(&self) -> CountingIter<vec_deque::Iter<'_, T>> {
         CountingIter(self.0.iter())
     }
@@ -100,7 +100,7 @@ impl<T> StepCounter<VecDeque<T>> {
     }
 }
 
-impl<C> Deref for StepCounter<C> {
+impl<C> Deref for VisitCounter<C> {
     type Target = C;
 
     fn deref(&self) -> &C {
@@ -108,13 +108,13 @@ impl<C> Deref for StepCounter<C> {
     }
 }
 
-impl<C> DerefMut for StepCounter<C> {
+impl<C> DerefMut for VisitCounter<C> {
     fn deref_mut(&mut self) -> &mut C {
         &mut self.0
     }
 }
 
-impl<T, C: FromIterator<T>> FromIterator<T> for StepCounter<C> {
+impl<T, C: FromIterator<T>> FromIterator<T> for VisitCounter<C> {
     fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
         Self(items.into_iter().collect())
     }
@@ -129,7 +129,7 @@ impl<'a, T> IntoIterator for &'a Set<T> {
     }
 }
 
-/// An iterator that increments the test-only step counter for each item.
+/// An iterator that increments the test-only visit counter for each item.
 #[derive(Clone)]
 pub(crate) struct CountingIter<I>(I);
 
