@@ -5,15 +5,20 @@ use crate::run::{Result, Runner};
 use crate::suite::{Suite, suite};
 use crate::tools;
 
-pub(crate) const BENCH: Suite =
-    suite("bench", &[GO], "", |t, args| measure(t, "compare --etcd", &[&[tools::etcd(t)?.as_str()], args].concat()));
+pub(crate) const BENCH: Suite = suite("bench", &[GO], "", |t, args| {
+    measure(t, "compare --etcd", &[&[tools::etcd(t)?.as_str()], args].concat())
+});
 
 pub(crate) const PROOFS: &[Suite] = &[
     suite("records", &[], "", |t, args| measure(t, "records", args)),
     crate::dist::STORE_FAULTS,
     suite("store/size", &[POSTGRESQL], "", |t, args| measure(t, "store", args)),
     suite("dbos", &[PYTHON_3_11, POSTGRESQL], "", |t, args| {
-        t.with("TENURE", &crate::dist::server(t)?).run(&tools::dbos(t)?, "tests/dbos/proof.py", args)
+        t.with("TENURE", &crate::dist::server(t)?).run(
+            &tools::dbos(t)?,
+            "tests/dbos/proof.py",
+            args,
+        )
     }),
     suite("speed/peers", &[POSTGRESQL, REDIS], "", |t, args| measure(t, "peers", args)),
     suite("speed/gate", &[NGINX], "", |t, args| measure(t, "gate", args)),

@@ -10,12 +10,21 @@ use crate::tools::{self, build_go, ours};
 pub(crate) const LINT: [Suite; 2] = [
     suite("lint/python", &[PYTHON], "", |t, args| {
         let ruff = tools::ruff(t)?;
-        let [check, format] = if is_update() { ["check --fix", "format"] } else { ["check", "format --check"] };
+        let [check, format] =
+            if is_update() { ["check --fix", "format"] } else { ["check", "format --check"] };
         t.run(&ruff, check, args).and(t.run(&ruff, format, args))
     }),
     suite("lint/javascript", &[NODE], "", |t, args| {
         let biome = tools::node_modules(t, "clients/typescript")? + "/.bin/biome";
-        t.run(&biome, if is_update() { "check --write --error-on-warnings" } else { "ci --error-on-warnings" }, args)
+        t.run(
+            &biome,
+            if is_update() {
+                "check --write --error-on-warnings"
+            } else {
+                "ci --error-on-warnings"
+            },
+            args,
+        )
     }),
 ];
 
@@ -24,7 +33,8 @@ pub(crate) const LINT: [Suite; 2] = [
 pub(crate) const PAGE: Suite =
     suite("page", &[PYTHON, CHROMIUM, NGINX, OPENSSL], "-n 2 --dist loadfile", page).wanting(&[IP]);
 
-pub(crate) const PAGE_PROOF: Suite = PAGE.with_args("-s test_scale.py").with_environment(&[("PAGE_FULL", "1")]);
+pub(crate) const PAGE_PROOF: Suite =
+    PAGE.with_args("-s test_scale.py").with_environment(&[("PAGE_FULL", "1")]);
 
 pub(crate) const GO_CLIENT: Suite = suite("own-clients/go", &[GO, POSTGRESQL], "", |t, args| {
     let t = with_member(t, "clients/go")?;
@@ -38,21 +48,29 @@ pub(crate) const GO_CLIENT: Suite = suite("own-clients/go", &[GO, POSTGRESQL], "
 
 /// The conformance scenarios for our clients. `-selfcheck` injects bugs into a client, which the
 /// scenarios must detect.
-pub(crate) const CONFORMANCE: Suite =
-    suite("own-clients/conformance", &[GO, PYTHON, NODE], "-selfcheck -table ../docs/guides/clients.md", conformance);
+pub(crate) const CONFORMANCE: Suite = suite(
+    "own-clients/conformance",
+    &[GO, PYTHON, NODE],
+    "-selfcheck -table ../docs/guides/clients.md",
+    conformance,
+);
 
 /// Generated handlers under a deployment, an outage of the server, and one of the record store.
-pub(crate) const HANDLERS: Suite =
-    suite("own-clients/handlers", &[GO, PYTHON, NODE, POSTGRESQL], "-seed 1 -seeds 3 -parallel 2", |t, args| {
-        conformance(t, &[&["-generate"], args].concat())
+pub(crate) const HANDLERS: Suite = suite(
+    "own-clients/handlers",
+    &[GO, PYTHON, NODE, POSTGRESQL],
+    "-seed 1 -seeds 3 -parallel 2",
+    |t, args| conformance(t, &[&["-generate"], args].concat()),
+);
+
+pub(crate) const HANDLERS_PROOF: Suite =
+    HANDLERS.named("handlers").with_args("-seeds 20 -parallel 3");
+
+pub(crate) const PYTHON_CLIENT: Suite =
+    suite("own-clients/python", &[PYTHON, POSTGRESQL, CURL], "", |t, args| {
+        let path = format!("{}/bin:{}", tools::own_python(t)?, search_path());
+        with_member(t, "")?.with("PATH", &path).run("clients/python/test.sh", "", args)
     });
-
-pub(crate) const HANDLERS_PROOF: Suite = HANDLERS.named("handlers").with_args("-seeds 20 -parallel 3");
-
-pub(crate) const PYTHON_CLIENT: Suite = suite("own-clients/python", &[PYTHON, POSTGRESQL, CURL], "", |t, args| {
-    let path = format!("{}/bin:{}", tools::own_python(t)?, search_path());
-    with_member(t, "")?.with("PATH", &path).run("clients/python/test.sh", "", args)
-});
 
 pub(crate) const PYTHON_FRAMEWORKS: Suite =
     suite("own-clients/python-frameworks", &[PYTHON_3_12], "-n 2", |t, args| {
@@ -60,16 +78,22 @@ pub(crate) const PYTHON_FRAMEWORKS: Suite =
         with_member(t, "clients/python")?.run(&pytest, "-q -o python_files=test_web*.py", args)
     });
 
-pub(crate) const TYPESCRIPT_CLIENT: Suite = suite("own-clients/typescript", &[NODE, POSTGRESQL], "", |t, args| {
-    tools::node_modules(t, "clients/typescript")?;
-    with_member(t, "clients/typescript")?.run("npm", "test --", args)
-});
+pub(crate) const TYPESCRIPT_CLIENT: Suite =
+    suite("own-clients/typescript", &[NODE, POSTGRESQL], "", |t, args| {
+        tools::node_modules(t, "clients/typescript")?;
+        with_member(t, "clients/typescript")?.run("npm", "test --", args)
+    });
 
 /// Runs every recipe under every mishap. `--sample` runs a few, and does not wait for leases.
-pub(crate) const MISHAPS: Suite = suite("own-clients/mishaps", &[PYTHON, NODE, GO, POSTGRESQL, CURL], "", |t, args| {
-    build_typescript(t)?;
-    with_member(t, "")?.run(&(tools::own_python(t)? + "/bin/python"), "tests/mishaps/run.py", args)
-});
+pub(crate) const MISHAPS: Suite =
+    suite("own-clients/mishaps", &[PYTHON, NODE, GO, POSTGRESQL, CURL], "", |t, args| {
+        build_typescript(t)?;
+        with_member(t, "")?.run(
+            &(tools::own_python(t)? + "/bin/python"),
+            "tests/mishaps/run.py",
+            args,
+        )
+    });
 
 /// Follows the guide for deployments under load.
 pub(crate) const DEPLOY: Suite = suite("own-clients/deploy", &[PYTHON, CURL], "-n 3", |t, args| {
@@ -77,8 +101,16 @@ pub(crate) const DEPLOY: Suite = suite("own-clients/deploy", &[PYTHON, CURL], "-
 });
 
 /// Each client's own tests, and the scenarios that all clients must pass.
-pub(crate) const OWN: &[Suite] =
-    &[PYTHON_CLIENT, PYTHON_FRAMEWORKS, TYPESCRIPT_CLIENT, GO_CLIENT, CONFORMANCE, HANDLERS, MISHAPS, DEPLOY];
+pub(crate) const OWN: &[Suite] = &[
+    PYTHON_CLIENT,
+    PYTHON_FRAMEWORKS,
+    TYPESCRIPT_CLIENT,
+    GO_CLIENT,
+    CONFORMANCE,
+    HANDLERS,
+    MISHAPS,
+    DEPLOY,
+];
 
 fn page(t: &Runner, args: &[&str]) -> Result {
     // pytest cuts the reason of a failure to the width of the terminal.
@@ -96,7 +128,9 @@ fn conformance(t: &Runner, args: &[&str]) -> Result {
 
 pub(crate) fn build_typescript(t: &Runner) -> Result {
     tools::node_modules(t, "clients/typescript")?;
-    once("TypeScript build", || t.in_directory("clients/typescript").run("npm", "run --silent build", &[]))
+    once("TypeScript build", || {
+        t.in_directory("clients/typescript").run("npm", "run --silent build", &[])
+    })
 }
 
 /// A runner for suites that find the server program in the variable `TENURE`.

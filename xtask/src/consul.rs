@@ -6,8 +6,9 @@ use crate::run::{Result, Runner};
 use crate::suite::{Suite, suite};
 use crate::tools::{self, build_go};
 
-pub(crate) const GO_CLIENT: Suite =
-    suite("consul/go", &[PYTHON, GO], "", |t, args| with_tenure(t)?.run("python3", "go_client.py", args));
+pub(crate) const GO_CLIENT: Suite = suite("consul/go", &[PYTHON, GO], "", |t, args| {
+    with_tenure(t)?.run("python3", "go_client.py", args)
+});
 pub(crate) const PROMISES: Suite = suite(
     "consul/promises",
     &[PYTHON, OPENSSL],
@@ -22,18 +23,27 @@ pub(crate) const TESTS: &[Suite] = &[GO_CLIENT, PROMISES];
 pub(crate) const PROOFS: &[Suite] = &[
     GO_CLIENT.with_environment(&[("SLOW", "1")]),
     PROMISES.with_environment(&[("SLOW", "1")]),
-    suite("consul/locks", &[PYTHON, GO], "-n 3 test_locks.py", |t, args| pytest(&with_tenure(t)?, args)),
+    suite("consul/locks", &[PYTHON, GO], "-n 3 test_locks.py", |t, args| {
+        pytest(&with_tenure(t)?, args)
+    }),
     suite("consul/py-consul", &[PYTHON], "", |t, _| {
         let (pytest, source) = tools::py_consul(t)?;
         let tests = format!("{source}/tests");
-        let flags = "-q -n 3 --disable-warnings -p no:cacheprovider -p py_consul_plugin -o addopts=";
-        with_tenure(t)?.with("PYTHONPATH", ".").run(&pytest, flags, &["--confcutdir", &tests, &tests])
+        let flags =
+            "-q -n 3 --disable-warnings -p no:cacheprovider -p py_consul_plugin -o addopts=";
+        with_tenure(t)?.with("PYTHONPATH", ".").run(
+            &pytest,
+            flags,
+            &["--confcutdir", &tests, &tests],
+        )
     }),
     suite("consul/node", &[PYTHON, NODE], "test_node.py", |t, args| {
         tools::node_modules(t, "tests/consul/node")?;
         pytest(&with_tenure(t)?, args)
     }),
-    suite("consul/dns", &[PYTHON, DIG, HAPROXY], "test_dns.py", |t, args| pytest(&with_tenure(t)?, args)),
+    suite("consul/dns", &[PYTHON, DIG, HAPROXY], "test_dns.py", |t, args| {
+        pytest(&with_tenure(t)?, args)
+    }),
     suite("consul/template", &[PYTHON, GO], "test_template.py", |t, args| {
         pytest(&with_tenure(t)?.with("CONSUL_TEMPLATE", &tools::consul_template(t)?), args)
     }),
@@ -41,15 +51,26 @@ pub(crate) const PROOFS: &[Suite] = &[
         pytest(&with_tenure(t)?.with("PATRONI", &tools::patroni_consul(t)?), args)
     }),
     suite("consul/spring", &[PYTHON, JAVA], "test_spring.py", |t, args| {
-        pytest(&with_tenure(t)?.with("JARS", &tools::jars(t, "consul-spring", "tests/consul/spring")?), args)
+        pytest(
+            &with_tenure(t)?.with("JARS", &tools::jars(t, "consul-spring", "tests/consul/spring")?),
+            args,
+        )
     }),
-    suite("consul/command", &[PYTHON, GO], "test_command.py", |t, args| pytest(&with_consul(t)?, args)),
+    suite("consul/command", &[PYTHON, GO], "test_command.py", |t, args| {
+        pytest(&with_consul(t)?, args)
+    }),
     suite("consul/diff", &[PYTHON, GO], "--seeds 200", |t, args| {
         with_consul(t)?.run("python3", "differential.py", args)
     }),
-    suite("consul/move", &[PYTHON, GO], "", |t, args| with_consul(t)?.run("python3", "move.py", args)),
+    suite("consul/move", &[PYTHON, GO], "", |t, args| {
+        with_consul(t)?.run("python3", "move.py", args)
+    }),
     suite("consul/load", &[GO], "", |t, args| {
-        with_consul(t)?.with("TENURE", &tools::release(t, "tenure")?).run("go", "run -C load .", args)
+        with_consul(t)?.with("TENURE", &tools::release(t, "tenure")?).run(
+            "go",
+            "run -C load .",
+            args,
+        )
     }),
 ];
 
@@ -63,5 +84,8 @@ fn with_tenure(t: &Runner) -> Result<Runner> {
 
 /// A runner for suites that also start the real Consul.
 fn with_consul(t: &Runner) -> Result<Runner> {
-    Ok(with_tenure(t)?.with("CONSUL", &build_go(t, "tests/consul/real", "github.com/hashicorp/consul", "consul")?))
+    Ok(with_tenure(t)?.with(
+        "CONSUL",
+        &build_go(t, "tests/consul/real", "github.com/hashicorp/consul", "consul")?,
+    ))
 }

@@ -6,8 +6,8 @@
 
 use crate::clients::with_member;
 use crate::needs::{
-    ARM64_COMPILER, GIT, GO, IP, NODE, OPENSSL, PGBOUNCER, POSTGRESQL, PROMTOOL, PYTHON, PYTHON_3_11, QEMU, ROOT,
-    SHELLCHECK, SYSTEMD, XZ,
+    ARM64_COMPILER, GIT, GO, IP, NODE, OPENSSL, PGBOUNCER, POSTGRESQL, PROMTOOL, PYTHON,
+    PYTHON_3_11, QEMU, ROOT, SHELLCHECK, SYSTEMD, XZ,
 };
 use crate::run::{Result, Runner, path, search_path};
 use crate::suite::{Suite, suite};
@@ -25,10 +25,16 @@ const RELAY: &str = "--package tenure-guard --features relay --bin tenure-relay"
 
 pub(crate) const TASKS: &[Suite] = &[
     suite("dist", &[PYTHON_3_11, NODE, GIT, XZ], "x86_64 aarch64", make).wanting(&[ARM64_COMPILER]),
-    suite("stamp", &[PYTHON_3_11, GIT, GO], "", |t, args| t.run(&path("packaging/stamp"), "", args)),
+    suite("stamp", &[PYTHON_3_11, GIT, GO], "", |t, args| {
+        t.run(&path("packaging/stamp"), "", args)
+    }),
     suite("smoke", &[], "", smoke),
-    suite("workflows", &[GO, GIT, SHELLCHECK], "", |t, args| t.run(&tools::actionlint(t)?, "", args)),
-    suite("advisories", &[GIT], "", |t, args| t.run(&tools::cargo_deny(t)?, "check advisories", args)),
+    suite("workflows", &[GO, GIT, SHELLCHECK], "", |t, args| {
+        t.run(&tools::actionlint(t)?, "", args)
+    }),
+    suite("advisories", &[GIT], "", |t, args| {
+        t.run(&tools::cargo_deny(t)?, "check advisories", args)
+    }),
 ];
 
 pub(crate) const PROOFS: &[Suite] = &[
@@ -47,38 +53,59 @@ pub(crate) const PROOFS: &[Suite] = &[
 
 /// Installs every package into an empty system or project, and tests it there. `--quick` skips the
 /// checks with tools of other projects.
-pub(crate) const PACKAGES: Suite =
-    suite("packages", &[PYTHON_3_11, NODE, GO, GIT, IP, XZ, SYSTEMD, ROOT], "--quick", |t, args| {
+pub(crate) const PACKAGES: Suite = suite(
+    "packages",
+    &[PYTHON_3_11, NODE, GO, GIT, IP, XZ, SYSTEMD, ROOT],
+    "--quick",
+    |t, args| {
         let clients = ["python", "typescript", "go"];
         let server = |args| t.run(&path("packaging/test"), "", args);
         match args {
             [name] if clients.contains(name) => test_clients(t, &ours(t, "tenure")?, args),
-            [file, ..] if !file.starts_with('-') => server(args).and(test_clients(t, file, &clients)),
+            [file, ..] if !file.starts_with('-') => {
+                server(args).and(test_clients(t, file, &clients))
+            }
             _ => {
                 let binary = ours(t, "tenure")?;
                 let result = server(&[&[binary.as_str()], args].concat());
-                if args.contains(&"--only") { result } else { result.and(test_clients(t, &binary, &clients)) }
+                if args.contains(&"--only") {
+                    result
+                } else {
+                    result.and(test_clients(t, &binary, &clients))
+                }
             }
         }
-    });
+    },
+);
 
 /// Evaluates the alert rules and the queries of the dashboard.
 pub(crate) const MONITORING: Suite = suite("monitoring", &[PYTHON, PROMTOOL], "", |t, args| {
     // Any environment with pytest will do.
-    with_member(t, "tests/monitoring")?.run(&tools::python_consul(t)?, "-q -p no:cacheprovider", args)
+    with_member(t, "tests/monitoring")?.run(
+        &tools::python_consul(t)?,
+        "-q -p no:cacheprovider",
+        args,
+    )
 });
 
 /// The record store with real databases.
-pub(crate) const STORE: Suite = suite("store", &[PYTHON, POSTGRESQL, OPENSSL, PGBOUNCER], "-n 3", |t, args| {
-    with_member(t, "tests/store")?.run(&(tools::own_python(t)? + "/bin/pytest"), "-q", args)
-});
+pub(crate) const STORE: Suite =
+    suite("store", &[PYTHON, POSTGRESQL, OPENSSL, PGBOUNCER], "-n 3", |t, args| {
+        with_member(t, "tests/store")?.run(&(tools::own_python(t)? + "/bin/pytest"), "-q", args)
+    });
 
-pub(crate) const STORE_SAMPLE: Suite = STORE.needing(&[PYTHON, POSTGRESQL]).with_args("test_sample.py");
+pub(crate) const STORE_SAMPLE: Suite =
+    STORE.needing(&[PYTHON, POSTGRESQL]).with_args("test_sample.py");
 
 /// Counts double charges while the record store is turned on, killed, failed over and rebalanced.
-pub(crate) const STORE_FAULTS: Suite = suite("store/faults", &[PYTHON, POSTGRESQL], "", |t, args| {
-    with_member(t, "")?.run(&(tools::own_python(t)? + "/bin/python"), "tests/store/proof.py", args)
-});
+pub(crate) const STORE_FAULTS: Suite =
+    suite("store/faults", &[PYTHON, POSTGRESQL], "", |t, args| {
+        with_member(t, "")?.run(
+            &(tools::own_python(t)? + "/bin/python"),
+            "tests/store/proof.py",
+            args,
+        )
+    });
 
 /// Destroys and restores a cluster for each way to start one.
 pub(crate) const RESTORE: Suite = suite("restore", &[PYTHON], "-n 5", |t, args| {
@@ -99,7 +126,11 @@ fn make(t: &Runner, args: &[&str]) -> Result {
     };
     let t = with_tools(t)?;
     let binaries = args.iter().map(binary).collect::<Result<Vec<String>>>()?;
-    t.run(&path("packaging/build"), "target/packages", &binaries.iter().map(String::as_str).collect::<Vec<_>>())
+    t.run(
+        &path("packaging/build"),
+        "target/packages",
+        &binaries.iter().map(String::as_str).collect::<Vec<_>>(),
+    )
 }
 
 /// The server of the packages for this machine.
@@ -114,7 +145,8 @@ fn compile(t: &Runner, architecture: &str, profile: &str, programs: &[&str]) -> 
     // static.
     let target = format!("{architecture}-unknown-linux-gnu");
     // The text of a panic names its source file, but should not name the machine that built it.
-    let home = std::env::var("CARGO_HOME").unwrap_or(std::env::var("HOME").unwrap_or_default() + "/.cargo");
+    let home = std::env::var("CARGO_HOME")
+        .unwrap_or(std::env::var("HOME").unwrap_or_default() + "/.cargo");
     let flags = format!("{FLAGS} --remap-path-prefix={home}=cargo");
     let t = if architecture == "x86_64" {
         t.with("RUSTFLAGS", &format!("{flags} -C link-arg=-Wl,-z,pack-relative-relocs"))
@@ -125,7 +157,10 @@ fn compile(t: &Runner, architecture: &str, profile: &str, programs: &[&str]) -> 
     for program in programs {
         t.cargo(&format!("build --locked --profile {profile} {program} --target"), &[&target])?;
     }
-    Ok(path(&format!("target/{target}/{}/tenure", if profile == "dev" { "debug" } else { profile })))
+    Ok(path(&format!(
+        "target/{target}/{}/tenure",
+        if profile == "dev" { "debug" } else { profile }
+    )))
 }
 
 fn test_clients(t: &Runner, binary: &str, names: &[&str]) -> Result {

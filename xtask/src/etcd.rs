@@ -6,15 +6,19 @@ use crate::run::{Result, Runner, path};
 use crate::suite::{Suite, suite};
 use crate::tools::{self, build_go, built, ours};
 
-pub(crate) const DIFF: Suite = suite("diff-etcd", &[GO], "-seeds 60", |t, args| with_etcd(t, "diff", args));
-pub(crate) const KILL_LOOP: Suite = suite("kill-loop", &[GO], "-rounds 15", |t, args| with_etcd(t, "killloop", args));
+pub(crate) const DIFF: Suite =
+    suite("diff-etcd", &[GO], "-seeds 60", |t, args| with_etcd(t, "diff", args));
+pub(crate) const KILL_LOOP: Suite =
+    suite("kill-loop", &[GO], "-rounds 15", |t, args| with_etcd(t, "killloop", args));
 pub(crate) const E2E: Suite = suite("e2e", &[GO, ROOT], "-sample -minimal", e2e);
 pub(crate) const CLUSTER: Suite = suite("cluster", &[GO, IP, ROOT], "-duration 1m", cluster);
 /// Checks that the cluster suite notices planted bugs.
-pub(crate) const CLUSTER_SELFCHECK: Suite = CLUSTER.named("cluster-selfcheck").with_args("-selfcheck");
+pub(crate) const CLUSTER_SELFCHECK: Suite =
+    CLUSTER.named("cluster-selfcheck").with_args("-selfcheck");
 /// Upgrades three members under load from all protocols, goes back, and finishes.
 pub(crate) const UPGRADE: Suite = suite("upgrade", &[GO], "-upgrade", cluster);
-pub(crate) const UPGRADE_SELFCHECK: Suite = UPGRADE.named("upgrade-selfcheck").with_args("-upgrade -selfcheck");
+pub(crate) const UPGRADE_SELFCHECK: Suite =
+    UPGRADE.named("upgrade-selfcheck").with_args("-upgrade -selfcheck");
 
 pub(crate) const GO_CLIENT: Suite = suite("etcd-clients/go", &[GO, SQLITE], "", |t, args| {
     t.in_directory("tests").with("SUBJECT_CMD", &lone_member(t)?).run(
@@ -25,15 +29,23 @@ pub(crate) const GO_CLIENT: Suite = suite("etcd-clients/go", &[GO, SQLITE], "", 
 });
 
 pub(crate) const OTHER_CLIENTS: &[Suite] = &[
-    suite("etcd-clients/etcd3", &[GO, PYTHON], "grpc_test.py", |t, args| etcd3(t, args)?.run(t, "")),
-    suite("etcd-clients/etcd3-py", &[GO, PYTHON], "gateway_test.py", |t, args| etcd3_py(t, args)?.run(t, "")),
+    suite("etcd-clients/etcd3", &[GO, PYTHON], "grpc_test.py", |t, args| {
+        etcd3(t, args)?.run(t, "")
+    }),
+    suite("etcd-clients/etcd3-py", &[GO, PYTHON], "gateway_test.py", |t, args| {
+        etcd3_py(t, args)?.run(t, "")
+    }),
     suite("etcd-clients/node", &[GO, NODE], "", |t, args| node(t, args)?.run(t, "")),
     suite("etcd-clients/java", &[GO, JAVA], "", |t, args| java(t, args)?.run(t, "")),
     suite("etcd-clients/etcdctl", &[GO], "", |t, args| with_etcd(t, "ctl", args)),
     suite("etcd-clients/move", &[GO], "", |t, args| with_etcd(t, "move", args)),
     suite("etcd-clients/start", &[PYTHON], "test_start.py", |t, args| {
         // Any environment with pytest will do.
-        crate::clients::with_member(t, "tests/etcd")?.run(&tools::python_consul(t)?, "-q -p no:cacheprovider", args)
+        crate::clients::with_member(t, "tests/etcd")?.run(
+            &tools::python_consul(t)?,
+            "-q -p no:cacheprovider",
+            args,
+        )
     }),
 ];
 
@@ -53,7 +65,12 @@ pub(crate) const PROOFS: &[Suite] = &[
     DIFF.named("etcd").with_args("-seeds 1000"),
     E2E.with_args(""),
     suite("etcd-clients/lag", &[GO, PYTHON, NODE, JAVA], "", |t, _| {
-        let clients = [etcd3(t, &["grpc_test.py"])?, etcd3_py(t, &["gateway_test.py"])?, node(t, &[])?, java(t, &[])?];
+        let clients = [
+            etcd3(t, &["grpc_test.py"])?,
+            etcd3_py(t, &["gateway_test.py"])?,
+            node(t, &[])?,
+            java(t, &[])?,
+        ];
         (0..10).flat_map(|_| &clients).try_for_each(|client| client.run(t, "-lag 30ms"))
     }),
     // Unlike the short version of this suite, this one uses TLS and requires the client to log in.
@@ -61,15 +78,20 @@ pub(crate) const PROOFS: &[Suite] = &[
         beside(t, "tests", &format!("{SECURE} go test -count=1 ./etcd/clients/go"), args)
     }),
     suite("etcd-clients/rust", &[GO, PROTOC], "", |t, args| {
-        ClientTests::new("rust", &[env!("CARGO"), "test", "--test", "secured", "--"], args).run(&rust(t)?, "")
+        ClientTests::new("rust", &[env!("CARGO"), "test", "--test", "secured", "--"], args)
+            .run(&rust(t)?, "")
     }),
     suite("etcd-clients/rust-shipped", &[GO, PROTOC, IP, ROOT], "", shipped_rust_tests),
     suite("patroni", &[GO, PYTHON, POSTGRESQL], "", |t, args| {
         application(&t.with("PATRONI", &tools::patroni(t)?), "patroni", args)
     }),
     suite("kubernetes", &[GO], "", |t, args| {
-        let server =
-            build_go(t, "tests/etcd/kube-apiserver", "k8s.io/kubernetes/cmd/kube-apiserver", "kube-apiserver")?;
+        let server = build_go(
+            t,
+            "tests/etcd/kube-apiserver",
+            "k8s.io/kubernetes/cmd/kube-apiserver",
+            "kube-apiserver",
+        )?;
         application(&t.with("KUBE_APISERVER", &server), "kubernetes", args)
     }),
 ];
@@ -86,13 +108,19 @@ fn lone_member(t: &Runner) -> Result<String> {
 
 /// A runner for test programs that start a single member or a cluster.
 fn with_members(t: &Runner) -> Result<Runner> {
-    let command = format!("{} --name {{name}} --peer-listen 127.0.0.1:{{peer}} --cluster {{cluster}}", lone_member(t)?);
+    let command = format!(
+        "{} --name {{name}} --peer-listen 127.0.0.1:{{peer}} --cluster {{cluster}}",
+        lone_member(t)?
+    );
     Ok(t.with("SUBJECT_CMD", &command).with("TENURE_CLUSTER_SECRET", TEST_SECRET))
 }
 
 /// Runs a program of `tests/etcd`, with the real etcd as the reference and Tenure as the subject.
 fn with_etcd(t: &Runner, program: &str, args: &[&str]) -> Result {
-    let t = t.in_directory("tests").with("REF_CMD", &tools::etcd(t)?).with("SUBJECT_CMD", &lone_member(t)?);
+    let t = t
+        .in_directory("tests")
+        .with("REF_CMD", &tools::etcd(t)?)
+        .with("SUBJECT_CMD", &lone_member(t)?);
     let t = t.with("ETCDCTL", &built("etcdctl")).with("ETCDUTL", &built("etcdutl"));
     t.run(&build_go(&t, "tests", &format!("./etcd/{program}"), program)?, "", args)
 }
@@ -100,8 +128,15 @@ fn with_etcd(t: &Runner, program: &str, args: &[&str]) -> Result {
 /// Runs etcd's own end-to-end tests, with `tenure` in place of the `etcd` binary.
 fn e2e(t: &Runner, args: &[&str]) -> Result {
     tools::etcd(t)?;
-    let t = t.in_directory("tests/etcd/e2e").with("ETCD", &ours(t, "tenure")?).with("ETCD_TOOLS", &built(""));
-    t.with("TENURE_CLUSTER_SECRET", TEST_SECRET).run(&build_go(&t, "tests/etcd/e2e", ".", "e2e")?, "", args)
+    let t = t
+        .in_directory("tests/etcd/e2e")
+        .with("ETCD", &ours(t, "tenure")?)
+        .with("ETCD_TOOLS", &built(""));
+    t.with("TENURE_CLUSTER_SECRET", TEST_SECRET).run(
+        &build_go(&t, "tests/etcd/e2e", ".", "e2e")?,
+        "",
+        args,
+    )
 }
 
 /// Starts members as separate processes. The suite creates their networks, disks and directories.
@@ -118,7 +153,10 @@ fn payments(t: &Runner, binary: &str, args: &[&str]) -> Result {
 fn cluster_of(t: &Runner, binary: &str, args: &[&str]) -> Result {
     let flags = "--name {name} --data-dir {dir} --listen {ip}:{port} --peer-listen {ip}:{peer} --cluster {cluster}";
     let member = format!("{binary} serve {flags} --insecure");
-    let t = t.in_directory("tests").with("CLUSTER_CMD", &member).with("TENURE_CLUSTER_SECRET", TEST_SECRET);
+    let t = t
+        .in_directory("tests")
+        .with("CLUSTER_CMD", &member)
+        .with("TENURE_CLUSTER_SECRET", TEST_SECRET);
     t.run(&build_go(&t, "tests", "./cluster", "cluster")?, "", args)
 }
 
@@ -153,7 +191,14 @@ fn etcd3_py(t: &Runner, args: &[&str]) -> Result<ClientTests> {
 fn node(t: &Runner, args: &[&str]) -> Result<ClientTests> {
     tools::node_modules(t, "tests/etcd/clients/node")?;
     let to_stdout = "--test-reporter-destination=stdout";
-    let words = ["node", "--test", "--test-reporter=spec", to_stdout, "--test-reporter=./count.js", to_stdout];
+    let words = [
+        "node",
+        "--test",
+        "--test-reporter=spec",
+        to_stdout,
+        "--test-reporter=./count.js",
+        to_stdout,
+    ];
     Ok(ClientTests::new("node", &words, args))
 }
 
@@ -165,8 +210,13 @@ fn java(t: &Runner, args: &[&str]) -> Result<ClientTests> {
 /// Compiles the Rust client's tests, which takes minutes.
 fn rust(t: &Runner) -> Result<Runner> {
     tools::etcd(t)?;
-    let t = t.in_directory("tests/etcd/clients/rust").with("CARGO_TARGET_DIR", &path("target/clients-rust"));
-    let t = t.with("CARGO_PROFILE_DEV_DEBUG", "0").with("ETCDCTL", &built("etcdctl")).with("CARGO", env!("CARGO"));
+    let t = t
+        .in_directory("tests/etcd/clients/rust")
+        .with("CARGO_TARGET_DIR", &path("target/clients-rust"));
+    let t = t
+        .with("CARGO_PROFILE_DEV_DEBUG", "0")
+        .with("ETCDCTL", &built("etcdctl"))
+        .with("CARGO", env!("CARGO"));
     t.run(env!("CARGO"), "test --no-run", &[]).map(|()| t)
 }
 
@@ -185,7 +235,11 @@ fn shipped_rust_tests(t: &Runner, args: &[&str]) -> Result {
 /// Runs an application's test program (Patroni or Kubernetes), which kills members itself when
 /// necessary.
 fn application(t: &Runner, name: &str, args: &[&str]) -> Result {
-    with_members(t)?.run(&build_go(t, "tests", &format!("./etcd/clients/{name}"), name)?, SECURE, args)
+    with_members(t)?.run(
+        &build_go(t, "tests", &format!("./etcd/clients/{name}"), name)?,
+        SECURE,
+        args,
+    )
 }
 
 /// Runs a command against members that `tests/etcd/clients/beside` starts. The command finds them

@@ -15,7 +15,12 @@ const MACHINE: &str = "--package tenure-machine --test it frozen::";
 type Plant = (&'static str, &'static str, &'static [(&'static str, &'static str)], &'static str);
 
 const PLANTS: [Plant; 9] = [
-    ("effect-key", "crates/machine/src/rules/work_keys.rs", &[("Self::new('s', ", "Self::new('t', ")], MACHINE),
+    (
+        "effect-key",
+        "crates/machine/src/rules/work_keys.rs",
+        &[("Self::new('s', ", "Self::new('t', ")],
+        MACHINE,
+    ),
     (
         "default",
         "crates/machine/src/rules/idempotency.rs",
@@ -42,31 +47,58 @@ const PLANTS: [Plant; 9] = [
     (
         "field",
         "proto/tenure/v1/locks.proto",
-        &[("message LockReleaseRequest {", "message LockReleaseRequest {\n  // Planted.\n  bool planted = 99;")],
+        &[(
+            "message LockReleaseRequest {",
+            "message LockReleaseRequest {\n  // Planted.\n  bool planted = 99;",
+        )],
         MACHINE,
     ),
-    ("route", "proto/tenure/v1/locks.proto", &[("/v1/locks:release\"", "/v1/locks:unlock\"")], MACHINE),
+    (
+        "route",
+        "proto/tenure/v1/locks.proto",
+        &[("/v1/locks:release\"", "/v1/locks:unlock\"")],
+        MACHINE,
+    ),
     (
         "peer",
         "crates/replica/src/peer.rs",
         &[("13 TransferLeadership", "99 TransferLeadership")],
         "--package tenure-replica --lib golden",
     ),
-    ("exit", "crates/cli/src/error.rs", &[("LOST: u8 = 76", "LOST: u8 = 75")], "--test it frozen_exit"),
-    ("gate", "crates/gate/src/caller.rs", &[(r#"["sess", "sid""#, r#"["theme", "sid""#)], "--test it gate::frozen::"),
+    (
+        "exit",
+        "crates/cli/src/error.rs",
+        &[("LOST: u8 = 76", "LOST: u8 = 75")],
+        "--test it frozen_exit",
+    ),
+    (
+        "gate",
+        "crates/gate/src/caller.rs",
+        &[(r#"["sess", "sid""#, r#"["theme", "sid""#)],
+        "--test it gate::frozen::",
+    ),
 ];
 
 /// `args` name the changes to plant. Without any, it plants all.
 fn prove(t: &Runner, args: &[&str]) -> Result {
-    for (name, file, edits, tests) in PLANTS.into_iter().filter(|(name, ..)| args.is_empty() || args.contains(name)) {
+    for (name, file, edits, tests) in
+        PLANTS.into_iter().filter(|(name, ..)| args.is_empty() || args.contains(name))
+    {
         let write = |text: &str| {
             fs::write(root().join(file), text).map_err(|error| format!("{file}: {error}"))?;
-            if file.starts_with("proto/") { t.cargo("run --quiet --package tenure-codegen", &[]) } else { Ok(()) }
+            if file.starts_with("proto/") {
+                t.cargo("run --quiet --package tenure-codegen", &[])
+            } else {
+                Ok(())
+            }
         };
-        let original = fs::read_to_string(root().join(file)).map_err(|error| format!("{file}: {error}"))?;
+        let original =
+            fs::read_to_string(root().join(file)).map_err(|error| format!("{file}: {error}"))?;
         let edit = |text: String, (old, new): &(&str, &str)| match text.matches(old).count() {
             1 => Ok(text.replace(old, new)),
-            count => Err(format!("{file} contains `{old}` {count} times: update xtask/src/frozen.rs")),
+            count => {
+                Err(format!("{file} contains `{old}` {count} times: update xtask/src/frozen.rs"))
+            }
         };
         let planted = edits.iter().try_fold(original.clone(), edit)?;
         // These failures are expected, so they are counted apart.

@@ -12,21 +12,36 @@ const MACHINE: &str = "types release entry < tables < state metrics commit < rul
 /// Returns a message for each violation. `files` are all files of the repository.
 pub(crate) fn check(root: &Path, files: &[&str]) -> Vec<String> {
     let mut problems = Vec::new();
-    for manifest in files.iter().filter(|file| file.starts_with("crates/api-") && file.ends_with("/Cargo.toml")) {
-        if std::fs::read_to_string(root.join(manifest)).is_ok_and(|text| text.contains("\ntenure-api-")) {
-            problems.push(format!("{manifest}: depends on another API: move the shared code to `runtime`"));
+    for manifest in
+        files.iter().filter(|file| file.starts_with("crates/api-") && file.ends_with("/Cargo.toml"))
+    {
+        if std::fs::read_to_string(root.join(manifest))
+            .is_ok_and(|text| text.contains("\ntenure-api-"))
+        {
+            problems.push(format!(
+                "{manifest}: depends on another API: move the shared code to `runtime`"
+            ));
         }
     }
     let source = "crates/machine/src/";
     let files = files.iter().filter_map(|file| file.strip_prefix(source)?.strip_suffix(".rs"));
-    let files: BTreeSet<&str> = files.filter(|file| *file != "lib" && !file.ends_with("tests")).collect();
+    let files: BTreeSet<&str> =
+        files.filter(|file| *file != "lib" && !file.ends_with("tests")).collect();
     // A file that is assigned to no layer may not import from any layer.
-    let is_in = |layer: &str, file: &str| layer.split(' ').any(|name| file.split('/').next() == Some(name));
+    let is_in =
+        |layer: &str, file: &str| layer.split(' ').any(|name| file.split('/').next() == Some(name));
     let layer_of = |file: &str| MACHINE.split(" < ").position(|layer| is_in(layer, file));
     for file in &files {
-        let text = std::fs::read_to_string(root.join(format!("{source}{file}.rs"))).unwrap_or_default();
-        let above = imports(&text, file, &files).into_iter().filter(|(_, target)| layer_of(target) > layer_of(file));
-        problems.extend(above.map(|(line, it)| format!("{source}{file}.rs:{line}: imports from the higher `{it}`")));
+        let text =
+            std::fs::read_to_string(root.join(format!("{source}{file}.rs"))).unwrap_or_default();
+        let above = imports(&text, file, &files)
+            .into_iter()
+            .filter(|(_, target)| layer_of(target) > layer_of(file));
+        problems.extend(
+            above.map(|(line, it)| {
+                format!("{source}{file}.rs:{line}: imports from the higher `{it}`")
+            }),
+        );
     }
     problems
 }
@@ -40,11 +55,14 @@ fn imports<'a>(text: &str, file: &str, files: &BTreeSet<&'a str>) -> BTreeSet<(u
     for (line, number) in lines.filter(|(line, _)| !line.trim_start().starts_with("//")) {
         for piece in line.split_inclusive(is_end) {
             let name = piece.trim_end_matches(is_end);
-            let prefix = if before == "use" { "self::" } else { prefixes.last().map_or("", String::as_str) };
+            let prefix =
+                if before == "use" { "self::" } else { prefixes.last().map_or("", String::as_str) };
             let path = format!("{prefix}{name}");
             if piece.ends_with('{') {
                 prefixes.push(if path.ends_with("::") { path } else { String::new() });
-            } else if !name.is_empty() && ["self::", "crate::", "super::"].iter().any(|root| path.starts_with(root)) {
+            } else if !name.is_empty()
+                && ["self::", "crate::", "super::"].iter().any(|root| path.starts_with(root))
+            {
                 found.extend(target(&path, file, files).map(|target| (number, target)));
             }
             if piece.ends_with('}') {

@@ -116,7 +116,15 @@ fn tests() -> Vec<Suite> {
         consul::TESTS,
         &[rust::SIM, etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
         &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK],
-        &[etcd::DIFF, dist::MONITORING, dist::RESTORE, dist::STORE, dist::SITE, etcd::KILL_LOOP, rust::TOOL_TESTS],
+        &[
+            etcd::DIFF,
+            dist::MONITORING,
+            dist::RESTORE,
+            dist::STORE,
+            dist::SITE,
+            etcd::KILL_LOOP,
+            rust::TOOL_TESTS,
+        ],
     ];
     groups.concat()
 }
@@ -124,7 +132,15 @@ fn tests() -> Vec<Suite> {
 /// Everything that `cargo xtask NAME` can run.
 fn tasks() -> Vec<Suite> {
     let others = [rust::CODEGEN, bench::BENCH];
-    [&tiers::CHECKS[..], &[rust::BUILD, rust::GENERATED_PAGES], &tiers::TOOLS, &tests(), &others, dist::TASKS].concat()
+    [
+        &tiers::CHECKS[..],
+        &[rust::BUILD, rust::GENERATED_PAGES],
+        &tiers::TOOLS,
+        &tests(),
+        &others,
+        dist::TASKS,
+    ]
+    .concat()
 }
 
 fn proofs() -> Vec<Suite> {
@@ -140,7 +156,8 @@ fn proofs() -> Vec<Suite> {
         zookeeper::KAZOO.named("latency/kazoo"),
         etcd::CLUSTER.named("latency/cluster"),
     ];
-    let latency = latency.map(|it| it.with_environment(&[("TENURE_TIME_LIMITS", "1"), ("RUST_TEST_THREADS", "2")]));
+    let latency = latency
+        .map(|it| it.with_environment(&[("TENURE_TIME_LIMITS", "1"), ("RUST_TEST_THREADS", "2")]));
     let of_protocols = [etcd::PROOFS, zookeeper::PROOFS, consul::PROOFS].concat();
     [
         rust::PROOFS,
@@ -163,7 +180,9 @@ fn main() -> ExitCode {
             Runner::default().print(USAGE);
             return ExitCode::SUCCESS;
         }
-        ["test", ..] => return usage_error("`test` takes only --all. `cargo xtask SUITE` runs a single suite."),
+        ["test", ..] => {
+            return usage_error("`test` takes only --all. `cargo xtask SUITE` runs a single suite.");
+        }
         ["proof"] => return usage_error("`proof` needs the name of a proof."),
         ["proof", name, args @ ..] => ("cargo xtask proof", proofs(), name, args),
         [name, args @ ..] => ("cargo xtask", tasks(), name, args),
@@ -174,7 +193,10 @@ fn main() -> ExitCode {
     }
     if suites.len() > 1 && !args.is_empty() {
         let names: Vec<&str> = suites.iter().map(|suite| suite.name).collect();
-        return usage_error(&format!("Arguments are for a single suite. Name one of these: {}.", names.join(", ")));
+        return usage_error(&format!(
+            "Arguments are for a single suite. Name one of these: {}.",
+            names.join(", ")
+        ));
     }
     let session = Session::new(command, &suites);
     suites.iter().for_each(|suite| _ = session.run(suite, args));
@@ -194,7 +216,9 @@ mod tests {
     fn every_suite_has_its_own_name_and_is_in_the_help() {
         let (tasks_help, proofs_help) = USAGE.split_once("Proofs:").expect("the help lists proofs");
         for (suites, help) in [(tasks(), tasks_help), (proofs(), proofs_help)] {
-            let names = || help.lines().flat_map(|line| line.get(..20).unwrap_or_default().split([' ', ',']));
+            let names = || {
+                help.lines().flat_map(|line| line.get(..20).unwrap_or_default().split([' ', ',']))
+            };
             for suite in &suites {
                 assert_eq!(select(&suites, suite.name).len(), 1, "{}", suite.name);
                 assert!(names().any(|name| name == suite.group()), "{}", suite.name);

@@ -24,15 +24,23 @@ const fn need(name: &'static str, probe: &'static str, packages: &'static str) -
     Need { name, version: None, probe, packages }
 }
 
-pub(crate) const ARM64_COMPILER: Need =
-    need("GCC for arm64", "command -v aarch64-linux-gnu-gcc", "gcc-aarch64-linux-gnu libc6-dev-arm64-cross");
-pub(crate) const CHROMIUM: Need =
-    need("Chromium", "command -v chromium-headless-shell || command -v chromium", "chromium-headless-shell");
-pub(crate) const CLICKHOUSE: Need = need("ClickHouse", "command -v clickhouse-server", "clickhouse-server");
+pub(crate) const ARM64_COMPILER: Need = need(
+    "GCC for arm64",
+    "command -v aarch64-linux-gnu-gcc",
+    "gcc-aarch64-linux-gnu libc6-dev-arm64-cross",
+);
+pub(crate) const CHROMIUM: Need = need(
+    "Chromium",
+    "command -v chromium-headless-shell || command -v chromium",
+    "chromium-headless-shell",
+);
+pub(crate) const CLICKHOUSE: Need =
+    need("ClickHouse", "command -v clickhouse-server", "clickhouse-server");
 pub(crate) const CURL: Need = need("curl", "command -v curl", "curl");
 pub(crate) const CXX: Need = need("a C++ compiler", "command -v c++", "g++");
 pub(crate) const DIG: Need = need("dig", "command -v dig", "bind9-dnsutils");
-pub(crate) const FAKETIME: Need = need("libfaketime", "ls /usr/lib/*/faketime/libfaketime.so.1", "libfaketime");
+pub(crate) const FAKETIME: Need =
+    need("libfaketime", "ls /usr/lib/*/faketime/libfaketime.so.1", "libfaketime");
 pub(crate) const GIT: Need = need("git", "command -v git", "git");
 pub(crate) const SQLITE: Need = need("sqlite3", "command -v sqlite3", "sqlite3");
 /// Go 1.21 or later, which downloads a newer toolchain by itself if a module requires one.
@@ -45,7 +53,8 @@ pub(crate) const NGINX: Need = need("nginx", "command -v nginx", "nginx-light");
 pub(crate) const NODE: Need =
     need("Node", "command -v npm && node --version | grep -E '^v[2-9][0-9]'", "npm").at_least("20");
 pub(crate) const OPENSSL: Need = need("openssl", "command -v openssl", "openssl");
-pub(crate) const PGBOUNCER: Need = need("PgBouncer", "command -v pgbouncer || ls /usr/sbin/pgbouncer", "pgbouncer");
+pub(crate) const PGBOUNCER: Need =
+    need("PgBouncer", "command -v pgbouncer || ls /usr/sbin/pgbouncer", "pgbouncer");
 pub(crate) const POSTGRESQL: Need =
     need("PostgreSQL", "command -v psql && ls /usr/lib/postgresql/*/bin/initdb", "postgresql");
 /// Older releases of Debian have promtool in the package of Prometheus.
@@ -60,7 +69,8 @@ pub(crate) const PYTHON_3_11: Need =
     need("Python", "python3 -c 'import ensurepip, tomllib'", "python3-venv").at_least("3.11");
 /// Python 3.12, for Django 6. The environment variable lets pyenv find a version that is installed
 /// but not selected.
-pub(crate) const PYTHON_3_12: Need = need("Python 3.12", "PYENV_VERSION=3.12 python3.12 -c 'import ensurepip'", "");
+pub(crate) const PYTHON_3_12: Need =
+    need("Python 3.12", "PYENV_VERSION=3.12 python3.12 -c 'import ensurepip'", "");
 pub(crate) const QEMU: Need = need("QEMU", "command -v qemu-aarch64", "qemu-user");
 pub(crate) const REDIS: Need = need("Redis", "command -v redis-server", "redis-server");
 pub(crate) const ROOT: Need = need("root", "[ $(id -u) = 0 ]", "");
@@ -97,7 +107,8 @@ impl Need {
     }
 
     fn description(&self) -> String {
-        self.version.map_or(self.name.to_owned(), |version| format!("{} {version} or newer", self.name))
+        self.version
+            .map_or(self.name.to_owned(), |version| format!("{} {version} or newer", self.name))
     }
 
     /// Whether the prerequisite is met. The result is cached, so do not call this before
@@ -113,7 +124,8 @@ impl Need {
 
 /// The names of the unmet prerequisites, or `None` if all are met.
 pub(crate) fn unmet<'a>(needs: impl IntoIterator<Item = &'a Need>) -> Option<String> {
-    let names: Vec<String> = needs.into_iter().filter(|need| !need.is_met()).map(Need::description).collect();
+    let names: Vec<String> =
+        needs.into_iter().filter(|need| !need.is_met()).map(Need::description).collect();
     (!names.is_empty()).then(|| names.join(", "))
 }
 
@@ -121,10 +133,16 @@ pub(crate) fn unmet<'a>(needs: impl IntoIterator<Item = &'a Need>) -> Option<Str
 /// such a test would never run.
 pub(crate) fn parse(reason: &str) -> Result<Vec<&'static Need>> {
     let find = |name| OF_RUST_TESTS.iter().find(|need| need.name == name);
-    reason.strip_prefix("needs ").and_then(|names| names.split(", ").map(find).collect()).ok_or_else(|| {
-        let known: Vec<&str> = OF_RUST_TESTS.iter().map(|need| need.name).collect();
-        format!("its reason must be \"needs A, B\", with names from this list: {}", known.join(", "))
-    })
+    reason
+        .strip_prefix("needs ")
+        .and_then(|names| names.split(", ").map(find).collect())
+        .ok_or_else(|| {
+            let known: Vec<&str> = OF_RUST_TESTS.iter().map(|need| need.name).collect();
+            format!(
+                "its reason must be \"needs A, B\", with names from this list: {}",
+                known.join(", ")
+            )
+        })
 }
 
 /// A shell script that installs the packages in its arguments. A package that this system does not
@@ -160,7 +178,9 @@ pub(crate) fn install(needs: &[&Need]) {
         (!is_root).then_some("that takes root, or a terminal at which to ask")
     };
     if let Some(reason) = refusal {
-        return eprintln!("Installing no system packages: {reason}. Suites that need them are skipped.");
+        return eprintln!(
+            "Installing no system packages: {reason}. Suites that need them are skipped."
+        );
     }
     let words = ["sudo", "sh", "-c", INSTALL, "sh"];
     let words = if is_root { &words[1..] } else { &words[..] };
@@ -169,13 +189,20 @@ pub(crate) fn install(needs: &[&Need]) {
     // too old.
     let _ = Command::new(words[0]).args(&words[1..]).args(packages).status();
     if let Some(unmet) = unmet(missing) {
-        eprintln!("Still missing, so install these in another way: {unmet}. Suites that need them are skipped.");
+        eprintln!(
+            "Still missing, so install these in another way: {unmet}. Suites that need them are skipped."
+        );
     }
 }
 
 fn confirm(is_root: bool) -> bool {
-    eprintln!("Debian starts a service for each server that it installs. The tests do not use those services.");
-    eprint!("Install the missing packages with {}apt-get? [y/N] ", if is_root { "" } else { "sudo " });
+    eprintln!(
+        "Debian starts a service for each server that it installs. The tests do not use those services."
+    );
+    eprint!(
+        "Install the missing packages with {}apt-get? [y/N] ",
+        if is_root { "" } else { "sudo " }
+    );
     let mut input = String::new();
     if std::io::stdin().read_line(&mut input).is_err() || input.is_empty() {
         eprintln!();
@@ -197,7 +224,10 @@ pub(crate) mod tests {
 
     #[test]
     fn a_reason_names_known_needs_or_is_an_error() {
-        assert!(parse("needs Go, user namespaces").is_ok_and(|needs| needs.len() == 2 && *needs[0] == GO));
+        assert!(
+            parse("needs Go, user namespaces")
+                .is_ok_and(|needs| needs.len() == 2 && *needs[0] == GO)
+        );
         for reason in ["", "slow", "needs Oracle", "needs curl and jq"] {
             assert!(parse(reason).is_err(), "{reason}");
         }

@@ -47,11 +47,16 @@ impl Results {
             // Some runners name a failed test twice.
             self.failures.retain(|earlier| *earlier != failure);
             self.failures.push(failure);
-        } else if let (Some(args), Some(failure)) = (line.trim().strip_prefix("repeat: "), self.failures.last_mut()) {
+        } else if let (Some(args), Some(failure)) =
+            (line.trim().strip_prefix("repeat: "), self.failures.last_mut())
+        {
             args.clone_into(&mut failure.selection);
-        } else if let Some((_, test)) = line.split_once("] ").filter(|_| is_skipped_by_pytest(line)) {
+        } else if let Some((_, test)) = line.split_once("] ").filter(|_| is_skipped_by_pytest(line))
+        {
             self.skipped.push(test.to_owned());
-        } else if let Some((name, reason)) = line.strip_prefix("test ").and_then(|it| it.split_once(" ... ignored")) {
+        } else if let Some((name, reason)) =
+            line.strip_prefix("test ").and_then(|it| it.split_once(" ... ignored"))
+        {
             self.ignored.push((name.to_owned(), reason.trim_start_matches(", ").to_owned()));
         }
     }
@@ -59,7 +64,8 @@ impl Results {
     /// Records a line that contains no results.
     pub(crate) fn remember(&mut self, line: &str) {
         let starts = ["running ", "Running ", "test result: ok", "Compiling ", "Finished "];
-        let is_routine = line.ends_with(" ... ok") || starts.iter().any(|start| line.trim_start().starts_with(start));
+        let is_routine = line.ends_with(" ... ok")
+            || starts.iter().any(|start| line.trim_start().starts_with(start));
         if line.is_empty() || is_routine || line.contains(" ... ignored") {
             return;
         }
@@ -72,10 +78,15 @@ impl Results {
 
 fn failed_test(line: &str) -> Option<FailedTest> {
     let test = |name: &str, selection| Some(FailedTest { name: name.to_owned(), selection });
-    if let Some(name) = line.strip_prefix("test ").and_then(|rest| rest.strip_suffix(" ... FAILED")) {
+    if let Some(name) = line.strip_prefix("test ").and_then(|rest| rest.strip_suffix(" ... FAILED"))
+    {
         let name = name.trim_end_matches(" - should panic");
         // rustdoc splits its filter at spaces, so an example is selected by its file.
-        return test(name, name.split_once(' ').map_or_else(|| format!("--exact {name}"), |(file, _)| quoted(file)));
+        return test(
+            name,
+            name.split_once(' ')
+                .map_or_else(|| format!("--exact {name}"), |(file, _)| quoted(file)),
+        );
     }
     if let Some(rest) = line.strip_prefix("--- FAIL: ") {
         let name = rest.split(' ').next()?;
@@ -109,7 +120,9 @@ fn totals(line: &str) -> Option<(u64, u64)> {
     if line.starts_with("FAIL\t") {
         return Some((0, 1));
     }
-    let counts = line.strip_prefix("test result: ").map_or(line, |l| l.split_once(". ").map_or(l, |(_, rest)| rest));
+    let counts = line
+        .strip_prefix("test result: ")
+        .map_or(line, |l| l.split_once(". ").map_or(l, |(_, rest)| rest));
     let words: Vec<&str> = counts.split([' ', ',', ';']).filter(|w| !w.is_empty()).collect();
     match words.as_slice() {
         [p, "passed", f, "failed", ..] => Some((p.parse().ok()?, f.parse().ok()?)),
@@ -148,12 +161,21 @@ mod tests {
              FAIL something else\n\
              test result: FAILED. 3 passed; 2 failed",
         );
-        let selections: Vec<&str> = results.failures.iter().map(|test| test.selection.as_str()).collect();
+        let selections: Vec<&str> =
+            results.failures.iter().map(|test| test.selection.as_str()).collect();
         let pytest = r"'test_x.py::test_y[it'\''s - so]'";
         let rustdoc = "crates/client/src/lib.rs";
         assert_eq!(
             selections,
-            ["--exact tls::a", rustdoc, pytest, "test_x.py::test_z", "-run '^TestZ$'", "-seed 17", ""]
+            [
+                "--exact tls::a",
+                rustdoc,
+                pytest,
+                "test_x.py::test_z",
+                "-run '^TestZ$'",
+                "-seed 17",
+                ""
+            ]
         );
     }
 
@@ -174,6 +196,9 @@ mod tests {
     #[test]
     fn an_ignored_test_is_recorded_with_its_reason() {
         let results = parsed("test a::b ... ignored, needs curl, jq\ntest c ... ignored");
-        assert_eq!(results.ignored, [("a::b".into(), "needs curl, jq".into()), ("c".into(), String::new())]);
+        assert_eq!(
+            results.ignored,
+            [("a::b".into(), "needs curl, jq".into()), ("c".into(), String::new())]
+        );
     }
 }

@@ -91,7 +91,11 @@ impl Runner {
 
     /// Counts an error as a failed test, so that the rest of the suite can still run.
     pub(crate) fn or_fail<T>(&self, result: Result<T>) -> Option<T> {
-        result.map_err(|name| self.results().failures.push(FailedTest { name, selection: String::new() })).ok()
+        result
+            .map_err(|name| {
+                self.results().failures.push(FailedTest { name, selection: String::new() })
+            })
+            .ok()
     }
 
     pub(crate) fn print(&self, line: &str) {
@@ -111,10 +115,19 @@ impl Runner {
 
     /// Fails if a finished build had warnings, which cargo repeats when it gets the same command.
     pub(crate) fn deny_warnings(&self, words: &str) -> Result {
-        let output = self.command(env!("CARGO")).args(words.split(' ')).arg("--message-format=json").output();
+        let output = self
+            .command(env!("CARGO"))
+            .args(words.split(' '))
+            .arg("--message-format=json")
+            .output();
         let output = output.map_err(|error| format!("cannot start cargo: {error}"))?;
-        let has_warnings = String::from_utf8_lossy(&output.stdout).contains(r#""reason":"compiler-message""#);
-        if has_warnings || !output.status.success() { Err("the compiler has warnings".to_owned()) } else { Ok(()) }
+        let has_warnings =
+            String::from_utf8_lossy(&output.stdout).contains(r#""reason":"compiler-message""#);
+        if has_warnings || !output.status.success() {
+            Err("the compiler has warnings".to_owned())
+        } else {
+            Ok(())
+        }
     }
 
     /// Runs a program with the space-separated arguments in `words`, followed by `more`. Fails
@@ -147,20 +160,33 @@ impl Runner {
         command.current_dir(root().join(&self.directory));
         // `cargo run` sets these variables to describe xtask. Remove them, because some build
         // scripts watch them and would run again.
-        let is_ours = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_ours)) {
+        let is_ours =
+            |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_ours))
+        {
             command.env_remove(name);
         }
         // The suites expect our programs in `target`, and colours would hide the results.
-        command.env("CARGO_TARGET_DIR", path("target")).env_remove("FORCE_COLOR").env_remove("PY_COLORS");
+        command
+            .env("CARGO_TARGET_DIR", path("target"))
+            .env_remove("FORCE_COLOR")
+            .env_remove("PY_COLORS");
         // Packages are installed without bytecode, so Python must keep what it compiles.
         command.env_remove("PYTHONDONTWRITEBYTECODE");
-        command.env("PATH", search_path()).env("PYTHONUNBUFFERED", "1").envs(self.environment.iter().cloned());
+        command
+            .env("PATH", search_path())
+            .env("PYTHONUNBUFFERED", "1")
+            .envs(self.environment.iter().cloned());
         command
     }
 
     /// Prints and records each line on a new thread, which drops `open` at the end.
-    fn copy(&self, output: Option<impl Read + Send + 'static>, record: fn(&mut Results, &str), open: mpsc::Sender<()>) {
+    fn copy(
+        &self,
+        output: Option<impl Read + Send + 'static>,
+        record: fn(&mut Results, &str),
+        open: mpsc::Sender<()>,
+    ) {
         let (Some(output), runner) = (output, self.clone()) else { return };
         std::thread::spawn(move || {
             for bytes in BufReader::new(output).split(b'\n').map_while(std::io::Result::ok) {
@@ -181,7 +207,11 @@ fn cpu_time_at_exit(pid: u32) -> Option<Duration> {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
         if fields[0] == "Z" {
-            return fields.get(11..15)?.iter().map(|ticks| Some(CLOCK_TICK * ticks.parse().ok()?)).sum();
+            return fields
+                .get(11..15)?
+                .iter()
+                .map(|ticks| Some(CLOCK_TICK * ticks.parse().ok()?))
+                .sum();
         }
         std::thread::sleep(5 * CLOCK_TICK);
     }

@@ -13,20 +13,27 @@ pub(crate) const FORMAT: Suite = suite("format", &[], "", |t, _| t.cargo("fmt --
 pub(crate) const TIDY: Suite = suite("tidy", &[GIT], "", |t, _| tidy::check(t, &root()));
 pub(crate) const BUILD: Suite = suite("build", &[], "", |t, _| {
     // Without clippy, `xtask/rustc` would silently leave out the lints.
-    t.run("clippy-driver", "--version", &[]).map_err(|error| format!("{error}: run `rustup component add clippy`"))?;
+    t.run("clippy-driver", "--version", &[])
+        .map_err(|error| format!("{error}: run `rustup component add clippy`"))?;
     tools::build(t)?;
     t.deny_warnings(tools::BUILD)
 });
 /// Builds only the generator, because the workspace may need its output to compile.
 pub(crate) const CODEGEN: Suite = suite("codegen", &[GIT], "", codegen);
 pub(crate) const GENERATED_CODE: Suite = suite("generated/code", &[GIT], "", |t, _| {
-    if GENERATED.is_current(t)? { Ok(()) } else { codegen(t, if is_update() { &[] } else { &["--check"] }) }
+    if GENERATED.is_current(t)? {
+        Ok(())
+    } else {
+        codegen(t, if is_update() { &[] } else { &["--check"] })
+    }
 });
-pub(crate) const GENERATED_PAGES: Suite =
-    suite("generated/pages", &[PYTHON], "", |t, _| with_member(t, "")?.run("python3", "site/generate.py", &[]));
+pub(crate) const GENERATED_PAGES: Suite = suite("generated/pages", &[PYTHON], "", |t, _| {
+    with_member(t, "")?.run("python3", "site/generate.py", &[])
+});
 pub(crate) const DENY: Suite = suite("deny", &[GIT], "", deny);
 pub(crate) const TESTS: Suite = suite("rust", &[], "", tests).wanting(OF_RUST_TESTS);
-pub(crate) const SIM: Suite = suite("sim", &[], "all", |t, args| t.run(&ours(t, "tenure-sim")?, "", args));
+pub(crate) const SIM: Suite =
+    suite("sim", &[], "all", |t, args| t.run(&ours(t, "tenure-sim")?, "", args));
 
 /// Runs the examples in the documentation, and checks its links.
 pub(crate) const DOCS: Suite = suite("docs", &[], "", |t, args| {
@@ -37,7 +44,9 @@ pub(crate) const DOCS: Suite = suite("docs", &[], "", |t, args| {
 /// The two programs that the usual build leaves out. Each choice of packages reuses an earlier
 /// build.
 pub(crate) const TOOL_TESTS: Suite = suite("tool-tests", &[], "", |t, args| {
-    for program in ["--workspace --exclude tenure-codegen --bin tenure-bench", "--package tenure-codegen"] {
+    for program in
+        ["--workspace --exclude tenure-codegen --bin tenure-bench", "--package tenure-codegen"]
+    {
         t.cargo(&format!("test {program} --"), args)?;
         t.deny_warnings(&format!("test {program} --no-run"))?;
     }
@@ -55,8 +64,12 @@ pub(crate) const PROOFS: &[Suite] = &[
     suite("objects/guards", &[GO], "", |t, args| {
         t.with("VERSITYGW", &s3_server(t)?).cargo("test --test objects -- --include-ignored", args)
     }),
-    suite("objects/backups", &[GO, CURL], "continuous::", |t, args| with_s3(t, &s3_server(t)?, args)),
-    suite("objects/seaweedfs", &[SEAWEEDFS, CURL], "continuous::", |t, args| with_s3(t, "weed", args)),
+    suite("objects/backups", &[GO, CURL], "continuous::", |t, args| {
+        with_s3(t, &s3_server(t)?, args)
+    }),
+    suite("objects/seaweedfs", &[SEAWEEDFS, CURL], "continuous::", |t, args| {
+        with_s3(t, "weed", args)
+    }),
     SIM.named("members/alone").with_args("member --seeds 2000"),
     SIM.named("members/cluster").with_args("cluster --seeds 10000"),
     SIM.named("members/records").with_args("records --seeds 2000"),
@@ -66,8 +79,16 @@ pub(crate) const PROOFS: &[Suite] = &[
     SIM.named("members/wipes").with_args("wipes --seeds 2000"),
     SIM.named("members/rollback").with_args("rollback --seeds 2000"),
     SIM.named("members/divergence").with_args("divergence --seeds 2000"),
-    suite("platforms/compile", &[PYTHON], "aarch64-apple-darwin aarch64-unknown-linux-gnu", check_targets),
-    TESTS.named("platforms/macos").with_args(MACOS_TESTS).with_environment(&[("PRETEND_MACOS", "1")]),
+    suite(
+        "platforms/compile",
+        &[PYTHON],
+        "aarch64-apple-darwin aarch64-unknown-linux-gnu",
+        check_targets,
+    ),
+    TESTS
+        .named("platforms/macos")
+        .with_args(MACOS_TESTS)
+        .with_environment(&[("PRETEND_MACOS", "1")]),
 ];
 
 /// The tests of the commands that differ on macOS. Each skipped test is for a guarantee that
@@ -81,16 +102,20 @@ fn check_targets(t: &Runner, targets: &[&str]) -> Result {
     t.run("rustup", "target add", targets)?;
     let t = t.with("PATH", &format!("{zigbuild}:{}", search_path()));
     let check = "check --package tenure --features tenure-client/testing --target-dir target/platforms --target";
-    targets.iter().try_for_each(|target| t.run(&format!("{zigbuild}/cargo-zigbuild"), check, &[target]))
+    targets
+        .iter()
+        .try_for_each(|target| t.run(&format!("{zigbuild}/cargo-zigbuild"), check, &[target]))
 }
 
 /// Runs the property tests with the seeds in `args`, or with twenty new ones.
 fn properties(t: &Runner, args: &[&str]) -> Result {
     let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let new: Vec<String> = (0..20).map(|n| (now * 20 + n).to_string()).collect();
-    let seeds = if args.is_empty() { new.iter().map(String::as_str).collect() } else { args.to_vec() };
+    let seeds =
+        if args.is_empty() { new.iter().map(String::as_str).collect() } else { args.to_vec() };
     seeds.into_iter().try_for_each(|seed| {
-        let result = tests(&t.with("PROPTEST_RNG_SEED", seed), &["tables::", "budget::", "golden::"]);
+        let result =
+            tests(&t.with("PROPTEST_RNG_SEED", seed), &["tables::", "budget::", "golden::"]);
         t.results().failures.iter_mut().for_each(|test| seed.clone_into(&mut test.selection));
         result
     })
@@ -98,14 +123,17 @@ fn properties(t: &Runner, args: &[&str]) -> Result {
 
 /// Runs what plain `cargo test` runs, and then each ignored test whose prerequisites are met.
 fn tests(t: &Runner, args: &[&str]) -> Result {
-    if let Some(flag) = args.iter().find(|arg| ["-q", "--quiet"].contains(arg) || arg.starts_with("--format")) {
+    if let Some(flag) =
+        args.iter().find(|arg| ["-q", "--quiet"].contains(arg) || arg.starts_with("--format"))
+    {
         return Err(format!("{flag} is not supported, because it hides which tests are ignored"));
     }
     tools::build(t)?;
     let cargo_test = "test --no-fail-fast --tests --";
     let plain = t.cargo(cargo_test, args);
     let ignored = std::mem::take(&mut t.results().ignored);
-    let (mut runnable, mut used, mut skipped) = (Vec::new(), Vec::new(), BTreeMap::<String, usize>::new());
+    let (mut runnable, mut used, mut skipped) =
+        (Vec::new(), Vec::new(), BTreeMap::<String, usize>::new());
     for (name, reason) in &ignored {
         let needs = needs::parse(reason).map_err(|error| format!("{name} is ignored, so {error}"));
         let Some(needs) = t.or_fail(needs) else { continue };
@@ -149,21 +177,33 @@ struct Stamp {
 }
 
 const LICENCES: Stamp = Stamp { file: ".ci/licences", inputs: &["Cargo.lock", "deny.toml"] };
-const GENERATED: Stamp =
-    Stamp { file: ".ci/generated", inputs: &["Cargo.lock", "crates/wire/src/gen", "proto", "xtask/codegen"] };
+const GENERATED: Stamp = Stamp {
+    file: ".ci/generated",
+    inputs: &["Cargo.lock", "crates/wire/src/gen", "proto", "xtask/codegen"],
+};
 
 impl Stamp {
     /// Empty outside of a git checkout, or if a file is missing.
     fn hashes(&self) -> Result<String> {
         let git = |words: &str, paths: &[&str]| {
-            let output = Command::new("git").args(words.split(' ')).args(paths).current_dir(root()).output();
+            let output =
+                Command::new("git").args(words.split(' ')).args(paths).current_dir(root()).output();
             let output = output.map_err(|error| format!("git: {error}"))?;
-            Result::Ok(String::from_utf8(output.stdout).ok().filter(|_| output.status.success()).unwrap_or_default())
+            Result::Ok(
+                String::from_utf8(output.stdout)
+                    .ok()
+                    .filter(|_| output.status.success())
+                    .unwrap_or_default(),
+            )
         };
         let files = git("ls-files --cached --others --exclude-standard", self.inputs)?;
         let mut files = Vec::from_iter(files.lines());
         files.sort_unstable();
-        Ok(git("hash-object", &files)?.lines().zip(files).flat_map(|(hash, file)| [hash, " ", file, "\n"]).collect())
+        Ok(git("hash-object", &files)?
+            .lines()
+            .zip(files)
+            .flat_map(|(hash, file)| [hash, " ", file, "\n"])
+            .collect())
     }
 
     fn is_current(&self, t: &Runner) -> Result<bool> {
@@ -176,7 +216,8 @@ impl Stamp {
     }
 
     fn write(&self) -> Result {
-        std::fs::write(root().join(self.file), self.hashes()?).map_err(|error| format!("{}: {error}", self.file))
+        std::fs::write(root().join(self.file), self.hashes()?)
+            .map_err(|error| format!("{}: {error}", self.file))
     }
 }
 
@@ -190,15 +231,26 @@ fn deny(t: &Runner, args: &[&str]) -> Result {
     if args != ["--again"] && LICENCES.is_current(t)? {
         return Ok(());
     }
-    t.print("Advisories change without a commit, so `cargo xtask advisories` checks them separately.");
+    t.print(
+        "Advisories change without a commit, so `cargo xtask advisories` checks them separately.",
+    );
     t.run(&tools::cargo_deny(t)?, "check bans licenses sources", &[])?;
     LICENCES.write()
 }
 
 fn with_s3(t: &Runner, server: &str, args: &[&str]) -> Result {
-    t.run(&path("tests/objects/with-s3"), "", &[&[server, "cargo", "test", "--test", "it", "--"], args].concat())
+    t.run(
+        &path("tests/objects/with-s3"),
+        "",
+        &[&[server, "cargo", "test", "--test", "it", "--"], args].concat(),
+    )
 }
 
 fn s3_server(t: &Runner) -> Result<String> {
-    crate::tools::build_go(t, "tests/objects", "github.com/versity/versitygw/cmd/versitygw", "versitygw")
+    crate::tools::build_go(
+        t,
+        "tests/objects",
+        "github.com/versity/versitygw/cmd/versitygw",
+        "versitygw",
+    )
 }

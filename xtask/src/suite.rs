@@ -27,7 +27,12 @@ pub(crate) struct Suite {
     run: Run,
 }
 
-pub(crate) const fn suite(name: &'static str, needs: &'static [Need], default_args: &'static str, run: Run) -> Suite {
+pub(crate) const fn suite(
+    name: &'static str,
+    needs: &'static [Need],
+    default_args: &'static str,
+    run: Run,
+) -> Suite {
     Suite { name, needs, wants: &[], default_args, environment: &[], run }
 }
 
@@ -50,10 +55,18 @@ impl Suite {
 
     /// Adds each of `words` to the default arguments, with `prefix` before it.
     pub(crate) fn with_more_args(self, prefix: &str, words: &[&str]) -> Self {
-        self.with_args(words.iter().fold(self.default_args.to_owned(), |args, word| args + " " + prefix + word).leak())
+        self.with_args(
+            words
+                .iter()
+                .fold(self.default_args.to_owned(), |args, word| args + " " + prefix + word)
+                .leak(),
+        )
     }
 
-    pub(crate) const fn with_environment(self, environment: &'static [(&'static str, &'static str)]) -> Self {
+    pub(crate) const fn with_environment(
+        self,
+        environment: &'static [(&'static str, &'static str)],
+    ) -> Self {
         Self { environment, ..self }
     }
 
@@ -101,14 +114,25 @@ impl Session {
         let began = Instant::now();
         // Install nothing for a suite that will be skipped because it needs root.
         let possible = suites.iter().filter(|suite| !suite.needs.contains(&ROOT) || ROOT.is_met());
-        needs::install(&possible.flat_map(|suite| suite.needs.iter().chain(suite.wants)).collect::<Vec<_>>());
-        Self { command, has_prefix: suites.len() > 1, began, finished: Mutex::default(), subtotals: Mutex::default() }
+        needs::install(
+            &possible.flat_map(|suite| suite.needs.iter().chain(suite.wants)).collect::<Vec<_>>(),
+        );
+        Self {
+            command,
+            has_prefix: suites.len() > 1,
+            began,
+            finished: Mutex::default(),
+            subtotals: Mutex::default(),
+        }
     }
 
     /// Runs a suite, and returns false if it fails.
     pub(crate) fn run(&self, suite: &Suite, args: &[&str]) -> bool {
         let prefix = if self.has_prefix { format!("[{}] ", suite.name) } else { String::new() };
-        let runner = suite.environment.iter().fold(Runner::with_prefix(prefix), |t, (name, value)| t.with(name, value));
+        let runner = suite
+            .environment
+            .iter()
+            .fold(Runner::with_prefix(prefix), |t, (name, value)| t.with(name, value));
         let began = Instant::now();
         let default_args: Vec<&str> = suite.default_args.split_whitespace().collect();
         let mut error = None;
@@ -117,9 +141,12 @@ impl Session {
         } else {
             error = (suite.run)(&runner, if args.is_empty() { &default_args } else { args }).err();
             let mut results = runner.results();
-            results.failed = results.failed.max(error.is_some().into()).max(results.failures.len() as u64);
+            results.failed =
+                results.failed.max(error.is_some().into()).max(results.failures.len() as u64);
             match (results.passed, results.failed, results.skipped.len(), results.has_totals) {
-                (0, 0, 0, true) => (results.failed, error) = (1, Some("no test matches".to_owned())),
+                (0, 0, 0, true) => {
+                    (results.failed, error) = (1, Some("no test matches".to_owned()))
+                }
                 // A check such as `format` counts as one test.
                 (0, 0, 0, false) => results.passed = 1,
                 _ => {}
@@ -140,7 +167,9 @@ impl Session {
         let next = || lock(&groups).next();
         std::thread::scope(|scope| {
             for _ in 0..workers {
-                scope.spawn(|| std::iter::from_fn(next).flatten().for_each(|suite| _ = self.run(suite, &[])));
+                scope.spawn(|| {
+                    std::iter::from_fn(next).flatten().for_each(|suite| _ = self.run(suite, &[]))
+                });
             }
         });
     }
@@ -202,16 +231,23 @@ fn report(finished: &[SuiteReport], table: &str, command: &str, is_ci: bool) -> 
 fn table(finished: &[SuiteReport], subtotals: &[Subtotal], elapsed: Duration) -> String {
     let row = |name: &str, suites: &[SuiteReport], time: Duration, verdict: &str| {
         let results = || suites.iter().map(|suite| &suite.results);
-        let (passed, failed): (u64, u64) = (results().map(|it| it.passed).sum(), results().map(|it| it.failed).sum());
+        let (passed, failed): (u64, u64) =
+            (results().map(|it| it.passed).sum(), results().map(|it| it.failed).sum());
         let (time, cpu) = (minutes(time), minutes(results().map(|it| it.cpu_time).sum()));
-        format!("{name:<30}{passed:>7}{failed:>8}{time:>8}{cpu:>8}  {verdict}").trim_end().to_owned() + "\n"
+        format!("{name:<30}{passed:>7}{failed:>8}{time:>8}{cpu:>8}  {verdict}")
+            .trim_end()
+            .to_owned()
+            + "\n"
     };
     let mut text = format!("{:<30} passed  failed    time     CPU\n", "suite");
     let (mut start, mut started) = (0, Duration::ZERO);
     for (index, suite) in finished.iter().enumerate() {
         text += &row(suite.name, std::slice::from_ref(suite), suite.time, verdict(&suite.results));
-        if let Some(Subtotal { name, end, elapsed }) = subtotals.iter().find(|it| it.end == index + 1) {
-            text += &(row(&format!("= {name}"), &finished[start..*end], *elapsed - started, "") + "\n");
+        if let Some(Subtotal { name, end, elapsed }) =
+            subtotals.iter().find(|it| it.end == index + 1)
+        {
+            text +=
+                &(row(&format!("= {name}"), &finished[start..*end], *elapsed - started, "") + "\n");
             (start, started) = (*end, *elapsed);
         }
     }
@@ -247,9 +283,14 @@ mod tests {
 
     #[test]
     fn a_failed_test_is_printed_with_the_command_that_repeats_it() {
-        let fails = suite("a/b", &[], "", |t, _| shell(t, "echo 'FAIL seed 7'; echo 'repeat: -seed 7'; exit 1"));
+        let fails = suite("a/b", &[], "", |t, _| {
+            shell(t, "echo 'FAIL seed 7'; echo 'repeat: -seed 7'; exit 1")
+        });
         let (text, failed) = run(&[fails, suite("c", &[], "", |_, _| Ok(()))], false);
-        assert!(text.ends_with("FAILED a/b: seed 7\n    cargo xtask a/b -seed 7\n1 passed, 1 failed"), "{text}");
+        assert!(
+            text.ends_with("FAILED a/b: seed 7\n    cargo xtask a/b -seed 7\n1 passed, 1 failed"),
+            "{text}"
+        );
         assert_eq!(failed, 1);
     }
 
@@ -271,15 +312,21 @@ mod tests {
 
     #[test]
     fn a_filter_that_selects_no_test_is_a_failure() {
-        let (text, failed) = run(&[suite("a", &[], "", |t, _| shell(t, "echo 0 passed, 0 failed"))], false);
+        let (text, failed) =
+            run(&[suite("a", &[], "", |t, _| shell(t, "echo 0 passed, 0 failed"))], false);
         assert!(text.contains("FAILED a: no test matches") && failed == 1, "{text}");
     }
 
     #[test]
     fn a_skipped_suite_is_named_with_its_need_and_fails_only_in_ci() {
-        let skipped = [suite("a", const { &[needs::tests::IMPOSSIBLE] }, "", |_, _| panic!("it must not run"))];
+        let skipped = [suite("a", const { &[needs::tests::IMPOSSIBLE] }, "", |_, _| {
+            panic!("it must not run")
+        })];
         let (text, failed) = run(&skipped, false);
-        assert!(text.ends_with("SKIPPED a: needs a unicorn\n0 passed, 0 failed") && failed == 0, "{text}");
+        assert!(
+            text.ends_with("SKIPPED a: needs a unicorn\n0 passed, 0 failed") && failed == 0,
+            "{text}"
+        );
         assert_eq!(run(&skipped, true).1, 1);
     }
 }

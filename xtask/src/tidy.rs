@@ -11,8 +11,10 @@ const COMMENT_COLUMNS: usize = 100;
 
 pub(crate) fn check(t: &Runner, root: &Path) -> Result {
     let listed = Command::new("git").args(["ls-files", "-z"]).current_dir(root).output();
-    let listed = listed.map(|git| String::from_utf8_lossy(&git.stdout).into_owned()).unwrap_or_default();
-    let files: Vec<&str> = listed.split('\0').filter(|name| !name.is_empty() && !name.ends_with(".lock")).collect();
+    let listed =
+        listed.map(|git| String::from_utf8_lossy(&git.stdout).into_owned()).unwrap_or_default();
+    let files: Vec<&str> =
+        listed.split('\0').filter(|name| !name.is_empty() && !name.ends_with(".lock")).collect();
     let mut complaints = layers::check(root, &files);
     if files.is_empty() {
         complaints.push("git lists no files".to_owned());
@@ -20,17 +22,25 @@ pub(crate) fn check(t: &Runner, root: &Path) -> Result {
     for name in &files {
         let Ok(text) = std::fs::read_to_string(root.join(name)) else { continue };
         for line in wide_comments(&text, comment_mark(name)) {
-            complaints.push(format!("{name}:{line}: a comment has more than {COMMENT_COLUMNS} columns: wrap it"));
+            complaints.push(format!(
+                "{name}:{line}: a comment has more than {COMMENT_COLUMNS} columns: wrap it"
+            ));
         }
         if name.ends_with(".md") {
             let dead = dead_links(&root.join(name), &text).into_iter();
-            complaints.extend(dead.map(|link| format!("{name}: the target of this link does not exist: {link}")));
+            complaints.extend(
+                dead.map(|link| format!("{name}: the target of this link does not exist: {link}")),
+            );
         }
         if needs_header(name) && !text.trim_start().starts_with("//!") {
             complaints.push(format!("{name}: has no module header (`//!`)"));
         }
         if comment_mark(name).is_some() {
-            complaints.extend(missing_files(&text, &files).iter().map(|it| format!("{name}: `{it}` does not exist")));
+            complaints.extend(
+                missing_files(&text, &files)
+                    .iter()
+                    .map(|it| format!("{name}: `{it}` does not exist")),
+            );
         }
     }
     for complaint in &complaints {
@@ -65,7 +75,10 @@ fn missing_files<'a>(text: &'a str, files: &[&str]) -> Vec<&'a str> {
 }
 
 fn needs_header(name: &str) -> bool {
-    name.ends_with(".rs") && name.contains("/src/") && !name.contains("/gen/") && !name.ends_with("tests.rs")
+    name.ends_with(".rs")
+        && name.contains("/src/")
+        && !name.contains("/gen/")
+        && !name.ends_with("tests.rs")
 }
 
 /// The numbers of lines with a comment that is too long. Code inside a comment may be as wide as
@@ -78,13 +91,20 @@ fn wide_comments(text: &str, mark: Option<&str>) -> Vec<usize> {
         in_code ^= comment.trim_start_matches(['/', '!', ' ']).starts_with("```");
         !in_code && line.chars().count() > COMMENT_COLUMNS
     };
-    text.lines().map(is_wide).zip(1..).filter_map(|(is_wide, line)| is_wide.then_some(line)).collect()
+    text.lines()
+        .map(is_wide)
+        .zip(1..)
+        .filter_map(|(is_wide, line)| is_wide.then_some(line))
+        .collect()
 }
 
 /// Relative links in a Markdown file whose target does not exist.
 fn dead_links(file: &Path, text: &str) -> Vec<String> {
-    let is_relative = |link: &String| !link.contains("://") && !link.starts_with('#') && !link.starts_with("mailto:");
-    let exists = |link: &String| file.with_file_name(link.split('#').next().unwrap_or_default()).exists();
+    let is_relative = |link: &String| {
+        !link.contains("://") && !link.starts_with('#') && !link.starts_with("mailto:")
+    };
+    let exists =
+        |link: &String| file.with_file_name(link.split('#').next().unwrap_or_default()).exists();
     link_targets(text).into_iter().filter(|link| is_relative(link) && !exists(link)).collect()
 }
 
@@ -114,14 +134,19 @@ mod tests {
     #[test]
     fn comments_are_wrapped_and_code_in_them_is_not() {
         let long = "x".repeat(COMMENT_COLUMNS);
-        let text = format!("//! {long}\nlet a = \"{long}\";\n/// ```\n/// {long}\n/// ```\n    // {long}\n");
+        let text = format!(
+            "//! {long}\nlet a = \"{long}\";\n/// ```\n/// {long}\n/// ```\n    // {long}\n"
+        );
         assert_eq!(wide_comments(&text, Some("//")), [1, 6]);
         assert!(wide_comments(&text, comment_mark("gen.rs/gen/x.rs")).is_empty());
     }
 
     #[test]
     fn files_in_comments_must_exist() {
-        assert_eq!(missing_files("//! See `src/a.rs`, and `b.rs`.", &["x/src/a.rs", "x/src/ab.rs"]), ["b.rs"]);
+        assert_eq!(
+            missing_files("//! See `src/a.rs`, and `b.rs`.", &["x/src/a.rs", "x/src/ab.rs"]),
+            ["b.rs"]
+        );
     }
 
     #[test]

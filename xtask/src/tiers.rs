@@ -14,8 +14,14 @@ use crate::{clients, consul, dist, etcd, rust, zookeeper};
 use std::process::ExitCode;
 
 /// The checks that need no build. They run first, so that a small mistake is reported at once.
-pub(crate) const CHECKS: [Suite; 6] =
-    [rust::FORMAT, rust::TIDY, clients::LINT[0], clients::LINT[1], rust::DENY, rust::GENERATED_CODE];
+pub(crate) const CHECKS: [Suite; 6] = [
+    rust::FORMAT,
+    rust::TIDY,
+    clients::LINT[0],
+    clients::LINT[1],
+    rust::DENY,
+    rust::GENERATED_CODE,
+];
 
 /// How many groups of suites run in parallel. Most tests spend their time waiting, so several
 /// groups can share a core.
@@ -66,8 +72,13 @@ const SLOW_RUST_TESTS: &[&str] = &[
 ];
 
 /// The Python client's tests of the second tier. They start many processes.
-const SLOW_PYTHON_TESTS: &[&str] =
-    &["test_recipes.py", "test_web_servers.py", "test_gevent.py", "test_disaster.py", "test_pace.py"];
+const SLOW_PYTHON_TESTS: &[&str] = &[
+    "test_recipes.py",
+    "test_web_servers.py",
+    "test_gevent.py",
+    "test_disaster.py",
+    "test_pace.py",
+];
 
 /// The page's tests of the first tier.
 const PAGE_SAMPLE: &[&str] = &["test_access.py", "test_lists.py"];
@@ -102,23 +113,39 @@ impl Tier {
 
     fn second() -> Self {
         let groups = [
-            &[rust::TESTS.with_more_args("", SLOW_RUST_TESTS), rust::SIM.with_args("all --tier second")][..],
+            &[
+                rust::TESTS.with_more_args("", SLOW_RUST_TESTS),
+                rust::SIM.with_args("all --tier second"),
+            ][..],
             &[
                 clients::PYTHON_FRAMEWORKS,
-                clients::CONFORMANCE.with_args("-tier second -selfcheck -table ../docs/guides/clients.md"),
+                clients::CONFORMANCE
+                    .with_args("-tier second -selfcheck -table ../docs/guides/clients.md"),
             ],
-            &[clients::PYTHON_CLIENT.with_more_args("tests/", SLOW_PYTHON_TESTS), clients::MISHAPS, clients::DEPLOY],
+            &[
+                clients::PYTHON_CLIENT.with_more_args("tests/", SLOW_PYTHON_TESTS),
+                clients::MISHAPS,
+                clients::DEPLOY,
+            ],
             &[zookeeper::KAZOO.with_args("-n 6 kazoo.tests.test_client kazoo.tests.test_watchers")],
             &[zookeeper::PROMISES, zookeeper::DIFF, zookeeper::MOVE, zookeeper::NODE_CLIENT],
             etcd::OTHER_CLIENTS,
-            &[consul::GO_CLIENT, consul::PROMISES.with_args("-n 8 test_promises.py test_installed.py")],
-            &[consul::PROMISES.with_args("-n 4 test_replacing.py test_belonging.py test_leaving.py test_retiring.py")],
+            &[
+                consul::GO_CLIENT,
+                consul::PROMISES.with_args("-n 8 test_promises.py test_installed.py"),
+            ],
+            &[consul::PROMISES.with_args(
+                "-n 4 test_replacing.py test_belonging.py test_leaving.py test_retiring.py",
+            )],
             &[etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
             &[dist::STORE.with_args("-n 3 --ignore=test_sample.py")],
             &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK],
             &[etcd::DIFF, dist::MONITORING, dist::RESTORE, etcd::KILL_LOOP, rust::TOOL_TESTS],
         ];
-        Self { suites: groups.concat(), page: clients::PAGE.with_more_args("--ignore=", PAGE_SAMPLE) }
+        Self {
+            suites: groups.concat(),
+            page: clients::PAGE.with_more_args("--ignore=", PAGE_SAMPLE),
+        }
     }
 
     fn all(&self) -> Vec<Suite> {
@@ -166,7 +193,10 @@ pub(crate) const TOOLS: [Suite; 2] = [
 ];
 
 fn download(t: &Runner, downloads: &[Download]) -> Result {
-    downloads.iter().filter(|(need, ..)| need.is_met()).for_each(|(.., install)| _ = t.or_fail(install(t)));
+    downloads
+        .iter()
+        .filter(|(need, ..)| need.is_met())
+        .for_each(|(.., install)| _ = t.or_fail(install(t)));
     Ok(())
 }
 
@@ -175,7 +205,9 @@ pub(crate) fn test(all: bool) -> ExitCode {
     let (first, second) = (Tier::first(), all.then(Tier::second));
     let mut downloads = [FIRST_DOWNLOADS, if all { SECOND_DOWNLOADS } else { &[] }].concat();
     downloads.sort_by_key(|(need, ..)| need.name);
-    eprintln!("The suites download these tools, without root, into target/, node_modules/ and your package caches:");
+    eprintln!(
+        "The suites download these tools, without root, into target/, node_modules/ and your package caches:"
+    );
     for downloads in downloads.chunk_by(|a, b| a.0 == b.0) {
         let names: Vec<&str> = downloads.iter().map(|(_, name, _)| *name).collect();
         eprintln!("  {:<18} {}", downloads[0].0.name, names.join(", "));
@@ -211,7 +243,11 @@ mod tests {
 
     #[test]
     fn every_suite_belongs_to_a_tier() {
-        let names = |suites: Vec<Suite>| suites.iter().map(|suite| suite.name).collect::<BTreeSet<_>>();
-        assert_eq!(names([Tier::first().all(), Tier::second().all()].concat()), names(crate::tests()));
+        let names =
+            |suites: Vec<Suite>| suites.iter().map(|suite| suite.name).collect::<BTreeSet<_>>();
+        assert_eq!(
+            names([Tier::first().all(), Tier::second().all()].concat()),
+            names(crate::tests())
+        );
     }
 }

@@ -33,8 +33,10 @@ pub(crate) fn release(t: &Runner, package: &str) -> Result<String> {
 /// Builds a Go package from the module in `directory`.
 pub(crate) fn build_go(t: &Runner, directory: &str, package: &str, name: &str) -> Result<String> {
     let program = built(name);
-    once(&program, || t.plain().in_directory(directory).run("go", "build -o", &[&program, package]))
-        .map_err(|error| format!("cannot build {name}: {error}"))?;
+    once(&program, || {
+        t.plain().in_directory(directory).run("go", "build -o", &[&program, package])
+    })
+    .map_err(|error| format!("cannot build {name}: {error}"))?;
     Ok(program)
 }
 
@@ -84,7 +86,8 @@ pub(crate) fn page_tests(t: &Runner) -> Result<String> {
 
 /// A Python interpreter with the packages that build the documentation site.
 pub(crate) fn mkdocs(t: &Runner) -> Result<String> {
-    Ok(python(t, "site", "mkdocs-material markdown-it-py --constraint=site/constraints.txt")? + "/bin/python3")
+    Ok(python(t, "site", "mkdocs-material markdown-it-py --constraint=site/constraints.txt")?
+        + "/bin/python3")
 }
 
 /// pytest with the Python client `etcd3`, and the newest packages that work with it. `etcd3`
@@ -103,7 +106,11 @@ pub(crate) fn etcd3_py(t: &Runner) -> Result<String> {
 
 /// A directory with the Python client of this repository and the dependencies of its tests.
 pub(crate) fn own_python(t: &Runner) -> Result<String> {
-    python(t, "python", "--editable clients/python[test] --constraint=clients/python/constraints.txt")
+    python(
+        t,
+        "python",
+        "--editable clients/python[test] --constraint=clients/python/constraints.txt",
+    )
 }
 
 /// A Python interpreter with DBOS and our own client.
@@ -154,7 +161,11 @@ pub(crate) fn zigbuild(t: &Runner) -> Result<String> {
 }
 
 pub(crate) fn consul_template(t: &Runner) -> Result<String> {
-    t.plain().with("GOBIN", &built("")).run("go", "install github.com/hashicorp/consul-template@v0.41.1", &[])?;
+    t.plain().with("GOBIN", &built("")).run(
+        "go",
+        "install github.com/hashicorp/consul-template@v0.41.1",
+        &[],
+    )?;
     Ok(built("consul-template"))
 }
 
@@ -165,8 +176,9 @@ pub(crate) fn python_packaging(t: &Runner) -> Result<String> {
 
 pub(crate) fn actionlint(t: &Runner) -> Result<String> {
     let module = "github.com/rhysd/actionlint/cmd/actionlint@v1.7.12";
-    Ok(installed("target/tools/actionlint", module, |it| t.plain().with("GOBIN", it).run("go", "install", &[module]))?
-        + "/actionlint")
+    Ok(installed("target/tools/actionlint", module, |it| {
+        t.plain().with("GOBIN", it).run("go", "install", &[module])
+    })? + "/actionlint")
 }
 
 pub(crate) fn cargo_deny(t: &Runner) -> Result<String> {
@@ -199,7 +211,9 @@ pub(crate) fn node_modules(t: &Runner, project: &str) -> Result<String> {
         Ok(locked) => (locked, "ci --silent"),
         Err(_) => (read(&format!("{project}/package.json"))?, "install --no-package-lock --silent"),
     };
-    installed(&format!("{project}/node_modules"), &list, |_| t.plain().in_directory(project).run("npm", npm, &[]))
+    installed(&format!("{project}/node_modules"), &list, |_| {
+        t.plain().in_directory(project).run("npm", npm, &[])
+    })
 }
 
 fn pytest(t: &Runner, name: &str, packages: &str) -> Result<String> {
@@ -211,8 +225,14 @@ fn python(t: &Runner, name: &str, packages: &str) -> Result<String> {
     virtual_environment(&t.plain(), "python3", name, packages)
 }
 
-fn virtual_environment(t: &Runner, interpreter: &str, name: &str, packages: &str) -> Result<String> {
-    let constraints = packages.split_whitespace().find_map(|word| word.strip_prefix("--constraint="));
+fn virtual_environment(
+    t: &Runner,
+    interpreter: &str,
+    name: &str,
+    packages: &str,
+) -> Result<String> {
+    let constraints =
+        packages.split_whitespace().find_map(|word| word.strip_prefix("--constraint="));
     let contents = packages.to_owned() + &constraints.map(read).transpose()?.unwrap_or_default();
     installed(&format!("target/tools/{name}"), &contents, |directory| {
         t.run(interpreter, "-m venv --without-pip", &[directory])?;
@@ -230,7 +250,11 @@ pub(crate) fn pip(t: &Runner, environment: &str, words: &str, more: &[&str]) -> 
         t.plain().run(&format!("{directory}/bin/pip"), &format!("install {QUIET_PIP} {PIP}"), &[])
     })?;
     let words: Vec<&str> = words.split_whitespace().collect();
-    t.plain().run(&format!("{shared}/bin/pip"), QUIET_PIP, &[&["--python", environment], &words[..], more].concat())
+    t.plain().run(
+        &format!("{shared}/bin/pip"),
+        QUIET_PIP,
+        &[&["--python", environment], &words[..], more].concat(),
+    )
 }
 
 /// The unpacked source of a Python package, downloaded for the interpreter of `environment`.
@@ -242,13 +266,21 @@ fn python_source(t: &Runner, environment: &str, package: &str, version: &str) ->
             &format!("download --no-deps --no-binary {package} {package}=={version} --dest"),
             &[directory],
         )?;
-        t.plain().in_directory(directory).run("sh", "-c", &["tar xzf *.tar.gz --strip-components 1 --no-same-owner"])
+        t.plain().in_directory(directory).run(
+            "sh",
+            "-c",
+            &["tar xzf *.tar.gz --strip-components 1 --no-same-owner"],
+        )
     })
 }
 
 /// Installs into a directory, unless an earlier run completed an installation with the same
 /// `contents`. An interrupted installation, or one with different versions, is replaced.
-fn installed(directory: &str, contents: &str, install: impl FnOnce(&str) -> Result) -> Result<String> {
+fn installed(
+    directory: &str,
+    contents: &str,
+    install: impl FnOnce(&str) -> Result,
+) -> Result<String> {
     let absolute = path(directory);
     let stamp = format!("{absolute}/.installed");
     once(directory, || {

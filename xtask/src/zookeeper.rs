@@ -6,15 +6,18 @@ use crate::run::{Result, Runner};
 use crate::suite::{Suite, suite};
 use crate::tools;
 
-pub(crate) const PROMISES: Suite =
-    suite("zookeeper/promises", &[PYTHON, FAKETIME, OPENSSL], "-n 6 test_promises.py test_security.py", |t, args| {
-        pytest(&with_tenure(t)?, "--timeout 600", args)
-    });
+pub(crate) const PROMISES: Suite = suite(
+    "zookeeper/promises",
+    &[PYTHON, FAKETIME, OPENSSL],
+    "-n 6 test_promises.py test_security.py",
+    |t, args| pytest(&with_tenure(t)?, "--timeout 600", args),
+);
 pub(crate) const DIFF: Suite = suite("zookeeper/diff", &[PYTHON, JAVA], "--seeds 60", |t, args| {
     with_zookeeper(&with_tenure(t)?, "differential.py", args)
 });
-pub(crate) const MOVE: Suite =
-    suite("zookeeper/move", &[PYTHON, JAVA], "", |t, args| with_zookeeper(&with_tenure(t)?, "move.py", args));
+pub(crate) const MOVE: Suite = suite("zookeeper/move", &[PYTHON, JAVA], "", |t, args| {
+    with_zookeeper(&with_tenure(t)?, "move.py", args)
+});
 /// The kazoo test modules that cover most client functions and recipes. Each test process has three
 /// members.
 pub(crate) const KAZOO: Suite = suite(
@@ -37,28 +40,46 @@ pub(crate) const PROOFS: &[Suite] = &[
     MOVE,
     KAZOO.with_args("-n 6 kazoo.tests"),
     NODE_CLIENT,
-    suite("zookeeper/java", &[JAVA], "", |t, args| with_jars(t, "client")?.run("./suite.sh", "client", args)),
-    suite("zookeeper/curator", &[JAVA], "", |t, args| with_jars(t, "curator")?.run("./suite.sh", "curator", args)),
+    suite("zookeeper/java", &[JAVA], "", |t, args| {
+        with_jars(t, "client")?.run("./suite.sh", "client", args)
+    }),
+    suite("zookeeper/curator", &[JAVA], "", |t, args| {
+        with_jars(t, "curator")?.run("./suite.sh", "curator", args)
+    }),
     suite("zookeeper/curator-locks", &[PYTHON, JAVA], "1", |t, args| {
         each(&with_jars(t, "curator")?, "curator/locks.py", args)
     }),
-    suite("zookeeper/go", &[GO, PYTHON], "", |t, args| with_tenure(t)?.run("./go/suite.sh", "", args)),
+    suite("zookeeper/go", &[GO, PYTHON], "", |t, args| {
+        with_tenure(t)?.run("./go/suite.sh", "", args)
+    }),
     // The arguments of the application suites are cluster sizes.
-    suite("zookeeper/kafka", &[PYTHON, JAVA], "1 3", |t, args| each(&with_jars(t, "kafka")?, "kafka/kafka.py", args)),
+    suite("zookeeper/kafka", &[PYTHON, JAVA], "1 3", |t, args| {
+        each(&with_jars(t, "kafka")?, "kafka/kafka.py", args)
+    }),
     suite("zookeeper/kafka-acl", &[PYTHON, JAVA, OPENSSL], "3", |t, args| {
         each(&with_jars(t, "kafka")?, "kafka/acl.py", args)
     }),
-    suite("zookeeper/kraft", &[PYTHON, JAVA], "3", |t, args| each(&with_jars(t, "kafka")?, "kafka/kraft.py", args)),
-    suite("zookeeper/hbase", &[PYTHON, JAVA], "1 3", |t, args| each(&with_jars(t, "hbase")?, "hbase/hbase.py", args)),
-    suite("zookeeper/solr", &[PYTHON, JAVA], "1 3", |t, args| each(&with_jars(t, "solr")?, "solr/solr.py", args)),
+    suite("zookeeper/kraft", &[PYTHON, JAVA], "3", |t, args| {
+        each(&with_jars(t, "kafka")?, "kafka/kraft.py", args)
+    }),
+    suite("zookeeper/hbase", &[PYTHON, JAVA], "1 3", |t, args| {
+        each(&with_jars(t, "hbase")?, "hbase/hbase.py", args)
+    }),
+    suite("zookeeper/solr", &[PYTHON, JAVA], "1 3", |t, args| {
+        each(&with_jars(t, "solr")?, "solr/solr.py", args)
+    }),
     suite("zookeeper/spring", &[PYTHON, JAVA, POSTGRESQL], "3", |t, args| {
         each(&with_jars(t, "spring")?, "spring/spring.py", args)
     }),
     suite("zookeeper/clickhouse", &[PYTHON, CLICKHOUSE], "1 3", |t, args| {
         each(&with_tenure(t)?, "clickhouse.py", args)
     }),
-    suite("zookeeper/crowds", &[PYTHON], "test_crowds.py", |t, args| pytest(&release(t)?, "-s", args)),
-    suite("zookeeper/load", &[PYTHON, JAVA], "", |t, args| with_zookeeper(&release(t)?, "load.py", args)),
+    suite("zookeeper/crowds", &[PYTHON], "test_crowds.py", |t, args| {
+        pytest(&release(t)?, "-s", args)
+    }),
+    suite("zookeeper/load", &[PYTHON, JAVA], "", |t, args| {
+        with_zookeeper(&release(t)?, "load.py", args)
+    }),
     suite("zookeeper/large-move", &[PYTHON, JAVA], "--nodes 1000000", |t, args| {
         with_zookeeper(&release(t)?, "move.py", args)
     }),
@@ -76,7 +97,11 @@ fn with_zookeeper(t: &Runner, script: &str, args: &[&str]) -> Result {
 
 /// Runs pytest with `kazoo_plugin`, which prints the totals.
 fn pytest(t: &Runner, words: &str, args: &[&str]) -> Result {
-    t.run(&tools::kazoo(t)?, &format!("-q --disable-warnings -p no:cacheprovider -p kazoo_plugin {words}"), args)
+    t.run(
+        &tools::kazoo(t)?,
+        &format!("-q --disable-warnings -p no:cacheprovider -p kazoo_plugin {words}"),
+        args,
+    )
 }
 
 fn with_tenure(t: &Runner) -> Result<Runner> {

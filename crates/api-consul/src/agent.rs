@@ -8,8 +8,8 @@ use http::{HeaderValue, StatusCode, Uri};
 use serde_json::{Value, json};
 use tenure_certs::authority::{ClusterSecret, unused_root};
 use tenure_machine::consul::{
-    Agent, AgentOp, CatalogCheck, CatalogNode, CatalogService, CheckResult, CheckRunner, CheckSpec, ConsulOp,
-    MEMBERS_SERVICE, SERF_CHECK, ServiceSpec,
+    Agent, AgentOp, CatalogCheck, CatalogNode, CatalogService, CheckResult, CheckRunner, CheckSpec,
+    ConsulOp, MEMBERS_SERVICE, SERF_CHECK, ServiceSpec,
 };
 use tenure_machine::{Health, Kind, MemberRole, Revision, ServiceEntry};
 use tenure_runtime::Consistency;
@@ -34,7 +34,8 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(10);
 const DEREGISTER_MIN: Duration = Duration::from_secs(60);
 /// Health check fields that are accepted but ignored.
-const IGNORED: [&str; 6] = ["Token", "Namespace", "Partition", "Shell", "OutputMaxSize", "H2PingUseTLS"];
+const IGNORED: [&str; 6] =
+    ["Token", "Namespace", "Partition", "Shell", "OutputMaxSize", "H2PingUseTLS"];
 
 // ---- The cluster ----
 
@@ -44,7 +45,12 @@ pub(crate) async fn leader(call: &Call) -> HandlerResult {
 
 /// The leader's peer address, or an empty string if no leader is known.
 fn leader_address(view: &View<'_>) -> Box<str> {
-    view.member.leader().0.and_then(|id| view.machine.member(id)).map(|it| it.peer.clone()).unwrap_or_default()
+    view.member
+        .leader()
+        .0
+        .and_then(|id| view.machine.member(id))
+        .map(|it| it.peer.clone())
+        .unwrap_or_default()
 }
 
 pub(crate) async fn peers(call: &Call) -> HandlerResult {
@@ -58,9 +64,18 @@ pub(crate) async fn peers(call: &Call) -> HandlerResult {
 pub(crate) async fn agent_self(call: &Call) -> HandlerResult {
     let name = call.node();
     let own = call.agent.is_none().then(|| {
-        let agent =
-            Some(Agent { session: UNKNOWN_SESSION, is_member: true, remove_after_ms: 0, listeners: Vec::new() });
-        Arc::new(CatalogNode { spec: call.api.node.clone(), agent, is_attached: true, ..CatalogNode::default() })
+        let agent = Some(Agent {
+            session: UNKNOWN_SESSION,
+            is_member: true,
+            remove_after_ms: 0,
+            listeners: Vec::new(),
+        });
+        Arc::new(CatalogNode {
+            spec: call.api.node.clone(),
+            agent,
+            is_attached: true,
+            ..CatalogNode::default()
+        })
     });
     let read = move |view: &View<'_>, _: &mut RequestBudget| {
         // A member knows its own node, even if a client has just removed it from the catalog.
@@ -70,9 +85,13 @@ pub(crate) async fn agent_self(call: &Call) -> HandlerResult {
     };
     // As in Consul, an agent describes itself from its local state.
     let ((node, leads, leader), _) = call.expensive_query(Consistency::Stale, read).await?;
-    let node = node.ok_or_else(|| ConsulError::internal("the node of this agent is not registered yet"))?;
+    let node =
+        node.ok_or_else(|| ConsulError::internal("the node of this agent is not registered yet"))?;
     let (datacenter, leads) = (call.api.datacenter.clone(), leads && call.agent.is_none());
-    call.render(move |budget| render::row(&node, budget, || describe_agent(&node, &datacenter, leads, &leader))).await
+    call.render(move |budget| {
+        render::row(&node, budget, || describe_agent(&node, &datacenter, leads, &leader))
+    })
+    .await
 }
 
 fn describe_agent(node: &CatalogNode, datacenter: &str, leads: bool, leader: &str) -> Value {
@@ -89,10 +108,13 @@ fn describe_agent(node: &CatalogNode, datacenter: &str, leads: bool, leader: &st
 }
 
 pub(crate) async fn members(call: &Call) -> HandlerResult {
-    let (is_wan, filter, datacenter) = (call.params.flag("wan")?, call.filter(), call.api.datacenter.clone());
+    let (is_wan, filter, datacenter) =
+        (call.params.flag("wan")?, call.filter(), call.api.datacenter.clone());
     let agents = move |view: &View<'_>, budget: &mut RequestBudget| {
         let is_listed = |node: &CatalogNode| {
-            node.agent.is_some() && (node.is_member() || !is_wan) && view.machine.can_read_node(view.principal, node)
+            node.agent.is_some()
+                && (node.is_member() || !is_wan)
+                && view.machine.can_read_node(view.principal, node)
         };
         Ok(collect(view.machine.consul_objects::<CatalogNode>(), budget, is_listed)?)
     };
@@ -128,10 +150,13 @@ fn member(node: &CatalogNode, datacenter: &str) -> Value {
 
 /// Greets the server at an address from now on, so that it joins if it has no cluster.
 pub(crate) async fn join(call: &Call) -> HandlerResult {
-    call.query(Consistency::Stale, |view| view.machine.may_manage(view.principal, Kind::Members)).await??;
+    call.query(Consistency::Stale, |view| view.machine.may_manage(view.principal, Kind::Members))
+        .await??;
     let lan = call.api.lan.as_ref().filter(|_| !call.params.has("wan"));
     let lan = lan.ok_or_else(|| {
-        ConsulError::bad_request("this needs `consul agent` and one datacenter: use `tenure member add`")
+        ConsulError::bad_request(
+            "this needs `consul agent` and one datacenter: use `tenure member add`",
+        )
     })?;
     lan.add_seed(&call.name).map_err(ConsulError::bad_request)?;
     Ok(call.respond(Payload::empty(StatusCode::OK)))
@@ -143,8 +168,11 @@ pub(crate) async fn force_leave(call: &Call) -> HandlerResult {
     let read = move |View { machine, principal, .. }: &View<'_>| {
         machine.may_write_node(*principal, &name).map(|()| machine.catalog_node(&name).cloned())
     };
-    let node = call.query(Consistency::Linearizable, read).await??.filter(|node| node.agent.is_some());
-    let node = node.ok_or_else(|| ConsulError::internal(format!("agent: No node found with name '{}'", call.name)))?;
+    let node =
+        call.query(Consistency::Linearizable, read).await??.filter(|node| node.agent.is_some());
+    let node = node.ok_or_else(|| {
+        ConsulError::internal(format!("agent: No node found with name '{}'", call.name))
+    })?;
     if !node.is_attached {
         call.write(removal(node.spec.name.clone(), Box::default(), Box::default())).await?;
     }
@@ -155,8 +183,10 @@ pub(crate) async fn force_leave(call: &Call) -> HandlerResult {
 /// root before they start.
 pub(crate) async fn roots(call: &Call) -> HandlerResult {
     static WITHOUT_SECRET: std::sync::OnceLock<Option<ClusterSecret>> = std::sync::OnceLock::new();
-    let secret = call.context.settings.peer_tls.get().and_then(|tls| Some(tls.secrets()?.first().clone()));
-    let secret = secret.or_else(|| WITHOUT_SECRET.get_or_init(|| ClusterSecret::generate().ok()).clone());
+    let secret =
+        call.context.settings.peer_tls.get().and_then(|tls| Some(tls.secrets()?.first().clone()));
+    let secret =
+        secret.or_else(|| WITHOUT_SECRET.get_or_init(|| ClusterSecret::generate().ok()).clone());
     let secret = secret.ok_or_else(|| ConsulError::internal("there are no random numbers"))?;
     let (id, pem) = unused_root(&secret).map_err(ConsulError::internal)?;
     let root = json!({
@@ -166,7 +196,9 @@ pub(crate) async fn roots(call: &Call) -> HandlerResult {
     let roots = json!({"ActiveRootID": id, "TrustDomain": format!("{id}.consul"), "Roots": [root]});
     let query = call.blocking_query(move |_, _| {
         let text = roots.to_string();
-        Ok(QueryResult::new((1, topic::<CatalogNode>("", false)), move |_| Ok(Payload::new(JSON, text.clone()))))
+        Ok(QueryResult::new((1, topic::<CatalogNode>("", false)), move |_| {
+            Ok(Payload::new(JSON, text.clone()))
+        }))
     });
     call.run_query(query?).await
 }
@@ -187,9 +219,13 @@ async fn local_services(
             is_own && is_wanted(it) && machine.can_list(*principal, Kind::Services, &it.spec.name)
         };
         for service in collect(machine.on_node::<CatalogService>(&name), budget, is_listed)? {
-            let checks: Vec<_> =
-                machine.checks_of(node, &service).filter(|check| &*check.spec.id != SERF_CHECK).cloned().collect();
-            let entry = machine.visible_instance(*principal, ServiceEntry { node: node.clone(), service, checks });
+            let checks: Vec<_> = machine
+                .checks_of(node, &service)
+                .filter(|check| &*check.spec.id != SERF_CHECK)
+                .cloned()
+                .collect();
+            let entry = machine
+                .visible_instance(*principal, ServiceEntry { node: node.clone(), service, checks });
             charge_entry(&[], &entry.checks, budget)?;
             all.push(entry);
         }
@@ -220,8 +256,11 @@ pub(crate) async fn services(call: &Call) -> HandlerResult {
     let (all, _permit) = local_services(call, |_| true).await?;
     let (filter, datacenter) = (call.filter(), call.api.datacenter.clone());
     call.render(move |budget| {
-        let (services, filter) = (all.iter().map(|it| &it.service), Filter::parse(&filter, budget)?);
-        render::rows(services, (&filter, Some("ID")), budget, |service| render_service(service, &datacenter))
+        let (services, filter) =
+            (all.iter().map(|it| &it.service), Filter::parse(&filter, budget)?);
+        render::rows(services, (&filter, Some("ID")), budget, |service| {
+            render_service(service, &datacenter)
+        })
     })
     .await
 }
@@ -229,11 +268,14 @@ pub(crate) async fn services(call: &Call) -> HandlerResult {
 /// Returns one service of the agent. Blocking queries pass the `hash` parameter, for which Tenure
 /// uses the query index instead of a content hash.
 pub(crate) async fn service(call: &Call) -> HandlerResult {
-    let (id, node, datacenter) = (call.required_name("service ID")?, call.node(), call.api.datacenter.clone());
+    let (id, node, datacenter) =
+        (call.required_name("service ID")?, call.node(), call.api.datacenter.clone());
     let mut query = call.blocking_query(move |View { machine, principal, .. }, _| {
+        let service = machine
+            .agent_service(&node, &id)
+            .filter(|it| machine.can_list(*principal, Kind::Services, &it.spec.name));
         let service =
-            machine.agent_service(&node, &id).filter(|it| machine.can_list(*principal, Kind::Services, &it.spec.name));
-        let service = service.ok_or_else(|| ConsulError::not_found(format!("unknown service ID: {id}")))?;
+            service.ok_or_else(|| ConsulError::not_found(format!("unknown service ID: {id}")))?;
         let (service, datacenter) = (service.clone(), datacenter.clone());
         Ok(QueryResult::new((service.modified.0, any_change(machine).1), move |budget| {
             render::row(&service, budget, || {
@@ -246,7 +288,9 @@ pub(crate) async fn service(call: &Call) -> HandlerResult {
     query.client_index = call.params.get("hash").and_then(|hash| hash.parse().ok()).unwrap_or(0);
     let mut response = call.run_query(query).await?;
     let hash: Option<HeaderValue> = response.headers().get("x-consul-index").cloned();
-    response.headers_mut().extend(hash.map(|hash| (http::HeaderName::from_static("x-consul-contenthash"), hash)));
+    response
+        .headers_mut()
+        .extend(hash.map(|hash| (http::HeaderName::from_static("x-consul-contenthash"), hash)));
     Ok(response)
 }
 
@@ -254,11 +298,18 @@ pub(crate) async fn checks(call: &Call) -> HandlerResult {
     let (node, filter) = (call.node(), call.filter());
     let read = move |View { machine, principal, .. }: &View<'_>, budget: &mut RequestBudget| {
         let is_visible = |it: &CatalogCheck| machine.can_read_check(*principal, it);
-        Ok(collect(machine.on_node::<CatalogCheck>(&node), budget, |it| &*it.spec.id != SERF_CHECK && is_visible(it))?)
+        Ok(collect(machine.on_node::<CatalogCheck>(&node), budget, |it| {
+            &*it.spec.id != SERF_CHECK && is_visible(it)
+        })?)
     };
     let (checks, _permit) = call.expensive_query(agent_consistency(call), read).await?;
     call.render(move |budget| {
-        render::rows(&checks, (&Filter::parse(&filter, budget)?, Some("CheckID")), budget, |check| render_check(check))
+        render::rows(
+            &checks,
+            (&Filter::parse(&filter, budget)?, Some("CheckID")),
+            budget,
+            |check| render_check(check),
+        )
     })
     .await
 }
@@ -270,12 +321,14 @@ pub(crate) async fn health_by_id(call: &Call) -> HandlerResult {
 
 pub(crate) async fn health_by_name(call: &Call) -> HandlerResult {
     let name = call.required_name("service name")?;
-    health(call, local_services(call, move |service| *service.spec.name == *name).await?, false).await
+    health(call, local_services(call, move |service| *service.spec.name == *name).await?, false)
+        .await
 }
 
 /// The health of all services of an agent, which it keeps for outages.
 pub(crate) async fn health_of_all(call: &Call) -> HandlerResult {
-    let ((all, _permit), datacenter) = (local_services(call, |_| true).await?, call.api.datacenter.clone());
+    let ((all, _permit), datacenter) =
+        (local_services(call, |_| true).await?, call.api.datacenter.clone());
     call.render(move |budget| {
         render::rows(&all, (&Filter::default(), None), budget, |it| render_health(it, &datacenter))
     })
@@ -297,7 +350,11 @@ fn render_health(instance: &ServiceEntry, datacenter: &str) -> Value {
 
 /// Reports the health of instances. The HTTP status reflects the worst instance, for load
 /// balancers.
-async fn health(call: &Call, (instances, _permit): Computed<Vec<ServiceEntry>>, is_one: bool) -> HandlerResult {
+async fn health(
+    call: &Call,
+    (instances, _permit): Computed<Vec<ServiceEntry>>,
+    is_one: bool,
+) -> HandlerResult {
     let has = |status: &(&str, StatusCode)| instances.iter().any(|it| status_of(it) == status.0);
     let statuses = [
         ("maintenance", StatusCode::SERVICE_UNAVAILABLE),
@@ -306,7 +363,8 @@ async fn health(call: &Call, (instances, _permit): Computed<Vec<ServiceEntry>>, 
         ("passing", StatusCode::OK),
     ];
     let worst = statuses.into_iter().find(has);
-    let (worst, status) = worst.ok_or_else(|| ConsulError::not_found(format!("Service {} not found", call.name)))?;
+    let (worst, status) =
+        worst.ok_or_else(|| ConsulError::not_found(format!("Service {} not found", call.name)))?;
     if call.params.get("format") == Some("text") {
         return Ok(call.respond(Payload { status, ..Payload::new(TEXT, worst) }));
     }
@@ -315,7 +373,9 @@ async fn health(call: &Call, (instances, _permit): Computed<Vec<ServiceEntry>>, 
     call.render(move |budget| {
         let page = match is_one {
             true => render::row(&instances[0], budget, || rendered(&instances[0]))?,
-            false => render::rows(&instances, (&Filter::default(), None), budget, |it| rendered(it))?,
+            false => {
+                render::rows(&instances, (&Filter::default(), None), budget, |it| rendered(it))?
+            }
         };
         Ok(Payload { status, ..page })
     })
@@ -344,7 +404,9 @@ pub(crate) async fn register_service(call: &Call) -> HandlerResult {
 }
 
 /// Parses the definition of a service with its checks.
-pub(crate) fn read_service(mut fields: Fields) -> Result<(ServiceSpec, Vec<NewCheck>), ConsulError> {
+pub(crate) fn read_service(
+    mut fields: Fields,
+) -> Result<(ServiceSpec, Vec<NewCheck>), ConsulError> {
     let (one, more) = (fields.object("Check")?, fields.objects("Checks")?);
     let spec = catalog_json::read_service(&mut fields, catalog_json::ServiceFormat::Agent)?;
     fields.finish(&["Token", "Namespace", "Partition"])?;
@@ -352,7 +414,9 @@ pub(crate) fn read_service(mut fields: Fields) -> Result<(ServiceSpec, Vec<NewCh
         return Err(ConsulError::bad_request("Missing service name"));
     }
     if spec.details.to_ascii_lowercase().replace('_', "").contains("\"sidecarservice\":{") {
-        return Err(ConsulError::bad_request("Invalid Connect.SidecarService: Tenure has no service mesh"));
+        return Err(ConsulError::bad_request(
+            "Invalid Connect.SidecarService: Tenure has no service mesh",
+        ));
     }
     let given: Vec<_> = [one].into_iter().chain(more).filter(|check| !check.is_blank()).collect();
     let (count, mut checks) = (given.len(), Vec::new());
@@ -365,12 +429,21 @@ pub(crate) fn read_service(mut fields: Fields) -> Result<(ServiceSpec, Vec<NewCh
         if check.name.is_empty() {
             check.name = format!("Service '{}' check", spec.name).into();
         }
-        checks.push(NewCheck { spec: CheckSpec { service: spec.id.clone(), ..check }, result, probe });
+        checks.push(NewCheck {
+            spec: CheckSpec { service: spec.id.clone(), ..check },
+            result,
+            probe,
+        });
     }
     Ok((spec, checks))
 }
 
-pub(crate) async fn add_service(call: &Call, spec: ServiceSpec, new: Vec<NewCheck>, replaces: bool) -> HandlerResult {
+pub(crate) async fn add_service(
+    call: &Call,
+    spec: ServiceSpec,
+    new: Vec<NewCheck>,
+    replaces: bool,
+) -> HandlerResult {
     let mut checks = Vec::new();
     for check in new {
         checks.push(check.admit(call).await?);
@@ -383,7 +456,8 @@ pub(crate) async fn deregister_service(call: &Call) -> HandlerResult {
 }
 
 pub(crate) async fn register_check(call: &Call) -> HandlerResult {
-    change(call, AgentOp::AddCheck(read_named_check(call.fields().await?)?.admit(call).await?)).await
+    change(call, AgentOp::AddCheck(read_named_check(call.fields().await?)?.admit(call).await?))
+        .await
 }
 
 /// Parses the definition of a check that is not part of a service's definition.
@@ -418,8 +492,12 @@ pub(crate) async fn fail(call: &Call) -> HandlerResult {
 pub(crate) async fn update(call: &Call) -> HandlerResult {
     let mut fields = call.fields().await?;
     let status = Some(fields.text("Status")?).filter(|status| !status.is_empty());
-    heartbeat(call, &status.ok_or_else(|| ConsulError::bad_request("Missing check status"))?, &fields.text("Output")?)
-        .await
+    heartbeat(
+        call,
+        &status.ok_or_else(|| ConsulError::bad_request("Missing check status"))?,
+        &fields.text("Output")?,
+    )
+    .await
 }
 
 async fn heartbeat(call: &Call, status: &str, output: &str) -> HandlerResult {
@@ -440,10 +518,15 @@ async fn maintenance(call: &Call, service: Box<str>, label: &str) -> HandlerResu
         return Err(ConsulError::bad_request("Missing value for enable"));
     }
     let reason = match call.params.get("reason").unwrap_or_default() {
-        "" => format!("Maintenance mode is enabled for this {label}, but no reason was provided.").into(),
+        "" => format!("Maintenance mode is enabled for this {label}, but no reason was provided.")
+            .into(),
         reason => reason.into(),
     };
-    change(call, AgentOp::Maintenance { service, reason: call.params.flag("enable")?.then_some(reason) }).await
+    change(
+        call,
+        AgentOp::Maintenance { service, reason: call.params.flag("enable")?.then_some(reason) },
+    )
+    .await
 }
 
 /// A check that is parsed, but whose probe has no owner and no runner yet.
@@ -455,10 +538,15 @@ pub(crate) struct NewCheck {
 
 impl NewCheck {
     /// Makes it a check of this caller. Fails if the caller may not have its target probed.
-    pub(crate) async fn admit(mut self, call: &Call) -> Result<(CheckSpec, CheckResult), ConsulError> {
+    pub(crate) async fn admit(
+        mut self,
+        call: &Call,
+    ) -> Result<(CheckSpec, CheckResult), ConsulError> {
         if let Some(probe) = self.probe {
             let caller = call.context.peer.map(|caller| caller.ip().to_canonical());
-            let user = if call.is_own() { tenure_machine::SYSTEM } else { call.context.principal.name() }.into();
+            let user =
+                if call.is_own() { tenure_machine::SYSTEM } else { call.context.principal.name() }
+                    .into();
             let probe = Probe { caller, user, ..probe };
             self.spec.runner = runner_of(call, &probe).await?;
             catalog_json::add_detail(&mut self.spec.details, "Probe", probe.to_json());
@@ -470,12 +558,16 @@ impl NewCheck {
 /// Parses the definition of a check that an agent runs. The id and the name may be empty.
 fn read_check(mut fields: Fields) -> Result<NewCheck, ConsulError> {
     let mut is_set = |name: &&str| !is_blank(&fields.take(name));
-    if let Some(name) = ["Args", "ScriptArgs", "Script", "DockerContainerID"].into_iter().find(&mut is_set) {
+    if let Some(name) =
+        ["Args", "ScriptArgs", "Script", "DockerContainerID"].into_iter().find(&mut is_set)
+    {
         return Err(ConsulError::bad_request(format!(
             "Invalid check: {name} is refused, because it would run what a client sends"
         )));
     }
-    if let Some(name) = ["UDP", "H2PING", "OSService", "AliasNode", "AliasService"].into_iter().find(&mut is_set) {
+    if let Some(name) =
+        ["UDP", "H2PING", "OSService", "AliasNode", "AliasService"].into_iter().find(&mut is_set)
+    {
         return Err(ConsulError::bad_request(format!(
             "Invalid check: {name} is not supported: use TTL, HTTP, TCP or GRPC"
         )));
@@ -483,14 +575,21 @@ fn read_check(mut fields: Fields) -> Result<NewCheck, ConsulError> {
     let (id, other_id) = (fields.name("CheckID")?, fields.name("ID")?);
     let id = if id.is_empty() { other_id } else { id };
     catalog_json::check_own_id(&id)?;
-    let (name, service, notes) = (fields.text("Name")?, fields.name("ServiceID")?, fields.text("Notes")?);
-    let (ttl, after) = (fields.duration("TTL")?, fields.duration("DeregisterCriticalServiceAfter")?);
+    let (name, service, notes) =
+        (fields.text("Name")?, fields.name("ServiceID")?, fields.text("Notes")?);
+    let (ttl, after) =
+        (fields.duration("TTL")?, fields.duration("DeregisterCriticalServiceAfter")?);
     let deregister_after_ms = if after.is_zero() { 0 } else { millis(after.max(DEREGISTER_MIN)) };
-    let result = CheckResult { output: Box::default(), ..catalog_json::read_result(&fields.text("Status")?, "")? };
+    let result = CheckResult {
+        output: Box::default(),
+        ..catalog_json::read_result(&fields.text("Status")?, "")?
+    };
     let probe = read_probe(&mut fields)?;
     fields.finish(&IGNORED)?;
     let (runner, details) = match &probe {
-        None if !ttl.is_zero() => (CheckRunner::Ttl(millis(ttl)), catalog_json::details([("Type", json!("ttl"))])),
+        None if !ttl.is_zero() => {
+            (CheckRunner::Ttl(millis(ttl)), catalog_json::details([("Type", json!("ttl"))]))
+        }
         Some(probe) if ttl.is_zero() => {
             let text = |duration| json!(duration_text(duration));
             let rendered = [
@@ -506,7 +605,11 @@ fn read_check(mut fields: Fields) -> Result<NewCheck, ConsulError> {
             ));
         }
     };
-    Ok(NewCheck { spec: CheckSpec { id, name, service, notes, runner, deregister_after_ms, details }, result, probe })
+    Ok(NewCheck {
+        spec: CheckSpec { id, name, service, notes, runner, deregister_after_ms, details },
+        result,
+        probe,
+    })
 }
 
 /// Decides whether the leader or an agent runs a health check probe. The leader runs the probes
@@ -520,25 +623,30 @@ async fn runner_of(call: &Call, probe: &Probe) -> Result<CheckRunner, ConsulErro
         let admitted = call.context.settings.probe_targets.admit(&probe.host, probe.caller);
         admitted.map_err(|reason| ConsulError::bad_request(format!("Invalid check: {reason}")))?;
     }
-    let is_local =
-        is_loopback_host(&probe.host) && call.query(Consistency::Stale, |view| is_multi_host(view.machine)).await?;
+    let is_local = is_loopback_host(&probe.host)
+        && call.query(Consistency::Stale, |view| is_multi_host(view.machine)).await?;
     Ok(if is_local { CheckRunner::Agent } else { CheckRunner::Leader })
 }
 
 fn read_probe(fields: &mut Fields) -> Result<Option<Probe>, ConsulError> {
     let invalid = |reason: &str| ConsulError::bad_request(format!("Invalid check: {reason}"));
     let (http, tcp, grpc) = (fields.text("HTTP")?, fields.text("TCP")?, fields.text("GRPC")?);
-    let (method, headers, body) = (fields.text("Method")?, fields.take("Header"), fields.text("Body")?);
+    let (method, headers, body) =
+        (fields.text("Method")?, fields.take("Header"), fields.text("Body")?);
     let wants_tls = fields.flag("TCPUseTLS")? | fields.flag("GRPCUseTLS")?;
-    let (server_name, skips_verify) = (fields.text("TLSServerName")?.into(), fields.flag("TLSSkipVerify")?);
+    let (server_name, skips_verify) =
+        (fields.text("TLSServerName")?.into(), fields.flag("TLSSkipVerify")?);
     let (interval, timeout) = (fields.duration("Interval")?, fields.duration("Timeout")?);
     let follows_redirects = !fields.flag("DisableRedirects")?;
     let successes = fields.number_u16("SuccessBeforePassing")?;
-    let (warns, failures) = (fields.number_u16("FailuresBeforeWarning")?, fields.number_u16("FailuresBeforeCritical")?);
+    let (warns, failures) =
+        (fields.number_u16("FailuresBeforeWarning")?, fields.number_u16("FailuresBeforeCritical")?);
     let (url, is_http) = match (&*http, &*tcp, &*grpc) {
         ("", "", "") => return Ok(None),
         (url, "", "") => (escape_url(url.trim()), true),
-        ("", target, "") | ("", "", target) if target.starts_with(':') => (format!("tcp://localhost{target}"), false),
+        ("", target, "") | ("", "", target) if target.starts_with(':') => {
+            (format!("tcp://localhost{target}"), false)
+        }
         ("", target, "") | ("", "", target) => (format!("tcp://{target}"), false),
         _ => return Err(invalid("specify only one of HTTP, TCP and GRPC")),
     };
@@ -557,14 +665,16 @@ fn read_probe(fields: &mut Fields) -> Result<Option<Probe>, ConsulError> {
     }
     let protocol = match (is_http, grpc.is_empty()) {
         (true, _) => ProbeProtocol::Http(
-            http_request(&url, &method, headers, &body).ok_or_else(|| invalid("its Method or Header is not valid"))?,
+            http_request(&url, &method, headers, &body)
+                .ok_or_else(|| invalid("its Method or Header is not valid"))?,
         ),
         (false, true) => ProbeProtocol::Tcp,
         (false, false) => ProbeProtocol::Grpc(url.path().trim_start_matches('/').to_owned()),
     };
     // A server that listens on all interfaces is often registered with its wildcard bind address.
     let host = host.trim_matches(['[', ']']);
-    let host = if host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) { "localhost" } else { host };
+    let host =
+        if host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) { "localhost" } else { host };
     Ok(Some(Probe {
         protocol,
         host: host.to_owned(),
@@ -591,21 +701,34 @@ fn http_request(url: &Uri, method: &str, headers: Value, body: &str) -> Option<H
     let mut all = http::HeaderMap::new();
     for (name, values) in headers.as_object().into_iter().flatten() {
         for value in values.as_array()? {
-            all.try_append(name.parse::<http::HeaderName>().ok()?, value.as_str()?.parse().ok()?).ok()?;
+            all.try_append(name.parse::<http::HeaderName>().ok()?, value.as_str()?.parse().ok()?)
+                .ok()?;
         }
     }
     let authority = url.authority()?.as_str();
-    let (login, host) = authority.rsplit_once('@').map_or((None, authority), |(login, host)| (Some(login), host));
-    let encode = |login| base64::engine::general_purpose::STANDARD.encode(tenure_http::body::percent_decode(login));
+    let (login, host) =
+        authority.rsplit_once('@').map_or((None, authority), |(login, host)| (Some(login), host));
+    let encode = |login| {
+        base64::engine::general_purpose::STANDARD.encode(tenure_http::body::percent_decode(login))
+    };
     let login = login.map(|login| format!("Basic {}", encode(login)));
-    let defaults = [("host", host), ("user-agent", "Consul Health Check"), ("accept", "text/plain, text/*, */*")];
-    for (name, value) in defaults.into_iter().chain(login.as_deref().map(|login| ("authorization", login))) {
+    let defaults = [
+        ("host", host),
+        ("user-agent", "Consul Health Check"),
+        ("accept", "text/plain, text/*, */*"),
+    ];
+    for (name, value) in
+        defaults.into_iter().chain(login.as_deref().map(|login| ("authorization", login)))
+    {
         all.entry(name).or_insert(value.parse().ok()?);
     }
+    let headers = all.iter().filter(|(name, _)| {
+        !["transfer-encoding", "content-length", "connection"].contains(&name.as_str())
+    });
     let headers =
-        all.iter().filter(|(name, _)| !["transfer-encoding", "content-length", "connection"].contains(&name.as_str()));
-    let headers = headers.map(|(name, value)| Some((name.to_string(), value.to_str().ok()?.to_owned())));
-    let target = url.query().map_or(url.path().to_owned(), |query| format!("{}?{query}", url.path()));
+        headers.map(|(name, value)| Some((name.to_string(), value.to_str().ok()?.to_owned())));
+    let target =
+        url.query().map_or(url.path().to_owned(), |query| format!("{}?{query}", url.path()));
     Some(HttpRequest {
         method: method.to_string(),
         target,
@@ -630,27 +753,41 @@ pub(crate) async fn attach(call: &Call) -> HandlerResult {
     let id = tenure_machine::consul::Uuid { bytes: std::array::from_fn(|at| digest[at]) };
     // Use the address of the connection. If the caller could choose it, it could stop the probes of
     // any other machine.
-    let source: Box<str> = call.context.peer.map(|it| it.ip().to_canonical().to_string()).unwrap_or_default().into();
+    let source: Box<str> =
+        call.context.peer.map(|it| it.ip().to_canonical().to_string()).unwrap_or_default().into();
     let ports = [fields.number_u16("ConsulPort")?, fields.number_u16("DnsPort")?];
     // The ports cannot be verified, and a false one would make another user's service critical.
-    let is_trusted = call.query(Consistency::Stale, |view| view.machine.can_write_all_services(view.principal)).await?;
-    let listeners = ports.into_iter().filter(|_| is_trusted).map(|port| (source.clone(), port)).collect();
+    let is_trusted = call
+        .query(Consistency::Stale, |view| view.machine.can_write_all_services(view.principal))
+        .await?;
+    let listeners =
+        ports.into_iter().filter(|_| is_trusted).map(|port| (source.clone(), port)).collect();
     let remove_after_ms = fields.number("LeaveAfterMs")?;
     let agent = Agent { session: new_uuid()?, is_member: false, remove_after_ms, listeners };
-    api::attach(&call.context, agent_node(&name, &id.to_string(), &address, json!(fields.map("Meta")?)), agent, 0)
-        .await??;
-    let (servers, is_dev) =
-        (call.api.lan.as_ref().map(|lan| lan.servers.borrow().clone()).unwrap_or_default(), call.api.is_dev);
+    api::attach(
+        &call.context,
+        agent_node(&name, &id.to_string(), &address, json!(fields.map("Meta")?)),
+        agent,
+        0,
+    )
+    .await??;
+    let (servers, is_dev) = (
+        call.api.lan.as_ref().map(|lan| lan.servers.borrow().clone()).unwrap_or_default(),
+        call.api.is_dev,
+    );
     let read = move |View { machine, .. }: &View<'_>| {
         let members = || machine.members().filter(|it| it.is_live());
         let urls: Vec<_> = members().flat_map(|it| it.clients.first()).collect();
         // The agent sends passwords there, so the host always comes from the table. It adds its own
         // LAN port if none is known.
-        let lan = members().map(|member| match servers.get(&*member.name).filter(|it| it.is_at(&member.peer)) {
-            Some(server) => server.address.to_string(),
-            None => tenure_runtime::advertise::host_of(&member.peer).to_owned(),
+        let lan = members().map(|member| {
+            match servers.get(&*member.name).filter(|it| it.is_at(&member.peer)) {
+                Some(server) => server.address.to_string(),
+                None => tenure_runtime::advertise::host_of(&member.peer).to_owned(),
+            }
         });
-        let (cluster, ports) = ((!is_dev).then(|| machine.cluster()), cluster_ports(machine, Some(&source)));
+        let (cluster, ports) =
+            ((!is_dev).then(|| machine.cluster()), cluster_ports(machine, Some(&source)));
         json!({
             "Cluster": cluster, "RestoredAt": machine.restored_at().0, "Members": urls,
             "Servers": Value::from_iter(lan), "Ports": ports,
@@ -689,7 +826,8 @@ pub(crate) async fn report_probe(call: &Call) -> HandlerResult {
     let mut fields = call.fields().await?;
     let status = Health::try_from(i32::from(fields.number_u16("Status")?))
         .map_err(|_| ConsulError::bad_request("unknown status"))?;
-    let result = catalog_json::read_result(catalog_json::status_text(status), &fields.text("Output")?)?;
+    let result =
+        catalog_json::read_result(catalog_json::status_text(status), &fields.text("Output")?)?;
     let token = Revision(fields.number("Token")?);
     change(call, AgentOp::Probed { check: id_in_path(call, "check ID")?, token, result }).await
 }

@@ -11,7 +11,8 @@ use http::{Response, StatusCode};
 use serde_json::{Value, json};
 use tenure_http::body::{Body, plain};
 use tenure_machine::consul::{
-    Agent, AgentOp, ConsulOp, ConsulReply, ConsulWrite, MEMBERS_SERVICE, NodeSpec, SERF_CHECK, TableIndex, Uuid,
+    Agent, AgentOp, ConsulOp, ConsulReply, ConsulWrite, MEMBERS_SERVICE, NodeSpec, SERF_CHECK,
+    TableIndex, Uuid,
 };
 use tenure_machine::{Health, OpReply, Rejection, RuleErrorCode, SessionApi, Txn};
 use tenure_replica::{AdmissionError, is_loopback};
@@ -77,9 +78,19 @@ impl ApiMetrics for ConsulMetrics {
         }
         for (class, count) in STATUS_CLASSES.into_iter().zip(&self.responses) {
             let help = "Requests of Consul clients and agents, by the class of their status.";
-            out.counter("tenure_consul_requests_total", help, &[("code", class)], count.get() as f64);
+            out.counter(
+                "tenure_consul_requests_total",
+                help,
+                &[("code", class)],
+                count.get() as f64,
+            );
         }
-        out.counter("tenure_dns_queries_total", "Queries on the DNS port.", &[], self.dns_queries.get() as f64);
+        out.counter(
+            "tenure_dns_queries_total",
+            "Queries on the DNS port.",
+            &[],
+            self.dns_queries.get() as f64,
+        );
     }
 
     fn report(&self, status: &mut ApiStatus) {
@@ -122,18 +133,32 @@ pub struct ConsulApi {
 
 impl ConsulApi {
     pub fn new(context: Context, config: &Config, addresses: ConsulAddresses) -> Self {
-        let metrics =
-            Arc::new(ConsulMetrics { addresses, responses: Default::default(), dns_queries: Counter::default() });
+        let metrics = Arc::new(ConsulMetrics {
+            addresses,
+            responses: Default::default(),
+            dns_queries: Counter::default(),
+        });
         context.register_metrics(metrics.clone());
         let settings = &context.settings;
-        let listens =
-            addresses.http.filter(|address| !address.ip().is_unspecified()).map(|address| address.to_string());
-        let urls =
-            || listens.iter().chain(&settings.client_urls).chain(&settings.peer_urls).map(|url| strip_scheme(url));
+        let listens = addresses
+            .http
+            .filter(|address| !address.ip().is_unspecified())
+            .map(|address| address.to_string());
+        let urls = || {
+            listens
+                .iter()
+                .chain(&settings.client_urls)
+                .chain(&settings.peer_urls)
+                .map(|url| strip_scheme(url))
+        };
         let reached_at = urls().find(|url| !is_loopback(url)).or(urls().next()).unwrap_or_default();
-        let host = reached_at.rsplit_once(':').map_or(reached_at, |(host, _)| host).trim_matches(['[', ']']);
+        let host = reached_at
+            .rsplit_once(':')
+            .map_or(reached_at, |(host, _)| host)
+            .trim_matches(['[', ']']);
         let id = config.consul_node_id.clone().unwrap_or(node_id(context.identity.member()));
-        let advertised = config.as_consul.as_ref().and_then(|it| it.advertise).map(|ip| ip.to_string());
+        let advertised =
+            config.as_consul.as_ref().and_then(|it| it.advertise).map(|ip| ip.to_string());
         let host = advertised.as_deref().unwrap_or(host);
         Self {
             files: config.as_consul.as_ref().map(|it| it.files.clone()),
@@ -169,8 +194,12 @@ impl ConsulApi {
 
     async fn attach_self(&self) -> Result<(), ConsulError> {
         // The ports of a member are in the table of members.
-        let agent =
-            Agent { session: new_uuid()?, is_member: true, remove_after_ms: LEAVE_AFTER_MS, listeners: Vec::new() };
+        let agent = Agent {
+            session: new_uuid()?,
+            is_member: true,
+            remove_after_ms: LEAVE_AFTER_MS,
+            listeners: Vec::new(),
+        };
         let port = self.addresses.http.map_or(0, |address| address.port());
         let mut node = self.node.clone();
         if self.is_leaving.load(Ordering::Relaxed) {
@@ -184,7 +213,9 @@ impl ConsulApi {
         if !self.is_attached.swap(true, Ordering::Relaxed)
             && let Err(rejection) = attached
         {
-            tracing::warn!("the node of this member cannot be registered in Consul's catalog: {rejection}");
+            tracing::warn!(
+                "the node of this member cannot be registered in Consul's catalog: {rejection}"
+            );
         }
         Ok(())
     }
@@ -204,7 +235,11 @@ impl ConsulApi {
     /// Returns once this member has tried to register its node, which proves that it has caught up
     /// with the log.
     pub(crate) async fn ensure_attached(&self) -> Result<(), ConsulError> {
-        if self.is_attached.load(Ordering::Relaxed) { Ok(()) } else { Box::pin(self.attach_self()).await }
+        if self.is_attached.load(Ordering::Relaxed) {
+            Ok(())
+        } else {
+            Box::pin(self.attach_self()).await
+        }
     }
 
     pub(crate) fn cache_digest(&self, query_key: u64, digest: u64) {
@@ -228,8 +263,7 @@ pub(crate) fn node_id(member: u64) -> String {
 /// Builds the catalog entry for a node that runs an agent.
 pub(crate) fn agent_node(name: &str, id: &str, address: &str, mut meta: Value) -> NodeSpec {
     let family = if address.contains(':') { "ipv6" } else { "ipv4" };
-    let tagged =
-        json!({"lan": address, "wan": address, format!("lan_{family}"): address, format!("wan_{family}"): address});
+    let tagged = json!({"lan": address, "wan": address, format!("lan_{family}"): address, format!("wan_{family}"): address});
     meta["consul-network-segment"] = json!("");
     meta["consul-version"] = json!(CONSUL_VERSION);
     let details = json!({"TaggedAddresses": tagged, "Meta": meta}).to_string().into();
@@ -247,18 +281,27 @@ pub(crate) async fn attach(
     let (wanted, settings) = (spec.clone(), agent.clone());
     let current = move |view: &View<'_>| {
         let (machine, name) = (view.machine, &wanted.name);
-        let node = machine.catalog_node(name).filter(|node| node.is_attached && node.spec == wanted)?;
-        let known = node.agent.as_ref().filter(|known| Agent { session: known.session, ..settings } == **known)?;
+        let node =
+            machine.catalog_node(name).filter(|node| node.is_attached && node.spec == wanted)?;
+        let known = node
+            .agent
+            .as_ref()
+            .filter(|known| Agent { session: known.session, ..settings } == **known)?;
         // A member also re-registers its node in each new Raft term, which restarts the TTLs of
         // health checks.
         let is_term_recorded = machine.table_index(TableIndex::TERM) == machine.position().term.0;
         let is_listed = machine
             .catalog_service(name, MEMBERS_SERVICE)
             .is_some_and(|it| &*it.spec.name == MEMBERS_SERVICE && it.spec.port == port);
-        let is_alive = machine.catalog_check(name, SERF_CHECK).is_some_and(|it| it.result.status == Health::Passing);
+        let is_alive = machine
+            .catalog_check(name, SERF_CHECK)
+            .is_some_and(|it| it.result.status == Health::Passing);
         (is_alive && (!known.is_member || (is_term_recorded && is_listed))).then_some(known.session)
     };
-    let session = retry_during_election(context, || context.query(Consistency::Linearizable, current.clone())).await?;
+    let session = retry_during_election(context, || {
+        context.query(Consistency::Linearizable, current.clone())
+    })
+    .await?;
     if let Some(session) = session
         && renew(context, session).await?
     {
@@ -301,15 +344,20 @@ fn add_names(entry: &AuditEntry, op: &ConsulOp) {
     let (node, field, name) = match op {
         ConsulOp::Key(op) => ("", "key", &*op.key),
         ConsulOp::Node { spec, .. } | ConsulOp::Attach { spec, .. } => (&*spec.name, "", ""),
-        ConsulOp::Service { node, spec, .. } | ConsulOp::Agent { node, request: AgentOp::AddService { spec, .. } } => {
+        ConsulOp::Service { node, spec, .. }
+        | ConsulOp::Agent { node, request: AgentOp::AddService { spec, .. } } => {
             (&**node, "service", &*spec.id)
         }
-        ConsulOp::Check { node, spec, .. } | ConsulOp::Agent { node, request: AgentOp::AddCheck((spec, _)) } => {
+        ConsulOp::Check { node, spec, .. }
+        | ConsulOp::Agent { node, request: AgentOp::AddCheck((spec, _)) } => {
             (&**node, "check", &*spec.id)
         }
         ConsulOp::SessionCreate(session) => (&*session.node, "name", &*session.name),
         ConsulOp::SessionsDestroy { node } | ConsulOp::Agent { node, .. } => (&**node, "", ""),
-        ConsulOp::SessionDestroy(_) | ConsulOp::Fire(_) | ConsulOp::Invalid(_) | ConsulOp::RaiseIndex(_) => return,
+        ConsulOp::SessionDestroy(_)
+        | ConsulOp::Fire(_)
+        | ConsulOp::Invalid(_)
+        | ConsulOp::RaiseIndex(_) => return,
     };
     entry.add_name("node", node);
     entry.add_name(field, name);
@@ -317,12 +365,19 @@ fn add_names(entry: &AuditEntry, op: &ConsulOp) {
 
 /// Makes an unknown outcome retryable. Only for requests that are safe to run twice.
 pub(crate) fn unknown_as_retryable(failure: RequestError) -> RequestError {
-    if failure == RequestError::Unknown { RequestError::Refused(AdmissionError::NoQuorum) } else { failure }
+    if failure == RequestError::Unknown {
+        RequestError::Refused(AdmissionError::NoQuorum)
+    } else {
+        failure
+    }
 }
 
 /// Retries a request while an election is in progress. A member that has lost its quorum fails at
 /// once, so that a lock holder finds out quickly.
-pub(crate) async fn retry_during_election<T, F>(context: &Context, attempt: impl Fn() -> F) -> Result<T, RequestError>
+pub(crate) async fn retry_during_election<T, F>(
+    context: &Context,
+    attempt: impl Fn() -> F,
+) -> Result<T, RequestError>
 where
     F: Future<Output = Result<T, RequestError>>,
 {
@@ -387,7 +442,9 @@ impl From<tenure_machine::RuleError> for ConsulError {
             RuleErrorCode::Quota if !refusal.is_memory_full() => Self::bad_request(refusal.reason),
             RuleErrorCode::NotFound => Self::not_found(refusal.reason),
             RuleErrorCode::TooLarge => Self::too_large(refusal.reason),
-            RuleErrorCode::RateLimited => Self(StatusCode::TOO_MANY_REQUESTS, refusal.reason.into()),
+            RuleErrorCode::RateLimited => {
+                Self(StatusCode::TOO_MANY_REQUESTS, refusal.reason.into())
+            }
             _ => Self::internal(refusal.reason),
         }
     }
@@ -421,7 +478,9 @@ impl From<RequestError> for ConsulError {
             RequestError::Stopping | RequestError::Refused(AdmissionError::Stopping) => {
                 Self::internal(format!("{NO_LEADER}: this member is stopping"))
             }
-            RequestError::Refused(refusal @ AdmissionError::TooLarge { .. }) => Self::too_large(refusal),
+            RequestError::Refused(refusal @ AdmissionError::TooLarge { .. }) => {
+                Self::too_large(refusal)
+            }
             RequestError::Refused(refusal) => Self::internal(refusal),
             RequestError::Overloaded => Self::internal(AdmissionError::Overloaded),
             RequestError::Unknown => {

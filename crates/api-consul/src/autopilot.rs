@@ -24,7 +24,9 @@ use tenure_machine::consul::{CatalogVerb, CheckResult, ConsulOp, SERF_CHECK};
 use tenure_machine::{ForkState, Health, Kind, MemberId, MemberRole, Op, Remover};
 use tenure_runtime::Consistency;
 use tenure_runtime::driver::handle::{RequestError, View};
-use tenure_runtime::membership::{CHANGE_TIMEOUT, change, check_quorum_without, is_removed, wait_until};
+use tenure_runtime::membership::{
+    CHANGE_TIMEOUT, change, check_quorum_without, is_removed, wait_until,
+};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::{ConsulApi, ConsulError, LEFT_META, new_uuid, node_id};
@@ -79,7 +81,8 @@ fn servers(view: &View<'_>) -> Vec<Server> {
     let status = view.member.status();
     let all = status.members.iter().map(|peer| {
         let (record, node) = (&peer.record, view.machine.catalog_node(&peer.record.name));
-        let details: Option<Value> = node.and_then(|it| serde_json::from_str(&it.spec.details).ok());
+        let details: Option<Value> =
+            node.and_then(|it| serde_json::from_str(&it.spec.details).ok());
         let (has_left, is_own) =
             (details.is_some_and(|it| it["Meta"][LEFT_META] == "true"), record.id == status.member);
         Server {
@@ -90,7 +93,10 @@ fn servers(view: &View<'_>) -> Vec<Server> {
             is_leader: status.leader == Some(record.id),
             votes: status.voters.contains(&record.id),
             is_connected: peer.is_connected || is_own,
-            is_healthy: (peer.is_connected || is_own) && peer.is_synced && record.is_live() && !has_left,
+            is_healthy: (peer.is_connected || is_own)
+                && peer.is_synced
+                && record.is_live()
+                && !has_left,
             has_left,
             is_synced: peer.is_synced,
             is_being_removed: !record.is_live(),
@@ -99,8 +105,14 @@ fn servers(view: &View<'_>) -> Vec<Server> {
             } else {
                 peer.last_contact_ms.map_or(Duration::MAX, Duration::from_millis)
             },
-            is_removable: record.role == MemberRole::Voter && record.has_registered() && record.fork == ForkState::None,
-            last_index: if is_own { status.last_index } else { peer.stats.as_ref().map_or(0, |it| it.last_index) },
+            is_removable: record.role == MemberRole::Voter
+                && record.has_registered()
+                && record.fork == ForkState::None,
+            last_index: if is_own {
+                status.last_index
+            } else {
+                peer.stats.as_ref().map_or(0, |it| it.last_index)
+            },
         }
     });
     all.collect()
@@ -111,9 +123,17 @@ fn servers(view: &View<'_>) -> Vec<Server> {
 fn failures_of_removed_nodes(View { machine, member, .. }: &View<'_>) -> Vec<ConsulOp> {
     let removed = machine.members().filter(|it| member.is_leader() && !it.is_live());
     let failures = removed.filter_map(|old| {
-        let node = machine.catalog_node(&old.name).filter(|it| it.is_member() && !it.is_attached)?.spec.name.clone();
-        let spec =
-            machine.catalog_check(&node, SERF_CHECK).filter(|it| it.result.status == Health::Passing)?.spec.clone();
+        let node = machine
+            .catalog_node(&old.name)
+            .filter(|it| it.is_member() && !it.is_attached)?
+            .spec
+            .name
+            .clone();
+        let spec = machine
+            .catalog_check(&node, SERF_CHECK)
+            .filter(|it| it.result.status == Health::Passing)?
+            .spec
+            .clone();
         let result = CheckResult { status: Health::Critical, output: "Server was removed".into() };
         let is_back = machine.members().any(|it| it.is_live() && it.name == old.name);
         (!is_back).then_some(ConsulOp::Check { verb: CatalogVerb::Set(None), node, spec, result })
@@ -130,7 +150,10 @@ fn count_voters(all: &[Server], without: u64) -> (usize, usize) {
 /// How many healthy voters must remain. `expects` has each `bootstrap_expect`, by the server's
 /// name.
 fn voters_needed(all: &[Server], expects: &BTreeMap<String, usize>) -> usize {
-    all.iter().filter(|it| it.is_healthy).filter_map(|it| expects.get(&it.name).copied()).fold(VOTERS_MIN, usize::max)
+    all.iter()
+        .filter(|it| it.is_healthy)
+        .filter_map(|it| expects.get(&it.name).copied())
+        .fold(VOTERS_MIN, usize::max)
 }
 
 /// What a leaving server does next about its vote.
@@ -176,11 +199,19 @@ struct Absences(BTreeMap<u64, u32>);
 impl Absences {
     /// Counts a check, and returns the server to remove. A member that is not in `expects` does not
     /// run as `consul agent`, and could not rejoin.
-    fn check<'a>(&mut self, all: &'a [Server], expects: &BTreeMap<String, usize>) -> Option<&'a Server> {
+    fn check<'a>(
+        &mut self,
+        all: &'a [Server],
+        expects: &BTreeMap<String, usize>,
+    ) -> Option<&'a Server> {
         let absent = all.iter().filter(|it| !it.is_connected);
-        self.0 = absent.clone().map(|it| (it.id, self.0.get(&it.id).map_or(1, |n| n.saturating_add(1)))).collect();
+        self.0 = absent
+            .clone()
+            .map(|it| (it.id, self.0.get(&it.id).map_or(1, |n| n.saturating_add(1))))
+            .collect();
         // Removing the old id of a server would cancel its rejoin.
-        let is_rejoining = |old: &Server| all.iter().any(|it| it.name == old.name && it.is_connected);
+        let is_rejoining =
+            |old: &Server| all.iter().any(|it| it.name == old.name && it.is_connected);
         let mut gone = absent.filter(|it| it.has_left || self.0[&it.id] >= DEAD_CHECKS);
         gone.find(|it| it.is_removable && expects.contains_key(&it.name) && !is_rejoining(it))
             .filter(|it| count_voters(all, it.id).0 >= voters_needed(all, expects))
@@ -207,11 +238,16 @@ impl ConsulApi {
                 context.handle.set_replaceable_members(replaceable.clone()).await;
             }
 
-            for op in context.query(Consistency::Stale, failures_of_removed_nodes).await.unwrap_or_default() {
+            for op in context
+                .query(Consistency::Stale, failures_of_removed_nodes)
+                .await
+                .unwrap_or_default()
+            {
                 let _ = Call::own(self.clone()).write(op).await;
             }
 
-            let of_leader = |view: &View<'_>| if view.member.is_leader() { servers(view) } else { Vec::new() };
+            let of_leader =
+                |view: &View<'_>| if view.member.is_leader() { servers(view) } else { Vec::new() };
             let all = context.query(Consistency::Stale, of_leader).await.unwrap_or_default();
             let Some(gone) = absences.check(&all, &expects) else { continue };
 
@@ -226,7 +262,11 @@ impl ConsulApi {
     /// Removes a server, and waits until its vote is gone. The error is a line for the log.
     async fn remove_absent(&self, gone: &Server, all: &[Server]) -> Result<(), String> {
         let id = MemberId(gone.id);
-        let state = format!("server {} {}", gone.name, if gone.has_left { "has left" } else { "does not respond" });
+        let state = format!(
+            "server {} {}",
+            gone.name,
+            if gone.has_left { "has left" } else { "does not respond" }
+        );
         let remaining = all.iter().filter(|server| server.votes && server.is_healthy);
         let remaining = remaining.map(|server| MemberId(server.id)).collect();
 
@@ -241,8 +281,15 @@ impl ConsulApi {
         }
     }
 
-    async fn propose_removal(&self, id: MemberId, by: Remover, remaining: Vec<MemberId>) -> Result<(), String> {
-        match change(&self.context.clone().into_member(), Op::MemberRemove { id, by, remaining }).await {
+    async fn propose_removal(
+        &self,
+        id: MemberId,
+        by: Remover,
+        remaining: Vec<MemberId>,
+    ) -> Result<(), String> {
+        match change(&self.context.clone().into_member(), Op::MemberRemove { id, by, remaining })
+            .await
+        {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(rejection)) => Err(rejection.to_string()),
             Err(error) => Err(error.to_string()),
@@ -291,13 +338,15 @@ impl ConsulApi {
                     _ if !self.can_rejoin() => return stays("it could not rejoin by itself"),
                     LeaveStep::KeepVote => return stays("too few healthy voters would remain"),
                     LeaveStep::Wait => {}
-                    LeaveStep::Remove(remaining) => match self
-                        .propose_removal(MemberId(own), Remover::Itself, remaining)
-                        .await
-                    {
-                        Ok(()) => tracing::info!("this server gives up its vote. If it is started again, it rejoins"),
-                        Err(reason) => obstacle = format!("its removal has failed ({reason})"),
-                    },
+                    LeaveStep::Remove(remaining) => {
+                        match self.propose_removal(MemberId(own), Remover::Itself, remaining).await
+                        {
+                            Ok(()) => tracing::info!(
+                                "this server gives up its vote. If it is started again, it rejoins"
+                            ),
+                            Err(reason) => obstacle = format!("its removal has failed ({reason})"),
+                        }
+                    }
                 }
                 sleep(POLL_INTERVAL).await;
             }
@@ -307,7 +356,10 @@ impl ConsulApi {
 
     /// Marks this server as having left, unless the others would have no majority. They need fewer
     /// voters for that if it `may_give_up_vote`.
-    pub(crate) async fn mark_as_leaving(self: &Arc<Self>, may_give_up_vote: bool) -> Result<(), ConsulError> {
+    pub(crate) async fn mark_as_leaving(
+        self: &Arc<Self>,
+        may_give_up_vote: bool,
+    ) -> Result<(), ConsulError> {
         let (call, until) = (Call::own(self.clone()), Instant::now() + LEAVE_WAIT);
         loop {
             self.set_left(true).await?;
@@ -321,14 +373,16 @@ impl ConsulApi {
                 all = call.query(Consistency::Stale, servers).await?;
             }
             let (healthy, voters) = count_voters(&all, self.context.identity.member());
-            let votes_after = if may_give_up_vote && healthy >= VOTERS_MIN { voters - 1 } else { voters };
+            let votes_after =
+                if may_give_up_vote && healthy >= VOTERS_MIN { voters - 1 } else { voters };
             if all.len() == 1 || healthy > votes_after / 2 {
                 return Ok(());
             }
             self.set_left(false).await?;
             let own = self.context.identity.member();
             let is_joining = |server: &Server| server.is_connected && !server.votes;
-            let is_leaving = |server: &Server| server.is_connected && server.has_left && server.id != own;
+            let is_leaving =
+                |server: &Server| server.is_connected && server.has_left && server.id != own;
             let may_improve = healthy >= voters_needed(&all, &self.expects())
                 || all.iter().any(is_joining)
                 || (voters > VOTERS_MIN && all.iter().any(is_leaving));
@@ -357,13 +411,20 @@ pub(crate) async fn raft_configuration(call: &Call) -> HandlerResult {
 
 pub(crate) async fn remove_peer(call: &Call) -> HandlerResult {
     let [id, address] = ["id", "address"].map(|name| call.params.get(name));
-    let name = id.xor(address).ok_or_else(|| ConsulError::bad_request("specify either ?id or ?address"))?;
-    let read = |view: &View<'_>| view.machine.may_manage(view.principal, Kind::Members).map(|()| servers(view));
+    let name = id
+        .xor(address)
+        .ok_or_else(|| ConsulError::bad_request("specify either ?id or ?address"))?;
+    let read = |view: &View<'_>| {
+        view.machine.may_manage(view.principal, Kind::Members).map(|()| servers(view))
+    };
     let all = call.query(Consistency::Linearizable, read).await??;
     let found = all.iter().find(|it| Some(&*it.node_id) == id || Some(&*it.peer) == address);
-    let missing = || ConsulError::internal(format!("{name:?} was not found in the Raft configuration"));
+    let missing =
+        || ConsulError::internal(format!("{name:?} was not found in the Raft configuration"));
     let id = MemberId(found.ok_or_else(missing)?.id);
-    let checked = call.query(Consistency::Stale, move |view| check_quorum_without(&view.member.status(), id)).await?;
+    let checked = call
+        .query(Consistency::Stale, move |view| check_quorum_without(&view.member.status(), id))
+        .await?;
     checked.map_err(ConsulError::internal)?;
     change(&call.context, Op::remove_member(id)).await??;
     // The removal is committed, and this member may be the removed one.
@@ -410,7 +471,8 @@ mod tests {
 
     fn removes(absences: &mut Absences, states: &str, expect: usize) -> bool {
         let all = cluster(states);
-        let expects = all.iter().filter(|it| !it.name.starts_with('x')).map(|it| (it.name.clone(), expect));
+        let expects =
+            all.iter().filter(|it| !it.name.starts_with('x')).map(|it| (it.name.clone(), expect));
         absences.check(&all, &expects.collect()).is_some()
     }
 
@@ -421,7 +483,9 @@ mod tests {
             (1..100).find(|_| removes(&mut absences, states, expect))
         };
         assert_eq!([checks("hhhl", 3), checks("hhha", 0)], [Some(1), Some(DEAD_CHECKS)]);
-        for (states, expect) in [("hhl", 1), ("hhba", 3), ("hhna", 3), ("hhhhl", 5), ("hhhb", 3), ("hhhx", 3)] {
+        for (states, expect) in
+            [("hhl", 1), ("hhba", 3), ("hhna", 3), ("hhhhl", 5), ("hhhb", 3), ("hhhx", 3)]
+        {
             assert_eq!(checks(states, expect), None, "{states}");
         }
     }
@@ -429,6 +493,10 @@ mod tests {
     #[test]
     fn short_absences_do_not_add_up() {
         let mut absences = Absences::default();
-        assert!((1..200).all(|n| !removes(&mut absences, if n % DEAD_CHECKS == 0 { "hhhh" } else { "hhha" }, 3)));
+        assert!((1..200).all(|n| !removes(
+            &mut absences,
+            if n % DEAD_CHECKS == 0 { "hhhh" } else { "hhha" },
+            3
+        )));
     }
 }

@@ -54,7 +54,10 @@ impl QueryResult {
         (index, topic): (u64, Span),
         mut render: impl FnMut(&mut RequestBudget) -> Result<Payload, ConsulError> + Send + 'static,
     ) -> Self {
-        Self { changed: Some(index), ..Self::with_own_index(topic, move |budget| Ok((index.max(1), render(budget)?))) }
+        Self {
+            changed: Some(index),
+            ..Self::with_own_index(topic, move |budget| Ok((index.max(1), render(budget)?)))
+        }
     }
 
     /// A result whose index is derived from its response.
@@ -71,7 +74,8 @@ pub(crate) fn topic<T: Stored>(name: &str, is_prefix: bool) -> Span {
     object_span(NamespaceId::DEFAULT, T::KIND, name.as_bytes(), is_prefix)
 }
 
-type ReadFn = Arc<dyn Fn(&View<'_>, &mut RequestBudget) -> Result<QueryResult, ConsulError> + Send + Sync>;
+type ReadFn =
+    Arc<dyn Fn(&View<'_>, &mut RequestBudget) -> Result<QueryResult, ConsulError> + Send + Sync>;
 
 pub(crate) struct BlockingQuery {
     read: ReadFn,
@@ -95,7 +99,10 @@ struct RenderedResult {
 impl Call {
     pub(crate) fn blocking_query(
         &self,
-        read: impl Fn(&View<'_>, &mut RequestBudget) -> Result<QueryResult, ConsulError> + Send + Sync + 'static,
+        read: impl Fn(&View<'_>, &mut RequestBudget) -> Result<QueryResult, ConsulError>
+        + Send
+        + Sync
+        + 'static,
     ) -> Result<BlockingQuery, ConsulError> {
         let has_index = self.params.get("index").is_some_and(|index| !index.is_empty());
         let client_index = if has_index { self.params.number("index")?.unwrap_or(0) } else { 0 };
@@ -106,7 +113,8 @@ impl Call {
     /// times out.
     pub(crate) async fn run_query(&self, query: BlockingQuery) -> HandlerResult {
         let (consistency, client_index) = (self.consistency()?, query.client_index);
-        let wait = self.params.duration("wait")?.filter(|wait| !wait.is_zero()).unwrap_or(DEFAULT_WAIT);
+        let wait =
+            self.params.duration("wait")?.filter(|wait| !wait.is_zero()).unwrap_or(DEFAULT_WAIT);
         let mut current = self.evaluate(&query, consistency).await?;
         if consistency.is_stale() && current.revision < client_index {
             current = self.evaluate(&query, Consistency::Linearizable).await?;
@@ -125,7 +133,10 @@ impl Call {
                 }
                 StreamPermitError::Memory(spent) => spent.to_string(),
             };
-            ConsulError(StatusCode::TOO_MANY_REQUESTS, format!("too many blocking queries are waiting: {reason}"))
+            ConsulError(
+                StatusCode::TOO_MANY_REQUESTS,
+                format!("too many blocking queries are waiting: {reason}"),
+            )
         })?;
         // An index above the current revision comes from another cluster, or from before a restore.
         let is_foreign = client_index > current.revision;
@@ -133,7 +144,8 @@ impl Call {
         let mut watch = None;
         loop {
             let RenderedResult { topic, revision, .. } = { current };
-            let timed_out = self.wait(&mut watch, topic, Revision(revision), until, consistency).await?;
+            let timed_out =
+                self.wait(&mut watch, topic, Revision(revision), until, consistency).await?;
             // The state only moves forward, so after the first read a stale read is sufficient.
             current = self.evaluate(&query, Consistency::Stale).await?;
             let has_changed = current.digest != before;
@@ -194,7 +206,8 @@ impl Call {
             while !is_woken {
                 receiver.ready().await;
                 while let Some((_, item)) = receiver.try_next() {
-                    is_woken |= !matches!(&item, StreamItem::History(Ok(begun)) if begun.now == after);
+                    is_woken |=
+                        !matches!(&item, StreamItem::History(Ok(begun)) if begun.now == after);
                     is_live &= !matches!(item, StreamItem::Behind(_));
                 }
             }
@@ -211,7 +224,11 @@ impl Call {
         Ok(Instant::now() >= until)
     }
 
-    async fn evaluate(&self, query: &BlockingQuery, consistency: Consistency) -> Result<RenderedResult, ConsulError> {
+    async fn evaluate(
+        &self,
+        query: &BlockingQuery,
+        consistency: Consistency,
+    ) -> Result<RenderedResult, ConsulError> {
         let read = query.read.clone();
         let read = move |view: &View<'_>, budget: &mut RequestBudget| {
             read(view, budget).map(|result| (result, view.machine.revision().0))
@@ -233,12 +250,21 @@ impl Call {
 
     /// The digest cache key for this request's query at `index`.
     fn query_key(&self, index: u64) -> u64 {
-        let params: Vec<_> =
-            self.params.0.iter().filter(|(name, _)| !IGNORED_PARAMS.contains(&name.as_str())).collect();
+        let params: Vec<_> = self
+            .params
+            .0
+            .iter()
+            .filter(|(name, _)| !IGNORED_PARAMS.contains(&name.as_str()))
+            .collect();
         digest(&(self.path, &self.name, params, &self.agent, self.context.principal.name(), index))
     }
 
-    fn with_index(&self, index: u64, current: RenderedResult, consistency: Consistency) -> Response<Body> {
+    fn with_index(
+        &self,
+        index: u64,
+        current: RenderedResult,
+        consistency: Consistency,
+    ) -> Response<Body> {
         // A single key's index changes only when its response does, so its digest need not be
         // cached.
         if current.topic.end.is_some() || self.path != "kv/" || current.changed != index {
@@ -250,11 +276,19 @@ impl Call {
     }
 
     /// Adds the headers that every read has.
-    pub(crate) fn add_meta(&self, response: &mut Response<Body>, index: u64, consistency: Consistency) {
+    pub(crate) fn add_meta(
+        &self,
+        response: &mut Response<Body>,
+        index: u64,
+        consistency: Consistency,
+    ) {
         let (headers, text) = (response.headers_mut(), HeaderValue::from_static);
         let has_leader = !consistency.is_stale() || self.context.has_leader();
-        let age_ms =
-            if consistency.is_stale() { self.context.identity.contact().age_ms().min(u32::MAX.into()) } else { 0 };
+        let age_ms = if consistency.is_stale() {
+            self.context.identity.contact().age_ms().min(u32::MAX.into())
+        } else {
+            0
+        };
         headers.insert("x-consul-index", index.into());
         headers.insert("x-consul-knownleader", text(if has_leader { "true" } else { "false" }));
         headers.insert("x-consul-lastcontact", age_ms.into());

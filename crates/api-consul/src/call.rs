@@ -41,7 +41,17 @@ impl Call {
     pub(crate) fn own(api: Arc<ConsulApi>) -> Self {
         let (context, params, name, body) =
             (api.context.clone().into_member(), Params::of(""), String::new(), Bytes::new());
-        Self { api, context, path: "", name, params, body, agent: None, decoded: OnceLock::new(), _permit: None }
+        Self {
+            api,
+            context,
+            path: "",
+            name,
+            params,
+            body,
+            agent: None,
+            decoded: OnceLock::new(),
+            _permit: None,
+        }
     }
 
     pub(crate) fn is_own(&self) -> bool {
@@ -74,8 +84,11 @@ impl Call {
         let body = self.body.clone();
         let decode = move |budget: &mut RequestBudget| {
             charge_tree(&body, budget)?;
-            let parsed = if body.is_empty() { Ok(Value::Null) } else { serde_json::from_slice(&body) };
-            read(parsed.map_err(|error| ConsulError::bad_request(format!("Request decode failed: {error}")))?)
+            let parsed =
+                if body.is_empty() { Ok(Value::Null) } else { serde_json::from_slice(&body) };
+            read(parsed.map_err(|error| {
+                ConsulError::bad_request(format!("Request decode failed: {error}"))
+            })?)
         };
         let (decoded, permit) = self.context.compute(decode).await?;
         self.decoded.get_or_init(|| permit);
@@ -92,11 +105,20 @@ impl Call {
     pub(crate) fn consistency(&self) -> Result<Consistency, ConsulError> {
         let is_stale = self.params.has("stale") || self.params.has("max_stale");
         if is_stale && self.params.has("consistent") {
-            return Err(ConsulError::bad_request("Cannot specify ?stale with ?consistent, conflicting semantics."));
+            return Err(ConsulError::bad_request(
+                "Cannot specify ?stale with ?consistent, conflicting semantics.",
+            ));
         }
-        let is_cached = self.params.has("cached") && crate::is_cacheable(self.path) && !self.params.has("consistent");
-        let is_stale = is_stale || is_cached || (self.path == "agent/service/" && self.agent.is_none());
-        let max_age_ms = self.params.duration("max_stale")?.map(|max| max.as_millis() as u64).filter(|max| *max > 0);
+        let is_cached = self.params.has("cached")
+            && crate::is_cacheable(self.path)
+            && !self.params.has("consistent");
+        let is_stale =
+            is_stale || is_cached || (self.path == "agent/service/" && self.agent.is_none());
+        let max_age_ms = self
+            .params
+            .duration("max_stale")?
+            .map(|max| max.as_millis() as u64)
+            .filter(|max| *max > 0);
         let is_recent = |max| self.context.identity.contact().age_ms() <= max;
         Ok(Consistency::stale_if(is_stale && max_age_ms.is_none_or(is_recent)))
     }
@@ -109,7 +131,8 @@ impl Call {
     ) -> Result<T, ConsulError> {
         self.api.ensure_attached().await?;
         let context = &self.context;
-        let attempt = async || context.query(consistency, read.clone()).await.map_err(unknown_as_retryable);
+        let attempt =
+            async || context.query(consistency, read.clone()).await.map_err(unknown_as_retryable);
         Ok(retry_during_election(context, attempt).await?)
     }
 
@@ -118,11 +141,17 @@ impl Call {
     pub(crate) async fn expensive_query<T: Send + 'static>(
         &self,
         consistency: Consistency,
-        read: impl Fn(&View<'_>, &mut RequestBudget) -> Result<T, ConsulError> + Clone + Send + Sync + 'static,
+        read: impl Fn(&View<'_>, &mut RequestBudget) -> Result<T, ConsulError>
+        + Clone
+        + Send
+        + Sync
+        + 'static,
     ) -> Result<Computed<T>, ConsulError> {
         self.api.ensure_attached().await?;
         let (context, read) = (&self.context, self.with_budget(read));
-        let attempt = async || context.expensive_query(consistency, read.clone()).await.map_err(unknown_as_retryable);
+        let attempt = async || {
+            context.expensive_query(consistency, read.clone()).await.map_err(unknown_as_retryable)
+        };
         retry_during_election(context, attempt).await?
     }
 
@@ -152,7 +181,8 @@ impl Call {
 
     /// Responds with a small JSON value.
     pub(crate) fn reply(&self, value: &Value) -> HandlerResult {
-        let text = if self.params.has("pretty") { format!("{value:#}\n") } else { value.to_string() };
+        let text =
+            if self.params.has("pretty") { format!("{value:#}\n") } else { value.to_string() };
         Ok(self.respond(Payload::new(JSON, text)))
     }
 
@@ -162,15 +192,21 @@ impl Call {
         mut render: impl FnMut(&mut RequestBudget) -> Result<Payload, ConsulError> + Send + 'static,
     ) -> HandlerResult {
         let is_pretty = self.params.has("pretty");
-        let render = move |budget: &mut RequestBudget| render(budget)?.indented_if(is_pretty, budget);
+        let render =
+            move |budget: &mut RequestBudget| render(budget)?.indented_if(is_pretty, budget);
         Ok(self.respond(self.context.compute(render).await?.0))
     }
 
-    pub(crate) fn respond(&self, Payload { status, content_type, body }: Payload) -> Response<Body> {
+    pub(crate) fn respond(
+        &self,
+        Payload { status, content_type, body }: Payload,
+    ) -> Response<Body> {
         let mut response = Response::new(full(body));
         *response.status_mut() = status;
         let headers = response.headers_mut();
-        headers.extend(content_type.map(|content_type| (CONTENT_TYPE, HeaderValue::from_static(content_type))));
+        headers.extend(
+            content_type.map(|content_type| (CONTENT_TYPE, HeaderValue::from_static(content_type))),
+        );
         if content_type == Some(TEXT) {
             // Prevent browsers from executing a stored value as HTML or script.
             headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
@@ -196,7 +232,11 @@ impl Payload {
         Self { status: StatusCode::OK, content_type: Some(content_type), body: body.into() }
     }
 
-    pub(crate) fn indented_if(self, is_pretty: bool, budget: &mut RequestBudget) -> Result<Self, ConsulError> {
+    pub(crate) fn indented_if(
+        self,
+        is_pretty: bool,
+        budget: &mut RequestBudget,
+    ) -> Result<Self, ConsulError> {
         if is_pretty && self.content_type == Some(JSON) {
             return Ok(Self { status: self.status, ..indent(&self.body, budget)? });
         }
@@ -235,7 +275,10 @@ impl Params {
     }
 
     pub(crate) fn duration(&self, name: &str) -> Result<Option<std::time::Duration>, ConsulError> {
-        self.get(name).filter(|text| !text.is_empty()).map(|text| crate::fields::duration(name, text)).transpose()
+        self.get(name)
+            .filter(|text| !text.is_empty())
+            .map(|text| crate::fields::duration(name, text))
+            .transpose()
     }
 
     /// Parses a boolean parameter. A parameter without a value is true.
@@ -243,7 +286,9 @@ impl Params {
         match self.get(name).map(str::to_ascii_lowercase).as_deref() {
             None | Some("0" | "f" | "false") => Ok(false),
             Some("" | "1" | "t" | "true") => Ok(true),
-            Some(_) => Err(ConsulError::bad_request(format!("Invalid value for ?{name}: use true or false"))),
+            Some(_) => Err(ConsulError::bad_request(format!(
+                "Invalid value for ?{name}: use true or false"
+            ))),
         }
     }
 }
@@ -252,11 +297,12 @@ impl ConsulApi {
     /// Refuses a request for another datacenter, namespace, partition or peer.
     pub(crate) fn check_scope(&self, params: &Params) -> Result<(), ConsulError> {
         self.check_datacenter(params.get("dc").unwrap_or_default())?;
-        let is_named = |name: &&str| params.get(name).is_some_and(|value| !["", "default"].contains(&value));
+        let is_named =
+            |name: &&str| params.get(name).is_some_and(|value| !["", "default"].contains(&value));
         match ["ns", "partition", "peer"].into_iter().find(is_named) {
-            Some(name) => {
-                Err(ConsulError::bad_request(format!("Invalid query parameter: \"{name}\" is not supported by Tenure")))
-            }
+            Some(name) => Err(ConsulError::bad_request(format!(
+                "Invalid query parameter: \"{name}\" is not supported by Tenure"
+            ))),
             None => Ok(()),
         }
     }
@@ -264,9 +310,10 @@ impl ConsulApi {
     pub(crate) fn check_datacenter(&self, name: &str) -> Result<(), ConsulError> {
         match name.is_empty() || name.eq_ignore_ascii_case(&self.datacenter) {
             true => Ok(()),
-            false => {
-                Err(ConsulError::internal(format!("No path to datacenter: this is {}, the only one", self.datacenter)))
-            }
+            false => Err(ConsulError::internal(format!(
+                "No path to datacenter: this is {}, the only one",
+                self.datacenter
+            ))),
         }
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use tenure_machine::consul::{
-    CatalogCheck, CatalogNode, CatalogService, CatalogVerb, CheckSpec, ConsulOp, ConsulWrite, NodeSpec, ServiceSpec,
-    TableIndex,
+    CatalogCheck, CatalogNode, CatalogService, CatalogVerb, CheckSpec, ConsulOp, ConsulWrite,
+    NodeSpec, ServiceSpec, TableIndex,
 };
 use tenure_machine::{Health, Kind, Machine, NodeEntry, Service, ServiceEntry, Span};
 use tenure_runtime::driver::handle::View;
@@ -31,8 +31,11 @@ pub(crate) async fn register(call: &Call) -> HandlerResult {
         let mut fields = Fields::of(body)?;
         api.check_datacenter(&fields.text("Datacenter")?)?;
         let ops = catalog_json::read_registration(fields)?;
-        if matches!(&ops[0], ConsulOp::Node { verb: CatalogVerb::Set(_), spec } if spec.address.is_empty()) {
-            return Err(ConsulError::bad_request("Must provide address if SkipNodeUpdate is not set"));
+        if matches!(&ops[0], ConsulOp::Node { verb: CatalogVerb::Set(_), spec } if spec.address.is_empty())
+        {
+            return Err(ConsulError::bad_request(
+                "Must provide address if SkipNodeUpdate is not set",
+            ));
         }
         ops.iter().try_for_each(catalog_json::check_size).map(|()| ops)
     };
@@ -43,7 +46,8 @@ pub(crate) async fn register(call: &Call) -> HandlerResult {
 pub(crate) async fn deregister(call: &Call) -> HandlerResult {
     let mut fields = call.fields().await?;
     call.api.check_datacenter(&fields.text("Datacenter")?)?;
-    let (node, service, check) = (fields.name("Node")?, fields.name("ServiceID")?, fields.check_id()?);
+    let (node, service, check) =
+        (fields.name("Node")?, fields.name("ServiceID")?, fields.check_id()?);
     if node.is_empty() {
         return Err(ConsulError::bad_request("Must provide node"));
     }
@@ -56,12 +60,26 @@ pub(crate) async fn deregister(call: &Call) -> HandlerResult {
 pub(crate) fn removal(node: Box<str>, service: Box<str>, check: Box<str>) -> ConsulOp {
     let verb = CatalogVerb::Delete(None);
     match (service.is_empty(), check.is_empty()) {
-        (false, _) => ConsulOp::Service { verb, node, spec: ServiceSpec { id: service, ..ServiceSpec::default() } },
+        (false, _) => ConsulOp::Service {
+            verb,
+            node,
+            spec: ServiceSpec { id: service, ..ServiceSpec::default() },
+        },
         (true, false) => {
-            let result = tenure_machine::consul::CheckResult { status: Health::Critical, output: Box::default() };
-            ConsulOp::Check { verb, node, spec: CheckSpec { id: check, ..CheckSpec::default() }, result }
+            let result = tenure_machine::consul::CheckResult {
+                status: Health::Critical,
+                output: Box::default(),
+            };
+            ConsulOp::Check {
+                verb,
+                node,
+                spec: CheckSpec { id: check, ..CheckSpec::default() },
+                result,
+            }
         }
-        (true, true) => ConsulOp::Node { verb, spec: NodeSpec { name: node, ..NodeSpec::default() } },
+        (true, true) => {
+            ConsulOp::Node { verb, spec: NodeSpec { name: node, ..NodeSpec::default() } }
+        }
     }
 }
 
@@ -84,8 +102,9 @@ impl Selection {
                 "?tag and ?node-meta can be given {CONDITIONS_MAX} times each"
             )));
         }
-        let pair =
-            |text: &str| text.split_once(':').map_or((text.into(), String::new()), |(a, b)| (a.into(), b.into()));
+        let pair = |text: &str| {
+            text.split_once(':').map_or((text.into(), String::new()), |(a, b)| (a.into(), b.into()))
+        };
         Ok(Arc::new(Self {
             filter: call.filter(),
             node_meta: call.params.all("node-meta").map(pair).collect(),
@@ -94,12 +113,23 @@ impl Selection {
         }))
     }
 
-    fn has_node(&self, node: &CatalogNode, budget: &mut RequestBudget) -> Result<bool, ConsulError> {
-        let has_all = |rendered: Value| self.node_meta.iter().all(|(key, value)| rendered["Meta"][key] == **value);
-        Ok(self.node_meta.is_empty() || with_row(node, budget, |_| Ok(has_all(catalog_json::node(node, ""))))?)
+    fn has_node(
+        &self,
+        node: &CatalogNode,
+        budget: &mut RequestBudget,
+    ) -> Result<bool, ConsulError> {
+        let has_all = |rendered: Value| {
+            self.node_meta.iter().all(|(key, value)| rendered["Meta"][key] == **value)
+        };
+        Ok(self.node_meta.is_empty()
+            || with_row(node, budget, |_| Ok(has_all(catalog_json::node(node, ""))))?)
     }
 
-    fn has_instance(&self, listed: &ServiceEntry, budget: &mut RequestBudget) -> Result<bool, ConsulError> {
+    fn has_instance(
+        &self,
+        listed: &ServiceEntry,
+        budget: &mut RequestBudget,
+    ) -> Result<bool, ConsulError> {
         for tag in &self.tags {
             budget.check_time()?;
             if !listed.service.spec.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)) {
@@ -128,12 +158,15 @@ pub(crate) fn charge_entry(
     checks: &[Arc<CatalogCheck>],
     budget: &mut RequestBudget,
 ) -> Result<(), LimitExceeded> {
-    let copied = services.first().filter(|service| Arc::strong_count(service) == 1).map_or(0, |service| {
-        let ServiceSpec { tags, meta, .. } = &service.spec;
-        let texts = tags.iter().chain(meta.iter().flat_map(|(key, value)| [key, value]));
-        (1 + checks.len()) * (1_024 + texts.map(|text| 32 + text.len()).sum::<usize>())
-    });
-    let redacted = checks.iter().filter(|check| check.spec.service.is_empty() && Arc::strong_count(check) == 1);
+    let copied =
+        services.first().filter(|service| Arc::strong_count(service) == 1).map_or(0, |service| {
+            let ServiceSpec { tags, meta, .. } = &service.spec;
+            let texts = tags.iter().chain(meta.iter().flat_map(|(key, value)| [key, value]));
+            (1 + checks.len()) * (1_024 + texts.map(|text| 32 + text.len()).sum::<usize>())
+        });
+    let redacted = checks
+        .iter()
+        .filter(|check| check.spec.service.is_empty() && Arc::strong_count(check) == 1);
     let copied = copied + redacted.map(|check| 1_024 + 2 * check.spec.id.len()).sum::<usize>();
     budget.charge(ENTRY_BYTES + copied + 2 * size_of::<usize>() * (services.len() + checks.len()))
 }
@@ -156,7 +189,8 @@ async fn by_service(call: &Call, render: RenderInstances) -> HandlerResult {
             [(only, index)] => (index.0, topic::<Service>(only, false)),
             _ => any_change(machine),
         };
-        let visible = spellings.iter().filter(|(name, _)| machine.can_list(*principal, Kind::Services, name));
+        let visible =
+            spellings.iter().filter(|(name, _)| machine.can_list(*principal, Kind::Services, name));
         let (mut all, selection) = (Vec::new(), selection.clone());
         for listed in visible.flat_map(|(name, _)| machine.service_entries(name)) {
             let listed = machine.visible_instance(*principal, listed);
@@ -170,7 +204,9 @@ async fn by_service(call: &Call, render: RenderInstances) -> HandlerResult {
             for listed in &all {
                 wanted.extend(selection.has_instance(listed, budget)?.then_some(listed));
             }
-            wanted.sort_by(|a, b| (&a.service.node, &a.service.spec.id).cmp(&(&b.service.node, &b.service.spec.id)));
+            wanted.sort_by(|a, b| {
+                (&a.service.node, &a.service.spec.id).cmp(&(&b.service.node, &b.service.spec.id))
+            });
             render(&selection, wanted, budget)
         }))
     });
@@ -180,7 +216,9 @@ async fn by_service(call: &Call, render: RenderInstances) -> HandlerResult {
 pub(crate) async fn service(call: &Call) -> HandlerResult {
     by_service(call, |it, all, budget| {
         let rows = all.iter().map(|one| (&one.node, &one.service));
-        it.list(rows, budget, |(node, service)| catalog_json::service_on_node(node, service, &it.datacenter))
+        it.list(rows, budget, |(node, service)| {
+            catalog_json::service_on_node(node, service, &it.datacenter)
+        })
     })
     .await
 }
@@ -194,12 +232,14 @@ pub(crate) async fn health_of_service(call: &Call) -> HandlerResult {
         let wanted = all.into_iter().filter(|one| !ONLY_PASSING || one.health() == Health::Passing);
         it.list(wanted, budget, |one| catalog_json::health(one, &it.datacenter))
     }
-    by_service(call, if call.params.flag("passing")? { render::<true> } else { render::<false> }).await
+    by_service(call, if call.params.flag("passing")? { render::<true> } else { render::<false> })
+        .await
 }
 
 pub(crate) async fn checks_of_service(call: &Call) -> HandlerResult {
     by_service(call, |it, all, budget| {
-        let own = all.iter().flat_map(|one| &one.checks).filter(|check| !check.spec.service.is_empty());
+        let own =
+            all.iter().flat_map(|one| &one.checks).filter(|check| !check.spec.service.is_empty());
         it.list(own, budget, |check| catalog_json::check(check))
     })
     .await
@@ -221,7 +261,11 @@ async fn by_node(
     call: &Call,
     only: Option<Arc<str>>,
     subject: Subject,
-    render: impl Fn(&Selection, Vec<&NodeEntry>, &mut RequestBudget) -> Rendered + Copy + Send + Sync + 'static,
+    render: impl Fn(&Selection, Vec<&NodeEntry>, &mut RequestBudget) -> Rendered
+    + Copy
+    + Send
+    + Sync
+    + 'static,
 ) -> HandlerResult {
     let selection = Selection::of(call)?;
     let query = call.blocking_query(move |View { machine, principal, .. }, budget| {
@@ -232,8 +276,13 @@ async fn by_node(
             if subject == Subject::Nodes && !machine.can_read_node(*principal, &node) {
                 continue;
             }
-            let (name, node) = (node.spec.name.to_ascii_lowercase(), machine.visible_node(*principal, &node));
-            let entry = all.entry(name).or_insert(NodeEntry { node, services: Vec::new(), checks: Vec::new() });
+            let (name, node) =
+                (node.spec.name.to_ascii_lowercase(), machine.visible_node(*principal, &node));
+            let entry = all.entry(name).or_insert(NodeEntry {
+                node,
+                services: Vec::new(),
+                checks: Vec::new(),
+            });
             for service in services {
                 budget.check_time()?;
                 entry.services.extend(is_visible(&service.spec.name).then_some(service));
@@ -257,7 +306,9 @@ async fn by_node(
 
 pub(crate) async fn nodes(call: &Call) -> HandlerResult {
     by_node(call, None, Subject::Nodes, |it, all, budget| {
-        it.list(all.iter().map(|one| &one.node), budget, |node| catalog_json::node(node, &it.datacenter))
+        it.list(all.iter().map(|one| &one.node), budget, |node| {
+            catalog_json::node(node, &it.datacenter)
+        })
     })
     .await
 }
@@ -265,13 +316,21 @@ pub(crate) async fn nodes(call: &Call) -> HandlerResult {
 /// The names of services, each with the tags of all its instances.
 pub(crate) async fn services(call: &Call) -> HandlerResult {
     by_node(call, None, Subject::ServicesOrChecks, |it, all, budget| {
-        let (filter, mut tags) = (Filter::parse(&it.filter, budget)?, BTreeMap::<&str, BTreeSet<&str>>::new());
-        for (node, service) in all.iter().flat_map(|one| one.services.iter().map(|service| (&one.node, service))) {
+        let (filter, mut tags) =
+            (Filter::parse(&it.filter, budget)?, BTreeMap::<&str, BTreeSet<&str>>::new());
+        for (node, service) in
+            all.iter().flat_map(|one| one.services.iter().map(|service| (&one.node, service)))
+        {
             let matches = |budget: &mut RequestBudget| {
-                filter.matches(&catalog_json::service_on_node(node, service, &it.datacenter), budget)
+                filter
+                    .matches(&catalog_json::service_on_node(node, service, &it.datacenter), budget)
             };
             if filter.is_empty() || with_row((node, service), budget, matches)? {
-                budget.charge(if tags.contains_key(&*service.spec.name) { 0 } else { 2 * ENTRY_BYTES })?;
+                budget.charge(if tags.contains_key(&*service.spec.name) {
+                    0
+                } else {
+                    2 * ENTRY_BYTES
+                })?;
                 let known = tags.entry(&service.spec.name).or_default();
                 for tag in &service.spec.tags {
                     budget.charge(if known.insert(tag) { ENTRY_BYTES / 2 } else { 0 })?;
@@ -306,7 +365,11 @@ pub(crate) async fn node_services(call: &Call) -> HandlerResult {
 
 /// Responds with a node and its services, which are a map if there is a `key`. The response for an
 /// unknown node is `missing`.
-async fn node_with_services(call: &Call, key: Option<&'static str>, missing: &'static str) -> HandlerResult {
+async fn node_with_services(
+    call: &Call,
+    key: Option<&'static str>,
+    missing: &'static str,
+) -> HandlerResult {
     by_node(call, Some(call.required_name("node name")?), Subject::Nodes, move |it, all, budget| {
         let (filter, mut out) = (Filter::parse(&it.filter, budget)?, JsonWriter::default());
         let Some(one) = all.first() else { return Ok(Payload::new(JSON, missing)) };
@@ -333,8 +396,11 @@ pub(crate) async fn checks_in_state(call: &Call) -> HandlerResult {
 
 async fn checks(call: &Call, node: Option<Arc<str>>, status: Option<Health>) -> HandlerResult {
     by_node(call, node, Subject::ServicesOrChecks, move |it, all, budget| {
-        let is_wanted = |check: &&Arc<CatalogCheck>| status.is_none_or(|status| check.result.status == status);
-        it.list(all.iter().flat_map(|one| &one.checks).filter(is_wanted), budget, |check| catalog_json::check(check))
+        let is_wanted =
+            |check: &&Arc<CatalogCheck>| status.is_none_or(|status| check.result.status == status);
+        it.list(all.iter().flat_map(|one| &one.checks).filter(is_wanted), budget, |check| {
+            catalog_json::check(check)
+        })
     })
     .await
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 use tenure_machine::consul::{
-    CatalogCheck, CatalogNode, CatalogService, CatalogVerb, CheckResult, CheckSpec, ConsulOp, NodeSpec, SERF_CHECK,
-    ServiceSpec, Uuid,
+    CatalogCheck, CatalogNode, CatalogService, CatalogVerb, CheckResult, CheckSpec, ConsulOp,
+    NodeSpec, SERF_CHECK, ServiceSpec, Uuid,
 };
 use tenure_machine::{Health, ServiceEntry};
 
@@ -21,7 +21,8 @@ const META_MAX: usize = 64;
 /// Service fields that are stored and returned, but not interpreted.
 const SERVICE_DETAILS: [&str; 3] = ["Locality", "Proxy", "Connect"];
 /// The duration fields of a check definition. `DEFINITION` lists its other fields.
-pub(crate) const DEFINITION_DURATIONS: [&str; 3] = ["Interval", "Timeout", "DeregisterCriticalServiceAfter"];
+pub(crate) const DEFINITION_DURATIONS: [&str; 3] =
+    ["Interval", "Timeout", "DeregisterCriticalServiceAfter"];
 const DEFINITION: &str = "HTTP Header Method Body TLSServerName TLSSkipVerify TCP TCPUseTLS UDP GRPC GRPCUseTLS H2PING H2PingUseTLS OSService";
 /// The maximum size of one node, service or check in bytes. Every reader of the catalog gets it.
 const ENTRY_BYTES_MAX: usize = 128 << 10;
@@ -48,7 +49,11 @@ const FIELD_TYPES: [(&str, HasType, &str); 7] = [
         "native required centrallyconfigured dialeddirectly checks parsedfromcheck enabled disablelistenerlogs \
          tlsskipverify tcpusetls grpcusetls h2pingusetls",
     ),
-    ("a whole number", Value::is_i64, "localserviceport localbindport outboundlistenerport listenerport localpathport"),
+    (
+        "a whole number",
+        Value::is_i64,
+        "localserviceport localbindport outboundlistenerport listenerport localpathport",
+    ),
     (
         "an object",
         Value::is_object,
@@ -60,13 +65,19 @@ const FIELD_TYPES: [(&str, HasType, &str); 7] = [
         "upstreams envoyextensions paths",
     ),
     ("an object with lists of strings", is_header_map, "header"),
-    ("empty: Tenure has no service mesh", |value| value.as_object().is_some_and(Map::is_empty), "sidecarservice"),
+    (
+        "empty: Tenure has no service mesh",
+        |value| value.as_object().is_some_and(Map::is_empty),
+        "sidecarservice",
+    ),
 ];
 
 // ---- Reading ----
 
 fn is_header_map(value: &Value) -> bool {
-    let is_texts = |it: &Value| it.is_null() || it.as_array().is_some_and(|list| list.iter().all(Value::is_string));
+    let is_texts = |it: &Value| {
+        it.is_null() || it.as_array().is_some_and(|list| list.iter().all(Value::is_string))
+    };
     value.as_object().is_some_and(|map| map.values().all(is_texts))
 }
 
@@ -79,17 +90,23 @@ fn check_opaque(name: Option<&str>, value: &Value, depth: usize) -> Result<(), C
         )));
     }
     let normalized = name.map(normalize);
-    let known =
-        normalized.as_ref().and_then(|name| FIELD_TYPES.iter().find(|it| it.2.split(' ').any(|own| own == name)));
+    let known = normalized
+        .as_ref()
+        .and_then(|name| FIELD_TYPES.iter().find(|it| it.2.split(' ').any(|own| own == name)));
     if let (Some(name), Some((kind, has_type, _))) = (name, known)
         && !value.is_null()
         && !has_type(value)
     {
-        return Err(ConsulError::bad_request(format!("Request decode failed: {name} must be {kind}")));
+        return Err(ConsulError::bad_request(format!(
+            "Request decode failed: {name} must be {kind}"
+        )));
     }
-    let is_typed = known.is_some() && !matches!(normalized.as_deref(), Some("config" | "arguments" | "header"));
+    let is_typed = known.is_some()
+        && !matches!(normalized.as_deref(), Some("config" | "arguments" | "header"));
     let check_fields = |fields: &Map<String, Value>, depth| {
-        fields.iter().try_for_each(|(name, value)| check_opaque(is_typed.then_some(name.as_str()), value, depth))
+        fields.iter().try_for_each(|(name, value)| {
+            check_opaque(is_typed.then_some(name.as_str()), value, depth)
+        })
     };
     match value {
         Value::Object(fields) => check_fields(fields, depth + 1),
@@ -120,8 +137,10 @@ pub(crate) fn read_node(fields: &mut Fields, meta: &str) -> Result<NodeSpec, Con
     if !id.is_empty() && Uuid::parse(&id).is_none() {
         return Err(ConsulError::bad_request("Bad node ID: it must be a UUID"));
     }
-    let details =
-        details([("TaggedAddresses", json!(fields.map("TaggedAddresses")?)), ("Meta", json!(fields.map(meta)?))]);
+    let details = details([
+        ("TaggedAddresses", json!(fields.map("TaggedAddresses")?)),
+        ("Meta", json!(fields.map(meta)?)),
+    ]);
     Ok(NodeSpec { name, id, address, details })
 }
 
@@ -132,30 +151,44 @@ pub(crate) enum ServiceFormat {
     Catalog,
 }
 
-pub(crate) fn read_service(fields: &mut Fields, format: ServiceFormat) -> Result<ServiceSpec, ConsulError> {
+pub(crate) fn read_service(
+    fields: &mut Fields,
+    format: ServiceFormat,
+) -> Result<ServiceSpec, ConsulError> {
     let name = if format == ServiceFormat::Agent { "Name" } else { "Service" };
     let (name, id, address) = (fields.name(name)?, fields.name("ID")?, fields.name("Address")?);
     if address.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
-        return Err(ConsulError::bad_request("Invalid service address: specify one at which callers can reach it"));
+        return Err(ConsulError::bad_request(
+            "Invalid service address: specify one at which callers can reach it",
+        ));
     }
     let meta = fields.map("Meta")?;
     if meta.len() > META_MAX {
-        return Err(ConsulError::bad_request(format!("Invalid Service Meta: it can have at most {META_MAX} entries")));
+        return Err(ConsulError::bad_request(format!(
+            "Invalid Service Meta: it can have at most {META_MAX} entries"
+        )));
     }
     let mut weights = fields.object("Weights")?;
-    let weights =
-        if weights.is_blank() { (1, 1) } else { (weights.number_u16("Passing")?, weights.number_u16("Warning")?) };
+    let weights = if weights.is_blank() {
+        (1, 1)
+    } else {
+        (weights.number_u16("Passing")?, weights.number_u16("Warning")?)
+    };
     if weights.0 == 0 {
         return Err(ConsulError::bad_request("Invalid Weights: Passing must be greater than 0"));
     }
     let (port, mut tagged) = (fields.number_u16("Port")?, Map::new());
     if let (ServiceFormat::Agent, Ok(ip)) = (format, address.parse::<IpAddr>()) {
         let names = if ip.is_ipv4() { ["lan_ipv4", "wan_ipv4"] } else { ["lan_ipv6", "wan_ipv6"] };
-        tagged.extend(names.map(|name| (name.to_owned(), json!({"Address": address, "Port": port}))));
+        tagged
+            .extend(names.map(|name| (name.to_owned(), json!({"Address": address, "Port": port}))));
     }
     for (name, given) in fields.object("TaggedAddresses")?.into_rest() {
         let mut given = Fields::of(given)?;
-        tagged.insert(name, json!({"Address": given.name("Address")?, "Port": given.number_u16("Port")?}));
+        tagged.insert(
+            name,
+            json!({"Address": given.name("Address")?, "Port": given.number_u16("Port")?}),
+        );
     }
     let typed = [
         ("TaggedAddresses", tagged.into()),
@@ -180,19 +213,28 @@ pub(crate) fn read_service(fields: &mut Fields, format: ServiceFormat) -> Result
 /// Parses a catalog check. Tenure does not run it: another program reports its status.
 pub(crate) fn read_check(fields: &mut Fields) -> Result<(CheckSpec, CheckResult), ConsulError> {
     let (name, id) = (fields.text("Name")?, fields.check_id()?);
-    let id = if id.is_empty() { crate::fields::check_name("Name", &name).map(|()| name.clone())? } else { id };
+    let id = if id.is_empty() {
+        crate::fields::check_name("Name", &name).map(|()| name.clone())?
+    } else {
+        id
+    };
     if id.is_empty() {
         return Err(ConsulError::bad_request("Must provide a CheckID or a Name for each check"));
     }
     let mut given = fields.object("Definition")?;
-    let mut definition: Map<_, _> = DEFINITION.split(' ').map(|name| (name.to_owned(), given.take(name))).collect();
+    let mut definition: Map<_, _> =
+        DEFINITION.split(' ').map(|name| (name.to_owned(), given.take(name))).collect();
     definition.retain(|_, value| !is_blank(value));
     definition.iter().try_for_each(|(name, value)| check_opaque(Some(name), value, 0))?;
     for name in DEFINITION_DURATIONS {
         let duration = given.duration(name)?.max(given.duration(&format!("{name}Duration"))?);
-        definition.extend((!duration.is_zero()).then(|| (name.to_owned(), json!(duration_text(duration)))));
+        definition.extend(
+            (!duration.is_zero()).then(|| (name.to_owned(), json!(duration_text(duration)))),
+        );
     }
-    let defined = ["HTTP", "TCP", "UDP", "GRPC", "H2PING"].into_iter().find(|name| definition.contains_key(*name));
+    let defined = ["HTTP", "TCP", "UDP", "GRPC", "H2PING"]
+        .into_iter()
+        .find(|name| definition.contains_key(*name));
     let kind = defined.map_or(fields.text("Type")?.into(), str::to_ascii_lowercase);
     let details = details([("Type", json!(kind)), ("Definition", definition.into())]);
     let (service, notes) = (fields.name("ServiceID")?, fields.text("Notes")?);
@@ -212,7 +254,10 @@ pub(crate) fn read_result(status: &str, output: &str) -> Result<CheckResult, Con
             )));
         }
     };
-    Ok(CheckResult { status, output: output[..output.floor_char_boundary(OUTPUT_BYTES_MAX)].into() })
+    Ok(CheckResult {
+        status,
+        output: output[..output.floor_char_boundary(OUTPUT_BYTES_MAX)].into(),
+    })
 }
 
 /// Parses a catalog registration into the operations that apply it. The first is for its node.
@@ -228,7 +273,10 @@ pub(crate) fn read_registration(mut fields: Fields) -> Result<Vec<ConsulOp>, Con
         }
         ops.push(ConsulOp::Service { verb: set, node: node.clone(), spec });
     }
-    for mut check in [fields.object("Check")?].into_iter().chain(fields.objects("Checks")?).filter(|it| !it.is_blank())
+    for mut check in [fields.object("Check")?]
+        .into_iter()
+        .chain(fields.objects("Checks")?)
+        .filter(|it| !it.is_blank())
     {
         let (spec, result) = read_check(&mut check)?;
         ops.push(ConsulOp::Check { verb: set, node: node.clone(), spec, result });
@@ -269,7 +317,8 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 
 /// Merges the fields that [`details`] has stored into a JSON object.
 pub(crate) fn with_details(mut rendered: Value, details: &str) -> Value {
-    if let (Value::Object(rendered), Ok(Value::Object(details))) = (&mut rendered, details.parse()) {
+    if let (Value::Object(rendered), Ok(Value::Object(details))) = (&mut rendered, details.parse())
+    {
         rendered.extend(details.into_iter().filter(|(name, _)| name != FROM_FILE));
     }
     rendered
@@ -299,7 +348,8 @@ pub(crate) fn service(service: &CatalogService) -> Value {
             rendered[name] = json!({});
         }
     }
-    (rendered["CreateIndex"], rendered["ModifyIndex"]) = (json!(service.created.0), json!(service.modified.0));
+    (rendered["CreateIndex"], rendered["ModifyIndex"]) =
+        (json!(service.created.0), json!(service.modified.0));
     rendered
 }
 
@@ -316,7 +366,8 @@ pub(crate) fn agent_service(service: &CatalogService) -> Value {
 
 /// A service and its node in one object, as the catalog lists them.
 pub(crate) fn service_on_node(on: &CatalogNode, of: &CatalogService, datacenter: &str) -> Value {
-    let (Value::Object(mut rendered), Value::Object(service)) = (node(on, datacenter), service(of)) else {
+    let (Value::Object(mut rendered), Value::Object(service)) = (node(on, datacenter), service(of))
+    else {
         unreachable!("both are objects")
     };
     let meta = rendered.remove("Meta");
@@ -336,7 +387,9 @@ pub(crate) fn check(check: &CatalogCheck) -> Value {
     let mut rendered = check_with_secrets(check);
     for (name, value) in rendered["Definition"].as_object_mut().into_iter().flatten() {
         match (name.as_str(), value) {
-            ("Header", Value::Object(headers)) => headers.values_mut().for_each(|values| *values = json!([HIDDEN])),
+            ("Header", Value::Object(headers)) => {
+                headers.values_mut().for_each(|values| *values = json!([HIDDEN]))
+            }
             ("Header" | "Body", value) => *value = json!(HIDDEN),
             (_, Value::String(address)) => remove_userinfo(address),
             _ => {}

@@ -39,8 +39,16 @@ impl Definitions {
     fn read(value: Value) -> Result<Self, ConsulError> {
         let mut fields = Fields::of(value)?;
         Ok(Self {
-            services: fields.objects("Services")?.into_iter().map(read_service).collect::<Result<_, _>>()?,
-            checks: fields.objects("Checks")?.into_iter().map(read_named_check).collect::<Result<_, _>>()?,
+            services: fields
+                .objects("Services")?
+                .into_iter()
+                .map(read_service)
+                .collect::<Result<_, _>>()?,
+            checks: fields
+                .objects("Checks")?
+                .into_iter()
+                .map(read_named_check)
+                .collect::<Result<_, _>>()?,
             maintenance: fields.map("Maintenance")?,
         })
     }
@@ -48,7 +56,9 @@ impl Definitions {
 
 /// Checks definitions as far as that is possible without a cluster. The error is for the operator.
 pub fn validate_definitions(definitions: Value) -> Result<(), String> {
-    Definitions::read(definitions).map(drop).map_err(|error| error.1.replace("Request decode failed: ", ""))
+    Definitions::read(definitions)
+        .map(drop)
+        .map_err(|error| error.1.replace("Request decode failed: ", ""))
 }
 
 /// What is registered on a node.
@@ -66,7 +76,10 @@ async fn registered(call: &Call, name: Box<str>) -> Result<Registered, ConsulErr
         machine.may_write_node(*principal, &name)?;
         let node = machine.catalog_node(&name).filter(|node| is_own || !node.is_member());
         Ok(Registered {
-            created: node.ok_or_else(|| ConsulError::internal("the node of this agent is not registered"))?.created.0,
+            created: node
+                .ok_or_else(|| ConsulError::internal("the node of this agent is not registered"))?
+                .created
+                .0,
             services: collect(machine.on_node::<CatalogService>(&name), budget, |_| true)?,
             checks: collect(machine.on_node::<CatalogCheck>(&name), budget, |_| true)?,
         })
@@ -89,7 +102,10 @@ impl Outcome {
 
     async fn add_check(&mut self, call: &Call, check: NewCheck) {
         let id = check.spec.id.clone();
-        self.add(&id, async { change(call, AgentOp::AddCheck(check.admit(call).await?)).await }.await);
+        self.add(
+            &id,
+            async { change(call, AgentOp::AddCheck(check.admit(call).await?)).await }.await,
+        );
     }
 
     fn finish(self, call: &Call) -> HandlerResult {
@@ -104,13 +120,20 @@ pub(crate) async fn put_files(call: &Call) -> HandlerResult {
 }
 
 /// Registers what the files define, and removes what only earlier files defined.
-async fn apply_files(call: &Call, Definitions { mut services, checks, .. }: Definitions) -> HandlerResult {
+async fn apply_files(
+    call: &Call,
+    Definitions { mut services, checks, .. }: Definitions,
+) -> HandlerResult {
     let _lock = if call.is_own() { Some(call.api.applying_files.lock().await) } else { None };
     let (before, mut outcome) = (registered(call, call.node()).await?, Outcome::default());
     // A service must not be listed before its checks exist.
     let mut others = Vec::new();
     for check in checks {
-        services.iter_mut().find(|it| it.0.id == check.spec.service).map_or(&mut others, |it| &mut it.1).push(check);
+        services
+            .iter_mut()
+            .find(|it| it.0.id == check.spec.service)
+            .map_or(&mut others, |it| &mut it.1)
+            .push(check);
     }
     let (mut service_ids, mut check_ids) = (BTreeSet::new(), BTreeSet::new());
     for check in services.iter_mut().flat_map(|(_, checks)| checks).chain(&mut others) {
@@ -133,7 +156,10 @@ async fn apply_files(call: &Call, Definitions { mut services, checks, .. }: Defi
         }
     }
     for spec in before.checks.iter().map(|check| &check.spec) {
-        if is_from_file(&spec.details) && !check_ids.contains(&spec.id) && !removed.contains(&spec.service) {
+        if is_from_file(&spec.details)
+            && !check_ids.contains(&spec.id)
+            && !removed.contains(&spec.service)
+        {
             outcome.add(&spec.id, change(call, AgentOp::RemoveCheck(spec.id.clone())).await);
         }
     }
@@ -147,7 +173,10 @@ fn is_from_file(details: &str) -> bool {
 impl ConsulApi {
     /// Keeps the services and checks of this member's files registered, until the server ends.
     pub async fn keep_files_registered(self: Arc<Self>) {
-        let Some(mut definitions) = self.files.as_ref().map(|files| files.definitions.subscribe()) else { return };
+        let Some(mut definitions) = self.files.as_ref().map(|files| files.definitions.subscribe())
+        else {
+            return;
+        };
         let (call, mut logged) = (Call::own(self), String::new());
         loop {
             let current = definitions.borrow_and_update().clone();
@@ -156,7 +185,9 @@ impl ConsulApi {
                 Ok(()) => drop(definitions.changed().await),
                 Err(ConsulError(_, reason)) => {
                     if std::mem::replace(&mut logged, reason) != logged {
-                        tracing::warn!("the services and checks of the files are not all registered yet: {logged}");
+                        tracing::warn!(
+                            "the services and checks of the files are not all registered yet: {logged}"
+                        );
                     }
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
@@ -167,10 +198,15 @@ impl ConsulApi {
 
 /// Fails unless the caller may control this member, which must run as `consul agent`.
 async fn files_of_member(call: &Call) -> Result<&tenure_runtime::config::ConsulFiles, ConsulError> {
-    if !call.query(Consistency::Linearizable, |view| view.machine.can_read_all_metrics(view.principal)).await? {
+    if !call
+        .query(Consistency::Linearizable, |view| view.machine.can_read_all_metrics(view.principal))
+        .await?
+    {
         return Err(ConsulError::denied("this needs the permission to manage members"));
     }
-    let refusal = || ConsulError::bad_request("this member was not started as `consul agent`; SIGTERM stops it");
+    let refusal = || {
+        ConsulError::bad_request("this member was not started as `consul agent`; SIGTERM stops it")
+    };
     call.api.files.as_ref().ok_or_else(refusal)
 }
 
@@ -239,10 +275,17 @@ async fn leave_cluster(call: &Call) -> Result<Vote, ConsulError> {
 // ---- The copy that an agent keeps ----
 
 /// Describes a node for its agent. `Definitions` is left out if the agent has this `Version`.
-pub(crate) async fn export(call: &Call, name: Box<str>, known: Value) -> Result<Value, ConsulError> {
+pub(crate) async fn export(
+    call: &Call,
+    name: Box<str>,
+    known: Value,
+) -> Result<Value, ConsulError> {
     let Registered { created, services, checks } = registered(call, name).await?;
-    let newest =
-        services.iter().map(|it| it.modified.0).chain(checks.iter().map(|it| it.modified.0.max(it.token.0))).max();
+    let newest = services
+        .iter()
+        .map(|it| it.modified.0)
+        .chain(checks.iter().map(|it| it.modified.0.max(it.token.0)))
+        .max();
     let version = json!([created, newest, services.len(), checks.len()]);
     if version == known {
         return Ok(json!({"Created": created}));
@@ -250,9 +293,14 @@ pub(crate) async fn export(call: &Call, name: Box<str>, known: Value) -> Result<
     let render = move |budget: &mut RequestBudget| {
         services.iter().try_for_each(|it| it.charge(budget))?;
         checks.iter().try_for_each(|it| it.charge(budget))?;
-        let maintenance = checks.iter().filter(|it| it.is_maintenance()).map(|it| (&*it.spec.service, &*it.spec.notes));
+        let maintenance = checks
+            .iter()
+            .filter(|it| it.is_maintenance())
+            .map(|it| (&*it.spec.service, &*it.spec.notes));
         // Without the checks that other programs report, a service could return healthier.
-        let external = checks.iter().filter(|it| it.spec.runner == CheckRunner::External && !it.is_maintenance());
+        let external = checks
+            .iter()
+            .filter(|it| it.spec.runner == CheckRunner::External && !it.is_maintenance());
         let external: BTreeSet<_> = external.map(|it| &it.spec.service).collect();
         let services = services
             .iter()
@@ -262,9 +310,14 @@ pub(crate) async fn export(call: &Call, name: Box<str>, known: Value) -> Result<
                 definition["Name"] = definition["Service"].take();
                 definition
             });
-        let checks = checks.iter().filter(|it| !is_from_file(&it.spec.details)).filter_map(|it| check_definition(it));
+        let checks = checks
+            .iter()
+            .filter(|it| !is_from_file(&it.spec.details))
+            .filter_map(|it| check_definition(it));
         let definitions = json!({"Services": Value::from_iter(services), "Checks": Value::from_iter(checks), "Maintenance": Value::from_iter(maintenance)});
-        Ok::<_, ConsulError>(json!({"Created": created, "Version": version, "Definitions": definitions}))
+        Ok::<_, ConsulError>(
+            json!({"Created": created, "Version": version, "Definitions": definitions}),
+        )
     };
     Ok(call.context.compute(render).await?.0)
 }
@@ -298,7 +351,9 @@ fn probe_definition(probe: &Probe) -> Option<Value> {
     });
     match &probe.protocol {
         ProbeProtocol::Tcp => it["TCP"] = json!(probe.authority()),
-        ProbeProtocol::Grpc(service) => it["GRPC"] = json!(format!("{}/{service}", probe.authority())),
+        ProbeProtocol::Grpc(service) => {
+            it["GRPC"] = json!(format!("{}/{service}", probe.authority()))
+        }
         ProbeProtocol::Http(HttpRequest { method, target, headers, body }) => {
             it["HTTP"] = json!(format!("{}://{}{target}", probe.scheme(), probe.authority()));
             (it["Method"], it["Body"]) = (json!(method), json!(body));
@@ -312,10 +367,12 @@ fn probe_definition(probe: &Probe) -> Option<Value> {
 
 /// Registers what an agent has kept, unless a client has registered it again meanwhile.
 pub(crate) async fn restore(call: &Call) -> HandlerResult {
-    let Definitions { services, mut checks, mut maintenance } = call.decode(Definitions::read).await?;
+    let Definitions { services, mut checks, mut maintenance } =
+        call.decode(Definitions::read).await?;
     let (now, mut outcome) = (registered(call, call.node()).await?, Outcome::default());
     let exists = |id: &str| id.is_empty() || now.services.iter().any(|it| *it.spec.id == *id);
-    let maintain = |(service, reason)| change(call, AgentOp::Maintenance { service, reason: Some(reason) });
+    let maintain =
+        |(service, reason)| change(call, AgentOp::Maintenance { service, reason: Some(reason) });
     checks.retain(|check| now.checks.iter().all(|it| it.spec.id != check.spec.id));
     // Begin with what keeps services out of the lists.
     for entry in maintenance.clone().into_iter().filter(|(id, _)| exists(id)) {
@@ -325,7 +382,10 @@ pub(crate) async fn restore(call: &Call) -> HandlerResult {
         outcome.add_check(call, check).await;
     }
     for (spec, _) in services.into_iter().filter(|(spec, _)| !exists(&spec.id)) {
-        let (id, own) = (spec.id.clone(), checks.extract_if(.., |check| check.spec.service == spec.id).collect());
+        let (id, own) = (
+            spec.id.clone(),
+            checks.extract_if(.., |check| check.spec.service == spec.id).collect(),
+        );
         outcome.add(&id, add_service(call, spec, own, false).await);
         if let Some(entry) = maintenance.remove_entry(&id) {
             outcome.add(&id, maintain(entry).await);

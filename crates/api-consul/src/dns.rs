@@ -70,15 +70,23 @@ impl Transport {
     fn of_datagram(from: IpAddr) -> Self {
         let is_private = match from.to_canonical() {
             // The last range is 100.64.0.0/10, used for carrier-grade NAT and overlay networks.
-            IpAddr::V4(ip) => ip.is_loopback() || ip.is_private() || ip.is_link_local() || ip.to_bits() >> 22 == 0x191,
-            IpAddr::V6(ip) => ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local(),
+            IpAddr::V4(ip) => {
+                ip.is_loopback()
+                    || ip.is_private()
+                    || ip.is_link_local()
+                    || ip.to_bits() >> 22 == 0x191
+            }
+            IpAddr::V6(ip) => {
+                ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local()
+            }
         };
         if is_private { Self::PrivateUdp } else { Self::PublicUdp }
     }
 }
 
 /// Resolves a well-formed query. `None` becomes SERVFAIL.
-pub type Resolver = Arc<dyn Fn(Bytes, Transport) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
+pub type Resolver =
+    Arc<dyn Fn(Bytes, Transport) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
 /// A UDP socket and a TCP listener on the same port.
 pub struct DnsListener {
@@ -133,9 +141,12 @@ async fn serve_udp(socket: Arc<UdpSocket>, resolver: Resolver) {
         let Ok((len, from)) = socket.recv_from(&mut buffer).await else { continue };
         // Under overload, drop the query: the client will retry.
         let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
-        let (socket, resolver, question) = (socket.clone(), resolver.clone(), Bytes::copy_from_slice(&buffer[..len]));
+        let (socket, resolver, question) =
+            (socket.clone(), resolver.clone(), Bytes::copy_from_slice(&buffer[..len]));
         tokio::spawn(async move {
-            if let Some(response) = resolve(&resolver, question, Transport::of_datagram(from.ip())).await {
+            if let Some(response) =
+                resolve(&resolver, question, Transport::of_datagram(from.ip())).await
+            {
                 let _ = socket.send_to(&response, from).await;
             }
             drop(permit);
@@ -213,7 +224,8 @@ fn reply_to<'a>(question: &Packet<'a>, code: RCODE) -> Packet<'a> {
     if question.has_flags(PacketFlag::RECURSION_DESIRED) {
         reply.set_flags(PacketFlag::RECURSION_DESIRED);
     }
-    *reply.opt_mut() = question.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: 4_096, version: 0 });
+    *reply.opt_mut() =
+        question.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: 4_096, version: 0 });
     reply
 }
 
@@ -236,18 +248,24 @@ enum LookupTarget {
 /// Parses a queried name. `labels` must be lowercase and must not include the domain.
 fn lookup_target(labels: &[&str], datacenter: &str) -> LookupTarget {
     let labels = match labels {
-        [rest @ .., "service" | "node" | "addr", last] if *last == datacenter => &labels[..=rest.len()],
+        [rest @ .., "service" | "node" | "addr", last] if *last == datacenter => {
+            &labels[..=rest.len()]
+        }
         [only] if *only == datacenter => &[],
         _ => labels,
     };
     match labels {
         [] | ["service" | "node" | "addr"] => LookupTarget::Inner,
         [only, "service"] if only.starts_with('_') => LookupTarget::Inner,
-        [name, tag, "service"] if name.starts_with('_') && tag.starts_with('_') => LookupTarget::Service {
-            name: name[1..].into(),
-            tag: if *tag == "_tcp" { String::new() } else { tag[1..].into() },
-        },
-        [tag @ .., name, "service"] => LookupTarget::Service { name: (*name).into(), tag: tag.join(".") },
+        [name, tag, "service"] if name.starts_with('_') && tag.starts_with('_') => {
+            LookupTarget::Service {
+                name: name[1..].into(),
+                tag: if *tag == "_tcp" { String::new() } else { tag[1..].into() },
+            }
+        }
+        [tag @ .., name, "service"] => {
+            LookupTarget::Service { name: (*name).into(), tag: tag.join(".") }
+        }
         [name @ .., "node"] => LookupTarget::Node(name.join(".")),
         [hex, "addr"] => match (hex.len(), u128::from_str_radix(hex, 16)) {
             (8, Ok(bits)) => LookupTarget::Address(IpAddr::V4((bits as u32).into())),
@@ -277,22 +295,32 @@ fn targets(
     max: usize,
     budget: &mut RequestBudget,
 ) -> Result<Option<Vec<ResolvedHost>>, LimitExceeded> {
-    let only = |address: &str| ResolvedHost { address: address.to_owned(), ..ResolvedHost::default() };
-    let readable_node = |name: &str| machine.catalog_node(name).filter(|node| machine.can_read_node(*principal, node));
+    let only =
+        |address: &str| ResolvedHost { address: address.to_owned(), ..ResolvedHost::default() };
+    let readable_node = |name: &str| {
+        machine.catalog_node(name).filter(|node| machine.can_read_node(*principal, node))
+    };
     let (name, tag) = match lookup_target {
         LookupTarget::Service { name, tag } => (name, tag),
-        LookupTarget::Node(name) => return Ok(readable_node(name).map(|node| vec![only(&node.spec.address)])),
+        LookupTarget::Node(name) => {
+            return Ok(readable_node(name).map(|node| vec![only(&node.spec.address)]));
+        }
         LookupTarget::Address(address) => return Ok(Some(vec![only(&address.to_string())])),
         LookupTarget::Inner => return Ok(Some(Vec::new())),
         LookupTarget::Unknown => return Ok(None),
     };
     let spellings = machine.services_ignoring_case(name);
-    let visible = spellings.iter().filter(|(name, _)| machine.can_list(*principal, Kind::Services, name));
+    let visible =
+        spellings.iter().filter(|(name, _)| machine.can_list(*principal, Kind::Services, name));
     let mut specs = Vec::new();
-    for (_, it, is_kept) in visible.flat_map(|(name, _)| machine.instances(NamespaceId::DEFAULT, name)) {
+    for (_, it, is_kept) in
+        visible.flat_map(|(name, _)| machine.instances(NamespaceId::DEFAULT, name))
+    {
         budget.check_time()?;
         let is_serving = !it.draining && (it.checked != Health::Critical || is_kept);
-        if is_serving && (tag.is_empty() || it.spec.tags.iter().any(|own| own.eq_ignore_ascii_case(tag))) {
+        if is_serving
+            && (tag.is_empty() || it.spec.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)))
+        {
             specs.push(&it.spec);
         }
     }
@@ -309,7 +337,9 @@ fn targets(
         let spec = specs[at];
         let is_usable = match spec.address.parse::<IpAddr>() {
             Ok(ip) => {
-                is_srv || (known.insert(ip) && record(Name::new_unchecked(""), address_data(ip)).match_qtype(kind))
+                is_srv
+                    || (known.insert(ip)
+                        && record(Name::new_unchecked(""), address_data(ip)).match_qtype(kind))
             }
             Err(_) if is_srv => is_host_name(&spec.address),
             Err(_) => {
@@ -319,7 +349,9 @@ fn targets(
         };
         if is_usable {
             let node = is_srv.then(|| readable_node(&spec.host)).flatten();
-            let node = node.filter(|node| *node.spec.address == *spec.address).map(|node| node.spec.name.clone());
+            let node = node
+                .filter(|node| *node.spec.address == *spec.address)
+                .map(|node| node.spec.name.clone());
             budget.charge(2 * size_of::<ResolvedHost>() + spec.address.len() + spec.host.len())?;
             chosen.push(ResolvedHost {
                 node,
@@ -347,13 +379,19 @@ impl ConsulApi {
         })
     }
 
-    async fn respond(&self, context: &Context, message: Bytes, transport: Transport) -> Option<Bytes> {
+    async fn respond(
+        &self,
+        context: &Context,
+        message: Bytes,
+        transport: Transport,
+    ) -> Option<Bytes> {
         let question = parse(&message)?;
         let (name, kind) = question.questions.first().map(|it| (&it.qname, it.qtype))?;
         let lower = name.to_string().to_ascii_lowercase();
         let labels: Vec<_> = lower.split('.').collect();
         let refusal = |code| reply_to(&question, code).build_bytes_vec().ok().map(Into::into);
-        let ([labels @ .., "consul"], OPCODE::StandardQuery) = (&labels[..], question.opcode()) else {
+        let ([labels @ .., "consul"], OPCODE::StandardQuery) = (&labels[..], question.opcode())
+        else {
             return refusal(if question.opcode() == OPCODE::StandardQuery {
                 RCODE::Refused
             } else {
@@ -362,9 +400,13 @@ impl ConsulApi {
         };
         self.ensure_attached().await.ok()?;
         let lookup_target = lookup_target(labels, &self.datacenter);
-        let is_srv = kind == QTYPE::TYPE(TYPE::SRV) && matches!(lookup_target, LookupTarget::Service { .. });
+        let is_srv =
+            kind == QTYPE::TYPE(TYPE::SRV) && matches!(lookup_target, LookupTarget::Service { .. });
         let is_soa = kind == QTYPE::TYPE(TYPE::SOA) && labels.is_empty();
-        let offered = question.opt().map_or(0, |opt| usize::from(opt.udp_packet_size)).clamp(PLAIN_BYTES, DATAGRAM_MAX);
+        let offered = question
+            .opt()
+            .map_or(0, |opt| usize::from(opt.udp_packet_size))
+            .clamp(PLAIN_BYTES, DATAGRAM_MAX);
         let limit = match transport {
             Transport::Tcp => usize::from(u16::MAX),
             Transport::PrivateUdp => offered,
@@ -376,20 +418,28 @@ impl ConsulApi {
         let connection = context.budget.clone();
         let find = move |view: &View<'_>| {
             let mut budget = RequestBudget::on_driver(&connection);
-            targets(view, (&lookup_target, kind), max, &mut budget).map(|targets| (targets, budget.into_permit()))
+            targets(view, (&lookup_target, kind), max, &mut budget)
+                .map(|targets| (targets, budget.into_permit()))
         };
-        let (targets, _permit) = context.expensive_query(Consistency::Stale, find).await.ok()?.ok()?;
+        let (targets, _permit) =
+            context.expensive_query(Consistency::Stale, find).await.ok()?.ok()?;
         // Each record has a copy of the queried name, with a pointer for each label.
         let record_bytes = RECORD_MEMORY + 32 * labels.len();
         let (message, datacenter) = (message.clone(), self.datacenter.clone());
         let build = move |budget: &mut RequestBudget| {
             let question = parse(&message).expect("it was parsed before");
-            let mut reply = reply_to(&question, if targets.is_some() { RCODE::NoError } else { RCODE::NameError });
+            let mut reply = reply_to(
+                &question,
+                if targets.is_some() { RCODE::NoError } else { RCODE::NameError },
+            );
             reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
-            let (name, targets) = (&question.questions[0].qname, targets.as_deref().unwrap_or_default());
+            let (name, targets) =
+                (&question.questions[0].qname, targets.as_deref().unwrap_or_default());
             budget.charge(record_bytes * targets.len())?;
             if is_srv {
-                targets.iter().for_each(|target| add_service_record(&mut reply, name, target, &datacenter));
+                targets
+                    .iter()
+                    .for_each(|target| add_service_record(&mut reply, name, target, &datacenter));
             } else {
                 add_addresses(&mut reply, name, kind, targets);
             }
@@ -418,14 +468,26 @@ impl ConsulApi {
 
 /// Adds an SRV record. Its target must be a host name, so an IP address gets a synthetic name in
 /// the domain.
-fn add_service_record<'a>(reply: &mut Packet<'a>, name: &Name<'a>, target: &ResolvedHost, datacenter: &str) {
+fn add_service_record<'a>(
+    reply: &mut Packet<'a>,
+    name: &Name<'a>,
+    target: &ResolvedHost,
+    datacenter: &str,
+) {
     let ip = target.address.parse::<IpAddr>().ok();
-    let of_node = target.node.as_ref().and_then(|node| host_name(&format!("{node}.node.{datacenter}.consul")));
+    let of_node = target
+        .node
+        .as_ref()
+        .and_then(|node| host_name(&format!("{node}.node.{datacenter}.consul")));
     let host = match ip {
         None => host_name(&target.address),
         Some(_) if of_node.is_some() => of_node,
-        Some(IpAddr::V4(ip)) => host_name(&format!("{:08x}.addr.{datacenter}.consul", ip.to_bits())),
-        Some(IpAddr::V6(ip)) => host_name(&format!("{:032x}.addr.{datacenter}.consul", ip.to_bits())),
+        Some(IpAddr::V4(ip)) => {
+            host_name(&format!("{:08x}.addr.{datacenter}.consul", ip.to_bits()))
+        }
+        Some(IpAddr::V6(ip)) => {
+            host_name(&format!("{:032x}.addr.{datacenter}.consul", ip.to_bits()))
+        }
     };
     let Some(host) = host else { return };
     let srv = SRV { priority: 1, weight: target.weight, port: target.port, target: host.clone() };
@@ -446,10 +508,17 @@ pub(crate) async fn forwarded(call: &Call) -> HandlerResult {
 
 /// Adds A and AAAA records. Falls back to a CNAME only if no target has an IP address, because a
 /// CNAME cannot coexist with other records.
-fn add_addresses<'a>(reply: &mut Packet<'a>, name: &Name<'a>, kind: QTYPE, targets: &[ResolvedHost]) {
+fn add_addresses<'a>(
+    reply: &mut Packet<'a>,
+    name: &Name<'a>,
+    kind: QTYPE,
+    targets: &[ResolvedHost],
+) {
     let mut known = HashSet::new();
-    let addresses =
-        targets.iter().filter_map(|target| target.address.parse::<IpAddr>().ok()).filter(|ip| known.insert(*ip));
+    let addresses = targets
+        .iter()
+        .filter_map(|target| target.address.parse::<IpAddr>().ok())
+        .filter(|ip| known.insert(*ip));
     let records = addresses.map(|ip| record(name.clone(), address_data(ip)));
     reply.answers.extend(records.filter(|record| record.match_qtype(kind)));
     if known.is_empty() {
@@ -459,8 +528,10 @@ fn add_addresses<'a>(reply: &mut Packet<'a>, name: &Name<'a>, kind: QTYPE, targe
 }
 
 fn is_host_name(text: &str) -> bool {
-    let is_label =
-        |label: &str| (1..64).contains(&label.len()) && label.bytes().all(|it| it.is_ascii_graphic() && it != b'\\');
+    let is_label = |label: &str| {
+        (1..64).contains(&label.len())
+            && label.bytes().all(|it| it.is_ascii_graphic() && it != b'\\')
+    };
     let text = text.trim_end_matches('.');
     text.len() <= 253 && text.split('.').all(is_label)
 }
@@ -482,8 +553,10 @@ fn address_data(ip: IpAddr) -> RData<'static> {
 
 /// The SOA record of the domain. Its `minimum` field is the negative caching TTL.
 fn authority() -> ResourceRecord<'static> {
-    let (mname, rname) = (Name::new_unchecked("ns.consul"), Name::new_unchecked("hostmaster.consul"));
-    let soa = SOA { mname, rname, serial: 1, refresh: 3_600, retry: 600, expire: 86_400, minimum: 0 };
+    let (mname, rname) =
+        (Name::new_unchecked("ns.consul"), Name::new_unchecked("hostmaster.consul"));
+    let soa =
+        SOA { mname, rname, serial: 1, refresh: 3_600, retry: 600, expire: 86_400, minimum: 0 };
     record(Name::new_unchecked("consul"), RData::SOA(soa))
 }
 
@@ -491,10 +564,9 @@ fn authority() -> ResourceRecord<'static> {
 /// each host that they name.
 fn truncate_records(reply: &mut Packet<'_>, count: usize) {
     reply.answers.truncate(count);
-    let hosts = reply
-        .answers
-        .iter()
-        .filter_map(|it| if let RData::SRV(srv) = &it.rdata { Some(srv.target.to_string()) } else { None });
+    let hosts = reply.answers.iter().filter_map(|it| {
+        if let RData::SRV(srv) = &it.rdata { Some(srv.target.to_string()) } else { None }
+    });
     let mut hosts: HashSet<_> = hosts.collect();
     reply.additional_records.retain(|address| hosts.remove(&address.name.to_string()));
 }
@@ -527,8 +599,11 @@ mod tests {
 
     #[test]
     fn names() {
-        let of = |name: &str| lookup_target(&name.split('.').filter(|it| !it.is_empty()).collect::<Vec<_>>(), "dc1");
-        let service = |name: &str, tag: &str| LookupTarget::Service { name: name.into(), tag: tag.into() };
+        let of = |name: &str| {
+            lookup_target(&name.split('.').filter(|it| !it.is_empty()).collect::<Vec<_>>(), "dc1")
+        };
+        let service =
+            |name: &str, tag: &str| LookupTarget::Service { name: name.into(), tag: tag.into() };
         assert_eq!(
             [of("web.service"), of("web.service.dc1"), of("_web._tcp.service")],
             [(); 3].map(|()| service("web", ""))
@@ -539,9 +614,15 @@ mod tests {
         );
         assert_eq!(of("a.example.node.dc1"), LookupTarget::Node("a.example".into()));
         assert_eq!(of("0a000001.addr.dc1"), LookupTarget::Address([10, 0, 0, 1].into()));
-        assert!(["", "dc1", "service", "node.dc1", "_tcp.service"].iter().all(|name| of(name) == LookupTarget::Inner));
         assert!(
-            ["web.service.dc2", "web", "xyz.addr", "web.query"].iter().all(|name| of(name) == LookupTarget::Unknown)
+            ["", "dc1", "service", "node.dc1", "_tcp.service"]
+                .iter()
+                .all(|name| of(name) == LookupTarget::Inner)
+        );
+        assert!(
+            ["web.service.dc2", "web", "xyz.addr", "web.query"]
+                .iter()
+                .all(|name| of(name) == LookupTarget::Unknown)
         );
     }
 
@@ -558,7 +639,10 @@ mod tests {
         };
         let port = DnsListener::bind_with(([127, 0, 0, 1], 0).into(), bind_udp).await.unwrap();
         assert!(taken.iter().all(|(address, socket)| socket.is_err() || *address != port.address));
-        assert_eq!([port.udp.local_addr().unwrap(), port.tcp.local_addr().unwrap()], [port.address; 2]);
+        assert_eq!(
+            [port.udp.local_addr().unwrap(), port.tcp.local_addr().unwrap()],
+            [port.address; 2]
+        );
     }
 
     /// A panic in the parser would crash the member.

@@ -25,7 +25,11 @@ impl Fields {
         let fields = match value {
             Value::Object(fields) => fields,
             Value::Null => return Ok(Self::default()),
-            _ => return Err(ConsulError::bad_request("Request decode failed: expected a JSON object")),
+            _ => {
+                return Err(ConsulError::bad_request(
+                    "Request decode failed: expected a JSON object",
+                ));
+            }
         };
         let given = fields.into_iter().filter(|(_, value)| !value.is_null());
         Ok(Self(given.map(|(name, value)| (normalize(&name), (name, value))).collect()))
@@ -53,8 +57,9 @@ impl Fields {
     ) -> Result<T, ConsulError> {
         match self.take(name) {
             Value::Null => Ok(T::default()),
-            value => read(value)
-                .ok_or_else(|| ConsulError::bad_request(format!("Request decode failed: {name} must be {kind}"))),
+            value => read(value).ok_or_else(|| {
+                ConsulError::bad_request(format!("Request decode failed: {name} must be {kind}"))
+            }),
         }
     }
 
@@ -96,7 +101,9 @@ impl Fields {
 
     pub(crate) fn map(&mut self, name: &str) -> Result<BTreeMap<Box<str>, Box<str>>, ConsulError> {
         self.typed(name, "an object of strings", |value| match value {
-            Value::Object(map) => map.into_iter().map(|(key, value)| Some((key.into(), text(value)?))).collect(),
+            Value::Object(map) => {
+                map.into_iter().map(|(key, value)| Some((key.into(), text(value)?))).collect()
+            }
             _ => None,
         })
     }
@@ -106,7 +113,9 @@ impl Fields {
     }
 
     pub(crate) fn objects(&mut self, name: &str) -> Result<Vec<Self>, ConsulError> {
-        self.typed(name, "a list of objects", |value| list(value)?.into_iter().map(|it| Self::of(it).ok()).collect())
+        self.typed(name, "a list of objects", |value| {
+            list(value)?.into_iter().map(|it| Self::of(it).ok()).collect()
+        })
     }
 
     /// Reads a duration: a string such as `10s`, or a number of nanoseconds. Zero if the field is
@@ -129,7 +138,9 @@ impl Fields {
     pub(crate) fn finish(mut self, ignored: &[&str]) -> Result<(), ConsulError> {
         ignored.iter().for_each(|name| drop(self.take(name)));
         let Some((name, _)) = self.into_rest().next() else { return Ok(()) };
-        Err(ConsulError::bad_request(format!("Request decode failed: json: unknown field {name:?}")))
+        Err(ConsulError::bad_request(format!(
+            "Request decode failed: json: unknown field {name:?}"
+        )))
     }
 }
 
@@ -175,29 +186,44 @@ pub(crate) fn duration(field: &str, text: &str) -> Result<Duration, ConsulError>
     let parse = |mut rest: &str| {
         let mut nanos = 0.0;
         loop {
-            let (number, tail) = rest.split_at(rest.find(|it: char| !it.is_ascii_digit() && it != '.')?);
-            let (unit, tail) =
-                tail.split_at(tail.find(|it: char| it.is_ascii_digit() || it == '.').unwrap_or(tail.len()));
-            let units =
-                [("ns", 1.0), ("us", 1e3), ("\u{b5}s", 1e3), ("ms", 1e6), ("s", 1e9), ("m", 60e9), ("h", 3_600e9)];
+            let (number, tail) =
+                rest.split_at(rest.find(|it: char| !it.is_ascii_digit() && it != '.')?);
+            let (unit, tail) = tail.split_at(
+                tail.find(|it: char| it.is_ascii_digit() || it == '.').unwrap_or(tail.len()),
+            );
+            let units = [
+                ("ns", 1.0),
+                ("us", 1e3),
+                ("\u{b5}s", 1e3),
+                ("ms", 1e6),
+                ("s", 1e9),
+                ("m", 60e9),
+                ("h", 3_600e9),
+            ];
             nanos += number.parse::<f64>().ok()? * units.iter().find(|(name, _)| *name == unit)?.1;
             if tail.is_empty() {
-                return (nanos < i64::MAX as f64).then(|| Duration::from_nanos(nanos.round() as u64));
+                return (nanos < i64::MAX as f64)
+                    .then(|| Duration::from_nanos(nanos.round() as u64));
             }
             rest = tail;
         }
     };
     let found = if text == "0" { Some(Duration::ZERO) } else { parse(text) };
     found.ok_or_else(|| {
-        ConsulError::bad_request(format!("Invalid {field}: invalid duration {text:?}; write it like 10s or 1m30s"))
+        ConsulError::bad_request(format!(
+            "Invalid {field}: invalid duration {text:?}; write it like 10s or 1m30s"
+        ))
     })
 }
 
 /// Writes a duration as Go does.
 pub(crate) fn duration_text(duration: Duration) -> String {
-    let (minutes, seconds) = (duration.as_secs() / 60, (duration.as_millis() % 60_000) as f64 / 1e3);
+    let (minutes, seconds) =
+        (duration.as_secs() / 60, (duration.as_millis() % 60_000) as f64 / 1e3);
     match (minutes / 60, minutes % 60) {
-        (0, 0) if duration.as_secs() == 0 && !duration.is_zero() => format!("{}ms", duration.as_secs_f64() * 1e3),
+        (0, 0) if duration.as_secs() == 0 && !duration.is_zero() => {
+            format!("{}ms", duration.as_secs_f64() * 1e3)
+        }
         (0, 0) => format!("{seconds}s"),
         (0, minutes) => format!("{minutes}m{seconds}s"),
         (hours, minutes) => format!("{hours}h{minutes}m{seconds}s"),
@@ -210,7 +236,9 @@ mod tests {
 
     #[test]
     fn durations_use_go_syntax() {
-        for (text, ms) in [("0s", 0), ("10s", 10_000), ("1m30s", 90_000), ("250ms", 250), ("24h0m0s", 86_400_000)] {
+        for (text, ms) in
+            [("0s", 0), ("10s", 10_000), ("1m30s", 90_000), ("250ms", 250), ("24h0m0s", 86_400_000)]
+        {
             assert_eq!(duration("d", text).unwrap(), Duration::from_millis(ms));
             assert_eq!(duration_text(Duration::from_millis(ms)), text);
         }

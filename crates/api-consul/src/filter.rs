@@ -23,7 +23,8 @@ const PATTERNS_MAX: usize = 32;
 const MATCH_BUDGET: u64 = 100_000;
 
 /// Fields that responses omit when they are empty.
-const OPTIONAL: [&str; 6] = ["Kind", "SocketPath", "TaggedAddresses", "Locality", "Proxy", "Connect"];
+const OPTIONAL: [&str; 6] =
+    ["Kind", "SocketPath", "TaggedAddresses", "Locality", "Proxy", "Connect"];
 
 /// A parsed filter. An empty filter matches every row.
 #[derive(Default)]
@@ -61,14 +62,21 @@ impl Filter {
         let tokens = tokens(text).map_err(invalid_filter)?;
         let mut parser = Parser { tokens: tokens.into_iter().peekable(), patterns: 0, budget };
         let expression = parser.tokens.peek().is_some().then(|| parser.any()).transpose()?;
-        parser.tokens.next().map_or(Ok(Self(expression)), |_| Err(invalid_filter("expected `and` or `or`")))
+        parser
+            .tokens
+            .next()
+            .map_or(Ok(Self(expression)), |_| Err(invalid_filter("expected `and` or `or`")))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_none()
     }
 
-    pub(crate) fn matches(&self, row: &Value, budget: &mut RequestBudget) -> Result<bool, ConsulError> {
+    pub(crate) fn matches(
+        &self,
+        row: &Value,
+        budget: &mut RequestBudget,
+    ) -> Result<bool, ConsulError> {
         self.0.as_ref().map_or(Ok(true), |expression| expression.holds(row, budget))
     }
 }
@@ -80,8 +88,12 @@ fn invalid_filter(reason: impl std::fmt::Display) -> ConsulError {
 impl Expression {
     fn holds(&self, row: &Value, budget: &mut RequestBudget) -> Result<bool, ConsulError> {
         match self {
-            Self::Any(parts) => parts.iter().try_fold(false, |holds, part| Ok(part.holds(row, budget)? || holds)),
-            Self::All(parts) => parts.iter().try_fold(true, |holds, part| Ok(part.holds(row, budget)? && holds)),
+            Self::Any(parts) => {
+                parts.iter().try_fold(false, |holds, part| Ok(part.holds(row, budget)? || holds))
+            }
+            Self::All(parts) => {
+                parts.iter().try_fold(true, |holds, part| Ok(part.holds(row, budget)? && holds))
+            }
             Self::Not(inner) => Ok(!inner.holds(row, budget)?),
             Self::Match { selector, test, is_negated } => {
                 budget.check_time()?;
@@ -104,15 +116,19 @@ fn select(
 ) -> Result<bool, ConsulError> {
     let Some((name, rest)) = selector.split_first() else { return test(value) };
     match (value, value.get(name)) {
-        (Value::Array(list), _) => {
-            list.iter().try_fold(false, |holds, it| Ok(select(it, selector, is_map, test)? || holds))
-        }
+        (Value::Array(list), _) => list
+            .iter()
+            .try_fold(false, |holds, it| Ok(select(it, selector, is_map, test)? || holds)),
         (_, Some(field)) => {
-            let is_open = ["Meta", "Addresses", "Proxy", "Connect", "Definition"].iter().any(|end| name.ends_with(end));
+            let is_open = ["Meta", "Addresses", "Proxy", "Connect", "Definition"]
+                .iter()
+                .any(|end| name.ends_with(end));
             select(field, rest, is_map || is_open, test)
         }
         _ if is_map || value.is_null() => test(&Value::Null),
-        _ if OPTIONAL.contains(&name.trim_start_matches("Service")) => select(&"".into(), rest, true, test),
+        _ if OPTIONAL.contains(&name.trim_start_matches("Service")) => {
+            select(&"".into(), rest, true, test)
+        }
         _ => Err(invalid_filter(format!("Selector {name:?} is not valid"))),
     }
 }
@@ -121,7 +137,9 @@ impl Predicate {
     fn holds(&self, value: &Value) -> Result<bool, ConsulError> {
         Ok(match (self, value) {
             (Self::Equals(literal), value) => literal.equals(value),
-            (Self::Contains(literal), Value::Array(list)) => list.iter().any(|it| literal.equals(it)),
+            (Self::Contains(literal), Value::Array(list)) => {
+                list.iter().any(|it| literal.equals(it))
+            }
             (Self::Contains(literal), Value::Object(map)) => map.contains_key(&literal.text),
             (Self::Contains(literal), Value::String(value)) => value.contains(&literal.text),
             (Self::IsEmpty, Value::Object(map)) => map.is_empty(),
@@ -137,12 +155,15 @@ impl Predicate {
 
 impl Literal {
     fn new(text: String) -> Self {
-        let scalar = text.parse().map(Value::Number).ok().or_else(|| text.parse().map(Value::Bool).ok());
+        let scalar =
+            text.parse().map(Value::Number).ok().or_else(|| text.parse().map(Value::Bool).ok());
         Self { text, scalar }
     }
 
     fn equals(&self, value: &Value) -> bool {
-        value.as_str().map_or_else(|| self.scalar.as_ref() == Some(value), |value| value == self.text)
+        value
+            .as_str()
+            .map_or_else(|| self.scalar.as_ref() == Some(value), |value| value == self.text)
     }
 }
 
@@ -166,7 +187,9 @@ fn tokens(mut text: &str) -> Result<Vec<Token>, String> {
                 (Token::Quoted(string), strings.byte_offset())
             }
             _ => {
-                let len = text.find(|it: char| it.is_whitespace() || "()[]=!`\"".contains(it)).unwrap_or(text.len());
+                let len = text
+                    .find(|it: char| it.is_whitespace() || "()[]=!`\"".contains(it))
+                    .unwrap_or(text.len());
                 (Token::Word(text[..len].into()), len)
             }
         };
@@ -237,11 +260,15 @@ impl Parser<'_> {
             Predicate::Matches(self.pattern()?)
         } else if !is_negated && self.word("is") {
             is_negated = self.word("not");
-            self.word("empty").then_some(Predicate::IsEmpty).ok_or_else(|| invalid_filter("expected `empty`"))?
+            self.word("empty")
+                .then_some(Predicate::IsEmpty)
+                .ok_or_else(|| invalid_filter("expected `empty`"))?
         } else {
             let is_unequal = self.sign('!');
             if is_negated || !(is_unequal || self.sign('=')) || !self.sign('=') {
-                return Err(invalid_filter(format!("expected ==, !=, in, contains, matches or is after {first:?}")));
+                return Err(invalid_filter(format!(
+                    "expected ==, !=, in, contains, matches or is after {first:?}"
+                )));
             }
             is_negated = is_unequal;
             Predicate::Equals(Literal::new(self.value()?))
@@ -252,7 +279,9 @@ impl Parser<'_> {
     fn pattern(&mut self) -> Result<Regex, ConsulError> {
         self.patterns += 1;
         if self.patterns > PATTERNS_MAX {
-            return Err(invalid_filter(format!("a filter can have at most {PATTERNS_MAX} regular expressions")));
+            return Err(invalid_filter(format!(
+                "a filter can have at most {PATTERNS_MAX} regular expressions"
+            )));
         }
         self.budget.leave_network_thread()?;
         self.budget.check_time()?;
@@ -288,7 +317,8 @@ mod tests {
             "Node": "web-1", "Port": 80, "Tags": ["a", "v2"], "Meta": {"os": "linux", "a b": "1"}, "Notes": "",
             "Checks": [{"Status": "passing"}, {"Status": "warning"}],
         });
-        let budget = &mut RequestBudget::new(&ConnectionBudget::unlimited(), Duration::from_secs(60));
+        let budget =
+            &mut RequestBudget::new(&ConnectionBudget::unlimited(), Duration::from_secs(60));
         Filter::parse(text, budget)?.matches(&row, budget)
     }
 
@@ -314,15 +344,26 @@ mod tests {
         for text in true_ones {
             assert!(keeps(text).unwrap(), "{text}");
         }
-        for text in
-            ["Port != 80", "Meta.zone == eu", "Node not matches web", "Checks.Status == critical", "not a in Tags"]
-        {
+        for text in [
+            "Port != 80",
+            "Meta.zone == eu",
+            "Node not matches web",
+            "Checks.Status == critical",
+            "not a in Tags",
+        ] {
             assert!(!keeps(text).unwrap(), "{text}");
         }
         let deep = "(".repeat(10_000);
-        for text in
-            ["Port", "Port = 80", "Port == 80 80", "(Port == 80", "Prot == 80", "Node == \"", "Node matches `(`", &deep]
-        {
+        for text in [
+            "Port",
+            "Port = 80",
+            "Port == 80 80",
+            "(Port == 80",
+            "Prot == 80",
+            "Node == \"",
+            "Node matches `(`",
+            &deep,
+        ] {
             assert!(keeps(text).is_err(), "{text}");
         }
     }
@@ -331,17 +372,28 @@ mod tests {
     fn a_filter_has_a_limited_size() {
         let patterns = |count| vec!["Node matches web"; count].join(" or ");
         assert!(keeps(&patterns(PATTERNS_MAX)).unwrap());
-        assert!(keeps(&patterns(PATTERNS_MAX + 1)).unwrap_err().1.contains("at most 32 regular expressions"));
-        assert!(keeps(&format!("Node == {}", "a".repeat(TEXT_MAX))).unwrap_err().1.contains("at most 16384 bytes"));
+        assert!(
+            keeps(&patterns(PATTERNS_MAX + 1))
+                .unwrap_err()
+                .1
+                .contains("at most 32 regular expressions")
+        );
+        assert!(
+            keeps(&format!("Node == {}", "a".repeat(TEXT_MAX)))
+                .unwrap_err()
+                .1
+                .contains("at most 16384 bytes")
+        );
         assert!(keeps("Node matches `(a{100}){100}`").unwrap_err().1.contains("too large"));
     }
 
     #[test]
     fn the_time_limit_ends_a_filter_within_one_row() {
         let row = serde_json::json!({"Checks": vec![serde_json::json!({"Output": "a".repeat(250)}); 10_000]});
-        let budget = &mut RequestBudget::new(&ConnectionBudget::unlimited(), Duration::from_millis(20));
-        let matched =
-            Filter::parse("Checks.Output matches `(a?){200}b`", budget).and_then(|it| it.matches(&row, budget));
+        let budget =
+            &mut RequestBudget::new(&ConnectionBudget::unlimited(), Duration::from_millis(20));
+        let matched = Filter::parse("Checks.Output matches `(a?){200}b`", budget)
+            .and_then(|it| it.matches(&row, budget));
         assert!(matched.unwrap_err().1.contains("CPU time"));
     }
 }

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use http::StatusCode;
 use serde_json::{Value, json};
 use tenure_machine::consul::{
-    CatalogVerb, ConsulKey, ConsulOp, ConsulReply, ConsulWrite, KeyOp, KeyVerb, Row, TableIndex, Uuid,
+    CatalogVerb, ConsulKey, ConsulOp, ConsulReply, ConsulWrite, KeyOp, KeyVerb, Row, TableIndex,
+    Uuid,
 };
 use tenure_machine::{Kind, NameSet, NamespaceId, Rejection, Revision, RuleErrorCode};
 use tenure_runtime::driver::handle::View;
@@ -48,14 +49,17 @@ pub(crate) async fn get(call: &Call) -> HandlerResult {
         () if params.has("keys") => {
             ReadMode::Keys(params.get("separator").or(params.get("seperator")).unwrap_or("").into())
         }
-        () if params.has("recurse") && params.has("changes") => ReadMode::Changes(params.number("index")?.unwrap_or(0)),
+        () if params.has("recurse") && params.has("changes") => {
+            ReadMode::Changes(params.number("index")?.unwrap_or(0))
+        }
         () if params.has("recurse") => ReadMode::Tree,
         () if params.has("raw") => ReadMode::Raw,
         () => ReadMode::One,
     };
     let is_one = matches!(mode, ReadMode::One | ReadMode::Raw);
     let key = if is_one { call.required_name("key name")? } else { call.name.as_str().into() };
-    let mut query = call.blocking_query(move |view, budget| read(view, key.clone(), mode.clone(), budget))?;
+    let mut query =
+        call.blocking_query(move |view, budget| read(view, key.clone(), mode.clone(), budget))?;
     query.is_light = is_one;
     call.run_query(query).await
 }
@@ -68,25 +72,38 @@ fn read(
 ) -> Result<QueryResult, ConsulError> {
     let (machine, is_one) = (view.machine, matches!(mode, ReadMode::One | ReadMode::Raw));
     let mut pairs: Vec<_> = if is_one {
-        machine.may_read(view.principal, NamespaceId::DEFAULT, Kind::Keys, NameSet::One(key.as_bytes()))?;
+        machine.may_read(
+            view.principal,
+            NamespaceId::DEFAULT,
+            Kind::Keys,
+            NameSet::One(key.as_bytes()),
+        )?;
         machine.consul_key(&key).into_iter().cloned().collect()
     } else {
-        collect(machine.consul_keys(&key), budget, |pair| machine.can_list(view.principal, Kind::Keys, &pair.key))?
+        collect(machine.consul_keys(&key), budget, |pair| {
+            machine.can_list(view.principal, Kind::Keys, &pair.key)
+        })?
     };
     let exact = pairs.iter().map(|pair| pair.modified.0).max().unwrap_or(0);
     // The queried range may have had deletions whose tombstones have since been purged.
-    let forgotten = if is_one && exact > 0 { 0 } else { machine.table_index(TableIndex::REAPED_TOMBSTONES) };
+    let forgotten =
+        if is_one && exact > 0 { 0 } else { machine.table_index(TableIndex::REAPED_TOMBSTONES) };
     let index = if exact > 0 && exact >= forgotten { exact } else { machine.revision().0 };
     match mode {
-        ReadMode::Changes(after) if after > 0 && (after < forgotten || after > machine.revision().0) => {
-            let reason = format!("the changes after index {after} are not known: read the tree again with index=0");
+        ReadMode::Changes(after)
+            if after > 0 && (after < forgotten || after > machine.revision().0) =>
+        {
+            let reason = format!(
+                "the changes after index {after} are not known: read the tree again with index=0"
+            );
             return Err(ConsulError(StatusCode::GONE, reason));
         }
         ReadMode::Changes(after) if after > 0 => pairs.retain(|pair| pair.modified.0 > after),
         _ => pairs.retain(|pair| !pair.is_deleted),
     }
     let topic = topic::<ConsulKey>(&key, !is_one);
-    let result = QueryResult::new((index, topic), move |budget| render(&pairs, &key, &mode, budget));
+    let result =
+        QueryResult::new((index, topic), move |budget| render(&pairs, &key, &mode, budget));
     Ok(QueryResult { changed: Some(exact.max(forgotten)), ..result })
 }
 
@@ -100,11 +117,15 @@ fn render(
         (ReadMode::Keys(_), []) if prefix.is_empty() => return Ok(Payload::new(JSON, "[]")),
         (ReadMode::Changes(_), []) => return Ok(Payload::new(JSON, "[]")),
         (_, []) => return Ok(Payload::empty(StatusCode::NOT_FOUND)),
-        (ReadMode::Raw, [pair, ..]) => return Ok(Payload::new(TEXT, Bytes::from_owner(pair.value.clone()))),
+        (ReadMode::Raw, [pair, ..]) => {
+            return Ok(Payload::new(TEXT, Bytes::from_owner(pair.value.clone())));
+        }
         (ReadMode::Keys(_), _) => JsonWriter::default(),
         _ => {
-            let bytes =
-                pairs.iter().map(|pair| budget.check_time().map(|()| pair_bytes(pair))).sum::<Result<_, _>>()?;
+            let bytes = pairs
+                .iter()
+                .map(|pair| budget.check_time().map(|()| pair_bytes(pair)))
+                .sum::<Result<_, _>>()?;
             JsonWriter::with_capacity(bytes, budget)?
         }
     };
@@ -117,10 +138,11 @@ fn render(
             continue;
         };
         budget.check_time()?;
-        let name = match pair.key[prefix.len()..].find(&**separator).filter(|_| !separator.is_empty()) {
-            Some(at) => &pair.key[..prefix.len() + at + separator.len()],
-            None => &*pair.key,
-        };
+        let name =
+            match pair.key[prefix.len()..].find(&**separator).filter(|_| !separator.is_empty()) {
+                Some(at) => &pair.key[..prefix.len() + at + separator.len()],
+                None => &*pair.key,
+            };
         if previous.replace(name) != Some(name) {
             out.element(budget)?;
             out.string(name);
@@ -145,7 +167,11 @@ fn write_pair(out: &mut JsonWriter, pair: &ConsulKey) {
     let out = &mut out.text;
     let _ = match pair.value.is_empty() {
         true => write!(out, r#","Flags":{flags},"Value":null"#),
-        false => write!(out, r#","Flags":{flags},"Value":"{}""#, Base64Display::new(&pair.value, &STANDARD)),
+        false => write!(
+            out,
+            r#","Flags":{flags},"Value":"{}""#,
+            Base64Display::new(&pair.value, &STANDARD)
+        ),
     };
     if let Some(holder) = pair.holder {
         let _ = write!(out, r#","Session":"{holder}""#);
@@ -156,7 +182,10 @@ fn write_pair(out: &mut JsonWriter, pair: &ConsulKey) {
 
 pub(crate) async fn put(call: &Call) -> HandlerResult {
     let params = &call.params;
-    let verb = one_of(call, &[("cas", KeyVerb::Cas), ("acquire", KeyVerb::Lock), ("release", KeyVerb::Unlock)])?;
+    let verb = one_of(
+        call,
+        &[("cas", KeyVerb::Cas), ("acquire", KeyVerb::Lock), ("release", KeyVerb::Unlock)],
+    )?;
     let verb = verb.unwrap_or(KeyVerb::Set);
     let ttl_ms = params.duration("ttl")?.map(catalog_json::millis);
     if ttl_ms == Some(0) || (ttl_ms.is_some() && verb == KeyVerb::Lock) {
@@ -204,7 +233,9 @@ fn one_of(call: &Call, verbs: &[(&str, KeyVerb)]) -> Result<Option<KeyVerb>, Con
 pub(crate) fn key_op(verb: KeyVerb, key: &str) -> Result<KeyOp, ConsulError> {
     match key.len() {
         0 if !verb.is_tree() => Err(ConsulError::bad_request("Missing key name")),
-        len if len > KEY_MAX => Err(ConsulError::bad_request(format!("a key can have at most {KEY_MAX} bytes"))),
+        len if len > KEY_MAX => {
+            Err(ConsulError::bad_request(format!("a key can have at most {KEY_MAX} bytes")))
+        }
         _ => Ok(KeyOp::new(verb, key)),
     }
 }
@@ -233,12 +264,21 @@ pub(crate) async fn txn(call: &Call) -> HandlerResult {
     } else {
         call.api.ensure_attached().await?;
         let reply = api::write(&call.context, ConsulWrite { ops, is_txn: true }).await?;
-        ((reply.map(|reply| if let ConsulReply::Done(rows) = reply { rows } else { Vec::new() }), 0), None)
+        (
+            (
+                reply.map(
+                    |reply| if let ConsulReply::Done(rows) = reply { rows } else { Vec::new() },
+                ),
+                0,
+            ),
+            None,
+        )
     };
     let mut response = match result {
         Ok(rows) => {
             let datacenter = call.api.datacenter.clone();
-            let rendered = call.render(move |budget| render_results(&rows, &datacenter, budget)).await;
+            let rendered =
+                call.render(move |budget| render_results(&rows, &datacenter, budget)).await;
             rendered.map_err(|ConsulError(status, reason)| match only_reads {
                 true => ConsulError(status, reason),
                 false => ConsulError::internal(format!(
@@ -247,9 +287,12 @@ pub(crate) async fn txn(call: &Call) -> HandlerResult {
             })?
         }
         Err(Rejection::Refused(refusal)) if refusal.code == RuleErrorCode::Conflict => {
-            let errors =
-                refusal.facts.iter().map(|(at, message)| json!({"OpIndex": at.parse::<u32>().ok(), "What": message}));
-            let mut response = call.reply(&json!({"Results": null, "Errors": errors.collect::<Vec<_>>()}))?;
+            let errors = refusal
+                .facts
+                .iter()
+                .map(|(at, message)| json!({"OpIndex": at.parse::<u32>().ok(), "What": message}));
+            let mut response =
+                call.reply(&json!({"Results": null, "Errors": errors.collect::<Vec<_>>()}))?;
             *response.status_mut() = StatusCode::CONFLICT;
             response
         }
@@ -261,7 +304,11 @@ pub(crate) async fn txn(call: &Call) -> HandlerResult {
     Ok(response)
 }
 
-fn render_results(rows: &[Row], datacenter: &str, budget: &mut RequestBudget) -> Result<Payload, ConsulError> {
+fn render_results(
+    rows: &[Row],
+    datacenter: &str,
+    budget: &mut RequestBudget,
+) -> Result<Payload, ConsulError> {
     let bytes = rows.iter().map(|row| if let Row::Key(pair) = row { pair_bytes(pair) } else { 0 });
     let mut out = JsonWriter::with_capacity(bytes.sum(), budget)?;
     out.raw(r#"{"Results":["#, budget)?;
@@ -273,9 +320,15 @@ fn render_results(rows: &[Row], datacenter: &str, budget: &mut RequestBudget) ->
                 write_pair(&mut out, pair);
                 out.raw("}", budget)?;
             }
-            Row::Node(node) => out.row(node, budget, || json!({"Node": catalog_json::node(node, datacenter)}))?,
-            Row::Service(service) => out.row(service, budget, || json!({"Service": catalog_json::service(service)}))?,
-            Row::Check(check) => out.row(check, budget, || json!({"Check": catalog_json::check(check)}))?,
+            Row::Node(node) => {
+                out.row(node, budget, || json!({"Node": catalog_json::node(node, datacenter)}))?
+            }
+            Row::Service(service) => {
+                out.row(service, budget, || json!({"Service": catalog_json::service(service)}))?
+            }
+            Row::Check(check) => {
+                out.row(check, budget, || json!({"Check": catalog_json::check(check)}))?
+            }
             Row::Event(_) | Row::Count(_) => out.raw("{}", budget)?,
         }
     }
@@ -293,14 +346,16 @@ fn read_ops(body: Value) -> Result<Vec<ConsulOp>, ConsulError> {
             ops.len()
         )));
     }
-    let ops: Vec<_> = ops.into_iter().map(|op| read_op(Fields::of(op)?)).collect::<Result<_, _>>()?;
+    let ops: Vec<_> =
+        ops.into_iter().map(|op| read_op(Fields::of(op)?)).collect::<Result<_, _>>()?;
     ops.iter().try_for_each(catalog_json::check_size).map(|()| ops)
 }
 
 fn read_op(mut op: Fields) -> Result<ConsulOp, ConsulError> {
     let kind = ["KV", "Node", "Service", "Check"].into_iter().find(|kind| op.has(kind));
-    let kind =
-        kind.ok_or_else(|| ConsulError::bad_request("no operation specified: each needs KV, Node, Service or Check"))?;
+    let kind = kind.ok_or_else(|| {
+        ConsulError::bad_request("no operation specified: each needs KV, Node, Service or Check")
+    })?;
     let mut op = op.object(kind)?;
     let verb = op.text("Verb")?;
     let unknown = || Ok(ConsulOp::Invalid(format!("unknown {kind} verb {verb:?}").into()));
@@ -319,12 +374,18 @@ fn read_op(mut op: Fields) -> Result<ConsulOp, ConsulError> {
     };
     Ok(match kind {
         "Node" => ConsulOp::Node { verb, spec: catalog_json::read_node(&mut object, "Meta")? },
-        "Service" => match catalog_json::read_service(&mut object, catalog_json::ServiceFormat::Catalog)? {
-            spec if spec.id.is_empty() || (spec.name.is_empty() && matches!(verb, CatalogVerb::Set(_))) => {
-                return Err(ConsulError::bad_request("Must provide service name (Service.Service)"));
+        "Service" => {
+            match catalog_json::read_service(&mut object, catalog_json::ServiceFormat::Catalog)? {
+                spec if spec.id.is_empty()
+                    || (spec.name.is_empty() && matches!(verb, CatalogVerb::Set(_))) =>
+                {
+                    return Err(ConsulError::bad_request(
+                        "Must provide service name (Service.Service)",
+                    ));
+                }
+                spec => ConsulOp::Service { verb, node: op.name("Node")?, spec },
             }
-            spec => ConsulOp::Service { verb, node: op.name("Node")?, spec },
-        },
+        }
         _ => {
             let (spec, result) = catalog_json::read_check(&mut object)?;
             ConsulOp::Check { verb, node: object.name("Node")?, spec, result }
@@ -364,7 +425,11 @@ fn read_key_op(verb: KeyVerb, mut op: Fields) -> Result<ConsulOp, ConsulError> {
     // operation's index.
     let base = if key.is_empty() { Ok(KeyOp::new(verb, "")) } else { key_op(verb, &key) };
     Ok(match (base, session(&op.text("Session")?)) {
-        (Ok(base), Ok(session)) => ConsulOp::Key(KeyOp { value: value.into(), flags, index, session, ..base }),
-        (Err(ConsulError(_, reason)), _) | (_, Err(ConsulError(_, reason))) => ConsulOp::Invalid(reason.into()),
+        (Ok(base), Ok(session)) => {
+            ConsulOp::Key(KeyOp { value: value.into(), flags, index, session, ..base })
+        }
+        (Err(ConsulError(_, reason)), _) | (_, Err(ConsulError(_, reason))) => {
+            ConsulOp::Invalid(reason.into())
+        }
     })
 }

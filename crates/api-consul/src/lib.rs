@@ -175,25 +175,36 @@ pub fn routes() -> impl Iterator<Item = (&'static Method, &'static str)> {
 
 /// Finds the endpoint and the name at the end of the path. On failure, returns the response to
 /// send.
-fn endpoint<'a>(method: &Method, path: &'a str) -> Result<(&'static Endpoint, &'a str), Box<Response<Body>>> {
+fn endpoint<'a>(
+    method: &Method,
+    path: &'a str,
+) -> Result<(&'static Endpoint, &'a str), Box<Response<Body>>> {
     let name_in = |endpoint: &Endpoint| {
         let name = path.strip_prefix("/v1/")?.strip_prefix(endpoint.path)?;
         (name.is_empty() || endpoint.path.ends_with('/')).then_some(name)
     };
-    let Some((first, name)) = ENDPOINTS.iter().find_map(|endpoint| Some((endpoint, name_in(endpoint)?))) else {
+    let Some((first, name)) =
+        ENDPOINTS.iter().find_map(|endpoint| Some((endpoint, name_in(endpoint)?)))
+    else {
         let reason = "Invalid URL path: this is Tenure, and COMPAT.md lists the paths of Consul that it serves";
         return Err(plain(StatusCode::NOT_FOUND, reason).into());
     };
     let of_path = || ENDPOINTS.iter().filter(|endpoint| endpoint.path == first.path);
-    of_path().find(|endpoint| endpoint.method == method).map(|endpoint| (endpoint, name)).ok_or_else(|| {
-        let allowed = of_path().fold("OPTIONS".to_owned(), |all, endpoint| format!("{all},{}", endpoint.method));
-        let mut response = match *method {
-            Method::OPTIONS => plain(StatusCode::OK, ""),
-            _ => plain(StatusCode::METHOD_NOT_ALLOWED, format!("method {method} not allowed")),
-        };
-        response.headers_mut().extend(HeaderValue::from_str(&allowed).ok().map(|allowed| (ALLOW, allowed)));
-        response.into()
-    })
+    of_path()
+        .find(|endpoint| endpoint.method == method)
+        .map(|endpoint| (endpoint, name))
+        .ok_or_else(|| {
+            let allowed = of_path()
+                .fold("OPTIONS".to_owned(), |all, endpoint| format!("{all},{}", endpoint.method));
+            let mut response = match *method {
+                Method::OPTIONS => plain(StatusCode::OK, ""),
+                _ => plain(StatusCode::METHOD_NOT_ALLOWED, format!("method {method} not allowed")),
+            };
+            response
+                .headers_mut()
+                .extend(HeaderValue::from_str(&allowed).ok().map(|allowed| (ALLOW, allowed)));
+            response.into()
+        })
 }
 
 /// Redirects a request whose path has `//`, `.` or `..`, or lacks the slash before a name, as Go's
@@ -225,22 +236,38 @@ pub fn redirect_to_tidy_path(uri: &http::Uri) -> Option<Response<Body>> {
 
 /// Builds the server for a port that only Consul's clients or agents use. It has the limits of
 /// `shared`.
-pub fn dedicated_server(shared: &HttpServer, api: Arc<dyn HttpApi>, tls: Option<Arc<ListenerTls>>) -> HttpServer {
+pub fn dedicated_server(
+    shared: &HttpServer,
+    api: Arc<dyn HttpApi>,
+    tls: Option<Arc<ListenerTls>>,
+) -> HttpServer {
     // Accept host names under `.consul`, because clients reach a member as `consul.service.consul`.
     shared.dedicated(api, tls, ".consul", IDLE_TIMEOUT)
 }
 
 /// The value of [`LAN_HEADER`].
 pub fn datacenter_digest(datacenter: &str) -> String {
-    format!("{:x}", <sha2::Sha256 as sha2::Digest>::digest(format!("tenure lan {} ", datacenter.to_lowercase())))
+    format!(
+        "{:x}",
+        <sha2::Sha256 as sha2::Digest>::digest(format!(
+            "tenure lan {} ",
+            datacenter.to_lowercase()
+        ))
+    )
 }
 
 /// Keeps the rows of an object that match the `filter` in a URL's query. `None` if that fails.
-pub fn filtered(mut rows: serde_json::Value, query: &str, budget: &mut RequestBudget) -> Option<serde_json::Value> {
-    let filter = filter::Filter::parse(Params::of(query).get("filter").unwrap_or_default(), budget).ok()?;
+pub fn filtered(
+    mut rows: serde_json::Value,
+    query: &str,
+    budget: &mut RequestBudget,
+) -> Option<serde_json::Value> {
+    let filter =
+        filter::Filter::parse(Params::of(query).get("filter").unwrap_or_default(), budget).ok()?;
     let mut has_failed = false;
-    rows.as_object_mut()?
-        .retain(|_, row| filter.matches(row, budget).inspect_err(|_| has_failed = true).unwrap_or(false));
+    rows.as_object_mut()?.retain(|_, row| {
+        filter.matches(row, budget).inspect_err(|_| has_failed = true).unwrap_or(false)
+    });
     (!has_failed).then_some(rows)
 }
 
@@ -253,10 +280,14 @@ impl ConsulApi {
     /// Why this member refuses all requests of an agent.
     fn refusal(&self, headers: &HeaderMap) -> Option<&'static str> {
         let cluster = self.context.identity.cluster();
-        let followed_restore = headers.get(RESTORE_HEADER).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+        let followed_restore =
+            headers.get(RESTORE_HEADER).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
         if self.addresses.http.is_none() {
             Some("Consul's API is turned off at this member: start it with --consul")
-        } else if headers.get(LAN_HEADER).is_some_and(|it| *it != datacenter_digest(&self.datacenter)) {
+        } else if headers
+            .get(LAN_HEADER)
+            .is_some_and(|it| *it != datacenter_digest(&self.datacenter))
+        {
             Some("it has another `datacenter`")
         } else if headers.get(CLUSTER_HEADER).is_some_and(|it| *it != HeaderValue::from(cluster)) {
             Some(if cluster == 0 {
@@ -281,7 +312,11 @@ impl HttpApi for ConsulApi {
         headers.contains_key(AGENT_HEADER)
     }
 
-    fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>> {
+    fn serve(
+        self: Arc<Self>,
+        request: Request<Body>,
+        peer: ClientInfo,
+    ) -> BoxFuture<'static, Response<Body>> {
         if let Some(reason) = self.refusal(request.headers()) {
             return std::future::ready(plain(NOT_ADMITTED, reason)).boxed();
         }
@@ -299,13 +334,17 @@ async fn serve(api: &Arc<ConsulApi>, request: Request<Body>, peer: ClientInfo) -
         return redirect;
     }
     if request.uri().path().split('/').nth(1) == Some("ui") {
-        let (url, name) = (api.context.settings.client_urls.first().map_or("", |it| it), &api.node.name);
+        let (url, name) =
+            (api.context.settings.client_urls.first().map_or("", |it| it), &api.node.name);
         let tunnel = if tenure_replica::is_loopback(tenure_runtime::strip_scheme(url)) {
             " From another machine, forward that port with `ssh -L`."
         } else {
             ""
         };
-        return plain(StatusCode::OK, format!("This is Tenure. Its page is at {url}/ on the server {name}.{tunnel}\n"));
+        return plain(
+            StatusCode::OK,
+            format!("This is Tenure. Its page is at {url}/ on the server {name}.{tunnel}\n"),
+        );
     }
     let (endpoint, name) = match endpoint(request.method(), request.uri().path()) {
         Ok((endpoint, name)) => (endpoint, String::from_utf8(percent_decode(name))),
@@ -318,8 +357,14 @@ async fn serve(api: &Arc<ConsulApi>, request: Request<Body>, peer: ClientInfo) -
         OpenRecord::new(entry)
     });
     // Boxed, so that a blocking query does not keep this future's memory while it waits.
-    let reading =
-        read_call(api, request, peer, (endpoint, name), record.as_ref().map(|record| record.entry.clone())).boxed();
+    let reading = read_call(
+        api,
+        request,
+        peer,
+        (endpoint, name),
+        record.as_ref().map(|record| record.entry.clone()),
+    )
+    .boxed();
     let result = match reading.await {
         Ok(call) => (endpoint.handler)(&call).await,
         Err(problem) => Err(problem),
@@ -327,14 +372,21 @@ async fn serve(api: &Arc<ConsulApi>, request: Request<Body>, peer: ClientInfo) -
     let response = result.unwrap_or_else(Into::into);
     if let Some(record) = record {
         let status = response.status();
-        record.end_as(status.canonical_reason().unwrap_or_default(), status == StatusCode::FORBIDDEN);
+        record
+            .end_as(status.canonical_reason().unwrap_or_default(), status == StatusCode::FORBIDDEN);
     }
     response
 }
 
 /// The name of an endpoint in the audit log, which treats heartbeats as reads.
 fn audit_path(endpoint: &Endpoint) -> &'static str {
-    let heartbeats = ["session/renew/", "agent/check/pass/", "agent/check/update/", "tenure/attach", "tenure/dns"];
+    let heartbeats = [
+        "session/renew/",
+        "agent/check/pass/",
+        "agent/check/update/",
+        "tenure/attach",
+        "tenure/dns",
+    ];
     match endpoint.method {
         Method::GET if endpoint.path == "snapshot" => "/consul/Snapshot",
         Method::GET => "/consul/Get",
@@ -356,30 +408,65 @@ async fn read_call(
     let params = Params::of(head.uri.query().unwrap_or_default());
     api.check_scope(&params)?;
     if let Some(entry) = audit_entry.as_ref().filter(|entry| entry.must_be_refused()) {
-        return Err(ConsulError::internal(format!("the audit log {} cannot be written", entry.file())));
+        return Err(ConsulError::internal(format!(
+            "the audit log {} cannot be written",
+            entry.file()
+        )));
     }
     let metadata = credentials(&head.headers, &params);
-    let caller = RequestMetadata { audit_entry, ..RequestMetadata::from_client(peer, Encoding::Grpc, metadata) };
+    let caller = RequestMetadata {
+        audit_entry,
+        ..RequestMetadata::from_client(peer, Encoding::Grpc, metadata)
+    };
     // As in Consul, anyone may read the `status/` endpoints.
-    let need = if endpoint.path.starts_with("status/") { "/tenure.v1.Kv/Get" } else { "/tenure.v1.Sessions/Create" };
-    let context = api.context.clone().admit(&caller, need).await.map_err(|auth_error| match auth_error {
-        AuthError::Failed(failure) => ConsulError::from(failure),
-        AuthError::Busy => ConsulError(StatusCode::TOO_MANY_REQUESTS, auth_error.message().into()),
-        auth_error => ConsulError::denied(auth_error.message()),
-    })?;
+    let need = if endpoint.path.starts_with("status/") {
+        "/tenure.v1.Kv/Get"
+    } else {
+        "/tenure.v1.Sessions/Create"
+    };
+    let context =
+        api.context.clone().admit(&caller, need).await.map_err(|auth_error| match auth_error {
+            AuthError::Failed(failure) => ConsulError::from(failure),
+            AuthError::Busy => {
+                ConsulError(StatusCode::TOO_MANY_REQUESTS, auth_error.message().into())
+            }
+            auth_error => ConsulError::denied(auth_error.message()),
+        })?;
     let (mut permit, max) = (None, endpoint.body_max);
     let body = match head.method {
         Method::PUT => {
-            tokio::time::timeout(api.request_timeout, read_whole(body, max, &caller.budget, &mut permit)).await
+            tokio::time::timeout(
+                api.request_timeout,
+                read_whole(body, max, &caller.budget, &mut permit),
+            )
+            .await
         }
         _ => Ok(Ok(Ok(Bytes::new()))),
     };
-    let body = body.map_err(|_| ConsulError(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time".into()))?;
+    let body = body.map_err(|_| {
+        ConsulError(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time".into())
+    })?;
     let body = body.map_err(|status| ConsulError::internal(status.message))?;
-    let body = body.map_err(|_| ConsulError::too_large(format!("Request body too large, max size: {max} bytes")))?;
-    let agent = head.headers.get(AGENT_HEADER).and_then(|node| node.to_str().ok()).filter(|node| !node.is_empty());
+    let body = body.map_err(|_| {
+        ConsulError::too_large(format!("Request body too large, max size: {max} bytes"))
+    })?;
+    let agent = head
+        .headers
+        .get(AGENT_HEADER)
+        .and_then(|node| node.to_str().ok())
+        .filter(|node| !node.is_empty());
     let (api, agent, decoded) = (api.clone(), agent.map(Into::into), OnceLock::new());
-    Ok(Box::new(Call { api, context, path: endpoint.path, name, params, body, agent, decoded, _permit: permit }))
+    Ok(Box::new(Call {
+        api,
+        context,
+        path: endpoint.path,
+        name,
+        params,
+        body,
+        agent,
+        decoded,
+        _permit: permit,
+    }))
 }
 
 /// The headers of a native call with the same login as a Consul request.
@@ -391,11 +478,14 @@ pub fn login_of(headers: &HeaderMap) -> HeaderMap {
 /// password.
 fn credentials(headers: &HeaderMap, params: &Params) -> HeaderMap {
     use base64::Engine as _;
-    let token = headers.get("x-consul-token").and_then(|token| token.to_str().ok()).or(params.get("token"));
+    let token =
+        headers.get("x-consul-token").and_then(|token| token.to_str().ok()).or(params.get("token"));
     let value = match token.filter(|token| !token.is_empty()) {
-        Some(login) if login.contains(':') => {
-            HeaderValue::try_from(format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(login))).ok()
-        }
+        Some(login) if login.contains(':') => HeaderValue::try_from(format!(
+            "Basic {}",
+            base64::engine::general_purpose::STANDARD.encode(login)
+        ))
+        .ok(),
         Some(token) => HeaderValue::try_from(token).ok(),
         None => headers.get(AUTHORIZATION).cloned(),
     };
@@ -407,7 +497,9 @@ fn credentials(headers: &HeaderMap, params: &Params) -> HeaderMap {
 pub fn fuzz(input: &[u8]) {
     use tenure_runtime::limits::memory_budget::MemoryBudget;
 
-    let budget = || RequestBudget::new(&MemoryBudget::new(64 << 20).connection_budget(), Duration::from_secs(5));
+    let budget = || {
+        RequestBudget::new(&MemoryBudget::new(64 << 20).connection_budget(), Duration::from_secs(5))
+    };
     dns::fuzz(input);
     let _ = snapshot::read_state(&mut &*input, &mut budget());
     if let Ok(filter) = filter::Filter::parse(&String::from_utf8_lossy(input), &mut budget()) {

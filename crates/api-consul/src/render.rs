@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use tenure_machine::ServiceEntry;
-use tenure_machine::consul::{CatalogCheck, CatalogNode, CatalogService, ConsulSession, Event, ServiceSpec};
+use tenure_machine::consul::{
+    CatalogCheck, CatalogNode, CatalogService, ConsulSession, Event, ServiceSpec,
+};
 use tenure_runtime::limits::request_budget::{LimitExceeded, RequestBudget};
 
 use crate::api::ConsulError;
@@ -70,7 +72,13 @@ impl Footprint for CatalogService {
 
 impl Footprint for CatalogCheck {
     fn charge(&self, budget: &mut RequestBudget) -> Result<(), LimitExceeded> {
-        let texts = [&self.spec.id, &self.spec.name, &self.spec.notes, &self.result.output, &self.newest_output];
+        let texts = [
+            &self.spec.id,
+            &self.spec.name,
+            &self.spec.notes,
+            &self.result.output,
+            &self.newest_output,
+        ];
         charge_row(texts.into_iter().chain(&self.service_tags), &self.spec.details, budget)
     }
 }
@@ -84,7 +92,11 @@ impl Footprint for ConsulSession {
 impl Footprint for Event {
     fn charge(&self, budget: &mut RequestBudget) -> Result<(), LimitExceeded> {
         budget.charge(TEXT_FACTOR * self.payload.len())?;
-        charge_row([&self.name, &self.node_filter, &self.service_filter, &self.tag_filter], "", budget)
+        charge_row(
+            [&self.name, &self.node_filter, &self.service_filter, &self.tag_filter],
+            "",
+            budget,
+        )
     }
 }
 
@@ -153,13 +165,20 @@ pub(crate) struct JsonWriter {
 
 impl JsonWriter {
     /// Starts a response of about `bytes`. Fails at once if that is too much.
-    pub(crate) fn with_capacity(bytes: usize, budget: &mut RequestBudget) -> Result<Self, LimitExceeded> {
+    pub(crate) fn with_capacity(
+        bytes: usize,
+        budget: &mut RequestBudget,
+    ) -> Result<Self, LimitExceeded> {
         budget.charge(bytes)?;
         Ok(Self { text: Vec::with_capacity(bytes), charged: bytes })
     }
 
     /// Appends text that needs no escapes.
-    pub(crate) fn raw(&mut self, text: &str, budget: &mut RequestBudget) -> Result<(), LimitExceeded> {
+    pub(crate) fn raw(
+        &mut self,
+        text: &str,
+        budget: &mut RequestBudget,
+    ) -> Result<(), LimitExceeded> {
         let more = (self.text.len() + text.len()).saturating_sub(self.charged);
         budget.charge(more)?;
         self.charged += more;
@@ -210,7 +229,9 @@ impl JsonWriter {
                 let rendered = render(&row);
                 let name = key.map(|key| rendered[key].as_str().unwrap_or_default());
                 // Native instances of different services may have the same id.
-                if !filter.matches(&rendered, budget)? || name.is_some_and(|name| !names.insert(name.to_owned())) {
+                if !filter.matches(&rendered, budget)?
+                    || name.is_some_and(|name| !names.insert(name.to_owned()))
+                {
                     return Ok(());
                 }
                 self.element(budget)?;
@@ -262,11 +283,13 @@ pub(crate) fn indent(json: &[u8], budget: &mut RequestBudget) -> Result<Payload,
     for chunk in json.chunks(1 << 10) {
         for &byte in chunk {
             if in_string {
-                (in_string, is_escaped) = (is_escaped || byte != b'"', !is_escaped && byte == b'\\');
+                (in_string, is_escaped) =
+                    (is_escaped || byte != b'"', !is_escaped && byte == b'\\');
                 out.text.push(byte);
                 continue;
             }
-            let (has_opened, closes) = (matches!(previous, b'[' | b'{'), matches!(byte, b']' | b'}'));
+            let (has_opened, closes) =
+                (matches!(previous, b'[' | b'{'), matches!(byte, b']' | b'}'));
             depth = depth + usize::from(has_opened) - usize::from(closes);
             if has_opened != closes || previous == b',' {
                 out.text.push(b'\n');
@@ -293,7 +316,10 @@ pub(crate) mod tests {
     use super::*;
 
     pub(crate) fn budget_of(bytes: usize) -> RequestBudget {
-        RequestBudget::new(&MemoryBudget::new(2 * bytes).connection_budget(), Duration::from_secs(60))
+        RequestBudget::new(
+            &MemoryBudget::new(2 * bytes).connection_budget(),
+            Duration::from_secs(60),
+        )
     }
 
     #[test]
@@ -306,7 +332,10 @@ pub(crate) mod tests {
     #[test]
     fn indentation_is_charged() {
         let deep = format!("{}{}1{}", "[".repeat(100), "1,".repeat(10_000), "]".repeat(100));
-        assert!(matches!(indent(deep.as_bytes(), &mut budget_of(1 << 20)), Err(LimitExceeded::Memory(_))));
+        assert!(matches!(
+            indent(deep.as_bytes(), &mut budget_of(1 << 20)),
+            Err(LimitExceeded::Memory(_))
+        ));
     }
 
     #[test]
@@ -314,10 +343,19 @@ pub(crate) mod tests {
         let service = |details: String| {
             let spec = ServiceSpec { details: details.into(), ..ServiceSpec::default() };
             let (created, modified) = Default::default();
-            CatalogService { node: "n".into(), spec, instance: "i".into(), checks: Vec::new(), created, modified }
+            CatalogService {
+                node: "n".into(),
+                spec,
+                instance: "i".into(),
+                checks: Vec::new(),
+                created,
+                modified,
+            }
         };
         let flat = service(json!({"Proxy": "x".repeat(35_000)}).to_string());
-        assert!(row(&flat, &mut budget_of(1 << 20), || crate::catalog_json::service(&flat)).is_ok());
+        assert!(
+            row(&flat, &mut budget_of(1 << 20), || crate::catalog_json::service(&flat)).is_ok()
+        );
         let nested = service(json!({"Proxy": vec![json!({"": 0}); 5_000]}).to_string());
         assert!(row(&nested, &mut budget_of(1 << 20), || panic!("the tree was built")).is_err());
     }

@@ -34,20 +34,29 @@ const EVENT_BUDGET: u64 = 100_000;
 
 pub(crate) async fn create(call: &Call) -> HandlerResult {
     let mut fields = call.fields().await?;
-    let lock_delay = match fields.has("LockDelay").then(|| fields.duration("LockDelay")).transpose()? {
-        None => LOCK_DELAY,
-        // Consul interprets values below 1,000 as seconds, not nanoseconds.
-        Some(delay) if delay.as_nanos() < 1_000 => delay * 1_000_000_000,
-        Some(delay) => delay,
-    };
+    let lock_delay =
+        match fields.has("LockDelay").then(|| fields.duration("LockDelay")).transpose()? {
+            None => LOCK_DELAY,
+            // Consul interprets values below 1,000 as seconds, not nanoseconds.
+            Some(delay) if delay.as_nanos() < 1_000 => delay * 1_000_000_000,
+            Some(delay) => delay,
+        };
     let deletes = match &*fields.text("Behavior")? {
         "" | "release" => false,
         "delete" => true,
         other => return Err(ConsulError::internal(format!("Invalid Behavior setting '{other}'"))),
     };
     let ttl_text = fields.text("TTL")?;
-    let invalid = |_| ConsulError::internal(format!("Session TTL '{ttl_text}' invalid: write it like 15s or 1m30s"));
-    let ttl = if ttl_text.is_empty() { Duration::ZERO } else { duration("TTL", &ttl_text).map_err(invalid)? };
+    let invalid = |_| {
+        ConsulError::internal(format!(
+            "Session TTL '{ttl_text}' invalid: write it like 15s or 1m30s"
+        ))
+    };
+    let ttl = if ttl_text.is_empty() {
+        Duration::ZERO
+    } else {
+        duration("TTL", &ttl_text).map_err(invalid)?
+    };
     if !ttl.is_zero() && !(TTL_MIN..=TTL_MAX).contains(&ttl) {
         return Err(ConsulError::internal(format!(
             "Invalid Session TTL '{}', must be between [10s=24h0m0s]",
@@ -63,9 +72,11 @@ pub(crate) async fn create(call: &Call) -> HandlerResult {
     } else if old == serf() || of_node.is_empty() {
         old.clear();
     }
-    let of_services = fields.objects("ServiceChecks")?.into_iter().map(|mut check| check.text("ID"));
+    let of_services =
+        fields.objects("ServiceChecks")?.into_iter().map(|mut check| check.text("ID"));
     let of_services = of_services.collect::<Result<Vec<_>, _>>()?;
-    let rendered: Vec<_> = of_services.iter().map(|id| json!({"ID": id, "Namespace": ""})).collect();
+    let rendered: Vec<_> =
+        of_services.iter().map(|id| json!({"ID": id, "Namespace": ""})).collect();
     let rendered = (!rendered.is_empty()).then_some(rendered);
     let mut details = json!({"TTL": ttl_text, "NodeChecks": of_node, "ServiceChecks": rendered});
     if !old.is_empty() {
@@ -101,7 +112,10 @@ pub(crate) async fn renew(call: &Call) -> HandlerResult {
     };
     match session {
         Some(session) if api::renew(&call.context, id).await? => {
-            call.render(move |budget| render::row(&session, budget, || json!([render_session(&session)]))).await
+            call.render(move |budget| {
+                render::row(&session, budget, || json!([render_session(&session)]))
+            })
+            .await
         }
         _ => Err(ConsulError::not_found(format!("Session id '{}' not found", call.name))),
     }
@@ -143,10 +157,14 @@ async fn sessions(
     find: impl Fn(&Machine) -> Vec<&Arc<ConsulSession>> + Send + Sync + 'static,
 ) -> HandlerResult {
     let query = call.blocking_query(move |View { machine, principal, .. }, budget| {
-        let is_visible =
-            |it: &ConsulSession| machine.visible_session(*principal, NamespaceId::DEFAULT, it.id.session()).is_some();
+        let is_visible = |it: &ConsulSession| {
+            machine.visible_session(*principal, NamespaceId::DEFAULT, it.id.session()).is_some()
+        };
         let found = collect(find(machine), budget, is_visible)?;
-        let changes = (machine.table_index(TableIndex::SESSIONS), topic::<TableIndex>(TableIndex::SESSIONS, false));
+        let changes = (
+            machine.table_index(TableIndex::SESSIONS),
+            topic::<TableIndex>(TableIndex::SESSIONS, false),
+        );
         Ok(QueryResult::new(changes, move |budget| {
             render::rows(&found, (&Filter::default(), None), budget, |it| render_session(it))
         }))
@@ -172,11 +190,14 @@ pub(crate) async fn fire(call: &Call) -> HandlerResult {
         let pattern = call.params.get(of).unwrap_or_default();
         check_name(of, pattern).map(|()| Box::<str>::from(pattern))
     };
-    let patterns = [("node", filter("node")?), ("service", filter("service")?), ("tag", filter("tag")?)];
+    let patterns =
+        [("node", filter("node")?), ("service", filter("service")?), ("tag", filter("tag")?)];
     let compile = move |budget: &mut RequestBudget| {
         for (of, pattern) in patterns.iter().filter(|(_, pattern)| !pattern.is_empty()) {
             budget.leave_network_thread()?;
-            Regex::new(pattern).map_err(|reason| ConsulError::bad_request(format!("Invalid {of} filter: {reason}")))?;
+            Regex::new(pattern).map_err(|reason| {
+                ConsulError::bad_request(format!("Invalid {of} filter: {reason}"))
+            })?;
         }
         Ok::<_, ConsulError>(())
     };
@@ -206,13 +227,17 @@ pub(crate) async fn events(call: &Call) -> HandlerResult {
     let (name, node) = (call.params.get("name").unwrap_or_default().to_owned(), call.node());
     let query = call.blocking_query(move |View { machine, principal, .. }, budget| {
         let is_listed = |event: &Event| {
-            (name.is_empty() || *event.name == *name) && machine.can_list(*principal, Kind::Keys, &event.name)
+            (name.is_empty() || *event.name == *name)
+                && machine.can_list(*principal, Kind::Keys, &event.name)
         };
         let events = collect(machine.consul_objects::<Event>(), budget, is_listed)?;
         let needs_services = events.iter().any(|event| !event.service_filter.is_empty());
-        let services = needs_services.then(|| machine.on_node::<CatalogService>(&node)).into_iter().flatten();
+        let services =
+            needs_services.then(|| machine.on_node::<CatalogService>(&node)).into_iter().flatten();
         // Whether an event is listed would reveal the names and tags of other services.
-        let is_readable = |service: &CatalogService| machine.can_list(*principal, Kind::Services, &service.spec.name);
+        let is_readable = |service: &CatalogService| {
+            machine.can_list(*principal, Kind::Services, &service.spec.name)
+        };
         let (services, node) = (collect(services, budget, is_readable)?, node.clone());
         Ok(QueryResult::with_own_index(topic::<Event>("", true), move |budget| {
             let mut listed = Vec::new();
@@ -221,11 +246,16 @@ pub(crate) async fn events(call: &Call) -> HandlerResult {
                     budget.leave_network_thread()?;
                     budget.check_time()?;
                 }
-                listed.extend(targets_node(event, &node, &services).unwrap_or(false).then_some(event));
+                listed.extend(
+                    targets_node(event, &node, &services).unwrap_or(false).then_some(event),
+                );
             }
             let id = listed.last().map(|last| u128::from_be_bytes(last.id.bytes));
             let index = id.map_or(1, |id| (id >> 64) as u64 ^ id as u64);
-            Ok((index, render::rows(listed, (&Filter::default(), None), budget, |it| render_event(it))?))
+            Ok((
+                index,
+                render::rows(listed, (&Filter::default(), None), budget, |it| render_event(it))?,
+            ))
         }))
     });
     call.run_query(query?).await

@@ -24,7 +24,9 @@ use http::StatusCode;
 use rmpv::Value as Packed;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use tenure_machine::consul::{CatalogCheck, CatalogNode, ConsulKey, ConsulOp, ConsulWrite, KeyOp, KeyVerb, SERF_CHECK};
+use tenure_machine::consul::{
+    CatalogCheck, CatalogNode, ConsulKey, ConsulOp, ConsulWrite, KeyOp, KeyVerb, SERF_CHECK,
+};
 use tenure_machine::{Kind, Machine, NameSet, NamespaceId, NodeEntry, Revision};
 use tenure_runtime::Consistency;
 use tenure_runtime::driver::handle::View;
@@ -70,12 +72,17 @@ struct Contents {
 
 fn contents(machine: &Machine, budget: &mut RequestBudget) -> Result<Contents, ConsulError> {
     let mut nodes = Vec::new();
-    for node in collect(machine.consul_objects::<CatalogNode>(), budget, |node| node.agent.is_none())? {
+    for node in
+        collect(machine.consul_objects::<CatalogNode>(), budget, |node| node.agent.is_none())?
+    {
         let entry = machine.stored_node_entry(&node);
         charge_entry(&entry.services, &entry.checks, budget)?;
         nodes.push(entry);
     }
-    Ok(Contents { pairs: collect(machine.consul_keys(""), budget, |pair| !pair.is_deleted)?, nodes })
+    Ok(Contents {
+        pairs: collect(machine.consul_keys(""), budget, |pair| !pair.is_deleted)?,
+        nodes,
+    })
 }
 
 // ---- Saving ----
@@ -87,7 +94,8 @@ pub(crate) async fn save(call: &Call) -> HandlerResult {
     };
     let (consistency, datacenter) = (call.consistency()?, call.api.datacenter.clone());
     let ((contents, index, term), _permit) = call.expensive_query(consistency, read).await?;
-    let write = move |budget: &mut RequestBudget| write_file(&contents, &datacenter, (index, term), budget);
+    let write =
+        move |budget: &mut RequestBudget| write_file(&contents, &datacenter, (index, term), budget);
     let (file, _) = call.context.compute_bulk(write).await.map_err(|ConsulError(status, reason)| {
         ConsulError(status, format!("the snapshot was not written (`tenure backup save` has no such limit): {reason}"))
     })?;
@@ -108,7 +116,9 @@ fn write_file(
     budget.release(state.len());
     drop(state);
     if file.len() > SNAPSHOT_MAX {
-        return Err(ConsulError::too_large(format!("the file would have more than {SNAPSHOT_MAX} bytes")));
+        return Err(ConsulError::too_large(format!(
+            "the file would have more than {SNAPSHOT_MAX} bytes"
+        )));
     }
     budget.charge(UPLOAD_STEP)?;
     read_file(&file, budget)?;
@@ -122,15 +132,16 @@ fn encode_state(
     budget: &mut RequestBudget,
 ) -> Result<Vec<u8>, ConsulError> {
     let mut state = Vec::new();
-    let mut add = |kind: Option<u8>, record: Packed, budget: &mut RequestBudget| -> Result<(), ConsulError> {
-        let before = state.len();
-        state.extend(kind);
-        rmpv::encode::write_value(&mut state, &record).map_err(ConsulError::internal)?;
-        if state.len() as u64 > STATE_MAX {
-            return Err(too_large_state());
-        }
-        Ok(budget.charge(state.len() - before)?)
-    };
+    let mut add =
+        |kind: Option<u8>, record: Packed, budget: &mut RequestBudget| -> Result<(), ConsulError> {
+            let before = state.len();
+            state.extend(kind);
+            rmpv::encode::write_value(&mut state, &record).map_err(ConsulError::internal)?;
+            if state.len() as u64 > STATE_MAX {
+                return Err(too_large_state());
+            }
+            Ok(budget.charge(state.len() - before)?)
+        };
     add(None, json_to_msgpack(json!({"LastIndex": index})), budget)?;
     for NodeEntry { node, services, checks } in nodes {
         let record = |field: &str, part: Value| {
@@ -139,9 +150,12 @@ fn encode_state(
             (record[EXTERNAL], record[field]) = (true.into(), part);
             json_to_msgpack(record)
         };
-        with_row(node, budget, |budget| add(Some(REGISTRATION), record("Service", Value::Null), budget))?;
+        with_row(node, budget, |budget| {
+            add(Some(REGISTRATION), record("Service", Value::Null), budget)
+        })?;
         // The checks of the node come first, because adding one rewrites all services of the node.
-        let (of_node, of_services): (Vec<_>, Vec<_>) = checks.iter().partition(|check| check.spec.service.is_empty());
+        let (of_node, of_services): (Vec<_>, Vec<_>) =
+            checks.iter().partition(|check| check.spec.service.is_empty());
         for (checks, services) in [(of_node, &services[..]), (of_services, &[][..])] {
             for check in checks {
                 let part = || record("Check", check_record(check));
@@ -149,15 +163,25 @@ fn encode_state(
             }
             for service in services {
                 let part = || record("Service", catalog_json::service(service));
-                with_row((node, service), budget, |budget| add(Some(REGISTRATION), part(), budget))?;
+                with_row((node, service), budget, |budget| {
+                    add(Some(REGISTRATION), part(), budget)
+                })?;
             }
         }
     }
     for pair in pairs {
-        let numbers = [("Flags", pair.flags), ("CreateIndex", pair.created.0), ("ModifyIndex", pair.modified.0)];
+        let numbers = [
+            ("Flags", pair.flags),
+            ("CreateIndex", pair.created.0),
+            ("ModifyIndex", pair.modified.0),
+        ];
         let fields = [("Key", Packed::from(&*pair.key)), ("Value", Packed::from(&pair.value[..]))];
         let fields = fields.into_iter().chain(numbers.map(|(name, number)| (name, number.into())));
-        add(Some(KEY), Packed::Map(fields.map(|(name, value)| (name.into(), value)).collect()), budget)?;
+        add(
+            Some(KEY),
+            Packed::Map(fields.map(|(name, value)| (name.into(), value)).collect()),
+            budget,
+        )?;
     }
     Ok(state)
 }
@@ -166,21 +190,26 @@ fn encode_state(
 fn check_record(check: &CatalogCheck) -> Value {
     let mut rendered = catalog_json::check_with_secrets(check);
     for name in catalog_json::DEFINITION_DURATIONS {
-        let given = rendered["Definition"][name].as_str().and_then(|text| duration(name, text).ok());
+        let given =
+            rendered["Definition"][name].as_str().and_then(|text| duration(name, text).ok());
         rendered["Definition"][name] = json!(given.map_or(0, |given| given.as_nanos() as u64));
     }
     rendered
 }
 
 fn archive(state: &[u8], index: u64, term: u64, budget: &mut RequestBudget) -> io::Result<Vec<u8>> {
-    let meta =
-        json!({"Version": 1, "ID": format!("{term}-{index}"), "Index": index, "Term": term, "Size": state.len()});
+    let meta = json!({"Version": 1, "ID": format!("{term}-{index}"), "Index": index, "Term": term, "Size": state.len()});
     let meta = meta.to_string();
     let files = [("meta.json", meta.as_bytes()), ("state.bin", state)];
-    let sums: String =
-        files.iter().map(|(name, bytes)| sum_line(name, Sha256::new_with_prefix(bytes)) + "\n").collect();
+    let sums: String = files
+        .iter()
+        .map(|(name, bytes)| sum_line(name, Sha256::new_with_prefix(bytes)) + "\n")
+        .collect();
     let mut file = Vec::new();
-    let mut archive = tar::Builder::new(GzEncoder::new(Charged { inner: &mut file, budget }, Compression::fast()));
+    let mut archive = tar::Builder::new(GzEncoder::new(
+        Charged { inner: &mut file, budget },
+        Compression::fast(),
+    ));
     for (name, bytes) in files.into_iter().chain([("SHA256SUMS", sums.as_bytes())]) {
         let mut header = tar::Header::new_ustar();
         header.set_size(bytes.len() as u64);
@@ -196,7 +225,9 @@ fn sum_line(name: &str, digest: Sha256) -> String {
 }
 
 fn too_large_state() -> ConsulError {
-    ConsulError::too_large(format!("a snapshot can have at most {STATE_MAX} bytes after decompression"))
+    ConsulError::too_large(format!(
+        "a snapshot can have at most {STATE_MAX} bytes after decompression"
+    ))
 }
 
 /// Charges a budget for what is written, or for what is decoded from the bytes that are read.
@@ -289,14 +320,20 @@ async fn write_in_batches(call: &Call, mut ops: &[ConsulOp]) -> Result<(), Consu
             bytes += op.weight();
             bytes <= BATCH_BYTES
         };
-        let (batch, rest) = ops.split_at(ops.iter().take(count_max).take_while(fits).count().max(1));
+        let (batch, rest) =
+            ops.split_at(ops.iter().take(count_max).take_while(fits).count().max(1));
         match call.write_all(ConsulWrite { ops: batch.to_vec(), is_txn: false }).await {
-            Ok(_) => (ops, count_max, pauses) = (rest, count_max.saturating_add(count_max.div_ceil(4)), 0),
+            Ok(_) => {
+                (ops, count_max, pauses) =
+                    (rest, count_max.saturating_add(count_max.div_ceil(4)), 0)
+            }
             Err(ConsulError(StatusCode::TOO_MANY_REQUESTS, _)) if pauses < PAUSES_MAX => {
                 pauses += 1;
                 tokio::time::sleep(PAUSE).await;
             }
-            Err(ConsulError(StatusCode::PAYLOAD_TOO_LARGE, _)) if batch.len() > 1 => count_max = batch.len() / 2,
+            Err(ConsulError(StatusCode::PAYLOAD_TOO_LARGE, _)) if batch.len() > 1 => {
+                count_max = batch.len() / 2
+            }
             Err(error) => return Err(error),
         }
     }
@@ -311,7 +348,10 @@ fn read_file(file: &[u8], budget: &mut RequestBudget) -> Result<(u64, Vec<Consul
     if unpacked.limit() == 0 { Err(too_large_state()) } else { ops }
 }
 
-fn read_archive(unpacked: &mut impl Read, budget: &mut RequestBudget) -> Result<(u64, Vec<ConsulOp>), ConsulError> {
+fn read_archive(
+    unpacked: &mut impl Read,
+    budget: &mut RequestBudget,
+) -> Result<(u64, Vec<ConsulOp>), ConsulError> {
     let (mut state, mut sums) = (None, Vec::new());
     // Raw entries, because the library would read an extension header of any size into memory.
     for entry in tar::Archive::new(&mut *unpacked).entries().map_err(unreadable)?.raw(true) {
@@ -346,23 +386,31 @@ pub(crate) fn read_state(
     let (mut kind, mut index) = (None, 0);
     loop {
         let before = budget.bytes();
-        let record = rmpv::decode::read_value_with_max_depth(&mut Charged { inner: &mut *state, budget }, DEPTH_MAX);
+        let record = rmpv::decode::read_value_with_max_depth(
+            &mut Charged { inner: &mut *state, budget },
+            DEPTH_MAX,
+        );
         let (record, decoded) = (record.map_err(unreadable)?, budget.bytes() - before);
         if kind.is_none() {
             index = record["LastIndex"].as_u64().unwrap_or(0);
         } else if kind == Some(KEY) {
-            let (value, flags) = (record["Value"].as_slice().unwrap_or_default().into(), record["Flags"].as_u64());
+            let (value, flags) =
+                (record["Value"].as_slice().unwrap_or_default().into(), record["Flags"].as_u64());
             let op = key_op(KeyVerb::SetFree, record["Key"].as_str().unwrap_or_default())?;
             let op = ConsulOp::Key(KeyOp { value, flags: flags.unwrap_or(0), ..op });
             budget.charge(OP_BYTES + op.weight())?;
             ops.push(op);
-        } else if kind == Some(REGISTRATION) && record["PeerName"].as_str().is_none_or(str::is_empty) {
+        } else if kind == Some(REGISTRATION)
+            && record["PeerName"].as_str().is_none_or(str::is_empty)
+        {
             let node = record["Node"].as_str().unwrap_or_default().to_owned();
-            if record["Check"]["CheckID"].as_str() == Some(SERF_CHECK) && record[EXTERNAL].is_nil() {
+            if record["Check"]["CheckID"].as_str() == Some(SERF_CHECK) && record[EXTERNAL].is_nil()
+            {
                 agents.insert(node.clone());
             }
             // An error only counts if the node turns out to have no agent.
-            let parsed = Fields::of(msgpack_to_json(record)).and_then(catalog_json::read_registration);
+            let parsed =
+                Fields::of(msgpack_to_json(record)).and_then(catalog_json::read_registration);
             let bytes = match &parsed {
                 Ok(ops) => ops.iter().map(catalog_op_bytes).sum(),
                 Err(ConsulError(_, reason)) => reason.len(),
@@ -382,13 +430,21 @@ pub(crate) fn read_state(
 }
 
 fn catalog_op_bytes(op: &ConsulOp) -> usize {
-    let texts = if let ConsulOp::Service { spec, .. } = op { spec.tags.len() + 2 * spec.meta.len() } else { 0 };
+    let texts = if let ConsulOp::Service { spec, .. } = op {
+        spec.tags.len() + 2 * spec.meta.len()
+    } else {
+        0
+    };
     2 * OP_BYTES + op.weight() + 32 * texts
 }
 
 /// The operations that delete the current keys and catalog entries that `ops` do not write. Locked
 /// keys are kept.
-fn removals(ops: &[ConsulOp], current: &Contents, budget: &mut RequestBudget) -> Result<Vec<ConsulOp>, ConsulError> {
+fn removals(
+    ops: &[ConsulOp],
+    current: &Contents,
+    budget: &mut RequestBudget,
+) -> Result<Vec<ConsulOp>, ConsulError> {
     let (mut keys, mut catalog) = (BTreeSet::new(), BTreeSet::new());
     for op in ops {
         match op {
@@ -399,17 +455,24 @@ fn removals(ops: &[ConsulOp], current: &Contents, budget: &mut RequestBudget) ->
             _ => false,
         };
     }
-    let of_keys = current.pairs.iter().filter(|pair| pair.holder.is_none() && !keys.contains(&*pair.key));
+    let of_keys =
+        current.pairs.iter().filter(|pair| pair.holder.is_none() && !keys.contains(&*pair.key));
     let of_keys = of_keys.map(|pair| ConsulOp::Key(KeyOp::new(KeyVerb::DeleteFree, &pair.key)));
     let entries = current.nodes.iter().flat_map(|NodeEntry { node, services, checks }| {
         let node = &*node.spec.name;
         let services = services.iter().map(move |it| [node, &*it.spec.id, ""]);
         // The node comes last, so that its removal is a small commit.
-        services.chain(checks.iter().map(move |it| [node, "", &*it.spec.id])).chain([[node, "", ""]])
+        services
+            .chain(checks.iter().map(move |it| [node, "", &*it.spec.id]))
+            .chain([[node, "", ""]])
     });
     let of_catalog = entries.filter(|names| !catalog.contains(names));
-    let of_catalog = of_catalog.map(|[node, service, check]| removal(node.into(), service.into(), check.into()));
-    of_keys.chain(of_catalog).map(|op| Ok(budget.charge(OP_BYTES + op.weight()).map(|()| op)?)).collect()
+    let of_catalog =
+        of_catalog.map(|[node, service, check]| removal(node.into(), service.into(), check.into()));
+    of_keys
+        .chain(of_catalog)
+        .map(|op| Ok(budget.charge(OP_BYTES + op.weight()).map(|()| op)?))
+        .collect()
 }
 
 /// Converts JSON to MessagePack, omitting `null` fields.
@@ -418,7 +481,8 @@ fn json_to_msgpack(value: Value) -> Packed {
         Value::Null => Packed::Nil,
         Value::Bool(flag) => flag.into(),
         Value::Number(number) => {
-            let whole = number.as_u64().map(Packed::from).or_else(|| number.as_i64().map(Packed::from));
+            let whole =
+                number.as_u64().map(Packed::from).or_else(|| number.as_i64().map(Packed::from));
             whole.unwrap_or_else(|| number.as_f64().unwrap_or(0.0).into())
         }
         Value::String(text) => text.into(),
@@ -435,7 +499,9 @@ fn json_to_msgpack(value: Value) -> Packed {
 fn msgpack_to_json(value: Packed) -> Value {
     match value {
         Packed::Boolean(flag) => flag.into(),
-        Packed::Integer(number) => number.as_u64().map_or_else(|| number.as_i64().into(), Into::into),
+        Packed::Integer(number) => {
+            number.as_u64().map_or_else(|| number.as_i64().into(), Into::into)
+        }
         Packed::F64(number) => number.into(),
         Packed::String(text) => String::from_utf8_lossy(text.as_bytes()).into(),
         Packed::Array(list) => list.into_iter().map(msgpack_to_json).collect(),
@@ -466,7 +532,9 @@ mod tests {
 
     #[test]
     fn a_file_is_only_written_if_the_same_budget_suffices_to_read_it() {
-        let pair = |number| Arc::new(ConsulKey { key: format!("k{number}").into(), ..ConsulKey::default() });
+        let pair = |number| {
+            Arc::new(ConsulKey { key: format!("k{number}").into(), ..ConsulKey::default() })
+        };
         let write = |count| {
             let contents = Contents { pairs: (0..count).map(pair).collect(), nodes: Vec::new() };
             assert!(encode_state(&contents, "dc1", 1, &mut budget_of(512 << 10)).is_ok());

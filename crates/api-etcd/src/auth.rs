@@ -7,8 +7,8 @@
 //! fails because users changed while it ran.
 
 use tenure_machine::{
-    AccessMode, Kind, NamespaceId, Op, Query, QueryReply, ROOT, Rejection, Revision, RuleError, RuleErrorCode, Txn,
-    Verb, v1,
+    AccessMode, Kind, NamespaceId, Op, Query, QueryReply, ROOT, Rejection, Revision, RuleError,
+    RuleErrorCode, Txn, Verb, v1,
 };
 use tenure_runtime::auth::AuthError;
 use tenure_runtime::call::{Code, Router, Status};
@@ -55,7 +55,11 @@ async fn change(
     match reply.result {
         Ok(_) => Ok(Some(encode::header(&context.identity, reply.revision))),
         Err(rejection) => {
-            let known = if let Rejection::Refused(refusal) = &rejection { etcd_error(refusal) } else { None };
+            let known = if let Rejection::Refused(refusal) = &rejection {
+                etcd_error(refusal)
+            } else {
+                None
+            };
             Err(known.map_or_else(|| from_rejection(&rejection), Status::from))
         }
     }
@@ -76,16 +80,24 @@ fn not_found_error(refusal: &RuleError) -> Option<EtcdError> {
 }
 
 fn or_conflict(conflict: EtcdError) -> impl Fn(&RuleError) -> Option<EtcdError> {
-    move |refusal| not_found_error(refusal).or_else(|| (refusal.code == RuleErrorCode::Conflict).then_some(conflict))
+    move |refusal| {
+        not_found_error(refusal)
+            .or_else(|| (refusal.code == RuleErrorCode::Conflict).then_some(conflict))
+    }
 }
 
 async fn lookup(context: &Context, lookup: Query) -> Result<(QueryReply, Revision), Status> {
     let query = move |view: &View<'_>| {
-        (with_query_context(view, NamespaceId::DEFAULT, |state| lookup.run(state)), view.machine.revision())
+        (
+            with_query_context(view, NamespaceId::DEFAULT, |state| lookup.run(state)),
+            view.machine.revision(),
+        )
     };
-    let (found, revision) = context.query(Consistency::Linearizable, query).await.map_err(failed)?;
-    let refused =
-        |refusal: RuleError| not_found_error(&refusal).map_or_else(|| from_rejection(&refusal.into()), Status::from);
+    let (found, revision) =
+        context.query(Consistency::Linearizable, query).await.map_err(failed)?;
+    let refused = |refusal: RuleError| {
+        not_found_error(&refusal).map_or_else(|| from_rejection(&refusal.into()), Status::from)
+    };
     found.map(|found| (found, revision)).map_err(refused)
 }
 
@@ -93,28 +105,53 @@ fn wrong_reply_kind() -> Status {
     Status::internal("the state machine returned a reply of the wrong kind")
 }
 
-async fn auth_status(context: Context, _: pb::AuthStatusRequest) -> Result<pb::AuthStatusResponse, Status> {
+async fn auth_status(
+    context: Context,
+    _: pb::AuthStatusRequest,
+) -> Result<pb::AuthStatusResponse, Status> {
     let read = |view: &View<'_>| {
-        (view.machine.access_mode() == AccessMode::On, view.machine.access_revision(), view.machine.revision())
+        (
+            view.machine.access_mode() == AccessMode::On,
+            view.machine.access_revision(),
+            view.machine.revision(),
+        )
     };
-    let (enabled, auth_revision, revision) = context.query(Consistency::Linearizable, read).await.map_err(failed)?;
-    Ok(pb::AuthStatusResponse { header: Some(encode::header(&context.identity, revision)), enabled, auth_revision })
+    let (enabled, auth_revision, revision) =
+        context.query(Consistency::Linearizable, read).await.map_err(failed)?;
+    Ok(pb::AuthStatusResponse {
+        header: Some(encode::header(&context.identity, revision)),
+        enabled,
+        auth_revision,
+    })
 }
 
-async fn auth_enable(context: Context, _: pb::AuthEnableRequest) -> Result<pb::AuthEnableResponse, Status> {
+async fn auth_enable(
+    context: Context,
+    _: pb::AuthEnableRequest,
+) -> Result<pb::AuthEnableResponse, Status> {
     let etcd_error = |refusal: &RuleError| match refusal.facts.first() {
         Some((_, value)) if **value == *"user" => Some(errors::ROOT_USER_NOT_EXIST),
         Some((_, value)) if **value == *"role" => Some(errors::ROOT_ROLE_NOT_EXIST),
         _ => None,
     };
-    Ok(pb::AuthEnableResponse { header: change(&context, v1::AccessEnableRequest::default(), etcd_error).await? })
+    Ok(pb::AuthEnableResponse {
+        header: change(&context, v1::AccessEnableRequest::default(), etcd_error).await?,
+    })
 }
 
-async fn auth_disable(context: Context, _: pb::AuthDisableRequest) -> Result<pb::AuthDisableResponse, Status> {
-    Ok(pb::AuthDisableResponse { header: change(&context, v1::AccessDisableRequest::default(), |_| None).await? })
+async fn auth_disable(
+    context: Context,
+    _: pb::AuthDisableRequest,
+) -> Result<pb::AuthDisableResponse, Status> {
+    Ok(pb::AuthDisableResponse {
+        header: change(&context, v1::AccessDisableRequest::default(), |_| None).await?,
+    })
 }
 
-async fn authenticate(context: Context, request: pb::AuthenticateRequest) -> Result<pb::AuthenticateResponse, Status> {
+async fn authenticate(
+    context: Context,
+    request: pb::AuthenticateRequest,
+) -> Result<pb::AuthenticateResponse, Status> {
     let name = request.name.clone();
     let read = move |view: &View<'_>| {
         (view.machine.access_mode(), view.machine.user(&name).is_some_and(|user| user.no_password))
@@ -128,11 +165,17 @@ async fn authenticate(context: Context, request: pb::AuthenticateRequest) -> Res
         }
         _ => {}
     }
-    let since = context.check_password(&request.name, &request.password).await.map_err(from_auth_error)?;
+    let since =
+        context.check_password(&request.name, &request.password).await.map_err(from_auth_error)?;
     let ttl = context.settings.logins.tokens.ttl(None);
-    let token = context.issue_token(&request.name, since, None, ttl).await.map_err(from_auth_error)?;
-    let revision = context.query(Consistency::Stale, |view| view.machine.revision()).await.map_err(failed)?;
-    Ok(pb::AuthenticateResponse { header: Some(encode::header(&context.identity, revision)), token })
+    let token =
+        context.issue_token(&request.name, since, None, ttl).await.map_err(from_auth_error)?;
+    let revision =
+        context.query(Consistency::Stale, |view| view.machine.revision()).await.map_err(failed)?;
+    Ok(pb::AuthenticateResponse {
+        header: Some(encode::header(&context.identity, revision)),
+        token,
+    })
 }
 
 async fn hash(context: &Context, password: String) -> Result<String, Status> {
@@ -146,21 +189,32 @@ async fn hash(context: &Context, password: String) -> Result<String, Status> {
     context.hash_password(password, salt).await.map_err(from_auth_error)
 }
 
-async fn user_add(context: Context, request: pb::AuthUserAddRequest) -> Result<pb::AuthUserAddResponse, Status> {
+async fn user_add(
+    context: Context,
+    request: pb::AuthUserAddRequest,
+) -> Result<pb::AuthUserAddResponse, Status> {
     if request.name.is_empty() {
         return Err(errors::USER_EMPTY.into());
     }
     let no_password = request.options.is_some_and(|options| options.no_password);
-    let password_hash = if no_password { String::new() } else { hash(&context, request.password).await? };
-    let add = v1::UserAddRequest { name: request.name, password_hash, no_password, ..Default::default() };
-    let exists = |refusal: &RuleError| (refusal.code == RuleErrorCode::Conflict).then_some(errors::USER_ALREADY_EXIST);
+    let password_hash =
+        if no_password { String::new() } else { hash(&context, request.password).await? };
+    let add =
+        v1::UserAddRequest { name: request.name, password_hash, no_password, ..Default::default() };
+    let exists = |refusal: &RuleError| {
+        (refusal.code == RuleErrorCode::Conflict).then_some(errors::USER_ALREADY_EXIST)
+    };
     let header = change(&context, add, exists).await?;
     Ok(pb::AuthUserAddResponse { header })
 }
 
-async fn user_get(context: Context, request: pb::AuthUserGetRequest) -> Result<pb::AuthUserGetResponse, Status> {
+async fn user_get(
+    context: Context,
+    request: pb::AuthUserGetRequest,
+) -> Result<pb::AuthUserGetResponse, Status> {
     let get = v1::UserGetRequest { name: request.name, ..Default::default() };
-    let (QueryReply::UserGet(found), revision) = lookup(&context, Query::UserGet(get)).await? else {
+    let (QueryReply::UserGet(found), revision) = lookup(&context, Query::UserGet(get)).await?
+    else {
         return Err(wrong_reply_kind());
     };
     let roles = found.user.unwrap_or_default().roles;
@@ -168,15 +222,22 @@ async fn user_get(context: Context, request: pb::AuthUserGetRequest) -> Result<p
 }
 
 /// Lists all user or role names at once, because etcd's API has no pagination.
-async fn names(context: &Context, of: fn(&View<'_>) -> Vec<String>) -> Result<(Header, Vec<String>), Status> {
-    let read =
-        move |view: &View<'_>| view.machine.require_root(view.principal).map(|()| (of(view), view.machine.revision()));
+async fn names(
+    context: &Context,
+    of: fn(&View<'_>) -> Vec<String>,
+) -> Result<(Header, Vec<String>), Status> {
+    let read = move |view: &View<'_>| {
+        view.machine.require_root(view.principal).map(|()| (of(view), view.machine.revision()))
+    };
     let found = context.query(Consistency::Linearizable, read).await.map_err(failed)?;
     let (names, revision) = found.map_err(|refusal| errors::from_denial(&refusal))?;
     Ok((Some(encode::header(&context.identity, revision)), names))
 }
 
-async fn user_list(context: Context, _: pb::AuthUserListRequest) -> Result<pb::AuthUserListResponse, Status> {
+async fn user_list(
+    context: Context,
+    _: pb::AuthUserListRequest,
+) -> Result<pb::AuthUserListResponse, Status> {
     let all = |view: &View<'_>| view.machine.users().map(|(name, _)| name.to_owned()).collect();
     let (header, users) = names(&context, all).await?;
     Ok(pb::AuthUserListResponse { header, users })
@@ -197,16 +258,18 @@ async fn user_change_password(
     // In etcd, a user that was created without a password never gets one.
     let name = request.name.clone();
     let read = move |view: &View<'_>| view.machine.user(&name).is_some_and(|user| user.no_password);
-    let password_hash = match context.query(Consistency::Linearizable, read).await.map_err(failed)? {
-        true => String::new(),
-        // In etcd, changing to an empty password makes every login fail. A random password has the
-        // same effect.
-        false if request.password.is_empty() => {
-            hash(&context, format!("{:x}{:x}", random_id()?.0, random_id()?.0)).await?
-        }
-        false => hash(&context, request.password).await?,
-    };
-    let set = v1::UserSetPasswordRequest { name: request.name, password_hash, ..Default::default() };
+    let password_hash =
+        match context.query(Consistency::Linearizable, read).await.map_err(failed)? {
+            true => String::new(),
+            // In etcd, changing to an empty password makes every login fail. A random password has the
+            // same effect.
+            false if request.password.is_empty() => {
+                hash(&context, format!("{:x}{:x}", random_id()?.0, random_id()?.0)).await?
+            }
+            false => hash(&context, request.password).await?,
+        };
+    let set =
+        v1::UserSetPasswordRequest { name: request.name, password_hash, ..Default::default() };
     Ok(pb::AuthUserChangePasswordResponse { header: change(&context, set, not_found_error).await? })
 }
 
@@ -214,7 +277,8 @@ async fn user_grant_role(
     context: Context,
     request: pb::AuthUserGrantRoleRequest,
 ) -> Result<pb::AuthUserGrantRoleResponse, Status> {
-    let grant = v1::UserGrantRequest { name: request.user, role: request.role, ..Default::default() };
+    let grant =
+        v1::UserGrantRequest { name: request.user, role: request.role, ..Default::default() };
     Ok(pb::AuthUserGrantRoleResponse { header: change(&context, grant, not_found_error).await? })
 }
 
@@ -223,7 +287,8 @@ async fn user_revoke_role(
     request: pb::AuthUserRevokeRoleRequest,
 ) -> Result<pb::AuthUserRevokeRoleResponse, Status> {
     let is_of_root = request.name == ROOT && request.role == ROOT;
-    let revoke = v1::UserRevokeRequest { name: request.name, role: request.role, ..Default::default() };
+    let revoke =
+        v1::UserRevokeRequest { name: request.name, role: request.role, ..Default::default() };
     let etcd_error = move |refusal: &RuleError| match refusal.code {
         RuleErrorCode::Conflict if !is_of_root => Some(errors::ROLE_NOT_GRANTED),
         _ => not_found_error(refusal),
@@ -231,16 +296,24 @@ async fn user_revoke_role(
     Ok(pb::AuthUserRevokeRoleResponse { header: change(&context, revoke, etcd_error).await? })
 }
 
-async fn role_add(context: Context, request: pb::AuthRoleAddRequest) -> Result<pb::AuthRoleAddResponse, Status> {
+async fn role_add(
+    context: Context,
+    request: pb::AuthRoleAddRequest,
+) -> Result<pb::AuthRoleAddResponse, Status> {
     if request.name.is_empty() {
         return Err(errors::ROLE_EMPTY.into());
     }
     let add = v1::RoleAddRequest { name: request.name, ..Default::default() };
-    let exists = |refusal: &RuleError| (refusal.code == RuleErrorCode::Conflict).then_some(errors::ROLE_ALREADY_EXIST);
+    let exists = |refusal: &RuleError| {
+        (refusal.code == RuleErrorCode::Conflict).then_some(errors::ROLE_ALREADY_EXIST)
+    };
     Ok(pb::AuthRoleAddResponse { header: change(&context, add, exists).await? })
 }
 
-async fn role_get(context: Context, request: pb::AuthRoleGetRequest) -> Result<pb::AuthRoleGetResponse, Status> {
+async fn role_get(
+    context: Context,
+    request: pb::AuthRoleGetRequest,
+) -> Result<pb::AuthRoleGetResponse, Status> {
     let name = request.role.clone();
     let get = v1::RoleGetRequest { name: request.role, ..Default::default() };
     let (_, revision) = lookup(&context, Query::RoleGet(get)).await?;
@@ -252,9 +325,13 @@ async fn role_get(context: Context, request: pb::AuthRoleGetRequest) -> Result<p
             ..Default::default()
         }]
     } else {
-        let rights = move |view: &View<'_>| view.machine.role(&name).map(|role| role.permissions.clone());
-        let rights = context.query(Consistency::Stale, rights).await.map_err(failed)?.unwrap_or_default();
-        let of_keys = rights.iter().filter(|it| it.kind == Kind::Keys && it.namespace == NamespaceId::DEFAULT);
+        let rights =
+            move |view: &View<'_>| view.machine.role(&name).map(|role| role.permissions.clone());
+        let rights =
+            context.query(Consistency::Stale, rights).await.map_err(failed)?.unwrap_or_default();
+        let of_keys = rights
+            .iter()
+            .filter(|it| it.kind == Kind::Keys && it.namespace == NamespaceId::DEFAULT);
         of_keys.filter_map(permission).collect()
     };
     Ok(pb::AuthRoleGetResponse { header: Some(encode::header(&context.identity, revision)), perm })
@@ -273,7 +350,10 @@ fn permission(right: &tenure_machine::Permission) -> Option<authpb::Permission> 
     Some(authpb::Permission { perm_type: perm_type.into(), key, range_end })
 }
 
-async fn role_list(context: Context, _: pb::AuthRoleListRequest) -> Result<pb::AuthRoleListResponse, Status> {
+async fn role_list(
+    context: Context,
+    _: pb::AuthRoleListRequest,
+) -> Result<pb::AuthRoleListResponse, Status> {
     let all = |view: &View<'_>| view.machine.roles().map(|(name, _)| name.to_owned()).collect();
     let (header, roles) = names(&context, all).await?;
     Ok(pb::AuthRoleListResponse { header, roles })
@@ -293,7 +373,8 @@ async fn role_grant_permission(
 ) -> Result<pb::AuthRoleGrantPermissionResponse, Status> {
     use authpb::permission::Type;
     let Some(perm) = request.perm else { return Err(errors::PERMISSION_NOT_GIVEN.into()) };
-    let is_range = perm.range_end.is_empty() || perm.range_end[..] == [0] || perm.key < perm.range_end;
+    let is_range =
+        perm.range_end.is_empty() || perm.range_end[..] == [0] || perm.key < perm.range_end;
     if perm.key.is_empty() || !is_range {
         return Err(errors::INVALID_AUTH_MGMT.into());
     }
@@ -306,8 +387,14 @@ async fn role_grant_permission(
         write: kind != Type::Read,
         ..Default::default()
     };
-    let grant = v1::RoleGrantRequest { name: request.name, permission: Some(permission), ..Default::default() };
-    Ok(pb::AuthRoleGrantPermissionResponse { header: change(&context, grant, not_found_error).await? })
+    let grant = v1::RoleGrantRequest {
+        name: request.name,
+        permission: Some(permission),
+        ..Default::default()
+    };
+    Ok(pb::AuthRoleGrantPermissionResponse {
+        header: change(&context, grant, not_found_error).await?,
+    })
 }
 
 async fn role_revoke_permission(
@@ -323,7 +410,11 @@ async fn role_revoke_permission(
         write: true,
         ..Default::default()
     };
-    let revoke = v1::RoleRevokeRequest { name: request.role, permission: Some(permission), ..Default::default() };
+    let revoke = v1::RoleRevokeRequest {
+        name: request.role,
+        permission: Some(permission),
+        ..Default::default()
+    };
     let header = change(&context, revoke, or_conflict(errors::PERMISSION_NOT_GRANTED)).await?;
     Ok(pb::AuthRoleRevokePermissionResponse { header })
 }

@@ -16,7 +16,9 @@ use bytes::{Bytes, BytesMut};
 use tenure_machine::{RangeReply, Record, Revision};
 use tenure_runtime::call::{ChunkedResponse, Status, UnaryResponse};
 use tenure_runtime::driver::identity::Identity;
-use tenure_runtime::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
+use tenure_runtime::limits::memory_budget::{
+    BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse,
+};
 use tenure_runtime::limits::offload::{drop_in_background, offload};
 use tenure_runtime::limits::send_backlog::ResponsePermit;
 use tenure_runtime::protobuf;
@@ -95,7 +97,9 @@ pub(crate) async fn build(
     make: impl FnOnce() -> Result<ChunkedList, BudgetExceeded> + Send + 'static,
 ) -> Result<UnaryResponse, Status> {
     let response = match records > MANY_RECORDS {
-        true => offload(make).await.ok_or_else(|| Status::internal("the response could not be made"))?,
+        true => {
+            offload(make).await.ok_or_else(|| Status::internal("the response could not be made"))?
+        }
         false => make(),
     };
     Ok(UnaryResponse::Chunked(Box::new(response?)))
@@ -115,7 +119,14 @@ impl ChunkedList {
         let mut rest = BytesMut::with_capacity(64);
         encode::put_header(&mut rest, identity, revision.0);
         encode::put_range_end(&mut rest, reply.more, reply.count);
-        Self::new(identity, rest.freeze(), (KVS, fields), reply.records, dropped_before, Reservation::Slot(slot))
+        Self::new(
+            identity,
+            rest.freeze(),
+            (KVS, fields),
+            reply.records,
+            dropped_before,
+            Reservation::Slot(slot),
+        )
     }
 
     /// The response to a deletion with `prev_kv`.
@@ -130,7 +141,14 @@ impl ChunkedList {
         encode::put_header(&mut rest, identity, revision.0);
         protobuf::put_number(&mut rest, 2, deleted);
         let permit = Reservation::Memory(budget.reserve(MemoryUse::Response, list_bytes(&prev))?);
-        Self::new(identity, rest.freeze(), (PREV_KVS, KeyFields::All), prev, identity.dropped(), permit)
+        Self::new(
+            identity,
+            rest.freeze(),
+            (PREV_KVS, KeyFields::All),
+            prev,
+            identity.dropped(),
+            permit,
+        )
     }
 
     fn new(
@@ -262,15 +280,23 @@ fn put_json_head(out: &mut String, kv: &KeyValueRef<'_>) {
 }
 
 fn numbers(kv: &KeyValueRef<'_>) -> impl Iterator<Item = (&'static str, i64)> + use<> {
-    let numbers =
-        [("create_revision", kv.create), ("mod_revision", kv.modified), ("version", kv.version), ("lease", kv.lease)];
-    numbers.into_iter().filter(|(_, number)| *number != 0).map(|(name, number)| (name, number as i64))
+    let numbers = [
+        ("create_revision", kv.create),
+        ("mod_revision", kv.modified),
+        ("version", kv.version),
+        ("lease", kv.lease),
+    ];
+    numbers
+        .into_iter()
+        .filter(|(_, number)| *number != 0)
+        .map(|(name, number)| (name, number as i64))
 }
 
 /// The length of a record as JSON.
 fn json_len(kv: &KeyValueRef<'_>) -> usize {
     let base64 = |bytes: &[u8]| bytes.len().div_ceil(3) * 4;
-    let digits = |number: i64| number.unsigned_abs().ilog10() as usize + 1 + usize::from(number < 0);
+    let digits =
+        |number: i64| number.unsigned_abs().ilog10() as usize + 1 + usize::from(number < 0);
     let numbers = numbers(kv).map(|(name, number)| r#","":"""#.len() + name.len() + digits(number));
     let value = if kv.value.is_empty() { 0 } else { r#","value":"""#.len() + base64(kv.value) };
     r#"{"key":""}"#.len() + base64(kv.name) + numbers.sum::<usize>() + value
@@ -300,8 +326,11 @@ mod tests {
     }
 
     fn reply() -> RangeReply {
-        let mut records: Vec<Record> = (0..5_000).map(|number| record(number, &vec![b'v'; number % 50])).collect();
-        for (number, len) in [(5_000, CHUNK_BYTES), (5_001, 3 * CHUNK_BYTES + 1), (5_002, 0), (5_003, 1)] {
+        let mut records: Vec<Record> =
+            (0..5_000).map(|number| record(number, &vec![b'v'; number % 50])).collect();
+        for (number, len) in
+            [(5_000, CHUNK_BYTES), (5_001, 3 * CHUNK_BYTES + 1), (5_002, 0), (5_003, 1)]
+        {
             records.push(record(number, &vec![number as u8; len]));
         }
         RangeReply { count: records.len() as u64 + 7, records, more: true, keys_only: false }
@@ -313,9 +342,14 @@ mod tests {
         Arc::new(identity)
     }
 
-    fn long(budget: &Arc<ConnectionBudget>, identity: &Arc<Identity>, fields: KeyFields) -> ChunkedList {
+    fn long(
+        budget: &Arc<ConnectionBudget>,
+        identity: &Arc<Identity>,
+        fields: KeyFields,
+    ) -> ChunkedList {
         let slot = budget.try_acquire_response_permit(1).unwrap();
-        ChunkedList::range(identity, Revision(9), reply(), fields, identity.dropped(), slot).unwrap()
+        ChunkedList::range(identity, Revision(9), reply(), fields, identity.dropped(), slot)
+            .unwrap()
     }
 
     #[test]
@@ -330,7 +364,10 @@ mod tests {
             }
             assert_eq!((whole.len(), response.remaining), (len, 0));
             let at_once = encode::range(&identity, Revision(9), &reply(), fields, 0);
-            assert_eq!(pb::RangeResponse::decode(&whole[..]).unwrap(), pb::RangeResponse::decode(at_once).unwrap());
+            assert_eq!(
+                pb::RangeResponse::decode(&whole[..]).unwrap(),
+                pb::RangeResponse::decode(at_once).unwrap()
+            );
         }
     }
 
@@ -349,7 +386,8 @@ mod tests {
         let list: Vec<serde_json::Value> = serde_json::from_slice(&text).unwrap();
         assert_eq!(list.len(), 5_004);
         for (json, record) in list.iter().zip(reply().records) {
-            let value = json["value"].as_str().map_or_else(Vec::new, |text| STANDARD.decode(text).unwrap());
+            let value =
+                json["value"].as_str().map_or_else(Vec::new, |text| STANDARD.decode(text).unwrap());
             assert_eq!(value, record.value());
             assert_eq!(json["key"], STANDARD.encode(record.name()));
             assert_eq!(json["mod_revision"], record.meta().mod_revision.0.to_string());

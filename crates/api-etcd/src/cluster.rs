@@ -10,7 +10,9 @@ use tenure_machine::{MemberId, MemberRecord, MemberRole, Op, Rejection};
 use tenure_replica::{PeerStatus, Status as MemberStatus};
 use tenure_runtime::call::{Code, Router, Status};
 use tenure_runtime::driver::handle::RequestError;
-use tenure_runtime::membership::{CHANGE_TIMEOUT, change, host_port, is_removed, is_voter, wait_until};
+use tenure_runtime::membership::{
+    CHANGE_TIMEOUT, change, host_port, is_removed, is_voter, wait_until,
+};
 use tenure_runtime::{Consistency, Context, random_id};
 use tenure_wire::etcd::etcdserverpb as pb;
 
@@ -18,13 +20,18 @@ use crate::errors::{self, EtcdError, from_rejection};
 use crate::maintenance::UNHEALTHY;
 use crate::{encode, failed, unary};
 
-const PEER_URL_EXISTS: EtcdError = EtcdError(Code::FailedPrecondition, "etcdserver: Peer URLs already exists");
-const LEARNER_NOT_READY: EtcdError =
-    EtcdError(Code::FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader");
+const PEER_URL_EXISTS: EtcdError =
+    EtcdError(Code::FailedPrecondition, "etcdserver: Peer URLs already exists");
+const LEARNER_NOT_READY: EtcdError = EtcdError(
+    Code::FailedPrecondition,
+    "etcdserver: can only promote a learner member which is in sync with leader",
+);
 /// etcd's error for a membership change with too few started members. Its code is Unknown, because
 /// etcd returns an error from its client package that has no gRPC code.
-const NOT_ENOUGH_STARTED: EtcdError =
-    EtcdError(Code::Unknown, "etcdserver: re-configuration failed due to not enough started members");
+const NOT_ENOUGH_STARTED: EtcdError = EtcdError(
+    Code::Unknown,
+    "etcdserver: re-configuration failed due to not enough started members",
+);
 
 pub(crate) fn mount(router: &mut Router, context: &Context) {
     unary(router, context, "/etcdserverpb.Cluster/MemberList", member_list);
@@ -87,20 +94,28 @@ async fn members(context: &Context) -> Result<Vec<pb::Member>, Status> {
     Ok(etcd_members(context, &status_now(context, Consistency::Stale).await?))
 }
 
-async fn member_list(context: Context, request: pb::MemberListRequest) -> Result<pb::MemberListResponse, Status> {
+async fn member_list(
+    context: Context,
+    request: pb::MemberListRequest,
+) -> Result<pb::MemberListResponse, Status> {
     let status = status_now(&context, Consistency::stale_if(!request.linearizable)).await?;
-    Ok(pb::MemberListResponse { header: header(&context), members: etcd_members(&context, &status) })
+    Ok(pb::MemberListResponse {
+        header: header(&context),
+        members: etcd_members(&context, &status),
+    })
 }
 
 /// Extracts a member's peer address from `urls`. Tenure allows exactly one peer URL.
 fn peer_of(urls: &[String]) -> Result<Box<str>, Status> {
     let is_url = |url: &str| url.starts_with("http://") || url.starts_with("https://");
-    let plain: Option<Vec<&str>> = urls.iter().map(|url| if is_url(url) { host_port(url) } else { None }).collect();
+    let plain: Option<Vec<&str>> =
+        urls.iter().map(|url| if is_url(url) { host_port(url) } else { None }).collect();
     match plain.as_deref() {
         Some([one]) => Ok((*one).into()),
-        Some([_, _, ..]) => {
-            Err(Status::new(Code::InvalidArgument, "tenure: a member can only have one peer URL: choose one of them"))
-        }
+        Some([_, _, ..]) => Err(Status::new(
+            Code::InvalidArgument,
+            "tenure: a member can only have one peer URL: choose one of them",
+        )),
         _ => Err(errors::MEMBER_BAD_URLS.into()),
     }
 }
@@ -139,7 +154,8 @@ struct VoterCounts {
 impl VoterCounts {
     async fn count(context: &Context, without: Option<MemberId>) -> Result<Self, Status> {
         let links = context.peers.get().map_or_else(Vec::new, |peers| peers.stats().links);
-        let is_healthy = |id| links.iter().any(|link| link.member == id && link.connected_for >= HEALTHY_AFTER);
+        let is_healthy =
+            |id| links.iter().any(|link| link.member == id && link.connected_for >= HEALTHY_AFTER);
         let status = status_now(context, Consistency::Stale).await?;
         let mut voters = Self { all: 0, started: 0, healthy: 0 };
         for peer in status.members.iter().filter(|peer| peer.record.role == MemberRole::Voter) {
@@ -184,7 +200,10 @@ async fn check_remove(context: &Context, id: MemberId) -> Result<(), Status> {
     if is_connected && healthy <= majority(all) { Err(UNHEALTHY.into()) } else { Ok(()) }
 }
 
-async fn member_add(context: Context, request: pb::MemberAddRequest) -> Result<pb::MemberAddResponse, Status> {
+async fn member_add(
+    context: Context,
+    request: pb::MemberAddRequest,
+) -> Result<pb::MemberAddResponse, Status> {
     let peer = peer_of(&request.peer_ur_ls)?;
     if context.settings.strict_reconfig {
         check_add(&context, request.is_learner).await?;
@@ -193,7 +212,11 @@ async fn member_add(context: Context, request: pb::MemberAddRequest) -> Result<p
     let role = if request.is_learner { MemberRole::Learner } else { MemberRole::Voter };
     // In etcd, a member gets its name when it starts. Tenure needs a name now, so generate one.
     let name = format!("m{:016x}", id.0).into();
-    let record = apply_change(&context, Op::MemberAdd { id, name, peer, role, replaces: None, join: [0; 32] }).await?;
+    let record = apply_change(
+        &context,
+        Op::MemberAdd { id, name, peer, role, replaces: None, join: [0; 32] },
+    )
+    .await?;
     let member = pb::Member {
         id: id.0,
         name: String::new(),
@@ -201,10 +224,17 @@ async fn member_add(context: Context, request: pb::MemberAddRequest) -> Result<p
         client_ur_ls: Vec::new(),
         is_learner: request.is_learner,
     };
-    Ok(pb::MemberAddResponse { header: header(&context), member: Some(member), members: members(&context).await? })
+    Ok(pb::MemberAddResponse {
+        header: header(&context),
+        member: Some(member),
+        members: members(&context).await?,
+    })
 }
 
-async fn member_remove(context: Context, request: pb::MemberRemoveRequest) -> Result<pb::MemberRemoveResponse, Status> {
+async fn member_remove(
+    context: Context,
+    request: pb::MemberRemoveRequest,
+) -> Result<pb::MemberRemoveResponse, Status> {
     let record = live_member(&context, request.id).await?;
     let id = record.id;
     if context.settings.strict_reconfig && record.role == MemberRole::Voter {
@@ -222,7 +252,10 @@ async fn member_remove(context: Context, request: pb::MemberRemoveRequest) -> Re
     Ok(pb::MemberRemoveResponse { header: header(&context), members })
 }
 
-async fn member_update(context: Context, request: pb::MemberUpdateRequest) -> Result<pb::MemberUpdateResponse, Status> {
+async fn member_update(
+    context: Context,
+    request: pb::MemberUpdateRequest,
+) -> Result<pb::MemberUpdateResponse, Status> {
     let peer = peer_of(&request.peer_ur_ls)?;
     let id = live_member(&context, request.id).await?.id;
     apply_change(&context, Op::MemberUpdate { id, peer }).await?;
@@ -236,7 +269,11 @@ async fn member_promote(
     let record = live_member(&context, request.id).await?;
     let id = record.id;
     let votes = move |status: &MemberStatus| is_voter(status, id);
-    if context.query(Consistency::Stale, move |view| votes(&view.member.status())).await.map_err(failed)? {
+    if context
+        .query(Consistency::Stale, move |view| votes(&view.member.status()))
+        .await
+        .map_err(failed)?
+    {
         return Err(errors::MEMBER_NOT_LEARNER.into());
     }
     // As in etcd, a member that has never started cannot be promoted.
@@ -247,7 +284,10 @@ async fn member_promote(
         apply_change(&context, Op::MemberPromote { id }).await?;
     }
     match wait_until(&context, CHANGE_TIMEOUT, votes).await {
-        Ok(true) => Ok(pb::MemberPromoteResponse { header: header(&context), members: members(&context).await? }),
+        Ok(true) => Ok(pb::MemberPromoteResponse {
+            header: header(&context),
+            members: members(&context).await?,
+        }),
         // The promotion continues in the background. The client sees the result when it retries.
         Ok(false) => Err(LEARNER_NOT_READY.into()),
         Err(RequestError::Stopping) => Err(errors::STOPPED.into()),

@@ -26,7 +26,11 @@ pub(crate) fn header(identity: &Identity, revision: Revision) -> pb::ResponseHea
 /// Writes the whole header, field 1 of every response.
 pub(crate) fn put_header(out: &mut BytesMut, identity: &Identity, revision: u64) {
     let (cluster, member, term) = (identity.cluster(), identity.member(), identity.term());
-    put_message_head(out, 1, number_len(cluster) + number_len(member) + number_len(revision) + number_len(term));
+    put_message_head(
+        out,
+        1,
+        number_len(cluster) + number_len(member) + number_len(revision) + number_len(term),
+    );
     put_number(out, 1, cluster);
     put_number(out, 2, member);
     put_number(out, 3, revision);
@@ -166,7 +170,12 @@ pub(crate) fn put(identity: &Identity, revision: Revision, prev: Option<&Record>
     out.freeze()
 }
 
-pub(crate) fn delete(identity: &Identity, revision: Revision, deleted: u64, prev: &[Record]) -> Bytes {
+pub(crate) fn delete(
+    identity: &Identity,
+    revision: Revision,
+    deleted: u64,
+    prev: &[Record],
+) -> Bytes {
     let mut out = BytesMut::with_capacity(64);
     put_header(&mut out, identity, revision.0);
     delete_body(&mut out, deleted, prev);
@@ -180,7 +189,12 @@ fn delete_body(out: &mut BytesMut, deleted: u64, prev: &[Record]) {
     }
 }
 
-pub(crate) fn txn(identity: &Identity, revision: Revision, reply: &TxnReply, request: &pb::TxnRequest) -> Bytes {
+pub(crate) fn txn(
+    identity: &Identity,
+    revision: Revision,
+    reply: &TxnReply,
+    request: &pb::TxnRequest,
+) -> Bytes {
     let mut out = BytesMut::with_capacity(128);
     put_header(&mut out, identity, revision.0);
     let mut tracker = RevisionTracker { before: revision.0, after: revision.0, changed: false };
@@ -214,11 +228,18 @@ impl RevisionTracker {
     }
 }
 
-fn txn_body(out: &mut BytesMut, reply: &TxnReply, request: &pb::TxnRequest, tracker: &mut RevisionTracker) {
+fn txn_body(
+    out: &mut BytesMut,
+    reply: &TxnReply,
+    request: &pb::TxnRequest,
+    tracker: &mut RevisionTracker,
+) {
     put_number(out, 2, u64::from(reply.succeeded));
     let mut inner = BytesMut::new();
     let requested = if reply.succeeded { &request.success } else { &request.failure };
-    for (result, op) in reply.results.iter().zip(requested.iter().filter_map(|op| op.request.as_ref())) {
+    for (result, op) in
+        reply.results.iter().zip(requested.iter().filter_map(|op| op.request.as_ref()))
+    {
         inner.clear();
         let field = op_body(&mut inner, result, op, tracker);
         // Write the tag of `TxnResponse.responses`, and inside it the tag of the oneof variant.
@@ -229,7 +250,12 @@ fn txn_body(out: &mut BytesMut, reply: &TxnReply, request: &pb::TxnRequest, trac
 }
 
 /// Writes the response of one operation, and returns its field number in `ResponseOp`.
-fn op_body(out: &mut BytesMut, result: &OpReply, op: &Request, tracker: &mut RevisionTracker) -> u8 {
+fn op_body(
+    out: &mut BytesMut,
+    result: &OpReply,
+    op: &Request,
+    tracker: &mut RevisionTracker,
+) -> u8 {
     match (result, op) {
         (OpReply::Put { prev }, _) => {
             tracker.changed = true;
@@ -306,12 +332,29 @@ mod tests {
             more: true,
             keys_only: false,
         };
-        let decoded = pb::RangeResponse::decode(range(&identity(), Revision(700), &reply, KeyFields::All, 64)).unwrap();
+        let decoded = pb::RangeResponse::decode(range(
+            &identity(),
+            Revision(700),
+            &reply,
+            KeyFields::All,
+            64,
+        ))
+        .unwrap();
         assert_eq!(decoded.header.unwrap(), header(&identity(), Revision(700)));
         assert_eq!((decoded.count, decoded.more, decoded.kvs.len()), (900, true, 2));
         assert_eq!(decoded.kvs[1].value.len(), 300);
-        assert_eq!((decoded.kvs[0].lease, decoded.kvs[0].version, decoded.kvs[0].mod_revision), (9, 3, 5));
-        let keys = pb::RangeResponse::decode(range(&identity(), Revision(700), &reply, KeyFields::Keys, 64)).unwrap();
+        assert_eq!(
+            (decoded.kvs[0].lease, decoded.kvs[0].version, decoded.kvs[0].mod_revision),
+            (9, 3, 5)
+        );
+        let keys = pb::RangeResponse::decode(range(
+            &identity(),
+            Revision(700),
+            &reply,
+            KeyFields::Keys,
+            64,
+        ))
+        .unwrap();
         assert!(keys.kvs[1].value.is_empty() && keys.kvs[1].lease == 0);
     }
 
@@ -334,12 +377,15 @@ mod tests {
         };
         let op = |request| pb::RequestOp { request: Some(request) };
         let range = || op(Request::RequestRange(pb::RangeRequest::default()));
-        let inner =
-            pb::TxnRequest { failure: vec![op(Request::RequestPut(pb::PutRequest::default()))], ..Default::default() };
+        let inner = pb::TxnRequest {
+            failure: vec![op(Request::RequestPut(pb::PutRequest::default()))],
+            ..Default::default()
+        };
         let delete = op(Request::RequestDeleteRange(pb::DeleteRangeRequest::default()));
         let success = vec![range(), delete, op(Request::RequestTxn(inner)), range()];
         let request = pb::TxnRequest { success, ..Default::default() };
-        let decoded = pb::TxnResponse::decode(txn(&identity(), Revision(10), &reply, &request)).unwrap();
+        let decoded =
+            pb::TxnResponse::decode(txn(&identity(), Revision(10), &reply, &request)).unwrap();
         let revisions: Vec<i64> = decoded
             .responses
             .iter()

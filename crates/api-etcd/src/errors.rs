@@ -82,7 +82,9 @@ pub(crate) fn from_rejection(rejection: &Rejection) -> Status {
         Rejection::FutureRevision { .. } => FUTURE_REVISION,
         Rejection::SessionNotFound { .. } | Rejection::SessionExpired { .. } => LEASE_NOT_FOUND,
         Rejection::SessionExists { .. } => LEASE_EXISTS,
-        Rejection::NotFound { subject: "member", .. } | Rejection::MemberRemoved { .. } => MEMBER_NOT_FOUND,
+        Rejection::NotFound { subject: "member", .. } | Rejection::MemberRemoved { .. } => {
+            MEMBER_NOT_FOUND
+        }
         Rejection::Refused(refusal) if is_denial(refusal) => return from_denial(refusal),
         Rejection::Refused(refusal) if refusal.code == RuleErrorCode::Quota => NO_SPACE,
         // The transaction is too expensive. etcd has no message for this, but its clients handle
@@ -124,7 +126,9 @@ pub(crate) fn from_auth_error(auth_error: AuthError) -> Status {
         AuthError::Password => AUTH_FAILED.into(),
         AuthError::Busy => TOO_MANY_REQUESTS.into(),
         // etcd returns this error without a gRPC code, so clients see Unknown.
-        AuthError::NoSigner => Status::new(Code::Unknown, "auth: token signing attempted with verify-only key"),
+        AuthError::NoSigner => {
+            Status::new(Code::Unknown, "auth: token signing attempted with verify-only key")
+        }
         AuthError::Refused(refusal) => from_denial(&refusal),
         AuthError::Failed(failure) => from_request_error(&failure),
     }
@@ -139,8 +143,12 @@ pub fn from_request_error(failure: &RequestError) -> Status {
         RequestError::Denied(refusal) => return from_denial(refusal),
         RequestError::Refused(refusal) => match refusal {
             AdmissionError::Overloaded => TOO_MANY_REQUESTS,
-            AdmissionError::NoQuorum | AdmissionError::AwaitingMembers | AdmissionError::ResultUnavailable => NO_LEADER,
-            AdmissionError::Memory(_) | AdmissionError::DiskFull | AdmissionError::DiskFullForRecords => NO_SPACE,
+            AdmissionError::NoQuorum
+            | AdmissionError::AwaitingMembers
+            | AdmissionError::ResultUnavailable => NO_LEADER,
+            AdmissionError::Memory(_)
+            | AdmissionError::DiskFull
+            | AdmissionError::DiskFullForRecords => NO_SPACE,
             AdmissionError::TooExpensive(rejection) => return from_rejection(rejection),
             AdmissionError::TooLarge { .. } => REQUEST_TOO_LARGE,
             // Unreachable in practice: even the oldest state machine cluster version supports all
@@ -176,7 +184,15 @@ mod tests {
             "etcdserver: mvcc: required revision has been compacted",
         );
         let session = SessionId(4);
-        check(Rejection::SessionNotFound { session }, Code::NotFound, "etcdserver: requested lease not found");
-        check(Rejection::DuplicateKey, Code::InvalidArgument, "etcdserver: duplicate key given in txn request");
+        check(
+            Rejection::SessionNotFound { session },
+            Code::NotFound,
+            "etcdserver: requested lease not found",
+        );
+        check(
+            Rejection::DuplicateKey,
+            Code::InvalidArgument,
+            "etcdserver: duplicate key given in txn request",
+        );
     }
 }

@@ -68,7 +68,11 @@ impl EventEncoder<'_> {
         has_more: bool,
     ) -> Result<ResponseTail, BudgetExceeded> {
         let copied = events.iter().map(EventRef::copied_len).sum::<usize>() + HEADER_BYTES;
-        let mut parts = TailBuilder { encoder: self, copied: BytesMut::with_capacity(copied), done: Vec::new() };
+        let mut parts = TailBuilder {
+            encoder: self,
+            copied: BytesMut::with_capacity(copied),
+            done: Vec::new(),
+        };
         encode::put_header(&mut parts.copied, self.identity, revision.0);
         events.iter().try_for_each(|event| event.put(&mut parts))?;
         protobuf::put_number(&mut parts.copied, FRAGMENT, u64::from(has_more));
@@ -102,8 +106,9 @@ impl<'c> EventRef<'c> {
         }
         let before = change.before.as_ref().filter(|_| with_prev);
         let before = before.map(|before| (before, KeyValueRef::new(before, KeyFields::All)));
-        let len =
-            usize::from(is_deletion) * 2 + kv.embedded_len() + before.as_ref().map_or(0, |(_, kv)| kv.embedded_len());
+        let len = usize::from(is_deletion) * 2
+            + kv.embedded_len()
+            + before.as_ref().map_or(0, |(_, kv)| kv.embedded_len());
         Self { record, kv, is_deletion, before, len }
     }
 
@@ -114,8 +119,11 @@ impl<'c> EventRef<'c> {
 
     /// The encoded size, excluding values that are shared instead of copied.
     fn copied_len(&self) -> usize {
-        let shared = |kv: &KeyValueRef<'_>| if kv.value.len() < SHARED_BYTES { 0 } else { kv.value.len() };
-        self.embedded_len() - shared(&self.kv) - self.before.as_ref().map_or(0, |(_, kv)| shared(kv))
+        let shared =
+            |kv: &KeyValueRef<'_>| if kv.value.len() < SHARED_BYTES { 0 } else { kv.value.len() };
+        self.embedded_len()
+            - shared(&self.kv)
+            - self.before.as_ref().map_or(0, |(_, kv)| shared(kv))
     }
 
     fn put(&self, parts: &mut TailBuilder<'_>) -> Result<(), BudgetExceeded> {
@@ -155,7 +163,9 @@ impl TailBuilder<'_> {
         if !self.copied.is_empty() {
             let bytes = self.copied.split().freeze();
             let is_long = bytes.len() >= SHARED_BYTES;
-            let permit = is_long.then(|| self.encoder.budget.reserve(MemoryUse::Watch, bytes.len())).transpose()?;
+            let permit = is_long
+                .then(|| self.encoder.budget.reserve(MemoryUse::Watch, bytes.len()))
+                .transpose()?;
             self.done.push(attach_permit(bytes, permit));
         }
         Ok(())
@@ -174,7 +184,8 @@ mod tests {
     fn record(name: &str, value: &[u8], revision: u64, tombstone: bool) -> Record {
         let key = Key::new(Space::Keys, NamespaceId::DEFAULT, name.as_bytes());
         let mod_revision = Revision(revision);
-        let meta = Meta { tombstone, mod_revision, version: 3, owner: SessionId(9), ..Meta::default() };
+        let meta =
+            Meta { tombstone, mod_revision, version: 3, owner: SessionId(9), ..Meta::default() };
         Record::new(key.as_bytes(), meta, &[], value)
     }
 
@@ -189,13 +200,24 @@ mod tests {
         let account = MemoryBudget::new(64 << 20);
         let (large, small) = (vec![7; 1 << 20], vec![8; 100]);
         let changes = [
-            Change { record: record("a", &large, 8, false), before: Some(record("a", &small, 7, false)) },
-            Change { record: record("b", b"", 8, true), before: Some(record("b", &large, 5, false)) },
+            Change {
+                record: record("a", &large, 8, false),
+                before: Some(record("a", &small, 7, false)),
+            },
+            Change {
+                record: record("b", b"", 8, true),
+                before: Some(record("b", &large, 5, false)),
+            },
         ];
-        let events: Vec<EventRef<'_>> = changes.iter().map(|change| EventRef::new(change, true)).collect();
+        let events: Vec<EventRef<'_>> =
+            changes.iter().map(|change| EventRef::new(change, true)).collect();
         let (identity, values) = (Identity::default(), Arc::default());
         let tail = |budget| {
-            EventEncoder { identity: &identity, values: &values, budget }.tails(Revision(8), &events, usize::MAX)
+            EventEncoder { identity: &identity, values: &values, budget }.tails(
+                Revision(8),
+                &events,
+                usize::MAX,
+            )
         };
         let tail = tail(&account.connection_budget()).unwrap().remove(0);
         // A second connection is not charged for values that are already shared.
@@ -213,7 +235,9 @@ mod tests {
             let kv = kv.as_ref().unwrap();
             (kv.key.to_vec(), kv.value.len(), kv.version, kv.lease, kv.mod_revision)
         };
-        let [put, deletion] = &response.events[..] else { panic!("{} events", response.events.len()) };
+        let [put, deletion] = &response.events[..] else {
+            panic!("{} events", response.events.len())
+        };
         assert_eq!((put.r#type, fields(&put.kv)), (0, (b"a".to_vec(), large.len(), 3, 9, 8)));
         assert_eq!(fields(&put.prev_kv), (b"a".to_vec(), small.len(), 3, 9, 7));
         assert_eq!((deletion.r#type, fields(&deletion.kv)), (1, (b"b".to_vec(), 0, 0, 0, 8)));
@@ -224,10 +248,13 @@ mod tests {
 
     #[test]
     fn fragments_contain_every_event() {
-        let change = |n: u32| Change { record: record(&n.to_string(), &[0; 400], 8, false), before: None };
+        let change =
+            |n: u32| Change { record: record(&n.to_string(), &[0; 400], 8, false), before: None };
         let changes: Vec<Change> = (0..10).map(change).collect();
-        let events: Vec<EventRef<'_>> = changes.iter().map(|change| EventRef::new(change, true)).collect();
-        let (identity, values, budget) = (Identity::default(), Arc::default(), ConnectionBudget::unlimited());
+        let events: Vec<EventRef<'_>> =
+            changes.iter().map(|change| EventRef::new(change, true)).collect();
+        let (identity, values, budget) =
+            (Identity::default(), Arc::default(), ConnectionBudget::unlimited());
         let encoder = EventEncoder { identity: &identity, values: &values, budget: &budget };
         let tails = encoder.tails(Revision(8), &events, 1_500).unwrap();
         let responses: Vec<pb::WatchResponse> = tails.iter().map(decoded).collect();

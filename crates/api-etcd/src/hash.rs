@@ -140,7 +140,8 @@ async fn sum(context: &Context, compacted: Revision, revision: i64) -> Result<Op
 
 /// The keys at a revision. Their records are shared with the state, not copied.
 async fn live_at(context: &Context, revision: u64) -> Result<Option<Vec<Record>>, Status> {
-    let mut slices = context.slices(all_keys(), revision as i64, Consistency::Stale).map_err(failed)?;
+    let mut slices =
+        context.slices(all_keys(), revision as i64, Consistency::Stale).map_err(failed)?;
     let mut live = Vec::new();
     while let Some(slice) = slices.next().await {
         let slice = match slice {
@@ -188,7 +189,8 @@ mod tests {
     fn hash_of_one_put_matches_etcd() {
         let key = Key::new(Space::Keys, NamespaceId::DEFAULT, b"foo");
         let first = Revision(2);
-        let meta = Meta { mod_revision: first, create_revision: first, version: 1, ..Meta::default() };
+        let meta =
+            Meta { mod_revision: first, create_revision: first, version: 1, ..Meta::default() };
         let record = Record::new(key.as_bytes(), meta, b"", b"bar");
         assert_eq!(add(crc32c::crc32c(b"key"), &record), 3_305_255_506);
     }

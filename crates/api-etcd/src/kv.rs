@@ -8,11 +8,12 @@ use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tenure_machine::{
-    Compare, CompareTarget, Delete, NamespaceId, Op, OpReply, Order, Put, Range, RangeReply, Record, Relation, Reply,
-    Revision, SessionId, SortBy, Space, Span, SubTxn, Txn, TxnReply,
+    Compare, CompareTarget, Delete, NamespaceId, Op, OpReply, Order, Put, Range, RangeReply,
+    Record, Relation, Reply, Revision, SessionId, SortBy, Space, Span, SubTxn, Txn, TxnReply,
 };
 use tenure_runtime::call::{
-    Code, FRAME_HEAD, Incoming, Outgoing, RequestMetadata, Router, Status, UnaryResponse, response_not_sent,
+    Code, FRAME_HEAD, Incoming, Outgoing, RequestMetadata, Router, Status, UnaryResponse,
+    response_not_sent,
 };
 use tenure_runtime::driver::handle::ReadReply;
 use tenure_runtime::limits::memory_budget::ConnectionBudget;
@@ -34,28 +35,44 @@ const ENVELOPE_BYTES: usize = 18;
 
 pub(crate) fn mount(router: &mut Router, context: &Context) {
     let c = context.clone();
-    router.unary_chunked("/etcdserverpb.KV/Range", move |call, message| range(c.clone(), call, message));
+    router.unary_chunked("/etcdserverpb.KV/Range", move |call, message| {
+        range(c.clone(), call, message)
+    });
     crate::stream(router, context, "/etcdserverpb.KV/RangeStream", range_stream);
     let c = context.clone();
     router.unary("/etcdserverpb.KV/Put", move |call, message| put(c.clone(), call, message));
     let c = context.clone();
-    router.unary_chunked("/etcdserverpb.KV/DeleteRange", move |call, message| delete_range(c.clone(), call, message));
+    router.unary_chunked("/etcdserverpb.KV/DeleteRange", move |call, message| {
+        delete_range(c.clone(), call, message)
+    });
     let c = context.clone();
     router.unary("/etcdserverpb.KV/Txn", move |call, message| txn(c.clone(), call, message));
     crate::unary(router, context, "/etcdserverpb.KV/Compact", compact);
 }
 
-async fn range(context: Context, call: RequestMetadata, message: Bytes) -> Result<UnaryResponse, Status> {
+async fn range(
+    context: Context,
+    call: RequestMetadata,
+    message: Bytes,
+) -> Result<UnaryResponse, Status> {
     require_leader(&context, &call)?;
     let context = admit(context, &call, "/etcdserverpb.KV/Range").await?;
     let request: pb::RangeRequest = decode(message)?;
     check_range(&request)?;
     let fields = KeyFields::of(request.keys_only, request.sort_target);
     let dropped = context.identity.dropped();
-    let (reply, revision) = read(context.range(range_op(&request), Consistency::stale_if(request.serializable)).await)?;
+    let (reply, revision) =
+        read(context.range(range_op(&request), Consistency::stale_if(request.serializable)).await)?;
     let capacity = encode::range_capacity(&reply);
     if capacity > CHUNKED_BYTES_MIN {
-        return Box::pin(long_range(context, call.budget, request, fields, (reply, revision, dropped))).await;
+        return Box::pin(long_range(
+            context,
+            call.budget,
+            request,
+            fields,
+            (reply, revision, dropped),
+        ))
+        .await;
     }
     Ok(encode::range(&context.identity, revision, &reply, fields, capacity).into())
 }
@@ -76,14 +93,20 @@ async fn long_range(
             drop_in_background(reply);
             let permit = budget.acquire_response_permit(list_memory).await?;
             dropped = context.identity.dropped();
-            (reply, revision) =
-                read(context.range(range_op(&request), Consistency::stale_if(request.serializable)).await)?;
+            (reply, revision) = read(
+                context
+                    .range(range_op(&request), Consistency::stale_if(request.serializable))
+                    .await,
+            )?;
             permit
         }
     };
     let identity = context.identity.clone();
     let count = reply.records.len();
-    chunked::build(count, move || ChunkedList::range(&identity, revision, reply, fields, dropped, permit)).await
+    chunked::build(count, move || {
+        ChunkedList::range(&identity, revision, reply, fields, dropped, permit)
+    })
+    .await
 }
 
 pub(crate) fn read<T>(reply: ReadReply<T>) -> Result<(T, Revision), Status> {
@@ -100,12 +123,18 @@ async fn put(context: Context, call: RequestMetadata, message: Bytes) -> Result<
     check_size(&context, size)?;
     let reply = write(&context, Txn::of(put_op(&request))).await?;
     match results(&reply)? {
-        [OpReply::Put { prev }] => Ok(encode::put(&context.identity, reply.revision, prev.as_ref())),
+        [OpReply::Put { prev }] => {
+            Ok(encode::put(&context.identity, reply.revision, prev.as_ref()))
+        }
         _ => Err(unexpected()),
     }
 }
 
-async fn delete_range(context: Context, call: RequestMetadata, message: Bytes) -> Result<UnaryResponse, Status> {
+async fn delete_range(
+    context: Context,
+    call: RequestMetadata,
+    message: Bytes,
+) -> Result<UnaryResponse, Status> {
     require_leader(&context, &call)?;
     let context = admit(context, &call, "/etcdserverpb.KV/DeleteRange").await?;
     let size = message.len();
@@ -114,10 +143,21 @@ async fn delete_range(context: Context, call: RequestMetadata, message: Bytes) -
     check_size(&context, size)?;
     let reply = write(&context, Txn::of(delete_op(&request))).await?;
     match results(&reply)? {
-        [OpReply::Delete { deleted, prev }] if protobuf::records_capacity(prev) > CHUNKED_BYTES_MIN => {
-            let response = ChunkedList::delete(&context.identity, &call.budget, reply.revision, *deleted, prev.clone());
+        [OpReply::Delete { deleted, prev }]
+            if protobuf::records_capacity(prev) > CHUNKED_BYTES_MIN =>
+        {
+            let response = ChunkedList::delete(
+                &context.identity,
+                &call.budget,
+                reply.revision,
+                *deleted,
+                prev.clone(),
+            );
             let failed = |exceeded| {
-                Status::new(Code::Unknown, format!("the keys are deleted, but cannot be returned: {exceeded}"))
+                Status::new(
+                    Code::Unknown,
+                    format!("the keys are deleted, but cannot be returned: {exceeded}"),
+                )
             };
             Ok(UnaryResponse::Chunked(Box::new(response.map_err(failed)?)))
         }
@@ -141,7 +181,8 @@ async fn txn(context: Context, call: RequestMetadata, message: Bytes) -> Result<
         ..Txn::default()
     };
     if is_read_only(&request) {
-        let (reply, revision) = read(context.read_txn(txn, Consistency::stale_if(is_serializable(&request))).await)?;
+        let (reply, revision) =
+            read(context.read_txn(txn, Consistency::stale_if(is_serializable(&request))).await)?;
         return txn_response(&context, revision, reply, request).await;
     }
     check_size(&context, size)?;
@@ -167,7 +208,10 @@ async fn txn_response(
         .ok_or_else(response_not_sent)
 }
 
-async fn compact(context: Context, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Status> {
+async fn compact(
+    context: Context,
+    request: pb::CompactionRequest,
+) -> Result<pb::CompactionResponse, Status> {
     let reply = write(&context, Txn::of(Op::Compact { revision: request.revision })).await?;
     results(&reply)?;
     Ok(pb::CompactionResponse { header: Some(encode::header(&context.identity, reply.revision)) })
@@ -189,7 +233,11 @@ fn unexpected() -> Status {
 }
 
 /// Sends the response of Range in chunks. The header, `count` and `more` are in the last one.
-async fn range_stream(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
+async fn range_stream(
+    context: Context,
+    mut incoming: Incoming,
+    outgoing: Outgoing,
+) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Ok(()) };
     let request: pb::RangeRequest = decode(message?)?;
     check_range(&request)?;
@@ -200,8 +248,9 @@ async fn range_stream(context: Context, mut incoming: Incoming, outgoing: Outgoi
         return Err(Status::unimplemented("RangeStream does not support revision filters"));
     }
     if request.count_only {
-        let (reply, revision) =
-            read(context.range(range_op(&request), Consistency::stale_if(request.serializable)).await)?;
+        let (reply, revision) = read(
+            context.range(range_op(&request), Consistency::stale_if(request.serializable)).await,
+        )?;
         let range_response = pb::RangeResponse {
             header: Some(encode::header(&context.identity, revision)),
             count: reply.count as i64,
@@ -211,8 +260,9 @@ async fn range_stream(context: Context, mut incoming: Incoming, outgoing: Outgoi
         return outgoing.send(response).await;
     }
     let span = key_span(&request.key, &request.range_end);
-    let mut slices =
-        context.slices(span, request.revision, Consistency::stale_if(request.serializable)).map_err(failed)?;
+    let mut slices = context
+        .slices(span, request.revision, Consistency::stale_if(request.serializable))
+        .map_err(failed)?;
     let limit = if request.limit > 0 { request.limit as u64 } else { u64::MAX };
     let fields = KeyFields::of(request.keys_only, request.sort_target);
     let (mut count, mut sent) = (0u64, 0u64);
@@ -355,7 +405,8 @@ fn ranges(request: &pb::TxnRequest) -> impl Iterator<Item = Option<&pb::RangeReq
 fn is_default_order(request: &pb::RangeRequest) -> bool {
     use pb::range_request::{SortOrder, SortTarget};
     request.sort_order == SortOrder::None as i32
-        || (request.sort_target == SortTarget::Key as i32 && request.sort_order == SortOrder::Ascend as i32)
+        || (request.sort_target == SortTarget::Key as i32
+            && request.sort_order == SortOrder::Ascend as i32)
 }
 
 fn has_revision_filters(request: &pb::RangeRequest) -> bool {
@@ -435,11 +486,17 @@ fn compare(compare: &pb::Compare) -> Option<Compare> {
     let target = match (Target::try_from(compare.target).ok(), &compare.target_union) {
         (Some(Target::Version), Some(TargetUnion::Version(n))) => Some(CompareTarget::Version(*n)),
         (Some(Target::Version), _) => Some(CompareTarget::Version(0)),
-        (Some(Target::Create), Some(TargetUnion::CreateRevision(n))) => Some(CompareTarget::CreateRevision(*n)),
+        (Some(Target::Create), Some(TargetUnion::CreateRevision(n))) => {
+            Some(CompareTarget::CreateRevision(*n))
+        }
         (Some(Target::Create), _) => Some(CompareTarget::CreateRevision(0)),
-        (Some(Target::Mod), Some(TargetUnion::ModRevision(n))) => Some(CompareTarget::ModRevision(*n)),
+        (Some(Target::Mod), Some(TargetUnion::ModRevision(n))) => {
+            Some(CompareTarget::ModRevision(*n))
+        }
         (Some(Target::Mod), _) => Some(CompareTarget::ModRevision(0)),
-        (Some(Target::Value), Some(TargetUnion::Value(value))) => Some(CompareTarget::Value(value[..].into())),
+        (Some(Target::Value), Some(TargetUnion::Value(value))) => {
+            Some(CompareTarget::Value(value[..].into()))
+        }
         (Some(Target::Value), _) => Some(CompareTarget::Value(Box::default())),
         (Some(Target::Lease), Some(TargetUnion::Lease(n))) => Some(CompareTarget::Lease(*n)),
         (Some(Target::Lease), _) => Some(CompareTarget::Lease(0)),
@@ -477,7 +534,10 @@ mod tests {
             }),
             _ => pb::request_op::Request::RequestTxn(nested(levels - 1)),
         };
-        pb::TxnRequest { success: vec![pb::RequestOp { request: Some(inner) }], ..Default::default() }
+        pb::TxnRequest {
+            success: vec![pb::RequestOp { request: Some(inner) }],
+            ..Default::default()
+        }
     }
 
     #[test]
@@ -495,11 +555,19 @@ mod tests {
         };
         assert_eq!(check_range(&range(b"", 99)), Err(errors::EMPTY_KEY));
         assert_eq!(check_range(&range(b"k", 99)), Err(errors::INVALID_SORT_OPTION));
-        let put = pb::PutRequest { key: Bytes::from_static(b"k"), lease: 1, ignore_lease: true, ..Default::default() };
+        let put = pb::PutRequest {
+            key: Bytes::from_static(b"k"),
+            lease: 1,
+            ignore_lease: true,
+            ..Default::default()
+        };
         assert_eq!(check_put(&put), Err(errors::LEASE_PROVIDED));
-        let empty = pb::TxnRequest { success: vec![pb::RequestOp { request: None }], ..Default::default() };
+        let empty =
+            pb::TxnRequest { success: vec![pb::RequestOp { request: None }], ..Default::default() };
         assert_eq!(check_txn(&empty, 128), Err(errors::KEY_NOT_FOUND));
-        assert!(is_read_only(&pb::TxnRequest::default()) && is_serializable(&pb::TxnRequest::default()));
+        assert!(
+            is_read_only(&pb::TxnRequest::default()) && is_serializable(&pb::TxnRequest::default())
+        );
         assert!(!is_read_only(&nested(1)));
     }
 }

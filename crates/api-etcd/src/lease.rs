@@ -8,8 +8,8 @@
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tenure_machine::{
-    Compare, CompareTarget, Condition, Key, NamespaceId, OnExpire, Op, Rejection, Relation, RuleError, SessionApi,
-    SessionCreate, SessionId, Span, Txn,
+    Compare, CompareTarget, Condition, Key, NamespaceId, OnExpire, Op, Rejection, Relation,
+    RuleError, SessionApi, SessionCreate, SessionId, Span, Txn,
 };
 use tenure_runtime::call::{FRAME_HEAD, Incoming, Outgoing, Router, Status};
 use tenure_runtime::driver::handle::{Renewals, View};
@@ -35,12 +35,16 @@ pub(crate) fn mount(router: &mut Router, context: &Context) {
     crate::stream(router, context, "/etcdserverpb.Lease/LeaseKeepAlive", keep_alive);
 }
 
-pub(crate) async fn grant(context: Context, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Status> {
+pub(crate) async fn grant(
+    context: Context,
+    request: pb::LeaseGrantRequest,
+) -> Result<pb::LeaseGrantResponse, Status> {
     if request.ttl > TTL_MAX {
         return Err(errors::LEASE_TTL_TOO_LARGE.into());
     }
     let ttl = request.ttl.max(context.settings.min_lease_ttl);
-    let id = if request.id == 0 { tenure_runtime::random_id()? } else { SessionId(request.id as u64) };
+    let id =
+        if request.id == 0 { tenure_runtime::random_id()? } else { SessionId(request.id as u64) };
     let create = SessionCreate {
         id,
         api: SessionApi::Etcd,
@@ -60,11 +64,15 @@ pub(crate) async fn grant(context: Context, request: pb::LeaseGrantRequest) -> R
     })
 }
 
-async fn revoke(context: Context, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse, Status> {
+async fn revoke(
+    context: Context,
+    request: pb::LeaseRevokeRequest,
+) -> Result<pb::LeaseRevokeResponse, Status> {
     let session = SessionId(request.id as u64);
     // `SessionEnd` alone would also end a session of ZooKeeper or Consul.
     let target = CompareTarget::Condition(Box::new(Condition::SessionAlive(session)));
-    let compares = vec![Compare { span: Span::one(Key::from_bytes(b"")), relation: Relation::Equal, target }];
+    let compares =
+        vec![Compare { span: Span::one(Key::from_bytes(b"")), relation: Relation::Equal, target }];
     let txn = Txn { compares, ..Txn::of(Op::SessionEnd { session, token: None }) };
     let reply = context.write(txn).await.map_err(failed)?;
     if !reply.result.map_err(|rejection| from_rejection(&rejection))?.succeeded {
@@ -97,11 +105,21 @@ async fn time_to_live(
         context.expensive_query(Consistency::Linearizable, read).await.map_err(failed)??;
     let header = Some(encode::header(&context.identity, revision));
     let Some((ttl_ms, remaining_ms, keys)) = found else {
-        return Ok(pb::LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, ..Default::default() });
+        return Ok(pb::LeaseTimeToLiveResponse {
+            header,
+            id: request.id,
+            ttl: -1,
+            ..Default::default()
+        });
     };
     let remaining_ms = match remaining_ms {
         Some(remaining_ms) => remaining_ms,
-        None => context.remaining_ms_at_leader([id]).await.map_err(failed)?.remove(&id).unwrap_or(ttl_ms),
+        None => context
+            .remaining_ms_at_leader([id])
+            .await
+            .map_err(failed)?
+            .remove(&id)
+            .unwrap_or(ttl_ms),
     };
     Ok(pb::LeaseTimeToLiveResponse {
         header,
@@ -112,7 +130,10 @@ async fn time_to_live(
     })
 }
 
-async fn leases(context: Context, _: pb::LeaseLeasesRequest) -> Result<pb::LeaseLeasesResponse, Status> {
+async fn leases(
+    context: Context,
+    _: pb::LeaseLeasesRequest,
+) -> Result<pb::LeaseLeasesResponse, Status> {
     let mut found: Vec<(u64, i64)> = Vec::new();
     let mut after = SessionId(0);
     loop {
@@ -120,20 +141,30 @@ async fn leases(context: Context, _: pb::LeaseLeasesRequest) -> Result<pb::Lease
             let page = view.machine.sessions(after, LIST_PAGE_SIZE);
             let last = page.last().map(|info| info.id).filter(|_| page.len() == LIST_PAGE_SIZE);
             let is_lease = |info: &&tenure_machine::SessionInfo| info.api == SessionApi::Etcd;
-            let remaining =
-                |info: &tenure_machine::SessionInfo| view.member.remaining_ms(info.id, view.now).unwrap_or(info.ttl_ms);
-            let leases: Vec<(u64, i64)> =
-                page.iter().filter(is_lease).map(|info| (remaining(info), info.id.0 as i64)).collect();
+            let remaining = |info: &tenure_machine::SessionInfo| {
+                view.member.remaining_ms(info.id, view.now).unwrap_or(info.ttl_ms)
+            };
+            let leases: Vec<(u64, i64)> = page
+                .iter()
+                .filter(is_lease)
+                .map(|info| (remaining(info), info.id.0 as i64))
+                .collect();
             // As in etcd, the caller needs read permission on every key that is attached to a
             // lease.
             if view.machine.require_root(view.principal).is_err() {
-                let mut keys = page.iter().filter(is_lease).flat_map(|info| view.machine.session_keys(info.id));
-                keys.try_for_each(|key| view.machine.may_read_span(view.principal, &Span::one(key.clone())))?;
+                let mut keys = page
+                    .iter()
+                    .filter(is_lease)
+                    .flat_map(|info| view.machine.session_keys(info.id));
+                keys.try_for_each(|key| {
+                    view.machine.may_read_span(view.principal, &Span::one(key.clone()))
+                })?;
             }
             Ok((leases, last, view.machine.revision()))
         };
         let listed = context.expensive_query(Consistency::Stale, read).await.map_err(failed)?;
-        let (mut leases, last, revision) = listed.map_err(|refusal: RuleError| errors::from_denial(&refusal))?;
+        let (mut leases, last, revision) =
+            listed.map_err(|refusal: RuleError| errors::from_denial(&refusal))?;
         found.append(&mut leases);
         match last {
             Some(id) => after = id,
@@ -150,7 +181,11 @@ async fn leases(context: Context, _: pb::LeaseLeasesRequest) -> Result<pb::Lease
     }
 }
 
-async fn keep_alive(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
+async fn keep_alive(
+    context: Context,
+    mut incoming: Incoming,
+    outgoing: Outgoing,
+) -> Result<(), Status> {
     while let Some(message) = incoming.next().await {
         let mut ids = vec![keep_alive_id(message?)?];
         while ids.len() < KEEP_ALIVES_MAX
@@ -159,7 +194,8 @@ async fn keep_alive(context: Context, mut incoming: Incoming, outgoing: Outgoing
             ids.push(keep_alive_id(message?)?);
         }
         let sessions: Vec<_> = ids.iter().map(|&id| (SessionId(id as u64), 0)).collect();
-        let (renewals, revision) = context.renew(Renewals::of(SessionApi::Etcd, sessions)).await.map_err(failed)?;
+        let (renewals, revision) =
+            context.renew(Renewals::of(SessionApi::Etcd, sessions)).await.map_err(failed)?;
         let mut frames = BytesMut::with_capacity(ids.len() * 48);
         for (&id, renewal) in ids.iter().zip(&renewals) {
             let ttl = match renewal {

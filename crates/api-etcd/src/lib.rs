@@ -53,16 +53,25 @@ pub(crate) fn failed(failure: RequestError) -> Status {
 /// True if the call must fail without a leader. etcd's gateway turns headers that start with
 /// `Grpc-Metadata-` into metadata.
 fn requires_leader(call: &RequestMetadata) -> bool {
-    let name = if call.encoding == Encoding::EtcdJson { "grpc-metadata-hasleader" } else { "hasleader" };
+    let name =
+        if call.encoding == Encoding::EtcdJson { "grpc-metadata-hasleader" } else { "hasleader" };
     call.metadata.get(name).is_some_and(|value| value.as_bytes() == b"true")
 }
 
 pub(crate) fn require_leader(context: &Context, call: &RequestMetadata) -> Result<(), Status> {
-    if requires_leader(call) && !context.has_leader() { Err(errors::NO_LEADER.into()) } else { Ok(()) }
+    if requires_leader(call) && !context.has_leader() {
+        Err(errors::NO_LEADER.into())
+    } else {
+        Ok(())
+    }
 }
 
 /// Authenticates the caller. The returned context acts with the caller's permissions.
-pub(crate) async fn admit(context: Context, call: &RequestMetadata, path: &'static str) -> Result<Context, Status> {
+pub(crate) async fn admit(
+    context: Context,
+    call: &RequestMetadata,
+    path: &'static str,
+) -> Result<Context, Status> {
     context.admit(call, path).await.map_err(errors::from_auth_error)
 }
 
@@ -91,8 +100,12 @@ where
 }
 
 /// Registers the handler for a unary method whose request and response are protobuf structs.
-pub(crate) fn unary<Q, A, F, R>(router: &mut Router, context: &Context, path: &'static str, method: F)
-where
+pub(crate) fn unary<Q, A, F, R>(
+    router: &mut Router,
+    context: &Context,
+    path: &'static str,
+    method: F,
+) where
     Q: Message + Default + 'static,
     A: Message + 'static,
     F: Fn(Context, Q) -> R + Clone + Send + Sync + 'static,

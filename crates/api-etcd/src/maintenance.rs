@@ -15,7 +15,8 @@ use tenure_wire::etcd::etcdserverpb as pb;
 use crate::errors::{self, EtcdError};
 use crate::{encode, failed, hash, unary};
 
-pub(crate) const UNHEALTHY: EtcdError = EtcdError(Code::Unavailable, "etcdserver: unhealthy cluster");
+pub(crate) const UNHEALTHY: EtcdError =
+    EtcdError(Code::Unavailable, "etcdserver: unhealthy cluster");
 const INVALID_DOWNGRADE_TARGET_VERSION: EtcdError =
     EtcdError(Code::InvalidArgument, "etcdserver: invalid downgrade target version");
 /// The error for a leadership transfer that timed out. etcd returns it without a gRPC code, so
@@ -37,9 +38,14 @@ pub(crate) fn mount(router: &mut Router, context: &Context) {
     crate::stream(router, context, "/etcdserverpb.Maintenance/Snapshot", crate::snapshot::send);
 }
 
-async fn member_status(context: Context, _: pb::StatusRequest) -> Result<pb::StatusResponse, Status> {
-    let read = |view: &View<'_>| (view.member.status(), view.machine.revision(), view.machine.memory());
-    let (status, revision, memory) = context.query(Consistency::Stale, read).await.map_err(failed)?;
+async fn member_status(
+    context: Context,
+    _: pb::StatusRequest,
+) -> Result<pb::StatusResponse, Status> {
+    let read =
+        |view: &View<'_>| (view.member.status(), view.machine.revision(), view.machine.memory());
+    let (status, revision, memory) =
+        context.query(Consistency::Stale, read).await.map_err(failed)?;
     let leader = status.leader.map_or(0, |leader| leader.0);
     let mut errors: Vec<String> = Vec::new();
     if leader == 0 {
@@ -77,23 +83,30 @@ pub fn is_out_of_space(alarms: &[Alarm], memory: &Memory) -> bool {
 async fn alarm(context: Context, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
     use pb::alarm_request::AlarmAction;
     if request.action != AlarmAction::Get as i32 {
-        let may =
-            context.query(Consistency::Stale, |view| view.machine.may_manage(view.principal, Kind::Members)).await;
+        let may = context
+            .query(Consistency::Stale, |view| {
+                view.machine.may_manage(view.principal, Kind::Members)
+            })
+            .await;
         may.map_err(failed)?.map_err(|refusal| errors::from_denial(&refusal))?;
     }
-    if request.action == AlarmAction::Activate as i32 && request.alarm != pb::AlarmType::None as i32 {
+    if request.action == AlarmAction::Activate as i32 && request.alarm != pb::AlarmType::None as i32
+    {
         return Err(Status::unimplemented(
             "tenure: alarms cannot be raised by clients, only by the member with the problem",
         ));
     }
     let read = |view: &View<'_>| {
-        (is_out_of_space(&view.member.status().alarms, &view.machine.memory()), view.machine.revision())
+        (
+            is_out_of_space(&view.member.status().alarms, &view.machine.memory()),
+            view.machine.revision(),
+        )
     };
     let (is_full, revision) = context.query(Consistency::Stale, read).await.map_err(failed)?;
     let (own, is_get) = (context.identity.member(), request.action == AlarmAction::Get as i32);
     // Only the GET action may omit the alarm type.
-    let is_requested =
-        request.alarm == pb::AlarmType::Nospace as i32 || (is_get && request.alarm == pb::AlarmType::None as i32);
+    let is_requested = request.alarm == pb::AlarmType::Nospace as i32
+        || (is_get && request.alarm == pb::AlarmType::None as i32);
     let is_this_member = is_get || request.member_id == own;
     let mut alarms = Vec::new();
     if is_full && is_requested && is_this_member {
@@ -103,22 +116,32 @@ async fn alarm(context: Context, request: pb::AlarmRequest) -> Result<pb::AlarmR
 }
 
 /// A no-op, because Tenure has nothing to defragment. As in etcd, the response has no header.
-async fn defragment(_: Context, _: pb::DefragmentRequest) -> Result<pb::DefragmentResponse, Status> {
+async fn defragment(
+    _: Context,
+    _: pb::DefragmentRequest,
+) -> Result<pb::DefragmentResponse, Status> {
     Ok(pb::DefragmentResponse { header: None })
 }
 
 async fn hash_state(context: Context, _: pb::HashRequest) -> Result<pb::HashResponse, Status> {
     let read = |view: &View<'_>| (view.machine.checksum(), view.machine.revision());
     let (sum, revision) = context.query(Consistency::Stale, read).await.map_err(failed)?;
-    Ok(pb::HashResponse { header: Some(encode::header(&context.identity, revision)), hash: fold(sum) })
+    Ok(pb::HashResponse {
+        header: Some(encode::header(&context.identity, revision)),
+        hash: fold(sum),
+    })
 }
 
 fn fold(sum: u64) -> u32 {
     (sum ^ (sum >> 32)) as u32
 }
 
-async fn move_leader(context: Context, request: pb::MoveLeaderRequest) -> Result<pb::MoveLeaderResponse, Status> {
-    let status = context.query(Consistency::Stale, |view| view.member.status()).await.map_err(failed)?;
+async fn move_leader(
+    context: Context,
+    request: pb::MoveLeaderRequest,
+) -> Result<pb::MoveLeaderResponse, Status> {
+    let status =
+        context.query(Consistency::Stale, |view| view.member.status()).await.map_err(failed)?;
     if status.role != Role::Leader {
         return Err(errors::NOT_LEADER.into());
     }
@@ -143,11 +166,15 @@ async fn move_leader(context: Context, request: pb::MoveLeaderRequest) -> Result
     }
 }
 
-async fn downgrade(context: Context, request: pb::DowngradeRequest) -> Result<pb::DowngradeResponse, Status> {
+async fn downgrade(
+    context: Context,
+    request: pb::DowngradeRequest,
+) -> Result<pb::DowngradeResponse, Status> {
     use pb::downgrade_request::DowngradeAction;
     match DowngradeAction::try_from(request.action) {
         Ok(DowngradeAction::Validate | DowngradeAction::Enable) => {
-            let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+            let is_number =
+                |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
             let parts = request.version.split('.').count();
             if !(2..=3).contains(&parts) || !request.version.split('.').all(is_number) {
                 return Err(errors::WRONG_DOWNGRADE_VERSION_FORMAT.into());
@@ -157,9 +184,16 @@ async fn downgrade(context: Context, request: pb::DowngradeRequest) -> Result<pb
             Err(INVALID_DOWNGRADE_TARGET_VERSION.into())
         }
         Ok(DowngradeAction::Cancel) => {
-            let revision = context.query(Consistency::Stale, |view| view.machine.revision()).await.map_err(failed)?;
-            let version = ETCD_CLUSTER_VERSION.rsplit_once('.').map_or("", |(short, _)| short).to_owned();
-            Ok(pb::DowngradeResponse { header: Some(encode::header(&context.identity, revision)), version })
+            let revision = context
+                .query(Consistency::Stale, |view| view.machine.revision())
+                .await
+                .map_err(failed)?;
+            let version =
+                ETCD_CLUSTER_VERSION.rsplit_once('.').map_or("", |(short, _)| short).to_owned();
+            Ok(pb::DowngradeResponse {
+                header: Some(encode::header(&context.identity, revision)),
+                version,
+            })
         }
         Err(_) => Err(errors::UNKNOWN_METHOD.into()),
     }

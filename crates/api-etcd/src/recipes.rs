@@ -40,13 +40,18 @@ pub(crate) fn mount(router: &mut Router, context: &Context) {
 
 // ---- Locks ----
 
-async fn acquire_lock(context: Context, request: lock::LockRequest) -> Result<lock::LockResponse, Status> {
+async fn acquire_lock(
+    context: Context,
+    request: lock::LockRequest,
+) -> Result<lock::LockResponse, Status> {
     let lease = lease_or_grant(&context, request.lease).await?;
     let (contender, _) = Contender::enqueue(&context, &request.name, lease, Bytes::new()).await?;
     let (mut revision, key) = (contender.revision, contender.key.clone());
     if contender.wait().await? {
         // Check that the lock key still exists, because its lease may have expired during the wait.
-        let own = first_record(&context, &pb::RangeRequest { key: key.clone(), ..Default::default() }).await?;
+        let own =
+            first_record(&context, &pb::RangeRequest { key: key.clone(), ..Default::default() })
+                .await?;
         if own.0.is_none() {
             return Err(Status::new(Code::Unknown, "mutex: session is expired"));
         }
@@ -56,7 +61,10 @@ async fn acquire_lock(context: Context, request: lock::LockRequest) -> Result<lo
     Ok(lock::LockResponse { header: Some(encode::header(&context.identity, revision)), key })
 }
 
-async fn unlock(context: Context, request: lock::UnlockRequest) -> Result<lock::UnlockResponse, Status> {
+async fn unlock(
+    context: Context,
+    request: lock::UnlockRequest,
+) -> Result<lock::UnlockResponse, Status> {
     let delete = delete_op(&pb::DeleteRangeRequest { key: request.key, ..Default::default() });
     let (revision, ..) = write(&context, Txn::of(delete)).await?;
     Ok(lock::UnlockResponse { header: Some(encode::header(&context.identity, revision)) })
@@ -64,9 +72,13 @@ async fn unlock(context: Context, request: lock::UnlockRequest) -> Result<lock::
 
 // ---- Elections ----
 
-async fn campaign(context: Context, request: election::CampaignRequest) -> Result<election::CampaignResponse, Status> {
+async fn campaign(
+    context: Context,
+    request: election::CampaignRequest,
+) -> Result<election::CampaignResponse, Status> {
     let lease = lease_or_grant(&context, request.lease).await?;
-    let (contender, existing) = Contender::enqueue(&context, &request.name, lease, request.value.clone()).await?;
+    let (contender, existing) =
+        Contender::enqueue(&context, &request.name, lease, request.value.clone()).await?;
     let key = election::LeaderKey {
         name: request.name,
         key: contender.key.clone(),
@@ -80,28 +92,51 @@ async fn campaign(context: Context, request: election::CampaignRequest) -> Resul
     contender.wait().await?;
     let revision = contender.revision;
     contender.keep();
-    Ok(election::CampaignResponse { header: Some(encode::header(&context.identity, revision)), leader: Some(key) })
+    Ok(election::CampaignResponse {
+        header: Some(encode::header(&context.identity, revision)),
+        leader: Some(key),
+    })
 }
 
-async fn proclaim(context: Context, request: election::ProclaimRequest) -> Result<election::ProclaimResponse, Status> {
+async fn proclaim(
+    context: Context,
+    request: election::ProclaimRequest,
+) -> Result<election::ProclaimResponse, Status> {
     let revision = publish(&context, &require_leader_key(request.leader)?, request.value).await?;
     Ok(election::ProclaimResponse { header: Some(encode::header(&context.identity, revision)) })
 }
 
-async fn publish(context: &Context, leader: &election::LeaderKey, value: Bytes) -> Result<Revision, Status> {
-    let put = pb::PutRequest { key: leader.key.clone(), value, lease: leader.lease, ..Default::default() };
-    let (revision, is_leader, _) = write(context, if_created_at(&leader.key, leader.rev, put_op(&put))).await?;
+async fn publish(
+    context: &Context,
+    leader: &election::LeaderKey,
+    value: Bytes,
+) -> Result<Revision, Status> {
+    let put = pb::PutRequest {
+        key: leader.key.clone(),
+        value,
+        lease: leader.lease,
+        ..Default::default()
+    };
+    let (revision, is_leader, _) =
+        write(context, if_created_at(&leader.key, leader.rev, put_op(&put))).await?;
     if is_leader { Ok(revision) } else { Err(Status::new(Code::Unknown, "election: not leader")) }
 }
 
-async fn resign(context: Context, request: election::ResignRequest) -> Result<election::ResignResponse, Status> {
+async fn resign(
+    context: Context,
+    request: election::ResignRequest,
+) -> Result<election::ResignResponse, Status> {
     let leader = require_leader_key(request.leader)?;
-    let delete = delete_op(&pb::DeleteRangeRequest { key: leader.key.clone(), ..Default::default() });
+    let delete =
+        delete_op(&pb::DeleteRangeRequest { key: leader.key.clone(), ..Default::default() });
     let (revision, ..) = write(&context, if_created_at(&leader.key, leader.rev, delete)).await?;
     Ok(election::ResignResponse { header: Some(encode::header(&context.identity, revision)) })
 }
 
-async fn leader(context: Context, request: election::LeaderRequest) -> Result<election::LeaderResponse, Status> {
+async fn leader(
+    context: Context,
+    request: election::LeaderRequest,
+) -> Result<election::LeaderResponse, Status> {
     let (found, revision) = first_record(&context, &oldest_key_request(&request.name)).await?;
     match found {
         Some(leader) => Ok(leader_response(&context, revision, &leader)),
@@ -111,7 +146,11 @@ async fn leader(context: Context, request: election::LeaderRequest) -> Result<el
 
 /// Streams the current leader of an election, each value that it proclaims, and then its
 /// successors.
-async fn observe(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
+async fn observe(
+    context: Context,
+    mut incoming: Incoming,
+    outgoing: Outgoing,
+) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Ok(()) };
     let request: election::LeaderRequest = decode(message?)?;
     let send = async |revision: Revision, leader: &Record| {
@@ -124,9 +163,13 @@ async fn observe(context: Context, mut incoming: Incoming, outgoing: Outgoing) -
             let (leader, revision) = match found {
                 Some(leader) => (leader, revision),
                 None => {
-                    let mut candidates = subscribe(&context, &all.key, &all.range_end, revision.next());
+                    let mut candidates =
+                        subscribe(&context, &all.key, &all.range_end, revision.next());
                     let Some(changes) = next_changes(&mut candidates).await? else { continue };
-                    let Some(put) = changes.into_iter().find(|record| !record.is_tombstone()) else { continue };
+                    let Some(put) = changes.into_iter().find(|record| !record.is_tombstone())
+                    else {
+                        continue;
+                    };
                     let revision = put.mod_revision();
                     (put, revision)
                 }
@@ -155,7 +198,11 @@ fn require_leader_key(leader: Option<election::LeaderKey>) -> Result<election::L
     leader.ok_or_else(|| Status::new(Code::Unknown, "\"leader\" field must be provided"))
 }
 
-fn leader_response(context: &Context, revision: Revision, leader: &Record) -> election::LeaderResponse {
+fn leader_response(
+    context: &Context,
+    revision: Revision,
+    leader: &Record,
+) -> election::LeaderResponse {
     let meta = leader.meta();
     let kv = KeyValue {
         key: Bytes::copy_from_slice(leader.name()),
@@ -165,7 +212,10 @@ fn leader_response(context: &Context, revision: Revision, leader: &Record) -> el
         version: meta.version as i64,
         lease: meta.owner.0 as i64,
     };
-    election::LeaderResponse { header: Some(encode::header(&context.identity, revision)), kv: Some(kv) }
+    election::LeaderResponse {
+        header: Some(encode::header(&context.identity, revision)),
+        kv: Some(kv),
+    }
 }
 
 // ---- The queue of keys ----
@@ -188,8 +238,13 @@ struct Contender {
 impl Drop for Contender {
     fn drop(&mut self) {
         if !self.is_kept {
-            let delete = delete_op(&pb::DeleteRangeRequest { key: self.key.clone(), ..Default::default() });
-            self.context.write_detached(if_created_at(&self.key, self.create_revision.0 as i64, delete));
+            let delete =
+                delete_op(&pb::DeleteRangeRequest { key: self.key.clone(), ..Default::default() });
+            self.context.write_detached(if_created_at(
+                &self.key,
+                self.create_revision.0 as i64,
+                delete,
+            ));
         }
     }
 }
@@ -206,7 +261,9 @@ impl Contender {
         let prefix = Bytes::from([name, b"/"].concat());
         // Format a negative lease id as Go does: a minus sign, then the absolute value in hex.
         let sign = if lease < 0 { "-" } else { "" };
-        let key = Bytes::from([&prefix[..], format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat());
+        let key = Bytes::from(
+            [&prefix[..], format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat(),
+        );
         let put = put_op(&pb::PutRequest { key: key.clone(), value, lease, ..Default::default() });
         let owner = || Op::Range(range_op(&oldest_key_request(name)));
         let mut txn = if_created_at(&key, 0, put);
@@ -219,10 +276,19 @@ impl Contender {
             _ => None,
         });
         let (existing, owner) = (records.next().flatten(), records.next().flatten());
-        let create_revision = existing.as_ref().map_or(revision, |existing| existing.meta().create_revision);
+        let create_revision =
+            existing.as_ref().map_or(revision, |existing| existing.meta().create_revision);
         let is_first = owner.is_none_or(|owner| owner.meta().create_revision == create_revision);
         Ok((
-            Self { context: context.clone(), prefix, key, create_revision, revision, is_first, is_kept: false },
+            Self {
+                context: context.clone(),
+                prefix,
+                key,
+                create_revision,
+                revision,
+                is_first,
+                is_kept: false,
+            },
             existing,
         ))
     }
@@ -263,7 +329,9 @@ impl Contender {
 
 async fn lease_or_grant(context: &Context, lease: i64) -> Result<i64, Status> {
     match lease {
-        0 => Ok(lease::grant(context.clone(), pb::LeaseGrantRequest { ttl: LEASE_TTL, id: 0 }).await?.id),
+        0 => Ok(lease::grant(context.clone(), pb::LeaseGrantRequest { ttl: LEASE_TTL, id: 0 })
+            .await?
+            .id),
         lease => Ok(lease),
     }
 }
@@ -290,11 +358,19 @@ fn prefix_end(prefix: &[u8]) -> Bytes {
 
 fn if_created_at(key: &[u8], revision: i64, then: Op) -> Txn {
     let (relation, target) = (Relation::Equal, CompareTarget::CreateRevision(revision));
-    Txn { compares: vec![Compare { span: key_span(key, b""), relation, target }], then: vec![then], ..Txn::default() }
+    Txn {
+        compares: vec![Compare { span: key_span(key, b""), relation, target }],
+        then: vec![then],
+        ..Txn::default()
+    }
 }
 
-async fn first_record(context: &Context, range: &pb::RangeRequest) -> Result<(Option<Record>, Revision), Status> {
-    let (mut reply, revision) = read(context.range(range_op(range), Consistency::Linearizable).await)?;
+async fn first_record(
+    context: &Context,
+    range: &pb::RangeRequest,
+) -> Result<(Option<Record>, Revision), Status> {
+    let (mut reply, revision) =
+        read(context.range(range_op(range), Consistency::Linearizable).await)?;
     Ok((reply.records.pop(), revision))
 }
 

@@ -24,7 +24,8 @@ use tenure_bolt::Writer;
 use tenure_bolt::etcd::{self, Lease, Metadata, RevisionId};
 use tenure_http::pages::ETCD_CLUSTER_VERSION;
 use tenure_machine::{
-    AccessMode, Kind, NamespaceId, OnExpire, Permission, Record, Role, SessionApi, SessionId, SnapshotItem, User, Verb,
+    AccessMode, Kind, NamespaceId, OnExpire, Permission, Record, Role, SessionApi, SessionId,
+    SnapshotItem, User, Verb,
 };
 use tenure_runtime::backup::ReadOnlyDisk;
 use tenure_runtime::call::{Code, Incoming, Outgoing, Status, frame_message};
@@ -41,10 +42,15 @@ const MESSAGE_BYTES: usize = 32 << 10;
 /// How many bytes of the file are generated at a time.
 const CHUNK_BYTES: usize = 256 << 10;
 
-pub(crate) async fn send(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
+pub(crate) async fn send(
+    context: Context,
+    mut incoming: Incoming,
+    outgoing: Outgoing,
+) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Ok(()) };
     crate::decode::<pb::SnapshotRequest>(message?)?;
-    let versions = |view: &tenure_runtime::driver::handle::View<'_>| view.machine.counts().revisions_kept;
+    let versions =
+        |view: &tenure_runtime::driver::handle::View<'_>| view.machine.counts().revisions_kept;
     let versions = context.query(Consistency::Stale, versions).await.map_err(crate::failed)?;
     // Reserve memory for extra key versions, because writes continue until the snapshot is taken.
     let bytes = (versions as usize + 1024) * size_of::<RecordIndexEntry>();
@@ -78,7 +84,10 @@ pub(crate) async fn send(context: Context, mut incoming: Incoming, outgoing: Out
 async fn send_blob(outgoing: &Outgoing, remaining_bytes: u64, blob: Bytes) -> Result<(), Status> {
     let mut framed = BytesMut::new();
     let version = ETCD_CLUSTER_VERSION.to_owned();
-    frame_message(&pb::SnapshotResponse { header: None, remaining_bytes, blob, version }, &mut framed);
+    frame_message(
+        &pb::SnapshotResponse { header: None, remaining_bytes, blob, version },
+        &mut framed,
+    );
     outgoing.send_chunk(framed.freeze()).await
 }
 
@@ -161,7 +170,8 @@ impl EtcdExport {
         let mut bytes = vec![0; entry.record_bytes as usize];
         self.file.read_exact_at(&mut bytes, entry.offset)?;
         let record = Record::from_bytes(&bytes).filter(|record| version_id(record) == entry.at);
-        let record = record.ok_or_else(|| io::Error::other("a record has changed since it was checked"))?;
+        let record =
+            record.ok_or_else(|| io::Error::other("a record has changed since it was checked"))?;
         let owner = if self.releasing.contains(&entry.owner) { SessionId(0) } else { entry.owner };
         Ok(KeyValue { lease: owner.0 as i64, ..key_value(&record) }.encode_to_vec())
     }
@@ -220,8 +230,10 @@ fn role_for_etcd(name: String, role: &Role) -> authpb::Role {
         let (key, range_end) = (right.key.to_vec().into(), right.range_end.to_vec().into());
         Some(authpb::Permission { perm_type: perm_type.into(), key, range_end })
     };
-    let of_keys = |right: &&Permission| right.kind == Kind::Keys && right.namespace == NamespaceId::DEFAULT;
-    let mut key_permission: Vec<_> = role.permissions.iter().filter(of_keys).filter_map(permission).collect();
+    let of_keys =
+        |right: &&Permission| right.kind == Kind::Keys && right.namespace == NamespaceId::DEFAULT;
+    let mut key_permission: Vec<_> =
+        role.permissions.iter().filter(of_keys).filter_map(permission).collect();
     // etcd requires the permissions to be sorted.
     key_permission.sort_by(|a, b| (&a.key, &a.range_end).cmp(&(&b.key, &b.range_end)));
     authpb::Role { name: name.into(), key_permission }
@@ -260,8 +272,12 @@ impl SnapshotScan {
                 self.metadata.access.enabled = access.mode == AccessMode::On;
                 self.metadata.access.revision = access.revision;
             }
-            SnapshotItem::User(name, user) => self.metadata.access.users.push(user_for_etcd(name, &user)),
-            SnapshotItem::Role(name, role) => self.metadata.access.roles.push(role_for_etcd(name, &role)),
+            SnapshotItem::User(name, user) => {
+                self.metadata.access.users.push(user_for_etcd(name, &user))
+            }
+            SnapshotItem::Role(name, role) => {
+                self.metadata.access.roles.push(role_for_etcd(name, &role))
+            }
             SnapshotItem::Session { id, on_expire: OnExpire::Release, .. } => {
                 self.releasing.insert(id);
             }
@@ -281,7 +297,13 @@ impl SnapshotScan {
         // nonexistent key at that revision.
         if self.revision > self.entries.last().map_or(1, |entry| entry.at.0) {
             let at = (self.revision, 0, true);
-            self.entries.push(RecordIndexEntry { at, offset: 0, record_bytes: 0, value_bytes: 0, owner: SessionId(0) });
+            self.entries.push(RecordIndexEntry {
+                at,
+                offset: 0,
+                record_bytes: 0,
+                value_bytes: 0,
+                owner: SessionId(0),
+            });
         }
         (self.entries, self.metadata, self.releasing)
     }

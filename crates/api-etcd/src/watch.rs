@@ -58,15 +58,20 @@ const CANCELLED_BYTES: usize = 64;
 pub(crate) fn mount(router: &mut Router, context: &Context) {
     let metrics = Arc::new(WatchMetrics::default());
     context.register_metrics(metrics.clone());
-    crate::stream(router, context, "/etcdserverpb.Watch/Watch", move |context, incoming, outgoing| {
-        let metrics = metrics.clone();
-        async move {
-            let slot = context.acquire_stream_permit(Some(outgoing.budget()));
-            let _slot = slot.map_err(|_| Status::from(errors::TOO_MANY_REQUESTS))?;
-            outgoing.mark_resumable();
-            WatchStream::new(context, metrics, outgoing).run(incoming).await
-        }
-    });
+    crate::stream(
+        router,
+        context,
+        "/etcdserverpb.Watch/Watch",
+        move |context, incoming, outgoing| {
+            let metrics = metrics.clone();
+            async move {
+                let slot = context.acquire_stream_permit(Some(outgoing.budget()));
+                let _slot = slot.map_err(|_| Status::from(errors::TOO_MANY_REQUESTS))?;
+                outgoing.mark_resumable();
+                WatchStream::new(context, metrics, outgoing).run(incoming).await
+            }
+        },
+    );
 }
 
 struct WatchStream {
@@ -244,11 +249,14 @@ impl WatchStream {
                     };
                     let mut changes = vec![change];
                     // Pairs of a watcher and the index of its change in `changes`.
-                    let mut wanted: Vec<(Tag, usize)> = iter::once(tag).chain(others).map(|tag| (tag, 0)).collect();
+                    let mut wanted: Vec<(Tag, usize)> =
+                        iter::once(tag).chain(others).map(|tag| (tag, 0)).collect();
                     while let Some((tag, item)) = self.receiver.try_next_if(of_revision) {
                         match item {
                             StreamItem::Change(change, others) => {
-                                wanted.extend(iter::once(tag).chain(others).map(|tag| (tag, changes.len())));
+                                wanted.extend(
+                                    iter::once(tag).chain(others).map(|tag| (tag, changes.len())),
+                                );
                                 changes.push(change);
                             }
                             _ => self.fall_behind(tag, revision),
@@ -260,9 +268,13 @@ impl WatchStream {
                         let tag = of_one[0].0;
                         let events = of_one.iter().map(|(_, at)| &changes[*at]);
                         if !self.send_events(tag, revision, events, false)?
-                            && let Some(Watcher { state: WatcherState::Live(at), .. }) = self.watchers.get(&tag)
+                            && let Some(Watcher { state: WatcherState::Live(at), .. }) =
+                                self.watchers.get(&tag)
                         {
-                            self.context.unwatch(self.receiver.queue(), tag, *at).await.map_err(failed)?;
+                            self.context
+                                .unwatch(self.receiver.queue(), tag, *at)
+                                .await
+                                .map_err(failed)?;
                             self.fall_behind(tag, revision);
                         }
                     }
@@ -304,7 +316,8 @@ impl WatchStream {
             return Ok(true);
         }
         let (no_put, no_delete) = (watcher.no_put, watcher.no_delete);
-        let is_wanted = move |change: &&Change| if change.record.is_tombstone() { !no_delete } else { !no_put };
+        let is_wanted =
+            move |change: &&Change| if change.record.is_tombstone() { !no_delete } else { !no_put };
         let changes = changes.filter(is_wanted);
         let count = changes.clone().count();
         if count == 0 {
@@ -315,7 +328,10 @@ impl WatchStream {
         }
         watcher.had_events = true;
         let (id, prev_kv, fragment) = (watcher.id, watcher.prev_kv, watcher.fragment);
-        let last = self.last.take().filter(|last| last.matches(changes.clone(), revision, prev_kv, fragment));
+        let last = self
+            .last
+            .take()
+            .filter(|last| last.matches(changes.clone(), revision, prev_kv, fragment));
         let encode = || self.encode(changes.cloned().collect(), revision, prev_kv, fragment);
         let Some(last) = last.or_else(encode) else { return Ok(false) };
         for tail in &last.tails {
@@ -327,16 +343,28 @@ impl WatchStream {
     }
 
     /// Encodes changes as events. Returns `None` if the memory budget is exhausted.
-    fn encode(&self, changes: Vec<Change>, revision: Revision, prev_kv: bool, fragment: bool) -> Option<EncodedEvents> {
+    fn encode(
+        &self,
+        changes: Vec<Change>,
+        revision: Revision,
+        prev_kv: bool,
+        fragment: bool,
+    ) -> Option<EncodedEvents> {
         let settings = &self.context.settings;
-        let (identity, values, budget) = (&self.context.identity, &settings.shared_values, self.outgoing.budget());
-        let events: Vec<EventRef<'_>> = changes.iter().map(|change| EventRef::new(change, prev_kv)).collect();
+        let (identity, values, budget) =
+            (&self.context.identity, &settings.shared_values, self.outgoing.budget());
+        let events: Vec<EventRef<'_>> =
+            changes.iter().map(|change| EventRef::new(change, prev_kv)).collect();
         let max = if fragment { settings.fragment_bytes } else { usize::MAX };
         let tails = EventEncoder { identity, values, budget }.tails(revision, &events, max).ok()?;
         Some(EncodedEvents { changes, revision, prev_kv, fragment, tails })
     }
 
-    async fn handle_history(&mut self, tag: Tag, history: Result<HistorySlice, WatchError>) -> Result<(), Status> {
+    async fn handle_history(
+        &mut self,
+        tag: Tag,
+        history: Result<HistorySlice, WatchError>,
+    ) -> Result<(), Status> {
         self.history_pending.remove(&tag);
         match (self.watchers.get(&tag).map(|watcher| watcher.state), history) {
             (None, Ok(HistorySlice { live: Some(at), .. })) => {
@@ -356,7 +384,9 @@ impl WatchStream {
                 }
             }
             (Some(_), Ok(HistorySlice { changes, next, now, live, memory: permit })) => {
-                let Some(from) = self.watchers.get(&tag).map(|watcher| watcher.next) else { return Ok(()) };
+                let Some(from) = self.watchers.get(&tag).map(|watcher| watcher.next) else {
+                    return Ok(());
+                };
                 let is_complete = self.send_events(tag, now, changes.iter(), true)?;
                 let (mut is_sent, mut next) = (is_complete, next);
                 // If the memory budget is too small for the whole batch of history, try sending
@@ -365,7 +395,8 @@ impl WatchStream {
                     && self.unsent.is_empty()
                     && let Some(first) = changes.first().map(|change| change.record.mod_revision())
                 {
-                    let of_first = changes.iter().take_while(|change| change.record.mod_revision() == first);
+                    let of_first =
+                        changes.iter().take_while(|change| change.record.mod_revision() == first);
                     is_sent = self.send_events(tag, now, of_first, true)?;
                     next = first.next();
                 }
@@ -384,7 +415,10 @@ impl WatchStream {
                         watcher.next = if is_sent { next } else { from };
                         self.behind.insert((watcher.next, tag));
                         if let Some(at) = live {
-                            self.context.unwatch(self.receiver.queue(), tag, at).await.map_err(failed)?;
+                            self.context
+                                .unwatch(self.receiver.queue(), tag, at)
+                                .await
+                                .map_err(failed)?;
                         }
                     }
                 }
@@ -486,7 +520,9 @@ impl WatchStream {
                     }
                     // Postpone the rejection until earlier create requests have their responses, to
                     // keep the order.
-                    Err(_) if !started.is_empty() => self.requests.push_front(RequestUnion::CreateRequest(create)),
+                    Err(_) if !started.is_empty() => {
+                        self.requests.push_front(RequestUnion::CreateRequest(create))
+                    }
                     Err(reason) => {
                         self.refuse(&reason);
                         continue;
@@ -508,7 +544,10 @@ impl WatchStream {
     }
 
     /// Validates a create request, and builds the watcher and its registration for the dispatcher.
-    fn watcher(&mut self, create: &pb::WatchCreateRequest) -> Result<(WatchRequest, Watcher), String> {
+    fn watcher(
+        &mut self,
+        create: &pb::WatchCreateRequest,
+    ) -> Result<(WatchRequest, Watcher), String> {
         use pb::watch_create_request::FilterType;
         if create.start_revision < 0 {
             return Err("etcdserver: mvcc: required revision has been compacted".to_owned());
@@ -522,8 +561,10 @@ impl WatchStream {
         let budget = self.outgoing.budget();
         // Charge the key bytes to the memory budget several times: the span, the index and the
         // request each hold a copy.
-        let permit = budget.reserve(MemoryUse::Watch, WATCHER_BYTES + 4 * (key.len() + create.range_end.len()));
-        let permit = permit.map_err(|exceeded| format!("etcdserver: too many watchers: {exceeded}"))?;
+        let permit = budget
+            .reserve(MemoryUse::Watch, WATCHER_BYTES + 4 * (key.len() + create.range_end.len()));
+        let permit =
+            permit.map_err(|exceeded| format!("etcdserver: too many watchers: {exceeded}"))?;
         let span = Span::etcd(Space::Keys, NamespaceId::DEFAULT, key, &create.range_end);
         self.next_tag += 1;
         let next = Revision(create.start_revision as u64);
@@ -549,7 +590,16 @@ impl WatchStream {
         let (queue, principal) = (self.receiver.queue().clone(), self.context.principal.clone());
         // Batches of history are not charged to the memory budget: this task handles them at once,
         // and they share their values with the state.
-        WatchRequest { queue, tag, span, principal, from, reads_history: reads, wants_progress: false, budget: None }
+        WatchRequest {
+            queue,
+            tag,
+            span,
+            principal,
+            from,
+            reads_history: reads,
+            wants_progress: false,
+            budget: None,
+        }
     }
 
     async fn cancel(&mut self, id: i64) -> Result<(), Status> {
@@ -670,8 +720,11 @@ impl WatchStream {
             return Ok(());
         }
         // Split off a small remainder, so that the large buffer can be reused.
-        let bytes =
-            if self.buffer.len() < BUFFER_BYTES / 8 { self.buffer.split() } else { std::mem::take(&mut self.buffer) };
+        let bytes = if self.buffer.len() < BUFFER_BYTES / 8 {
+            self.buffer.split()
+        } else {
+            std::mem::take(&mut self.buffer)
+        };
         let len = bytes.len();
         self.push(bytes.freeze(), len)
     }
@@ -688,7 +741,8 @@ impl WatchStream {
 impl Drop for WatchStream {
     fn drop(&mut self) {
         let metrics = &self.metrics;
-        let started = self.watchers.values().filter(|watcher| watcher.state != WatcherState::Starting);
+        let started =
+            self.watchers.values().filter(|watcher| watcher.state != WatcherState::Starting);
         started.for_each(|watcher| watcher.remove_from_metrics(metrics));
         metrics.streams.fetch_sub(1, Ordering::Relaxed);
     }
@@ -719,7 +773,10 @@ impl EncodedEvents {
         fragment: bool,
     ) -> bool {
         (self.revision, self.prev_kv, self.fragment) == (revision, prev_kv, fragment)
-            && self.changes.iter().all(|ours| changes.next().is_some_and(|change| is_same(ours, change)))
+            && self
+                .changes
+                .iter()
+                .all(|ours| changes.next().is_some_and(|change| is_same(ours, change)))
             && changes.next().is_none()
     }
 }
@@ -761,7 +818,12 @@ impl ApiMetrics for WatchMetrics {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
         let help = "Total number of watch streams.";
         out.gauge("etcd_debugging_mvcc_watch_stream_total", help, &[], load(&self.streams));
-        out.gauge("etcd_debugging_mvcc_watcher_total", "Total number of watchers.", &[], load(&self.watchers));
+        out.gauge(
+            "etcd_debugging_mvcc_watcher_total",
+            "Total number of watchers.",
+            &[],
+            load(&self.watchers),
+        );
         let help = "Total number of unsynced slow watchers.";
         out.gauge("etcd_debugging_mvcc_slow_watcher_total", help, &[], load(&self.slow_watchers));
         let help = "Total number of events sent by this member.";

@@ -33,10 +33,17 @@ async fn login(context: Context, request: v1::LoginRequest) -> Result<v1::LoginR
             Some((user, Some(proof))) => (user, proof.since, proof.login),
             _ => return Err(auth_error(AuthError::Token)),
         },
-        user => (user.into(), context.check_password(user, &request.password).await.map_err(auth_error)?, None),
+        user => (
+            user.into(),
+            context.check_password(user, &request.password).await.map_err(auth_error)?,
+            None,
+        ),
     };
     if request.ttl_ms == Some(0) {
-        return Err(invalid_field("ttl_ms", "`ttl_ms` must be greater than zero: leave it out for the default"));
+        return Err(invalid_field(
+            "ttl_ms",
+            "`ttl_ms` must be greater than zero: leave it out for the default",
+        ));
     }
     let ttl = context.settings.logins.tokens.ttl(request.ttl_ms);
     let token = context.issue_token(&user, since, login, ttl).await.map_err(auth_error)?;
@@ -58,8 +65,14 @@ async fn logout(context: Context, _: v1::LogoutRequest) -> Result<v1::LogoutRepl
 }
 
 /// Builds the execution [`Plan`] for a transaction, first hashing any password that it sets.
-pub(crate) fn plan(context: &Context, mut txn: Txn, encoder: ResponseEncoder) -> Result<Plan, ApiError> {
-    let Some(password) = take_password(&mut txn) else { return crate::configs::planned(context, txn, encoder) };
+pub(crate) fn plan(
+    context: &Context,
+    mut txn: Txn,
+    encoder: ResponseEncoder,
+) -> Result<Plan, ApiError> {
+    let Some(password) = take_password(&mut txn) else {
+        return crate::configs::planned(context, txn, encoder);
+    };
     if password.is_empty() {
         return Ok(Plan::Ready(Request::Write(txn), encoder));
     }
@@ -98,7 +111,8 @@ fn salt(request: Option<&RequestId>, password: &str) -> Result<[u8; 16], ApiErro
             let digest = sha2::Sha256::new().chain_update(id).chain_update(password).finalize();
             salt.copy_from_slice(&digest[..16]);
         }
-        None => getrandom::fill(&mut salt).map_err(|error| invalid_field("password", error.to_string()))?,
+        None => getrandom::fill(&mut salt)
+            .map_err(|error| invalid_field("password", error.to_string()))?,
     }
     Ok(salt)
 }

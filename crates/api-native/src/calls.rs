@@ -6,7 +6,8 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use tenure_machine::{
-    Call, CallEnvelope, LoggedCall, NamespaceId, Op, Query, QueryReply, RequestId, ServerInput, SessionId, Txn,
+    Call, CallEnvelope, LoggedCall, NamespaceId, Op, Query, QueryReply, RequestId, ServerInput,
+    SessionId, Txn,
 };
 use tenure_runtime::driver::handle::{View, with_query_context};
 use tenure_runtime::limits::offload::{LARGE_BYTES, run_blocking};
@@ -16,8 +17,9 @@ use tenure_wire::tenure::v1;
 use crate::errors::{self, CallKind};
 use crate::sessions::{fill_remaining_from_leader, granted_ttl, id_for, query};
 use crate::{
-    ApiError, Caller, PendingState, Plan, PlanFn, ResponseEncoder, Routes, access, admit, check_rate_limit, header_of,
-    into_status, invalid_field, mount_planned, namespace, records, registry, request_id, schedules, to_error,
+    ApiError, Caller, PendingState, Plan, PlanFn, ResponseEncoder, Routes, access, admit,
+    check_rate_limit, header_of, into_status, invalid_field, mount_planned, namespace, records,
+    registry, request_id, schedules, to_error,
 };
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
@@ -26,7 +28,8 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
             plan(
                 context,
                 caller,
-                Call::read(number, message).map_err(|error| invalid_field("body", error.to_string()))?,
+                Call::read(number, message)
+                    .map_err(|error| invalid_field("body", error.to_string()))?,
             )
         });
         mount_planned(router, context, path, planned);
@@ -53,9 +56,13 @@ pub(crate) fn plan(
     let mut request = request_id(envelope.request.as_ref(), caller)?;
     call.prepare().map_err(to_error)?;
     if request.is_none() && call.may_wait() {
-        let remaining = |at: tokio::time::Instant| at.saturating_duration_since(tokio::time::Instant::now());
+        let remaining =
+            |at: tokio::time::Instant| at.saturating_duration_since(tokio::time::Instant::now());
         let random_id = id_for(None)?.0;
-        call.without_request_id(caller.deadline.map(|at| remaining(at).as_millis() as u64), random_id);
+        call.without_request_id(
+            caller.deadline.map(|at| remaining(at).as_millis() as u64),
+            random_id,
+        );
         request = call.generated_id(random_id);
     }
     let (op, pending_state) = op(context, caller.address, namespace, call, request.as_ref())?;
@@ -86,14 +93,26 @@ fn op(
 ) -> Result<(Op, PendingState), ApiError> {
     let (mut pending_state, mut server_input) = (PendingState::Empty, ServerInput::Nothing);
     match &mut call {
-        Call::LockAcquire(v1::LockAcquireRequest { session: 0, ttl_ms: ttl_ms @ 1.., session_id, .. })
-        | Call::LockAcquireMany(v1::LockAcquireManyRequest { session: 0, ttl_ms: ttl_ms @ 1.., session_id, .. }) => {
+        Call::LockAcquire(v1::LockAcquireRequest {
+            session: 0,
+            ttl_ms: ttl_ms @ 1..,
+            session_id,
+            ..
+        })
+        | Call::LockAcquireMany(v1::LockAcquireManyRequest {
+            session: 0,
+            ttl_ms: ttl_ms @ 1..,
+            session_id,
+            ..
+        }) => {
             *ttl_ms = granted_ttl(context, Some(*ttl_ms))?;
             let session = match (*session_id, request) {
                 (0, _) => id_for(request)?,
                 // Without a request id, a disconnect would end the session, even if it is an older
                 // one with the same id.
-                (_, None) => return Err(invalid_field("request", "`session_id` needs a request id")),
+                (_, None) => {
+                    return Err(invalid_field("request", "`session_id` needs a request id"));
+                }
                 (id, Some(_)) => SessionId(id),
             };
             server_input = ServerInput::Session(session);
@@ -118,8 +137,10 @@ fn op(
 }
 
 async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Bytes, ApiError> {
-    let request = Query::read(path, message).map_err(|error| invalid_field("body", error.to_string()))?;
-    let namespace = crate::in_namespace(context, || namespace(context, request.namespace())).await?;
+    let request =
+        Query::read(path, message).map_err(|error| invalid_field("body", error.to_string()))?;
+    let namespace =
+        crate::in_namespace(context, || namespace(context, request.namespace())).await?;
     if let Query::ServiceGet(get) = &request {
         registry::wait(context, get).await?;
     }
@@ -135,7 +156,8 @@ async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Byte
         let found = with_query_context(view, namespace, |state| request.run(state));
         Ok((request, found, header_of(view, consistency).unwrap_or_default(), permit))
     });
-    let (request, found, header, permit): (_, _, v1::Header, _) = found.await?.map_err(errors::limit_exceeded)?;
+    let (request, found, header, permit): (_, _, v1::Header, _) =
+        found.await?.map_err(errors::limit_exceeded)?;
     let mut found = records::complete(context, namespace, &request, found).await?;
     if let (Query::QueueGet(get), QueryReply::QueueGet(reply)) = (&request, &mut found)
         && get.samples
@@ -155,9 +177,14 @@ async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Byte
         QueryReply::LockList(reply) => &mut reply.locks,
         _ => &mut [],
     };
-    let holders = locks.iter_mut().flat_map(|lock| &mut lock.holders).filter(|holder| holder.depth > 0);
+    let holders =
+        locks.iter_mut().flat_map(|lock| &mut lock.holders).filter(|holder| holder.depth > 0);
     let times = holders.map(|holder| (holder.session, &mut holder.remaining_ms)).collect();
     fill_remaining_from_leader(context, consistency, times).await;
     let encode = move || schedules::with_next(found).encode(&header);
-    Ok(if permit.as_ref().is_some_and(|it| it.bytes() > 16 * LARGE_BYTES) { run_blocking(encode) } else { encode() })
+    Ok(if permit.as_ref().is_some_and(|it| it.bytes() > 16 * LARGE_BYTES) {
+        run_blocking(encode)
+    } else {
+        encode()
+    })
 }

@@ -23,15 +23,16 @@ use serde_json::Value;
 use tenure_http::json;
 use tenure_json_schema::{Schema, ValidationError, Violation};
 use tenure_machine::{
-    Call, Config, ConfigSchema, LoggedCall, NamespaceId, Object, Op, Rejection, Revision, ServerInput, Stored, Txn,
-    check_config_key, check_instance, text_or_bytes_field,
+    Call, Config, ConfigSchema, LoggedCall, NamespaceId, Object, Op, Rejection, Revision,
+    ServerInput, Stored, Txn, check_config_key, check_instance, text_or_bytes_field,
 };
 use tenure_runtime::call::{Closed, Incoming, MessageBatcher, Outgoing, RequestMetadata, Status};
 use tenure_runtime::driver::handle::{Request, RequestError, View};
 use tenure_runtime::limits::memory_budget::MemoryPermit;
 use tenure_runtime::watch::dispatcher::authorize;
 use tenure_runtime::watch::subscription::{
-    Subscription, SubscriptionEvent, append_cluster_suffix, check_resume_position, object_span, split_cluster_suffix,
+    Subscription, SubscriptionEvent, append_cluster_suffix, check_resume_position, object_span,
+    split_cluster_suffix,
 };
 use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
@@ -41,7 +42,8 @@ use v1::config_watch_reply::Type;
 use crate::errors::{self, CallKind};
 use crate::sessions::query;
 use crate::{
-    ApiError, Plan, ResponseEncoder, Routes, decode_rate_limited, into_status, invalid_field, namespace, text, to_error,
+    ApiError, Plan, ResponseEncoder, Routes, decode_rate_limited, into_status, invalid_field,
+    namespace, text, to_error,
 };
 
 const KEYS_PER_PAGE: usize = 50;
@@ -54,7 +56,11 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
 // ---- Checks ----
 
 /// Plans a transaction, first validating any configuration content in it.
-pub(crate) fn planned(context: &Context, mut txn: Txn, encoder: ResponseEncoder) -> Result<Plan, ApiError> {
+pub(crate) fn planned(
+    context: &Context,
+    mut txn: Txn,
+    encoder: ResponseEncoder,
+) -> Result<Plan, ApiError> {
     let contents = contents(&mut txn);
     if contents.is_empty() {
         return Ok(Plan::Ready(Request::Write(txn), encoder));
@@ -120,21 +126,27 @@ async fn check(context: &Context, txn: &mut Txn) -> Result<(), ApiError> {
     let found = query(context, Consistency::Linearizable, move |view| {
         let machine = view.machine;
         // Skip validation for a retry, which gets the stored reply to its first attempt.
-        if request.is_some_and(|(request, digest)| machine.remembered_reply(&principal, &request, digest).is_some()) {
+        if request.is_some_and(|(request, digest)| {
+            machine.remembered_reply(&principal, &request, digest).is_some()
+        }) {
             return Ok(Vec::new());
         }
         // Authorize first: a validation error quotes the content, which only callers that may make
         // the change should see.
         machine.may_change(&whole)?;
         let one = |(key, version): &(String, u64)| {
-            let config = machine.object::<Config>(namespace, key.as_bytes()).cloned().unwrap_or_default();
-            let copied = machine.config_version(namespace, key, *version).map(|version| version.content.clone());
+            let config =
+                machine.object::<Config>(namespace, key.as_bytes()).cloned().unwrap_or_default();
+            let copied = machine
+                .config_version(namespace, key, *version)
+                .map(|version| version.content.clone());
             (config, copied)
         };
         Ok::<Vec<_>, Rejection>(keys.iter().map(one).collect())
     });
-    let refused =
-        |rejection: Rejection| Box::new(errors::from_rejection(&rejection, CallKind::Change, context.identity.stamp()));
+    let refused = |rejection: Rejection| {
+        Box::new(errors::from_rejection(&rejection, CallKind::Change, context.identity.stamp()))
+    };
     for (logged, (config, copied)) in contents.into_iter().zip(found.await?.map_err(refused)?) {
         logged.server_input = ServerInput::check(check_one(&logged.call, config, copied).await?);
     }
@@ -143,13 +155,19 @@ async fn check(context: &Context, txn: &mut Txn) -> Result<(), ApiError> {
 
 /// Validates one call's content and returns which schema was used: see `ServerInput::CheckedWith`.
 /// `copied` is the content that a rollback restores.
-async fn check_one(call: &Call, config: Config, copied: Option<Arc<[u8]>>) -> Result<u64, ApiError> {
+async fn check_one(
+    call: &Call,
+    config: Config,
+    copied: Option<Arc<[u8]>>,
+) -> Result<u64, ApiError> {
     let Config { current, schema, .. } = config;
     match call {
         Call::ConfigPublish(publish) => {
             let content = content_of(publish)?;
             let is_json_now = || current.is_some_and(|current| is_json_media_type(&current.media));
-            if is_json_media_type(&publish.media_type) || publish.media_type.is_empty() && is_json_now() {
+            if is_json_media_type(&publish.media_type)
+                || publish.media_type.is_empty() && is_json_now()
+            {
                 check_json(content)?;
             }
             check_against_schema(schema, || content.into(), "content").await
@@ -160,7 +178,8 @@ async fn check_one(call: &Call, config: Config, copied: Option<Arc<[u8]>>) -> Re
             None => Ok(schema.map_or(0, |schema| schema.number)),
         },
         Call::ConfigSetSchema(set) => {
-            let (version, content) = current.map(|current| (current.number, current.content)).unzip();
+            let (version, content) =
+                current.map(|current| (current.number, current.content)).unzip();
             run_check(set.schema.as_bytes().into(), content, "schema").await?;
             Ok(version.unwrap_or(0))
         }
@@ -188,9 +207,14 @@ const JSON: &str = "application/json";
 /// The media type to store for published content. It depends only on the request, so that a retry
 /// is identical.
 fn media_of(key: &str, given: &str, content: &[u8]) -> String {
-    let begins_with = |mark: u8| content.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&mark);
+    let begins_with =
+        |mark: u8| content.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&mark);
     // A leading bracket is not enough, because an INI file starts with one too.
-    let is_json = || key.ends_with(".json") || begins_with(b'{') || begins_with(b'[') && json::check(content).is_ok();
+    let is_json = || {
+        key.ends_with(".json")
+            || begins_with(b'{')
+            || begins_with(b'[') && json::check(content).is_ok()
+    };
     if given.is_empty() && is_json() { JSON.to_owned() } else { given.to_owned() }
 }
 
@@ -216,8 +240,13 @@ static VALIDATION_PERMITS: Semaphore = Semaphore::const_new(1);
 /// Validates content on a dedicated thread, which finishes quickly for any input (see
 /// `json-schema/src/lib.rs`). The next validation starts only when the thread has ended, even if
 /// the caller has disconnected.
-async fn run_check(schema: Arc<[u8]>, content: Option<Arc<[u8]>>, field: &'static str) -> Result<(), ApiError> {
-    let failed = || Box::new(errors::from_request_error(&RequestError::Overloaded, CallKind::Change));
+async fn run_check(
+    schema: Arc<[u8]>,
+    content: Option<Arc<[u8]>>,
+    field: &'static str,
+) -> Result<(), ApiError> {
+    let failed =
+        || Box::new(errors::from_request_error(&RequestError::Overloaded, CallKind::Change));
     let permit = VALIDATION_PERMITS.acquire().await.map_err(|_| failed())?;
     let (sender, verdict) = oneshot::channel();
     let work = move || {
@@ -225,29 +254,42 @@ async fn run_check(schema: Arc<[u8]>, content: Option<Arc<[u8]>>, field: &'stati
         let _ = sender.send(validate(&schema, content.as_deref(), field));
         drop(permit);
     };
-    let thread = std::thread::Builder::new().name("schema".to_owned()).stack_size(tenure_json_schema::STACK_BYTES);
+    let thread = std::thread::Builder::new()
+        .name("schema".to_owned())
+        .stack_size(tenure_json_schema::STACK_BYTES);
     thread.spawn(work).map_err(|_| failed())?;
     verdict.await.map_err(|_| failed())?
 }
 
 fn validate(schema: &[u8], content: Option<&[u8]>, field: &str) -> Result<(), ApiError> {
-    let schema =
-        value(schema).map_err(|error| invalid_field("schema", format!("the schema is not valid JSON: {error}")))?;
+    let schema = value(schema).map_err(|error| {
+        invalid_field("schema", format!("the schema is not valid JSON: {error}"))
+    })?;
     let schema = Schema::read(&schema).map_err(|Violation { at, problem }| {
-        let mut refused = invalid_field("schema", format!("this JSON Schema cannot be used: at `{at}`: {problem}"));
+        let mut refused = invalid_field(
+            "schema",
+            format!("this JSON Schema cannot be used: at `{at}`: {problem}"),
+        );
         refused.facts.insert("at".to_owned(), at);
         refused.facts.insert("problem".to_owned(), problem);
         refused
     })?;
     let Some(content) = content else { return Ok(()) };
     let content = value(content).map_err(|error| {
-        invalid_field(field, format!("the key has a schema, but the content is not valid JSON: {error}"))
+        invalid_field(
+            field,
+            format!("the key has a schema, but the content is not valid JSON: {error}"),
+        )
     })?;
     schema.check(&content).map_err(|rule_error| match rule_error {
-        ValidationError::Schema(endless) => invalid_field(field, format!("{endless}: make the schema simpler")),
+        ValidationError::Schema(endless) => {
+            invalid_field(field, format!("{endless}: make the schema simpler"))
+        }
         ValidationError::Content(Violation { at, problem }) => {
-            let mut refused =
-                invalid_field(field, format!("the content does not satisfy the schema at `{at}`: {problem}"));
+            let mut refused = invalid_field(
+                field,
+                format!("the content does not satisfy the schema at `{at}`: {problem}"),
+            );
             refused.facts.insert("at".to_owned(), at);
             refused.facts.insert("problem".to_owned(), problem);
             refused
@@ -261,8 +303,15 @@ fn value(text: &[u8]) -> Result<Value, serde_json::Error> {
 
 // ---- Watches ----
 
-async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
-    let Some(message) = incoming.next().await else { return Err(Status::invalid_argument("no request came")) };
+async fn watch(
+    context: Context,
+    _: RequestMetadata,
+    mut incoming: Incoming,
+    outgoing: Outgoing,
+) -> Result<(), Status> {
+    let Some(message) = incoming.next().await else {
+        return Err(Status::invalid_argument("no request came"));
+    };
     let request: v1::ConfigWatchRequest = decode_rate_limited(&context, message?).await?;
     let _slot = context
         .acquire_stream_permit(Some(outgoing.budget()))
@@ -296,7 +345,11 @@ struct ConfigWatcher<'a> {
 }
 
 impl<'a> ConfigWatcher<'a> {
-    fn read(context: Context, request: &v1::ConfigWatchRequest, outgoing: &'a Outgoing) -> Result<Self, ApiError> {
+    fn read(
+        context: Context,
+        request: &v1::ConfigWatchRequest,
+        outgoing: &'a Outgoing,
+    ) -> Result<Self, ApiError> {
         if !request.prefix || !request.key.is_empty() {
             check_config_key("key", &request.key).map_err(to_error)?;
         }
@@ -315,16 +368,27 @@ impl<'a> ConfigWatcher<'a> {
 
     fn parse_resume(resume: &str) -> Result<Option<Revision>, ApiError> {
         let resume = Some(resume).filter(|resume| !resume.is_empty());
-        let number = resume.map(|resume| resume.parse().ok().filter(|&revision: &u64| revision < u64::MAX));
-        let wrong = || invalid_field("resume", "this is not the `resume` of a response: send it back unchanged");
+        let number =
+            resume.map(|resume| resume.parse().ok().filter(|&revision: &u64| revision < u64::MAX));
+        let wrong = || {
+            invalid_field(
+                "resume",
+                "this is not the `resume` of a response: send it back unchanged",
+            )
+        };
         number.map(|number| number.map(Revision).ok_or_else(wrong)).transpose()
     }
 
-    async fn run(&mut self, resume: Option<Revision>, cluster_mark: Option<&str>) -> Result<(), Status> {
+    async fn run(
+        &mut self,
+        resume: Option<Revision>,
+        cluster_mark: Option<&str>,
+    ) -> Result<(), Status> {
         let mut after = match resume {
             None => self.send_all().await?,
             Some(revision) => {
-                let known = check_resume_position(&self.context.handle, revision, cluster_mark).await;
+                let known =
+                    check_resume_position(&self.context.handle, revision, cluster_mark).await;
                 match known.map_err(crate::failed)? {
                     Ok(()) => revision,
                     Err(_) => self.restart().await?,
@@ -352,19 +416,32 @@ impl<'a> ConfigWatcher<'a> {
             let is_first = first.is_none();
             let from = after.take();
             let read = move |view: &View<'_>| {
-                authorize(view.machine, view.principal, &object_span(ns, Config::KIND, key.as_bytes(), prefix))?;
+                authorize(
+                    view.machine,
+                    view.principal,
+                    &object_span(ns, Config::KIND, key.as_bytes(), prefix),
+                )?;
                 let page: Vec<(Box<[u8]>, Config)> = if prefix {
-                    let page = view.machine.objects::<Config>(ns, key.as_bytes(), from.as_deref(), KEYS_PER_PAGE);
+                    let page = view.machine.objects::<Config>(
+                        ns,
+                        key.as_bytes(),
+                        from.as_deref(),
+                        KEYS_PER_PAGE,
+                    );
                     page.into_iter().map(|(key, config)| (key, config.clone())).collect()
                 } else {
                     let found = view.machine.object::<Config>(ns, key.as_bytes());
-                    found.map(|config| (key.as_bytes().into(), config.clone())).into_iter().collect()
+                    found
+                        .map(|config| (key.as_bytes().into(), config.clone()))
+                        .into_iter()
+                        .collect()
                 };
                 Ok((page, view.machine.revision()))
             };
             let page = self.context.query(Consistency::stale_if(!is_first), read).await;
             let page: Result<_, Box<tenure_machine::RuleError>> = page.map_err(crate::failed)?;
-            let (page, revision) = page.map_err(|denied| crate::failed(RequestError::Denied(denied)))?;
+            let (page, revision) =
+                page.map_err(|denied| crate::failed(RequestError::Denied(denied)))?;
             let first = *first.get_or_insert(revision);
             // A client that is just starting does not need to know about deleted keys.
             for (key, config) in page.iter().filter(|(_, config)| config.current.is_some()) {
@@ -375,7 +452,8 @@ impl<'a> ConfigWatcher<'a> {
                 _ => {
                     let synced = Type::Synced.into();
                     let resume = first.0.to_string();
-                    self.put(v1::ConfigWatchReply { r#type: synced, resume, ..Default::default() }).await?;
+                    self.put(v1::ConfigWatchReply { r#type: synced, resume, ..Default::default() })
+                        .await?;
                     self.flush().await?;
                     return Ok(first);
                 }
@@ -387,7 +465,8 @@ impl<'a> ConfigWatcher<'a> {
     /// with the lowest retained revision.
     async fn follow(&mut self, after: Revision) -> Result<Revision, Status> {
         let span = object_span(self.namespace, Config::KIND, self.key.as_bytes(), self.prefix);
-        let subscription = Subscription::new(&self.context.handle, span, after.next(), PROGRESS_INTERVAL);
+        let subscription =
+            Subscription::new(&self.context.handle, span, after.next(), PROGRESS_INTERVAL);
         let mut subscription = subscription.with_budget(self.batcher.outgoing.budget());
         loop {
             match subscription.next().await.map_err(crate::failed)? {
@@ -397,7 +476,8 @@ impl<'a> ConfigWatcher<'a> {
                         let record = &change.record;
                         let revision = record.mod_revision();
                         // A watch can only resume after a whole revision.
-                        let is_whole = index == last || changes[index + 1].record.mod_revision() > revision;
+                        let is_whole =
+                            index == last || changes[index + 1].record.mod_revision() > revision;
                         let resume = if is_whole { revision.to_string() } else { String::new() };
                         let config = match Object::from_record(record.value()) {
                             Some(Object::Config(config)) => Some(config),
@@ -410,7 +490,12 @@ impl<'a> ConfigWatcher<'a> {
                 }
                 SubscriptionEvent::Progress(revision) => {
                     let (bookmark, resume) = (Type::Bookmark.into(), revision.to_string());
-                    self.put(v1::ConfigWatchReply { r#type: bookmark, resume, ..Default::default() }).await?;
+                    self.put(v1::ConfigWatchReply {
+                        r#type: bookmark,
+                        resume,
+                        ..Default::default()
+                    })
+                    .await?;
                 }
                 SubscriptionEvent::Compacted(lowest) => return Ok(lowest),
             }
@@ -420,9 +505,15 @@ impl<'a> ConfigWatcher<'a> {
 
     /// Sends the configuration version that applies to the watching client instance, if it has
     /// changed.
-    async fn send(&mut self, key: &str, config: Option<&Config>, resume: String) -> Result<(), Status> {
+    async fn send(
+        &mut self,
+        key: &str,
+        config: Option<&Config>,
+        resume: String,
+    ) -> Result<(), Status> {
         let memory = self.batcher.reserve(config.map_or(0, content_bytes)).await?;
-        let version = config.and_then(|config| config.message_for_instance(key, &self.instance, &self.labels));
+        let version = config
+            .and_then(|config| config.message_for_instance(key, &self.instance, &self.labels));
         let reply = match version {
             Some(version) => {
                 let now = (version.version, version.revision);
@@ -433,7 +524,8 @@ impl<'a> ConfigWatcher<'a> {
             }
             None => {
                 self.sent.remove(key);
-                let gone = v1::ConfigVersion { key: key.to_owned(), deleted: true, ..Default::default() };
+                let gone =
+                    v1::ConfigVersion { key: key.to_owned(), deleted: true, ..Default::default() };
                 v1::ConfigWatchReply { r#type: Type::Deleted.into(), version: Some(gone), resume }
             }
         };
@@ -471,7 +563,8 @@ mod tests {
 
     #[test]
     fn contents_are_checked_by_their_schema() {
-        let schema = r#"{"type": "object", "required": ["n"], "properties": {"n": {"maximum": 5}}}"#;
+        let schema =
+            r#"{"type": "object", "required": ["n"], "properties": {"n": {"maximum": 5}}}"#;
         assert_eq!(verdict(schema, r#"{"n": 5}"#), Ok(()));
         for wrong in [r#"{"n": 6}"#, "{}", "no json", "", r#"{"n": 9, "n": 1}"#] {
             assert_eq!(verdict(schema, wrong), Err("content".to_owned()), "{wrong}");
@@ -493,7 +586,13 @@ mod tests {
         check("a", "", "[server]\nport = 1", "", true);
         check("a.json", "", "port = 1", JSON, false);
         check("a.json", "text/plain", "{{ template }}", "text/plain", true);
-        check("a", "application/problem+json; charset=utf-8", "x", "application/problem+json; charset=utf-8", false);
+        check(
+            "a",
+            "application/problem+json; charset=utf-8",
+            "x",
+            "application/problem+json; charset=utf-8",
+            false,
+        );
     }
 
     /// A schema cannot make the server read files or URLs, and neither a reference to itself nor a

@@ -34,12 +34,16 @@ const MESSAGE_ENDS: usize = 400;
 pub fn from_auth_error(auth_error: AuthError) -> v1::Error {
     let with_code = |code| error(code, auth_error.message().to_owned(), CallKind::Change);
     match auth_error {
-        AuthError::RemoteCaller | AuthError::Token | AuthError::Password => with_code("UNAUTHENTICATED"),
+        AuthError::RemoteCaller | AuthError::Token | AuthError::Password => {
+            with_code("UNAUTHENTICATED")
+        }
         AuthError::Busy => v1::Error { retry_after_ms: 2_000, ..with_code("RATE_LIMITED") },
         AuthError::NoSigner => with_code("CONFLICT"),
         // The log's clock is only needed to compute ages in error details. This error reports no
         // ages.
-        AuthError::Refused(rule_error) => from_rejection(&rule_error.into(), CallKind::Change, LogTime(0)),
+        AuthError::Refused(rule_error) => {
+            from_rejection(&rule_error.into(), CallKind::Change, LogTime(0))
+        }
         AuthError::Failed(failure) => from_request_error(&failure, CallKind::Read),
     }
 }
@@ -62,7 +66,9 @@ pub(crate) fn with_change_outcome(mut error: v1::Error) -> v1::Error {
 /// Applies [`with_change_outcome`] to a gRPC status.
 pub(crate) fn change_status(status: Status) -> Status {
     match status.problem {
-        Some(problem) if problem.outcome() == v1::Outcome::None => to_status(with_change_outcome(*problem)),
+        Some(problem) if problem.outcome() == v1::Outcome::None => {
+            to_status(with_change_outcome(*problem))
+        }
         _ => status,
     }
 }
@@ -93,7 +99,8 @@ fn retry(code: &str) -> (bool, u64) {
 
 fn error(code: &'static str, message: String, kind: CallKind) -> v1::Error {
     let (retryable, retry_after_ms) = retry(code);
-    let outcome = if kind == CallKind::Change { v1::Outcome::NotApplied } else { v1::Outcome::None };
+    let outcome =
+        if kind == CallKind::Change { v1::Outcome::NotApplied } else { v1::Outcome::None };
     v1::Error {
         code: code.to_owned(),
         message,
@@ -120,9 +127,13 @@ pub fn unaudited(log: &str) -> v1::Error {
 }
 
 /// The error for a namespace that has reached its rate limit.
-pub(crate) fn rate_limited((rate, retry_after): (u64, std::time::Duration), kind: CallKind) -> v1::Error {
-    let reason =
-        format!("this namespace may send {rate} requests a second to each member: `tenure namespace` can change this");
+pub(crate) fn rate_limited(
+    (rate, retry_after): (u64, std::time::Duration),
+    kind: CallKind,
+) -> v1::Error {
+    let reason = format!(
+        "this namespace may send {rate} requests a second to each member: `tenure namespace` can change this"
+    );
     let retry_after_ms = retry_after.as_millis() as u64 + 1;
     let mut e = v1::Error { retry_after_ms, ..error("RATE_LIMITED", reason, kind) };
     add_fact(&mut e, "limit", rate);
@@ -141,7 +152,9 @@ pub(crate) fn no_stream_permit(refused: StreamPermitError) -> Box<v1::Error> {
 fn too_many_streams(WatchLimitExceeded { limit, own }: WatchLimitExceeded) -> v1::Error {
     let reason = match own {
         0 => {
-            format!("this member has {limit} open watches, streams and long polls: --max-watch-streams allows no more")
+            format!(
+                "this member has {limit} open watches, streams and long polls: --max-watch-streams allows no more"
+            )
         }
         _ => format!(
             "you have {own} of the {limit} open watches, streams and long polls that --max-watch-streams allows, and \
@@ -195,7 +208,9 @@ pub(crate) fn from_rejection(rejection: &Rejection, kind: CallKind, stamp: LogTi
         Rejection::SessionNotFound { session }
         | Rejection::SessionExists { session }
         | Rejection::SessionExpired { session } => add_fact(&mut e, "session", session),
-        Rejection::Quota { limit, .. } | Rejection::RateLimited { limit, .. } => add_fact(&mut e, "limit", limit),
+        Rejection::Quota { limit, .. } | Rejection::RateLimited { limit, .. } => {
+            add_fact(&mut e, "limit", limit)
+        }
         Rejection::Held { name, holder, waiters } => {
             add_fact(&mut e, "name", text(name));
             add_fact(&mut e, "waiters", waiters);
@@ -256,7 +271,8 @@ pub(crate) fn from_rejection(rejection: &Rejection, kind: CallKind, stamp: LogTi
 fn describe_holder(e: &mut v1::Error, holder: &Holder, stamp: LogTime) {
     add_fact(e, "token", holder.token);
     add_fact(e, "holder_session", holder.session);
-    let owner = if holder.owner.is_empty() { holder.session.to_string() } else { text(&holder.owner) };
+    let owner =
+        if holder.owner.is_empty() { holder.session.to_string() } else { text(&holder.owner) };
     add_fact(e, "holder", owner);
     add_fact(e, "since_ms", stamp.0.saturating_sub(holder.since.0));
 }
@@ -266,11 +282,15 @@ fn describe_holder(e: &mut v1::Error, holder: &Holder, stamp: LogTime) {
 pub(crate) fn from_request_error(failure: &RequestError, kind: CallKind) -> v1::Error {
     let (code, flag) = match failure {
         // These two errors report no ages, so they need no log time.
-        RequestError::Denied(rule_error) => return from_rejection(&(**rule_error).clone().into(), kind, LogTime(0)),
+        RequestError::Denied(rule_error) => {
+            return from_rejection(&(**rule_error).clone().into(), kind, LogTime(0));
+        }
         RequestError::Refused(AdmissionError::TooExpensive(rejection)) => {
             return from_rejection(rejection, kind, LogTime(0));
         }
-        RequestError::Overloaded | RequestError::Refused(AdmissionError::Overloaded) => ("RATE_LIMITED", None),
+        RequestError::Overloaded | RequestError::Refused(AdmissionError::Overloaded) => {
+            ("RATE_LIMITED", None)
+        }
         RequestError::Stopping
         | RequestError::Unknown
         | RequestError::Refused(
@@ -285,15 +305,21 @@ pub(crate) fn from_request_error(failure: &RequestError, kind: CallKind) -> v1::
             ("QUOTA", Some("--disk-reserve"))
         }
         RequestError::Refused(AdmissionError::NotYet { .. }) => ("INVALID", None),
-        RequestError::Refused(AdmissionError::TooLarge { .. }) => ("TOO_LARGE", Some("--max-request-bytes")),
+        RequestError::Refused(AdmissionError::TooLarge { .. }) => {
+            ("TOO_LARGE", Some("--max-request-bytes"))
+        }
     };
     let mut e = error(code, failure.to_string(), kind);
     if let Some(flag) = flag {
         add_fact(&mut e, "flag", flag);
     }
     match failure {
-        RequestError::Unknown if kind == CallKind::Change => e.outcome = v1::Outcome::Unknown.into(),
-        RequestError::Refused(AdmissionError::Memory(overload)) => add_fact(&mut e, "limit", overload.limit),
+        RequestError::Unknown if kind == CallKind::Change => {
+            e.outcome = v1::Outcome::Unknown.into()
+        }
+        RequestError::Refused(AdmissionError::Memory(overload)) => {
+            add_fact(&mut e, "limit", overload.limit)
+        }
         _ => {}
     }
     e
@@ -308,7 +334,11 @@ pub(crate) fn invalid(field: &str, reason: impl Into<String>) -> v1::Error {
 
 /// The error for a request that is too large.
 pub(crate) fn too_large(len: usize, max: usize) -> v1::Error {
-    let mut e = error("TOO_LARGE", format!("the request has {len} bytes, at most {max} are allowed"), CallKind::Change);
+    let mut e = error(
+        "TOO_LARGE",
+        format!("the request has {len} bytes, at most {max} are allowed"),
+        CallKind::Change,
+    );
     add_fact(&mut e, "limit", max);
     add_fact(&mut e, "flag", "--max-request-bytes");
     e
@@ -351,7 +381,8 @@ pub(crate) fn conflict(current: Option<v1::Record>) -> v1::Error {
 /// The error for the retry of a call that had a conflict, if the conflicting record was not
 /// retained.
 pub(crate) fn conflict_not_retained() -> v1::Error {
-    let reason = "the key did not meet the condition when this request was first sent: read it again";
+    let reason =
+        "the key did not meet the condition when this request was first sent: read it again";
     error("CONFLICT", reason.to_owned(), CallKind::Change)
 }
 
@@ -367,7 +398,8 @@ pub(crate) fn not_retained() -> v1::Error {
 /// The error for a call that was executed, but whose response was dropped because too many large
 /// responses are being built.
 pub(crate) fn response_not_built() -> v1::Error {
-    let mut e = error("RATE_LIMITED", tenure_runtime::call::response_not_sent().message, CallKind::Change);
+    let mut e =
+        error("RATE_LIMITED", tenure_runtime::call::response_not_sent().message, CallKind::Change);
     e.outcome = v1::Outcome::Applied.into();
     e.retryable = false;
     e
@@ -385,7 +417,10 @@ pub fn to_status(error: v1::Error) -> Status {
 fn shortened(mut error: v1::Error) -> v1::Error {
     let text = &error.message;
     if text.len() > 2 * MESSAGE_ENDS {
-        let (begin, end) = (text.floor_char_boundary(MESSAGE_ENDS), text.ceil_char_boundary(text.len() - MESSAGE_ENDS));
+        let (begin, end) = (
+            text.floor_char_boundary(MESSAGE_ENDS),
+            text.ceil_char_boundary(text.len() - MESSAGE_ENDS),
+        );
         error.message = format!("{}...{}", &text[..begin], &text[end..]);
     }
     if error.encoded_len() > ERROR_BYTES_MAX {
@@ -415,8 +450,12 @@ mod tests {
 
     #[test]
     fn a_refusal_explains_its_cause() {
-        let holder =
-            Holder { token: Revision(12), session: SessionId(5), owner: b"me".as_slice().into(), since: LogTime(100) };
+        let holder = Holder {
+            token: Revision(12),
+            session: SessionId(5),
+            owner: b"me".as_slice().into(),
+            since: LogTime(100),
+        };
         let held = Rejection::Held { name: "büro's".as_bytes().into(), holder, waiters: 2 };
         let error = from_rejection(&held, CallKind::Change, LogTime(350));
         assert_eq!(error.code, "HELD");
@@ -424,7 +463,10 @@ mod tests {
         assert!(error.retryable);
         assert_eq!(error.outcome, i32::from(v1::Outcome::NotApplied));
         let facts: Vec<_> = error.facts.iter().map(|(k, v)| format!("{k}={v}")).collect();
-        assert_eq!(facts.join(" "), "holder=me holder_session=5 name=büro's since_ms=250 token=12 waiters=2");
+        assert_eq!(
+            facts.join(" "),
+            "holder=me holder_session=5 name=büro's since_ms=250 token=12 waiters=2"
+        );
         let status = to_status(error);
         assert_eq!(status.code, Code::Aborted);
         assert!(!status.details.is_empty());
@@ -433,25 +475,39 @@ mod tests {
     /// Even a large error must fit into the headers that clients accept.
     #[test]
     fn a_status_is_short() {
-        let current = v1::Record { value: "v".repeat(100_000), mod_revision: 7, ..Default::default() };
+        let current =
+            v1::Record { value: "v".repeat(100_000), mod_revision: 7, ..Default::default() };
         let status = to_status(conflict(Some(current)));
         assert!(status.details.len() < 1_000);
         assert_eq!(status.problem.unwrap().current.unwrap().value.len(), 100_000);
         let status = to_status(invalid("name", format!("`{}` is invalid", "ü".repeat(2_000))));
-        assert!(status.message.ends_with("ü` is invalid") && status.details.len() < 2_000, "{}", status.message);
+        assert!(
+            status.message.ends_with("ü` is invalid") && status.details.len() < 2_000,
+            "{}",
+            status.message
+        );
     }
 
     #[test]
     fn every_code_has_its_grpc_code_and_retry_hint() {
         let table = include_str!("../../../tests/errors.txt");
-        let rows = table.lines().filter(|line| !line.starts_with('#')).map(|line| line.split_whitespace().collect());
+        let rows = table
+            .lines()
+            .filter(|line| !line.starts_with('#'))
+            .map(|line| line.split_whitespace().collect());
         let mut codes = Vec::new();
         for row in rows {
             let row: Vec<&'static str> = row;
-            let [code, grpc, _, later, _, _, retryable] = row[..] else { panic!("a row of the table: {row:?}") };
+            let [code, grpc, _, later, _, _, retryable] = row[..] else {
+                panic!("a row of the table: {row:?}")
+            };
             let error = error(code, String::new(), CallKind::Change);
             assert_eq!(grpc_code(code).name(), grpc, "{code}");
-            assert_eq!((error.retryable, error.retry_after_ms > 0), (retryable == "yes", later == "yes"), "{code}");
+            assert_eq!(
+                (error.retryable, error.retry_after_ms > 0),
+                (retryable == "yes", later == "yes"),
+                "{code}"
+            );
             codes.push(code);
         }
         // Every state machine error code is in the table of native error codes.
@@ -494,6 +550,9 @@ mod tests {
             from_request_error(&RequestError::Overloaded, CallKind::Change).outcome,
             i32::from(v1::Outcome::NotApplied)
         );
-        assert_eq!(from_request_error(&RequestError::Unknown, CallKind::Read).outcome, i32::from(v1::Outcome::None));
+        assert_eq!(
+            from_request_error(&RequestError::Unknown, CallKind::Read).outcome,
+            i32::from(v1::Outcome::None)
+        );
     }
 }

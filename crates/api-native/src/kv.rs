@@ -5,16 +5,16 @@
 
 use bytes::Bytes;
 use tenure_machine::{
-    Compare, CompareTarget, Condition, Delete, HeldLock, Key, NamespaceId, Op, Order, Put, Range, RangeReply, Relation,
-    RequireLock, Revision, SortBy, Space, Span, Txn,
+    Compare, CompareTarget, Condition, Delete, HeldLock, Key, NamespaceId, Op, Order, Put, Range,
+    RangeReply, Relation, RequireLock, Revision, SortBy, Space, Span, Txn,
 };
 use tenure_runtime::driver::handle::{Read, Request};
 use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
 
 use crate::{
-    ApiError, Caller, PendingState, Plan, ResponseEncoder, Routes, either, encoded, errors, invalid_field, key,
-    namespace, planned, record, request_id, session_id,
+    ApiError, Caller, PendingState, Plan, ResponseEncoder, Routes, either, encoded, errors,
+    invalid_field, key, namespace, planned, record, request_id, session_id,
 };
 
 /// The number of keys in a page, unless the caller sets `limit`.
@@ -27,8 +27,12 @@ const REVISIONS_MAX: usize = 16;
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     planned(router, context, "/tenure.v1.Kv/Get", |context, _, request| get(context, &request));
-    planned(router, context, "/tenure.v1.Kv/Put", |context, caller, request| put(context, caller, &request));
-    planned(router, context, "/tenure.v1.Kv/Delete", |context, caller, request| delete(context, caller, &request));
+    planned(router, context, "/tenure.v1.Kv/Put", |context, caller, request| {
+        put(context, caller, &request)
+    });
+    planned(router, context, "/tenure.v1.Kv/Delete", |context, caller, request| {
+        delete(context, caller, &request)
+    });
     planned(router, context, "/tenure.v1.Kv/Range", |context, _, request| range(context, &request));
 }
 
@@ -53,7 +57,10 @@ fn revision(revision: Option<u64>) -> Result<i64, ApiError> {
     let Some(revision) = revision else { return Ok(0) };
     let given = i64::try_from(revision).ok().filter(|revision| *revision > 0);
     given.ok_or_else(|| {
-        invalid_field("revision", "`revision` must be from 1 to below 2^63: leave it out to read the newest")
+        invalid_field(
+            "revision",
+            "`revision` must be from 1 to below 2^63: leave it out to read the newest",
+        )
     })
 }
 
@@ -63,16 +70,24 @@ pub(crate) fn get_response(
     header: v1::Header,
 ) -> Result<Bytes, ApiError> {
     match found {
-        Some(found) => Ok(encoded(&v1::GetReply { header: Some(header), record: Some(record(found)) })),
+        Some(found) => {
+            Ok(encoded(&v1::GetReply { header: Some(header), record: Some(record(found)) }))
+        }
         None => {
-            let facts =
-                [("name", String::from_utf8_lossy(key).into_owned()), ("revision", header.revision.to_string())];
+            let facts = [
+                ("name", String::from_utf8_lossy(key).into_owned()),
+                ("revision", header.revision.to_string()),
+            ];
             Err(Box::new(errors::not_found("the key does not exist", &facts)))
         }
     }
 }
 
-pub(crate) fn put(context: &Context, caller: &Caller, request: &v1::PutRequest) -> Result<Plan, ApiError> {
+pub(crate) fn put(
+    context: &Context,
+    caller: &Caller,
+    request: &v1::PutRequest,
+) -> Result<Plan, ApiError> {
     let namespace = namespace(context, &request.namespace)?;
     let put = put_op(namespace, request)?;
     let mut txn = Txn {
@@ -84,7 +99,8 @@ pub(crate) fn put(context: &Context, caller: &Caller, request: &v1::PutRequest) 
     };
     let expected = expected(request.expect.as_ref())?.map(|fact| (put.key.clone(), fact));
     txn.then.push(Op::Put(put));
-    let pending_state = expected.map_or(PendingState::Empty, |(key, fact)| expect(&mut txn, key, fact));
+    let pending_state =
+        expected.map_or(PendingState::Empty, |(key, fact)| expect(&mut txn, key, fact));
     Ok(Plan::Ready(Request::Write(txn), ResponseEncoder::Change(pending_state)))
 }
 
@@ -105,7 +121,9 @@ fn expected(expect: Option<&v1::Expect>) -> Result<Option<&v1::expect::Fact>, Ap
     let empty = || invalid_field("expect", "set a field of `expect`, or leave it out");
     let fact = expect.map(|expect| expect.fact.as_ref().ok_or_else(empty)).transpose()?;
     match fact {
-        Some(v1::expect::Fact::AnyRevision(any)) if !(1..=REVISIONS_MAX).contains(&any.revisions.len()) => {
+        Some(v1::expect::Fact::AnyRevision(any))
+            if !(1..=REVISIONS_MAX).contains(&any.revisions.len()) =>
+        {
             Err(invalid_field("expect.any_revision", format!("set 1 to {REVISIONS_MAX} revisions")))
         }
         fact => Ok(fact),
@@ -154,7 +172,9 @@ pub(crate) fn requirements(
     expect: Option<&v1::Expect>,
     locks: &[v1::RequireLock],
 ) -> Result<Vec<Condition>, ApiError> {
-    let held = |RequireLock { name, token, session }| Condition::LockHeld(HeldLock { name, token, session });
+    let held = |RequireLock { name, token, session }| {
+        Condition::LockHeld(HeldLock { name, token, session })
+    };
     let expected = expected(expect)?.map(|fact| Condition::KeyIs(expectations(key, fact)));
     Ok(requires(locks)?.into_iter().map(held).chain(expected).collect())
 }
@@ -173,7 +193,11 @@ fn requires(locks: &[v1::RequireLock]) -> Result<Vec<RequireLock>, ApiError> {
     locks.iter().map(one).collect()
 }
 
-pub(crate) fn delete(context: &Context, caller: &Caller, request: &v1::DeleteRequest) -> Result<Plan, ApiError> {
+pub(crate) fn delete(
+    context: &Context,
+    caller: &Caller,
+    request: &v1::DeleteRequest,
+) -> Result<Plan, ApiError> {
     let namespace = namespace(context, &request.namespace)?;
     let delete = delete_op(namespace, request)?;
     let mut txn = Txn {
@@ -184,11 +208,15 @@ pub(crate) fn delete(context: &Context, caller: &Caller, request: &v1::DeleteReq
     };
     let expected = expected(request.expect.as_ref())?.map(|fact| (delete.span.start.clone(), fact));
     txn.then.push(Op::Delete(delete));
-    let pending_state = expected.map_or(PendingState::Empty, |(key, fact)| expect(&mut txn, key, fact));
+    let pending_state =
+        expected.map_or(PendingState::Empty, |(key, fact)| expect(&mut txn, key, fact));
     Ok(Plan::Ready(Request::Write(txn), ResponseEncoder::Change(pending_state)))
 }
 
-pub(crate) fn delete_op(namespace: NamespaceId, request: &v1::DeleteRequest) -> Result<Delete, ApiError> {
+pub(crate) fn delete_op(
+    namespace: NamespaceId,
+    request: &v1::DeleteRequest,
+) -> Result<Delete, ApiError> {
     let start = either("key", &request.key, &request.key_bytes)?;
     let end = either("end", &request.end, &request.end_bytes)?;
     let span = match (request.prefix, end.is_empty()) {
@@ -256,7 +284,9 @@ fn range_op(namespace: NamespaceId, request: &v1::RangeRequest) -> Result<Range,
         (true, false) => return Err(invalid_field("prefix", "use `prefix` or `end`, not both")),
         (true, true) => prefix_span(namespace, start),
         (false, false) => Span { start: first(namespace, start), end: Some(key(namespace, end)) },
-        (false, true) => Span { start: first(namespace, start), end: Some(Key::end_of(Space::Keys, namespace)) },
+        (false, true) => {
+            Span { start: first(namespace, start), end: Some(Key::end_of(Space::Keys, namespace)) }
+        }
     };
     Ok(Range {
         revision: revision(request.revision)?,
@@ -335,7 +365,9 @@ pub(crate) fn compare(namespace: NamespaceId, request: &v1::Compare) -> Result<C
     let start = either("compares.key", &request.key, &request.key_bytes)?;
     let end = either("compares.end", &request.end, &request.end_bytes)?;
     let span = match (request.prefix, end.is_empty()) {
-        (true, false) => return Err(invalid_field("compares.prefix", "use `prefix` or `end`, not both")),
+        (true, false) => {
+            return Err(invalid_field("compares.prefix", "use `prefix` or `end`, not both"));
+        }
         (true, true) => prefix_span(namespace, start),
         (false, false) => Span { start: key(namespace, start), end: Some(key(namespace, end)) },
         (false, true) => Span::one(key(namespace, non_empty_key(start)?)),
@@ -353,9 +385,14 @@ pub(crate) fn compare(namespace: NamespaceId, request: &v1::Compare) -> Result<C
         Some(Fact::ModRevision(n)) => CompareTarget::ModRevision(signed(*n)),
         Some(Fact::Value(text)) => CompareTarget::Value(text.as_bytes().into()),
         Some(Fact::ValueBytes(bytes)) => CompareTarget::Value(bytes[..].into()),
-        Some(Fact::Session(n)) => CompareTarget::Lease(session_id("compares.session", *n)?.0 as i64),
+        Some(Fact::Session(n)) => {
+            CompareTarget::Lease(session_id("compares.session", *n)?.0 as i64)
+        }
         None => {
-            return Err(invalid_field("compares.fact", "set the version, revision, value or session to compare with"));
+            return Err(invalid_field(
+                "compares.fact",
+                "set the version, revision, value or session to compare with",
+            ));
         }
     };
     Ok(Compare { span, relation, target })
@@ -367,7 +404,10 @@ fn signed(n: u64) -> i64 {
 }
 
 /// Plans a range read inside a transaction, where no default page limit applies.
-pub(crate) fn range_step(namespace: NamespaceId, request: &v1::RangeRequest) -> Result<Op, ApiError> {
+pub(crate) fn range_step(
+    namespace: NamespaceId,
+    request: &v1::RangeRequest,
+) -> Result<Op, ApiError> {
     let mut range = range_op(namespace, request)?;
     resume(&mut range, &request.resume, namespace)?;
     Ok(Op::Range(range))
@@ -375,7 +415,8 @@ pub(crate) fn range_step(namespace: NamespaceId, request: &v1::RangeRequest) -> 
 
 /// The response to a range in a transaction.
 pub(crate) fn range_reply(range: &RangeReply) -> v1::RangeReply {
-    let records: Vec<_> = range.records.iter().map(|found| to_record(found, range.keys_only)).collect();
+    let records: Vec<_> =
+        range.records.iter().map(|found| to_record(found, range.keys_only)).collect();
     let next = match range.records.last() {
         Some(last) if range.more => cursor(records.len() as u64, last.name()),
         _ => Bytes::new(),
@@ -383,7 +424,10 @@ pub(crate) fn range_reply(range: &RangeReply) -> v1::RangeReply {
     v1::RangeReply { header: None, records, count: range.count, next }
 }
 
-pub(crate) fn put_reply(header: Option<v1::Header>, prev: Option<&tenure_machine::Record>) -> v1::PutReply {
+pub(crate) fn put_reply(
+    header: Option<v1::Header>,
+    prev: Option<&tenure_machine::Record>,
+) -> v1::PutReply {
     v1::PutReply { header, prev: prev.map(record) }
 }
 
@@ -413,7 +457,11 @@ mod tests {
 
     #[test]
     fn both_forms_of_a_key_are_refused() {
-        let request = v1::PutRequest { key: "a".to_owned(), key_bytes: Bytes::from_static(b"a"), ..Default::default() };
+        let request = v1::PutRequest {
+            key: "a".to_owned(),
+            key_bytes: Bytes::from_static(b"a"),
+            ..Default::default()
+        };
         let error = put_op(NamespaceId::DEFAULT, &request).err().unwrap();
         assert_eq!((error.code.as_str(), error.facts["field"].as_str()), ("INVALID", "key"));
     }
@@ -423,7 +471,10 @@ mod tests {
         use v1::compare::{Fact, Relation as Wire};
         let read = |fact| {
             let (key, relation) = ("a".to_owned(), Wire::Less.into());
-            compare(NamespaceId::DEFAULT, &v1::Compare { key, relation, fact: Some(fact), ..Default::default() })
+            compare(
+                NamespaceId::DEFAULT,
+                &v1::Compare { key, relation, fact: Some(fact), ..Default::default() },
+            )
         };
         let check = |fact, expected| assert_eq!(read(fact).unwrap().target, expected);
         check(Fact::Version(7), CompareTarget::Version(7));

@@ -35,13 +35,15 @@ use std::pin::Pin;
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use tenure_machine::{
-    CallReply, Key, NamespaceId, Op, OpReply, Query, Record, Rejection, RequestId, Revision, SessionId, Space, Txn,
-    release,
+    CallReply, Key, NamespaceId, Op, OpReply, Query, Record, Rejection, RequestId, Revision,
+    SessionId, Space, Txn, release,
 };
 use tenure_runtime::auth::AuthError;
 use tenure_runtime::call::{Encoding, Incoming, Outgoing, RequestMetadata, Router, Status};
 use tenure_runtime::descriptors::MessageLayout;
-use tenure_runtime::driver::handle::{DriverReply, ReadResult, Request, RequestError, View, WriteResult};
+use tenure_runtime::driver::handle::{
+    DriverReply, ReadResult, Request, RequestError, View, WriteResult,
+};
 use tenure_runtime::driver::identity::{Identity, LastContact};
 use tenure_runtime::driver::response_queue::Outcome;
 use tenure_runtime::limits::offload::{LARGE_BYTES, try_offload};
@@ -53,7 +55,10 @@ use tenure_wire::tenure::v1;
 use self::errors::CallKind;
 
 /// How to execute a call: the request for the driver, and how to encode its response.
-#[allow(clippy::large_enum_variant, reason = "nearly every call is ready, and a box would cost it an allocation")]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "nearly every call is ready, and a box would cost it an allocation"
+)]
 pub enum Plan {
     Ready(Request, ResponseEncoder),
     /// The plan depends on the state, which must be read first.
@@ -102,7 +107,8 @@ impl PendingState {
 /// The planning function for each method that a pipeline accepts, by path: all writes, and key
 /// reads.
 pub(crate) type Plans = std::collections::HashMap<&'static str, PlanFn>;
-pub(crate) type PlanFn = std::sync::Arc<dyn Fn(&Context, &Caller, Bytes) -> Result<Plan, ApiError> + Send + Sync>;
+pub(crate) type PlanFn =
+    std::sync::Arc<dyn Fn(&Context, &Caller, Bytes) -> Result<Plan, ApiError> + Send + Sync>;
 
 /// Collects the native API's method handlers as they are registered.
 pub struct Routes<'a> {
@@ -119,7 +125,8 @@ impl Routes<'_> {
         R: Future<Output = Result<Bytes, Status>> + Send + 'static,
     {
         let is_change = is_change(path);
-        let with_outcome = move |status| if is_change { errors::change_status(status) } else { status };
+        let with_outcome =
+            move |status| if is_change { errors::change_status(status) } else { status };
         self.router.unary(path, move |call, message| method(call, message).map_err(with_outcome));
     }
 }
@@ -137,7 +144,8 @@ fn is_change(path: &str) -> bool {
         "Status/History",
         "Watches/Poll",
     ];
-    path.strip_prefix("/tenure.v1.").is_some_and(|call| !reads.contains(&call)) && !Query::PATHS.contains(&path)
+    path.strip_prefix("/tenure.v1.").is_some_and(|call| !reads.contains(&call))
+        && !Query::PATHS.contains(&path)
 }
 
 /// Refuses a write with a field or an enum value that this release does not know. It may be a newer
@@ -145,7 +153,10 @@ fn is_change(path: &str) -> bool {
 pub(crate) fn check_fields(path: &str, message: &[u8]) -> Result<(), ApiError> {
     match MessageLayout::of_request(path).and_then(|layout| layout.find_unknown(message)) {
         Some((field, unknown)) if is_change(path) => {
-            let reason = format!("release {} does not know {unknown}: omit it, or upgrade the server", release());
+            let reason = format!(
+                "release {} does not know {unknown}: omit it, or upgrade the server",
+                release()
+            );
             Err(invalid_field(field, reason))
         }
         _ => Ok(()),
@@ -153,8 +164,16 @@ pub(crate) fn check_fields(path: &str, message: &[u8]) -> Result<(), ApiError> {
 }
 
 /// Like [`check_fields`], for a unary call. JSON has been checked while it was converted.
-pub(crate) fn check_call_fields(call: &RequestMetadata, path: &str, message: &[u8]) -> Result<(), Status> {
-    if call.encoding == Encoding::Grpc { check_fields(path, message).map_err(into_status) } else { Ok(()) }
+pub(crate) fn check_call_fields(
+    call: &RequestMetadata,
+    path: &str,
+    message: &[u8],
+) -> Result<(), Status> {
+    if call.encoding == Encoding::Grpc {
+        check_fields(path, message).map_err(into_status)
+    } else {
+        Ok(())
+    }
 }
 
 /// Registers a method both as a unary call and for pipelines. `planned` converts its request to a
@@ -169,8 +188,9 @@ fn mount_planned(router: &mut Routes<'_>, context: &Context, path: &'static str,
             check_size(&context, message.len())?;
             check_call_fields(&call, path, &message)?;
             let caller = Caller::of(&call);
-            let plan =
-                in_namespace(&context, || planned(&context, &caller, message.clone())).await.map_err(into_status)?;
+            let plan = in_namespace(&context, || planned(&context, &caller, message.clone()))
+                .await
+                .map_err(into_status)?;
             let waits = waits::OpenWaits::of(&context);
             if let Plan::Ready(request, _) = &plan {
                 waits.register(0, request);
@@ -183,13 +203,24 @@ fn mount_planned(router: &mut Routes<'_>, context: &Context, path: &'static str,
 }
 
 /// Authenticates the caller. The returned context acts with the caller's permissions.
-pub(crate) async fn admit(context: Context, call: &RequestMetadata, path: &'static str) -> Result<Context, Status> {
-    context.admit(call, path).await.map_err(|auth_error| into_status(Box::new(errors::from_auth_error(auth_error))))
+pub(crate) async fn admit(
+    context: Context,
+    call: &RequestMetadata,
+    path: &'static str,
+) -> Result<Context, Status> {
+    context
+        .admit(call, path)
+        .await
+        .map_err(|auth_error| into_status(Box::new(errors::from_auth_error(auth_error))))
 }
 
 /// Registers a streaming method. The stream ends when its caller logs out or the user is deleted.
-pub(crate) fn stream<F, R>(router: &mut Routes<'_>, context: &Context, path: &'static str, method: F)
-where
+pub(crate) fn stream<F, R>(
+    router: &mut Routes<'_>,
+    context: &Context,
+    path: &'static str,
+    method: F,
+) where
     F: Fn(Context, RequestMetadata, Incoming, Outgoing) -> R + Clone + Send + Sync + 'static,
     R: Future<Output = Result<(), Status>> + Send + 'static,
 {
@@ -213,14 +244,18 @@ pub(crate) fn decode_request<Q: Method>(context: &Context, message: Bytes) -> Re
     if let Some(entry) = &context.audit_entry {
         entry.set_request(&message);
     }
-    let request = Q::from_bytes(message).map_err(|error| invalid_field("body", error.to_string()))?;
+    let request =
+        Q::from_bytes(message).map_err(|error| invalid_field("body", error.to_string()))?;
     namespace(context, request.namespace())?;
     Ok(request)
 }
 
 /// Like [`decode_request`], for calls without a [`Plan`]: also charges the call to its namespace's
 /// rate limit.
-pub(crate) async fn decode_rate_limited<Q: Method>(context: &Context, message: Bytes) -> Result<Q, Status> {
+pub(crate) async fn decode_rate_limited<Q: Method>(
+    context: &Context,
+    message: Bytes,
+) -> Result<Q, Status> {
     let decode = || {
         let request: Q = decode_request(context, message.clone())?;
         check_rate_limit(context, namespace(context, request.namespace())?, CallKind::Read)?;
@@ -229,8 +264,14 @@ pub(crate) async fn decode_rate_limited<Q: Method>(context: &Context, message: B
     in_namespace(context, decode).await.map_err(into_status)
 }
 
-pub(crate) fn check_rate_limit(context: &Context, namespace: NamespaceId, kind: CallKind) -> Result<(), ApiError> {
-    context.check_rate(namespace).map_err(|retry_after| Box::new(errors::rate_limited(retry_after, kind)))
+pub(crate) fn check_rate_limit(
+    context: &Context,
+    namespace: NamespaceId,
+    kind: CallKind,
+) -> Result<(), ApiError> {
+    context
+        .check_rate(namespace)
+        .map_err(|retry_after| Box::new(errors::rate_limited(retry_after, kind)))
 }
 
 /// Charges a plan to the rate limit of its namespace. Calls that only release or renew something
@@ -266,9 +307,19 @@ pub(crate) struct Caller {
 
 impl Caller {
     fn of(call: &RequestMetadata) -> Self {
-        let key = if call.encoding == Encoding::NativeJson { call.metadata.get("idempotency-key") } else { None };
-        let key = key.and_then(|value| value.to_str().ok()).map(|key| tenure_http::transcode::unquoted(key).to_owned());
-        Self { idempotency_key: key, deadline: call.deadline, address: call.peer.map(|peer| peer.ip()) }
+        let key = if call.encoding == Encoding::NativeJson {
+            call.metadata.get("idempotency-key")
+        } else {
+            None
+        };
+        let key = key
+            .and_then(|value| value.to_str().ok())
+            .map(|key| tenure_http::transcode::unquoted(key).to_owned());
+        Self {
+            idempotency_key: key,
+            deadline: call.deadline,
+            address: call.peer.map(|peer| peer.ip()),
+        }
     }
 }
 
@@ -296,8 +347,9 @@ where
     Q: Method + 'static,
     F: Fn(&Context, &Caller, Q) -> Result<Plan, ApiError> + Copy + Send + Sync + 'static,
 {
-    let planned: PlanFn =
-        std::sync::Arc::new(move |context, caller, message| plan(context, caller, decode_request(context, message)?));
+    let planned: PlanFn = std::sync::Arc::new(move |context, caller, message| {
+        plan(context, caller, decode_request(context, message)?)
+    });
     mount_planned(router, context, path, planned);
 }
 
@@ -352,7 +404,8 @@ pub(crate) async fn complete(
     match encoder {
         encoder if is_large => {
             let context = context.clone();
-            let response = Box::pin(try_offload(move || encoder.encode(&context, outcome, stale))).await;
+            let response =
+                Box::pin(try_offload(move || encoder.encode(&context, outcome, stale))).await;
             response.unwrap_or_else(|| Err(Box::new(errors::response_not_built())))
         }
         encoder => encoder.encode(context, outcome, stale),
@@ -360,16 +413,29 @@ pub(crate) async fn complete(
 }
 
 impl ResponseEncoder {
-    fn encode(self, context: &Context, outcome: Outcome, stale: Option<LastContact>) -> Result<Bytes, ApiError> {
+    fn encode(
+        self,
+        context: &Context,
+        outcome: Outcome,
+        stale: Option<LastContact>,
+    ) -> Result<Bytes, ApiError> {
         let driver_reply = outcome.map_err(|failure| {
-            let kind = if matches!(self, Self::Get(_) | Self::Range(_)) { CallKind::Read } else { CallKind::Change };
+            let kind = if matches!(self, Self::Get(_) | Self::Range(_)) {
+                CallKind::Read
+            } else {
+                CallKind::Change
+            };
             Box::new(errors::from_request_error(&failure, kind))
         })?;
         match driver_reply {
             DriverReply::Write(written) => self.encode_write(context, written),
             DriverReply::Read(found, revision) => {
                 let stale_ms = stale.map_or(0, LastContact::age_ms);
-                self.encode_read(context, found, v1::Header { stale_ms, ..header(&context.identity, revision) })
+                self.encode_read(
+                    context,
+                    found,
+                    v1::Header { stale_ms, ..header(&context.identity, revision) },
+                )
             }
             DriverReply::Renewed(replies, revision) => {
                 let Self::SessionRenew(ids) = self else { return Err(wrong_reply_kind()) };
@@ -385,21 +451,27 @@ impl ResponseEncoder {
         found: Result<ReadResult, Rejection>,
         header: v1::Header,
     ) -> Result<Bytes, ApiError> {
-        let found =
-            found.map_err(|rejection| errors::from_rejection(&rejection, CallKind::Read, context.identity.stamp()))?;
+        let found = found.map_err(|rejection| {
+            errors::from_rejection(&rejection, CallKind::Read, context.identity.stamp())
+        })?;
         match (self, found) {
-            (Self::Get(key), ReadResult::Record(record)) => kv::get_response(&key, record.as_ref(), header),
+            (Self::Get(key), ReadResult::Record(record)) => {
+                kv::get_response(&key, record.as_ref(), header)
+            }
             (Self::Get(key), ReadResult::Range(range)) => {
                 kv::get_response(&key, range.finish().records.first(), header)
             }
-            (Self::Range(page), ReadResult::Range(range)) => Ok(encoded(&page.response(&range.finish(), header))),
+            (Self::Range(page), ReadResult::Range(range)) => {
+                Ok(encoded(&page.response(&range.finish(), header)))
+            }
             _ => Err(wrong_reply_kind()),
         }
     }
 
     fn encode_write(self, context: &Context, written: WriteResult) -> Result<Bytes, ApiError> {
         let WriteResult { reply, remaining_ms } = written;
-        let header = v1::Header { replayed: reply.replayed, ..header(&context.identity, reply.revision) };
+        let header =
+            v1::Header { replayed: reply.replayed, ..header(&context.identity, reply.revision) };
         let result = match reply.result {
             Ok(result) => result,
             Err(rejection) => {
@@ -416,7 +488,9 @@ impl ResponseEncoder {
         };
         if let [OpReply::ResultNotRetained] = result.results[..] {
             return Err(Box::new(match self {
-                Self::Change(PendingState::Expectation { is_negated }) if result.succeeded == is_negated => {
+                Self::Change(PendingState::Expectation { is_negated })
+                    if result.succeeded == is_negated =>
+                {
                     errors::conflict_not_retained()
                 }
                 _ => errors::not_retained(),
@@ -426,22 +500,39 @@ impl ResponseEncoder {
             Self::Txn(steps) => {
                 let v1::TxnBodyReply { succeeded, replies: responses, failed } =
                     steps.response(result, remaining_ms)?;
-                return Ok(encoded(&v1::TxnRunReply { header: Some(header), succeeded, replies: responses, failed }));
+                return Ok(encoded(&v1::TxnRunReply {
+                    header: Some(header),
+                    succeeded,
+                    replies: responses,
+                    failed,
+                }));
             }
             Self::Change(pending_state) => pending_state,
             _ => return Err(wrong_reply_kind()),
         };
         let mut results = result.results;
         match results.pop().ok_or_else(wrong_reply_kind)? {
-            OpReply::Call(reply) => Ok(pending_state.complete(std::sync::Arc::unwrap_or_clone(reply)).encode(&header)),
+            OpReply::Call(reply) => {
+                Ok(pending_state.complete(std::sync::Arc::unwrap_or_clone(reply)).encode(&header))
+            }
             // The `expect` condition failed, so the transaction read the key's current record
             // instead.
-            OpReply::Range(range) => Err(Box::new(errors::conflict(range.records.first().map(record)))),
+            OpReply::Range(range) => {
+                Err(Box::new(errors::conflict(range.records.first().map(record))))
+            }
             OpReply::Put { prev } => Ok(encoded(&kv::put_reply(Some(header), prev.as_ref()))),
-            OpReply::Delete { deleted, prev } => Ok(encoded(&kv::delete_reply(Some(header), deleted, &prev))),
+            OpReply::Delete { deleted, prev } => {
+                Ok(encoded(&kv::delete_reply(Some(header), deleted, &prev)))
+            }
             OpReply::SessionCreated { id, token, ttl_ms } => {
                 let remaining_ms = remaining_ms.min(ttl_ms);
-                Ok(encoded(&v1::SessionCreateReply { header: Some(header), id: id.0, token, ttl_ms, remaining_ms }))
+                Ok(encoded(&v1::SessionCreateReply {
+                    header: Some(header),
+                    id: id.0,
+                    token,
+                    ttl_ms,
+                    remaining_ms,
+                }))
             }
             OpReply::SessionEnded => Ok(encoded(&v1::SessionEndReply { header: Some(header) })),
             _ => Err(wrong_reply_kind()),
@@ -454,7 +545,9 @@ impl ResponseEncoder {
         // request with the same id.
         let has_waited = match &rejection {
             Rejection::TimeoutWaiting { .. } | Rejection::Cancelled { .. } => true,
-            Rejection::Refused(rule_error) => rule_error.code == tenure_machine::RuleErrorCode::Deadlock,
+            Rejection::Refused(rule_error) => {
+                rule_error.code == tenure_machine::RuleErrorCode::Deadlock
+            }
             _ => false,
         };
         if let Self::Change(PendingState::Session(namespace, session)) = self
@@ -463,14 +556,17 @@ impl ResponseEncoder {
             let end = Op::SessionEnd { session: *session, token: None };
             context.write_detached(Txn { namespace: *namespace, ..Txn::of(end) });
         }
-        let mut error = errors::from_rejection(&rejection, CallKind::Change, context.identity.stamp());
+        let mut error =
+            errors::from_rejection(&rejection, CallKind::Change, context.identity.stamp());
         // The session of the caller has ended, so a retry cannot help.
         if error.code == "SESSION_EXPIRED" && error.facts.is_empty() {
             error.retryable = false;
         }
         // The caller can only renew a session that this call created if it has chosen the id.
-        if let (Self::Change(PendingState::Session(_, created)), Rejection::SessionExpired { session }) =
-            (self, &rejection)
+        if let (
+            Self::Change(PendingState::Session(_, created)),
+            Rejection::SessionExpired { session },
+        ) = (self, &rejection)
             && created == session
         {
             error.message = "the session that was made for `ttl_ms` ended while this call waited: to wait longer, \
@@ -518,13 +614,18 @@ pub(crate) fn header_of(view: &View<'_>, consistency: Consistency) -> Option<v1:
 /// Looks up a namespace. A caller without permissions in it gets the same error as for an unknown
 /// namespace.
 pub(crate) fn namespace(context: &Context, name: &str) -> Result<NamespaceId, ApiError> {
-    let missing = || errors::not_found(&format!("unknown namespace `{name}`"), &[("namespace", name.to_owned())]);
+    let missing = || {
+        errors::not_found(&format!("unknown namespace `{name}`"), &[("namespace", name.to_owned())])
+    };
     context.namespace_id(name).ok_or_else(|| Box::new(missing()))
 }
 
 /// Calls `plan`. If the namespace is unknown, catches up with the log and tries once more: another
 /// member may have just created it, or this one may have started without data.
-async fn in_namespace<T>(context: &Context, plan: impl Fn() -> Result<T, ApiError>) -> Result<T, ApiError> {
+async fn in_namespace<T>(
+    context: &Context,
+    plan: impl Fn() -> Result<T, ApiError>,
+) -> Result<T, ApiError> {
     match plan() {
         Err(error) if is_unknown_namespace(&error) => {}
         planned => return planned,
@@ -546,7 +647,11 @@ pub(crate) fn invalid_field(field: &str, reason: impl Into<String>) -> ApiError 
 }
 
 /// The value of a field that can be given as text or as bytes.
-pub(crate) fn either<'a>(field: &str, text: &'a str, bytes: &'a [u8]) -> Result<&'a [u8], ApiError> {
+pub(crate) fn either<'a>(
+    field: &str,
+    text: &'a str,
+    bytes: &'a [u8],
+) -> Result<&'a [u8], ApiError> {
     tenure_machine::text_or_bytes_field(field, text, bytes).map_err(to_error)
 }
 
@@ -555,10 +660,20 @@ pub(crate) fn key(namespace: NamespaceId, name: &[u8]) -> Key {
 }
 
 /// The request id, from the message or from the `Idempotency-Key` header.
-pub(crate) fn request_id(meta: Option<&v1::RequestMeta>, caller: &Caller) -> Result<Option<RequestId>, ApiError> {
-    let from_header = caller.idempotency_key.as_deref().map(tenure_machine::uuid).transpose().map_err(to_error)?;
+pub(crate) fn request_id(
+    meta: Option<&v1::RequestMeta>,
+    caller: &Caller,
+) -> Result<Option<RequestId>, ApiError> {
+    let from_header = caller
+        .idempotency_key
+        .as_deref()
+        .map(tenure_machine::uuid)
+        .transpose()
+        .map_err(to_error)?;
     match (tenure_machine::request_id(meta).map_err(to_error)?, from_header) {
-        (Some(a), Some(b)) if a != b => Err(invalid_field("request", "the request id and `Idempotency-Key` differ")),
+        (Some(a), Some(b)) if a != b => {
+            Err(invalid_field("request", "the request id and `Idempotency-Key` differ"))
+        }
         (a, b) => Ok(a.or(b)),
     }
 }
@@ -570,7 +685,11 @@ pub(crate) fn session_id(field: &str, id: u64) -> Result<SessionId, ApiError> {
 /// Turns a refusal of the state machine into an error for the caller.
 pub(crate) fn to_error(rule_error: tenure_machine::RuleError) -> ApiError {
     // The log's clock is only needed to compute ages in error details. This error reports no ages.
-    Box::new(errors::from_rejection(&rule_error.into(), CallKind::Change, tenure_machine::LogTime(0)))
+    Box::new(errors::from_rejection(
+        &rule_error.into(),
+        CallKind::Change,
+        tenure_machine::LogTime(0),
+    ))
 }
 
 /// Converts a record to its native API message, using text fields wherever the bytes are valid
@@ -607,8 +726,13 @@ mod tests {
     fn request_id_and_idempotency_key_must_agree() {
         let key = "00112233445566778899aabbccddeeff".to_owned();
         let caller = Caller { idempotency_key: Some(key), ..Caller::default() };
-        let meta = |text: &str| v1::RequestMeta { id: Some(v1::request_meta::Id::Uuid(text.to_owned())) };
-        assert!(request_id(Some(&meta("00112233-4455-6677-8899-aabbccddeeff")), &caller).unwrap().is_some());
+        let meta =
+            |text: &str| v1::RequestMeta { id: Some(v1::request_meta::Id::Uuid(text.to_owned())) };
+        assert!(
+            request_id(Some(&meta("00112233-4455-6677-8899-aabbccddeeff")), &caller)
+                .unwrap()
+                .is_some()
+        );
         assert!(request_id(None, &caller).unwrap().is_some());
         assert!(request_id(Some(&meta("10112233-4455-6677-8899-aabbccddeeff")), &caller).is_err());
     }

@@ -145,14 +145,17 @@ async fn list(context: Context, _: v1::MemberListRequest) -> Result<v1::MemberLi
 
 async fn get_member(context: &Context, id: MemberId) -> Result<Option<v1::Member>, ApiError> {
     let encrypted = is_encrypted(context);
-    let read = move |view: &View<'_>| to_members(&view.member.status(), view.machine.memory().used, encrypted);
+    let read = move |view: &View<'_>| {
+        to_members(&view.member.status(), view.machine.memory().used, encrypted)
+    };
     Ok(query(context, Consistency::Stale, read).await?.into_iter().find(|member| member.id == id.0))
 }
 
 /// The record of a member that was not removed.
 async fn record(context: &Context, id: u64) -> Result<MemberRecord, ApiError> {
     let id = MemberId(id);
-    let found = query(context, Consistency::Stale, move |view| view.machine.member(id).cloned()).await?;
+    let found =
+        query(context, Consistency::Stale, move |view| view.machine.member(id).cloned()).await?;
     let none = || errors::not_found("unknown member", &[("member", format!("{:016x}", id.0))]);
     match found {
         Some(record) if record.is_live() => Ok(record),
@@ -186,7 +189,10 @@ async fn apply_change(context: &Context, op: Op) -> Result<MemberRecord, ApiErro
 fn name(text: &str) -> Result<Box<str>, ApiError> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if text.is_empty() || text.len() > 128 || !text.chars().all(is_plain) {
-        return Err(crate::invalid_field("name", "a member's name has 1 to 128 letters, digits, `-`, `_` and `.`"));
+        return Err(crate::invalid_field(
+            "name",
+            "a member's name has 1 to 128 letters, digits, `-`, `_` and `.`",
+        ));
     }
     Ok(text.into())
 }
@@ -206,15 +212,22 @@ async fn resolves_to_loopback(address: &str) -> bool {
         return true;
     }
     let found = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(address)).await;
-    found.is_ok_and(|found| found.is_ok_and(|mut all| all.all(|one| one.ip().to_canonical().is_loopback())))
+    found.is_ok_and(|found| {
+        found.is_ok_and(|mut all| all.all(|one| one.ip().to_canonical().is_loopback()))
+    })
 }
 
 /// Refuses to mix loopback addresses with others: a member at a loopback address is reachable only
 /// from its own machine.
-async fn check_reachable(context: &Context, peer: &str, without: &[MemberId]) -> Result<(), ApiError> {
+async fn check_reachable(
+    context: &Context,
+    peer: &str,
+    without: &[MemberId],
+) -> Result<(), ApiError> {
     let others = query(context, Consistency::Stale, |view| {
         let live = view.machine.members().filter(|other| other.is_live());
-        live.map(|other| (other.id, other.name.to_string(), other.peer.to_string())).collect::<Vec<_>>()
+        live.map(|other| (other.id, other.name.to_string(), other.peer.to_string()))
+            .collect::<Vec<_>>()
     });
     let is_local = resolves_to_loopback(peer).await;
     for (_, name, address) in others.await?.into_iter().filter(|(id, ..)| !without.contains(id)) {
@@ -237,7 +250,9 @@ async fn check_reachable(context: &Context, peer: &str, without: &[MemberId]) ->
 /// at that process.
 fn check_peer_port(context: &Context) -> Result<(), ApiError> {
     let settings = &context.settings;
-    let Some(address) = settings.peer_listen.filter(|_| context.peers.get().is_none()) else { return Ok(()) };
+    let Some(address) = settings.peer_listen.filter(|_| context.peers.get().is_none()) else {
+        return Ok(());
+    };
     advertise::listen(address, "--peer-listen").map(drop).map_err(|error| {
         let reason = format!(
             "member `{}` cannot listen for other members ({error}), so nothing was changed: restart it with --peer-listen HOST:PORT and a free port",
@@ -250,18 +265,29 @@ fn check_peer_port(context: &Context) -> Result<(), ApiError> {
 /// Generates the secret of a new join token. Its first four bytes are the expiry time.
 fn secret() -> Result<[u8; 16], ApiError> {
     let mut secret = [0; 16];
-    let none = |error| crate::invalid_field("token", format!("could not get random numbers from the system: {error}"));
+    let none = |error| {
+        crate::invalid_field(
+            "token",
+            format!("could not get random numbers from the system: {error}"),
+        )
+    };
     getrandom::fill(&mut secret).map_err(none)?;
     secret[..4].copy_from_slice(&join_token::expiry_from_now(unix_ms()));
     Ok(secret)
 }
 
-async fn add(context: Context, request: v1::MemberAddRequest) -> Result<v1::MemberAddReply, ApiError> {
+async fn add(
+    context: Context,
+    request: v1::MemberAddRequest,
+) -> Result<v1::MemberAddReply, ApiError> {
     let role = if request.learner { MemberRole::Learner } else { MemberRole::Voter };
     add_member(&context, name(&request.name)?, peer_address(&request.peer)?, role, None).await
 }
 
-async fn replace(context: Context, request: v1::MemberReplaceRequest) -> Result<v1::MemberAddReply, ApiError> {
+async fn replace(
+    context: Context,
+    request: v1::MemberReplaceRequest,
+) -> Result<v1::MemberAddReply, ApiError> {
     let leaving = record(&context, request.id).await?;
     if leaving.role == MemberRole::Learner {
         let reason = "the replacement of a learner would be one more voter: remove it, and add a new learner";
@@ -284,9 +310,16 @@ async fn add_member(
     let id = random_id().map_err(|status| crate::invalid_field("id", status.message))?;
     let secret = secret()?;
     let join = join_digest(&secret);
-    let record = apply_change(context, Op::MemberAdd { id: MemberId(id.0), name, peer, role, replaces, join }).await?;
+    let record = apply_change(
+        context,
+        Op::MemberAdd { id: MemberId(id.0), name, peer, role, replaces, join },
+    )
+    .await?;
     let join_token = after_change(token_for(context, &record, secret).await)?;
-    Ok(v1::MemberAddReply { member: after_change(get_member(context, record.id).await)?, join_token })
+    Ok(v1::MemberAddReply {
+        member: after_change(get_member(context, record.id).await)?,
+        join_token,
+    })
 }
 
 /// The cluster secrets, if peer TLS uses the built-in certificate authority.
@@ -302,27 +335,42 @@ fn connected_address(context: &Context, id: MemberId) -> Option<String> {
 
 /// Builds a join token. It lists each other member with its address in the membership table and any
 /// addresses at which it is currently connected.
-async fn token_for(context: &Context, record: &MemberRecord, secret: [u8; 16]) -> Result<String, ApiError> {
+async fn token_for(
+    context: &Context,
+    record: &MemberRecord,
+    secret: [u8; 16],
+) -> Result<String, ApiError> {
     let record = record.clone();
     let found = context.peers.get().map_or_else(Vec::new, |peers| peers.stats().links);
     let is_secure = context.settings.peer_urls.iter().any(|url| url.starts_with("https://"));
     let authority = match secrets(context) {
-        Some(secrets) => {
-            Some(Authority::of(secrets.first()).map_err(|reason| crate::invalid_field("token", reason))?.key)
-        }
+        Some(secrets) => Some(
+            Authority::of(secrets.first())
+                .map_err(|reason| crate::invalid_field("token", reason))?
+                .key,
+        ),
         None => None,
     };
     let read = move |view: &View<'_>| {
         let own = view.member.hello(0);
-        let others =
-            view.machine.members().filter(|other| other.is_live() && other.id != record.id).flat_map(|other| {
-                let links = found.iter().filter(|link| link.member == other.id && link.is_connected);
+        let others = view
+            .machine
+            .members()
+            .filter(|other| other.is_live() && other.id != record.id)
+            .flat_map(|other| {
+                let links =
+                    found.iter().filter(|link| link.member == other.id && link.is_connected);
                 let own = own.addresses.iter().filter(|_| other.id == own.member);
                 let mut at = vec![other.peer.to_string()];
                 at.extend(
-                    links.map(|link| link.address.clone()).chain(own.cloned()).filter(|more| **more != *other.peer),
+                    links
+                        .map(|link| link.address.clone())
+                        .chain(own.cloned())
+                        .filter(|more| **more != *other.peer),
                 );
-                at.into_iter().map(|address| (other.id, other.name.to_string(), address)).collect::<Vec<_>>()
+                at.into_iter()
+                    .map(|address| (other.id, other.name.to_string(), address))
+                    .collect::<Vec<_>>()
             });
         JoinToken {
             cluster_token: own.cluster_token.clone(),
@@ -339,7 +387,10 @@ async fn token_for(context: &Context, record: &MemberRecord, secret: [u8; 16]) -
     Ok(query(context, Consistency::Stale, read).await?.encode())
 }
 
-async fn token(context: Context, request: v1::MemberTokenRequest) -> Result<v1::MemberTokenReply, ApiError> {
+async fn token(
+    context: Context,
+    request: v1::MemberTokenRequest,
+) -> Result<v1::MemberTokenReply, ApiError> {
     let record = record(&context, request.id).await?;
     if record.has_registered() {
         return Err(crate::invalid_field(
@@ -350,18 +401,29 @@ async fn token(context: Context, request: v1::MemberTokenRequest) -> Result<v1::
     if record.join != [0; 32] {
         // Only a digest of the previous token is stored, so issue a new token.
         let secret = secret()?;
-        let record = apply_change(&context, Op::MemberInvite { id: record.id, join: join_digest(&secret) }).await?;
-        return Ok(v1::MemberTokenReply { join_token: after_change(token_for(&context, &record, secret).await)? });
+        let record =
+            apply_change(&context, Op::MemberInvite { id: record.id, join: join_digest(&secret) })
+                .await?;
+        return Ok(v1::MemberTokenReply {
+            join_token: after_change(token_for(&context, &record, secret).await)?,
+        });
     }
-    let invitation = |secrets: Secrets| secrets.first().invitation(record.id, join_token::expiry_from_now(unix_ms()));
+    let invitation = |secrets: Secrets| {
+        secrets.first().invitation(record.id, join_token::expiry_from_now(unix_ms()))
+    };
     let secret = secrets(&context).map_or([0; 16], invitation);
     Ok(v1::MemberTokenReply { join_token: token_for(&context, &record, secret).await? })
 }
 
-async fn promote(context: Context, request: v1::MemberPromoteRequest) -> Result<v1::MemberPromoteReply, ApiError> {
+async fn promote(
+    context: Context,
+    request: v1::MemberPromoteRequest,
+) -> Result<v1::MemberPromoteReply, ApiError> {
     let before = record(&context, request.id).await?;
     let id = before.id;
-    let votes = query(&context, Consistency::Stale, move |view| is_voter(&view.member.status(), id)).await?;
+    let votes =
+        query(&context, Consistency::Stale, move |view| is_voter(&view.member.status(), id))
+            .await?;
     // A member that is already becoming a voter needs no change: just wait for it.
     if votes || before.role != MemberRole::Voter {
         apply_change(&context, Op::MemberPromote { id }).await?;
@@ -372,25 +434,35 @@ async fn promote(context: Context, request: v1::MemberPromoteRequest) -> Result<
     Ok(v1::MemberPromoteReply { done, member: after_change(get_member(&context, id).await)? })
 }
 
-async fn remove(context: Context, request: v1::MemberRemoveRequest) -> Result<v1::MemberRemoveReply, ApiError> {
+async fn remove(
+    context: Context,
+    request: v1::MemberRemoveRequest,
+) -> Result<v1::MemberRemoveReply, ApiError> {
     let record = record(&context, request.id).await?;
     let id = record.id;
-    let checked =
-        query(&context, Consistency::Stale, move |view| check_quorum_without(&view.member.status(), id)).await?;
+    let checked = query(&context, Consistency::Stale, move |view| {
+        check_quorum_without(&view.member.status(), id)
+    })
+    .await?;
     checked.map_err(|reason| crate::invalid_field("id", reason))?;
     apply_change(&context, Op::remove_member(id)).await?;
     let limit = if request.wait.unwrap_or(true) { CHANGE_TIMEOUT } else { Duration::ZERO };
     // The removal is committed, so ignore errors here: this member may be the removed one.
-    let done = wait_until(&context, limit, move |status| is_removed(status, id)).await.unwrap_or(false);
+    let done =
+        wait_until(&context, limit, move |status| is_removed(status, id)).await.unwrap_or(false);
     Ok(v1::MemberRemoveReply { done })
 }
 
-async fn update(context: Context, request: v1::MemberUpdateRequest) -> Result<v1::MemberUpdateReply, ApiError> {
+async fn update(
+    context: Context,
+    request: v1::MemberUpdateRequest,
+) -> Result<v1::MemberUpdateReply, ApiError> {
     let (before, peer) = (record(&context, request.id).await?, peer_address(&request.peer)?);
     let id = before.id;
-    let others =
-        query(&context, Consistency::Stale, move |view| view.machine.members().any(|m| m.is_live() && m.id != id))
-            .await?;
+    let others = query(&context, Consistency::Stale, move |view| {
+        view.machine.members().any(|m| m.is_live() && m.id != id)
+    })
+    .await?;
     if !others {
         let reason = format!(
             "member `{}` is alone, and its address comes from its own flags: restart it with --peer-advertise {peer} or another --peer-listen",
@@ -407,7 +479,9 @@ async fn update(context: Context, request: v1::MemberUpdateRequest) -> Result<v1
         let end = tokio::time::Instant::now() + NEW_ADDRESS_TIMEOUT;
         while connected_address(&context, id).is_none_or(|at| *at != *peer) {
             if tokio::time::Instant::now() >= end {
-                after_change(apply_change(&context, Op::MemberUpdate { id, peer: before.peer }).await)?;
+                after_change(
+                    apply_change(&context, Op::MemberUpdate { id, peer: before.peer }).await,
+                )?;
                 let reason = format!(
                     "member `{}` does not respond at {peer} and is still connected at {was_at}, so nothing was changed. A member that moves is found automatically when it starts at its new address",
                     before.name
@@ -420,10 +494,14 @@ async fn update(context: Context, request: v1::MemberUpdateRequest) -> Result<v1
     Ok(v1::MemberUpdateReply { member: after_change(get_member(&context, id).await)? })
 }
 
-async fn move_leader(context: Context, request: v1::MoveLeaderRequest) -> Result<v1::MoveLeaderReply, ApiError> {
+async fn move_leader(
+    context: Context,
+    request: v1::MoveLeaderRequest,
+) -> Result<v1::MoveLeaderReply, ApiError> {
     let to = request.id.map(MemberId);
     // A linearizable read ensures that this member knows the leader.
-    let before = query(&context, Consistency::Linearizable, |view| view.member.status().leader).await?;
+    let before =
+        query(&context, Consistency::Linearizable, |view| view.member.status().leader).await?;
     if let Some(leader) = to.filter(|_| to == before) {
         return Ok(v1::MoveLeaderReply { leader: leader.0 });
     }
@@ -437,10 +515,15 @@ async fn move_leader(context: Context, request: v1::MoveLeaderRequest) -> Result
         other => failed(&other),
     })?;
     let moved = move |status: &Status| status.leader.is_some() && status.leader != before;
-    if !wait_until(&context, CHANGE_TIMEOUT, moved).await.map_err(|_| failed(&RequestError::Unknown))? {
+    if !wait_until(&context, CHANGE_TIMEOUT, moved)
+        .await
+        .map_err(|_| failed(&RequestError::Unknown))?
+    {
         return Err(failed(&RequestError::Unknown));
     }
-    let leader = after_change(query(&context, Consistency::Stale, |view| view.member.status().leader).await)?;
+    let leader = after_change(
+        query(&context, Consistency::Stale, |view| view.member.status().leader).await,
+    )?;
     Ok(v1::MoveLeaderReply { leader: leader.map_or(0, |leader| leader.0) })
 }
 

@@ -24,11 +24,15 @@ use prost::Message as _;
 use slab::Slab;
 use tenure_machine::Op;
 use tenure_runtime::audit::OpenRecord;
-use tenure_runtime::call::{FRAME_HEAD, Incoming, Outgoing, RequestMetadata, Status, attach_permit};
+use tenure_runtime::call::{
+    FRAME_HEAD, Incoming, Outgoing, RequestMetadata, Status, attach_permit,
+};
 use tenure_runtime::driver::handle::{AuditedRequest, DriverReply, Read, Request, RequestError};
 use tenure_runtime::driver::identity::LastContact;
 use tenure_runtime::driver::response_queue::{ResponseQueue, ResponseReceiver, StreamItem, Tag};
-use tenure_runtime::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse, SMALL};
+use tenure_runtime::limits::memory_budget::{
+    BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse, SMALL,
+};
 use tenure_runtime::limits::offload::{LARGE_REQUEST_BYTES, run_blocking};
 use tenure_runtime::tasks::quorum_loss::Interruption;
 use tenure_runtime::{Context, lock, protobuf};
@@ -39,8 +43,8 @@ use tokio::task::JoinSet;
 
 use crate::waits::OpenWaits;
 use crate::{
-    ApiError, Caller, PendingPlan, Plan, Plans, ResponseEncoder, Routes, catch_up, check_fields, complete, errors,
-    invalid_field, is_change, is_unknown_namespace,
+    ApiError, Caller, PendingPlan, Plan, Plans, ResponseEncoder, Routes, catch_up, check_fields,
+    complete, errors, invalid_field, is_change, is_unknown_namespace,
 };
 
 /// The maximum in-flight requests per stream, counted in slots (a large request takes several).
@@ -64,9 +68,14 @@ const REPLIES_BYTES: usize = 1 << 20;
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     let plans = Arc::new(std::mem::take(&mut router.plans));
-    crate::stream(router, context, "/tenure.v1.Pipeline/Stream", move |context, call, incoming, outgoing| {
-        stream(context, plans.clone(), call, incoming, outgoing)
-    });
+    crate::stream(
+        router,
+        context,
+        "/tenure.v1.Pipeline/Stream",
+        move |context, call, incoming, outgoing| {
+            stream(context, plans.clone(), call, incoming, outgoing)
+        },
+    );
 }
 
 /// The obligation to respond to one request, and to log it.
@@ -118,7 +127,11 @@ struct OpenBytes {
 impl OpenBytes {
     fn new(budget: &Arc<ConnectionBudget>) -> Result<Self, BudgetExceeded> {
         let permit = budget.reserve(MemoryUse::Request, BYTES_STEP)?;
-        Ok(Self { now: AtomicUsize::new(0), counted: AtomicUsize::new(BYTES_STEP), permit: Mutex::new(permit) })
+        Ok(Self {
+            now: AtomicUsize::new(0),
+            counted: AtomicUsize::new(BYTES_STEP),
+            permit: Mutex::new(permit),
+        })
     }
 
     fn add(&self, bytes: usize) -> Result<(), BudgetExceeded> {
@@ -283,7 +296,10 @@ impl Pipeline {
     }
 
     /// Resolves the plans that depend on the state, without delaying other requests.
-    async fn finish_plans(&self, mut to_plan: mpsc::UnboundedReceiver<PendingRequest>) -> Result<(), Status> {
+    async fn finish_plans(
+        &self,
+        mut to_plan: mpsc::UnboundedReceiver<PendingRequest>,
+    ) -> Result<(), Status> {
         let mut plans = JoinSet::new();
         loop {
             let (responder, bytes, planned) = tokio::select! {
@@ -301,7 +317,11 @@ impl Pipeline {
                 }
             };
             match opened {
-                Ok(request) => self.context.request_all_audited(&self.queue, vec![request]).await.map_err(stopping)?,
+                Ok(request) => self
+                    .context
+                    .request_all_audited(&self.queue, vec![request])
+                    .await
+                    .map_err(stopping)?,
                 Err(refusal) => self.send_errors(vec![refusal]).await?,
             }
             // Release the slot that the request held while it was being planned. By now
@@ -351,7 +371,12 @@ async fn send_ready_responses(
 
 /// Sends responses, and only then frees their slots, because the stream may end once no request is
 /// open. `completed` has two slot counts: for ordinary requests, and for requests that may wait.
-async fn send(open: &OpenRequests, replies: Bytes, completed: [usize; 2], outgoing: &Outgoing) -> Result<(), Status> {
+async fn send(
+    open: &OpenRequests,
+    replies: Bytes,
+    completed: [usize; 2],
+    outgoing: &Outgoing,
+) -> Result<(), Status> {
     // Pause `submit_all` while waiting for the client to read.
     open.is_blocked.store(true, Ordering::Relaxed);
     outgoing.send_framed(replies).await?;
@@ -392,7 +417,12 @@ impl<'a> ResponseFrame<'a> {
         Ok(())
     }
 
-    fn push(&mut self, responder: Responder, mut response: Result<Bytes, ApiError>, kind: errors::CallKind) {
+    fn push(
+        &mut self,
+        responder: Responder,
+        mut response: Result<Bytes, ApiError>,
+        kind: errors::CallKind,
+    ) {
         let Responder { id, record } = responder;
         if let Some(record) = record {
             record.end(response.clone().map_err(crate::into_status).as_deref());
@@ -407,7 +437,8 @@ impl<'a> ResponseFrame<'a> {
                 _ => errors::response_not_built(),
             }));
         }
-        let result = Some(response.map_or_else(|error| ReplyResult::Error(*error), ReplyResult::Message));
+        let result =
+            Some(response.map_or_else(|error| ReplyResult::Error(*error), ReplyResult::Message));
         let reply = v1::Reply { id, result };
         let len = reply.encoded_len();
         self.bytes.reserve(len + 8);
@@ -442,7 +473,9 @@ impl RequestBatch {
         let bytes = whole / message.requests.len().max(1);
         if let Err(exceeded) = open.bytes.add(bytes * message.requests.len()) {
             let error = || Box::new(errors::budget_exceeded(&exceeded, errors::CallKind::Change));
-            self.refused.extend(message.requests.iter().map(|it| (Responder { id: it.id, record: None }, error())));
+            self.refused.extend(
+                message.requests.iter().map(|it| (Responder { id: it.id, record: None }, error())),
+            );
             return Ok(());
         }
         self.planned.reserve(message.requests.len());
@@ -454,7 +487,9 @@ impl RequestBatch {
             let (len, max) = (request.body.len(), context.settings.max_request_bytes);
             let planned = match &entry {
                 _ if len > max => Err(Box::new(errors::too_large(len, max))),
-                Some(entry) if entry.must_be_refused() => Err(Box::new(errors::unaudited(&entry.file().to_string()))),
+                Some(entry) if entry.must_be_refused() => {
+                    Err(Box::new(errors::unaudited(&entry.file().to_string())))
+                }
                 _ => plan(context, plans, caller, &request),
             };
             let responder = Responder { id: request.id, record: entry.map(OpenRecord::new) };
@@ -489,7 +524,9 @@ fn open_request(
         return Err(refuse(responder, error));
     }
     // A pending plan always resolves to a ready plan.
-    let Plan::Ready(request, encoder) = plan else { return Err(refuse(responder, crate::wrong_reply_kind())) };
+    let Plan::Ready(request, encoder) = plan else {
+        return Err(refuse(responder, crate::wrong_reply_kind()));
+    };
     let waits = matches!(&request, Request::Write(txn) if txn.may_wait());
     if waits && open.waits.load(Ordering::Relaxed) >= WAITS_MAX {
         let error = errors::from_request_error(&RequestError::Overloaded, errors::CallKind::Change);
@@ -500,7 +537,8 @@ fn open_request(
     open.waiting.register(responder.id, &request);
     let stale = crate::contact_of(context, &request);
     let entry = responder.record.as_ref().map(|record| record.entry.clone());
-    let tag = lock(&open.sent).insert(OpenRequest { responder, encoder, stale, waits, slots, bytes });
+    let tag =
+        lock(&open.sent).insert(OpenRequest { responder, encoder, stale, waits, slots, bytes });
     Ok((tag as Tag, request, entry))
 }
 
@@ -513,19 +551,34 @@ fn slots(request: &Request) -> usize {
         _ => false,
     };
     match request {
-        Request::Read(Read::Range(range), _) => 1 + usize::try_from(range.limit).unwrap_or(0) / KEYS_PER_SLOT,
-        Request::Write(txn) if txn.then.iter().chain(&txn.otherwise).any(returns_many) => LONG_TXN_SLOTS,
+        Request::Read(Read::Range(range), _) => {
+            1 + usize::try_from(range.limit).unwrap_or(0) / KEYS_PER_SLOT
+        }
+        Request::Write(txn) if txn.then.iter().chain(&txn.otherwise).any(returns_many) => {
+            LONG_TXN_SLOTS
+        }
         _ => 1,
     }
 }
 
-fn plan(context: &Context, plans: &Plans, caller: &Caller, request: &v1::Request) -> Result<Plan, ApiError> {
+fn plan(
+    context: &Context,
+    plans: &Plans,
+    caller: &Caller,
+    request: &v1::Request,
+) -> Result<Plan, ApiError> {
     let Some((path, plan)) = plans.get_key_value(&request.method[..]) else {
-        return Err(invalid_field("method", format!("`{}` cannot be sent on a pipeline", request.method)));
+        return Err(invalid_field(
+            "method",
+            format!("`{}` cannot be sent on a pipeline", request.method),
+        ));
     };
-    let with_outcome =
-        |error: ApiError| if is_change(path) { Box::new(errors::with_change_outcome(*error)) } else { error };
-    check_fields(path, &request.body).and_then(|()| plan(context, caller, request.body.clone())).map_err(with_outcome)
+    let with_outcome = |error: ApiError| {
+        if is_change(path) { Box::new(errors::with_change_outcome(*error)) } else { error }
+    };
+    check_fields(path, &request.body)
+        .and_then(|()| plan(context, caller, request.body.clone()))
+        .map_err(with_outcome)
 }
 
 /// Defers planning a request until this member has caught up with the log, because another

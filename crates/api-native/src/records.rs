@@ -2,8 +2,8 @@
 //! store. The replies to writes need nothing here, because the member completes them itself.
 
 use tenure_machine::{
-    FinishedRecord, NameHash, NamespaceId, Query, QueryContext, QueryReply, RecordRef, RuleError, RuleErrorCode,
-    StoreQuery, file_of_page,
+    FinishedRecord, NameHash, NamespaceId, Query, QueryContext, QueryReply, RecordRef, RuleError,
+    RuleErrorCode, StoreQuery, file_of_page,
 };
 use tenure_runtime::driver::handle::with_query_context;
 use tenure_runtime::record_store::TRIES_MAX;
@@ -44,7 +44,9 @@ pub(crate) async fn complete(
         }
     }
     result.map_err(|error| match error {
-        ReadError::Rule(error) if needs_store(&error) => refusal(context.store.problem().unwrap_or(error)),
+        ReadError::Rule(error) if needs_store(&error) => {
+            refusal(context.store.problem().unwrap_or(error))
+        }
         ReadError::Rule(error) => refusal(error),
         ReadError::Member(error) => error,
     })
@@ -68,51 +70,75 @@ impl Reader<'_> {
         read: impl FnOnce(&QueryContext<'_>) -> Result<T, RuleError> + Send + 'static,
     ) -> Result<T, ReadError> {
         let stored = match &wanted {
-            Some(wanted) => Some(self.context.store.query(wanted).await.map_err(|it| ReadError::Member(refusal(it)))?),
+            Some(wanted) => Some(
+                self.context
+                    .store
+                    .query(wanted)
+                    .await
+                    .map_err(|it| ReadError::Member(refusal(it)))?,
+            ),
             None => None,
         };
         // Only a state that is at least as new as the marks can recognise them.
         let (namespace, consistency) = (self.namespace, Consistency::stale_if(stored.is_none()));
         let found = query(self.context, consistency, move |view| {
-            with_query_context(view, namespace, |state| read(&QueryContext { stored: stored.as_ref(), ..*state }))
+            with_query_context(view, namespace, |state| {
+                read(&QueryContext { stored: stored.as_ref(), ..*state })
+            })
         });
         Ok(found.await.map_err(ReadError::Member)??)
     }
 
-    async fn read_file(&self, file: u64, only: Option<NameHash>) -> Result<Vec<FinishedRecord>, ReadError> {
+    async fn read_file(
+        &self,
+        file: u64,
+        only: Option<NameHash>,
+    ) -> Result<Vec<FinishedRecord>, ReadError> {
         // A stale list skips the records that cannot be read now. A `get` would report them as
         // lost.
         let consistency = Consistency::stale_if(self.request.is_stale() && only.is_none());
         let records = self.context.read_records(file, only, consistency).await;
-        records.map_err(|failure| ReadError::Member(Box::new(errors::from_request_error(&failure, CallKind::Read))))
+        records.map_err(|failure| {
+            ReadError::Member(Box::new(errors::from_request_error(&failure, CallKind::Read)))
+        })
     }
 
     async fn repeat_with_store(&self) -> Result<QueryReply, ReadError> {
         let request = self.request.clone();
-        let (wanted, request) = self.read(None, move |state| Ok((state.store_query(&request), request))).await?;
+        let (wanted, request) =
+            self.read(None, move |state| Ok((state.store_query(&request), request))).await?;
         self.add_archived(self.read(wanted, move |state| request.run(state)).await?).await
     }
 
     async fn add_archived(&self, mut reply: QueryReply) -> Result<QueryReply, ReadError> {
         match (self.request, &mut reply) {
-            (_, QueryReply::IdempotencyGet(v1::IdempotencyGetReply { record: Some(record), .. })) => {
+            (
+                _,
+                QueryReply::IdempotencyGet(v1::IdempotencyGetReply {
+                    record: Some(record), ..
+                }),
+            ) => {
                 *record = Box::pin(self.resolve(std::mem::take(record))).await?;
             }
             (Query::IdempotencyList(request), QueryReply::IdempotencyList(page)) => {
                 for _ in 0..FILES_PER_PAGE {
                     let Some(file) = file_of_page(request, page) else { break };
-                    *page = Box::pin(self.extend_page(request.clone(), std::mem::take(page), file)).await?;
+                    *page = Box::pin(self.extend_page(request.clone(), std::mem::take(page), file))
+                        .await?;
                 }
             }
             (Query::Search(request), QueryReply::Search(page)) => {
-                let (request, mut found, mut records) = (request.clone(), std::mem::take(page), Vec::new());
+                let (request, mut found, mut records) =
+                    (request.clone(), std::mem::take(page), Vec::new());
                 for candidate in &found.records {
                     if let Some(reference) = RecordRef::of(candidate.result.as_ref()) {
                         records.extend(self.read_file(reference.file, Some(reference.name)).await?);
                     }
                 }
                 *page = self
-                    .read(None, move |state| state.finish_search(&request, &mut found, &records).map(|()| found))
+                    .read(None, move |state| {
+                        state.finish_search(&request, &mut found, &records).map(|()| found)
+                    })
                     .await?;
             }
             _ => {}
@@ -120,13 +146,18 @@ impl Reader<'_> {
         Ok(reply)
     }
 
-    async fn resolve(&self, mut stub: v1::IdempotencyRecord) -> Result<v1::IdempotencyRecord, ReadError> {
+    async fn resolve(
+        &self,
+        mut stub: v1::IdempotencyRecord,
+    ) -> Result<v1::IdempotencyRecord, ReadError> {
         let Some(at) = RecordRef::of(stub.result.as_ref()) else { return Ok(stub) };
         let records = self.read_file(at.file, Some(at.name)).await?;
-        let is_stored =
-            records.is_empty() && self.read(None, move |state| Ok(state.machine.is_in_store(at.file))).await?;
+        let is_stored = records.is_empty()
+            && self.read(None, move |state| Ok(state.machine.is_in_store(at.file))).await?;
         self.read(is_stored.then(|| StoreQuery::Records(vec![at.name])), move |state| {
-            let records = state.stored.map_or(Ok(records), |rows| state.machine.records_in(rows, &[at.name]))?;
+            let records = state
+                .stored
+                .map_or(Ok(records), |rows| state.machine.records_in(rows, &[at.name]))?;
             at.resolve(&mut stub, &records, state.machine);
             Ok(stub)
         })
@@ -139,10 +170,13 @@ impl Reader<'_> {
         page: v1::IdempotencyListReply,
         file: u64,
     ) -> Result<v1::IdempotencyListReply, ReadError> {
-        let (wanted, list, page) =
-            self.read(None, move |state| Ok((state.store_query_of_page(&list, &page), list, page))).await?;
+        let (wanted, list, page) = self
+            .read(None, move |state| Ok((state.store_query_of_page(&list, &page), list, page)))
+            .await?;
         if let Some(wanted) = wanted {
-            return self.read(Some(wanted.clone()), move |state| state.list_stored(&list, page, &wanted)).await;
+            return self
+                .read(Some(wanted.clone()), move |state| state.list_stored(&list, page, &wanted))
+                .await;
         }
         let records = self.read_file(file, None).await?;
         self.read(None, move |state| Ok(state.list_archived(&list, page, &records))).await

@@ -11,20 +11,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
-use tenure_machine::{Instance, NamespaceId, Object, Revision, Service, Span, Stored, WatchedValue, check_get};
+use tenure_machine::{
+    Instance, NamespaceId, Object, Revision, Service, Span, Stored, WatchedValue, check_get,
+};
 use tenure_runtime::call::{Closed, Incoming, Outgoing, RequestMetadata, Status};
 use tenure_runtime::driver::handle::{RequestError, View};
-use tenure_runtime::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
+use tenure_runtime::limits::memory_budget::{
+    BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse,
+};
 use tenure_runtime::limits::request_budget::{LimitExceeded, RequestBudget};
 use tenure_runtime::watch::dispatcher::authorize;
-use tenure_runtime::watch::subscription::{Subscription, SubscriptionEvent, append_cluster_suffix, object_span};
+use tenure_runtime::watch::subscription::{
+    Subscription, SubscriptionEvent, append_cluster_suffix, object_span,
+};
 use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1::{self, service_check::Kind as Check};
 use tokio::time::Instant;
 
 use crate::errors::{self, CallKind};
 use crate::sessions::query;
-use crate::{ApiError, Routes, decode_rate_limited, failed, into_status, invalid_field, namespace, text, to_error};
+use crate::{
+    ApiError, Routes, decode_rate_limited, failed, into_status, invalid_field, namespace, text,
+    to_error,
+};
 
 /// How often a subscription reports progress. Long polls and streams ignore progress events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
@@ -51,14 +60,18 @@ pub(crate) fn check_probe_target(
 }
 
 /// Waits until the service has changed after the revision `after`, or until `wait_ms` has passed.
-pub(crate) async fn wait(context: &Context, query_request: &v1::ServiceGetRequest) -> Result<(), ApiError> {
+pub(crate) async fn wait(
+    context: &Context,
+    query_request: &v1::ServiceGetRequest,
+) -> Result<(), ApiError> {
     if query_request.wait_ms == 0 {
         return Ok(());
     }
     check_get(query_request).map_err(to_error)?;
     let deadline = Instant::now() + Duration::from_millis(query_request.wait_ms);
     let _slot = context.acquire_stream_permit(None).map_err(errors::no_stream_permit)?;
-    let (namespace, after) = (namespace(context, &query_request.namespace)?, Revision(query_request.after));
+    let (namespace, after) =
+        (namespace(context, &query_request.namespace)?, Revision(query_request.after));
     let service = query_request.service.clone();
     let found = query(context, Consistency::Linearizable, move |view| {
         authorize(view.machine, view.principal, &service_span(namespace, &service))?;
@@ -67,12 +80,15 @@ pub(crate) async fn wait(context: &Context, query_request: &v1::ServiceGetReques
         let absent_since = if after.0 == 0 { 0 } else { view.machine.restored_at().0 };
         Ok((known.map_or(absent_since, |service| service.index), view.machine.revision()))
     });
-    let (index, at) = found.await?.map_err(|denied: Box<tenure_machine::RuleError>| to_error(*denied))?;
+    let (index, at) =
+        found.await?.map_err(|denied: Box<tenure_machine::RuleError>| to_error(*denied))?;
     if index > after.0 {
         return Ok(());
     }
     if after > at {
-        let reason = format!("the newest revision of this cluster is {at}, below {after}: ask without `after` first");
+        let reason = format!(
+            "the newest revision of this cluster is {at}, below {after}: ask without `after` first"
+        );
         return Err(invalid_field("after", reason));
     }
     // Watching the service is enough, because it changes whenever one of its instances does.
@@ -100,11 +116,20 @@ fn instances_span(namespace: NamespaceId, service: &str) -> Span {
     object_span(namespace, Instance::KIND, &[service.as_bytes(), &[0]].concat(), true)
 }
 
-async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
-    let Some(message) = incoming.next().await else { return Err(Status::invalid_argument("no request came")) };
+async fn watch(
+    context: Context,
+    _: RequestMetadata,
+    mut incoming: Incoming,
+    outgoing: Outgoing,
+) -> Result<(), Status> {
+    let Some(message) = incoming.next().await else {
+        return Err(Status::invalid_argument("no request came"));
+    };
     let request: v1::ServiceWatchRequest = decode_rate_limited(&context, message?).await?;
-    let v1::ServiceWatchRequest { service, health, tags, all, resume: mut known, namespace } = request;
-    let query_request = v1::ServiceGetRequest { service, health, tags, all, namespace, ..Default::default() };
+    let v1::ServiceWatchRequest { service, health, tags, all, resume: mut known, namespace } =
+        request;
+    let query_request =
+        v1::ServiceGetRequest { service, health, tags, all, namespace, ..Default::default() };
     check_get(&query_request).map_err(|wrong| into_status(to_error(wrong)))?;
     let _slot = context
         .acquire_stream_permit(Some(outgoing.budget()))
@@ -113,16 +138,18 @@ async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, out
     let run = async {
         loop {
             let (mut followed, first) =
-                ServiceWatch::start(&context, &query_request, outgoing.budget()).await.map_err(into_status)?;
+                ServiceWatch::start(&context, &query_request, outgoing.budget())
+                    .await
+                    .map_err(into_status)?;
             // Skip the first response if the caller is up to date, for example after this member
             // restarted.
             if std::mem::take(&mut known) != first.resume {
                 outgoing.send_message(first, None).await?;
             }
             while let Some(response) = followed.next().await.map_err(failed)? {
-                followed
-                    .recount()
-                    .map_err(|exceeded| into_status(Box::new(errors::budget_exceeded(&exceeded, CallKind::Read))))?;
+                followed.recount().map_err(|exceeded| {
+                    into_status(Box::new(errors::budget_exceeded(&exceeded, CallKind::Read)))
+                })?;
                 let resume = resume_after(&context, Revision(response.index));
                 outgoing.send_message(v1::ServiceWatchReply { resume, ..response }, None).await?;
             }
@@ -164,7 +191,10 @@ struct ServiceWatch {
 /// in the encoded response.
 fn instance_bytes(instance: &Instance) -> usize {
     let spec = &instance.spec;
-    3 * (512 + spec.encoded_len() + instance.reason.len() + 32 * (spec.tags.len() + spec.meta.len()))
+    3 * (512
+        + spec.encoded_len()
+        + instance.reason.len()
+        + 32 * (spec.tags.len() + spec.meta.len()))
 }
 
 /// Reserves the memory for the response to `request`, before any instance is copied. An invalid or
@@ -181,7 +211,11 @@ pub(crate) fn reserve_for_get(
     }
     let mut budget = RequestBudget::on_driver(connection);
     for (_, instance, is_kept) in view.machine.instances(namespace, &request.service) {
-        budget.charge(if instance.is_wanted(request, is_kept) { instance_bytes(instance) } else { 0 })?;
+        budget.charge(if instance.is_wanted(request, is_kept) {
+            instance_bytes(instance)
+        } else {
+            0
+        })?;
     }
     Ok(budget.into_permit())
 }
@@ -192,18 +226,26 @@ impl ServiceWatch {
         query_request: &v1::ServiceGetRequest,
         budget: &Arc<ConnectionBudget>,
     ) -> Result<(Self, v1::ServiceWatchReply), ApiError> {
-        let (namespace, service, budget) =
-            (namespace(context, &query_request.namespace)?, query_request.service.clone(), budget.clone());
+        let (namespace, service, budget) = (
+            namespace(context, &query_request.namespace)?,
+            query_request.service.clone(),
+            budget.clone(),
+        );
         let found = query(context, Consistency::Linearizable, move |view| {
             let machine = view.machine;
             authorize(machine, view.principal, &service_span(namespace, &service))
                 .map_err(|denied| to_error(*denied))?;
             let all = machine.instances(namespace, &service);
-            let permit = budget.reserve(MemoryUse::Watch, all.iter().map(|(_, one, _)| instance_bytes(one)).sum());
-            let permit = permit.map_err(|exceeded| Box::new(errors::budget_exceeded(&exceeded, CallKind::Read)))?;
-            let all: BTreeMap<_, _> =
-                all.into_iter().map(|(id, one, _)| (id.to_owned(), Arc::new(one.clone()))).collect();
-            let service = machine.object::<Service>(namespace, service.as_bytes()).cloned().map(Arc::new);
+            let permit = budget
+                .reserve(MemoryUse::Watch, all.iter().map(|(_, one, _)| instance_bytes(one)).sum());
+            let permit = permit
+                .map_err(|exceeded| Box::new(errors::budget_exceeded(&exceeded, CallKind::Read)))?;
+            let all: BTreeMap<_, _> = all
+                .into_iter()
+                .map(|(id, one, _)| (id.to_owned(), Arc::new(one.clone())))
+                .collect();
+            let service =
+                machine.object::<Service>(namespace, service.as_bytes()).cloned().map(Arc::new);
             let index = service.as_ref().map_or(machine.revision(), |service| service.index);
             Ok::<_, ApiError>((machine.revision(), index, service, all, permit))
         })
@@ -223,7 +265,10 @@ impl ServiceWatch {
         let changed = watch_state.instances.keys().cloned().collect();
         let response = watch_state.build_response(changed);
         // A service that does not exist has no revision.
-        let resume = resume_after(context, watch_state.service.as_ref().map_or(Revision(0), |service| service.index));
+        let resume = resume_after(
+            context,
+            watch_state.service.as_ref().map_or(Revision(0), |service| service.index),
+        );
         Ok((watch_state, v1::ServiceWatchReply { index: index.0, whole: true, resume, ..response }))
     }
 
@@ -253,7 +298,9 @@ impl ServiceWatch {
                     match of_instances {
                         SubscriptionEvent::Progress(_) => {}
                         SubscriptionEvent::Compacted(_) => return Ok(None),
-                        SubscriptionEvent::Changes(changes) => self.apply_instance_changes(&changes, &mut changed),
+                        SubscriptionEvent::Changes(changes) => {
+                            self.apply_instance_changes(&changes, &mut changed)
+                        }
                     }
                 }
                 followed = self.services.try_next().await?;
@@ -263,7 +310,10 @@ impl ServiceWatch {
             }
             let was_guarded = self.guarded;
             let response = self.build_response(changed);
-            if !response.instances.is_empty() || !response.removed.is_empty() || was_guarded != response.guarded {
+            if !response.instances.is_empty()
+                || !response.removed.is_empty()
+                || was_guarded != response.guarded
+            {
                 return Ok(Some(v1::ServiceWatchReply { index: at.0, ..response }));
             }
         }
@@ -281,7 +331,11 @@ impl ServiceWatch {
         at
     }
 
-    fn apply_instance_changes(&mut self, changes: &[tenure_machine::Change], changed: &mut BTreeSet<String>) {
+    fn apply_instance_changes(
+        &mut self,
+        changes: &[tenure_machine::Change],
+        changed: &mut BTreeSet<String>,
+    ) {
         for tenure_machine::Change { record, .. } in changes {
             let id = text(record.key().rsplit(|byte| *byte == 0).next().unwrap_or_default());
             match WatchedValue::of(record) {

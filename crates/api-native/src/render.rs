@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use tenure_machine::{
-    Config, Counter, Instance, LOCKS, Object, Pool, Record, SESSIONS, Sequence, Service, SessionId, Stored,
-    WatchedValue,
+    Config, Counter, Instance, LOCKS, Object, Pool, Record, SESSIONS, Sequence, Service, SessionId,
+    Stored, WatchedValue,
 };
 
 use crate::{ApiError, invalid_field};
@@ -40,10 +40,13 @@ pub(crate) fn kind_byte(kind: &str) -> Result<u8, ApiError> {
         return Ok(*letter);
     }
     match UNWATCHED.iter().find(|(name, _)| *name == kind) {
-        Some((_, instead)) => Err(invalid_field("kind", format!("kind `{kind}` cannot be watched: {instead}"))),
+        Some((_, instead)) => {
+            Err(invalid_field("kind", format!("kind `{kind}` cannot be watched: {instead}")))
+        }
         None => {
             let known: Vec<_> = KINDS.iter().map(|(name, _)| *name).collect();
-            let reason = format!("unknown kind `{kind}`: use `key`, `any` or one of {}", known.join(", "));
+            let reason =
+                format!("unknown kind `{kind}`: use `key`, `any` or one of {}", known.join(", "));
             Err(invalid_field("kind", reason))
         }
     }
@@ -57,19 +60,24 @@ pub(crate) fn kind(letter: u8) -> &'static str {
 pub(crate) fn stored_name(letter: u8, name: &str, prefix: bool) -> Result<Vec<u8>, ApiError> {
     match letter {
         SESSIONS if name.is_empty() => Ok(Vec::new()),
-        SESSIONS if prefix => {
-            Err(invalid_field("prefix", "session ids have no prefix: leave out the name to watch all sessions"))
-        }
+        SESSIONS if prefix => Err(invalid_field(
+            "prefix",
+            "session ids have no prefix: leave out the name to watch all sessions",
+        )),
         SESSIONS => {
-            let id: u64 =
-                name.parse().map_err(|_| invalid_field("name", "the name of a session must be its id, a number"))?;
+            let id: u64 = name.parse().map_err(|_| {
+                invalid_field("name", "the name of a session must be its id, a number")
+            })?;
             Ok(id.to_be_bytes().to_vec())
         }
         Instance::KIND => {
             let mut stored = name.as_bytes().to_vec();
             // In a prefix, only a slash at the end separates the service from its instances.
-            let slash =
-                if prefix { stored.len().checked_sub(1) } else { stored.iter().rposition(|&byte| byte == b'/') };
+            let slash = if prefix {
+                stored.len().checked_sub(1)
+            } else {
+                stored.iter().rposition(|&byte| byte == b'/')
+            };
             if let Some(slash) = slash.filter(|&slash| stored[slash] == b'/') {
                 stored[slash] = SEPARATOR;
             }
@@ -83,7 +91,9 @@ pub(crate) fn stored_name(letter: u8, name: &str, prefix: bool) -> Result<Vec<u8
 pub(crate) fn display_name(letter: u8, stored: &[u8]) -> Vec<u8> {
     match (letter, <[u8; 8]>::try_from(stored)) {
         (SESSIONS, Ok(id)) => SessionId(u64::from_be_bytes(id)).to_string().into_bytes(),
-        (Instance::KIND, _) => stored.iter().map(|&byte| if byte == SEPARATOR { b'/' } else { byte }).collect(),
+        (Instance::KIND, _) => {
+            stored.iter().map(|&byte| if byte == SEPARATOR { b'/' } else { byte }).collect()
+        }
         _ => stored.to_vec(),
     }
 }
@@ -180,7 +190,10 @@ impl FactMap {
     fn bytes(&mut self, name: &str, value: &[u8]) {
         match std::str::from_utf8(value) {
             Ok(text) => self.put(name, text),
-            Err(_) => self.put(&format!("{name}_bytes"), base64::engine::general_purpose::STANDARD.encode(value)),
+            Err(_) => self.put(
+                &format!("{name}_bytes"),
+                base64::engine::general_purpose::STANDARD.encode(value),
+            ),
         }
     }
 }

@@ -13,8 +13,8 @@ const TICKS: usize = 5;
 
 /// The upcoming run times of a new schedule. Rejects a calendar that is invalid or never fires.
 pub(crate) fn ticks_of(put: &v1::SchedulePutRequest) -> Result<Box<[u64]>, ApiError> {
-    let calendar =
-        Calendar::read(&put.calendar, &put.time_zone).map_err(|error| invalid_field(error.field, error.reason))?;
+    let calendar = Calendar::read(&put.calendar, &put.time_zone)
+        .map_err(|error| invalid_field(error.field, error.reason))?;
     Ok(calendar.ticks_after(unix_ms(), TICKS).into())
 }
 

@@ -9,20 +9,23 @@ use std::time::Duration;
 
 use prost::Message;
 use tenure_machine::{
-    Key, OnExpire, Op, RequestId, ResourceKind, Revision, SessionApi, SessionCreate, SessionId, SessionInfo,
-    SessionResource, Txn, check_token, page_limit,
+    Key, OnExpire, Op, RequestId, ResourceKind, Revision, SessionApi, SessionCreate, SessionId,
+    SessionInfo, SessionResource, Txn, check_token, page_limit,
 };
 use tenure_replica::TTL_QUERY;
 use tenure_runtime::call::{Incoming, Outgoing, RequestMetadata, Status};
-use tenure_runtime::driver::handle::{RenewReply, Renewals, RenewedSession, Request, RequestError, View};
+use tenure_runtime::driver::handle::{
+    RenewReply, Renewals, RenewedSession, Request, RequestError, View,
+};
 use tenure_runtime::{Consistency, Context, random_id};
 use tenure_wire::Method;
 use tenure_wire::tenure::v1;
 
 use crate::errors::{self, CallKind};
 use crate::{
-    ApiError, Caller, PendingState, Plan, ResponseEncoder, Routes, decode_rate_limited, decode_request, header_of,
-    into_status, invalid_field, namespace, planned, request_id, session_id, to_error,
+    ApiError, Caller, PendingState, Plan, ResponseEncoder, Routes, decode_rate_limited,
+    decode_request, header_of, into_status, invalid_field, namespace, planned, request_id,
+    session_id, to_error,
 };
 
 const TTL_DEFAULT_MS: u64 = 15_000;
@@ -37,16 +40,24 @@ const LEADER_WAIT: Duration = Duration::from_secs(2);
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     planned(router, context, "/tenure.v1.Sessions/Create", create);
-    planned(router, context, "/tenure.v1.Sessions/Renew", |context, _, request| renew(context, &request));
-    planned(router, context, "/tenure.v1.Sessions/End", |context, caller, request| end(context, caller, &request));
+    planned(router, context, "/tenure.v1.Sessions/Renew", |context, _, request| {
+        renew(context, &request)
+    });
+    planned(router, context, "/tenure.v1.Sessions/End", |context, caller, request| {
+        end(context, caller, &request)
+    });
     native_unary(router, context, "/tenure.v1.Sessions/Get", get);
     native_unary(router, context, "/tenure.v1.Sessions/List", list);
     crate::stream(router, context, "/tenure.v1.Sessions/KeepAlive", keep_alive);
 }
 
 /// Registers a unary method whose handler returns its response directly, without a [`Plan`].
-pub(crate) fn native_unary<Q, A, F, R>(router: &mut Routes<'_>, context: &Context, path: &'static str, method: F)
-where
+pub(crate) fn native_unary<Q, A, F, R>(
+    router: &mut Routes<'_>,
+    context: &Context,
+    path: &'static str,
+    method: F,
+) where
     Q: Method + 'static,
     A: Message + 'static,
     F: Fn(Context, Q) -> R + Copy + Send + Sync + 'static,
@@ -85,9 +96,15 @@ pub(crate) fn granted_ttl(context: &Context, requested_ms: Option<u64>) -> Resul
 /// The key-value metadata of a session, in its stored form.
 type Metadata = Vec<(Box<str>, Box<str>)>;
 
-pub(crate) fn check_description(name: &str, metadata: BTreeMap<String, String>) -> Result<Metadata, ApiError> {
+pub(crate) fn check_description(
+    name: &str,
+    metadata: BTreeMap<String, String>,
+) -> Result<Metadata, ApiError> {
     if name.len() > NAME_BYTES_MAX {
-        return Err(invalid_field("name", format!("a session's name has at most {NAME_BYTES_MAX} bytes")));
+        return Err(invalid_field(
+            "name",
+            format!("a session's name has at most {NAME_BYTES_MAX} bytes"),
+        ));
     }
     let bytes: usize = metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
     if metadata.len() > METADATA_MAX || bytes > METADATA_BYTES_MAX {
@@ -99,7 +116,11 @@ pub(crate) fn check_description(name: &str, metadata: BTreeMap<String, String>) 
     Ok(metadata.into_iter().map(|(key, value)| (key.into(), value.into())).collect())
 }
 
-fn create(context: &Context, caller: &Caller, request: v1::SessionCreateRequest) -> Result<Plan, ApiError> {
+fn create(
+    context: &Context,
+    caller: &Caller,
+    request: v1::SessionCreateRequest,
+) -> Result<Plan, ApiError> {
     let namespace = namespace(context, &request.namespace)?;
     let id = request_id(request.request.as_ref(), caller)?;
     let txn = Txn { namespace, request: id, ..Txn::of(create_op(context, id.as_ref(), request)?) };
@@ -121,7 +142,10 @@ pub(crate) fn create_op(
         id: match request.id {
             None => id_for(id)?,
             Some(0) => {
-                return Err(invalid_field("id", "`id` must be greater than zero: leave it out to get a new one"));
+                return Err(invalid_field(
+                    "id",
+                    "`id` must be greater than zero: leave it out to get a new one",
+                ));
             }
             Some(id) => session_id("id", id)?,
         },
@@ -134,9 +158,17 @@ pub(crate) fn create_op(
     }))
 }
 
-fn end(context: &Context, caller: &Caller, request: &v1::SessionEndRequest) -> Result<Plan, ApiError> {
+fn end(
+    context: &Context,
+    caller: &Caller,
+    request: &v1::SessionEndRequest,
+) -> Result<Plan, ApiError> {
     let namespace = namespace(context, &request.namespace)?;
-    let txn = Txn { namespace, request: request_id(request.request.as_ref(), caller)?, ..Txn::of(end_op(request)?) };
+    let txn = Txn {
+        namespace,
+        request: request_id(request.request.as_ref(), caller)?,
+        ..Txn::of(end_op(request)?)
+    };
     Ok(Plan::Ready(Request::Write(txn), ResponseEncoder::Change(PendingState::Empty)))
 }
 
@@ -150,22 +182,35 @@ fn renew(context: &Context, request: &v1::SessionRenewRequest) -> Result<Plan, A
     Ok(Plan::Ready(Request::Renew(sessions), ResponseEncoder::SessionRenew(ids)))
 }
 
-fn renewal_targets(context: &Context, request: &v1::SessionRenewRequest) -> Result<(Renewals, Box<[u64]>), ApiError> {
+fn renewal_targets(
+    context: &Context,
+    request: &v1::SessionRenewRequest,
+) -> Result<(Renewals, Box<[u64]>), ApiError> {
     let namespace = crate::namespace(context, &request.namespace)?;
     if request.sessions.len() > RENEWALS_MAX {
-        return Err(invalid_field("sessions", format!("one call renews at most {RENEWALS_MAX} sessions")));
+        return Err(invalid_field(
+            "sessions",
+            format!("one call renews at most {RENEWALS_MAX} sessions"),
+        ));
     }
-    request.sessions.iter().try_for_each(|session| check_token("sessions.token", session.token)).map_err(to_error)?;
+    request
+        .sessions
+        .iter()
+        .try_for_each(|session| check_token("sessions.token", session.token))
+        .map_err(to_error)?;
     let ids = request.sessions.iter().map(|session| session.id).collect();
     // Clamp the session token below `TTL_QUERY`, a reserved value that would query the remaining
     // time instead of renewing. No session has that token.
     let token = |session: &v1::SessionRef| session.token().min(TTL_QUERY - 1);
-    let sessions = request.sessions.iter().map(|session| (SessionId(session.id), token(session))).collect();
+    let sessions =
+        request.sessions.iter().map(|session| (SessionId(session.id), token(session))).collect();
     Ok((Renewals { api: SessionApi::Native, namespace, sessions }, ids))
 }
 
 /// Returns an error if no session was renewed, for clients that only check the status of the call.
-pub(crate) fn require_any_renewed(reply: v1::SessionRenewReply) -> Result<v1::SessionRenewReply, ApiError> {
+pub(crate) fn require_any_renewed(
+    reply: v1::SessionRenewReply,
+) -> Result<v1::SessionRenewReply, ApiError> {
     if reply.renewals.iter().any(|renewal| renewal.error.is_none()) {
         return Ok(reply);
     }
@@ -180,14 +225,30 @@ pub(crate) fn renew_response(
     ids: &[u64],
     replies: Result<(Vec<RenewReply>, Revision), RequestError>,
 ) -> Result<v1::SessionRenewReply, ApiError> {
-    let (replies, revision) = replies.map_err(|failure| errors::from_request_error(&failure, CallKind::Change))?;
+    let (replies, revision) =
+        replies.map_err(|failure| errors::from_request_error(&failure, CallKind::Change))?;
     let one = |(&id, reply): (&u64, _)| match reply {
-        Ok(RenewedSession { renewal: tenure_replica::Renewal { session, token, ttl_ms }, yields }) => {
-            let should_yield = yields.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
-            v1::SessionRenewal { id: session.0, token, ttl_ms, remaining_ms: ttl_ms, error: None, should_yield }
+        Ok(RenewedSession {
+            renewal: tenure_replica::Renewal { session, token, ttl_ms },
+            yields,
+        }) => {
+            let should_yield =
+                yields.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
+            v1::SessionRenewal {
+                id: session.0,
+                token,
+                ttl_ms,
+                remaining_ms: ttl_ms,
+                error: None,
+                should_yield,
+            }
         }
         Err(rejection) => {
-            let error = match errors::from_rejection(&rejection, CallKind::Change, context.identity.stamp()) {
+            let error = match errors::from_rejection(
+                &rejection,
+                CallKind::Change,
+                context.identity.stamp(),
+            ) {
                 error if error.code == "SESSION_EXPIRED" => errors::session_expired(id),
                 error => error,
             };
@@ -206,18 +267,23 @@ async fn keep_alive(
 ) -> Result<(), Status> {
     while let Some(message) = incoming.next().await {
         let message = message?;
-        let request =
-            crate::in_namespace(&context, || decode_request(&context, message.clone())).await.map_err(into_status)?;
+        let request = crate::in_namespace(&context, || decode_request(&context, message.clone()))
+            .await
+            .map_err(into_status)?;
         let (sessions, ids) = renewal_targets(&context, &request).map_err(into_status)?;
         // Report ended sessions in the response, not as an error. An error would close the stream
         // and stop the renewals of other sessions.
-        let response = renew_response(&context, &ids, context.renew(sessions).await).map_err(into_status)?;
+        let response =
+            renew_response(&context, &ids, context.renew(sessions).await).map_err(into_status)?;
         outgoing.send(response.encode_to_vec().into()).await?;
     }
     Ok(())
 }
 
-async fn get(context: Context, request: v1::SessionGetRequest) -> Result<v1::SessionGetReply, ApiError> {
+async fn get(
+    context: Context,
+    request: v1::SessionGetRequest,
+) -> Result<v1::SessionGetReply, ApiError> {
     let id = SessionId(request.id);
     let (owned, consistency) = (request.owned, Consistency::stale_if(request.stale));
     let namespace = namespace(&context, &request.namespace)?;
@@ -234,7 +300,12 @@ async fn get(context: Context, request: v1::SessionGetRequest) -> Result<v1::Ses
     let (found, header) = query(&context, consistency, read).await?;
     match found {
         Some(mut session) => {
-            fill_remaining_from_leader(&context, consistency, vec![(session.id, &mut session.remaining_ms)]).await;
+            fill_remaining_from_leader(
+                &context,
+                consistency,
+                vec![(session.id, &mut session.remaining_ms)],
+            )
+            .await;
             Ok(v1::SessionGetReply { header, session: Some(session) })
         }
         None => Err(Box::new(errors::not_found(
@@ -244,12 +315,17 @@ async fn get(context: Context, request: v1::SessionGetRequest) -> Result<v1::Ses
     }
 }
 
-async fn list(context: Context, request: v1::SessionListRequest) -> Result<v1::SessionListReply, ApiError> {
+async fn list(
+    context: Context,
+    request: v1::SessionListRequest,
+) -> Result<v1::SessionListReply, ApiError> {
     let max = page_limit(request.limit).map_err(to_error)?;
     let (after, consistency) = (SessionId(request.after), Consistency::stale_if(request.stale));
     let namespace = namespace(&context, &request.namespace)?;
     let read = move |view: &View<'_>| {
-        let page = view.machine.visible_sessions(view.principal, namespace, after, max, |info| to_session(view, info));
+        let page = view
+            .machine
+            .visible_sessions(view.principal, namespace, after, max, |info| to_session(view, info));
         (page, header_of(view, consistency))
     };
     let ((mut sessions, next), header) = query(&context, consistency, read).await?;
@@ -305,7 +381,12 @@ fn to_session(view: &View<'_>, info: &SessionInfo) -> v1::Session {
         on_expire: on_expire.into(),
         ttl_ms: info.ttl_ms,
         remaining_ms: view.member.remaining_ms(info.id, view.now).unwrap_or(0),
-        age_ms: view.machine.stamp().plus(view.member.idle_ms(view.now)).0.saturating_sub(info.created.0),
+        age_ms: view
+            .machine
+            .stamp()
+            .plus(view.member.idle_ms(view.now))
+            .0
+            .saturating_sub(info.created.0),
         lease: info.api == SessionApi::Etcd,
         owned_count: info.keys + info.locks + info.others,
         owned: Vec::new(),
@@ -340,10 +421,15 @@ fn owned_objects(view: &View<'_>, id: SessionId) -> Vec<v1::Owned> {
         owned(kind, &object.name, object.token)
     };
     let key = |key: &Key| {
-        owned(Kind::Key, key.name(), machine.get(key).map(|record| record.meta().mod_revision).unwrap_or_default())
+        owned(
+            Kind::Key,
+            key.name(),
+            machine.get(key).map(|record| record.meta().mod_revision).unwrap_or_default(),
+        )
     };
     // Keys come last: there may be many, and they matter least.
-    let objects = machine.session_resources(id).into_iter().filter(|it| is_visible(&it.key)).map(object);
+    let objects =
+        machine.session_resources(id).into_iter().filter(|it| is_visible(&it.key)).map(object);
     let keys = machine.session_keys(id).filter(|key| is_visible(key)).map(key);
     objects.chain(keys).take(OWNED_MAX).collect()
 }

@@ -41,23 +41,38 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(900);
 const LAG_MAX: Duration = Duration::from_millis(700);
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
-    crate::stream(router, context, "/tenure.v1.Snapshots/Save", |context, _, incoming, outgoing| {
-        save(context, incoming, outgoing)
-    });
-    crate::stream(router, context, "/tenure.v1.Snapshots/Follow", |context, _, incoming, outgoing| {
-        follow(context, incoming, outgoing)
-    });
+    crate::stream(
+        router,
+        context,
+        "/tenure.v1.Snapshots/Save",
+        |context, _, incoming, outgoing| save(context, incoming, outgoing),
+    );
+    crate::stream(
+        router,
+        context,
+        "/tenure.v1.Snapshots/Follow",
+        |context, _, incoming, outgoing| follow(context, incoming, outgoing),
+    );
 }
 
-async fn follow(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
+async fn follow(
+    context: Context,
+    mut incoming: Incoming,
+    outgoing: Outgoing,
+) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Ok(()) };
-    let mut next = v1::SnapshotFollowRequest::decode(message?).map_err(|error| Status::undecodable(&error))?.index;
+    let mut next = v1::SnapshotFollowRequest::decode(message?)
+        .map_err(|error| Status::undecodable(&error))?
+        .index;
     // After a linearizable read, an entry that is not applied here is not part of this history.
     let read = |view: &View<'_>| (view.member.status(), view.machine.is_waiting_copy());
-    let (newest, is_waiting_copy) = query(&context, Consistency::Linearizable, read).await.map_err(into_status)?;
+    let (newest, is_waiting_copy) =
+        query(&context, Consistency::Linearizable, read).await.map_err(into_status)?;
     // Such a copy may yet be discarded, and its chain would rival that of the real cluster.
     if is_waiting_copy {
-        return Err(Status::unavailable(tenure_replica::AdmissionError::AwaitingMembers.to_string()));
+        return Err(Status::unavailable(
+            tenure_replica::AdmissionError::AwaitingMembers.to_string(),
+        ));
     }
     if next > newest.applied {
         return Err(missing_entry(next));
@@ -69,12 +84,14 @@ async fn follow(context: Context, mut incoming: Incoming, outgoing: Outgoing) ->
     loop {
         // A stale read would make a member that lags look as if it had everything.
         let asked_at = Instant::now();
-        let read = context.expensive_query(Consistency::Linearizable, move |view| read_log(view, next));
+        let read =
+            context.expensive_query(Consistency::Linearizable, move |view| read_log(view, next));
         let reply = read.await.map_err(failed)??;
         let is_behind = asked_at.elapsed() > LAG_MAX;
         next += reply.entries.len() as u64;
         let is_caught_up = next > reply.applied_index;
-        if !reply.entries.is_empty() || sent_at.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL) {
+        if !reply.entries.is_empty() || sent_at.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL)
+        {
             send(&outgoing, reply).await?;
             sent_at = Some(Instant::now());
         }
@@ -89,7 +106,8 @@ async fn follow(context: Context, mut incoming: Incoming, outgoing: Outgoing) ->
 
 fn read_log(view: &View<'_>, index: u64) -> Result<v1::SnapshotFollowReply, Status> {
     let View { machine, member, principal, .. } = view;
-    let permitted = machine.may_read(*principal, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b""));
+    let permitted =
+        machine.may_read(*principal, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b""));
     permitted.map_err(|denial| into_status(to_error(denial)))?;
     let entries = member.applied_entries(index).ok_or_else(|| missing_entry(index))?;
     Ok(v1::SnapshotFollowReply {
@@ -110,17 +128,29 @@ fn missing_entry(index: u64) -> Status {
 
 async fn save(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Ok(()) };
-    let request = v1::SnapshotSaveRequest::decode(message?).map_err(|error| Status::undecodable(&error))?;
+    let request =
+        v1::SnapshotSaveRequest::decode(message?).map_err(|error| Status::undecodable(&error))?;
     let consistency = Consistency::stale_if(request.stale);
-    let pin = Arc::new(query(&context, consistency, |view| view.member.pin_record_files()).await.map_err(into_status)?);
+    let pin = Arc::new(
+        query(&context, consistency, |view| view.member.pin_record_files())
+            .await
+            .map_err(into_status)?,
+    );
     let (mut index, mut file, mut remaining) = take_snapshot(&context, failed).await?;
-    let files = query(&context, Consistency::Stale, |view| view.member.record_file_ids()).await.map_err(into_status)?;
+    let files = query(&context, Consistency::Stale, |view| view.member.record_file_ids())
+        .await
+        .map_err(into_status)?;
     let (files, mut total_bytes) = (pin.files(files), remaining);
     while remaining > 0 {
-        let (back, bytes) = read(file, remaining.min(CHUNK_BYTES as u64) as usize).await.map_err(unreadable)?;
+        let (back, bytes) =
+            read(file, remaining.min(CHUNK_BYTES as u64) as usize).await.map_err(unreadable)?;
         file = back;
         remaining -= bytes.len() as u64;
-        send(&outgoing, v1::SnapshotSaveReply { index: std::mem::take(&mut index), bytes, total_bytes: 0 }).await?;
+        send(
+            &outgoing,
+            v1::SnapshotSaveReply { index: std::mem::take(&mut index), bytes, total_bytes: 0 },
+        )
+        .await?;
     }
     for &id in &files {
         let records = context.read_records(id, None, consistency).await.map_err(failed)?;
@@ -134,7 +164,11 @@ async fn save(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> R
         }
     }
     let bytes = if files.is_empty() { Bytes::new() } else { backup_part(0, &[]).into() };
-    send(&outgoing, v1::SnapshotSaveReply { index: 0, total_bytes: total_bytes + bytes.len() as u64, bytes }).await
+    send(
+        &outgoing,
+        v1::SnapshotSaveReply { index: 0, total_bytes: total_bytes + bytes.len() as u64, bytes },
+    )
+    .await
 }
 
 async fn send(outgoing: &Outgoing, message: impl prost::Message) -> Result<(), Status> {

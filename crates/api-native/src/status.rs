@@ -18,9 +18,17 @@ use crate::{ApiError, Routes, decode_request, errors, into_status, invalid_field
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
-    native_unary(router, context, "/tenure.v1.Status/Get", |context, request: v1::StatusGetRequest| {
-        get(context, if request.linearizable { Consistency::Linearizable } else { Consistency::Stale })
-    });
+    native_unary(
+        router,
+        context,
+        "/tenure.v1.Status/Get",
+        |context, request: v1::StatusGetRequest| {
+            get(
+                context,
+                if request.linearizable { Consistency::Linearizable } else { Consistency::Stale },
+            )
+        },
+    );
     native_unary(
         router,
         context,
@@ -32,13 +40,26 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     crate::stream(router, context, "/tenure.v1.Status/Watch", watch);
 }
 
-async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
-    let Some(message) = incoming.next().await else { return Err(Status::invalid_argument("no request came")) };
-    let request: v1::StatusWatchRequest = decode_request(&context, message?).map_err(into_status)?;
+async fn watch(
+    context: Context,
+    _: RequestMetadata,
+    mut incoming: Incoming,
+    outgoing: Outgoing,
+) -> Result<(), Status> {
+    let Some(message) = incoming.next().await else {
+        return Err(Status::invalid_argument("no request came"));
+    };
+    let request: v1::StatusWatchRequest =
+        decode_request(&context, message?).map_err(into_status)?;
     let every = match request.every_ms {
         None => Duration::from_secs(1),
         Some(ms @ 250..=60_000) => Duration::from_millis(ms),
-        _ => return Err(into_status(invalid_field("every_ms", "`every_ms` must be from 250 to 60000"))),
+        _ => {
+            return Err(into_status(invalid_field(
+                "every_ms",
+                "`every_ms` must be from 250 to 60000",
+            )));
+        }
     };
     let _slot = context
         .acquire_stream_permit(Some(outgoing.budget()))
@@ -74,36 +95,46 @@ struct StatusSummary {
 
 impl StatusSummary {
     fn of(status: &v1::StatusGetReply) -> Self {
-        let v1::StatusGetReply { revision, raft_term, leader, sessions, waiters, watchers, .. } = *status;
+        let v1::StatusGetReply { revision, raft_term, leader, sessions, waiters, watchers, .. } =
+            *status;
         Self {
             numbers: [revision, raft_term, leader, sessions, waiters, watchers],
             flags: [status.has_majority, status.transferring_leadership],
             health: status.health.clone(),
-            members: status.members.iter().map(|member| (member.id, member.role, member.connected)).collect(),
+            members: status
+                .members
+                .iter()
+                .map(|member| (member.id, member.role, member.connected))
+                .collect(),
         }
     }
 }
 
 async fn get(context: Context, consistency: Consistency) -> Result<v1::StatusGetReply, ApiError> {
     let apis = context.api_status();
-    let (watchers, requests) =
-        (apis.etcd_watchers, context.metrics.client_requests.load(std::sync::atomic::Ordering::Relaxed));
+    let (watchers, requests) = (
+        apis.etcd_watchers,
+        context.metrics.client_requests.load(std::sync::atomic::Ordering::Relaxed),
+    );
     let syncs = context.syncs.snapshot();
     let (label, unix_ms) = (context.settings.label.clone(), (context.settings.clock)());
     let uptime_ms = context.settings.started.elapsed().as_millis() as u64;
     let encrypted = members::is_encrypted(&context);
     let (address, connections) = (apis.zookeeper_address, apis.zookeeper_connections);
     let watches = if address.is_some() { context.stats().znode_watches } else { 0 };
-    let ports = [apis.consul_address, apis.dns_address].map(|port| port.map(|it| it.to_string()).unwrap_or_default());
+    let ports = [apis.consul_address, apis.dns_address]
+        .map(|port| port.map(|it| it.to_string()).unwrap_or_default());
     let read = move |view: &View<'_>| {
         let status = view.member.status();
         let machine = view.machine;
         let memory = machine.memory();
         // The counts cover all namespaces, so not everyone may see them.
         let may_see_stats = machine.can_read_all_metrics(view.principal);
-        let counts = if may_see_stats { machine.counts() } else { tenure_machine::Counts::default() };
+        let counts =
+            if may_see_stats { machine.counts() } else { tenure_machine::Counts::default() };
         let zookeeper = (address.is_some() || machine.znode_count() > 0).then(|| {
-            let stats = if may_see_stats { [connections, watches, machine.znode_count()] } else { [0; 3] };
+            let stats =
+                if may_see_stats { [connections, watches, machine.znode_count()] } else { [0; 3] };
             let [connections, watches, nodes] = stats;
             let address = address.map(|address| address.to_string()).unwrap_or_default();
             v1::ZookeeperStatus { address, connections, watches, nodes }
@@ -112,8 +143,14 @@ async fn get(context: Context, consistency: Consistency) -> Result<v1::StatusGet
             machine.most_sessions_without_ttl().filter(|_| may_see_stats).unwrap_or_default();
         let [address, dns_address] = ports.clone();
         let (keys, services) = if may_see_stats { machine.consul_counts() } else { (0, 0) };
-        let consul =
-            v1::ConsulStatus { keys, services, address, dns_address, endless_node: node.to_owned(), endless_sessions };
+        let consul = v1::ConsulStatus {
+            keys,
+            services,
+            address,
+            dns_address,
+            endless_node: node.to_owned(),
+            endless_sessions,
+        };
         // A guard would take the zeros of an empty state for an issuer, and refuse the real one.
         let issuer = Some(machine.issuer()).filter(|_| machine.cluster() != 0);
         v1::StatusGetReply {
@@ -131,7 +168,8 @@ async fn get(context: Context, consistency: Consistency) -> Result<v1::StatusGet
             version: tenure_machine::release().to_owned(),
             restored_at: machine.restored_at().0,
             settle_remaining_ms: machine.settle_remaining_ms(),
-            stored_records: (may_see_stats && machine.has_store()).then(|| machine.stored_records().0),
+            stored_records: (may_see_stats && machine.has_store())
+                .then(|| machine.stored_records().0),
             backups: if may_see_stats { machine.backups().to_vec() } else { Vec::new() },
             upgrade: crate::upgrade::describe(&status, machine.cluster_version()),
             cluster_version: u32::from(machine.cluster_version()),

@@ -11,9 +11,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tenure_machine::{
-    Call, CallReply, Compare, CompareTarget, Condition, CounterWithin, FailedCompare, HeldAttempt, HeldLock, JobId,
-    NamespaceId, Op, OpReply, Receipt, RecordName, Relation, RequestId, RequireLock, Revision, SessionId, Span, SubTxn,
-    Txn, TxnReply,
+    Call, CallReply, Compare, CompareTarget, Condition, CounterWithin, FailedCompare, HeldAttempt,
+    HeldLock, JobId, NamespaceId, Op, OpReply, Receipt, RecordName, Relation, RequestId,
+    RequireLock, Revision, SessionId, Span, SubTxn, Txn, TxnReply,
 };
 use tenure_runtime::Context;
 use tenure_wire::tenure::v1;
@@ -21,12 +21,14 @@ use tenure_wire::tenure::v1::txn_op::Op as WireOp;
 use tenure_wire::tenure::v1::txn_op_reply::Reply as WireReply;
 
 use crate::{
-    ApiError, Caller, PendingState, Plan, ResponseEncoder, Routes, calls, configs, invalid_field, kv, namespace,
-    planned, record, request_id, session_id, sessions, to_error, wrong_reply_kind,
+    ApiError, Caller, PendingState, Plan, ResponseEncoder, Routes, calls, configs, invalid_field,
+    kv, namespace, planned, record, request_id, session_id, sessions, to_error, wrong_reply_kind,
 };
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
-    planned(router, context, "/tenure.v1.Txns/Run", |context, caller, request| plan(context, caller, &request));
+    planned(router, context, "/tenure.v1.Txns/Run", |context, caller, request| {
+        plan(context, caller, &request)
+    });
 }
 
 fn plan(context: &Context, caller: &Caller, request: &v1::TxnRunRequest) -> Result<Plan, ApiError> {
@@ -39,12 +41,17 @@ fn plan(context: &Context, caller: &Caller, request: &v1::TxnRunRequest) -> Resu
     for check in &request.requires {
         match planner.required(check)? {
             Condition::LockHeld(lock) => {
-                txn.requires.push(RequireLock { name: lock.name, token: lock.token, session: lock.session });
+                txn.requires.push(RequireLock {
+                    name: lock.name,
+                    token: lock.token,
+                    session: lock.session,
+                });
             }
             other => required.push(Op::Require(Box::new(other))),
         }
     }
-    let (sub, mut steps) = planner.lists(&request.compares, &request.then, &request.otherwise, depth)?;
+    let (sub, mut steps) =
+        planner.lists(&request.compares, &request.then, &request.otherwise, depth)?;
     txn.compares = sub.compares;
     steps.required = required.len();
     txn.otherwise = required.iter().cloned().chain(sub.otherwise).collect();
@@ -98,7 +105,8 @@ impl Planner<'_> {
         otherwise: &[v1::TxnOp],
         depth: usize,
     ) -> Result<(SubTxn, Steps), ApiError> {
-        let compares: Vec<Compare> = compares.iter().map(|check| self.compare(check)).collect::<Result<_, _>>()?;
+        let compares: Vec<Compare> =
+            compares.iter().map(|check| self.compare(check)).collect::<Result<_, _>>()?;
         let explains = !compares.is_empty();
         let (then, then_steps) = self.ops(then, depth)?;
         let (mut otherwise, otherwise_steps) = self.ops(otherwise, depth)?;
@@ -109,15 +117,22 @@ impl Planner<'_> {
         Ok((SubTxn { compares, then, otherwise }, steps))
     }
 
-    fn ops(&mut self, requested: &[v1::TxnOp], depth: usize) -> Result<(Vec<Op>, Vec<Step>), ApiError> {
+    fn ops(
+        &mut self,
+        requested: &[v1::TxnOp],
+        depth: usize,
+    ) -> Result<(Vec<Op>, Vec<Step>), ApiError> {
         let mut steps = Vec::with_capacity(requested.len());
         let mut ops = Vec::with_capacity(requested.len());
         for one in requested {
             self.count += 1;
-            let one = one.op.as_ref().ok_or_else(|| invalid_field("op", "the operation is empty"))?;
+            let one =
+                one.op.as_ref().ok_or_else(|| invalid_field("op", "the operation is empty"))?;
             let (op, step) = self.op(one, depth)?;
             let required = match (one, &op) {
-                (WireOp::Put(it), Op::Put(put)) => kv::requirements(&put.key, it.expect.as_ref(), &it.require_locks)?,
+                (WireOp::Put(it), Op::Put(put)) => {
+                    kv::requirements(&put.key, it.expect.as_ref(), &it.require_locks)?
+                }
                 (WireOp::Delete(it), Op::Delete(delete)) => {
                     kv::requirements(&delete.span.start, it.expect.as_ref(), &it.require_locks)?
                 }
@@ -134,7 +149,11 @@ impl Planner<'_> {
     }
 
     fn op(&mut self, requested: &WireOp, depth: usize) -> Result<(Op, Step), ApiError> {
-        let deeper = || depth.checked_sub(1).ok_or_else(|| invalid_field("op", "transactions are nested too deeply"));
+        let deeper = || {
+            depth
+                .checked_sub(1)
+                .ok_or_else(|| invalid_field("op", "transactions are nested too deeply"))
+        };
         match requested {
             WireOp::Put(put) => {
                 reject_txn_level_fields(&put.namespace, put.request.is_some())?;
@@ -142,16 +161,25 @@ impl Planner<'_> {
             }
             WireOp::Delete(delete) => {
                 reject_txn_level_fields(&delete.namespace, delete.request.is_some())?;
-                Ok((Op::Delete(kv::delete_op(self.namespace, delete)?), Step::Reply(PendingState::Empty)))
+                Ok((
+                    Op::Delete(kv::delete_op(self.namespace, delete)?),
+                    Step::Reply(PendingState::Empty),
+                ))
             }
-            WireOp::Range(range) if range.stale => Err(invalid_field("stale", "a transaction cannot read stale data")),
+            WireOp::Range(range) if range.stale => {
+                Err(invalid_field("stale", "a transaction cannot read stale data"))
+            }
             WireOp::Range(range) => {
                 reject_txn_level_fields(&range.namespace, false)?;
                 Ok((kv::range_step(self.namespace, range)?, Step::Reply(PendingState::Empty)))
             }
             WireOp::SessionCreate(create) => {
                 reject_txn_level_fields(&create.namespace, create.request.is_some())?;
-                let op = sessions::create_op(self.context, self.op_request_id()?.as_ref(), create.clone())?;
+                let op = sessions::create_op(
+                    self.context,
+                    self.op_request_id()?.as_ref(),
+                    create.clone(),
+                )?;
                 Ok((op, Step::Reply(PendingState::Empty)))
             }
             WireOp::SessionEnd(end) => {
@@ -159,19 +187,22 @@ impl Planner<'_> {
                 Ok((sessions::end_op(end)?, Step::Reply(PendingState::Empty)))
             }
             WireOp::Txn(body) => {
-                let (sub, steps) = self.lists(&body.compares, &body.then, &body.otherwise, deeper()?)?;
+                let (sub, steps) =
+                    self.lists(&body.compares, &body.then, &body.otherwise, deeper()?)?;
                 Ok((Op::Txn(Box::new(sub)), Step::Txn(Box::new(steps))))
             }
             WireOp::Once(once) => self.once(once, deeper()?),
             call => {
-                let cannot = |_| invalid_field("op", "this operation cannot be part of a transaction");
+                let cannot =
+                    |_| invalid_field("op", "this operation cannot be part of a transaction");
                 let (mut call, frame) = Call::of_txn(call.clone()).map_err(cannot)?;
                 reject_txn_level_fields(&frame.namespace, frame.request.is_some())?;
                 if self.request_id.is_none() {
                     call.without_request_id(None, sessions::id_for(None)?.0);
                 }
                 let id = self.op_request_id()?;
-                let (op, pending_state) = calls::txn_op(self.context, self.caller, self.namespace, call, id.as_ref())?;
+                let (op, pending_state) =
+                    calls::txn_op(self.context, self.caller, self.namespace, call, id.as_ref())?;
                 Ok((op, Step::Reply(pending_state)))
             }
         }
@@ -180,7 +211,8 @@ impl Planner<'_> {
     /// Plans a `once`: its operations become a nested transaction that only runs if the idempotency
     /// record is new.
     fn once(&mut self, once: &v1::TxnOnce, depth: usize) -> Result<(Op, Step), ApiError> {
-        let request = once.record.as_ref().ok_or_else(|| invalid_field("once.record", "set the record"))?;
+        let request =
+            once.record.as_ref().ok_or_else(|| invalid_field("once.record", "set the record"))?;
         reject_txn_level_fields(&request.namespace, request.request.is_some())?;
         let mut call = Call::IdempotencyOnce(request.clone());
         call.prepare().map_err(to_error)?;
@@ -190,7 +222,10 @@ impl Planner<'_> {
         let (mut then, steps) = self.ops(&once.ops, depth)?;
         let decided = |done| {
             let added = tenure_machine::ServerInput::WasDone(done);
-            Op::Call(Box::new(tenure_machine::LoggedCall { call: call.clone(), server_input: added }))
+            Op::Call(Box::new(tenure_machine::LoggedCall {
+                call: call.clone(),
+                server_input: added,
+            }))
         };
         then.insert(0, decided(false));
         let sub = SubTxn { compares: vec![absent], then, otherwise: vec![decided(true)] };
@@ -202,14 +237,18 @@ impl Planner<'_> {
     fn op_request_id(&self) -> Result<Option<RequestId>, ApiError> {
         let Some(id) = &self.request_id else { return Ok(None) };
         let session = sessions::id_for(Some(id))?;
-        let half = |seq| sessions::id_for(Some(&RequestId::Session { session, seq, acked_below: 0 }));
+        let half =
+            |seq| sessions::id_for(Some(&RequestId::Session { session, seq, acked_below: 0 }));
         let (high, low) = (half(2 * self.count)?, half(2 * self.count + 1)?);
         Ok(Some(RequestId::Uuid((u128::from(high.0) << 64 | u128::from(low.0)).to_be_bytes())))
     }
 
     fn required(&self, check: &v1::Check) -> Result<Condition, ApiError> {
         if check.not {
-            return Err(invalid_field("requires.not", "a requirement cannot be negated: use `compares`"));
+            return Err(invalid_field(
+                "requires.not",
+                "a requirement cannot be negated: use `compares`",
+            ));
         }
         match self.compare(check)?.target {
             CompareTarget::Condition(condition) => Ok(*condition),
@@ -219,19 +258,34 @@ impl Planner<'_> {
 
     fn compare(&self, check: &v1::Check) -> Result<Compare, ApiError> {
         use v1::check::Fact;
-        let about = match check.fact.as_ref().ok_or_else(|| invalid_field("compares.fact", "a check needs a fact"))? {
+        let about = match check
+            .fact
+            .as_ref()
+            .ok_or_else(|| invalid_field("compares.fact", "a check needs a fact"))?
+        {
             Fact::Key(_) if check.not => {
-                return Err(invalid_field("compares.not", "a compare of keys has no `not`: use `relation`"));
+                return Err(invalid_field(
+                    "compares.not",
+                    "a compare of keys has no `not`: use `relation`",
+                ));
             }
             Fact::Key(key) => return kv::compare(self.namespace, key),
-            Fact::SessionAlive(alive) => {
-                Condition::SessionAlive(match session_id("compares.session_alive.session", alive.session)? {
-                    SessionId(0) => return Err(invalid_field("compares.session_alive.session", "set the session")),
+            Fact::SessionAlive(alive) => Condition::SessionAlive(
+                match session_id("compares.session_alive.session", alive.session)? {
+                    SessionId(0) => {
+                        return Err(invalid_field(
+                            "compares.session_alive.session",
+                            "set the session",
+                        ));
+                    }
                     id => id,
-                })
-            }
+                },
+            ),
             Fact::LockHeld(lock) if lock.name.is_empty() => {
-                return Err(invalid_field("compares.lock_held.name", "the name of a lock is empty"));
+                return Err(invalid_field(
+                    "compares.lock_held.name",
+                    "the name of a lock is empty",
+                ));
             }
             Fact::LockHeld(lock) => {
                 let session = session_id("compares.lock_held.session", lock.session)?;
@@ -248,7 +302,9 @@ impl Planner<'_> {
             }
             Fact::ReceiptValid(of) => {
                 let id = JobId::parse(&of.id);
-                let id = id.ok_or_else(|| invalid_field("compares.receipt_valid.id", "this is not the id of a job"))?;
+                let id = id.ok_or_else(|| {
+                    invalid_field("compares.receipt_valid.id", "this is not the id of a job")
+                })?;
                 Condition::ReceiptValid(Receipt { id, token: Revision(of.token) })
             }
             Fact::Counter(range) if range.name.is_empty() => {
@@ -285,10 +341,18 @@ fn reject_txn_level_fields(namespace: &str, has_request: bool) -> Result<(), Api
 impl Steps {
     /// Builds the response. `remaining_ms` is the remaining time of a session that the transaction
     /// created.
-    pub(crate) fn response(self, reply: TxnReply, remaining_ms: u64) -> Result<v1::TxnBodyReply, ApiError> {
+    pub(crate) fn response(
+        self,
+        reply: TxnReply,
+        remaining_ms: u64,
+    ) -> Result<v1::TxnBodyReply, ApiError> {
         let TxnReply { succeeded, results } = reply;
         let mut results = results.into_iter();
-        let failed = if !succeeded && self.explains { results.next().as_ref().map(failed).transpose()? } else { None };
+        let failed = if !succeeded && self.explains {
+            results.next().as_ref().map(failed).transpose()?
+        } else {
+            None
+        };
         let steps = if succeeded { self.then } else { self.otherwise };
         let responses = op_responses(steps, results.skip(self.required), remaining_ms)?;
         Ok(v1::TxnBodyReply { succeeded, replies: responses, failed })
@@ -315,28 +379,52 @@ fn op_responses(
 impl Step {
     fn response(self, result: OpReply, remaining_ms: u64) -> Result<WireReply, ApiError> {
         match (self, result) {
-            (Self::Reply(pending_state), OpReply::Call(reply)) => {
-                pending_state.complete(Arc::unwrap_or_clone(reply)).into_txn().ok_or_else(wrong_reply_kind)
+            (Self::Reply(pending_state), OpReply::Call(reply)) => pending_state
+                .complete(Arc::unwrap_or_clone(reply))
+                .into_txn()
+                .ok_or_else(wrong_reply_kind),
+            (Self::Reply(_), OpReply::Put { prev }) => {
+                Ok(WireReply::Put(kv::put_reply(None, prev.as_ref())))
             }
-            (Self::Reply(_), OpReply::Put { prev }) => Ok(WireReply::Put(kv::put_reply(None, prev.as_ref()))),
             (Self::Reply(_), OpReply::Delete { deleted, prev }) => {
                 Ok(WireReply::Delete(kv::delete_reply(None, deleted, &prev)))
             }
-            (Self::Reply(_), OpReply::Range(range)) => Ok(WireReply::Range(kv::range_reply(&range))),
+            (Self::Reply(_), OpReply::Range(range)) => {
+                Ok(WireReply::Range(kv::range_reply(&range)))
+            }
             (Self::Reply(_), OpReply::SessionCreated { id, token, ttl_ms }) => {
                 let (header, remaining_ms) = (None, remaining_ms.min(ttl_ms));
-                Ok(WireReply::SessionCreate(v1::SessionCreateReply { header, id: id.0, token, ttl_ms, remaining_ms }))
+                Ok(WireReply::SessionCreate(v1::SessionCreateReply {
+                    header,
+                    id: id.0,
+                    token,
+                    ttl_ms,
+                    remaining_ms,
+                }))
             }
-            (Self::Reply(_), OpReply::SessionEnded) => Ok(WireReply::SessionEnd(v1::SessionEndReply { header: None })),
-            (Self::Txn(steps), OpReply::Txn(reply)) => steps.response(reply, remaining_ms).map(WireReply::Txn),
+            (Self::Reply(_), OpReply::SessionEnded) => {
+                Ok(WireReply::SessionEnd(v1::SessionEndReply { header: None }))
+            }
+            (Self::Txn(steps), OpReply::Txn(reply)) => {
+                steps.response(reply, remaining_ms).map(WireReply::Txn)
+            }
             (Self::Once(steps), OpReply::Txn(reply)) => {
                 let mut results = reply.results.into_iter();
-                let Some(OpReply::Call(put)) = results.next() else { return Err(wrong_reply_kind()) };
-                let CallReply::IdempotencyOnce(put) = Arc::unwrap_or_clone(put) else { return Err(wrong_reply_kind()) };
+                let Some(OpReply::Call(put)) = results.next() else {
+                    return Err(wrong_reply_kind());
+                };
+                let CallReply::IdempotencyOnce(put) = Arc::unwrap_or_clone(put) else {
+                    return Err(wrong_reply_kind());
+                };
                 let v1::IdempotencyOnceReply { already_done, record, unconfirmed, .. } = put;
                 let steps = if reply.succeeded { steps } else { Vec::new() };
                 let responses = op_responses(steps, results, remaining_ms)?;
-                Ok(WireReply::Once(v1::TxnOnceReply { already_done, record, replies: responses, unconfirmed }))
+                Ok(WireReply::Once(v1::TxnOnceReply {
+                    already_done,
+                    record,
+                    replies: responses,
+                    unconfirmed,
+                }))
             }
             _ => Err(wrong_reply_kind()),
         }

@@ -27,14 +27,17 @@ fn supported(status: &Status) -> Option<(u16, u16)> {
 pub(crate) fn describe(status: &Status, cluster_version: u16) -> String {
     let mut releases = started(status).map(|peer| &peer.record.release);
     let is_mixed = releases.next().is_some_and(|first| releases.any(|other| other != first));
-    let states_differ = status.alarms.iter().any(|alarm| matches!(alarm, Alarm::StatesDiffer { .. }));
+    let states_differ =
+        status.alarms.iter().any(|alarm| matches!(alarm, Alarm::StatesDiffer { .. }));
     match supported(status) {
         _ if cluster_version == 0 || states_differ => String::new(),
         Some((by_all, _)) if by_all > cluster_version => format!(
             "not finished, so every member can still go back to the previous release. `tenure upgrade finish` turns on \
              cluster version {by_all}, and ends that"
         ),
-        _ if is_mixed => "in progress; every member can still go back to the previous release".to_owned(),
+        _ if is_mixed => {
+            "in progress; every member can still go back to the previous release".to_owned()
+        }
         _ => String::new(),
     }
 }
@@ -46,20 +49,30 @@ fn target(status: &Status, cluster_version: u16) -> Result<u16, String> {
         return Ok(cluster_version);
     }
     let names = |selects: &dyn Fn(&PeerStatus) -> bool| {
-        let names = status.members.iter().filter(|peer| selects(peer)).map(|peer| &*peer.record.name);
+        let names =
+            status.members.iter().filter(|peer| selects(peer)).map(|peer| &*peer.record.name);
         Some(names.collect::<Vec<_>>().join(", ")).filter(|names| !names.is_empty())
     };
     // A member that is down may be on its way back to the old release.
-    if let Some(down) = names(&|peer| !(peer.is_connected && peer.is_synced && peer.record.has_registered())) {
-        return Err(format!("the upgrade cannot finish while members are down or behind: start or remove {down}"));
+    if let Some(down) =
+        names(&|peer| !(peer.is_connected && peer.is_synced && peer.record.has_registered()))
+    {
+        return Err(format!(
+            "the upgrade cannot finish while members are down or behind: start or remove {down}"
+        ));
     }
     match names(&|peer| peer.record.cluster_version < by_any) {
-        Some(old) => Err(format!("the upgrade cannot finish while members run an older release: upgrade {old}")),
+        Some(old) => Err(format!(
+            "the upgrade cannot finish while members run an older release: upgrade {old}"
+        )),
         None => Ok(by_all),
     }
 }
 
-pub(crate) async fn finish(context: Context, _: v1::FinishUpgradeRequest) -> Result<v1::FinishUpgradeReply, ApiError> {
+pub(crate) async fn finish(
+    context: Context,
+    _: v1::FinishUpgradeRequest,
+) -> Result<v1::FinishUpgradeReply, ApiError> {
     let read = |view: &View<'_>| {
         let version = view.machine.cluster_version();
         (version, target(&view.member.status(), version))
@@ -67,7 +80,10 @@ pub(crate) async fn finish(context: Context, _: v1::FinishUpgradeRequest) -> Res
     let (previous, to) = query(&context, Consistency::Linearizable, read).await?;
     let to = to.map_err(|reason| invalid_field("members", reason))?;
     // Even without a change, this checks the caller's permission.
-    let reply = context.write(Txn::of(Op::RaiseVersion { to })).await.map_err(|failure| failed(&failure))?;
+    let reply = context
+        .write(Txn::of(Op::RaiseVersion { to }))
+        .await
+        .map_err(|failure| failed(&failure))?;
     reply.result.map_err(|rejection| rejected(&context, &rejection))?;
     Ok(v1::FinishUpgradeReply { cluster_version: to.into(), previous_version: previous.into() })
 }

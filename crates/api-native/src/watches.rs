@@ -20,8 +20,8 @@ use tenure_runtime::driver::response_queue::change_bytes;
 use tenure_runtime::limits::memory_budget::MemoryPermit;
 use tenure_runtime::watch::dispatcher::{authorize, is_of_all_kinds};
 use tenure_runtime::watch::subscription::{
-    Subscription, SubscriptionEvent, append_cluster_suffix, check_resume_position, object_span, prefix_end,
-    split_cluster_suffix,
+    Subscription, SubscriptionEvent, append_cluster_suffix, check_resume_position, object_span,
+    prefix_end, split_cluster_suffix,
 };
 use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
@@ -29,8 +29,8 @@ use v1::watch_reply::Type;
 
 use crate::errors::{self, CallKind};
 use crate::{
-    ApiError, Routes, decode_rate_limited, either, failed, header, into_status, invalid_field, namespace, render,
-    sessions, text_or_bytes,
+    ApiError, Routes, decode_rate_limited, either, failed, header, into_status, invalid_field,
+    namespace, render, sessions, text_or_bytes,
 };
 
 const BOOKMARK_DEFAULT_MS: u64 = 5_000;
@@ -78,7 +78,10 @@ impl Position {
             Some((revision, index)) => (revision, index.parse::<u32>().ok()?.into()),
             None => (text, WHOLE),
         };
-        Some(Self { revision: revision.parse().ok().filter(|&revision| revision < u64::MAX)?, index })
+        Some(Self {
+            revision: revision.parse().ok().filter(|&revision| revision < u64::MAX)?,
+            index,
+        })
     }
 
     /// The first revision that may have more changes for this watch.
@@ -87,7 +90,11 @@ impl Position {
     }
 
     fn text(self) -> String {
-        if self.index == WHOLE { self.revision.to_string() } else { format!("{}.{}", self.revision, self.index) }
+        if self.index == WHOLE {
+            self.revision.to_string()
+        } else {
+            format!("{}.{}", self.revision, self.index)
+        }
     }
 }
 
@@ -112,19 +119,31 @@ impl WatchSpec {
         let is_keys = matches!(request.kind.as_str(), "" | "key");
         let span = if is_keys { keys(namespace, request)? } else { of_kind(namespace, request)? };
         if request.revision == Some(0) {
-            return Err(invalid_field("revision", "revisions start at 1: leave it out to start with the next change"));
+            return Err(invalid_field(
+                "revision",
+                "revisions start at 1: leave it out to start with the next change",
+            ));
         }
         if request.snapshot && request.revision.is_some() {
-            return Err(invalid_field("snapshot", "a snapshot shows the current state: leave out `revision`"));
+            return Err(invalid_field(
+                "snapshot",
+                "a snapshot shows the current state: leave out `revision`",
+            ));
         }
         let (resume, mark) = split_cluster_suffix(&request.resume);
         let after = match (request.revision, resume) {
             (None, "") => None,
             (Some(revision), "") => Some(Position::end_of(Revision(revision - 1))),
-            (Some(_), _) => return Err(invalid_field("resume", "use `resume` or `revision`, not both")),
+            (Some(_), _) => {
+                return Err(invalid_field("resume", "use `resume` or `revision`, not both"));
+            }
             (None, resume) => {
-                let invalid =
-                    || invalid_field("resume", "this is not the `resume` of a response: send it back unchanged");
+                let invalid = || {
+                    invalid_field(
+                        "resume",
+                        "this is not the `resume` of a response: send it back unchanged",
+                    )
+                };
                 Some(Position::parse(resume).ok_or_else(invalid)?)
             }
         };
@@ -154,7 +173,12 @@ impl WatchSpec {
     }
 
     /// The subscription for a stream, whose memory is charged to the connection budget.
-    fn stream_subscription(&self, context: &Context, after: Position, sender: &EventSender<'_>) -> Subscription {
+    fn stream_subscription(
+        &self,
+        context: &Context,
+        after: Position,
+        sender: &EventSender<'_>,
+    ) -> Subscription {
         self.subscription(context, after).with_budget(sender.batcher.outgoing.budget())
     }
 
@@ -166,7 +190,10 @@ impl WatchSpec {
     }
 }
 
-fn keys(namespace: tenure_machine::NamespaceId, request: &v1::WatchRequest) -> Result<Span, ApiError> {
+fn keys(
+    namespace: tenure_machine::NamespaceId,
+    request: &v1::WatchRequest,
+) -> Result<Span, ApiError> {
     if !request.name.is_empty() {
         return Err(invalid_field("name", "a watch of keys uses `key`, not `name`"));
     }
@@ -186,10 +213,16 @@ fn keys(namespace: tenure_machine::NamespaceId, request: &v1::WatchRequest) -> R
     }
 }
 
-fn of_kind(namespace: tenure_machine::NamespaceId, request: &v1::WatchRequest) -> Result<Span, ApiError> {
+fn of_kind(
+    namespace: tenure_machine::NamespaceId,
+    request: &v1::WatchRequest,
+) -> Result<Span, ApiError> {
     let has_key = !request.key.is_empty() || !request.key_bytes.is_empty();
     if has_key || !request.end.is_empty() || !request.end_bytes.is_empty() {
-        return Err(invalid_field("key", "a watch of this kind uses `name` and `prefix`, not keys"));
+        return Err(invalid_field(
+            "key",
+            "a watch of this kind uses `name` and `prefix`, not keys",
+        ));
     }
     if request.name.len() > KEY_BYTES_MAX {
         return Err(invalid_field("name", format!("a name has at most {KEY_BYTES_MAX} bytes")));
@@ -209,8 +242,15 @@ fn of_kind(namespace: tenure_machine::NamespaceId, request: &v1::WatchRequest) -
     Ok(object_span(namespace, letter, &name, request.prefix))
 }
 
-async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
-    let Some(message) = incoming.next().await else { return Err(Status::invalid_argument("no request came")) };
+async fn watch(
+    context: Context,
+    _: RequestMetadata,
+    mut incoming: Incoming,
+    outgoing: Outgoing,
+) -> Result<(), Status> {
+    let Some(message) = incoming.next().await else {
+        return Err(Status::invalid_argument("no request came"));
+    };
     let request: v1::WatchRequest = decode_rate_limited(&context, message?).await?;
     let spec = WatchSpec::read(&context, &request).map_err(into_status)?;
     let _slot = context
@@ -219,7 +259,8 @@ async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, out
         .map_err(into_status)?;
     outgoing.mark_resumable();
     let run = async {
-        let mut sender = EventSender { batcher: MessageBatcher::new(&outgoing), handle: &context.handle };
+        let mut sender =
+            EventSender { batcher: MessageBatcher::new(&outgoing), handle: &context.handle };
         stream(&context, spec, &mut sender).await
     };
     tokio::select! {
@@ -240,7 +281,11 @@ impl EventSender<'_> {
     }
 
     /// Reserves memory for a response built from `bytes` of the state, then builds and sends it.
-    async fn put_with(&mut self, bytes: usize, reply: impl FnOnce() -> v1::WatchReply) -> Result<(), Status> {
+    async fn put_with(
+        &mut self,
+        bytes: usize,
+        reply: impl FnOnce() -> v1::WatchReply,
+    ) -> Result<(), Status> {
         let memory = self.batcher.reserve(bytes).await?;
         let mut reply = reply();
         append_cluster_suffix(self.handle, &mut reply.resume);
@@ -252,7 +297,11 @@ impl EventSender<'_> {
     }
 }
 
-async fn stream(context: &Context, spec: WatchSpec, sender: &mut EventSender<'_>) -> Result<(), Status> {
+async fn stream(
+    context: &Context,
+    spec: WatchSpec,
+    sender: &mut EventSender<'_>,
+) -> Result<(), Status> {
     let mut from = spec.after;
     loop {
         let lowest = follow(context, &spec, from, sender).await?;
@@ -318,7 +367,9 @@ async fn follow(
         match followed {
             SubscriptionEvent::Changes(changes) => {
                 for change in changes.iter().filter(|change| Position::of(&change.record) > after) {
-                    sender.put_with(change_bytes(change), || change_event(change, spec.prev)).await?;
+                    sender
+                        .put_with(change_bytes(change), || change_event(change, spec.prev))
+                        .await?;
                 }
                 after = changes.last().map_or(after, |last| after.max(Position::of(&last.record)));
             }
@@ -343,7 +394,9 @@ async fn start_position(
         let now = context.query(Consistency::Linearizable, |view| view.machine.revision()).await;
         return Ok(Ok(Position::end_of(now.map_err(failed)?)));
     };
-    let known = check_resume_position(&context.handle, Revision(after.revision), spec.mark.as_deref()).await;
+    let known =
+        check_resume_position(&context.handle, Revision(after.revision), spec.mark.as_deref())
+            .await;
     Ok(known.map_err(failed)?.map(|()| after))
 }
 
@@ -362,7 +415,9 @@ async fn snapshot(
     let (mut subscription, mut after) = (spec.stream_subscription(context, start, sender), start);
     loop {
         for record in &page.records {
-            sender.put_with(record.as_bytes().len(), || snapshot_event(record, page.revision)).await?;
+            sender
+                .put_with(record.as_bytes().len(), || snapshot_event(record, page.revision))
+                .await?;
         }
         sender.flush().await?;
         after = after.max(Position::end_of(page.revision));
@@ -379,13 +434,20 @@ async fn snapshot(
         match subscription.try_next().await.map_err(failed)? {
             Some(SubscriptionEvent::Changes(changes)) => {
                 for change in &changes {
-                    let reply = || v1::WatchReply { resume: String::new(), ..change_event(change, spec.prev) };
+                    let reply = || v1::WatchReply {
+                        resume: String::new(),
+                        ..change_event(change, spec.prev)
+                    };
                     sender.put_with(change_bytes(change), reply).await?;
                     after = after.max(Position::end_of(change.record.mod_revision()));
                 }
             }
-            Some(SubscriptionEvent::Progress(revision)) => after = after.max(Position::end_of(revision)),
-            Some(SubscriptionEvent::Compacted(lowest)) => return Ok((after, subscription, Some(lowest))),
+            Some(SubscriptionEvent::Progress(revision)) => {
+                after = after.max(Position::end_of(revision))
+            }
+            Some(SubscriptionEvent::Compacted(lowest)) => {
+                return Ok((after, subscription, Some(lowest)));
+            }
             None => break,
         }
     }
@@ -434,9 +496,11 @@ async fn page(
     let (span, is_keys, is_first) = (spec.span.clone(), spec.is_keys, on.is_none());
     let page = move |view: &tenure_runtime::driver::handle::View<'_>| {
         let machine = view.machine;
-        authorize(machine, view.principal, &span).map_err(|rule_error| failed(RequestError::Denied(rule_error)))?;
-        let (pinned, after) =
-            on.map_or((machine.revision(), None), |(start, key)| (Revision(start.revision), Some(key)));
+        authorize(machine, view.principal, &span)
+            .map_err(|rule_error| failed(RequestError::Denied(rule_error)))?;
+        let (pinned, after) = on.map_or((machine.revision(), None), |(start, key)| {
+            (Revision(start.revision), Some(key))
+        });
         let lowest = machine.compacted_for_key(&span.start);
         if is_keys && pinned < lowest {
             return Err(compacted(lowest));
@@ -451,8 +515,9 @@ async fn page(
                 false => machine.native_slice(&span, after, PAGE_STEP),
             };
             bytes += records.iter().map(|record| record.as_bytes().len()).sum::<usize>();
-            let is_visible =
-                |record: &Record| !is_of_all_kinds(&span) || machine.can_read_record(view.principal, record.key());
+            let is_visible = |record: &Record| {
+                !is_of_all_kinds(&span) || machine.can_read_record(view.principal, record.key())
+            };
             page.records.extend(records.into_iter().filter(is_visible));
             page.next = next;
             if page.next.is_none() || page.records.len() >= PAGE || bytes >= bytes_max {
@@ -465,7 +530,11 @@ async fn page(
 
 fn compacted(lowest: Revision) -> Status {
     let rejection = tenure_machine::Rejection::Compacted { lowest };
-    into_status(Box::new(errors::from_rejection(&rejection, CallKind::Read, tenure_machine::LogTime(0))))
+    into_status(Box::new(errors::from_rejection(
+        &rejection,
+        CallKind::Read,
+        tenure_machine::LogTime(0),
+    )))
 }
 
 fn resync(lowest: Revision) -> v1::WatchReply {
@@ -479,13 +548,21 @@ fn before(lowest: Revision) -> Position {
 }
 
 fn position_event(kind: Type, position: Position) -> v1::WatchReply {
-    v1::WatchReply { r#type: kind.into(), revision: position.revision, resume: position.text(), ..Default::default() }
+    v1::WatchReply {
+        r#type: kind.into(),
+        revision: position.revision,
+        resume: position.text(),
+        ..Default::default()
+    }
 }
 
 fn snapshot_event(record: &Record, at: Revision) -> v1::WatchReply {
     let known = record.mod_revision();
     let revision = if known == Revision(0) { at.0 } else { known.0 };
-    with_record(v1::WatchReply { r#type: Type::Snapshot.into(), revision, ..Default::default() }, record)
+    with_record(
+        v1::WatchReply { r#type: Type::Snapshot.into(), revision, ..Default::default() },
+        record,
+    )
 }
 
 fn change_event(change: &Change, with_prev: bool) -> v1::WatchReply {
@@ -523,7 +600,10 @@ fn with_record(mut reply: v1::WatchReply, record: &Record) -> v1::WatchReply {
     reply
 }
 
-async fn poll(context: Context, request: v1::WatchPollRequest) -> Result<v1::WatchPollReply, ApiError> {
+async fn poll(
+    context: Context,
+    request: v1::WatchPollRequest,
+) -> Result<v1::WatchPollReply, ApiError> {
     let wait = request.wait_ms.unwrap_or(POLL_MAX_MS);
     if wait > POLL_MAX_MS {
         return Err(invalid_field("wait_ms", format!("a poll waits at most {POLL_MAX_MS} ms")));
@@ -547,14 +627,18 @@ async fn poll(context: Context, request: v1::WatchPollRequest) -> Result<v1::Wat
     let mut spec = WatchSpec::read(&context, &request)?;
     spec.bookmark_interval = Duration::from_millis(wait);
     let _slot = context.acquire_stream_permit(None).map_err(errors::no_stream_permit)?;
-    let refused = |status: Status| status.problem.unwrap_or_else(|| invalid_field("watch", status.message));
+    let refused =
+        |status: Status| status.problem.unwrap_or_else(|| invalid_field("watch", status.message));
     let (mut events, after) = poll_events(&context, &spec).await.map_err(refused)?;
     let is_change = |event: &v1::WatchReply| matches!(event.r#type(), Type::Put | Type::Delete);
     let changes: Vec<_> = events.iter_mut().filter(|event| is_change(event)).collect();
     if !changes.is_empty() {
         let revisions: Vec<_> = changes.iter().map(|event| Revision(event.revision)).collect();
         let times = move |view: &View<'_>| {
-            revisions.iter().map(|revision| view.machine.time_of(*revision).map_or(0, |at| at.0)).collect::<Vec<_>>()
+            revisions
+                .iter()
+                .map(|revision| view.machine.time_of(*revision).map_or(0, |at| at.0))
+                .collect::<Vec<_>>()
         };
         let times = sessions::query(&context, Consistency::Stale, times).await?;
         changes.into_iter().zip(times).for_each(|(event, at)| event.unix_ms = at);
@@ -568,7 +652,11 @@ async fn poll(context: Context, request: v1::WatchPollRequest) -> Result<v1::Wat
         .map(|event| &mut event.resume)
         .chain([&mut resume])
         .for_each(|resume| append_cluster_suffix(&context.handle, resume));
-    Ok(v1::WatchPollReply { header: Some(header(&context.identity, Revision(after.revision))), events, resume })
+    Ok(v1::WatchPollReply {
+        header: Some(header(&context.identity, Revision(after.revision))),
+        events,
+        resume,
+    })
 }
 
 /// Replaces values by their sizes, for tools that show changes but must not show secrets.
@@ -585,7 +673,10 @@ fn omit_values(event: &mut v1::WatchReply) {
     }
 }
 
-async fn poll_events(context: &Context, spec: &WatchSpec) -> Result<(Vec<v1::WatchReply>, Position), Status> {
+async fn poll_events(
+    context: &Context,
+    spec: &WatchSpec,
+) -> Result<(Vec<v1::WatchReply>, Position), Status> {
     let Some(after) = spec.after else {
         return if spec.snapshot {
             poll_snapshot(context, spec).await
@@ -603,21 +694,31 @@ async fn poll_events(context: &Context, spec: &WatchSpec) -> Result<(Vec<v1::Wat
     loop {
         match subscription.next().await.map_err(failed)? {
             SubscriptionEvent::Changes(changes) => {
-                let mut new =
-                    changes.iter().filter(|change| Position::of(&change.record) > after).take(POLL_EVENTS).peekable();
+                let mut new = changes
+                    .iter()
+                    .filter(|change| Position::of(&change.record) > after)
+                    .take(POLL_EVENTS)
+                    .peekable();
                 // Skip a batch of changes that the client has already received.
                 if new.peek().is_none() {
                     continue;
                 }
-                let events: Vec<_> =
-                    new.map(|change| (Position::of(&change.record), change_event(change, spec.prev))).collect();
+                let events: Vec<_> = new
+                    .map(|change| (Position::of(&change.record), change_event(change, spec.prev)))
+                    .collect();
                 let after = events.last().map_or(after, |(position, _)| *position);
                 return Ok((events.into_iter().map(|(_, event)| event).collect(), after));
             }
-            SubscriptionEvent::Progress(revision) => return Ok((Vec::new(), after.max(Position::end_of(revision)))),
-            SubscriptionEvent::Compacted(lowest) if spec.snapshot => return poll_resync(context, spec, lowest).await,
+            SubscriptionEvent::Progress(revision) => {
+                return Ok((Vec::new(), after.max(Position::end_of(revision))));
+            }
+            SubscriptionEvent::Compacted(lowest) if spec.snapshot => {
+                return poll_resync(context, spec, lowest).await;
+            }
             SubscriptionEvent::Compacted(lowest) if spec.is_keys => return Err(compacted(lowest)),
-            SubscriptionEvent::Compacted(lowest) => return Ok((vec![resync(lowest)], after.max(before(lowest)))),
+            SubscriptionEvent::Compacted(lowest) => {
+                return Ok((vec![resync(lowest)], after.max(before(lowest))));
+            }
         }
     }
 }
@@ -633,7 +734,10 @@ async fn poll_resync(
     Ok((std::iter::once(resync).chain(snapshot).collect(), position))
 }
 
-async fn poll_snapshot(context: &Context, spec: &WatchSpec) -> Result<(Vec<v1::WatchReply>, Position), Status> {
+async fn poll_snapshot(
+    context: &Context,
+    spec: &WatchSpec,
+) -> Result<(Vec<v1::WatchReply>, Position), Status> {
     let page = page(context, spec, None, POLL_BYTES).await?;
     if page.next.is_some() {
         let reason = format!(
@@ -655,7 +759,10 @@ mod tests {
         for text in ["0", "7", "7.0", "7.12"] {
             assert_eq!(Position::parse(text).unwrap().text(), text);
         }
-        assert!(Position::parse("7.12") < Position::parse("7") && Position::parse("7") < Position::parse("8.0"));
+        assert!(
+            Position::parse("7.12") < Position::parse("7")
+                && Position::parse("7") < Position::parse("8.0")
+        );
         for invalid in ["", "x", "7.", ".7", "7.x", "-1", "18446744073709551615", "7.4294967296"] {
             assert_eq!(Position::parse(invalid), None, "{invalid}");
         }

@@ -59,11 +59,18 @@ impl Rebalancer {
 
     /// Advances the rebalancer by one tick. `links` lists the other members, each with how long it
     /// has been connected.
-    pub(crate) fn tick(&mut self, now: Instant, links: &[(MemberId, Option<Duration>)], connections: u64) {
+    pub(crate) fn tick(
+        &mut self,
+        now: Instant,
+        links: &[(MemberId, Option<Duration>)],
+        connections: u64,
+    ) {
         let connected = || links.iter().filter_map(|(member, time)| Some((*member, (*time)?)));
         let share = connections / (connected().count() as u64 + 1);
         for (member, time) in connected() {
-            let Some((left_at, arrivals)) = self.seen.insert(member, (now, self.arrivals)) else { continue };
+            let Some((left_at, arrivals)) = self.seen.insert(member, (now, self.arrivals)) else {
+                continue;
+            };
             let excess = share.min(self.arrivals - arrivals);
             if time < now - left_at && excess >= 2 {
                 let (keep, per_tick) = (connections - excess, (excess / 20).max(2));
@@ -87,10 +94,17 @@ impl Rebalancer {
     }
 
     /// True if this connection should be closed now.
-    pub(crate) fn should_disconnect(&mut self, now: Instant, client: &Candidate, connections: u64) -> bool {
+    pub(crate) fn should_disconnect(
+        &mut self,
+        now: Instant,
+        client: &Candidate,
+        connections: u64,
+    ) -> bool {
         let Some(plan) = &mut self.plan else { return false };
-        let is_late = now.saturating_duration_since(plan.returned_at) >= CATCH_UP + NEW_SESSIONS_AFTER;
-        let loses_nothing = client.is_resumed || (is_late && !client.has_ephemerals && client.since < plan.returned_at);
+        let is_late =
+            now.saturating_duration_since(plan.returned_at) >= CATCH_UP + NEW_SESSIONS_AFTER;
+        let loses_nothing = client.is_resumed
+            || (is_late && !client.has_ephemerals && client.since < plan.returned_at);
         let disconnects = plan.permits > 0
             && connections > plan.keep
             && client.since >= plan.left_at
@@ -109,14 +123,25 @@ mod tests {
     /// 20 more clients arrive. Returns the seconds at which clients are disconnected.
     fn moves(is_resumed: bool, has_ephemerals: bool) -> Vec<u64> {
         let (start, mut balance) = (Instant::now(), Rebalancer::default());
-        let client = |n, at| Candidate { session: SessionId(n), since: start + TICK * at, is_resumed, has_ephemerals };
+        let client = |n, at| Candidate {
+            session: SessionId(n),
+            since: start + TICK * at,
+            is_resumed,
+            has_ephemerals,
+        };
         let mut clients: Vec<_> = (0..10).map(|n| client(n, 0)).collect();
         let mut moves = Vec::new();
         for second in 1..1_000 {
             let now = start + TICK * second;
-            let time = if second == 1 { Some(TICK) } else { second.checked_sub(60).map(|time| TICK * time) };
+            let time = if second == 1 {
+                Some(TICK)
+            } else {
+                second.checked_sub(60).map(|time| TICK * time)
+            };
             if second == 2 {
-                clients.extend((10..30).map(|n| client(n, 2)).inspect(|_| balance.record_connection()));
+                clients.extend(
+                    (10..30).map(|n| client(n, 2)).inspect(|_| balance.record_connection()),
+                );
             }
             let mut open = clients.len() as u64;
             balance.tick(now, &[(MemberId(1), Some(TICK * second)), (MemberId(2), time)], open);
@@ -124,7 +149,10 @@ mod tests {
                 let disconnects = balance.should_disconnect(now, client, open);
                 open -= u64::from(disconnects);
                 moves.extend(disconnects.then_some(u64::from(second)));
-                assert!(!disconnects || client.session.0 >= 10, "a client that was here before stays");
+                assert!(
+                    !disconnects || client.session.0 >= 10,
+                    "a client that was here before stays"
+                );
                 !disconnects
             });
         }

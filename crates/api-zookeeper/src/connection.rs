@@ -15,12 +15,14 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use tenure_machine::{
-    Identity, Op, OpReply, Rejection, Reply, RuleErrorCode, SUPER_SCHEME, TreeChange, TreeWrite, Txn, ZnodeLifetime,
-    acl_allows, perms,
+    Identity, Op, OpReply, Rejection, Reply, RuleErrorCode, SUPER_SCHEME, TreeChange, TreeWrite,
+    Txn, ZnodeLifetime, acl_allows, perms,
 };
 use tenure_replica::AdmissionError;
 use tenure_runtime::audit::AuditEntry;
-use tenure_runtime::driver::handle::{AuditedRequest, DriverReply, Read, ReadResult, Request, RequestError};
+use tenure_runtime::driver::handle::{
+    AuditedRequest, DriverReply, Read, ReadResult, Request, RequestError,
+};
 use tenure_runtime::driver::response_queue::{Outcome, StreamItem, Tag};
 use tenure_runtime::limits::memory_budget::{ConnectionBudget, MemoryPermit, MemoryUse, SMALL};
 use tenure_runtime::listener::ClientInfo;
@@ -120,7 +122,8 @@ impl<'a> ClientConnection<'a> {
         let metrics = &*server.metrics;
         metrics.connections.add(1);
         lock(&server.balance).record_connection();
-        let identities: Arc<[_]> = Arc::new([("ip".into(), peer.address.ip().to_canonical().to_string().into())]);
+        let identities: Arc<[_]> =
+            Arc::new([("ip".into(), peer.address.ip().to_canonical().to_string().into())]);
         let mut connection = Self {
             server,
             metrics,
@@ -169,7 +172,9 @@ impl<'a> ClientConnection<'a> {
             // for these failures.
             Err(CloseReason::Failed(
                 failure @ RequestError::Refused(
-                    AdmissionError::Memory(_) | AdmissionError::DiskFull | AdmissionError::StatesDiffer,
+                    AdmissionError::Memory(_)
+                    | AdmissionError::DiskFull
+                    | AdmissionError::StatesDiffer,
                 ),
             )) => Err(CloseReason::Refused(failure.to_string())),
             ended => ended,
@@ -217,9 +222,13 @@ impl<'a> ClientConnection<'a> {
         let counted = match &mut self.permit {
             Some(permit) => permit.resize(bytes),
             None if bytes < SMALL => Ok(()),
-            None => self.budget.reserve(MemoryUse::Response, bytes).map(|permit| self.permit = Some(permit)),
+            None => self
+                .budget
+                .reserve(MemoryUse::Response, bytes)
+                .map(|permit| self.permit = Some(permit)),
         };
-        let reason = "of requests, responses and watches, which --memory-buffer-limit does not allow";
+        let reason =
+            "of requests, responses and watches, which --memory-buffer-limit does not allow";
         counted.map_err(|_| CloseReason::Refused(format!("it needs {bytes} bytes {reason}")))
     }
 
@@ -230,19 +239,26 @@ impl<'a> ClientConnection<'a> {
         {
             let (bytes, r) = (frame.len(), &mut Reader(frame));
             let (xid, number) = (r.int()?, r.int()?);
-            let mut work = requests::decode(number, r).unwrap_or(DecodedRequest::Respond(requests::MARSHALLING));
+            let mut work = requests::decode(number, r)
+                .unwrap_or(DecodedRequest::Respond(requests::MARSHALLING));
             if let DecodedRequest::Write(changes, _) = &work
                 && bytes > write_max
             {
                 if self.server.may_log("write") {
-                    let (client, path) = (self.address, changes.first().map_or("", TreeChange::path));
+                    let (client, path) =
+                        (self.address, changes.first().map_or("", TreeChange::path));
                     let limit = format!("the limit is {write_max} (--max-request-bytes)");
                     tracing::warn!(%client, "refused a write of {bytes} bytes to {path:.500}: {limit}");
                 }
                 work = DecodedRequest::Respond(requests::BAD_ARGUMENTS);
             }
             self.open_bytes += bytes;
-            self.open.push_back(OpenRequest { xid, since: Instant::now(), bytes, state: RequestState::Waiting(work) });
+            self.open.push_back(OpenRequest {
+                xid,
+                since: Instant::now(),
+                bytes,
+                state: RequestState::Waiting(work),
+            });
         }
         if self.open.len() > before {
             self.metrics.received.add((self.open.len() - before) as u64);
@@ -274,8 +290,9 @@ impl<'a> ClientConnection<'a> {
 
     async fn start_reads(&mut self) -> Result<(), CloseReason> {
         let Some(mut reads) = self.reads.take() else { return Ok(()) };
-        while let Some(open @ OpenRequest { state: RequestState::Waiting(DecodedRequest::Read(_)), .. }) =
-            self.open.get_mut(self.sent)
+        while let Some(
+            open @ OpenRequest { state: RequestState::Waiting(DecodedRequest::Read(_)), .. },
+        ) = self.open.get_mut(self.sent)
         {
             if let RequestState::Waiting(DecodedRequest::Read(read)) =
                 std::mem::replace(&mut open.state, RequestState::Reading)
@@ -297,28 +314,40 @@ impl<'a> ClientConnection<'a> {
             && !matches!(open.state, RequestState::Waiting(DecodedRequest::Read(_)))
         {
             let tag = self.first + self.sent as u64;
-            let RequestState::Waiting(work) = std::mem::replace(&mut open.state, RequestState::Reading) else {
+            let RequestState::Waiting(work) =
+                std::mem::replace(&mut open.state, RequestState::Reading)
+            else {
                 panic!("a request has begun twice")
             };
             self.open[self.sent].state = match work {
                 DecodedRequest::Read(_) => panic!("reads begin in batches"),
-                DecodedRequest::Respond(code) => RequestState::Responded(requests::code_only(code), false),
+                DecodedRequest::Respond(code) => {
+                    RequestState::Responded(requests::code_only(code), false)
+                }
                 DecodedRequest::Refuse(code) => self.refuse(code),
                 DecodedRequest::Digest(credentials) => {
-                    let is_added =
-                        credentials.len() <= CREDENTIALS_MAX && self.add_identity("digest", &digest(&credentials));
+                    let is_added = credentials.len() <= CREDENTIALS_MAX
+                        && self.add_identity("digest", &digest(&credentials));
                     self.respond_to_login(is_added)
                 }
                 DecodedRequest::X509 => self.respond_to_login(self.has_scheme("x509")),
                 DecodedRequest::Sasl(token) => self.continue_sasl(&token),
                 DecodedRequest::Write(changes, kind) => {
-                    let entry = self.audit_entry(kind.call(), "path", changes.iter().map(TreeChange::path))?;
+                    let entry = self.audit_entry(
+                        kind.call(),
+                        "path",
+                        changes.iter().map(TreeChange::path),
+                    )?;
                     requests.push((tag, Request::Write(Txn::of(self.write(changes))), entry));
                     RequestState::Writing(kind)
                 }
                 DecodedRequest::Sync(response) => {
                     // A sync is a linearizable read of an empty transaction.
-                    requests.push((tag, Request::Read(Read::Txn(Txn::default()), Consistency::Linearizable), None));
+                    requests.push((
+                        tag,
+                        Request::Read(Read::Txn(Txn::default()), Consistency::Linearizable),
+                        None,
+                    ));
                     RequestState::Syncing(response)
                 }
                 // Only the leader can renew the session, so a partitioned member does not respond
@@ -329,11 +358,18 @@ impl<'a> ClientConnection<'a> {
                 }
                 DecodedRequest::Close => {
                     self.submit(std::mem::take(&mut requests)).await?;
-                    let entry = self.audit_entry("/zookeeper/Close", "session", [&*self.session.id.0.to_string()])?;
+                    let entry = self.audit_entry(
+                        "/zookeeper/Close",
+                        "session",
+                        [&*self.session.id.0.to_string()],
+                    )?;
                     (self.is_closing, self.must_renew) = (true, false);
                     // Precede the session's end with an empty write, which fails if the session has
                     // moved to another connection.
-                    let then = vec![self.write(Vec::new()), Op::SessionEnd { session: self.session.id, token: None }];
+                    let then = vec![
+                        self.write(Vec::new()),
+                        Op::SessionEnd { session: self.session.id, token: None },
+                    ];
                     let end = Request::Write(Txn { then, ..Txn::default() });
                     let queue = self.session.receiver.queue();
                     self.context.request_all_audited(queue, vec![(tag, end, entry)]).await?;
@@ -373,8 +409,14 @@ impl<'a> ClientConnection<'a> {
             if self.identities.len() > IDENTITIES_MAX {
                 return false;
             }
-            let as_super = self.server.logins.super_users.contains(&identity).then(|| (SUPER_SCHEME.into(), "".into()));
-            self.identities = self.identities.iter().cloned().chain([identity]).chain(as_super).collect();
+            let as_super = self
+                .server
+                .logins
+                .super_users
+                .contains(&identity)
+                .then(|| (SUPER_SCHEME.into(), "".into()));
+            self.identities =
+                self.identities.iter().cloned().chain([identity]).chain(as_super).collect();
         }
         true
     }
@@ -393,7 +435,9 @@ impl<'a> ClientConnection<'a> {
 
     fn continue_sasl(&mut self, token: &[u8]) -> RequestState {
         let step = match &self.server.logins.passwords {
-            _ if is_kerberos(token) => Err("Kerberos is not supported: use DIGEST-MD5 or a client certificate"),
+            _ if is_kerberos(token) => {
+                Err("Kerberos is not supported: use DIGEST-MD5 or a client certificate")
+            }
             Some(passwords) => self.sasl.step(token, passwords),
             None => Err("this member has no JAAS file: see `tenure zookeeper`"),
         };
@@ -412,7 +456,9 @@ impl<'a> ClientConnection<'a> {
                 }
                 match self.server.logins.passwords {
                     Some(_) => self.refuse(requests::AUTH_FAILED),
-                    None => RequestState::Responded(requests::code_only(requests::UNIMPLEMENTED), false),
+                    None => {
+                        RequestState::Responded(requests::code_only(requests::UNIMPLEMENTED), false)
+                    }
                 }
             }
         }
@@ -423,21 +469,25 @@ impl<'a> ClientConnection<'a> {
         let required = &self.server.logins.required_schemes;
         if !required.is_empty()
             && !required.iter().any(|scheme| self.has_scheme(scheme))
-            && let Some(OpenRequest { state: RequestState::Waiting(next), .. }) = self.open.get_mut(self.sent)
-            && !matches!(next, DecodedRequest::Digest(_) | DecodedRequest::Sasl(_) | DecodedRequest::Respond(_))
+            && let Some(OpenRequest { state: RequestState::Waiting(next), .. }) =
+                self.open.get_mut(self.sent)
+            && !matches!(
+                next,
+                DecodedRequest::Digest(_) | DecodedRequest::Sasl(_) | DecodedRequest::Respond(_)
+            )
         {
             *next = DecodedRequest::Refuse(requests::LOGIN_REQUIRED);
         }
     }
 
     fn write(&mut self, changes: Vec<TreeChange>) -> Op {
-        let is_ephemeral =
-            |change: &TreeChange| matches!(change, TreeChange::Create(new) if new.lifetime == ZnodeLifetime::Session);
+        let is_ephemeral = |change: &TreeChange| matches!(change, TreeChange::Create(new) if new.lifetime == ZnodeLifetime::Session);
         self.has_ephemerals |= changes.iter().any(is_ephemeral);
         let (Session { id, connection, .. }, number) = (&self.session, self.writes);
         self.writes += 1;
         let identities = self.identities.to_vec();
-        let write = TreeWrite { session: *id, connection: *connection, number, identities, changes };
+        let write =
+            TreeWrite { session: *id, connection: *connection, number, identities, changes };
         Op::Tree(Box::new(write))
     }
 
@@ -452,7 +502,10 @@ impl<'a> ClientConnection<'a> {
         let Some(connection) = &self.context.audit_entry else { return Ok(None) };
         let entry = connection.for_request(call, None);
         if entry.must_be_refused() {
-            return Err(CloseReason::Refused(format!("the audit log {} cannot be written", entry.file())));
+            return Err(CloseReason::Refused(format!(
+                "the audit log {} cannot be written",
+                entry.file()
+            )));
         }
         names.into_iter().for_each(|name| entry.add_name(field, name));
         Ok(Some(Arc::new(entry)))
@@ -463,8 +516,16 @@ impl<'a> ClientConnection<'a> {
         match item {
             StreamItem::Reply(outcome) => return self.handle_reply(tag, outcome),
             StreamItem::Znodes(events) => {
-                for event in events.iter().filter(|event| acl_allows(&event.acl, &self.identities, perms::READ)) {
-                    requests::put_event(&mut self.socket.out, event.kind, &event.path, event.revision.0 as i64);
+                for event in events
+                    .iter()
+                    .filter(|event| acl_allows(&event.acl, &self.identities, perms::READ))
+                {
+                    requests::put_event(
+                        &mut self.socket.out,
+                        event.kind,
+                        &event.path,
+                        event.revision.0 as i64,
+                    );
                 }
                 self.metrics.sent.add(events.len() as u64);
             }
@@ -485,13 +546,16 @@ impl<'a> ClientConnection<'a> {
 
     fn handle_reply(&mut self, tag: Tag, outcome: Outcome) -> Result<(), CloseReason> {
         let reply = match outcome? {
-            DriverReply::Renewed(replies, _) if !replies.iter().all(Result::is_ok) && !self.is_closing => {
+            DriverReply::Renewed(replies, _)
+                if !replies.iter().all(Result::is_ok) && !self.is_closing =>
+            {
                 return Err(CloseReason::Normal);
             }
             DriverReply::Renewed(..) if tag == RENEWAL => return Ok(()),
             DriverReply::Read(Ok(ReadResult::Custom(reads)), _) => {
                 let reads: Box<dyn std::any::Any> = reads;
-                let reads: Box<ReadBatch> = reads.downcast().expect("the driver returns what it was given");
+                let reads: Box<ReadBatch> =
+                    reads.downcast().expect("the driver returns what it was given");
                 if let Some(exceeded) = reads.refusal {
                     return Err(CloseReason::Refused(format!(
                         "a read was refused (--memory-buffer-limit): {exceeded}"
@@ -507,11 +571,17 @@ impl<'a> ClientConnection<'a> {
         let (response, revision, is_last) = match (&self.open[index].state, reply) {
             (RequestState::Writing(kind), DriverReply::Write(written)) => {
                 let Reply { revision, result, .. } = written.reply;
-                let response = match result.as_ref().map(|done| done.results.first()).map_err(Rejection::cause) {
+                let response = match result
+                    .as_ref()
+                    .map(|done| done.results.first())
+                    .map_err(Rejection::cause)
+                {
                     Ok(Some(OpReply::Tree(reply))) => kind.encode_response(reply),
                     // The user lacks the permission. The write did not consume its sequence number,
                     // so the next write reuses it. That only works if no later write is in flight.
-                    Err(Rejection::Refused(refusal)) if refusal.code == RuleErrorCode::Denied && is_only_one => {
+                    Err(Rejection::Refused(refusal))
+                        if refusal.code == RuleErrorCode::Denied && is_only_one =>
+                    {
                         self.writes -= 1;
                         requests::code_only(requests::NO_AUTH)
                     }
@@ -524,11 +594,15 @@ impl<'a> ClientConnection<'a> {
                 };
                 (response, revision, false)
             }
-            (RequestState::Syncing(response), DriverReply::Read(_, revision)) => (response.clone(), revision, false),
+            (RequestState::Syncing(response), DriverReply::Read(_, revision)) => {
+                (response.clone(), revision, false)
+            }
             (RequestState::Pinging, DriverReply::Renewed(_, revision)) => {
                 (requests::code_only(0), revision, self.should_move())
             }
-            (RequestState::Closing, DriverReply::Write(written)) if written.reply.result.is_err() => {
+            (RequestState::Closing, DriverReply::Write(written))
+                if written.reply.result.is_err() =>
+            {
                 return Err(CloseReason::Normal);
             }
             (RequestState::Closing, DriverReply::Write(written)) => {
@@ -550,7 +624,12 @@ impl<'a> ClientConnection<'a> {
             has_ephemerals: self.has_ephemerals,
         };
         let is_idle = self.open.len() == 1 && !self.socket.has_more();
-        is_idle && lock(&self.server.balance).should_disconnect(Instant::now(), &client, self.metrics.connections.get())
+        is_idle
+            && lock(&self.server.balance).should_disconnect(
+                Instant::now(),
+                &client,
+                self.metrics.connections.get(),
+            )
     }
 
     fn finish_reads(&mut self, mut reads: Box<ReadBatch>) {
@@ -562,7 +641,8 @@ impl<'a> ClientConnection<'a> {
             self.finish_first();
         }
         (self.zxid, self.watch_bytes, reads.permit) = (reads.zxid, reads.watch_bytes, None);
-        if let Some((path, bytes)) = reads.longest.take().filter(|(_, bytes)| *bytes > self.server.write_max)
+        if let Some((path, bytes)) =
+            reads.longest.take().filter(|(_, bytes)| *bytes > self.server.write_max)
             && self.server.may_log("response")
         {
             let hint = "clients may refuse that (jute.maxbuffer)";
@@ -573,9 +653,14 @@ impl<'a> ClientConnection<'a> {
 
     /// Sends the ready responses that have no pending request before them.
     fn send_responses(&mut self) -> Result<(), CloseReason> {
-        while let Some(OpenRequest { xid, state: RequestState::Responded(response, is_last), .. }) = self.open.front() {
+        while let Some(OpenRequest {
+            xid, state: RequestState::Responded(response, is_last), ..
+        }) = self.open.front()
+        {
             let is_last = *is_last;
-            requests::put_frame(&mut self.socket.out, *xid, self.zxid as i64, |out| out.extend_from_slice(response));
+            requests::put_frame(&mut self.socket.out, *xid, self.zxid as i64, |out| {
+                out.extend_from_slice(response)
+            });
             self.finish_first();
             if is_last {
                 return Err(CloseReason::Normal);

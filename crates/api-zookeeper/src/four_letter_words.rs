@@ -10,7 +10,8 @@ use tenure_runtime::tasks::quorum_loss::has_majority;
 use crate::ZooKeeperApi;
 
 /// The commands that are served. They need no login.
-pub const WORDS: [&str; 9] = ["ruok", "srvr", "stat", "mntr", "isro", "conf", "envi", "wchs", "crst"];
+pub const WORDS: [&str; 9] =
+    ["ruok", "srvr", "stat", "mntr", "isro", "conf", "envi", "wchs", "crst"];
 /// The commands that are rejected, because they expose other clients' data or reset shared
 /// statistics.
 const REFUSED: [&str; 8] = ["cons", "dump", "wchc", "wchp", "dirs", "srst", "gtmk", "hash"];
@@ -27,12 +28,16 @@ pub(crate) fn parse(head: [u8; 4]) -> Option<&'static str> {
 }
 
 pub(crate) async fn respond(word: &str, server: &ZooKeeperApi) -> Result<String, RequestError> {
-    if REFUSED.contains(&word) || server.allowed_words.as_ref().is_some_and(|all| !all.iter().any(|it| it == word)) {
+    if REFUSED.contains(&word)
+        || server.allowed_words.as_ref().is_some_and(|all| !all.iter().any(|it| it == word))
+    {
         return Ok(format!("{word} is not executed because it is not in the whitelist.\n"));
     }
     Ok(match word {
         "ruok" => "imok".to_owned(),
-        "envi" => format!("Environment:\nzookeeper.version={VERSION}, built on 2026-01-01 00:00 UTC\n"),
+        "envi" => {
+            format!("Environment:\nzookeeper.version={VERSION}, built on 2026-01-01 00:00 UTC\n")
+        }
         // Nothing to reset: Tenure keeps no per-connection statistics.
         "crst" => "Connection stats reset.\n".to_owned(),
         "conf" => format!(
@@ -53,7 +58,13 @@ async fn render_stats(word: &str, server: &ZooKeeperApi) -> Result<String, Reque
     let own = server.context.clone().into_member();
     let read = |view: &View<'_>| {
         let View { member, machine, .. } = view;
-        (member.status(), member.health(), machine.znode_count(), machine.ephemeral_znode_count(), machine.revision().0)
+        (
+            member.status(),
+            member.health(),
+            machine.znode_count(),
+            machine.ephemeral_znode_count(),
+            machine.revision().0,
+        )
     };
     let (status, health, nodes, ephemerals, zxid) = own.query(Consistency::Stale, read).await?;
     if !has_majority(&status) {
@@ -66,14 +77,18 @@ async fn render_stats(word: &str, server: &ZooKeeperApi) -> Result<String, Reque
         _ => "follower",
     };
     let (metrics, stats) = (&server.metrics, own.stats());
-    let (received, sent, connections) = (metrics.received.get(), metrics.sent.get(), metrics.connections.get());
+    let (received, sent, connections) =
+        (metrics.received.get(), metrics.sent.get(), metrics.connections.get());
     // Whole milliseconds, as older clients expect.
     let mean = metrics.latency.get() / received.max(1) / 1_000;
-    let (longest, watches) = (metrics.latency_max.load(Ordering::Relaxed) / 1_000, stats.znode_watches);
+    let (longest, watches) =
+        (metrics.latency_max.load(Ordering::Relaxed) / 1_000, stats.znode_watches);
     let outstanding = (status.queued + status.proposed) as u64;
     Ok(match word {
         "isro" => "rw".to_owned(),
-        "wchs" => format!("{connections} connections watching {watches} paths\nTotal watches:{watches}\n"),
+        "wchs" => {
+            format!("{connections} connections watching {watches} paths\nTotal watches:{watches}\n")
+        }
         "mntr" => {
             let mut numbers = vec![
                 ("avg_latency", mean),
@@ -94,10 +109,13 @@ async fn render_stats(word: &str, server: &ZooKeeperApi) -> Result<String, Reque
             let (open, limit) = tenure_runtime::metrics::file_descriptors();
             numbers.extend(open.map(|open| ("open_file_descriptor_count", open)));
             numbers.extend(limit.map(|limit| ("max_file_descriptor_count", limit)));
-            numbers.extend((mode != "standalone").then_some(("quorum_size", status.voters.len() as u64)));
+            numbers.extend(
+                (mode != "standalone").then_some(("quorum_size", status.voters.len() as u64)),
+            );
             if mode == "leader" {
                 let others = status.members.iter().filter(|peer| peer.record.id != status.member);
-                let followers = others.filter(|peer| peer.is_connected && status.voters.contains(&peer.record.id));
+                let followers = others
+                    .filter(|peer| peer.is_connected && status.voters.contains(&peer.record.id));
                 let synced = health.synced_voters.saturating_sub(1);
                 let followers = followers.count() as u64;
                 numbers.extend([
@@ -108,7 +126,8 @@ async fn render_stats(word: &str, server: &ZooKeeperApi) -> Result<String, Reque
                 // No follower waits in a queue of the leader for its `sync`.
                 numbers.push(("pending_syncs", 0));
             }
-            let lines: String = numbers.iter().map(|(name, number)| format!("zk_{name}\t{number}\n")).collect();
+            let lines: String =
+                numbers.iter().map(|(name, number)| format!("zk_{name}\t{number}\n")).collect();
             // Readiness probes wait for `broadcast`, the phase in which a server handles requests.
             let phase = match mode {
                 "leader" => "zk_peer_state\tleading - broadcast\n",

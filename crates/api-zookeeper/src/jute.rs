@@ -44,7 +44,10 @@ impl<'a> Reader<'a> {
         std::str::from_utf8(self.bytes()?.unwrap_or_default()).map_err(|_| Malformed)
     }
 
-    pub fn list<T>(&mut self, item: impl Fn(&mut Self) -> Result<T, Malformed>) -> Result<Vec<T>, Malformed> {
+    pub fn list<T>(
+        &mut self,
+        item: impl Fn(&mut Self) -> Result<T, Malformed>,
+    ) -> Result<Vec<T>, Malformed> {
         let count = usize::try_from(self.int()?.max(0)).unwrap_or_default();
         // Each item takes at least one byte, so reject a larger count before allocating memory.
         if count > self.0.len() {
@@ -54,7 +57,9 @@ impl<'a> Reader<'a> {
     }
 
     pub fn acl(&mut self) -> Result<Vec<AclEntry>, Malformed> {
-        self.list(|r| Ok(AclEntry { perms: r.int()? as u32, scheme: r.text()?.into(), id: r.text()?.into() }))
+        self.list(|r| {
+            Ok(AclEntry { perms: r.int()? as u32, scheme: r.text()?.into(), id: r.text()?.into() })
+        })
     }
 }
 

@@ -92,10 +92,15 @@ impl ZooKeeperApi {
             address,
             context,
             metrics,
-            timeouts: ms(config.zookeeper_min_session_timeout)..=ms(config.zookeeper_max_session_timeout),
+            timeouts: ms(config.zookeeper_min_session_timeout)
+                ..=ms(config.zookeeper_max_session_timeout),
             write_max: if is_default { JUTE_MAX } else { config.max_request_bytes as usize },
             allowed_words: config.as_zookeeper.as_ref().and_then(|file| file.allowed_words.clone()),
-            logins: config.as_zookeeper.as_ref().map(|file| file.logins.clone()).unwrap_or_default(),
+            logins: config
+                .as_zookeeper
+                .as_ref()
+                .map(|file| file.logins.clone())
+                .unwrap_or_default(),
             per_address_max: config.zookeeper_max_client_connections,
             per_address: Mutex::default(),
             balance: Mutex::default(),
@@ -121,8 +126,10 @@ impl ZooKeeperApi {
             tokio::time::sleep(balance::TICK).await;
             let Some(peers) = self.context.peers.get() else { continue };
             let links = peers.stats().links;
-            let links: Vec<_> =
-                links.iter().map(|it| (it.member, it.is_connected.then_some(it.connected_for))).collect();
+            let links: Vec<_> = links
+                .iter()
+                .map(|it| (it.member, it.is_connected.then_some(it.connected_for)))
+                .collect();
             let connections = self.metrics.connections.get();
             lock(&self.balance).tick(Instant::now(), &links, connections);
         }
@@ -144,21 +151,28 @@ impl ZooKeeperApi {
             socket.out.extend_from_slice(four_letter_words::respond(word, self).await?.as_bytes());
             return Ok(());
         }
-        let hello =
-            timeout_at(deadline, socket.frame(CONNECT_REQUEST_MAX)).await.map_err(|_| CloseReason::Normal)??;
+        let hello = timeout_at(deadline, socket.frame(CONNECT_REQUEST_MAX))
+            .await
+            .map_err(|_| CloseReason::Normal)??;
         let hello = ConnectRequest::read(hello)?;
         let audit = self.context.settings.audit.as_ref();
-        let record = audit.map(|it| OpenRecord::new(it.new_entry("/zookeeper/Connect", Some(peer.address), None)));
-        let context = match self.admit(&peer, record.as_ref().map(|record| record.entry.clone())).await {
-            Ok(context) => context,
-            Err(reason) => {
-                let is_refused = matches!(reason, CloseReason::Refused(_));
-                if let Some(record) = record {
-                    record.end_as(if is_refused { "Unauthenticated" } else { "Unavailable" }, is_refused);
+        let record = audit.map(|it| {
+            OpenRecord::new(it.new_entry("/zookeeper/Connect", Some(peer.address), None))
+        });
+        let context =
+            match self.admit(&peer, record.as_ref().map(|record| record.entry.clone())).await {
+                Ok(context) => context,
+                Err(reason) => {
+                    let is_refused = matches!(reason, CloseReason::Refused(_));
+                    if let Some(record) = record {
+                        record.end_as(
+                            if is_refused { "Unauthenticated" } else { "Unavailable" },
+                            is_refused,
+                        );
+                    }
+                    return Err(reason);
                 }
-                return Err(reason);
-            }
-        };
+            };
         let session = Session::open(self, &context, &hello, &peer, socket).await;
         if let Some(record) = record {
             let code = match &session {
@@ -176,7 +190,11 @@ impl ZooKeeperApi {
     }
 
     /// Authenticates the client. Its permissions are checked later, on each read and write.
-    async fn admit(&self, peer: &ClientInfo, audit_entry: Option<Arc<AuditEntry>>) -> Result<Context, CloseReason> {
+    async fn admit(
+        &self,
+        peer: &ClientInfo,
+        audit_entry: Option<Arc<AuditEntry>>,
+    ) -> Result<Context, CloseReason> {
         let call = RequestMetadata::from_client(peer.clone(), Encoding::Grpc, Default::default());
         let call = RequestMetadata { audit_entry, ..call };
         // With access control on, a ZooKeeper connection needs an authenticated user, like creating
@@ -194,7 +212,9 @@ impl ZooKeeperApi {
         let open = per_address.entry(address).or_default();
         if *open >= max.get() {
             self.metrics.refused_connections.add(1);
-            let reason = format!("its address already has {max} connections (--zookeeper-max-client-connections)");
+            let reason = format!(
+                "its address already has {max} connections (--zookeeper-max-client-connections)"
+            );
             return Err(CloseReason::Refused(reason));
         }
         *open += 1;
@@ -232,14 +252,19 @@ impl Protocol for ZooKeeperApi {
         &self.port
     }
 
-    async fn serve(self: Arc<Self>, AcceptedConnection { stream, peer, usage, deadline }: AcceptedConnection) {
+    async fn serve(
+        self: Arc<Self>,
+        AcceptedConnection { stream, peer, usage, deadline }: AcceptedConnection,
+    ) {
         let (client, mut socket) = (peer.address, Socket::new(stream, usage));
         match self.serve_connection(&mut socket, peer, deadline).await {
             Err(CloseReason::Refused(reason)) if self.may_log("closed") => {
                 tracing::warn!(%client, "closed the connection of a ZooKeeper client: {reason}");
             }
             Ok(()) | Err(CloseReason::Normal) => {}
-            Err(reason) => tracing::debug!(%client, ?reason, "closed the connection of a ZooKeeper client"),
+            Err(reason) => {
+                tracing::debug!(%client, ?reason, "closed the connection of a ZooKeeper client")
+            }
         }
         socket.close().await;
     }

@@ -43,12 +43,32 @@ impl ApiMetrics for ZooKeeperMetrics {
         let help = "ZooKeeper clients with a session on this member.";
         out.gauge("tenure_zookeeper_connections", help, &[], self.connections.get() as f64);
         let help = "Connections that were refused because their address has too many.";
-        out.counter("tenure_zookeeper_connections_refused_total", help, &[], self.refused_connections.get() as f64);
+        out.counter(
+            "tenure_zookeeper_connections_refused_total",
+            help,
+            &[],
+            self.refused_connections.get() as f64,
+        );
         out.gauge("tenure_zookeeper_znodes", "Znodes in the tree.", &[], stats.znodes as f64);
-        out.gauge("tenure_zookeeper_watches", "Znode watches on this member.", &[], stats.znode_watches as f64);
-        out.counter("tenure_zookeeper_requests_total", "Requests, including pings.", &[], self.received.get() as f64);
+        out.gauge(
+            "tenure_zookeeper_watches",
+            "Znode watches on this member.",
+            &[],
+            stats.znode_watches as f64,
+        );
+        out.counter(
+            "tenure_zookeeper_requests_total",
+            "Requests, including pings.",
+            &[],
+            self.received.get() as f64,
+        );
         let help = "Total time from requests to their responses.";
-        out.counter("tenure_zookeeper_request_seconds_total", help, &[], self.latency.get() as f64 / 1e6);
+        out.counter(
+            "tenure_zookeeper_request_seconds_total",
+            help,
+            &[],
+            self.latency.get() as f64 / 1e6,
+        );
     }
 
     fn report(&self, status: &mut ApiStatus) {

@@ -8,7 +8,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tenure_machine::{AclEntry, Identity, Kind, NameSet, NamespaceId, SessionId, Znode, ZnodeError, perms};
+use tenure_machine::{
+    AclEntry, Identity, Kind, NameSet, NamespaceId, SessionId, Znode, ZnodeError, perms,
+};
 use tenure_runtime::audit::AuditEntry;
 use tenure_runtime::driver::handle::{CustomRead, View};
 use tenure_runtime::limits::memory_budget::{ConnectionBudget, MemoryPermit};
@@ -84,7 +86,9 @@ impl CustomRead for ReadBatch {
             {
                 self.longest = Some((path, out.len() - start));
             }
-            if out.len() >= BATCH_BYTES || (!self.waiting.is_empty() && started_at.elapsed() >= BATCH_TIME) {
+            if out.len() >= BATCH_BYTES
+                || (!self.waiting.is_empty() && started_at.elapsed() >= BATCH_TIME)
+            {
                 break;
             }
         }
@@ -128,8 +132,13 @@ impl ReadBatch {
             ReadRequest::Node { number, path, watches } => {
                 let read = self.read_node(view, *number, path, budget, out);
                 // Only `exists` sets a watch on a znode that does not exist.
-                if *watches && (read.is_ok() || (*number, read) == (op::EXISTS, Err(ZnodeError::NoNode))) {
-                    watcher.add(path, if [op::EXISTS, op::GET_DATA].contains(number) { DATA } else { CHILDREN });
+                if *watches
+                    && (read.is_ok() || (*number, read) == (op::EXISTS, Err(ZnodeError::NoNode)))
+                {
+                    watcher.add(
+                        path,
+                        if [op::EXISTS, op::GET_DATA].contains(number) { DATA } else { CHILDREN },
+                    );
                 }
                 read.map_err(requests::code)?;
             }
@@ -143,7 +152,9 @@ impl ReadBatch {
                     requests::put_part(out, Ok(*number));
                     match self.read_node(view, *number, path, budget, out) {
                         Ok(()) => {}
-                        Err(_) if budget.exceeded().is_some() => return Err(requests::BAD_ARGUMENTS),
+                        Err(_) if budget.exceeded().is_some() => {
+                            return Err(requests::BAD_ARGUMENTS);
+                        }
                         Err(error) => {
                             out.truncate(head);
                             requests::put_part(out, Err(requests::code(error)));
@@ -161,7 +172,11 @@ impl ReadBatch {
                 out.int(self.identities.len() as i32);
                 for (scheme, id) in self.identities.iter() {
                     out.text(scheme);
-                    out.text(id.split_once(':').filter(|_| **scheme == *"digest").map_or(id, |(name, _)| name));
+                    out.text(
+                        id.split_once(':')
+                            .filter(|_| **scheme == *"digest")
+                            .map_or(id, |(name, _)| name),
+                    );
                 }
             }
             ReadRequest::SetWatches { .. } => {}
@@ -188,10 +203,15 @@ impl ReadBatch {
         budget: &mut RequestBudget,
         out: &mut Vec<u8>,
     ) -> Result<(), ZnodeError> {
-        let node = self.node(view, path, if number == op::GET_ACL { perms::READ | perms::ADMIN } else { perms::READ });
+        let node = self.node(
+            view,
+            path,
+            if number == op::GET_ACL { perms::READ | perms::ADMIN } else { perms::READ },
+        );
         if let Some(entry) = &self.audit_entry {
             let is_refused = node == Err(ZnodeError::NoAuth);
-            let code = if is_refused { "PermissionDenied" } else { node.map_or("NotFound", |_| "OK") };
+            let code =
+                if is_refused { "PermissionDenied" } else { node.map_or("NotFound", |_| "OK") };
             entry.for_request("/zookeeper/Get", None).end_read(code, is_refused, path);
         }
         let node = node?;
@@ -207,7 +227,9 @@ impl ReadBatch {
                 out.texts(&names);
             }
             op::GET_ACL => put_acl(out, node, self.node(view, path, perms::ADMIN).is_ok()),
-            op::GET_ALL_CHILDREN_NUMBER if path == "/" => out.int(view.machine.znode_count() as i32 - 1),
+            op::GET_ALL_CHILDREN_NUMBER if path == "/" => {
+                out.int(view.machine.znode_count() as i32 - 1)
+            }
             op::GET_ALL_CHILDREN_NUMBER => out.int(view.machine.znodes_below(path).count() as i32),
             _ => {}
         }
@@ -218,7 +240,12 @@ impl ReadBatch {
     }
 
     /// Looks up a znode, and checks both its ACL and the permissions of the Tenure user.
-    fn node<'a>(&self, view: &View<'a>, path: &str, permissions: u32) -> Result<&'a Znode, ZnodeError> {
+    fn node<'a>(
+        &self,
+        view: &View<'a>,
+        path: &str,
+        permissions: u32,
+    ) -> Result<&'a Znode, ZnodeError> {
         let name = NameSet::One(path.as_bytes());
         view.machine
             .may_read(view.principal, NamespaceId::DEFAULT, Kind::Znodes, name)
@@ -244,11 +271,15 @@ impl ReadBatch {
                 (Ok(node), RestoredWatch::Data) if is_lost || node.changed.0 > seen => {
                     (EventKind::DataChanged, node.changed.0 as i64)
                 }
-                (Ok(node), RestoredWatch::Children) if is_lost || node.children_changed.0 > seen => {
+                (Ok(node), RestoredWatch::Children)
+                    if is_lost || node.children_changed.0 > seen =>
+                {
                     (EventKind::ChildrenChanged, node.children_changed.0 as i64)
                 }
                 // The revision of a deletion is not stored, so the event has no zxid.
-                (Err(ZnodeError::NoNode), RestoredWatch::Data | RestoredWatch::Children) => (EventKind::Deleted, -1),
+                (Err(ZnodeError::NoNode), RestoredWatch::Data | RestoredWatch::Children) => {
+                    (EventKind::Deleted, -1)
+                }
                 _ => {
                     watcher.add(path, missed.kinds());
                     continue;

@@ -4,7 +4,9 @@
 //! code.
 
 use tenure_machine::{NewZnode, TreeChange, TreeReply, TreeResult, ZnodeError, ZnodeLifetime};
-use tenure_runtime::watch::znode_watches::{CHILDREN, DATA, EventKind, PERSISTENT, RECURSIVE, WatchKinds};
+use tenure_runtime::watch::znode_watches::{
+    CHILDREN, DATA, EventKind, PERSISTENT, RECURSIVE, WatchKinds,
+};
 
 use crate::jute::{Malformed, Reader, Write as _};
 
@@ -156,7 +158,12 @@ pub(crate) fn code(error: ZnodeError) -> i32 {
 }
 
 /// Appends a frame. `put_body` appends the error code and the response body.
-pub(crate) fn put_frame(out: &mut Vec<u8>, xid: i32, zxid: i64, put_body: impl FnOnce(&mut Vec<u8>)) {
+pub(crate) fn put_frame(
+    out: &mut Vec<u8>,
+    xid: i32,
+    zxid: i64,
+    put_body: impl FnOnce(&mut Vec<u8>),
+) {
     let start = out.len();
     out.int(0);
     out.int(xid);
@@ -193,24 +200,34 @@ pub fn fuzz(input: &[u8]) {
 pub(crate) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, Malformed> {
     Ok(match number {
         // Like ZooKeeper, close the connection after an unknown opcode.
-        _ if !OPCODES.iter().any(|(_, known)| *known == number) => DecodedRequest::Refuse(UNIMPLEMENTED),
+        _ if !OPCODES.iter().any(|(_, known)| *known == number) => {
+            DecodedRequest::Refuse(UNIMPLEMENTED)
+        }
         op::PING => DecodedRequest::Ping,
         op::CLOSE => DecodedRequest::Close,
-        op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => match create(number, r)? {
-            Some(create) => DecodedRequest::Write(vec![create], WriteKind::One(number)),
-            None => DecodedRequest::Respond(BAD_ARGUMENTS),
-        },
+        op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => {
+            match create(number, r)? {
+                Some(create) => DecodedRequest::Write(vec![create], WriteKind::One(number)),
+                None => DecodedRequest::Respond(BAD_ARGUMENTS),
+            }
+        }
         op::DELETE | op::SET_DATA | op::SET_ACL | op::CHECK => {
             DecodedRequest::Write(vec![change(number, r)?], WriteKind::One(number))
         }
         op::MULTI => multi(r)?,
         op::MULTI_READ => DecodedRequest::Read(multi_read(r)?),
         op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => {
-            DecodedRequest::Read(ReadRequest::Node { number, path: r.text()?.into(), watches: r.flag()? })
+            DecodedRequest::Read(ReadRequest::Node {
+                number,
+                path: r.text()?.into(),
+                watches: r.flag()?,
+            })
         }
-        op::GET_ACL | op::GET_ALL_CHILDREN_NUMBER => {
-            DecodedRequest::Read(ReadRequest::Node { number, path: r.text()?.into(), watches: false })
-        }
+        op::GET_ACL | op::GET_ALL_CHILDREN_NUMBER => DecodedRequest::Read(ReadRequest::Node {
+            number,
+            path: r.text()?.into(),
+            watches: false,
+        }),
         op::GET_EPHEMERALS => DecodedRequest::Read(ReadRequest::Ephemerals(r.text()?.into())),
         op::WHO_AM_I => DecodedRequest::Read(ReadRequest::WhoAmI),
         op::SYNC => {
@@ -219,7 +236,9 @@ pub(crate) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, 
             DecodedRequest::Sync(out)
         }
         op::AUTH => match (r.int()?, r.text()?, r.bytes()?) {
-            (_, "digest", credentials) => DecodedRequest::Digest(credentials.unwrap_or_default().to_vec()),
+            (_, "digest", credentials) => {
+                DecodedRequest::Digest(credentials.unwrap_or_default().to_vec())
+            }
             (_, "x509", _) => DecodedRequest::X509,
             // These schemes need no credentials: the client's address is already known.
             (_, "ip" | "world", _) => DecodedRequest::Respond(0),
@@ -231,8 +250,9 @@ pub(crate) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, 
                 .map(RestoredWatch::Persistent)
                 .into_iter()
                 .filter(|_| number == op::SET_WATCHES2);
-            for missed in
-                [RestoredWatch::Data, RestoredWatch::Creation, RestoredWatch::Children].into_iter().chain(persistent)
+            for missed in [RestoredWatch::Data, RestoredWatch::Creation, RestoredWatch::Children]
+                .into_iter()
+                .chain(persistent)
             {
                 watches.extend(r.list(|r| Ok((r.text()?.into(), missed)))?);
             }
@@ -253,7 +273,11 @@ pub(crate) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, 
                 5 => RECURSIVE,
                 _ => 0,
             };
-            DecodedRequest::Read(ReadRequest::RemoveWatch { path, kinds, only_checks: number == op::CHECK_WATCHES })
+            DecodedRequest::Read(ReadRequest::RemoveWatch {
+                path,
+                kinds,
+                only_checks: number == op::CHECK_WATCHES,
+            })
         }
         op::SASL => DecodedRequest::Sasl(r.bytes()?.unwrap_or_default().to_vec()),
         // `reconfig`.
@@ -264,7 +288,8 @@ pub(crate) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, 
 /// Decodes a create request. Returns `None` if the flags are unknown, or need a TTL that the
 /// request lacks.
 fn create(number: i32, r: &mut Reader<'_>) -> Result<Option<TreeChange>, Malformed> {
-    let (path, data, acl, flags) = (r.text()?.into(), r.bytes()?.map(Into::into), r.acl()?, r.int()?);
+    let (path, data, acl, flags) =
+        (r.text()?.into(), r.bytes()?.map(Into::into), r.acl()?, r.int()?);
     let ttl = if number == op::CREATE_TTL { r.long()? } else { 0 };
     let (lasts, is_sequential) = match flags {
         0 | 2 => (ZnodeLifetime::UntilDeleted, flags == 2),
@@ -279,7 +304,9 @@ fn create(number: i32, r: &mut Reader<'_>) -> Result<Option<TreeChange>, Malform
 fn change(number: i32, r: &mut Reader<'_>) -> Result<TreeChange, Malformed> {
     let path = r.text()?.into();
     Ok(match number {
-        op::SET_DATA => TreeChange::SetData { path, data: r.bytes()?.map(Into::into), version: r.int()? },
+        op::SET_DATA => {
+            TreeChange::SetData { path, data: r.bytes()?.map(Into::into), version: r.int()? }
+        }
         op::SET_ACL => TreeChange::SetAcl { path, acl: r.acl()?, version: r.int()? },
         op::DELETE => TreeChange::Delete { path, version: r.int()? },
         op::CHECK => TreeChange::Check { path, version: r.int()? },
@@ -298,7 +325,9 @@ fn multi(r: &mut Reader<'_>) -> Result<DecodedRequest, Malformed> {
     let (mut changes, mut numbers) = (Vec::new(), Vec::new());
     while let Some(number) = next_part(r)? {
         changes.push(match number {
-            op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => create(number, r)?.ok_or(Malformed)?,
+            op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => {
+                create(number, r)?.ok_or(Malformed)?
+            }
             _ => change(number, r)?,
         });
         numbers.push(number);
@@ -362,8 +391,11 @@ impl WriteKind {
                 let mut out = code_only(0);
                 for (index, number) in numbers.iter().enumerate() {
                     // Clients only recognize `CREATE` and `CREATE2` as the result of a create.
-                    let number =
-                        if matches!(*number, op::CREATE_CONTAINER | op::CREATE_TTL) { op::CREATE2 } else { *number };
+                    let number = if matches!(*number, op::CREATE_CONTAINER | op::CREATE_TTL) {
+                        op::CREATE2
+                    } else {
+                        *number
+                    };
                     match reply {
                         TreeReply::Done(results) => {
                             put_part(&mut out, Ok(number));

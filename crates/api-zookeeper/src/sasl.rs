@@ -29,13 +29,19 @@ impl SaslLogin {
         passwords: &BTreeMap<String, String>,
     ) -> Result<(String, Option<String>), &'static str> {
         if let Some(nonce) = self.nonce.take() {
-            let (proof, user) = verify(token, &nonce, passwords).ok_or("its user or password is wrong")?;
+            let (proof, user) =
+                verify(token, &nonce, passwords).ok_or("its user or password is wrong")?;
             return Ok((format!("rspauth={proof}"), Some(user)));
         }
         let mut random = [0; 16];
         getrandom::fill(&mut random).map_err(|_| "the system gives no random numbers")?;
         let nonce = self.nonce.insert(format!("{:032x}", u128::from_be_bytes(random)));
-        Ok((format!(r#"realm="{REALM}",nonce="{nonce}",qop="auth",charset=utf-8,algorithm=md5-sess"#), None))
+        Ok((
+            format!(
+                r#"realm="{REALM}",nonce="{nonce}",qop="auth",charset=utf-8,algorithm=md5-sess"#
+            ),
+            None,
+        ))
     }
 }
 
@@ -44,18 +50,30 @@ pub(crate) fn is_kerberos(token: &[u8]) -> bool {
 }
 
 /// Checks a response. Returns the server's own proof, and the user.
-fn verify(token: &[u8], nonce: &str, passwords: &BTreeMap<String, String>) -> Option<(String, String)> {
+fn verify(
+    token: &[u8],
+    nonce: &str,
+    passwords: &BTreeMap<String, String>,
+) -> Option<(String, String)> {
     let fields = parse(std::str::from_utf8(token).ok().filter(|text| text.len() <= RESPONSE_MAX)?)?;
-    let (user, cnonce, uri) = (fields.get("username")?, fields.get("cnonce")?, fields.get("digest-uri")?);
+    let (user, cnonce, uri) =
+        (fields.get("username")?, fields.get("cnonce")?, fields.get("digest-uri")?);
     let acts_as = fields.get("authzid");
     let realm = fields.get("realm").map_or("", String::as_str);
-    let login = Md5::digest([user, realm, passwords.get(user)?].map(latin1_if_possible).join(&b':'));
-    let rest = format!(":{nonce}:{cnonce}{}", acts_as.map(|it| format!(":{it}")).unwrap_or_default());
+    let login =
+        Md5::digest([user, realm, passwords.get(user)?].map(latin1_if_possible).join(&b':'));
+    let rest =
+        format!(":{nonce}:{cnonce}{}", acts_as.map(|it| format!(":{it}")).unwrap_or_default());
     let secret = md5_hex([&login[..], rest.as_bytes()].concat());
-    let proof =
-        |method| md5_hex(format!("{secret}:{nonce}:00000001:{cnonce}:auth:{}", md5_hex(format!("{method}:{uri}"))));
+    let proof = |method| {
+        md5_hex(format!(
+            "{secret}:{nonce}:00000001:{cnonce}:auth:{}",
+            md5_hex(format!("{method}:{uri}"))
+        ))
+    };
     // The time of this comparison reveals nothing, because the nonce is never used again.
-    let is_valid = *fields.get("response")? == proof("AUTHENTICATE") && acts_as.is_none_or(|it| it == user);
+    let is_valid =
+        *fields.get("response")? == proof("AUTHENTICATE") && acts_as.is_none_or(|it| it == user);
     is_valid.then(|| (proof(""), user.clone()))
 }
 
@@ -98,7 +116,8 @@ mod tests {
         let challenged = || SaslLogin { nonce: Some("OA6MG9tEQGm2hh".to_owned()) };
         assert!(challenged().step(response, &with("other")).is_err());
         let (mut login, passwords) = (challenged(), with("secret"));
-        let expected = ("rspauth=ea40f60335c427b5527b84dbabcdfffd".to_owned(), Some("chris".to_owned()));
+        let expected =
+            ("rspauth=ea40f60335c427b5527b84dbabcdfffd".to_owned(), Some("chris".to_owned()));
         assert_eq!(login.step(response, &passwords), Ok(expected));
         assert!(matches!(login.step(response, &passwords), Ok((_, None))));
         assert!(login.step(response, &passwords).is_err());

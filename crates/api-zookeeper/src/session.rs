@@ -11,8 +11,8 @@
 use std::time::Duration;
 
 use tenure_machine::{
-    Key, NamespaceId, OnExpire, Op, OpReply, Rejection, Revision, RuleErrorCode, SessionApi, SessionCreate, SessionId,
-    Space, Span, Txn,
+    Key, NamespaceId, OnExpire, Op, OpReply, Rejection, Revision, RuleErrorCode, SessionApi,
+    SessionCreate, SessionId, Space, Span, Txn,
 };
 use tenure_runtime::driver::handle::Renewals;
 use tenure_runtime::driver::response_queue::ResponseReceiver;
@@ -102,7 +102,11 @@ impl Session {
         member_context.watch(vec![watch_of(id, &member_context, &receiver)]).await?;
         let is_resumed = create.is_none();
         let seen = if is_resumed { connect_request.seen } else { Revision(0) };
-        let then = create.map(Op::SessionCreate).into_iter().chain([Op::TreeConnect { session: id, secret, seen }]);
+        let then = create.map(Op::SessionCreate).into_iter().chain([Op::TreeConnect {
+            session: id,
+            secret,
+            seen,
+        }]);
         let Some((mut connection, ttl_ms)) = connect(context, then.collect()).await? else {
             connect_request.respond(&mut socket.out, 0, SessionId(0), [0; 16]);
             return Err(CloseReason::Normal);
@@ -123,7 +127,9 @@ impl Session {
                 }
                 Ok::<(), CloseReason>(())
             };
-            tokio::time::timeout(Duration::from_millis(ttl_ms), request).await.map_err(|_| CloseReason::Normal)??;
+            tokio::time::timeout(Duration::from_millis(ttl_ms), request)
+                .await
+                .map_err(|_| CloseReason::Normal)??;
             let again = vec![Op::TreeConnect { session: id, secret, seen: Revision(0) }];
             (connection, _) = connect(context, again).await?.ok_or(CloseReason::Normal)?;
         }
@@ -161,7 +167,11 @@ fn new_session(
     })
 }
 
-fn watch_of(session: SessionId, member_context: &Context, receiver: &ResponseReceiver) -> WatchRequest {
+fn watch_of(
+    session: SessionId,
+    member_context: &Context,
+    receiver: &ResponseReceiver,
+) -> WatchRequest {
     let name = [&b"s"[..], &session.0.to_be_bytes()].concat();
     let span = Span::one(Key::new(Space::Native, NamespaceId::DEFAULT, &name));
     let (queue, principal) = (receiver.queue().clone(), member_context.principal.clone());
@@ -183,11 +193,15 @@ async fn connect(context: &Context, then: Vec<Op>) -> Result<Option<(Revision, u
     let is_resumed = matches!(then[..], [Op::TreeConnect { .. }]);
     match context.write(Txn { then, ..Txn::default() }).await?.result {
         Ok(reply) => match reply.results.last() {
-            Some(OpReply::SessionCreated { token, ttl_ms, .. }) => Ok(Some((Revision(*token), *ttl_ms))),
+            Some(OpReply::SessionCreated { token, ttl_ms, .. }) => {
+                Ok(Some((Revision(*token), *ttl_ms)))
+            }
             other => panic!("a connection got the reply {other:?}"),
         },
         Err(refused) if matches!(refused.cause(), Rejection::SessionExpired { .. }) => Ok(None),
-        Err(Rejection::Refused(refusal)) if is_resumed && refusal.code == RuleErrorCode::Denied => Ok(None),
+        Err(Rejection::Refused(refusal)) if is_resumed && refusal.code == RuleErrorCode::Denied => {
+            Ok(None)
+        }
         Err(refused) => Err(CloseReason::Refused(refused.to_string())),
     }
 }

@@ -97,8 +97,13 @@ impl Socket {
     }
 
     fn frame_len(&self, max: usize) -> Result<Option<usize>, Malformed> {
-        let Some((len, rest)) = self.received[self.consumed..].split_first_chunk() else { return Ok(None) };
-        let len = usize::try_from(i32::from_be_bytes(*len)).ok().filter(|len| *len <= max).ok_or(Malformed)?;
+        let Some((len, rest)) = self.received[self.consumed..].split_first_chunk() else {
+            return Ok(None);
+        };
+        let len = usize::try_from(i32::from_be_bytes(*len))
+            .ok()
+            .filter(|len| *len <= max)
+            .ok_or(Malformed)?;
         Ok((len <= rest.len()).then_some(len))
     }
 

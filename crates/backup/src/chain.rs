@@ -55,7 +55,8 @@ fn join<const N: usize>(numbers: [u64; N]) -> String {
 }
 
 fn split<const N: usize>(name: &str) -> Option<[u64; N]> {
-    let numbers: Option<Vec<u64>> = name.split('-').map(|digits| u64::from_str_radix(digits, 16).ok()).collect();
+    let numbers: Option<Vec<u64>> =
+        name.split('-').map(|digits| u64::from_str_radix(digits, 16).ok()).collect();
     numbers?.try_into().ok().filter(|numbers| join(*numbers) == name)
 }
 
@@ -77,13 +78,23 @@ impl Base {
     pub(crate) fn name(&self, chain: &str) -> String {
         format!(
             "{chain}/bases/{}",
-            join([self.index, self.time_ms, self.revision, self.restored_at, self.bytes, self.writer])
+            join([
+                self.index,
+                self.time_ms,
+                self.revision,
+                self.restored_at,
+                self.bytes,
+                self.writer
+            ])
         )
     }
 
     /// The ids of its parts, in order.
     pub(crate) async fn parts(&self, store: &Store, chain: &str) -> Result<Vec<String>, Error> {
-        Ok(String::from_utf8_lossy(&store.get(&self.name(chain)).await?).lines().map(str::to_owned).collect())
+        Ok(String::from_utf8_lossy(&store.get(&self.name(chain)).await?)
+            .lines()
+            .map(str::to_owned)
+            .collect())
     }
 
     /// Fails with [`Error::Damaged`] unless the store lists all its parts, with their sizes.
@@ -112,20 +123,35 @@ pub(crate) fn part_name(chain: &str, id: &str) -> String {
 /// All parts of a chain's cluster.
 pub(crate) async fn list_parts(store: &Store, chain: &str) -> Result<Vec<Part>, Error> {
     let parse = |Listed { name, bytes, modified_ms }: Listed<'_>| {
-        split::<5>(name).map(|[len, ..]| Part { id: name.to_owned(), modified_ms, is_whole: len == bytes })
+        split::<5>(name).map(|[len, ..]| Part {
+            id: name.to_owned(),
+            modified_ms,
+            is_whole: len == bytes,
+        })
     };
     store.list(&part_name(chain, ""), "", parse).await
 }
 
 /// The ids of the parts that have their full size.
 pub(crate) async fn whole_parts(store: &Store, chain: &str) -> Result<BTreeSet<String>, Error> {
-    Ok(list_parts(store, chain).await?.into_iter().filter(|part| part.is_whole).map(|part| part.id).collect())
+    Ok(list_parts(store, chain)
+        .await?
+        .into_iter()
+        .filter(|part| part.is_whole)
+        .map(|part| part.id)
+        .collect())
 }
 
-pub(crate) async fn check_listed(store: &Store, chain: &str, parts: &[String]) -> Result<(), Error> {
+pub(crate) async fn check_listed(
+    store: &Store,
+    chain: &str,
+    parts: &[String],
+) -> Result<(), Error> {
     let listed = whole_parts(store, chain).await?;
     match parts.iter().find(|id| !listed.contains(*id)) {
-        Some(id) => Err(Error::Damaged(format!("{} is missing or cut short", part_name(chain, id)))),
+        Some(id) => {
+            Err(Error::Damaged(format!("{} is missing or cut short", part_name(chain, id))))
+        }
         None => Ok(()),
     }
 }
@@ -145,7 +171,10 @@ pub(crate) struct Segment {
 
 impl Segment {
     pub(crate) fn name(&self, chain: &str) -> String {
-        format!("{chain}/log/{}", join([self.last, self.first, self.time_ms, self.bytes, self.writer]))
+        format!(
+            "{chain}/log/{}",
+            join([self.last, self.first, self.time_ms, self.bytes, self.writer])
+        )
     }
 }
 
@@ -206,8 +235,13 @@ impl Chain {
     /// them.
     pub(crate) async fn of_cluster(store: &Store, name: &str) -> Result<Vec<Self>, Error> {
         let (cluster, mut chains) = (cluster_of(name), Vec::new());
-        for name in store.directories(cluster).await?.iter().filter(|name| split::<2>(name).is_some()) {
-            chains.extend(Some(Self::read(store, &format!("{cluster}/{name}")).await?).filter(|it| it.last_index > 0));
+        for name in
+            store.directories(cluster).await?.iter().filter(|name| split::<2>(name).is_some())
+        {
+            chains.extend(
+                Some(Self::read(store, &format!("{cluster}/{name}")).await?)
+                    .filter(|it| it.last_index > 0),
+            );
         }
         Ok(chains)
     }
@@ -220,7 +254,9 @@ impl Chain {
     /// The index and the time of each base and of the last entry, unless their clock was ahead.
     fn points(&self, clocks: Clocks) -> impl Iterator<Item = (u64, u64)> {
         let bases = self.bases.iter().map(|base| (base.index, base.time_ms));
-        bases.chain([(self.last_index, self.last_time_ms)]).filter(move |(_, time_ms)| !clocks.is_future(*time_ms))
+        bases
+            .chain([(self.last_index, self.last_time_ms)])
+            .filter(move |(_, time_ms)| !clocks.is_future(*time_ms))
     }
 
     /// The latest credible time at which the chain was written.
@@ -231,14 +267,18 @@ impl Chain {
     /// Whether two different clusters with the same id wrote these chains at the same time, as
     /// after a restore for practice. Two writers of one cluster may also have a chain each.
     fn is_rival_of(&self, other: &Self, clocks: Clocks) -> bool {
-        let (Some(own), Some(theirs)) = (self.bases.first(), other.bases.first()) else { return false };
+        let (Some(own), Some(theirs)) = (self.bases.first(), other.bases.first()) else {
+            return false;
+        };
         let overlaps = own.time_ms < other.end_ms(clocks) && theirs.time_ms < self.end_ms(clocks);
         if own.restored_at != theirs.restored_at {
             // The first revision after a restore is derived from its time.
-            let has_outlived = (own.restored_at..revision_at(self.end_ms(clocks)).0).contains(&theirs.restored_at);
+            let has_outlived =
+                (own.restored_at..revision_at(self.end_ms(clocks)).0).contains(&theirs.restored_at);
             return overlaps || has_outlived;
         }
-        let is_out_of_order = self.points(clocks).any(|a| other.points(clocks).any(|b| a.0 <= b.0 && a.1 > b.1));
+        let is_out_of_order =
+            self.points(clocks).any(|a| other.points(clocks).any(|b| a.0 <= b.0 && a.1 > b.1));
         self.name != other.name && overlaps && is_out_of_order
     }
 
@@ -248,7 +288,8 @@ impl Chain {
     /// If the store fails.
     pub async fn list(store: &Store) -> Result<Vec<Self>, Error> {
         let mut chains = Vec::new();
-        for cluster in store.directories("").await?.iter().filter(|name| split::<1>(name).is_some()) {
+        for cluster in store.directories("").await?.iter().filter(|name| split::<1>(name).is_some())
+        {
             chains.extend(Self::of_cluster(store, cluster).await?);
         }
         Ok(chains)
@@ -259,23 +300,21 @@ impl Chain {
     /// # Errors
     /// If the store fails.
     pub async fn read(store: &Store, name: &str) -> Result<Self, Error> {
-        let parse = |object: Listed<'_>| {
-            split(object.name).map(|[index, time_ms, revision, restored_at, bytes, writer]| Base {
-                index,
-                time_ms,
-                revision,
-                restored_at,
-                bytes,
-                writer,
-            })
-        };
+        let parse =
+            |object: Listed<'_>| {
+                split(object.name).map(|[index, time_ms, revision, restored_at, bytes, writer]| {
+                    Base { index, time_ms, revision, restored_at, bytes, writer }
+                })
+            };
         let mut bases = store.list(&format!("{name}/bases"), "", parse).await?;
         bases.sort();
         let newest = bases.last().copied().unwrap_or_default();
         let segments = segments(store, name, newest.index).await?;
         let last_segment = segments.iter().copied().max_by_key(|segment| segment.last);
-        let (last_index, last_time_ms) = last_segment.map_or((newest.index, 0), |it| (it.last, it.time_ms));
-        let log_bytes = segments.iter().filter(|it| it.first > newest.index).map(|it| it.bytes).sum();
+        let (last_index, last_time_ms) =
+            last_segment.map_or((newest.index, 0), |it| (it.last, it.time_ms));
+        let log_bytes =
+            segments.iter().filter(|it| it.first > newest.index).map(|it| it.bytes).sum();
         let unbroken = unbroken_from(&newest, &segments);
         let (name, last_time_ms) = (name.to_owned(), last_time_ms.max(newest.time_ms));
         Ok(Self { name, bases, last_index, last_time_ms, log_bytes, last_segment, unbroken })
@@ -284,9 +323,16 @@ impl Chain {
 
 /// The index and the time up to which sorted segments continue a base without a hole.
 pub(crate) fn unbroken_from(base: &Base, segments: &[Segment]) -> (u64, u64) {
-    segments.iter().filter(|segment| !segment.is_cut).fold((base.index, base.time_ms), |end, segment| {
-        if (segment.first..=segment.last).contains(&(end.0 + 1)) { (segment.last, segment.time_ms) } else { end }
-    })
+    segments.iter().filter(|segment| !segment.is_cut).fold(
+        (base.index, base.time_ms),
+        |end, segment| {
+            if (segment.first..=segment.last).contains(&(end.0 + 1)) {
+                (segment.last, segment.time_ms)
+            } else {
+                end
+            }
+        },
+    )
 }
 
 /// The segments of a chain that have the entry `from` or later ones, by their first entry.
@@ -314,26 +360,38 @@ pub fn choose<'a>(chains: &'a [Chain], prefix: &str, until: Until) -> Result<&'a
     let named: Vec<&Chain> = chains.iter().filter(|chain| chain.name.starts_with(prefix)).collect();
     let clusters: BTreeSet<&str> =
         named.iter().filter(|chain| !chain.bases.is_empty()).map(|chain| chain.cluster()).collect();
-    let refuse = |reason: &str| Err(Error::Setting(format!("{reason}; `tenure backup list` shows the chains")));
+    let refuse = |reason: &str| {
+        Err(Error::Setting(format!("{reason}; `tenure backup list` shows the chains")))
+    };
     // Two clusters may have begun to use an empty location at the same time.
     if clusters.len() > 1 {
         let ids = Vec::from_iter(clusters).join(", ");
-        return refuse(&format!("there are backups of several clusters ({ids}): choose one with --chain ID"));
+        return refuse(&format!(
+            "there are backups of several clusters ({ids}): choose one with --chain ID"
+        ));
     }
     let complete = || named.iter().copied().filter(|chain| !chain.bases.is_empty());
     let reaching = || complete().filter(|chain| until.includes(&chain.bases[0]));
-    let Some(furthest) = reaching().max_by_key(|chain| (chain.last_index, chain.last_time_ms)) else {
+    let Some(furthest) = reaching().max_by_key(|chain| (chain.last_index, chain.last_time_ms))
+    else {
         return refuse(match (named.is_empty(), complete().next()) {
             (true, _) => "no backup was found",
             (false, None) => "the first base of the backup is not complete",
             (false, Some(_)) => "the oldest base of the backup is newer than --until",
         });
     };
-    let clocks = Clocks::with_log_at(reaching().next_back().map_or(0, |newest| newest.last_time_ms));
-    if let Some((a, b)) = reaching().find_map(|a| Some((a, reaching().find(|b| a.is_rival_of(b, clocks))?))) {
-        let newest: BTreeMap<_, _> = reaching().map(|chain| (chain.restored_at(), &*chain.name)).collect();
-        let names =
-            if a.restored_at() == b.restored_at() { vec![&*a.name, &b.name] } else { newest.into_values().collect() };
+    let clocks =
+        Clocks::with_log_at(reaching().next_back().map_or(0, |newest| newest.last_time_ms));
+    if let Some((a, b)) =
+        reaching().find_map(|a| Some((a, reaching().find(|b| a.is_rival_of(b, clocks))?)))
+    {
+        let newest: BTreeMap<_, _> =
+            reaching().map(|chain| (chain.restored_at(), &*chain.name)).collect();
+        let names = if a.restored_at() == b.restored_at() {
+            vec![&*a.name, &b.name]
+        } else {
+            newest.into_values().collect()
+        };
         return refuse(&format!(
             "different histories ran at the same time. From the oldest history to the newest, they end in the chains {}: choose one \
              with --chain NAME",
@@ -346,7 +404,8 @@ pub fn choose<'a>(chains: &'a [Chain], prefix: &str, until: Until) -> Result<&'a
     }
     match until {
         Until::Time(ms)
-            if furthest.end_ms(clocks) < ms && named.iter().any(|it| it.last_index > furthest.last_index) =>
+            if furthest.end_ms(clocks) < ms
+                && named.iter().any(|it| it.last_index > furthest.last_index) =>
         {
             let reason = "the backup has a gap at that time, between two chains".to_owned();
             Err(Error::Incomplete { reason, until_ms: furthest.end_ms(clocks) })
@@ -359,18 +418,33 @@ pub fn choose<'a>(chains: &'a [Chain], prefix: &str, until: Until) -> Result<&'a
 mod tests {
     use super::*;
 
-    fn chain(name: &str, restored_at: u64, (index, time_ms): (u64, u64), last: (u64, u64)) -> Chain {
+    fn chain(
+        name: &str,
+        restored_at: u64,
+        (index, time_ms): (u64, u64),
+        last: (u64, u64),
+    ) -> Chain {
         let bases = vec![Base { index, time_ms, restored_at, ..Base::default() }];
-        Chain { name: format!("c/{name}"), bases, last_index: last.0, last_time_ms: last.1, ..Chain::default() }
+        Chain {
+            name: format!("c/{name}"),
+            bases,
+            last_index: last.0,
+            last_time_ms: last.1,
+            ..Chain::default()
+        }
     }
 
     #[test]
     fn a_restore_does_not_choose_between_histories_that_ran_at_the_same_time() {
         let chosen = |others: &[Chain], prefix, until| {
             let chains = [&[chain("production", 0, (1, 10), (50, 500))], others].concat();
-            choose(&chains, prefix, until).map_or_else(|error| error.to_string(), |chain| chain.name.clone())
+            choose(&chains, prefix, until)
+                .map_or_else(|error| error.to_string(), |chain| chain.name.clone())
         };
-        let drill = [chain("drill", 7, (20, 200), (60, 600)), chain("drill-later", 7, (70, 700), (80, 800))];
+        let drill = [
+            chain("drill", 7, (20, 200), (60, 600)),
+            chain("drill-later", 7, (70, 700), (80, 800)),
+        ];
         assert!(chosen(&drill, "", Until::End).contains("at the same time"));
         let now = 1_700_000_000_000;
         let late = chain("drill", revision_at(now).0, (90, now + 9_000), (91, now + 9_000));
@@ -380,8 +454,18 @@ mod tests {
         }
         assert_eq!(chosen(&drill, "c/production", Until::End), "c/production");
         assert_eq!(chosen(&drill, "", Until::Time(100)), "c/production");
-        assert_eq!(chosen(&drill[1..], "", Until::End), "c/drill-later", "it began after the other had ended");
-        assert_eq!(chosen(&[chain("second-writer", 0, (2, 11), (60, 600))], "", Until::End), "c/second-writer");
-        assert!(chosen(&[chain("disk-image", 0, (55, 300), (90, 600))], "", Until::End).contains("at the same time"));
+        assert_eq!(
+            chosen(&drill[1..], "", Until::End),
+            "c/drill-later",
+            "it began after the other had ended"
+        );
+        assert_eq!(
+            chosen(&[chain("second-writer", 0, (2, 11), (60, 600))], "", Until::End),
+            "c/second-writer"
+        );
+        assert!(
+            chosen(&[chain("disk-image", 0, (55, 300), (90, 600))], "", Until::End)
+                .contains("at the same time")
+        );
     }
 }

@@ -39,14 +39,23 @@ fn plan<'a>(
     is_full: bool,
 ) -> Vec<(&'a Chain, u64)> {
     let oldest_needed = |chain: &Chain, cutoff_ms: u64| {
-        let bases = chain.bases.iter().filter(|base| chain.name != verified.chain || **base <= verified.base);
+        let bases = chain
+            .bases
+            .iter()
+            .filter(|base| chain.name != verified.chain || **base <= verified.base);
         // A time from a wrong clock is in the future, or before that of an earlier base.
-        let old = bases.filter(|base| !clocks.is_future(base.time_ms)).take_while(|base| base.time_ms <= cutoff_ms);
+        let old = bases
+            .filter(|base| !clocks.is_future(base.time_ms))
+            .take_while(|base| base.time_ms <= cutoff_ms);
         old.max_by_key(|base| base.time_ms).copied()
     };
     // A chain that continues after the verified base has another writer.
     let ended_ms = verified.base.time_ms.min(clocks.earliest());
-    let own = || chains.iter().filter(|chain| chain.name == verified.chain || chain.end_ms(clocks) < ended_ms);
+    let own = || {
+        chains
+            .iter()
+            .filter(|chain| chain.name == verified.chain || chain.end_ms(clocks) < ended_ms)
+    };
     let first_kept = |chain: &Chain| {
         let is_foreign = chain.restored_at().is_some_and(|it| it != verified.base.restored_at);
         let keep_ms = if is_foreign && !is_full { keep_ms.max(OTHER_HISTORY_MS) } else { keep_ms };
@@ -55,15 +64,16 @@ fn plan<'a>(
         // writers of an idle cluster must not keep replacing each other's chains.
         let is_replaced_by = |other: &Chain| {
             oldest_needed(other, cutoff_ms).is_some_and(|base| {
-                let has_changed = chain.bases.last().is_none_or(|last| last.revision != base.revision);
+                let has_changed =
+                    chain.bases.last().is_none_or(|last| last.revision != base.revision);
                 base.time_ms > chain.end_ms(clocks) && (has_changed || other.name > chain.name)
             })
         };
         match chain.name != verified.chain && own().any(is_replaced_by) {
             true => Some(u64::MAX),
-            false => {
-                oldest_needed(chain, cutoff_ms).map(|base| base.index).filter(|index| *index > chain.bases[0].index)
-            }
+            false => oldest_needed(chain, cutoff_ms)
+                .map(|base| base.index)
+                .filter(|index| *index > chain.bases[0].index),
         }
     };
     own().filter_map(|chain| Some((chain, first_kept(chain)?))).collect()
@@ -82,7 +92,9 @@ pub(crate) async fn expire(
 ) -> Result<(), Error> {
     let chains = Chain::of_cluster(store, &verified.chain).await?;
     // Another writer may have deleted the base, after it has verified a newer one.
-    let Some(own) = chains.iter().find(|it| it.name == verified.chain && it.bases.contains(&verified.base)) else {
+    let Some(own) =
+        chains.iter().find(|it| it.name == verified.chain && it.bases.contains(&verified.base))
+    else {
         return Ok(());
     };
     verified.base.check_parts(store, &own.name).await?;
@@ -92,9 +104,11 @@ pub(crate) async fn expire(
         plan.retain(|(chain, _)| chain.name == own.name);
     }
 
-    let (mut used, mut expired) = (BTreeSet::from_iter(verified.base.parts(store, &own.name).await?), BTreeSet::new());
+    let (mut used, mut expired) =
+        (BTreeSet::from_iter(verified.base.parts(store, &own.name).await?), BTreeSet::new());
     for chain in &chains {
-        let index = plan.iter().find(|(of, _)| of.name == chain.name).map_or(0, |(_, index)| *index);
+        let index =
+            plan.iter().find(|(of, _)| of.name == chain.name).map_or(0, |(_, index)| *index);
         for base in &chain.bases {
             let parts = if base.index < index { &mut expired } else { &mut used };
             parts.extend(readable_parts(store, chain, base).await?);
@@ -106,12 +120,18 @@ pub(crate) async fn expire(
         for base in chain.bases.iter().filter(|base| base.index < index) {
             store.delete(&base.name(&chain.name)).await?;
         }
-        for segment in segments(store, &chain.name, 0).await?.iter().filter(|segment| segment.last < index) {
+        for segment in
+            segments(store, &chain.name, 0).await?.iter().filter(|segment| segment.last < index)
+        {
             store.delete(&segment.name(&chain.name)).await?;
         }
     }
-    for part in list_parts(store, &own.name).await?.into_iter().filter(|part| !used.contains(&part.id)) {
-        if earlier.contains(&part.id) && (is_full || part.modified_ms + ORPHAN_MS < clocks.earliest()) {
+    for part in
+        list_parts(store, &own.name).await?.into_iter().filter(|part| !used.contains(&part.id))
+    {
+        if earlier.contains(&part.id)
+            && (is_full || part.modified_ms + ORPHAN_MS < clocks.earliest())
+        {
             expired.insert(part.id.clone());
         }
         orphans.insert(part.id);
@@ -121,7 +141,11 @@ pub(crate) async fn expire(
 }
 
 /// Deletes those of `parts` that no base of the chain's cluster uses.
-pub(crate) async fn delete_unused(store: &Store, chain: &str, mut parts: BTreeSet<String>) -> Result<(), Error> {
+pub(crate) async fn delete_unused(
+    store: &Store,
+    chain: &str,
+    mut parts: BTreeSet<String>,
+) -> Result<(), Error> {
     if parts.is_empty() {
         return Ok(());
     }
@@ -153,28 +177,45 @@ mod tests {
     /// The days of the bases that stay with a retention of a week. `verified` is the day of a base.
     fn kept(chains: &[&[u64]], verified: u64, own_day: u64, log_day: u64) -> Vec<u64> {
         let chain = |(number, days): (usize, &&[u64])| {
-            let base = |(index, day): (u64, &u64)| Base { index, time_ms: day * DAY_MS, ..Base::default() };
-            let (bases, last_time_ms) = ((1..).zip(*days).map(base).collect(), days[days.len() - 1] * DAY_MS);
+            let base = |(index, day): (u64, &u64)| Base {
+                index,
+                time_ms: day * DAY_MS,
+                ..Base::default()
+            };
+            let (bases, last_time_ms) =
+                ((1..).zip(*days).map(base).collect(), days[days.len() - 1] * DAY_MS);
             Chain { name: number.to_string(), bases, last_time_ms, ..Chain::default() }
         };
         let chains: Vec<Chain> = chains.iter().enumerate().map(chain).collect();
-        let all = || chains.iter().flat_map(|chain| chain.bases.iter().map(move |base| (chain, *base)));
-        let (chain, base) = all().find(|(_, base)| base.time_ms == verified * DAY_MS).expect("a base of that day");
+        let all =
+            || chains.iter().flat_map(|chain| chain.bases.iter().map(move |base| (chain, *base)));
+        let (chain, base) =
+            all().find(|(_, base)| base.time_ms == verified * DAY_MS).expect("a base of that day");
         let clocks = Clocks { own_ms: own_day * DAY_MS, log_ms: log_day * DAY_MS };
-        let plan = plan(&chains, &Verified { chain: chain.name.clone(), base }, clocks, 7 * DAY_MS, false);
-        let stays = all().filter(|(chain, base)| !plan.iter().any(|(of, index)| of == chain && base.index < *index));
+        let plan =
+            plan(&chains, &Verified { chain: chain.name.clone(), base }, clocks, 7 * DAY_MS, false);
+        let stays = all().filter(|(chain, base)| {
+            !plan.iter().any(|(of, index)| of == chain && base.index < *index)
+        });
         stays.map(|(_, base)| base.time_ms / DAY_MS).collect()
     }
 
     #[test]
     fn chains_do_not_change_what_expires() {
-        for chains in [&[&[10, 11, 12, 15, 20][..]][..], &[&[10, 11], &[12, 15, 20]], &[&[10], &[11, 12], &[15], &[20]]]
-        {
+        for chains in [
+            &[&[10, 11, 12, 15, 20][..]][..],
+            &[&[10, 11], &[12, 15, 20]],
+            &[&[10], &[11, 12], &[15], &[20]],
+        ] {
             assert_eq!(kept(chains, 20, 20, 20), [12, 15, 20]);
             assert_eq!(kept(chains, 11, 90, 90), [11, 12, 15, 20], "the last verified base stays");
             assert_eq!(kept(chains, 20, 90, 90), [20]);
         }
-        assert_eq!(kept(&[&[10, 11, 21], &[12, 20]], 20, 21, 21), [10, 11, 21, 12, 20], "another writer's chain");
+        assert_eq!(
+            kept(&[&[10, 11, 21], &[12, 20]], 20, 21, 21),
+            [10, 11, 21, 12, 20],
+            "another writer's chain"
+        );
     }
 
     #[test]
@@ -194,8 +235,16 @@ mod tests {
             Chain { name: n.to_string(), bases, ..Chain::default() }
         });
         let verified = Verified { chain: "2".to_owned(), base: chains[1].bases[0] };
-        let expired =
-            |day| plan(&chains, &verified, Clocks { own_ms: day * DAY_MS, log_ms: day * DAY_MS }, 1, false).len();
+        let expired = |day| {
+            plan(
+                &chains,
+                &verified,
+                Clocks { own_ms: day * DAY_MS, log_ms: day * DAY_MS },
+                1,
+                false,
+            )
+            .len()
+        };
         assert_eq!([expired(6), expired(8)], [0, 1]);
     }
 }

@@ -57,10 +57,11 @@ impl<'a> Lineage<'a> {
 
         for segment in segments.iter().rev() {
             let name = segment.name(&chain.name);
-            let decoded = match store.get(&name).await.and_then(|content| decode_segment(&name, content)) {
-                Err(Error::Damaged(_)) => continue,
-                decoded => decoded?,
-            };
+            let decoded =
+                match store.get(&name).await.and_then(|content| decode_segment(&name, content)) {
+                    Err(Error::Damaged(_)) => continue,
+                    decoded => decoded?,
+                };
             let SnapshotFollowReply { entries, restored_at, restarts, revision, .. } = decoded;
             if let Some(last) = entries.into_iter().rfind(|entry| !entry.data.is_empty()) {
                 return Ok(Some(Self { chain, restored_at, restarts, last, revision }));
@@ -89,10 +90,14 @@ pub fn heads<'a>(lineages: &[Lineage<'a>]) -> Vec<&'a Chain> {
     let current = || lineages.iter().filter(|lineage| Some(lineage.restored_at) == newest_restore);
 
     let continues = |later: &Lineage<'a>, earlier: &Lineage<'a>| {
-        let is_longer = (later.last.index, &later.chain.name) > (earlier.last.index, &earlier.chain.name);
+        let is_longer =
+            (later.last.index, &later.chain.name) > (earlier.last.index, &earlier.chain.name);
         is_longer && later.fork_from(earlier).is_none()
     };
-    current().filter(|lineage| !current().any(|later| continues(later, lineage))).map(|head| head.chain).collect()
+    current()
+        .filter(|lineage| !current().any(|later| continues(later, lineage)))
+        .map(|head| head.chain)
+        .collect()
 }
 
 /// Compares two histories, given by their restarts, up to the entry `last_index`.
@@ -107,11 +112,19 @@ fn find_fork(own: &[ClusterRestart], other: &[ClusterRestart], last_index: u64) 
     // Two starts from the same disks may keep different numbers of uncommitted entries.
     let restart_here = own_restart.filter(|restart| restart.committed_index < first.index);
     let id = restart_here.unwrap_or(first).id;
-    Some(Fork { id, index: first.index, revision: first.revision, has_restarted: restart_here.is_some() })
+    Some(Fork {
+        id,
+        index: first.index,
+        revision: first.revision,
+        has_restarted: restart_here.is_some(),
+    })
 }
 
 /// The oldest of `restarts` that `others` lacks, although that list reaches back far enough.
-fn first_unshared<'a>(restarts: &'a [ClusterRestart], others: &[ClusterRestart]) -> Option<&'a ClusterRestart> {
+fn first_unshared<'a>(
+    restarts: &'a [ClusterRestart],
+    others: &[ClusterRestart],
+) -> Option<&'a ClusterRestart> {
     let known_from = if others.len() >= RESTARTS_MAX { others[0].index } else { 0 };
     restarts.iter().find(|restart| restart.index >= known_from && !others.contains(restart))
 }
@@ -156,21 +169,28 @@ mod tests {
     fn forgotten_restarts_are_no_fork() {
         let all: Vec<_> = (1..200).map(|n| restart(n, n)).collect();
         for end in 50..all.len() {
-            assert_eq!(has_gone_back(&all[end.saturating_sub(RESTARTS_MAX)..end], &all[..50]), None);
+            assert_eq!(
+                has_gone_back(&all[end.saturating_sub(RESTARTS_MAX)..end], &all[..50]),
+                None
+            );
         }
     }
 
     #[test]
     fn each_history_has_one_head_whichever_is_longer() {
-        let chains = ["early", "lost", "new", "restored"].map(|name| Chain { name: name.into(), ..Chain::default() });
+        let chains = ["early", "lost", "new", "restored"]
+            .map(|name| Chain { name: name.into(), ..Chain::default() });
         let lineage = |number: usize, restarts, index| {
             let last = LogEntry { index, ..LogEntry::default() };
             Lineage { chain: &chains[number], restored_at: 0, restarts, last, revision: index }
         };
 
         for new_end in [20, 90] {
-            let mut all =
-                vec![lineage(0, vec![], 5), lineage(1, vec![], 50), lineage(2, vec![restart(1, 10)], new_end)];
+            let mut all = vec![
+                lineage(0, vec![], 5),
+                lineage(1, vec![], 50),
+                lineage(2, vec![restart(1, 10)], new_end),
+            ];
             assert_eq!(heads(&all), [&chains[1], &chains[2]]);
 
             all.push(Lineage { restored_at: 100, ..lineage(3, vec![], 101) });

@@ -14,7 +14,9 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
 use prost::Message as _;
 use tenure_machine::{ApplyOutput, Batch, Call, Index, Machine, MemberId, Op, Position, Term};
-use tenure_replica::{Backup, BackupError, RecordSource, backup_part, count_lost_results, record_file};
+use tenure_replica::{
+    Backup, BackupError, RecordSource, backup_part, count_lost_results, record_file,
+};
 use tenure_runtime::backup::ReadOnlyDisk;
 use tenure_wire::tenure::v1::{LogEntry, SnapshotFollowReply};
 
@@ -78,7 +80,8 @@ impl Replayed {
     /// # Errors
     /// If the temporary file cannot be read.
     pub fn records(&self) -> Result<(RecordSource, usize), Error> {
-        let (file, extents) = (self.file.try_clone().map_err(temp_failed)?, self.record_files.clone());
+        let (file, extents) =
+            (self.file.try_clone().map_err(temp_failed)?, self.record_files.clone());
         let mut source: RecordSource = Box::new(move |id| {
             let (offset, len) = extents.get(&id).copied().unwrap_or_default();
             let mut bytes = vec![0; len];
@@ -96,7 +99,9 @@ impl Replayed {
             self.machine.skip(at);
         } else {
             let applied = self.machine.apply_encoded(at, &entry.data, output);
-            applied.map_err(|fault| Error::OtherResult(format!("this release cannot apply the log: {fault}")))?;
+            applied.map_err(|fault| {
+                Error::OtherResult(format!("this release cannot apply the log: {fault}"))
+            })?;
             for (id, records) in output.archived.drain(..) {
                 let bytes = record_file::encode_archived(&records);
                 self.file.write_all_at(&bytes, self.len).map_err(temp_failed)?;
@@ -111,12 +116,14 @@ impl Replayed {
     /// Fails unless the state has the checksum that the cluster had after `entry`.
     fn check(&self, entry: &LogEntry) -> Result<(), Error> {
         match entry.checksum {
-            Some(expected) if expected != self.machine.checksum() => Err(Error::OtherResult(format!(
-                "after entry {} (revision {}), release {} has another state than the cluster had",
-                entry.index,
-                self.machine.revision(),
-                tenure_machine::release()
-            ))),
+            Some(expected) if expected != self.machine.checksum() => {
+                Err(Error::OtherResult(format!(
+                    "after entry {} (revision {}), release {} has another state than the cluster had",
+                    entry.index,
+                    self.machine.revision(),
+                    tenure_machine::release()
+                )))
+            }
             _ => Ok(()),
         }
     }
@@ -152,16 +159,26 @@ impl Replayer<'_> {
         self.rebuild(chain, until, OnDamage::DropResults).await
     }
 
-    async fn rebuild(&self, chain: &Chain, until: Until, on_damage: OnDamage) -> Result<Replayed, Error> {
+    async fn rebuild(
+        &self,
+        chain: &Chain,
+        until: Until,
+        on_damage: OnDamage,
+    ) -> Result<Replayed, Error> {
         let mut damage = "no base is old enough".to_owned();
         // A later base may seem old enough, if its clock was behind.
         let clocks = Clocks::with_log_at(chain.last_time_ms);
-        let count =
-            chain.bases.iter().take_while(|base| until.includes(base) || clocks.is_future(base.time_ms)).count();
+        let count = chain
+            .bases
+            .iter()
+            .take_while(|base| until.includes(base) || clocks.is_future(base.time_ms))
+            .count();
         for base in chain.bases[..count].iter().rev().filter(|base| until.includes(base)) {
             let mut state = match self.load(chain, base, on_damage).await {
                 Err(Error::Damaged(reason)) => {
-                    (self.on_event)(Event::Warning(&format!("{reason}; looking for an older base")));
+                    (self.on_event)(Event::Warning(&format!(
+                        "{reason}; looking for an older base"
+                    )));
                     damage = reason;
                     continue;
                 }
@@ -191,13 +208,16 @@ impl Replayer<'_> {
             let mut state = self.load(chain, base, OnDamage::Fail).await?;
             if replayed_digest.is_some_and(|digest| digest != state.digest()) {
                 let name = base.name(&chain.name);
-                return Err(Error::Damaged(format!("{name} differs from the state to which the log leads")));
+                return Err(Error::Damaged(format!(
+                    "{name} differs from the state to which the log leads"
+                )));
             }
             let Some(next) = bases.peek() else {
                 self.advance(chain, &mut state, Until::End).await?;
                 return hole.map_or(Ok(state), Err);
             };
-            replayed_digest = match self.advance(chain, &mut state, Until::Index(next.index)).await {
+            replayed_digest = match self.advance(chain, &mut state, Until::Index(next.index)).await
+            {
                 Err(Error::Incomplete { reason, .. }) => {
                     hole = Some(Error::Damaged(format!(
                         "the newest state can be restored, but not the revisions between {} and {}: {reason}",
@@ -221,16 +241,22 @@ impl Replayer<'_> {
         let (mut work, mut counted) = (LaterWork::default(), BTreeMap::new());
         for chain in chains {
             let index = counted.entry(chain.restored_at()).or_insert(index);
-            let mut objects =
-                std::pin::pin!(self.read_segments(chain, segments(self.store, &chain.name, *index).await?));
+            let mut objects = std::pin::pin!(
+                self.read_segments(chain, segments(self.store, &chain.name, *index).await?)
+            );
             while let Some((_, entries)) = objects.next().await {
                 let entries = match entries {
                     Err(Error::Damaged(_)) => continue,
                     entries => entries?,
                 };
                 for entry in &entries {
-                    let batch = Batch::decode(&entry.data).ok().filter(|_| entry.index > *index && !entry.skipped);
-                    batch.iter().flat_map(|batch| &batch.txns).for_each(|txn| work.count(&txn.then));
+                    let batch = Batch::decode(&entry.data)
+                        .ok()
+                        .filter(|_| entry.index > *index && !entry.skipped);
+                    batch
+                        .iter()
+                        .flat_map(|batch| &batch.txns)
+                        .for_each(|txn| work.count(&txn.then));
                     *index = entry.index.max(*index);
                 }
             }
@@ -238,7 +264,12 @@ impl Replayer<'_> {
         Ok(work)
     }
 
-    async fn load(&self, chain: &Chain, base: &Base, on_damage: OnDamage) -> Result<Replayed, Error> {
+    async fn load(
+        &self,
+        chain: &Chain,
+        base: &Base,
+        on_damage: OnDamage,
+    ) -> Result<Replayed, Error> {
         let name = base.name(&chain.name);
         let file = tempfile::tempfile_in(self.temp_dir).map_err(temp_failed)?;
         let ids = base.parts(self.store, &chain.name).await?;
@@ -246,30 +277,43 @@ impl Replayer<'_> {
         // Each file of results is a part of its own, and the last part only marks the end. If a
         // part of the state is dropped instead, its checksums fail below.
         let mut len = 0;
-        let mut parts = std::pin::pin!(self.fetch(ids.iter().map(|id| part_name(&chain.name, id))).enumerate());
+        let mut parts =
+            std::pin::pin!(self.fetch(ids.iter().map(|id| part_name(&chain.name, id))).enumerate());
         while let Some((number, part)) = parts.next().await {
             let may_drop = on_damage == OnDamage::DropResults && number > 0;
             let part = match part {
-                Err(Error::Damaged(_)) if may_drop && number + 1 == ids.len() => backup_part(0, &[]).into(),
+                Err(Error::Damaged(_)) if may_drop && number + 1 == ids.len() => {
+                    backup_part(0, &[]).into()
+                }
                 Err(Error::Damaged(_)) if may_drop => continue,
                 part => part?,
             };
             file.write_all_at(&part, len).map_err(temp_failed)?;
             len += part.len() as u64;
-            (self.on_event)(Event::Progress { unit: "bytes of the base", done: len, total: base.bytes });
+            (self.on_event)(Event::Progress {
+                unit: "bytes of the base",
+                done: len,
+                total: base.bytes,
+            });
         }
 
         let mut disk = ReadOnlyDisk::File(file.try_clone().map_err(temp_failed)?);
-        let Backup { machine, record_files, .. } = Backup::read(&mut disk, &name).map_err(|error| match error {
-            BackupError::Unreadable { error, .. } => temp_failed(error),
-            error @ BackupError::OtherFormat { .. } => Error::Setting(error.to_string()),
-            error => Error::Damaged(error.to_string()),
-        })?;
+        let Backup { machine, record_files, .. } =
+            Backup::read(&mut disk, &name).map_err(|error| match error {
+                BackupError::Unreadable { error, .. } => temp_failed(error),
+                error @ BackupError::OtherFormat { .. } => Error::Setting(error.to_string()),
+                error => Error::Damaged(error.to_string()),
+            })?;
         Ok(Replayed { machine, file, len, record_files: record_files.unwrap_or_default() })
     }
 
     /// Applies the log up to `until`, or one entry further if that is a revision.
-    async fn advance(&self, chain: &Chain, state: &mut Replayed, until: Until) -> Result<(), Error> {
+    async fn advance(
+        &self,
+        chain: &Chain,
+        state: &mut Replayed,
+        until: Until,
+    ) -> Result<(), Error> {
         let start = state.machine.position().index.0;
         let end = if let Until::Index(index) = until { index } else { chain.last_index };
         let mut wanted = segments(self.store, &chain.name, start).await?;
@@ -290,7 +334,10 @@ impl Replayer<'_> {
             let entries = match entries {
                 _ if segment.first > state.machine.position().index.0 + 1 => {
                     let first = state.machine.position().index.0 + 1;
-                    damage.get_or_insert(format!("entries {first} to {} of the log are missing", segment.first - 1));
+                    damage.get_or_insert(format!(
+                        "entries {first} to {} of the log are missing",
+                        segment.first - 1
+                    ));
                     break;
                 }
                 Err(Error::Damaged(reason)) => {
@@ -303,15 +350,15 @@ impl Replayer<'_> {
             for entry in entries.iter().take_while(|entry| entry.index <= end) {
                 let (position, digest) = (state.machine.position().index.0, digest_of(entry));
                 let is_past = match until {
-                    Until::Time(ms) => {
-                        Batch::time_of(&entry.data).is_some_and(|time| time.0 > ms && !clocks.is_future(time.0))
-                    }
+                    Until::Time(ms) => Batch::time_of(&entry.data)
+                        .is_some_and(|time| time.0 > ms && !clocks.is_future(time.0)),
                     _ => is_reached(&state.machine),
                 };
                 let result = match applied.binary_search_by_key(&entry.index, |(index, _)| *index) {
-                    Ok(at) if applied[at].1 != digest => {
-                        Err(Error::Damaged(format!("the log has two different entries {}", entry.index)))
-                    }
+                    Ok(at) if applied[at].1 != digest => Err(Error::Damaged(format!(
+                        "the log has two different entries {}",
+                        entry.index
+                    ))),
                     _ if entry.index < position => Ok(()),
                     _ if entry.index == position => state.check(entry),
                     _ if is_past => return Ok(()),
@@ -323,22 +370,28 @@ impl Replayer<'_> {
                 match result {
                     // The time must exclude this entry, even if the one before has the same.
                     Err(Error::Damaged(reason)) => {
-                        let time_ms = Batch::time_of(&entry.data).map_or(u64::MAX, |time| time.0.saturating_sub(1));
+                        let time_ms = Batch::time_of(&entry.data)
+                            .map_or(u64::MAX, |time| time.0.saturating_sub(1));
                         return Err(Error::Incomplete { reason, until_ms: proven_ms.min(time_ms) });
                     }
                     result => result?,
                 }
                 proven_ms = state.machine.wall().0.0;
             }
-            let (done, total) = (state.machine.position().index.0 - start, end.saturating_sub(start));
+            let (done, total) =
+                (state.machine.position().index.0 - start, end.saturating_sub(start));
             (self.on_event)(Event::Progress { unit: "entries of the log", done, total });
         }
         let position = state.machine.position().index.0;
         if position >= end || is_reached(&state.machine) {
-            damage.iter().filter(|_| position >= end).for_each(|reason| (self.on_event)(Event::Warning(reason)));
+            damage
+                .iter()
+                .filter(|_| position >= end)
+                .for_each(|reason| (self.on_event)(Event::Warning(reason)));
             return Ok(());
         }
-        let reason = damage.unwrap_or_else(|| format!("entries {} to {end} of the log are missing", position + 1));
+        let reason = damage
+            .unwrap_or_else(|| format!("entries {} to {end} of the log are missing", position + 1));
         Err(Error::Incomplete { reason, until_ms: proven_ms })
     }
 
@@ -350,25 +403,36 @@ impl Replayer<'_> {
         let (name, listed) = (|segment: &Segment| segment.name(&chain.name), segments.clone());
         let contents = self.fetch(listed.into_iter().map(move |segment| name(&segment)));
         futures_util::stream::iter(segments).zip(contents).map(move |(segment, content)| {
-            let entries = content.and_then(|content| Ok(decode_segment(&name(&segment), content)?.entries));
-            let is_whole = |entries: &[LogEntry]| entries.iter().map(|it| it.index).eq(segment.first..=segment.last);
+            let entries =
+                content.and_then(|content| Ok(decode_segment(&name(&segment), content)?.entries));
+            let is_whole = |entries: &[LogEntry]| {
+                entries.iter().map(|it| it.index).eq(segment.first..=segment.last)
+            };
             match entries {
-                Ok(entries) if !is_whole(&entries) => {
-                    (segment, Err(Error::Damaged(format!("{} has other entries than its name says", name(&segment)))))
-                }
+                Ok(entries) if !is_whole(&entries) => (
+                    segment,
+                    Err(Error::Damaged(format!(
+                        "{} has other entries than its name says",
+                        name(&segment)
+                    ))),
+                ),
                 entries => (segment, entries),
             }
         })
     }
 
     /// Reads objects in order. Other threads fetch the next ones while the caller computes.
-    fn fetch(&self, names: impl Iterator<Item = String>) -> impl Stream<Item = Result<Bytes, Error>> {
+    fn fetch(
+        &self,
+        names: impl Iterator<Item = String>,
+    ) -> impl Stream<Item = Result<Bytes, Error>> {
         let get = |name: String| {
             let store = self.store.clone();
             tokio::spawn(async move { store.get(&name).await })
         };
         let fetched = futures_util::stream::iter(names).map(get).buffered(PREFETCH);
-        fetched.map(|joined| joined.unwrap_or_else(|error| Err(Error::Unavailable(error.to_string()))))
+        fetched
+            .map(|joined| joined.unwrap_or_else(|error| Err(Error::Unavailable(error.to_string()))))
     }
 }
 
@@ -384,7 +448,9 @@ impl LaterWork {
             match op {
                 Op::Txn(nested) => self.count(&nested.then),
                 Op::Call(logged) => match &logged.call {
-                    Call::IdempotencyComplete(_) | Call::IdempotencyOnce(_) => self.finished_records += 1,
+                    Call::IdempotencyComplete(_) | Call::IdempotencyOnce(_) => {
+                        self.finished_records += 1
+                    }
                     Call::JobEnqueue(call) => self.added_jobs += call.jobs.len() as u64,
                     Call::JobAck(call) => self.finished_jobs += call.receipts.len() as u64,
                     _ => {}

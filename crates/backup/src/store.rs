@@ -69,7 +69,9 @@ impl Key {
 
     fn derive(&self, salt: &[u8]) -> (LessSafeKey, Nonce) {
         let secret = Salt::new(HKDF_SHA256, salt).extract(&self.0);
-        let key = secret.expand(&[b"tenure backup object"], &AES_256_GCM).expect("one key is not too long");
+        let key = secret
+            .expand(&[b"tenure backup object"], &AES_256_GCM)
+            .expect("one key is not too long");
         (LessSafeKey::new(UnboundKey::from(key)), Nonce::assume_unique_for_key([0; 12]))
     }
 }
@@ -102,7 +104,9 @@ impl Store {
     /// # Errors
     /// If the location is invalid. The store itself is not contacted yet.
     pub fn open(location: &str, key: Option<Key>, creates: bool) -> Result<Self, Error> {
-        let invalid = |error: &dyn std::fmt::Display| Error::Setting(format!("cannot use {location}: {error}"));
+        let invalid = |error: &dyn std::fmt::Display| {
+            Error::Setting(format!("cannot use {location}: {error}"))
+        };
         let (objects, location): (Arc<dyn ObjectStore>, String) = match location.split_once("://") {
             Some(("s3", rest)) if !rest.is_empty() && !rest.starts_with('/') => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
@@ -113,16 +117,25 @@ impl Store {
             Some(_) => return Err(invalid(&"specify a directory, or s3://BUCKET/PREFIX")),
             None => {
                 if creates {
-                    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(location);
+                    let created =
+                        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(location);
                     created.map_err(|error| invalid(&error))?;
                 }
                 let path = std::fs::canonicalize(location).map_err(|error| invalid(&error))?;
-                let files = LocalFileSystem::new_with_prefix(&path).map_err(|error| invalid(&error))?;
+                let files =
+                    LocalFileSystem::new_with_prefix(&path).map_err(|error| invalid(&error))?;
                 (Arc::new(files.with_fsync(true)), path.display().to_string())
             }
         };
         let root = if Self::is_url(&location) { None } else { inode_of(&location) };
-        Ok(Self { objects, location: location.into(), key, root, patience: (Duration::ZERO, |_| {}), hook: None })
+        Ok(Self {
+            objects,
+            location: location.into(),
+            key,
+            root,
+            patience: (Duration::ZERO, |_| {}),
+            hook: None,
+        })
     }
 
     /// Retries each failed operation for up to `limit`, and passes its first error to `warn`.
@@ -135,7 +148,10 @@ impl Store {
     /// right.
     pub(crate) fn hash(&self, content: &[u8]) -> [u8; 32] {
         let secret = self.key.as_ref().map_or(&[][..], |key| &key.0);
-        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &[b"tenure backup name", secret].concat()), content);
+        let tag = hmac::sign(
+            &hmac::Key::new(hmac::HMAC_SHA256, &[b"tenure backup name", secret].concat()),
+            content,
+        );
         std::array::from_fn(|i| tag.as_ref()[i])
     }
 
@@ -176,7 +192,9 @@ impl Store {
 
     /// Reads and checks an object.
     pub(crate) async fn get(&self, name: &str) -> Result<Bytes, Error> {
-        let read = || async { absent_as_none(async { self.objects.get(&name.into()).await?.bytes().await }.await) };
+        let read = || async {
+            absent_as_none(async { self.objects.get(&name.into()).await?.bytes().await }.await)
+        };
         let object = self.run("read", name, TIMEOUT, read).await?;
         self.unseal(name, object.ok_or_else(|| Error::Damaged(format!("{name} is missing")))?)
     }
@@ -192,8 +210,9 @@ impl Store {
     pub(crate) async fn remove_unfinished(&self, directory: &str) {
         let Some(top) = self.root.map(|_| format!("{}/{directory}", self.location)) else { return };
         let remove = move || {
-            let inside =
-                |path: std::path::PathBuf| std::fs::read_dir(path).into_iter().flatten().flatten().map(|it| it.path());
+            let inside = |path: std::path::PathBuf| {
+                std::fs::read_dir(path).into_iter().flatten().flatten().map(|it| it.path())
+            };
             for path in inside(top.into()).flat_map(inside).flat_map(inside) {
                 let name = path.file_name().unwrap_or_default().to_string_lossy();
                 let age = || path.metadata().ok()?.modified().ok()?.elapsed().ok();
@@ -231,8 +250,13 @@ impl Store {
             let limit = if self.root.is_some() { LIST_TIMEOUT } else { SMALL.1 };
             async move {
                 let (mut found, mut items) = (std::pin::pin!(found), Vec::new());
-                let stalled = |error| object_store::Error::Generic { store: "listing", source: Box::new(error) };
-                while let Some(item) = tokio::time::timeout(limit, found.try_next()).await.map_err(stalled)?? {
+                let stalled = |error| object_store::Error::Generic {
+                    store: "listing",
+                    source: Box::new(error),
+                };
+                while let Some(item) =
+                    tokio::time::timeout(limit, found.try_next()).await.map_err(stalled)??
+                {
                     items.push(item);
                 }
                 Ok(items)
@@ -244,8 +268,11 @@ impl Store {
     /// The names of the directories in a directory, sorted.
     pub(crate) async fn directories(&self, directory: &str) -> Result<Vec<String>, Error> {
         let prefix = Path::from(directory);
-        let found = self.run("list", directory, SMALL.1, || self.objects.list_with_delimiter(Some(&prefix))).await?;
-        let mut names: Vec<_> = found.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned).collect();
+        let found = self
+            .run("list", directory, SMALL.1, || self.objects.list_with_delimiter(Some(&prefix)))
+            .await?;
+        let mut names: Vec<_> =
+            found.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned).collect();
         names.sort();
         Ok(names)
     }
@@ -278,10 +305,14 @@ impl Store {
     async fn has_vanished(&self) -> bool {
         let (path, Some(root)) = (self.location.clone(), self.root) else { return false };
         let is_cluster = |entry: std::fs::DirEntry| {
-            entry.file_name().to_str().is_some_and(|name| name.len() == 16 && u64::from_str_radix(name, 16).is_ok())
+            entry
+                .file_name()
+                .to_str()
+                .is_some_and(|name| name.len() == 16 && u64::from_str_radix(name, 16).is_ok())
         };
         let is_there = move || {
-            inode_of(&path) == Some(root) || std::fs::read_dir(&*path).is_ok_and(|all| all.flatten().any(is_cluster))
+            inode_of(&path) == Some(root)
+                || std::fs::read_dir(&*path).is_ok_and(|all| all.flatten().any(is_cluster))
         };
         !tokio::task::spawn_blocking(is_there).await.unwrap_or(false)
     }
@@ -293,7 +324,9 @@ impl Store {
         timeout: Duration,
         operation: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T, Error> {
-        let failed = |reason: String| Error::Unavailable(format!("cannot {verb} {}/{name}: {reason}", self.location));
+        let failed = |reason: String| {
+            Error::Unavailable(format!("cannot {verb} {}/{name}: {reason}", self.location))
+        };
         let check = || match &self.hook {
             Some(fails) if fails(verb) => Err(failed("a planted fault".to_owned())),
             _ => Ok(()),
@@ -301,7 +334,8 @@ impl Store {
         check()?;
         let operation = async {
             match self.has_vanished().await {
-                true => Err("the directory has vanished: mount it again, or restart this command".to_owned()),
+                true => Err("the directory has vanished: mount it again, or restart this command"
+                    .to_owned()),
                 false => operation.await.map_err(|error| describe(&error)),
             }
         };
@@ -313,13 +347,19 @@ impl Store {
 
     fn seal(&self, name: &str, content: &[u8]) -> Result<Vec<u8>, Error> {
         let mut object = Vec::with_capacity(content.len() + 64);
-        object.extend([&MAGIC[..], &FORMAT.to_le_bytes(), &[u8::from(self.key.is_some())]].concat());
+        object
+            .extend([&MAGIC[..], &FORMAT.to_le_bytes(), &[u8::from(self.key.is_some())]].concat());
         if let Some(key) = &self.key {
             let mut salt = [0; SALT_BYTES];
-            getrandom::fill(&mut salt).map_err(|error| Error::Unavailable(format!("no random numbers: {error}")))?;
+            getrandom::fill(&mut salt)
+                .map_err(|error| Error::Unavailable(format!("no random numbers: {error}")))?;
             object.extend(salt.iter().chain(content));
             let (key, nonce) = key.derive(&salt);
-            let tag = key.seal_in_place_separate_tag(nonce, Aad::from(name), &mut object[HEADER_BYTES + SALT_BYTES..]);
+            let tag = key.seal_in_place_separate_tag(
+                nonce,
+                Aad::from(name),
+                &mut object[HEADER_BYTES + SALT_BYTES..],
+            );
             object.extend(tag.expect("an object is far below the limit of the cipher").as_ref());
         } else {
             object.extend(content);
@@ -329,12 +369,18 @@ impl Store {
     }
 
     fn unseal(&self, name: &str, object: Bytes) -> Result<Bytes, Error> {
-        let is_intact = |(body, crc): &(&[u8], &[u8; 4])| **crc == checksum(name, body) && body.starts_with(MAGIC);
+        let is_intact = |(body, crc): &(&[u8], &[u8; 4])| {
+            **crc == checksum(name, body) && body.starts_with(MAGIC)
+        };
         let body = object.split_last_chunk().filter(is_intact).map(|(body, _)| body);
-        let Some((&[.., low, high, cipher], content)) = body.and_then(<[u8]>::split_first_chunk::<HEADER_BYTES>) else {
+        let Some((&[.., low, high, cipher], content)) =
+            body.and_then(<[u8]>::split_first_chunk::<HEADER_BYTES>)
+        else {
             return Err(Error::Damaged(format!("{name} is damaged: its checksum is wrong")));
         };
-        let refuse = |reason: &str| Err(Error::Setting(format!("cannot read {}/{name}: {reason}", self.location)));
+        let refuse = |reason: &str| {
+            Err(Error::Setting(format!("cannot read {}/{name}: {reason}", self.location)))
+        };
         match (u16::from_le_bytes([low, high]), cipher, &self.key) {
             (FORMAT, 0, None) => Ok(object.slice_ref(content)),
             // Otherwise anyone who can write to the store could plant a state.
@@ -343,7 +389,9 @@ impl Store {
             (FORMAT, 1, Some(key)) => {
                 let (salt, sealed) = content.split_at(SALT_BYTES.min(content.len()));
                 let ((key, nonce), mut bytes) = (key.derive(salt), sealed.to_vec());
-                let Ok(len) = key.open_in_place(nonce, Aad::from(name), &mut bytes).map(|plain| plain.len()) else {
+                let Ok(len) =
+                    key.open_in_place(nonce, Aad::from(name), &mut bytes).map(|plain| plain.len())
+                else {
                     return refuse("the key in --key-file is wrong, or the object was forged");
                 };
                 Ok(Bytes::from(bytes).slice(..len))
@@ -371,7 +419,8 @@ fn absent_as_none<T>(result: object_store::Result<T>) -> object_store::Result<Op
 /// An error on one line, with its root cause, such as a refused connection.
 fn describe(error: &(dyn std::error::Error + 'static)) -> String {
     let text = error.to_string();
-    let root = std::iter::successors(Some(error), |error| error.source()).last().map(ToString::to_string);
+    let root =
+        std::iter::successors(Some(error), |error| error.source()).last().map(ToString::to_string);
     let root = root.filter(|root| !text.contains(root)).map(|root| format!(": {root}"));
     format!("{text}{}", root.unwrap_or_default()).replace('\n', " ")
 }
@@ -387,7 +436,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_hanging_upload_is_repeated_and_a_restore_outlasts_a_failure() {
-        let hanging = ThrottleConfig { wait_put_per_call: 10 * TIMEOUT, ..ThrottleConfig::default() };
+        let hanging =
+            ThrottleConfig { wait_put_per_call: 10 * TIMEOUT, ..ThrottleConfig::default() };
         let objects = Arc::new(ThrottledStore::new(InMemory::new(), hanging));
         let store = Store::open(".", None, false).expect("the directory exists");
         let store = Store { objects: objects.clone(), root: None, ..store };
@@ -397,7 +447,8 @@ mod tests {
         assert_eq!(put.await, Ok(()));
 
         let is_down = AtomicBool::new(true);
-        let failing = store.clone().with_faults(Arc::new(move |_| is_down.swap(false, Ordering::Relaxed)));
+        let failing =
+            store.clone().with_faults(Arc::new(move |_| is_down.swap(false, Ordering::Relaxed)));
         assert_eq!(failing.with_retries(TIMEOUT, |_| {}).get("a").await, Ok("content".into()));
     }
 }

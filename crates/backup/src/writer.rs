@@ -201,8 +201,12 @@ impl ForkCause {
     fn explanation(self) -> &'static str {
         match self {
             Self::Rollback => "the members have started from old disks, so new work waits",
-            Self::DiskClone => "members with copies of its disks seem to have made them, so it keeps serving",
-            Self::LaterRestore => "they belong to a later restore, which may have been a drill, so it keeps serving",
+            Self::DiskClone => {
+                "members with copies of its disks seem to have made them, so it keeps serving"
+            }
+            Self::LaterRestore => {
+                "they belong to a later restore, which may have been a drill, so it keeps serving"
+            }
             Self::Unknown => "no restart explains that, so it keeps serving",
         }
     }
@@ -235,17 +239,30 @@ fn random() -> u64 {
 }
 
 /// Waits for a response of a member. `Err(Damaged)` means that it lacks the requested entry.
-async fn response<T>(limit: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Error> {
+async fn response<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Error> {
     match timeout(limit, call).await {
         Ok(Ok(response)) => Ok(response),
-        Ok(Err(status)) if status.code() == Code::OutOfRange => Err(Error::Damaged(status.message().to_owned())),
-        Ok(Err(status)) if grpc::denial(&status).is_some() => Err(Error::Setting(status.message().to_owned())),
-        Ok(Err(status)) => Err(Error::Unavailable(format!("the member failed: {}", status.message()))),
-        Err(_) => Err(Error::Unavailable(format!("the member sent nothing for {} s", limit.as_secs()))),
+        Ok(Err(status)) if status.code() == Code::OutOfRange => {
+            Err(Error::Damaged(status.message().to_owned()))
+        }
+        Ok(Err(status)) if grpc::denial(&status).is_some() => {
+            Err(Error::Setting(status.message().to_owned()))
+        }
+        Ok(Err(status)) => {
+            Err(Error::Unavailable(format!("the member failed: {}", status.message())))
+        }
+        Err(_) => {
+            Err(Error::Unavailable(format!("the member sent nothing for {} s", limit.as_secs())))
+        }
     }
 }
 
-async fn next_reply(replies: &mut Streaming<SnapshotFollowReply>) -> Result<SnapshotFollowReply, Error> {
+async fn next_reply(
+    replies: &mut Streaming<SnapshotFollowReply>,
+) -> Result<SnapshotFollowReply, Error> {
     let ended = || Error::Unavailable("the member has ended the stream".to_owned());
     response(SILENCE, replies.message()).await?.ok_or_else(ended)
 }
@@ -296,8 +313,14 @@ impl<E: Environment> Writer<E> {
                 Err(error) => {
                     self.record(Task::Follow, Err(&error));
                     // Each try lists the whole location.
-                    let is_taken = lock(&self.report).alarms[Alarm::OtherCluster as usize].is_some();
-                    sleep(if is_taken { self.options.report_interval / 4 } else { self.options.interval }).await;
+                    let is_taken =
+                        lock(&self.report).alarms[Alarm::OtherCluster as usize].is_some();
+                    sleep(if is_taken {
+                        self.options.report_interval / 4
+                    } else {
+                        self.options.interval
+                    })
+                    .await;
                     continue;
                 }
             };
@@ -320,8 +343,10 @@ impl<E: Environment> Writer<E> {
 
     /// The chains of the cluster. Fails, and raises the alarm, if the location belongs to another.
     async fn own_chains(&self, cluster: u64) -> Result<Vec<Chain>, Error> {
-        let (own, others): (Vec<_>, Vec<_>) =
-            Chain::list(&self.store).await?.into_iter().partition(|chain| chain.cluster() == format!("{cluster:016x}"));
+        let (own, others): (Vec<_>, Vec<_>) = Chain::list(&self.store)
+            .await?
+            .into_iter()
+            .partition(|chain| chain.cluster() == format!("{cluster:016x}"));
         let has_base = |chain: &&Chain| !chain.bases.is_empty();
         let owner = others.iter().find(has_base).filter(|_| own.iter().find(has_base).is_none());
         let refusal = owner.map(|owner| {
@@ -353,9 +378,11 @@ impl<E: Environment> Writer<E> {
             && !forked.contains(&name)
         {
             let object = segment.name(&name);
-            match self.store.get(&object).await.and_then(|content| decode_segment(&object, content)) {
+            match self.store.get(&object).await.and_then(|content| decode_segment(&object, content))
+            {
                 Ok(SnapshotFollowReply { mut entries, .. }) => {
-                    let (received, stored, stored_time_ms) = (entries.pop(), segment.last, segment.time_ms);
+                    let (received, stored, stored_time_ms) =
+                        (entries.pop(), segment.last, segment.time_ms);
                     *lock(&self.progress) = Progress {
                         received,
                         stored,
@@ -379,7 +406,11 @@ impl<E: Environment> Writer<E> {
     // Forks.
 
     /// Reports the chains with entries that the cluster lacks, and returns their names.
-    async fn report_forks(&self, cluster_id: u64, chains: &[Chain]) -> Result<BTreeSet<String>, Error> {
+    async fn report_forks(
+        &self,
+        cluster_id: u64,
+        chains: &[Chain],
+    ) -> Result<BTreeSet<String>, Error> {
         // Another writer may be adding entries, so the cluster is asked after the store. Its leader
         // confirms each response.
         let lineages = Lineage::read_all(&self.store, chains).await?;
@@ -388,15 +419,19 @@ impl<E: Environment> Writer<E> {
             return Err(Error::Unavailable("the member belongs to another cluster".to_owned()));
         }
 
-        let same_restore = lineages.iter().filter(|lineage| lineage.restored_at == cluster.restored_at);
-        let of_later_restore = lineages.iter().filter(|lineage| lineage.restored_at > cluster.restored_at);
-        let later_chain = of_later_restore.map(|lineage| lineage.chain).max_by_key(|chain| chain.last_index);
+        let same_restore =
+            lineages.iter().filter(|lineage| lineage.restored_at == cluster.restored_at);
+        let of_later_restore =
+            lineages.iter().filter(|lineage| lineage.restored_at > cluster.restored_at);
+        let later_chain =
+            of_later_restore.map(|lineage| lineage.chain).max_by_key(|chain| chain.last_index);
         let heads = heads(&same_restore.cloned().collect::<Vec<_>>());
 
         let mut forked = BTreeSet::new();
         // The newest entry that the cluster shares with the chains so far.
         let mut shared_index = 0;
-        for lineage in lineages.iter().filter(|lineage| lineage.restored_at >= cluster.restored_at) {
+        for lineage in lineages.iter().filter(|lineage| lineage.restored_at >= cluster.restored_at)
+        {
             let chain = &lineage.chain.name;
             let (id, cause) = if lineage.restored_at > cluster.restored_at {
                 (lineage.restored_at, ForkCause::LaterRestore)
@@ -413,8 +448,10 @@ impl<E: Environment> Writer<E> {
 
             // The alarm names the first chain that is reported, which must have the whole history.
             if cause != ForkCause::Rollback || heads.contains(&lineage.chain) {
-                let continued = later_chain.filter(|later| later.last_time_ms > lineage.chain.last_time_ms);
-                self.report_fork(cluster_id, id, &continued.unwrap_or(lineage.chain).name, cause).await?;
+                let continued =
+                    later_chain.filter(|later| later.last_time_ms > lineage.chain.last_time_ms);
+                self.report_fork(cluster_id, id, &continued.unwrap_or(lineage.chain).name, cause)
+                    .await?;
             }
             forked.insert(chain.clone());
         }
@@ -422,18 +459,31 @@ impl<E: Environment> Writer<E> {
     }
 
     /// Whether the cluster is known to lack an entry. A member that has dropped it proves nothing.
-    async fn lacks_entry(&self, cluster: &SnapshotFollowReply, entry: &LogEntry) -> Result<bool, Error> {
+    async fn lacks_entry(
+        &self,
+        cluster: &SnapshotFollowReply,
+        entry: &LogEntry,
+    ) -> Result<bool, Error> {
         if entry.index > cluster.applied_index {
             return Ok(true);
         }
         match self.open_log(entry.index).await {
-            Ok((_, reply)) => Ok(reply.entries.first().is_some_and(|theirs| digest_of(theirs) != digest_of(entry))),
+            Ok((_, reply)) => Ok(reply
+                .entries
+                .first()
+                .is_some_and(|theirs| digest_of(theirs) != digest_of(entry))),
             Err(Error::Damaged(_)) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    async fn report_fork(&self, cluster_id: u64, id: u64, chain: &str, cause: ForkCause) -> Result<(), Error> {
+    async fn report_fork(
+        &self,
+        cluster_id: u64,
+        id: u64,
+        chain: &str,
+        cause: ForkCause,
+    ) -> Result<(), Error> {
         let (channel, token) = self.connect().await?;
         let send = |holds_work| {
             let location = brief(self.store.location());
@@ -457,7 +507,9 @@ impl<E: Environment> Writer<E> {
             reply => (reply?, cause.explanation()),
         };
         if !reply.accepted {
-            tracing::error!("chain {chain} has writes that the cluster lacks: {explanation}. See `tenure status`");
+            tracing::error!(
+                "chain {chain} has writes that the cluster lacks: {explanation}. See `tenure status`"
+            );
         }
         Ok(())
     }
@@ -474,9 +526,14 @@ impl<E: Environment> Writer<E> {
         *member = (*member + 1) % self.environment.member_count();
     }
 
-    async fn open_log(&self, index: u64) -> Result<(Streaming<SnapshotFollowReply>, SnapshotFollowReply), Error> {
+    async fn open_log(
+        &self,
+        index: u64,
+    ) -> Result<(Streaming<SnapshotFollowReply>, SnapshotFollowReply), Error> {
         let (channel, token) = self.connect().await?;
-        let mut replies = response(SILENCE, grpc::stream(channel, &token, SnapshotFollowRequest { index })).await?;
+        let mut replies =
+            response(SILENCE, grpc::stream(channel, &token, SnapshotFollowRequest { index }))
+                .await?;
         next_reply(&mut replies).await.map(|first| (replies, first))
     }
 
@@ -505,13 +562,17 @@ impl<E: Environment> Writer<E> {
 
     async fn follow_member(&self, cluster: u64) -> Result<Infallible, Error> {
         let last = lock(&self.progress).received.clone();
-        let (mut replies, mut reply) = self.open_log(last.as_ref().map_or(0, |entry| entry.index)).await?;
+        let (mut replies, mut reply) =
+            self.open_log(last.as_ref().map_or(0, |entry| entry.index)).await?;
         if reply.cluster_id != cluster {
             return Err(Error::Damaged("the member belongs to another cluster".to_owned()));
         }
         if let Some(last) = last {
             if reply.entries.first().map(digest_of) != Some(digest_of(&last)) {
-                return Err(Error::Damaged(format!("the cluster now has another entry {}", last.index)));
+                return Err(Error::Damaged(format!(
+                    "the cluster now has another entry {}",
+                    last.index
+                )));
             }
             match (reply.entries.remove(0).checksum, last.checksum) {
                 (Some(theirs), Some(ours)) if theirs == ours => {}
@@ -553,9 +614,12 @@ impl<E: Environment> Writer<E> {
             if result.is_ok() && lock(&self.progress).is_restorable && caught_up_at.is_some() {
                 let mut report = lock(&self.report);
                 // The first one may end an alarm.
-                let was_stale = report.stored_at.is_none_or(|at| at.elapsed() > self.options.report_interval);
+                let was_stale =
+                    report.stored_at.is_none_or(|at| at.elapsed() > self.options.report_interval);
                 report.is_urgent |= was_stale && report.stored_at != caught_up_at;
-                report.worst_lag = report.worst_lag.max(report.stored_at.map(|at| at.elapsed()).unwrap_or_default());
+                report.worst_lag = report
+                    .worst_lag
+                    .max(report.stored_at.map(|at| at.elapsed()).unwrap_or_default());
                 report.stored_at = caught_up_at;
             }
             self.record(Task::Upload, result.as_ref().copied());
@@ -577,10 +641,16 @@ impl<E: Environment> Writer<E> {
             (entries, progress.stored_time_ms)
         };
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(()) };
-        let time_ms = entries.iter().rev().find_map(|it| Batch::time_of(&it.data)).map_or(earlier_ms, |time| time.0);
-        let mut segment = Segment { first: first.index, last: last.index, time_ms, writer, ..Segment::default() };
+        let time_ms = entries
+            .iter()
+            .rev()
+            .find_map(|it| Batch::time_of(&it.data))
+            .map_or(earlier_ms, |time| time.0);
+        let mut segment =
+            Segment { first: first.index, last: last.index, time_ms, writer, ..Segment::default() };
         let (count, size) = (entries.len(), entries.iter().map(size_of_entry).sum::<usize>());
-        let content = SnapshotFollowReply { entries, ..lock(&self.progress).cluster.clone() }.encode_to_vec();
+        let content =
+            SnapshotFollowReply { entries, ..lock(&self.progress).cluster.clone() }.encode_to_vec();
         segment.bytes = self.store.stored_len(&content);
         self.store.put(&segment.name(chain), &content).await?;
         let mut progress = lock(&self.progress);
@@ -598,7 +668,10 @@ impl<E: Environment> Writer<E> {
         loop {
             // This leaves time for a repair within one period.
             sleep(self.options.report_interval * 3 / 4).await;
-            self.set_alarm(Alarm::Key, self.environment.check_key().err().map(|error| error.to_string()));
+            self.set_alarm(
+                Alarm::Key,
+                self.environment.check_key().err().map(|error| error.to_string()),
+            );
             let listed = self.list_chain(chain).await;
             lock(&self.progress).is_restorable &= listed.is_ok();
             self.record(Task::Watch, listed.as_ref().map(drop));
@@ -617,12 +690,16 @@ impl<E: Environment> Writer<E> {
             None if !was_restorable => return Ok((chain, false)),
             None => Some("its bases are missing".to_owned()),
             Some(base) => match base.check_parts(&self.store, name).await {
-                Ok(()) => (end < stored).then(|| format!("entry {} of the log is missing", end + 1)),
+                Ok(()) => {
+                    (end < stored).then(|| format!("entry {} of the log is missing", end + 1))
+                }
                 Err(Error::Damaged(reason)) => Some(reason),
                 Err(error) => return Err(error),
             },
         };
-        if damage.is_some() && Chain::read(&self.store, name).await?.bases.last() != chain.bases.last() {
+        if damage.is_some()
+            && Chain::read(&self.store, name).await?.bases.last() != chain.bases.last()
+        {
             // The base has been replaced during the listing, and may have expired.
             return Box::pin(self.list_chain(name)).await;
         }
@@ -633,14 +710,19 @@ impl<E: Environment> Writer<E> {
         let is_restorable = damage.is_none();
         lock(&self.report).has_verdict &= is_restorable;
         lock(&self.progress).is_restorable = is_restorable;
-        self.set_alarm(Alarm::Missing, damage.map(|reason| format!("{reason}, and no new base has replaced it yet")));
+        self.set_alarm(
+            Alarm::Missing,
+            damage.map(|reason| format!("{reason}, and no new base has replaced it yet")),
+        );
         Ok((chain, is_restorable))
     }
 
     fn clocks(&self) -> Clocks {
         // No entries arrive while the buffer is full, but the expiry must continue.
         let progress = lock(&self.progress);
-        Clocks::with_log_at(progress.time_ms + progress.timed_at.map_or(0, |at| at.elapsed().as_millis() as u64))
+        Clocks::with_log_at(
+            progress.time_ms + progress.timed_at.map_or(0, |at| at.elapsed().as_millis() as u64),
+        )
     }
 
     /// The retention, plus the time by which this machine's clock has jumped ahead. The leader may
@@ -687,13 +769,19 @@ impl<E: Environment> Writer<E> {
 
     /// Verifies the newest base, deletes what has expired, and stores the next base, as far as each
     /// is due. Returns the chain if it needs no new base.
-    async fn maintain_once(&self, cluster: u64, name: &str, state: &mut Maintenance) -> Result<Option<Chain>, Error> {
+    async fn maintain_once(
+        &self,
+        cluster: u64,
+        name: &str,
+        state: &mut Maintenance,
+    ) -> Result<Option<Chain>, Error> {
         lock(&self.progress).stored_bytes = 0;
         let (chain, is_restorable) = self.list_chain(name).await?;
         // A process that dies in each verification must not get a new deadline at each start.
         let stored_ms = Clocks::with_log_at(chain.last_time_ms).earliest();
-        let unverified =
-            Duration::from_millis(chain.bases.last().map_or(0, |base| stored_ms.saturating_sub(base.time_ms)));
+        let unverified = Duration::from_millis(
+            chain.bases.last().map_or(0, |base| stored_ms.saturating_sub(base.time_ms)),
+        );
         lock(&self.report)
             .overdue_at
             .get_or_insert(Instant::now() + self.verification_limit().saturating_sub(unverified));
@@ -702,10 +790,14 @@ impl<E: Environment> Writer<E> {
             if is_new {
                 // From here on, no time of day matters. A base of this process is new, whatever it
                 // says.
-                let age_ms =
-                    if state.judged.is_none() { self.clocks().earliest().saturating_sub(base.time_ms) } else { 0 };
-                state.due_at = Instant::now()
-                    .checked_add(self.options.base_interval.saturating_sub(Duration::from_millis(age_ms)));
+                let age_ms = if state.judged.is_none() {
+                    self.clocks().earliest().saturating_sub(base.time_ms)
+                } else {
+                    0
+                };
+                state.due_at = Instant::now().checked_add(
+                    self.options.base_interval.saturating_sub(Duration::from_millis(age_ms)),
+                );
             }
             if is_new
                 || !lock(&self.report).has_verdict
@@ -726,16 +818,21 @@ impl<E: Environment> Writer<E> {
         self.put_base(cluster, name, state).await?;
         match self.list_chain(name).await? {
             (_, true) => expired.map(|()| None),
-            _ => Err(Error::Unavailable("the store does not list all objects that it has accepted".to_owned())),
+            _ => Err(Error::Unavailable(
+                "the store does not list all objects that it has accepted".to_owned(),
+            )),
         }
     }
 
     /// Waits until a base or a verification may be due, or more may have expired.
     async fn wait_for_work(&self, chain: &Chain, state: &Maintenance) {
-        let until = Instant::now() + (self.options.retention / 100).min(VERIFY_TIME).max(self.options.report_interval);
+        let until = Instant::now()
+            + (self.options.retention / 100).min(VERIFY_TIME).max(self.options.report_interval);
         while lock(&self.progress).is_restorable
             && lock(&self.report).has_verdict
-            && !(Instant::now() >= until || self.is_base_due(chain, state) || self.is_verdict_old(state))
+            && !(Instant::now() >= until
+                || self.is_base_due(chain, state)
+                || self.is_verdict_old(state))
         {
             sleep(self.options.interval).await;
         }
@@ -744,16 +841,17 @@ impl<E: Environment> Writer<E> {
     fn is_base_due(&self, chain: &Chain, state: &Maintenance) -> bool {
         let (clocks, Some(base)) = (self.clocks(), chain.bases.last()) else { return true };
         let progress = lock(&self.progress);
-        let is_old = progress.changed > base.index && state.due_at.is_some_and(|at| at <= Instant::now());
+        let is_old =
+            progress.changed > base.index && state.due_at.is_some_and(|at| at <= Instant::now());
         let is_outgrown = chain.log_bytes + progress.stored_bytes > base.bytes.max(LOG_BYTES_MIN);
         progress.wants_base || is_old || is_outgrown || clocks.is_future(base.time_ms)
     }
 
     /// An idle cluster gets no new bases, so its last one is verified again.
     fn is_verdict_old(&self, state: &Maintenance) -> bool {
-        state
-            .judged
-            .is_some_and(|(_, at)| at.elapsed() >= self.options.base_interval.max(self.options.report_interval / 2))
+        state.judged.is_some_and(|(_, at)| {
+            at.elapsed() >= self.options.base_interval.max(self.options.report_interval / 2)
+        })
     }
 
     /// The longest time between two verdicts that raises no alarm.
@@ -762,12 +860,19 @@ impl<E: Environment> Writer<E> {
         period + period.min(VERIFY_TIME).max(self.options.report_interval)
     }
 
-    async fn expire(&self, name: &str, is_restorable: bool, state: &mut Maintenance) -> Result<(), Error> {
+    async fn expire(
+        &self,
+        name: &str,
+        is_restorable: bool,
+        state: &mut Maintenance,
+    ) -> Result<(), Error> {
         if state.is_full && !is_restorable && state.verified.is_none() && state.judged.is_none() {
             // There is no room for a base of this chain, so an earlier chain must have the one that
             // stays.
             let chains = Chain::of_cluster(&self.store, name).await?;
-            if let Some((chain, &base)) = chains.iter().rev().find_map(|it| Some((it.name.clone(), it.bases.last()?))) {
+            if let Some((chain, &base)) =
+                chains.iter().rev().find_map(|it| Some((it.name.clone(), it.bases.last()?)))
+            {
                 self.environment.verify(&chain, 1).await?;
                 state.verified = Some(Verified { chain, base });
             }
@@ -798,9 +903,18 @@ impl<E: Environment> Writer<E> {
     }
 
     /// Verifies the newest base. Fails only if that should be tried again.
-    async fn verify(&self, chain: &Chain, base: Base, state: &mut Maintenance) -> Result<(), Error> {
+    async fn verify(
+        &self,
+        chain: &Chain,
+        base: Base,
+        state: &mut Maintenance,
+    ) -> Result<(), Error> {
         let was_repairing = state.is_repairing;
-        match self.environment.verify(&chain.name, 1 + usize::from(self.has_predecessor(chain).await?)).await {
+        match self
+            .environment
+            .verify(&chain.name, 1 + usize::from(self.has_predecessor(chain).await?))
+            .await
+        {
             Err(error @ Error::Unavailable(_)) => return Err(error),
             // The failure stays visible until the next regular verification.
             Ok(()) if was_repairing => state.is_repairing = false,
@@ -823,7 +937,12 @@ impl<E: Environment> Writer<E> {
         Ok(())
     }
 
-    async fn put_base(&self, cluster: u64, chain: &str, state: &mut Maintenance) -> Result<(), Error> {
+    async fn put_base(
+        &self,
+        cluster: u64,
+        chain: &str,
+        state: &mut Maintenance,
+    ) -> Result<(), Error> {
         let was_wanted = std::mem::take(&mut lock(&self.progress).wants_base);
         let mut added = BTreeSet::new();
         state.is_full = false;
@@ -834,7 +953,9 @@ impl<E: Environment> Writer<E> {
             // They would take space from the log. Any that remain expire later.
             let _ = expiry::delete_unused(&self.store, chain, added).await;
         }
-        result.map(|base| tracing::info!("stored a base of {} bytes, at revision {}", base.bytes, base.revision))
+        result.map(|base| {
+            tracing::info!("stored a base of {} bytes, at revision {}", base.bytes, base.revision)
+        })
     }
 
     /// Stores the parts of a base that the store lacks, notes them in `added`, and stores their
@@ -855,10 +976,13 @@ impl<E: Environment> Writer<E> {
         let (mut ids, mut part, mut is_complete) = (Vec::new(), Vec::new(), false);
         while !is_complete {
             let chunk = response(CHUNK_TIMEOUT, chunks.message()).await?;
-            let chunk = chunk.ok_or_else(|| Error::Unavailable("the base has ended early".to_owned()))?;
+            let chunk =
+                chunk.ok_or_else(|| Error::Unavailable("the base has ended early".to_owned()))?;
             part.extend_from_slice(&chunk.bytes);
             is_complete = chunk.total_bytes > 0;
-            if part.is_empty() || !(is_complete || chunk.bytes.len() < CHUNK_BYTES || part.len() >= PART_BYTES) {
+            if part.is_empty()
+                || !(is_complete || chunk.bytes.len() < CHUNK_BYTES || part.len() >= PART_BYTES)
+            {
                 continue;
             }
             if base.bytes == 0 {
@@ -870,7 +994,9 @@ impl<E: Environment> Writer<E> {
             }
             // A repair writes every part again, which also mends the older bases that share it.
             if state.is_repairing || !present.contains(&id) {
-                self.put_part(&chain::part_name(chain, &id), &part).await.inspect_err(|_| state.is_full = true)?;
+                self.put_part(&chain::part_name(chain, &id), &part)
+                    .await
+                    .inspect_err(|_| state.is_full = true)?;
             }
             base.bytes += std::mem::take(&mut part).len() as u64;
             ids.push(id);
@@ -886,7 +1012,9 @@ impl<E: Environment> Writer<E> {
             sleep(self.options.interval / 10).await;
         }
         chain::check_listed(&self.store, chain, &ids).await?;
-        self.put_part(&base.name(chain), ids.join("\n").as_bytes()).await.inspect_err(|_| state.is_full = true)?;
+        self.put_part(&base.name(chain), ids.join("\n").as_bytes())
+            .await
+            .inspect_err(|_| state.is_full = true)?;
         Ok(base)
     }
 
@@ -904,8 +1032,12 @@ impl<E: Environment> Writer<E> {
     /// Logs when a loop begins to fail or recovers, and keeps the error for the next report.
     fn record(&self, task: Task, result: Result<(), &Error>) {
         let error = &mut lock(&self.report).errors[task as usize];
-        let activity =
-            ["reading the log", "storing the log", "storing and verifying bases", "listing the backup"][task as usize];
+        let activity = [
+            "reading the log",
+            "storing the log",
+            "storing and verifying bases",
+            "listing the backup",
+        ][task as usize];
         match (std::mem::replace(error, result.err().map(Error::to_string)), result) {
             (None, Err(error)) => tracing::warn!("{activity} fails, and is retried: {error}"),
             (Some(_), Ok(())) => tracing::info!("{activity} works again"),
@@ -919,7 +1051,8 @@ impl<E: Environment> Writer<E> {
         if report.alarms[alarm as usize] != reason {
             report.has_verdict &= report.alarms[alarm as usize].is_some();
             reason.iter().for_each(|reason| tracing::error!("the backup has failed: {reason}"));
-            (report.alarms[alarm as usize], report.has_news, report.is_urgent) = (reason, true, true);
+            (report.alarms[alarm as usize], report.has_news, report.is_urgent) =
+                (reason, true, true);
         }
     }
 
@@ -927,7 +1060,10 @@ impl<E: Environment> Writer<E> {
         let (mut due_at, mut period_began) = (Instant::now(), Instant::now());
         loop {
             let is_overdue = lock(&self.report).overdue_at.is_some_and(|at| at <= Instant::now());
-            self.set_alarm(Alarm::Overdue, is_overdue.then(|| "its verification is overdue".to_owned()));
+            self.set_alarm(
+                Alarm::Overdue,
+                is_overdue.then(|| "its verification is overdue".to_owned()),
+            );
             if std::mem::take(&mut lock(&self.report).is_urgent) || Instant::now() >= due_at {
                 let has_news = std::mem::take(&mut lock(&self.report).has_news);
                 let result = self.send_report(has_news).await;
@@ -935,8 +1071,14 @@ impl<E: Environment> Writer<E> {
                 if result.is_ok() && period_began.elapsed() >= self.options.report_interval {
                     (lock(&self.report).worst_lag, period_began) = (Duration::ZERO, Instant::now());
                 }
-                let pause = if result.is_ok() { self.options.report_interval } else { 5 * self.options.interval };
-                result.unwrap_or_else(|error| tracing::warn!("cannot report to the cluster: {error}"));
+                let pause = if result.is_ok() {
+                    self.options.report_interval
+                } else {
+                    5 * self.options.interval
+                };
+                result.unwrap_or_else(|error| {
+                    tracing::warn!("cannot report to the cluster: {error}")
+                });
                 due_at = Instant::now() + pause;
             }
             sleep(self.options.interval).await;
@@ -952,8 +1094,15 @@ impl<E: Environment> Writer<E> {
                 name: self.options.name.clone(),
                 lag_ms: report.stored_at.map(|at| at.elapsed().as_millis() as u64),
                 worst_lag_ms: report.worst_lag.as_millis() as u64,
-                error: report.errors.iter().flatten().next().map(|error| brief(error)).unwrap_or_default(),
-                verification_error: alarm.or_else(|| (has_news && report.has_verdict).then(String::new)),
+                error: report
+                    .errors
+                    .iter()
+                    .flatten()
+                    .next()
+                    .map(|error| brief(error))
+                    .unwrap_or_default(),
+                verification_error: alarm
+                    .or_else(|| (has_news && report.has_verdict).then(String::new)),
                 ..Default::default()
             }
         };
@@ -1005,11 +1154,15 @@ fn read_header(base: &mut Base, expected: u64, part: &[u8]) -> Result<(), Error>
         Err(String::new())
     });
     match header {
-        Some(SnapshotItem::State { position, revision, wall, cluster, restored_at, .. }) if cluster == expected => {
+        Some(SnapshotItem::State { position, revision, wall, cluster, restored_at, .. })
+            if cluster == expected =>
+        {
             (base.index, base.time_ms, base.revision) = (position.index.0, wall.0, revision.0);
             base.restored_at = restored_at.0;
             Ok(())
         }
-        _ => Err(Error::Unavailable("the member has sent a damaged base, or that of another cluster".to_owned())),
+        _ => Err(Error::Unavailable(
+            "the member has sent a damaged base, or that of another cluster".to_owned(),
+        )),
     }
 }

@@ -52,17 +52,31 @@ pub(crate) async fn run(args: AccessArgs) -> Result<()> {
             let server = serve(&program, *setup).await?;
             let one = puts(&server, *setup, 1, args.duration).await?;
             let many = puts(&server, *setup, CLIENTS, args.duration).await?;
-            eprintln!("round {}, {}: 1 client: {one}; {CLIENTS} clients: {many}", round + 1, setup.name);
-            if best.as_ref().is_none_or(|(_, before)| many.server_us_per_op() < before.server_us_per_op()) {
+            eprintln!(
+                "round {}, {}: 1 client: {one}; {CLIENTS} clients: {many}",
+                round + 1,
+                setup.name
+            );
+            if best
+                .as_ref()
+                .is_none_or(|(_, before)| many.server_us_per_op() < before.server_us_per_op())
+            {
                 *best = Some((one, many));
             }
         }
     }
-    println!("| setup | put p50 ms, 1 client | puts/s, {CLIENTS} clients | p50 ms | server us/put |");
+    println!(
+        "| setup | put p50 ms, 1 client | puts/s, {CLIENTS} clients | p50 ms | server us/put |"
+    );
     println!("|---|---|---|---|---|");
     for (setup, (one, many)) in SETUPS.iter().zip(best.iter().flatten()) {
         let (rate, cost) = (many.rate(), many.server_us_per_op());
-        println!("| {} | {:.2} | {rate:.0} | {:.2} | {cost:.1} |", setup.name, one.p(0.5), many.p(0.5));
+        println!(
+            "| {} | {:.2} | {rate:.0} | {:.2} | {cost:.1} |",
+            setup.name,
+            one.p(0.5),
+            many.p(0.5)
+        );
     }
     Ok(())
 }
@@ -72,7 +86,9 @@ async fn serve(program: &Path, setup: Setup) -> Result<Server> {
     let password = directory.path().join("password");
     std::fs::write(&password, PASSWORD)?;
     let mut command = Command::new(program);
-    command.args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--data-dir"]).arg(directory.path().join("data"));
+    command
+        .args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--data-dir"])
+        .arg(directory.path().join("data"));
     command.args(setup.tls.then_some("--auto-tls"));
     let server = Server::launch("tenure", command, directory, port).await?;
     // Wait until the new member has become leader.
@@ -89,7 +105,12 @@ async fn serve(program: &Path, setup: Setup) -> Result<Server> {
             let mut command = Command::new(program);
             command.arg("--endpoints").arg(endpoint(&server, setup)[0].as_str()).args(words);
             let done = command.args(setup.tls.then_some("--insecure-skip-tls-verify")).output()?;
-            ensure!(done.status.success(), "tenure {}: {}", words.join(" "), String::from_utf8_lossy(&done.stderr));
+            ensure!(
+                done.status.success(),
+                "tenure {}: {}",
+                words.join(" "),
+                String::from_utf8_lossy(&done.stderr)
+            );
         }
     }
     Ok(server)
@@ -101,7 +122,8 @@ fn endpoint(server: &Server, setup: Setup) -> [String; 1] {
 
 fn options(setup: Setup, as_user: bool) -> ClientOptions {
     let options = ClientOptions::default();
-    let options = if setup.tls { options.tls(TlsOptions::default().danger_skip_verify()) } else { options };
+    let options =
+        if setup.tls { options.tls(TlsOptions::default().danger_skip_verify()) } else { options };
     if as_user { options.user("app", PASSWORD) } else { options }
 }
 
@@ -117,12 +139,24 @@ impl Load for Putter {
     }
 }
 
-async fn puts(server: &Server, setup: Setup, clients: usize, duration: Duration) -> Result<RunStats> {
+async fn puts(
+    server: &Server,
+    setup: Setup,
+    clients: usize,
+    duration: Duration,
+) -> Result<RunStats> {
     let mut connected = Vec::new();
     for number in 0..clients as u64 {
         let client = Client::with_options(endpoint(server, setup), options(setup, setup.users))?;
         connected.push(Putter { client, numbers: Rng::new(number + 1) });
     }
-    let target = Target { endpoints: Vec::new(), pids: server.pids()?, clients, duration, value_bytes: 256, keys: 0 };
+    let target = Target {
+        endpoints: Vec::new(),
+        pids: server.pids()?,
+        clients,
+        duration,
+        value_bytes: 256,
+        keys: 0,
+    };
     closed_loop(&target, connected).await
 }

@@ -30,7 +30,8 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts `members` processes at once and waits until each accepts a write.
     pub(crate) async fn start(kind: Kind, programs: &Programs, members: usize) -> Result<Self> {
-        let addresses: Vec<MemberAddress> = (0..members).map(MemberAddress::new).collect::<Result<_>>()?;
+        let addresses: Vec<MemberAddress> =
+            (0..members).map(MemberAddress::new).collect::<Result<_>>()?;
         let flags = initial_cluster_flags(kind, &addresses);
         let mut cluster = Self { kind, members: Vec::new() };
         for address in addresses {
@@ -152,27 +153,46 @@ impl Cluster {
         self.wait_for_newest(leader, learner).await?;
         let took = began.elapsed();
         // Check that the new member really has the data.
-        let (newest, old) =
-            (count(&self.endpoint(self.members.len() - 1)).await?, count(&self.endpoint(leader)).await?);
+        let (newest, old) = (
+            count(&self.endpoint(self.members.len() - 1)).await?,
+            count(&self.endpoint(leader)).await?,
+        );
         ensure!(newest == old, "the new member has {newest} keys and not {old}");
         Ok(took)
     }
 
-    async fn admit_to_tenure(&self, programs: &Programs, leader: usize, address: &MemberAddress) -> Result<Admission> {
+    async fn admit_to_tenure(
+        &self,
+        programs: &Programs,
+        leader: usize,
+        address: &MemberAddress,
+    ) -> Result<Admission> {
         let began = Instant::now();
         let output = tokio::process::Command::new(&programs.tenure)
-            .args(["--endpoints", &self.endpoint(leader), "member", "add", &address.name, "--peer", &address.peer()])
+            .args([
+                "--endpoints",
+                &self.endpoint(leader),
+                "member",
+                "add",
+                &address.name,
+                "--peer",
+                &address.peer(),
+            ])
             .output()
             .await?;
         let error = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "tenure member add: {}", error.trim_end());
         let stdout = String::from_utf8_lossy(&output.stdout);
-        let token = join_token(&stdout).with_context(|| format!("tenure member add printed no token: {stdout}"))?;
+        let token = join_token(&stdout)
+            .with_context(|| format!("tenure member add printed no token: {stdout}"))?;
         Ok((began, None, vec!["--join".to_owned(), token.to_owned()]))
     }
 
     async fn admit_to_etcd(&self, leader: usize, address: &MemberAddress) -> Result<Admission> {
-        let request = pb::MemberAddRequest { peer_ur_ls: vec![format!("http://{}", address.peer())], is_learner: true };
+        let request = pb::MemberAddRequest {
+            peer_ur_ls: vec![format!("http://{}", address.peer())],
+            is_learner: true,
+        };
         let first = Instant::now();
         // A new etcd cluster rejects the request for a few seconds, until its members have been up
         // long enough.
@@ -184,7 +204,8 @@ impl Cluster {
                 Err(_) => tokio::time::sleep(Duration::from_millis(200)).await,
             }
         };
-        let mut all: Vec<MemberAddress> = self.members.iter().map(|p| p.address().clone()).collect();
+        let mut all: Vec<MemberAddress> =
+            self.members.iter().map(|p| p.address().clone()).collect();
         all.push(address.clone());
         let mut flags = initial_cluster_flags(self.kind, &all);
         flags.extend(["--initial-cluster-state".to_owned(), "existing".to_owned()]);
@@ -256,7 +277,12 @@ fn member_id(status: &pb::StatusResponse) -> u64 {
 /// existing keys.
 async fn count(endpoint: &str) -> Result<i64> {
     let all = Bytes::from_static(&[0]);
-    let request = pb::RangeRequest { key: all.clone(), range_end: all, count_only: true, ..Default::default() };
+    let request = pb::RangeRequest {
+        key: all.clone(),
+        range_end: all,
+        count_only: true,
+        ..Default::default()
+    };
     Ok(call(endpoint, &request).await?.count)
 }
 
@@ -270,7 +296,11 @@ pub(crate) async fn page(endpoint: &str, path: &str) -> Result<String> {
     let mut text = String::new();
     tokio::time::timeout(Duration::from_secs(5), socket.read_to_string(&mut text)).await??;
     let (head, body) = text.split_once("\r\n\r\n").context("a response without a body")?;
-    ensure!(head.split(' ').nth(1) == Some("200"), "{path}: {}", head.lines().next().unwrap_or_default());
+    ensure!(
+        head.split(' ').nth(1) == Some("200"),
+        "{path}: {}",
+        head.lines().next().unwrap_or_default()
+    );
     Ok(body.to_owned())
 }
 

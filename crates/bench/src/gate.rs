@@ -52,11 +52,13 @@ const CELLS: [(RequestKind, usize, &str); 4] = [
 pub(crate) async fn run(args: GateArgs) -> Result<()> {
     let tenure = args.tenure.program()?;
     let application = nginx("application", None, false).await?;
-    println!("| work | proxy | requests/s | p50 ms | p99 ms | proxy us/request | per proxy CPU s | gate / this |");
+    println!(
+        "| work | proxy | requests/s | p50 ms | p99 ms | proxy us/request | per proxy CPU s | gate / this |"
+    );
     println!("|---|---|---|---|---|---|---|---|");
     for (work, clients, name) in CELLS.into_iter().filter(|(.., name)| name.contains(&args.only)) {
-        let proxies =
-            &["tenure gate", "nginx", "nginx, new connections"][..2 + usize::from(work == RequestKind::KeyedPost)];
+        let proxies = &["tenure gate", "nginx", "nginx, new connections"]
+            [..2 + usize::from(work == RequestKind::KeyedPost)];
         let mut results: Vec<_> = proxies.iter().map(|_| Rounds::default()).collect();
         for _ in 0..args.rounds {
             for (proxy, rounds) in proxies.iter().zip(&mut results) {
@@ -64,7 +66,9 @@ pub(crate) async fn run(args: GateArgs) -> Result<()> {
                     "tenure gate" => gate(&tenure, application.port).await?,
                     _ => nginx("nginx", Some(application.port), *proxy == "nginx").await?,
                 };
-                rounds.add(measure(&server, work, clients, args.duration).await?.printed(proxy, name))?;
+                rounds.add(
+                    measure(&server, work, clients, args.duration).await?.printed(proxy, name),
+                )?;
             }
         }
         for (proxy, rounds) in proxies.iter().zip(&results) {
@@ -81,11 +85,15 @@ async fn nginx(name: &'static str, upstream: Option<u16>, reuses: bool) -> Resul
     let (directory, port) = (Directory::new(name)?, free_port()?);
     let location = match upstream {
         None => "return 200 \"done\\n\";".to_owned(),
-        Some(_) => "proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection \"\";".to_owned(),
+        Some(_) => {
+            "proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection \"\";"
+                .to_owned()
+        }
     };
     let idle = if reuses { "keepalive 64;" } else { "" };
-    let upstream =
-        upstream.map_or_else(String::new, |port| format!("upstream app {{ server 127.0.0.1:{port}; {idle} }}"));
+    let upstream = upstream.map_or_else(String::new, |port| {
+        format!("upstream app {{ server 127.0.0.1:{port}; {idle} }}")
+    });
     let mut config = String::new();
     write!(
         config,
@@ -105,17 +113,41 @@ async fn nginx(name: &'static str, upstream: Option<u16>, reuses: bool) -> Resul
 async fn gate(program: &PathBuf, upstream: u16) -> Result<Server> {
     let (directory, port) = (Directory::new("gate")?, free_port()?);
     let mut command = Command::new(program);
-    command.args(["gate", &format!("http://127.0.0.1:{upstream}"), "--listen", &format!("127.0.0.1:{port}")]);
-    command.args(["--records-listen", "127.0.0.1:0", "--data-dir"]).arg(directory.path().join("data"));
+    command.args([
+        "gate",
+        &format!("http://127.0.0.1:{upstream}"),
+        "--listen",
+        &format!("127.0.0.1:{port}"),
+    ]);
+    command
+        .args(["--records-listen", "127.0.0.1:0", "--data-dir"])
+        .arg(directory.path().join("data"));
     Server::launch("tenure gate", command, directory, port).await
 }
 
-async fn measure(proxy: &Server, work: RequestKind, clients: usize, duration: Duration) -> Result<RunStats> {
+async fn measure(
+    proxy: &Server,
+    work: RequestKind,
+    clients: usize,
+    duration: Duration,
+) -> Result<RunStats> {
     let mut connected = Vec::new();
     for number in 0..clients {
-        connected.push(Http { stream: HttpStream::connect(proxy.port).await?, work, number, sent: 0 });
+        connected.push(Http {
+            stream: HttpStream::connect(proxy.port).await?,
+            work,
+            number,
+            sent: 0,
+        });
     }
-    let target = Target { endpoints: Vec::new(), pids: proxy.pids()?, clients, duration, value_bytes: 256, keys: 0 };
+    let target = Target {
+        endpoints: Vec::new(),
+        pids: proxy.pids()?,
+        clients,
+        duration,
+        value_bytes: 256,
+        keys: 0,
+    };
     closed_loop(&target, connected).await
 }
 
@@ -133,10 +165,15 @@ impl Load for Http {
         let body = format!(r#"{{"item":"book","amount":2500,"note":"{}"}}"#, "x".repeat(217));
         let post = "POST /orders HTTP/1.1\r\nHost: shop\r\nContent-Type: application/json\r\nContent-Length: 256\r\n";
         let request = match self.work {
-            RequestKind::Get => "GET /orders HTTP/1.1\r\nHost: shop\r\nAccept: */*\r\n\r\n".to_owned(),
+            RequestKind::Get => {
+                "GET /orders HTTP/1.1\r\nHost: shop\r\nAccept: */*\r\n\r\n".to_owned()
+            }
             RequestKind::Post => format!("{post}\r\n{body}"),
             RequestKind::KeyedPost => {
-                format!("{post}Idempotency-Key: 8f14e45f-ceea-{}-{}\r\n\r\n{body}", self.number, self.sent)
+                format!(
+                    "{post}Idempotency-Key: 8f14e45f-ceea-{}-{}\r\n\r\n{body}",
+                    self.number, self.sent
+                )
             }
         };
         self.stream.exchange(&request).await.map(drop)

@@ -43,7 +43,12 @@ impl HttpStream {
     pub(crate) async fn exchange(&mut self, request: &str) -> Result<Vec<u8>> {
         self.send(request).await?;
         let (status, body) = self.read().await?;
-        ensure!(status.contains(" 200"), "{}: {}", status.trim_end(), String::from_utf8_lossy(&body));
+        ensure!(
+            status.contains(" 200"),
+            "{}: {}",
+            status.trim_end(),
+            String::from_utf8_lossy(&body)
+        );
         Ok(body)
     }
 }

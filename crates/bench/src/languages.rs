@@ -59,9 +59,16 @@ pub(crate) async fn run(args: LanguagesArgs) -> Result<()> {
             );
             let done = Command::new("sh").args(["-c", &line]).output()?;
             let stdout = String::from_utf8_lossy(&done.stdout);
-            ensure!(done.status.success(), "{line}: {}{stdout}", String::from_utf8_lossy(&done.stderr));
-            let measured: Vec<Measurement> =
-                stdout.lines().map(serde_json::from_str).collect::<Result<_, _>>().with_context(|| line.clone())?;
+            ensure!(
+                done.status.success(),
+                "{line}: {}{stdout}",
+                String::from_utf8_lossy(&done.stderr)
+            );
+            let measured: Vec<Measurement> = stdout
+                .lines()
+                .map(serde_json::from_str)
+                .collect::<Result<_, _>>()
+                .with_context(|| line.clone())?;
             for work in ["put", "lock", "once", "get"] {
                 let of = |peer: &str| measured.iter().find(|it| it.peer == peer && it.work == work);
                 let (Some(ours), Some(theirs)) = (of("tenure"), of("redis")) else {

@@ -119,7 +119,9 @@ async fn closed_loop_during<C: Load, T>(
         least = least.min(latencies.count());
         most = most.max(latencies.count());
         match last_error {
-            Some(e) if latencies.count() == 0 => return Err(e.context("a client never got a response")),
+            Some(e) if latencies.count() == 0 => {
+                return Err(e.context("a client never got a response"));
+            }
             Some(e) => last = Some(e),
             None => {}
         }
@@ -156,12 +158,20 @@ pub(crate) async fn put(target: &Target) -> Result<RunStats> {
 }
 
 /// Like `put`, but measures for as long as `work` runs.
-pub(crate) async fn put_during<T>(target: &Target, work: impl Future<Output = T>) -> Result<(RunStats, T)> {
+pub(crate) async fn put_during<T>(
+    target: &Target,
+    work: impl Future<Output = T>,
+) -> Result<(RunStats, T)> {
     let mut clients = Vec::new();
     for i in 0..target.clients {
         let mut rng = Rng::new(i as u64 + 1);
         let value = rng.bytes(target.value_bytes).into();
-        clients.push(PutClient { rpc: Rpc::connect(target.endpoint(i)).await?, rng, keys: target.keys, value });
+        clients.push(PutClient {
+            rpc: Rpc::connect(target.endpoint(i)).await?,
+            rng,
+            keys: target.keys,
+            value,
+        });
     }
     closed_loop_during(target, clients, work).await
 }
@@ -174,7 +184,8 @@ struct GetClient {
 
 impl Load for GetClient {
     async fn operate(&mut self) -> Result<()> {
-        let request = pb::RangeRequest { key: key(self.rng.next() % self.keys).into(), ..Default::default() };
+        let request =
+            pb::RangeRequest { key: key(self.rng.next() % self.keys).into(), ..Default::default() };
         let response = self.rpc.unary(&request).await?;
         ensure!(response.kvs.len() == 1, "a key is missing");
         Ok(())
@@ -207,12 +218,20 @@ impl Load for RangeClient {
 
 /// Measures range reads of `keys` keys. Each key counts as an operation.
 pub(crate) async fn range(target: &Target, keys: u64) -> Result<RunStats> {
-    let request = pb::RangeRequest { key: key(0).into(), range_end: key(keys).into(), ..Default::default() };
+    let request =
+        pb::RangeRequest { key: key(0).into(), range_end: key(keys).into(), ..Default::default() };
     let response = Rpc::connect(target.endpoint(0)).await?.unary(&request).await?;
-    ensure!(response.kvs.len() as u64 == keys, "the range holds {} keys, not {keys}", response.kvs.len());
+    ensure!(
+        response.kvs.len() as u64 == keys,
+        "the range holds {} keys, not {keys}",
+        response.kvs.len()
+    );
     let mut clients = Vec::new();
     for i in 0..target.clients {
-        clients.push(RangeClient { rpc: Rpc::connect(target.endpoint(i)).await?, request: request.clone() });
+        clients.push(RangeClient {
+            rpc: Rpc::connect(target.endpoint(i)).await?,
+            request: request.clone(),
+        });
     }
     let mut stats = closed_loop(target, clients).await?;
     stats.operations *= keys;
@@ -232,7 +251,8 @@ pub(crate) async fn fill(endpoint: &str, keys: u64, value_bytes: usize) -> Resul
         async move {
             let mut rng = Rng::new(n + 77);
             let hundred = n * 100..keys.min(n * 100 + 100);
-            let success = hundred.map(|n| put_op(key(n).into(), rng.bytes(value_bytes).into(), 0)).collect();
+            let success =
+                hundred.map(|n| put_op(key(n).into(), rng.bytes(value_bytes).into(), 0)).collect();
             rpc.unary(&pb::TxnRequest { success, ..Default::default() }).await?;
             Ok(())
         }
@@ -291,7 +311,9 @@ impl RecipeMutex {
             target_union: Some(pb::compare::TargetUnion::CreateRevision(0)),
             ..Default::default()
         };
-        let range = |request| pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(request)) };
+        let range = |request| pb::RequestOp {
+            request: Some(pb::request_op::Request::RequestRange(request)),
+        };
         let first = pb::RangeRequest {
             key: self.prefix.clone().into(),
             range_end: prefix_end(&self.prefix),
@@ -303,7 +325,10 @@ impl RecipeMutex {
         let txn = pb::TxnRequest {
             compare: vec![absent],
             success: vec![put_op(mine.clone(), Bytes::new(), self.lease), range(first.clone())],
-            failure: vec![range(pb::RangeRequest { key: mine.clone(), ..Default::default() }), range(first)],
+            failure: vec![
+                range(pb::RangeRequest { key: mine.clone(), ..Default::default() }),
+                range(first),
+            ],
         };
         let response = self.rpc.unary(&txn).await?;
         let mut my_revision = response.header.as_ref().context("no header")?.revision;
@@ -324,7 +349,8 @@ impl RecipeMutex {
         }
         self.wait_for_predecessors(my_revision).await?;
         // Like etcd's Go client, check that the lease did not expire during the wait.
-        let response = self.rpc.unary(&pb::RangeRequest { key: mine, ..Default::default() }).await?;
+        let response =
+            self.rpc.unary(&pb::RangeRequest { key: mine, ..Default::default() }).await?;
         ensure!(response.kvs.len() == 1, "the lease ended while waiting");
         Ok(())
     }
@@ -375,7 +401,8 @@ pub(crate) async fn recipe_mutex(target: &Target, shared: bool) -> Result<RunSta
     for i in 0..target.clients {
         let mut rpc = Rpc::connect(target.endpoint(i)).await?;
         let lease = grant(&mut rpc, 60).await?;
-        let prefix = if shared { "bench-mutex/hot".to_owned() } else { format!("bench-mutex/own{i}") };
+        let prefix =
+            if shared { "bench-mutex/hot".to_owned() } else { format!("bench-mutex/own{i}") };
         clients.push(RecipeMutex { rpc, prefix, lease });
     }
     closed_loop(target, clients).await
@@ -389,7 +416,10 @@ struct LockRpc {
 
 impl Load for LockRpc {
     async fn operate(&mut self) -> Result<()> {
-        let response = self.rpc.unary(&v3lockpb::LockRequest { name: self.name.clone(), lease: self.lease }).await?;
+        let response = self
+            .rpc
+            .unary(&v3lockpb::LockRequest { name: self.name.clone(), lease: self.lease })
+            .await?;
         self.rpc.unary(&v3lockpb::UnlockRequest { key: response.key }).await?;
         Ok(())
     }
@@ -412,8 +442,14 @@ pub(crate) async fn grant(rpc: &mut Rpc, ttl_seconds: i64) -> Result<i64> {
     Ok(response.id)
 }
 
-pub(crate) fn create_watch(key: Bytes, range_end: Bytes, start_revision: i64, watch_id: i64) -> pb::WatchRequest {
-    let create = pb::WatchCreateRequest { key, range_end, start_revision, watch_id, ..Default::default() };
+pub(crate) fn create_watch(
+    key: Bytes,
+    range_end: Bytes,
+    start_revision: i64,
+    watch_id: i64,
+) -> pb::WatchRequest {
+    let create =
+        pb::WatchCreateRequest { key, range_end, start_revision, watch_id, ..Default::default() };
     pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) }
 }
 
@@ -448,12 +484,22 @@ pub(crate) async fn watch_fan_out(target: &Target, watchers: usize) -> Result<Ru
         }
         let mut created = 0;
         while created < mine {
-            let response: pb::WatchResponse = stream.receive.next().await?.context("the watch ended")?;
-            ensure!(response.created && !response.canceled, "a watch was refused: {}", response.cancel_reason);
+            let response: pb::WatchResponse =
+                stream.receive.next().await?.context("the watch ended")?;
+            ensure!(
+                response.created && !response.canceled,
+                "a watch was refused: {}",
+                response.cancel_reason
+            );
             created += 1;
         }
-        let (received, all_received, sent_at, goal, mut stopping) =
-            (received.clone(), all_received.clone(), sent_at.clone(), goal.clone(), stopping.clone());
+        let (received, all_received, sent_at, goal, mut stopping) = (
+            received.clone(),
+            all_received.clone(),
+            sent_at.clone(),
+            goal.clone(),
+            stopping.clone(),
+        );
         tasks.push(tokio::spawn(async move {
             // Keep both halves of the stream: if the sending half is dropped, the server ends the
             // watches.
@@ -481,10 +527,13 @@ pub(crate) async fn watch_fan_out(target: &Target, watchers: usize) -> Result<Ru
         puts += 1;
         goal.store(puts * watchers as u64, Ordering::Relaxed);
         sent_at.store(began.elapsed().as_nanos() as u64, Ordering::Relaxed);
-        let request = pb::PutRequest { key: hot.clone(), value: value.clone(), ..Default::default() };
+        let request =
+            pb::PutRequest { key: hot.clone(), value: value.clone(), ..Default::default() };
         rpc.unary(&request).await?;
         while received.load(Ordering::Relaxed) < puts * watchers as u64 {
-            tokio::time::timeout(Duration::from_secs(30), all_received.notified()).await.context("events were lost")?;
+            tokio::time::timeout(Duration::from_secs(30), all_received.notified())
+                .await
+                .context("events were lost")?;
         }
     }
     let operations = received.load(Ordering::Relaxed);
@@ -506,8 +555,13 @@ pub(crate) async fn leases(target: &Target, leases: u64, ttl_seconds: i64) -> Re
     let mut tasks = Vec::new();
     let ready = Arc::new(tokio::sync::Barrier::new(streams + 1));
     for s in 0..streams as u64 {
-        let (endpoint, renewed, lost, stop, ready) =
-            (target.endpoint(s as usize).to_owned(), renewed.clone(), lost.clone(), stop.clone(), ready.clone());
+        let (endpoint, renewed, lost, stop, ready) = (
+            target.endpoint(s as usize).to_owned(),
+            renewed.clone(),
+            lost.clone(),
+            stop.clone(),
+            ready.clone(),
+        );
         tasks.push(tokio::spawn(async move {
             let mut rpc = Rpc::connect(&endpoint).await?;
             let mut ids = Vec::new();
@@ -524,7 +578,8 @@ pub(crate) async fn leases(target: &Target, leases: u64, ttl_seconds: i64) -> Re
                     ids.push(id??);
                 }
             }
-            let Stream { mut send, mut receive } = rpc.stream::<pb::LeaseKeepAliveRequest>().await?;
+            let Stream { mut send, mut receive } =
+                rpc.stream::<pb::LeaseKeepAliveRequest>().await?;
             ready.wait().await;
             let reader = tokio::spawn(async move {
                 while let Ok(Some(response)) = receive.next::<pb::LeaseKeepAliveResponse>().await {

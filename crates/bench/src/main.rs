@@ -154,7 +154,10 @@ impl TenureArg {
             None => std::env::current_exe()?.with_file_name("tenure"),
         };
         let name = program.display();
-        ensure!(program.is_file(), "{name} does not exist: run `cargo build --release`, or name it with --tenure");
+        ensure!(
+            program.is_file(),
+            "{name} does not exist: run `cargo build --release`, or name it with --tenure"
+        );
         Ok(program)
     }
 }

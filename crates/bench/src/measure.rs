@@ -71,7 +71,8 @@ impl Histogram {
 
 /// The CPU seconds that a process has used, in user and kernel mode, across all threads.
 pub(crate) fn cpu_seconds(pid: u32) -> Result<f64> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).with_context(|| format!("process {pid}"))?;
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))
+        .with_context(|| format!("process {pid}"))?;
     // The second field is the program's name in parentheses and may hold spaces.
     let after = stat.rsplit(')').next().unwrap_or_default();
     let fields: Vec<&str> = after.split_whitespace().collect();
@@ -92,7 +93,8 @@ fn total_cpu_seconds(pids: &[u32]) -> Result<f64> {
 
 /// Resident memory of a process in MiB.
 pub(crate) fn rss_mib(pid: u32) -> Result<f64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).with_context(|| format!("process {pid}"))?;
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))
+        .with_context(|| format!("process {pid}"))?;
     let line = status.lines().find(|l| l.starts_with("VmRSS:")).context("no VmRSS")?;
     let kib: f64 = line.split_whitespace().nth(1).context("no number")?.parse()?;
     Ok(kib / 1024.0)
@@ -174,7 +176,11 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
 impl fmt::Display for RunStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (p50, p99, p999) = (self.p(0.5), self.p(0.99), self.p(0.999));
-        write!(f, "{:.0} operations/s, p50 {p50:.2} ms, p99 {p99:.2} ms, p99.9 {p999:.2} ms", self.rate())?;
+        write!(
+            f,
+            "{:.0} operations/s, p50 {p50:.2} ms, p99 {p99:.2} ms, p99.9 {p999:.2} ms",
+            self.rate()
+        )?;
         if self.server_cpu_seconds.is_some() {
             write!(f, ", server {:.1} us/operation", self.server_us_per_op())?;
         }
@@ -204,7 +210,12 @@ impl Window {
         self.started.elapsed()
     }
 
-    pub(crate) fn close(self, latencies: Histogram, operations: u64, errors: u64) -> Result<RunStats> {
+    pub(crate) fn close(
+        self,
+        latencies: Histogram,
+        operations: u64,
+        errors: u64,
+    ) -> Result<RunStats> {
         let seconds = self.started.elapsed().as_secs_f64();
         let used = total_cpu_seconds(&self.pids)? - self.cpu;
         let server_cpu_seconds = (!self.pids.is_empty()).then_some(used);
@@ -230,7 +241,10 @@ mod tests {
 
     #[test]
     fn the_median_ignores_an_outlier() {
-        assert_eq!([median([9.0, 1.0, 2.0].into_iter()), median([9.0, 1.0, 2.0, 3.0].into_iter())], [2.0, 2.5]);
+        assert_eq!(
+            [median([9.0, 1.0, 2.0].into_iter()), median([9.0, 1.0, 2.0, 3.0].into_iter())],
+            [2.0, 2.5]
+        );
     }
 
     #[test]

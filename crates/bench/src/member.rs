@@ -62,7 +62,11 @@ impl MemberAddress {
 /// The command-line flags for members that bootstrap a new cluster together.
 pub(crate) fn initial_cluster_flags(kind: Kind, addresses: &[MemberAddress]) -> Vec<String> {
     let members = |scheme: &str| {
-        addresses.iter().map(|p| format!("{}={scheme}{}", p.name, p.peer())).collect::<Vec<String>>().join(",")
+        addresses
+            .iter()
+            .map(|p| format!("{}={scheme}{}", p.name, p.peer()))
+            .collect::<Vec<String>>()
+            .join(",")
     };
     match kind {
         Kind::Tenure if addresses.len() == 1 => Vec::new(),
@@ -143,7 +147,8 @@ impl Member {
     }
 
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
-        let pid = rustix::process::Pid::from_raw(self.child.id() as i32).context("the process id")?;
+        let pid =
+            rustix::process::Pid::from_raw(self.child.id() as i32).context("the process id")?;
         Ok(rustix::process::kill_process(pid, signal)?)
     }
 
@@ -151,7 +156,11 @@ impl Member {
     pub(crate) async fn wait_for_end(&mut self) -> Result<()> {
         let began = Instant::now();
         while self.child.try_wait()?.is_none() {
-            ensure!(began.elapsed() < Duration::from_secs(30), "{} did not end by a signal", self.title());
+            ensure!(
+                began.elapsed() < Duration::from_secs(30),
+                "{} did not end by a signal",
+                self.title()
+            );
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         Ok(())
@@ -159,7 +168,8 @@ impl Member {
 
     /// Starts the process again on its directory, with `flags` added, without waiting for it.
     pub(crate) fn spawn_again(&mut self, flags: &[&str]) -> Result<()> {
-        let all: Vec<String> = self.membership.iter().cloned().chain(flags.iter().map(|&f| f.to_owned())).collect();
+        let all: Vec<String> =
+            self.membership.iter().cloned().chain(flags.iter().map(|&f| f.to_owned())).collect();
         self.started = Instant::now();
         self.child = launch(self.kind, &self.program, self.directory.path(), &self.address, &all)?;
         Ok(())
@@ -168,7 +178,8 @@ impl Member {
     /// Fails if the process has exited unexpectedly. The error contains its log.
     pub(crate) fn check(&mut self) -> Result<()> {
         if let Some(status) = self.child.try_wait()? {
-            let log = std::fs::read_to_string(self.directory.path().join("log")).unwrap_or_default();
+            let log =
+                std::fs::read_to_string(self.directory.path().join("log")).unwrap_or_default();
             bail!("{} ended with {status}:\n{}", self.title(), log.trim_end());
         }
         Ok(())
@@ -185,7 +196,11 @@ impl Member {
                 self.first_write = self.started.elapsed();
                 return Ok(());
             }
-            ensure!(self.started.elapsed() < Duration::from_secs(60), "{} took no write in a minute", self.title());
+            ensure!(
+                self.started.elapsed() < Duration::from_secs(60),
+                "{} took no write in a minute",
+                self.title()
+            );
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
@@ -198,7 +213,13 @@ impl Drop for Member {
     }
 }
 
-fn launch(kind: Kind, program: &Path, directory: &Path, address: &MemberAddress, flags: &[String]) -> Result<Child> {
+fn launch(
+    kind: Kind,
+    program: &Path,
+    directory: &Path,
+    address: &MemberAddress,
+    flags: &[String],
+) -> Result<Child> {
     let mut command = Command::new(program);
     let data = directory.join("data").display().to_string();
     let (client, peer) = (format!("127.0.0.1:{}", address.port), address.peer());
@@ -212,7 +233,14 @@ fn launch(kind: Kind, program: &Path, directory: &Path, address: &MemberAddress,
         }
         Kind::Etcd => {
             let (client, peer) = (format!("http://{client}"), format!("http://{peer}"));
-            command.args(["--data-dir", &data, "--listen-client-urls", &client, "--advertise-client-urls", &client]);
+            command.args([
+                "--data-dir",
+                &data,
+                "--listen-client-urls",
+                &client,
+                "--advertise-client-urls",
+                &client,
+            ]);
             command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
             command.args(["--quota-backend-bytes", "8589934592", "--log-level", "error"]);
         }
@@ -251,7 +279,8 @@ impl Directory {
     pub(crate) fn new(name: &str) -> Result<Self> {
         let mut random = [0u8; 8];
         getrandom::fill(&mut random).map_err(|e| anyhow::anyhow!("no random bytes: {e}"))?;
-        let path = std::env::temp_dir().join(format!("tenure-bench-{name}-{:016x}", u64::from_le_bytes(random)));
+        let path = std::env::temp_dir()
+            .join(format!("tenure-bench-{name}-{:016x}", u64::from_le_bytes(random)));
         std::fs::create_dir_all(&path)?;
         Ok(Self(path))
     }

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 /// Measures the groups of rows whose name contains one of `only`; all groups if that is empty.
 pub(crate) async fn run(programs: &Programs, duration: Duration, only: &[String]) -> Result<()> {
-    let wants = |group: &str| only.is_empty() || only.iter().any(|part| group.contains(part.as_str()));
+    let wants =
+        |group: &str| only.is_empty() || only.iter().any(|part| group.contains(part.as_str()));
     let mut table = Table::default();
     if wants("empty") {
         empty(&mut table, programs).await?;
@@ -39,7 +40,10 @@ pub(crate) async fn run(programs: &Programs, duration: Duration, only: &[String]
 }
 
 /// Runs `measure` on a fresh server of each kind. Returns Tenure's result first, then etcd's.
-async fn both<T>(programs: &Programs, mut measure: impl AsyncFnMut(&mut Member) -> Result<T>) -> Result<(T, T)> {
+async fn both<T>(
+    programs: &Programs,
+    mut measure: impl AsyncFnMut(&mut Member) -> Result<T>,
+) -> Result<(T, T)> {
     let ours = measure(&mut Member::start(Kind::Tenure, programs).await?).await?;
     let theirs = measure(&mut Member::start(Kind::Etcd, programs).await?).await?;
     Ok((ours, theirs))
@@ -74,8 +78,16 @@ async fn puts(table: &mut Table, programs: &Programs, duration: Duration) -> Res
 
     let member = Member::start(Kind::Tenure, programs).await?;
     load::fill(&member.endpoint(), 10_000, 256).await?;
-    let native = native::put(&target(&member, 256, duration)).await?.printed("tenure", "native put, 256 callers");
-    table.at_least("native put 256 B, 256 callers", PER_CPU, native.per_cpu(), theirs.per_cpu(), 8.0);
+    let native = native::put(&target(&member, 256, duration))
+        .await?
+        .printed("tenure", "native put, 256 callers");
+    table.at_least(
+        "native put 256 B, 256 callers",
+        PER_CPU,
+        native.per_cpu(),
+        theirs.per_cpu(),
+        8.0,
+    );
     Ok(())
 }
 
@@ -83,11 +95,17 @@ async fn reads(table: &mut Table, programs: &Programs, duration: Duration) -> Re
     let (ours, theirs) = both(programs, async |member| {
         load::fill(&member.endpoint(), 10_000, 256).await?;
         let name = member.name();
-        let get64 = load::get(&target(member, 64, duration)).await?.printed(name, "get, 64 clients");
-        let get256 = load::get(&target(member, 256, duration)).await?.printed(name, "get, 256 clients");
-        let range = load::range(&target(member, 1, duration), 10_000).await?.printed(name, "range of 10,000 keys");
+        let get64 =
+            load::get(&target(member, 64, duration)).await?.printed(name, "get, 64 clients");
+        let get256 =
+            load::get(&target(member, 256, duration)).await?.printed(name, "get, 256 clients");
+        let range = load::range(&target(member, 1, duration), 10_000)
+            .await?
+            .printed(name, "range of 10,000 keys");
         let native = match member.kind {
-            Kind::Tenure => native::get(&target(member, 256, duration)).await?.printed(name, "native get, 256 callers"),
+            Kind::Tenure => native::get(&target(member, 256, duration))
+                .await?
+                .printed(name, "native get, 256 callers"),
             Kind::Etcd => get256.clone(),
         };
         Ok([get64, get256, range, native].map(|stats| stats.per_cpu()))
@@ -103,14 +121,18 @@ async fn reads(table: &mut Table, programs: &Programs, duration: Duration) -> Re
 /// Compares native locks with etcd's two kinds: the recipe of its Go client, and its lock service.
 async fn locks(table: &mut Table, programs: &Programs, duration: Duration) -> Result<()> {
     let (ours, theirs) = both(programs, async |member| {
-        let (name, one, many) = (member.name(), target(member, 1, duration), target(member, 64, duration));
+        let (name, one, many) =
+            (member.name(), target(member, 1, duration), target(member, 64, duration));
         let recipe = load::recipe_mutex(&one, false).await?.printed(name, "mutex recipe, 1 client");
         let (own, hot) = match member.kind {
             Kind::Tenure => (
                 native::lock(&one, false).await?.printed(name, "native lock, 1 client"),
                 native::lock(&many, true).await?.printed(name, "native lock, 64 contenders"),
             ),
-            Kind::Etcd => (recipe.clone(), load::lock_rpc(&many).await?.printed(name, "lock RPC, 64 contenders")),
+            Kind::Etcd => (
+                recipe.clone(),
+                load::lock_rpc(&many).await?.printed(name, "lock RPC, 64 contenders"),
+            ),
         };
         let (most, least) = hot.fairness.unwrap_or((0, 0));
         Ok([recipe.rate(), own.rate(), hot.rate(), most as f64 / least.max(1) as f64])
@@ -126,7 +148,10 @@ async fn locks(table: &mut Table, programs: &Programs, duration: Duration) -> Re
 async fn watches(table: &mut Table, programs: &Programs, duration: Duration) -> Result<()> {
     let name = "10,000 watchers of one key";
     let (ours, theirs) = both(programs, async |member| {
-        Ok(load::watch_fan_out(&target(member, 1, duration), 10_000).await?.printed(member.name(), name).per_cpu())
+        Ok(load::watch_fan_out(&target(member, 1, duration), 10_000)
+            .await?
+            .printed(member.name(), name)
+            .per_cpu())
     })
     .await?;
     table.at_least(name, "events/server CPU s", ours, theirs, 2.0);
@@ -169,19 +194,29 @@ async fn million(table: &mut Table, programs: &Programs, duration: Duration) -> 
 
 /// Measures tail latency of puts, first without snapshots and then during back-to-back snapshots of
 /// a million keys.
-async fn snapshot_under_load(table: &mut Table, member: &mut Member, duration: Duration) -> Result<()> {
+async fn snapshot_under_load(
+    table: &mut Table,
+    member: &mut Member,
+    duration: Duration,
+) -> Result<()> {
     let duration = duration.max(Duration::from_secs(8));
-    let usual = load::put(&target(member, 16, duration)).await?.printed("tenure", "put, 16 clients").p(0.999);
+    let usual = load::put(&target(member, 16, duration))
+        .await?
+        .printed("tenure", "put, 16 clients")
+        .p(0.999);
     member.restart(&["--snapshot-log-bytes", "8MiB"]).await?;
-    let during =
-        load::put(&target(member, 16, duration)).await?.printed("tenure", "put while a snapshot is taken").p(0.999);
+    let during = load::put(&target(member, 16, duration))
+        .await?
+        .printed("tenure", "put while a snapshot is taken")
+        .p(0.999);
     let name = "put p99.9 during a snapshot (usual in the column of etcd)";
     table.below(name, "ms", during, usual, usual + 20.0);
     Ok(())
 }
 
 async fn empty(table: &mut Table, programs: &Programs) -> Result<()> {
-    let (ours, theirs) = (empty_server(Kind::Tenure, programs).await?, empty_server(Kind::Etcd, programs).await?);
+    let (ours, theirs) =
+        (empty_server(Kind::Tenure, programs).await?, empty_server(Kind::Etcd, programs).await?);
     table.below("empty: start to first write", "ms", ours[0], theirs[0], 12.0);
     table.below("empty: resident memory", "MiB", ours[1], theirs[1], 20.0);
     table.below("empty: idle processor", "% of a core", ours[2], theirs[2], 0.3);
@@ -206,8 +241,11 @@ async fn empty_server(kind: Kind, programs: &Programs) -> Result<[f64; 3]> {
 /// durable write.
 fn sync_ms() -> Result<f64> {
     let directory = Directory::new("floor")?;
-    let mut file =
-        std::fs::OpenOptions::new().create_new(true).read(true).write(true).open(directory.path().join("f"))?;
+    let mut file = std::fs::OpenOptions::new()
+        .create_new(true)
+        .read(true)
+        .write(true)
+        .open(directory.path().join("f"))?;
     file.write_all(&vec![0; 1 << 20])?;
     file.sync_all()?;
     let mut times = Vec::new();

@@ -30,8 +30,13 @@ pub(crate) struct RecordsArgs {
 
 pub(crate) async fn run(args: RecordsArgs) -> Result<()> {
     let programs = Programs { tenure: args.tenure.program()?, etcd: Default::default() };
-    let (disk, needed) = (rustix::fs::statvfs(std::env::temp_dir())?, args.records * 2_000 + (2 << 30));
-    ensure!(disk.f_bavail * disk.f_frsize > needed, "this needs {} GiB of free space in TMPDIR", needed >> 30);
+    let (disk, needed) =
+        (rustix::fs::statvfs(std::env::temp_dir())?, args.records * 2_000 + (2 << 30));
+    ensure!(
+        disk.f_bavail * disk.f_frsize > needed,
+        "this needs {} GiB of free space in TMPDIR",
+        needed >> 30
+    );
     println!("| Measured | Result |\n|---|---|");
     one_member(&programs, args.records).await?;
     unknown_outcomes(&programs, args.records.min(1_000_000)).await?;
@@ -44,23 +49,31 @@ async fn one_member(programs: &Programs, records: u64) -> Result<()> {
     let (endpoint, began) = (member.endpoint(), Instant::now());
     let sample = records / 10;
     store(&endpoint, 0..records - sample, |_| DAY_MS).await?;
-    println!("| one member: new records a second | {:.0} |", (records - sample) as f64 / began.elapsed().as_secs_f64());
+    println!(
+        "| one member: new records a second | {:.0} |",
+        (records - sample) as f64 / began.elapsed().as_secs_f64()
+    );
     // Alternate with empty members, because the speed of a shared machine drifts.
     let (mut full, mut empty) = (0.0, 0.0);
     for first in (records - sample..records).step_by(sample.div_ceil(10) as usize) {
         let part = first..records.min(first + sample.div_ceil(10));
-        let (other, before) = (Member::start(Kind::Tenure, programs).await?, cpu_seconds(member.pid())?);
+        let (other, before) =
+            (Member::start(Kind::Tenure, programs).await?, cpu_seconds(member.pid())?);
         store(&endpoint, part.clone(), |_| DAY_MS).await?;
         store(&other.endpoint(), part, |_| DAY_MS).await?;
         full += (cpu_seconds(member.pid())? - before) * 1e6 / sample as f64;
         empty += cpu_seconds(other.pid())? * 1e6 / sample as f64;
     }
     println!("| server CPU for begin and complete, empty member | {empty:.0} us |");
-    println!("| the same for the last tenth of {records} records | {full:.0} us, {:.2} times |", full / empty);
+    println!(
+        "| the same for the last tenth of {records} records | {full:.0} us, {:.2} times |",
+        full / empty
+    );
     let each = |bytes: f64| bytes / records as f64;
     println!("| resident memory for each record | {:.0} bytes |", each(member.rss_mib()? * MIB));
     let files = metric(&page(&endpoint, "/metrics").await?, "tenure_idempotency_file_bytes")?;
-    let sizes = std::fs::read_dir(member.data_dir())?.filter_map(|file| Some(file.ok()?.metadata().ok()?.len()));
+    let sizes = std::fs::read_dir(member.data_dir())?
+        .filter_map(|file| Some(file.ok()?.metadata().ok()?.len()));
     println!(
         "| disk for each record: its file, and all files | {:.0} and {:.0} bytes |",
         each(files),
@@ -76,9 +89,17 @@ async fn one_member(programs: &Programs, records: u64) -> Result<()> {
     member.wait_for_write().await?;
     println!("| restart after kill -9, cold cache | {:.1} s |", member.first_write.as_secs_f64());
     println!("| the CPU time of that start | {:.1} s |", cpu_seconds(member.pid())?);
-    println!("| replay with a cold cache | {} |", percentiles(&replay(&endpoint, records, RESULT_BYTES).await?));
-    let (peak, now) = (each(process_number(&member, "status", "VmHWM:")? * 1_024.0), each(member.rss_mib()? * MIB));
-    println!("| resident memory for each record during and after the restart | {peak:.0} and {now:.0} bytes |");
+    println!(
+        "| replay with a cold cache | {} |",
+        percentiles(&replay(&endpoint, records, RESULT_BYTES).await?)
+    );
+    let (peak, now) = (
+        each(process_number(&member, "status", "VmHWM:")? * 1_024.0),
+        each(member.rss_mib()? * MIB),
+    );
+    println!(
+        "| resident memory for each record during and after the restart | {peak:.0} and {now:.0} bytes |"
+    );
     member.signal(Signal::TERM)?;
     member.wait_for_end().await?;
     member.spawn_again(&[])?;
@@ -88,9 +109,12 @@ async fn one_member(programs: &Programs, records: u64) -> Result<()> {
 }
 
 async fn search_and_list(programs: &Programs, member: &Member, records: u64) -> Result<()> {
-    let (client, before) = (Client::connect([member.endpoint()]).await?, cpu_seconds(member.pid())?);
+    let (client, before) =
+        (Client::connect([member.endpoint()]).await?, cpu_seconds(member.pid())?);
     for n in (0..REPLAYS).map(|step| step * records / REPLAYS) {
-        let found = client.read(v1::SearchRequest { key: record(n, 0).0.key, ..Default::default() }).await?;
+        let found = client
+            .read(v1::SearchRequest { key: record(n, 0).0.key, ..Default::default() })
+            .await?;
         ensure!(found.records.len() == 1, "record {n} is not found");
     }
     let each_ms = (cpu_seconds(member.pid())? - before) * 1e3 / REPLAYS as f64;
@@ -105,7 +129,10 @@ async fn search_and_list(programs: &Programs, member: &Member, records: u64) -> 
         }
     }
     ensure!(list.wait()?.success() && lines == records + 1, "the list has {lines} lines");
-    println!("| memory of `once list` after 10 % and 90 % of the records | {} MiB |", sizes.join(" and "));
+    println!(
+        "| memory of `once list` after 10 % and 90 % of the records | {} MiB |",
+        sizes.join(" and ")
+    );
     Ok(())
 }
 
@@ -116,10 +143,21 @@ async fn unknown_outcomes(programs: &Programs, records: u64) -> Result<()> {
     in_parallel(records, CALLERS, move |n| {
         let (client, (begin, _)) = (client.clone(), record(n, 0));
         async move {
-            let (scope, key, reason) = (begin.scope.clone(), begin.key.clone(), "status 503".to_owned());
-            let (attempt, how) = (grant(&client, begin).await?, Some(v1::idempotency_fail_request::How::Unknown(true)));
+            let (scope, key, reason) =
+                (begin.scope.clone(), begin.key.clone(), "status 503".to_owned());
+            let (attempt, how) = (
+                grant(&client, begin).await?,
+                Some(v1::idempotency_fail_request::How::Unknown(true)),
+            );
             client
-                .change(v1::IdempotencyFailRequest { scope, key, attempt, how, reason, ..Default::default() })
+                .change(v1::IdempotencyFailRequest {
+                    scope,
+                    key,
+                    attempt,
+                    how,
+                    reason,
+                    ..Default::default()
+                })
                 .await?;
             Ok(())
         }
@@ -127,7 +165,9 @@ async fn unknown_outcomes(programs: &Programs, records: u64) -> Result<()> {
     .await?;
     let used = metric(&page(&member.endpoint(), "/metrics").await?, "tenure_memory_used_bytes")?;
     let [used, resident] = [used, member.rss_mib()? * MIB].map(|bytes| bytes / records as f64);
-    println!("| an unknown outcome: accounted and resident memory | {used:.0} and {resident:.0} bytes |");
+    println!(
+        "| an unknown outcome: accounted and resident memory | {used:.0} and {resident:.0} bytes |"
+    );
     Ok(())
 }
 
@@ -142,9 +182,12 @@ pub(crate) async fn grant(client: &Client, begin: v1::IdempotencyBeginRequest) -
 /// Measures a lock before and while records expire, all within a few seconds.
 async fn expiry(programs: &Programs, records: u64) -> Result<()> {
     let member = Member::start(Kind::Tenure, programs).await?;
-    let (endpoint, end) = (member.endpoint(), Instant::now() + Duration::from_secs(60 + records / 12_000));
-    store(&endpoint, 0..records, move |now| (end.saturating_duration_since(now).as_millis() as u64).max(60_000))
-        .await?;
+    let (endpoint, end) =
+        (member.endpoint(), Instant::now() + Duration::from_secs(60 + records / 12_000));
+    store(&endpoint, 0..records, move |now| {
+        (end.saturating_duration_since(now).as_millis() as u64).max(60_000)
+    })
+    .await?;
     let session = Client::connect([&endpoint]).await?.session().await?;
     let (mut before, mut during) = (Histogram::new(), Histogram::new());
     loop {
@@ -163,10 +206,17 @@ async fn expiry(programs: &Programs, records: u64) -> Result<()> {
         if metric(&page(&endpoint, "/metrics").await?, "tenure_idempotency_file_bytes")? == 0.0 {
             break;
         }
-        ensure!(end.elapsed() < Duration::from_secs(600), "the files of expired records are not removed");
+        ensure!(
+            end.elapsed() < Duration::from_secs(600),
+            "the files of expired records are not removed"
+        );
     }
     println!("| a lock on an idle member | {} |", percentiles(&before));
-    println!("| a lock while {records} records expire in {} s | {} |", end.elapsed().as_secs(), percentiles(&during));
+    println!(
+        "| a lock while {records} records expire in {} s | {} |",
+        end.elapsed().as_secs(),
+        percentiles(&during)
+    );
     Ok(())
 }
 
@@ -174,9 +224,18 @@ async fn three_members(programs: &Programs, records: u64) -> Result<()> {
     let mut cluster = Cluster::start(Kind::Tenure, programs, 3).await?;
     let (leader, began) = (cluster.leader().await?, Instant::now());
     store(&cluster.endpoint(leader), 0..records, |_| DAY_MS).await?;
-    println!("| three members: new records a second | {:.0} |", records as f64 / began.elapsed().as_secs_f64());
-    println!("| the leader's resident memory with {records} records | {:.0} MiB |", rss_mib(cluster.pids()[leader])?);
-    println!("| a fourth member has all results after | {:.1} s |", cluster.grow(programs).await?.as_secs_f64());
+    println!(
+        "| three members: new records a second | {:.0} |",
+        records as f64 / began.elapsed().as_secs_f64()
+    );
+    println!(
+        "| the leader's resident memory with {records} records | {:.0} MiB |",
+        rss_mib(cluster.pids()[leader])?
+    );
+    println!(
+        "| a fourth member has all results after | {:.1} s |",
+        cluster.grow(programs).await?.as_secs_f64()
+    );
     println!(
         "| replay at that member | {} |",
         percentiles(&replay(&cluster.endpoint(3), records, RESULT_BYTES).await?)
@@ -185,15 +244,28 @@ async fn three_members(programs: &Programs, records: u64) -> Result<()> {
 }
 
 /// The request for a record, with a key as long as a UUID, and its result.
-pub(crate) fn record(n: u64, result_bytes: usize) -> (v1::IdempotencyBeginRequest, v1::IdempotencyResult) {
+pub(crate) fn record(
+    n: u64,
+    result_bytes: usize,
+) -> (v1::IdempotencyBeginRequest, v1::IdempotencyResult) {
     let mut random = Rng::new(n + 1);
     let begin = v1::IdempotencyBeginRequest {
         scope: "POST /payments".to_owned(),
         key: format!("{:016x}{n:020}", random.next()),
-        fingerprint: Some(v1::Fingerprint { algorithm: "sha256".to_owned(), digest: random.bytes(32).into() }),
+        fingerprint: Some(v1::Fingerprint {
+            algorithm: "sha256".to_owned(),
+            digest: random.bytes(32).into(),
+        }),
         ..Default::default()
     };
-    (begin, v1::IdempotencyResult { status: 201, body_bytes: random.bytes(result_bytes).into(), ..Default::default() })
+    (
+        begin,
+        v1::IdempotencyResult {
+            status: 201,
+            body_bytes: random.bytes(result_bytes).into(),
+            ..Default::default()
+        },
+    )
 }
 
 /// Begins and completes records. The client numbers its requests.
@@ -209,7 +281,15 @@ async fn store(
         async move {
             let (scope, key, result) = (begin.scope.clone(), begin.key.clone(), Some(result));
             let attempt = grant(&client, begin).await?;
-            client.change(v1::IdempotencyCompleteRequest { scope, key, attempt, result, ..Default::default() }).await?;
+            client
+                .change(v1::IdempotencyCompleteRequest {
+                    scope,
+                    key,
+                    attempt,
+                    result,
+                    ..Default::default()
+                })
+                .await?;
             Ok(())
         }
     })
@@ -239,7 +319,12 @@ pub(crate) fn percentiles(latencies: &Histogram) -> String {
 /// Drops the member's files from the page cache.
 fn evict(member: &Member) -> Result<()> {
     for file in std::fs::read_dir(member.data_dir())? {
-        rustix::fs::fadvise(std::fs::File::open(file?.path())?, 0, None, rustix::fs::Advice::DontNeed)?;
+        rustix::fs::fadvise(
+            std::fs::File::open(file?.path())?,
+            0,
+            None,
+            rustix::fs::Advice::DontNeed,
+        )?;
     }
     Ok(())
 }

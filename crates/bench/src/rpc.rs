@@ -33,7 +33,9 @@ pub(crate) struct ResponseStream {
 impl Rpc {
     pub(crate) async fn connect(endpoint: &str) -> Result<Self> {
         let address = endpoint.trim_start_matches("http://");
-        let tcp = TcpStream::connect(address).await.with_context(|| format!("connecting to {address}"))?;
+        let tcp = TcpStream::connect(address)
+            .await
+            .with_context(|| format!("connecting to {address}"))?;
         tcp.set_nodelay(true)?;
         let (send, connection) = h2::client::Builder::new()
             .initial_window_size(4 << 20)
@@ -67,7 +69,8 @@ impl Rpc {
         std::future::poll_fn(|cx| self.send.poll_ready(cx)).await?;
         let (response, mut body) = self.send.send_request(head, false)?;
         body.send_data(frame(request), true)?;
-        let mut receive = ResponseStream { response: Some(response), body: None, buffer: BytesMut::new() };
+        let mut receive =
+            ResponseStream { response: Some(response), body: None, buffer: BytesMut::new() };
         let message = receive.next_bytes().await?;
         let status = receive.finish().await;
         match (message, status) {
@@ -81,7 +84,14 @@ impl Rpc {
         let head = self.head(Q::PATH)?;
         std::future::poll_fn(|cx| self.send.poll_ready(cx)).await?;
         let (response, send) = self.send.send_request(head, false)?;
-        Ok(Stream { send, receive: ResponseStream { response: Some(response), body: None, buffer: BytesMut::new() } })
+        Ok(Stream {
+            send,
+            receive: ResponseStream {
+                response: Some(response),
+                body: None,
+                buffer: BytesMut::new(),
+            },
+        })
     }
 }
 
@@ -152,7 +162,10 @@ fn check_status(headers: &http::HeaderMap) -> Result<()> {
         Some(code) => bail!(
             "gRPC status {}: {}",
             code.escape_ascii(),
-            headers.get("grpc-message").map(|m| m.as_bytes().escape_ascii().to_string()).unwrap_or_default()
+            headers
+                .get("grpc-message")
+                .map(|m| m.as_bytes().escape_ascii().to_string())
+                .unwrap_or_default()
         ),
     }
 }

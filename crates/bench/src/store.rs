@@ -57,9 +57,15 @@ struct Subject {
 
 pub(crate) async fn run(args: StoreArgs) -> Result<()> {
     let tenure = args.tenure.program()?;
-    let (disk, needed) =
-        (rustix::fs::statvfs(std::env::temp_dir())?, args.keys * 1_000 + args.preload as u64 * 500 + (4 << 30));
-    ensure!(disk.f_bavail * disk.f_frsize > needed, "this needs {} GiB of free space in TMPDIR", needed >> 30);
+    let (disk, needed) = (
+        rustix::fs::statvfs(std::env::temp_dir())?,
+        args.keys * 1_000 + args.preload as u64 * 500 + (4 << 30),
+    );
+    ensure!(
+        disk.f_bavail * disk.f_frsize > needed,
+        "this needs {} GiB of free space in TMPDIR",
+        needed >> 30
+    );
     let mut subject = Subject::start(tenure.clone()).await?;
     let url = match args.database.or(std::env::var("TENURE_TEST_STORE_URL").ok()) {
         Some(url) => url,
@@ -76,16 +82,22 @@ pub(crate) async fn run(args: StoreArgs) -> Result<()> {
         let (count, began) = (total - subject.keys, Instant::now());
         subject.add_keys(count, 256).await?;
         subject.wait_for_copy().await?;
-        println!("| up to {total} keys: new keys a second | {:.0} |", count as f64 / began.elapsed().as_secs_f64());
+        println!(
+            "| up to {total} keys: new keys a second | {:.0} |",
+            count as f64 / began.elapsed().as_secs_f64()
+        );
         subject.measure_restart(&flags).await?;
     }
-    let others = [("without the option", Some(tenure)), ("the baseline, without the option", args.baseline)];
-    let others: Vec<_> = others.into_iter().filter_map(|(name, program)| Some((name, program?))).collect();
+    let others =
+        [("without the option", Some(tenure)), ("the baseline, without the option", args.baseline)];
+    let others: Vec<_> =
+        others.into_iter().filter_map(|(name, program)| Some((name, program?))).collect();
     compare(&mut subject, &others, args.keys).await?;
     if let Some(database) = subject.database.as_ref().filter(|_| args.preload > 0) {
         let sql = connect(database).await?;
         for first in (1..args.preload).step_by(1_000_000) {
-            sql.execute(PRELOAD, &[&args.preload, &first, &args.preload.min(first + 999_999)]).await?;
+            sql.execute(PRELOAD, &[&args.preload, &first, &args.preload.min(first + 999_999)])
+                .await?;
         }
         sql.batch_execute("vacuum analyze tenure_records").await?;
         sql.batch_execute("checkpoint").await?;
@@ -109,7 +121,8 @@ fn database_cpu(database: &Server) -> Result<f64> {
 
 impl Subject {
     async fn start(tenure: PathBuf) -> Result<Self> {
-        let member = Member::start(Kind::Tenure, &Programs { tenure, etcd: PathBuf::new() }).await?;
+        let member =
+            Member::start(Kind::Tenure, &Programs { tenure, etcd: PathBuf::new() }).await?;
         Ok(Self { member, database: None, keys: 0 })
     }
 
@@ -120,14 +133,18 @@ impl Subject {
 
     /// Begins and completes new keys. Returns how long that took.
     async fn add_keys(&mut self, count: u64, callers: u64) -> Result<Duration> {
-        let (client, first, began) = (Client::connect([self.member.endpoint()]).await?, self.keys, Instant::now());
+        let (client, first, began) =
+            (Client::connect([self.member.endpoint()]).await?, self.keys, Instant::now());
         self.keys += count;
         in_parallel(count, callers, move |n| {
             let (client, (begin, result)) = (client.clone(), record(first + n, RESULT_BYTES));
             async move {
                 let attempt = loop {
                     match grant(&client, begin.clone()).await {
-                        Err(error) if error.downcast_ref().and_then(Error::code) == Some(Code::StoreUnavailable) => {
+                        Err(error)
+                            if error.downcast_ref().and_then(Error::code)
+                                == Some(Code::StoreUnavailable) =>
+                        {
                             ensure!(REFUSALS.fetch_add(1, Ordering::Relaxed) < 100_000, error);
                             tokio::time::sleep(Duration::from_secs(1)).await;
                         }
@@ -136,7 +153,13 @@ impl Subject {
                 };
                 let (scope, key, result) = (begin.scope, begin.key, Some(result));
                 client
-                    .change(v1::IdempotencyCompleteRequest { scope, key, attempt, result, ..Default::default() })
+                    .change(v1::IdempotencyCompleteRequest {
+                        scope,
+                        key,
+                        attempt,
+                        result,
+                        ..Default::default()
+                    })
                     .await?;
                 Ok(())
             }
@@ -152,14 +175,18 @@ impl Subject {
             if status.attached && status.uncopied_records == 0 && status.problem.is_empty() {
                 return Ok(());
             }
-            ensure!(began.elapsed() < Duration::from_secs(900), "the copy does not end: {status:?}");
+            ensure!(
+                began.elapsed() < Duration::from_secs(900),
+                "the copy does not end: {status:?}"
+            );
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
     }
 
     async fn measure_restart(&mut self, flags: &[&str]) -> Result<()> {
         let member = &mut self.member;
-        let (resident, peak) = (member.rss_mib()?, process_number(member, "status", "VmHWM:")? / 1_024.0);
+        let (resident, peak) =
+            (member.rss_mib()?, process_number(member, "status", "VmHWM:")? / 1_024.0);
         println!("| resident memory, and its peak | {resident:.0} and {peak:.0} MiB |");
         member.signal(Signal::KILL)?;
         member.wait_for_end().await?;
@@ -180,8 +207,10 @@ async fn add_rows(
     in_parallel(numbers.end - first, callers, move |n| {
         let (connections, key) = (connections.clone(), record(first + n, 0).0.key);
         async move {
-            let ((sql, [claim, complete]), result) =
-                (&connections[(n % callers) as usize], format!("{:0RESULT_BYTES$}", Rng::new(n + 1).next()));
+            let ((sql, [claim, complete]), result) = (
+                &connections[(n % callers) as usize],
+                format!("{:0RESULT_BYTES$}", Rng::new(n + 1).next()),
+            );
             let changed = sql.execute(claim, &[&key, &"caller"]).await?
                 + sql.execute(complete, &[&key, &"caller", &result]).await?;
             ensure!(changed == 2, "the key was not new");
@@ -196,7 +225,10 @@ async fn add_rows(
 /// The CPU time of all processes also counts between their rounds, when they copy and vacuum.
 async fn compare(subject: &mut Subject, others: &[(&str, PathBuf)], scale: u64) -> Result<()> {
     if let Some(database) = &subject.database {
-        let size = connect(database).await?.query_one("select pg_total_relation_size('tenure_records')", &[]).await?;
+        let size = connect(database)
+            .await?
+            .query_one("select pg_total_relation_size('tenure_records')", &[])
+            .await?;
         println!("| the table with its indexes | {:.2} GB |", size.get::<_, i64>(0) as f64 / 1e9);
     }
     for (callers, each_round) in [(64, scale / 200), (1, scale / 4_000)] {
@@ -212,12 +244,14 @@ async fn compare(subject: &mut Subject, others: &[(&str, PathBuf)], scale: u64) 
             let other = Subject::start(program.clone()).await?;
             members.push((name, other.cpu()?[0], other, Duration::ZERO));
         }
-        let (connections, before, table_before) = (Arc::new(connections), subject.cpu()?, database_cpu(&table)?);
+        let (connections, before, table_before) =
+            (Arc::new(connections), subject.cpu()?, database_cpu(&table)?);
         let (mut time, mut table_time) = (Duration::ZERO, Duration::ZERO);
         for round in 0..ROUNDS {
             time += subject.add_keys(each_round, callers).await?;
             subject.wait_for_copy().await?;
-            table_time += add_rows(connections.clone(), round * each_round..(round + 1) * each_round).await?;
+            table_time +=
+                add_rows(connections.clone(), round * each_round..(round + 1) * each_round).await?;
             members.reverse();
             for (.., other, time) in &mut members {
                 *time += other.add_keys(each_round, callers).await?;
@@ -225,7 +259,8 @@ async fn compare(subject: &mut Subject, others: &[(&str, PathBuf)], scale: u64) 
         }
         let keys = (ROUNDS * each_round) as f64;
         let report = |name: &str, cpu: &[f64], time: Duration| {
-            let cpu: Vec<_> = cpu.iter().map(|seconds| format!("{:.1}", seconds * 1e6 / keys)).collect();
+            let cpu: Vec<_> =
+                cpu.iter().map(|seconds| format!("{:.1}", seconds * 1e6 / keys)).collect();
             println!(
                 "| {callers} callers, {name} | {} us of CPU for a key, {:.0} a second |",
                 cpu.join(" + "),
@@ -234,7 +269,9 @@ async fn compare(subject: &mut Subject, others: &[(&str, PathBuf)], scale: u64) 
         };
         let after = subject.cpu()?;
         match subject.database {
-            Some(_) => report("member + database", &[after[0] - before[0], after[1] - before[1]], time),
+            Some(_) => {
+                report("member + database", &[after[0] - before[0], after[1] - before[1]], time)
+            }
             None => report("only the member", &[after[0] - before[0]], time),
         }
         report("a table in PostgreSQL alone", &[database_cpu(&table)? - table_before], table_time);

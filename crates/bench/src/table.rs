@@ -21,19 +21,52 @@ pub(crate) struct Table {
 
 impl Table {
     /// Adds a row where higher is better. The goal is at least `factor` times etcd's result.
-    pub(crate) fn at_least(&mut self, label: &str, unit: &'static str, tenure: f64, etcd: f64, factor: f64) {
+    pub(crate) fn at_least(
+        &mut self,
+        label: &str,
+        unit: &'static str,
+        tenure: f64,
+        etcd: f64,
+        factor: f64,
+    ) {
         let met = tenure >= etcd * factor;
-        self.push(Row { label: label.into(), unit, tenure, etcd, goal: Some((format!("at least {factor}x"), met)) });
+        self.push(Row {
+            label: label.into(),
+            unit,
+            tenure,
+            etcd,
+            goal: Some((format!("at least {factor}x"), met)),
+        });
     }
 
     /// Adds a row where lower is better. The goal is at most `factor` times etcd's result.
-    pub(crate) fn at_most(&mut self, label: &str, unit: &'static str, tenure: f64, etcd: f64, factor: f64) {
+    pub(crate) fn at_most(
+        &mut self,
+        label: &str,
+        unit: &'static str,
+        tenure: f64,
+        etcd: f64,
+        factor: f64,
+    ) {
         let met = tenure <= etcd * factor;
-        self.push(Row { label: label.into(), unit, tenure, etcd, goal: Some((format!("at most {factor}x"), met)) });
+        self.push(Row {
+            label: label.into(),
+            unit,
+            tenure,
+            etcd,
+            goal: Some((format!("at most {factor}x"), met)),
+        });
     }
 
     /// Adds a row whose goal is at most `limit`, regardless of etcd's result.
-    pub(crate) fn below(&mut self, label: &str, unit: &'static str, tenure: f64, etcd: f64, limit: f64) {
+    pub(crate) fn below(
+        &mut self,
+        label: &str,
+        unit: &'static str,
+        tenure: f64,
+        etcd: f64,
+        limit: f64,
+    ) {
         let met = tenure <= limit;
         let goal = Some((format!("at most {limit:.3} {unit}"), met));
         self.push(Row { label: label.into(), unit, tenure, etcd, goal });
@@ -50,7 +83,10 @@ impl Table {
             Some((goal, false)) => format!(" ({goal}: MISSED)"),
             None => String::new(),
         };
-        eprintln!("  {}: tenure {:.3}, etcd {:.3} {}{goal}", row.label, row.tenure, row.etcd, row.unit);
+        eprintln!(
+            "  {}: tenure {:.3}, etcd {:.3} {}{goal}",
+            row.label, row.tenure, row.etcd, row.unit
+        );
         self.rows.push(row);
     }
 

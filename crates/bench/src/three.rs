@@ -73,16 +73,31 @@ impl Settings {
 
 /// Measures the cells one by one. If a cell fails for one server, that result is missing from the
 /// table, the remaining cells are still measured, and an error is returned.
-pub(crate) async fn run(programs: &Programs, duration: Duration, settings: &Settings) -> Result<()> {
+pub(crate) async fn run(
+    programs: &Programs,
+    duration: Duration,
+    settings: &Settings,
+) -> Result<()> {
     let mut run = Run { programs, duration, settings, table: Table::default(), failed: false };
     for cell in <Cell as clap::ValueEnum>::value_variants() {
         if settings.cells.is_empty() || settings.cells.contains(cell) {
             match cell {
-                Cell::Put64 => run.steady("put 256 B, 64 clients", 64, 4.0, async |_, t| load::put(t).await).await,
-                Cell::Put256 => run.steady("put 256 B, 256 clients", 256, 4.0, async |_, t| load::put(t).await).await,
-                Cell::Native => run.steady("native put 256 B, 256 callers", 256, 6.0, native_put).await,
+                Cell::Put64 => {
+                    run.steady("put 256 B, 64 clients", 64, 4.0, async |_, t| load::put(t).await)
+                        .await
+                }
+                Cell::Put256 => {
+                    run.steady("put 256 B, 256 clients", 256, 4.0, async |_, t| load::put(t).await)
+                        .await
+                }
+                Cell::Native => {
+                    run.steady("native put 256 B, 256 callers", 256, 6.0, native_put).await
+                }
                 Cell::Get64 => {
-                    run.steady("linearizable get, 64 clients", 64, 1.8, async |_, t| load::get(t).await).await;
+                    run.steady("linearizable get, 64 clients", 64, 1.8, async |_, t| {
+                        load::get(t).await
+                    })
+                    .await;
                 }
                 Cell::Failover => run.failover().await,
                 Cell::LeadershipTransfer => run.transfer_leadership().await,
@@ -128,7 +143,11 @@ impl<T> Both<T> {
 
 impl Run<'_> {
     /// Runs `measure` on a fresh Tenure cluster, then on a fresh etcd cluster.
-    async fn both<T>(&mut self, cell: &str, measure: impl AsyncFn(&mut Cluster) -> Result<T>) -> Both<T> {
+    async fn both<T>(
+        &mut self,
+        cell: &str,
+        measure: impl AsyncFn(&mut Cluster) -> Result<T>,
+    ) -> Both<T> {
         let (mut tenure, mut etcd) = (None, None);
         for (kind, side) in [(Kind::Tenure, &mut tenure), (Kind::Etcd, &mut etcd)] {
             let measured = match Cluster::start(kind, self.programs, MEMBERS).await {
@@ -173,13 +192,23 @@ impl Run<'_> {
                 let mut times = Vec::new();
                 for round in 1..=rounds {
                     times.push(kill_leader(cluster).await?);
-                    eprintln!("{} failover {round}: {:.0} ms", cluster.name(), times[times.len() - 1]);
+                    eprintln!(
+                        "{} failover {round}: {:.0} ms",
+                        cluster.name(),
+                        times[times.len() - 1]
+                    );
                 }
                 Ok(times)
             })
             .await;
         let (ours, theirs) = both.map(|times| median(times.clone()));
-        self.table.below(&format!("kill -9 of the leader: median of {rounds}"), "ms", ours, theirs, 400.0);
+        self.table.below(
+            &format!("kill -9 of the leader: median of {rounds}"),
+            "ms",
+            ours,
+            theirs,
+            400.0,
+        );
         let (ours, theirs) = both.map(|times| most(times));
         self.table.add("kill -9 of the leader: longest", "ms", ours, theirs);
     }
@@ -192,8 +221,12 @@ impl Run<'_> {
                 .both(name, async |cluster| {
                     let (mut usual, mut gaps) = (Vec::new(), Vec::new());
                     for round in 1..=rounds {
-                        let WriteGap { before, during } = transfer_leadership(cluster, method).await?;
-                        eprintln!("{} {name} {round}: {during:.1} ms, before it {before:.1} ms", cluster.name());
+                        let WriteGap { before, during } =
+                            transfer_leadership(cluster, method).await?;
+                        eprintln!(
+                            "{} {name} {round}: {during:.1} ms, before it {before:.1} ms",
+                            cluster.name()
+                        );
                         usual.push(before);
                         gaps.push(during);
                     }
@@ -201,9 +234,20 @@ impl Run<'_> {
                 })
                 .await;
             let (ours, theirs) = both.map(|(usual, _)| median(usual.clone()));
-            self.table.add(&format!("{name}: silence in the second before, median"), "ms", ours, theirs);
+            self.table.add(
+                &format!("{name}: silence in the second before, median"),
+                "ms",
+                ours,
+                theirs,
+            );
             let (ours, theirs) = both.map(|(_, gaps)| median(gaps.clone()));
-            self.table.below(&format!("{name}: silence, median of {rounds}"), "ms", ours, theirs, 20.0);
+            self.table.below(
+                &format!("{name}: silence, median of {rounds}"),
+                "ms",
+                ours,
+                theirs,
+                20.0,
+            );
             let (ours, theirs) = both.map(|(_, gaps)| most(gaps));
             self.table.below(&format!("{name}: silence, longest"), "ms", ours, theirs, 20.0);
         }
@@ -215,7 +259,8 @@ impl Run<'_> {
         let both = self
             .both("growth", async |cluster| {
                 let target = filled(cluster, GROWTH_CLIENTS, duration, keys).await?;
-                let before = load::put(&target).await?.printed(cluster.name(), "put before the growth");
+                let before =
+                    load::put(&target).await?.printed(cluster.name(), "put before the growth");
                 let (during, took) = load::put_during(&target, cluster.grow(programs)).await?;
                 let took = took?.as_secs_f64();
                 let during = during.printed(cluster.name(), "put during the growth");
@@ -256,11 +301,23 @@ impl Run<'_> {
 const KEYS: u64 = 10_000;
 
 /// Writes the initial keys, and returns the [`Target`] for the workload.
-async fn filled(cluster: &mut Cluster, clients: usize, duration: Duration, keys: u64) -> Result<Target> {
+async fn filled(
+    cluster: &mut Cluster,
+    clients: usize,
+    duration: Duration,
+    keys: u64,
+) -> Result<Target> {
     let leader = cluster.leader().await?;
     load::fill(&cluster.endpoint(leader), keys, 256).await?;
     cluster.wait_until_caught_up().await?;
-    Ok(Target { endpoints: cluster.endpoints(), pids: cluster.pids(), clients, duration, value_bytes: 256, keys })
+    Ok(Target {
+        endpoints: cluster.endpoints(),
+        pids: cluster.pids(),
+        clients,
+        duration,
+        value_bytes: 256,
+        keys,
+    })
 }
 
 fn most(values: &[f64]) -> f64 {
@@ -368,12 +425,19 @@ impl Writer {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
             for n in 0.. {
                 ticks.tick().await;
-                let (mut rpc, sender) = (connections[n % connections.len()].clone(), sender.clone());
+                let (mut rpc, sender) =
+                    (connections[n % connections.len()].clone(), sender.clone());
                 tokio::spawn(async move {
-                    let put = pb::PutRequest { key: key(n as u64).into(), value: "1".into(), ..Default::default() };
+                    let put = pb::PutRequest {
+                        key: key(n as u64).into(),
+                        value: "1".into(),
+                        ..Default::default()
+                    };
                     let begun = Instant::now();
                     // A failed put is not acknowledged, so it lengthens the measured gap.
-                    if let Ok(Ok(_)) = tokio::time::timeout(WRITE_TIMEOUT, rpc.undecoded(&put)).await {
+                    if let Ok(Ok(_)) =
+                        tokio::time::timeout(WRITE_TIMEOUT, rpc.undecoded(&put)).await
+                    {
                         let _ = sender.send(Ack { begun, at: Instant::now() });
                     }
                 });
@@ -392,12 +456,15 @@ impl Writer {
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), wait).await.context("no write was acknowledged in a minute")?
+        tokio::time::timeout(Duration::from_secs(60), wait)
+            .await
+            .context("no write was acknowledged in a minute")?
     }
 
     /// The times of all acknowledgements so far, in order.
     fn acknowledged(&mut self) -> Vec<Instant> {
-        let mut all: Vec<Instant> = std::iter::from_fn(|| self.acks.try_recv().ok()).map(|a| a.at).collect();
+        let mut all: Vec<Instant> =
+            std::iter::from_fn(|| self.acks.try_recv().ok()).map(|a| a.at).collect();
         all.sort();
         all
     }

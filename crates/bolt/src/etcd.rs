@@ -103,7 +103,8 @@ pub fn write_after_keys<W: Write>(file: &mut Writer<W>, metadata: &Metadata) -> 
     file.bucket(b"members_removed")?;
     file.bucket(META)?;
     file.item(b"consistent_index", &metadata.index.to_be_bytes())?;
-    let compacted = metadata.compacted.map(|revision| change_key(RevisionId { revision, sub: 0 }, false));
+    let compacted =
+        metadata.compacted.map(|revision| change_key(RevisionId { revision, sub: 0 }, false));
     for name in [&b"finishedCompactRev"[..], b"scheduledCompactRev"] {
         if let Some(compacted) = &compacted {
             file.item(name, compacted)?;
@@ -177,7 +178,10 @@ fn message<M: Message + Default>(bytes: &[u8], kind: &str) -> Result<M, String> 
 }
 
 fn number(bytes: &[u8]) -> Result<u64, String> {
-    bytes.try_into().map(u64::from_be_bytes).map_err(|_| format!("a number has {} bytes and not 8", bytes.len()))
+    bytes
+        .try_into()
+        .map(u64::from_be_bytes)
+        .map_err(|_| format!("a number has {} bytes and not 8", bytes.len()))
 }
 
 fn parse_revision(name: &[u8]) -> Result<(RevisionId, bool), String> {
@@ -185,7 +189,9 @@ fn parse_revision(name: &[u8]) -> Result<(RevisionId, bool), String> {
         [rest @ .., b't'] if name.len() == 18 => (true, rest),
         _ => (false, name),
     };
-    let parts = rest.split_at_checked(8).and_then(|(revision, rest)| Some((revision, rest.strip_prefix(b"_")?)));
+    let parts = rest
+        .split_at_checked(8)
+        .and_then(|(revision, rest)| Some((revision, rest.strip_prefix(b"_")?)));
     let (Some((revision, sub)), 17) = (parts, rest.len()) else {
         return Err(format!("`{}` is not a revision", name.escape_ascii()));
     };

@@ -72,11 +72,14 @@ impl<R: Read + Seek> Reader<R> {
         let meta = find_meta(&mut file, bytes)?;
         let end = meta.pages.checked_mul(meta.page_bytes).filter(|end| *end <= bytes);
         let Some(end) = end else {
-            let reason =
-                format!("the database has {} pages of {} bytes, but the file is shorter", meta.pages, meta.page_bytes);
+            let reason = format!(
+                "the database has {} pages of {} bytes, but the file is shorter",
+                meta.pages, meta.page_bytes
+            );
             return Err(Error::Damaged { offset: bytes, reason });
         };
-        let mut reader = Self { file, bytes: end, page_bytes: meta.page_bytes, buckets: BTreeMap::new() };
+        let mut reader =
+            Self { file, bytes: end, page_bytes: meta.page_bytes, buckets: BTreeMap::new() };
         let mut buckets = BTreeMap::new();
         reader.walk(meta.root, &mut |item| {
             if item.flags & IS_BUCKET != 0 {
@@ -99,8 +102,9 @@ impl<R: Read + Seek> Reader<R> {
         bucket: &[u8],
         mut item: impl FnMut(&[u8], &[u8]) -> Result<(), String>,
     ) -> Result<(), Error> {
-        let mut each =
-            |it: Item<'_>| item(it.key, it.value).map_err(|reason| Error::Damaged { offset: it.offset, reason });
+        let mut each = |it: Item<'_>| {
+            item(it.key, it.value).map_err(|reason| Error::Damaged { offset: it.offset, reason })
+        };
         match self.buckets.get(bucket).cloned() {
             None => Ok(()),
             Some(Bucket::Tree(root)) => self.walk(root, &mut each),
@@ -114,7 +118,11 @@ impl<R: Read + Seek> Reader<R> {
         }
     }
 
-    fn walk(&mut self, root: u64, item: &mut dyn FnMut(Item<'_>) -> Result<(), Error>) -> Result<(), Error> {
+    fn walk(
+        &mut self,
+        root: u64,
+        item: &mut dyn FnMut(Item<'_>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         let pages_left = self.bytes / self.page_bytes;
         self.descend(root, 0, &mut Walk { last: None, pages_left, item })
     }
@@ -134,7 +142,10 @@ impl<R: Read + Seek> Reader<R> {
                 }
                 Ok(())
             }
-            kind => Err(Error::Damaged { offset, reason: format!("a page of a tree has the unknown kind {kind:#x}") }),
+            kind => Err(Error::Damaged {
+                offset,
+                reason: format!("a page of a tree has the unknown kind {kind:#x}"),
+            }),
         }
     }
 
@@ -142,16 +153,25 @@ impl<R: Read + Seek> Reader<R> {
     fn page(&mut self, number: u64) -> Result<(u64, Vec<u8>), Error> {
         let pages = self.bytes / self.page_bytes;
         if !(2..pages).contains(&number) {
-            return Err(damaged(self.bytes, &format!("page {number} does not exist, but another page refers to it")));
+            return Err(damaged(
+                self.bytes,
+                &format!("page {number} does not exist, but another page refers to it"),
+            ));
         }
         let offset = number * self.page_bytes;
         let head = read(&mut self.file, offset, HEAD)?;
         if u64_at(&head, 0) != number {
-            return Err(damaged(offset, &format!("page {number} has the number {}", u64_at(&head, 0))));
+            return Err(damaged(
+                offset,
+                &format!("page {number} has the number {}", u64_at(&head, 0)),
+            ));
         }
         let length = (u64::from(u32_at(&head, 12)) + 1) * self.page_bytes;
         if length > BYTES_MAX || length > self.bytes - offset {
-            return Err(damaged(offset, &format!("page {number} has a wrong length, {length} bytes")));
+            return Err(damaged(
+                offset,
+                &format!("page {number} has a wrong length, {length} bytes"),
+            ));
         }
         Ok((offset, read(&mut self.file, offset, length as usize)?))
     }
@@ -205,7 +225,8 @@ fn count(page: &[u8]) -> usize {
 
 fn element(page: &[u8], offset: u64, index: usize) -> Result<&[u8], Error> {
     let at = HEAD + index * ELEMENT;
-    page.get(at..at + ELEMENT).ok_or_else(|| damaged(offset, "a page lists more items than fit in it"))
+    page.get(at..at + ELEMENT)
+        .ok_or_else(|| damaged(offset, "a page lists more items than fit in it"))
 }
 
 /// Returns the newer intact meta page. The offset of the second meta page is the page size, which
@@ -226,7 +247,9 @@ fn find_meta(file: &mut (impl Read + Seek), bytes: u64) -> Result<Meta, Error> {
         }
         size *= 2;
     }
-    newest.ok_or(Error::Foreign("it is not a database of etcd: neither of its first two pages is one"))
+    newest.ok_or(Error::Foreign(
+        "it is not a database of etcd: neither of its first two pages is one",
+    ))
 }
 
 fn meta(file: &mut (impl Read + Seek), page_at: u64, bytes: u64) -> Result<Option<Meta>, Error> {
@@ -242,7 +265,9 @@ fn meta(file: &mut (impl Read + Seek), page_at: u64, bytes: u64) -> Result<Optio
         && page_bytes.is_power_of_two()
         && (PAGE_MIN..=PAGE_MAX).contains(&page_bytes);
     if is_valid && u32_at(meta, 4) != VERSION {
-        return Err(Error::Foreign("the database has an unsupported version of bbolt: only version 2 can be read"));
+        return Err(Error::Foreign(
+            "the database has an unsupported version of bbolt: only version 2 can be read",
+        ));
     }
     let (root, pages, transaction) = (u64_at(meta, 16), u64_at(meta, 40), u64_at(meta, 48));
     Ok(is_valid.then_some(Meta { page_bytes, root, pages, transaction }))

@@ -1,6 +1,8 @@
 //! Writes a whole bbolt file sequentially.
 
-use crate::{BRANCH, ELEMENT, FREE, HEAD, IS_BUCKET, LEAF, MAGIC, META, META_BYTES, VERSION, checksum};
+use crate::{
+    BRANCH, ELEMENT, FREE, HEAD, IS_BUCKET, LEAF, MAGIC, META, META_BYTES, VERSION, checksum,
+};
 use std::io::{self, Write};
 
 const PAGE: usize = 4096;
@@ -50,7 +52,13 @@ impl<W: Write> Writer<W> {
             out.write_all(&meta_page(number, pages))?;
         }
         out.write_all(&page(2, FREE, &Level::default()))?;
-        Ok(Self { out: Some(out), next: FIRST_DATA_PAGE, pages, bucket: None, buckets: Tree::default() })
+        Ok(Self {
+            out: Some(out),
+            next: FIRST_DATA_PAGE,
+            pages,
+            bucket: None,
+            buckets: Tree::default(),
+        })
     }
 
     /// Begins the next bucket.
@@ -91,13 +99,17 @@ impl<W: Write> Writer<W> {
         value.extend_from_slice(&[0; 8]);
         let mut buckets = std::mem::take(&mut self.buckets);
         let value_bytes = value.len();
-        buckets.add(self, Element { key: name, flags_or_page: IS_BUCKET.into(), value, value_bytes })?;
+        buckets.add(
+            self,
+            Element { key: name, flags_or_page: IS_BUCKET.into(), value, value_bytes },
+        )?;
         self.buckets = buckets;
         Ok(())
     }
 
     fn add(&mut self, key: &[u8], value: &[u8], value_bytes: usize) -> io::Result<()> {
-        let (name, mut tree) = self.bucket.take().ok_or_else(|| invalid_input("an item needs a bucket"))?;
+        let (name, mut tree) =
+            self.bucket.take().ok_or_else(|| invalid_input("an item needs a bucket"))?;
         // The measuring pass needs only the value's length, so skip the copy.
         let value = if self.out.is_some() { value.to_vec() } else { Vec::new() };
         tree.add(self, Element { key: key.to_vec(), flags_or_page: 0, value, value_bytes })?;
@@ -170,7 +182,12 @@ impl Tree {
         self.push(out, 0, element)
     }
 
-    fn push<W: Write>(&mut self, out: &mut Writer<W>, depth: usize, element: Element) -> io::Result<()> {
+    fn push<W: Write>(
+        &mut self,
+        out: &mut Writer<W>,
+        depth: usize,
+        element: Element,
+    ) -> io::Result<()> {
         let bytes = ELEMENT + element.key.len() + element.value_bytes;
         // A branch page needs at least two children, or the tree would grow upwards forever.
         let needed = if depth == 0 { 1 } else { 2 };
@@ -192,7 +209,11 @@ impl Tree {
             self.levels.push(Level::default());
         }
         let key = level.elements.into_iter().next().map(|first| first.key).unwrap_or_default();
-        self.push(out, depth + 1, Element { key, flags_or_page: page, value: Vec::new(), value_bytes: 0 })
+        self.push(
+            out,
+            depth + 1,
+            Element { key, flags_or_page: page, value: Vec::new(), value_bytes: 0 },
+        )
     }
 
     /// Writes the remaining pages, and returns the number of the root page.

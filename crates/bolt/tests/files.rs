@@ -39,17 +39,23 @@ fn read(bytes: &[u8], name: &str) -> Result<Items, Error> {
 }
 
 fn items(count: usize, key_bytes: usize, value_bytes: impl Fn(usize) -> usize) -> Items {
-    (0..count).map(|i| (format!("{i:0key_bytes$}").into_bytes(), vec![i as u8; value_bytes(i)])).collect()
+    (0..count)
+        .map(|i| (format!("{i:0key_bytes$}").into_bytes(), vec![i as u8; value_bytes(i)]))
+        .collect()
 }
 
 #[test]
 fn trees_of_every_height_are_read_back() {
-    for (count, key_bytes) in [(0, 1), (1, 4), (3, 8), (200, 17), (20_000, 17), (600, 2_500), (9, 32_768)] {
+    for (count, key_bytes) in
+        [(0, 1), (1, 4), (3, 8), (200, 17), (20_000, 17), (600, 2_500), (9, 32_768)]
+    {
         let many = items(count, key_bytes, |i| if i % 97 == 5 { 9_000 } else { i % 60 });
         let bytes = write(&[("a", Vec::new()), ("b", many.clone()), ("c", items(2, 2, |_| 0))]);
         assert_eq!(read(&bytes, "b").unwrap(), many, "{count} keys of {key_bytes}");
         assert_eq!(read(&bytes, "c").unwrap().len(), 2);
-        assert!(read(&bytes, "a").unwrap().is_empty() && read(&bytes, "absent").unwrap().is_empty());
+        assert!(
+            read(&bytes, "a").unwrap().is_empty() && read(&bytes, "absent").unwrap().is_empty()
+        );
     }
 }
 
@@ -58,7 +64,8 @@ fn input_that_does_not_fit_the_format_is_refused() {
     let mut file = Writer::measuring();
     assert!(file.sized(b"k", 1).is_err(), "no bucket has begun");
     file.bucket(b"b").unwrap();
-    for (key, fits) in [(&b"k"[..], true), (b"k", false), (b"j", false), (b"", false), (b"l", true)] {
+    for (key, fits) in [(&b"k"[..], true), (b"k", false), (b"j", false), (b"", false), (b"l", true)]
+    {
         assert_eq!(file.sized(key, 1).is_ok(), fits, "{}", key.escape_ascii());
         if !fits {
             file = Writer::measuring();
@@ -126,7 +133,10 @@ fn etcd_state_is_read_back() {
         compacted: Some(2),
         index: 12,
         term: 3,
-        leases: vec![Lease { id: 7, ttl: 60, remaining_ttl: 0 }, Lease { id: -7, ttl: 60, remaining_ttl: 9 }],
+        leases: vec![
+            Lease { id: 7, ttl: 60, remaining_ttl: 0 },
+            Lease { id: -7, ttl: 60, remaining_ttl: 9 },
+        ],
         access: Access {
             enabled: true,
             revision: 5,
@@ -134,9 +144,15 @@ fn etcd_state_is_read_back() {
             roles: vec![Role { name: "reader".into(), key_permission: vec![reader] }],
         },
     };
-    let kv = |revision: i64| KeyValue { key: "k".into(), mod_revision: revision, lease: 7, ..KeyValue::default() };
-    let changes = [(3, 0, false), (3, 1, false), (4, 0, true)]
-        .map(|(revision, sub, deleted)| (RevisionId { revision, sub }, deleted, kv(revision as i64)));
+    let kv = |revision: i64| KeyValue {
+        key: "k".into(),
+        mod_revision: revision,
+        lease: 7,
+        ..KeyValue::default()
+    };
+    let changes = [(3, 0, false), (3, 1, false), (4, 0, true)].map(|(revision, sub, deleted)| {
+        (RevisionId { revision, sub }, deleted, kv(revision as i64))
+    });
     fn all<W: std::io::Write>(
         mut file: Writer<W>,
         metadata: &Metadata,
@@ -144,7 +160,8 @@ fn etcd_state_is_read_back() {
     ) -> u64 {
         etcd::write_before_keys(&mut file, &metadata.access).unwrap();
         for (at, deleted, kv) in changes {
-            file.item(&etcd::change_key(*at, *deleted), &prost::Message::encode_to_vec(kv)).unwrap();
+            file.item(&etcd::change_key(*at, *deleted), &prost::Message::encode_to_vec(kv))
+                .unwrap();
         }
         etcd::write_after_keys(&mut file, metadata).unwrap();
         file.finish().unwrap()

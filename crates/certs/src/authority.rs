@@ -15,12 +15,15 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use rcgen::{
-    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, PKCS_ED25519, SanType,
+    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair,
+    PKCS_ED25519, SanType,
 };
 use sha2::{Digest as _, Sha256};
 use tenure_machine::MemberId;
 use tokio_rustls::rustls::RootCertStore;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, TrustAnchor};
+use tokio_rustls::rustls::pki_types::{
+    CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, TrustAnchor,
+};
 
 /// The prefix of an encoded secret, which identifies its format and version.
 const PREFIX: &str = "tenure-secret1-";
@@ -62,13 +65,19 @@ impl ClusterSecret {
 
     fn parse(word: &str) -> Result<Self, String> {
         let Some(rest) = word.strip_prefix(PREFIX) else {
-            return Err(format!("this is not a cluster secret (`{PREFIX}...`): `tenure member secret` makes one"));
+            return Err(format!(
+                "this is not a cluster secret (`{PREFIX}...`): `tenure member secret` makes one"
+            ));
         };
         let damaged = || "the secret is damaged: copy the whole line again".to_owned();
         let bytes = URL_SAFE_NO_PAD.decode(rest).map_err(|_| damaged())?;
         let (sum, secret) = bytes.split_first_chunk::<4>().ok_or_else(damaged)?;
         let secret = <[u8; 32]>::try_from(secret).map_err(|_| damaged())?;
-        if crc32c::crc32c(&secret) == u32::from_le_bytes(*sum) { Ok(Self(secret)) } else { Err(damaged()) }
+        if crc32c::crc32c(&secret) == u32::from_le_bytes(*sum) {
+            Ok(Self(secret))
+        } else {
+            Err(damaged())
+        }
     }
 
     /// Derives a key for one purpose. It reveals nothing about the secret or other keys.
@@ -79,7 +88,9 @@ impl ClusterSecret {
     /// Derives the join secret for a member that was added through the etcd API, which returns no
     /// join token. The result starts with the bytes of `until`.
     pub fn invitation(&self, member: MemberId, until: [u8; 4]) -> [u8; 16] {
-        let digest = Sha256::digest([&b"tenure invitation\0"[..], &self.0, &member.0.to_le_bytes(), &until].concat());
+        let digest = Sha256::digest(
+            [&b"tenure invitation\0"[..], &self.0, &member.0.to_le_bytes(), &until].concat(),
+        );
         let mut invitation = [0; 16];
         invitation[..4].copy_from_slice(&until);
         invitation[4..].copy_from_slice(&digest[..12]);
@@ -95,7 +106,8 @@ pub struct Secrets(Vec<ClusterSecret>);
 impl Secrets {
     /// Reads one secret per line. Skips empty lines and lines that start with `#`.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let lines =
+            text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
         let secrets = lines.map(ClusterSecret::parse).collect::<Result<Vec<_>, _>>()?;
         match secrets.len() {
             0 => Err("it contains no secret: `tenure member secret` makes one".to_owned()),
@@ -138,13 +150,15 @@ pub struct Authority {
 impl Authority {
     pub fn of(secret: &ClusterSecret) -> Result<Self, String> {
         // The PKCS #8 header that precedes the 32 bytes of an Ed25519 key.
-        const HEAD: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
+        const HEAD: [u8; 16] =
+            [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
         let seed = secret.derive(b"tenure authority");
         let der = PrivatePkcs8KeyDer::from([&HEAD[..], &seed].concat());
-        let unusable = |error: rcgen::Error| format!("cannot derive a key from the secret: {error}");
+        let unusable =
+            |error: rcgen::Error| format!("cannot derive a key from the secret: {error}");
         let pair = KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ED25519).map_err(unusable)?;
-        let key =
-            AuthorityKey::try_from(pair.public_key_raw()).map_err(|_| "the key has the wrong length".to_owned())?;
+        let key = AuthorityKey::try_from(pair.public_key_raw())
+            .map_err(|_| "the key has the wrong length".to_owned())?;
         let mut params = CertificateParams::default();
         params.distinguished_name = distinguished_name(name(&key));
         Ok(Self { issuer: Issuer::new(params, pair), key })
@@ -167,8 +181,10 @@ impl Authority {
         let mut params = CertificateParams::default();
         params.distinguished_name = distinguished_name(format!("Tenure member {:016x}", member.0));
         let uri = format!("tenure://{:016x}/member/{:016x}", fingerprint(&self.key), member.0);
-        params.subject_alt_names = vec![SanType::DnsName(MEMBER_NAME.try_into()?), SanType::URI(uri.try_into()?)];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.subject_alt_names =
+            vec![SanType::DnsName(MEMBER_NAME.try_into()?), SanType::URI(uri.try_into()?)];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let (epoch, now) = (rcgen::date_time_ymd(1970, 1, 1), now.min(TIME_MAX));
         params.not_before = epoch + now.saturating_sub(lifetime);
         params.not_after = epoch + (now + lifetime);
@@ -184,7 +200,8 @@ pub fn unused_root(secret: &ClusterSecret) -> Result<(String, String), String> {
     let mut params = CertificateParams::default();
     params.distinguished_name = distinguished_name(name(&authority.key));
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
-    let certificate = params.self_signed(authority.issuer.key()).map_err(|error| error.to_string())?;
+    let certificate =
+        params.self_signed(authority.issuer.key()).map_err(|error| error.to_string())?;
     Ok((format!("{:016x}", authority.fingerprint()), certificate.pem()))
 }
 
@@ -208,7 +225,11 @@ fn anchor(key: &AuthorityKey) -> TrustAnchor<'static> {
     let mut subject = vec![0x31, len + 9, 0x30, len + 7, 6, 3, 0x55, 4, 3, 0x0c, len];
     subject.extend_from_slice(name.as_bytes());
     let public = [&[0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 3, 0x21, 0][..], key].concat();
-    TrustAnchor { subject: subject.into(), subject_public_key_info: public.into(), name_constraints: None }
+    TrustAnchor {
+        subject: subject.into(),
+        subject_public_key_info: public.into(),
+        name_constraints: None,
+    }
 }
 
 /// The authority's name. It is unique per authority, so that certificates from another cluster can
@@ -261,14 +282,20 @@ mod tests {
     #[test]
     fn a_certificate_names_its_member() {
         let authority = Authority::of(&ClusterSecret([7; 32])).unwrap();
-        let (certificate, _) =
-            authority.certificate(MemberId(0xabc), Duration::from_secs(1 << 40), Duration::from_secs(60)).unwrap();
+        let (certificate, _) = authority
+            .certificate(MemberId(0xabc), Duration::from_secs(1 << 40), Duration::from_secs(60))
+            .unwrap();
         assert_eq!(member_of(&certificate), Some(MemberId(0xabc)));
         let issuer = webpki::EndEntityCert::try_from(&certificate).unwrap().issuer().to_vec();
         assert_eq!(issuer, anchor(&authority.key).subject.as_ref());
         let mut client = CertificateParams::default();
-        client.subject_alt_names = vec![SanType::URI("tenure://00/client/0000000000000abc".try_into().unwrap())];
+        client.subject_alt_names =
+            vec![SanType::URI("tenure://00/client/0000000000000abc".try_into().unwrap())];
         let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
-        assert_eq!(member_of(client.signed_by(&key, &authority.issuer).unwrap().der()), None, "it is of a client");
+        assert_eq!(
+            member_of(client.signed_by(&key, &authority.issuer).unwrap().der()),
+            None,
+            "it is of a client"
+        );
     }
 }

@@ -43,18 +43,21 @@ impl CertFiles {
             self.in_use = times;
         }
         let expiry = |(file, at): &(PathBuf, i64)| {
-            let time =
-                Timestamp::from_second(*at).ok().filter(|_| *at < now.saturating_add_unsigned(within.as_secs()))?;
+            let time = Timestamp::from_second(*at)
+                .ok()
+                .filter(|_| *at < now.saturating_add_unsigned(within.as_secs()))?;
             Some(Expiry { file: file.clone(), at: time.to_string(), has_expired: *at < now })
         };
         self.in_use.iter().filter_map(expiry).collect()
     }
 
     fn read_times(&self) -> Option<Vec<(PathBuf, i64)>> {
-        let times_in = |file: &Path| Some(CertInfo::read(file).ok()?.into_iter().map(|it| it.not_after));
+        let times_in =
+            |file: &Path| Some(CertInfo::read(file).ok()?.into_iter().map(|it| it.not_after));
         let mut times = Vec::new();
         if let Some((cert, key_file)) = &self.pair {
-            let (chain, key) = (own_chain(cert, &read(cert).ok()?), key(key_file, &read(key_file).ok()?));
+            let (chain, key) =
+                (own_chain(cert, &read(cert).ok()?), key(key_file, &read(key_file).ok()?));
             CertifiedKey::from_der(chain.ok()?, key.ok()?, &ring::default_provider()).ok()?;
             times.push((cert.clone(), times_in(cert)?.min()?));
         }
@@ -84,7 +87,8 @@ mod tests {
 
     /// Writes a key and a chain that expires in 2030.
     fn write_pair(directory: &Path) -> (PathBuf, PathBuf) {
-        let (cert, key, pair) = (directory.join("cert"), directory.join("key"), KeyPair::generate().unwrap());
+        let (cert, key, pair) =
+            (directory.join("cert"), directory.join("key"), KeyPair::generate().unwrap());
         std::fs::write(&cert, [2040, 2030].map(|year| expiring_in(year, &pair)).concat()).unwrap();
         std::fs::write(&key, pair.serialize_pem()).unwrap();
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();

@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
-    RevokedCertParams, SanType, SerialNumber, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
+    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
+    PKCS_ECDSA_P256_SHA256, RevokedCertParams, SanType, SerialNumber, date_time_ymd,
 };
 use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -28,7 +28,8 @@ use crate::{CertFields, RevocationList, chain, hex, read};
 /// Certificates are backdated by this much, to tolerate clocks that are behind.
 const CLOCK_SKEW: Duration = Duration::from_secs(24 * 3600);
 /// The characters that are percent-encoded when a name is put into a URI.
-const IN_URI: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'@');
+const IN_URI: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'@');
 /// The maximum number of host names in a certificate.
 const NAMES_MAX: usize = 128;
 
@@ -80,15 +81,18 @@ pub struct ClientPortAuthority {
 
 impl ClientPortAuthority {
     pub fn of(secret: &ClusterSecret) -> Result<Self, String> {
-        let unusable = |error: rcgen::Error| format!("cannot derive a key from the secret: {error}");
+        let unusable =
+            |error: rcgen::Error| format!("cannot derive a key from the secret: {error}");
         let fingerprint = Authority::of(secret)?.fingerprint();
         let key = key_pair(secret).ok_or("cannot derive a key from the secret")?;
         let mut params = CertificateParams::default();
-        params.distinguished_name = distinguished_name(&format!("Tenure cluster {fingerprint:016x}, clients"));
+        params.distinguished_name =
+            distinguished_name(&format!("Tenure cluster {fingerprint:016x}, clients"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.serial_number = Some(SerialNumber::from(1_u64));
-        (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2120, 1, 1));
+        (params.not_before, params.not_after) =
+            (date_time_ymd(2020, 1, 1), date_time_ymd(2120, 1, 1));
         let root = params.self_signed(&key).map_err(unusable)?;
         let (root, root_pem) = (root.der().clone(), root.pem());
         Ok(Self { issuer: Issuer::new(params, key), root, root_pem, fingerprint })
@@ -96,7 +100,9 @@ impl ClientPortAuthority {
 
     /// Adds this authority to `roots`, which then trusts its certificates of every role.
     pub fn add_to(&self, roots: &mut RootCertStore) -> Result<(), String> {
-        roots.add(self.root.clone()).map_err(|error| format!("the cluster's own authority cannot be used: {error}"))
+        roots
+            .add(self.root.clone())
+            .map_err(|error| format!("the cluster's own authority cannot be used: {error}"))
     }
 
     /// Generates a key and a server certificate for these host names and addresses.
@@ -123,14 +129,17 @@ impl ClientPortAuthority {
         let mut params = CertificateParams::default();
         params.distinguished_name = distinguished_name(name);
         let (uri_path, usage) = match role {
-            Role::Client => {
-                (format!("client/{}", utf8_percent_encode(name, IN_URI)), ExtendedKeyUsagePurpose::ClientAuth)
-            }
+            Role::Client => (
+                format!("client/{}", utf8_percent_encode(name, IN_URI)),
+                ExtendedKeyUsagePurpose::ClientAuth,
+            ),
             _ => ("door".to_owned(), ExtendedKeyUsagePurpose::ServerAuth),
         };
         let uri = format!("tenure://{:016x}/{uri_path}", self.fingerprint);
         for host in hosts {
-            let wrong = |_| format!("`{host}` is neither a name nor an address that a certificate can have");
+            let wrong = |_| {
+                format!("`{host}` is neither a name nor an address that a certificate can have")
+            };
             params.subject_alt_names.push(match host.parse::<IpAddr>() {
                 Ok(ip) => SanType::IpAddress(ip),
                 Err(_) => SanType::DnsName(host.as_str().try_into().map_err(wrong)?),
@@ -151,17 +160,19 @@ impl ClientPortAuthority {
 fn key_pair(secret: &ClusterSecret) -> Option<KeyPair> {
     // The fixed PKCS #8 bytes that surround a P-256 private key and its public key.
     const HEAD: [u8; 36] = [
-        0x30, 0x81, 0x87, 2, 1, 0, 0x30, 0x13, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1, 6, 8, 0x2a, 0x86, 0x48, 0xce,
-        0x3d, 3, 1, 7, 4, 0x6d, 0x30, 0x6b, 2, 1, 1, 4, 0x20,
+        0x30, 0x81, 0x87, 2, 1, 0, 0x30, 0x13, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1, 6, 8,
+        0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7, 4, 0x6d, 0x30, 0x6b, 2, 1, 1, 4, 0x20,
     ];
     const BETWEEN: [u8; 5] = [0xa1, 0x44, 3, 0x42, 0];
     // About one number in four billion is not a valid P-256 key; then try the next one.
     let number = |n: u8| secret.derive(&[&b"tenure doors"[..], &[n]].concat());
     let scalar = (0..u8::MAX).find_map(|n| p256::SecretKey::from_slice(&number(n)).ok())?;
-    let public = p256::elliptic_curve::sec1::ToEncodedPoint::to_encoded_point(&scalar.public_key(), false);
+    let public =
+        p256::elliptic_curve::sec1::ToEncodedPoint::to_encoded_point(&scalar.public_key(), false);
     let der = [&HEAD[..], scalar.to_bytes().as_slice(), &BETWEEN, public.as_bytes()].concat();
     // Loading fails if the private and public key do not match.
-    KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(der), &PKCS_ECDSA_P256_SHA256).ok()
+    KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(der), &PKCS_ECDSA_P256_SHA256)
+        .ok()
 }
 
 fn distinguished_name(name: &str) -> DistinguishedName {
@@ -188,7 +199,11 @@ impl Certs {
     /// Creates the authorities from `secrets`, the contents of the `cluster-secret` file.
     pub fn new(secrets: &str) -> Result<Self, CertsError> {
         let secrets = Secrets::parse(secrets).map_err(CertsError)?;
-        let authorities = secrets.all().map(ClientPortAuthority::of).collect::<Result<_, _>>().map_err(CertsError)?;
+        let authorities = secrets
+            .all()
+            .map(ClientPortAuthority::of)
+            .collect::<Result<_, _>>()
+            .map_err(CertsError)?;
         Ok(Self { authorities })
     }
 
@@ -208,20 +223,35 @@ impl Certs {
     /// A certificate for a server that clients reach by these names and addresses.
     pub fn server(&self, hosts: &[String], lifetime: Duration) -> Result<CertFiles, CertsError> {
         match hosts {
-            [] => Err(CertsError("name at least one host by which clients reach the server".to_owned())),
-            [first, ..] if hosts.len() <= NAMES_MAX => self.issue(Role::Server, first, hosts, lifetime),
+            [] => Err(CertsError(
+                "name at least one host by which clients reach the server".to_owned(),
+            )),
+            [first, ..] if hosts.len() <= NAMES_MAX => {
+                self.issue(Role::Server, first, hosts, lifetime)
+            }
             _ => Err(CertsError(format!("a certificate has at most {NAMES_MAX} names"))),
         }
     }
 
-    fn issue(&self, role: Role, name: &str, hosts: &[String], lifetime: Duration) -> Result<CertFiles, CertsError> {
-        let (cert, key) = self.authorities[0].issue(role, name, hosts, now(), lifetime).map_err(CertsError)?;
+    fn issue(
+        &self,
+        role: Role,
+        name: &str,
+        hosts: &[String],
+        lifetime: Duration,
+    ) -> Result<CertFiles, CertsError> {
+        let (cert, key) =
+            self.authorities[0].issue(role, name, hosts, now(), lifetime).map_err(CertsError)?;
         Ok(CertFiles { cert: cert.pem(), key: key.serialize_pem(), ca: self.ca() })
     }
 
     /// Adds the certificates of a file to a revocation list, which may not exist yet. Returns the
     /// new list, and the owner and serial number of each certificate.
-    pub fn revoke(&self, list: &Path, certificates: &Path) -> Result<(String, Vec<String>), CertsError> {
+    pub fn revoke(
+        &self,
+        list: &Path,
+        certificates: &Path,
+    ) -> Result<(String, Vec<String>), CertsError> {
         let mut revoked = RevocationList::default();
         if list.exists() {
             revoked.add(list, &read(list).map_err(CertsError)?).map_err(CertsError)?;
@@ -229,7 +259,8 @@ impl Certs {
         let pem = read(certificates).map_err(CertsError)?;
         let (mut added, file) = (Vec::new(), certificates.display());
         for certificate in chain(certificates, &pem).map_err(CertsError)? {
-            let parts = CertFields::of(&certificate).ok_or_else(|| CertsError(format!("{file} cannot be read")))?;
+            let parts = CertFields::of(&certificate)
+                .ok_or_else(|| CertsError(format!("{file} cannot be read")))?;
             if !self.authorities.iter().any(|authority| authority.subject() == Some(parts.issuer)) {
                 return Err(CertsError(format!(
                     "{file} was not made by this cluster's own authority: get a revocation list from its issuer, and use that with --client-crl-file"
@@ -294,7 +325,10 @@ mod tests {
         let secret = ClusterSecret::for_tests([7; 32]);
         let key = key_pair(&secret).unwrap();
         assert_eq!(hex(&key.public_key_raw()[1..9]), "0a4b38bb6363a179");
-        assert_ne!(key_pair(&ClusterSecret::for_tests([8; 32])).unwrap().public_key_raw(), key.public_key_raw());
+        assert_ne!(
+            key_pair(&ClusterSecret::for_tests([8; 32])).unwrap().public_key_raw(),
+            key.public_key_raw()
+        );
     }
 
     #[test]
@@ -337,7 +371,8 @@ mod tests {
         let (list, cert) = (directory.path().join("list"), directory.path().join("cert"));
         let mut all = Vec::new();
         for name in ["a", "b", "c"] {
-            std::fs::write(&cert, certs.client(name, Duration::from_secs(60)).unwrap().cert).unwrap();
+            std::fs::write(&cert, certs.client(name, Duration::from_secs(60)).unwrap().cert)
+                .unwrap();
             all.extend(chain(&cert, &std::fs::read(&cert).unwrap()).unwrap());
             if name != "c" {
                 std::fs::write(&list, certs.revoke(&list, &cert).unwrap().0).unwrap();

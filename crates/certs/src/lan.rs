@@ -30,8 +30,10 @@ pub struct LanTls {
 impl LanTls {
     /// Fails only if the system provides no random numbers.
     pub fn new(datacenter: &str, key: &str) -> io::Result<Self> {
-        Self::build(&ClusterSecret(Sha256::digest(format!("tenure lan authority\0{datacenter}\0{key}")).into()))
-            .map_err(io::Error::other)
+        Self::build(&ClusterSecret(
+            Sha256::digest(format!("tenure lan authority\0{datacenter}\0{key}")).into(),
+        ))
+        .map_err(io::Error::other)
     }
 
     fn build(secret: &ClusterSecret) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
@@ -39,13 +41,18 @@ impl LanTls {
         // An expiry would protect nothing, and would shut out a node whose clock is wrong.
         let (certificate, key) = authority.certificate(MemberId(0), Duration::ZERO, TIME_MAX)?;
         let roots = roots(&[authority.key]);
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build()?;
-        let server = ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13])?;
-        let mut server =
-            server.with_client_cert_verifier(verifier).with_single_cert(vec![certificate.clone()], key.clone_key())?;
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build()?;
+        let server = ServerConfig::builder_with_provider(provider.clone())
+            .with_protocol_versions(&[&TLS13])?;
+        let mut server = server
+            .with_client_cert_verifier(verifier)
+            .with_single_cert(vec![certificate.clone()], key.clone_key())?;
         server.send_tls13_tickets = 0;
-        let client = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13])?;
-        let mut client = client.with_root_certificates(roots).with_client_auth_cert(vec![certificate], key)?;
+        let client =
+            ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13])?;
+        let mut client =
+            client.with_root_certificates(roots).with_client_auth_cert(vec![certificate], key)?;
         // A peer port would take this name for a call from a former cluster.
         client.enable_sni = false;
         Ok(Self { server: server.into(), client: client.into(), name: MEMBER_NAME.try_into()? })

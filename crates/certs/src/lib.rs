@@ -32,7 +32,8 @@ use tokio_rustls::rustls::pki_types::{
 };
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use tokio_rustls::rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme, client,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    SignatureScheme, client,
 };
 
 pub use self::issue::ClientPortAuthority;
@@ -44,8 +45,12 @@ const ALTERNATIVE_NAMES: &[u8] = &[0x55, 0x1d, 0x11];
 
 /// Parses the certificates in a PEM file, in file order.
 pub fn chain(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let wrong = |reason: &dyn fmt::Display| format!("{} holds no certificate in PEM: {reason}", file.display());
-    let found: Vec<_> = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(|error| wrong(&error))?;
+    let wrong = |reason: &dyn fmt::Display| {
+        format!("{} holds no certificate in PEM: {reason}", file.display())
+    };
+    let found: Vec<_> = CertificateDer::pem_slice_iter(pem)
+        .collect::<Result<_, _>>()
+        .map_err(|error| wrong(&error))?;
     if found.is_empty() { Err(wrong(&"the file has none")) } else { Ok(found) }
 }
 
@@ -77,7 +82,9 @@ fn unsupported_key(certificate: &[u8]) -> Option<&'static str> {
     const P256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
     const P384: &[u8] = &[0x2b, 0x81, 4, 0, 0x22];
     const P521: &[u8] = &[0x2b, 0x81, 4, 0, 0x23];
-    let [algorithm, key] = elements(CertFields::of(certificate)?.public_key)?[..] else { return None };
+    let [algorithm, key] = elements(CertFields::of(certificate)?.public_key)?[..] else {
+        return None;
+    };
     match elements(algorithm.value())?.iter().map(|it| it.value()).collect::<Vec<_>>()[..] {
         [RSA, ..] => (key.value().len() < 2048 / 8).then_some("a short RSA key"),
         [ED25519] | [_, P256 | P384] => None,
@@ -91,7 +98,9 @@ fn version(certificate: &[u8]) -> u8 {
     match signed_fields(certificate).as_deref() {
         // Version 1 omits the version field. Otherwise the field holds the version minus one.
         Some([first, ..]) if first.tag() == Tag::Integer => 1,
-        Some([first, ..]) => u8::from_der(first.value()).map_or(3, |number| number.saturating_add(1)),
+        Some([first, ..]) => {
+            u8::from_der(first.value()).map_or(3, |number| number.saturating_add(1))
+        }
         _ => 3,
     }
 }
@@ -124,7 +133,8 @@ pub fn key(file: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
             "the private key in {file} is encrypted, and a server cannot ask for its password: `openssl pkey -in {file} -out NEW.key` writes the key without one"
         ));
     }
-    PrivateKeyDer::from_pem_slice(pem).map_err(|error| format!("{file} holds no private key in PEM: {error}"))
+    PrivateKeyDer::from_pem_slice(pem)
+        .map_err(|error| format!("{file} holds no private key in PEM: {error}"))
 }
 
 /// Parses trusted authorities. A bundle may have some with unsupported keys, but not only those.
@@ -133,7 +143,9 @@ pub fn roots(file: &Path, pem: &[u8]) -> Result<RootCertStore, String> {
     let all = chain(file, pem)?;
     all.iter().map(|root| check_key(file, root)).reduce(Result::or).unwrap_or(Ok(()))?;
     for root in all {
-        roots.add(root).map_err(|error| format!("{} holds no usable authority: {error}", file.display()))?;
+        roots
+            .add(root)
+            .map_err(|error| format!("{} holds no usable authority: {error}", file.display()))?;
     }
     Ok(roots)
 }
@@ -148,7 +160,9 @@ pub struct RevocationList(HashSet<CertId>);
 impl RevocationList {
     /// Adds the lists in a file: several in PEM, or one in DER.
     pub fn add(&mut self, file: &Path, bytes: &[u8]) -> Result<(), String> {
-        let wrong = |reason: &dyn fmt::Display| format!("{} holds no revocation list: {reason}", file.display());
+        let wrong = |reason: &dyn fmt::Display| {
+            format!("{} holds no revocation list: {reason}", file.display())
+        };
         let is_pem = bytes.windows(11).any(|word| word == b"-----BEGIN ");
         let lists: Vec<CertificateRevocationListDer<'_>> = match is_pem {
             true => CertificateRevocationListDer::pem_slice_iter(bytes)
@@ -173,9 +187,12 @@ impl RevocationList {
         // A certificate starts with the same fields, but has no time here.
         seconds(*this_update)?;
         // The list of revoked certificates is absent if nothing was revoked.
-        let Some(entries) = rest.iter().find(|field| field.tag() == Tag::Sequence) else { return Some(()) };
+        let Some(entries) = rest.iter().find(|field| field.tag() == Tag::Sequence) else {
+            return Some(());
+        };
         for entry in elements(entries.value())? {
-            let serial = *elements(entry.value())?.first().filter(|serial| serial.tag() == Tag::Integer)?;
+            let serial =
+                *elements(entry.value())?.first().filter(|serial| serial.tag() == Tag::Integer)?;
             self.0.insert((issuer.value().into(), serial.value().into()));
         }
         Some(())
@@ -209,7 +226,9 @@ pub struct ClientVerifier {
 /// after it has checked the validity period.
 fn lacks_only_issuer(error: &Error) -> bool {
     match error {
-        Error::InvalidCertificate(CertificateError::Other(reason)) => reason.to_string().contains("CaUsedAsEndEntity"),
+        Error::InvalidCertificate(CertificateError::Other(reason)) => {
+            reason.to_string().contains("CaUsedAsEndEntity")
+        }
         error => *error == CertificateError::UnknownIssuer.into(),
     }
 }
@@ -234,7 +253,8 @@ impl ServerCertVerifier for ServerVerifier {
     ) -> Result<ServerCertVerified, Error> {
         match self.inner.verify_server_cert(end_entity, intermediates, name, ocsp, now) {
             Err(error) if lacks_only_issuer(&error) && self.pinned.contains(end_entity) => {
-                client::verify_server_name(&end_entity.try_into()?, name).map(|()| ServerCertVerified::assertion())
+                client::verify_server_name(&end_entity.try_into()?, name)
+                    .map(|()| ServerCertVerified::assertion())
             }
             result => result,
         }
@@ -284,7 +304,10 @@ impl ClientCertVerifier for ClientVerifier {
             }
             result => result?,
         };
-        match std::iter::once(end_entity).chain(intermediates).any(|certificate| self.revoked.has(certificate)) {
+        match std::iter::once(end_entity)
+            .chain(intermediates)
+            .any(|certificate| self.revoked.has(certificate))
+        {
             true => Err(CertificateError::Revoked.into()),
             false => Ok(verified),
         }
@@ -341,17 +364,34 @@ impl<'a> CertFields<'a> {
         let fields = signed_fields(certificate)?;
         // Skip the version field, which is absent in version 1.
         let start = fields.iter().position(|field| field.tag() == Tag::Integer)?;
-        let [serial, _algorithm, issuer, validity, subject, rest @ ..] = &fields[start..] else { return None };
-        let [serial, issuer, validity, subject] = [serial, issuer, validity, subject].map(|field| field.value());
-        let extensions = rest.iter().find(|field| field.tag().octet() == EXTENSIONS).map(|field| field.value());
-        Some(Self { serial, issuer, validity, subject, public_key: rest.first()?.value(), extensions })
+        let [serial, _algorithm, issuer, validity, subject, rest @ ..] = &fields[start..] else {
+            return None;
+        };
+        let [serial, issuer, validity, subject] =
+            [serial, issuer, validity, subject].map(|field| field.value());
+        let extensions =
+            rest.iter().find(|field| field.tag().octet() == EXTENSIONS).map(|field| field.value());
+        Some(Self {
+            serial,
+            issuer,
+            validity,
+            subject,
+            public_key: rest.first()?.value(),
+            extensions,
+        })
     }
 
     /// The elements of an extension that is a sequence.
     fn extension(&self, wanted: &[u8]) -> Option<Vec<AnyRef<'a>>> {
         let sequence = |bytes: &'a [u8]| elements(AnyRef::from_der(bytes).ok()?.value());
-        let mut extensions = sequence(self.extensions?)?.into_iter().filter_map(|one| elements(one.value()));
-        sequence(extensions.find(|parts| parts.first().is_some_and(|id| id.value() == wanted))?.last()?.value())
+        let mut extensions =
+            sequence(self.extensions?)?.into_iter().filter_map(|one| elements(one.value()));
+        sequence(
+            extensions
+                .find(|parts| parts.first().is_some_and(|id| id.value() == wanted))?
+                .last()?
+                .value(),
+        )
     }
 
     /// The certificate's subject alternative names.
@@ -406,7 +446,8 @@ fn common_name(subject: &[u8]) -> Option<String> {
 fn decode_text(value: AnyRef<'_>) -> Option<String> {
     let text = value.value();
     if value.tag() == Tag::BmpString {
-        let units: Vec<u16> = text.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]])).collect();
+        let units: Vec<u16> =
+            text.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]])).collect();
         return String::from_utf16(&units).ok();
     }
     std::str::from_utf8(text).ok().map(str::to_owned)
@@ -418,7 +459,11 @@ pub fn distinguished_name(certificate: &CertificateDer<'_>) -> Option<String> {
         let attributes = elements(set.value())?.into_iter().map(|it| name_attribute(it.value()));
         Some(attributes.collect::<Option<Vec<_>>>()?.join("+"))
     };
-    let parts = elements(CertFields::of(certificate)?.subject)?.iter().rev().map(part).collect::<Option<Vec<_>>>()?;
+    let parts = elements(CertFields::of(certificate)?.subject)?
+        .iter()
+        .rev()
+        .map(part)
+        .collect::<Option<Vec<_>>>()?;
     Some(parts.join(",")).filter(|name| !name.is_empty())
 }
 
@@ -438,12 +483,16 @@ fn name_attribute(encoded: &[u8]) -> Option<String> {
     let id = reader.decode::<der::asn1::ObjectIdentifier>().ok()?.to_string();
     let value = reader.read_slice(reader.remaining_len()).ok()?;
     let keyword = KEYWORDS.iter().find(|(known, _)| *known == id).map(|(_, keyword)| *keyword);
-    let (Some(keyword), Some(text)) = (keyword, AnyRef::from_der(value).ok().and_then(decode_text)) else {
+    let (Some(keyword), Some(text)) = (keyword, AnyRef::from_der(value).ok().and_then(decode_text))
+    else {
         return Some(format!("{}=#{}", keyword.unwrap_or(&id), hex(value)));
     };
     let inner = text.len() - text.trim_start_matches(' ').len()..text.trim_end_matches(' ').len();
     let escape = |(at, letter): (usize, char)| {
-        (",=+<>#;\"\\".contains(letter) || !inner.contains(&at)).then_some('\\').into_iter().chain([letter])
+        (",=+<>#;\"\\".contains(letter) || !inner.contains(&at))
+            .then_some('\\')
+            .into_iter()
+            .chain([letter])
     };
     Some(format!("{keyword}={}", text.char_indices().flat_map(escape).collect::<String>()))
 }
@@ -558,20 +607,30 @@ mod tests {
             ("bmp.crt", "j\u{f6}rg", "02", false),
             ("uuid-extension.crt", "ann", "03", true),
         ] {
-            let certificate = chain(Path::new(file), &read(&fixture(file)).unwrap()).unwrap().remove(0);
+            let certificate =
+                chain(Path::new(file), &read(&fixture(file)).unwrap()).unwrap().remove(0);
             let info = CertInfo::of(&certificate).unwrap();
             assert_eq!((&*info.owner, &*info.issuer, &*info.serial), (name, "ca", serial));
             assert_eq!(revoked.has(&certificate), is_revoked, "{file}");
             assert_eq!(version(&certificate), if file == "v1.crt" { 1 } else { 3 });
-            assert_eq!(info.names.join(" "), if file == "v1.crt" { "" } else { "a.example 10.0.0.1" });
-            assert!(revoked.add(Path::new(file), &certificate).is_err(), "a certificate is not a list");
+            assert_eq!(
+                info.names.join(" "),
+                if file == "v1.crt" { "" } else { "a.example 10.0.0.1" }
+            );
+            assert!(
+                revoked.add(Path::new(file), &certificate).is_err(),
+                "a certificate is not a list"
+            );
         }
     }
 
     #[test]
     fn an_authority_with_an_unsupported_key_is_refused_by_name() {
-        let (file, [p521, other]) = (Path::new("ca"), ["p521.crt", "bmp.crt"].map(|it| read(&fixture(it)).unwrap()));
-        assert!(roots(file, &p521).unwrap_err().contains("P-521") && own_chain(file, &p521).is_err());
+        let (file, [p521, other]) =
+            (Path::new("ca"), ["p521.crt", "bmp.crt"].map(|it| read(&fixture(it)).unwrap()));
+        assert!(
+            roots(file, &p521).unwrap_err().contains("P-521") && own_chain(file, &p521).is_err()
+        );
         assert!(roots(file, &[p521, other].concat()).is_ok());
     }
 
@@ -579,22 +638,31 @@ mod tests {
     fn a_trusted_certificate_is_accepted_itself_until_it_expires() {
         let self_signed = |until| {
             let mut params = rcgen::CertificateParams::default();
-            (params.is_ca, params.not_after) =
-                (rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained), rcgen::date_time_ymd(until, 1, 1));
+            (params.is_ca, params.not_after) = (
+                rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained),
+                rcgen::date_time_ymd(until, 1, 1),
+            );
             params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().clone()
         };
         let all = [3000, 2000, 3000].map(self_signed);
         let (pinned, mut roots) = (all[..2].to_vec(), RootCertStore::empty());
         roots.add_parsable_certificates(pinned.clone());
-        let inner = tokio_rustls::rustls::server::WebPkiClientVerifier::builder(roots.into()).build().unwrap();
+        let inner = tokio_rustls::rustls::server::WebPkiClientVerifier::builder(roots.into())
+            .build()
+            .unwrap();
         let verifier = ClientVerifier { inner, pinned, revoked: RevocationList::default() };
-        assert_eq!(all.map(|it| verifier.verify_client_cert(&it, &[], UnixTime::now()).is_ok()), [true, false, false]);
+        assert_eq!(
+            all.map(|it| verifier.verify_client_cert(&it, &[], UnixTime::now()).is_ok()),
+            [true, false, false]
+        );
     }
 
     #[test]
     fn a_subject_is_written_as_in_java() {
-        let certificate = chain(Path::new("it"), &read(&fixture("p521.crt")).unwrap()).unwrap().remove(0);
-        let expected = r"1.2.840.113549.1.9.1=#1603614062,CN=\#kafka\ ,OU=a+UID=7,O=Acme\, Inc.,C=DE";
+        let certificate =
+            chain(Path::new("it"), &read(&fixture("p521.crt")).unwrap()).unwrap().remove(0);
+        let expected =
+            r"1.2.840.113549.1.9.1=#1603614062,CN=\#kafka\ ,OU=a+UID=7,O=Acme\, Inc.,C=DE";
         assert_eq!(distinguished_name(&certificate).unwrap(), expected);
     }
 

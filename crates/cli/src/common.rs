@@ -123,7 +123,10 @@ pub(crate) fn escaped(text: &str, allowed: &[char]) -> String {
 /// Like [`escaped`], but for bytes. Invalid UTF-8 is escaped too, as in `\xff`.
 pub(crate) fn readable(bytes: &[u8], allowed: &[char]) -> String {
     let rest = |bytes: &[u8]| bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>();
-    bytes.utf8_chunks().map(|chunk| escaped(chunk.valid(), allowed) + &rest(chunk.invalid())).collect()
+    bytes
+        .utf8_chunks()
+        .map(|chunk| escaped(chunk.valid(), allowed) + &rest(chunk.invalid()))
+        .collect()
 }
 
 pub(crate) fn print_error_line(text: fmt::Arguments<'_>) {
@@ -146,7 +149,8 @@ pub(crate) fn default_holder_name() -> String {
 
 /// Quotes bytes for a shell, in commands that people copy.
 pub(crate) fn quoted_bytes(word: &[u8]) -> String {
-    std::str::from_utf8(word).map_or_else(|_| format!("$'{}'", readable(word, &[]).replace('\'', "\\'")), quoted)
+    std::str::from_utf8(word)
+        .map_or_else(|_| format!("$'{}'", readable(word, &[]).replace('\'', "\\'")), quoted)
 }
 
 /// Quotes a string for a shell, in commands that people copy.
@@ -177,7 +181,9 @@ pub(crate) fn read_file(path: &Path) -> Result<Vec<u8>, Failure> {
     let (mut bytes, limit) = (Vec::new(), BYTES_MAX as u64 + 1);
     let read = match path.as_os_str() == "-" {
         true => std::io::stdin().lock().take(limit).read_to_end(&mut bytes),
-        false => std::fs::File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes)),
+        false => {
+            std::fs::File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes))
+        }
     };
     read.map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?;
     if bytes.len() > BYTES_MAX {

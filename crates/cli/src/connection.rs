@@ -27,7 +27,9 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, CommandFactory as _, FromArgMatches as _, Subcommand};
-use rustix::termios::{InputModes, LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
+use rustix::termios::{
+    InputModes, LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tenure_client::file::NewFile;
@@ -95,16 +97,32 @@ pub(crate) struct CommonArgs {
 #[derive(Clone, Default, Args)]
 pub(crate) struct Identity {
     /// Namespace of all names [default: default]
-    #[arg(id = "connection_namespace", long = "namespace", short = 'n', env = "TENURE_NAMESPACE", value_name = "NAME")]
+    #[arg(
+        id = "connection_namespace",
+        long = "namespace",
+        short = 'n',
+        env = "TENURE_NAMESPACE",
+        value_name = "NAME"
+    )]
     pub(crate) namespace: Option<String>,
     /// User name. The password comes from --password-file, or is asked for
     #[arg(id = "connection_user", long = "user", env = "TENURE_USER", value_name = "NAME")]
     pub(crate) user: Option<String>,
     /// File with the password of --user; `-` is standard input
-    #[arg(id = "connection_password_file", long = "password-file", env = "TENURE_PASSWORD_FILE", value_name = "FILE")]
+    #[arg(
+        id = "connection_password_file",
+        long = "password-file",
+        env = "TENURE_PASSWORD_FILE",
+        value_name = "FILE"
+    )]
     password_file: Option<String>,
     /// Use this context; `tenure context list` shows them
-    #[arg(id = "connection_context", long = "context", env = "TENURE_CONTEXT", value_name = "NAME")]
+    #[arg(
+        id = "connection_context",
+        long = "context",
+        env = "TENURE_CONTEXT",
+        value_name = "NAME"
+    )]
     context: Option<String>,
     /// The login token, from a context or from a member's data directory.
     #[arg(skip)]
@@ -134,9 +152,12 @@ pub(crate) fn with_flags(command: Command) -> Command {
     fn add(command: Command, flags: &[Arg]) -> Command {
         let command = command.mut_subcommands(|inner| add(inner, flags));
         let has_short = command.get_arguments().any(|own| own.get_short() == Some('n'));
-        let has_long = |flag: &Arg| command.get_arguments().any(|own| own.get_long() == flag.get_long());
+        let has_long =
+            |flag: &Arg| command.get_arguments().any(|own| own.get_long() == flag.get_long());
         let more: Vec<Arg> = flags.iter().filter(|flag| !has_long(flag)).cloned().collect();
-        command.args(more.into_iter().map(|flag| if has_short { flag.short(None::<char>) } else { flag }))
+        command.args(
+            more.into_iter().map(|flag| if has_short { flag.short(None::<char>) } else { flag }),
+        )
     }
     add(command, &flags())
 }
@@ -167,7 +188,10 @@ fn explicit_flags(matches: &ArgMatches) -> Result<BTreeMap<String, FlagValue>, F
             };
             let name = flag.get_long().unwrap_or_default().to_owned();
             if is_flag || !all.contains_key(&name) {
-                all.insert(name, FlagValue { value: values.map(value).collect::<Vec<_>>().join(","), is_flag });
+                all.insert(
+                    name,
+                    FlagValue { value: values.map(value).collect::<Vec<_>>().join(","), is_flag },
+                );
             }
         }
         level = matches.subcommand().map(|(_, inner)| inner);
@@ -178,8 +202,11 @@ fn explicit_flags(matches: &ArgMatches) -> Result<BTreeMap<String, FlagValue>, F
 /// The connection flags of a partial command line, for the query that fetches shell completions.
 /// `None` if a password would have to be typed.
 pub(crate) fn flags_for_completion(line: &[OsString]) -> Option<Vec<String>> {
-    let given = explicit_flags(&crate::command_line().ignore_errors(true).try_get_matches_from(line).ok()?).ok()?;
-    if given.contains_key("user") && given.get("password-file").is_none_or(|file| file.value == "-") {
+    let given =
+        explicit_flags(&crate::command_line().ignore_errors(true).try_get_matches_from(line).ok()?)
+            .ok()?;
+    if given.contains_key("user") && given.get("password-file").is_none_or(|file| file.value == "-")
+    {
         return None;
     }
     let flags = given.iter().filter(|(flag, given)| given.is_flag && *flag != "command-timeout");
@@ -195,8 +222,7 @@ pub(crate) fn scale_timeout(limit: Duration, command_timeout: Duration) -> Durat
 
 /// The commands that ignore contexts, because they use no server or start their own. `migrate`
 /// connects to an etcd server, which must not receive the login.
-const WITHOUT_CONTEXT: &str =
-    "serve, log, restore, migrate, guard, tour, simulate, completion, man-pages, options, help, context, certs";
+const WITHOUT_CONTEXT: &str = "serve, log, restore, migrate, guard, tour, simulate, completion, man-pages, options, help, context, certs";
 const LOGIN_FLAGS: [&str; 2] = ["user", "password-file"];
 
 /// Reads the connection flags and variables, and merges them with the context.
@@ -218,14 +244,18 @@ pub(crate) fn read(matches: &ArgMatches) -> Result<CommonArgs, Failure> {
         Some(it) => Some(it.value.clone()),
         None => contexts.current.clone(),
     };
-    let context = name.as_ref().map_or(Ok(Context::default()), |name| contexts.get(name).cloned())?;
+    let context =
+        name.as_ref().map_or(Ok(Context::default()), |name| contexts.get(name).cloned())?;
     let is_named = named.as_ref().is_some_and(|it| it.is_flag);
     let name_in_use = name.as_deref().unwrap_or_default();
     let (flags, token) = merge(name_in_use, &context, &mut given, is_named);
 
-    let wrong = |reason: String| file_failure(&contexts.path, &format!("context `{name_in_use}`: {reason}"));
+    let wrong = |reason: String| {
+        file_failure(&contexts.path, &format!("context `{name_in_use}`: {reason}"))
+    };
     let known: Vec<Arg> = self::flags();
-    let is_known = |flag: &str| known.iter().any(|it| it.get_long() == Some(flag) && it.get_id() != PASSWORD);
+    let is_known =
+        |flag: &str| known.iter().any(|it| it.get_long() == Some(flag) && it.get_id() != PASSWORD);
     if let Some(flag) = flags.keys().find(|flag| *flag == "context" || !is_known(flag)) {
         return Err(wrong(format!("`{flag}` is not a connection flag")));
     }
@@ -240,10 +270,17 @@ pub(crate) fn read(matches: &ArgMatches) -> Result<CommonArgs, Failure> {
     // If TENURE_USER is set, TENURE_PASSWORD_FILE belongs to that user only.
     let env_user = std::env::var("TENURE_USER").ok().filter(|name| !name.is_empty());
     let is_for_another_user = env_user.is_some_and(|name| identity.user.as_ref() != Some(&name));
-    identity.password_file.take_if(|_| is_for_another_user && given.get("password-file").is_some_and(|it| !it.is_flag));
+    identity.password_file.take_if(|_| {
+        is_for_another_user && given.get("password-file").is_some_and(|it| !it.is_flag)
+    });
     // Do not use the context's stored login for a different user.
-    identity.token = token.filter(|_| identity.user.as_deref().is_none_or(|user| user == context.flag("user")));
-    set_command_prefixes(named.as_ref().filter(|it| it.is_flag), name.is_some() || named.is_some(), &given);
+    identity.token =
+        token.filter(|_| identity.user.as_deref().is_none_or(|user| user == context.flag("user")));
+    set_command_prefixes(
+        named.as_ref().filter(|it| it.is_flag),
+        name.is_some() || named.is_some(),
+        &given,
+    );
     let is_named = named.is_some() || given.contains_key("endpoints");
     common.endpoints_given = is_named && flags.contains_key("endpoints");
     common.identity.context = name.or(named.map(|it| it.value));
@@ -260,7 +297,8 @@ fn merge(
     given: &mut BTreeMap<String, FlagValue>,
     is_named: bool,
 ) -> (BTreeMap<String, String>, Option<String>) {
-    let (own_user, mut flags, mut token) = (context.flag("user"), context.flags.clone(), context.token.clone());
+    let (own_user, mut flags, mut token) =
+        (context.flag("user"), context.flags.clone(), context.token.clone());
     let user = given.get("user").filter(|it| it.is_flag || !is_named);
     if user.is_some_and(|it| !own_user.is_empty() && it.value != own_user) {
         // The context's password file is only valid for the context's user.
@@ -269,9 +307,11 @@ fn merge(
     if is_named {
         // An explicitly named context overrides variables. If the variables name other servers, the
         // user and namespace in the variables are meant for those servers and are ignored too.
-        let endpoints = given.get("endpoints").filter(|it| !it.is_flag && flags.contains_key("endpoints"));
+        let endpoints =
+            given.get("endpoints").filter(|it| !it.is_flag && flags.contains_key("endpoints"));
         let are_elsewhere = endpoints.is_some_and(|it| !context.has_endpoints(&it.value));
-        let is_elsewhere = |flag: &str| are_elsewhere && (flag == "namespace" || LOGIN_FLAGS.contains(&flag));
+        let is_elsewhere =
+            |flag: &str| are_elsewhere && (flag == "namespace" || LOGIN_FLAGS.contains(&flag));
         given.retain(|flag, it| it.is_flag || !(flags.contains_key(flag) || is_elsewhere(flag)));
     }
     // The flags and variables that remain in `given` override the context.
@@ -279,7 +319,11 @@ fn merge(
         let has_login = token.is_some() || flags.contains_key("password-file");
         if has_login && !given.contains_key("user") {
             let (own, others) = (context.endpoints(), &others.value);
-            let login = format!("tenure --endpoints {} --context NAME login {}", quoted(others), quoted(own_user));
+            let login = format!(
+                "tenure --endpoints {} --context NAME login {}",
+                quoted(others),
+                quoted(own_user)
+            );
             let _ = WITHHELD_LOGIN_HINT.set(format!(
                 "the login of context `{name}` is sent only to {own}. To log in at {others}: `{login}`, with a new NAME"
             ));
@@ -295,7 +339,8 @@ impl CommonArgs {
     /// Reads the connection settings from environment variables, for a command line that has no
     /// connection flags.
     pub(crate) fn from_env() -> Result<Self, Failure> {
-        let matches = ignore_unusable_variables(with_flags(Command::new("tenure"))).try_get_matches_from(["tenure"]);
+        let matches = ignore_unusable_variables(with_flags(Command::new("tenure")))
+            .try_get_matches_from(["tenure"]);
         read(&matches.map_err(|error| Failure::usage(error.to_string()))?)
     }
 
@@ -326,7 +371,9 @@ impl CommonArgs {
     pub(crate) fn tls(&self) -> Result<Option<TlsOptions>, Failure> {
         let skip = self.insecure_skip_tls_verify == Some(true);
         if self.key.is_some() && self.cert.is_none() {
-            return Err(Failure::usage("--key needs the certificate that it belongs to: add --cert FILE"));
+            return Err(Failure::usage(
+                "--key needs the certificate that it belongs to: add --cert FILE",
+            ));
         }
         if self.ca.is_none() && self.cert.is_none() && !skip {
             return Ok(None);
@@ -359,8 +406,12 @@ impl CommonArgs {
         Ok(match (user, password_file) {
             // The client reads the file at each login, so the password may change while this
             // command runs.
-            (Some(user), Some(file)) if Path::new(file).is_file() => options.user_with_file(user, file),
-            (Some(user), file) if file.is_some() || may_prompt => options.user(user, self.identity.password(user)?),
+            (Some(user), Some(file)) if Path::new(file).is_file() => {
+                options.user_with_file(user, file)
+            }
+            (Some(user), file) if file.is_some() || may_prompt => {
+                options.user(user, self.identity.password(user)?)
+            }
             _ => options,
         })
     }
@@ -385,7 +436,9 @@ impl CommonArgs {
         let options = self.options()?.on_outage(report_outage);
         Ok(Client::with_options(
             &self.endpoints,
-            options.set_if(output_format() != OutputFormat::Table, |it| it.on_response(record_response)),
+            options.set_if(output_format() != OutputFormat::Table, |it| {
+                it.on_response(record_response)
+            }),
         )?)
     }
 
@@ -432,10 +485,12 @@ impl CommonArgs {
             _ => locked(&CACHED_PASSWORD).as_ref().and_then(|known| known.file.clone()),
         };
         // Pass the user name only if it was set explicitly or the child can read the password.
-        let user = user.as_ref().filter(|_| self.given.contains_key("user") || password_file.is_some());
+        let user =
+            user.as_ref().filter(|_| self.given.contains_key("user") || password_file.is_some());
         // An empty flag may have cleared the context's namespace. Set the namespace explicitly, so
         // that the child does not fall back to the context's.
-        let namespace = namespace.clone().or_else(|| context.as_ref().map(|_| "default".to_owned()));
+        let namespace =
+            namespace.clone().or_else(|| context.as_ref().map(|_| "default".to_owned()));
         let path = |file: &Option<PathBuf>| file.clone().map(PathBuf::into_os_string);
         let switch = |value: Option<bool>| value.map(|value| value.to_string().into());
         let all = [
@@ -504,8 +559,12 @@ impl Identity {
 }
 
 pub(crate) fn password_on_command_line() -> Failure {
-    Failure::usage("a password on the command line is visible to every user of this machine, so it is refused")
-        .hint("leave it out and type it when asked, or use --password-file FILE or TENURE_PASSWORD_FILE")
+    Failure::usage(
+        "a password on the command line is visible to every user of this machine, so it is refused",
+    )
+    .hint(
+        "leave it out and type it when asked, or use --password-file FILE or TENURE_PASSWORD_FILE",
+    )
 }
 
 /// Refuses `NAME:PASSWORD`, which etcdctl accepts.
@@ -515,7 +574,8 @@ pub(crate) fn check_name(user: &str) -> Result<(), Failure> {
 
 /// Reads a password from a file, or from standard input for `-`, without the line break at its end.
 fn read_password_file(path: &Path) -> Result<String, Failure> {
-    let wrong = |reason: &str| Failure::usage(format!("--password-file {}: {reason}", path.display()));
+    let wrong =
+        |reason: &str| Failure::usage(format!("--password-file {}: {reason}", path.display()));
     let text = String::from_utf8(read_file(path)?).map_err(|_| wrong("it is not text"))?;
     let secret = text.trim_end_matches(['\n', '\r']);
     match secret {
@@ -568,7 +628,9 @@ fn prompt(question: &str, is_secret: bool) -> Result<String, Failure> {
     tcsetattr(&terminal, OptionalActions::Flush, &modes).map_err(io::Error::from)?;
     let mut typed = [0; 4_096];
     // A terminal returns one line at a time.
-    let read = terminal.write_all(escaped(question, &['\n']).as_bytes()).and_then(|()| terminal.read(&mut typed));
+    let read = terminal
+        .write_all(escaped(question, &['\n']).as_bytes())
+        .and_then(|()| terminal.read(&mut typed));
     let _ = tcsetattr(&terminal, OptionalActions::Now, &before);
     if is_secret {
         terminal.write_all(b"\n")?;
@@ -604,19 +666,26 @@ pub(crate) fn login_command_prefix() -> &'static str {
 
 /// Stores the connection flags for [`command_prefix`] and [`login_command_prefix`]. Variables are
 /// omitted, because the next command inherits them anyway.
-fn set_command_prefixes(context: Option<&FlagValue>, has_context: bool, given: &BTreeMap<String, FlagValue>) {
-    let context = context.map_or_else(String::new, |name| format!(" --context={}", quoted(&name.value)));
+fn set_command_prefixes(
+    context: Option<&FlagValue>,
+    has_context: bool,
+    given: &BTreeMap<String, FlagValue>,
+) {
+    let context =
+        context.map_or_else(String::new, |name| format!(" --context={}", quoted(&name.value)));
     let command = |is_repeated: &dyn Fn(&str) -> bool| {
         // A password from standard input cannot be read a second time.
-        let flags = given.iter().filter(|(flag, it)| it.is_flag && it.value != "-" && is_repeated(flag));
-        let flags: String = flags.map(|(flag, it)| format!(" --{flag}={}", quoted(&it.value))).collect();
+        let flags =
+            given.iter().filter(|(flag, it)| it.is_flag && it.value != "-" && is_repeated(flag));
+        let flags: String =
+            flags.map(|(flag, it)| format!(" --{flag}={}", quoted(&it.value))).collect();
         format!("tenure{context}{flags}")
     };
     let _ = COMMAND_PREFIX.set(command(&|flag| flag != "command-timeout"));
     // `tenure login` stores its flags in the context. It must not store a namespace there, or
     // replace the endpoints of a context in use.
-    let _ =
-        LOGIN_COMMAND_PREFIX.set(command(&|flag| !has_context && flag != "namespace" && STORED_FLAGS.contains(&flag)));
+    let _ = LOGIN_COMMAND_PREFIX
+        .set(command(&|flag| !has_context && flag != "namespace" && STORED_FLAGS.contains(&flag)));
 }
 
 /// Returns the hint for a caller that is not authenticated or lacks a permission.
@@ -628,10 +697,13 @@ pub(crate) fn hint(problem: &Problem) -> Option<String> {
         }
         if let Some(user) = fact("user").filter(|_| problem.message.ends_with("does not exist")) {
             let add = format!("tenure user add {} --no-password --role ROLE", quoted(user));
-            return Some(format!("a certificate needs a user with its name, which an administrator can add: `{add}`"));
+            return Some(format!(
+                "a certificate needs a user with its name, which an administrator can add: `{add}`"
+            ));
         }
         let user = quoted(fact("user").map_or("NAME", String::as_str));
-        let login = || format!("log in with `{} login {user}`, or use --user NAME", login_command_prefix());
+        let login =
+            || format!("log in with `{} login {user}`, or use --user NAME", login_command_prefix());
         return Some(WITHHELD_LOGIN_HINT.get().cloned().unwrap_or_else(login));
     }
     let right = fact("permission")?;
@@ -642,7 +714,9 @@ pub(crate) fn hint(problem: &Problem) -> Option<String> {
     };
     let namespace = fact("namespace").filter(|name| *name != "default");
     let namespace = namespace.map(|name| format!(" -n {}", quoted(name))).unwrap_or_default();
-    Some(format!("an administrator can allow it: `tenure role grant ROLE {right}{names}{namespace}`"))
+    Some(format!(
+        "an administrator can allow it: `tenure role grant ROLE {right}{names}{namespace}`"
+    ))
 }
 
 // ---- The contexts file ----
@@ -672,13 +746,16 @@ impl Context {
             endpoint.split_once("://").map_or(endpoint, |(_, address)| address)
         }
         // Either endpoint may omit the scheme.
-        let is_same = |one: &str, other: &str| one == other || address(one) == other || one == address(other);
-        let [own, given] = [self.endpoints(), given].map(|all| all.replace("localhost:", "127.0.0.1:"));
+        let is_same =
+            |one: &str, other: &str| one == other || address(one) == other || one == address(other);
+        let [own, given] =
+            [self.endpoints(), given].map(|all| all.replace("localhost:", "127.0.0.1:"));
         given.split(',').all(|one| own.split(',').any(|own| is_same(one.trim(), own.trim())))
     }
 
     fn document(&self, name: &str, is_current: bool) -> Value {
-        let mut document = json!({ "name": name, "current": is_current, "logged_in": self.token.is_some() });
+        let mut document =
+            json!({ "name": name, "current": is_current, "logged_in": self.token.is_some() });
         for (flag, value) in &self.flags {
             document[flag.replace('-', "_")] = value.as_str().into();
         }
@@ -699,21 +776,30 @@ struct Contexts {
 
 impl Contexts {
     fn read() -> Result<Self, Failure> {
-        let directory = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+        let directory = |name: &str| {
+            std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+        };
         let path = directory("TENURE_CONTEXTS").unwrap_or_else(|| {
-            let config = directory("XDG_CONFIG_HOME").or_else(|| Some(directory("HOME")?.join(".config")));
+            let config =
+                directory("XDG_CONFIG_HOME").or_else(|| Some(directory("HOME")?.join(".config")));
             // Without a home directory there are no contexts: a relative path would name a
             // different file in each directory.
             config.unwrap_or_else(|| "/nonexistent".into()).join("tenure/contexts.toml")
         });
         let text = match fs::read_to_string(&path) {
             // The file may be in the home directory of another user, as with `sudo`.
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => String::new(),
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) =>
+            {
+                String::new()
+            }
             read => read.map_err(|error| file_failure(&path, &error))?,
         };
         let contexts: Self = toml::from_str(&text).map_err(|error| file_failure(&path, &error))?;
         let has_secrets = contexts.all.values().any(|context| context.token.is_some());
-        if has_secrets && fs::metadata(&path).is_ok_and(|file| file.permissions().mode() & 0o077 != 0) {
+        if has_secrets
+            && fs::metadata(&path).is_ok_and(|file| file.permissions().mode() & 0o077 != 0)
+        {
             let path = quoted(&path.display().to_string());
             err!("warning: other users can read the logins in {path}: run chmod 600 {path}");
         }
@@ -723,7 +809,10 @@ impl Contexts {
     /// Replaces the file atomically.
     fn write(&self) -> Result<(), Failure> {
         if self.path.exists() && !self.path.is_file() {
-            return Err(file_failure(&self.path, &"it is not a regular file, so contexts cannot be stored there"));
+            return Err(file_failure(
+                &self.path,
+                &"it is not a regular file, so contexts cannot be stored there",
+            ));
         }
         let text = toml::to_string(self).map_err(|error| file_failure(&self.path, &error))?;
         let written = || {
@@ -731,7 +820,8 @@ impl Contexts {
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
             }
             // Keep the file's mode, unless that would make a login token world-readable.
-            let is_public = fs::metadata(&self.path).is_ok_and(|file| file.permissions().mode() & 0o004 != 0);
+            let is_public =
+                fs::metadata(&self.path).is_ok_and(|file| file.permissions().mode() & 0o004 != 0);
             if is_public && self.all.values().any(|context| context.token.is_some()) {
                 fs::set_permissions(&self.path, fs::Permissions::from_mode(0o600))?;
             }
@@ -791,12 +881,19 @@ pub(crate) fn run(common: &CommonArgs, command: ContextCommand) -> CommandResult
     let mut contexts = Contexts::read()?;
     match command {
         ContextCommand::List => {
-            let all = || contexts.all.iter().map(|(name, context)| (name, context, contexts.is_current(name)));
-            let documents: Vec<Value> = all().map(|(name, context, current)| context.document(name, current)).collect();
+            let all = || {
+                contexts
+                    .all
+                    .iter()
+                    .map(|(name, context)| (name, context, contexts.is_current(name)))
+            };
+            let documents: Vec<Value> =
+                all().map(|(name, context, current)| context.document(name, current)).collect();
             return show_all("name", &documents, || {
                 let yes = |yes: bool| if yes { "yes" } else { "" };
                 let rows = all().map(|(name, it, current)| {
-                    let [endpoints, namespace, user] = ["endpoints", "namespace", "user"].map(|flag| it.flag(flag));
+                    let [endpoints, namespace, user] =
+                        ["endpoints", "namespace", "user"].map(|flag| it.flag(flag));
                     row![name, yes(current), endpoints, namespace, user, yes(it.token.is_some())]
                 });
                 print_table("NAME, IN USE, ENDPOINTS, NAMESPACE, USER, LOGGED IN", rows);
@@ -804,9 +901,16 @@ pub(crate) fn run(common: &CommonArgs, command: ContextCommand) -> CommandResult
         }
         ContextCommand::Get { name } => {
             let context = contexts.get(&name)?;
-            return crate::output::show_document(&name, context.document(&name, contexts.is_current(&name)), || {
-                print_table("FLAG, VALUE", context.flags.iter().map(|(flag, value)| row![flag, value]));
-            });
+            return crate::output::show_document(
+                &name,
+                context.document(&name, contexts.is_current(&name)),
+                || {
+                    print_table(
+                        "FLAG, VALUE",
+                        context.flags.iter().map(|(flag, value)| row![flag, value]),
+                    );
+                },
+            );
         }
         ContextCommand::Use { name } => {
             contexts.get(&name)?;
@@ -815,10 +919,16 @@ pub(crate) fn run(common: &CommonArgs, command: ContextCommand) -> CommandResult
         }
         ContextCommand::Put { name } => {
             let context = contexts.all.entry(name.clone()).or_default();
-            for (flag, FlagValue { value, .. }) in common.given.iter().filter(|(_, given)| given.is_flag) {
+            for (flag, FlagValue { value, .. }) in
+                common.given.iter().filter(|(_, given)| given.is_flag)
+            {
                 match value.as_str() {
                     "" => drop(context.flags.remove(flag)),
-                    "-" => return Err(Failure::usage("`-` cannot be stored in a context: name a file")),
+                    "-" => {
+                        return Err(Failure::usage(
+                            "`-` cannot be stored in a context: name a file",
+                        ));
+                    }
                     value => drop(context.flags.insert(flag.clone(), value.to_owned())),
                 }
                 // A login belongs to one user of one cluster.
@@ -854,8 +964,15 @@ const DEFAULT: &str = "default";
 /// A login expires after this much time without a command, which covers a working day.
 const LOGIN_IDLE_TIMEOUT: Duration = Duration::from_secs(12 * 3_600);
 /// The connection flags that `tenure login` stores in the context.
-const STORED_FLAGS: [&str; 7] =
-    ["endpoints", "namespace", "cacert", "cert", "key", "insecure-transport", "insecure-skip-tls-verify"];
+const STORED_FLAGS: [&str; 7] = [
+    "endpoints",
+    "namespace",
+    "cacert",
+    "cert",
+    "key",
+    "insecure-transport",
+    "insecure-skip-tls-verify",
+];
 
 pub(crate) async fn log_in(common: &CommonArgs, args: LoginArgs) -> CommandResult {
     let named = args.name.or_else(|| common.identity.user.clone());
@@ -865,10 +982,12 @@ pub(crate) async fn log_in(common: &CommonArgs, args: LoginArgs) -> CommandResul
     // The context or the environment may name another user's password file.
     let mut identity = common.identity.clone();
     let is_for_login = |file: &FlagValue| file.is_flag || !common.given.contains_key("user");
-    let is_own = identity.user.as_ref() == Some(&user) || common.given.get("password-file").is_some_and(is_for_login);
+    let is_own = identity.user.as_ref() == Some(&user)
+        || common.given.get("password-file").is_some_and(is_for_login);
     identity.password_file.take_if(|_| !is_own);
     let ttl_ms = Some(LOGIN_IDLE_TIMEOUT.as_millis() as u64);
-    let request = v1::LoginRequest { user: user.clone(), password: identity.password(&user)?, ttl_ms };
+    let request =
+        v1::LoginRequest { user: user.clone(), password: identity.password(&user)?, ttl_ms };
     // The server's message already explains the failure. Skip the usual hint, which would be to log
     // in.
     let reply = client.read(request).await.map_err(|error| match error.code() {
@@ -880,7 +999,9 @@ pub(crate) async fn log_in(common: &CommonArgs, args: LoginArgs) -> CommandResul
     let name = common.identity.context.clone().or_else(|| contexts.current.clone());
     let name = name.unwrap_or_else(|| DEFAULT.to_owned());
     let context = contexts.all.entry(name.clone()).or_default();
-    for (flag, given) in common.given.iter().filter(|(flag, _)| STORED_FLAGS.contains(&flag.as_str())) {
+    for (flag, given) in
+        common.given.iter().filter(|(flag, _)| STORED_FLAGS.contains(&flag.as_str()))
+    {
         context.flags.insert(flag.clone(), given.value.clone());
     }
     if !["", user.as_str()].contains(&context.flag("user")) {
@@ -898,7 +1019,10 @@ pub(crate) async fn log_in(common: &CommonArgs, args: LoginArgs) -> CommandResul
         out!("Its commands use namespace `{namespace}`; -n selects another one.");
     }
     if !contexts.is_current(&name) {
-        out!("Use it with --context {0}, or for every command after `tenure context use {0}`.", quoted(&name));
+        out!(
+            "Use it with --context {0}, or for every command after `tenure context use {0}`.",
+            quoted(&name)
+        );
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -909,7 +1033,9 @@ pub(crate) async fn log_out(common: &CommonArgs) -> CommandResult {
     let mut contexts = Contexts::read()?;
     let name = common.identity.context.clone().unwrap_or_else(|| DEFAULT.to_owned());
     let context = contexts.all.get_mut(&name);
-    let Some((token, endpoints)) = context.and_then(|it| Some((it.token.take()?, it.endpoints().to_owned()))) else {
+    let Some((token, endpoints)) =
+        context.and_then(|it| Some((it.token.take()?, it.endpoints().to_owned())))
+    else {
         out!("context `{name}` was not logged in");
         return Ok(ExitCode::SUCCESS);
     };
@@ -965,7 +1091,8 @@ impl AsMember {
         if let Some(address) = lines.next().filter(|address| !address.is_empty() && !is_named) {
             common.endpoints = vec![address];
         }
-        common.identity = Identity { token, namespace: common.identity.namespace, ..Identity::default() };
+        common.identity =
+            Identity { token, namespace: common.identity.namespace, ..Identity::default() };
         Ok(common)
     }
 }
@@ -990,8 +1117,10 @@ fn variables_of(command: &Command) -> BTreeSet<String> {
 /// Kubernetes sets variables for each service. Those of a service named `tenure` have our prefix,
 /// such as `TENURE_PORT=tcp://10.0.0.1:2379`.
 pub(crate) fn variable_warnings() -> Vec<String> {
-    let own = std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
-    let own: BTreeMap<String, OsString> = own.filter(|(name, _)| name.starts_with(PREFIX)).collect();
+    let own =
+        std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
+    let own: BTreeMap<String, OsString> =
+        own.filter(|(name, _)| name.starts_with(PREFIX)).collect();
     if own.is_empty() {
         return Vec::new();
     }
@@ -999,7 +1128,8 @@ pub(crate) fn variable_warnings() -> Vec<String> {
     let (mut links, mut unknown, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
     for (variable, value) in &own {
         let name = variable.trim_start_matches(PREFIX);
-        let is_without_flag = name.starts_with("HEADER_") || WITHOUT_FLAG.split(' ').any(|other| other == name);
+        let is_without_flag =
+            name.starts_with("HEADER_") || WITHOUT_FLAG.split(' ').any(|other| other == name);
         if !is_without_flag && !with_flag.contains(variable) {
             unknown.push(variable.as_str());
         } else if is_service_link(value) {
@@ -1007,12 +1137,18 @@ pub(crate) fn variable_warnings() -> Vec<String> {
         }
     }
     if !links.is_empty() {
-        warnings.push(format!("ignored {}, which Kubernetes sets to the address of a service", links.join(", ")));
+        warnings.push(format!(
+            "ignored {}, which Kubernetes sets to the address of a service",
+            links.join(", ")
+        ));
     }
     if !unknown.is_empty() {
-        let is_of_kubernetes = unknown.iter().any(|name| name.ends_with("_SERVICE_HOST") || name.ends_with("_PORT"));
+        let is_of_kubernetes =
+            unknown.iter().any(|name| name.ends_with("_SERVICE_HOST") || name.ends_with("_PORT"));
         let reason = match is_of_kubernetes {
-            true => " (Kubernetes sets some for its services, unless a pod says `enableServiceLinks: false`)",
+            true => {
+                " (Kubernetes sets some for its services, unless a pod says `enableServiceLinks: false`)"
+            }
             false => "",
         };
         warnings.push(format!("unknown variables are ignored: {}{reason}", unknown.join(", ")));
@@ -1021,16 +1157,21 @@ pub(crate) fn variable_warnings() -> Vec<String> {
 }
 
 fn is_service_link(value: &OsStr) -> bool {
-    ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.as_encoded_bytes().starts_with(scheme.as_bytes()))
+    ["tcp://", "udp://", "sctp://"]
+        .iter()
+        .any(|scheme| value.as_encoded_bytes().starts_with(scheme.as_bytes()))
 }
 
 /// Makes flags ignore variables that are empty or hold the address of a Kubernetes service.
 pub(crate) fn ignore_unusable_variables(command: Command) -> Command {
-    let is_useless =
-        |variable: &OsStr| std::env::var_os(variable).is_some_and(|it| it.is_empty() || is_service_link(&it));
-    command.mut_subcommands(ignore_unusable_variables).mut_args(|flag| match flag.get_env().is_some_and(is_useless) {
-        true => flag.env(None::<&'static str>),
-        false => flag,
+    let is_useless = |variable: &OsStr| {
+        std::env::var_os(variable).is_some_and(|it| it.is_empty() || is_service_link(&it))
+    };
+    command.mut_subcommands(ignore_unusable_variables).mut_args(|flag| {
+        match flag.get_env().is_some_and(is_useless) {
+            true => flag.env(None::<&'static str>),
+            false => flag,
+        }
     })
 }
 
@@ -1041,8 +1182,13 @@ mod tests {
     #[test]
     fn a_login_is_for_the_endpoints_of_its_context() {
         let check = |own: Option<&str>, given: &str, expected: bool| {
-            let flags = own.map(|own| ("endpoints".to_owned(), own.to_owned())).into_iter().collect();
-            assert_eq!(Context { flags, token: None }.has_endpoints(given), expected, "{own:?} {given}");
+            let flags =
+                own.map(|own| ("endpoints".to_owned(), own.to_owned())).into_iter().collect();
+            assert_eq!(
+                Context { flags, token: None }.has_endpoints(given),
+                expected,
+                "{own:?} {given}"
+            );
         };
         check(Some("a:1,b:2"), "b:2", true);
         check(Some("a:1,b:2"), "b:2, http://a:1", true);
@@ -1056,11 +1202,15 @@ mod tests {
 
     #[test]
     fn contexts_survive_a_round_trip() {
-        let flags =
-            BTreeMap::from([("endpoints".to_owned(), "a:1,b:2".to_owned()), ("user".to_owned(), "\"é\\".into())]);
+        let flags = BTreeMap::from([
+            ("endpoints".to_owned(), "a:1,b:2".to_owned()),
+            ("user".to_owned(), "\"é\\".into()),
+        ]);
         let context = Context { flags: flags.clone(), token: Some("t".to_owned()) };
         let all = BTreeMap::from([("it's \"odd\".".to_owned(), context)]);
-        let text = toml::to_string(&Contexts { path: PathBuf::new(), current: Some("x".to_owned()), all }).unwrap();
+        let text =
+            toml::to_string(&Contexts { path: PathBuf::new(), current: Some("x".to_owned()), all })
+                .unwrap();
         let back: Contexts = toml::from_str(&text).unwrap();
         let context = &back.all["it's \"odd\"."];
         assert_eq!((&context.flags, context.token.as_deref()), (&flags, Some("t")));

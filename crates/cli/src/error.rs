@@ -103,12 +103,17 @@ impl From<std::io::Error> for Failure {
 pub(crate) fn unreachable_failure(reason: &[String]) -> Failure {
     let reason = reason.join("; ");
     // These are the caller's mistakes, so a monitor must not take them for an outage.
-    let refusals =
-        ["this client's certificate", "takes only TLS", "certificate is not trusted", "use one of these names"];
+    let refusals = [
+        "this client's certificate",
+        "takes only TLS",
+        "certificate is not trusted",
+        "use one of these names",
+    ];
     let failure = match refusals.iter().any(|words| reason.contains(words)) {
-        true => {
-            Failure::new(exit::DENIED, format!("a member is reachable, but not with these TLS settings ({reason})"))
-        }
+        true => Failure::new(
+            exit::DENIED,
+            format!("a member is reachable, but not with these TLS settings ({reason})"),
+        ),
         false => Failure::new(exit::UNAVAILABLE, format!("no member responded ({reason})")),
     };
     failure.hint_if(unreachable_hint(&reason))
@@ -126,7 +131,11 @@ pub(crate) fn explain_tls_failure(remote: &Remote, failure: Failure) -> Failure 
 }
 
 /// Unwraps the result of a lookup, or fails with an error that the named object does not exist.
-pub(crate) fn found<T>(found: Option<T>, kind: &str, name: impl fmt::Display) -> Result<T, Failure> {
+pub(crate) fn found<T>(
+    found: Option<T>,
+    kind: &str,
+    name: impl fmt::Display,
+) -> Result<T, Failure> {
     found.ok_or_else(|| Failure::new(exit::NOT_FOUND, format!("{kind} `{name}` does not exist")))
 }
 
@@ -141,7 +150,9 @@ pub(crate) fn optional<T>(response: Result<T, Error>) -> Result<Option<T>, Error
 pub(crate) fn exit_code_for(error: &Error) -> u8 {
     match error {
         Error::Refused(problem) => exit_code_for_code(problem.code),
-        Error::Unknown { .. } | Error::NotApplied { .. } | Error::Unavailable { .. } => exit::UNAVAILABLE,
+        Error::Unknown { .. } | Error::NotApplied { .. } | Error::Unavailable { .. } => {
+            exit::UNAVAILABLE
+        }
         Error::Lost(_) | Error::AttemptEnded => exit::LOST,
         Error::Invalid(_) => exit::USAGE,
         Error::Protocol(_) => exit::FAILURE,
@@ -182,14 +193,16 @@ fn unreachable_hint(reason: &str) -> Option<&'static str> {
     }
     // tonic's words for a call that has timed out on an open connection.
     if reason.contains("Timeout expired") {
-        return Some("it accepts connections, but does not respond: check whether its disk hangs or it is frozen");
+        return Some(
+            "it accepts connections, but does not respond: check whether its disk hangs or it is frozen",
+        );
     }
-    let is_about_tls = ["certificate", "takes only TLS", "No such file"].iter().any(|word| reason.contains(word));
+    let is_about_tls =
+        ["certificate", "takes only TLS", "No such file"].iter().any(|word| reason.contains(word));
     Some(if is_about_tls { NO_CERTIFICATE } else { NOT_RUNNING })
 }
 
-const NOT_RUNNING: &str =
-    "is `tenure serve` running there? Set --endpoints or TENURE_ENDPOINTS to the --listen address of the members";
+const NOT_RUNNING: &str = "is `tenure serve` running there? Set --endpoints or TENURE_ENDPOINTS to the --listen address of the members";
 
 /// The hint for when a server is reachable, but the TLS handshake fails.
 pub(crate) const NO_CERTIFICATE: &str = "if the cluster makes its own certificates, run `tenure certs client NAME --data-dir DIR` on the machine of a member \
@@ -200,14 +213,18 @@ fn hint_for(error: &Error) -> Option<String> {
     let hint = match error {
         Error::Unavailable { reason } => return unreachable_hint(reason).map(str::to_owned),
         Error::Unknown { .. } => UNKNOWN,
-        Error::NotApplied { .. } => "nothing was changed; `tenure status` shows which members are down",
+        Error::NotApplied { .. } => {
+            "nothing was changed; `tenure status` shows which members are down"
+        }
         Error::Refused(problem) => match problem.code {
             Code::Fenced => {
                 "this token is no longer valid, and will not become valid again: start over to get a new one"
             }
             Code::SessionExpired => "`tenure session list` shows the live sessions",
             Code::Compacted => "leave out --revision to start from the current state",
-            Code::NoQuorum | Code::StoreUnavailable if problem.outcome == Outcome::Unknown => UNKNOWN,
+            Code::NoQuorum | Code::StoreUnavailable if problem.outcome == Outcome::Unknown => {
+                UNKNOWN
+            }
             Code::Unauthenticated | Code::Denied => return crate::connection::hint(problem),
             Code::NoQuorum => "nothing was changed; `tenure status` shows which members are down",
             Code::Quota if problem.message.contains("disk") => {
@@ -249,8 +266,11 @@ pub(crate) async fn resolve_session_name(common: &CommonArgs, mut failure: Failu
     let Some((before, number, after)) = find_session_id(&failure.message) else { return failure };
     let request = v1::SessionGetRequest { id: number, ..Default::default() };
     let lookup = async { common.client().ok()?.read(request).await.ok()?.session };
-    if let Ok(Some(session)) = tokio::time::timeout(common.scale_timeout(Duration::from_secs(1)), lookup).await {
-        let owner = crate::output::waiting::describe_owner(&session.metadata, &session.name, session.id);
+    if let Ok(Some(session)) =
+        tokio::time::timeout(common.scale_timeout(Duration::from_secs(1)), lookup).await
+    {
+        let owner =
+            crate::output::waiting::describe_owner(&session.metadata, &session.name, session.id);
         failure.message = format!("{before}{owner}{after}");
     }
     failure
@@ -290,7 +310,10 @@ mod tests {
 
     #[test]
     fn the_session_in_a_refusal_is_found() {
-        assert_eq!(find_session_id("held by session 71 under token 3"), Some(("held by ", 71, " under token 3")));
+        assert_eq!(
+            find_session_id("held by session 71 under token 3"),
+            Some(("held by ", 71, " under token 3"))
+        );
         assert_eq!(find_session_id("the session of session 9"), Some(("the session of ", 9, "")));
         assert_eq!(find_session_id("no session was found"), None);
     }

@@ -28,8 +28,9 @@ use tenure_machine::{NextChange, pretend_next_release};
 
 use crate::arguments::{verbs, zero};
 use crate::commands::{
-    access, backup, call, certs, completion, config, counter, find, gate, guard, job, kv, lock, log, member, migrate,
-    namespace, once, pool, queue, reserve, serve, service, session, simulate, snapshot, status, tour, watch, znode,
+    access, backup, call, certs, completion, config, counter, find, gate, guard, job, kv, lock,
+    log, member, migrate, namespace, once, pool, queue, reserve, serve, service, session, simulate,
+    snapshot, status, tour, watch, znode,
 };
 use crate::compat::{consul, etcd, zookeeper};
 use crate::connection::CommonArgs;
@@ -201,13 +202,16 @@ const WITHOUT_OUTPUT: &str = "gate, gate list, gate get, gate delete, gate settl
 
 /// The groups of commands in the help. Each command is in one group.
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Run a command", &["lock", "once", "elect", "queue", "job", "schedule", "reserve", "pool", "find"]),
+    (
+        "Run a command",
+        &["lock", "once", "elect", "queue", "job", "schedule", "reserve", "pool", "find"],
+    ),
     ("Protect a service", &["gate", "guard"]),
     (
         "Share data",
         &[
-            "get", "put", "del", "kv", "watch", "config", "counter", "sequence", "service", "session", "znode", "txn",
-            "call",
+            "get", "put", "del", "kv", "watch", "config", "counter", "sequence", "service",
+            "session", "znode", "txn", "call",
         ],
     ),
     (
@@ -252,14 +256,18 @@ pub fn main() -> ExitCode {
     if let Some(words) = etcd::etcd_args(&all) {
         return etcd::run(words).unwrap_or_else(crate::error::report);
     }
-    if let Some(done) = zookeeper::run_if_script(&all).or_else(|| consul::drop_in::run_if_named(&all)) {
+    if let Some(done) =
+        zookeeper::run_if_script(&all).or_else(|| consul::drop_in::run_if_named(&all))
+    {
         return done.unwrap_or_else(crate::error::report);
     }
     completion::complete_if_requested(command_line);
-    let done = signals::handle_signals_as_pid1().and_then(|()| parse()).and_then(|(common, command)| {
-        run(&common, command)
-            .or_else(|failure| block_on(async { Err(crate::error::resolve_session_name(&common, failure).await) }))
-    });
+    let done =
+        signals::handle_signals_as_pid1().and_then(|()| parse()).and_then(|(common, command)| {
+            run(&common, command).or_else(|failure| {
+                block_on(async { Err(crate::error::resolve_session_name(&common, failure).await) })
+            })
+        });
     done.unwrap_or_else(crate::error::report)
 }
 
@@ -299,7 +307,8 @@ pub fn command_line() -> clap::Command {
         None => "Print the help of a command".to_owned(),
     };
     let group = |(title, names): &(&str, &[&str])| {
-        let lines: String = names.iter().map(|name| format!("  {name:<12}{}\n", about(name))).collect();
+        let lines: String =
+            names.iter().map(|name| format!("  {name:<12}{}\n", about(name))).collect();
         format!("{title}:\n{lines}\n")
     };
     let groups: String = GROUPS.iter().map(group).collect();
@@ -311,14 +320,19 @@ pub fn command_line() -> clap::Command {
 fn command_line_for(all: &[OsString]) -> clap::Command {
     // `Cli::command` builds all subcommands, which would take a fifth of a member's startup time.
     let cli = match all.get(1).is_some_and(|word| word == "serve") {
-        true => clap::Command::new("tenure").subcommand(serve::ServeCommand::augment_args(clap::Command::new("serve"))),
+        true => clap::Command::new("tenure")
+            .subcommand(serve::ServeCommand::augment_args(clap::Command::new("serve"))),
         false => Cli::command(),
     };
     let is_named = |command: &&clap::Command| {
-        command.get_all_aliases().chain([command.get_name()]).any(|name| all.iter().any(|word| word == name))
+        command
+            .get_all_aliases()
+            .chain([command.get_name()])
+            .any(|name| all.iter().any(|word| word == name))
     };
     let named = cli.get_subcommands().filter(is_named).cloned();
-    let root = clap::Command::new("tenure").version(env!("CARGO_PKG_VERSION")).propagate_version(true);
+    let root =
+        clap::Command::new("tenure").version(env!("CARGO_PKG_VERSION")).propagate_version(true);
     with_shared_flags(root.subcommand_required(true).subcommands(named))
 }
 
@@ -334,7 +348,8 @@ fn parse() -> Result<(CommonArgs, CliCommand), Failure> {
     // Rendering help or an error needs the complete command line.
     let matches = cli.try_get_matches_from_mut(&all).unwrap_or_else(|_| matches(&all));
     let common = connection::read(&matches)?;
-    let matches = serve::merge_config_file(&all, &matches)?.map_or(matches, |more| self::matches(&more));
+    let matches =
+        serve::merge_config_file(&all, &matches)?.map_or(matches, |more| self::matches(&more));
     verbs::refuse_ambiguous(&cli, &matches, &all)?;
     zero::refuse_zero_values(&cli, &matches)?;
     output::apply_output_flag(&matches);
@@ -363,15 +378,20 @@ fn help(all: &[OsString]) -> String {
     }
     let has_connection = found.get_arguments().any(is_connection);
     let options = if has_connection { "`tenure options` lists the connection flags." } else { "" };
-    let mut found = found.clone().mut_args(|arg| if is_connection(&arg) { arg.hide(true) } else { arg });
+    let mut found =
+        found.clone().mut_args(|arg| if is_connection(&arg) { arg.hide(true) } else { arg });
     if is_short && path == "tenure serve" {
-        found = found
-            .mut_args(|arg| if serve::BASIC_FLAGS.contains(&arg.get_id().as_str()) { arg } else { arg.hide(true) });
-        found = found.after_help("`tenure serve --help` has all flags: TLS, other protocols, limits and more.");
+        found = found.mut_args(|arg| {
+            if serve::BASIC_FLAGS.contains(&arg.get_id().as_str()) { arg } else { arg.hide(true) }
+        });
+        found = found.after_help(
+            "`tenure serve --help` has all flags: TLS, other protocols, limits and more.",
+        );
     } else if is_short {
         found = found.after_help(format!("`{path} --help` has examples and details."));
     } else {
-        let about = found.get_long_about().or_else(|| found.get_about()).cloned().unwrap_or_default();
+        let about =
+            found.get_long_about().or_else(|| found.get_about()).cloned().unwrap_or_default();
         let after = found.get_after_help().map(ToString::to_string).unwrap_or_default();
         found = found.about(about).after_help(format!("{after}\n\n{options}").trim().to_owned());
     }
@@ -390,7 +410,9 @@ fn overview() -> String {
         format!("  {title:<19}{}\n", names.trim_start())
     };
     let groups: String = GROUPS.iter().map(group).collect();
-    format!("{about}\n\nUsage: tenure COMMAND\n\n{groups}\n{EXAMPLES}\n`tenure --help` describes all commands.")
+    format!(
+        "{about}\n\nUsage: tenure COMMAND\n\n{groups}\n{EXAMPLES}\n`tenure --help` describes all commands."
+    )
 }
 
 /// Pins each command's usage line to the one in its help. Otherwise, the usage line in an error
@@ -485,8 +507,15 @@ fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
         CliCommand::Completion { shell } => completion::print_script(shell),
         CliCommand::Options => {
             let about = "These flags can be passed to every command that calls a server:";
-            let page = clap::Command::new("options").about(about).args(connection::flags()).disable_help_flag(true);
-            let text = page.max_term_width(80).help_template("{about}\n\n{options}").render_help().to_string();
+            let page = clap::Command::new("options")
+                .about(about)
+                .args(connection::flags())
+                .disable_help_flag(true);
+            let text = page
+                .max_term_width(80)
+                .help_template("{about}\n\n{options}")
+                .render_help()
+                .to_string();
             out!("{}", text.trim_end());
             Ok(ExitCode::SUCCESS)
         }
@@ -498,13 +527,20 @@ fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
 
 /// Runs a command that a script may use under `tenure once` or `tenure queue work`. There, its
 /// calls wait out an outage, because an error would repeat the script or become its stored result.
-fn block_on_calls(common: &CommonArgs, command: impl Future<Output = CommandResult>) -> CommandResult {
+fn block_on_calls(
+    common: &CommonArgs,
+    command: impl Future<Output = CommandResult>,
+) -> CommandResult {
     let job_id = std::env::var("TENURE_JOB").ok();
     let is_in_begun_work = job_id.is_some() || std::env::var_os("TENURE_ONCE_TOKEN").is_some();
 
     if is_in_begun_work && !common.has_timeout_flag() {
         let job_id = job_id.unwrap_or_default();
-        return block_on(tenure_client::as_begun_work(job_id, &supervise::HAS_STOP_SIGNAL, Box::pin(command)));
+        return block_on(tenure_client::as_begun_work(
+            job_id,
+            &supervise::HAS_STOP_SIGNAL,
+            Box::pin(command),
+        ));
     }
     block_on(command)
 }
@@ -524,11 +560,16 @@ mod tests {
 
     #[test]
     fn only_the_named_command_is_prepared() {
-        for line in ["tenure --endpoints a:1 rm -o json k", "tenure queue put -n team mails lock", "tenure serve"] {
+        for line in [
+            "tenure --endpoints a:1 rm -o json k",
+            "tenure queue put -n team mails lock",
+            "tenure serve",
+        ] {
             let all: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             let short = command_line_for(&all);
             assert!(short.get_subcommands().count() <= 3, "{line}");
-            let (short, whole) = (short.try_get_matches_from(&all), command_line().try_get_matches_from(&all));
+            let (short, whole) =
+                (short.try_get_matches_from(&all), command_line().try_get_matches_from(&all));
             assert_eq!(short.unwrap().subcommand(), whole.unwrap().subcommand(), "{line}");
         }
     }
@@ -540,13 +581,18 @@ mod tests {
         for command in cli.get_subcommands() {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
             let other = seen.insert(about.clone(), command.get_name());
-            assert!(!about.is_empty() && other.is_none(), "{} and {other:?}: {about}", command.get_name());
+            assert!(
+                !about.is_empty() && other.is_none(),
+                "{} and {other:?}: {about}",
+                command.get_name()
+            );
         }
     }
 
     #[test]
     fn every_command_is_in_one_group() {
-        let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        let mut grouped: Vec<&str> =
+            GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
         grouped.sort_unstable();
         let cli = Cli::command();
         let visible = cli.get_subcommands().filter(|command| !command.is_hide_set());
@@ -557,7 +603,11 @@ mod tests {
 
     /// Calls `check` with each command and its full name.
     fn for_each_command(check: &mut dyn FnMut(&str, &mut clap::Command)) {
-        fn visit(path: &str, command: &mut clap::Command, check: &mut dyn FnMut(&str, &mut clap::Command)) {
+        fn visit(
+            path: &str,
+            command: &mut clap::Command,
+            check: &mut dyn FnMut(&str, &mut clap::Command),
+        ) {
             check(path, command);
             for inner in command.get_subcommands_mut() {
                 visit(&format!("{path} {}", inner.get_name()), inner, check);
@@ -573,7 +623,8 @@ mod tests {
         for_each_command(&mut |path, command| {
             for help in [command.render_help(), command.render_long_help()] {
                 let help = help.to_string();
-                let long: Vec<&str> = help.lines().filter(|line| line.chars().count() > 80).collect();
+                let long: Vec<&str> =
+                    help.lines().filter(|line| line.chars().count() > 80).collect();
                 assert!(long.is_empty(), "{path}: {long:#?}");
             }
         });
@@ -584,7 +635,8 @@ mod tests {
         for_each_command(&mut |path, command| {
             let usage = command.render_usage().to_string();
             let names = command.get_positionals().filter(|arg| !arg.is_hide_set());
-            let names = names.map(|arg| arg.get_value_names().map_or("", |names| names[0].as_str()));
+            let names =
+                names.map(|arg| arg.get_value_names().map_or("", |names| names[0].as_str()));
             let positions: Vec<usize> = names.filter_map(|name| usage.find(name)).collect();
             assert!(positions.is_sorted(), "{path}: {usage}");
         });
@@ -594,7 +646,9 @@ mod tests {
     fn zero_and_empty_values_are_refused_or_taken_literally() {
         let check = |line: &str| {
             let words = line.split(' ').map(|word| if word == "''" { "" } else { word });
-            let matches = command_line().try_get_matches_from(words).unwrap_or_else(|error| panic!("{line}: {error}"));
+            let matches = command_line()
+                .try_get_matches_from(words)
+                .unwrap_or_else(|error| panic!("{line}: {error}"));
             zero::refuse_zero_values(&command_line(), &matches).map_err(|failure| failure.message)
         };
         for (line, reason) in [
@@ -653,11 +707,17 @@ mod tests {
         let mut open = vec![(String::new(), command_line())];
         while let Some((path, command)) = open.pop() {
             for inner in command.get_subcommands() {
-                open.push((format!("{path} {}", inner.get_name()).trim().to_owned(), inner.clone()));
+                open.push((
+                    format!("{path} {}", inner.get_name()).trim().to_owned(),
+                    inner.clone(),
+                ));
             }
             let prints = command.get_arguments().any(|arg| arg.get_id() == "output");
             let is_tried = script.lines().any(|line| line.starts_with(&path));
-            assert!(!prints || is_tried || elsewhere.iter().any(|other| path.starts_with(other)), "{path}");
+            assert!(
+                !prints || is_tried || elsewhere.iter().any(|other| path.starts_with(other)),
+                "{path}"
+            );
         }
     }
 }

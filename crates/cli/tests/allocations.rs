@@ -37,11 +37,13 @@ const ROUNDS: usize = 200;
 
 #[test]
 fn no_core_job_allocates_a_tenth_more_than_its_budget() {
-    let (runtime, directory) = (tokio::runtime::Runtime::new().unwrap(), tempfile::tempdir().unwrap());
+    let (runtime, directory) =
+        (tokio::runtime::Runtime::new().unwrap(), tempfile::tempdir().unwrap());
     let (server, gate) = runtime.block_on(start(directory.path()));
     let mut excess = Vec::new();
     for (series, (name, job, budget)) in (1..).zip(BUDGETS) {
-        let mut caller = Caller::connect(if name == "gate" { gate.address() } else { server.address() }, series);
+        let mut caller =
+            Caller::connect(if name == "gate" { gate.address() } else { server.address() }, series);
         let costs = (1..=ROUNDS as u64).map(|round| {
             job(&mut caller, round);
             std::mem::take(&mut caller.cost)
@@ -55,7 +57,9 @@ fn no_core_job_allocates_a_tenth_more_than_its_budget() {
         });
         println!("{name}: {cost:?}");
         if cost.iter().zip(budget).any(|(cost, budget)| *cost > budget + budget / 10) {
-            excess.push(format!("{name}: {cost:?} allocations and bytes, with a budget of {budget:?}"));
+            excess.push(format!(
+                "{name}: {cost:?} allocations and bytes, with a budget of {budget:?}"
+            ));
         }
     }
     runtime.block_on(server.stop());
@@ -66,25 +70,34 @@ fn once(caller: &mut Caller, round: u64) {
     let key = format!("order-{round}");
     let begin = json!({"key": key, "note": "test", "attempt_ttl_ms": 3_600_000, "waiter": format!("{round}")});
     let attempt = caller.change("idempotency:begin", begin)["granted"]["attempt"].take();
-    caller.change("idempotency:complete", json!({"key": key, "attempt": attempt, "result": {"body": "x".repeat(256)}}));
+    caller.change(
+        "idempotency:complete",
+        json!({"key": key, "attempt": attempt, "result": {"body": "x".repeat(256)}}),
+    );
 }
 
 fn job(caller: &mut Caller, round: u64) {
-    caller.change("queues:enqueue", json!({"queue": "jobs", "jobs": [{"payload": "x".repeat(256)}]}));
-    let receive =
-        json!({"queues": ["jobs"], "receiver": format!("{round}"), "visibility_ms": 3_600_000, "wait_ms": 20_000});
+    caller
+        .change("queues:enqueue", json!({"queue": "jobs", "jobs": [{"payload": "x".repeat(256)}]}));
+    let receive = json!({"queues": ["jobs"], "receiver": format!("{round}"), "visibility_ms": 3_600_000, "wait_ms": 20_000});
     let reply = match caller.receipt.take() {
         None => caller.post("/v1/queues:receive", "", &receive),
-        Some(receipt) => caller.post("/v1/queues:ack", "", &json!({"receipts": [receipt], "receive": receive})),
+        Some(receipt) => {
+            caller.post("/v1/queues:ack", "", &json!({"receipts": [receipt], "receive": receive}))
+        }
     };
-    caller.receipt = Some(json!({"id": reply["jobs"][0]["id"], "token": reply["jobs"][0]["token"]}));
+    caller.receipt =
+        Some(json!({"id": reply["jobs"][0]["id"], "token": reply["jobs"][0]["token"]}));
 }
 
 fn lock(caller: &mut Caller, session: u64) {
     let process = json!({"host": "test", "pid": "4711"});
     let acquire = json!({"name": "l", "owner_id": "test", "ttl_ms": 3_600_000, "session_id": session, "session_metadata": process});
     let held = json!({"name": "l", "session": session, "token": caller.change("locks:acquire", acquire)["token"]});
-    caller.change("txn:run", json!({"requires": [{"lock_held": held}], "then": [{"session_end": {"id": session}}]}));
+    caller.change(
+        "txn:run",
+        json!({"requires": [{"lock_held": held}], "then": [{"session_end": {"id": session}}]}),
+    );
 }
 
 fn keyed_request(caller: &mut Caller, round: u64) {
@@ -94,9 +107,12 @@ fn keyed_request(caller: &mut Caller, round: u64) {
 
 /// Starts a member, and a gate that uses it as `tenure gate` uses its own.
 async fn start(directory: &std::path::Path) -> (Server, Gate) {
-    let server = Server::start(Config { fsync: false, ..Config::local(directory.join("data")) }).await.unwrap();
+    let server = Server::start(Config { fsync: false, ..Config::local(directory.join("data")) })
+        .await
+        .unwrap();
     server.ready().await;
-    let options = ClientOptions::default().timeout(Duration::from_secs(60)).in_process(server.in_process());
+    let options =
+        ClientOptions::default().timeout(Duration::from_secs(60)).in_process(server.in_process());
     let bind = async || tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = tenure_gate::Config {
         listener: bind().await,
@@ -162,19 +178,25 @@ impl Caller {
 
     fn change(&mut self, call: &str, mut body: Value) -> Value {
         self.seq += 1;
-        body["request"] = json!({"series": {"series": self.series, "seq": self.seq, "acked_below": self.seq}});
+        body["request"] =
+            json!({"series": {"series": self.series, "seq": self.seq, "acked_below": self.seq}});
         self.post(&format!("/v1/{call}"), "", &body)
     }
 
     fn post(&mut self, path: &str, headers: &str, body: &Value) -> Value {
         let (body, mut buffer) = (body.to_string(), [0; 4096]);
-        let head = format!("POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n{headers}");
+        let head = format!(
+            "POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n{headers}"
+        );
         let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
         let region = Region::new(ALLOCATOR);
         self.stream.write_all(request.as_bytes()).unwrap();
         let (head, body) = read_message(&mut self.stream, &mut buffer).expect("a response");
         let stats = region.change();
-        self.cost = [self.cost[0] + stats.allocations + stats.reallocations, self.cost[1] + stats.bytes_allocated];
+        self.cost = [
+            self.cost[0] + stats.allocations + stats.reallocations,
+            self.cost[1] + stats.bytes_allocated,
+        ];
         assert!(head.starts_with("HTTP/1.1 200"), "{head}\n{body}");
         serde_json::from_str(body).unwrap()
     }

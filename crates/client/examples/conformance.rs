@@ -21,10 +21,11 @@ use opentelemetry_sdk::trace::SdkTracerProvider;
 use serde_json::{Value, json};
 use tenure_client::tower::{IDEMPOTENCY_KEY, IDEMPOTENT_REPLAYED, IdempotencyLayer};
 use tenure_client::{
-    Attempt, Check, Client, ClientOptions, Config, Decision, Delivery, Error, EventKind, Fingerprint, Idempotent,
-    JobResultError, LeaseState, LockGuard, MergeScope, NewJob, OnDuplicate, OnUnknown, Record, Registration,
-    Reservation, RetryableError, RunError, ServiceCheck, Session, Settlement, Snooze, Step, StoredResult, TlsOptions,
-    UnknownOutcome, Watch, v1,
+    Attempt, Check, Client, ClientOptions, Config, Decision, Delivery, Error, EventKind,
+    Fingerprint, Idempotent, JobResultError, LeaseState, LockGuard, MergeScope, NewJob,
+    OnDuplicate, OnUnknown, Record, Registration, Reservation, RetryableError, RunError,
+    ServiceCheck, Session, Settlement, Snooze, Step, StoredResult, TlsOptions, UnknownOutcome,
+    Watch, v1,
 };
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
@@ -64,7 +65,8 @@ struct Driver {
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
     opentelemetry::global::set_tracer_provider(SdkTracerProvider::builder().build());
-    let driver = Arc::new(Driver { client: client(ClientOptions::default())?, made: Mutex::default() });
+    let driver =
+        Arc::new(Driver { client: client(ClientOptions::default())?, made: Mutex::default() });
     // This thread only reads input; the calls run on tokio's threads.
     for line in std::io::stdin().lines() {
         let call: Value = serde_json::from_str(&line?)?;
@@ -145,7 +147,9 @@ impl Driver {
             }
             "session.state" => lost(self.session(&call["on"])?.state()),
             "session.end" => {
-                let Handle::Session(session) = self.take(call)? else { return Err("it is not a session".into()) };
+                let Handle::Session(session) = self.take(call)? else {
+                    return Err("it is not a session".into());
+                };
                 session.end().await?;
                 Ok(json!({}))
             }
@@ -155,7 +159,9 @@ impl Driver {
                     None => client.session().ttl(time("ttl_ms")).await?,
                 };
                 let acquire = session.lock(text("name")).value(text("value"));
-                let guard = if number("wait_ms") > 0 { acquire.wait(time("wait_ms")) } else { acquire }.await?;
+                let guard =
+                    if number("wait_ms") > 0 { acquire.wait(time("wait_ms")) } else { acquire }
+                        .await?;
                 let token = guard.token();
                 self.keep(call, Handle::Lock(Arc::new(guard)));
                 Ok(json!({"token": token}))
@@ -168,8 +174,13 @@ impl Driver {
                 Ok(json!({"revision": put.revision}))
             }
             "lock.release" | "leader.resign" => {
-                let Handle::Lock(guard) = self.take(call)? else { return Err("it is not a lock".into()) };
-                Arc::into_inner(guard).ok_or("a put under the lock is still running")?.release().await?;
+                let Handle::Lock(guard) = self.take(call)? else {
+                    return Err("it is not a lock".into());
+                };
+                Arc::into_inner(guard)
+                    .ok_or("a put under the lock is still running")?
+                    .release()
+                    .await?;
                 Ok(json!({}))
             }
             "issuer" => Ok(json!({"issuer": client.issuer().await?})),
@@ -183,7 +194,9 @@ impl Driver {
             "get" => {
                 let record = client.get(text("key")).await?;
                 let revision = record.as_ref().map_or(0, |record| record.mod_revision);
-                Ok(json!({"value": record.as_ref().and_then(|record| record.value_str()), "revision": revision}))
+                Ok(
+                    json!({"value": record.as_ref().and_then(|record| record.value_str()), "revision": revision}),
+                )
             }
             "counter.add" => {
                 let by = args["by"].as_i64().unwrap_or_default();
@@ -199,13 +212,16 @@ impl Driver {
                     };
                 }
                 for put in args["put"].as_array().into_iter().flatten() {
-                    transaction =
-                        transaction.then(Step::put(name(&put["key"]).to_owned(), name(&put["value"]).to_owned()));
+                    transaction = transaction.then(Step::put(
+                        name(&put["key"]).to_owned(),
+                        name(&put["value"]).to_owned(),
+                    ));
                 }
                 Ok(json!({"succeeded": transaction.await?.succeeded}))
             }
             "once" => {
-                let records = client.idempotent("").attempt_ttl(time("ttl_ms")).on_unknown(on_unknown(args));
+                let records =
+                    client.idempotent("").attempt_ttl(time("ttl_ms")).on_unknown(on_unknown(args));
                 let records = records.retention(time("retention_ms"));
                 let records = match &args["fingerprint"] {
                     Value::Null => records,
@@ -219,16 +235,25 @@ impl Driver {
                 let effect = |_| async {
                     sleep(time("work_ms")).await;
                     if args["unknown"] == true {
-                        return Err(Error::Unknown { request: "once", reason: "as requested".to_owned() }.into());
+                        return Err(Error::Unknown {
+                            request: "once",
+                            reason: "as requested".to_owned(),
+                        }
+                        .into());
                     }
-                    Ok(StoredResult::new(text("result").repeat(usize::try_from(number("repeat").max(1))?)))
+                    Ok(StoredResult::new(
+                        text("result").repeat(usize::try_from(number("repeat").max(1))?),
+                    ))
                 };
                 let ran = records.run(text("key"), effect).await?;
                 let result = String::from_utf8_lossy(&ran.result.body);
                 Ok(json!({"result": result, "ran": !ran.replayed, "unconfirmed": ran.unconfirmed}))
             }
             "once.charge" => {
-                let records = client.idempotent("").attempt_ttl(Duration::from_secs(600)).on_unknown(on_unknown(args));
+                let records = client
+                    .idempotent("")
+                    .attempt_ttl(Duration::from_secs(600))
+                    .on_unknown(on_unknown(args));
                 let records = with_settle(records, args);
                 let effect = async |attempt| {
                     if args["declined"] == true {
@@ -241,24 +266,33 @@ impl Driver {
                     };
                     let error = match charge(args, &attempt).await.map_err(classify)? {
                         // These are ureq's words.
-                        (status, _) if !status.is_success() => format!("http status: {}", status.as_u16()),
+                        (status, _) if !status.is_success() => {
+                            format!("http status: {}", status.as_u16())
+                        }
                         _ if args["after"] == "raise" => "the receipt is unreadable".to_owned(),
                         (_, receipt) => return Ok(StoredResult::new(receipt)),
                     };
                     Err(classify(error.into()))
                 };
                 let ran = records.run(text("key"), effect).await?;
-                Ok(json!({"result": String::from_utf8_lossy(&ran.result.body), "ran": !ran.replayed}))
+                Ok(
+                    json!({"result": String::from_utf8_lossy(&ran.result.body), "ran": !ran.replayed}),
+                )
             }
             "once.json" => {
-                let ran = client.idempotent("").run_json(text("key"), |_| async { Ok(args["result"].clone()) }).await?;
+                let ran = client
+                    .idempotent("")
+                    .run_json(text("key"), |_| async { Ok(args["result"].clone()) })
+                    .await?;
                 Ok(json!({"result": ran.result, "ran": !ran.replayed}))
             }
             "idempotent" => pay(&client, args).await,
             "enqueue" => {
                 let trace = HashMap::from([("traceparent".to_owned(), text("traceparent"))]);
-                let (queue, context) = (client.queue(text("queue")), TraceContextPropagator::new().extract(&trace));
-                let job = args["key"].as_str().into_iter().fold(NewJob::new(text("body")), NewJob::key);
+                let (queue, context) =
+                    (client.queue(text("queue")), TraceContextPropagator::new().extract(&trace));
+                let job =
+                    args["key"].as_str().into_iter().fold(NewJob::new(text("body")), NewJob::key);
                 let job = args["merge_key"].as_str().into_iter().fold(job, NewJob::merge_key);
                 Ok(json!({"id": queue.enqueue(job).with_context(context).await?.id}))
             }
@@ -267,15 +301,21 @@ impl Driver {
                 Ok(json!({}))
             }
             "work.done" => match self.made.lock().expect("no panic").get(name(&call["on"])) {
-                Some(Handle::Work(worker)) => Ok(json!({"bodies": *worker.bodies.lock().expect("no panic")})),
+                Some(Handle::Work(worker)) => {
+                    Ok(json!({"bodies": *worker.bodies.lock().expect("no panic")}))
+                }
                 _ => Err("no worker has this name".into()),
             },
             "work.traces" => match self.made.lock().expect("no panic").get(name(&call["on"])) {
-                Some(Handle::Work(worker)) => Ok(json!({"trace_ids": *worker.traces.lock().expect("no panic")})),
+                Some(Handle::Work(worker)) => {
+                    Ok(json!({"trace_ids": *worker.traces.lock().expect("no panic")}))
+                }
                 _ => Err("no worker has this name".into()),
             },
             "work.stop" => {
-                let Handle::Work(worker) = self.take(call)? else { return Err("it is not a worker".into()) };
+                let Handle::Work(worker) = self.take(call)? else {
+                    return Err("it is not a worker".into());
+                };
                 // The worker may have stopped already.
                 let _ = worker.stop.send(());
                 worker.running.await??;
@@ -286,7 +326,8 @@ impl Driver {
                 if let Some(file) = args["file"].as_str() {
                     settings = settings.cache(file);
                 }
-                let settings = settings.open(|content| String::from_utf8(content.to_vec()).ok()).await?;
+                let settings =
+                    settings.open(|content| String::from_utf8(content.to_vec()).ok()).await?;
                 let value = settings.get();
                 self.keep(call, Handle::Settings(settings));
                 Ok(json!({"value": *value}))
@@ -300,13 +341,17 @@ impl Driver {
                 Ok(json!({}))
             }
             "work.generated" => work_on_generated(&client, args).map(|()| json!({})),
-            "pool.take" => Ok(json!({"taken": client.pool(text("pool")).take(text("key"), number("amount")).await?})),
+            "pool.take" => Ok(
+                json!({"taken": client.pool(text("pool")).take(text("key"), number("amount")).await?}),
+            ),
             "reserve" => {
-                let reserve =
-                    client.reserve(text("pool"), number("amount")).hold(time("ttl_ms")).renew(args["renew"] != false);
-                let held = args["key"].as_str().into_iter().fold(reserve, |it, key| it.key(key)).await?;
-                let reply =
-                    json!({"token": held.token(), "confirmed": held.is_confirmed(), "effect_key": held.effect_key()});
+                let reserve = client
+                    .reserve(text("pool"), number("amount"))
+                    .hold(time("ttl_ms"))
+                    .renew(args["renew"] != false);
+                let held =
+                    args["key"].as_str().into_iter().fold(reserve, |it, key| it.key(key)).await?;
+                let reply = json!({"token": held.token(), "confirmed": held.is_confirmed(), "effect_key": held.effect_key()});
                 self.keep(call, Handle::Reservation(held));
                 Ok(reply)
             }
@@ -328,7 +373,14 @@ impl Driver {
             }
             "update" => {
                 let append = |old: Option<&Record>| {
-                    Some(format!("{}{}", old.and_then(Record::value_str).unwrap_or_default(), text("append")).into())
+                    Some(
+                        format!(
+                            "{}{}",
+                            old.and_then(Record::value_str).unwrap_or_default(),
+                            text("append")
+                        )
+                        .into(),
+                    )
                 };
                 Ok(json!({"revision": client.update(text("key"), append).await?}))
             }
@@ -338,7 +390,9 @@ impl Driver {
                     let list = client.range(text("prefix")).prefix().all().await?;
                     (existing, from) = (list.records, Some(list.revision + 1));
                 }
-                let watch = from.into_iter().fold(client.watch(text("prefix")).prefix(), |it, at| it.from_revision(at));
+                let watch = from
+                    .into_iter()
+                    .fold(client.watch(text("prefix")).prefix(), |it, at| it.from_revision(at));
                 self.keep(call, Handle::Watch(existing.into_iter(), Box::new(watch.await?)));
                 Ok(json!({}))
             }
@@ -348,7 +402,11 @@ impl Driver {
                 };
                 let (kind, record) = match existing.next() {
                     Some(record) => (EventKind::Put, record),
-                    None => watch.next().await.ok_or("the watch has ended")?.map(|it| (it.kind, it.record))?,
+                    None => watch
+                        .next()
+                        .await
+                        .ok_or("the watch has ended")?
+                        .map(|it| (it.kind, it.record))?,
                 };
                 self.keep(&json!({"as": call["on"]}), Handle::Watch(existing, watch));
                 let kind = if kind == EventKind::Put { "put" } else { "delete" };
@@ -356,19 +414,26 @@ impl Driver {
                     json!({"type": kind, "key": record.key_str(), "value": record.value_str(), "revision": record.mod_revision}),
                 )
             }
-            "enqueue.options" => Ok(json!({"id": client.queue(text("queue")).enqueue(job_of(args)?).await?.id})),
+            "enqueue.options" => {
+                Ok(json!({"id": client.queue(text("queue")).enqueue(job_of(args)?).await?.id}))
+            }
             "queue.configure" => {
-                let [rate_limit, rate_period_ms] = ["rate_limit", "rate_period_ms"].map(|field| args[field].as_u64());
-                let settings = v1::QueueSettings { rate_limit, rate_period_ms, ..Default::default() };
+                let [rate_limit, rate_period_ms] =
+                    ["rate_limit", "rate_period_ms"].map(|field| args[field].as_u64());
+                let settings =
+                    v1::QueueSettings { rate_limit, rate_period_ms, ..Default::default() };
                 done(client.queue(text("queue")).configure(settings).await)
             }
             "job.result" => {
                 let queue = client.queue(text("queue"));
-                let read =
-                    args["id"].as_str().map_or_else(|| queue.job_result(text("key")), |id| client.job_result(id));
+                let read = args["id"]
+                    .as_str()
+                    .map_or_else(|| queue.job_result(text("key")), |id| client.job_result(id));
                 let result = read.wait(time("wait_ms")).await?;
                 let text = (!result.is_empty()).then(|| String::from_utf8_lossy(&result));
-                Ok(json!({"result": serde_json::from_slice(&result).unwrap_or_else(|_| json!(text))}))
+                Ok(
+                    json!({"result": serde_json::from_slice(&result).unwrap_or_else(|_| json!(text))}),
+                )
             }
             "schedule.put" => {
                 let schedule = client.schedule(text("name"));
@@ -377,7 +442,9 @@ impl Driver {
                 done(if args["no_overlap"] == true { put.no_overlap() } else { put }.await)
             }
             "schedule.get" => Ok(match client.schedule(text("name")).get().await? {
-                Some(it) => json!({"calendar": it.calendar, "queue": it.queue, "paused": it.paused}),
+                Some(it) => {
+                    json!({"calendar": it.calendar, "queue": it.queue, "paused": it.paused})
+                }
                 None => json!({"calendar": null}),
             }),
             "schedule.pause" => done(client.schedule(text("name")).pause().await),
@@ -386,10 +453,15 @@ impl Driver {
             "schedule.run" => Ok(json!({"id": client.schedule(text("name")).run().await?.id})),
             "register" => {
                 let registry = client.registry();
-                let register =
-                    registry.register(text("service"), text("instance"), text("address"), number("port").try_into()?);
-                let register =
-                    tags(args).fold(register, |it, tag| it.tag(tag)).check(ServiceCheck::ttl(time("ttl_ms")));
+                let register = registry.register(
+                    text("service"),
+                    text("instance"),
+                    text("address"),
+                    number("port").try_into()?,
+                );
+                let register = tags(args)
+                    .fold(register, |it, tag| it.tag(tag))
+                    .check(ServiceCheck::ttl(time("ttl_ms")));
                 self.keep(call, Handle::Registration(register.await?));
                 Ok(json!({}))
             }
@@ -408,7 +480,9 @@ impl Driver {
                 let registry = client.registry();
                 let find = tags(args).fold(registry.find(text("service")), |it, tag| it.tag(tag));
                 let found = find.await?.instances.into_iter();
-                let found = found.map(|it| json!({"instance": it.instance, "address": it.address, "port": it.port}));
+                let found = found.map(
+                    |it| json!({"instance": it.instance, "address": it.address, "port": it.port}),
+                );
                 Ok(json!({"instances": found.collect::<Vec<_>>()}))
             }
             _ => Err(UNSUPPORTED.into()),
@@ -457,7 +531,8 @@ fn tags(args: &Value) -> impl Iterator<Item = &str> {
 fn job_of(args: &Value) -> Result<NewJob, Failure> {
     let mut job = NewJob::new(name(&args["body"]));
     for (option, value) in args.as_object().into_iter().flatten() {
-        let (number, time) = (value.as_i64().unwrap_or(0), Duration::from_millis(value.as_u64().unwrap_or(0)));
+        let (number, time) =
+            (value.as_i64().unwrap_or(0), Duration::from_millis(value.as_u64().unwrap_or(0)));
         job = match (option.as_str(), name(value)) {
             ("merge_key", key) => job.merge_key(key),
             ("merge_until", "done") => job.merge_until(MergeScope::UntilDone),
@@ -468,7 +543,11 @@ fn job_of(args: &Value) -> Result<NewJob, Failure> {
             ("group", group) => job.group(group),
             ("tenant", tenant) => job.tenant(tenant),
             ("max_attempts", _) => job.max_attempts(number.try_into()?),
-            ("headers", _) => value.as_object().into_iter().flatten().fold(job, |job, it| job.header(it.0, name(it.1))),
+            ("headers", _) => value
+                .as_object()
+                .into_iter()
+                .flatten()
+                .fold(job, |job, it| job.header(it.0, name(it.1))),
             ("visibility_ms", _) => job.visibility(time),
             ("retention_ms", _) => job.retention(time),
             ("expire_after_ms", _) => job.expire_after(time),
@@ -495,7 +574,9 @@ fn work(client: &Client, args: &Value) -> Worker {
                 (Value::Null, _) if !values.is_empty() => values.into(),
                 (other, _) => other.clone(),
             };
-            let work_ms = args["work_ms"].as_u64().filter(|_| args["slow"].as_str().is_none_or(|slow| slow == body));
+            let work_ms = args["work_ms"]
+                .as_u64()
+                .filter(|_| args["slow"].as_str().is_none_or(|slow| slow == body));
             let time = Duration::from_millis(work_ms.unwrap_or_default());
             let block = |time| tokio::task::block_in_place(|| std::thread::sleep(time));
             if args["gives_up"] == true {
@@ -516,14 +597,20 @@ fn work(client: &Client, args: &Value) -> Worker {
                 sleep(time).await;
             }
             if let Some(url) = args["url"].as_str() {
-                let (status, _) =
-                    send(Request::post(url).header("effect-key", job.effect_key()).body(Body::empty())?).await?;
+                let (status, _) = send(
+                    Request::post(url).header("effect-key", job.effect_key()).body(Body::empty())?,
+                )
+                .await?;
                 if !status.is_success() {
                     return Err(format!("the provider responded with {status}").into());
                 }
             }
             bodies.lock().expect("no panic").push(body.to_owned());
-            if args["fail"] == true { Err(Failure::from("it fails, as requested")) } else { Ok(result) }
+            if args["fail"] == true {
+                Err(Failure::from("it fails, as requested"))
+            } else {
+                Ok(result)
+            }
         }
     });
     work = queues.fold(work, |work, queue| work.also(queue));
@@ -534,7 +621,8 @@ fn work(client: &Client, args: &Value) -> Worker {
         work = work.visibility(Duration::from_millis(ms));
     }
     let (stop, stopped) = oneshot::channel();
-    let running = tokio::spawn(async move { work.run_until(async { drop(stopped.await) }).await.map(drop) });
+    let running =
+        tokio::spawn(async move { work.run_until(async { drop(stopped.await) }).await.map(drop) });
     Worker { bodies, traces, stop, running }
 }
 
@@ -544,7 +632,10 @@ fn work_on_generated(client: &Client, args: &Value) -> Result<(), Failure> {
     let work = client.queue(name(&args["queue"])).work(move |job| {
         let (client, url) = shared.clone();
         async move {
-            let payload = job.payload_str().unwrap_or_default().replace("$delivery", &format!("{url}/{}", job.token()));
+            let payload = job
+                .payload_str()
+                .unwrap_or_default()
+                .replace("$delivery", &format!("{url}/{}", job.token()));
             let handler: Value = serde_json::from_str(&payload)?;
             step_work(&client, &handler["effect"], job.effect_key()).await?;
             run_steps(&client, &job, &handler).await.map(drop)
@@ -565,7 +656,11 @@ fn work_on_generated(client: &Client, args: &Value) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn run_steps_under_lock(client: &Client, job: &Arc<Delivery>, args: &Value) -> Result<Vec<Value>, Failure> {
+async fn run_steps_under_lock(
+    client: &Client,
+    job: &Arc<Delivery>,
+    args: &Value,
+) -> Result<Vec<Value>, Failure> {
     let Some(lock) = args["lock"].as_str() else { return run_steps(client, job, args).await };
     let session = client.session().ttl(Duration::from_secs(600)).await?;
     let guard = session.lock(lock).await?;
@@ -576,7 +671,11 @@ async fn run_steps_under_lock(client: &Client, job: &Arc<Delivery>, args: &Value
 }
 
 /// Runs a handler's steps, and returns their values.
-async fn run_steps(client: &Client, job: &Arc<Delivery>, args: &Value) -> Result<Vec<Value>, Failure> {
+async fn run_steps(
+    client: &Client,
+    job: &Arc<Delivery>,
+    args: &Value,
+) -> Result<Vec<Value>, Failure> {
     let mut values = Vec::new();
     let mut background = Vec::new();
     for step in args["steps"].as_array().into_iter().flatten() {
@@ -615,7 +714,11 @@ async fn run_and_report(
 }
 
 /// Handles a step's error as a careless handler would, if the scenario asks for that.
-async fn catch(client: &Client, args: &Value, outcome: Result<Option<String>, RunError>) -> Result<Value, RunError> {
+async fn catch(
+    client: &Client,
+    args: &Value,
+    outcome: Result<Option<String>, RunError>,
+) -> Result<Value, RunError> {
     match outcome {
         Ok(value) => Ok(value.into()),
         Err(error) if args["catch"] != true => Err(error),
@@ -648,7 +751,10 @@ async fn run_step(
 
     let work = |attempt: Attempt| async move {
         let _ = begun.send(());
-        step_work(client, args, attempt.effect_key()).await.map(Some).map_err(tenure_client::Failure::of)
+        step_work(client, args, attempt.effect_key())
+            .await
+            .map(Some)
+            .map_err(tenure_client::Failure::of)
     };
     step.run_json(work).await
 }
@@ -661,20 +767,28 @@ async fn step_work(client: &Client, args: &Value, effect_key: &str) -> Result<St
         client.put(format!("{gate}/passed"), "yes").await?;
     }
 
-    let request = Request::post(name(&args["url"])).header("effect-key", effect_key).body(Body::empty())?;
-    let (status, body) = send(request).await.map_err(|source| ProviderError { status: 0, source })?;
+    let request =
+        Request::post(name(&args["url"])).header("effect-key", effect_key).body(Body::empty())?;
+    let (status, body) =
+        send(request).await.map_err(|source| ProviderError { status: 0, source })?;
     if let Some(key) = args["enqueue"].as_str().filter(|_| status.is_success()) {
         client.queue("mails").enqueue(NewJob::new(key).key(key)).await?;
     }
 
     match (status.as_u16(), args["retry_ms"].as_u64()) {
         _ if args["odd"] == true => Err(OddError.into()),
-        (429, Some(ms)) => Err(RetryableError::new("status 429").delay(Duration::from_millis(ms)).into()),
+        (429, Some(ms)) => {
+            Err(RetryableError::new("status 429").delay(Duration::from_millis(ms)).into())
+        }
         (429, None) => Err(Snooze(Duration::from_millis(100)).into()),
-        (200..300, _) if args["value"] == "unstorable" => Ok("x".repeat(tenure_client::BODY_BYTES_MAX + 1)),
+        (200..300, _) if args["value"] == "unstorable" => {
+            Ok("x".repeat(tenure_client::BODY_BYTES_MAX + 1))
+        }
         (200..300, _) => Ok(body),
         // The source is worded like ureq's error.
-        (status, _) => Err(ProviderError { status, source: format!("http status: {status}").into() }.into()),
+        (status, _) => {
+            Err(ProviderError { status, source: format!("http status: {status}").into() }.into())
+        }
     }
 }
 
@@ -718,19 +832,30 @@ fn on_unknown(args: &Value) -> OnUnknown {
 
 /// Calls the payment provider, and returns its response.
 async fn charge(args: &Value, attempt: &Attempt) -> Result<(StatusCode, String), Failure> {
-    let request = Request::post(name(&args["url"])).header("effect-key", attempt.effect_key()).body(Body::empty())?;
-    timeout(Duration::from_millis(args["timeout_ms"].as_u64().unwrap_or_default()), send(request)).await?
+    let request = Request::post(name(&args["url"]))
+        .header("effect-key", attempt.effect_key())
+        .body(Body::empty())?;
+    timeout(Duration::from_millis(args["timeout_ms"].as_u64().unwrap_or_default()), send(request))
+        .await?
 }
 
 /// Asks the payment provider whether it has a charge.
 async fn query_provider(url: String, unknown: UnknownOutcome) -> Settlement {
-    Ok(match send(Request::get(url).header("effect-key", unknown.effect_key).body(Body::empty())?).await? {
-        (StatusCode::OK, receipt) => Some(Decision::Complete(StoredResult::new(receipt).status(200))),
-        (StatusCode::PAYMENT_REQUIRED, _) => {
-            Some(Decision::Fail(StoredResult::failure("ProviderError", "status 402", "http_402")))
-        }
-        (status, _) => (status == StatusCode::NOT_FOUND).then_some(Decision::Release),
-    })
+    Ok(
+        match send(Request::get(url).header("effect-key", unknown.effect_key).body(Body::empty())?)
+            .await?
+        {
+            (StatusCode::OK, receipt) => {
+                Some(Decision::Complete(StoredResult::new(receipt).status(200)))
+            }
+            (StatusCode::PAYMENT_REQUIRED, _) => Some(Decision::Fail(StoredResult::failure(
+                "ProviderError",
+                "status 402",
+                "http_402",
+            ))),
+            (status, _) => (status == StatusCode::NOT_FOUND).then_some(Decision::Release),
+        },
+    )
 }
 
 async fn send(request: Request<Body>) -> Result<(StatusCode, String), Failure> {
@@ -741,10 +866,14 @@ async fn send(request: Request<Body>) -> Result<(StatusCode, String), Failure> {
 
 /// Sends a request to a web service that has idempotency keys.
 async fn pay(client: &Client, args: &Value) -> Result<Value, Failure> {
-    let header = |request: &Parts, name: &str| request.headers.get(name)?.to_str().ok().map(str::to_owned);
+    let header =
+        |request: &Parts, name: &str| request.headers.get(name)?.to_str().ok().map(str::to_owned);
     let keys = match name(&args["profile"]) {
-        "webhook" => IdempotencyLayer::webhook(client, move |request, _| header(request, "idempotency-key")),
-        _ => IdempotencyLayer::new(client, move |request| header(request, "x-user")).on_unknown(on_unknown(args)),
+        "webhook" => {
+            IdempotencyLayer::webhook(client, move |request, _| header(request, "idempotency-key"))
+        }
+        _ => IdempotencyLayer::new(client, move |request| header(request, "x-user"))
+            .on_unknown(on_unknown(args)),
     };
     let keys = match args["settle"].as_str().map(str::to_owned) {
         Some(url) => keys.settle(move |unknown, _| query_provider(url.clone(), unknown)),
@@ -758,7 +887,9 @@ async fn pay(client: &Client, args: &Value) -> Result<Value, Failure> {
         if order["url"].is_null() {
             return (status, body);
         }
-        charge(&order, &attempt).await.unwrap_or_else(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+        charge(&order, &attempt)
+            .await
+            .unwrap_or_else(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
     };
     let mut service: Router = Router::new().route("/pay", post(handler)).layer(keys);
     let mut request = Request::post("/pay").header("x-user", name(&args["caller"]));
@@ -766,7 +897,8 @@ async fn pay(client: &Client, args: &Value) -> Result<Value, Failure> {
         request = request.header(IDEMPOTENCY_KEY, key);
     }
     let response = service.call(request.body(Body::from(name(&args["body"]).to_owned()))?).await?;
-    let (status, replayed) = (response.status().as_u16(), response.headers().contains_key(IDEMPOTENT_REPLAYED));
+    let (status, replayed) =
+        (response.status().as_u16(), response.headers().contains_key(IDEMPOTENT_REPLAYED));
     let body = to_bytes(response.into_body(), 1 << 20).await?;
     Ok(json!({"status": status, "body": String::from_utf8_lossy(&body), "replayed": replayed}))
 }

@@ -93,8 +93,13 @@ where
     Fut: Future<Output = Result<T, Error>>,
 {
     let Ok(_slot) = BACKLOG.try_acquire() else {
-        tracing::warn!("too many attempts wait to be undone: one may need a decision, although nothing ran");
+        tracing::warn!(
+            "too many attempts wait to be undone: one may need a decision, although nothing ran"
+        );
         return undo(call).await;
     };
-    retry_until_response(call).await.inspect_err(|error| tracing::debug!(%error, "an attempt was not undone")).ok()
+    retry_until_response(call)
+        .await
+        .inspect_err(|error| tracing::debug!(%error, "an attempt was not undone"))
+        .ok()
 }

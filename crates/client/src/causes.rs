@@ -42,7 +42,9 @@ const NO_FINAL_RESPONSE: [&str; 12] = [
     "idempotency_error",
 ];
 
-pub(crate) fn chain<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
+pub(crate) fn chain<'a>(
+    error: &'a (dyn StdError + 'static),
+) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
     std::iter::successors(Some(error), |error| unless_panic(|| source(*error))?).take(SOURCES_MAX)
 }
 
@@ -53,10 +55,19 @@ pub(crate) fn did_nothing(error: &(dyn StdError + 'static)) -> bool {
 /// Whether this error, apart from its sources, can also follow work that has succeeded.
 pub(crate) fn may_hide_outcome(error: &(dyn StdError + 'static)) -> bool {
     if let Some(status) = error.downcast_ref::<tonic::Status>() {
-        use tonic::Code::{Cancelled, DataLoss, DeadlineExceeded, Internal, ResourceExhausted, Unavailable, Unknown};
+        use tonic::Code::{
+            Cancelled, DataLoss, DeadlineExceeded, Internal, ResourceExhausted, Unavailable,
+            Unknown,
+        };
         return matches!(
             status.code(),
-            Cancelled | DataLoss | DeadlineExceeded | Internal | ResourceExhausted | Unavailable | Unknown
+            Cancelled
+                | DataLoss
+                | DeadlineExceeded
+                | Internal
+                | ResourceExhausted
+                | Unavailable
+                | Unknown
         );
     }
     #[cfg(feature = "json")]
@@ -64,19 +75,31 @@ pub(crate) fn may_hide_outcome(error: &(dyn StdError + 'static)) -> bool {
         return true;
     }
 
-    let is_own = error.is::<Error>() || error.is::<RunError>() || error.is::<RetryableError>() || error.is::<Snooze>();
-    let is_interrupted = error.is::<tokio::time::error::Elapsed>() || error.is::<tokio::task::JoinError>();
+    let is_own = error.is::<Error>()
+        || error.is::<RunError>()
+        || error.is::<RetryableError>()
+        || error.is::<Snooze>();
+    let is_interrupted =
+        error.is::<tokio::time::error::Elapsed>() || error.is::<tokio::task::JoinError>();
     let is_http = error.is::<hyper::Error>() || error.is::<hyper_util::client::legacy::Error>();
-    let is_io = error.downcast_ref().is_some_and(|error: &io::Error| error.kind() != ErrorKind::Other);
+    let is_io =
+        error.downcast_ref().is_some_and(|error: &io::Error| error.kind() != ErrorKind::Other);
     let message = message_of(error).to_lowercase();
-    is_own || is_interrupted || is_http || is_io || NO_FINAL_RESPONSE.iter().any(|part| message.contains(part))
+    is_own
+        || is_interrupted
+        || is_http
+        || is_io
+        || NO_FINAL_RESPONSE.iter().any(|part| message.contains(part))
 }
 
 /// Whether the other system has refused the caller's credentials. It does so before it looks at
 /// the effect key, so this says nothing about an earlier attempt.
 pub(crate) fn is_access_denied(error: &(dyn StdError + 'static)) -> bool {
     if let Some(status) = error.downcast_ref::<tonic::Status>() {
-        return matches!(status.code(), tonic::Code::Unauthenticated | tonic::Code::PermissionDenied);
+        return matches!(
+            status.code(),
+            tonic::Code::Unauthenticated | tonic::Code::PermissionDenied
+        );
     }
     let message = message_of(error);
     ["client error (401 ", "client error (403 ", "http status: 401", "http status: 403"]
@@ -101,7 +124,9 @@ pub(crate) fn message_of(error: &(dyn StdError + 'static)) -> String {
 /// The messages of an error and its sources, for the person who decides an unknown outcome.
 pub(crate) fn describe(error: &(dyn StdError + 'static)) -> String {
     let messages = chain(error).map(message_of);
-    messages.reduce(|all, next| if all.contains(&next) { all } else { format!("{all}: {next}") }).unwrap_or_default()
+    messages
+        .reduce(|all, next| if all.contains(&next) { all } else { format!("{all}: {next}") })
+        .unwrap_or_default()
 }
 
 /// Like `Error::source`, but does not skip the error that an `io::Error` wraps.
@@ -121,7 +146,9 @@ fn verdict(error: &(dyn StdError + 'static)) -> Option<bool> {
     if let Some(error) = error.downcast_ref::<hyper_util::client::legacy::Error>() {
         return Some(error.is_connect());
     }
-    let is_refused = error.downcast_ref().is_some_and(|error: &io::Error| error.kind() == ErrorKind::ConnectionRefused);
+    let is_refused = error
+        .downcast_ref()
+        .is_some_and(|error: &io::Error| error.kind() == ErrorKind::ConnectionRefused);
     let message = message_of(error);
     let starts_with = |starts: &[&str]| starts.iter().any(|start| message.starts_with(start));
     let is_limited = chain(error).count() == 1 && starts_with(&TOO_MANY_REQUESTS);
@@ -156,8 +183,11 @@ mod tests {
 
     #[test]
     fn only_a_refusal_shows_that_nothing_was_done() {
-        let wrappers: [fn(BoxError) -> BoxError; 3] =
-            [|error| error, |error| ChargeError(error).into(), |error| io::Error::other(error).into()];
+        let wrappers: [fn(BoxError) -> BoxError; 3] = [
+            |error| error,
+            |error| ChargeError(error).into(),
+            |error| io::Error::other(error).into(),
+        ];
         for wrap in wrappers {
             for (error, expected) in examples() {
                 let failure = Failure::retryable_if_refused(wrap(error));
@@ -182,6 +212,9 @@ mod tests {
 
     #[test]
     fn a_description_has_each_source_once() {
-        assert_eq!(describe(&ChargeError(io::Error::other("timed out").into())), "the charge failed: timed out");
+        assert_eq!(
+            describe(&ChargeError(io::Error::other("timed out").into())),
+            "the charge failed: timed out"
+        );
     }
 }

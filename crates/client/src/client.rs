@@ -157,7 +157,10 @@ impl ClientOptions {
     #[must_use]
     pub fn in_process(
         self,
-        member: impl Fn(&str, Bytes) -> BoxFuture<'static, Result<Bytes, v1::Error>> + Send + Sync + 'static,
+        member: impl Fn(&str, Bytes) -> BoxFuture<'static, Result<Bytes, v1::Error>>
+        + Send
+        + Sync
+        + 'static,
     ) -> Self {
         Self { in_process: Some(InProcess(Arc::new(member))), ..self }
     }
@@ -216,15 +219,19 @@ impl Client {
     /// # Errors
     /// [`Error::Invalid`] for an endpoint that is malformed, [`Error::Unavailable`] if none can be
     /// reached.
-    pub async fn connect<E: AsRef<str>>(endpoints: impl IntoIterator<Item = E>) -> Result<Self, Error> {
+    pub async fn connect<E: AsRef<str>>(
+        endpoints: impl IntoIterator<Item = E>,
+    ) -> Result<Self, Error> {
         let client = Self::with_options(endpoints, ClientOptions::default())?;
         client.await_dns().await;
-        match tokio::time::timeout(client.inner.options.timeout, client.inner.pipeline.probe()).await {
+        match tokio::time::timeout(client.inner.options.timeout, client.inner.pipeline.probe())
+            .await
+        {
             Ok(Ok(())) => Ok(client),
             Ok(Err(undelivered)) => Err(undelivered.into()),
-            Err(_) => {
-                Err(Error::Unavailable { reason: format!("no connection within {:?}", client.inner.options.timeout) })
-            }
+            Err(_) => Err(Error::Unavailable {
+                reason: format!("no connection within {:?}", client.inner.options.timeout),
+            }),
         }
     }
 
@@ -237,10 +244,14 @@ impl Client {
         endpoints: impl IntoIterator<Item = E>,
         options: ClientOptions,
     ) -> Result<Self, Error> {
-        let remotes: Vec<Remote> =
-            endpoints.into_iter().map(|text| remote(text.as_ref(), &options)).collect::<Result<_, _>>()?;
+        let remotes: Vec<Remote> = endpoints
+            .into_iter()
+            .map(|text| remote(text.as_ref(), &options))
+            .collect::<Result<_, _>>()?;
         if remotes.is_empty() {
-            return Err(Error::Invalid("no endpoint: set at least one, such as 127.0.0.1:2379".to_owned()));
+            return Err(Error::Invalid(
+                "no endpoint: set at least one, such as 127.0.0.1:2379".to_owned(),
+            ));
         }
 
         // Look up all names now, so that a renewal that fails over does not have to wait.
@@ -248,7 +259,8 @@ impl Client {
             host_name.refresh();
         }
 
-        let members: Vec<_> = remotes.iter().map(|remote| (remote.clone(), remote.connect_lazy())).collect();
+        let members: Vec<_> =
+            remotes.iter().map(|remote| (remote.clone(), remote.connect_lazy())).collect();
         let credentials = Credentials::new(&options.login, members.clone())?;
         let inner = ClientInner {
             pipeline: Pipeline::start(
@@ -325,22 +337,27 @@ impl Client {
         }
 
         let began = Instant::now();
-        let mut lookups: FuturesUnordered<_> = names().flatten().map(HostName::await_first_lookup).collect();
+        let mut lookups: FuturesUnordered<_> =
+            names().flatten().map(HostName::await_first_lookup).collect();
         while lookups.next().await.is_some() && !has_address() {}
         began.elapsed()
     }
 
     /// The reason for a try that has timed out without a connection.
     fn connect_timeout_reason(&self) -> String {
-        let dns_problem = self.inner.members.iter().find_map(|(remote, _)| remote.host_name()?.problem());
+        let dns_problem =
+            self.inner.members.iter().find_map(|(remote, _)| remote.host_name()?.problem());
         let detail = dns_problem.map(|problem| format!(" ({problem})")).unwrap_or_default();
         format!("timed out connecting to a member{detail}")
     }
 
     /// All members with their indexes, starting with the member that responded last.
     pub(crate) fn members_in_order(&self) -> impl Iterator<Item = (usize, &(Remote, Channel))> {
-        let (first, members) = (self.inner.last_member.load(Ordering::Relaxed), &self.inner.members);
-        (first..first + members.len()).map(|number| number % members.len()).map(|number| (number, &members[number]))
+        let (first, members) =
+            (self.inner.last_member.load(Ordering::Relaxed), &self.inner.members);
+        (first..first + members.len())
+            .map(|number| number % members.len())
+            .map(|number| (number, &members[number]))
     }
 
     /// Records that this member responded, so that the next call tries it first.
@@ -407,7 +424,8 @@ impl Client {
     pub(crate) async fn send_once<Q: Method>(&self, request: Q) -> Result<Q::Reply, Error> {
         self.inner.credentials.ensure_login().await?;
         let body = self.with_namespace(request).to_bytes().into();
-        let CallResponse { result, link } = self.send(Call { path: Q::PATH, body, waits: false }).await?;
+        let CallResponse { result, link } =
+            self.send(Call { path: Q::PATH, body, waits: false }).await?;
         match result {
             Ok(message) => Ok(Q::Reply::from_bytes(message)?),
             Err(error) => {
@@ -432,7 +450,9 @@ impl Client {
             let refused = pipeline.send(call.clone()).await;
             let link = match &refused {
                 Err(SendError::Refused(problem)) if problem.code == Code::Unauthenticated => None,
-                Ok(CallResponse { result: Err(error), link }) if error.code == Code::Unauthenticated.name() => {
+                Ok(CallResponse { result: Err(error), link })
+                    if error.code == Code::Unauthenticated.name() =>
+                {
                     Some(*link)
                 }
                 _ => return refused,
@@ -456,17 +476,26 @@ impl Client {
     }
 
     /// Calls one member. If the login has expired, logs in and calls it again.
-    async fn call_member(&self, channel: Channel, path: &'static str, request: Bytes) -> Result<Bytes, Error> {
+    async fn call_member(
+        &self,
+        channel: Channel,
+        path: &'static str,
+        request: Bytes,
+    ) -> Result<Bytes, Error> {
         let credentials = &self.inner.credentials;
         let login = credentials.current();
-        let refused = match grpc::call_encoded(channel.clone(), &login.auth_token, path, request.clone()).await {
-            Ok(response) => return Ok(response),
-            Err(status) => read_error(&status),
-        };
+        let refused =
+            match grpc::call_encoded(channel.clone(), &login.auth_token, path, request.clone())
+                .await
+            {
+                Ok(response) => return Ok(response),
+                Err(status) => read_error(&status),
+            };
         if refused.code() != Some(Code::Unauthenticated) || !credentials.renew(&login).await? {
             return Err(refused);
         }
-        let response = grpc::call_encoded(channel, &credentials.current().auth_token, path, request).await;
+        let response =
+            grpc::call_encoded(channel, &credentials.current().auth_token, path, request).await;
         response.map_err(|status| read_error(&status))
     }
 
@@ -478,7 +507,8 @@ impl Client {
             return None;
         }
         let auth_token = self.inner.credentials.current().auth_token;
-        let status = grpc::call(channel, &auth_token, v1::StatusGetRequest::default()).await.ok()?;
+        let status =
+            grpc::call(channel, &auth_token, v1::StatusGetRequest::default()).await.ok()?;
         wrong_cluster(status.cluster_id, ours)
     }
 
@@ -489,7 +519,8 @@ impl Client {
     /// Logs in if necessary, and returns the login.
     async fn log_in(&self, until: Instant) -> Result<AuthToken, Error> {
         let log_in = |until| async move {
-            let late = |_| Err(Error::Unavailable { reason: "no response to a login in time".to_owned() });
+            let late =
+                |_| Err(Error::Unavailable { reason: "no response to a login in time".to_owned() });
             timeout_at(until, self.inner.credentials.ensure_login()).await.unwrap_or_else(late)
         };
         Ok(self.while_unavailable(until, log_in).await?.auth_token)
@@ -506,7 +537,11 @@ impl Client {
     }
 
     /// Retries `attempt` while no member can serve it. It gets the time by which it must end.
-    async fn while_unavailable<T, Fut>(&self, mut until: Instant, attempt: impl Fn(Instant) -> Fut) -> Result<T, Error>
+    async fn while_unavailable<T, Fut>(
+        &self,
+        mut until: Instant,
+        attempt: impl Fn(Instant) -> Fut,
+    ) -> Result<T, Error>
     where
         Fut: Future<Output = Result<T, Error>>,
     {
@@ -552,7 +587,8 @@ impl Client {
         self.log_in(tries.until).await?;
         if Instant::now() >= tries.until {
             // The login has waited out an outage.
-            tries = RetryState::new(CallPlan { until: Instant::now() + tries.time_allowed(), ..plan });
+            tries =
+                RetryState::new(CallPlan { until: Instant::now() + tries.time_allowed(), ..plan });
         }
 
         loop {
@@ -575,7 +611,9 @@ impl Client {
 
                     // Another member may reach the store or the leader, so try all before pausing.
                     if problem.code == Code::StoreUnavailable {
-                        if let Some(response) = Box::pin(self.try_beside_pipeline(&call, &mut tries)).await {
+                        if let Some(response) =
+                            Box::pin(self.try_beside_pipeline(&call, &mut tries)).await
+                        {
                             self.record_response();
                             return response;
                         }
@@ -631,8 +669,11 @@ impl Client {
         // If the change may have been applied, retry until the deadline, because only a response
         // reveals the outcome.
         let may_fail_fast = !tries.is_unclear() && !is_slow && outage_wait.is_none();
-        let give_up_at =
-            if may_fail_fast { self.give_up_at(tries.began, tries.until, tries.refusals > 0) } else { tries.until };
+        let give_up_at = if may_fail_fast {
+            self.give_up_at(tries.began, tries.until, tries.refusals > 0)
+        } else {
+            tries.until
+        };
 
         // Do not start a try with too little time left: if it timed out, a known outcome would
         // become unknown.
@@ -643,7 +684,11 @@ impl Client {
 
     /// Sends a call that needs the record store to each member, until one can serve it. Moving the
     /// pipeline instead would break all other calls again and again while the store is down.
-    async fn try_beside_pipeline(&self, call: &Call, tries: &mut RetryState) -> Option<Result<Bytes, Error>> {
+    async fn try_beside_pipeline(
+        &self,
+        call: &Call,
+        tries: &mut RetryState,
+    ) -> Option<Result<Bytes, Error>> {
         if self.inner.members.len() == 1 {
             return None;
         }
@@ -653,7 +698,9 @@ impl Client {
             if !self.is_live_member(channel.clone()).await {
                 continue;
             }
-            if !tries.may_resend(BootTime::now()) || Instant::now() + self.member_timeout() > tries.until {
+            if !tries.may_resend(BootTime::now())
+                || Instant::now() + self.member_timeout() > tries.until
+            {
                 break;
             }
 
@@ -712,7 +759,11 @@ impl Client {
 
     /// Like `change`, but uses the id that is already in the request. If there is none, a retry
     /// counts as a new request.
-    pub(crate) async fn change_raw<Q: Method>(&self, plan: CallPlan, request: Q) -> Result<Q::Reply, Error> {
+    pub(crate) async fn change_raw<Q: Method>(
+        &self,
+        plan: CallPlan,
+        request: Q,
+    ) -> Result<Q::Reply, Error> {
         self.by_path::<Q>(plan, self.with_namespace(request).to_bytes()).await
     }
 
@@ -738,7 +789,11 @@ impl Client {
     pub(crate) fn waiting_plan<Q: Method>(&self, wait: Duration) -> CallPlan {
         // A longer wait might overflow the clock.
         let wait = wait.min(Duration::from_secs(100 * 365 * 24 * 3_600));
-        CallPlan { until: Instant::now() + wait + self.timeout(), try_timeout: None, ..self.plan::<Q>() }
+        CallPlan {
+            until: Instant::now() + wait + self.timeout(),
+            try_timeout: None,
+            ..self.plan::<Q>()
+        }
     }
 
     /// The deadline and retry settings for a change, based on the client's timeout.
@@ -763,7 +818,8 @@ impl Client {
         let attempt = |channel| {
             let request = request.clone();
             async move {
-                let response = Q::Reply::from_bytes(self.call_member(channel, Q::PATH, request).await?)?;
+                let response =
+                    Q::Reply::from_bytes(self.call_member(channel, Q::PATH, request).await?)?;
                 match wrong_cluster(response.cluster_id(), self.inner.pipeline.cluster()) {
                     Some(reason) => Err(Error::Unavailable { reason }),
                     None => Ok(response),
@@ -793,7 +849,11 @@ impl Client {
         // defaults.
         let mut body = Vec::new();
         if namespaced {
-            prost::encoding::string::encode(NAMESPACE_FIELD, &self.inner.options.namespace, &mut body);
+            prost::encoding::string::encode(
+                NAMESPACE_FIELD,
+                &self.inner.options.namespace,
+                &mut body,
+            );
         }
         // A waiting call gets no request id, so that the server ends the wait when the caller
         // disconnects.
@@ -808,7 +868,10 @@ impl Client {
                 async move {
                     // The cluster id is not in the same field of every response, so fetch it
                     // separately.
-                    match tokio::join!(self.call_member(channel.clone(), path, request), self.wrong_cluster(channel)) {
+                    match tokio::join!(
+                        self.call_member(channel.clone(), path, request),
+                        self.wrong_cluster(channel)
+                    ) {
                         (_, Some(reason)) => Err(Error::Unavailable { reason }),
                         (response, None) => response,
                     }
@@ -816,7 +879,11 @@ impl Client {
             };
             return self.first_response(attempt).await;
         }
-        let plan = CallPlan { name: path, sent_once: id.is_none(), ..self.waiting_plan::<v1::TxnRunRequest>(wait) };
+        let plan = CallPlan {
+            name: path,
+            sent_once: id.is_none(),
+            ..self.waiting_plan::<v1::TxnRunRequest>(wait)
+        };
         self.call(plan, path, request).await
     }
 
@@ -832,14 +899,22 @@ impl Client {
     }
 
     /// Tries each member at most once, until one responds.
-    async fn try_each_member<T, Fut>(&self, until: Instant, attempt: &impl Fn(Channel) -> Fut) -> Result<T, Error>
+    async fn try_each_member<T, Fut>(
+        &self,
+        until: Instant,
+        attempt: &impl Fn(Channel) -> Fut,
+    ) -> Result<T, Error>
     where
         Fut: Future<Output = Result<T, Error>>,
     {
-        let (mut reasons, mut last) = (Vec::new(), Error::Unavailable { reason: "no response in time".to_owned() });
+        let (mut reasons, mut last) =
+            (Vec::new(), Error::Unavailable { reason: "no response in time".to_owned() });
         for (number, (remote, channel)) in self.members_in_order() {
             let late = |_| Err(Error::Unavailable { reason: "no response in time".to_owned() });
-            let asking = timeout_at(until.min(Instant::now() + self.member_timeout()), attempt(channel.clone()));
+            let asking = timeout_at(
+                until.min(Instant::now() + self.member_timeout()),
+                attempt(channel.clone()),
+            );
             last = match asking.await.unwrap_or_else(late) {
                 Err(Error::Unavailable { reason }) => {
                     reasons.push(remote.failure(reason));
@@ -929,7 +1004,8 @@ where
     loop {
         match call().await {
             Err(error) if error.retryable() => {
-                let requested = error.problem().and_then(|problem| problem.retry_after).unwrap_or_default();
+                let requested =
+                    error.problem().and_then(|problem| problem.retry_after).unwrap_or_default();
                 tracing::debug!(%error, "retrying");
                 sleep(pause.max(requested)).await;
                 pause = (pause * 2).min(BACKOFF_MAX);
@@ -1042,7 +1118,11 @@ impl RetryState {
 
         if now >= self.plan.until && !self.has_logged_wait {
             self.has_logged_wait = true;
-            tracing::warn!(call = self.plan.name, reason = self.reason, "begun work waits for the end of an outage");
+            tracing::warn!(
+                call = self.plan.name,
+                reason = self.reason,
+                "begun work waits for the end of an outage"
+            );
         }
     }
 
@@ -1133,7 +1213,8 @@ fn remote(text: &str, options: &ClientOptions) -> Result<Remote, Error> {
 /// Whether the error is temporary, so that another member, or the same member later, may serve the
 /// call.
 fn is_unavailable(error: &Error) -> bool {
-    matches!(error, Error::Unavailable { .. }) || matches!(error.code(), Some(Code::NoQuorum | Code::StoreUnavailable))
+    matches!(error, Error::Unavailable { .. })
+        || matches!(error.code(), Some(Code::NoQuorum | Code::StoreUnavailable))
 }
 
 /// The error for a response of the wrong type.
@@ -1146,7 +1227,13 @@ mod tests {
     use super::*;
 
     fn tries(changes: bool) -> RetryState {
-        let plan = CallPlan { name: "put", changes, until: Instant::now(), try_timeout: None, sent_once: false };
+        let plan = CallPlan {
+            name: "put",
+            changes,
+            until: Instant::now(),
+            try_timeout: None,
+            sent_once: false,
+        };
         RetryState::new(plan)
     }
 
@@ -1154,7 +1241,12 @@ mod tests {
     fn only_a_change_that_may_have_been_applied_ends_with_its_request_id() {
         let later = BootTime::now().plus(RETRY_MAX * 2);
         let mut change = tries(true);
-        assert!(change.should_retry_refusal(&Problem { code: Code::StoreUnavailable, ..Problem::default() }));
+        assert!(
+            change.should_retry_refusal(&Problem {
+                code: Code::StoreUnavailable,
+                ..Problem::default()
+            })
+        );
         assert!(change.may_resend(later));
 
         change.lost("broken".into());
@@ -1181,7 +1273,9 @@ mod tests {
     #[test]
     fn no_quorum_is_retried_and_reported_as_not_applied_or_unknown() {
         let mut clear = tries(true);
-        assert!(clear.should_retry_refusal(&Problem { code: Code::NoQuorum, ..Problem::default() }));
+        assert!(
+            clear.should_retry_refusal(&Problem { code: Code::NoQuorum, ..Problem::default() })
+        );
         assert!(matches!(clear.failed(), Error::NotApplied { .. }));
         let mut unclear = tries(true);
         unclear.should_retry_refusal(&Problem {
@@ -1190,7 +1284,9 @@ mod tests {
             ..Problem::default()
         });
         assert!(matches!(unclear.failed(), Error::Unknown { .. }));
-        assert!(!tries(true).should_retry_refusal(&Problem { code: Code::Held, ..Problem::default() }));
+        assert!(
+            !tries(true).should_retry_refusal(&Problem { code: Code::Held, ..Problem::default() })
+        );
     }
 
     #[test]
@@ -1209,7 +1305,8 @@ mod tests {
 
     #[test]
     fn endpoints_are_read_with_and_without_a_scheme() {
-        let read = |text: &str| remote(text, &ClientOptions::default()).map(|remote| remote.authority());
+        let read =
+            |text: &str| remote(text, &ClientOptions::default()).map(|remote| remote.authority());
         assert_eq!(read("127.0.0.1:2379").unwrap(), "127.0.0.1:2379");
         assert_eq!(read(" http://localhost:1/ ").unwrap(), "localhost:1");
         assert_eq!(read("[::1]:2379").unwrap(), "[::1]:2379");

@@ -41,7 +41,8 @@ impl BootTime {
     /// and for other processes on this machine.
     #[must_use]
     pub fn unix_ms(self) -> u64 {
-        let (now, wall) = (Self::now(), SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
+        let (now, wall) =
+            (Self::now(), SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
         let at = (wall + self.since(now)).saturating_sub(now.since(self));
         millis(at)
     }
@@ -56,7 +57,8 @@ pub(crate) fn millis(time: Duration) -> u64 {
 fn read() -> Duration {
     use rustix::time::{ClockId, DynamicClockId, clock_gettime, clock_gettime_dynamic};
     // Kernels before 2.6.39 have no boot-time clock. The monotonic clock is better than a panic.
-    let time = clock_gettime_dynamic(DynamicClockId::Boottime).unwrap_or_else(|_| clock_gettime(ClockId::Monotonic));
+    let time = clock_gettime_dynamic(DynamicClockId::Boottime)
+        .unwrap_or_else(|_| clock_gettime(ClockId::Monotonic));
     from_timespec(time.tv_sec, time.tv_nsec)
 }
 
@@ -81,7 +83,11 @@ mod tests {
         std::thread::sleep(Duration::from_millis(5));
         assert!(BootTime::now().since(first) >= Duration::from_millis(5));
         let wall = || millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap());
-        let (before, converted, after) = (wall(), BootTime::now().plus(Duration::from_secs(10)).unix_ms(), wall());
-        assert!((before + 9_000..after + 11_000).contains(&converted), "{converted} between {before} and {after}");
+        let (before, converted, after) =
+            (wall(), BootTime::now().plus(Duration::from_secs(10)).unix_ms(), wall());
+        assert!(
+            (before + 9_000..after + 11_000).contains(&converted),
+            "{converted} between {before} and {after}"
+        );
     }
 }

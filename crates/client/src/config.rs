@@ -79,7 +79,10 @@ impl Client {
     ///
     /// # Errors
     /// If no member responds.
-    pub async fn read_config(&self, key: impl Into<String>) -> Result<Option<ConfigVersion>, Error> {
+    pub async fn read_config(
+        &self,
+        key: impl Into<String>,
+    ) -> Result<Option<ConfigVersion>, Error> {
         let reply = self.read(v1::ConfigGetRequest { key: key.into(), ..Default::default() }).await;
         not_found_as_none(reply.map(|reply| reply.version.map(ConfigVersion::from)))
     }
@@ -163,7 +166,12 @@ impl WatchConfig {
     pub fn open(self) -> ConfigWatch {
         let Self { client, request } = self;
         let (known, unconfirmed) = (BTreeMap::new(), BTreeSet::new());
-        ConfigWatch { stream: ResumableStream::new(&client, request), known, unconfirmed, events: VecDeque::new() }
+        ConfigWatch {
+            stream: ResumableStream::new(&client, request),
+            known,
+            unconfirmed,
+            events: VecDeque::new(),
+        }
     }
 }
 
@@ -199,7 +207,11 @@ impl ConfigWatch {
     async fn advance(&mut self) -> Result<Option<Type>, Error> {
         let was_lost = self.stream.is_lost();
         let reply = self.stream.advance().await?;
-        if reply.is_none() && was_lost && !self.stream.is_lost() && self.stream.request.resume.is_empty() {
+        if reply.is_none()
+            && was_lost
+            && !self.stream.is_lost()
+            && self.stream.request.resume.is_empty()
+        {
             self.start_resync();
         }
         Ok(reply.map(|reply| self.handle_reply(reply)))
@@ -222,9 +234,9 @@ impl ConfigWatch {
             }
             (Type::Deleted, Some(version)) => self.handle_delete(version.key),
             (Type::Reset, _) => self.start_resync(),
-            (Type::Synced, _) => {
-                std::mem::take(&mut self.unconfirmed).into_iter().for_each(|key| self.handle_delete(key))
-            }
+            (Type::Synced, _) => std::mem::take(&mut self.unconfirmed)
+                .into_iter()
+                .for_each(|key| self.handle_delete(key)),
             _ => {}
         }
         kind
@@ -293,11 +305,17 @@ impl FollowConfig {
             ..Default::default()
         };
         let version = match timeout(startup_timeout, client.read(get)).await {
-            Ok(reply) => reply.and_then(|reply| reply.version.ok_or_else(|| wrong_response_type("get config"))),
-            Err(_) => Err(Error::Unavailable { reason: format!("no response within {startup_timeout:?}") }),
+            Ok(reply) => reply
+                .and_then(|reply| reply.version.ok_or_else(|| wrong_response_type("get config"))),
+            Err(_) => Err(Error::Unavailable {
+                reason: format!("no response within {startup_timeout:?}"),
+            }),
         };
         let version = version.map(ConfigVersion::from);
-        let (value, version, stale) = match (version.map(|version| (read(&version.content), version)), stored) {
+        let (value, version, stale) = match (
+            version.map(|version| (read(&version.content), version)),
+            stored,
+        ) {
             (Ok((Some(value), version)), _) => {
                 store(cache.as_deref(), &version);
                 (value, version, false)
@@ -311,8 +329,11 @@ impl FollowConfig {
             }
             (Err(error), None) => return Err(error),
         };
-        let (sender, receiver) =
-            watch::channel(ConfigState { value: Arc::new(value), version: Arc::new(version), stale });
+        let (sender, receiver) = watch::channel(ConfigState {
+            value: Arc::new(value),
+            version: Arc::new(version),
+            stale,
+        });
         let keeper = keep_updated(WatchConfig { client, request }.open(), read, cache, sender);
         Ok(Config { receiver, _keeper: Arc::new(AbortOnDropHandle::new(tokio::spawn(keeper))) })
     }
@@ -341,7 +362,11 @@ impl<T> std::fmt::Debug for Config<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let current = self.receiver.borrow();
         let (key, version) = (&current.version.key, current.version.version);
-        f.debug_struct("Config").field("key", key).field("version", &version).field("stale", &current.stale).finish()
+        f.debug_struct("Config")
+            .field("key", key)
+            .field("version", &version)
+            .field("stale", &current.stale)
+            .finish()
     }
 }
 
@@ -394,13 +419,21 @@ async fn keep_updated<T, R>(
             is_valid = value.is_some();
             let Some(value) = value else {
                 let (key, version) = (version.key, version.version);
-                tracing::warn!(key, version, "a new version is not valid for this program, which keeps the old one");
+                tracing::warn!(
+                    key,
+                    version,
+                    "a new version is not valid for this program, which keeps the old one"
+                );
                 continue;
             };
             let known = sender.borrow().version.clone();
             if (known.version, known.revision) != (version.version, version.revision) {
                 store(cache.as_deref(), &version);
-                sender.send_replace(ConfigState { value: Arc::new(value), version: Arc::new(version), stale: false });
+                sender.send_replace(ConfigState {
+                    value: Arc::new(value),
+                    version: Arc::new(version),
+                    stale: false,
+                });
             }
         }
         let stale = match &progress {
@@ -429,7 +462,8 @@ fn store(cache: Option<&Path>, version: &ConfigVersion) {
 }
 
 fn write(file: &Path, version: &ConfigVersion) -> io::Result<()> {
-    let mut text = format!("{MAGIC}\n{}\n{}\n{}\n", version.version, version.revision, version.key).into_bytes();
+    let mut text = format!("{MAGIC}\n{}\n{}\n{}\n", version.version, version.revision, version.key)
+        .into_bytes();
     text.extend_from_slice(&version.content);
     let mut new = NewFile::create(file)?;
     writeln!(new, "{:x}", Sha256::digest(&text))?;
@@ -447,7 +481,8 @@ fn load(file: &Path, key: &str) -> Option<ConfigVersion> {
     }
     let mut parts = text.splitn(5, |&byte| byte == b'\n');
     let mut line = || parts.next().and_then(|part| std::str::from_utf8(part).ok());
-    let (magic, version, revision, stored) = (line()?, line()?.parse().ok()?, line()?.parse().ok()?, line()?);
+    let (magic, version, revision, stored) =
+        (line()?, line()?.parse().ok()?, line()?.parse().ok()?, line()?);
     if magic != MAGIC || stored != key {
         return None;
     }
@@ -465,7 +500,13 @@ mod tests {
         fs::create_dir_all(&directory).unwrap();
         let file = directory.join("app.config");
         let content = Bytes::from_static(b"a\nb\n\xff");
-        let version = ConfigVersion { key: "app".into(), version: 3, revision: 9, content, ..Default::default() };
+        let version = ConfigVersion {
+            key: "app".into(),
+            version: 3,
+            revision: 9,
+            content,
+            ..Default::default()
+        };
         assert_eq!(load(&file, "app"), None);
         write(&file, &version).unwrap();
         assert_eq!(load(&file, "app"), Some(version.clone()));

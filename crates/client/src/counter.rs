@@ -61,7 +61,11 @@ impl Counter {
     /// Adds `delta`, which may be negative.
     #[must_use = "nothing is added before .await"]
     pub fn add(&self, delta: i64) -> CounterAdd<'_> {
-        let request = v1::CounterAddRequest { name: self.name.clone(), delta: Some(delta), ..Default::default() };
+        let request = v1::CounterAddRequest {
+            name: self.name.clone(),
+            delta: Some(delta),
+            ..Default::default()
+        };
         CounterAdd { client: &self.client, request }
     }
 
@@ -70,7 +74,11 @@ impl Counter {
     /// # Errors
     /// The usual errors of a change; see [`Client::change`].
     pub async fn set(&self, value: i64) -> Result<(), Error> {
-        let request = v1::CounterSetRequest { name: self.name.clone(), value: Some(value), ..Default::default() };
+        let request = v1::CounterSetRequest {
+            name: self.name.clone(),
+            value: Some(value),
+            ..Default::default()
+        };
         self.client.change(request).await.map(drop)
     }
 
@@ -103,7 +111,11 @@ setters! { impl CounterAdd<'_>;
 
 impl CounterAdd<'_> {
     async fn run(self) -> Result<v1::Counter, Error> {
-        self.client.change(self.request).await?.counter.ok_or_else(|| wrong_response_type("add to a counter"))
+        self.client
+            .change(self.request)
+            .await?
+            .counter
+            .ok_or_else(|| wrong_response_type("add to a counter"))
     }
 }
 
@@ -130,7 +142,11 @@ impl Sequence {
     /// # Errors
     /// The errors of [`Sequence::next`].
     pub async fn block(&self, block: u64) -> Result<RangeInclusive<u64>, Error> {
-        let request = v1::SequenceNextRequest { name: self.name.clone(), block: Some(block), ..Default::default() };
+        let request = v1::SequenceNextRequest {
+            name: self.name.clone(),
+            block: Some(block),
+            ..Default::default()
+        };
         let reply = self.client.change(request).await?;
         Ok(reply.first..=reply.last)
     }

@@ -49,8 +49,9 @@ impl Password {
             Self::Text(text) => Ok(text.clone()),
             Self::File(path) => {
                 let text = std::fs::read_to_string(path);
-                let text =
-                    text.map_err(|error| Error::Invalid(format!("password file {}: {error}", path.display())))?;
+                let text = text.map_err(|error| {
+                    Error::Invalid(format!("password file {}: {error}", path.display()))
+                })?;
                 Ok(text.trim_end_matches(['\n', '\r']).to_owned())
             }
         }
@@ -68,7 +69,10 @@ impl fmt::Debug for LoginOptions {
     /// Settings may be logged, but secrets must not.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let user = self.user.as_ref().map(|(name, _)| name);
-        f.debug_struct("LoginOptions").field("user", &user).field("has_token", &self.token.is_some()).finish()
+        f.debug_struct("LoginOptions")
+            .field("user", &user)
+            .field("has_token", &self.token.is_some())
+            .finish()
     }
 }
 
@@ -102,7 +106,10 @@ struct LoginState {
 }
 
 impl Credentials {
-    pub(crate) fn new(login: &LoginOptions, members: Vec<(Remote, Channel)>) -> Result<Self, Error> {
+    pub(crate) fn new(
+        login: &LoginOptions,
+        members: Vec<(Remote, Channel)>,
+    ) -> Result<Self, Error> {
         let LoginOptions { user, token } = login.clone();
         let auth_token = token.map(|token| bearer(&token)).transpose()?;
         let state = LoginState {
@@ -125,7 +132,11 @@ impl Credentials {
     pub(crate) async fn ensure_login(&self) -> Result<Login, Error> {
         let (login, is_ready, is_due) = {
             let state = self.0.state.borrow();
-            (state.login.clone(), state.is_ready, state.due.is_some_and(|due| due <= Instant::now()))
+            (
+                state.login.clone(),
+                state.is_ready,
+                state.due.is_some_and(|due| due <= Instant::now()),
+            )
         };
         if !is_ready {
             return self.0.wait_for_login_after(login.number).await;
@@ -148,7 +159,8 @@ impl Credentials {
     /// Logs in again after the login `refused` was rejected. Returns false if this client has no
     /// password, or needs none.
     pub(crate) async fn renew(&self, refused: &Login) -> Result<bool, Error> {
-        Ok(self.can_log_in() && self.0.wait_for_login_after(refused.number).await?.auth_token.is_some())
+        Ok(self.can_log_in()
+            && self.0.wait_for_login_after(refused.number).await?.auth_token.is_some())
     }
 }
 
@@ -160,7 +172,9 @@ impl CredentialsInner {
             self.start_login();
         }
         let state = states.wait_for(|state| state.login.number > number).await;
-        let state = state.map_err(|_| Error::Unavailable { reason: "the client has been shut down".to_owned() })?;
+        let state = state.map_err(|_| Error::Unavailable {
+            reason: "the client has been shut down".to_owned(),
+        })?;
         match &state.failed {
             Some(error) => Err(error.clone()),
             None => Ok(state.login.clone()),
@@ -187,20 +201,38 @@ impl CredentialsInner {
     /// Returns a token with its TTL, or `None` if access control is off.
     async fn log_in(&self) -> Result<Option<(AsciiMetadataValue, Duration)>, Error> {
         let (request, auth_token) = match &self.user {
-            Some((name, password)) => {
-                (v1::LoginRequest { user: name.clone(), password: password.read()?, ..Default::default() }, None)
-            }
+            Some((name, password)) => (
+                v1::LoginRequest {
+                    user: name.clone(),
+                    password: password.read()?,
+                    ..Default::default()
+                },
+                None,
+            ),
             // A valid token can be exchanged for a new one.
             None => (v1::LoginRequest::default(), self.state.borrow().login.auth_token.clone()),
         };
         let until = Instant::now() + LOGIN_MAX;
         loop {
-            let (mut last, mut pause) = (Error::Unavailable { reason: "no endpoint".to_owned() }, None);
+            let (mut last, mut pause) =
+                (Error::Unavailable { reason: "no endpoint".to_owned() }, None);
             for (remote, channel) in &self.members {
-                last = match timeout(TRY_TIMEOUT, grpc::call(channel.clone(), &auth_token, request.clone())).await {
-                    Ok(Ok(reply)) => return Ok(Some((bearer(&reply.token)?, Duration::from_millis(reply.ttl_ms)))),
+                last = match timeout(
+                    TRY_TIMEOUT,
+                    grpc::call(channel.clone(), &auth_token, request.clone()),
+                )
+                .await
+                {
+                    Ok(Ok(reply)) => {
+                        return Ok(Some((
+                            bearer(&reply.token)?,
+                            Duration::from_millis(reply.ttl_ms),
+                        )));
+                    }
                     Ok(Err(status)) => read_error(&status),
-                    Err(_) => Error::Unavailable { reason: "no response to a login in time".to_owned() },
+                    Err(_) => {
+                        Error::Unavailable { reason: "no response to a login in time".to_owned() }
+                    }
                 };
                 if let Error::Unavailable { reason } = last {
                     last = Error::Unavailable { reason: remote.failure(reason) };
@@ -208,7 +240,9 @@ impl CredentialsInner {
                 match last.code() {
                     Some(Code::Conflict) => return Ok(None),
                     Some(Code::RateLimited | Code::NoQuorum) => {
-                        pause = Some(last.problem().and_then(|problem| problem.retry_after).unwrap_or(PAUSE));
+                        pause = Some(
+                            last.problem().and_then(|problem| problem.retry_after).unwrap_or(PAUSE),
+                        );
                     }
                     Some(Code::Unauthenticated) if !enforces_permissions(channel).await => {
                         tracing::warn!(reason = %last, "login refused: calls will fail once access control is on");
@@ -219,7 +253,9 @@ impl CredentialsInner {
                 }
             }
             // If no member responded, return the error: the callers do their own retries.
-            let Some(pause) = pause.filter(|pause| Instant::now() + *pause < until) else { return Err(last) };
+            let Some(pause) = pause.filter(|pause| Instant::now() + *pause < until) else {
+                return Err(last);
+            };
             sleep(pause).await;
         }
     }
@@ -239,7 +275,8 @@ impl LoginState {
         let now = Instant::now();
         match outcome {
             Ok(Some((auth_token, ttl))) => {
-                (self.login.auth_token, self.is_ready, self.failed) = (Some(auth_token), true, None);
+                (self.login.auth_token, self.is_ready, self.failed) =
+                    (Some(auth_token), true, None);
                 self.due = Some(now + ttl / 2);
             }
             Ok(None) => {
@@ -259,7 +296,8 @@ impl LoginState {
 
 fn bearer(token: &str) -> Result<AsciiMetadataValue, Error> {
     let value = format!("Bearer {}", token.trim()).parse::<AsciiMetadataValue>();
-    let mut value = value.map_err(|_| Error::Invalid("the token contains invalid characters".to_owned()))?;
+    let mut value =
+        value.map_err(|_| Error::Invalid("the token contains invalid characters".to_owned()))?;
     value.set_sensitive(true);
     Ok(value)
 }
@@ -278,9 +316,20 @@ mod tests {
 
     #[test]
     fn a_failed_login_keeps_the_old_token() {
-        let mut state = LoginState { login: Login::default(), is_ready: false, due: None, is_busy: true, failed: None };
+        let mut state = LoginState {
+            login: Login::default(),
+            is_ready: false,
+            due: None,
+            is_busy: true,
+            failed: None,
+        };
         state.record_result(Ok(Some((bearer("t").unwrap(), Duration::from_secs(60)))));
         state.record_result(Err(Error::Unavailable { reason: "gone".to_owned() }));
-        assert!(state.is_ready && state.login.auth_token.is_some() && state.due.is_some() && state.login.number == 2);
+        assert!(
+            state.is_ready
+                && state.login.auth_token.is_some()
+                && state.due.is_some()
+                && state.login.number == 2
+        );
     }
 }

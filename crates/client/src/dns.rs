@@ -75,7 +75,9 @@ impl HostName {
         let cache = self.cache.borrow();
         match &cache.error {
             Some(error) => Some(format!("the DNS lookup of `{}` has failed: {error}", self.name)),
-            None if cache.addresses.is_empty() => Some(format!("the DNS lookup of `{}` has no answer yet", self.name)),
+            None if cache.addresses.is_empty() => {
+                Some(format!("the DNS lookup of `{}` has no answer yet", self.name))
+            }
             None => None,
         }
     }
@@ -87,7 +89,8 @@ impl HostName {
 
     fn refresh_if_older_than(&self, age: Duration) -> bool {
         let is_due = self.cache.send_if_modified(|cache| {
-            let is_due = !cache.is_looking_up && cache.looked_up_at.is_none_or(|at| at.elapsed() >= age);
+            let is_due =
+                !cache.is_looking_up && cache.looked_up_at.is_none_or(|at| at.elapsed() >= age);
             cache.is_looking_up |= is_due;
             is_due
         });
@@ -157,7 +160,8 @@ impl Service<Name> for Resolver {
     }
 
     fn call(&mut self, name: Name) -> Self::Future {
-        let host = self.0.clone().ok_or_else(|| io::Error::other(format!("`{name}` is not an address")));
+        let host =
+            self.0.clone().ok_or_else(|| io::Error::other(format!("`{name}` is not an address")));
         Box::pin(async move { Ok(host?.addresses().await?.into_iter()) })
     }
 }

@@ -200,7 +200,8 @@ impl From<v1::Error> for Problem {
             message: error.message,
             retryable: error.retryable,
             outcome,
-            retry_after: (error.retry_after_ms > 0).then(|| Duration::from_millis(error.retry_after_ms)),
+            retry_after: (error.retry_after_ms > 0)
+                .then(|| Duration::from_millis(error.retry_after_ms)),
             current: error.current.map(Record::from),
             facts: error.facts,
             ..Self::default()
@@ -267,7 +268,11 @@ pub(crate) fn read_error(status: &tonic::Status) -> Error {
         tonic::Code::ResourceExhausted => Code::RateLimited,
         _ => return Error::Protocol(format!("{}: {}", status.code(), status.message())),
     };
-    Error::Refused(Box::new(Problem { code, message: status.message().to_owned(), ..Problem::default() }))
+    Error::Refused(Box::new(Problem {
+        code,
+        message: status.message().to_owned(),
+        ..Problem::default()
+    }))
 }
 
 /// The innermost cause. "connection refused" is more useful than "transport error".
@@ -281,7 +286,11 @@ pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.message.is_empty() { write!(f, "{}", self.code) } else { f.write_str(&self.message) }
+        if self.message.is_empty() {
+            write!(f, "{}", self.code)
+        } else {
+            f.write_str(&self.message)
+        }
     }
 }
 
@@ -393,7 +402,11 @@ mod tests {
         }
         assert_eq!(Code::from_name("SOMETHING_NEW"), Code::Other);
         let table = include_str!("../../../tests/errors.txt");
-        for code in table.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split(' ').next()) {
+        for code in table
+            .lines()
+            .filter(|line| !line.starts_with('#'))
+            .filter_map(|line| line.split(' ').next())
+        {
             assert_ne!(Code::from_name(code), Code::Other, "{code}");
         }
     }

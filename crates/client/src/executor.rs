@@ -36,7 +36,10 @@ pub(crate) fn spawner() -> (Spawner, mpsc::UnboundedReceiver<Subtask>) {
 }
 
 /// Runs `work` and all subtasks that it spawns to completion.
-pub(crate) async fn in_one_task(work: impl Future<Output = ()>, mut spawned: mpsc::UnboundedReceiver<Subtask>) {
+pub(crate) async fn in_one_task(
+    work: impl Future<Output = ()>,
+    mut spawned: mpsc::UnboundedReceiver<Subtask>,
+) {
     let mut work = pin!(futures_util::future::maybe_done(work));
     let mut subtasks = FuturesUnordered::new();
     tenure_poll_loop::poll_loop(|cx| {

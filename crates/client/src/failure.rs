@@ -102,7 +102,9 @@ impl fmt::Debug for Declaration {
 }
 
 impl Declaration {
-    pub(crate) fn new<E: StdError + 'static>(code_of: impl Fn(&E) -> Option<String> + Send + Sync + 'static) -> Self {
+    pub(crate) fn new<E: StdError + 'static>(
+        code_of: impl Fn(&E) -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
         Self {
             type_id: TypeId::of::<E>(),
             type_path: type_name::<E>(),
@@ -113,7 +115,8 @@ impl Declaration {
     /// Refuses a type that can stand for any error. The compiler already refuses `Box<dyn Error>`
     /// and `anyhow::Error`.
     pub(crate) fn check(&self) -> Result<(), Error> {
-        let catch_alls = [TypeId::of::<std::io::Error>(), TypeId::of::<Error>(), TypeId::of::<RunError>()];
+        let catch_alls =
+            [TypeId::of::<std::io::Error>(), TypeId::of::<Error>(), TypeId::of::<RunError>()];
         if !catch_alls.contains(&self.type_id) {
             return Ok(());
         }
@@ -124,11 +127,15 @@ impl Declaration {
     }
 
     /// The failure to store, if this declaration covers `error` or one of its sources.
-    pub(crate) fn failure_of(&self, error: &(dyn StdError + 'static), attempt_no: u32) -> Option<StoredResult> {
-        let (declared, code) =
-            chain(error).find_map(|cause| Some((cause, unless_panic(|| (self.code_of)(cause))??)))?;
-        if let Some(cause) =
-            chain(error).find(|cause| may_hide_outcome(*cause) || (attempt_no > 1 && is_access_denied(*cause)))
+    pub(crate) fn failure_of(
+        &self,
+        error: &(dyn StdError + 'static),
+        attempt_no: u32,
+    ) -> Option<StoredResult> {
+        let (declared, code) = chain(error)
+            .find_map(|cause| Some((cause, unless_panic(|| (self.code_of)(cause))??)))?;
+        if let Some(cause) = chain(error)
+            .find(|cause| may_hide_outcome(*cause) || (attempt_no > 1 && is_access_denied(*cause)))
         {
             let cause = message_of(cause);
             tracing::warn!(
@@ -163,9 +170,15 @@ mod tests {
 
     #[test]
     fn a_declared_error_keeps_its_type_message_and_code() {
-        for cause in ["HTTP status client error (402 Payment Required) for url (http://a/)", "permanent error (550)"] {
+        for cause in [
+            "HTTP status client error (402 Payment Required) for url (http://a/)",
+            "permanent error (550)",
+        ] {
             let failure = StoredFailure::from(declared(cause).unwrap());
-            assert_eq!([failure.error_type, failure.message, failure.code], ["CardError", "declined", "no_funds"]);
+            assert_eq!(
+                [failure.error_type, failure.message, failure.code],
+                ["CardError", "declined", "no_funds"]
+            );
         }
     }
 

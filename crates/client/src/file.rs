@@ -45,11 +45,16 @@ impl NewFile {
                 // `/dev/stdout` and similar paths can lead to an open file that no longer has a
                 // name.
                 if !fs::metadata(&target).is_ok_and(|found| found.ino() == existing.ino()) {
-                    return Ok(Self { file: OpenOptions::new().write(true).truncate(true).open(path)?, names: None });
+                    return Ok(Self {
+                        file: OpenOptions::new().write(true).truncate(true).open(path)?,
+                        names: None,
+                    });
                 }
                 target
             }
-            Ok(_) => return Ok(Self { file: OpenOptions::new().write(true).open(path)?, names: None }),
+            Ok(_) => {
+                return Ok(Self { file: OpenOptions::new().write(true).open(path)?, names: None });
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => resolve_links(path)?,
             Err(error) => return Err(error),
         };
@@ -106,7 +111,9 @@ fn copy_access(old_path: &Path, new: &File) -> io::Result<()> {
     // In a directory such as /tmp, anyone could have created the old file in order to read a
     // backup, so do not copy its owner.
     let directory = fs::metadata(directory_of(old_path))?;
-    if directory.mode() & STICKY != 0 && ![directory.uid(), new.metadata()?.uid()].contains(&old.uid()) {
+    if directory.mode() & STICKY != 0
+        && ![directory.uid(), new.metadata()?.uid()].contains(&old.uid())
+    {
         return Ok(());
     }
     // Only root may set the owner, but every member of a group may set that group.
@@ -129,11 +136,18 @@ fn copy_access(old_path: &Path, new: &File) -> io::Result<()> {
         }
     }
     // Some file systems have one mode for all files, and refuse to set it.
-    if new.metadata()?.mode() & 0o7777 == mode { Ok(()) } else { new.set_permissions(Permissions::from_mode(mode)) }
+    if new.metadata()?.mode() & 0o7777 == mode {
+        Ok(())
+    } else {
+        new.set_permissions(Permissions::from_mode(mode))
+    }
 }
 
 fn directory_of(file: &Path) -> PathBuf {
-    file.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new(".")).to_owned()
+    file.parent()
+        .filter(|directory| !directory.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
+        .to_owned()
 }
 
 /// Follows links, and returns the path at which to create the file.
@@ -156,7 +170,13 @@ fn create_temp(target: &Path) -> io::Result<(File, PathBuf)> {
         name.push(format!(".{}-{}{TEMP_SUFFIX}", std::process::id(), now.subsec_nanos()));
         let temp_path = PathBuf::from(name);
         // `create_new` does not follow links, which another user may have created.
-        let file = match OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&temp_path) {
+        let file = match OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&temp_path)
+        {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
             opened => opened?,
         };
@@ -174,8 +194,11 @@ fn remove_stale_temp_files(target: &Path) {
     let Ok(entries) = fs::read_dir(directory_of(target)) else { return };
     for entry in entries.flatten() {
         let other = entry.file_name();
-        let number = other.to_str().and_then(|o| o.strip_prefix(name)?.strip_prefix('.')?.strip_suffix(TEMP_SUFFIX));
-        let is_stale = number.is_some_and(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit() || b == b'-'));
+        let number = other
+            .to_str()
+            .and_then(|o| o.strip_prefix(name)?.strip_prefix('.')?.strip_suffix(TEMP_SUFFIX));
+        let is_stale = number
+            .is_some_and(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit() || b == b'-'));
         if is_stale
             && entry.file_type().is_ok_and(|kind| kind.is_file())
             && File::open(entry.path()).is_ok_and(|file| file.try_lock().is_ok())
@@ -191,14 +214,17 @@ mod tests {
     use std::os::unix::fs::{chown, symlink};
 
     fn directory(name: &str) -> PathBuf {
-        let directory = std::env::temp_dir().join(format!("tenure-file-{name}-{}", std::process::id()));
+        let directory =
+            std::env::temp_dir().join(format!("tenure-file-{name}-{}", std::process::id()));
         fs::create_dir_all(&directory).unwrap();
         directory
     }
 
     fn names(directory: &Path) -> Vec<String> {
-        let mut names: Vec<String> =
-            fs::read_dir(directory).unwrap().map(|e| e.unwrap().file_name().into_string().unwrap()).collect();
+        let mut names: Vec<String> = fs::read_dir(directory)
+            .unwrap()
+            .map(|e| e.unwrap().file_name().into_string().unwrap())
+            .collect();
         names.sort();
         names
     }

@@ -23,7 +23,11 @@ const RECEIVE_BYTES: usize = 64 << 20;
 ///
 /// # Errors
 /// The status from the server, or why it could not be reached.
-pub async fn call<Q: Method>(channel: Channel, token: &AuthToken, request: Q) -> Result<Q::Reply, Status> {
+pub async fn call<Q: Method>(
+    channel: Channel,
+    token: &AuthToken,
+    request: Q,
+) -> Result<Q::Reply, Status> {
     let reply = call_encoded(channel, token, Q::PATH, request.to_bytes().into()).await?;
     Q::Reply::from_bytes(reply).map_err(|error| Status::internal(error.to_string()))
 }
@@ -39,7 +43,8 @@ pub(crate) async fn call_encoded(
     request: Bytes,
 ) -> Result<Bytes, Status> {
     let mut grpc = ready(channel).await?;
-    let reply = grpc.unary(with_login(token, request), PathAndQuery::from_static(path), RawCodec).await;
+    let reply =
+        grpc.unary(with_login(token, request), PathAndQuery::from_static(path), RawCodec).await;
     reply.map(tonic::Response::into_inner)
 }
 
@@ -109,7 +114,8 @@ pub async fn exchange<Q: Method + 'static>(
 
 /// Returns the detailed error if the status is an authentication or permission failure.
 pub fn denial(status: &Status) -> Option<Error> {
-    Some(read_error(status)).filter(|error| matches!(error.code(), Some(Code::Unauthenticated | Code::Denied)))
+    Some(read_error(status))
+        .filter(|error| matches!(error.code(), Some(Code::Unauthenticated | Code::Denied)))
 }
 
 /// Adds the login of the caller to a request.
@@ -123,6 +129,8 @@ fn with_login<T>(token: &AuthToken, message: T) -> Request<T> {
 
 async fn ready(channel: Channel) -> Result<Grpc<Channel>, Status> {
     let mut grpc = Grpc::new(channel).max_decoding_message_size(RECEIVE_BYTES);
-    grpc.ready().await.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;
+    grpc.ready()
+        .await
+        .map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;
     Ok(grpc)
 }

@@ -95,12 +95,31 @@ pub const RETENTION: Duration = Duration::from_secs(24 * 3_600);
 pub const KEY_RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// A path is treated as a login endpoint if its last segment is one of these words.
-const LOGINS: [&str; 9] =
-    ["login", "log_in", "log-in", "logon", "wp-login", "signin", "sign_in", "sign-in", "authenticate"];
+const LOGINS: [&str; 9] = [
+    "login",
+    "log_in",
+    "log-in",
+    "logon",
+    "wp-login",
+    "signin",
+    "sign_in",
+    "sign-in",
+    "authenticate",
+];
 /// Words in the URLs of login pages. `auth` is not among them, because banks use it in the URLs
 /// that continue a card payment.
-const LOGIN_WORDS: [&str; 10] =
-    ["login", "log_in", "log-in", "wp-login", "signin", "sign_in", "sign-in", "oauth", "oauth2", "openid-connect"];
+const LOGIN_WORDS: [&str; 10] = [
+    "login",
+    "log_in",
+    "log-in",
+    "wp-login",
+    "signin",
+    "sign_in",
+    "sign-in",
+    "oauth",
+    "oauth2",
+    "openid-connect",
+];
 
 /// The printable characters that [`escape`] encodes.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
@@ -110,8 +129,14 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 pub const ALGORITHM: &str = "sha256-http-1";
 /// Form fields with CSRF tokens in Django, Rails, Laravel, ASP.NET, Express and Flask. They change
 /// each time a page is loaded.
-const FORGERY_TOKENS: [&str; 6] =
-    ["csrfmiddlewaretoken", "authenticity_token", "_token", "__RequestVerificationToken", "_csrf", "csrf_token"];
+const FORGERY_TOKENS: [&str; 6] = [
+    "csrfmiddlewaretoken",
+    "authenticity_token",
+    "_token",
+    "__RequestVerificationToken",
+    "_csrf",
+    "csrf_token",
+];
 /// 2^53: above this value, a 64-bit float cannot represent every integer.
 const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
 /// The maximum length of an idempotency record's scope, in bytes.
@@ -121,7 +146,8 @@ pub const GUEST_KEY_MIN: usize = 16;
 /// Faulty programs send these words if a value is missing.
 const MISSING_VALUES: [&str; 3] = ["undefined", "null", "nan"];
 /// An idempotency key that consists only of these words is treated as a placeholder.
-const EMPTY_WORDS: [&str; 9] = ["none", "nil", "true", "false", "string", "object", "promise", "uuid", "guid"];
+const EMPTY_WORDS: [&str; 9] =
+    ["none", "nil", "true", "false", "string", "object", "promise", "uuid", "guid"];
 /// Names that services commonly give to unauthenticated callers.
 const GUESTS: [&str; 5] = ["guest", "anonymous", "anonymoususer", "nobody", "visitor"];
 /// How deep arrays and objects may be nested. Deeper documents are compared byte by byte.
@@ -150,7 +176,9 @@ pub type StatusPolicy = fn(StatusCode) -> Verdict;
 #[must_use]
 pub fn standard(status: StatusCode) -> Verdict {
     match status.as_u16() {
-        307 | 308 | 401 | 403 | 407 | 409 | 412 | 419 | 421 | 423 | 425 | 428 | 429 => Verdict::Release,
+        307 | 308 | 401 | 403 | 407 | 409 | 412 | 419 | 421 | 423 | 425 | 428 | 429 => {
+            Verdict::Release
+        }
         408 | 500.. => Verdict::Ambiguous,
         _ => Verdict::Store,
     }
@@ -178,7 +206,11 @@ pub fn success_only(status: StatusCode) -> Verdict {
 pub fn verdict(policy: StatusPolicy, status: StatusCode, has_forgery_token: bool) -> Verdict {
     // If the CSRF token is too old, Rails responds with 422 and ASP.NET with 400. The page then
     // sends the same request with a new token.
-    if has_forgery_token && [400, 422].contains(&status.as_u16()) { Verdict::Release } else { policy(status) }
+    if has_forgery_token && [400, 422].contains(&status.as_u16()) {
+        Verdict::Release
+    } else {
+        policy(status)
+    }
 }
 
 /// The HTTP status that corresponds to a gRPC status. gRPC itself always responds with 200.
@@ -210,7 +242,8 @@ pub fn is_login(path: &str) -> bool {
     let path = path.trim_end_matches('/').to_ascii_lowercase();
     let (before, last) = path.rsplit_once('/').unwrap_or_default();
     let name = last.split('.').next().unwrap_or_default();
-    let gives_tokens = ["oauth", "oauth2", "openid-connect"].iter().any(|word| before.ends_with(word));
+    let gives_tokens =
+        ["oauth", "oauth2", "openid-connect"].iter().any(|word| before.ends_with(word));
     LOGINS.contains(&name) || (name == "token" && gives_tokens)
 }
 
@@ -218,9 +251,11 @@ pub fn is_login(path: &str) -> bool {
 #[must_use]
 pub fn leads_to_login(response: &http::response::Parts) -> bool {
     let target = response.headers.get(LOCATION).filter(|_| response.status.is_redirection());
-    let target = target.and_then(|target| target.to_str().ok()).unwrap_or_default().to_ascii_lowercase();
+    let target =
+        target.and_then(|target| target.to_str().ok()).unwrap_or_default().to_ascii_lowercase();
     let path = target.split('?').next().unwrap_or_default();
-    path.split(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c)).any(|word| LOGIN_WORDS.contains(&word))
+    path.split(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c))
+        .any(|word| LOGIN_WORDS.contains(&word))
 }
 
 /// Removes the header [`IDEMPOTENCY_OUTCOME`] from a response, and returns its verdict.
@@ -242,7 +277,8 @@ pub fn key_in(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, 
     if values.next().is_some() {
         return Err("a request must have only one idempotency key");
     }
-    let text = value.to_str().map_err(|_| "the key has characters that are not printable ASCII")?.trim();
+    let text =
+        value.to_str().map_err(|_| "the key has characters that are not printable ASCII")?.trim();
     let key = match text.starts_with('"') {
         true => unquoted(text).ok_or("the key has wrong quotes")?,
         false => text.to_owned(),
@@ -284,10 +320,15 @@ pub fn check_guest_key(key: &str) -> Result<(), &'static str> {
 #[must_use]
 pub fn is_placeholder(text: &str) -> bool {
     let lower = text.to_ascii_lowercase();
-    let words: Vec<&str> =
-        lower.split(|c: char| c.is_ascii() && !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
-    let has = |open: &str, close: &str| text.split_once(open).is_some_and(|(_, rest)| rest.contains(close));
-    let is_in = |open: char, close: char| text.len() > 2 && text.starts_with(open) && text.ends_with(close);
+    let words: Vec<&str> = lower
+        .split(|c: char| c.is_ascii() && !c.is_ascii_alphanumeric())
+        .filter(|word| !word.is_empty())
+        .collect();
+    let has = |open: &str, close: &str| {
+        text.split_once(open).is_some_and(|(_, rest)| rest.contains(close))
+    };
+    let is_in =
+        |open: char, close: char| text.len() > 2 && text.starts_with(open) && text.ends_with(close);
     let is_variable = || {
         let name = text.strip_prefix('$').unwrap_or_default();
         !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
@@ -319,7 +360,11 @@ pub fn scope(service: &str, caller: &str, method: &str, path: &str) -> String {
     let path: Vec<u8> = percent_decode(path.as_bytes()).collect();
     let words = [service.as_bytes(), caller.as_bytes(), method.as_bytes(), &path];
     let scope = words.map(escape).join(" ");
-    if scope.len() <= SCOPE_BYTES_MAX { scope } else { format!("sha256:{:x}", Sha256::digest(scope)) }
+    if scope.len() <= SCOPE_BYTES_MAX {
+        scope
+    } else {
+        format!("sha256:{:x}", Sha256::digest(scope))
+    }
 }
 
 /// Percent-encodes bytes as printable text without spaces. Different inputs give different outputs.
@@ -337,7 +382,9 @@ pub fn service_of_host(host: &str) -> Option<String> {
         _ => host,
     };
     let name = name.trim_end_matches('.').to_ascii_lowercase();
-    let is_address = name.is_empty() || name == "localhost" || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    let is_address = name.is_empty()
+        || name == "localhost"
+        || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     (!is_address).then_some(name)
 }
 
@@ -363,8 +410,10 @@ fn unquoted(text: &str) -> Option<String> {
 #[must_use]
 pub fn stored_headers(headers: &HeaderMap, excluded: &[HeaderName]) -> Vec<(String, String)> {
     let kept = headers.iter().filter(|(name, _)| !excluded.contains(name));
-    kept.filter_map(|(name, value)| Some((name.to_string(), std::str::from_utf8(value.as_bytes()).ok()?.to_owned())))
-        .collect()
+    kept.filter_map(|(name, value)| {
+        Some((name.to_string(), std::str::from_utf8(value.as_bytes()).ok()?.to_owned()))
+    })
+    .collect()
 }
 
 /// The trailers of a response, in the form in which they are stored among its headers.
@@ -378,7 +427,10 @@ pub fn stored_trailers(trailers: &HeaderMap) -> Vec<(String, String)> {
 #[must_use]
 pub fn replayed_trailers(replay: &Replay) -> HeaderMap {
     let trailer = |(name, value): &(String, String)| {
-        Some((HeaderName::try_from(name.strip_prefix(TRAILER)?).ok()?, HeaderValue::from_str(value).ok()?))
+        Some((
+            HeaderName::try_from(name.strip_prefix(TRAILER)?).ok()?,
+            HeaderValue::from_str(value).ok()?,
+        ))
     };
     replay.result.headers.iter().filter_map(trailer).collect()
 }
@@ -395,7 +447,9 @@ pub fn replayed<B>(replay: &Replay, body: B) -> Response<B> {
     *response.status_mut() = status.unwrap_or(default);
     let headers = response.headers_mut();
     for (name, value) in &replay.result.headers {
-        if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::from_bytes(value.as_bytes())) {
+        if let (Ok(name), Ok(value)) =
+            (HeaderName::try_from(name), HeaderValue::from_bytes(value.as_bytes()))
+        {
             headers.append(name, value);
         }
     }
@@ -452,7 +506,12 @@ pub struct Rejection {
 impl Rejection {
     /// Creates an error response without additional fields.
     #[must_use]
-    pub fn new(status: StatusCode, kind: &'static str, retry: Retry, reason: impl Into<String>) -> Self {
+    pub fn new(
+        status: StatusCode,
+        kind: &'static str,
+        retry: Retry,
+        reason: impl Into<String>,
+    ) -> Self {
         Self { status, kind, reason: reason.into(), retry, retry_after: None, facts: Vec::new() }
     }
 
@@ -485,8 +544,9 @@ impl Rejection {
     /// set.
     #[must_use]
     pub fn missing(name: &str) -> Self {
-        let reason =
-            format!("this request needs an idempotency key in `{name}`: a new random one, and the same for each retry");
+        let reason = format!(
+            "this request needs an idempotency key in `{name}`: a new random one, and the same for each retry"
+        );
         Self::new(StatusCode::BAD_REQUEST, "key-missing", Retry::NewKey, reason)
     }
 
@@ -494,20 +554,24 @@ impl Rejection {
     #[must_use]
     pub fn in_flight(flight: &InFlight) -> Self {
         let reason = "a request with this key is still running: retry later";
-        Self::new(StatusCode::CONFLICT, "in-flight", Retry::SameKey, reason).retry_after(flight.retry_after)
+        Self::new(StatusCode::CONFLICT, "in-flight", Retry::SameKey, reason)
+            .retry_after(flight.retry_after)
     }
 
     /// The error for a request whose attempt was replaced by another attempt while it was running.
     #[must_use]
     pub fn superseded() -> Self {
-        let reason = "another attempt took over while this one was running: retry to get its response";
-        Self::new(StatusCode::CONFLICT, "superseded", Retry::SameKey, reason).retry_after(Duration::from_secs(1))
+        let reason =
+            "another attempt took over while this one was running: retry to get its response";
+        Self::new(StatusCode::CONFLICT, "superseded", Retry::SameKey, reason)
+            .retry_after(Duration::from_secs(1))
     }
 
     /// The 503 error for a request that was not run, and may succeed if it is retried.
     #[must_use]
     pub fn unavailable(reason: impl Into<String>) -> Self {
-        let refusal = Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", Retry::SameKey, reason);
+        let refusal =
+            Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", Retry::SameKey, reason);
         refusal.retry_after(Duration::from_secs(1))
     }
 
@@ -534,7 +598,8 @@ impl Rejection {
             Some(Code::ResultNotRetained) => {
                 let reason = "the request has run, but its response is no longer stored: read what it has changed";
                 let status = error.problem().and_then(|problem| problem.number("status"));
-                refuse(StatusCode::CONFLICT, "result-not-retained", Retry::Ask, reason).fact("original_status", status)
+                refuse(StatusCode::CONFLICT, "result-not-retained", Retry::Ask, reason)
+                    .fact("original_status", status)
             }
             Some(Code::Invalid) => Self::malformed(error.to_string()),
             code => {
@@ -590,7 +655,12 @@ impl Rejection {
 /// It is the SHA-256 of these parts in this order, each after its length in bytes (8 bytes, big
 /// endian).
 #[must_use]
-pub fn fingerprint(parts: &Parts, headers: &[HeaderName], body: &Bytes, without: &[String]) -> Fingerprint {
+pub fn fingerprint(
+    parts: &Parts,
+    headers: &[HeaderName],
+    body: &Bytes,
+    without: &[String],
+) -> Fingerprint {
     let mut all = Vec::new();
     add(&mut all, parts.method.as_str());
     add(&mut all, escape(&Vec::from_iter(percent_decode(parts.uri.path().as_bytes()))));
@@ -600,7 +670,8 @@ pub fn fingerprint(parts: &Parts, headers: &[HeaderName], body: &Bytes, without:
         let values = parts.headers.get_all(name);
         add(&mut all, values.iter().map(HeaderValue::as_bytes).collect::<Vec<_>>().join(&b'\n'));
     }
-    let media = parts.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let media =
+        parts.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let kind = media.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     add(&mut all, &kind);
     let content = if kind.starts_with("multipart/") {
@@ -613,11 +684,13 @@ pub fn fingerprint(parts: &Parts, headers: &[HeaderName], body: &Bytes, without:
         parts_of(media, body).map(|parts| form(parts.into_iter().map(field), without))
     } else {
         // Many clients send JSON with the wrong content type: `curl -d` always declares a form.
-        let is_json = kind.contains("json") || matches!(body.trim_ascii_start().first(), Some(b'{' | b'['));
+        let is_json =
+            kind.contains("json") || matches!(body.trim_ascii_start().first(), Some(b'{' | b'['));
         let json = is_json.then(|| json(body, without)).flatten().map(String::into_bytes);
         json.or_else(|| {
             let fields = body.split(|byte| *byte == b'&').filter(|field| !field.is_empty());
-            (kind == "application/x-www-form-urlencoded").then(|| form(fields.map(FormField::read), without))
+            (kind == "application/x-www-form-urlencoded")
+                .then(|| form(fields.map(FormField::read), without))
         })
     };
     // Some compressors write the time into the header of a gzip body.
@@ -651,13 +724,19 @@ impl FormField {
     fn read(text: &[u8]) -> Self {
         let end = text.iter().position(|byte| *byte == b'=').unwrap_or(text.len());
         let value = form_decoded(text.get(end + 1..).unwrap_or_default());
-        Self { name: form_decoded(&text[..end]), file: Vec::new(), digest: Sha256::digest(value).to_vec() }
+        Self {
+            name: form_decoded(&text[..end]),
+            file: Vec::new(),
+            digest: Sha256::digest(value).to_vec(),
+        }
     }
 }
 
 /// The fields of a form, sorted by name. Fields with the same name keep their order.
 fn form(fields: impl Iterator<Item = FormField>, without: &[String]) -> Vec<u8> {
-    let counts = |field: &FormField| std::str::from_utf8(&field.name).map_or(true, |name| !is_ignored(name, without));
+    let counts = |field: &FormField| {
+        std::str::from_utf8(&field.name).map_or(true, |name| !is_ignored(name, without))
+    };
     let mut fields: Vec<FormField> = fields.filter(counts).collect();
     fields.sort_by(|a, b| a.name.cmp(&b.name));
     let mut content = Vec::new();
@@ -669,7 +748,8 @@ fn form(fields: impl Iterator<Item = FormField>, without: &[String]) -> Vec<u8> 
 
 /// Whether to ignore a field of a form.
 fn is_ignored(name: &str, without: &[String]) -> bool {
-    FORGERY_TOKENS.contains(&name) || without.iter().any(|pointer| pointer.strip_prefix('/') == Some(name))
+    FORGERY_TOKENS.contains(&name)
+        || without.iter().any(|pointer| pointer.strip_prefix('/') == Some(name))
 }
 
 /// Whether a request has a CSRF token, in its form or in a header.
@@ -679,7 +759,8 @@ pub fn has_forgery_token(headers: &HeaderMap, body: &[u8]) -> bool {
     let media = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let may_be_form = !media.starts_with("application/json");
     headers.keys().any(|name| words.iter().any(|word| name.as_str().contains(word)))
-        || (may_be_form && FORGERY_TOKENS.iter().any(|name| form_field(media, body, name).is_some()))
+        || (may_be_form
+            && FORGERY_TOKENS.iter().any(|name| form_field(media, body, name).is_some()))
 }
 
 /// Decodes a name or a value of a URL-encoded form.
@@ -698,9 +779,11 @@ pub fn percent_decoded(text: &str) -> Cow<'_, str> {
 #[must_use]
 pub fn form_field(media: &str, body: &[u8], name: &str) -> Option<String> {
     let value = match parts_of(media, body) {
-        Some(parts) => {
-            parts.into_iter().find(|(head, _)| parameter(head, "name").as_deref() == Some(name.as_bytes()))?.1.to_vec()
-        }
+        Some(parts) => parts
+            .into_iter()
+            .find(|(head, _)| parameter(head, "name").as_deref() == Some(name.as_bytes()))?
+            .1
+            .to_vec(),
         None => body.split(|byte| *byte == b'&').find_map(|field| {
             let end = field.iter().position(|byte| *byte == b'=')?;
             let is_meant = percent_decoded(std::str::from_utf8(&field[..end]).ok()?) == name;
@@ -780,7 +863,9 @@ impl JsonCanonicalizer<'_> {
                 });
                 end.map_or(rest.len(), |end| end + 2)
             }
-            None => rest.find(|c: char| ",]}".contains(c) || c.is_ascii_whitespace()).unwrap_or(rest.len()),
+            None => rest
+                .find(|c: char| ",]}".contains(c) || c.is_ascii_whitespace())
+                .unwrap_or(rest.len()),
         };
         self.at += len;
         &rest[..len]
@@ -838,8 +923,10 @@ impl JsonCanonicalizer<'_> {
         if fields.windows(2).any(|pair| pair[0].0 == pair[1].0) {
             return None;
         }
-        let fields: Vec<String> =
-            fields.into_iter().map(|(name, value)| format!("{}:{value}", serde_json::Value::String(name))).collect();
+        let fields: Vec<String> = fields
+            .into_iter()
+            .map(|(name, value)| format!("{}:{value}", serde_json::Value::String(name)))
+            .collect();
         Some(format!("{{{}}}", fields.join(",")))
     }
 }
@@ -848,7 +935,8 @@ impl JsonCanonicalizer<'_> {
 /// digits.
 fn number(text: &str) -> Option<String> {
     let value: f64 = text.parse().ok().filter(|value: &f64| value.is_finite())?;
-    let written = if value.abs() < EXACT_MAX { format!("{value:e}") } else { text.to_ascii_lowercase() };
+    let written =
+        if value.abs() < EXACT_MAX { format!("{value:e}") } else { text.to_ascii_lowercase() };
     let (sign, written) = written.strip_prefix('-').map_or(("", &*written), |rest| ("-", rest));
     let (written, exponent) = written.split_once('e').unwrap_or((written, "0"));
     let (whole, fraction) = written.split_once('.').unwrap_or((written, ""));
@@ -859,7 +947,8 @@ fn number(text: &str) -> Option<String> {
         return Some("0".to_owned());
     }
     // The position of the decimal point, counted from the first digit.
-    let point = exponent.parse::<i64>().ok()? + (whole.len() + significant.len()) as i64 - all.len() as i64;
+    let point =
+        exponent.parse::<i64>().ok()? + (whole.len() + significant.len()) as i64 - all.len() as i64;
     let count = digits.len() as i64;
     let zeros = |count: i64| "0".repeat(usize::try_from(count).unwrap_or(0));
     Some(match point {
@@ -901,20 +990,29 @@ mod tests {
         let mut digests = BTreeSet::new();
         for group in list(&shared()["fingerprints"]) {
             for request in list(&group["requests"]) {
-                let text = |name: &str, other: &str| request[name].as_str().unwrap_or(other).to_owned();
+                let text =
+                    |name: &str, other: &str| request[name].as_str().unwrap_or(other).to_owned();
                 let (method, uri) = (text("method", "POST"), text("target", "/orders"));
                 let head = http::Request::builder().method(&*method).uri(uri);
-                let head = head.header(CONTENT_TYPE, text("type", "application/json")).body(()).unwrap();
+                let head =
+                    head.header(CONTENT_TYPE, text("type", "application/json")).body(()).unwrap();
                 // Each character of `bytes` is one byte.
                 let body = match request["bytes"].as_str() {
-                    Some(bytes) => bytes.chars().map(|byte| u8::try_from(u32::from(byte)).unwrap()).collect(),
+                    Some(bytes) => {
+                        bytes.chars().map(|byte| u8::try_from(u32::from(byte)).unwrap()).collect()
+                    }
                     None => text("body", "").into_bytes(),
                 };
                 let print = fingerprint(&head.into_parts().0, &[], &body.into(), &[]);
-                let digest: String = print.digest.iter().map(|byte| format!("{byte:02x}")).collect();
+                let digest: String =
+                    print.digest.iter().map(|byte| format!("{byte:02x}")).collect();
                 assert_eq!(digest, group["digest"].as_str().unwrap(), "{}", group["description"]);
             }
-            assert!(digests.insert(group["digest"].to_string()), "two groups are equal: {}", group["description"]);
+            assert!(
+                digests.insert(group["digest"].to_string()),
+                "two groups are equal: {}",
+                group["description"]
+            );
         }
     }
 
@@ -922,19 +1020,26 @@ mod tests {
     fn keys_and_scopes_follow_the_rules_of_all_languages() {
         let shared = shared();
         for example in list(&shared["keys"]) {
-            let value = HeaderValue::from_bytes(example["header"].as_str().unwrap().as_bytes()).unwrap();
-            let key = key_in(&[(IDEMPOTENCY_KEY, value)].into_iter().collect(), &IDEMPOTENCY_KEY).ok().flatten();
+            let value =
+                HeaderValue::from_bytes(example["header"].as_str().unwrap().as_bytes()).unwrap();
+            let key = key_in(&[(IDEMPOTENCY_KEY, value)].into_iter().collect(), &IDEMPOTENCY_KEY)
+                .ok()
+                .flatten();
             assert_eq!(key.as_deref(), example["key"].as_str(), "{example}");
             let of_guest = key.filter(|key| check_guest_key(key).is_ok());
             assert_eq!(of_guest.is_some(), example["guest"] == true, "{example}");
         }
         for example in list(&shared["scopes"]) {
             let [service, caller, method, path, is] =
-                ["service", "caller", "method", "path", "scope"].map(|name| example[name].as_str().unwrap());
+                ["service", "caller", "method", "path", "scope"]
+                    .map(|name| example[name].as_str().unwrap());
             assert_eq!(scope(service, caller, method, path), is);
         }
         for example in list(&shared["hosts"]) {
-            assert_eq!(service_of_host(example["host"].as_str().unwrap()).as_deref(), example["service"].as_str());
+            assert_eq!(
+                service_of_host(example["host"].as_str().unwrap()).as_deref(),
+                example["service"].as_str()
+            );
         }
         for example in list(&shared["callers"]) {
             let caller = example["caller"].as_str().unwrap();
@@ -953,9 +1058,13 @@ mod tests {
     fn statuses_logins_and_defaults_are_those_of_all_languages() {
         let shared = shared();
         for example in list(&shared["statuses"]) {
-            let outcome = example["outcome"].as_str().map(|outcome| (IDEMPOTENCY_OUTCOME, outcome.parse().unwrap()));
+            let outcome = example["outcome"]
+                .as_str()
+                .map(|outcome| (IDEMPOTENCY_OUTCOME, outcome.parse().unwrap()));
             let status = example["status"].to_string().parse().unwrap();
-            let is = match take_outcome_header(&mut outcome.into_iter().collect()).unwrap_or(standard(status)) {
+            let is = match take_outcome_header(&mut outcome.into_iter().collect())
+                .unwrap_or(standard(status))
+            {
                 Verdict::Store => "store",
                 Verdict::Release => "release",
                 Verdict::Ambiguous => "unknown",
@@ -976,12 +1085,20 @@ mod tests {
 
     #[test]
     fn ignored_fields_do_not_affect_the_fingerprint() {
-        let canonical = |text: &str| json(text.as_bytes(), &["/at".into(), "/a/b~1c".into()]).unwrap();
-        let first = canonical(r#"{"x": 1, "a": {"y": [2, {"z": "\u0041\/"}], "b/c": 3}, "at": "now"}"#);
+        let canonical =
+            |text: &str| json(text.as_bytes(), &["/at".into(), "/a/b~1c".into()]).unwrap();
+        let first =
+            canonical(r#"{"x": 1, "a": {"y": [2, {"z": "\u0041\/"}], "b/c": 3}, "at": "now"}"#);
         assert_eq!(first, r#"{"a":{"y":[2,{"z":"A/"}]},"x":1}"#);
         let print = |body: &'static str| {
-            let request = http::Request::post("/a").header(CONTENT_TYPE, "application/x-www-form-urlencoded");
-            fingerprint(&request.body(()).unwrap().into_parts().0, &[], &body.into(), &["/sent at".into()])
+            let request =
+                http::Request::post("/a").header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+            fingerprint(
+                &request.body(()).unwrap().into_parts().0,
+                &[],
+                &body.into(),
+                &["/sent at".into()],
+            )
         };
         assert_eq!(print("a=1&sent+at=2"), print("sent%20at=3&a=1"));
         assert_ne!(print("a=1&sent+at=2"), print("a=2"));
@@ -989,9 +1106,13 @@ mod tests {
 
     #[test]
     fn names_are_decoded() {
-        for (text, plain) in
-            [("a%5Bb%5d", "a[b]"), ("b%C3%BCro", "büro"), ("%", "%"), ("%+5%zz", "%+5%zz"), ("%E9", "%E9")]
-        {
+        for (text, plain) in [
+            ("a%5Bb%5d", "a[b]"),
+            ("b%C3%BCro", "büro"),
+            ("%", "%"),
+            ("%+5%zz", "%+5%zz"),
+            ("%E9", "%E9"),
+        ] {
             assert_eq!(percent_decoded(text), plain);
         }
         assert_eq!(form_field("", b"x&a%5Bb%5D=1%2B&a=2", "a[b]").as_deref(), Some("1+"));
@@ -1018,7 +1139,9 @@ mod tests {
     fn a_refusal_does_not_leak_network_addresses() {
         let reason = "10.0.0.7:2379: connection refused";
         let full = Problem { code: Code::Quota, message: reason.to_owned(), ..Problem::default() };
-        for error in [Error::Unavailable { reason: reason.to_owned() }, Error::Refused(Box::new(full))] {
+        for error in
+            [Error::Unavailable { reason: reason.to_owned() }, Error::Refused(Box::new(full))]
+        {
             let response = Rejection::of(&error).into_response::<Bytes>();
             assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
             let body = String::from_utf8_lossy(response.body());

@@ -58,7 +58,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 pub(crate) const UNDECIDED_DELAY: Duration = Duration::from_secs(5);
 /// The [reason](UnknownOutcome::reason) for work that may have run before a restore.
 const RESTORED: &str = "the cluster was restored from a backup";
-const DECLARE_HINT: &str = "if this error proves that it has failed, declare its type with `fails_with`";
+const DECLARE_HINT: &str =
+    "if this error proves that it has failed, declare its type with `fails_with`";
 
 /// Returns the key of one step of a larger operation. It is the same for each attempt, and
 /// different for each parent and step.
@@ -153,7 +154,10 @@ impl StoredResult {
     }
 
     pub(crate) fn header(&self, wanted: &str) -> Option<&str> {
-        self.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value.as_str())
+        self.headers
+            .iter()
+            .find(|(name, _)| name.eq_ignore_ascii_case(wanted))
+            .map(|(_, value)| value.as_str())
     }
 
     /// A copy without headers and with only the body's size and digest, for a result that cannot be
@@ -165,10 +169,13 @@ impl StoredResult {
     }
 
     pub(crate) fn wire(&self) -> v1::IdempotencyResult {
-        let header =
-            |(name, value): &(String, String)| v1::IdempotencyHeader { name: name.clone(), value: value.clone() };
+        let header = |(name, value): &(String, String)| v1::IdempotencyHeader {
+            name: name.clone(),
+            value: value.clone(),
+        };
         let is_too_large = self.body.len() > BODY_BYTES_MAX;
-        let not_retained = self.not_retained.clone().or_else(|| is_too_large.then(|| size_and_digest(&self.body)));
+        let not_retained =
+            self.not_retained.clone().or_else(|| is_too_large.then(|| size_and_digest(&self.body)));
         v1::IdempotencyResult {
             status: self.status,
             headers: self.headers.iter().map(header).collect(),
@@ -181,7 +188,10 @@ impl StoredResult {
 }
 
 fn size_and_digest(body: &[u8]) -> v1::IdempotencyBodyLost {
-    v1::IdempotencyBodyLost { size: body.len() as u64, sha256: Sha256::digest(body).to_vec().into() }
+    v1::IdempotencyBodyLost {
+        size: body.len() as u64,
+        sha256: Sha256::digest(body).to_vec().into(),
+    }
 }
 
 /// Collects a body chunk by chunk. If it becomes too large, only its size and digest are computed.
@@ -418,7 +428,9 @@ pub enum RunError {
     AttemptEnded(#[source] Arc<RunError>),
     /// The work counts as done only because of [`OnUnknown::Skip`], so it has no result
     /// of the requested type.
-    #[error("the work counts as done, but its outcome is unknown: it has no result, and may never have run")]
+    #[error(
+        "the work counts as done, but its outcome is unknown: it has no result, and may never have run"
+    )]
     Unconfirmed,
     /// The work is done, but its stored result does not have the requested type.
     #[error("the work is done, but its stored result has another type: {0}")]
@@ -430,10 +442,14 @@ impl RunError {
     /// after its output has expired.
     fn of_begin(error: Error) -> Self {
         let is_failure = |problem: &&Problem| {
-            problem.code == Code::ResultNotRetained && problem.facts.get("failed").is_some_and(|it| it == "true")
+            problem.code == Code::ResultNotRetained
+                && problem.facts.get("failed").is_some_and(|it| it == "true")
         };
         let Some(problem) = error.problem().filter(is_failure) else { return Self::Service(error) };
-        let status = problem.number("status").and_then(|status| u32::try_from(status).ok()).unwrap_or_default();
+        let status = problem
+            .number("status")
+            .and_then(|status| u32::try_from(status).ok())
+            .unwrap_or_default();
         Self::Failed(Box::new(StoredFailure { status, ..StoredFailure::default() }))
     }
 
@@ -443,7 +459,12 @@ impl RunError {
 
     pub(crate) fn missing_value() -> Self {
         let message = "the step is done, but its value was not stored".to_owned();
-        Error::Refused(Box::new(Problem { code: Code::ResultNotRetained, message, ..Problem::default() })).into()
+        Error::Refused(Box::new(Problem {
+            code: Code::ResultNotRetained,
+            message,
+            ..Problem::default()
+        }))
+        .into()
     }
 }
 
@@ -506,7 +527,10 @@ impl Idempotent {
     /// or 429 from reqwest or ureq, a cancellation, or an error of this client. `std::io::Error`
     /// cannot be declared: the run is refused with [`Error::Invalid`].
     #[must_use]
-    pub fn fails_with<E>(mut self, code_of: impl Fn(&E) -> Option<String> + Send + Sync + 'static) -> Self
+    pub fn fails_with<E>(
+        mut self,
+        code_of: impl Fn(&E) -> Option<String> + Send + Sync + 'static,
+    ) -> Self
     where
         E: std::error::Error + 'static,
     {
@@ -544,7 +568,8 @@ impl Idempotent {
     where
         Fut: Future<Output = Settlement> + Send + 'static,
     {
-        Self { settle: Some(SettleHook(Arc::new(move |unknown| settle(unknown).boxed()))), ..self }.has_settle(true)
+        Self { settle: Some(SettleHook(Arc::new(move |unknown| settle(unknown).boxed()))), ..self }
+            .has_settle(true)
     }
 
     /// Declares that the caller passes each attempt to [`Idempotent::settle_grant`].
@@ -586,13 +611,17 @@ impl Idempotent {
                 Some(Decision::Complete(result)) => attempt.finish(result, false).await?,
                 Some(Decision::Fail(result)) => attempt.finish(result, true).await?,
                 // If the lease has expired meanwhile, another caller may have done the work.
-                Some(Decision::Release) => attempt.heartbeat(None, None).await.and(attempt.check())?,
+                Some(Decision::Release) => {
+                    attempt.heartbeat(None, None).await.and(attempt.check())?
+                }
                 None => {}
             }
             Settlement::Ok(decision)
         };
         match settling.await {
-            Ok(Some(decision)) => return Ok(unused.0.take().filter(|_| decision == Decision::Release)),
+            Ok(Some(decision)) => {
+                return Ok(unused.0.take().filter(|_| decision == Decision::Release));
+            }
             Ok(None) => {}
             Err(error) => tracing::warn!(
                 key,
@@ -607,7 +636,14 @@ impl Idempotent {
             "`{key}` may have run before the cluster was restored, and settle has not decided yet: try again later"
         );
         let retry_after = Some(UNDECIDED_DELAY);
-        Err(Problem { code: Code::InFlight, message, retryable: true, retry_after, ..Problem::default() }.undecided())
+        Err(Problem {
+            code: Code::InFlight,
+            message,
+            retryable: true,
+            retry_after,
+            ..Problem::default()
+        }
+        .undecided())
     }
 
     /// Asks `settle` about the attempt that a [`Code::NeedsReconcile`] names, and stores its
@@ -625,7 +661,9 @@ impl Idempotent {
         let attempt = refusal.problem()?.number("attempt")?;
         let settling = async {
             let record = self.get(key).await?;
-            if record.attempt != attempt || !["needs-reconcile", "abandoned"].contains(&&*record.state) {
+            if record.attempt != attempt
+                || !["needs-reconcile", "abandoned"].contains(&&*record.state)
+            {
                 return Ok(true);
             }
             let Some(decision) = settle(record.into()).await? else { return Ok(false) };
@@ -644,7 +682,11 @@ impl Idempotent {
         settling
             .await
             .inspect_err(|error| {
-                tracing::warn!(key, error = describe(&**error), "`settle` has not decided an unknown outcome")
+                tracing::warn!(
+                    key,
+                    error = describe(&**error),
+                    "`settle` has not decided an unknown outcome"
+                )
             })
             .ok()
     }
@@ -659,18 +701,28 @@ impl Idempotent {
         Abandonment::current().check()?;
         let mut settle = self.settle.as_ref();
         if settle.is_some() && self.request.on_unknown() != OnUnknown::Ask {
-            return Err(Error::Invalid("`settle` is only called if `on_unknown` is `Ask`".to_owned()));
+            return Err(Error::Invalid(
+                "`settle` is only called if `on_unknown` is `Ask`".to_owned(),
+            ));
         }
         loop {
             match (self.try_begin(key).await, settle.take()) {
-                (Err(error), Some(SettleHook(settle))) if error.code() == Some(Code::NeedsReconcile) => {
-                    if self.try_settle(key, &error, |unknown| settle(unknown)).boxed().await != Some(true) {
+                (Err(error), Some(SettleHook(settle)))
+                    if error.code() == Some(Code::NeedsReconcile) =>
+                {
+                    if self.try_settle(key, &error, |unknown| settle(unknown)).boxed().await
+                        != Some(true)
+                    {
                         return Err(error.problem().cloned().map_or(error, Problem::undecided));
                     }
                 }
                 (Ok(BeginOutcome::Granted(attempt)), _) if attempt.since_restore().is_some() => {
-                    let Some(SettleHook(settle)) = &self.settle else { return Ok(BeginOutcome::Granted(attempt)) };
-                    if let Some(attempt) = self.settle_grant(attempt, |unknown| settle(unknown)).boxed().await? {
+                    let Some(SettleHook(settle)) = &self.settle else {
+                        return Ok(BeginOutcome::Granted(attempt));
+                    };
+                    if let Some(attempt) =
+                        self.settle_grant(attempt, |unknown| settle(unknown)).boxed().await?
+                    {
                         return Ok(BeginOutcome::Granted(attempt));
                     }
                 }
@@ -683,13 +735,21 @@ impl Idempotent {
     /// and copy their memory, which is tens of kilobytes.
     async fn try_begin(&self, key: &str) -> Result<BeginOutcome, Error> {
         let parent_job = if self.is_step() { String::new() } else { parent_job() };
-        let begin = v1::IdempotencyBeginRequest { key: key.to_owned(), parent_job, ..self.request.clone() };
-        if begin.wait_ms == 0 { self.begin_at_once(begin).await } else { self.begin_or_wait(begin).boxed().await }
+        let begin =
+            v1::IdempotencyBeginRequest { key: key.to_owned(), parent_job, ..self.request.clone() };
+        if begin.wait_ms == 0 {
+            self.begin_at_once(begin).await
+        } else {
+            self.begin_or_wait(begin).boxed().await
+        }
     }
 
     /// Requests an attempt without waiting for a running one. The call has a request id, so a retry
     /// recovers a lost response.
-    async fn begin_at_once(&self, mut begin: v1::IdempotencyBeginRequest) -> Result<BeginOutcome, Error> {
+    async fn begin_at_once(
+        &self,
+        mut begin: v1::IdempotencyBeginRequest,
+    ) -> Result<BeginOutcome, Error> {
         let (records, id) = (self.clone(), Arc::new(self.client.request_id()?));
         begin.waiter = id.name();
         let cancel = self.canceller(&begin);
@@ -706,7 +766,9 @@ impl Idempotent {
             };
             match outcome {
                 // Heartbeats continue until the attempt is undone.
-                Some(BeginOutcome::Granted(attempt)) => _ = undo_persistently(|| attempt.nothing_ran()).await,
+                Some(BeginOutcome::Granted(attempt)) => {
+                    _ = undo_persistently(|| attempt.nothing_ran()).await
+                }
                 // After a long outage, the server has forgotten the request id, but not the name.
                 _ => cancel().await,
             }
@@ -718,7 +780,10 @@ impl Idempotent {
     /// be cancelled. The call has no request id, so the service also cancels the wait when the
     /// connection closes: a process that is killed while waiting gets no attempt. If a response is
     /// lost, a new wait starts.
-    async fn begin_or_wait(&self, mut begin: v1::IdempotencyBeginRequest) -> Result<BeginOutcome, Error> {
+    async fn begin_or_wait(
+        &self,
+        mut begin: v1::IdempotencyBeginRequest,
+    ) -> Result<BeginOutcome, Error> {
         let end = Instant::now() + Duration::from_millis(begin.wait_ms);
         loop {
             begin.waiter = random_name()?;
@@ -747,59 +812,97 @@ impl Idempotent {
         move || {
             Box::pin(async move {
                 let _returning = returning;
-                let cancel = v1::IdempotencyCancelWaitRequest { scope, key, waiter, ..Default::default() };
+                let cancel =
+                    v1::IdempotencyCancelWaitRequest { scope, key, waiter, ..Default::default() };
                 undo_persistently(|| {
-                    client.change_raw(client.plan::<v1::IdempotencyCancelWaitRequest>(), cancel.clone())
+                    client.change_raw(
+                        client.plan::<v1::IdempotencyCancelWaitRequest>(),
+                        cancel.clone(),
+                    )
                 })
                 .await;
             })
         }
     }
 
-    async fn send(&self, begin: v1::IdempotencyBeginRequest, id: Option<&RequestId>) -> Result<BeginOutcome, Error> {
+    async fn send(
+        &self,
+        begin: v1::IdempotencyBeginRequest,
+        id: Option<&RequestId>,
+    ) -> Result<BeginOutcome, Error> {
         let (key, sent) = (begin.key.clone(), BootTime::now());
-        let plan = self.client.waiting_plan::<v1::IdempotencyBeginRequest>(Duration::from_millis(begin.wait_ms));
+        let plan = self
+            .client
+            .waiting_plan::<v1::IdempotencyBeginRequest>(Duration::from_millis(begin.wait_ms));
         let reply = match id {
-            Some(id) => self.client.change_as(id, self.client.plan::<v1::IdempotencyBeginRequest>(), begin).await?,
+            Some(id) => {
+                self.client
+                    .change_as(id, self.client.plan::<v1::IdempotencyBeginRequest>(), begin)
+                    .await?
+            }
             None => self.client.change_raw(CallPlan { sent_once: true, ..plan }, begin).await?,
         };
         match reply.result {
-            Some(Begin::Granted(granted)) => Ok(BeginOutcome::Granted(self.granted(&key, sent, granted).await?)),
+            Some(Begin::Granted(granted)) => {
+                Ok(BeginOutcome::Granted(self.granted(&key, sent, granted).await?))
+            }
             Some(Begin::InFlight(flight)) => Ok(BeginOutcome::InFlight(flight.into())),
             Some(Begin::Replay(replay)) => Ok(BeginOutcome::Replay(replay.into())),
             None => Err(Error::Protocol("the response has no result".to_owned())),
         }
     }
 
-    async fn granted(&self, key: &str, sent: BootTime, granted: v1::IdempotencyGranted) -> Result<Attempt, Error> {
+    async fn granted(
+        &self,
+        key: &str,
+        sent: BootTime,
+        granted: v1::IdempotencyGranted,
+    ) -> Result<Attempt, Error> {
         let token = granted.attempt;
         let started = self.start(key, sent, granted).await;
         if started.is_err() {
             let attempt = self.attempt(key, token);
             if undo(|| attempt.nothing_ran()).boxed().await.is_none() {
-                self.client.spawn(async move { _ = undo_persistently(|| attempt.nothing_ran()).await });
+                self.client
+                    .spawn(async move { _ = undo_persistently(|| attempt.nothing_ran()).await });
             }
         }
         started
     }
 
     /// Starts sending heartbeats for a granted attempt.
-    async fn start(&self, key: &str, sent: BootTime, granted: v1::IdempotencyGranted) -> Result<Attempt, Error> {
-        let (may_repeat, ttl) =
-            (self.request.on_unknown() == OnUnknown::Retry, Duration::from_millis(granted.attempt_ttl_ms));
+    async fn start(
+        &self,
+        key: &str,
+        sent: BootTime,
+        granted: v1::IdempotencyGranted,
+    ) -> Result<Attempt, Error> {
+        let (may_repeat, ttl) = (
+            self.request.on_unknown() == OnUnknown::Retry,
+            Duration::from_millis(granted.attempt_ttl_ms),
+        );
         let inner = Arc::new(AttemptInner {
             number: granted.attempt_no,
             effect_key: granted.effect_key,
-            since_restore: granted.may_have_run.then(|| Duration::from_millis(granted.since_restore_ms)),
-            state: watch::Sender::new(AttemptState { may_repeat, last_heartbeat: Some((sent, ttl)), fenced: None }),
+            since_restore: granted
+                .may_have_run
+                .then(|| Duration::from_millis(granted.since_restore_ms)),
+            state: watch::Sender::new(AttemptState {
+                may_repeat,
+                last_heartbeat: Some((sent, ttl)),
+                fenced: None,
+            }),
             ..self.inner(key, granted.attempt)
         });
-        let heartbeat_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(keep_alive(inner.clone(), ttl))));
+        let heartbeat_task =
+            Arc::new(AbortOnDropHandle::new(tokio::spawn(keep_alive(inner.clone(), ttl))));
         let attempt = Attempt { inner, heartbeat_task: Some(heartbeat_task) };
         // The lease began when the attempt was granted, at an unknown time during the wait. Send a
         // heartbeat to get an exact deadline. A grant that arrives late may even have been
         // replaced.
-        if (may_repeat && self.request.wait_ms > 0) || BootTime::now().since(sent) > ttl.max(TTL_MIN) / 2 {
+        if (may_repeat && self.request.wait_ms > 0)
+            || BootTime::now().since(sent) > ttl.max(TTL_MIN) / 2
+        {
             attempt.heartbeat(None, None).boxed().await?;
         }
         Ok(attempt)
@@ -859,11 +962,19 @@ impl Idempotent {
 
         span.set("tenure.once.ran", ran.into_inner());
         outcome.inspect_err(|error| {
-            span.fail(if let RunError::Service(it) = error { it.kind_name() } else { "_OTHER" }, &describe(error))
+            span.fail(
+                if let RunError::Service(it) = error { it.kind_name() } else { "_OTHER" },
+                &describe(error),
+            )
         })
     }
 
-    async fn begin_and_run<F, Fut>(&self, key: &str, run: &mut RunGuard, work: F) -> Result<RunOutcome, RunError>
+    async fn begin_and_run<F, Fut>(
+        &self,
+        key: &str,
+        run: &mut RunGuard,
+        work: F,
+    ) -> Result<RunOutcome, RunError>
     where
         F: FnOnce(Attempt) -> Fut,
         Fut: Future<Output = Result<StoredResult, Failure>>,
@@ -874,7 +985,9 @@ impl Idempotent {
         let attempt = match self.begin(key).await.map_err(RunError::of_begin)? {
             BeginOutcome::Granted(attempt) => attempt,
             BeginOutcome::InFlight(flight) => return Err(RunError::InFlight(flight)),
-            BeginOutcome::Replay(Replay { result, failed: true, .. }) => return Err(RunError::failed(result)),
+            BeginOutcome::Replay(Replay { result, failed: true, .. }) => {
+                return Err(RunError::failed(result));
+            }
             BeginOutcome::Replay(Replay { result, unconfirmed, .. }) => {
                 return Ok(RunOutcome { result, replayed: true, unconfirmed });
             }
@@ -889,8 +1002,13 @@ impl Idempotent {
         unused.0 = None;
 
         let may_repeat = self.request.on_unknown() == OnUnknown::Retry || self.request.has_settle;
-        let scope = if may_repeat { Scope::repeatable_work(&self.client) } else { Scope::protected_work(&self.client) };
-        let working = AssertUnwindSafe(scope.around(async { work(attempt.clone()).await })).catch_unwind();
+        let scope = if may_repeat {
+            Scope::repeatable_work(&self.client)
+        } else {
+            Scope::protected_work(&self.client)
+        };
+        let working =
+            AssertUnwindSafe(scope.around(async { work(attempt.clone()).await })).catch_unwind();
         let outcome = tokio::select! {
             biased;
             problem = attempt.superseded() => return Err(Error::Refused(Box::new(problem)).into()),
@@ -914,7 +1032,10 @@ impl Idempotent {
 
         // If a step inside the work has no outcome, then whatever the work made of that is a guess.
         if let Err(ended) = scope.check() {
-            log_unreported(key, retry_until_response(|| attempt.abandon("a step inside it has no outcome")).await);
+            log_unreported(
+                key,
+                retry_until_response(|| attempt.abandon("a step inside it has no outcome")).await,
+            );
             return Err(ended.into());
         }
         #[cfg(feature = "testing")]
@@ -946,7 +1067,10 @@ impl Idempotent {
 
     fn apply_declarations(&self, failure: Failure, attempt_no: u32) -> Failure {
         let Failure::Unknown(error) = &failure else { return failure };
-        let declared = self.declarations.iter().find_map(|declaration| declaration.failure_of(&**error, attempt_no));
+        let declared = self
+            .declarations
+            .iter()
+            .find_map(|declaration| declaration.failure_of(&**error, attempt_no));
         declared.map_or(failure, Failure::Final)
     }
 
@@ -959,7 +1083,11 @@ impl Idempotent {
     ) -> Result<RunOutcome, RunError> {
         let key = attempt.key();
         if result.body.len() > BODY_BYTES_MAX {
-            tracing::warn!(key, size = result.body.len(), "a result is too large to store: later callers get an error");
+            tracing::warn!(
+                key,
+                size = result.body.len(),
+                "a result is too large to store: later callers get an error"
+            );
         }
 
         // The work is done, so its result must arrive even if the caller is dropped.
@@ -968,11 +1096,16 @@ impl Idempotent {
             let result = result.clone();
             async move { retry_until_response(|| attempt.store(&result, failed)).await }
         };
-        let is_retained = match finish_if_dropped(&self.client, delivering, |rest| rest.map(drop)).await {
+        let is_retained = match finish_if_dropped(&self.client, delivering, |rest| rest.map(drop))
+            .await
+        {
             Err(Error::Refused(problem))
                 if problem.code == Code::Fenced && !problem.is_superseded() && !self.is_step() =>
             {
-                tracing::warn!(key, "the work is done, but its record is gone: a later call would repeat it");
+                tracing::warn!(
+                    key,
+                    "the work is done, but its record is gone: a later call would repeat it"
+                );
                 false
             }
             delivered => delivered?,
@@ -1004,14 +1137,19 @@ impl Idempotent {
     /// # Errors
     /// The errors of [`Idempotent::begin`] and [`check_once_key`], and [`Code::InFlight`] if an
     /// attempt is running.
-    pub async fn store(&self, key: impl fmt::Display, result: StoredResult) -> Result<v1::IdempotencyOnceReply, Error> {
+    pub async fn store(
+        &self,
+        key: impl fmt::Display,
+        result: StoredResult,
+    ) -> Result<v1::IdempotencyOnceReply, Error> {
         let key = key.to_string();
         check_once_key(&key)?;
         self.client.change(self.once(&key, result)).await
     }
 
     pub(crate) fn once(&self, key: &str, result: StoredResult) -> v1::IdempotencyOnceRequest {
-        let v1::IdempotencyBeginRequest { scope, fingerprint, retention_ms, note, .. } = self.request.clone();
+        let v1::IdempotencyBeginRequest { scope, fingerprint, retention_ms, note, .. } =
+            self.request.clone();
         v1::IdempotencyOnceRequest {
             scope,
             key: key.to_owned(),
@@ -1030,7 +1168,11 @@ impl Idempotent {
     /// [`Code::NotFound`].
     pub async fn get(&self, key: &str) -> Result<v1::IdempotencyRecord, Error> {
         let (key, scope) = (key.to_owned(), self.request.scope.clone());
-        let record = self.client.read(v1::IdempotencyGetRequest { key, scope, ..Default::default() }).await?.record;
+        let record = self
+            .client
+            .read(v1::IdempotencyGetRequest { key, scope, ..Default::default() })
+            .await?
+            .record;
         record.ok_or_else(|| wrong_response_type("get record"))
     }
 
@@ -1040,7 +1182,12 @@ impl Idempotent {
     /// # Errors
     /// [`Code::InFlight`] if it is running, [`Code::Conflict`] if it has a result, [`Code::Fenced`]
     /// if a newer one exists, [`Code::NotFound`].
-    pub async fn reconcile(&self, key: &str, attempt: u64, decision: Decision) -> Result<(), Error> {
+    pub async fn reconcile(
+        &self,
+        key: &str,
+        attempt: u64,
+        decision: Decision,
+    ) -> Result<(), Error> {
         use v1::idempotency_reconcile_request::Decision as Wire;
         let decision = match decision {
             Decision::Complete(result) => Wire::Complete(result.wire()),
@@ -1091,7 +1238,11 @@ struct UndoOnDrop(Option<Attempt>);
 impl Drop for UndoOnDrop {
     fn drop(&mut self) {
         let Some(attempt) = self.0.take() else { return };
-        attempt.inner.client.clone().spawn(async move { _ = undo_persistently(|| attempt.nothing_ran()).await });
+        attempt
+            .inner
+            .client
+            .clone()
+            .spawn(async move { _ = undo_persistently(|| attempt.nothing_ran()).await });
     }
 }
 
@@ -1184,7 +1335,10 @@ impl Attempt {
     #[must_use]
     pub fn deadline(&self) -> Option<BootTime> {
         let state = self.inner.state.borrow();
-        state.last_heartbeat.filter(|_| state.may_repeat).map(|(sent, ttl)| sent.plus(LeaseTiming::of(ttl).usable()))
+        state
+            .last_heartbeat
+            .filter(|_| state.may_repeat)
+            .map(|(sent, ttl)| sent.plus(LeaseTiming::of(ttl).usable()))
     }
 
     /// Checks that the attempt is still valid, by the last heartbeat and the clock of this machine.
@@ -1212,7 +1366,11 @@ impl Attempt {
     ///
     /// # Errors
     /// [`Code::Fenced`], [`Code::Invalid`].
-    pub async fn heartbeat(&self, ttl: Option<Duration>, on_unknown: Option<OnUnknown>) -> Result<Duration, Error> {
+    pub async fn heartbeat(
+        &self,
+        ttl: Option<Duration>,
+        on_unknown: Option<OnUnknown>,
+    ) -> Result<Duration, Error> {
         self.inner.heartbeat(ttl, on_unknown).await
     }
 
@@ -1227,7 +1385,13 @@ impl Attempt {
 
     pub(crate) fn completion(&self, result: &StoredResult) -> v1::IdempotencyCompleteRequest {
         let (scope, key, attempt) = self.inner.names();
-        v1::IdempotencyCompleteRequest { scope, key, attempt, result: Some(result.wire()), ..Default::default() }
+        v1::IdempotencyCompleteRequest {
+            scope,
+            key,
+            attempt,
+            result: Some(result.wire()),
+            ..Default::default()
+        }
     }
 
     /// Ends the attempt with its result. `failed` marks the result as a permanent failure. If the
@@ -1262,7 +1426,11 @@ impl Attempt {
 
     async fn finish_as(&self, result: &StoredResult, failed: bool) -> Result<bool, Error> {
         let not_retained = match failed {
-            true => self.end(v1::idempotency_fail_request::How::Final(result.wire()), "").await?.not_retained,
+            true => {
+                self.end(v1::idempotency_fail_request::How::Final(result.wire()), "")
+                    .await?
+                    .not_retained
+            }
             false => self.inner.client.change(self.completion(result)).await?.not_retained,
         };
         Ok(!not_retained)
@@ -1291,7 +1459,14 @@ impl Attempt {
     ) -> Result<v1::IdempotencyFailReply, Error> {
         let (scope, key, attempt) = self.inner.names();
         let reason = reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned();
-        let request = v1::IdempotencyFailRequest { scope, key, attempt, how: Some(how), reason, ..Default::default() };
+        let request = v1::IdempotencyFailRequest {
+            scope,
+            key,
+            attempt,
+            how: Some(how),
+            reason,
+            ..Default::default()
+        };
         self.inner.client.change(request).await
     }
 
@@ -1323,7 +1498,11 @@ impl AttemptInner {
         (self.scope.clone(), self.key.clone(), self.token)
     }
 
-    async fn heartbeat(&self, ttl: Option<Duration>, on_unknown: Option<OnUnknown>) -> Result<Duration, Error> {
+    async fn heartbeat(
+        &self,
+        ttl: Option<Duration>,
+        on_unknown: Option<OnUnknown>,
+    ) -> Result<Duration, Error> {
         let (scope, key, attempt) = self.names();
         let request = v1::IdempotencyHeartbeatRequest {
             scope,
@@ -1338,7 +1517,8 @@ impl AttemptInner {
         let ttl = Duration::from_millis(reply.attempt_ttl_ms);
         self.state.send_modify(|state| {
             state.last_heartbeat = Some((sent, ttl));
-            state.may_repeat = on_unknown.map_or(state.may_repeat, |on_unknown| on_unknown == OnUnknown::Retry);
+            state.may_repeat =
+                on_unknown.map_or(state.may_repeat, |on_unknown| on_unknown == OnUnknown::Retry);
         });
         Ok(ttl)
     }
@@ -1386,7 +1566,10 @@ mod tests {
         sink.push(&[7; 1]);
         sink.push(&[7; BODY_BYTES_MAX]);
         let taken = sink.finish();
-        assert_eq!(taken.wire().not_retained, StoredResult::new(vec![7; BODY_BYTES_MAX + 1]).wire().not_retained);
+        assert_eq!(
+            taken.wire().not_retained,
+            StoredResult::new(vec![7; BODY_BYTES_MAX + 1]).wire().not_retained
+        );
         let kept = StoredResult::new(vec![7; BODY_BYTES_MAX]);
         assert_eq!(StoredResult::from(kept.wire()), kept);
     }

@@ -55,7 +55,12 @@ impl JobLeaseState {
 impl JobLease {
     pub(crate) fn new(job_id: String, ttl: Duration, began: BootTime) -> Self {
         let timing = LeaseTiming::of(ttl);
-        let state = JobLeaseState { timing, renewed_at: began, lost: None, supervision: Supervision::Manual };
+        let state = JobLeaseState {
+            timing,
+            renewed_at: began,
+            lost: None,
+            supervision: Supervision::Manual,
+        };
         Self { job_id, state: watch::Sender::new(state) }
     }
 
@@ -108,7 +113,9 @@ impl JobLease {
         self.state.send_if_modified(|state| {
             let has_run_out = state.is_in_doubt();
             if has_run_out {
-                state.lost = Some(LostReason::DeadlinePassed { after: BootTime::now().since(state.renewed_at) });
+                state.lost = Some(LostReason::DeadlinePassed {
+                    after: BootTime::now().since(state.renewed_at),
+                });
             }
             has_run_out
         });
@@ -134,7 +141,9 @@ impl JobLease {
     /// If the deadline has passed, waits until the worker's heartbeats show whether the lease
     /// still holds.
     pub(crate) async fn resolve_doubt(&self) {
-        let is_resolved = |state: &JobLeaseState| !state.is_in_doubt() || state.supervision != Supervision::Running;
+        let is_resolved = |state: &JobLeaseState| {
+            !state.is_in_doubt() || state.supervision != Supervision::Running
+        };
         // `self` has the sender, so this cannot fail.
         let _ = self.state.subscribe().wait_for(is_resolved).await;
     }

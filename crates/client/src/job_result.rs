@@ -73,7 +73,8 @@ impl Queue {
     /// Like [`Client::job_result`], for the job with this idempotency key.
     #[must_use = "nothing is read before .await"]
     pub fn job_result(&self, key: impl Into<String>) -> ReadJobResult<'_> {
-        let request = v1::JobGetRequest { queue: self.name.clone(), key: key.into(), ..Default::default() };
+        let request =
+            v1::JobGetRequest { queue: self.name.clone(), key: key.into(), ..Default::default() };
         ReadJobResult { client: &self.client, request, wait: Duration::ZERO }
     }
 }
@@ -97,7 +98,8 @@ impl ReadJobResult<'_> {
         let (began, mut pause) = (Instant::now(), PAUSE.0);
         loop {
             match self.read().await {
-                Err(JobResultError::Service(error)) if error.retryable() && began.elapsed() < self.wait => {}
+                Err(JobResultError::Service(error))
+                    if error.retryable() && began.elapsed() < self.wait => {}
                 read => return read,
             }
             sleep(pause.min(self.wait.saturating_sub(began.elapsed()))).await;
@@ -112,13 +114,24 @@ impl ReadJobResult<'_> {
             "done" if reason.is_empty() => return Ok(either(result, result_bytes)),
             "done" => (Code::ResultNotRetained, format!("job {id} is done, but {reason}")),
             "dead" | "cancelled" => {
-                let error = attempts.pop().map(|last| last.error).filter(|it| state == "dead" && !it.is_empty());
+                let error = attempts
+                    .pop()
+                    .map(|last| last.error)
+                    .filter(|it| state == "dead" && !it.is_empty());
                 return Err(JobResultError::Failed { id, state, error: error.unwrap_or(reason) });
             }
             _ => (Code::InFlight, format!("job {id} has not finished: its state is {state}")),
         };
-        let (retryable, facts) = (code == Code::InFlight, [("job".to_owned(), id), ("state".to_owned(), state)].into());
-        Err(Error::Refused(Box::new(Problem { code, message, retryable, facts, ..Problem::default() })).into())
+        let (retryable, facts) =
+            (code == Code::InFlight, [("job".to_owned(), id), ("state".to_owned(), state)].into());
+        Err(Error::Refused(Box::new(Problem {
+            code,
+            message,
+            retryable,
+            facts,
+            ..Problem::default()
+        }))
+        .into())
     }
 }
 

@@ -36,7 +36,11 @@ impl Idempotent {
     /// The errors of [`Idempotent::run`], and [`RunError::Decode`] if the stored result has another
     /// type. [`RunError::Unconfirmed`] if the work has no result because it was skipped, unless
     /// `T` can be empty, like `()` or an `Option`.
-    pub async fn run_json<T, F, Fut>(&self, key: impl Display, work: F) -> Result<RunOutcome<T>, RunError>
+    pub async fn run_json<T, F, Fut>(
+        &self,
+        key: impl Display,
+        work: F,
+    ) -> Result<RunOutcome<T>, RunError>
     where
         T: Serialize + DeserializeOwned,
         F: FnOnce(Attempt) -> Fut,
@@ -46,7 +50,9 @@ impl Idempotent {
         let slot = &mut first;
         let store = |attempt: Attempt| async move {
             let value = work(attempt.clone()).await?;
-            let (stored, value) = match encode(&value).and_then(|stored| Ok((decode(&stored)?, stored))) {
+            let (stored, value) = match encode(&value)
+                .and_then(|stored| Ok((decode(&stored)?, stored)))
+            {
                 Ok((read, stored)) => (stored, read),
                 Err(error) => {
                     let key = attempt.key();
@@ -60,8 +66,12 @@ impl Idempotent {
         let RunOutcome { result, replayed, unconfirmed } = self.run(key, store).await?;
         let result = match first {
             Some(value) => value,
-            None if unconfirmed => T::deserialize(Value::Null).map_err(|_| RunError::Unconfirmed)?,
-            None if !result.has_value() && size_of::<T>() > 0 => return Err(RunError::missing_value()),
+            None if unconfirmed => {
+                T::deserialize(Value::Null).map_err(|_| RunError::Unconfirmed)?
+            }
+            None if !result.has_value() && size_of::<T>() > 0 => {
+                return Err(RunError::missing_value());
+            }
             None => decode(&result).map_err(|error| RunError::Decode(error.into()))?,
         };
         Ok(RunOutcome { result, replayed, unconfirmed })
@@ -88,15 +98,21 @@ fn encode(value: &impl Serialize) -> serde_json::Result<StoredResult> {
     if json.starts_with('"') {
         return Ok(StoredResult::new(serde_json::from_str::<String>(&json)?));
     }
-    Ok(StoredResult { headers: vec![(CONTENT_TYPE.to_owned(), JSON.to_owned())], ..StoredResult::new(json) })
+    Ok(StoredResult {
+        headers: vec![(CONTENT_TYPE.to_owned(), JSON.to_owned())],
+        ..StoredResult::new(json)
+    })
 }
 
 fn decode<T: DeserializeOwned>(stored: &StoredResult) -> serde_json::Result<T> {
-    let media = stored.header(CONTENT_TYPE).and_then(|value| value.split(';').next()).map(str::trim);
+    let media =
+        stored.header(CONTENT_TYPE).and_then(|value| value.split(';').next()).map(str::trim);
     match (media, std::str::from_utf8(&stored.body)) {
         (Some(JSON), Ok("")) => T::deserialize(Value::Null),
         (Some(JSON), _) => serde_json::from_slice(&stored.body),
-        (Some("application/octet-stream"), _) | (_, Err(_)) => T::deserialize(Value::from(&stored.body[..])),
+        (Some("application/octet-stream"), _) | (_, Err(_)) => {
+            T::deserialize(Value::from(&stored.body[..]))
+        }
         // A key that was only marked as done has an empty body.
         (_, Ok("")) => T::deserialize(Value::from("")).or_else(|_| T::deserialize(Value::Null)),
         (_, Ok(text)) => T::deserialize(Value::from(text)),
@@ -111,7 +127,14 @@ mod tests {
     #[test]
     fn values_keep_their_type() {
         // A fast but inexact float parser would read the last number as an adjacent float.
-        for value in [json!("42"), json!(42), json!(""), json!(null), json!("null"), json!([0.1, 0.9856906946328695])] {
+        for value in [
+            json!("42"),
+            json!(42),
+            json!(""),
+            json!(null),
+            json!("null"),
+            json!([0.1, 0.9856906946328695]),
+        ] {
             assert_eq!(decode::<Value>(&encode(&value).unwrap()).unwrap(), value);
         }
         assert_eq!(encode(&"42").unwrap(), StoredResult::new("42"));

@@ -80,7 +80,11 @@ impl Client {
     /// Writes one key.
     #[must_use = "nothing is written before .await"]
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Put<'_> {
-        let request = v1::PutRequest { key_bytes: key.into(), value_bytes: value.into(), ..Default::default() };
+        let request = v1::PutRequest {
+            key_bytes: key.into(),
+            value_bytes: value.into(),
+            ..Default::default()
+        };
         Put { client: self, request }
     }
 
@@ -127,7 +131,9 @@ impl Client {
                 None => put.expect_absent(),
             };
             match put.await {
-                Err(Error::Refused(problem)) if problem.code == Code::Conflict && tries < UPDATE_TRIES => {
+                Err(Error::Refused(problem))
+                    if problem.code == Code::Conflict && tries < UPDATE_TRIES =>
+                {
                     current = problem.current;
                 }
                 done => return done.map(|reply| reply.revision),
@@ -162,7 +168,9 @@ setters! { impl Get<'_>;
 
 impl Get<'_> {
     async fn run(self) -> Result<Option<Record>, Error> {
-        not_found_as_none(self.client.read_keys(self.request).await.map(|reply| reply.record.map(Record::from)))
+        not_found_as_none(
+            self.client.read_keys(self.request).await.map(|reply| reply.record.map(Record::from)),
+        )
     }
 }
 

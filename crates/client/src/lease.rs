@@ -59,7 +59,11 @@ impl fmt::Display for LostReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::DeadlinePassed { after } => {
-                write!(f, "the lease was not renewed for {:.1} s, and its deadline has passed", after.as_secs_f64())
+                write!(
+                    f,
+                    "the lease was not renewed for {:.1} s, and its deadline has passed",
+                    after.as_secs_f64()
+                )
             }
             Self::EndedByServer => f.write_str("the server has ended the session"),
             Self::TakenAway => f.write_str("an operator has taken the lock away from its holder"),

@@ -118,8 +118,9 @@ pub use failure::StoredFailure;
 #[doc(hidden)]
 pub use grpc::AuthToken;
 pub use idempotent::{
-    Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, Decision, FOREVER, Failure, Fingerprint, Idempotent, InFlight,
-    Replay, RunError, RunOutcome, Settlement, StoredResult, UnknownOutcome, derive,
+    Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, Decision, FOREVER, Failure, Fingerprint,
+    Idempotent, InFlight, Replay, RunError, RunOutcome, Settlement, StoredResult, UnknownOutcome,
+    derive,
 };
 pub use job_result::{JobResult, JobResultError, ReadJobResult};
 pub use kv::{Delete, DeleteReply, Get, LockProof, Put, PutReply, Range, RangeReply};
@@ -129,8 +130,8 @@ pub use once_key::check_once_key;
 pub use queue::{Delivery, JobFailure, NewJob, Queue, Receive, RetryableError, Snooze};
 pub use record::Record;
 pub use registry::{
-    FindInstances, FollowInstances, RegisterInstance, Registration, Registry, ServiceCache, ServiceCheck,
-    ServiceInstance, ServiceInstances,
+    FindInstances, FollowInstances, RegisterInstance, Registration, Registry, ServiceCache,
+    ServiceCheck, ServiceInstance, ServiceInstances,
 };
 #[doc(hidden)]
 pub use remote::Remote;
@@ -144,9 +145,13 @@ pub use step::JobStep;
 /// The messages of the API, for [`Client::change`] and [`Client::read`].
 pub use tenure_wire::tenure::v1;
 #[doc(inline)]
-pub use tenure_wire::tenure::v1::{Health, MergeScope, OnDeadlock, OnDuplicate, OnExpire, OnUnknown};
+pub use tenure_wire::tenure::v1::{
+    Health, MergeScope, OnDeadlock, OnDuplicate, OnExpire, OnUnknown,
+};
 pub use txn::{Check, Step, Transaction};
-pub use watch::{EventKind, Object, ObjectEvent, ObjectWatch, Watch, WatchEvent, WatchKeys, WatchObjects};
+pub use watch::{
+    EventKind, Object, ObjectEvent, ObjectWatch, Watch, WatchEvent, WatchKeys, WatchObjects,
+};
 pub use worker::{Work, WorkStats};
 
 /// Compiles the README's example.

@@ -54,7 +54,12 @@ impl Session {
     /// ```
     #[must_use = "the lock is acquired by .await"]
     pub fn lock(&self, name: impl Into<String>) -> Acquire<'_> {
-        Acquire { session: self, names: vec![name.into()], many: false, request: v1::LockAcquireRequest::default() }
+        Acquire {
+            session: self,
+            names: vec![name.into()],
+            many: false,
+            request: v1::LockAcquireRequest::default(),
+        }
     }
 
     /// Acquires several locks together, or none of them. While it waits, it holds none, so the
@@ -175,7 +180,9 @@ impl<'a> Acquire<'a> {
         // ends.
         if let Some(guard) = Arc::into_inner(guard) {
             match guard.release().await {
-                Err(error) if error.retryable() => tracing::debug!(%error, "the lock is released in the background"),
+                Err(error) if error.retryable() => {
+                    tracing::debug!(%error, "the lock is released in the background")
+                }
                 released => released?,
             }
         }
@@ -184,7 +191,8 @@ impl<'a> Acquire<'a> {
 
     async fn run(self) -> Result<LockGuard, Error> {
         let span = Span::internal("lock", "tenure.lock.name", &self.names.join(", "));
-        let guard = self.wait_for_grant().await.inspect_err(|error| span.fail(error.kind_name(), error))?;
+        let guard =
+            self.wait_for_grant().await.inspect_err(|error| span.fail(error.kind_name(), error))?;
         span.set("tenure.token", guard.token().cast_signed());
         Ok(guard)
     }
@@ -211,7 +219,10 @@ impl<'a> Acquire<'a> {
                 reason = waiting.core.lost() => Err(Error::Lost(reason)),
             }
         };
-        let grant = undo_if_lost(client, acquiring, |acquiring| cancel_or_release(waiter.clone(), acquiring)).await?;
+        let grant = undo_if_lost(client, acquiring, |acquiring| {
+            cancel_or_release(waiter.clone(), acquiring)
+        })
+        .await?;
         let guard = LockGuard::new(session, &waiter, grant);
         // Check the new guard, because this process may have been frozen for longer than the lease.
         guard.check()?;
@@ -237,7 +248,9 @@ async fn acquire(waiter: &Waiter, many: bool) -> Result<v1::LockAcquireReply, Er
     let (client, one) = (&waiter.core.client, waiter.request.clone());
     let plan = match one.wait {
         // The service ends the wait. The client adds its usual timeout for the response.
-        Some(Wait::WaitMs(ms)) => client.waiting_plan::<v1::LockAcquireRequest>(Duration::from_millis(ms)),
+        Some(Wait::WaitMs(ms)) => {
+            client.waiting_plan::<v1::LockAcquireRequest>(Duration::from_millis(ms))
+        }
         Some(Wait::Forever(_)) => client.waiting_plan::<v1::LockAcquireRequest>(Duration::MAX),
         None => client.plan::<v1::LockAcquireRequest>(),
     };
@@ -246,7 +259,11 @@ async fn acquire(waiter: &Waiter, many: bool) -> Result<v1::LockAcquireReply, Er
     }
     let v1::LockAcquireRequest { mode, permits, of, .. } = one;
     let request = v1::LockAcquireManyRequest {
-        locks: waiter.names.iter().map(|name| v1::LockItem { name: name.clone(), mode, permits, of }).collect(),
+        locks: waiter
+            .names
+            .iter()
+            .map(|name| v1::LockItem { name: name.clone(), mode, permits, of })
+            .collect(),
         session: one.session,
         owner_id: one.owner_id,
         wait: one.wait.map(|wait| match wait {
@@ -272,7 +289,10 @@ async fn acquire(waiter: &Waiter, many: bool) -> Result<v1::LockAcquireReply, Er
 }
 
 /// Cancels a wait. If the grant came first, releases the locks.
-async fn cancel_or_release(waiter: Arc<Waiter>, acquiring: BoxFuture<'static, Result<v1::LockAcquireReply, Error>>) {
+async fn cancel_or_release(
+    waiter: Arc<Waiter>,
+    acquiring: BoxFuture<'static, Result<v1::LockAcquireReply, Error>>,
+) {
     let mut cancelled = pin!(cancel(&waiter));
     let granted = tokio::select! {
         granted = &mut cancelled => granted,
@@ -337,7 +357,11 @@ impl PendingRelease {
     fn of(waiter: &Waiter, token: u64) -> Self {
         let is_exclusive = waiter.request.mode() == v1::LockMode::Exclusive;
         let owner = if is_exclusive { String::new() } else { waiter.request.owner_id.clone() };
-        Self { owner, token, remaining: waiter.names.iter().map(|name| (name.clone(), None)).collect() }
+        Self {
+            owner,
+            token,
+            remaining: waiter.names.iter().map(|name| (name.clone(), None)).collect(),
+        }
     }
 
     /// Tries to release each name once, and returns the first error.
@@ -357,14 +381,18 @@ impl PendingRelease {
                     owner_id: self.owner.clone(),
                     ..Default::default()
                 };
-                core.client.change_as(id, core.client.plan::<v1::LockReleaseRequest>(), request).await.map(drop)
+                core.client
+                    .change_as(id, core.client.plan::<v1::LockReleaseRequest>(), request)
+                    .await
+                    .map(drop)
             };
             let tried = tried.await;
             match &tried {
                 Err(error) if error.retryable() => {
                     // A refusal means that no attempt took effect. Retrying with the same request
                     // id would only get the same refusal.
-                    if matches!(error, Error::Refused(problem) if problem.outcome == Outcome::NotApplied) {
+                    if matches!(error, Error::Refused(problem) if problem.outcome == Outcome::NotApplied)
+                    {
                         *id = None;
                     }
                     at += 1;
@@ -574,10 +602,14 @@ impl Drop for LockGuard {
 
 /// Whether the grant still holds the lock. True if the service does not respond.
 async fn is_held(client: &Client, name: &str, token: u64, session: u64) -> bool {
-    let is_ours = |holder: &v1::LockHolder| (holder.token, holder.session) == (token, session) && holder.depth > 0;
+    let is_ours = |holder: &v1::LockHolder| {
+        (holder.token, holder.session) == (token, session) && holder.depth > 0
+    };
     match client.lock_info(name).await {
         // If there are very many holders, the reply contains only the first ones.
-        Ok(info) => info.holders.iter().any(is_ours) || info.holder_count > info.holders.len() as u64,
+        Ok(info) => {
+            info.holders.iter().any(is_ours) || info.holder_count > info.holders.len() as u64
+        }
         Err(Error::Refused(problem)) => problem.code != Code::NotFound,
         Err(_) => true,
     }

@@ -28,14 +28,21 @@ fn mistake_in(key: &str) -> Option<String> {
     // Check the field name too, because a Base64 key can also end with `=`.
     let is_name = |name: &str| name.chars().all(|c| c.is_ascii_lowercase() || "_-. ".contains(c));
     if let Some((name, _)) = fields.find(|(name, value)| value.trim().is_empty() && is_name(name)) {
-        return Some(format!("the field `{}` of the key has no value: is a variable not set?", name.trim()));
+        return Some(format!(
+            "the field `{}` of the key has no value: is a variable not set?",
+            name.trim()
+        ));
     }
     // Random ids can also end with `-`, but they have capitals or digits.
-    let is_plain = |start: &str| start.chars().all(|c| c.is_ascii_lowercase() || "-_:/.".contains(c));
+    let is_plain =
+        |start: &str| start.chars().all(|c| c.is_ascii_lowercase() || "-_:/.".contains(c));
     if key.strip_suffix(['-', ':']).is_some_and(is_plain) {
-        return Some(format!("the key `{key}` ends where a value should follow: is a variable not set?"));
+        return Some(format!(
+            "the key `{key}` ends where a value should follow: is a variable not set?"
+        ));
     }
-    let refuse = |mistake: &str, advice: &str| Some(format!("the key `{key}` contains {mistake}: {advice}"));
+    let refuse =
+        |mistake: &str, advice: &str| Some(format!("the key `{key}` contains {mistake}: {advice}"));
     let contains = |parts: &[&'static str]| parts.iter().copied().find(|part| key.contains(part));
     let masked = mask_null_in_addresses(key);
     let words: Vec<&str> = words_of(&masked).collect();
@@ -46,7 +53,10 @@ fn mistake_in(key: &str) -> Option<String> {
     };
     let missing = [""].iter().chain(&words).zip(&words).find(is_missing).map(|(_, word)| *word);
     if let Some(missing) = missing.or_else(|| contains(&["<nil>", "%!"])) {
-        return refuse(&format!("`{missing}`"), "a value is probably missing, so other work would get the same key");
+        return refuse(
+            &format!("`{missing}`"),
+            "a value is probably missing, so other work would get the same key",
+        );
     }
     let is_address = |word: &&str| {
         let digits = word.strip_prefix("0x").unwrap_or_default();
@@ -55,13 +65,18 @@ fn mistake_in(key: &str) -> Option<String> {
     if contains(&["[object ", " at 0x"]).is_some() || words.iter().any(is_address) {
         return refuse("a printed object or its address", "use the object's id instead");
     }
-    let is_variable = key.strip_prefix('$').is_some_and(|name| name.starts_with(|c: char| c.is_ascii_alphabetic()));
+    let is_variable = key
+        .strip_prefix('$')
+        .is_some_and(|name| name.starts_with(|c: char| c.is_ascii_alphabetic()));
     if is_variable || contains(&["${", "$(", "{{"]).is_some() {
         return refuse("a variable that was not expanded", "check the quotes or the template");
     }
     let mut braces = key.split('{').skip(1).filter_map(|rest| Some(rest.split_once('}')?.0));
     if braces.any(|inside| inside.contains(", ") && !inside.contains(':')) {
-        return refuse("a printed set, whose order can change between runs", "sort the items and join them");
+        return refuse(
+            "a printed set, whose order can change between runs",
+            "sort the items and join them",
+        );
     }
     None
 }
@@ -75,7 +90,9 @@ fn words_of(text: &str) -> impl Iterator<Item = &str> {
 fn mask_null_in_addresses(key: &str) -> String {
     let mut masked = key.to_owned();
     for (at, _) in key.match_indices('@') {
-        let start = key[..at].trim_end_matches(|c: char| c.is_ascii_alphanumeric() || "._+".contains(c)).len();
+        let start = key[..at]
+            .trim_end_matches(|c: char| c.is_ascii_alphanumeric() || "._+".contains(c))
+            .len();
         let has_name = words_of(&key[start..at]).any(|word| word != "null");
         if let Some(length) = domain_length(&key[at + 1..]).filter(|_| has_name) {
             let address = start..at + 1 + length;
@@ -103,7 +120,11 @@ mod tests {
         let shared = include_str!("../../../tests/conformance/idempotency.json");
         let shared: serde_json::Value = serde_json::from_str(shared).unwrap();
         for example in shared["once_keys"].as_array().unwrap() {
-            assert_eq!(check_once_key(example["key"].as_str().unwrap()).is_ok(), example["valid"], "{example}");
+            assert_eq!(
+                check_once_key(example["key"].as_str().unwrap()).is_ok(),
+                example["valid"],
+                "{example}"
+            );
         }
     }
 
@@ -123,7 +144,15 @@ mod tests {
             let reason = check_once_key(key).unwrap_err().to_string();
             assert!(reason.contains(mistake), "{key}: {reason}");
         }
-        for key in ["42", "email-not-null", "annulled", "YWJjZA==", "{a: 1, b: 2}", "price=$5", "0xdeadbeef"] {
+        for key in [
+            "42",
+            "email-not-null",
+            "annulled",
+            "YWJjZA==",
+            "{a: 1, b: 2}",
+            "price=$5",
+            "0xdeadbeef",
+        ] {
             assert!(check_once_key(key).is_ok(), "{key}");
         }
     }

@@ -31,7 +31,12 @@ struct OutageStart {
 
 impl Outage {
     pub(crate) fn new(listener: Option<Listener>) -> Self {
-        Self { listener, reported_after: REPORTED_AFTER, current: Mutex::new(None), reason: watch::Sender::default() }
+        Self {
+            listener,
+            reported_after: REPORTED_AFTER,
+            current: Mutex::new(None),
+            reason: watch::Sender::default(),
+        }
     }
 
     /// Subscribes to the reason for the current outage. It is only set if the client has no
@@ -47,7 +52,8 @@ impl Outage {
             return;
         };
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        let since = current.get_or_insert_with(|| OutageStart { first: Instant::now(), is_reported: false });
+        let since = current
+            .get_or_insert_with(|| OutageStart { first: Instant::now(), is_reported: false });
         if !since.is_reported && since.first.elapsed() >= self.reported_after {
             since.is_reported = true;
             listener(Some(reason));

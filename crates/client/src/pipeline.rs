@@ -120,7 +120,8 @@ struct PendingCall {
 #[derive(Clone)]
 pub(crate) struct InProcess(pub(crate) Arc<InProcessFn>);
 
-type InProcessFn = dyn Fn(&str, Bytes) -> BoxFuture<'static, Result<Bytes, v1::Error>> + Send + Sync;
+type InProcessFn =
+    dyn Fn(&str, Bytes) -> BoxFuture<'static, Result<Bytes, v1::Error>> + Send + Sync;
 
 impl std::fmt::Debug for InProcess {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -157,7 +158,8 @@ impl Pipeline {
     ) -> Self {
         let (commands, queue) = mpsc::channel(QUEUE_MAX);
         let (spawner, spawned) = spawner();
-        let in_this_task = |remote: Remote| remote.with(|endpoint| endpoint.executor(spawner.clone()));
+        let in_this_task =
+            |remote: Remote| remote.with(|endpoint| endpoint.executor(spawner.clone()));
         let remotes = remotes.into_iter().map(in_this_task).collect();
         drop(spawner);
         let (info, current_timeout) = (Arc::<ConnectionInfo>::default(), connect_timeout);
@@ -204,8 +206,13 @@ impl Pipeline {
             return Ok(CallResponse { result: member(call.path, call.body).await, link: 0 });
         }
         let (reply_to, outcome) = oneshot::channel();
-        self.commands.send(Command::Call(Box::new(PendingCall { call, reply_to }))).await.map_err(|_| stopped())?;
-        outcome.await.unwrap_or_else(|_| Err(SendError::Broken("the connection task ended".to_owned())))
+        self.commands
+            .send(Command::Call(Box::new(PendingCall { call, reply_to })))
+            .await
+            .map_err(|_| stopped())?;
+        outcome
+            .await
+            .unwrap_or_else(|_| Err(SendError::Broken("the connection task ended".to_owned())))
     }
 
     /// Waits for a connection.
@@ -275,7 +282,9 @@ impl Dispatcher {
         // The two cluster ids are equal unless one is unknown (0), so `max` picks the known id.
         self.info.cluster.store(ours.max(identity.cluster), Ordering::Relaxed);
         if identity.cluster != 0 {
-            identity.issuer.clone_into(&mut self.info.issuer.lock().unwrap_or_else(PoisonError::into_inner));
+            identity
+                .issuer
+                .clone_into(&mut self.info.issuer.lock().unwrap_or_else(PoisonError::into_inner));
         }
         Ok(())
     }
@@ -285,8 +294,13 @@ impl Dispatcher {
     async fn identify(&self, identity: &mut Identity) -> Result<(), String> {
         let Some(channel) = identity.ask_again.clone() else { return Ok(()) };
         let auth_token = self.credentials.current().auth_token;
-        let status = timeout(self.current_timeout, grpc::call(channel, &auth_token, v1::StatusGetRequest::default()));
-        if let Ok(Ok(v1::StatusGetReply { cluster_id: cluster @ 1.., issuer_id, .. })) = status.await {
+        let status = timeout(
+            self.current_timeout,
+            grpc::call(channel, &auth_token, v1::StatusGetRequest::default()),
+        );
+        if let Ok(Ok(v1::StatusGetReply { cluster_id: cluster @ 1.., issuer_id, .. })) =
+            status.await
+        {
             *identity = Identity { cluster, issuer: issuer_id, ask_again: None };
         }
         self.adopt(identity, self.info.cluster.load(Ordering::Relaxed))
@@ -296,7 +310,10 @@ impl Dispatcher {
         let mut waiting = Vec::new();
         // Connect only when there is something to send.
         while !waiting.is_empty() || self.queue.recv_many(&mut waiting, QUEUE_MAX).await > 0 {
-            if !waiting.iter().any(|command| matches!(command, Command::Call(_) | Command::Probe(_))) {
+            if !waiting
+                .iter()
+                .any(|command| matches!(command, Command::Call(_) | Command::Probe(_)))
+            {
                 waiting.clear();
                 continue;
             }
@@ -323,7 +340,8 @@ impl Dispatcher {
     async fn connect(&mut self) -> Result<Link, SendError> {
         let mut ours = self.info.cluster.load(Ordering::Relaxed);
         if ours == 0 && self.remotes.len() > 1 {
-            let chosen = choose_cluster(&self.remotes, &self.credentials, self.current_timeout).await;
+            let chosen =
+                choose_cluster(&self.remotes, &self.credentials, self.current_timeout).await;
             ours = chosen.map_err(SendError::NotSent)?;
         }
         let (mut failures, mut slow) = (Vec::new(), 0);
@@ -347,13 +365,16 @@ impl Dispatcher {
                 Ok(Err(error)) => failures.push(format!("{endpoint}: {}", error.reason())),
                 Err(_) => {
                     slow += 1;
-                    failures.push(remote.failure(format!("no response within {:?}", self.current_timeout)));
+                    failures.push(
+                        remote.failure(format!("no response within {:?}", self.current_timeout)),
+                    );
                 }
             }
             self.next += 1;
         }
         if slow == self.remotes.len() {
-            self.current_timeout = (self.current_timeout * 2).min(self.connect_timeout * CONNECT_TIMEOUT_FACTOR_MAX);
+            self.current_timeout =
+                (self.current_timeout * 2).min(self.connect_timeout * CONNECT_TIMEOUT_FACTOR_MAX);
         }
         Err(SendError::NotSent(failures.join("; ")))
     }
@@ -366,7 +387,8 @@ impl Dispatcher {
         let reason = loop {
             // The client may have logged in after this connection was opened. If no request is in
             // flight, reconnect with the token.
-            let needs_login = !link.is_authenticated && state.open.is_empty() && !waiting.is_empty();
+            let needs_login =
+                !link.is_authenticated && state.open.is_empty() && !waiting.is_empty();
             if needs_login && self.credentials.current().auth_token.is_some() {
                 return;
             }
@@ -479,7 +501,14 @@ impl ConnectionState {
             bytes <= MESSAGE_BYTES
         };
         // Always send at least one request. If it is too large, the server refuses it.
-        let count = self.unsent.iter().take(MESSAGE_REQUESTS).take_while(fits).count().max(1).min(self.unsent.len());
+        let count = self
+            .unsent
+            .iter()
+            .take(MESSAGE_REQUESTS)
+            .take_while(fits)
+            .count()
+            .max(1)
+            .min(self.unsent.len());
         if count == self.unsent.len() {
             return std::mem::take(&mut self.unsent);
         }
@@ -494,9 +523,15 @@ impl ConnectionState {
             self.waits -= usize::from(waits);
             let link = self.link;
             let outcome = match reply.result {
-                Some(v1::reply::Result::Message(message)) => Ok(CallResponse { result: Ok(message), link }),
-                Some(v1::reply::Result::Error(error)) => Ok(CallResponse { result: Err(error), link }),
-                None => Err(SendError::Broken("this client does not know the type of the response".to_owned())),
+                Some(v1::reply::Result::Message(message)) => {
+                    Ok(CallResponse { result: Ok(message), link })
+                }
+                Some(v1::reply::Result::Error(error)) => {
+                    Ok(CallResponse { result: Err(error), link })
+                }
+                None => Err(SendError::Broken(
+                    "this client does not know the type of the response".to_owned(),
+                )),
             };
             // If the caller has given up, the response is dropped.
             let _ = reply_to.send(outcome);
@@ -514,12 +549,14 @@ impl ConnectionState {
         };
         for request in &self.unsent {
             if let Some((_, reply_to)) = self.open.remove(&request.id) {
-                let unsent = refused(Outcome::NotApplied).unwrap_or_else(|| SendError::NotSent(reason.to_owned()));
+                let unsent = refused(Outcome::NotApplied)
+                    .unwrap_or_else(|| SendError::NotSent(reason.to_owned()));
                 let _ = reply_to.send(Err(unsent));
             }
         }
         for (_, reply_to) in self.open.into_values() {
-            let broken = refused(Outcome::Unknown).unwrap_or_else(|| SendError::Broken(reason.to_owned()));
+            let broken =
+                refused(Outcome::Unknown).unwrap_or_else(|| SendError::Broken(reason.to_owned()));
             let _ = reply_to.send(Err(broken));
         }
     }
@@ -536,17 +573,24 @@ fn not_sent(command: Command, reason: &SendError) {
 /// Returns an error message if `cluster` is not the cluster that this client uses.
 pub(crate) fn wrong_cluster(cluster: u64, ours: u64) -> Option<String> {
     let is_ours = cluster == ours || cluster == 0 || ours == 0;
-    (!is_ours).then(|| format!("it serves another cluster ({cluster}, and not {ours}): {SPLIT_BRAIN}"))
+    (!is_ours)
+        .then(|| format!("it serves another cluster ({cluster}, and not {ours}): {SPLIT_BRAIN}"))
 }
 
 /// Chooses the cluster that most endpoints serve, because the first member to respond may have lost
 /// its data and formed its own cluster. Returns 0 if no endpoint responds.
-async fn choose_cluster(remotes: &[Remote], credentials: &Credentials, limit: Duration) -> Result<u64, String> {
+async fn choose_cluster(
+    remotes: &[Remote],
+    credentials: &Credentials,
+    limit: Duration,
+) -> Result<u64, String> {
     let mut opening: FuturesUnordered<_> =
         remotes.iter().map(|remote| timeout(limit, open(remote, credentials))).collect();
     let mut votes = BTreeMap::new();
     while let Some(opened) = opening.next().await {
-        let Ok(Ok(Link { identity: Identity { cluster: cluster @ 1.., .. }, .. })) = opened else { continue };
+        let Ok(Ok(Link { identity: Identity { cluster: cluster @ 1.., .. }, .. })) = opened else {
+            continue;
+        };
         let count = votes.entry(cluster).or_insert(0_usize);
         *count += 1;
         if *count > remotes.len() / 2 {
@@ -557,7 +601,10 @@ async fn choose_cluster(remotes: &[Remote], credentials: &Credentials, limit: Du
     votes.retain(|_, count| *count == most);
     match votes.len() {
         0 | 1 => Ok(votes.into_keys().next().unwrap_or_default()),
-        _ => Err(format!("the endpoints serve clusters {:?}: {SPLIT_BRAIN}", Vec::from_iter(votes.into_keys()))),
+        _ => Err(format!(
+            "the endpoints serve clusters {:?}: {SPLIT_BRAIN}",
+            Vec::from_iter(votes.into_keys())
+        )),
     }
 }
 
@@ -570,10 +617,14 @@ async fn open(remote: &Remote, credentials: &Credentials) -> Result<Link, Error>
         grpc::exchange(channel.clone(), &auth_token, ReceiverStream::new(outgoing)),
         grpc::call(channel.clone(), &auth_token, v1::StatusGetRequest::default()),
     );
-    let unavailable = |status: &tonic::Status| Error::Unavailable { reason: remote.explain(status_message(status)) };
-    let replies = opened.map_err(|status| grpc::denial(&status).unwrap_or_else(|| unavailable(&status)))?;
+    let unavailable = |status: &tonic::Status| Error::Unavailable {
+        reason: remote.explain(status_message(status)),
+    };
+    let replies =
+        opened.map_err(|status| grpc::denial(&status).unwrap_or_else(|| unavailable(&status)))?;
     let ask_again = status.as_ref().is_ok_and(|status| status.cluster_id == 0).then_some(channel);
-    let v1::StatusGetReply { cluster_id: cluster, issuer_id: issuer, .. } = status.unwrap_or_default();
+    let v1::StatusGetReply { cluster_id: cluster, issuer_id: issuer, .. } =
+        status.unwrap_or_default();
     Ok(Link {
         requests,
         replies,
@@ -584,7 +635,9 @@ async fn open(remote: &Remote, credentials: &Credentials) -> Result<Link, Error>
 
 fn status_message(status: &tonic::Status) -> String {
     match status.code() {
-        tonic::Code::Unimplemented => "this server does not support tenure.v1 (is it etcd?)".to_owned(),
+        tonic::Code::Unimplemented => {
+            "this server does not support tenure.v1 (is it etcd?)".to_owned()
+        }
         _ if status.message().is_empty() => status.code().to_string(),
         _ => status.message().to_owned(),
     }
@@ -596,17 +649,20 @@ mod tests {
 
     fn put(value_len: usize) -> (Command, oneshot::Receiver<Result<CallResponse, SendError>>) {
         let (reply_to, outcome) = oneshot::channel();
-        let call = Call { path: "/tenure.v1.Kv/Put", body: vec![0; value_len].into(), waits: false };
+        let call =
+            Call { path: "/tenure.v1.Kv/Put", body: vec![0; value_len].into(), waits: false };
         (Command::Call(Box::new(PendingCall { call, reply_to })), outcome)
     }
 
     #[test]
     fn requests_are_batched_up_to_the_message_size() {
         let mut state = ConnectionState::new(1);
-        let (mut commands, outcomes): (Vec<_>, Vec<_>) = (0..10).map(|_| put(MESSAGE_BYTES / 4)).unzip();
+        let (mut commands, outcomes): (Vec<_>, Vec<_>) =
+            (0..10).map(|_| put(MESSAGE_BYTES / 4)).unzip();
         state.handle_commands(&mut commands).unwrap();
         let sizes: Vec<usize> =
-            std::iter::from_fn(|| (!state.unsent.is_empty()).then(|| state.next_message().len())).collect();
+            std::iter::from_fn(|| (!state.unsent.is_empty()).then(|| state.next_message().len()))
+                .collect();
         assert_eq!((sizes.as_slice(), outcomes.len()), (&[3, 3, 3, 1][..], 10));
     }
 
@@ -657,6 +713,10 @@ mod tests {
         tokio::time::sleep(Duration::from_millis(2)).await;
         assert!(state.handle_commands(&mut vec![Command::Suspect(Instant::now())]).is_err());
         state.receive(v1::Replies::default());
-        assert!(state.handle_commands(&mut vec![Command::Suspect(before), Command::Disconnect(7)]).is_ok());
+        assert!(
+            state
+                .handle_commands(&mut vec![Command::Suspect(before), Command::Disconnect(7)])
+                .is_ok()
+        );
     }
 }

@@ -95,7 +95,10 @@ impl Queue {
     ///
     /// # Errors
     /// The errors of [`Queue::enqueue`].
-    pub async fn enqueue_all(&self, jobs: impl IntoIterator<Item = NewJob>) -> Result<Vec<v1::EnqueuedJob>, Error> {
+    pub async fn enqueue_all(
+        &self,
+        jobs: impl IntoIterator<Item = NewJob>,
+    ) -> Result<Vec<v1::EnqueuedJob>, Error> {
         let mut jobs: Vec<_> = jobs.into_iter().map(|job| job.0).collect();
         jobs.iter()
             .filter(|job| !job.key.is_empty() || job.key_retention_ms.is_some())
@@ -104,7 +107,14 @@ impl Queue {
         let sending = span.around(async {
             jobs.iter_mut().for_each(trace::propagate);
             let queue = self.name.clone();
-            self.client.change(v1::EnqueueRequest { queue, jobs, parent_job: parent_job(), ..Default::default() }).await
+            self.client
+                .change(v1::EnqueueRequest {
+                    queue,
+                    jobs,
+                    parent_job: parent_job(),
+                    ..Default::default()
+                })
+                .await
         });
         let enqueued = sending.await.inspect_err(|error| span.fail(error.kind_name(), error))?.jobs;
         match &enqueued[..] {
@@ -121,14 +131,21 @@ impl Queue {
     /// INVALID for a value that is out of range.
     pub async fn configure(&self, settings: v1::QueueSettings) -> Result<(), Error> {
         let (queue, settings) = (self.name.clone(), Some(settings));
-        self.client.change(v1::QueueConfigureRequest { queue, settings, ..Default::default() }).await.map(drop)
+        self.client
+            .change(v1::QueueConfigureRequest { queue, settings, ..Default::default() })
+            .await
+            .map(drop)
     }
 
     /// Receives jobs. If there are none, the result is empty. If a response is lost, its jobs lose
     /// an attempt, which [`Queue::work`] avoids.
     #[must_use = "nothing is received before .await"]
     pub fn receive(&self) -> Receive {
-        let request = v1::ReceiveRequest { queues: vec![self.name.clone()], max: Some(1), ..Default::default() };
+        let request = v1::ReceiveRequest {
+            queues: vec![self.name.clone()],
+            max: Some(1),
+            ..Default::default()
+        };
         Receive { client: self.client.clone(), request, acks: Vec::new(), single_try: None }
     }
 }
@@ -249,7 +266,8 @@ impl Receive {
         let client = &self.client;
         client.await_dns().await;
 
-        let mut plan = client.waiting_plan::<v1::ReceiveRequest>(Duration::from_millis(self.request.wait_ms));
+        let mut plan =
+            client.waiting_plan::<v1::ReceiveRequest>(Duration::from_millis(self.request.wait_ms));
         if let Some(limit) = self.single_try {
             (plan.until, plan.sent_once) = (tokio::time::Instant::now() + limit, true);
         }
@@ -284,8 +302,10 @@ impl IntoFuture for Receive {
         }
         Box::pin(async move {
             let (client, receiver) = (self.client.clone(), self.request.receiver.clone());
-            finish_if_dropped(&client.clone(), self.send(), |receiving| abandon_receive(client, receiver, receiving))
-                .await
+            finish_if_dropped(&client.clone(), self.send(), |receiving| {
+                abandon_receive(client, receiver, receiving)
+            })
+            .await
         })
     }
 }
@@ -308,8 +328,12 @@ async fn abandon_receive(
 }
 
 /// Cancels a receiver's wait, so that its pending call returns.
-pub(crate) async fn cancel_wait(client: &Client, receiver: &str) -> Result<v1::QueueCancelWaitReply, Error> {
-    let request = v1::QueueCancelWaitRequest { receiver: receiver.to_owned(), ..Default::default() };
+pub(crate) async fn cancel_wait(
+    client: &Client,
+    receiver: &str,
+) -> Result<v1::QueueCancelWaitReply, Error> {
+    let request =
+        v1::QueueCancelWaitRequest { receiver: receiver.to_owned(), ..Default::default() };
     client.change_raw(client.plan::<v1::QueueCancelWaitRequest>(), request).await
 }
 
@@ -333,7 +357,11 @@ pub struct Delivery {
 impl Delivery {
     /// Creates a delivery. `began` is when the receive call was sent, plus the time that it waited.
     fn new(client: Client, job: v1::DeliveredJob, began: BootTime) -> Self {
-        let lease = Arc::new(JobLease::new(job.id.clone(), Duration::from_millis(job.visibility_ms), began));
+        let lease = Arc::new(JobLease::new(
+            job.id.clone(),
+            Duration::from_millis(job.visibility_ms),
+            began,
+        ));
         let steps = Steps::new(Scope::handler(&client, lease.clone()));
         let [cancelled, yielding, stopping, has_seen_stop] = [const { AtomicBool::new(false) }; 4];
         Self {
@@ -386,7 +414,11 @@ impl Delivery {
     /// The payload.
     #[must_use]
     pub fn payload(&self) -> &[u8] {
-        if self.job.payload.is_empty() { &self.job.payload_bytes } else { self.job.payload.as_bytes() }
+        if self.job.payload.is_empty() {
+            &self.job.payload_bytes
+        } else {
+            self.job.payload.as_bytes()
+        }
     }
 
     /// The payload as text, if it is UTF-8.
@@ -451,8 +483,10 @@ impl Delivery {
     /// deadline does not apply in the work of a step or a `once` without `Retry` or `settle`,
     /// because no other worker can begin that.
     pub fn check(&self) -> Result<(), Error> {
-        let is_protected = Scope::current().is_some_and(|scope| scope.is_protected_from(&self.lease));
-        let checked = if is_protected { self.lease.check_ignoring_deadline() } else { self.lease.check() };
+        let is_protected =
+            Scope::current().is_some_and(|scope| scope.is_protected_from(&self.lease));
+        let checked =
+            if is_protected { self.lease.check_ignoring_deadline() } else { self.lease.check() };
         self.note_stop(checked.is_err());
         checked.map_err(Error::Lost)
     }
@@ -466,7 +500,8 @@ impl Delivery {
             until.await;
 
             // After an outage, the worker's own heartbeat may not have got through yet.
-            if BootTime::now().since(self.lease.renewed_at()) > self.lease.timing().at_risk_after() {
+            if BootTime::now().since(self.lease.renewed_at()) > self.lease.timing().at_risk_after()
+            {
                 let _ = self.heartbeat("").await;
                 self.lease.resolve_doubt().await;
             }
@@ -522,7 +557,8 @@ impl Delivery {
         let sent = BootTime::now();
         let (id, token, progress) = (self.job.id.clone(), self.job.token, progress.to_owned());
         let request = v1::JobHeartbeatRequest { id, token, progress, ..Default::default() };
-        let beat = self.client.change_raw(self.client.plan::<v1::JobHeartbeatRequest>(), request).await?;
+        let beat =
+            self.client.change_raw(self.client.plan::<v1::JobHeartbeatRequest>(), request).await?;
         self.cancelled.fetch_or(beat.cancel_requested, Ordering::Relaxed);
         self.yielding.store(beat.should_yield, Ordering::Relaxed);
         self.lease.renewed(sent, Duration::from_millis(beat.remaining_ms));
@@ -537,7 +573,11 @@ impl Delivery {
         // The server would refuse the acknowledgement, and the job would run again.
         let result_dropped = result_bytes.len() > RESULT_BYTES_MAX;
         if result_dropped {
-            tracing::warn!(job = self.id(), size = result_bytes.len(), "the result of a job is too large to store");
+            tracing::warn!(
+                job = self.id(),
+                size = result_bytes.len(),
+                "the result of a job is too large to store"
+            );
             result_bytes.clear();
         }
         v1::JobReceipt {
@@ -581,14 +621,21 @@ impl Delivery {
     /// FENCED if another delivery has replaced this one, and the errors of every change.
     pub async fn nack(&self, failed: impl Into<JobFailure>) -> Result<(), Error> {
         let failed = failed.into().classified();
-        let (id, token, reason, action) = (self.job.id.clone(), self.job.token, failed.reason(), failed.action);
-        let (abandoned, unconfirmed) = (self.abandonment.check().is_err(), action == JobAction::Unconfirmed);
+        let (id, token, reason, action) =
+            (self.job.id.clone(), self.job.token, failed.reason(), failed.action);
+        let (abandoned, unconfirmed) =
+            (self.abandonment.check().is_err(), action == JobAction::Unconfirmed);
         let (delay_ms, dead) = match action {
             JobAction::Retry(delay) => (delay.map(millis), false),
             JobAction::Reject | JobAction::Unconfirmed => (None, true),
-            JobAction::Release | JobAction::PutBack | JobAction::Snooze(_) | JobAction::AwaitDecision => {
-                let (stopping, awaits_decision) = (action == JobAction::PutBack, action == JobAction::AwaitDecision);
-                let delay_ms = if let JobAction::Snooze(delay) = action { Some(millis(delay)) } else { None };
+            JobAction::Release
+            | JobAction::PutBack
+            | JobAction::Snooze(_)
+            | JobAction::AwaitDecision => {
+                let (stopping, awaits_decision) =
+                    (action == JobAction::PutBack, action == JobAction::AwaitDecision);
+                let delay_ms =
+                    if let JobAction::Snooze(delay) = action { Some(millis(delay)) } else { None };
                 let request = v1::JobReleaseRequest {
                     id,
                     token,
@@ -603,7 +650,16 @@ impl Delivery {
             }
         };
         self.client
-            .change(v1::NackRequest { id, token, delay_ms, reason, dead, abandoned, unconfirmed, ..Default::default() })
+            .change(v1::NackRequest {
+                id,
+                token,
+                delay_ms,
+                reason,
+                dead,
+                abandoned,
+                unconfirmed,
+                ..Default::default()
+            })
             .await
             .map(drop)
     }
@@ -680,13 +736,18 @@ impl JobAction {
         }
         match error.downcast_ref() {
             Some(RunError::Failed(_)) => return Some(Self::Reject),
-            Some(RunError::AttemptEnded(cause)) => return Some(Self::of_step(cause).unwrap_or(Self::Retry(None))),
+            Some(RunError::AttemptEnded(cause)) => {
+                return Some(Self::of_step(cause).unwrap_or(Self::Retry(None)));
+            }
             _ => {}
         }
 
         // A release restarts the handler without using an attempt. Only a handler with steps is
         // written for that.
-        let problem = error.downcast_ref::<Error>()?.problem().filter(|problem| problem.facts.contains_key("step"))?;
+        let problem = error
+            .downcast_ref::<Error>()?
+            .problem()
+            .filter(|problem| problem.facts.contains_key("step"))?;
         match problem.code {
             _ if problem.is_undecided() => Some(Self::Release),
             Code::NeedsReconcile => Some(Self::AwaitDecision),
@@ -763,13 +824,21 @@ impl JobFailure {
     /// Turns a plain error into the action that it stands for: the job only has to wait, or can
     /// never succeed.
     pub(crate) fn classified(self) -> Self {
-        let Some(error) = self.error.as_deref().filter(|_| !self.is_explicit()) else { return self };
+        let Some(error) = self.error.as_deref().filter(|_| !self.is_explicit()) else {
+            return self;
+        };
         Self { action: JobAction::of_chain(error).unwrap_or(self.action), ..self }
     }
 
     /// Whether the job waits without using an attempt.
     pub(crate) fn is_release(&self) -> bool {
-        matches!(self.action, JobAction::Release | JobAction::PutBack | JobAction::Snooze(_) | JobAction::AwaitDecision)
+        matches!(
+            self.action,
+            JobAction::Release
+                | JobAction::PutBack
+                | JobAction::Snooze(_)
+                | JobAction::AwaitDecision
+        )
     }
 
     /// Whether the handler explicitly chose what happens to the job. A plain error may only be a

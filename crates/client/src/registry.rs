@@ -182,8 +182,12 @@ impl ServiceInstances {
     /// Returns a random instance for which `wanted` is true, chosen by weight. Use it to avoid an
     /// instance that has just failed.
     #[must_use]
-    pub fn pick_where(&self, wanted: impl Fn(&ServiceInstance) -> bool) -> Option<&ServiceInstance> {
-        let all: u64 = self.instances.iter().filter(|one| wanted(one)).map(|one| u64::from(one.weight)).sum();
+    pub fn pick_where(
+        &self,
+        wanted: impl Fn(&ServiceInstance) -> bool,
+    ) -> Option<&ServiceInstance> {
+        let all: u64 =
+            self.instances.iter().filter(|one| wanted(one)).map(|one| u64::from(one.weight)).sum();
         self.at(getrandom::u64().unwrap_or(0).checked_rem(all)?, wanted)
     }
 
@@ -200,7 +204,11 @@ impl ServiceInstances {
         (self.index, self.guarded) = (response.index, response.guarded);
     }
 
-    fn at(&self, mut offset: u64, wanted: impl Fn(&ServiceInstance) -> bool) -> Option<&ServiceInstance> {
+    fn at(
+        &self,
+        mut offset: u64,
+        wanted: impl Fn(&ServiceInstance) -> bool,
+    ) -> Option<&ServiceInstance> {
         self.instances.iter().filter(|one| wanted(one)).find(|one| {
             let is_here = offset < u64::from(one.weight);
             offset = offset.saturating_sub(one.weight.into());
@@ -346,9 +354,11 @@ impl RegisterInstance<'_> {
             pending_request: Mutex::new(None),
         });
         // A registration with only a session needs no heartbeats.
-        let every = ttl.map(|ttl| ttl / 3).or_else(|| core.request.check.is_some().then_some(CHECK_EVERY));
-        let heartbeat_task =
-            every.map(|every| AbortOnDropHandle::new(tokio::spawn(keep_alive(core.clone(), every, ttl.is_some()))));
+        let every =
+            ttl.map(|ttl| ttl / 3).or_else(|| core.request.check.is_some().then_some(CHECK_EVERY));
+        let heartbeat_task = every.map(|every| {
+            AbortOnDropHandle::new(tokio::spawn(keep_alive(core.clone(), every, ttl.is_some())))
+        });
         Ok(Registration { core, heartbeat_task, leave_on_drop: AtomicBool::new(false) })
     }
 }
@@ -479,7 +489,14 @@ impl RegistrationCore {
 
     async fn heartbeat(&self, health: Health, reason: String) -> Result<(), Error> {
         let ((service, instance, token), health) = (self.identity(), health.into());
-        let request = v1::ServiceHeartbeatRequest { service, instance, token, health, reason, ..Default::default() };
+        let request = v1::ServiceHeartbeatRequest {
+            service,
+            instance,
+            token,
+            health,
+            reason,
+            ..Default::default()
+        };
         self.client.change(request).await.map(drop)
     }
 
@@ -551,7 +568,8 @@ impl RegistrationCore {
     }
 
     fn pending_request(&self) -> Option<Arc<RequestId>> {
-        let mut pending_request = self.pending_request.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending_request =
+            self.pending_request.lock().unwrap_or_else(PoisonError::into_inner);
         // After `RETRY_MAX`, the server may have forgotten the request id, and would treat a retry
         // as a new registration.
         pending_request.take_if(|(_, since)| since.elapsed() >= RETRY_MAX);
@@ -569,7 +587,8 @@ impl RegistrationCore {
             _ => {}
         }
         let (service, instance, token) = self.identity();
-        let request = v1::ServiceDeregisterRequest { service, instance, token, ..Default::default() };
+        let request =
+            v1::ServiceDeregisterRequest { service, instance, token, ..Default::default() };
         self.client.change(request).await.map(drop)
     }
 }
@@ -595,7 +614,10 @@ async fn keep_alive(core: Arc<RegistrationCore>, every: Duration, beats: bool) {
                 tracing::warn!(%error, instance = core.request.instance, "could not keep a registration")
             }
             Err(_) => {
-                tracing::warn!(instance = core.request.instance, "could not keep a registration: no response in time")
+                tracing::warn!(
+                    instance = core.request.instance,
+                    "could not keep a registration: no response in time"
+                )
             }
         }
     }
@@ -648,10 +670,14 @@ filters!(FollowInstances);
 
 impl FollowInstances<'_> {
     async fn run(self) -> Result<ServiceCache, Error> {
-        let (mut stream, mut first) = (ResumableStream::new(self.client, self.request), ServiceInstances::default());
+        let (mut stream, mut first) =
+            (ResumableStream::new(self.client, self.request), ServiceInstances::default());
         first.update(stream.start().await?);
         let (sender, now) = watch::channel(Arc::new(first));
-        Ok(ServiceCache { now, _follower: AbortOnDropHandle::new(tokio::spawn(follow(stream, sender))) })
+        Ok(ServiceCache {
+            now,
+            _follower: AbortOnDropHandle::new(tokio::spawn(follow(stream, sender))),
+        })
     }
 }
 
@@ -691,7 +717,10 @@ impl ServiceCache {
 }
 
 /// Keeps a cache up to date.
-async fn follow(mut stream: ResumableStream<v1::ServiceWatchRequest>, now: watch::Sender<Arc<ServiceInstances>>) {
+async fn follow(
+    mut stream: ResumableStream<v1::ServiceWatchRequest>,
+    now: watch::Sender<Arc<ServiceInstances>>,
+) {
     loop {
         match stream.advance().await {
             // After a reconnect, the server resends all instances.
@@ -740,7 +769,12 @@ mod tests {
             state.instances.iter().map(|one| one.instance.as_str()).collect::<Vec<_>>().join(" ")
         };
         let instances = vec![instance("a", 1), instance("b", 1)];
-        state.update(v1::ServiceWatchReply { whole: true, index: 5, instances, ..Default::default() });
+        state.update(v1::ServiceWatchReply {
+            whole: true,
+            index: 5,
+            instances,
+            ..Default::default()
+        });
         let removed = vec!["a".to_owned()];
         state.update(v1::ServiceWatchReply {
             index: 6,

@@ -18,14 +18,18 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
 use tokio_rustls::rustls::crypto::ring::default_provider;
-use tokio_rustls::rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use tokio_rustls::rustls::crypto::{
+    CryptoProvider, verify_tls12_signature, verify_tls13_signature,
+};
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{
-    AlertDescription as Alert, CertificateError, ClientConfig, DigitallySignedStruct, Error as TlsError, RootCertStore,
-    SignatureScheme,
+    AlertDescription as Alert, CertificateError, ClientConfig, DigitallySignedStruct,
+    Error as TlsError, RootCertStore, SignatureScheme,
 };
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
@@ -87,20 +91,27 @@ impl Remote {
         let (scheme, bare) = match text.split_once("://") {
             Some((scheme @ ("http" | "https"), bare)) => (scheme, bare),
             Some((scheme, _)) => {
-                return Err(Error::Invalid(format!("`{text}`: unknown scheme `{scheme}`: use http or https")));
+                return Err(Error::Invalid(format!(
+                    "`{text}`: unknown scheme `{scheme}`: use http or https"
+                )));
             }
             None => (if tls.is_some() { "https" } else { "http" }, text),
         };
         let bare = bare.trim_end_matches('/');
-        let host = bare.rsplit_once(':').filter(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
+        let host = bare
+            .rsplit_once(':')
+            .filter(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
         let Some((host, _)) = host else {
             return Err(Error::Invalid(format!(
                 "`{text}` is not an endpoint: write host:port, such as 127.0.0.1:2379"
             )));
         };
-        let wrong = |error: &dyn std::fmt::Display| Error::Invalid(format!("`{text}` is not an endpoint: {error}"));
+        let wrong = |error: &dyn std::fmt::Display| {
+            Error::Invalid(format!("`{text}` is not an endpoint: {error}"))
+        };
         // This module handles TLS, so `tonic` must not.
-        let endpoint = Endpoint::from_shared(format!("http://{bare}")).map_err(|error| wrong(&error))?;
+        let endpoint =
+            Endpoint::from_shared(format!("http://{bare}")).map_err(|error| wrong(&error))?;
         let host = host.trim_matches(['[', ']']);
         let host_name = HostName::new(host);
         if scheme == "http" {
@@ -185,7 +196,8 @@ impl Remote {
             Some(last_error) => last_error,
             // A server may disconnect before this client has read its reason.
             None if reason == "operation was canceled" && tls.options.pair.is_some() => {
-                "the server ended the connection: it may not accept this client's certificate".to_owned()
+                "the server ended the connection: it may not accept this client's certificate"
+                    .to_owned()
             }
             None => reason,
         }
@@ -212,8 +224,13 @@ impl Service<Uri> for Connector {
         Box::pin(async move {
             *lock(&tls.last_error) = None;
             let config = tls.config().map_err(io::Error::other)?;
-            let stream = tcp.call(uri).await.map_err(|error| io::Error::other(root_cause(&error)))?.into_inner();
-            let stream = TlsConnector::from(Arc::new(config)).connect(tls.name.clone(), stream).await;
+            let stream = tcp
+                .call(uri)
+                .await
+                .map_err(|error| io::Error::other(root_cause(&error)))?
+                .into_inner();
+            let stream =
+                TlsConnector::from(Arc::new(config)).connect(tls.name.clone(), stream).await;
             let stream = stream.map_err(|error| io::Error::other(tls.describe_error(&error)))?;
             Ok(TokioIo::new(ErrorRecordingStream { stream, tls }))
         })
@@ -223,21 +240,26 @@ impl Service<Uri> for Connector {
 impl Tls {
     fn config(&self) -> Result<ClientConfig, String> {
         let provider = Arc::new(default_provider());
-        let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
+        let builder = ClientConfig::builder_with_provider(provider.clone())
+            .with_safe_default_protocol_versions();
         let builder = builder.map_err(|error| error.to_string())?;
         let builder = match &self.options.ca {
-            _ if self.options.skip_verify => {
-                builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
-            }
+            _ if self.options.skip_verify => builder
+                .dangerous()
+                .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider))),
             Some(file) => builder.with_root_certificates(roots(file)?),
             None => builder.with_root_certificates(system_roots()?),
         };
         let mut config = match &self.options.pair {
-            Some((cert, key)) => {
-                builder.with_client_auth_cert(certificates(cert)?, private_key(key)?).map_err(|error| {
-                    format!("{} and {} cannot be used together: {error}", cert.display(), key.display())
-                })?
-            }
+            Some((cert, key)) => builder
+                .with_client_auth_cert(certificates(cert)?, private_key(key)?)
+                .map_err(|error| {
+                    format!(
+                        "{} and {} cannot be used together: {error}",
+                        cert.display(),
+                        key.display()
+                    )
+                })?,
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols = vec![b"h2".to_vec()];
@@ -331,14 +353,22 @@ impl ErrorRecordingStream {
 }
 
 impl AsyncRead for ErrorRecordingStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let done = ready!(Pin::new(&mut self.stream).poll_read(cx, buf));
         self.record_error(done)
     }
 }
 
 impl AsyncWrite for ErrorRecordingStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let done = ready!(Pin::new(&mut self.stream).poll_write(cx, buf));
         self.record_error(done)
     }
@@ -385,13 +415,16 @@ fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
             "the private key in {file} is encrypted: decrypt it with `openssl pkey -in {file} -out NEW.key`"
         ));
     }
-    PrivateKeyDer::from_pem_slice(&pem).map_err(|error| format!("{file} contains no PEM private key: {error}"))
+    PrivateKeyDer::from_pem_slice(&pem)
+        .map_err(|error| format!("{file} contains no PEM private key: {error}"))
 }
 
 fn roots(file: &Path) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for root in certificates(file)? {
-        roots.add(root).map_err(|error| format!("{} contains no certificate authority: {error}", file.display()))?;
+        roots.add(root).map_err(|error| {
+            format!("{} contains no certificate authority: {error}", file.display())
+        })?;
     }
     Ok(roots)
 }
@@ -434,7 +467,12 @@ impl ServerCertVerifier for AnyCertificate {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        verify_tls12_signature(message, certificate, signed, &self.0.signature_verification_algorithms)
+        verify_tls12_signature(
+            message,
+            certificate,
+            signed,
+            &self.0.signature_verification_algorithms,
+        )
     }
 
     fn verify_tls13_signature(
@@ -443,7 +481,12 @@ impl ServerCertVerifier for AnyCertificate {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        verify_tls13_signature(message, certificate, signed, &self.0.signature_verification_algorithms)
+        verify_tls13_signature(
+            message,
+            certificate,
+            signed,
+            &self.0.signature_verification_algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

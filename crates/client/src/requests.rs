@@ -129,7 +129,8 @@ impl Drop for RequestId {
 }
 
 fn random() -> Result<u64, Error> {
-    getrandom::u64().map_err(|error| Error::Invalid(format!("no randomness for a request id: {error}")))
+    getrandom::u64()
+        .map_err(|error| Error::Invalid(format!("no randomness for a request id: {error}")))
 }
 
 /// A unique name: 32 random hexadecimal digits.

@@ -49,7 +49,8 @@ impl Pool {
     /// # Errors
     /// [`Code::Conflict`] if it exists.
     pub async fn create(&self, size: u64) -> Result<(), Error> {
-        let request = v1::PoolCreateRequest { name: self.name.clone(), capacity: size, ..Default::default() };
+        let request =
+            v1::PoolCreateRequest { name: self.name.clone(), capacity: size, ..Default::default() };
         self.client.change(request).await.map(drop)
     }
 
@@ -74,8 +75,12 @@ impl Pool {
     /// [`Code::NotFound`] if the key has none or has expired, and [`Code::Mismatch`] for another
     /// quantity.
     pub async fn give_back(&self, key: impl Into<String>, quantity: u64) -> Result<(), Error> {
-        let request =
-            v1::PoolReturnRequest { name: self.name.clone(), key: key.into(), quantity, ..Default::default() };
+        let request = v1::PoolReturnRequest {
+            name: self.name.clone(),
+            key: key.into(),
+            quantity,
+            ..Default::default()
+        };
         crate::check_once_key(&request.key)?;
         retry_until_response(|| self.client.change(request.clone())).await.map(drop)
     }
@@ -85,7 +90,8 @@ impl Pool {
     /// # Errors
     /// [`Code::NotFound`].
     pub async fn available(&self) -> Result<u64, Error> {
-        let request = v1::PoolGetRequest { name: self.name.clone(), limit: Some(1), ..Default::default() };
+        let request =
+            v1::PoolGetRequest { name: self.name.clone(), limit: Some(1), ..Default::default() };
         Ok(self.client.read(request).await?.pool.unwrap_or_default().available)
     }
 }
@@ -113,8 +119,12 @@ impl Client {
     /// ```
     #[must_use = "nothing is reserved before .await"]
     pub fn reserve(&self, pool: impl Into<String>, quantity: u64) -> Reserve<'_> {
-        let request =
-            v1::ReserveRequest { pool: pool.into(), quantity, parent_job: parent_job(), ..Default::default() };
+        let request = v1::ReserveRequest {
+            pool: pool.into(),
+            quantity,
+            parent_job: parent_job(),
+            ..Default::default()
+        };
         Reserve { client: self, request, wait: Duration::ZERO, renew: true }
     }
 }
@@ -206,11 +216,19 @@ impl<'a> Reserve<'a> {
         let grant = undo_if_lost(client, reserving, undo).await?;
         // The server started the hold no earlier than the send time plus the wait.
         let deadline = first_sent.plus(Duration::from_millis(grant.waited_ms + grant.hold_ms));
-        let (state, resolved) = (Mutex::new(HoldState { deadline, refusal: None }), grant.confirmed);
-        let hold = Arc::new(Hold { client: client.clone(), grant, state, abandonment: Abandonment::current() });
-        let renewals = (renew && !resolved).then(|| AbortOnDropHandle::new(tokio::spawn(keep_alive(hold.clone()))));
+        let (state, resolved) =
+            (Mutex::new(HoldState { deadline, refusal: None }), grant.confirmed);
+        let hold = Arc::new(Hold {
+            client: client.clone(),
+            grant,
+            state,
+            abandonment: Abandonment::current(),
+        });
+        let renewals = (renew && !resolved)
+            .then(|| AbortOnDropHandle::new(tokio::spawn(keep_alive(hold.clone()))));
         let open_in_scope = Scope::of_call().filter(|_| !resolved).map(|scope| scope.track_hold());
-        let reservation = Reservation { hold, key, resolved, is_confirmed: resolved, renewals, open_in_scope };
+        let reservation =
+            Reservation { hold, key, resolved, is_confirmed: resolved, renewals, open_in_scope };
 
         // If the call has waited out an outage, that deadline is far too early.
         let length = Duration::from_millis(reservation.hold.grant.hold_ms);
@@ -237,9 +255,14 @@ async fn cancel(client: &Client, request: &v1::ReserveRequest) -> Result<(), Err
     }
     // The reserve request was granted or refused, or has not reached the server yet. Repeat it
     // under the same id to get its response, and cancel the hold if it was granted.
-    let grant = match client.change_raw(client.plan::<v1::ReserveRequest>(), request.clone()).await {
+    let grant = match client.change_raw(client.plan::<v1::ReserveRequest>(), request.clone()).await
+    {
         // These are retryable, but they mean that there is no hold to cancel.
-        Err(error) if matches!(error.code(), Some(Code::Held | Code::InFlight | Code::TimeoutWaiting)) => return Ok(()),
+        Err(error)
+            if matches!(error.code(), Some(Code::Held | Code::InFlight | Code::TimeoutWaiting)) =>
+        {
+            return Ok(());
+        }
         Ok(grant) if grant.confirmed => return Ok(()),
         grant => grant?,
     };
@@ -247,7 +270,12 @@ async fn cancel(client: &Client, request: &v1::ReserveRequest) -> Result<(), Err
 }
 
 fn cancellation(grant: &v1::ReserveReply) -> v1::ReservationCancelRequest {
-    v1::ReservationCancelRequest { pool: grant.pool.clone(), id: grant.id, token: grant.token, ..Default::default() }
+    v1::ReservationCancelRequest {
+        pool: grant.pool.clone(),
+        id: grant.id,
+        token: grant.token,
+        ..Default::default()
+    }
 }
 
 /// A hold on units of a pool.
@@ -286,7 +314,9 @@ impl Hold {
     async fn extend(&self, hold: Duration) -> Result<(), Error> {
         let (sent, pool, hold_ms) = (BootTime::now(), self.grant.pool.clone(), Some(millis(hold)));
         let (id, token) = (self.grant.id, self.grant.token);
-        self.client.change(v1::ReservationExtendRequest { pool, id, token, hold_ms, ..Default::default() }).await?;
+        self.client
+            .change(v1::ReservationExtendRequest { pool, id, token, hold_ms, ..Default::default() })
+            .await?;
         let mut state = self.state();
         state.deadline = state.deadline.max(sent.plus(hold));
         Ok(())
@@ -393,7 +423,8 @@ impl Reservation {
             Some(problem) => Err(Error::Refused(problem.clone())),
             None if now < state.deadline => Ok(()),
             None => {
-                let after = now.since(state.deadline) + Duration::from_millis(self.hold.grant.hold_ms);
+                let after =
+                    now.since(state.deadline) + Duration::from_millis(self.hold.grant.hold_ms);
                 Err(Error::Lost(LostReason::DeadlinePassed { after }))
             }
         }
@@ -407,12 +438,14 @@ impl Reservation {
     pub async fn confirm(&mut self) -> Result<(), Error> {
         self.resolved = true;
         if !self.is_confirmed() {
-            let (client, request, renewals) = (self.hold.client.clone(), self.confirmation(), self.renewals.take());
+            let (client, request, renewals) =
+                (self.hold.client.clone(), self.confirmation(), self.renewals.take());
             let confirming = async move {
                 let _renewals = renewals;
                 retry_until_response(|| client.change(request.clone())).await
             };
-            finish_if_dropped(&self.hold.client, confirming, |rest| async { drop(rest.await) }).await?;
+            finish_if_dropped(&self.hold.client, confirming, |rest| async { drop(rest.await) })
+                .await?;
         }
         self.is_confirmed = true;
         self.open_in_scope = None;
@@ -428,13 +461,16 @@ impl Reservation {
             return self.cancel().await;
         }
         if self.key.is_empty() {
-            return Err(Error::Invalid("only a reservation with a key can be given back".to_owned()));
+            return Err(Error::Invalid(
+                "only a reservation with a key can be given back".to_owned(),
+            ));
         }
         self.hold.client.pool(self.pool()).give_back(&self.key, self.quantity()).await
     }
 
     pub(crate) fn confirmation(&self) -> v1::ReservationConfirmRequest {
-        let (pool, id, token) = (self.hold.grant.pool.clone(), self.hold.grant.id, self.hold.grant.token);
+        let (pool, id, token) =
+            (self.hold.grant.pool.clone(), self.hold.grant.id, self.hold.grant.token);
         v1::ReservationConfirmRequest { pool, id, token, ..Default::default() }
     }
 
@@ -463,8 +499,11 @@ impl Drop for Reservation {
         if self.resolved {
             return;
         }
-        let (client, open, request) =
-            (self.hold.client.clone(), self.hold.client.returning(), cancellation(&self.hold.grant));
+        let (client, open, request) = (
+            self.hold.client.clone(),
+            self.hold.client.returning(),
+            cancellation(&self.hold.grant),
+        );
         self.hold.client.spawn(async move {
             if let Err(error) = client.change(request).await {
                 tracing::debug!(%error, "could not cancel a hold: it will expire");

@@ -44,7 +44,8 @@ impl Schedule {
         queue: impl Into<String>,
         job: impl Into<NewJob>,
     ) -> PutSchedule<'_> {
-        let (name, calendar, queue, job) = (self.name.clone(), calendar.into(), queue.into(), Some(job.into().0));
+        let (name, calendar, queue, job) =
+            (self.name.clone(), calendar.into(), queue.into(), Some(job.into().0));
         let request = v1::SchedulePutRequest { name, calendar, queue, job, ..Default::default() };
         PutSchedule { client: &self.client, request }
     }
@@ -72,7 +73,10 @@ impl Schedule {
     /// # Errors
     /// NOT_FOUND.
     pub async fn pause(&self) -> Result<(), Error> {
-        self.client.change(v1::SchedulePauseRequest { name: self.name.clone(), ..Default::default() }).await.map(drop)
+        self.client
+            .change(v1::SchedulePauseRequest { name: self.name.clone(), ..Default::default() })
+            .await
+            .map(drop)
     }
 
     /// Continues with the next tick from now.
@@ -80,7 +84,10 @@ impl Schedule {
     /// # Errors
     /// NOT_FOUND.
     pub async fn resume(&self) -> Result<(), Error> {
-        self.client.change(v1::ScheduleResumeRequest { name: self.name.clone(), ..Default::default() }).await.map(drop)
+        self.client
+            .change(v1::ScheduleResumeRequest { name: self.name.clone(), ..Default::default() })
+            .await
+            .map(drop)
     }
 
     /// Deletes the schedule if it exists, but not the jobs that it has enqueued.
@@ -88,7 +95,10 @@ impl Schedule {
     /// # Errors
     /// The usual errors of a change; see [`Client::change`].
     pub async fn delete(&self) -> Result<(), Error> {
-        self.client.change(v1::ScheduleDeleteRequest { name: self.name.clone(), ..Default::default() }).await.map(drop)
+        self.client
+            .change(v1::ScheduleDeleteRequest { name: self.name.clone(), ..Default::default() })
+            .await
+            .map(drop)
     }
 }
 

@@ -243,7 +243,8 @@ impl Scope {
 /// Whether the change with this path writes keys, in work that has lost one of its locks. If it
 /// kept waiting, it could overwrite what the lock's next holder has written.
 pub(crate) fn is_write_after_lost_lock(path: &str) -> bool {
-    let writes_keys = [v1::PutRequest::PATH, v1::DeleteRequest::PATH, v1::TxnRunRequest::PATH].contains(&path);
+    let writes_keys =
+        [v1::PutRequest::PATH, v1::DeleteRequest::PATH, v1::TxnRunRequest::PATH].contains(&path);
     let Some(scope) = Scope::of_call().filter(|_| writes_keys) else { return false };
 
     let locks = scope.root().locks.lock().unwrap_or_else(PoisonError::into_inner);
@@ -258,14 +259,18 @@ pub(crate) fn outage_wait_left(client: &Client, failing_since: Instant) -> Optio
     let scope = Scope::of_call()?;
 
     // A separate client with its own timeout is a way to limit a call.
-    let has_begun_work = scope.enclosing().any(|scope| scope.0.client.as_ref().is_none_or(|own| own.is_same(client)));
+    let has_begun_work = scope
+        .enclosing()
+        .any(|scope| scope.0.client.as_ref().is_none_or(|own| own.is_same(client)));
     if client.has_explicit_timeout() && !has_begun_work {
         return None;
     }
 
     match scope.root_kind() {
         // The worker drops the handler at its time limit.
-        ScopeKind::Handler(lease) if lease.supervision() == Supervision::Running => Some(Duration::MAX),
+        ScopeKind::Handler(lease) if lease.supervision() == Supervision::Running => {
+            Some(Duration::MAX)
+        }
         ScopeKind::Handler(lease) if lease.supervision() == Supervision::Over => None,
         ScopeKind::Command { is_stopping, .. } if is_stopping.load(Ordering::Relaxed) => None,
         ScopeKind::Request(budget) => {
@@ -298,7 +303,8 @@ impl WaitBudget {
 impl Scope {
     /// Whether this is protected work of the job with this lease.
     pub(crate) fn is_protected_from(&self, lease: &Arc<JobLease>) -> bool {
-        self.is_protected() && matches!(self.root_kind(), ScopeKind::Handler(own) if Arc::ptr_eq(own, lease))
+        self.is_protected()
+            && matches!(self.root_kind(), ScopeKind::Handler(own) if Arc::ptr_eq(own, lease))
     }
 
     fn is_protected(&self) -> bool {
@@ -350,7 +356,9 @@ impl RunGuard {
     /// Checks the job's lease. After an outage, the run's own call may have got through before the
     /// worker's next heartbeat, so this waits for that.
     pub(crate) async fn confirm_lease(&self) -> Result<(), Error> {
-        let Some(lease) = self.caller.as_ref().and_then(Scope::limiting_lease) else { return Ok(()) };
+        let Some(lease) = self.caller.as_ref().and_then(Scope::limiting_lease) else {
+            return Ok(());
+        };
         lease.resolve_doubt().await;
         lease.check().map_err(Error::Lost)
     }

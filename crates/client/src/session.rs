@@ -87,7 +87,9 @@ impl CreateSession<'_> {
 
         // If the call has waited out an outage, the session may look expired already. It holds
         // nothing yet, so a new one can replace it.
-        if Scope::of_call().is_some() && millis(BootTime::now().since(first_sent)) > reply.ttl_ms / 2 {
+        if Scope::of_call().is_some()
+            && millis(BootTime::now().since(first_sent)) > reply.ttl_ms / 2
+        {
             first_sent = BootTime::now();
             reply = client.change(request).await?;
         }
@@ -152,8 +154,13 @@ impl Session {
             yields: watch::Sender::default(),
         });
         let _keep_alive_task = AbortOnDropHandle::new(tokio::spawn(keep_alive(Arc::clone(&core))));
-        let session =
-            Self { owner: Arc::new(SessionOwner { core, _keep_alive_task, end_on_drop: AtomicBool::new(true) }) };
+        let session = Self {
+            owner: Arc::new(SessionOwner {
+                core,
+                _keep_alive_task,
+                end_on_drop: AtomicBool::new(true),
+            }),
+        };
         // If the response took longer than the TTL, the session is already over.
         session.check().map(|()| session.clone())
     }
@@ -279,7 +286,8 @@ impl SessionCore {
     }
 
     async fn end_at_service(&self) -> Result<(), Error> {
-        let request = v1::SessionEndRequest { id: self.id, token: Some(self.token), ..Default::default() };
+        let request =
+            v1::SessionEndRequest { id: self.id, token: Some(self.token), ..Default::default() };
         self.client.change(request).await.map(drop)
     }
 
@@ -364,13 +372,19 @@ async fn renew_forever(core: &SessionCore) {
                 core.renewed(sent, renewal);
                 spread = jitter();
             }
-            Ok(Err(error)) if matches!(error.code(), Some(Code::SessionExpired | Code::NotFound)) => {
+            Ok(Err(error))
+                if matches!(error.code(), Some(Code::SessionExpired | Code::NotFound)) =>
+            {
                 return core.end(LostReason::EndedByServer);
             }
             // Retry even if the login was refused: it may work again before the session expires.
             Ok(Err(error)) => {
                 tracing::debug!(session = core.id, %error, "renewal failed");
-                sleep((timing.ttl() / 30).clamp(Duration::from_millis(20), Duration::from_millis(500))).await;
+                sleep(
+                    (timing.ttl() / 30)
+                        .clamp(Duration::from_millis(20), Duration::from_millis(500)),
+                )
+                .await;
             }
             Err(_) => {
                 tracing::debug!(session = core.id, "a renewal got no response");
@@ -382,9 +396,12 @@ async fn renew_forever(core: &SessionCore) {
 
 async fn renew_once(core: &SessionCore) -> Result<v1::SessionRenewal, Error> {
     let sessions = vec![v1::SessionRef { id: core.id, token: Some(core.token) }];
-    let reply = core.client.send_once(v1::SessionRenewRequest { sessions, ..Default::default() }).await?;
+    let reply =
+        core.client.send_once(v1::SessionRenewRequest { sessions, ..Default::default() }).await?;
     match reply.renewals.into_iter().next() {
-        Some(v1::SessionRenewal { error: Some(error), .. }) => Err(Error::Refused(Box::new(error.into()))),
+        Some(v1::SessionRenewal { error: Some(error), .. }) => {
+            Err(Error::Refused(Box::new(error.into())))
+        }
         Some(renewal) if renewal.ttl_ms > 0 => Ok(renewal),
         _ => Err(wrong_response_type("renew session")),
     }

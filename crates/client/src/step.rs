@@ -18,7 +18,9 @@ use tokio::time::Instant;
 
 use crate::causes::chain;
 use crate::error::Error;
-use crate::idempotent::{Attempt, Failure, Idempotent, RunError, RunOutcome, Settlement, StoredResult, UnknownOutcome};
+use crate::idempotent::{
+    Attempt, Failure, Idempotent, RunError, RunOutcome, Settlement, StoredResult, UnknownOutcome,
+};
 use crate::job_lease::Supervision;
 use crate::queue::{Delivery, JobAction, JobFailure};
 use crate::scope::Scope;
@@ -74,8 +76,10 @@ impl Delivery {
         handler: impl Future<Output = Result<(), JobFailure>>,
     ) -> Result<(), JobFailure> {
         let outcome = self.steps.scope.around(handler).await;
-        let had_to_stop = self.steps.scope.check().is_err() || self.has_seen_stop.load(Ordering::Relaxed);
-        let has_guessed = outcome.is_ok() && !had_to_stop && self.steps.progress.borrow().has_unawaited_step();
+        let had_to_stop =
+            self.steps.scope.check().is_err() || self.has_seen_stop.load(Ordering::Relaxed);
+        let has_guessed =
+            outcome.is_ok() && !had_to_stop && self.steps.progress.borrow().has_unawaited_step();
         self.steps.wait_until_idle().await;
 
         // A retry would get the step's value, although the handler may have compensated for it.
@@ -92,7 +96,8 @@ impl Delivery {
         }
         // A handler that fails drops its other steps, so its own error comes first.
         if let Err(failure) = &outcome {
-            if let Some(step) = failed_step(failure).filter(|_| failure.action == JobAction::Reject) {
+            if let Some(step) = failed_step(failure).filter(|_| failure.action == JobAction::Reject)
+            {
                 return Err(failure.clone().with_hint(self.hint_for_failure(step, &progress)));
             }
             if !failure.is_explicit() {
@@ -100,13 +105,16 @@ impl Delivery {
             }
         }
         match &progress.dropped {
-            Some(step) => Err(JobFailure::retry(format!("the step `{step}` was cancelled while it ran"))),
+            Some(step) => {
+                Err(JobFailure::retry(format!("the step `{step}` was cancelled while it ran")))
+            }
             None => outcome,
         }
     }
 
     fn hint_for_failure(&self, step: &str, progress: &StepProgress) -> String {
-        if progress.failed.get(step).is_some_and(|used_then| *used_then < progress.used_names.len()) {
+        if progress.failed.get(step).is_some_and(|used_then| *used_then < progress.used_names.len())
+        {
             return "later steps have acted on this failure, so enqueue a new job instead of retrying this one".into();
         }
         format!(
@@ -149,7 +157,10 @@ impl JobStep<'_> {
 
     /// See [`Idempotent::fails_with`].
     #[must_use]
-    pub fn fails_with<E>(self, code_of: impl Fn(&E) -> Option<String> + Send + Sync + 'static) -> Self
+    pub fn fails_with<E>(
+        self,
+        code_of: impl Fn(&E) -> Option<String> + Send + Sync + 'static,
+    ) -> Self
     where
         E: std::error::Error + 'static,
     {
@@ -232,11 +243,17 @@ impl JobStep<'_> {
     fn is_handover_due(&self) -> bool {
         let progress = self.job.steps.progress.borrow();
         let is_late = progress.handover_from.is_some_and(|from| Instant::now() >= from);
-        is_late && progress.has_stored_step && self.job.max_attempts() > 1 && !self.job.steps.scope.has_open_hold()
+        is_late
+            && progress.has_stored_step
+            && self.job.max_attempts() > 1
+            && !self.job.steps.scope.has_open_hold()
     }
 
     /// Runs the step, and ends the attempt unless that gives a stored outcome.
-    async fn track<T>(&self, run: impl Future<Output = Result<RunOutcome<T>, RunError>>) -> Result<T, RunError> {
+    async fn track<T>(
+        &self,
+        run: impl Future<Output = Result<RunOutcome<T>, RunError>>,
+    ) -> Result<T, RunError> {
         let steps = &self.job.steps;
         let scope = self.job.scope_of_caller();
         if scope.is_same(&steps.scope) && self.is_handover_due() {
@@ -294,8 +311,10 @@ impl JobStep<'_> {
 
         let mut failure = JobFailure::retry(RunError::AttemptEnded(error.clone())).classified();
         if matches!(*error, RunError::Decode(_)) {
-            failure = failure
-                .with_hint(format!("change the step's type, and continue with `tenure job retry {}`", self.job.id()));
+            failure = failure.with_hint(format!(
+                "change the step's type, and continue with `tenure job retry {}`",
+                self.job.id()
+            ));
         } else if failure.action == JobAction::Reject {
             failure = failure.with_hint(format!(
                 "supply it with `tenure once reconcile {} complete --body VALUE`, \
@@ -307,7 +326,11 @@ impl JobStep<'_> {
 
         // A snooze must not let another step fail for ever without using up the attempts.
         self.job.steps.progress.send_modify(|progress| {
-            if progress.failure.as_ref().is_none_or(|first| first.is_release() && !failure.is_release()) {
+            if progress
+                .failure
+                .as_ref()
+                .is_none_or(|first| first.is_release() && !failure.is_release())
+            {
                 progress.failure = Some(failure);
             }
         });
@@ -364,7 +387,9 @@ impl Steps {
         if self.progress.send_if_modified(|progress| progress.used_names.insert(name.to_owned())) {
             return Ok(());
         }
-        Err(Error::Invalid(format!("the step `{name}` is used twice: in a loop, add the item to its name")))
+        Err(Error::Invalid(format!(
+            "the step `{name}` is used twice: in a loop, add the item to its name"
+        )))
     }
 }
 
@@ -393,7 +418,9 @@ impl Drop for RunningStep<'_> {
     fn drop(&mut self) {
         if !self.has_returned {
             self.end_scopes();
-            self.steps.progress.send_modify(|progress| progress.dropped = Some(self.name.to_owned()));
+            self.steps
+                .progress
+                .send_modify(|progress| progress.dropped = Some(self.name.to_owned()));
         }
         self.steps.progress.send_modify(|progress| progress.running -= 1);
     }

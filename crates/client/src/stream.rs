@@ -100,12 +100,18 @@ impl<Q: ResumableRequest> ResumableStream<Q> {
             loop {
                 match self.open().await {
                     Ok(Some(first)) => return Ok(first),
-                    Ok(None) | Err(Error::Unavailable { .. }) => sleep(Duration::from_millis(50)).await,
+                    Ok(None) | Err(Error::Unavailable { .. }) => {
+                        sleep(Duration::from_millis(50)).await
+                    }
                     Err(error) => return Err(error),
                 }
             }
         };
-        let late = |_| Err(Error::Unavailable { reason: format!("no member opened the stream within {time:?}") });
+        let late = |_| {
+            Err(Error::Unavailable {
+                reason: format!("no member opened the stream within {time:?}"),
+            })
+        };
         timeout(time, attempt).await.unwrap_or_else(late)
     }
 
@@ -169,24 +175,28 @@ impl<Q: ResumableRequest> ResumableStream<Q> {
                 Ok::<_, tonic::Status>((responses, first))
             };
             let wrong_cluster = client.wrong_cluster(channel.clone());
-            reason = remote.failure(match timeout(limit, async { tokio::join!(opening, wrong_cluster) }).await {
-                Ok((_, Some(wrong_cluster))) => wrong_cluster,
-                Ok((Ok((responses, first)), None)) if first.is_some() || !Q::RESPONDS_IMMEDIATELY => {
-                    self.responses = Some(responses);
-                    return Ok(first.map(|first| {
-                        client.set_last_member(number);
-                        client.record_response();
-                        self.record_message(first)
-                    }));
-                }
-                Ok((Ok(_), None)) => "the server closed the stream".to_owned(),
-                Ok((Err(status), None)) => match check_permanent(&status) {
-                    Ok(()) => read_error(&status).reason(),
-                    Err(error) if self.try_relogin(&error).await => return Ok(None),
-                    Err(error) => return Err(error),
+            reason = remote.failure(
+                match timeout(limit, async { tokio::join!(opening, wrong_cluster) }).await {
+                    Ok((_, Some(wrong_cluster))) => wrong_cluster,
+                    Ok((Ok((responses, first)), None))
+                        if first.is_some() || !Q::RESPONDS_IMMEDIATELY =>
+                    {
+                        self.responses = Some(responses);
+                        return Ok(first.map(|first| {
+                            client.set_last_member(number);
+                            client.record_response();
+                            self.record_message(first)
+                        }));
+                    }
+                    Ok((Ok(_), None)) => "the server closed the stream".to_owned(),
+                    Ok((Err(status), None)) => match check_permanent(&status) {
+                        Ok(()) => read_error(&status).reason(),
+                        Err(error) if self.try_relogin(&error).await => return Ok(None),
+                        Err(error) => return Err(error),
+                    },
+                    Err(_) => format!("no response within {limit:?}"),
                 },
-                Err(_) => format!("no response within {limit:?}"),
-            });
+            );
         }
         self.client.record_outage(&reason);
         Err(Error::Unavailable { reason })
@@ -234,7 +244,9 @@ fn check_permanent(status: &tonic::Status) -> Result<(), Error> {
         }
         // Retry these codes even if they are not marked as retryable, because a proxy may omit the
         // flag.
-        Error::Refused(problem) if matches!(problem.code, Code::NoQuorum | Code::RateLimited) => Ok(()),
+        Error::Refused(problem) if matches!(problem.code, Code::NoQuorum | Code::RateLimited) => {
+            Ok(())
+        }
         Error::Refused(problem) if !problem.retryable => Err(Error::Refused(problem)),
         _ if status.code() == tonic::Code::Unimplemented => Err(read_error(status)),
         _ => Ok(()),
@@ -248,7 +260,12 @@ pub(crate) fn compacted_error(lowest: u64) -> Error {
          read the current state, and watch from there"
     );
     let lowest_revision = Some(lowest);
-    Error::Refused(Box::new(Problem { code: Code::Compacted, message, lowest_revision, ..Problem::default() }))
+    Error::Refused(Box::new(Problem {
+        code: Code::Compacted,
+        message,
+        lowest_revision,
+        ..Problem::default()
+    }))
 }
 
 fn pause(tries: u32) -> Duration {
@@ -265,11 +282,15 @@ mod tests {
 
     #[test]
     fn a_permanent_error_ends_the_watch() {
-        let is_lasting = |code: tonic::Code| check_permanent(&tonic::Status::new(code, "")).is_err();
-        for code in [tonic::Code::InvalidArgument, tonic::Code::OutOfRange, tonic::Code::Unimplemented] {
+        let is_lasting =
+            |code: tonic::Code| check_permanent(&tonic::Status::new(code, "")).is_err();
+        for code in
+            [tonic::Code::InvalidArgument, tonic::Code::OutOfRange, tonic::Code::Unimplemented]
+        {
             assert!(is_lasting(code), "{code}");
         }
-        for code in [tonic::Code::Unavailable, tonic::Code::Unknown, tonic::Code::ResourceExhausted] {
+        for code in [tonic::Code::Unavailable, tonic::Code::Unknown, tonic::Code::ResourceExhausted]
+        {
             assert!(!is_lasting(code), "{code}");
         }
     }

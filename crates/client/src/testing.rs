@@ -64,12 +64,18 @@ impl TestServer {
         let program = program();
         let mut command = Command::new(&program);
         command.args(["serve", "--dev", "--listen", "127.0.0.1:0", "--stop-on-eof"]);
-        for (name, _) in env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"TENURE_")) {
+        for (name, _) in
+            env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"TENURE_"))
+        {
             command.env_remove(name);
         }
-        let started = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        let started =
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut process = started.unwrap_or_else(|error| {
-            panic!("cannot run `{}`: {error}. Install Tenure, or set TENURE_BINARY to its path", program.display())
+            panic!(
+                "cannot run `{}`: {error}. Install Tenure, or set TENURE_BINARY to its path",
+                program.display()
+            )
         });
         // Forward the log with `eprintln!`, which unlike inherited output is only shown if the test
         // fails.
@@ -80,10 +86,14 @@ impl TestServer {
             }
         });
         let mut output = BufReader::new(process.stdout.take().expect("it is piped")).lines();
-        let line = timeout(TIMEOUT, output.next_line()).await.expect("the server did not start in time");
+        let line =
+            timeout(TIMEOUT, output.next_line()).await.expect("the server did not start in time");
         let Ok(Some(endpoint)) = line else {
             let _ = timeout(TIMEOUT, logging).await;
-            panic!("`{} serve --dev` ended before it was ready: see its log above", program.display());
+            panic!(
+                "`{} serve --dev` ended before it was ready: see its log above",
+                program.display()
+            );
         };
         let client = Client::with_options([&endpoint], ClientOptions::default().timeout(TIMEOUT));
         let client = client.expect("the server prints its address");
@@ -122,7 +132,8 @@ impl TestServer {
         let mut found = false;
         for record in running.expect("the server responds") {
             let records = self.client.idempotent(&record.scope);
-            let is_named_step = record.scope.starts_with("job-steps/") && step_name(&record.key) == key;
+            let is_named_step =
+                record.scope.starts_with("job-steps/") && step_name(&record.key) == key;
             // Let the server compare the keys, because their fields may be in any order.
             if is_named_step || records.get(&key).await.is_ok_and(|meant| meant.key == record.key) {
                 let attempt = records.attempt(&record.key, record.attempt);
@@ -130,7 +141,10 @@ impl TestServer {
                     // This policy does not cover a reported error, so the lease must really expire.
                     expire_lease(&self.client, &attempt).await;
                 } else {
-                    attempt.abandon("a test has expired the attempt").await.expect("the attempt is still running");
+                    attempt
+                        .abandon("a test has expired the attempt")
+                        .await
+                        .expect("the attempt is still running");
                 }
                 found = true;
             }
@@ -153,13 +167,16 @@ impl TestServer {
     /// # Panics
     /// If no job fails within a minute.
     pub async fn skip_backoff(&self, queue: &str) {
-        let request = v1::RedriveRequest { queue: queue.to_owned(), backoff: true, ..Default::default() };
+        let request =
+            v1::RedriveRequest { queue: queue.to_owned(), backoff: true, ..Default::default() };
         let skipping = async {
             while self.client.change(request.clone()).await.expect("the queue exists").count == 0 {
                 sleep(POLL_EVERY).await;
             }
         };
-        timeout(TIMEOUT, skipping).await.unwrap_or_else(|_| panic!("no job of `{queue}` waits for a retry"));
+        timeout(TIMEOUT, skipping)
+            .await
+            .unwrap_or_else(|_| panic!("no job of `{queue}` waits for a retry"));
     }
 
     /// Takes a lock away from all its holders, as if their sessions had expired. The server refuses
@@ -171,9 +188,12 @@ impl TestServer {
         let holders = self.client.lock_info(name).await.expect("the server responds").holders;
         assert!(!holders.is_empty(), "the lock `{name}` is not held");
         // Holders of a shared lock may have the same token, so release each token only once.
-        for expected_token in holders.iter().map(|holder| holder.token).collect::<std::collections::BTreeSet<_>>() {
+        for expected_token in
+            holders.iter().map(|holder| holder.token).collect::<std::collections::BTreeSet<_>>()
+        {
             let (name, reason) = (name.to_owned(), "revoked by a test".to_owned());
-            let request = v1::LockForceReleaseRequest { name, expected_token, reason, ..Default::default() };
+            let request =
+                v1::LockForceReleaseRequest { name, expected_token, reason, ..Default::default() };
             self.client.change(request).await.expect("the lock is still held");
         }
     }
@@ -181,8 +201,10 @@ impl TestServer {
 
 impl Drop for TestServer {
     fn drop(&mut self) {
-        let unused: Vec<_> =
-            planned_crashes().extract_if(.., |crash| crash.issuer == self.issuer).map(|crash| crash.step).collect();
+        let unused: Vec<_> = planned_crashes()
+            .extract_if(.., |crash| crash.issuer == self.issuer)
+            .map(|crash| crash.step)
+            .collect();
         assert!(
             unused.is_empty() || std::thread::panicking(),
             "`crash_step` has named steps that never ran: {unused:?}"
@@ -192,13 +214,18 @@ impl Drop for TestServer {
 
 /// Lets the attempt of a step expire, if a test has asked for that.
 pub(crate) async fn crash_if_planned(client: &Client, attempt: &Attempt) -> Result<(), RunError> {
-    let crash = PlannedCrash { issuer: client.issuer_of_tokens(), step: step_name(attempt.key()).to_owned() };
+    let crash = PlannedCrash {
+        issuer: client.issuer_of_tokens(),
+        step: step_name(attempt.key()).to_owned(),
+    };
     if planned_crashes().extract_if(.., |planned| *planned == crash).next().is_none() {
         return Ok(());
     }
 
     expire_lease(client, attempt).await;
-    Err(RunError::Work(RetryableError::new("a test has crashed the step").delay(Duration::ZERO).into()))
+    Err(RunError::Work(
+        RetryableError::new("a test has crashed the step").delay(Duration::ZERO).into(),
+    ))
 }
 
 async fn expire_lease(client: &Client, attempt: &Attempt) {
@@ -206,7 +233,9 @@ async fn expire_lease(client: &Client, attempt: &Attempt) {
     attempt.heartbeat(Some(SHORTEST_LEASE), None).await.expect("the attempt is still running");
 
     let records = client.idempotent(attempt.scope());
-    let is_running = |record: v1::IdempotencyRecord| record.state == "running" && record.attempt == attempt.token();
+    let is_running = |record: v1::IdempotencyRecord| {
+        record.state == "running" && record.attempt == attempt.token()
+    };
     let expiry = async {
         while records.get(attempt.key()).await.is_ok_and(is_running) {
             sleep(POLL_EVERY).await;
@@ -225,7 +254,10 @@ fn step_name(key: &str) -> &str {
 
 fn program() -> PathBuf {
     // Tests are in `target/debug/deps`, and programs in `target/debug`.
-    let built = || Some(env::current_exe().ok()?.parent()?.with_file_name("tenure")).filter(|path| path.is_file());
+    let built = || {
+        Some(env::current_exe().ok()?.parent()?.with_file_name("tenure"))
+            .filter(|path| path.is_file())
+    };
     let given = env::var_os("TENURE_BINARY").filter(|path| !path.is_empty());
     given.map(PathBuf::from).or_else(built).unwrap_or_else(|| "tenure".into())
 }

@@ -94,22 +94,25 @@ use crate::client::Client;
 use crate::declare::setters;
 use crate::error::Code;
 pub use crate::http::{
-    IDEMPOTENCY_FIRST_SEEN, IDEMPOTENCY_KEY, IDEMPOTENCY_OUTCOME, IDEMPOTENT_REPLAYED, PROBLEM_TYPES, StatusPolicy,
-    Verdict, keep_errors, standard, success_only,
+    IDEMPOTENCY_FIRST_SEEN, IDEMPOTENCY_KEY, IDEMPOTENCY_OUTCOME, IDEMPOTENT_REPLAYED,
+    PROBLEM_TYPES, StatusPolicy, Verdict, keep_errors, standard, success_only,
 };
 use crate::http::{
-    KEY_RETENTION, MAX_BODY, NOT_STORED_HEADERS, RETENTION, Rejection, Retry, WAIT, check_guest_key, check_key,
-    fingerprint, has_forgery_token, is_guest, is_login, is_placeholder, key_in, replayed, replayed_trailers, scope,
-    service_of_host,
+    KEY_RETENTION, MAX_BODY, NOT_STORED_HEADERS, RETENTION, Rejection, Retry, WAIT,
+    check_guest_key, check_key, fingerprint, has_forgery_token, is_guest, is_login, is_placeholder,
+    key_in, replayed, replayed_trailers, scope, service_of_host,
 };
-use crate::idempotent::{Attempt, BeginOutcome, BoxError, Idempotent, Replay, Settlement, UnknownOutcome};
+use crate::idempotent::{
+    Attempt, BeginOutcome, BoxError, Idempotent, Replay, Settlement, UnknownOutcome,
+};
 use crate::scope::Scope;
 
 /// How long to keep reading and discarding the body of a refused request.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Principal = Arc<dyn Fn(&Parts) -> Option<String> + Send + Sync>;
-type Settle = Arc<dyn Fn(UnknownOutcome, Request<Bytes>) -> BoxFuture<'static, Settlement> + Send + Sync>;
+type Settle =
+    Arc<dyn Fn(UnknownOutcome, Request<Bytes>) -> BoxFuture<'static, Settlement> + Send + Sync>;
 type EventId = Arc<dyn Fn(&Parts, &Bytes) -> Option<String> + Send + Sync>;
 
 /// Adds idempotency keys to a service.
@@ -147,7 +150,10 @@ impl IdempotencyLayer {
     /// of a user. `None` refuses a request that has a key (401). For callers without a login return
     /// `guest`: their keys need 16 random characters.
     #[must_use]
-    pub fn new(client: &Client, principal: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static) -> Self {
+    pub fn new(
+        client: &Client,
+        principal: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
         Self {
             records: client.idempotent("").retention(RETENTION).key_retention(KEY_RETENTION),
             wait: WAIT,
@@ -185,18 +191,27 @@ impl IdempotencyLayer {
         client: &Client,
         event_id: impl Fn(&Parts, &Bytes) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
-        let layer = Self { event_id: Some(Arc::new(event_id)), ..Self::new(client, |_| Some("webhook".to_owned())) };
+        let layer = Self {
+            event_id: Some(Arc::new(event_id)),
+            ..Self::new(client, |_| Some("webhook".to_owned()))
+        };
         layer.status_policy(success_only).on_unknown(OnUnknown::Retry).protect_logins(true)
     }
 
     /// Sets a function that decides an unknown outcome when a retry arrives, like
     /// [`Idempotent::settle`]. It also gets the retry. Its result becomes the stored response.
     #[must_use]
-    pub fn settle<Fut>(self, settle: impl Fn(UnknownOutcome, Request<Bytes>) -> Fut + Send + Sync + 'static) -> Self
+    pub fn settle<Fut>(
+        self,
+        settle: impl Fn(UnknownOutcome, Request<Bytes>) -> Fut + Send + Sync + 'static,
+    ) -> Self
     where
         Fut: Future<Output = Settlement> + Send + 'static,
     {
-        Self { settle: Some(Arc::new(move |unknown, request| settle(unknown, request).boxed())), ..self }
+        Self {
+            settle: Some(Arc::new(move |unknown, request| settle(unknown, request).boxed())),
+            ..self
+        }
     }
 }
 
@@ -332,7 +347,8 @@ where
             };
             let scope = Scope::request(&settings.records.client);
             let work = async move {
-                let call = async move { inner.call(Request::from_parts(parts, B::from(body))).await };
+                let call =
+                    async move { inner.call(Request::from_parts(parts, B::from(body))).await };
                 let call = AssertUnwindSafe(scope.around(call));
                 let called = tokio::select! {
                     _ = recorder.attempt.superseded() => None,
@@ -379,12 +395,15 @@ async fn begin(
 ) -> Result<(Attempt, Bytes), Response<BoxBody>> {
     let read = async {
         match key? {
-            KeySource::Header(key) => {
-                Ok((scope_of(settings, parts, &key)?, key, read(&mut body, settings.request_bytes_max).await?))
-            }
+            KeySource::Header(key) => Ok((
+                scope_of(settings, parts, &key)?,
+                key,
+                read(&mut body, settings.request_bytes_max).await?,
+            )),
             KeySource::Event(event_id) => {
                 let content = read(&mut body, settings.request_bytes_max).await?;
-                let key = event_id(parts, &content).ok_or_else(|| Rejection::malformed("the event has no id"))?;
+                let key = event_id(parts, &content)
+                    .ok_or_else(|| Rejection::malformed("the event has no id"))?;
                 check_key(&key).map_err(Rejection::malformed)?;
                 Ok((scope_of(settings, parts, &key)?, key, content))
             }
@@ -393,13 +412,20 @@ async fn begin(
     let (scope, key, content) = read.await.map_err(|refusal| {
         // Drain the body. Otherwise the connection would be reset while the client is still
         // sending, and the client would not get the refusal.
-        tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, async move { while let Some(Ok(_)) = body.frame().await {} }));
+        tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, async move {
+            while let Some(Ok(_)) = body.frame().await {}
+        }));
         refuse(refusal)
     })?;
     let mut records = settings.records.clone().scope(scope);
     // A provider may change everything except the id between two deliveries of an event.
     if settings.event_id.is_none() {
-        records = records.fingerprint(fingerprint(parts, &settings.headers, &content, &settings.ignored_fields));
+        records = records.fingerprint(fingerprint(
+            parts,
+            &settings.headers,
+            &content,
+            &settings.ignored_fields,
+        ));
     }
     if let Some(settle) = settings.settle.clone() {
         let request = Request::from_parts(parts.clone(), content.clone());
@@ -408,7 +434,9 @@ async fn begin(
     let begun = match records.begin(&key).await {
         // Wait only after the key is known to be in flight. If the first call waited, an outage
         // would delay the error by the whole wait.
-        Ok(BeginOutcome::InFlight(_)) if !settings.wait.is_zero() => records.wait(settings.wait).begin(&key).await,
+        Ok(BeginOutcome::InFlight(_)) if !settings.wait.is_zero() => {
+            records.wait(settings.wait).begin(&key).await
+        }
         begun => begun,
     };
     match begun {
@@ -427,13 +455,24 @@ async fn read(body: &mut BoxBody, max: usize) -> Result<Bytes, Rejection> {
     while let Some(frame) = body.frame().await {
         let Ok(frame) = frame else {
             let reason = "the request is incomplete: nothing was done";
-            return Err(Rejection::new(StatusCode::BAD_REQUEST, "request-unreadable", Retry::SameKey, reason));
+            return Err(Rejection::new(
+                StatusCode::BAD_REQUEST,
+                "request-unreadable",
+                Retry::SameKey,
+                reason,
+            ));
         };
         let data = frame.into_data().unwrap_or_default();
         if content.len() + data.len() > max {
-            let reason =
-                format!("a request with a key can have at most {max} bytes here: `request_bytes_max` sets this");
-            return Err(Rejection::new(StatusCode::PAYLOAD_TOO_LARGE, "request-too-large", Retry::NewKey, reason));
+            let reason = format!(
+                "a request with a key can have at most {max} bytes here: `request_bytes_max` sets this"
+            );
+            return Err(Rejection::new(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "request-too-large",
+                Retry::NewKey,
+                reason,
+            ));
         }
         content.extend_from_slice(&data);
     }
@@ -463,7 +502,10 @@ fn key_of(settings: &IdempotencyLayer, parts: &Parts) -> Result<Option<KeySource
     // An outer idempotency layer may already have begun an attempt for the key. This layer would
     // then wait for its own request.
     let is_begun = parts.extensions.get::<Attempt>().is_some();
-    if parts.method.is_safe() || is_begun || (!settings.protects_logins && is_login(parts.uri.path())) {
+    if parts.method.is_safe()
+        || is_begun
+        || (!settings.protects_logins && is_login(parts.uri.path()))
+    {
         return Ok(None);
     }
     if let Some(event_id) = &settings.event_id {
@@ -479,10 +521,11 @@ fn key_of(settings: &IdempotencyLayer, parts: &Parts) -> Result<Option<KeySource
 
 /// The scope of an idempotency key, which identifies the key's owner.
 fn scope_of(settings: &IdempotencyLayer, parts: &Parts, key: &str) -> Result<String, Rejection> {
-    let caller = (settings.principal)(parts).filter(|name| !is_placeholder(name)).ok_or_else(|| {
-        let reason = "a request with a key needs a known caller";
-        Rejection::new(StatusCode::UNAUTHORIZED, "caller-missing", Retry::SameKey, reason)
-    })?;
+    let caller =
+        (settings.principal)(parts).filter(|name| !is_placeholder(name)).ok_or_else(|| {
+            let reason = "a request with a key needs a known caller";
+            Rejection::new(StatusCode::UNAUTHORIZED, "caller-missing", Retry::SameKey, reason)
+        })?;
     if is_guest(&caller) {
         check_guest_key(key).map_err(Rejection::malformed)?;
     }
@@ -492,9 +535,16 @@ fn scope_of(settings: &IdempotencyLayer, parts: &Parts, key: &str) -> Result<Str
     });
     let service = service.unwrap_or_else(|| {
         let program = std::env::current_exe().ok();
-        program.and_then(|path| Some(path.file_name()?.to_string_lossy().into_owned())).unwrap_or_default()
+        program
+            .and_then(|path| Some(path.file_name()?.to_string_lossy().into_owned()))
+            .unwrap_or_default()
     });
     // A provider sends an event to each registered URL, and URLs may differ only in their query.
     let with_query = parts.uri.path_and_query().filter(|_| settings.event_id.is_some());
-    Ok(scope(&service, &caller, parts.method.as_str(), with_query.map_or(parts.uri.path(), |it| it.as_str())))
+    Ok(scope(
+        &service,
+        &caller,
+        parts.method.as_str(),
+        with_query.map_or(parts.uri.path(), |it| it.as_str()),
+    ))
 }

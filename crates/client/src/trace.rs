@@ -17,8 +17,8 @@ mod enabled {
     use std::fmt::Display;
 
     use opentelemetry::trace::{
-        FutureExt as _, Link, SpanBuilder, SpanContext, SpanId, SpanKind, Status, TraceContextExt as _, TraceFlags,
-        TraceId,
+        FutureExt as _, Link, SpanBuilder, SpanContext, SpanId, SpanKind, Status,
+        TraceContextExt as _, TraceFlags, TraceId,
     };
     use opentelemetry::{Context, KeyValue, Value, global};
     use tenure_wire::tenure::v1;
@@ -37,7 +37,8 @@ mod enabled {
 
         /// A child of the current span.
         pub(crate) fn internal(name: &'static str, key: &'static str, value: &str) -> Self {
-            let span = SpanBuilder::from_name(name).with_attributes([KeyValue::new(key, value.to_owned())]);
+            let span = SpanBuilder::from_name(name)
+                .with_attributes([KeyValue::new(key, value.to_owned())]);
             Self::start(span, &Context::current())
         }
 
@@ -68,7 +69,10 @@ mod enabled {
         }
 
         /// Makes this span the current one whenever `work` is polled.
-        pub(crate) fn around<F: Future>(&self, work: F) -> impl Future<Output = F::Output> + use<F> {
+        pub(crate) fn around<F: Future>(
+            &self,
+            work: F,
+        ) -> impl Future<Output = F::Output> + use<F> {
             work.with_context(self.0.clone())
         }
     }
@@ -93,10 +97,12 @@ mod enabled {
     pub(crate) fn propagate(job: &mut v1::NewJob) {
         let current = Context::map_current(|context| context.span().span_context().clone());
         if current.is_valid() && job.traceparent.is_empty() {
-            let (trace, span, flags) = (current.trace_id(), current.span_id(), current.trace_flags());
+            let (trace, span, flags) =
+                (current.trace_id(), current.span_id(), current.trace_flags());
             job.traceparent = format!("00-{trace}-{span}-{flags:02x}");
-            job.tracestate =
-                Some(current.trace_state().header()).filter(|it| it.len() <= TRACESTATE_MAX).unwrap_or_default();
+            job.tracestate = Some(current.trace_state().header())
+                .filter(|it| it.len() <= TRACESTATE_MAX)
+                .unwrap_or_default();
         }
     }
 
@@ -104,11 +110,16 @@ mod enabled {
     /// not depend on.
     fn parse(traceparent: &str, tracestate: &str) -> Option<SpanContext> {
         let mut fields = traceparent.split('-');
-        let mut next = |len| fields.next().filter(|it| it.len() == len && it.bytes().all(|it| it.is_ascii_hexdigit()));
+        let mut next = |len| {
+            fields
+                .next()
+                .filter(|it| it.len() == len && it.bytes().all(|it| it.is_ascii_hexdigit()))
+        };
         next(2).filter(|version| *version != "ff")?;
         let (trace, span) = (TraceId::from_hex(next(32)?).ok()?, SpanId::from_hex(next(16)?).ok()?);
         let flags = TraceFlags::new(u8::from_str_radix(next(2)?, 16).ok()?);
-        let context = SpanContext::new(trace, span, flags, true, tracestate.parse().unwrap_or_default());
+        let context =
+            SpanContext::new(trace, span, flags, true, tracestate.parse().unwrap_or_default());
         context.is_valid().then_some(context)
     }
 }

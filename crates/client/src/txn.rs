@@ -117,7 +117,8 @@ impl Check {
     /// Checks that the attempt is the newest one for its idempotency key, and has not ended.
     #[must_use]
     pub fn attempt_valid(attempt: &Attempt) -> Self {
-        let (scope, key, attempt) = (attempt.scope().to_owned(), attempt.key().to_owned(), attempt.token());
+        let (scope, key, attempt) =
+            (attempt.scope().to_owned(), attempt.key().to_owned(), attempt.token());
         Fact::AttemptValid(v1::HeldAttempt { scope, key, attempt }).into()
     }
 
@@ -147,7 +148,11 @@ impl Check {
     /// with an unknown outcome.
     #[must_use]
     pub fn not_done(records: &Idempotent, key: &str) -> Self {
-        Fact::NotDone(v1::IdempotencyKey { scope: records.request.scope.clone(), key: key.to_owned() }).into()
+        Fact::NotDone(v1::IdempotencyKey {
+            scope: records.request.scope.clone(),
+            key: key.to_owned(),
+        })
+        .into()
     }
 
     /// Negates the condition. Key conditions cannot be negated; use their
@@ -217,7 +222,12 @@ impl Step {
     /// Writes a key.
     #[must_use]
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        Op::Put(v1::PutRequest { key_bytes: key.into(), value_bytes: value.into(), ..Default::default() }).into()
+        Op::Put(v1::PutRequest {
+            key_bytes: key.into(),
+            value_bytes: value.into(),
+            ..Default::default()
+        })
+        .into()
     }
 
     /// Deletes a key.
@@ -239,21 +249,32 @@ impl Step {
     /// record is stored in the same commit. Otherwise they are skipped, and the rest of the
     /// transaction still commits. The key must pass [`check_once_key`].
     #[must_use]
-    pub fn once<S: Into<Self>>(records: &Idempotent, key: &str, steps: impl IntoIterator<Item = S>) -> Self {
+    pub fn once<S: Into<Self>>(
+        records: &Idempotent,
+        key: &str,
+        steps: impl IntoIterator<Item = S>,
+    ) -> Self {
         let ops = steps.into_iter().map(|step| step.into().into_wire()).collect();
-        Op::Once(v1::TxnOnce { record: Some(records.once(key, StoredResult::default())), ops }).into()
+        Op::Once(v1::TxnOnce { record: Some(records.once(key, StoredResult::default())), ops })
+            .into()
     }
 
     /// Adds to a counter.
     #[must_use]
     pub fn add(counter: impl Into<String>, delta: i64) -> Self {
-        Op::CounterAdd(v1::CounterAddRequest { name: counter.into(), delta: Some(delta), ..Default::default() }).into()
+        Op::CounterAdd(v1::CounterAddRequest {
+            name: counter.into(),
+            delta: Some(delta),
+            ..Default::default()
+        })
+        .into()
     }
 
     /// Takes the next number of a sequence.
     #[must_use]
     pub fn next(sequence: impl Into<String>) -> Self {
-        Op::SequenceNext(v1::SequenceNextRequest { name: sequence.into(), ..Default::default() }).into()
+        Op::SequenceNext(v1::SequenceNextRequest { name: sequence.into(), ..Default::default() })
+            .into()
     }
 
     /// Adds a job to a queue.
@@ -262,7 +283,13 @@ impl Step {
         let mut jobs = vec![job.into().0];
         crate::trace::propagate(&mut jobs[0]);
         let parent_job = crate::scope::parent_job();
-        Op::JobEnqueue(v1::EnqueueRequest { queue: queue.into(), jobs, parent_job, ..Default::default() }).into()
+        Op::JobEnqueue(v1::EnqueueRequest {
+            queue: queue.into(),
+            jobs,
+            parent_job,
+            ..Default::default()
+        })
+        .into()
     }
 
     /// Acknowledges a job. If the delivery is not the newest one, the whole transaction is refused.

@@ -13,7 +13,9 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     match seconds.map(Duration::try_from_secs_f64) {
         Some(Ok(time)) if seconds > Some(0.0) => Ok(time.max(Duration::from_millis(1))),
         Some(Ok(time)) => Ok(time),
-        _ => Err(format!("`{text}` is not a duration: write 500ms, 15s, 1m30s, 7d or a number of seconds")),
+        _ => Err(format!(
+            "`{text}` is not a duration: write 500ms, 15s, 1m30s, 7d or a number of seconds"
+        )),
     }
 }
 
@@ -22,7 +24,8 @@ fn seconds(mut text: &str) -> Option<f64> {
     let mut total = 0.0;
     loop {
         let (number, rest) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.')?);
-        let (unit, rest) = rest.split_at(rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len()));
+        let (unit, rest) =
+            rest.split_at(rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len()));
         let factor = match unit {
             "ms" => 0.001,
             "s" => 1.0,

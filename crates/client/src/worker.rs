@@ -89,7 +89,9 @@ impl Queue {
     {
         let handler: Handler = Arc::new(move |job| {
             let running = handler(job.clone());
-            Box::pin(async move { running.await.map(|it| _ = job.result.set(it.into_bytes())).map_err(Into::into) })
+            Box::pin(async move {
+                running.await.map(|it| _ = job.result.set(it.into_bytes())).map_err(Into::into)
+            })
         });
         let uname = rustix::system::uname();
         Work {
@@ -109,7 +111,8 @@ impl Queue {
     }
 }
 
-type Handler = Arc<dyn Fn(Arc<Delivery>) -> BoxFuture<'static, Result<(), JobFailure>> + Send + Sync>;
+type Handler =
+    Arc<dyn Fn(Arc<Delivery>) -> BoxFuture<'static, Result<(), JobFailure>> + Send + Sync>;
 type ErrorHook = Arc<dyn Fn(&DynError, &Delivery) + Send + Sync>;
 
 /// A worker before it runs; see [`Queue::work`].
@@ -126,7 +129,10 @@ pub struct Work {
 
 impl fmt::Debug for Work {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Work").field("queue", &self.queue.name).field("concurrency", &self.concurrency).finish()
+        f.debug_struct("Work")
+            .field("queue", &self.queue.name)
+            .field("concurrency", &self.concurrency)
+            .finish()
     }
 }
 
@@ -224,7 +230,10 @@ impl Work {
     /// # Errors
     /// Permanent refusals, for example because the queue name is invalid. The outcomes of all
     /// running jobs are reported first.
-    pub async fn run_under(self, stopped: watch::Receiver<Option<Instant>>) -> Result<WorkStats, Error> {
+    pub async fn run_under(
+        self,
+        stopped: watch::Receiver<Option<Instant>>,
+    ) -> Result<WorkStats, Error> {
         let _outages = AbortOnDropHandle::new(tokio::spawn(log_outages(self.queue.clone())));
         let work = Arc::new(self);
         let mut loops = tokio::task::JoinSet::new();
@@ -242,7 +251,9 @@ impl Work {
                     all.released += done.released;
                 }
                 Ok(Err(error)) => refused = Some(error),
-                Err(error) => tracing::error!(queue = work.queue.name, %error, "a task of a worker has ended early"),
+                Err(error) => {
+                    tracing::error!(queue = work.queue.name, %error, "a task of a worker has ended early")
+                }
             }
         }
         refused.map_or(Ok(all), Err)
@@ -262,7 +273,11 @@ impl Work {
             // The server prefers the first queue.
             receive.request.queues.rotate_left(1);
             // After two timeouts, the cluster or the network may just be slow.
-            let slack = if timeouts < 2 { RECEIVE_SLACK } else { RECEIVE_SLACK + self.queue.client.timeout() };
+            let slack = if timeouts < 2 {
+                RECEIVE_SLACK
+            } else {
+                RECEIVE_SLACK + self.queue.client.timeout()
+            };
             receive.single_try = Some(RECEIVE_WAIT + slack);
             let due = Instant::now() + RECEIVE_WAIT;
             let call = match &finished {
@@ -317,8 +332,10 @@ impl Work {
                         let is_release = failed.is_release();
                         done.released += u64::from(is_release);
                         done.failed += u64::from(!is_release);
-                        let stops = failed.action == JobAction::Release && stopped.borrow().is_some();
-                        self.nack(&job, if stops { &put_back } else { &failed }, &mut stopped).await;
+                        let stops =
+                            failed.action == JobAction::Release && stopped.borrow().is_some();
+                        self.nack(&job, if stops { &put_back } else { &failed }, &mut stopped)
+                            .await;
                     }
                     JobOutcome::TimedOut(failed) => {
                         done.failed += 1;
@@ -332,12 +349,15 @@ impl Work {
                     JobOutcome::Fenced => done.lost += 1,
                     JobOutcome::Lost => {
                         done.lost += 1;
-                        let failed = JobFailure::interrupted("the worker could not renew the job in time");
+                        let failed =
+                            JobFailure::interrupted("the worker could not renew the job in time");
                         self.nack(&job, &failed, &mut stopped).await;
                     }
                     JobOutcome::OutOfGrace => {
                         done.failed += 1;
-                        let failed = JobFailure::interrupted("the worker stopped before the handler had finished");
+                        let failed = JobFailure::interrupted(
+                            "the worker stopped before the handler had finished",
+                        );
                         report(&failed, &job, &self.on_error);
                         self.nack(&job, &failed, &mut stopped).await;
                     }
@@ -350,8 +370,12 @@ impl Work {
         let v1::ReceiveRequest { receiver, sequence, last_received, .. } = receive.request;
         if last_received < sequence {
             // The last call may have been given a job.
-            let cancel =
-                v1::QueueCancelWaitRequest { receiver, sequence: sequence + 1, last_received, ..Default::default() };
+            let cancel = v1::QueueCancelWaitRequest {
+                receiver,
+                sequence: sequence + 1,
+                last_received,
+                ..Default::default()
+            };
             let _ = timeout(self.cancel_limit(), self.queue.client.change(cancel)).await;
         }
         Ok(done)
@@ -363,15 +387,25 @@ impl Work {
 
     /// Receives jobs. If the worker is stopped, cancels the wait, but still returns jobs that were
     /// already delivered.
-    async fn next(&self, receive: Receive, receiver: &str, stopped: &mut StopSignal) -> Result<Vec<Delivery>, Error> {
+    async fn next(
+        &self,
+        receive: Receive,
+        receiver: &str,
+        stopped: &mut StopSignal,
+    ) -> Result<Vec<Delivery>, Error> {
         let mut call = pin!(receive.into_future());
         tokio::select! {
             got = &mut call => return got,
             () = async { drop(stopped.wait_for(Option::is_some).await) } => {}
         }
-        let timeout_error = || Error::Unavailable { reason: "no member has cancelled the wait for jobs".to_owned() };
+        let timeout_error = || Error::Unavailable {
+            reason: "no member has cancelled the wait for jobs".to_owned(),
+        };
         let (limit, sent) = (self.cancel_limit(), Instant::now());
-        match timeout(limit, cancel_wait(&self.queue.client, receiver)).await.unwrap_or_else(|_| Err(timeout_error())) {
+        match timeout(limit, cancel_wait(&self.queue.client, receiver))
+            .await
+            .unwrap_or_else(|_| Err(timeout_error()))
+        {
             Ok(_) => call.await,
             // The service did not cancel the wait, so continue to wait while there is time.
             Err(error @ Error::Refused(_)) => tokio::select! {
@@ -451,7 +485,9 @@ impl Work {
                 report(failed, job, &self.on_error);
                 span.fail("timeout", &failed.reason());
             }
-            JobOutcome::Failed(failed) if failed.error.is_some() => span.fail("_OTHER", &failed.reason()),
+            JobOutcome::Failed(failed) if failed.error.is_some() => {
+                span.fail("_OTHER", &failed.reason())
+            }
             JobOutcome::Lost | JobOutcome::Fenced => span.fail("lost", &"the delivery was lost"),
             _ => {}
         }
@@ -466,7 +502,12 @@ impl Work {
     }
 
     /// Runs the handler, and sends heartbeats meanwhile.
-    async fn run_job(&self, job: &Arc<Delivery>, span: &Span, stopped: &mut StopSignal) -> JobOutcome {
+    async fn run_job(
+        &self,
+        job: &Arc<Delivery>,
+        span: &Span,
+        stopped: &mut StopSignal,
+    ) -> JobOutcome {
         let (give_up, given_up) = oneshot::channel();
         let handling = handle(self.handler.clone(), self.on_error.clone(), job.clone(), given_up);
         let handling = ABANDONMENT.scope(job.abandonment.clone(), handling);
@@ -503,7 +544,11 @@ impl Work {
                 }
                 never = keep_alive(job) => never,
             }
-            tracing::warn!(queue = job.queue(), job = job.id(), "a delivery was lost while its handler ran");
+            tracing::warn!(
+                queue = job.queue(),
+                job = job.id(),
+                "a delivery was lost while its handler ran"
+            );
             return outcome;
         }
         let is_timeout = matches!(outcome, JobOutcome::TimedOut(_));
@@ -583,7 +628,12 @@ fn report(failed: &JobFailure, job: &Delivery, on_error: &ErrorHook) {
         let details = unless_panic(|| format!("{error:?}")).unwrap_or_default();
         tracing::error!(queue, job = id, attempt, error = %failed.reason(), %details, "a job has failed");
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| on_error(error, job))) {
-            tracing::error!(queue, job = id, panic = message(&*panic), "the hook `on_error` panicked");
+            tracing::error!(
+                queue,
+                job = id,
+                panic = message(&*panic),
+                "the hook `on_error` panicked"
+            );
         }
     }
 }
@@ -597,12 +647,21 @@ fn message(panic: &(dyn Any + Send)) -> &str {
 /// it would only fail after its whole wait.
 async fn log_outages(queue: Queue) {
     let mut outages = queue.client.unreported_outages();
-    while let Ok(reason) = outages.wait_for(Option::is_some).await.map(|reason| reason.clone().unwrap_or_default()) {
-        tracing::warn!(queue = queue.name, reason, "a worker cannot reach a server, and keeps trying");
+    while let Ok(reason) =
+        outages.wait_for(Option::is_some).await.map(|reason| reason.clone().unwrap_or_default())
+    {
+        tracing::warn!(
+            queue = queue.name,
+            reason,
+            "a worker cannot reach a server, and keeps trying"
+        );
         while outages.borrow().is_some() {
             // Probe with a read, because on an empty queue the worker's own call gets no response
             // for seconds. A refusal ends the outage too.
-            let _ = queue.client.read(v1::QueueGetRequest { name: queue.name.clone(), ..Default::default() }).await;
+            let _ = queue
+                .client
+                .read(v1::QueueGetRequest { name: queue.name.clone(), ..Default::default() })
+                .await;
             let _ = timeout(Duration::from_secs(1), outages.wait_for(Option::is_none)).await;
         }
         tracing::info!(queue = queue.name, "a worker has reached a server again");
@@ -644,16 +703,23 @@ async fn out_of_time(stopped: &mut StopSignal) {
 
 /// Whether retries would be refused, too.
 fn is_permanent(error: &Error) -> bool {
-    let is_final =
-        |code| matches!(code, Code::Invalid | Code::Denied | Code::Unauthenticated | Code::NotFound | Code::TooLarge);
+    let is_final = |code| {
+        matches!(
+            code,
+            Code::Invalid | Code::Denied | Code::Unauthenticated | Code::NotFound | Code::TooLarge
+        )
+    };
     matches!(error, Error::Invalid(_)) || error.code().is_some_and(is_final)
 }
 
 /// Whether an ack was refused only because an earlier attempt to ack succeeded and the job's record
 /// was deleted. No other worker can have finished the job while this delivery is valid.
 fn was_acked(error: &Error, job: &Delivery) -> bool {
-    let is_gone = |problem: &Problem| problem.facts.get("state").is_some_and(|state| state == "gone");
-    error.code() == Some(Code::Fenced) && error.problem().is_some_and(is_gone) && job.lease.is_valid()
+    let is_gone =
+        |problem: &Problem| problem.facts.get("state").is_some_and(|state| state == "gone");
+    error.code() == Some(Code::Fenced)
+        && error.problem().is_some_and(is_gone)
+        && job.lease.is_valid()
 }
 
 enum JobOutcome {
@@ -673,7 +739,9 @@ impl JobOutcome {
         match ended {
             Ok(Ok(())) => Self::Done,
             Ok(Err(failed)) => Self::Failed(failed),
-            Err(error) => Self::Failed(JobFailure::retry(format!("the handler did not return: {error}"))),
+            Err(error) => {
+                Self::Failed(JobFailure::retry(format!("the handler did not return: {error}")))
+            }
         }
     }
 }
@@ -733,7 +801,11 @@ impl Abandonment {
 
 /// Stops waiting for a handler that blocks its thread. If it succeeds after all, the job is done.
 fn abandon(job: &Arc<Delivery>, running: AbortOnDropHandle<Result<(), JobFailure>>) {
-    tracing::warn!(queue = job.queue(), job = job.id(), "a handler that had to stop is still running");
+    tracing::warn!(
+        queue = job.queue(),
+        job = job.id(),
+        "a handler that had to stop is still running"
+    );
     job.abandonment.0.store(true, Ordering::Relaxed);
     job.lease.end(LostReason::TimedOut);
     let job = job.clone();

@@ -16,8 +16,8 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use tenure_client::{
-    BootTime, Client, ClientOptions, Code, Error, Failure, LeaseState, LostReason, Outcome, RunError, ServiceCheck,
-    as_begun_work,
+    BootTime, Client, ClientOptions, Code, Error, Failure, LeaseState, LostReason, Outcome,
+    RunError, ServiceCheck, as_begun_work,
 };
 use tenure_wire::Method as _;
 use tenure_wire::tenure::v1;
@@ -130,7 +130,8 @@ async fn stream(
     script: Script,
     break_off: mpsc::Sender<()>,
 ) {
-    let head = http::Response::builder().header("content-type", "application/grpc").body(()).unwrap();
+    let head =
+        http::Response::builder().header("content-type", "application/grpc").body(()).unwrap();
     let send = Arc::new(Mutex::new(responder.send_response(head, false).unwrap()));
     let mut buffer = BytesMut::new();
     while let Some(Ok(chunk)) = body.data().await {
@@ -209,7 +210,10 @@ fn serve_paths_on(listener: TcpListener, script: fn(&str) -> Option<Bytes>) -> S
                 while let Some(Ok((request, mut respond))) = connection.accept().await {
                     let path = request.uri().path().to_owned();
                     let Some(response) = script(&path) else { return };
-                    let head = http::Response::builder().header("content-type", "application/grpc").body(()).unwrap();
+                    let head = http::Response::builder()
+                        .header("content-type", "application/grpc")
+                        .body(())
+                        .unwrap();
                     let mut send = respond.send_response(head, false).unwrap();
                     send.send_data(response, false).unwrap();
                     if path.ends_with("/Watch") {
@@ -231,15 +235,22 @@ fn serve_paths_on(listener: TcpListener, script: fn(&str) -> Option<Bytes>) -> S
 /// The responses of a healthy member.
 fn live(path: &str) -> Option<Bytes> {
     Some(match path {
-        "/tenure.v1.Watches/Watch" => frame(&v1::WatchReply { resume: "7".to_owned(), ..Default::default() }),
-        "/tenure.v1.Services/Watch" => frame(&v1::ServiceWatchReply { whole: true, index: 7, ..Default::default() }),
+        "/tenure.v1.Watches/Watch" => {
+            frame(&v1::WatchReply { resume: "7".to_owned(), ..Default::default() })
+        }
+        "/tenure.v1.Services/Watch" => {
+            frame(&v1::ServiceWatchReply { whole: true, index: 7, ..Default::default() })
+        }
         "/tenure.v1.Queues/Get" => frame(&v1::QueueGetReply::default()),
         other => panic!("{other}"),
     })
 }
 
 fn put_reply(revision: u64, replayed: bool) -> Reply {
-    Reply::Put(v1::PutReply { header: Some(v1::Header { revision, replayed, ..Default::default() }), prev: None })
+    Reply::Put(v1::PutReply {
+        header: Some(v1::Header { revision, replayed, ..Default::default() }),
+        prev: None,
+    })
 }
 
 fn refusal(code: &str, outcome: v1::Outcome) -> Reply {
@@ -252,23 +263,35 @@ fn refusal(code: &str, outcome: v1::Outcome) -> Reply {
 }
 
 fn created(ttl_ms: u64) -> Reply {
-    Reply::SessionCreate(v1::SessionCreateReply { id: 5, token: 9, ttl_ms, remaining_ms: ttl_ms, header: None })
+    Reply::SessionCreate(v1::SessionCreateReply {
+        id: 5,
+        token: 9,
+        ttl_ms,
+        remaining_ms: ttl_ms,
+        header: None,
+    })
 }
 
 fn renewed(ttl_ms: u64) -> Reply {
-    let renewal = v1::SessionRenewal { id: 5, token: 9, ttl_ms, remaining_ms: ttl_ms, ..Default::default() };
+    let renewal =
+        v1::SessionRenewal { id: 5, token: 9, ttl_ms, remaining_ms: ttl_ms, ..Default::default() };
     Reply::SessionRenew(v1::SessionRenewReply { header: None, renewals: vec![renewal] })
 }
 
 fn client(addresses: &[SocketAddr], timeout_ms: u64) -> Client {
     let endpoints: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-    Client::with_options(&endpoints, ClientOptions::default().timeout(Duration::from_millis(timeout_ms))).unwrap()
+    Client::with_options(
+        &endpoints,
+        ClientOptions::default().timeout(Duration::from_millis(timeout_ms)),
+    )
+    .unwrap()
 }
 
 /// A fail-fast client: it has long connect and call timeouts, but gives up quickly if connections
 /// are refused.
 fn failing_fast(address: SocketAddr) -> Client {
-    let options = ClientOptions::default().timeout(TEST_TIMEOUT).connect_timeout(TEST_TIMEOUT).fail_fast();
+    let options =
+        ClientOptions::default().timeout(TEST_TIMEOUT).connect_timeout(TEST_TIMEOUT).fail_fast();
     Client::with_options([address.to_string()], options).unwrap()
 }
 
@@ -290,8 +313,10 @@ async fn a_stream_that_is_refused_at_once_reports_the_refusal() {
                     let delay = if request.uri().path().ends_with("/Stream") { 0 } else { 20 };
                     tokio::spawn(async move {
                         tokio::time::sleep(Duration::from_millis(delay)).await;
-                        let head = http::Response::builder().header("content-type", "application/grpc");
-                        let mut send = respond.send_response(head.body(()).unwrap(), false).unwrap();
+                        let head =
+                            http::Response::builder().header("content-type", "application/grpc");
+                        let mut send =
+                            respond.send_response(head.body(()).unwrap(), false).unwrap();
                         let unauthenticated = [("grpc-status".parse().unwrap(), 16.into())];
                         send.send_trailers(http::HeaderMap::from_iter(unauthenticated)).unwrap();
                     });
@@ -301,8 +326,16 @@ async fn a_stream_that_is_refused_at_once_reports_the_refusal() {
     });
     for tries in 1..=20 {
         let options = ClientOptions::default().timeout(TEST_TIMEOUT).connect_timeout(TEST_TIMEOUT);
-        let error = Client::with_options([address.to_string()], options).unwrap().get("k").await.unwrap_err();
-        assert_eq!((error.code(), *connections.lock().unwrap()), (Some(Code::Unauthenticated), tries), "{error}");
+        let error = Client::with_options([address.to_string()], options)
+            .unwrap()
+            .get("k")
+            .await
+            .unwrap_err();
+        assert_eq!(
+            (error.code(), *connections.lock().unwrap()),
+            (Some(Code::Unauthenticated), tries),
+            "{error}"
+        );
     }
 }
 
@@ -334,12 +367,17 @@ async fn begun_work_waits_out_an_outage_under_one_id_but_no_other_refusal() {
             let mut seen = seen.lock().unwrap();
             seen.push(put.request.unwrap());
             // The pauses between seven tries are longer than the client's timeout.
-            Action::Respond(refusal(if seen.len() < 7 { code } else { "QUOTA" }, v1::Outcome::NotApplied))
+            Action::Respond(refusal(
+                if seen.len() < 7 { code } else { "QUOTA" },
+                v1::Outcome::NotApplied,
+            ))
         })
         .await;
 
         let client = client(&[address], 400);
-        let error = as_begun_work(String::new(), &IS_STOPPING, client.put("k", "v").into_future()).await.unwrap_err();
+        let error = as_begun_work(String::new(), &IS_STOPPING, client.put("k", "v").into_future())
+            .await
+            .unwrap_err();
         assert_eq!(error.code(), Some(Code::Quota), "{error}");
         let ids = ids.lock().unwrap();
         assert!(ids.iter().all(|id| *id == ids[0]));
@@ -351,7 +389,9 @@ async fn a_write_stops_waiting_when_its_work_has_lost_a_lock() {
     static IS_STOPPING: AtomicBool = AtomicBool::new(false);
     let address = serve(|call| match call {
         Call::SessionCreate(_) => Action::Respond(created(TTL_MS)),
-        Call::LockAcquire(_) => Action::Respond(Reply::LockAcquire(v1::LockAcquireReply::default())),
+        Call::LockAcquire(_) => {
+            Action::Respond(Reply::LockAcquire(v1::LockAcquireReply::default()))
+        }
         Call::Put(_) => Action::Respond(refusal("NO_QUORUM", v1::Outcome::NotApplied)),
         _ => Action::Respond(Reply::Other(Bytes::new())),
     })
@@ -370,13 +410,16 @@ async fn a_write_stops_waiting_when_its_work_has_lost_a_lock() {
 #[tokio::test]
 async fn without_a_response_a_change_is_unknown_and_a_read_is_unavailable() {
     let address = serve(|call| match call {
-        Call::Get(get) if get.key_bytes == "ready"[..] => Action::Respond(Reply::Get(v1::GetReply::default())),
+        Call::Get(get) if get.key_bytes == "ready"[..] => {
+            Action::Respond(Reply::Get(v1::GetReply::default()))
+        }
         _ => Action::Break,
     })
     .await;
     let client = client(&[address], 400);
     // Without a connection, the change might never be sent in this short time.
-    let connected = async { while let Err(Error::Unavailable { .. }) = client.get("ready").await {} };
+    let connected =
+        async { while let Err(Error::Unavailable { .. }) = client.get("ready").await {} };
     tokio::time::timeout(TEST_TIMEOUT, connected).await.unwrap();
     let change = client.put("k", "v").await.unwrap_err();
     assert!(matches!(change, Error::Unknown { .. }), "{change}");
@@ -427,7 +470,10 @@ async fn no_try_begins_with_too_little_time() {
     .await;
     let client = client(&[address], TTL_MS);
     let put = client.put("k", "v").into_future();
-    let error = tokio::time::timeout(TEST_TIMEOUT, put).await.expect("it waits for another try").unwrap_err();
+    let error = tokio::time::timeout(TEST_TIMEOUT, put)
+        .await
+        .expect("it waits for another try")
+        .unwrap_err();
     assert!(matches!(error, Error::NotApplied { .. }), "{error}");
 }
 
@@ -446,7 +492,8 @@ async fn a_network_slower_than_the_connect_timeout_gets_more_time() {
         // The client gives up before it gets a response.
         let _first = listener.accept().await.unwrap();
         while let Ok((socket, _)) = listener.accept().await {
-            let script: Script = Arc::new(Mutex::new(|_: Call| Action::Respond(put_reply(7, false))));
+            let script: Script =
+                Arc::new(Mutex::new(|_: Call| Action::Respond(put_reply(7, false))));
             tokio::spawn(async move {
                 // Simulate a slow network.
                 tokio::time::sleep(Duration::from_millis(300)).await;
@@ -454,7 +501,8 @@ async fn a_network_slower_than_the_connect_timeout_gets_more_time() {
             });
         }
     });
-    let options = ClientOptions::default().timeout(TEST_TIMEOUT).connect_timeout(Duration::from_millis(200));
+    let options =
+        ClientOptions::default().timeout(TEST_TIMEOUT).connect_timeout(Duration::from_millis(200));
     let client = Client::with_options([address.to_string()], options).unwrap();
     assert_eq!(client.put("k", "v").await.unwrap().revision, 7);
 }
@@ -462,8 +510,13 @@ async fn a_network_slower_than_the_connect_timeout_gets_more_time() {
 #[tokio::test]
 async fn a_refusal_carries_its_details() {
     let address = serve(|_| {
-        let facts =
-            [("presented", "812"), ("newest", "900"), ("token", "900"), ("holder_session", "77"), ("holder", "b")];
+        let facts = [
+            ("presented", "812"),
+            ("newest", "900"),
+            ("token", "900"),
+            ("holder_session", "77"),
+            ("holder", "b"),
+        ];
         Action::Respond(Reply::Error(v1::Error {
             code: "FENCED".to_owned(),
             facts: facts.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
@@ -472,7 +525,8 @@ async fn a_refusal_carries_its_details() {
         }))
     })
     .await;
-    let error = client(&[address], LONG_MS).put("k", "v").require_lock(("l", 812)).await.unwrap_err();
+    let error =
+        client(&[address], LONG_MS).put("k", "v").require_lock(("l", 812)).await.unwrap_err();
     let problem = error.problem().unwrap();
     assert_eq!(
         (problem.code, problem.number("presented"), problem.number("newest")),
@@ -489,7 +543,8 @@ async fn many_callers_share_a_stream_and_each_gets_its_own_response() {
         // Respond out of order. Each response contains its key.
         Call::Get(get) => {
             let number: u64 = std::str::from_utf8(&get.key_bytes).unwrap().parse().unwrap();
-            let record = v1::Record { key: number.to_string(), mod_revision: number, ..Default::default() };
+            let record =
+                v1::Record { key: number.to_string(), mod_revision: number, ..Default::default() };
             Action::Late(
                 Duration::from_millis(number % 7),
                 Reply::Get(v1::GetReply { header: None, record: Some(record) }),
@@ -502,7 +557,9 @@ async fn many_callers_share_a_stream_and_each_gets_its_own_response() {
     let tasks: Vec<_> = (0..500_u64)
         .map(|number| {
             let client = client.clone();
-            tokio::spawn(async move { client.get(number.to_string()).await.unwrap().unwrap().mod_revision == number })
+            tokio::spawn(async move {
+                client.get(number.to_string()).await.unwrap().unwrap().mod_revision == number
+            })
         })
         .collect();
     for task in tasks {
@@ -515,7 +572,9 @@ async fn a_replayed_create_does_not_lengthen_the_deadline() {
     let first_try = Arc::new(Mutex::new(None));
     let seen = Arc::clone(&first_try);
     let address = serve(move |call| match call {
-        Call::SessionCreate(_) if seen.lock().unwrap().is_some() => Action::Respond(created(TTL_MS)),
+        Call::SessionCreate(_) if seen.lock().unwrap().is_some() => {
+            Action::Respond(created(TTL_MS))
+        }
         // The first attempt was accepted, and its response is lost.
         Call::SessionCreate(_) => {
             *seen.lock().unwrap() = Some(BootTime::now());
@@ -554,7 +613,10 @@ async fn a_session_that_cannot_be_renewed_is_lost_by_its_own_clock() {
     }
     assert!(matches!(session.check(), Err(Error::Lost(_))));
     assert_eq!(*states.borrow_and_update(), LeaseState::Lost);
-    assert!(matches!(session.lock("l").await, Err(Error::Lost(_))), "a lost session requests nothing");
+    assert!(
+        matches!(session.lock("l").await, Err(Error::Lost(_))),
+        "a lost session requests nothing"
+    );
     // Let the session's keep-alive task run once more.
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert!(!states.has_changed().unwrap(), "the loss is reported only once");
@@ -621,9 +683,11 @@ async fn a_guard_that_is_dropped_on_a_plain_thread_frees_its_lock() {
     let (release_sent, mut released) = mpsc::unbounded_channel();
     let address = serve(move |call| match call {
         Call::SessionCreate(_) => Action::Respond(created(TTL_MS)),
-        Call::LockAcquire(_) => {
-            Action::Respond(Reply::LockAcquire(v1::LockAcquireReply { token: 8, session: 5, ..Default::default() }))
-        }
+        Call::LockAcquire(_) => Action::Respond(Reply::LockAcquire(v1::LockAcquireReply {
+            token: 8,
+            session: 5,
+            ..Default::default()
+        })),
         Call::LockRelease(release) => {
             release_sent.send(release.token).unwrap();
             Action::Respond(Reply::LockRelease(v1::LockReleaseReply::default()))
@@ -641,9 +705,11 @@ async fn a_guard_that_is_dropped_on_a_plain_thread_frees_its_lock() {
 async fn lead_returns_its_result_even_if_the_release_gets_no_response() {
     let address = serve(|call| match call {
         Call::SessionCreate(_) => Action::Respond(created(TTL_MS)),
-        Call::LockAcquire(_) => {
-            Action::Respond(Reply::LockAcquire(v1::LockAcquireReply { token: 8, session: 5, ..Default::default() }))
-        }
+        Call::LockAcquire(_) => Action::Respond(Reply::LockAcquire(v1::LockAcquireReply {
+            token: 8,
+            session: 5,
+            ..Default::default()
+        })),
         _ => Action::Silence,
     })
     .await;
@@ -672,7 +738,9 @@ async fn a_waiting_acquire_survives_a_broken_stream_with_its_id_and_owner() {
                 })),
             }
         }
-        Call::LockRelease(_) => Action::Respond(Reply::LockRelease(v1::LockReleaseReply::default())),
+        Call::LockRelease(_) => {
+            Action::Respond(Reply::LockRelease(v1::LockReleaseReply::default()))
+        }
         _ => Action::Silence,
     })
     .await;
@@ -681,7 +749,11 @@ async fn a_waiting_acquire_survives_a_broken_stream_with_its_id_and_owner() {
     assert_eq!(guard.token(), 8);
     guard.release().await.unwrap();
     let requests = requests.lock().unwrap();
-    assert_eq!((requests.len(), &requests[0]), (2, &requests[1]), "a retry must be the same request");
+    assert_eq!(
+        (requests.len(), &requests[0]),
+        (2, &requests[1]),
+        "a retry must be the same request"
+    );
 }
 
 #[tokio::test]
@@ -725,8 +797,10 @@ async fn reads_skip_a_frozen_member_and_then_avoid_it() {
 #[tokio::test]
 async fn a_watch_and_a_cache_skip_a_frozen_member() {
     let ((stopped, _held), live) = (frozen().await, serve_paths(live).await);
-    let (watcher, registry) = (client(&[stopped, live], RETRY_MS), client(&[stopped, live], RETRY_MS).registry());
-    let (watch, followed) = tokio::join!(watcher.watch("k").into_future(), registry.follow("web").into_future());
+    let (watcher, registry) =
+        (client(&[stopped, live], RETRY_MS), client(&[stopped, live], RETRY_MS).registry());
+    let (watch, followed) =
+        tokio::join!(watcher.watch("k").into_future(), registry.follow("web").into_future());
     watch.unwrap();
     assert_eq!(followed.unwrap().now().index, 7);
 }
@@ -798,7 +872,9 @@ async fn a_reregistration_with_a_lost_response_is_recognized_as_our_own() {
     let registered = registered.lock().unwrap();
     // On a busy machine, the client may also have timed out on an attempt that the server responded
     // to.
-    assert!(registered.len() >= 3 && registered[2..].iter().all(|retry| retry.id == registered[1].id));
+    assert!(
+        registered.len() >= 3 && registered[2..].iter().all(|retry| retry.id == registered[1].id)
+    );
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -814,14 +890,25 @@ async fn work_whose_outcome_is_unknown_is_not_free_for_the_next_caller() {
     let seen = Arc::clone(&ends);
     let address = serve(move |call| match call {
         Call::Other(call) if call.method == "/tenure.v1.Idempotency/Begin" => {
-            let granted =
-                v1::IdempotencyGranted { attempt: 7, attempt_no: 1, attempt_ttl_ms: TTL_MS, ..Default::default() };
-            let reply = v1::IdempotencyBeginReply { result: Some(BeginResult::Granted(granted)), ..Default::default() };
+            let granted = v1::IdempotencyGranted {
+                attempt: 7,
+                attempt_no: 1,
+                attempt_ttl_ms: TTL_MS,
+                ..Default::default()
+            };
+            let reply = v1::IdempotencyBeginReply {
+                result: Some(BeginResult::Granted(granted)),
+                ..Default::default()
+            };
             Action::Respond(Reply::Other(reply.encode_to_vec().into()))
         }
         Call::Other(call) if call.method == "/tenure.v1.Idempotency/Fail" => {
-            seen.lock().unwrap().push(v1::IdempotencyFailRequest::decode(call.body).unwrap().how.unwrap());
-            Action::Respond(Reply::Other(v1::IdempotencyFailReply::default().encode_to_vec().into()))
+            seen.lock()
+                .unwrap()
+                .push(v1::IdempotencyFailRequest::decode(call.body).unwrap().how.unwrap());
+            Action::Respond(Reply::Other(
+                v1::IdempotencyFailReply::default().encode_to_vec().into(),
+            ))
         }
         _ => Action::Silence,
     })
@@ -848,12 +935,19 @@ async fn a_lost_grant_is_undone_by_its_name_after_a_long_outage() {
     let is_back = Arc::new(Mutex::new(false));
     let responds = is_back.clone();
     let address = serve(move |call| match call {
-        Call::Other(call) if call.method == v1::IdempotencyBeginRequest::PATH && *responds.lock().unwrap() => {
-            let _ = names.send((false, v1::IdempotencyBeginRequest::decode(call.body).unwrap().waiter));
-            Action::Respond(Reply::Error(v1::Error { code: "NEEDS_RECONCILE".into(), ..Default::default() }))
+        Call::Other(call)
+            if call.method == v1::IdempotencyBeginRequest::PATH && *responds.lock().unwrap() =>
+        {
+            let _ =
+                names.send((false, v1::IdempotencyBeginRequest::decode(call.body).unwrap().waiter));
+            Action::Respond(Reply::Error(v1::Error {
+                code: "NEEDS_RECONCILE".into(),
+                ..Default::default()
+            }))
         }
         Call::Other(call) if call.method == v1::IdempotencyCancelWaitRequest::PATH => {
-            let _ = names.send((true, v1::IdempotencyCancelWaitRequest::decode(call.body).unwrap().waiter));
+            let _ = names
+                .send((true, v1::IdempotencyCancelWaitRequest::decode(call.body).unwrap().waiter));
             Action::Respond(Reply::Other(Bytes::new()))
         }
         _ => Action::Break,

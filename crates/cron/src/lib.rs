@@ -79,7 +79,8 @@ const MONTHS: [&str; 12] = [
     "NOVEMBER",
     "DECEMBER",
 ];
-const WEEKDAYS: [&str; 7] = ["SUNDAY", "MONDAY", "TUESDAY", "WEDNESDAY", "THURSDAY", "FRIDAY", "SATURDAY"];
+const WEEKDAYS: [&str; 7] =
+    ["SUNDAY", "MONDAY", "TUESDAY", "WEDNESDAY", "THURSDAY", "FRIDAY", "SATURDAY"];
 
 const FIELDS: [CronField; 5] = [
     CronField { name: "minute", min: 0, max: 59, cycle: 60, names: &[] },
@@ -164,8 +165,10 @@ impl Calendar {
             return from + now.saturating_sub(from) / length * length;
         }
         // After a long outage of a frequent calendar, this skips nearly all ticks at once.
-        let mut starts = [HOUR, DAY, 32 * DAY, 366 * DAY].map(|span| now.saturating_sub(span)).into_iter();
-        let begins = |start: &u64| *start <= from || self.next_after(*start).is_some_and(|next| next <= now);
+        let mut starts =
+            [HOUR, DAY, 32 * DAY, 366 * DAY].map(|span| now.saturating_sub(span)).into_iter();
+        let begins =
+            |start: &u64| *start <= from || self.next_after(*start).is_some_and(|next| next <= now);
         let mut last = starts.find(begins).map_or(from, |start| start.max(from));
         while let Some(next) = self.next_after(last).filter(|next| *next <= now) {
             last = next;
@@ -175,7 +178,9 @@ impl Calendar {
 
     /// The first ticks after an instant.
     pub fn ticks_after(&self, at: u64, count: usize) -> Vec<u64> {
-        std::iter::successors(self.next_after(at), |last| self.next_after(*last)).take(count).collect()
+        std::iter::successors(self.next_after(at), |last| self.next_after(*last))
+            .take(count)
+            .collect()
     }
 }
 
@@ -195,9 +200,17 @@ impl OffsetPeriod {
     /// The period that contains this instant.
     fn of(zone: &TimeZone, at: i64) -> Option<Self> {
         let time = |ms: i64| Timestamp::from_millisecond(ms).ok();
-        let offset_at = |ms: i64| time(ms).map(|time| i64::from(zone.to_offset(time).seconds()) * SECOND as i64);
-        let begins = zone.preceding(time(at.checked_add(1)?)?).next().map(|change| change.timestamp().as_millisecond());
-        let ends = zone.following(time(at)?).next().map_or(i64::MAX, |change| change.timestamp().as_millisecond());
+        let offset_at = |ms: i64| {
+            time(ms).map(|time| i64::from(zone.to_offset(time).seconds()) * SECOND as i64)
+        };
+        let begins = zone
+            .preceding(time(at.checked_add(1)?)?)
+            .next()
+            .map(|change| change.timestamp().as_millisecond());
+        let ends = zone
+            .following(time(at)?)
+            .next()
+            .map_or(i64::MAX, |change| change.timestamp().as_millisecond());
         let offset = offset_at(at)?;
         let before = begins.and_then(|begins| offset_at(begins - 1)).unwrap_or(offset);
         Some(Self { begins: begins.unwrap_or(i64::MIN / 2), ends, offset, before })
@@ -218,13 +231,18 @@ impl Cron {
         if !self.follows_clock && period.step() > 0 {
             // The ticks that the clock change has skipped run first, together with the ticks in the
             // minute of the change.
-            let (first, behind) =
-                (minute_up(period.begins + period.before), minute_up(period.begins + period.offset) + 1);
-            let skipped =
-                std::iter::successors(self.next_minute(first, behind), |last| self.next_minute(last + 1, behind));
+            let (first, behind) = (
+                minute_up(period.begins + period.before),
+                minute_up(period.begins + period.offset) + 1,
+            );
+            let skipped = std::iter::successors(self.next_minute(first, behind), |last| {
+                self.next_minute(last + 1, behind)
+            });
             let count = skipped.clone().count() as i64;
             let spacing = CATCH_UP_SPACING.min(MINUTE as i64 / count.max(1));
-            if let Some(tick) = (0..count).map(|n| period.begins + n * spacing).find(|tick| *tick > at) {
+            if let Some(tick) =
+                (0..count).map(|n| period.begins + n * spacing).find(|tick| *tick > at)
+            {
                 return Some(tick);
             }
             from = from.max(behind * MINUTE as i64 - period.offset);
@@ -237,8 +255,10 @@ impl Cron {
         if from >= ends {
             return None;
         }
-        let minute =
-            self.next_minute(minute_up(from + period.offset), minute_up(ends.saturating_add(period.offset)))?;
+        let minute = self.next_minute(
+            minute_up(from + period.offset),
+            minute_up(ends.saturating_add(period.offset)),
+        )?;
         Some(minute * MINUTE as i64 - period.offset)
     }
 
@@ -247,7 +267,8 @@ impl Cron {
         let early = self.days_early * DAY_MINUTES;
         let start = TimeZone::UTC.to_datetime(Timestamp::from_second((from + early) * 60).ok()?);
         let next = self.pattern.find_next_occurrence(&start, true).ok()?;
-        Some(TimeZone::UTC.to_timestamp(next).ok()?.as_second() / 60 - early).filter(|minute| *minute < until)
+        Some(TimeZone::UTC.to_timestamp(next).ok()?.as_second() / 60 - early)
+            .filter(|minute| *minute < until)
     }
 }
 
@@ -273,7 +294,9 @@ fn read_rule(text: &str) -> Result<CalendarRule, String> {
     let fields = match NAMES.iter().find(|(name, _)| name.eq_ignore_ascii_case(text)) {
         Some((_, fields)) => fields,
         None if text.eq_ignore_ascii_case("@reboot") => {
-            return Err("`@reboot` has no time: let the program enqueue its job when it starts".to_owned());
+            return Err(
+                "`@reboot` has no time: let the program enqueue its job when it starts".to_owned()
+            );
         }
         None if text.starts_with('@') => {
             let names = NAMES.map(|(name, _)| name).join(", ");
@@ -292,7 +315,8 @@ fn read_rule(text: &str) -> Result<CalendarRule, String> {
 
 /// Parses an interval such as `90s` or `1h30m`.
 fn read_every(text: &str) -> Result<u64, String> {
-    let wrong = || format!("`@every {text}` needs a length of whole numbers, such as 90s, 15m or 1h30m");
+    let wrong =
+        || format!("`@every {text}` needs a length of whole numbers, such as 90s, 15m or 1h30m");
     let (mut rest, mut total) = (text, 0_u64);
     while !rest.is_empty() {
         let digits = rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(wrong)?;
@@ -304,7 +328,8 @@ fn read_every(text: &str) -> Result<u64, String> {
             b'd' => DAY,
             _ => return Err(wrong()),
         };
-        total = number.checked_mul(unit).and_then(|more| total.checked_add(more)).ok_or_else(wrong)?;
+        total =
+            number.checked_mul(unit).and_then(|more| total.checked_add(more)).ok_or_else(wrong)?;
         rest = &rest[digits + 1..];
     }
     match total {
@@ -321,12 +346,15 @@ fn read_fields(text: &str) -> Result<Cron, String> {
     }
     let &[minute, hour, day, _, weekday] = &texts[..] else {
         let names = FIELDS.each_ref().map(|field| field.name).join(", ");
-        let more = if texts.len() > 5 { "; seconds, years and commands are not supported" } else { "" };
+        let more =
+            if texts.len() > 5 { "; seconds, years and commands are not supported" } else { "" };
         return Err(format!("expected 5 fields ({names}), found {}{more}", texts.len()));
     };
     let in_field = |index: usize| {
         let (CronField { name, min, max, .. }, text) = (&FIELDS[index], texts[index]);
-        move |reason: String| format!("field {}, the {name} ({min} to {max}), is `{text}`: {reason}", index + 1)
+        move |reason: String| {
+            format!("field {}, the {name} ({min} to {max}), is `{text}`: {reason}", index + 1)
+        }
     };
     let has_star = |field: &str| field.starts_with(['*', '?']);
     let needs_both_days = has_star(day) || has_star(weekday) || weekday.starts_with('+');
@@ -352,7 +380,8 @@ fn read_fields(text: &str) -> Result<Cron, String> {
         parse(alone.join(" ")).map_err(in_field(index))?;
         fields.push(text);
     }
-    let follows_clock = [minute, hour].iter().any(|field| has_star(field) || field.starts_with("0/"));
+    let follows_clock =
+        [minute, hour].iter().any(|field| has_star(field) || field.starts_with("0/"));
     Ok(Cron { pattern: parse(fields.join(" "))?, days_early, follows_clock })
 }
 
@@ -362,7 +391,10 @@ fn read_days_early(day: &str, weekday: &str) -> Result<i64, String> {
     let Some((before, days)) = day.split_once("L-") else { return Ok(0) };
     match (before, days.parse(), weekday) {
         ("", Ok(days @ 1..=27), "*" | "?") => Ok(days),
-        _ => Err("write one of `L-1` to `L-27` by itself, with `*` as the day of the week".to_owned()),
+        _ => {
+            Err("write one of `L-1` to `L-27` by itself, with `*` as the day of the week"
+                .to_owned())
+        }
     }
 }
 
@@ -388,12 +420,18 @@ impl CronField {
     /// Lists the values of a range such as `22-2`. `None` for anything else.
     fn expand_wrapping(&self, range: &str, step: usize) -> Option<String> {
         let value = |text: &str| {
-            let named = self.names.iter().position(|name| name[..3] == *text).map(|index| index as u32 + self.min);
+            let named = self
+                .names
+                .iter()
+                .position(|name| name[..3] == *text)
+                .map(|index| index as u32 + self.min);
             named.or(text.parse().ok()).filter(|value| (self.min..=self.max).contains(value))
         };
         let (first, last) = range.split_once('-')?;
         let (first, last) = (value(first)?, value(last)?);
-        let values = (first..=last + self.cycle).step_by(step).map(|value| self.min + (value - self.min) % self.cycle);
+        let values = (first..=last + self.cycle)
+            .step_by(step)
+            .map(|value| self.min + (value - self.min) % self.cycle);
         (last < first).then(|| values.map(|value| value.to_string()).collect::<Vec<_>>().join(","))
     }
 }
@@ -404,10 +442,12 @@ mod tests {
 
     /// Checks the ticks after `from`. All times are in RFC 3339.
     fn check(calendar: &str, zone: &str, from: &str, ticks: &[&str]) {
-        let read = Calendar::read(calendar, zone).unwrap_or_else(|wrong| panic!("{calendar}: {wrong:?}"));
+        let read =
+            Calendar::read(calendar, zone).unwrap_or_else(|wrong| panic!("{calendar}: {wrong:?}"));
         let text = |at: u64| Timestamp::from_millisecond(at as i64).unwrap().to_string();
         let from = ms(from);
-        let found: Vec<String> = read.ticks_after(from, ticks.len()).into_iter().map(text).collect();
+        let found: Vec<String> =
+            read.ticks_after(from, ticks.len()).into_iter().map(text).collect();
         assert_eq!(found, ticks, "{calendar} {zone}");
     }
 
@@ -417,27 +457,102 @@ mod tests {
 
     #[test]
     fn the_next_ticks() {
-        check("* * * * *", "", "2026-01-28T12:00:59.5Z", &["2026-01-28T12:01:00Z", "2026-01-28T12:02:00Z"]);
-        check("*/15 9-10 * * mon-fri", "", "2026-01-30T10:30:00Z", &["2026-01-30T10:45:00Z", "2026-02-02T09:00:00Z"]);
-        check("0 0 29 2 *", "", "2026-03-28T00:00:00Z", &["2028-02-29T00:00:00Z", "2032-02-29T00:00:00Z"]);
+        check(
+            "* * * * *",
+            "",
+            "2026-01-28T12:00:59.5Z",
+            &["2026-01-28T12:01:00Z", "2026-01-28T12:02:00Z"],
+        );
+        check(
+            "*/15 9-10 * * mon-fri",
+            "",
+            "2026-01-30T10:30:00Z",
+            &["2026-01-30T10:45:00Z", "2026-02-02T09:00:00Z"],
+        );
+        check(
+            "0 0 29 2 *",
+            "",
+            "2026-03-28T00:00:00Z",
+            &["2028-02-29T00:00:00Z", "2032-02-29T00:00:00Z"],
+        );
         check("0 0 29 2 *", "", "2096-03-01T00:00:00Z", &["2104-02-29T00:00:00Z"]);
-        check("0 0 31 * *", "", "2026-01-31T00:00:00Z", &["2026-03-31T00:00:00Z", "2026-05-31T00:00:00Z"]);
-        check("0 0 * JAN,dec 0", "", "2026-01-20T00:00:00Z", &["2026-01-25T00:00:00Z", "2026-12-06T00:00:00Z"]);
+        check(
+            "0 0 31 * *",
+            "",
+            "2026-01-31T00:00:00Z",
+            &["2026-03-31T00:00:00Z", "2026-05-31T00:00:00Z"],
+        );
+        check(
+            "0 0 * JAN,dec 0",
+            "",
+            "2026-01-20T00:00:00Z",
+            &["2026-01-25T00:00:00Z", "2026-12-06T00:00:00Z"],
+        );
         check("0 0 * * 7", "", "2026-01-28T00:00:00Z", &["2026-02-01T00:00:00Z"]);
-        check("\t5-59/15  0 * * 5-7 ", "", "2026-01-30T00:30:00Z", &["2026-01-30T00:35:00Z", "2026-01-30T00:50:00Z"]);
+        check(
+            "\t5-59/15  0 * * 5-7 ",
+            "",
+            "2026-01-30T00:30:00Z",
+            &["2026-01-30T00:35:00Z", "2026-01-30T00:50:00Z"],
+        );
         // A day needs to match only one of the day-of-month and day-of-week fields, or both if
         // either begins with `*`.
-        check("0 0 13 * FRI", "", "2026-02-07T00:00:00Z", &["2026-02-13T00:00:00Z", "2026-02-20T00:00:00Z"]);
-        check("30 7 */3 * TUE", "", "2026-01-01T00:00:00Z", &["2026-01-13T07:30:00Z", "2026-02-10T07:30:00Z"]);
-        check("0 0 13 * */5", "", "2026-02-13T00:00:00Z", &["2026-03-13T00:00:00Z", "2026-09-13T00:00:00Z"]);
-        check("0 0 29 2 */7", "", "2026-03-28T00:00:00Z", &["2032-02-29T00:00:00Z", "2060-02-29T00:00:00Z"]);
-        check("0 0 30 2 MON", "", "2026-03-28T00:00:00Z", &["2027-02-01T00:00:00Z", "2027-02-08T00:00:00Z"]);
-        check("@hourly", "", "2026-12-31T23:00:00Z", &["2027-01-01T00:00:00Z", "2027-01-01T01:00:00Z"]);
+        check(
+            "0 0 13 * FRI",
+            "",
+            "2026-02-07T00:00:00Z",
+            &["2026-02-13T00:00:00Z", "2026-02-20T00:00:00Z"],
+        );
+        check(
+            "30 7 */3 * TUE",
+            "",
+            "2026-01-01T00:00:00Z",
+            &["2026-01-13T07:30:00Z", "2026-02-10T07:30:00Z"],
+        );
+        check(
+            "0 0 13 * */5",
+            "",
+            "2026-02-13T00:00:00Z",
+            &["2026-03-13T00:00:00Z", "2026-09-13T00:00:00Z"],
+        );
+        check(
+            "0 0 29 2 */7",
+            "",
+            "2026-03-28T00:00:00Z",
+            &["2032-02-29T00:00:00Z", "2060-02-29T00:00:00Z"],
+        );
+        check(
+            "0 0 30 2 MON",
+            "",
+            "2026-03-28T00:00:00Z",
+            &["2027-02-01T00:00:00Z", "2027-02-08T00:00:00Z"],
+        );
+        check(
+            "@hourly",
+            "",
+            "2026-12-31T23:00:00Z",
+            &["2027-01-01T00:00:00Z", "2027-01-01T01:00:00Z"],
+        );
         check("@Midnight", "Asia/Kolkata", "2026-01-28T00:00:00Z", &["2026-01-28T18:30:00Z"]);
-        check("@weekly", "", "2026-01-28T00:00:00Z", &["2026-02-01T00:00:00Z", "2026-02-08T00:00:00Z"]);
+        check(
+            "@weekly",
+            "",
+            "2026-01-28T00:00:00Z",
+            &["2026-02-01T00:00:00Z", "2026-02-08T00:00:00Z"],
+        );
         check("@yearly", "", "2026-01-01T00:00:00Z", &["2027-01-01T00:00:00Z"]);
-        check("@every 1h30m", "", "2026-01-28T00:00:00.5Z", &["2026-01-28T01:30:00.5Z", "2026-01-28T03:00:00.5Z"]);
-        check("@every 90s", "", "2026-01-28T00:00:00Z", &["2026-01-28T00:01:30Z", "2026-01-28T00:03:00Z"]);
+        check(
+            "@every 1h30m",
+            "",
+            "2026-01-28T00:00:00.5Z",
+            &["2026-01-28T01:30:00.5Z", "2026-01-28T03:00:00.5Z"],
+        );
+        check(
+            "@every 90s",
+            "",
+            "2026-01-28T00:00:00Z",
+            &["2026-01-28T00:01:30Z", "2026-01-28T00:03:00Z"],
+        );
     }
 
     #[test]
@@ -463,7 +578,8 @@ mod tests {
             ("*/2 * MON", "2026-01-01", "2026-01-05 2026-01-19"),
             ("1/2 * MON", "2026-01-10", "2026-01-11 2026-01-12 2026-01-13"),
         ] {
-            let ticks: Vec<String> = days.split(' ').map(|day| format!("{day}T12:00:00Z")).collect();
+            let ticks: Vec<String> =
+                days.split(' ').map(|day| format!("{day}T12:00:00Z")).collect();
             let ticks: Vec<&str> = ticks.iter().map(String::as_str).collect();
             check(&format!("0 12 {fields}"), "", &format!("{from}T00:00:00Z"), &ticks);
         }
@@ -490,7 +606,8 @@ mod tests {
         ] {
             // The clocks change on the next day.
             let from = ms("2026-10-24T00:00:00Z");
-            let ticks = |text| Calendar::read(text, "Europe/Berlin").unwrap().ticks_after(from, 100);
+            let ticks =
+                |text| Calendar::read(text, "Europe/Berlin").unwrap().ticks_after(from, 100);
             assert_eq!(ticks(calendar), ticks(plain), "{calendar}");
         }
     }
@@ -500,23 +617,53 @@ mod tests {
         let berlin = "Europe/Berlin";
         // On 29 March, 02:00 becomes 03:00. A skipped job at a fixed time runs right after that. If
         // its minute begins with `*`, it is left out.
-        check("30 2 * * *", berlin, "2026-03-28T12:00:00Z", &["2026-03-29T01:00:00Z", "2026-03-30T00:30:00Z"]);
-        check("*/30 2 * * *", berlin, "2026-03-28T12:00:00Z", &["2026-03-30T00:00:00Z", "2026-03-30T00:30:00Z"]);
+        check(
+            "30 2 * * *",
+            berlin,
+            "2026-03-28T12:00:00Z",
+            &["2026-03-29T01:00:00Z", "2026-03-30T00:30:00Z"],
+        );
+        check(
+            "*/30 2 * * *",
+            berlin,
+            "2026-03-28T12:00:00Z",
+            &["2026-03-30T00:00:00Z", "2026-03-30T00:30:00Z"],
+        );
         let hourly = ["2026-03-29T00:00:00Z", "2026-03-29T01:00:00Z", "2026-03-29T02:00:00Z"];
         check("0 * * * *", berlin, "2026-03-28T23:30:00Z", &hourly);
         // The tick that daylight saving time skipped and the regular tick at 03:00 both fire.
         let both = ["2026-03-29T01:00:00Z", "2026-03-29T01:00:10Z", "2026-03-30T00:00:00Z"];
         check("0 2,3 * * *", berlin, "2026-03-28T12:00:00Z", &both);
-        check("0 2,14 * * *", berlin, "2026-03-28T13:00:00Z", &["2026-03-29T01:00:00Z", "2026-03-29T12:00:00Z"]);
-        check("0 2,14 * * *", berlin, "2026-10-24T13:00:00Z", &["2026-10-25T00:00:00Z", "2026-10-25T13:00:00Z"]);
+        check(
+            "0 2,14 * * *",
+            berlin,
+            "2026-03-28T13:00:00Z",
+            &["2026-03-29T01:00:00Z", "2026-03-29T12:00:00Z"],
+        );
+        check(
+            "0 2,14 * * *",
+            berlin,
+            "2026-10-24T13:00:00Z",
+            &["2026-10-25T00:00:00Z", "2026-10-25T13:00:00Z"],
+        );
         // On 25 October, 03:00 becomes 02:00. A job at a fixed time runs once, an hourly one every
         // hour.
-        check("30 2 * * *", berlin, "2026-10-24T12:00:00Z", &["2026-10-25T00:30:00Z", "2026-10-26T01:30:00Z"]);
+        check(
+            "30 2 * * *",
+            berlin,
+            "2026-10-24T12:00:00Z",
+            &["2026-10-25T00:30:00Z", "2026-10-26T01:30:00Z"],
+        );
         check("30 2 * * *", berlin, "2026-10-25T00:45:00Z", &["2026-10-26T01:30:00Z"]);
         let hourly = ["2026-10-25T00:30:00Z", "2026-10-25T01:30:00Z", "2026-10-25T02:30:00Z"];
         check("30 * * * *", berlin, "2026-10-25T00:00:00Z", &hourly);
         // Beirut has no midnight on 29 March, and Lord Howe repeats half an hour.
-        check("@daily", "Asia/Beirut", "2026-03-28T12:00:00Z", &["2026-03-28T22:00:00Z", "2026-03-29T21:00:00Z"]);
+        check(
+            "@daily",
+            "Asia/Beirut",
+            "2026-03-28T12:00:00Z",
+            &["2026-03-28T22:00:00Z", "2026-03-29T21:00:00Z"],
+        );
         let half = ["2026-04-04T14:45:00Z", "2026-04-04T15:15:00Z", "2026-04-04T16:15:00Z"];
         check("45 * * * *", "Australia/Lord_Howe", "2026-04-04T14:00:00Z", &half);
         check(
@@ -528,16 +675,32 @@ mod tests {
         // Nuuk skips the last hour of a Saturday, so that day's job runs on Sunday.
         check("30 23 * * SAT", "America/Nuuk", "2026-03-28T12:00:00Z", &["2026-03-29T01:00:00Z"]);
         // Samoa had no 30 December 2011.
-        check("0 9 * * *", "Pacific/Apia", "2011-12-29T12:00:00Z", &["2011-12-29T19:00:00Z", "2011-12-30T19:00:00Z"]);
+        check(
+            "0 9 * * *",
+            "Pacific/Apia",
+            "2011-12-29T12:00:00Z",
+            &["2011-12-29T19:00:00Z", "2011-12-30T19:00:00Z"],
+        );
     }
 
     #[test]
     fn every_tick_is_later() {
-        for (calendar, from) in [("*/7 * * * *", "2026-10-24T20:00:00Z"), ("15,45 1-3 * * *", "2026-03-27T00:00:00Z")] {
-            for zone in ["", "Europe/Berlin", "America/St_Johns", "Australia/Lord_Howe", "America/Sao_Paulo"] {
+        for (calendar, from) in
+            [("*/7 * * * *", "2026-10-24T20:00:00Z"), ("15,45 1-3 * * *", "2026-03-27T00:00:00Z")]
+        {
+            for zone in [
+                "",
+                "Europe/Berlin",
+                "America/St_Johns",
+                "Australia/Lord_Howe",
+                "America/Sao_Paulo",
+            ] {
                 let read = Calendar::read(calendar, zone).unwrap();
                 let ticks = read.ticks_after(ms(from), 200);
-                assert!(ticks.len() == 200 && ticks.is_sorted_by(|a, b| a < b), "{calendar} {zone}");
+                assert!(
+                    ticks.len() == 200 && ticks.is_sorted_by(|a, b| a < b),
+                    "{calendar} {zone}"
+                );
             }
         }
         let read = Calendar::read("0 0 * * *", "").unwrap();
@@ -549,17 +712,66 @@ mod tests {
     fn the_last_of_several_due_ticks_is_found() {
         let last = |calendar: &str, zone: &str, from: &str, now: &str, expected: &str| {
             let read = Calendar::read(calendar, zone).unwrap();
-            let found = Timestamp::from_millisecond(read.last_until(ms(from), ms(now)) as i64).unwrap();
+            let found =
+                Timestamp::from_millisecond(read.last_until(ms(from), ms(now)) as i64).unwrap();
             assert_eq!(found.to_string(), expected, "{calendar}");
         };
-        last("@every 10s", "", "2026-01-01T00:00:03Z", "2026-01-01T00:00:12.9Z", "2026-01-01T00:00:03Z");
-        last("@every 10s", "", "2026-01-01T00:00:03Z", "2026-02-01T00:00:13Z", "2026-02-01T00:00:13Z");
-        last("* * * * *", "", "2026-01-01T00:00:00Z", "2026-01-01T00:00:59Z", "2026-01-01T00:00:00Z");
-        last("* * * * *", "", "2026-01-01T00:00:00Z", "2026-01-01T00:02:00Z", "2026-01-01T00:02:00Z");
-        last("* * * * *", "", "2020-01-01T00:00:00Z", "2026-01-01T00:02:10Z", "2026-01-01T00:02:00Z");
-        last("0 0 29 2 *", "", "2020-02-29T00:00:00Z", "2031-01-01T00:00:00Z", "2028-02-29T00:00:00Z");
-        last("0 0 1 1 *", "", "2026-01-01T00:00:00Z", "2026-12-31T00:00:00Z", "2026-01-01T00:00:00Z");
-        last("30 2 * * *", "Europe/Berlin", "2026-03-01T01:30:00Z", "2026-03-29T01:00:10Z", "2026-03-29T01:00:00Z");
+        last(
+            "@every 10s",
+            "",
+            "2026-01-01T00:00:03Z",
+            "2026-01-01T00:00:12.9Z",
+            "2026-01-01T00:00:03Z",
+        );
+        last(
+            "@every 10s",
+            "",
+            "2026-01-01T00:00:03Z",
+            "2026-02-01T00:00:13Z",
+            "2026-02-01T00:00:13Z",
+        );
+        last(
+            "* * * * *",
+            "",
+            "2026-01-01T00:00:00Z",
+            "2026-01-01T00:00:59Z",
+            "2026-01-01T00:00:00Z",
+        );
+        last(
+            "* * * * *",
+            "",
+            "2026-01-01T00:00:00Z",
+            "2026-01-01T00:02:00Z",
+            "2026-01-01T00:02:00Z",
+        );
+        last(
+            "* * * * *",
+            "",
+            "2020-01-01T00:00:00Z",
+            "2026-01-01T00:02:10Z",
+            "2026-01-01T00:02:00Z",
+        );
+        last(
+            "0 0 29 2 *",
+            "",
+            "2020-02-29T00:00:00Z",
+            "2031-01-01T00:00:00Z",
+            "2028-02-29T00:00:00Z",
+        );
+        last(
+            "0 0 1 1 *",
+            "",
+            "2026-01-01T00:00:00Z",
+            "2026-12-31T00:00:00Z",
+            "2026-01-01T00:00:00Z",
+        );
+        last(
+            "30 2 * * *",
+            "Europe/Berlin",
+            "2026-03-01T01:30:00Z",
+            "2026-03-29T01:00:10Z",
+            "2026-03-29T01:00:00Z",
+        );
     }
 
     #[test]
@@ -579,7 +791,10 @@ mod tests {
         let large = "a step of 90 is too large for this field: use `@every` for such an interval";
         check("*/90 * * * *", &format!("field 1, the minute (0 to 59), is `*/90`: {large}"));
         let alone = "write one of `L-1` to `L-27` by itself, with `*` as the day of the week";
-        check("0 0 L-3 * MON", &format!("field 3, the day of the month (1 to 31), is `L-3`: {alone}"));
+        check(
+            "0 0 L-3 * MON",
+            &format!("field 3, the day of the month (1 to 31), is `L-3`: {alone}"),
+        );
         let invalid = [
             "1,,2 */0 */ H/5 ä",
             "24 MON L 25-2 22-2/0",
@@ -604,16 +819,31 @@ mod tests {
         check("@reboot", "`@reboot` has no time: let the program enqueue its job when it starts");
         check("@noon", &format!("unknown name `@noon`: use {known}"));
         check("@every", "`@every ` needs a length of whole numbers, such as 90s, 15m or 1h30m");
-        check("@every 10", "`@every 10` needs a length of whole numbers, such as 90s, 15m or 1h30m");
-        check("@every 1.5h", "`@every 1.5h` needs a length of whole numbers, such as 90s, 15m or 1h30m");
-        check("@every 5ä", "`@every 5ä` needs a length of whole numbers, such as 90s, 15m or 1h30m");
+        check(
+            "@every 10",
+            "`@every 10` needs a length of whole numbers, such as 90s, 15m or 1h30m",
+        );
+        check(
+            "@every 1.5h",
+            "`@every 1.5h` needs a length of whole numbers, such as 90s, 15m or 1h30m",
+        );
+        check(
+            "@every 5ä",
+            "`@every 5ä` needs a length of whole numbers, such as 90s, 15m or 1h30m",
+        );
         check("@every 0s", "`@every 0s` is not between a second and 366 days");
         check("@every 367d", "`@every 367d` is not between a second and 366 days");
         let huge = "@every 99999999999999999d";
-        check(huge, "`@every 99999999999999999d` needs a length of whole numbers, such as 90s, 15m or 1h30m");
+        check(
+            huge,
+            "`@every 99999999999999999d` needs a length of whole numbers, such as 90s, 15m or 1h30m",
+        );
         let zone = Calendar::read("@daily", "Mars/Olympus").unwrap_err();
         assert_eq!(zone.field, "time_zone");
-        assert_eq!(zone.reason, "`Mars/Olympus` is not the name of a time zone, such as `Europe/Berlin`");
+        assert_eq!(
+            zone.reason,
+            "`Mars/Olympus` is not the name of a time zone, such as `Europe/Berlin`"
+        );
     }
 
     /// The minutes in which cronie starts a job, computed the way cronie does: it wakes every
@@ -671,7 +901,9 @@ mod tests {
             "30 1 */2 * *",
             "0 3 1-7 * SUN",
         ];
-        let year = |year: i16| Date::constant(year, 1, 1).to_zoned_datetime(TimeZone::UTC).unwrap().timestamp();
+        let year = |year: i16| {
+            Date::constant(year, 1, 1).to_zoned_datetime(TimeZone::UTC).unwrap().timestamp()
+        };
         for zone in zones {
             let zone = read_zone(zone).unwrap();
             for change in zone.following(year(2011)).take(3) {
@@ -680,12 +912,21 @@ mod tests {
                 for calendar in calendars {
                     let read = Calendar { rule: read_rule(calendar).unwrap(), zone: zone.clone() };
                     let CalendarRule::Cron(cron) = &read.rule else { unreachable!() };
-                    let (after, last) = ((from as u64 + 1) * MINUTE - 1, (until as u64 + 1) * MINUTE);
-                    let ticks = std::iter::successors(read.next_after(after), |tick| read.next_after(*tick));
-                    let ours: Vec<i64> =
-                        ticks.take_while(|tick| *tick < last).map(|tick| (tick / MINUTE) as i64).collect();
+                    let (after, last) =
+                        ((from as u64 + 1) * MINUTE - 1, (until as u64 + 1) * MINUTE);
+                    let ticks = std::iter::successors(read.next_after(after), |tick| {
+                        read.next_after(*tick)
+                    });
+                    let ours: Vec<i64> = ticks
+                        .take_while(|tick| *tick < last)
+                        .map(|tick| (tick / MINUTE) as i64)
+                        .collect();
                     let at = Timestamp::from_second(change * 60).unwrap();
-                    assert_eq!(ours, cronie(cron, &zone, from, until), "{calendar} {zone:?} at {at}");
+                    assert_eq!(
+                        ours,
+                        cronie(cron, &zone, from, until),
+                        "{calendar} {zone:?} at {at}"
+                    );
                 }
             }
         }

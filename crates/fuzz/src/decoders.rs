@@ -16,7 +16,12 @@ type Decoder = (fn(&[u8]), fn() -> Vec<Vec<u8>>);
 const DECODERS: [Decoder; 8] = [
     (batch, || golden("batch").collect()),
     (reply, || golden("reply").collect()),
-    (handshake, || vec![PeerRefusal { kind: RefusalKind::Fatal, reason: "no".to_owned() }.encode(), vec![1; 200]]),
+    (handshake, || {
+        vec![
+            PeerRefusal { kind: RefusalKind::Fatal, reason: "no".to_owned() }.encode(),
+            vec![1; 200],
+        ]
+    }),
     (message, message_seeds),
     (tenure_api_zookeeper::requests::fuzz, zookeeper_seeds),
     (tenure_api_consul::fuzz, consul_seeds),
@@ -35,7 +40,11 @@ pub(crate) fn run(input: &[u8]) {
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let numbered = DECODERS.iter().zip(0..);
-    numbered.flat_map(|((_, seeds), number)| seeds().into_iter().map(move |it| [vec![number], it].concat())).collect()
+    numbered
+        .flat_map(|((_, seeds), number)| {
+            seeds().into_iter().map(move |it| [vec![number], it].concat())
+        })
+        .collect()
 }
 
 fn texts(texts: &[&str]) -> Vec<Vec<u8>> {
@@ -62,7 +71,8 @@ fn handshake(input: &[u8]) {
 
 /// The request of each method of the native API and of etcd's.
 static REQUESTS: LazyLock<Vec<&MessageLayout>> = LazyLock::new(|| {
-    let services = descriptors().services().filter(|service| !service.full_name().starts_with("grpc."));
+    let services =
+        descriptors().services().filter(|service| !service.full_name().starts_with("grpc."));
     let methods = services.flat_map(|service| service.methods().collect::<Vec<_>>());
     methods.map(|method| MessageLayout::named(method.input().full_name())).collect()
 });
@@ -73,14 +83,22 @@ fn message(input: &[u8]) {
     let layout = REQUESTS[usize::from(*number) % REQUESTS.len()];
     let _ = (json::check(input), json::write(layout, input));
     if let Ok(message) = json::read(layout, input) {
-        assert!(json::write(layout, &message).is_some(), "what JSON was converted to is a {}", layout.name);
+        assert!(
+            json::write(layout, &message).is_some(),
+            "what JSON was converted to is a {}",
+            layout.name
+        );
     }
 }
 
 fn message_seeds() -> Vec<Vec<u8>> {
     let seeds = REQUESTS.iter().zip(0..=u8::MAX).flat_map(|(layout, number)| {
         let values = ["1", "\"YQ==\"", "[{}]"].into_iter().cycle();
-        let objects = layout.fields.iter().zip(values).map(|(field, value)| format!("{{\"{}\": {value}}}", field.name));
+        let objects = layout
+            .fields
+            .iter()
+            .zip(values)
+            .map(|(field, value)| format!("{{\"{}\": {value}}}", field.name));
         objects.map(move |object| [&[number], object.as_bytes()].concat())
     });
     seeds.collect()
@@ -102,7 +120,12 @@ fn consul_seeds() -> Vec<Vec<u8>> {
     let query = b"\0\x01\x01\0\0\x01\0\0\0\0\0\0\x03web\x07service\x06consul\0\0\x21\0\x01";
     let registration = r#"{"Node": "n", "Address": "::1", "Service": {"Service": "web", "Port": 80, "Tags": ["a"]},
         "Check": {"Name": "c", "Definition": {"HTTP": "http://a/", "Interval": "1.5s"}}}"#;
-    vec![filter.into(), query.into(), registration.into(), b"\x80\x02\x82\xa3Key\xa1k\xa5Value\xa1v".into()]
+    vec![
+        filter.into(),
+        query.into(),
+        registration.into(),
+        b"\x80\x02\x82\xa3Key\xa1k\xa5Value\xa1v".into(),
+    ]
 }
 
 fn calendar(input: &[u8]) {
@@ -116,7 +139,9 @@ fn calendar(input: &[u8]) {
 
 fn schema(input: &[u8]) {
     let Ok((schema, value)) = serde_json::from_slice(input) else { return };
-    let check = || tenure_json_schema::Schema::read(&schema).map(|schema| schema.check(&value).is_ok()).is_ok();
+    let check = || {
+        tenure_json_schema::Schema::read(&schema).map(|schema| schema.check(&value).is_ok()).is_ok()
+    };
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().stack_size(tenure_json_schema::STACK_BYTES);
         thread.spawn_scoped(scope, check).expect("a thread starts");

@@ -24,9 +24,14 @@ pub static TARGETS: [Target; 3] = [
 
 /// The stored encodings whose names begin with `prefix`, from the tests of the state machine.
 fn golden(prefix: &str) -> impl Iterator<Item = Vec<u8>> {
-    let lines = include_str!("../../machine/tests/it/golden.txt").lines().filter(move |it| it.starts_with(prefix));
+    let lines = include_str!("../../machine/tests/it/golden.txt")
+        .lines()
+        .filter(move |it| it.starts_with(prefix));
     lines.filter_map(|line| line.rsplit_once(": ")).map(|(_, hex)| {
-        (0..hex.len()).step_by(2).filter_map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok()).collect()
+        (0..hex.len())
+            .step_by(2)
+            .filter_map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok())
+            .collect()
     })
 }
 
@@ -37,7 +42,8 @@ mod tests {
     /// The name of each file in `regressions` begins with its target.
     #[test]
     fn stored_inputs_pass() {
-        for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/regressions")).unwrap() {
+        for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/regressions")).unwrap()
+        {
             let file = file.unwrap();
             let name = file.file_name().into_string().unwrap();
             let target = TARGETS.iter().find(|target| name.starts_with(target.name)).unwrap();

@@ -53,11 +53,17 @@ fn is_from_caller(op: &Op) -> bool {
 /// Decodes a step into a pause and transactions. If it is a read, runs it and returns `None`.
 fn decode_or_read(machine: &Machine, step: &[u8]) -> Option<(u64, Vec<Txn>)> {
     if let Ok(mut batch) = Batch::decode(step) {
-        batch.txns.retain(|txn| &*txn.principal != SYSTEM && txn.then.iter().chain(&txn.otherwise).all(is_from_caller));
+        batch.txns.retain(|txn| {
+            &*txn.principal != SYSTEM && txn.then.iter().chain(&txn.otherwise).all(is_from_caller)
+        });
         return Some((batch.stamp.0, batch.txns));
     }
     let (number, message) = step.split_first()?;
-    let query = Query::read(Query::PATHS[usize::from(*number) % Query::PATHS.len()], message.to_vec().into()).ok()?;
+    let query = Query::read(
+        Query::PATHS[usize::from(*number) % Query::PATHS.len()],
+        message.to_vec().into(),
+    )
+    .ok()?;
     let _ = query.run(&QueryContext::new(machine, NamespaceId::DEFAULT));
     None
 }
@@ -68,9 +74,17 @@ pub(crate) fn apply(input: &[u8]) {
     apply_entry(
         &mut machine,
         0,
-        vec![Txn::of_member(Op::Genesis { cluster: 1, issuer: [1; 16], cluster_version: CLUSTER_VERSION })],
+        vec![Txn::of_member(Op::Genesis {
+            cluster: 1,
+            issuer: [1; 16],
+            cluster_version: CLUSTER_VERSION,
+        })],
     );
-    apply_entry(&mut machine, 0, vec![Txn::of_member(Op::SetLimit { limit: Limit::MemoryBytes, value: MEMORY_LIMIT })]);
+    apply_entry(
+        &mut machine,
+        0,
+        vec![Txn::of_member(Op::SetLimit { limit: Limit::MemoryBytes, value: MEMORY_LIMIT })],
+    );
     for step in steps(input) {
         if let Some((pause_ms, txns)) = decode_or_read(&machine, step) {
             apply_entry(&mut machine, pause_ms % PAUSE_MAX_MS, txns);
@@ -92,7 +106,14 @@ fn apply_entry(machine: &mut Machine, pause_ms: u64, txns: Vec<Txn>) {
     let stamp = machine.stamp().plus(pause_ms);
     let origin = Origin { member: MemberId(1), boot: 1, first: at.index.0 << 16 };
     let wall = WallTime(WALL_MS + stamp.0);
-    let batch = Batch { cluster_version: machine.cluster_version(), stamp, wall, leaderless_ms: 0, origin, txns };
+    let batch = Batch {
+        cluster_version: machine.cluster_version(),
+        stamp,
+        wall,
+        leaderless_ms: 0,
+        origin,
+        txns,
+    };
     machine.apply(at, batch, &mut ApplyOutput::default()).expect("no request stops a member");
 }
 
@@ -121,9 +142,11 @@ pub(crate) fn submit(input: &[u8]) {
 
 fn open(disk: &SimDisk, boot: u64) -> Member<SimDisk> {
     let mut config = Config::alone(MemberId(1), "fuzzed", boot, [1; 32]);
-    (config.first_segment_bytes, config.segment_bytes, config.snapshot_log_bytes) = (64 << 10, 64 << 10, 2 << 10);
+    (config.first_segment_bytes, config.segment_bytes, config.snapshot_log_bytes) =
+        (64 << 10, 64 << 10, 2 << 10);
     config.memory.hard = MEMORY_LIMIT;
-    let mut member = Member::open(disk.clone(), config, Millis(0)).expect("a member opens its own directory");
+    let mut member =
+        Member::open(disk.clone(), config, Millis(0)).expect("a member opens its own directory");
     // The first entries give the cluster its identity, its cluster version and its limits.
     (0..4).for_each(|_| poll(&mut member, disk, 0));
     assert_eq!(member.machine().cluster_version(), CLUSTER_VERSION);
@@ -142,15 +165,25 @@ fn poll(member: &mut Member<SimDisk>, disk: &SimDisk, now: u64) {
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     static SENT: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
     fn record(request: &mut world::ApiRequest<'_>) {
-        let batch = Batch { stamp: LogTime(200), txns: vec![request.txn.clone()], ..Batch::default() };
+        let batch =
+            Batch { stamp: LogTime(200), txns: vec![request.txn.clone()], ..Batch::default() };
         SENT.lock().expect("no thread has panicked").push(batch.encode());
     }
-    let join = |steps: &[Vec<u8>]| steps.iter().flat_map(|step| [step, &SEPARATOR[..]].concat()).collect();
+    let join =
+        |steps: &[Vec<u8>]| steps.iter().flat_map(|step| [step, &SEPARATOR[..]].concat()).collect();
     let mut seeds: Vec<Vec<u8>> = golden("batch").map(|batch| join(&[batch])).collect();
-    seeds.push(join(&(0..=u8::MAX).take(Query::PATHS.len()).map(|number| vec![number]).collect::<Vec<_>>()));
+    seeds.push(join(
+        &(0..=u8::MAX).take(Query::PATHS.len()).map(|number| vec![number]).collect::<Vec<_>>(),
+    ));
     for seed in 0..6 {
         let (tree, consul) = (seed % 3 == 1, seed % 3 == 2);
-        let options = Options { alone: true, tree, consul, tamper_request: Some(record), ..Options::default() };
+        let options = Options {
+            alone: true,
+            tree,
+            consul,
+            tamper_request: Some(record),
+            ..Options::default()
+        };
         world::run(seed, options).expect("the simulation passes");
         let mut sent = std::mem::take(&mut *SENT.lock().expect("no thread has panicked"));
         sent.retain(|step| step.len() < 1 << 10);

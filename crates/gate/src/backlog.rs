@@ -139,17 +139,21 @@ mod tests {
         for _ in 0..2 * FIRST_CONNECTIONS {
             streams.push(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
         }
-        let mut waits: Vec<_> = streams.iter().map(|stream| Box::pin(backlog.wait_for_accept(stream))).collect();
+        let mut waits: Vec<_> =
+            streams.iter().map(|stream| Box::pin(backlog.wait_for_accept(stream))).collect();
         for wait in &mut waits {
             assert!(timeout(Duration::ZERO, wait).await.is_err());
         }
-        let accepted: Vec<_> = (0..=FIRST_CONNECTIONS).map(|_| listener.accept().unwrap()).collect();
+        let accepted: Vec<_> =
+            (0..=FIRST_CONNECTIONS).map(|_| listener.accept().unwrap()).collect();
         drop(listener);
         for (number, wait) in waits.into_iter().enumerate().rev() {
             assert_eq!(wait.await.is_ok(), number < accepted.len(), "connection {number}");
         }
         let busy = TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(busy.local_addr().unwrap()).await.unwrap();
-        assert!(tokio::join!(backlog.wait_for_accept(&stream), async { backlog.close() }).0.is_err());
+        assert!(
+            tokio::join!(backlog.wait_for_accept(&stream), async { backlog.close() }).0.is_err()
+        );
     }
 }

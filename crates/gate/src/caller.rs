@@ -23,8 +23,10 @@ use crate::config::{self, KeyLocation, Profile, Route};
 
 /// Cookies with these words in their names belong to a login: `.AspNetCore.Identity.Application`,
 /// `wordpress_logged_in_...`, `_shop_key` of Phoenix.
-const COOKIE_WORDS: [&str; 12] =
-    ["sess", "sid", "auth", "token", "jwt", "identity", "aspnet", "login", "logged", "user", "_key", "cakephp"];
+const COOKIE_WORDS: [&str; 12] = [
+    "sess", "sid", "auth", "token", "jwt", "identity", "aspnet", "login", "logged", "user", "_key",
+    "cakephp",
+];
 /// Headers with these words in their names are credentials. Many proxies and services have their
 /// own.
 const HEADER_WORDS: [&str; 13] = [
@@ -87,7 +89,10 @@ impl Caller {
     /// no name.
     pub(crate) fn named(name: &str) -> Self {
         let is_known = !name.is_empty() && !is_placeholder(name) && !is_guest(name);
-        Self::new(Some(if is_known { format!("user {}", escape_word(name)) } else { GUEST.to_owned() }), b"")
+        Self::new(
+            Some(if is_known { format!("user {}", escape_word(name)) } else { GUEST.to_owned() }),
+            b"",
+        )
     }
 
     /// The caller of a request. `in_query` has the credentials from its query.
@@ -102,12 +107,16 @@ impl Caller {
             }
             // All webhook requests count as one caller: each attempt may have a new signature, and
             // the response is not confidential.
-            None if route.profile == Profile::Webhook => return Self::new(Some("webhook".to_owned()), b""),
+            None if route.profile == Profile::Webhook => {
+                return Self::new(Some("webhook".to_owned()), b"");
+            }
             Some(config::CallerSource::Check(_)) | None => {}
         }
-        let has_key = |name: &HeaderName| matches!(&route.key, KeyLocation::Header(key) if key == name);
-        let is_relevant =
-            |name: &HeaderName| is_credential(name) && !has_key(name) && !is_missing(&joined(headers, name));
+        let has_key =
+            |name: &HeaderName| matches!(&route.key, KeyLocation::Header(key) if key == name);
+        let is_relevant = |name: &HeaderName| {
+            is_credential(name) && !has_key(name) && !is_missing(&joined(headers, name))
+        };
         let mut names: Vec<&HeaderName> = headers.keys().filter(|name| is_relevant(name)).collect();
         names.sort_unstable_by_key(|name| name.as_str());
         let mut credentials = in_query.as_bytes().to_vec();
@@ -118,7 +127,9 @@ impl Caller {
         }
         let authorization = joined(headers, &AUTHORIZATION);
         if is_missing(&authorization) {
-            credentials.extend_from_slice(cookies(headers, |name| has_word(name, &COOKIE_WORDS)).as_bytes());
+            credentials.extend_from_slice(
+                cookies(headers, |name| has_word(name, &COOKIE_WORDS)).as_bytes(),
+            );
             let name = credentials.is_empty().then(|| GUEST.to_owned());
             return Self::new(name, &credentials);
         }
@@ -168,14 +179,15 @@ pub(crate) fn is_credential(name: &HeaderName) -> bool {
         header::USER_AGENT,
         tenure_client::http::IDEMPOTENCY_KEY,
     ];
-    let is_usual =
-        USUAL.contains(name) || matches!(name.as_str(), "x-forwarded-for" | "x-forwarded-host" | "x-forwarded-proto");
+    let is_usual = USUAL.contains(name)
+        || matches!(name.as_str(), "x-forwarded-for" | "x-forwarded-host" | "x-forwarded-proto");
     !is_usual && has_word(name.as_str(), &HEADER_WORDS)
 }
 
 fn has_word(name: &str, words: &[&str]) -> bool {
     let name = name.to_ascii_lowercase();
-    words.iter().any(|word| name.contains(word)) && !OTHER_WORDS.iter().any(|word| name.contains(word))
+    words.iter().any(|word| name.contains(word))
+        && !OTHER_WORDS.iter().any(|word| name.contains(word))
 }
 
 /// Escapes spaces, because a space separates the parts of a name.
@@ -190,8 +202,11 @@ fn joined(headers: &HeaderMap, name: &HeaderName) -> Vec<u8> {
 /// The matching cookies as `NAME=VALUE`, sorted by name.
 fn cookies(headers: &HeaderMap, fits: impl Fn(&str) -> bool) -> String {
     let all = String::from_utf8_lossy(&joined(headers, &COOKIE)).replace('\n', ";");
-    let mut found: Vec<&str> =
-        all.split(';').map(str::trim).filter(|pair| pair.split_once('=').is_some_and(|(name, _)| fits(name))).collect();
+    let mut found: Vec<&str> = all
+        .split(';')
+        .map(str::trim)
+        .filter(|pair| pair.split_once('=').is_some_and(|(name, _)| fits(name)))
+        .collect();
     found.sort_unstable();
     found.join(";")
 }
@@ -205,7 +220,9 @@ fn basic_user(encoded: &str) -> Option<String> {
 /// The issuer and the subject of a JWT.
 fn jwt_subject(token: &str) -> Option<String> {
     let mut parts = token.split('.');
-    let (Some(_), Some(claims), Some(_), None) = (parts.next(), parts.next(), parts.next(), parts.next()) else {
+    let (Some(_), Some(claims), Some(_), None) =
+        (parts.next(), parts.next(), parts.next(), parts.next())
+    else {
         return None;
     };
     let claims = URL_SAFE_NO_PAD.decode(claims.trim_end_matches('=')).ok()?;
@@ -230,15 +247,20 @@ mod tests {
     use super::*;
 
     fn caller(headers: &[(&'static str, &str)]) -> Caller {
-        let headers = headers.iter().map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
+        let headers = headers
+            .iter()
+            .map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
         Caller::of(&Route::default(), &headers.collect(), "")
     }
 
     #[test]
     fn callers_are_identified_by_name_and_proof() {
-        let basic = |text: &str| format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(text));
+        let basic = |text: &str| {
+            format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(text))
+        };
         let (one, other) = (basic("ann:1"), basic("ann:2"));
-        let (one, other) = (caller(&[("authorization", &one)]), caller(&[("authorization", &other)]));
+        let (one, other) =
+            (caller(&[("authorization", &one)]), caller(&[("authorization", &other)]));
         assert_eq!((one.name.as_deref(), one.name == other.name), (Some("basic ann"), true));
         assert_ne!(one.proof, other.proof);
 
@@ -247,11 +269,17 @@ mod tests {
         assert_eq!(caller(&[("authorization", &token)]).name.as_deref(), Some("jwt https://id 7"));
         assert_eq!(caller(&[("authorization", "Bearer opaque")]).name, None);
         let key = caller(&[("x-api-key", "1"), ("user-agent", "curl"), ("x-csrf-token", "5")]);
-        assert_eq!((key.name.as_deref(), &key), (None, &caller(&[("x-api-key", "1"), ("x-csrf-token", "6")])));
+        assert_eq!(
+            (key.name.as_deref(), &key),
+            (None, &caller(&[("x-api-key", "1"), ("x-csrf-token", "6")]))
+        );
         assert_ne!(key, caller(&[("x-api-key", "2")]));
         assert_eq!(caller(&[("idempotency-key", "1"), ("x-idempotency-key", "1")]), caller(&[]));
         assert_eq!(Caller::named("a b").name.as_deref(), Some("user a%20b"));
-        assert_eq!(["", "undefined", "Anonymous"].map(|name| Caller::named(name).name.unwrap()), [GUEST; 3]);
+        assert_eq!(
+            ["", "undefined", "Anonymous"].map(|name| Caller::named(name).name.unwrap()),
+            [GUEST; 3]
+        );
     }
 
     #[test]
@@ -265,7 +293,11 @@ mod tests {
 
     #[test]
     fn values_that_change_with_each_try_are_not_credentials() {
-        let one = caller(&[("authorization", "Bearer opaque"), ("sec-fetch-user", "?1"), ("x-captcha-token", "1")]);
+        let one = caller(&[
+            ("authorization", "Bearer opaque"),
+            ("sec-fetch-user", "?1"),
+            ("x-captcha-token", "1"),
+        ]);
         assert_eq!(one, caller(&[("authorization", "Bearer opaque"), ("x-captcha-token", "2")]));
         assert_eq!(caller(&[("cookie", "_hjSession_3=a; _uetsid=b; __stripe_sid=c")]), caller(&[]));
     }
@@ -274,7 +306,10 @@ mod tests {
     fn a_query_may_hold_credentials() {
         let ignored = ["?sent".to_owned(), "/to".to_owned()];
         let split = |query: &str| split_query(query, &ignored);
-        assert_eq!(split("to=a&sent=1&access_token=x&b"), ("to=a&b".to_owned(), "access_token=x".to_owned()));
+        assert_eq!(
+            split("to=a&sent=1&access_token=x&b"),
+            ("to=a&b".to_owned(), "access_token=x".to_owned())
+        );
         let of = |query| Caller::of(&Route::default(), &HeaderMap::new(), query);
         assert_eq!((of("api_key=1").name, of("").name.as_deref()), (None, Some(GUEST)));
         assert_ne!(of("api_key=1"), of("api_key=2"));
@@ -285,7 +320,10 @@ mod tests {
         let site = |host: &str| super::site(&[(HOST, host.parse().unwrap())].into_iter().collect());
         assert_eq!([site("Shop.example:8080"), site("shop.example.")], ["shop.example"; 2]);
         assert_eq!((site("127.0.0.1:1"), site("[::1]:2"), site("localhost")), Default::default());
-        let proxied = [(HOST, "10.0.0.7:8080"), (HeaderName::from_static("x-forwarded-host"), "Shop.example, gate")];
+        let proxied = [
+            (HOST, "10.0.0.7:8080"),
+            (HeaderName::from_static("x-forwarded-host"), "Shop.example, gate"),
+        ];
         let proxied = proxied.into_iter().map(|(name, host)| (name, host.parse().unwrap()));
         assert_eq!(super::site(&proxied.collect()), "shop.example");
     }

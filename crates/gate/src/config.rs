@@ -14,13 +14,14 @@ use http::{HeaderName, HeaderValue, Method};
 use serde::Deserialize;
 use serde::de::Error as _;
 use tenure_client::http::{
-    KEY_RETENTION, MAX_BODY, RETENTION, Retry, StatusPolicy, WAIT, is_login, keep_errors, percent_decoded, standard,
-    success_only,
+    KEY_RETENTION, MAX_BODY, RETENTION, Retry, StatusPolicy, WAIT, is_login, keep_errors,
+    percent_decoded, standard, success_only,
 };
 use tenure_client::units;
 
 /// The default page that explains idempotency keys.
-const DEFAULT_DOCUMENTATION: &str = "https://datatracker.ietf.org/doc/draft-ietf-httpapi-idempotency-key-header/";
+const DEFAULT_DOCUMENTATION: &str =
+    "https://datatracker.ietf.org/doc/draft-ietf-httpapi-idempotency-key-header/";
 
 /// The usual methods.
 pub(crate) const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
@@ -164,14 +165,16 @@ impl Route {
 
     /// The advice after an unknown outcome. A retry is useful if it runs again, or asks the hook.
     pub(crate) fn retry_if_unknown(&self) -> Retry {
-        let needs_person = self.on_unknown() == tenure_client::OnUnknown::Ask && self.settle.is_none();
+        let needs_person =
+            self.on_unknown() == tenure_client::OnUnknown::Ask && self.settle.is_none();
         if needs_person { Retry::Ask } else { Retry::SameKey }
     }
 
     /// True if this route's key settings apply to a method. The pattern may match other methods
     /// too.
     pub(crate) fn is_for(&self, method: &Method) -> bool {
-        [Method::POST, Method::PATCH].contains(method) || self.pattern.method.as_ref() == Some(method)
+        [Method::POST, Method::PATCH].contains(method)
+            || self.pattern.method.as_ref() == Some(method)
     }
 
     pub(crate) fn requires_key(&self, method: &Method) -> bool {
@@ -186,12 +189,18 @@ impl Route {
     /// Rejects settings that have no effect. `given` contains only the settings of this route,
     /// without inherited ones.
     fn check_effects(&self, given: &toml::Table) -> Result<(), String> {
-        let none = |name: &str, reason: &str| Err(format!("`{name}` has no effect {reason}: remove one of them"));
-        let names = || given.keys().filter(|name| !["match", "timeout", "ignore_key"].contains(&name.as_str()));
+        let none = |name: &str, reason: &str| {
+            Err(format!("`{name}` has no effect {reason}: remove one of them"))
+        };
+        let names = || {
+            given.keys().filter(|name| !["match", "timeout", "ignore_key"].contains(&name.as_str()))
+        };
         if let Some(method) = self.pattern.method.as_ref().filter(|method| method.is_safe())
             && let Some(name) = names().next()
         {
-            return Err(format!("`{name}` has no effect on {method}, which changes nothing and needs no key"));
+            return Err(format!(
+                "`{name}` has no effect on {method}, which changes nothing and needs no key"
+            ));
         }
         if self.ignore_key == Some(true)
             && let Some(name) = names().find(|name| *name != "fence")
@@ -201,13 +210,33 @@ impl Route {
         let is_event = self.profile == Profile::Webhook;
         let has_field = self.ignore_fields.iter().any(|field| field.starts_with('/'));
         let pairs = [
-            ("keep_cookies", self.keep_cookies && self.store == Store::Status, "with `store = \"status\"`"),
-            ("on_unknown", is_event, "with `profile = \"webhook\"`, where the next try always runs"),
+            (
+                "keep_cookies",
+                self.keep_cookies && self.store == Store::Status,
+                "with `store = \"status\"`",
+            ),
+            (
+                "on_unknown",
+                is_event,
+                "with `profile = \"webhook\"`, where the next try always runs",
+            ),
             ("settle", is_event, "with `profile = \"webhook\"`, where the next try always runs"),
             ("settle", self.on_unknown == OnUnknown::Retry, "with `on_unknown = \"retry\"`"),
-            ("ignore_fields", is_event && has_field, "with `profile = \"webhook\"`, which only compares the key"),
-            ("pass_key", self.pass_key && matches!(self.key, KeyLocation::Body(_)), "where the key is in the body"),
-            ("key_retention", self.key_retention < self.retention, "where it is shorter than `retention`"),
+            (
+                "ignore_fields",
+                is_event && has_field,
+                "with `profile = \"webhook\"`, which only compares the key",
+            ),
+            (
+                "pass_key",
+                self.pass_key && matches!(self.key, KeyLocation::Body(_)),
+                "where the key is in the body",
+            ),
+            (
+                "key_retention",
+                self.key_retention < self.retention,
+                "where it is shorter than `retention`",
+            ),
         ];
         match pairs.into_iter().find(|(name, is_void, _)| *is_void && given.contains_key(*name)) {
             Some((name, _, reason)) => none(name, reason),
@@ -283,7 +312,11 @@ impl TryFrom<String> for KeyLocation {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        if text.starts_with('/') { Ok(Self::Body(text)) } else { header_name(&text).map(Self::Header) }
+        if text.starts_with('/') {
+            Ok(Self::Body(text))
+        } else {
+            header_name(&text).map(Self::Header)
+        }
     }
 }
 
@@ -306,8 +339,12 @@ impl TryFrom<String> for CallerSource {
         match text.split_once(':') {
             Some(("header", name)) => header_name(name).map(Self::Header),
             Some(("cookie", name)) => Ok(Self::Cookie(name.to_owned())),
-            Some(("check", pointer)) if pointer.starts_with('/') => Ok(Self::Check(pointer.to_owned())),
-            _ => Err(format!("`{text}` does not identify a caller: use header:NAME, cookie:NAME or check:/FIELD")),
+            Some(("check", pointer)) if pointer.starts_with('/') => {
+                Ok(Self::Check(pointer.to_owned()))
+            }
+            _ => Err(format!(
+                "`{text}` does not identify a caller: use header:NAME, cookie:NAME or check:/FIELD"
+            )),
         }
     }
 }
@@ -328,10 +365,14 @@ impl TryFrom<String> for Check {
     fn try_from(text: String) -> Result<Self, String> {
         let (method, path) = text.split_once(' ').unwrap_or(("GET", &text));
         match method.parse() {
-            Ok(method @ (Method::GET | Method::HEAD)) if path.parse::<http::uri::PathAndQuery>().is_ok() => {
+            Ok(method @ (Method::GET | Method::HEAD))
+                if path.parse::<http::uri::PathAndQuery>().is_ok() =>
+            {
                 Ok(Self { method, path: path.to_owned() })
             }
-            _ => Err(format!("`{text}` is not a valid check: use GET or HEAD and a path, such as `GET /me`")),
+            _ => Err(format!(
+                "`{text}` is not a valid check: use GET or HEAD and a path, such as `GET /me`"
+            )),
         }
     }
 }
@@ -352,7 +393,9 @@ impl TryFrom<String> for Pattern {
     fn try_from(text: String) -> Result<Self, String> {
         let (method, path) = text.split_once(' ').unwrap_or(("*", &text));
         if !path.starts_with('/') && !path.starts_with('*') {
-            return Err(format!("`{text}` matches no request: use a method and a path, such as `POST /orders*`"));
+            return Err(format!(
+                "`{text}` matches no request: use a method and a path, such as `POST /orders*`"
+            ));
         }
         let method = if method == "*" { None } else { Some(method_of(method)?) };
         Ok(Self { method, pieces: normalize_path(path).split('*').map(str::to_owned).collect() })
@@ -409,7 +452,9 @@ impl Pattern {
         }
         let [first, middle @ ..] = &self.pieces[..] else { return Some(Vec::new()) };
         let mut rest = path.strip_prefix(first.as_str())?;
-        let Some((last, middle)) = middle.split_last() else { return rest.is_empty().then(Vec::new) };
+        let Some((last, middle)) = middle.split_last() else {
+            return rest.is_empty().then(Vec::new);
+        };
         let mut stars = Vec::new();
         for piece in middle {
             let at = rest.find(piece.as_str())?;
@@ -433,16 +478,23 @@ impl Settings {
     /// # Errors
     /// What is wrong, and where it is in the file.
     pub fn read(text: &str) -> Result<Self, String> {
-        let mut common: toml::Table = text.parse().map_err(|error: toml::de::Error| error.to_string())?;
+        let mut common: toml::Table =
+            text.parse().map_err(|error: toml::de::Error| error.to_string())?;
         let upstream = match common.remove("upstream") {
             None => None,
             Some(toml::Value::String(upstream)) => Some(upstream),
-            Some(_) => return Err("`upstream` must be a string such as \"http://127.0.0.1:8000\"".to_owned()),
+            Some(_) => {
+                return Err(
+                    "`upstream` must be a string such as \"http://127.0.0.1:8000\"".to_owned()
+                );
+            }
         };
         let trusted = common.remove("trusted_proxies").unwrap_or(toml::Value::Array(Vec::new()));
-        let trusted_proxies = trusted.try_into().map_err(|error| format!("`trusted_proxies`: {error}"))?;
+        let trusted_proxies =
+            trusted.try_into().map_err(|error| format!("`trusted_proxies`: {error}"))?;
         let page = common.remove("documentation").unwrap_or_else(|| DEFAULT_DOCUMENTATION.into());
-        let link = page.as_str().map(|url| format!("<{url}>; rel=\"describedby\"; type=\"text/html\""));
+        let link =
+            page.as_str().map(|url| format!("<{url}>; rel=\"describedby\"; type=\"text/html\""));
         let documentation = link
             .and_then(|link| HeaderValue::from_str(&link).ok())
             .ok_or("`documentation` must be a string such as \"https://example.org/keys\"")?;
@@ -459,16 +511,21 @@ impl Settings {
         let mut routes: Vec<Arc<Route>> = Vec::new();
         for (number, route) in listed.into_iter().enumerate() {
             let wrong = |reason: String| format!("route {}: {}", number + 1, reason.trim_end());
-            let toml::Value::Table(route) = route else { return Err(wrong("it is not a table".to_owned())) };
+            let toml::Value::Table(route) = route else {
+                return Err(wrong("it is not a table".to_owned()));
+            };
             if !route.contains_key("match") {
-                let reason = "it has no `match`. Move settings for all requests above the first route";
+                let reason =
+                    "it has no `match`. Move settings for all requests above the first route";
                 return Err(wrong(reason.to_owned()));
             }
             let mut whole = common.clone();
             whole.extend(route.clone());
             let mut read = parse_route(whole).map_err(wrong)?;
             read.check_effects(&route).map_err(wrong)?;
-            if let Some(first) = routes.iter().position(|earlier| earlier.pattern.covers(&read.pattern)) {
+            if let Some(first) =
+                routes.iter().position(|earlier| earlier.pattern.covers(&read.pattern))
+            {
                 return Err(wrong(format!(
                     "it has no effect, because route {} matches all of its requests",
                     first + 1
@@ -489,24 +546,33 @@ impl Settings {
 
     /// The route for a request, and the text that each `*` in its pattern matched.
     pub(crate) fn route<'a>(&self, method: &Method, path: &'a str) -> (&Arc<Route>, Vec<&'a str>) {
-        let found = self.routes.iter().find_map(|route| Some((route, route.pattern.captures(method, path)?)));
+        let found = self
+            .routes
+            .iter()
+            .find_map(|route| Some((route, route.pattern.captures(method, path)?)));
         found.expect("the last route matches every request")
     }
 }
 
 fn parse_route(table: toml::Table) -> Result<Route, String> {
-    let route: Route =
-        table.try_into().map_err(|error: toml::de::Error| error.to_string().trim().replace('\n', " "))?;
+    let route: Route = table
+        .try_into()
+        .map_err(|error: toml::de::Error| error.to_string().trim().replace('\n', " "))?;
     let stars = vec![""; route.pattern.pieces.len().saturating_sub(1)];
     if route.fence.as_ref().is_some_and(|name| fill_in(name, &stars).contains('{')) {
-        return Err(format!("`fence` has a number above {}, which is the number of stars in `match`", stars.len()));
+        return Err(format!(
+            "`fence` has a number above {}, which is the number of stars in `match`",
+            stars.len()
+        ));
     }
     if matches!(route.caller, Some(CallerSource::Check(_))) && route.check.is_none() {
         return Err("`caller` uses the response of `check`: set `check`, too".to_owned());
     }
     let in_range = |time: Duration| (60..=36_525 * 24 * 3_600).contains(&time.as_secs());
     if !in_range(route.retention) || !in_range(route.key_retention) {
-        return Err("`retention` and `key_retention` must be from one minute to 100 years".to_owned());
+        return Err(
+            "`retention` and `key_retention` must be from one minute to 100 years".to_owned()
+        );
     }
     if route.timeout.is_zero() {
         return Err("`timeout` must be greater than zero".to_owned());
@@ -520,7 +586,9 @@ fn parse_route(table: toml::Table) -> Result<Route, String> {
 /// Replaces `{1}`, `{2}` and so on in a name with the text that each `*` of its route matched.
 pub(crate) fn fill_in(name: &str, stars: &[&str]) -> String {
     let numbered = stars.iter().enumerate();
-    numbered.fold(name.to_owned(), |name, (number, star)| name.replace(&format!("{{{}}}", number + 1), star))
+    numbered.fold(name.to_owned(), |name, (number, star)| {
+        name.replace(&format!("{{{}}}", number + 1), star)
+    })
 }
 
 fn header_name(text: &str) -> Result<HeaderName, String> {
@@ -550,19 +618,22 @@ mod tests {
 
     #[test]
     fn a_route_inherits_the_top_level_settings() {
-        let text =
-            "profile = \"stripe\"\nretention = \"2h\"\n[[route]]\nmatch = \"POST /orders/*/pay\"\nwait = \"3s\"\n";
+        let text = "profile = \"stripe\"\nretention = \"2h\"\n[[route]]\nmatch = \"POST /orders/*/pay\"\nwait = \"3s\"\n";
         let settings = Settings::read(text).unwrap();
         let (route, stars) = settings.route(&Method::POST, "/orders/42/pay");
-        assert_eq!((route.wait(), route.retention.as_secs(), stars), (Duration::from_secs(3), 7_200, vec!["42"]));
+        assert_eq!(
+            (route.wait(), route.retention.as_secs(), stars),
+            (Duration::from_secs(3), 7_200, vec!["42"])
+        );
         let route = settings.route(&Method::PATCH, "/orders/42/pay").0;
         assert_eq!((route.profile, route.wait()), (Profile::Stripe, Duration::ZERO));
     }
 
     #[test]
     fn patterns_match_as_written() {
-        let captures =
-            |pattern: &str, path| Pattern::try_from(pattern.to_owned()).unwrap().captures(&Method::POST, path);
+        let captures = |pattern: &str, path| {
+            Pattern::try_from(pattern.to_owned()).unwrap().captures(&Method::POST, path)
+        };
         assert_eq!(captures("* /a", "/a"), Some(vec![]));
         assert_eq!(captures("/a", "/ab"), None);
         assert_eq!(captures("GET /a", "/a"), None);
@@ -585,9 +656,15 @@ mod tests {
 
     #[test]
     fn logins_need_no_key() {
-        let settings = Settings::read("[[route]]\nmatch = \"POST /b/login\"\nkeep_cookies = true\n").unwrap();
+        let settings =
+            Settings::read("[[route]]\nmatch = \"POST /b/login\"\nkeep_cookies = true\n").unwrap();
         let ignores = |path| settings.route(&Method::POST, path).0.ignores_keys(path);
-        for path in ["/login", "/api/v1/Sign_In/", "/wp-login.php", "/realms/a/protocol/openid-connect/token"] {
+        for path in [
+            "/login",
+            "/api/v1/Sign_In/",
+            "/wp-login.php",
+            "/realms/a/protocol/openid-connect/token",
+        ] {
             assert!(ignores(path), "{path}");
         }
         for path in ["/login/gifts", "/checkout/sessions", "/cards/token", "/b/login", "/"] {

@@ -33,27 +33,41 @@ pub(crate) struct Fences {
 /// Reads a request's resource and fencing token. If the route sets the resource, the header may
 /// contain just the token, and a token for that resource is mandatory, because a stale client could
 /// otherwise avoid the check.
-pub(crate) fn token_in(headers: &HeaderMap, resource: Option<String>) -> Result<Option<(String, u64)>, Rejection> {
+pub(crate) fn token_in(
+    headers: &HeaderMap,
+    resource: Option<String>,
+) -> Result<Option<(String, u64)>, Rejection> {
     let mut values = headers.get_all(FENCING_TOKEN).iter();
     let Some(value) = values.next() else {
         return match resource {
             None => Ok(None),
             Some(resource) => {
-                let reason = format!("writes to `{resource}` need the token of its lock: send `Fencing-Token: TOKEN`");
-                Err(Rejection::new(StatusCode::BAD_REQUEST, "guard:token-missing", Retry::SameKey, reason))
+                let reason = format!(
+                    "writes to `{resource}` need the token of its lock: send `Fencing-Token: TOKEN`"
+                );
+                Err(Rejection::new(
+                    StatusCode::BAD_REQUEST,
+                    "guard:token-missing",
+                    Retry::SameKey,
+                    reason,
+                ))
             }
         };
     };
     // The names of locks may have non-ASCII characters, such as `büro`.
     let text = std::str::from_utf8(value.as_bytes()).unwrap_or_default().trim();
     let (named, token) = match text.rsplit_once(';') {
-        Some((named, _)) if resource.as_ref().is_some_and(|resource| resource != named.trim()) => (None, ""),
+        Some((named, _)) if resource.as_ref().is_some_and(|resource| resource != named.trim()) => {
+            (None, "")
+        }
         Some((named, token)) => (Some(named.trim().to_owned()), token),
         None => (resource.clone(), text),
     };
     match (named, token.trim().parse()) {
         (Some(resource), Ok(token))
-            if (1..=RESOURCE_BYTES_MAX).contains(&resource.len()) && token > 0 && values.next().is_none() =>
+            if (1..=RESOURCE_BYTES_MAX).contains(&resource.len())
+                && token > 0
+                && values.next().is_none() =>
         {
             Ok(Some((resource, token)))
         }
@@ -62,7 +76,12 @@ pub(crate) fn token_in(headers: &HeaderMap, resource: Option<String>) -> Result<
             let reason = format!(
                 "send one header `Fencing-Token: RESOURCE;TOKEN` with the token of the lock, such as `{resource};34`"
             );
-            Err(Rejection::new(StatusCode::BAD_REQUEST, "guard:token-malformed", Retry::SameKey, reason))
+            Err(Rejection::new(
+                StatusCode::BAD_REQUEST,
+                "guard:token-malformed",
+                Retry::SameKey,
+                reason,
+            ))
         }
     }
 }
@@ -89,8 +108,15 @@ impl Fences {
                 let reason = format!(
                     "token {token} for `{resource}` is stale, the newest is {highest}: another client has the lock now, so nothing was done"
                 );
-                let refusal = Rejection::new(StatusCode::PRECONDITION_FAILED, "guard:fenced", Retry::Ask, reason);
-                Err(refusal.fact("highest", highest.to_string()).fact("presented", token.to_string()))
+                let refusal = Rejection::new(
+                    StatusCode::PRECONDITION_FAILED,
+                    "guard:fenced",
+                    Retry::Ask,
+                    reason,
+                );
+                Err(refusal
+                    .fact("highest", highest.to_string())
+                    .fact("presented", token.to_string()))
             }
             Ok(_) => Ok(Some(guard)),
             Err(error) => Err(Rejection::of(&error)),
@@ -126,7 +152,10 @@ mod tests {
             assert_eq!(read(wrong, Some("reports/7")), Err("guard:token-malformed"), "{wrong}");
         }
         assert_eq!(read("reports/7;34", Some("reports/7")), Ok(Some(("reports/7".to_owned(), 34))));
-        assert_eq!(token_in(&HeaderMap::new(), Some("a".into())).unwrap_err().kind, "guard:token-missing");
+        assert_eq!(
+            token_in(&HeaderMap::new(), Some("a".into())).unwrap_err().kind,
+            "guard:token-missing"
+        );
         assert_eq!(token_in(&HeaderMap::new(), None).unwrap(), None);
         for wrong in ["34", "a;", "a;-1", "a;0", ";3", "a;99999999999999999999"] {
             assert_eq!(read(wrong, None), Err("guard:token-malformed"), "{wrong}");

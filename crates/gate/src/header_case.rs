@@ -72,7 +72,9 @@ mod tests {
         let (mut response, ()) = Response::new(()).into_parts();
         response.extensions = extensions_for(names.into_iter()).await.unwrap();
         for name in names {
-            response.headers.insert(name.parse::<http::HeaderName>().unwrap(), HeaderValue::from_static("1"));
+            response
+                .headers
+                .insert(name.parse::<http::HeaderName>().unwrap(), HeaderValue::from_static("1"));
         }
         let found = original_names(&response).await;
         assert_eq!(names.map(|name| found[&name.to_ascii_lowercase()].as_str()), names);

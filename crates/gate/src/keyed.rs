@@ -42,7 +42,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use http::header::{ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue, SET_COOKIE};
+use http::header::{
+    ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue, SET_COOKIE,
+};
 use http::{HeaderMap, Method, Request, Response, StatusCode, request::Parts};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Limited};
@@ -50,13 +52,14 @@ use hyper::body::Incoming;
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 use tenure_client::http::{
-    NOT_STORED_HEADERS, Rejection, Retry, TRAILER, Verdict, call_status, check_guest_key, fingerprint, form_field,
-    has_forgery_token, leads_to_login, replayed, replayed_trailers, scope, stored_headers, stored_trailers,
-    take_outcome_header, verdict,
+    NOT_STORED_HEADERS, Rejection, Retry, TRAILER, Verdict, call_status, check_guest_key,
+    fingerprint, form_field, has_forgery_token, leads_to_login, replayed, replayed_trailers, scope,
+    stored_headers, stored_trailers, take_outcome_header, verdict,
 };
 use tenure_client::{
-    Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, Code, Decision, Error, Fingerprint, Idempotent, OnUnknown,
-    Problem, Replay, Settlement, StoredResult, UnknownOutcome, finish_if_dropped, retry_until_response, v1,
+    Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, Code, Decision, Error, Fingerprint,
+    Idempotent, OnUnknown, Problem, Replay, Settlement, StoredResult, UnknownOutcome,
+    finish_if_dropped, retry_until_response, v1,
 };
 use tokio::sync::{SemaphorePermit, oneshot, watch};
 use tokio::task::block_in_place;
@@ -167,8 +170,10 @@ impl GateState {
         fence: Option<(String, u64)>,
     ) -> Result<Result<KeyedRequest, (Parts, BufferedBody)>, Response<ResponseBody>> {
         let body = self.body(body, route.max_body).await.map_err(Rejection::into_response)?;
-        let (text, reading) =
-            self.text(route, &parts, &body).await.map_err(|error| spool_full(&error).into_response())?;
+        let (text, reading) = self
+            .text(route, &parts, &body)
+            .await
+            .map_err(|error| spool_full(&error).into_response())?;
         let key = match (&route.key, key) {
             (_, Some(key)) => key,
             (KeyLocation::Body(pointer), None) => {
@@ -184,7 +189,8 @@ impl GateState {
             }
             (KeyLocation::Header(_), None) => return Ok(Err((parts, body))),
         };
-        let (query, in_query) = split_query(parts.uri.query().unwrap_or_default(), &route.ignore_fields);
+        let (query, in_query) =
+            split_query(parts.uri.query().unwrap_or_default(), &route.ignore_fields);
         let whole = parts.uri.clone();
         let path = whole.path();
         let counted = if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") };
@@ -197,8 +203,10 @@ impl GateState {
             true => fingerprint(&Request::new(()).into_parts().0, &[], &Bytes::new(), &[]),
             false => {
                 let operations = OPERATIONS.map(HeaderName::from_static);
-                let operations: Vec<_> =
-                    operations.into_iter().filter(|name| parts.headers.contains_key(name)).collect();
+                let operations: Vec<_> = operations
+                    .into_iter()
+                    .filter(|name| parts.headers.contains_key(name))
+                    .collect();
                 let compare = || fingerprint(&parts, &operations, &text, &route.ignore_fields);
                 if reading.is_some() { block_in_place(compare) } else { compare() }
             }
@@ -212,15 +220,23 @@ impl GateState {
                 let (head, body) = response.into_parts();
                 let body = Limited::new(body, SHORT_RESPONSE_MAX).collect().await;
                 let body = body.map(http_body_util::Collected::to_bytes).unwrap_or_default();
-                match serde_json::from_slice(&body).ok().and_then(|response| in_json(response, pointer)) {
+                match serde_json::from_slice(&body)
+                    .ok()
+                    .and_then(|response| in_json(response, pointer))
+                {
                     Some(name) => Caller::named(&name),
                     None => {
                         let reason = format!(
                             "the response {} to `check` has no `{pointer}`, which names the caller",
                             head.status
                         );
-                        return Err(Rejection::new(StatusCode::BAD_GATEWAY, "caller-unknown", Retry::SameKey, reason)
-                            .into_response());
+                        return Err(Rejection::new(
+                            StatusCode::BAD_GATEWAY,
+                            "caller-unknown",
+                            Retry::SameKey,
+                            reason,
+                        )
+                        .into_response());
                     }
                 }
             }
@@ -241,12 +257,19 @@ impl GateState {
             // enough.
             Some(name) if route.names_callers() => (scope(name), None),
             Some(name) => {
-                let print = if name == GUEST { with_proof(&content, &caller, &key) } else { content.clone() };
+                let print = if name == GUEST {
+                    with_proof(&content, &caller, &key)
+                } else {
+                    content.clone()
+                };
                 (scope(name), Some(remember(&of_content, print, route.retention)))
             }
             None => {
                 let of_token = format!("token {}", hex(&caller.proof));
-                (scope(&of_content), Some(remember(&of_token, content.clone(), route.key_retention)))
+                (
+                    scope(&of_content),
+                    Some(remember(&of_token, content.clone(), route.key_retention)),
+                )
             }
         };
         let note = note(&parts);
@@ -258,7 +281,18 @@ impl GateState {
         let records = records.on_unknown(route.on_unknown()).has_settle(route.settle.is_some());
         let records = records.retention(route.retention).key_retention(route.key_retention);
         let route = route.clone();
-        Ok(Ok(KeyedRequest { route, parts, body, has_forgery_token, key, caller, content, records, second, fence }))
+        Ok(Ok(KeyedRequest {
+            route,
+            parts,
+            body,
+            has_forgery_token,
+            key,
+            caller,
+            content,
+            records,
+            second,
+            fence,
+        }))
     }
 
     /// The scope of a key: service, caller, method and path. The route may add headers to the
@@ -267,22 +301,38 @@ impl GateState {
         let mut caller = format!("{} {caller}", site(&parts.headers));
         for name in &route.scope_headers {
             for value in parts.headers.get_all(name) {
-                caller.push_str(&format!(" {name}={}", escape_word(&String::from_utf8_lossy(value.as_bytes()))));
+                caller.push_str(&format!(
+                    " {name}={}",
+                    escape_word(&String::from_utf8_lossy(value.as_bytes()))
+                ));
             }
         }
         let scope = scope(&self.service, caller.trim_start(), parts.method.as_str(), path);
         let scope = format!("{SCOPE_PREFIX}{scope}");
-        if scope.len() <= 1_024 { scope } else { format!("{SCOPE_PREFIX}sha256:{}", hex(&Sha256::digest(&scope))) }
+        if scope.len() <= 1_024 {
+            scope
+        } else {
+            format!("{SCOPE_PREFIX}sha256:{}", hex(&Sha256::digest(&scope)))
+        }
     }
 
     /// Reads the body of a request with a key.
-    pub(crate) async fn body(&self, mut body: Incoming, max: u64) -> Result<BufferedBody, Rejection> {
+    pub(crate) async fn body(
+        &self,
+        mut body: Incoming,
+        max: u64,
+    ) -> Result<BufferedBody, Rejection> {
         let too_large = |rest| {
             drain(rest);
             let reason = format!(
                 "a request with a key can have at most {max} bytes here: `max_body` of the gate sets this limit"
             );
-            Rejection::new(StatusCode::PAYLOAD_TOO_LARGE, "request-too-large", Retry::NewKey, reason)
+            Rejection::new(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "request-too-large",
+                Retry::NewKey,
+                reason,
+            )
         };
         if http_body::Body::size_hint(&body).lower() > max {
             return Err(too_large(body));
@@ -291,7 +341,12 @@ impl GateState {
         loop {
             let frame = timeout(BODY_PAUSE_MAX, body.frame()).await.map_err(|_| {
                 let reason = "the rest of the request did not arrive in time: nothing was done";
-                Rejection::new(StatusCode::REQUEST_TIMEOUT, "request-unreadable", Retry::SameKey, reason)
+                Rejection::new(
+                    StatusCode::REQUEST_TIMEOUT,
+                    "request-unreadable",
+                    Retry::SameKey,
+                    reason,
+                )
             })?;
             match frame {
                 None => return Ok(all.finish()),
@@ -307,7 +362,12 @@ impl GateState {
                 }
                 Some(Err(_)) => {
                     let reason = "the request is incomplete: nothing was done";
-                    return Err(Rejection::new(StatusCode::BAD_REQUEST, "request-unreadable", Retry::SameKey, reason));
+                    return Err(Rejection::new(
+                        StatusCode::BAD_REQUEST,
+                        "request-unreadable",
+                        Retry::SameKey,
+                        reason,
+                    ));
                 }
             }
         }
@@ -325,8 +385,12 @@ impl GateState {
             return Ok((body.clone(), None));
         }
         // A multipart form has a new boundary in each retry, so its digest would differ.
-        let is_form = parts.headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"multipart/"));
-        if body.len() > COMPARED_BYTES_MAX && !is_form && !matches!(route.key, KeyLocation::Body(_)) {
+        let is_form = parts
+            .headers
+            .get(CONTENT_TYPE)
+            .is_some_and(|kind| kind.as_bytes().starts_with(b"multipart/"));
+        if body.len() > COMPARED_BYTES_MAX && !is_form && !matches!(route.key, KeyLocation::Body(_))
+        {
             let mut digest = Sha256::new();
             let mut at = 0;
             while at < body.len() {
@@ -362,7 +426,12 @@ impl GateState {
             Ok(Err(_)) => Rejection::unavailable("the gate is stopping").into_response(),
             Err(_) => {
                 let reason = "the application is still working on the request: send it again later with the same key";
-                let refusal = Rejection::new(StatusCode::GATEWAY_TIMEOUT, "in-flight", Retry::SameKey, reason);
+                let refusal = Rejection::new(
+                    StatusCode::GATEWAY_TIMEOUT,
+                    "in-flight",
+                    Retry::SameKey,
+                    reason,
+                );
                 refusal.retry_after(Duration::from_secs(5)).into_response()
             }
         }
@@ -376,7 +445,9 @@ impl GateState {
         let (first, second, key) = (records.clone(), keyed.second.clone(), keyed.key.clone());
         let beginning = async move {
             // Begin both records concurrently, so that they share one disk sync.
-            let second = async { if let Some(second) = &second { Some(second.begin(&key).await) } else { None } };
+            let second = async {
+                if let Some(second) = &second { Some(second.begin(&key).await) } else { None }
+            };
             tokio::join!(first.begin(&key), second)
         };
         let running = draining.clone();
@@ -398,7 +469,9 @@ impl GateState {
                 second_age = Some(replay.finished);
                 (None, None)
             }
-            Some(Err(error)) if error.code() != Some(Code::ResultNotRetained) => (None, Some(error)),
+            Some(Err(error)) if error.code() != Some(Code::ResultNotRetained) => {
+                (None, Some(error))
+            }
             _ => (None, None),
         };
         let has_name = keyed.caller.name.is_some();
@@ -408,10 +481,16 @@ impl GateState {
             && !(has_name && matches!(begun, Ok(BeginOutcome::Replay(_))))
         {
             if let Ok(BeginOutcome::Granted(attempt)) = begun {
-                Run { attempt, second: None, shared: None, draining }.end(AttemptEnd::NothingRan).await;
+                Run { attempt, second: None, shared: None, draining }
+                    .end(AttemptEnd::NothingRan)
+                    .await;
             }
             let is_same_request = has_name && error.code() == Some(Code::Mismatch);
-            return Err(self.refuse(if is_same_request { caller_unsure(keyed) } else { Rejection::of(&error) }));
+            return Err(self.refuse(if is_same_request {
+                caller_unsure(keyed)
+            } else {
+                Rejection::of(&error)
+            }));
         }
         // Loop a few times: each iteration handles one reason why the attempt was not granted, and
         // a record may disappear between two calls.
@@ -423,7 +502,9 @@ impl GateState {
             };
             let error = match begun {
                 Ok(BeginOutcome::Granted(attempt)) => {
-                    if let Some(url) = keyed.route.settle.as_ref().filter(|_| attempt.since_restore().is_some()) {
+                    if let Some(url) =
+                        keyed.route.settle.as_ref().filter(|_| attempt.since_restore().is_some())
+                    {
                         // The application will not see this request if the hook completes it.
                         let mut denial = None;
                         let slot = &mut denial;
@@ -432,21 +513,28 @@ impl GateState {
                                 *slot = self.check(&keyed.route, &keyed.parts).await.err();
                             }
                             let unknown = UnknownOutcome { reason: String::new(), ..unknown };
-                            if slot.is_some() { Ok(None) } else { ask_hook(url, keyed, unknown).await }
+                            if slot.is_some() {
+                                Ok(None)
+                            } else {
+                                ask_hook(url, keyed, unknown).await
+                            }
                         };
                         match Box::pin(records.settle_grant(attempt.clone(), ask)).await {
                             Ok(Some(_)) => {}
                             Ok(None) => continue,
                             Err(error) => {
                                 release_second(second.as_ref()).await;
-                                return Err(denial.unwrap_or_else(|| self.refuse(Rejection::of(&error))));
+                                return Err(
+                                    denial.unwrap_or_else(|| self.refuse(Rejection::of(&error)))
+                                );
                             }
                         }
                     }
                     // Named callers share the second record, so it must last as long as the newest
                     // of their responses.
                     let shared = keyed.second.clone().zip(second_age);
-                    let shared = shared.map(|(records, age)| records.retention(age + keyed.route.retention));
+                    let shared =
+                        shared.map(|(records, age)| records.retention(age + keyed.route.retention));
                     let run = Run { attempt, second, shared, draining };
                     if self.tokens.observe(known, run.attempt.token()) {
                         return Ok(run);
@@ -462,7 +550,9 @@ impl GateState {
                     has_waited = true;
                     continue;
                 }
-                Ok(BeginOutcome::InFlight(flight)) => return Err(self.refuse(Rejection::in_flight(&flight))),
+                Ok(BeginOutcome::InFlight(flight)) => {
+                    return Err(self.refuse(Rejection::in_flight(&flight)));
+                }
                 Ok(BeginOutcome::Replay(replay)) => {
                     // The replayed response is a rejection, so release the second idempotency
                     // record: a corrected request must still be able to use the key.
@@ -481,11 +571,17 @@ impl GateState {
             };
             match error.code() {
                 Some(Code::Mismatch) => {}
-                Some(Code::NeedsReconcile) => match Box::pin(self.run_settle_hook(keyed, &records, &error)).await {
-                    Some(true) => continue,
-                    Some(false) => return Err(self.refuse(self.unknown_outcome(keyed, &error))),
-                    None => return Err(self.refuse(self.unknown_outcome(keyed, &error).until_settled())),
-                },
+                Some(Code::NeedsReconcile) => {
+                    match Box::pin(self.run_settle_hook(keyed, &records, &error)).await {
+                        Some(true) => continue,
+                        Some(false) => return Err(self.refuse(self.unknown_outcome(keyed, &error))),
+                        None => {
+                            return Err(
+                                self.refuse(self.unknown_outcome(keyed, &error).until_settled())
+                            );
+                        }
+                    }
+                }
                 _ => return Err(self.refuse(Rejection::of(&error))),
             }
             let stored = match Box::pin(records.get(&keyed.key)).await {
@@ -517,7 +613,9 @@ impl GateState {
                 return Err(self.refuse(Rejection::of(&error)));
             }
         }
-        Err(self.refuse(Rejection::unavailable("the record of the key kept changing: nothing was done")))
+        Err(self.refuse(Rejection::unavailable(
+            "the record of the key kept changing: nothing was done",
+        )))
     }
 
     /// Asks the application whether it still accepts the caller. If not, `Err` contains the
@@ -533,24 +631,33 @@ impl GateState {
         *request.uri_mut() = check.path.parse().expect("the settings were checked");
         *request.headers_mut() = parts.headers.clone();
         // These headers apply to the original request, not to the `check` request.
-        let of_request = ["content-length", "content-type", "content-encoding", "accept-encoding", "range"];
-        let conditions = ["if-match", "if-none-match", "if-modified-since", "if-unmodified-since", "if-range"];
+        let of_request =
+            ["content-length", "content-type", "content-encoding", "accept-encoding", "range"];
+        let conditions =
+            ["if-match", "if-none-match", "if-modified-since", "if-unmodified-since", "if-range"];
         for name in of_request.into_iter().chain(conditions).chain(HIDDEN_KEYS) {
             request.headers_mut().remove(name);
         }
         match timeout(route.timeout, self.upstream.send(request, Reuse::Any)).await {
             Ok(Ok(response)) if response.status().is_success() => Ok(response),
             Ok(Ok(response)) => Err(without_hops(response).map(ResponseBody::App)),
-            Ok(Err(failure)) => Err(self.upstream_refusal(&failure, Retry::SameKey).into_response()),
-            Err(_) => {
-                Err(Rejection::unavailable("the application did not respond to the `check` request: nothing was done")
-                    .into_response())
+            Ok(Err(failure)) => {
+                Err(self.upstream_refusal(&failure, Retry::SameKey).into_response())
             }
+            Err(_) => Err(Rejection::unavailable(
+                "the application did not respond to the `check` request: nothing was done",
+            )
+            .into_response()),
         }
     }
 
     /// Sends the request to the application and stores the outcome.
-    async fn execute(&self, keyed: KeyedRequest, run: Run, reply: oneshot::Sender<Response<ResponseBody>>) {
+    async fn execute(
+        &self,
+        keyed: KeyedRequest,
+        run: Run,
+        reply: oneshot::Sender<Response<ResponseBody>>,
+    ) {
         let _fence_guard = match self.fences.admit(&self.client, keyed.fence.as_ref()).await {
             Ok(guard) => guard,
             Err(refusal) => {
@@ -560,7 +667,9 @@ impl GateState {
         };
         if *run.draining.borrow() {
             run.end(AttemptEnd::NothingRan).await;
-            return drop(reply.send(self.refuse(Rejection::unavailable("the gate is stopping: nothing was done"))));
+            return drop(reply.send(
+                self.refuse(Rejection::unavailable("the gate is stopping: nothing was done")),
+            ));
         }
         let sending = self.upstream.send(request(&keyed, &run.attempt), Reuse::Never);
         let response = tokio::select! {
@@ -571,11 +680,15 @@ impl GateState {
             Ok(Ok(response)) => self.store(&keyed, run, without_hops(response), reply).await,
             Ok(Err(failure @ (Failure::NotSent(_) | Failure::OtherProtocol))) => {
                 run.end(AttemptEnd::NothingRan).await;
-                drop(reply.send(self.upstream_refusal(&failure, keyed.route.retry_if_unknown()).into_response()));
+                drop(reply.send(
+                    self.upstream_refusal(&failure, keyed.route.retry_if_unknown()).into_response(),
+                ));
             }
             Ok(Err(failure)) => {
                 self.unknown(&keyed, &run, &failure.to_string()).await;
-                drop(reply.send(self.upstream_refusal(&failure, keyed.route.retry_if_unknown()).into_response()));
+                drop(reply.send(
+                    self.upstream_refusal(&failure, keyed.route.retry_if_unknown()).into_response(),
+                ));
             }
             Err(_) => self.unknown(&keyed, &run, "no response within an hour").await,
         }
@@ -590,8 +703,11 @@ impl GateState {
     ) {
         let (mut parts, mut body) = response.into_parts();
         let stated = take_outcome_header(&mut parts.headers);
-        let verdict_for =
-            |status| stated.unwrap_or_else(|| verdict(keyed.route.status_policy(), status, keyed.has_forgery_token));
+        let verdict_for = |status| {
+            stated.unwrap_or_else(|| {
+                verdict(keyed.route.status_policy(), status, keyed.has_forgery_token)
+            })
+        };
         let status = call_status(&parts.headers).unwrap_or(parts.status);
         let verdict = verdict_for(status);
         if verdict != Verdict::Store {
@@ -607,7 +723,9 @@ impl GateState {
             replaceable: status.is_client_error() || leads_to_login(&parts),
             ..StoredResult::default()
         };
-        parts.headers.insert(EXPIRES, http_date(keyed.route.key_retention.max(keyed.route.retention)));
+        parts
+            .headers
+            .insert(EXPIRES, http_date(keyed.route.key_retention.max(keyed.route.retention)));
 
         // A short response is stored before it is sent.
         let (mut sink, mut held, mut size) = (BodySink::default(), VecDeque::new(), 0);
@@ -620,7 +738,11 @@ impl GateState {
         };
         // Event streams must reach the client without buffering.
         let is_events = |kind: &HeaderValue| kind.as_bytes().starts_with(b"text/event-stream");
-        let hold = if parts.headers.get(CONTENT_TYPE).is_some_and(is_events) { Duration::ZERO } else { HOLD };
+        let hold = if parts.headers.get(CONTENT_TYPE).is_some_and(is_events) {
+            Duration::ZERO
+        } else {
+            HOLD
+        };
         let until = Instant::now() + hold;
         let end = loop {
             match timeout_at(until, body.frame()).await {
@@ -642,7 +764,10 @@ impl GateState {
             None => {
                 let (mut relay, rest) = Relay::new(&self.spool_dir);
                 let (held, rest) = (std::mem::take(&mut held), Some(rest));
-                drop(reply.send(Response::from_parts(parts.clone(), ResponseBody::Buffered { buffered: held, rest })));
+                drop(reply.send(Response::from_parts(
+                    parts.clone(),
+                    ResponseBody::Buffered { buffered: held, rest },
+                )));
                 (relay.read(&mut body, false, keep).await, Some(relay), None)
             }
         };
@@ -660,7 +785,8 @@ impl GateState {
             self.metrics.count(Outcome::Executed);
             head.headers.extend(stored_trailers(&trailers));
             let StoredResult { body, not_retained, .. } = sink.finish();
-            is_fenced = run.end(AttemptEnd::Result(StoredResult { body, not_retained, ..head })).await;
+            is_fenced =
+                run.end(AttemptEnd::Result(StoredResult { body, not_retained, ..head })).await;
         }
         if let Some(relay) = relay {
             // Let the client see the end of the response only now that it is stored.
@@ -670,12 +796,22 @@ impl GateState {
             // an error the client would repeat it.
             let response = match end {
                 Err(error) => {
-                    let reason = format!("the response is incomplete, so it is unknown what was done: {error}");
-                    Rejection::new(StatusCode::BAD_GATEWAY, "response-broken", keyed.route.retry_if_unknown(), reason)
-                        .into_response()
+                    let reason = format!(
+                        "the response is incomplete, so it is unknown what was done: {error}"
+                    );
+                    Rejection::new(
+                        StatusCode::BAD_GATEWAY,
+                        "response-broken",
+                        keyed.route.retry_if_unknown(),
+                        reason,
+                    )
+                    .into_response()
                 }
                 Ok(()) if is_fenced => Rejection::superseded().into_response(),
-                Ok(()) => Response::from_parts(parts, ResponseBody::Buffered { buffered: held, rest: None }),
+                Ok(()) => Response::from_parts(
+                    parts,
+                    ResponseBody::Buffered { buffered: held, rest: None },
+                ),
             };
             drop(reply.send(response));
         }
@@ -703,14 +839,20 @@ impl GateState {
     /// Marks the outcome of a sent request as unknown.
     async fn unknown(&self, keyed: &KeyedRequest, run: &Run, response: &str) {
         self.metrics.count(Outcome::Unknown);
-        let (settle, effect_key) = (settle_command(&keyed.key, &self.command), run.attempt.effect_key());
+        let (settle, effect_key) =
+            (settle_command(&keyed.key, &self.command), run.attempt.effect_key());
         tracing::warn!(key = keyed.key, effect_key, request = %note(&keyed.parts), response, %settle, "the outcome of a request is unknown");
         run.end(AttemptEnd::Unknown(response.to_owned())).await;
     }
 
     /// Asks the route's `settle` hook for a request's outcome. Returns whether the outcome is now
     /// decided, or `None` if the hook has failed.
-    async fn run_settle_hook(&self, keyed: &KeyedRequest, records: &Idempotent, error: &Error) -> Option<bool> {
+    async fn run_settle_hook(
+        &self,
+        keyed: &KeyedRequest,
+        records: &Idempotent,
+        error: &Error,
+    ) -> Option<bool> {
         let Some(url) = &keyed.route.settle else { return Some(false) };
         records.try_settle(&keyed.key, error, |unknown| ask_hook(url, keyed, unknown)).await
     }
@@ -732,17 +874,19 @@ impl GateState {
     /// advice if the application may have done the work.
     pub(crate) fn upstream_refusal(&self, failure: &Failure, if_unknown: Retry) -> Rejection {
         tracing::warn!(%failure, "no response from the application");
-        let refuse = |kind, retry, reason: String| Rejection::new(StatusCode::BAD_GATEWAY, kind, retry, reason);
+        let refuse = |kind, retry, reason: String| {
+            Rejection::new(StatusCode::BAD_GATEWAY, kind, retry, reason)
+        };
         match failure {
             // Do not include the failure's text: it contains the application's address, which
             // clients must not see.
             Failure::NotSent(_) => {
-                let reason = "the application cannot be reached, so it has not received this request";
+                let reason =
+                    "the application cannot be reached, so it has not received this request";
                 refuse("upstream-unreachable", Retry::SameKey, reason.to_owned())
             }
             Failure::OtherProtocol => {
-                let reason =
-                    "the application uses another version of HTTP, so nothing was done. The next try will use it";
+                let reason = "the application uses another version of HTTP, so nothing was done. The next try will use it";
                 refuse("upstream-unreachable", Retry::SameKey, reason.to_owned())
             }
             Failure::NoResponse(_) => refuse("outcome-unknown", if_unknown, failure.to_string()),
@@ -780,7 +924,10 @@ fn request(keyed: &KeyedRequest, attempt: &Attempt) -> Request<UpstreamRequestBo
     if !keyed.route.pass_key {
         HIDDEN_KEYS.iter().for_each(|name| drop(headers.remove(*name)));
     }
-    headers.insert(TENURE_KEY, HeaderValue::from_str(attempt.effect_key()).expect("an effect key is hexadecimal"));
+    headers.insert(
+        TENURE_KEY,
+        HeaderValue::from_str(attempt.effect_key()).expect("an effect key is hexadecimal"),
+    );
     request
 }
 
@@ -791,7 +938,12 @@ async fn replay_response(route: &Route, replay: &Replay) -> Response<ResponseBod
         let held = [Frame::data(replay.result.body.clone()), Frame::trailers(trailers)].into();
         *response.body_mut() = ResponseBody::Buffered { buffered: held, rest: None };
     }
-    let names = replay.result.headers.iter().map(|(name, _)| name.as_str()).filter(|name| !name.starts_with(TRAILER));
+    let names = replay
+        .result
+        .headers
+        .iter()
+        .map(|(name, _)| name.as_str())
+        .filter(|name| !name.starts_with(TRAILER));
     if names.clone().any(|name| name.bytes().any(|letter| letter.is_ascii_uppercase()))
         && let Some(casing) = header_case::extensions_for(names).await
     {
@@ -802,7 +954,10 @@ async fn replay_response(route: &Route, replay: &Replay) -> Response<ResponseBod
     response
 }
 
-async fn headers_to_store(route: &Route, response: &http::response::Parts) -> Vec<(String, String)> {
+async fn headers_to_store(
+    route: &Route,
+    response: &http::response::Parts,
+) -> Vec<(String, String)> {
     let headers = &response.headers;
     let excluded = NOT_STORED_HEADERS.map(HeaderName::from_static);
     let excluded: Vec<HeaderName> =
@@ -819,12 +974,16 @@ async fn headers_to_store(route: &Route, response: &http::response::Parts) -> Ve
     }
     let casing = header_case::original_names(response).await;
     let kept = stored_headers(headers, &excluded).into_iter();
-    kept.map(|(name, value)| (casing.get(&name).cloned().unwrap_or(name), value)).chain(omitted).collect()
+    kept.map(|(name, value)| (casing.get(&name).cloned().unwrap_or(name), value))
+        .chain(omitted)
+        .collect()
 }
 
 fn spool_full(error: &io::Error) -> Rejection {
     tracing::warn!(%error, "no space for the body of a request");
-    Rejection::unavailable("the gate currently has no space for a request of this size: nothing was done")
+    Rejection::unavailable(
+        "the gate currently has no space for a request of this size: nothing was done",
+    )
 }
 
 /// Combines the digests of the content and the credentials. Only the first 32 bytes are part of the
@@ -842,7 +1001,9 @@ fn with_proof(content: &Fingerprint, caller: &Caller, key: &str) -> Fingerprint 
 /// words, digits and letters of either case alternate often.
 fn is_random(key: &str) -> bool {
     let class = |byte: u8| (byte.is_ascii_digit(), byte.is_ascii_uppercase());
-    let alternates = |pair: &&[u8]| pair.iter().all(u8::is_ascii_alphanumeric) && class(pair[0]) != class(pair[1]);
+    let alternates = |pair: &&[u8]| {
+        pair.iter().all(u8::is_ascii_alphanumeric) && class(pair[0]) != class(pair[1])
+    };
     key.len() >= 16 && key.as_bytes().windows(2).filter(alternates).count() >= 4
 }
 
@@ -866,7 +1027,9 @@ async fn finish_second(second: Option<&Attempt>) {
 
 fn caller_unsure(keyed: &KeyedRequest) -> Rejection {
     let how = match &keyed.caller.name {
-        Some(_) => "To let the application confirm the caller, set `check` in the settings of the gate",
+        Some(_) => {
+            "To let the application confirm the caller, set `check` in the settings of the gate"
+        }
         None => {
             "To let the application name the caller, set `check` and `caller = \"check:/FIELD\"` in the settings of the gate"
         }
@@ -899,8 +1062,12 @@ fn in_json(mut value: &RawValue, pointer: &str) -> Option<String> {
     for name in pointer.split('/').skip(1) {
         let name = name.replace("~1", "/").replace("~0", "~");
         value = match value.get().as_bytes().first()? {
-            b'{' => serde_json::from_str::<HashMap<String, &RawValue>>(value.get()).ok()?.remove(&name)?,
-            b'[' => serde_json::from_str::<Vec<&RawValue>>(value.get()).ok()?.get(name.parse::<usize>().ok()?)?,
+            b'{' => serde_json::from_str::<HashMap<String, &RawValue>>(value.get())
+                .ok()?
+                .remove(&name)?,
+            b'[' => serde_json::from_str::<Vec<&RawValue>>(value.get())
+                .ok()?
+                .get(name.parse::<usize>().ok()?)?,
             _ => return None,
         };
     }
@@ -916,21 +1083,27 @@ async fn hook(url: &str, facts: &serde_json::Value) -> Result<Option<Decision>, 
     let hook = Arc::new(Upstream::new(url)?);
     let body = Bytes::from(facts.to_string());
     let request = Request::post(hook.path()).header(http::header::HOST, hook.authority());
-    let request = request.header(CONTENT_TYPE, "application/json").header(CONTENT_LENGTH, body.len());
-    let request = request.body(UpstreamRequestBody::from(body)).map_err(|error| error.to_string())?;
+    let request =
+        request.header(CONTENT_TYPE, "application/json").header(CONTENT_LENGTH, body.len());
+    let request =
+        request.body(UpstreamRequestBody::from(body)).map_err(|error| error.to_string())?;
     let asking = async {
-        let response = hook.send(request, Reuse::Never).await.map_err(|failure| failure.to_string())?;
+        let response =
+            hook.send(request, Reuse::Never).await.map_err(|failure| failure.to_string())?;
         if !response.status().is_success() {
             return Err(format!("the hook responded with {}", response.status()));
         }
         let response = Limited::new(response.into_body(), SHORT_RESPONSE_MAX).collect().await;
         response.map(|body| body.to_bytes()).map_err(|error| error.to_string())
     };
-    let response = timeout(STORE_WAIT, asking).await.map_err(|_| "no response in time".to_owned())??;
-    let response: serde_json::Value = serde_json::from_slice(&response).map_err(|error| error.to_string())?;
+    let response =
+        timeout(STORE_WAIT, asking).await.map_err(|_| "no response in time".to_owned())??;
+    let response: serde_json::Value =
+        serde_json::from_slice(&response).map_err(|error| error.to_string())?;
     match response["decision"].as_str() {
         Some("complete") => {
-            let status = if response["status"].is_null() { Some(200) } else { response["status"].as_u64() };
+            let status =
+                if response["status"].is_null() { Some(200) } else { response["status"].as_u64() };
             let Some(status @ 200..600) = status else {
                 return Err("`status` must be a number from 200 to 599".to_owned());
             };
@@ -940,8 +1113,9 @@ async fn hook(url: &str, facts: &serde_json::Value) -> Result<Option<Decision>, 
                 other => other.to_string(),
             };
             let headers = response["headers"].as_object().into_iter().flatten();
-            let headers =
-                headers.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect();
+            let headers = headers
+                .filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())))
+                .collect();
             let replaceable = (400..500).contains(&status);
             Ok(Some(Decision::Complete(StoredResult {
                 headers,
@@ -968,7 +1142,8 @@ impl Run {
     /// Ends the attempt. Returns true if a newer attempt has replaced it. This retries until the
     /// Tenure server has stored the outcome, but the client waits only briefly.
     async fn end(&self, end: AttemptEnd) -> bool {
-        let (attempt, second, shared) = (self.attempt.clone(), self.second.clone(), self.shared.clone());
+        let (attempt, second, shared) =
+            (self.attempt.clone(), self.second.clone(), self.shared.clone());
         let running = self.draining.clone();
         let storing = tokio::spawn(async move {
             let _running = running;
@@ -990,7 +1165,9 @@ impl Run {
                     let second = finish_second(second.as_ref().filter(|_| !frees_key));
                     tokio::join!(attempt.deliver(&result, false), second).0
                 }
-                AttemptEnd::Unknown(reason) => retry_until_response(|| attempt.abandon(&reason)).await,
+                AttemptEnd::Unknown(reason) => {
+                    retry_until_response(|| attempt.abandon(&reason)).await
+                }
             };
             if let Some(shared) = shared.filter(|_| !frees_key)
                 && let Err(error) = Box::pin(shared.begin(attempt.key())).await

@@ -123,8 +123,9 @@ impl Gate {
             draining: draining.clone(),
         });
         let pages_gate = gate.clone();
-        tasks
-            .spawn(accept(config.pages, move |stream, _| drop(tokio::spawn(pages::serve(pages_gate.clone(), stream)))));
+        tasks.spawn(accept(config.pages, move |stream, _| {
+            drop(tokio::spawn(pages::serve(pages_gate.clone(), stream)))
+        }));
         tasks.spawn(accept(config.listener, move |stream, peer| {
             tokio::spawn(gate.clone().connection(stream, peer.ip(), stopped.clone()));
         }));
@@ -163,7 +164,13 @@ impl Gate {
 
 /// How long a request of any route may take, including the storing of its response.
 fn request_limit(settings: &config::Settings) -> Duration {
-    settings.routes.iter().map(|route| route.timeout).max().unwrap_or_default().saturating_add(keyed::STORE_WAIT)
+    settings
+        .routes
+        .iter()
+        .map(|route| route.timeout)
+        .max()
+        .unwrap_or_default()
+        .saturating_add(keyed::STORE_WAIT)
 }
 
 async fn accept(listener: TcpListener, serve: impl Fn(TcpStream, SocketAddr)) {

@@ -27,13 +27,19 @@ pub(crate) async fn serve(gate: Arc<GateState>, stream: TcpStream) {
     let _ = settings.serve_connection(TokioIo::new(stream), service).await;
 }
 
-async fn page(gate: &GateState, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn page(
+    gate: &GateState,
+    request: Request<Incoming>,
+) -> Result<Response<Full<Bytes>>, Infallible> {
     let (status, text) = match request.uri().path() {
         "/metrics" => (StatusCode::OK, gate.metrics.text()),
         "/livez" => (StatusCode::OK, "ok\n".to_owned()),
         "/readyz" => ready(gate).await,
         "/" => {
-            let text = format!("tenure gate before {}\n\n/metrics\n/livez\n/readyz\n", gate.upstream.authority());
+            let text = format!(
+                "tenure gate before {}\n\n/metrics\n/livez\n/readyz\n",
+                gate.upstream.authority()
+            );
             (StatusCode::OK, text)
         }
         _ => (StatusCode::NOT_FOUND, "unknown page: use /metrics, /livez or /readyz\n".to_owned()),
@@ -49,7 +55,8 @@ async fn ready(gate: &GateState) -> (StatusCode, String) {
     // A gate that is not ready gets no requests, so their tokens cannot show a restore.
     if gate.tokens.are_replaced()
         && let Ok(Ok(status)) =
-            timeout(CHECK_TIMEOUT, gate.client.read(tenure_client::v1::StatusGetRequest::default())).await
+            timeout(CHECK_TIMEOUT, gate.client.read(tenure_client::v1::StatusGetRequest::default()))
+                .await
     {
         gate.tokens.observe(0, status.revision);
     }

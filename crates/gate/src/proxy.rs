@@ -17,10 +17,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{
-    ACCESS_CONTROL_ALLOW_CREDENTIALS as ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_ORIGIN,
-    ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD, CONNECTION,
-    CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, FORWARDED, HOST, HeaderMap, HeaderName, HeaderValue, LINK, ORIGIN,
-    TE, TRANSFER_ENCODING, UPGRADE, VARY,
+    ACCESS_CONTROL_ALLOW_CREDENTIALS as ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS,
+    ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_REQUEST_HEADERS,
+    ACCESS_CONTROL_REQUEST_METHOD, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT,
+    FORWARDED, HOST, HeaderMap, HeaderName, HeaderValue, LINK, ORIGIN, TE, TRANSFER_ENCODING,
+    UPGRADE, VARY,
 };
 use http::{Method, Request, Response, StatusCode, Version, request::Parts};
 use http_body::{Body, Frame, SizeHint};
@@ -31,7 +32,9 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tenure_client::Client;
-use tenure_client::http::{IDEMPOTENCY_KEY, IDEMPOTENCY_RETRY, IDEMPOTENT_REPLAYED, Rejection, Retry, key_in};
+use tenure_client::http::{
+    IDEMPOTENCY_KEY, IDEMPOTENCY_RETRY, IDEMPOTENT_REPLAYED, Rejection, Retry, key_in,
+};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
@@ -44,7 +47,8 @@ use crate::metrics::{Metrics, Outcome};
 use crate::records::TokenTracker;
 use crate::spool::{BoxError, MEMORY_BYTES_MAX, Relay, SpoolDir};
 use crate::upstream::{
-    Progress, Reuse, Upstream, UpstreamRequestBody, UpstreamResponseBody, drain, is_grpc, with_idle_timeout,
+    Progress, Reuse, Upstream, UpstreamRequestBody, UpstreamResponseBody, drain, is_grpc,
+    with_idle_timeout,
 };
 
 /// How long a client may take to send the head of a request, and how long its connection may be
@@ -113,7 +117,11 @@ impl Routes {
     pub(crate) fn new(settings: Settings) -> Self {
         let names = settings.routes.iter().flat_map(|route| {
             let key = if let KeyLocation::Header(name) = &route.key { Some(name) } else { None };
-            let caller = if let Some(config::CallerSource::Header(name)) = &route.caller { Some(name) } else { None };
+            let caller = if let Some(config::CallerSource::Header(name)) = &route.caller {
+                Some(name)
+            } else {
+                None
+            };
             route.scope_headers.iter().chain(key).chain(caller).cloned()
         });
         let names = names.collect();
@@ -123,7 +131,15 @@ impl Routes {
     /// True if a header identifies the caller or affects idempotency or fencing. A client must not
     /// be able to remove such a header by listing it in `Connection`.
     fn is_protected(&self, name: &HeaderName) -> bool {
-        let others = [COOKIE, FORWARDED, FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PROTO, FENCING_TOKEN, CONTENT_TYPE];
+        let others = [
+            COOKIE,
+            FORWARDED,
+            FORWARDED_FOR,
+            FORWARDED_HOST,
+            FORWARDED_PROTO,
+            FENCING_TOKEN,
+            CONTENT_TYPE,
+        ];
         self.names.contains(name) || others.contains(name) || is_credential(name)
     }
 
@@ -135,7 +151,9 @@ impl Routes {
         let peer = peer.to_canonical();
         let is_near = match peer {
             IpAddr::V4(ip) => ip.is_loopback() || ip.is_private() || ip.is_link_local(),
-            IpAddr::V6(ip) => ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local(),
+            IpAddr::V6(ip) => {
+                ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local()
+            }
         };
         is_near || self.settings.trusted_proxies.contains(&peer)
     }
@@ -147,15 +165,31 @@ impl Routes {
 
 impl GateState {
     /// Serves a client connection until it ends or the gate stops.
-    pub(crate) async fn connection(self: Arc<Self>, stream: TcpStream, peer: IpAddr, mut stop: watch::Receiver<bool>) {
+    pub(crate) async fn connection(
+        self: Arc<Self>,
+        stream: TcpStream,
+        peer: IpAddr,
+        mut stop: watch::Receiver<bool>,
+    ) {
         let _running = self.busy.clone();
         let _ = stream.set_nodelay(true);
         self.metrics.connections.inc();
         let mut settings = auto::Builder::new(TokioExecutor::new());
-        settings.http1().timer(TokioTimer::new()).header_read_timeout(self.routes.head_timeout(peer));
-        settings.http1().max_headers(HEADERS_MAX).max_buf_size(HEAD_BYTES_MAX).auto_date_header(false);
+        settings
+            .http1()
+            .timer(TokioTimer::new())
+            .header_read_timeout(self.routes.head_timeout(peer));
+        settings
+            .http1()
+            .max_headers(HEADERS_MAX)
+            .max_buf_size(HEAD_BYTES_MAX)
+            .auto_date_header(false);
         settings.http1().preserve_header_case(true).title_case_headers(true);
-        settings.http2().timer(TokioTimer::new()).max_concurrent_streams(256).auto_date_header(false);
+        settings
+            .http2()
+            .timer(TokioTimer::new())
+            .max_concurrent_streams(256)
+            .auto_date_header(false);
         let service = service_fn(|request| {
             let gate = self.clone();
             async move { Ok::<_, Infallible>(gate.serve(request, peer).await) }
@@ -176,13 +210,20 @@ impl GateState {
         self.metrics.connections.dec();
     }
 
-    async fn serve(self: Arc<Self>, mut request: Request<Incoming>, peer: IpAddr) -> Response<ResponseBody> {
+    async fn serve(
+        self: Arc<Self>,
+        mut request: Request<Incoming>,
+        peer: IpAddr,
+    ) -> Response<ResponseBody> {
         let upgrade = upgrade_of(&mut request);
         let (mut parts, body) = request.into_parts();
         let version = parts.version;
-        let is_preflight = parts.method == Method::OPTIONS && parts.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
+        let is_preflight = parts.method == Method::OPTIONS
+            && parts.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
         let is_call = is_grpc(&parts.headers);
-        if let Err(reason) = normalize(&mut parts, upgrade.as_ref().map(|(protocol, _)| protocol), &self.routes) {
+        if let Err(reason) =
+            normalize(&mut parts, upgrade.as_ref().map(|(protocol, _)| protocol), &self.routes)
+        {
             self.metrics.count(Outcome::Refused);
             drain(body);
             return bad_request(reason);
@@ -194,8 +235,9 @@ impl GateState {
         let may_change = !parts.method.is_safe();
         // Remember the origin of a browser request, to add CORS headers if the gate refuses it.
         let page = parts.headers.get(ORIGIN).filter(|_| may_change).cloned();
-        let page =
-            page.map(|origin| (origin, parts.method.clone(), parts.uri.clone(), parts.headers.get(HOST).cloned()));
+        let page = page.map(|origin| {
+            (origin, parts.method.clone(), parts.uri.clone(), parts.headers.get(HOST).cloned())
+        });
 
         let mut response = match may_change {
             true => self.change(parts, body, upgrade).await,
@@ -227,7 +269,8 @@ impl GateState {
     ) -> Response<ResponseBody> {
         let path = normalize_path(parts.uri.path()).into_owned();
         let (route, stars) = self.routes.of(&parts.method, &path);
-        let resource = route.fence.as_ref().map(|name| fill_in(name, &stars).trim_end_matches('/').to_owned());
+        let resource =
+            route.fence.as_ref().map(|name| fill_in(name, &stars).trim_end_matches('/').to_owned());
         let fence = match token_in(&parts.headers, resource) {
             Ok(fence) => fence,
             Err(refusal) => return self.refuse_unread(Some(body), refusal).await,
@@ -239,17 +282,23 @@ impl GateState {
             }
         } else {
             let key = match &route.key {
-                KeyLocation::Header(name) => match key_in(&parts.headers, key_header(name, &parts.headers)) {
-                    Ok(None) if route.requires_key(&parts.method) => Err(Rejection::missing(name.as_str())),
-                    key => key.map_err(Rejection::malformed),
-                },
+                KeyLocation::Header(name) => {
+                    match key_in(&parts.headers, key_header(name, &parts.headers)) {
+                        Ok(None) if route.requires_key(&parts.method) => {
+                            Err(Rejection::missing(name.as_str()))
+                        }
+                        key => key.map_err(Rejection::malformed),
+                    }
+                }
                 KeyLocation::Body(_) => Ok(None),
             };
             let key = match key {
                 Ok(key) => key,
                 Err(refusal) => return self.refuse_unread(body, refusal).await,
             };
-            if key.is_some() || (matches!(route.key, KeyLocation::Body(_)) && route.is_for(&parts.method)) {
+            if key.is_some()
+                || (matches!(route.key, KeyLocation::Body(_)) && route.is_for(&parts.method))
+            {
                 // A request with an idempotency key has a single response, so it cannot upgrade the
                 // connection.
                 [CONNECTION, UPGRADE].iter().for_each(|name| drop(parts.headers.remove(name)));
@@ -259,7 +308,14 @@ impl GateState {
                     Ok(Ok(ask)) => return Box::pin(self.once(ask)).await,
                     Ok(Err((without_key, read))) => {
                         parts = without_key;
-                        return self.forward_fenced(parts, (UpstreamRequestBody::from(read), None), None, fence).await;
+                        return self
+                            .forward_fenced(
+                                parts,
+                                (UpstreamRequestBody::from(read), None),
+                                None,
+                                fence,
+                            )
+                            .await;
                     }
                     Err(response) => return response,
                 }
@@ -280,9 +336,15 @@ impl GateState {
     /// Rejects a request whose body has not been read. A short body is read first, because some
     /// HTTP/2 clients, such as curl, only report a broken stream if the response arrives while they
     /// are still sending.
-    async fn refuse_unread(&self, body: Option<Incoming>, refusal: Rejection) -> Response<ResponseBody> {
+    async fn refuse_unread(
+        &self,
+        body: Option<Incoming>,
+        refusal: Rejection,
+    ) -> Response<ResponseBody> {
         if let Some(mut body) = body {
-            let _ = timeout(UNREAD_WAIT, Limited::new(&mut body, SMALL_BODY_BYTES as usize).collect()).await;
+            let _ =
+                timeout(UNREAD_WAIT, Limited::new(&mut body, SMALL_BODY_BYTES as usize).collect())
+                    .await;
             drain(body);
         }
         self.refuse(refusal)
@@ -314,7 +376,9 @@ impl GateState {
                 Err(refusal) => gate.refuse(refusal),
             }
         });
-        passing.await.unwrap_or_else(|_| Rejection::unavailable("the gate is stopping").into_response())
+        passing
+            .await
+            .unwrap_or_else(|_| Rejection::unavailable("the gate is stopping").into_response())
     }
 
     /// Streams a request to the application, and the response to the client.
@@ -335,7 +399,9 @@ impl GateState {
         let sending = std::pin::pin!(self.upstream.send(request, reuse));
         let response = match with_idle_timeout(sending, limit, progress.as_ref()).await {
             Some(Ok(response)) => response,
-            Some(Err(_)) if progress.as_ref().is_some_and(|it| it.lock().is_ok_and(|it| it.is_broken)) => {
+            Some(Err(_))
+                if progress.as_ref().is_some_and(|it| it.lock().is_ok_and(|it| it.is_broken)) =>
+            {
                 self.metrics.count(Outcome::Refused);
                 return bad_request("the body of the request is incomplete or malformed");
             }
@@ -344,19 +410,27 @@ impl GateState {
                 let reason = format!(
                     "the application has not responded within {limit:?}: it may still be working on the request"
                 );
-                return self.refuse(Rejection::new(StatusCode::GATEWAY_TIMEOUT, "outcome-unknown", Retry::Ask, reason));
+                return self.refuse(Rejection::new(
+                    StatusCode::GATEWAY_TIMEOUT,
+                    "outcome-unknown",
+                    Retry::Ask,
+                    reason,
+                ));
             }
         };
         self.metrics.count(Outcome::Passed);
         match upgrade {
-            Some((_, client)) if response.status() == StatusCode::SWITCHING_PROTOCOLS => self.join(client, response),
+            Some((_, client)) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
+                self.join(client, response)
+            }
             _ => self.relay(without_hops(response)),
         }
     }
 
     /// Forwards a response. The application does not have to wait for a slow client.
     fn relay(&self, response: Response<UpstreamResponseBody>) -> Response<ResponseBody> {
-        let is_short = response.body().size_hint().exact().is_some_and(|size| size <= MEMORY_BYTES_MAX as u64);
+        let is_short =
+            response.body().size_hint().exact().is_some_and(|size| size <= MEMORY_BYTES_MAX as u64);
         if is_short || response.body().is_end_stream() {
             return response.map(ResponseBody::App);
         }
@@ -382,7 +456,11 @@ impl GateState {
         let application = hyper::upgrade::on(&mut response);
         tokio::spawn(async move {
             let (Ok(client), Ok(application)) = (client.await, application.await) else { return };
-            let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(application)).await;
+            let _ = tokio::io::copy_bidirectional(
+                &mut TokioIo::new(client),
+                &mut TokioIo::new(application),
+            )
+            .await;
         });
         // This response has no body. The data after it belongs to the new protocol.
         response.map(|_| ResponseBody::from(Bytes::new()))
@@ -402,7 +480,9 @@ impl GateState {
         let scheme = host.as_ref().and_then(|host| origin.as_bytes().strip_suffix(host.as_bytes()));
         let is_own = scheme.is_some_and(|scheme| scheme.ends_with(b"//"));
         let is_for_another = headers.contains_key(IDEMPOTENT_REPLAYED)
-            && headers.get(ACCESS_CONTROL_ALLOW_ORIGIN).map_or(!is_own, |allowed| allowed != "*" && allowed != origin);
+            && headers
+                .get(ACCESS_CONTROL_ALLOW_ORIGIN)
+                .map_or(!is_own, |allowed| allowed != "*" && allowed != origin);
         if headers.contains_key(IDEMPOTENCY_RETRY) || is_for_another {
             response.headers_mut().remove(ACCESS_CONTROL_ALLOW_ORIGIN);
             response.headers_mut().remove(ALLOW_CREDENTIALS);
@@ -412,9 +492,12 @@ impl GateState {
             headers.insert(ORIGIN, origin);
             let method = HeaderValue::from_str(method.as_str()).expect("a method is printable");
             headers.insert(ACCESS_CONTROL_REQUEST_METHOD, method);
-            headers.insert(ACCESS_CONTROL_REQUEST_HEADERS, HeaderValue::from_static("content-type"));
+            headers
+                .insert(ACCESS_CONTROL_REQUEST_HEADERS, HeaderValue::from_static("content-type"));
             host.map(|host| headers.insert(HOST, host));
-            if let Ok(Ok(allowed)) = timeout(Duration::from_secs(5), self.upstream.send(preflight, Reuse::Any)).await {
+            if let Ok(Ok(allowed)) =
+                timeout(Duration::from_secs(5), self.upstream.send(preflight, Reuse::Any)).await
+            {
                 let of_origin = |name: &HeaderName| {
                     name == VARY || name == ACCESS_CONTROL_ALLOW_ORIGIN || name == ALLOW_CREDENTIALS
                 };
@@ -427,7 +510,9 @@ impl GateState {
         if response.headers().contains_key(ACCESS_CONTROL_ALLOW_ORIGIN) {
             let names = "retry-after, age, idempotent-replayed, idempotency-retry, idempotency-key-expires, \
                          idempotency-first-seen, idempotency-omitted";
-            response.headers_mut().append(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(names));
+            response
+                .headers_mut()
+                .append(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(names));
         }
     }
 }
@@ -460,7 +545,8 @@ async fn to_grpc_error(response: Response<ResponseBody>) -> Response<ResponseBod
 }
 
 fn bad_request(reason: &str) -> Response<ResponseBody> {
-    let refusal = Rejection::new(StatusCode::BAD_REQUEST, "request-malformed", Retry::NewKey, reason);
+    let refusal =
+        Rejection::new(StatusCode::BAD_REQUEST, "request-malformed", Retry::NewKey, reason);
     let mut response: Response<ResponseBody> = refusal.into_response();
     // Close the connection, because it is unclear where the next request would start.
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -470,10 +556,13 @@ fn bad_request(reason: &str) -> Response<ResponseBody> {
 /// The protocol that a client wants to upgrade to, and its side of the connection.
 fn upgrade_of(request: &mut Request<Incoming>) -> Option<(HeaderValue, OnUpgrade)> {
     let wants = request.version() == Version::HTTP_11
-        && names_in(request.headers(), &CONNECTION).iter().any(|name| name.eq_ignore_ascii_case("upgrade"));
+        && names_in(request.headers(), &CONNECTION)
+            .iter()
+            .any(|name| name.eq_ignore_ascii_case("upgrade"));
     let protocol = request.headers().get(UPGRADE).filter(|_| wants).cloned()?;
     // Ignore upgrades to HTTP/2: servers may do this, and clients can use HTTP/2 directly.
-    (!protocol.as_bytes().eq_ignore_ascii_case(b"h2c")).then(|| (protocol, hyper::upgrade::on(request)))
+    (!protocol.as_bytes().eq_ignore_ascii_case(b"h2c"))
+        .then(|| (protocol, hyper::upgrade::on(request)))
 }
 
 fn names_in(headers: &HeaderMap, list: &HeaderName) -> Vec<String> {
@@ -489,7 +578,9 @@ fn names_in(headers: &HeaderMap, list: &HeaderName) -> Vec<String> {
 /// The length, the host and headers for which `kept` is true cannot be removed in this way.
 fn without_hops_in(headers: &mut HeaderMap, kept: impl Fn(&HeaderName) -> bool) {
     if headers.contains_key(CONNECTION) {
-        let names = names_in(headers, &CONNECTION).into_iter().filter_map(|name| name.parse::<HeaderName>().ok());
+        let names = names_in(headers, &CONNECTION)
+            .into_iter()
+            .filter_map(|name| name.parse::<HeaderName>().ok());
         for name in names.filter(|name| ![CONTENT_LENGTH, HOST].contains(name) && !kept(name)) {
             headers.remove(name);
         }
@@ -509,7 +600,11 @@ pub(crate) fn without_hops<B>(mut response: Response<B>) -> Response<B> {
 }
 
 /// Normalizes a request, so that it can only be interpreted in one way.
-fn normalize(parts: &mut Parts, upgrade: Option<&HeaderValue>, routes: &Routes) -> Result<(), &'static str> {
+fn normalize(
+    parts: &mut Parts,
+    upgrade: Option<&HeaderValue>,
+    routes: &Routes,
+) -> Result<(), &'static str> {
     if parts.method == Method::CONNECT {
         return Err("this proxy serves a single application and does not open tunnels");
     }
@@ -527,7 +622,9 @@ fn normalize(parts: &mut Parts, upgrade: Option<&HeaderValue>, routes: &Routes) 
     // A host in the request target overrides the `Host` header (RFC 9112, 3.2.2). HTTP/2 only has
     // the one in the target.
     let host = match parts.uri.authority() {
-        Some(authority) => Some(HeaderValue::from_str(authority.as_str()).map_err(|_| "the host is malformed")?),
+        Some(authority) => {
+            Some(HeaderValue::from_str(authority.as_str()).map_err(|_| "the host is malformed")?)
+        }
         None => host,
     };
     match host {
@@ -541,14 +638,19 @@ fn normalize(parts: &mut Parts, upgrade: Option<&HeaderValue>, routes: &Routes) 
     {
         return Err("a request must have only one `Content-Length`");
     }
-    if names_in(&parts.headers, &TRANSFER_ENCODING).iter().any(|name| !name.eq_ignore_ascii_case("chunked")) {
+    if names_in(&parts.headers, &TRANSFER_ENCODING)
+        .iter()
+        .any(|name| !name.eq_ignore_ascii_case("chunked"))
+    {
         return Err("the `Transfer-Encoding` of a request must be `chunked`");
     }
     // HTTP/2 may send each cookie in its own header. HTTP/1.1 applications expect a single one (RFC
     // 9113, 8.2.3).
     if parts.headers.get_all(COOKIE).iter().nth(1).is_some() {
-        let cookies: Vec<&[u8]> = parts.headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
-        let cookies = HeaderValue::from_bytes(&cookies.join(&b"; "[..])).map_err(|_| "a cookie is malformed")?;
+        let cookies: Vec<&[u8]> =
+            parts.headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+        let cookies = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
+            .map_err(|_| "a cookie is malformed")?;
         parts.headers.insert(COOKIE, cookies);
     }
     // Only the gate may set the `TENURE_KEY` header, so remove the client's value.
@@ -567,7 +669,11 @@ fn normalize(parts: &mut Parts, upgrade: Option<&HeaderValue>, routes: &Routes) 
         parts.headers.insert(UPGRADE, protocol.clone());
     }
     if parts.uri.scheme().is_some() || parts.uri.authority().is_some() {
-        let target = parts.uri.path_and_query().cloned().unwrap_or(http::uri::PathAndQuery::from_static("/"));
+        let target = parts
+            .uri
+            .path_and_query()
+            .cloned()
+            .unwrap_or(http::uri::PathAndQuery::from_static("/"));
         parts.uri = http::Uri::from(target);
     }
     parts.version = Version::HTTP_11;
@@ -577,7 +683,9 @@ fn normalize(parts: &mut Parts, upgrade: Option<&HeaderValue>, routes: &Routes) 
 /// Adds the `X-Forwarded-` headers, replacing any that an untrusted client sent.
 fn forwarded(headers: &mut HeaderMap, peer: IpAddr, is_trusted: bool) {
     if !is_trusted {
-        [FORWARDED, FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PROTO].iter().for_each(|name| drop(headers.remove(name)));
+        [FORWARDED, FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PROTO]
+            .iter()
+            .for_each(|name| drop(headers.remove(name)));
     }
     let peer = peer.to_canonical().to_string();
     let before = names_in(headers, &FORWARDED_FOR);
@@ -607,10 +715,14 @@ const OWN_NAMES: [&str; 3] = ["idempotency-key", "x-idempotency-key", "fencing-t
 
 fn without_own_names(headers: &mut HeaderMap) {
     let names = names_in(headers, &ACCESS_CONTROL_REQUEST_HEADERS);
-    let others: Vec<String> =
-        names.into_iter().filter(|name| !OWN_NAMES.contains(&name.to_ascii_lowercase().as_str())).collect();
+    let others: Vec<String> = names
+        .into_iter()
+        .filter(|name| !OWN_NAMES.contains(&name.to_ascii_lowercase().as_str()))
+        .collect();
     headers.remove(ACCESS_CONTROL_REQUEST_HEADERS);
-    if let Some(others) = HeaderValue::from_str(&others.join(",")).ok().filter(|others| !others.is_empty()) {
+    if let Some(others) =
+        HeaderValue::from_str(&others.join(",")).ok().filter(|others| !others.is_empty())
+    {
         headers.insert(ACCESS_CONTROL_REQUEST_HEADERS, others);
     }
 }
@@ -647,7 +759,10 @@ impl Body for ResponseBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         match &mut *self {
             Self::App(body) => Pin::new(body).poll_frame(cx).map_err(BoxError::from),
             Self::Buffered { buffered, rest } => match (buffered.pop_front(), rest) {
@@ -670,7 +785,9 @@ impl Body for ResponseBody {
             Self::App(body) => body.size_hint(),
             // Give no length if there are trailers, because some clients would then not read them.
             Self::Buffered { buffered, rest: None } if buffered.iter().all(Frame::is_data) => {
-                SizeHint::with_exact(buffered.iter().filter_map(Frame::data_ref).map(|data| data.len() as u64).sum())
+                SizeHint::with_exact(
+                    buffered.iter().filter_map(Frame::data_ref).map(|data| data.len() as u64).sum(),
+                )
             }
             Self::Buffered { .. } => SizeHint::default(),
         }

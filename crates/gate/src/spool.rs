@@ -194,11 +194,20 @@ pub(crate) struct Relay {
 
 impl Relay {
     /// Creates a relay, and the receiver from which the client gets the frames.
-    pub(crate) fn new(spool_dir: &Arc<SpoolDir>) -> (Self, mpsc::Receiver<Result<Frame<Bytes>, BoxError>>) {
+    pub(crate) fn new(
+        spool_dir: &Arc<SpoolDir>,
+    ) -> (Self, mpsc::Receiver<Result<Frame<Bytes>, BoxError>>) {
         let (to_client, frames) = mpsc::channel(1);
         let (first, last) = (VecDeque::new(), VecDeque::new());
-        let relay =
-            Self { spool_dir: spool_dir.clone(), to_client, first, first_bytes: 0, spilled: None, read: 0, last };
+        let relay = Self {
+            spool_dir: spool_dir.clone(),
+            to_client,
+            first,
+            first_bytes: 0,
+            spilled: None,
+            read: 0,
+            last,
+        };
         (relay, frames)
     }
 

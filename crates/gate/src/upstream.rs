@@ -131,7 +131,11 @@ impl Upstream {
         let uri: Uri = text.parse().map_err(|_| wrong())?;
         match uri.scheme_str() {
             Some("http") => {}
-            Some("https") => return Err(format!("`{url}`: HTTPS to the application is not supported, use http://")),
+            Some("https") => {
+                return Err(format!(
+                    "`{url}`: HTTPS to the application is not supported, use http://"
+                ));
+            }
             _ => return Err(wrong()),
         }
         let host = uri.host().filter(|host| !host.is_empty()).ok_or_else(wrong)?;
@@ -207,20 +211,28 @@ impl Upstream {
     }
 
     async fn connect(&self, reuse: Reuse) -> Result<(TolerantStream, FirstByte), Failure> {
-        let failed = |reason: &dyn std::fmt::Display| Failure::NotSent(format!("{}: {reason}", self.authority()));
+        let failed = |reason: &dyn std::fmt::Display| {
+            Failure::NotSent(format!("{}: {reason}", self.authority()))
+        };
         let stream = self.dial().await.map_err(|error| failed(&error))?;
         stream.set_nodelay(true).map_err(|error| failed(&error))?;
         if reuse == Reuse::Never {
             self.backlog.wait_for_accept(&stream).await.map_err(|error| failed(&error))?;
         }
         let first = FirstByte::default();
-        Ok((TolerantStream { stream: stream.take(0), cannot_write: false, first: first.clone() }, first))
+        Ok((
+            TolerantStream { stream: stream.take(0), cannot_write: false, first: first.clone() },
+            first,
+        ))
     }
 
     async fn connect_http1(&self, reuse: Reuse) -> Result<(Sender, FirstByte), Failure> {
         let (stream, first) = self.connect(reuse).await?;
         let mut settings = http1::Builder::new();
-        settings.max_headers(HEADERS_MAX).max_buf_size(HEAD_BYTES_MAX).ignore_invalid_headers_in_responses(true);
+        settings
+            .max_headers(HEADERS_MAX)
+            .max_buf_size(HEAD_BYTES_MAX)
+            .ignore_invalid_headers_in_responses(true);
         settings.preserve_header_case(true).title_case_headers(true);
         let opening = settings.handshake(TokioIo::new(stream)).await;
         let (sender, connection) = opening.map_err(|error| Failure::NotSent(error.to_string()))?;
@@ -303,7 +315,10 @@ impl Upstream {
         let again = copy(&request).filter(|_| !is_fixed);
         match self.send_by(by_http2, request, reuse).await {
             Err(Failure::OtherProtocol) if !is_fixed => {
-                tracing::info!(by_http2 = !by_http2, "the application uses another version of HTTP");
+                tracing::info!(
+                    by_http2 = !by_http2,
+                    "the application uses another version of HTTP"
+                );
                 self.speaks_http2.store(!by_http2, Ordering::Relaxed);
                 match again {
                     Some(request) => self.send_by(!by_http2, request, reuse).await,
@@ -320,7 +335,11 @@ impl Upstream {
         request: Request<UpstreamRequestBody>,
         reuse: Reuse,
     ) -> Result<Response<UpstreamResponseBody>, Failure> {
-        if by_http2 { self.send_http2(request, reuse).await } else { self.send_http1(request, reuse).await }
+        if by_http2 {
+            self.send_http2(request, reuse).await
+        } else {
+            self.send_http1(request, reuse).await
+        }
     }
 
     async fn send_http1(
@@ -349,7 +368,9 @@ impl Upstream {
             // An HTTP/2 frame starts with its length, which is below 65,536 here. So its first byte
             // is zero.
             Err(_) if first.get() == Some(&0) => Err(Failure::OtherProtocol),
-            Err(error) if error.message().is_some() => Err(Failure::NotSent(error.error().to_string())),
+            Err(error) if error.message().is_some() => {
+                Err(Failure::NotSent(error.error().to_string()))
+            }
             Err(error) => Err(no_response(error.error())),
         }
     }
@@ -362,7 +383,8 @@ impl Upstream {
         let mut request = for_http2(request);
         loop {
             let shared = || self.shared.lock().unwrap_or_else(PoisonError::into_inner);
-            let open = shared().clone().filter(|(sender, _)| reuse != Reuse::Never && !sender.is_closed());
+            let open =
+                shared().clone().filter(|(sender, _)| reuse != Reuse::Never && !sender.is_closed());
             let is_new = open.is_none();
             let (mut sender, first) = match open {
                 Some(open) => open,
@@ -402,7 +424,8 @@ impl Upstream {
         let is_upgrade = response.status() == http::StatusCode::SWITCHING_PROTOCOLS;
         response.map(|body| {
             let pool = (!is_upgrade && reuse != Reuse::Never).then(|| self.clone());
-            let connection = if is_upgrade { Connection::Upgraded } else { Connection::Http1 { sender, pool } };
+            let connection =
+                if is_upgrade { Connection::Upgraded } else { Connection::Http1 { sender, pool } };
             UpstreamResponseBody { ended: body.is_end_stream(), body, connection }
         })
     }
@@ -411,21 +434,28 @@ impl Upstream {
 /// True for gRPC calls. gRPC-Web is not included, because it also works with HTTP/1.1.
 pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     let media = headers.get(CONTENT_TYPE).map_or(&b""[..], |media| media.as_bytes());
-    media.strip_prefix(b"application/grpc").is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
+    media
+        .strip_prefix(b"application/grpc")
+        .is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
 }
 
 /// True if the application has confirmed that it has not processed the request.
 fn was_refused(error: &hyper::Error) -> bool {
-    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<h2::Error>());
-    cause.is_some_and(|cause| cause.is_remote() && cause.reason() == Some(h2::Reason::REFUSED_STREAM))
+    let cause =
+        std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<h2::Error>());
+    cause.is_some_and(|cause| {
+        cause.is_remote() && cause.reason() == Some(h2::Reason::REFUSED_STREAM)
+    })
 }
 
 /// Moves the host into the request target, as HTTP/2 requires.
 fn for_http2(mut request: Request<UpstreamRequestBody>) -> Request<UpstreamRequestBody> {
-    let host = request.headers().get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    let host =
+        request.headers().get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
     let target = request.uri().path_and_query().cloned();
     if let (Some(host), Some(target)) = (host, target)
-        && let Ok(uri) = Uri::builder().scheme(Scheme::HTTP).authority(host).path_and_query(target).build()
+        && let Ok(uri) =
+            Uri::builder().scheme(Scheme::HTTP).authority(host).path_and_query(target).build()
     {
         request.headers_mut().remove(HOST);
         *request.uri_mut() = uri;
@@ -438,7 +468,11 @@ fn no_response(error: &hyper::Error) -> Failure {
     while let Some(inner) = cause.source() {
         cause = inner;
     }
-    let reason = if cause.to_string() == error.to_string() { error.to_string() } else { format!("{error}: {cause}") };
+    let reason = if cause.to_string() == error.to_string() {
+        error.to_string()
+    } else {
+        format!("{error}: {cause}")
+    };
     Failure::NoResponse(reason)
 }
 
@@ -473,7 +507,10 @@ impl Body for UpstreamResponseBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         self.ended = frame.is_none();
         Poll::Ready(frame)
@@ -536,7 +573,8 @@ impl UpstreamRequestBody {
         if body.is_end_stream() {
             return (Self::from(Bytes::new()), None);
         }
-        let progress = Arc::new(Mutex::new(BodyProgress { last_progress: Instant::now(), is_broken: false }));
+        let progress =
+            Arc::new(Mutex::new(BodyProgress { last_progress: Instant::now(), is_broken: false }));
         (Self::Stream(ClientBody { body: Some(body), progress: progress.clone() }), Some(progress))
     }
 
@@ -549,7 +587,10 @@ impl Body for UpstreamRequestBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         match &mut *self {
             Self::Whole { body, at } if *at < body.len() => {
                 let piece = body.read(*at)?;
@@ -564,7 +605,10 @@ impl Body for UpstreamRequestBody {
                     from.body = None;
                 }
                 let mut progress = from.progress.lock().unwrap_or_else(PoisonError::into_inner);
-                *progress = BodyProgress { last_progress: Instant::now(), is_broken: matches!(frame, Some(Err(_))) };
+                *progress = BodyProgress {
+                    last_progress: Instant::now(),
+                    is_broken: matches!(frame, Some(Err(_))),
+                };
                 drop(progress);
                 Poll::Ready(frame.map(|frame| frame.map_err(BoxError::from)))
             }
@@ -581,7 +625,9 @@ impl Body for UpstreamRequestBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Whole { body, at } => SizeHint::with_exact(body.len() - at),
-            Self::Stream(from) => from.body.as_ref().map_or(SizeHint::with_exact(0), Body::size_hint),
+            Self::Stream(from) => {
+                from.body.as_ref().map_or(SizeHint::with_exact(0), Body::size_hint)
+            }
         }
     }
 }
@@ -598,7 +644,9 @@ impl Drop for ClientBody {
 /// see the response.
 pub(crate) fn drain(mut rest: Incoming) {
     if !rest.is_end_stream() {
-        tokio::spawn(timeout(DRAIN_TIMEOUT, async move { while let Some(Ok(_)) = rest.frame().await {} }));
+        tokio::spawn(timeout(DRAIN_TIMEOUT, async move {
+            while let Some(Ok(_)) = rest.frame().await {}
+        }));
     }
 }
 
@@ -623,7 +671,11 @@ impl TolerantStream {
 }
 
 impl AsyncRead for TolerantStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         // Limit the size of each read, because hyper grows its buffer to match it.
         self.stream.set_limit(READ_BYTES_MAX);
@@ -636,9 +688,16 @@ impl AsyncRead for TolerantStream {
 }
 
 impl AsyncWrite for TolerantStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let written =
-            if self.cannot_write { Ok(0) } else { ready!(Pin::new(self.stream.get_mut()).poll_write(cx, buf)) };
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = if self.cannot_write {
+            Ok(0)
+        } else {
+            ready!(Pin::new(self.stream.get_mut()).poll_write(cx, buf))
+        };
         Poll::Ready(self.wrote(written, buf.len()))
     }
 
@@ -680,7 +739,8 @@ pub(crate) async fn with_idle_timeout<T>(
         if let Ok(response) = tokio::time::timeout_at(end, &mut response).await {
             return Some(response);
         }
-        let last_progress = progress.map(|at| at.lock().unwrap_or_else(PoisonError::into_inner).last_progress + limit);
+        let last_progress = progress
+            .map(|at| at.lock().unwrap_or_else(PoisonError::into_inner).last_progress + limit);
         match last_progress.filter(|last_progress| *last_progress > end) {
             Some(last_progress) => end = last_progress,
             None => return None,

@@ -100,7 +100,8 @@ macro_rules! functions {
             sql: &'static str,
             values: &[Value<'_>],
         ) -> sqlx::Result<Vec<Vec<Option<String>>>> {
-            let text = |row: &<$database as Database>::Row, column: usize| match row.try_get(column) {
+            let text = |row: &<$database as Database>::Row, column: usize| match row.try_get(column)
+            {
                 // SQLite stores what the driver sends, even bytes in a text column.
                 Err(sqlx::Error::ColumnDecode { .. }) => {
                     let bytes: Option<Vec<u8>> = row.try_get_unchecked(column)?;
@@ -109,7 +110,9 @@ macro_rules! functions {
                 text => text,
             };
             let rows = Self::bound(sql, values).fetch_all(connection).await?;
-            rows.iter().map(|row| (0..row.len()).map(|column| text(row, column)).collect()).collect()
+            rows.iter()
+                .map(|row| (0..row.len()).map(|column| text(row, column)).collect())
+                .collect()
         }
 
         async fn update(
@@ -120,9 +123,11 @@ macro_rules! functions {
         }
 
         fn bound(sql: &'static str, values: &[Value<'_>]) -> Query<'static, Self, Self::Arguments> {
-            values.iter().fold(sqlx::query($own(sql)).persistent($persistent), |query, value| match value {
-                Value::Text(text) => query.bind(text.map(str::to_owned)),
-                Value::Number(number) => query.bind(*number),
+            values.iter().fold(sqlx::query($own(sql)).persistent($persistent), |query, value| {
+                match value {
+                    Value::Text(text) => query.bind(text.map(str::to_owned)),
+                    Value::Number(number) => query.bind(*number),
+                }
             })
         }
     };
@@ -161,12 +166,14 @@ impl Dialect for sqlx::MySql {
     const INSTALL: &'static str = Pack::Mysql.sql();
     // The savepoint is gone if the database has ended the transaction, for example after a
     // deadlock.
-    const BEGIN: &'static str = "set transaction isolation level read committed; begin; savepoint tenure";
+    const BEGIN: &'static str =
+        "set transaction isolation level read committed; begin; savepoint tenure";
     const WHOLE: &'static str = "release savepoint tenure";
     const FENCE: &'static str = "call tenure_fence($1, $2, $3, $4)";
 
     fn kind(error: &dyn DatabaseError) -> Kind {
-        let number = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>().map(|error| error.number());
+        let number =
+            error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>().map(|error| error.number());
         match (error.code().as_deref(), number) {
             (Some("TN001"), _) => Kind::Fenced,
             // A lock timeout.
@@ -187,8 +194,11 @@ impl Dialect for sqlx::MySql {
 #[cfg(feature = "mysql")]
 fn for_mysql(sql: &str) -> sqlx::AssertSqlSafe<String> {
     let own = sql.replace(" on conflict do nothing", "");
-    let own = ["$1", "$2", "$3", "$4"].iter().fold(own, |own, placeholder| own.replace(placeholder, "?"));
-    sqlx::AssertSqlSafe(own.replace("delimiter //", "").replace("delimiter ;", "").replace("//", ";"))
+    let own =
+        ["$1", "$2", "$3", "$4"].iter().fold(own, |own, placeholder| own.replace(placeholder, "?"));
+    sqlx::AssertSqlSafe(
+        own.replace("delimiter //", "").replace("delimiter ;", "").replace("//", ";"),
+    )
 }
 
 #[cfg(feature = "sqlite")]
@@ -214,13 +224,18 @@ impl Dialect for sqlx::Sqlite {
         match (code & 0xff, error.message()) {
             (_, text) if text.starts_with("tenure_fence: ") => Kind::Fenced,
             (BUSY | LOCKED, _) => Kind::Blocked,
-            (_, text) if text.contains("no such table: tenure") || text.contains("no such column") => Kind::Pack,
+            (_, text)
+                if text.contains("no such table: tenure") || text.contains("no such column") =>
+            {
+                Kind::Pack
+            }
             _ => Kind::Other,
         }
     }
 
     fn hint(error: &dyn DatabaseError) -> Option<&str> {
-        matches!(Self::kind(error), Kind::Blocked).then_some("`lslocks` shows the process that has it")
+        matches!(Self::kind(error), Kind::Blocked)
+            .then_some("`lslocks` shows the process that has it")
     }
 
     functions!(sqlx::Sqlite, persistent: true, own: std::convert::identity);

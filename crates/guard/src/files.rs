@@ -69,7 +69,8 @@ impl Token {
     /// The same number with an issuer, which has 32 hexadecimal digits.
     pub fn of_issuer(self, issuer: &str) -> Result<Self, InvalidToken> {
         let is_hex = issuer.len() == 32 && issuer.bytes().all(|b| b.is_ascii_hexdigit());
-        let issuer = u128::from_str_radix(issuer, 16).ok().filter(|_| is_hex).ok_or(InvalidToken)?;
+        let issuer =
+            u128::from_str_radix(issuer, 16).ok().filter(|_| is_hex).ok_or(InvalidToken)?;
         Ok(Self { issuer: Some(issuer.to_be_bytes()), ..self })
     }
 
@@ -107,14 +108,18 @@ impl FromStr for Token {
 
 /// The text is not a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a token must have a number, a space, and the issuer: 32 hexadecimal digits, or `-` for none")]
+#[error(
+    "a token must have a number, a space, and the issuer: 32 hexadecimal digits, or `-` for none"
+)]
 pub struct InvalidToken;
 
 /// Why a token may not write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// Another worker has taken over with a newer token, so the caller must stop.
-    #[error("token {token} is stale, token {highest} has already written: stop, another worker has taken over")]
+    #[error(
+        "token {token} is stale, token {highest} has already written: stop, another worker has taken over"
+    )]
     Stale {
         /// The token of the caller.
         token: u64,
@@ -176,7 +181,9 @@ pub enum Problem {
     Network,
     /// Only this file is mounted, which is common in containers. It cannot be replaced, and other
     /// containers would not see its fence.
-    #[error("only this file is mounted, so it cannot be replaced: mount the directory that contains it")]
+    #[error(
+        "only this file is mounted, so it cannot be replaced: mount the directory that contains it"
+    )]
     Mounted,
     /// An I/O error from the operating system.
     #[error(transparent)]
@@ -221,7 +228,10 @@ struct FenceDirectory {
     lock: File,
 }
 
-fn locked(path: &Path, change: impl FnOnce(&FenceDirectory) -> Result<(), Problem>) -> Result<(), Error> {
+fn locked(
+    path: &Path,
+    change: impl FnOnce(&FenceDirectory) -> Result<(), Problem>,
+) -> Result<(), Error> {
     let change = || change(&FenceDirectory::lock(resolve(path)?)?);
     change().map_err(|problem| Error { path: path.to_owned(), problem })
 }
@@ -234,7 +244,10 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
         found => return found,
     }
     let name = path.file_name().ok_or(ErrorKind::InvalidInput)?;
-    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let directory = path
+        .parent()
+        .filter(|directory| !directory.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
     let directory = directory.canonicalize()?;
     match fs::read_link(path) {
         Ok(target) => resolve(&directory.join(target)),
@@ -277,7 +290,9 @@ impl FenceDirectory {
     fn highest(&self) -> Result<Option<Token>, Problem> {
         let file = self.token_file();
         match fs::read_to_string(&file) {
-            Ok(line) => line.trim_end().parse().map(Some).map_err(|InvalidToken| Problem::Damaged(file)),
+            Ok(line) => {
+                line.trim_end().parse().map(Some).map_err(|InvalidToken| Problem::Damaged(file))
+            }
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(with_path(&file, error).into()),
         }
@@ -321,7 +336,8 @@ impl FenceDirectory {
     fn stage(&self, staged: &str, target: &Path, content: &[u8]) -> Result<(), Problem> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::CLOEXEC;
         let file = rustix::fs::openat(&self.lock, staged, flags, Mode::from_raw_mode(0o666));
-        let mut file = File::from(file.map_err(|error| displaced(with_path(&self.directory, error.into())))?);
+        let mut file =
+            File::from(file.map_err(|error| displaced(with_path(&self.directory, error.into())))?);
         if let Ok(old) = target.metadata() {
             // Only root may set the owner, but every member of a group may set that group.
             let _ = fchown(&file, Some(old.uid()), None);
@@ -340,7 +356,11 @@ impl FenceDirectory {
 fn wait_for(lock: File) -> Result<File, Problem> {
     let waiting = lock.try_clone()?;
     let (send, locked) = mpsc::channel();
-    let wait = move || send.send(retry_on_intr(|| flock(&waiting, FlockOperation::LockExclusive)).map(|()| waiting));
+    let wait = move || {
+        send.send(
+            retry_on_intr(|| flock(&waiting, FlockOperation::LockExclusive)).map(|()| waiting),
+        )
+    };
     match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
         Err(Errno::WOULDBLOCK) => std::thread::Builder::new().spawn(wait)?,
         tried => return tried.map(|()| lock).map_err(|error| Problem::Io(error.into())),

@@ -95,10 +95,14 @@ pub enum ObjectProblem {
     #[error(transparent)]
     Refused(#[from] Rejection),
     /// The object's first line has no fencing token.
-    #[error("its first line has no fencing token: call `adopt` to guard it, when all its readers can skip that line")]
+    #[error(
+        "its first line has no fencing token: call `adopt` to guard it, when all its readers can skip that line"
+    )]
     NotGuarded,
     /// The object was deleted after this worker had opened it.
-    #[error("it was deleted together with its highest token: take the lock again, and open it with the new token")]
+    #[error(
+        "it was deleted together with its highest token: take the lock again, and open it with the new token"
+    )]
     Deleted,
     /// The store does not support reliable conditional writes.
     #[error("this store cannot guard objects: {0}")]
@@ -183,11 +187,17 @@ impl GuardedStore {
         }
     }
 
-    async fn open_as(&self, path: &Path, token: Token, adopt: bool) -> Result<GuardedObject, ObjectProblem> {
+    async fn open_as(
+        &self,
+        path: &Path,
+        token: Token,
+        adopt: bool,
+    ) -> Result<GuardedObject, ObjectProblem> {
         let etags = match self.tested.get() {
             Some(etags) => *etags,
             None => {
-                let etags = self.test_conditions(&path.parent().unwrap_or_default().join(PROBE)).await?;
+                let etags =
+                    self.test_conditions(&path.parent().unwrap_or_default().join(PROBE)).await?;
                 *self.tested.get_or_init(|| etags)
             }
         };
@@ -198,7 +208,8 @@ impl GuardedStore {
             None if known.version.is_some() && !adopt => return Err(ObjectProblem::NotGuarded),
             None => {}
         }
-        let mut object = GuardedObject { store: self.clone(), etags, path: path.clone(), token, known };
+        let mut object =
+            GuardedObject { store: self.clone(), etags, path: path.clone(), token, known };
         while object.known.fence.is_none_or(|fence| fence.highest != token) {
             match object.put(&content).await {
                 Ok(None) => {}
@@ -214,12 +225,16 @@ impl GuardedStore {
 
     /// Reads the object's current version and its content, without the first line that holds the
     /// token.
-    async fn get_version(&self, path: &Path) -> Result<(ObjectVersion, Bytes), object_store::Error> {
+    async fn get_version(
+        &self,
+        path: &Path,
+    ) -> Result<(ObjectVersion, Bytes), object_store::Error> {
         let found = match self.store.get(path).await {
             Err(object_store::Error::NotFound { .. }) => return Ok(Default::default()),
             found => found?,
         };
-        let version = UpdateVersion { e_tag: found.meta.e_tag.clone(), version: found.meta.version.clone() };
+        let version =
+            UpdateVersion { e_tag: found.meta.e_tag.clone(), version: found.meta.version.clone() };
         let mut content = found.bytes().await?;
         let end = content.iter().position(|byte| *byte == b'\n').unwrap_or(0);
         let fence = std::str::from_utf8(&content[..end]).ok().and_then(|line| line.parse().ok());
@@ -239,9 +254,10 @@ impl GuardedStore {
         content: Bytes,
     ) -> Result<UpdateVersion, object_store::Error> {
         let mode = match known.version.clone() {
-            Some(UpdateVersion { e_tag, version }) => {
-                PutMode::Update(UpdateVersion { e_tag: e_tag.map(|tag| etags.format(&tag)), version })
-            }
+            Some(UpdateVersion { e_tag, version }) => PutMode::Update(UpdateVersion {
+                e_tag: e_tag.map(|tag| etags.format(&tag)),
+                version,
+            }),
             None => PutMode::Create,
         };
         let payload = PutPayload::from_iter([Bytes::from(format!("{fence}\n")), content]);
@@ -256,29 +272,48 @@ impl GuardedStore {
             let (known, _) = self.get_version(probe).await?;
             let is_new = known.version.is_none();
             let mut winners = 0;
-            for won in join_all((0..PROBE_WRITERS).map(|rival| self.write_probe(probe, &known, etags, rival))).await {
+            for won in join_all(
+                (0..PROBE_WRITERS).map(|rival| self.write_probe(probe, &known, etags, rival)),
+            )
+            .await
+            {
                 winners += u64::from(won?);
             }
             match winners {
                 0 | 1 => {}
-                _ if is_new => return Err(ObjectProblem::CannotGuard("it ignores `If-None-Match`")),
-                _ => return Err(ObjectProblem::CannotGuard("several writes with one ETag in `If-Match` succeed")),
+                _ if is_new => {
+                    return Err(ObjectProblem::CannotGuard("it ignores `If-None-Match`"));
+                }
+                _ => {
+                    return Err(ObjectProblem::CannotGuard(
+                        "several writes with one ETag in `If-Match` succeed",
+                    ));
+                }
             }
             let (now, content) = self.get_version(probe).await?;
             let is_changed = now.fence != known.fence;
             // Another process may have tested the store concurrently, and written the probe object
             // first. The probe's content shows which form of ETags that process used.
-            if !is_new && (winners == 1 || is_changed && content.starts_with(format!("{etags:?}").as_bytes())) {
+            if !is_new
+                && (winners == 1
+                    || is_changed && content.starts_with(format!("{etags:?}").as_bytes()))
+            {
                 break;
             }
             refusals = if is_changed { 0 } else { refusals + 1 };
             match etags {
                 _ if refusals < CONFLICT_RETRIES => {}
                 _ if is_new => {
-                    return Err(ObjectProblem::CannotGuard("it refuses `If-None-Match` for a new object"));
+                    return Err(ObjectProblem::CannotGuard(
+                        "it refuses `If-None-Match` for a new object",
+                    ));
                 }
                 Etags::Quoted => (etags, refusals) = (Etags::Bare, 0),
-                Etags::Bare => return Err(ObjectProblem::CannotGuard("it refuses the right ETag in `If-Match`")),
+                Etags::Bare => {
+                    return Err(ObjectProblem::CannotGuard(
+                        "it refuses the right ETag in `If-Match`",
+                    ));
+                }
             }
         }
         // The probe object exists now, so a create-only write must be refused.
@@ -301,9 +336,10 @@ impl GuardedStore {
         match self.replace(probe, known, etags, fence, content.into()).await {
             Ok(_) => Ok(true),
             Err(error) if is_refusal(&error) => Ok(false),
-            Err(object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. }) => {
-                Err(ObjectProblem::CannotGuard("it has no conditional writes"))
-            }
+            Err(
+                object_store::Error::NotImplemented { .. }
+                | object_store::Error::NotSupported { .. },
+            ) => Err(ObjectProblem::CannotGuard("it has no conditional writes")),
             Err(error) => Err(error.into()),
         }
     }
@@ -349,7 +385,11 @@ impl GuardedObject {
         let fence = FenceLine { highest: self.token, writes: self.known.next() };
         let mut refusals = 0;
         loop {
-            let error = match self.store.replace(&self.path, &self.known, self.etags, fence, content.clone()).await {
+            let error = match self
+                .store
+                .replace(&self.path, &self.known, self.etags, fence, content.clone())
+                .await
+            {
                 Ok(version) => {
                     self.known = ObjectVersion { version: Some(version), fence: Some(fence) };
                     return Ok(None);
@@ -358,8 +398,12 @@ impl GuardedObject {
             };
             // The write may have succeeded although its response was lost. So read the object
             // first.
-            let Ok((now, found)) = self.store.get_version(&self.path).await else { return Err(error.into()) };
-            if now.fence != self.known.fence || now.version.is_some() != self.known.version.is_some() {
+            let Ok((now, found)) = self.store.get_version(&self.path).await else {
+                return Err(error.into());
+            };
+            if now.fence != self.known.fence
+                || now.version.is_some() != self.known.version.is_some()
+            {
                 self.check(&now)?;
                 let is_own = now.fence == Some(fence) && found == content;
                 self.known = now;
@@ -375,7 +419,10 @@ impl GuardedObject {
 
 /// True if the store rejected a conditional write because its precondition failed.
 fn is_refusal(error: &object_store::Error) -> bool {
-    matches!(error, object_store::Error::Precondition { .. } | object_store::Error::AlreadyExists { .. })
+    matches!(
+        error,
+        object_store::Error::Precondition { .. } | object_store::Error::AlreadyExists { .. }
+    )
 }
 
 impl ObjectVersion {
@@ -407,7 +454,8 @@ impl FromStr for FenceLine {
     type Err = InvalidToken;
 
     fn from_str(line: &str) -> Result<Self, InvalidToken> {
-        let (highest, writes) = line.strip_prefix(MARK).and_then(|rest| rest.rsplit_once(' ')).ok_or(InvalidToken)?;
+        let (highest, writes) =
+            line.strip_prefix(MARK).and_then(|rest| rest.rsplit_once(' ')).ok_or(InvalidToken)?;
         Ok(Self { highest: highest.parse()?, writes: writes.parse().map_err(|_| InvalidToken)? })
     }
 }

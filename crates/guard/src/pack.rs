@@ -47,7 +47,10 @@ impl Pack {
                 include_str!("../sql/postgres-functions.sql"),
                 "end $pack$;\n"
             ),
-            Self::Mysql => concat!(include_str!("../sql/mysql.sql"), include_str!("../sql/mysql-procedures.sql")),
+            Self::Mysql => concat!(
+                include_str!("../sql/mysql.sql"),
+                include_str!("../sql/mysql-procedures.sql")
+            ),
             Self::Sqlite => include_str!("../sql/sqlite.sql"),
         }
     }

@@ -112,12 +112,19 @@ impl<DB: Dialect> Relay<DB> {
             let mut closed = HashMap::new();
             match self.sweep_open_queues(&mut closed).await {
                 Ok(stats) => {
-                    if let Some((queue, reason)) = closed.iter().next().filter(|_| last.remaining == 0) {
-                        eprintln!("tenure-relay: {} messages are waiting. Queue `{queue}`: {reason}", stats.remaining);
+                    if let Some((queue, reason)) =
+                        closed.iter().next().filter(|_| last.remaining == 0)
+                    {
+                        eprintln!(
+                            "tenure-relay: {} messages are waiting. Queue `{queue}`: {reason}",
+                            stats.remaining
+                        );
                     }
                     (pause, last) = (if stats.remaining > 0 { IDLE * 4 } else { IDLE }, stats);
                 }
-                Err(error @ (Error::OtherIssuer { .. } | Error::Database(tx::Error::Pack(..)))) => return error,
+                Err(error @ (Error::OtherIssuer { .. } | Error::Database(tx::Error::Pack(..)))) => {
+                    return error;
+                }
                 Err(error) => {
                     eprintln!("tenure-relay: {error}; trying again");
                     pause = (pause * 2).min(PAUSE_MAX);
@@ -138,7 +145,10 @@ impl<DB: Dialect> Relay<DB> {
 
     /// Makes one pass over the outbox. A queue that currently accepts no messages is added to
     /// `closed` with the reason, and its remaining rows are skipped.
-    async fn sweep_open_queues(&self, closed: &mut HashMap<String, String>) -> Result<SweepStats, Error> {
+    async fn sweep_open_queues(
+        &self,
+        closed: &mut HashMap<String, String>,
+    ) -> Result<SweepStats, Error> {
         let (mut all, mut after) = (SweepStats::default(), i64::MIN);
         let newest = "select cast(max(id) as char(20)) from tenure_outbox where refused is null";
         let newest = self.read(newest, &[]).await?.into_iter().flatten().flatten().next();
@@ -175,14 +185,24 @@ impl<DB: Dialect> Relay<DB> {
     /// ones.
     async fn page(&self, after: i64, newest: i64) -> Result<Vec<Message>, Error> {
         // The cast column must not be named `id`, or PostgreSQL would sort by its text.
-        let select = "select cast(id as char(20)) as id_text, dedup_key, queue, payload from tenure_outbox
+        let select =
+            "select cast(id as char(20)) as id_text, dedup_key, queue, payload from tenure_outbox
             where refused is null and id > $1 and id <= $2 order by id limit 100";
-        let rows = self.read(select, &[Value::Number(Some(after)), Value::Number(Some(newest))]).await?;
+        let rows =
+            self.read(select, &[Value::Number(Some(after)), Value::Number(Some(newest))]).await?;
         let message = |row: Vec<Option<String>>| {
             let [id, key, queue, payload] = row.try_into().ok()?;
-            Some(Message { id: id?.trim().parse().ok()?, key: key?, queue: queue.unwrap_or_default(), payload })
+            Some(Message {
+                id: id?.trim().parse().ok()?,
+                key: key?,
+                queue: queue.unwrap_or_default(),
+                payload,
+            })
         };
-        Ok(rows.into_iter().map(|row| message(row).expect("a row of the outbox has a key")).collect())
+        Ok(rows
+            .into_iter()
+            .map(|row| message(row).expect("a row of the outbox has a key"))
+            .collect())
     }
 
     /// Checks that the outbox is bound to the Tenure cluster that the client is connected to.
@@ -197,7 +217,9 @@ impl<DB: Dialect> Relay<DB> {
                     return Err(Error::OtherIssuer { remembered, met });
                 }
                 Some(_) => "update tenure_relay set issuer = $1 where id = 1",
-                None => "insert into tenure_relay (id, issuer) values (1, $1) on conflict do nothing",
+                None => {
+                    "insert into tenure_relay (id, issuer) values (1, $1) on conflict do nothing"
+                }
             };
             let mut tx = Tx::begin(&self.pool).await?;
             tx.first(store, &[Value::Text(Some(&met))]).await?;
@@ -207,7 +229,11 @@ impl<DB: Dialect> Relay<DB> {
     }
 
     /// Enqueues all messages concurrently, and then stores the result of each.
-    async fn send(&self, page: Vec<Message>, closed: &mut HashMap<String, String>) -> Result<SweepStats, Error> {
+    async fn send(
+        &self,
+        page: Vec<Message>,
+        closed: &mut HashMap<String, String>,
+    ) -> Result<SweepStats, Error> {
         let mut sending = JoinSet::new();
         for message in page {
             let queue = self.client.queue(&message.queue);
@@ -234,7 +260,9 @@ impl<DB: Dialect> Relay<DB> {
                 }
                 Outcome::Refused(reason) => {
                     stats.refused += 1;
-                    eprintln!("tenure-relay: queue `{queue}` rejected a message, see `refused` in its row: {reason}");
+                    eprintln!(
+                        "tenure-relay: queue `{queue}` rejected a message, see `refused` in its row: {reason}"
+                    );
                     let update = "update tenure_outbox set refused = $1 where dedup_key = $2";
                     tx.execute(update, &[Value::Text(Some(&reason)), key]).await?;
                 }
@@ -253,7 +281,11 @@ impl<DB: Dialect> Relay<DB> {
         }
     }
 
-    async fn read(&self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<Vec<Option<String>>>, Error> {
+    async fn read(
+        &self,
+        sql: &'static str,
+        values: &[Value<'_>],
+    ) -> Result<Vec<Vec<Option<String>>>, Error> {
         // Read in a transaction, because with PgBouncer a single statement may take two steps.
         let mut tx = self.pool.begin().await.map_err(tx::Error::from)?;
         let rows = DB::fetch(&mut tx, sql, values).await.map_err(tx::error::<DB>)?;
@@ -267,7 +299,12 @@ fn outcome(enqueued: Result<(), ClientError>) -> Outcome {
         Ok(()) => Outcome::Sent,
         // These errors concern the relay, not the message: missing permissions, or an unknown
         // namespace.
-        Err(error) if matches!(error.code(), Some(Code::Unauthenticated | Code::Denied | Code::NotFound)) => {
+        Err(error)
+            if matches!(
+                error.code(),
+                Some(Code::Unauthenticated | Code::Denied | Code::NotFound)
+            ) =>
+        {
             Outcome::Deferred(error)
         }
         Err(error @ (ClientError::Refused(_) | ClientError::Invalid(_))) if !error.retryable() => {

@@ -50,7 +50,9 @@ pub enum Error {
     #[error("key `{0}` was first used for another request: use a new key for a new request")]
     Mismatch(String),
     /// An update matched no row, because another transaction has changed or deleted it.
-    #[error("no row was changed: another has changed or deleted it. Read it again and repeat the change")]
+    #[error(
+        "no row was changed: another has changed or deleted it. Read it again and repeat the change"
+    )]
     Unchanged,
     /// The database ended the transaction before the commit, after an error that the program
     /// ignored.
@@ -116,10 +118,18 @@ impl<DB: Dialect> Tx<DB> {
         self.fence_as(resource, token, Some(number)).await
     }
 
-    async fn fence_as(mut self, resource: &str, token: Token, operation: Option<u64>) -> Result<Self, Error> {
+    async fn fence_as(
+        mut self,
+        resource: &str,
+        token: Token,
+        operation: Option<u64>,
+    ) -> Result<Self, Error> {
         let text = token.to_string();
-        let (token, issuer) = text.split_once(' ').expect("a token is written as number and issuer");
-        let number = |number: &str| number.parse().map_err(|_| Error::Invalid(format!("{number} is too large")));
+        let (token, issuer) =
+            text.split_once(' ').expect("a token is written as number and issuer");
+        let number = |number: &str| {
+            number.parse().map_err(|_| Error::Invalid(format!("{number} is too large")))
+        };
         let values = [
             name(resource)?,
             Value::Number(Some(number(token)?)),
@@ -144,7 +154,11 @@ impl<DB: Dialect> Tx<DB> {
     /// # Errors
     /// [`Error::Blocked`] if the wait takes too long, or an error of the database.
     pub async fn once(&mut self, key: &str) -> Result<bool, Error> {
-        self.first("insert into tenure_once (idempotency_key) values ($1) on conflict do nothing", &[name(key)?]).await
+        self.first(
+            "insert into tenure_once (idempotency_key) values ($1) on conflict do nothing",
+            &[name(key)?],
+        )
+        .await
     }
 
     /// Returns the stored response to a request, or `None` the first time. Then do the work, and
@@ -161,7 +175,8 @@ impl<DB: Dialect> Tx<DB> {
             if self.first(insert, &[name(key)?, Value::Text(Some(request))]).await? {
                 return Ok(None);
             }
-            let stored = DB::fetch(&mut self.0, select, &[name(key)?]).await.map_err(error::<DB>)?;
+            let stored =
+                DB::fetch(&mut self.0, select, &[name(key)?]).await.map_err(error::<DB>)?;
             match stored.first().map(Vec::as_slice) {
                 Some([Some(first), response]) if first == request => {
                     return Ok(Some(response.clone().unwrap_or_default()));
@@ -178,7 +193,8 @@ impl<DB: Dialect> Tx<DB> {
     /// # Errors
     /// [`Error::Unchanged`] without an earlier [`Tx::idem`], or an error of the database.
     pub async fn store_response(&mut self, key: &str, response: &str) -> Result<(), Error> {
-        let update = "update tenure_idem set answer = $1, done_at = current_timestamp where idem_key = $2";
+        let update =
+            "update tenure_idem set answer = $1, done_at = current_timestamp where idem_key = $2";
         let changed = self.execute(update, &[Value::Text(Some(response)), name(key)?]).await?;
         if changed == 0 { Err(Error::Unchanged) } else { Ok(()) }
     }
@@ -221,12 +237,20 @@ impl<DB: Dialect> Tx<DB> {
         self.0.rollback().await.map_err(error::<DB>)
     }
 
-    pub(crate) async fn execute(&mut self, sql: &'static str, values: &[Value<'_>]) -> Result<u64, Error> {
+    pub(crate) async fn execute(
+        &mut self,
+        sql: &'static str,
+        values: &[Value<'_>],
+    ) -> Result<u64, Error> {
         DB::execute(&mut self.0, sql, values).await.map_err(error::<DB>)
     }
 
     /// Runs an insert. Returns false if a row with the same key already exists.
-    pub(crate) async fn first(&mut self, sql: &'static str, values: &[Value<'_>]) -> Result<bool, Error> {
+    pub(crate) async fn first(
+        &mut self,
+        sql: &'static str,
+        values: &[Value<'_>],
+    ) -> Result<bool, Error> {
         match DB::execute(&mut self.0, sql, values).await {
             Ok(changed) => Ok(changed > 0),
             // MySQL has no `on conflict`.
@@ -270,7 +294,10 @@ pub async fn install<DB: Dialect>(pool: &Pool<DB>) -> Result<(), Error> {
 /// them.
 fn name(text: &str) -> Result<Value<'_>, Error> {
     if text.is_empty() || text.len() > 1_024 {
-        return Err(Error::Invalid(format!("a name must have 1 to 1,024 bytes, not {}", text.len())));
+        return Err(Error::Invalid(format!(
+            "a name must have 1 to 1,024 bytes, not {}",
+            text.len()
+        )));
     }
     Ok(Value::Text(Some(text)))
 }

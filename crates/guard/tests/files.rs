@@ -59,7 +59,10 @@ fn work(task: &[&str]) {
                         Err(error) if matches!(error.problem, Problem::Busy(_)) => {
                             // The lock is not fair, so on a slow disk the others may keep it for
                             // the whole wait, which a caller cannot extend.
-                            assert!(begun.elapsed() >= LOCK_WAIT && !checks_time_limits(), "{error}");
+                            assert!(
+                                begun.elapsed() >= LOCK_WAIT && !checks_time_limits(),
+                                "{error}"
+                            );
                             false
                         }
                         Err(error) if !error.is_stale() => panic!("{error}"),
@@ -152,7 +155,10 @@ fn a_worker_that_was_frozen_before_its_write_is_refused() {
         old.thaw();
         if how == "once" {
             let refusal = old.expect_line("refused");
-            assert!(refusal.contains("token 33 is stale, token 34 has already written"), "{refusal}");
+            assert!(
+                refusal.contains("token 33 is stale, token 34 has already written"),
+                "{refusal}"
+            );
         } else {
             old.expect_line("written");
         }
@@ -223,7 +229,8 @@ fn a_worker_that_is_killed_in_its_write_leaves_the_old_content_or_the_new_one() 
 #[test]
 fn three_processes_never_write_over_a_newer_one() {
     let guarded = Guarded::new();
-    let mut workers: Vec<Worker> = (1..=3).map(|first| guarded.worker("every-third", first)).collect();
+    let mut workers: Vec<Worker> =
+        (1..=3).map(|first| guarded.worker("every-third", first)).collect();
     workers.iter_mut().for_each(Worker::resume);
     let mut last: u64 = 0;
     while last < 90 {
@@ -252,10 +259,16 @@ fn tokens_of_another_issuer_are_refused_until_the_issuer_is_changed() {
 
     for stranger in [token(1000, new), Token::new(1000)] {
         let error = files::write(guarded.file(), stranger, "new").unwrap_err();
-        assert!(matches!(error.problem, Problem::Refused(Rejection::OtherIssuer { .. })), "{error}");
+        assert!(
+            matches!(error.problem, Problem::Refused(Rejection::OtherIssuer { .. })),
+            "{error}"
+        );
     }
     files::change_issuer(guarded.file(), token(5, new)).unwrap();
-    assert!(files::change_issuer(guarded.file(), token(4, new)).unwrap_err().is_stale(), "no number is lowered");
+    assert!(
+        files::change_issuer(guarded.file(), token(4, new)).unwrap_err().is_stale(),
+        "no number is lowered"
+    );
     assert!(files::write(guarded.file(), token(901, old), "old").is_err());
     files::write(guarded.file(), token(5, new), "new").unwrap();
     assert_eq!(guarded.content(), "new");
@@ -293,7 +306,8 @@ fn a_write_that_fails_leaves_nothing_behind() {
     // A file cannot replace a directory.
     fs::create_dir(guarded.file()).unwrap();
     files::write(guarded.file(), Token::new(34), "34").unwrap_err();
-    let left: Vec<_> = fs::read_dir(guarded.fence()).unwrap().map(|file| file.unwrap().file_name()).collect();
+    let left: Vec<_> =
+        fs::read_dir(guarded.fence()).unwrap().map(|file| file.unwrap().file_name()).collect();
     assert_eq!(left, ["token"]);
 }
 
@@ -309,10 +323,13 @@ fn a_fence_that_cannot_be_used_is_named() {
 /// Like a container where only the file is mounted. `/proc` is a mount point on every machine.
 #[test]
 fn a_mounted_file_is_refused_with_advice() {
-    for refused in [files::write("/proc", Token::new(34), "34"), files::raise("/proc", Token::new(34))] {
+    for refused in
+        [files::write("/proc", Token::new(34), "34"), files::raise("/proc", Token::new(34))]
+    {
         let error = refused.unwrap_err();
         assert!(
-            matches!(error.problem, Problem::Mounted) && error.to_string().contains("mount the directory"),
+            matches!(error.problem, Problem::Mounted)
+                && error.to_string().contains("mount the directory"),
             "{error}"
         );
     }
@@ -322,8 +339,10 @@ fn a_mounted_file_is_refused_with_advice() {
 #[test]
 #[ignore = "needs flock"]
 fn the_shell_script_of_the_guide_keeps_to_the_same_fence() {
-    let page =
-        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/guides/guards-objects.md")).unwrap();
+    let page = fs::read_to_string(
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/guides/guards-objects.md"),
+    )
+    .unwrap();
     let (_, script) = page.split_once("```sh\n# publish.sh\n").unwrap();
     let (script, _) = script.split_once("```").unwrap();
     let guarded = Guarded::new();

@@ -21,12 +21,14 @@ use http_body_util::BodyExt as _;
 use hyper_util::rt::TokioIo;
 use object_store::aws::AmazonS3Builder;
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody, HttpService,
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
+    HttpResponseBody, HttpService,
 };
 use object_store::path::Path;
 use object_store::{
-    ClientOptions, CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
-    ObjectStoreExt as _, PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UpdateVersion,
+    ClientOptions, CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload,
+    ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, PutMultipartOptions, PutOptions,
+    PutPayload, PutResult, Result, UpdateVersion,
 };
 use tenure_guard::files::{Rejection, Token};
 use tenure_guard::objects::{GuardedStore, ObjectProblem};
@@ -223,7 +225,8 @@ impl Gate {
         std::thread::spawn(move || {
             for client in listener.incoming().map(Result::unwrap) {
                 let server = TcpStream::connect(server()).unwrap();
-                let (mut responses, mut back) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+                let (mut responses, mut back) =
+                    (server.try_clone().unwrap(), client.try_clone().unwrap());
                 std::thread::spawn(move || io::copy(&mut responses, &mut back));
                 let (say, opened) = (say.clone(), opened.clone());
                 std::thread::spawn(move || {
@@ -246,7 +249,8 @@ async fn one_of_32_writes_with_one_etag_wins() {
     let (s3, path) = (s3(), fresh());
     // Each content is different, because equal ones would have the same ETag.
     let put = async |round: &str, mode: PutMode| {
-        let puts = (0..32).map(|n| s3.put_opts(&path, format!("{round} {n}").into(), mode.clone().into()));
+        let puts =
+            (0..32).map(|n| s3.put_opts(&path, format!("{round} {n}").into(), mode.clone().into()));
         join_all(puts).await.into_iter().filter_map(Result::ok).collect::<Vec<_>>()
     };
     let mut winners = put("create", PutMode::Create).await;
@@ -323,21 +327,32 @@ impl fmt::Display for Faulty {
 
 #[async_trait]
 impl ObjectStore for Faulty {
-    async fn put_opts(&self, path: &Path, payload: PutPayload, mut options: PutOptions) -> Result<PutResult> {
+    async fn put_opts(
+        &self,
+        path: &Path,
+        payload: PutPayload,
+        mut options: PutOptions,
+    ) -> Result<PutResult> {
         let refusal = || Error::Precondition { path: path.to_string(), source: "412".into() };
         let fault = self.fault;
         let is_probe = path.as_ref().ends_with("tenure-probe");
         match (fault, &mut options.mode) {
-            (Fault::Conflicts, _) if self.writes.fetch_add(1, Ordering::Relaxed).is_multiple_of(2) => {
+            (Fault::Conflicts, _)
+                if self.writes.fetch_add(1, Ordering::Relaxed).is_multiple_of(2) =>
+            {
                 return Err(Error::AlreadyExists { path: path.to_string(), source: "409".into() });
             }
-            (Fault::Deletes, _) if !is_probe && self.writes.fetch_add(1, Ordering::Relaxed) == 0 => {
+            (Fault::Deletes, _)
+                if !is_probe && self.writes.fetch_add(1, Ordering::Relaxed) == 0 =>
+            {
                 self.s3.delete(path).await?;
             }
             (Fault::IgnoresIfNoneMatch, mode @ PutMode::Create) => *mode = PutMode::Overwrite,
             (Fault::IgnoresIfMatch, mode @ PutMode::Update(_)) => *mode = PutMode::Overwrite,
             (Fault::Races, mode @ PutMode::Update(_)) => {
-                let PutMode::Update(version) = std::mem::replace(mode, PutMode::Overwrite) else { unreachable!() };
+                let PutMode::Update(version) = std::mem::replace(mode, PutMode::Overwrite) else {
+                    unreachable!()
+                };
                 if self.s3.head(path).await?.e_tag != version.e_tag {
                     return Err(refusal());
                 }
@@ -373,11 +388,18 @@ impl ObjectStore for Faulty {
         self.s3.get_opts(path, options).await
     }
 
-    async fn put_multipart_opts(&self, _: &Path, _: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
+    async fn put_multipart_opts(
+        &self,
+        _: &Path,
+        _: PutMultipartOptions,
+    ) -> Result<Box<dyn MultipartUpload>> {
         unreachable!("no guard needs this")
     }
 
-    fn delete_stream(&self, _: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
+    fn delete_stream(
+        &self,
+        _: BoxStream<'static, Result<Path>>,
+    ) -> BoxStream<'static, Result<Path>> {
         unreachable!("no guard needs this")
     }
 
@@ -416,8 +438,10 @@ async fn a_conflict_with_a_concurrent_request_is_retried() {
         GuardedStore::new(s3.clone()).open("a/report", Token::new(33)).await.unwrap();
         let store = GuardedStore::new(Arc::new(Faulty { s3, fault, writes: Arc::default() }));
         for path in ["a/report", "b/new"] {
-            let mut object =
-                store.open(path, Token::new(34)).await.unwrap_or_else(|error| panic!("{fault:?}: {error}"));
+            let mut object = store
+                .open(path, Token::new(34))
+                .await
+                .unwrap_or_else(|error| panic!("{fault:?}: {error}"));
             object.write("one").await.unwrap();
             assert_eq!(store.read(path).await.unwrap(), "one", "{fault:?}");
         }
@@ -426,7 +450,8 @@ async fn a_conflict_with_a_concurrent_request_is_retried() {
 
 #[tokio::test]
 async fn a_store_that_does_not_refuse_is_refused() {
-    let faults = [Fault::IgnoresIfNoneMatch, Fault::IgnoresIfMatch, Fault::Races, Fault::RefusesAllEtags];
+    let faults =
+        [Fault::IgnoresIfNoneMatch, Fault::IgnoresIfMatch, Fault::Races, Fault::RefusesAllEtags];
     for fault in faults {
         let (faulty, path) = (Faulty::new(fault), fresh());
         s3().put(&path, "precious".into()).await.unwrap();
@@ -459,7 +484,10 @@ async fn many_workers_may_begin_at_the_same_moment() {
     }));
     let opened = opened.await;
     assert!(opened[19].is_ok(), "{opened:?}");
-    assert!(opened.iter().flat_map(|result| result.as_ref().err()).all(|error| error.is_stale()), "{opened:?}");
+    assert!(
+        opened.iter().flat_map(|result| result.as_ref().err()).all(|error| error.is_stale()),
+        "{opened:?}"
+    );
     assert_eq!(GuardedStore::new(s3()).read(path).await.unwrap(), "20");
 }
 
@@ -490,7 +518,10 @@ async fn an_object_is_guarded_from_its_adoption_on() {
     assert_eq!(old.read().await.unwrap(), "two\nlines");
     let mut new = store.open(path.clone(), token(34)).await.unwrap();
     let error = store.open(path.clone(), Token::new(35)).await.unwrap_err();
-    assert!(matches!(error.problem, ObjectProblem::Refused(Rejection::OtherIssuer { .. })), "{error}");
+    assert!(
+        matches!(error.problem, ObjectProblem::Refused(Rejection::OtherIssuer { .. })),
+        "{error}"
+    );
     let bytes = s3.get(&path).await.unwrap().bytes().await.unwrap();
     assert_eq!(bytes, format!("tenure-fence 34 {issuer} 2\ntwo\nlines"));
 

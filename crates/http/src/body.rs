@@ -28,7 +28,10 @@ pub fn plain(status: StatusCode, text: impl Into<bytes::Bytes>) -> Response<Body
     let mut response = Response::new(full(text));
     *response.status_mut() = status;
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, header::HeaderValue::from_static("text/plain; charset=utf-8"));
+    headers.insert(
+        header::CONTENT_TYPE,
+        header::HeaderValue::from_static("text/plain; charset=utf-8"),
+    );
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, header::HeaderValue::from_static("nosniff"));
     response
 }
@@ -43,7 +46,9 @@ pub async fn read_whole(
 ) -> Result<Result<Bytes, usize>, Status> {
     let mut read = bytes::BytesMut::new();
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| Status::new(Code::Cancelled, format!("reading the body failed: {error}")))?;
+        let frame = frame.map_err(|error| {
+            Status::new(Code::Cancelled, format!("reading the body failed: {error}"))
+        })?;
         let Ok(data) = frame.into_data() else { continue };
         if read.len() + data.len() > max {
             return Ok(Err(read.len() + data.len()));
@@ -79,7 +84,10 @@ impl http_body::Body for H2Body {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if let Some(data) = ready!(self.stream.poll_data(cx)) {
             let data = data?;
             // This only fails if the stream is closed, which the next read reports.

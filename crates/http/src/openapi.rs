@@ -60,7 +60,10 @@ fn native(transcoder: &Transcoder) -> impl Iterator<Item = &HttpRule> {
 type Descriptions = BTreeMap<&'static str, &'static str>;
 
 /// The description of a field. The fields that many messages share are described once, by name.
-fn describe<'d>(descriptions: &'d Descriptions, field: &FieldDescriptor) -> Option<&'d &'static str> {
+fn describe<'d>(
+    descriptions: &'d Descriptions,
+    field: &FieldDescriptor,
+) -> Option<&'d &'static str> {
     descriptions.get(field.full_name()).or_else(|| descriptions.get(field.name()))
 }
 
@@ -77,7 +80,11 @@ fn id(rule: &HttpRule, ids: &mut BTreeSet<String>) -> String {
     let name = format!("{}_{}", rule.method.parent_service().name(), rule.method.name());
     let by_verb = format!("{name}_{}", rule.verb.as_str().to_ascii_lowercase());
     let more = (2..).map(|number| format!("{by_verb}_{number}"));
-    let free = [name, by_verb.clone()].into_iter().chain(more).find(|id| !ids.contains(id)).unwrap_or(by_verb);
+    let free = [name, by_verb.clone()]
+        .into_iter()
+        .chain(more)
+        .find(|id| !ids.contains(id))
+        .unwrap_or(by_verb);
     ids.insert(free.clone());
     free
 }
@@ -112,7 +119,8 @@ fn operation(rule: &HttpRule, variables: &[&str], id: String, schemas: &mut Sche
 fn batch_operation() -> Value {
     let list = |name: &str, required: &[&str], properties: Value| {
         let item = json!({ "type": "object", "required": required, "properties": properties });
-        let list = json!({ "type": "array", "minItems": 1, "maxItems": batch::CALLS_MAX, "items": item });
+        let list =
+            json!({ "type": "array", "minItems": 1, "maxItems": batch::CALLS_MAX, "items": item });
         json!({ "application/json": { "schema": { "type": "object", "required": [name], "properties": { name: list } } } })
     };
     let (text, object) = (json!({ "type": "string" }), json!({ "type": "object" }));
@@ -143,11 +151,13 @@ fn success_response(rule: &HttpRule, schemas: &mut Schemas<'_>) -> Value {
         let mut response = json!({ "description": "Done.", "content": { "application/json": { "schema": message } } });
         if has_etag(rule) {
             let description = "The `mod_revision` of the key, or the version of the configuration.";
-            response["headers"] = json!({ "ETag": { "description": description, "schema": { "type": "string" } } });
+            response["headers"] =
+                json!({ "ETag": { "description": description, "schema": { "type": "string" } } });
         }
         return response;
     }
-    let line = json!({ "type": "object", "required": ["result"], "properties": { "result": message } });
+    let line =
+        json!({ "type": "object", "required": ["result"], "properties": { "result": message } });
     json!({
         "description": "A stream: a JSON object per line, or server-sent events whose data is the message itself and whose id, where there is one, is its `resume`. \
             An error after the first response is the last line, under `error`, or an event named `error`.",
@@ -160,7 +170,10 @@ fn success_response(rule: &HttpRule, schemas: &mut Schemas<'_>) -> Value {
 
 /// True if the response has an `ETag`.
 fn has_etag(rule: &HttpRule) -> bool {
-    matches!(rule.method.output().name(), "GetReply" | "PutReply" | "ConfigGetReply" | "ConfigChangeReply")
+    matches!(
+        rule.method.output().name(),
+        "GetReply" | "PutReply" | "ConfigGetReply" | "ConfigChangeReply"
+    )
 }
 
 fn header(name: &str, description: &str) -> Value {
@@ -183,9 +196,14 @@ fn parameters(rule: &HttpRule, variables: &[&str], schemas: &mut Schemas<'_>) ->
         }
     }
     if rule.method.input().get_field_by_name("request").is_some() {
-        parameters.push(header("Idempotency-Key", "The request id: 32 hexadecimal digits, hyphens allowed."));
+        parameters.push(header(
+            "Idempotency-Key",
+            "The request id: 32 hexadecimal digits, hyphens allowed.",
+        ));
     }
-    if rule.method.is_server_streaming() && rule.method.input().get_field_by_name("resume").is_some() {
+    if rule.method.is_server_streaming()
+        && rule.method.input().get_field_by_name("resume").is_some()
+    {
         parameters.push(header(
             "Last-Event-ID",
             "The `resume` to continue from, as browsers send it. It overrides the one in the URL.",
@@ -203,8 +221,10 @@ fn parameters(rule: &HttpRule, variables: &[&str], schemas: &mut Schemas<'_>) ->
             || field.kind().as_message().is_some_and(|kind| kind.full_name() == "tenure.v1.Expect")
     };
     if kind.fields().any(|field| is_expect(&field)) {
-        parameters
-            .push(header("If-Match", "Change it only if it has this tag. For keys, `*` means only if it exists."));
+        parameters.push(header(
+            "If-Match",
+            "Change it only if it has this tag. For keys, `*` means only if it exists.",
+        ));
         parameters.push(header("If-None-Match", "`*` means only if it does not exist."));
     }
     parameters
@@ -235,7 +255,13 @@ impl<'p> Schemas<'p> {
             collect_reachable(&rule.method.output(), &mut directions[1]);
         }
         let both = directions[0].intersection(&directions[1]).cloned().collect();
-        Self { descriptions, both, done: BTreeMap::new(), referenced: BTreeSet::new(), pending: Vec::new() }
+        Self {
+            descriptions,
+            both,
+            done: BTreeMap::new(),
+            referenced: BTreeSet::new(),
+            pending: Vec::new(),
+        }
     }
 
     fn message(&mut self, kind: &MessageDescriptor, direction: Direction) -> Value {
@@ -265,14 +291,20 @@ impl<'p> Schemas<'p> {
         let mut properties = Map::new();
         for field in kind.fields() {
             let schema = self.field(&field, direction);
-            properties.insert(field.name().to_owned(), with_description(schema, describe(self.descriptions, &field)));
+            properties.insert(
+                field.name().to_owned(),
+                with_description(schema, describe(self.descriptions, &field)),
+            );
         }
         let mut schema = json!({ "type": "object", "properties": properties });
         match direction {
             // Unknown fields in requests are rejected. Responses may gain new fields.
             Direction::Request => schema["additionalProperties"] = false.into(),
             Direction::Response => {
-                let always = kind.fields().filter(json::is_always_written).map(|field| field.name().to_owned());
+                let always = kind
+                    .fields()
+                    .filter(json::is_always_written)
+                    .map(|field| field.name().to_owned());
                 schema["required"] = always.collect();
             }
         }
@@ -297,7 +329,9 @@ impl<'p> Schemas<'p> {
             Kind::Bool => json!({ "type": "boolean" }),
             Kind::String => json!({ "type": "string" }),
             Kind::Bytes => json!({ "type": "string", "contentEncoding": "base64" }),
-            Kind::Uint64 | Kind::Fixed64 => json!({ "type": "string", "pattern": "^[0-9]+$", "format": "uint64" }),
+            Kind::Uint64 | Kind::Fixed64 => {
+                json!({ "type": "string", "pattern": "^[0-9]+$", "format": "uint64" })
+            }
             Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 => {
                 json!({ "type": "string", "pattern": "^-?[0-9]+$", "format": "int64" })
             }
@@ -312,7 +346,10 @@ impl<'p> Schemas<'p> {
         if self.referenced.insert(name.clone()) {
             let values: Vec<_> = kind.values().map(|value| value.name().to_owned()).collect();
             let schema = json!({ "type": "string", "enum": values });
-            self.done.insert(name.clone(), with_description(schema, self.descriptions.get(kind.full_name())));
+            self.done.insert(
+                name.clone(),
+                with_description(schema, self.descriptions.get(kind.full_name())),
+            );
         }
         reference(&name)
     }

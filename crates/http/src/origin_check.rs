@@ -57,7 +57,8 @@ impl OriginCheck {
                 ));
             }
         }
-        let host = headers.get(header::HOST).map(HeaderValue::as_bytes).or(authority.map(str::as_bytes));
+        let host =
+            headers.get(header::HOST).map(HeaderValue::as_bytes).or(authority.map(str::as_bytes));
         let origin = headers.get(header::ORIGIN);
         let is_foreign = |origin| site_of(origin).is_none_or(|site| Some(site) != host);
         if is_cross_site(request.method(), headers) {
@@ -93,7 +94,8 @@ impl OriginCheck {
 
 fn is_subdomain(host: &str, top: &str) -> bool {
     let Some(start) = host.len().checked_sub(top.len() + 1) else { return false };
-    host.as_bytes()[start] == b'.' && host.as_bytes()[start + 1..].eq_ignore_ascii_case(top.as_bytes())
+    host.as_bytes()[start] == b'.'
+        && host.as_bytes()[start + 1..].eq_ignore_ascii_case(top.as_bytes())
 }
 
 /// The host and port of an `Origin`, or `None` for `null`, which a page without an origin sends.
@@ -117,7 +119,9 @@ pub(crate) fn is_from_this_machine(peer: SocketAddr, headers: &HeaderMap) -> boo
     let is_local = |origin: &HeaderValue| origin.to_str().is_ok_and(tenure_replica::is_loopback);
     peer.ip().to_canonical().is_loopback()
         && headers.get(header::ORIGIN).is_none_or(is_local)
-        && !["forwarded", "x-forwarded-for", "x-real-ip"].iter().any(|name| headers.contains_key(*name))
+        && !["forwarded", "x-forwarded-for", "x-real-ip"]
+            .iter()
+            .any(|name| headers.contains_key(*name))
 }
 
 /// True for the files of the web page.
@@ -138,7 +142,10 @@ pub(crate) fn is_health(path: &str) -> bool {
 
 /// Checks the values of `--allowed-hosts`.
 pub fn validate_allowed_hosts(names: &[String]) -> Result<(), String> {
-    match names.iter().find(|name| name.is_empty() || name.contains(['/', ':', ' ']) || name.contains("*.")) {
+    match names
+        .iter()
+        .find(|name| name.is_empty() || name.contains(['/', ':', ' ']) || name.contains("*."))
+    {
         Some(wrong) => Err(format!(
             "--allowed-hosts: `{wrong}` is not a valid name: use HOST without scheme and port, .DOMAIN for all names in a domain, or *"
         )),
@@ -195,7 +202,10 @@ mod tests {
         assert!(is_allowed(&["*"], "GET", &[("host", "any.example")]));
         assert!(is_allowed(&[], "GET", &[]), "HTTP/1.0");
         assert!(!is_allowed(&[], "GET", &[("host", "localhost"), ("host", "evil.example")]));
-        let whole = Request::get("http://evil.example/v1/kv/a").header("host", "localhost").body(()).unwrap();
+        let whole = Request::get("http://evil.example/v1/kv/a")
+            .header("host", "localhost")
+            .body(())
+            .unwrap();
         assert!(OriginCheck::default().check(&whole).is_err());
     }
 
@@ -203,7 +213,11 @@ mod tests {
     fn cross_site_requests_are_detected_by_browser_headers() {
         let own = ("host", "localhost:2379");
         let check = |verb: &str, headers: &[(&str, &str)], expected: bool| {
-            assert_eq!(is_allowed(&[], verb, &[&[own], headers].concat()), expected, "{verb} {headers:?}");
+            assert_eq!(
+                is_allowed(&[], verb, &[&[own], headers].concat()),
+                expected,
+                "{verb} {headers:?}"
+            );
         };
         check("POST", &[("origin", "http://localhost:2379")], true);
         check("POST", &[("origin", "http://localhost:8080")], false);
@@ -212,23 +226,39 @@ mod tests {
         check("GET", &[("sec-fetch-site", "none")], true);
         check("GET", &[("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "no-cors")], false);
         check("GET", &[("sec-fetch-site", "same-site")], false);
-        let link = [("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "navigate"), ("sec-fetch-dest", "document")];
+        let link = [
+            ("sec-fetch-site", "cross-site"),
+            ("sec-fetch-mode", "navigate"),
+            ("sec-fetch-dest", "document"),
+        ];
         check("GET", &link, true);
         check("POST", &link, false);
         // A proxy has replaced `Host` by its own name for the member.
         let through = [("origin", "https://tenure.example.com"), ("sec-fetch-site", "same-origin")];
         check("POST", &through, true);
         check("POST", &through[..1], false);
-        let module = Request::get("/ui/0123/main.js").header("host", own.1).header("origin", "http://intranet");
+        let module = Request::get("/ui/0123/main.js")
+            .header("host", own.1)
+            .header("origin", "http://intranet");
         assert!(OriginCheck::default().check(&module.body(()).unwrap()).is_ok());
-        let frame = [("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "navigate"), ("sec-fetch-dest", "iframe")];
+        let frame = [
+            ("sec-fetch-site", "cross-site"),
+            ("sec-fetch-mode", "navigate"),
+            ("sec-fetch-dest", "iframe"),
+        ];
         check("GET", &frame, false);
     }
 
     #[test]
     fn only_loopback_is_this_machine() {
-        for (peer, expected) in [("127.0.0.1:1", true), ("[::ffff:127.0.0.1]:1", true), ("10.0.0.1:1", false)] {
-            assert_eq!(is_from_this_machine(peer.parse().unwrap(), &HeaderMap::new()), expected, "{peer}");
+        for (peer, expected) in
+            [("127.0.0.1:1", true), ("[::ffff:127.0.0.1]:1", true), ("10.0.0.1:1", false)]
+        {
+            assert_eq!(
+                is_from_this_machine(peer.parse().unwrap(), &HeaderMap::new()),
+                expected,
+                "{peer}"
+            );
         }
     }
 

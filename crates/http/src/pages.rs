@@ -36,10 +36,12 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub type CheckFuture<'a> = Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
 
-pub type MetricsFuture<'a> = Pin<Box<dyn Future<Output = Result<Option<String>, Status>> + Send + 'a>>;
+pub type MetricsFuture<'a> =
+    Pin<Box<dyn Future<Output = Result<Option<String>, Status>> + Send + 'a>>;
 
 /// The checks of `/readyz`, with etcd's names and in its order.
-const CHECKS: [&str; 4] = ["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
+const CHECKS: [&str; 4] =
+    ["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
 /// The check of `/livez`, which only fails because of problems that a restart can solve.
 const LIVE_CHECK: &str = "serializable_read";
 
@@ -85,7 +87,9 @@ pub(crate) async fn serve(state: &ServerState, head: Parts, peer: ClientInfo) ->
         let all = uri.path_and_query().map_or("", |all| all.as_str());
         let mut response = plain(StatusCode::TEMPORARY_REDIRECT, "");
         // A location that starts with two slashes would name another server.
-        if let Ok(location) = HeaderValue::try_from(format!("/{}", all.trim_start_matches(['/', '\\']))) {
+        if let Ok(location) =
+            HeaderValue::try_from(format!("/{}", all.trim_start_matches(['/', '\\'])))
+        {
             response.headers_mut().insert(LOCATION, location);
         }
         return response;
@@ -99,13 +103,17 @@ pub(crate) async fn serve(state: &ServerState, head: Parts, peer: ClientInfo) ->
         if let Some(below) = path.strip_prefix("/tour/") {
             // The scenarios of the interactive tour start processes, so only a local caller of a
             // member without access control may run one. Such a caller can already change all data.
-            let may_run = is_from_this_machine(peer.address, &head.headers) && !state.health.has_access_control();
+            let may_run = is_from_this_machine(peer.address, &head.headers)
+                && !state.health.has_access_control();
             return tour(verb, below, may_run).map(|body| body.map_err(Into::into).boxed_unsync());
         }
     }
     let is_web_page = is_web_ui_path(path);
-    let known =
-        is_web_page || matches!(path, "/version" | "/health" | "/livez" | "/readyz" | "/metrics" | "/openapi.json");
+    let known = is_web_page
+        || matches!(
+            path,
+            "/version" | "/health" | "/livez" | "/readyz" | "/metrics" | "/openapi.json"
+        );
     let subpath = path.strip_prefix("/livez/").or_else(|| path.strip_prefix("/readyz/"));
     if !known && subpath.is_none() {
         return plain(StatusCode::NOT_FOUND, "404 page not found\n");
@@ -136,12 +144,17 @@ fn with_content_type(kind: &'static str, body: impl Into<Bytes>) -> Response<Bod
     response
 }
 
-async fn metrics(state: &ServerState, metadata: http::HeaderMap, peer: ClientInfo) -> Response<Body> {
+async fn metrics(
+    state: &ServerState,
+    metadata: http::HeaderMap,
+    peer: ClientInfo,
+) -> Response<Body> {
     let caller = RequestMetadata::from_client(peer, Encoding::NativeJson, metadata);
     // The dedicated monitoring port is for operators, who may see all metrics.
     let caller = (!state.is_for_pages()).then_some(&caller);
     let text = async {
-        let limited = if let Some(caller) = caller { state.health.metrics_for(caller).await? } else { None };
+        let limited =
+            if let Some(caller) = caller { state.health.metrics_for(caller).await? } else { None };
         let queues = state.health.queue_metrics(caller).await?.unwrap_or_default();
         Ok::<_, Status>(limited.unwrap_or_else(|| state.metrics()) + &queues)
     };
@@ -174,7 +187,12 @@ async fn health(state: &ServerState, query: &str) -> Response<Body> {
 }
 
 /// Serves `/livez`, `/readyz`, and individual checks such as `/readyz/non_learner`.
-async fn checks(state: &ServerState, live: bool, only: Option<&str>, query: &str) -> Response<Body> {
+async fn checks(
+    state: &ServerState,
+    live: bool,
+    only: Option<&str>,
+    query: &str,
+) -> Response<Body> {
     let mut wanted = CHECKS.to_vec();
     wanted.retain(|name| !live || *name == LIVE_CHECK);
     match only {
@@ -206,10 +224,14 @@ async fn checks(state: &ServerState, live: bool, only: Option<&str>, query: &str
 }
 
 async fn with_timeout(check: CheckFuture<'_>) -> Result<(), String> {
-    tokio::time::timeout(CHECK_TIMEOUT, check).await.unwrap_or_else(|_| Err("context deadline exceeded".into()))
+    tokio::time::timeout(CHECK_TIMEOUT, check)
+        .await
+        .unwrap_or_else(|_| Err("context deadline exceeded".into()))
 }
 
 /// The values of a URL query parameter.
 fn parameter<'q>(query: &'q str, name: &'q str) -> impl Iterator<Item = Cow<'q, str>> {
-    form_urlencoded::parse(query.as_bytes()).filter(move |(known, _)| known == name).map(|(_, value)| value)
+    form_urlencoded::parse(query.as_bytes())
+        .filter(move |(known, _)| known == name)
+        .map(|(_, value)| value)
 }

@@ -8,7 +8,9 @@ use std::sync::OnceLock;
 
 use base64::Engine as _;
 use bytes::Bytes;
-use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REFERRER_POLICY};
+use http::header::{
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REFERRER_POLICY,
+};
 use http::{HeaderMap, Response, StatusCode};
 use sha2::{Digest as _, Sha256};
 
@@ -66,15 +68,23 @@ fn without_comments(text: &str) -> String {
         is_in_block = is_comment && !line.contains("*/");
         !(is_comment || line.is_empty() || line.starts_with("//"))
     };
-    let end = |line: &str| if line.ends_with([',', ';', '{', '(', '[']) && !line.contains("//") { "" } else { "\n" };
-    text.lines().map(str::trim_start).filter(is_code).map(|line| without_spaces(line) + end(line)).collect()
+    let end = |line: &str| {
+        if line.ends_with([',', ';', '{', '(', '[']) && !line.contains("//") { "" } else { "\n" }
+    };
+    text.lines()
+        .map(str::trim_start)
+        .filter(is_code)
+        .map(|line| without_spaces(line) + end(line))
+        .collect()
 }
 
 /// Drops the spaces around punctuation, except in double quotes. It stops at the first character
 /// that may begin another kind of string, a regular expression, a comment or an escape.
 fn without_spaces(line: &str) -> String {
-    const PADDED: [&str; 14] =
-        [" = ", " => ", " === ", " !== ", " && ", " || ", " ?? ", " ? ", " : ", ": ", ", ", "; ", "{ ", " }"];
+    const PADDED: [&str; 14] = [
+        " = ", " => ", " === ", " !== ", " && ", " || ", " ?? ", " ? ", " : ", ": ", ", ", "; ",
+        "{ ", " }",
+    ];
     let (head, tail) = line.split_at(line.find(['`', '\'', '/', '\\']).unwrap_or(line.len()));
 
     // Every second part is inside a string.
@@ -91,12 +101,20 @@ fn without_spaces(line: &str) -> String {
 pub(crate) fn serve(path: &str) -> Response<Body> {
     let site = site();
     let Some(path) = path.strip_prefix("/ui/") else {
-        return file_response("text/html; charset=utf-8", site.index.as_bytes().to_vec(), "no-cache");
+        return file_response(
+            "text/html; charset=utf-8",
+            site.index.as_bytes().to_vec(),
+            "no-cache",
+        );
     };
     let file = path.strip_prefix(site.build.as_str()).and_then(|rest| rest.strip_prefix('/'));
     match FILES.iter().zip(&site.texts).find(|((name, _), _)| Some(*name) == file) {
-        Some(((name, _), text)) => file_response(kind_of(name), text.clone(), "max-age=31536000, immutable"),
-        None => plain(StatusCode::NOT_FOUND, "this member has another build of the page: reload it\n"),
+        Some(((name, _), text)) => {
+            file_response(kind_of(name), text.clone(), "max-age=31536000, immutable")
+        }
+        None => {
+            plain(StatusCode::NOT_FOUND, "this member has another build of the page: reload it\n")
+        }
     }
 }
 
@@ -108,14 +126,23 @@ fn kind_of(name: &str) -> &'static str {
     }
 }
 
-fn file_response(kind: &'static str, body: impl Into<Bytes>, cache: &'static str) -> Response<Body> {
+fn file_response(
+    kind: &'static str,
+    body: impl Into<Bytes>,
+    cache: &'static str,
+) -> Response<Body> {
     let mut response = Response::new(full(body));
     set_page_headers(response.headers_mut(), kind, cache, site().policy.clone());
     response
 }
 
 /// Sets the content type, the caching and the security headers of a page or one of its files.
-pub fn set_page_headers(headers: &mut HeaderMap, kind: &'static str, cache: &'static str, policy: HeaderValue) {
+pub fn set_page_headers(
+    headers: &mut HeaderMap,
+    kind: &'static str,
+    cache: &'static str,
+    policy: HeaderValue,
+) {
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache));
     headers.insert(CONTENT_SECURITY_POLICY, policy);
@@ -134,7 +161,10 @@ mod tests {
         assert!(index.headers()[CONTENT_SECURITY_POLICY].to_str().unwrap().contains("'sha256-"));
         assert_eq!(serve(&format!("/ui/{}/main.js", site().build)).status(), StatusCode::OK);
         assert_eq!(serve("/ui/0000000000000000/main.js").status(), StatusCode::NOT_FOUND);
-        assert_eq!(serve(&format!("/ui/{}/../main.js", site().build)).status(), StatusCode::NOT_FOUND);
+        assert_eq!(
+            serve(&format!("/ui/{}/../main.js", site().build)).status(),
+            StatusCode::NOT_FOUND
+        );
     }
 
     #[test]
@@ -148,10 +178,16 @@ mod tests {
 
     #[test]
     fn dropping_comments_drops_no_code() {
-        assert_eq!(without_comments("// a\n/**\n * b\n */\n  c();\n\n/* d */\n* { e }"), "c();* {e}\n");
+        assert_eq!(
+            without_comments("// a\n/**\n * b\n */\n  c();\n\n/* d */\n* { e }"),
+            "c();* {e}\n"
+        );
         for line in FILES.iter().flat_map(|(_, text)| text.lines()).map(str::trim) {
             let is_comment = ["//", "/*", "*"].iter().any(|start| line.starts_with(start));
-            assert!(!is_comment || line.split_once("*/").is_none_or(|(_, rest)| rest.is_empty()), "{line}");
+            assert!(
+                !is_comment || line.split_once("*/").is_none_or(|(_, rest)| rest.is_empty()),
+                "{line}"
+            );
             let quotes = line.matches('`').count() - line.matches("\\`").count();
             assert!(is_comment || quotes.is_multiple_of(2), "a string spans lines: {line}");
         }

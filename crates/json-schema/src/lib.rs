@@ -62,7 +62,9 @@ pub enum LimitExceeded {
 impl fmt::Display for LimitExceeded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Operations => write!(f, "checking this content takes more than {OPERATIONS_MAX} operations"),
+            Self::Operations => {
+                write!(f, "checking this content takes more than {OPERATIONS_MAX} operations")
+            }
             Self::Depth => {
                 write!(f, "checking this content needs more than {} nested schemas", run::DEPTH_MAX)
             }
@@ -105,7 +107,8 @@ impl Budget {
 
     /// Takes quarter operations, for pattern matching, whose operations are cheaper.
     fn take_quarters(&mut self, count: usize) -> Result<(), LimitExceeded> {
-        self.remaining = self.remaining.checked_sub(count as u64).ok_or(LimitExceeded::Operations)?;
+        self.remaining =
+            self.remaining.checked_sub(count as u64).ok_or(LimitExceeded::Operations)?;
         Ok(())
     }
 }
@@ -128,7 +131,8 @@ mod tests {
     }
 
     fn check_here(schema: &Value, content: &Value) -> Result<(), String> {
-        let schema = Schema::read(schema).map_err(|wrong| format!("schema {}: {}", wrong.at, wrong.problem))?;
+        let schema = Schema::read(schema)
+            .map_err(|wrong| format!("schema {}: {}", wrong.at, wrong.problem))?;
         // Tests are compiled without optimization, so they use a lower limit.
         schema.check_within(content, OPERATIONS_MAX / 8).map_err(|refusal| match refusal {
             ValidationError::Content(wrong) => format!("{}: {}", wrong.at, wrong.problem),
@@ -152,16 +156,25 @@ mod tests {
         let refused = |content: Value, expected: &str| {
             assert_eq!(check(&schema, &content), Err(expected.to_owned()), "{content}");
         };
-        assert_eq!(check(&schema, &json!({"port": 80.0, "hosts": ["a", "b"], "mode": "fast"})), Ok(()));
+        assert_eq!(
+            check(&schema, &json!({"port": 80.0, "hosts": ["a", "b"], "mode": "fast"})),
+            Ok(())
+        );
         refused(json!([]), ": [] is not of type object");
         refused(json!({}), ": `port` is missing");
         refused(json!({"port": 70000}), "/port: 70000 is greater than the maximum of 65535");
         refused(json!({"port": 0}), "/port: 0 is less than the minimum of 1");
         refused(json!({"port": "80"}), "/port: \"80\" is not of type integer");
         refused(json!({"port": 1, "prot": 2}), "/prot: the schema allows nothing here");
-        refused(json!({"port": 1, "hosts": ["a", "B"]}), "/hosts/1: \"B\" does not match the pattern ^[a-z]+$");
+        refused(
+            json!({"port": 1, "hosts": ["a", "B"]}),
+            "/hosts/1: \"B\" does not match the pattern ^[a-z]+$",
+        );
         refused(json!({"port": 1, "hosts": ["a", "a"]}), "/hosts: two of the items are equal");
-        refused(json!({"port": 1, "mode": "slow"}), "/mode: \"slow\" is not one of \"fast\", \"safe\"");
+        refused(
+            json!({"port": 1, "mode": "slow"}),
+            "/mode: \"slow\" is not one of \"fast\", \"safe\"",
+        );
         refused(json!({"port": 1, "a/b": "abc"}), "/a~1b: \"abc\" has more than 2 characters");
         let long = check(&json!({"pattern": "b".repeat(5_000)}), &json!("a")).unwrap_err();
         assert!(long.ends_with("bbb...") && long.len() < 200, "{long}");
@@ -207,21 +220,27 @@ mod tests {
         let spent = Err(LimitExceeded::Operations.to_string());
         assert_eq!(check(&doubling("allOf", json!(true)), &json!({})), spent);
         assert_eq!(check(&doubling("anyOf", json!(false)), &json!({})), spent);
-        assert_eq!(check(&doubling("oneOf", json!({"unevaluatedItems": false})), &json!([])), spent);
-        for circle in [json!({"$ref": "#"}), json!({"allOf": [{"$ref": "#"}]}), json!({"not": {"not": {"$ref": "#"}}})]
-        {
+        assert_eq!(
+            check(&doubling("oneOf", json!({"unevaluatedItems": false})), &json!([])),
+            spent
+        );
+        for circle in [
+            json!({"$ref": "#"}),
+            json!({"allOf": [{"$ref": "#"}]}),
+            json!({"not": {"not": {"$ref": "#"}}}),
+        ] {
             assert_eq!(check(&circle, &json!(1)), Ok(()), "{circle}");
         }
         let many: Vec<Value> = (0..30_000).map(|n| json!([n])).collect();
         assert_eq!(check(&json!({"uniqueItems": true}), &json!(many)), Ok(()));
-        let again =
-            |keyword: Value| json!({"$defs": {"a": keyword}, "allOf": vec![json!({"$ref": "#/$defs/a"}); 2_000]});
+        let again = |keyword: Value| json!({"$defs": {"a": keyword}, "allOf": vec![json!({"$ref": "#/$defs/a"}); 2_000]});
         assert_eq!(check(&again(json!({"uniqueItems": true})), &json!(many)), spent);
         assert_eq!(check(&again(json!({"enum": [many]})), &json!(many)), spent);
         // An unanchored pattern starts a new match attempt at every character.
         let long = json!("a".repeat(200_000));
         assert_eq!(check(&json!({"pattern": "(a{1,500}){1,5}b"}), &long), spent);
-        let refused = check(&json!({"pattern": "^(a+)+$"}), &json!(format!("{}b", "a".repeat(5_000))));
+        let refused =
+            check(&json!({"pattern": "^(a+)+$"}), &json!(format!("{}b", "a".repeat(5_000))));
         assert!(refused.is_err() && refused != spent, "{refused:?}");
         // Nesting as deep as JSON allows takes little work.
         let deep = (0..60).fold(json!({}), |inside, _| json!({"a": [inside]}));
@@ -235,7 +254,8 @@ mod tests {
     #[test]
     #[ignore = "needs Python"]
     fn the_official_suite() {
-        let suite = std::env::var_os("TENURE_JSON_SCHEMA_SUITE").expect("`cargo xtask rust` sets this variable");
+        let suite = std::env::var_os("TENURE_JSON_SCHEMA_SUITE")
+            .expect("`cargo xtask rust` sets this variable");
         on_a_large_stack(|| run_suite(Path::new(&suite)));
     }
 
@@ -249,7 +269,8 @@ mod tests {
             }
             let cases: Vec<Value> = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
             for case in &cases {
-                let name = format!("{}: {}", file.file_name().unwrap().display(), case["description"]);
+                let name =
+                    format!("{}: {}", file.file_name().unwrap().display(), case["description"]);
                 match Schema::read(&case["schema"]) {
                     Err(wrong)
                         if ["nothing is fetched", "unknown version", "dynamic anchors"]
@@ -258,21 +279,27 @@ mod tests {
                     {
                         outside += 1
                     }
-                    Err(wrong) => failed.push(format!("{name}: at {}: {}", wrong.at, wrong.problem)),
+                    Err(wrong) => {
+                        failed.push(format!("{name}: at {}: {}", wrong.at, wrong.problem))
+                    }
                     Ok(read) => {
                         for test in case["tests"].as_array().unwrap() {
                             let verdict = read.check(&test["data"]);
                             if verdict.is_ok() == test["valid"].as_bool().unwrap() {
                                 passed += 1;
                             } else {
-                                failed.push(format!("{name}: {}: {verdict:?}", test["description"]));
+                                failed
+                                    .push(format!("{name}: {}: {verdict:?}", test["description"]));
                             }
                         }
                     }
                 }
             }
         }
-        println!("{passed} passed, {} failed, {outside} schemas refer to something outside", failed.len());
+        println!(
+            "{passed} passed, {} failed, {outside} schemas refer to something outside",
+            failed.len()
+        );
         assert!(failed.is_empty(), "{}", failed.join("\n"));
     }
 }

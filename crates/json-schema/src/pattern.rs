@@ -23,7 +23,8 @@ const NAMED_CLASS_COST: usize = 40;
 const CHARS_PER_INSTRUCTION: usize = 1_000;
 
 /// The characters that `\s` matches in JavaScript.
-const SPACES: &str = r"\t-\r \x{a0}\x{1680}\x{2000}-\x{200a}\x{2028}\x{2029}\x{202f}\x{205f}\x{3000}\x{feff}";
+const SPACES: &str =
+    r"\t-\r \x{a0}\x{1680}\x{2000}-\x{200a}\x{2028}\x{2029}\x{202f}\x{205f}\x{3000}\x{feff}";
 
 #[derive(Debug)]
 enum Instruction {
@@ -55,7 +56,9 @@ impl Pattern {
         let mut compiler = Compiler { pattern, known: HashMap::new(), budget };
         let Ok(cost) = ast::visit(&parsed, ClassCost::default());
         compiler.take(cost)?;
-        let hir = Translator::new().translate(&text, &parsed).map_err(|error| error.kind().to_string())?;
+        let hir = Translator::new()
+            .translate(&text, &parsed)
+            .map_err(|error| error.kind().to_string())?;
         compiler.pattern.is_anchored = hir.properties().look_set_prefix().contains(Look::Start);
         compiler.add(&hir)?;
         compiler.push(Instruction::Match)?;
@@ -65,13 +68,16 @@ impl Pattern {
     /// True if the pattern matches somewhere in the text.
     pub(crate) fn is_match(&self, text: &str, budget: &mut Budget) -> Result<bool, LimitExceeded> {
         budget.take(1 + self.program.len() / 8)?;
-        let (mut now, mut next) = (Threads::new(self.program.len()), Threads::new(self.program.len()));
+        let (mut now, mut next) =
+            (Threads::new(self.program.len()), Threads::new(self.program.len()));
         let mut rest = text.chars();
         let mut before = None;
         loop {
             let after = rest.clone().next();
             // An unanchored match may start at any position.
-            if (before.is_none() || !self.is_anchored) && self.follow(&mut now, 0, (before, after), budget)? {
+            if (before.is_none() || !self.is_anchored)
+                && self.follow(&mut now, 0, (before, after), budget)?
+            {
                 return Ok(true);
             }
             let Some(char) = rest.next() else { return Ok(false) };
@@ -114,7 +120,9 @@ impl Pattern {
             threads.seen[at] = threads.generation;
             match &self.program[at] {
                 Instruction::Char(_) | Instruction::Class(_) => threads.list.push(at),
-                Instruction::Assert(assertion) if holds(*assertion, before, after) => threads.open.push(at + 1),
+                Instruction::Assert(assertion) if holds(*assertion, before, after) => {
+                    threads.open.push(at + 1)
+                }
                 Instruction::Assert(_) => {}
                 Instruction::Split(one, other) => threads.open.extend([*other, *one]),
                 Instruction::Jump(to) => threads.open.push(*to),
@@ -155,7 +163,8 @@ fn is_in(ranges: &[(char, char)], char: char) -> bool {
 
 fn holds(assertion: Look, before: Option<char>, after: Option<char>) -> bool {
     // As in JavaScript, words consist of ASCII characters, whatever the flags are.
-    let is_word = |char: Option<char>| char.is_some_and(|char| char.is_ascii_alphanumeric() || char == '_');
+    let is_word =
+        |char: Option<char>| char.is_some_and(|char| char.is_ascii_alphanumeric() || char == '_');
     match assertion {
         Look::Start => before.is_none(),
         Look::End => after.is_none(),
@@ -199,7 +208,8 @@ impl ast::Visitor for ClassCost {
             Ast::Group(group) => group.flags(),
             _ => None,
         };
-        self.folds |= flags.is_some_and(|flags| flags.flag_state(Flag::CaseInsensitive) == Some(true));
+        self.folds |=
+            flags.is_some_and(|flags| flags.flag_state(Flag::CaseInsensitive) == Some(true));
         if let Ast::ClassUnicode(_) = part {
             self.add(char::MAX as usize, NAMED_CLASS_COST);
         }
@@ -210,7 +220,9 @@ impl ast::Visitor for ClassCost {
         match item {
             ClassSetItem::Unicode(_) => self.add(char::MAX as usize, NAMED_CLASS_COST),
             ClassSetItem::Bracketed(inside) if inside.negated => self.add(char::MAX as usize, 0),
-            ClassSetItem::Range(range) => self.add(range.end.c as usize - range.start.c as usize, 0),
+            ClassSetItem::Range(range) => {
+                self.add(range.end.c as usize - range.start.c as usize, 0)
+            }
             _ => {}
         }
         Ok(())
@@ -227,8 +239,10 @@ struct Compiler<'r> {
 
 impl Compiler<'_> {
     fn take(&mut self, count: usize) -> Result<(), String> {
-        *self.budget =
-            self.budget.checked_sub(count).ok_or("it is too large with all repetitions and classes written out")?;
+        *self.budget = self
+            .budget
+            .checked_sub(count)
+            .ok_or("it is too large with all repetitions and classes written out")?;
         Ok(())
     }
 
@@ -246,7 +260,8 @@ impl Compiler<'_> {
         match hir.kind() {
             HirKind::Empty => {}
             HirKind::Literal(literal) => {
-                let text = std::str::from_utf8(&literal.0).map_err(|_| "it matches bytes that are not text")?;
+                let text = std::str::from_utf8(&literal.0)
+                    .map_err(|_| "it matches bytes that are not text")?;
                 for char in text.chars() {
                     self.push(Instruction::Char(char))?;
                 }
@@ -268,7 +283,9 @@ impl Compiler<'_> {
                 }
                 match repetition.max {
                     None => self.any_number(&repetition.sub)?,
-                    Some(max) => self.at_most(&repetition.sub, max.saturating_sub(repetition.min))?,
+                    Some(max) => {
+                        self.at_most(&repetition.sub, max.saturating_sub(repetition.min))?
+                    }
                 }
             }
         }
@@ -281,7 +298,9 @@ impl Compiler<'_> {
             return Ok(*known);
         }
         let ranges: Box<[(char, char)]> = match class {
-            Class::Unicode(class) => class.iter().map(|range| (range.start(), range.end())).collect(),
+            Class::Unicode(class) => {
+                class.iter().map(|range| (range.start(), range.end())).collect()
+            }
             Class::Bytes(class) if class.is_ascii() => {
                 class.iter().map(|range| (range.start().into(), range.end().into())).collect()
             }
@@ -324,7 +343,9 @@ impl Compiler<'_> {
             self.add(sub)?;
         }
         let here = self.here();
-        splits.into_iter().for_each(|split| self.pattern.program[split] = Instruction::Split(split + 1, here));
+        splits
+            .into_iter()
+            .for_each(|split| self.pattern.program[split] = Instruction::Split(split + 1, here));
         Ok(())
     }
 }
@@ -384,7 +405,11 @@ mod tests {
         let check = |pattern: &str, text: &str, expected: bool| {
             let read = Pattern::read(pattern, &mut INSTRUCTIONS_MAX.clone())
                 .unwrap_or_else(|reason| panic!("{pattern}: {reason}"));
-            assert_eq!(read.is_match(text, &mut Budget::new(100_000)), Ok(expected), "{pattern} in {text:?}");
+            assert_eq!(
+                read.is_match(text, &mut Budget::new(100_000)),
+                Ok(expected),
+                "{pattern} in {text:?}"
+            );
         };
         check("", "", true);
         check("b", "abc", true);

@@ -113,7 +113,9 @@ impl<'s> Schema<'s> {
             reader.rules[reference.from].push(Rule::Reference(target));
         }
         for rules in &mut reader.rules {
-            rules.sort_by_key(|rule| matches!(rule, Rule::UnevaluatedItems(_) | Rule::UnevaluatedProperties(_)));
+            rules.sort_by_key(|rule| {
+                matches!(rule, Rule::UnevaluatedItems(_) | Rule::UnevaluatedProperties(_))
+            });
         }
         Ok(Self { rules: reader.rules })
     }
@@ -184,18 +186,32 @@ impl<'s> SchemaCompiler<'s> {
     }
 
     /// Records the `$id` and the anchors of a schema, and returns the resource that it belongs to.
-    fn named(&mut self, schema: &'s Value, id: Id, mut resource: usize, at: &str) -> Result<usize, Violation> {
+    fn named(
+        &mut self,
+        schema: &'s Value,
+        id: Id,
+        mut resource: usize,
+        at: &str,
+    ) -> Result<usize, Violation> {
         let text = |name: &str| schema.get(name).and_then(Value::as_str);
-        if schema.get("$schema").is_some() && !text("$schema").is_some_and(|name| name.contains("://json-schema.org/"))
+        if schema.get("$schema").is_some()
+            && !text("$schema").is_some_and(|name| name.contains("://json-schema.org/"))
         {
             let known = "use https://json-schema.org/draft/2020-12/schema";
-            return Err(violation(&child_pointer(at, "$schema"), format!("unknown version of JSON Schema: {known}")));
+            return Err(violation(
+                &child_pointer(at, "$schema"),
+                format!("unknown version of JSON Schema: {known}"),
+            ));
         }
-        let address = text("$id").and_then(|own| own.split('#').next()).filter(|address| !address.is_empty());
+        let address =
+            text("$id").and_then(|own| own.split('#').next()).filter(|address| !address.is_empty());
         if let Some(address) = address {
             let uri = resolve_uri(&self.resources[resource].uri, address);
             if uri.len() > URI_MAX {
-                return Err(violation(&child_pointer(at, "$id"), "an address must have at most 1,024 bytes"));
+                return Err(violation(
+                    &child_pointer(at, "$id"),
+                    "an address must have at most 1,024 bytes",
+                ));
             }
             if std::ptr::eq(self.resources[resource].root, schema) {
                 self.resources[resource].uri = uri;
@@ -213,7 +229,9 @@ impl<'s> SchemaCompiler<'s> {
                 "several dynamic anchors with one name are not supported",
             ));
         }
-        self.resources[resource].anchors.extend(anchor.into_iter().chain(dynamic).map(|anchor| (anchor, id)));
+        self.resources[resource]
+            .anchors
+            .extend(anchor.into_iter().chain(dynamic).map(|anchor| (anchor, id)));
         Ok(resource)
     }
 
@@ -225,24 +243,33 @@ impl<'s> SchemaCompiler<'s> {
             let at = &child_pointer(keywords.at, name);
             let rule = match name.as_str() {
                 "$ref" | "$dynamicRef" => {
-                    let to = value.as_str().ok_or_else(|| violation(at, "a reference must be text"))?;
+                    let to =
+                        value.as_str().ok_or_else(|| violation(at, "a reference must be text"))?;
                     self.references.push(Reference { from: id, resource, to, at: at.clone() });
                     continue;
                 }
-                "$recursiveRef" => return Err(violation(at, "2020-12 does not have this keyword: use `$ref`")),
+                "$recursiveRef" => {
+                    return Err(violation(at, "2020-12 does not have this keyword: use `$ref`"));
+                }
                 "$defs" | "definitions" => {
                     self.by_name(value, resource, at)?;
                     continue;
                 }
                 "type" => Rule::Types(types(value, at)?),
                 "const" => among(std::slice::from_ref(value)),
-                "enum" => among(value.as_array().ok_or_else(|| violation(at, "`enum` must be a list of values"))?),
+                "enum" => among(
+                    value
+                        .as_array()
+                        .ok_or_else(|| violation(at, "`enum` must be a list of values"))?,
+                ),
                 "maximum" => Rule::Bound(Bound::AtMost, number(value, at)?),
                 "minimum" => Rule::Bound(Bound::AtLeast, number(value, at)?),
                 "exclusiveMaximum" => Rule::Bound(Bound::Below, number(value, at)?),
                 "exclusiveMinimum" => Rule::Bound(Bound::Above, number(value, at)?),
                 "multipleOf" => match number(value, at)? {
-                    number if number.as_f64().is_some_and(|number| number > 0.0) => Rule::MultipleOf(number),
+                    number if number.as_f64().is_some_and(|number| number > 0.0) => {
+                        Rule::MultipleOf(number)
+                    }
                     _ => return Err(violation(at, "must be greater than 0")),
                 },
                 "minLength" => size(Size::Characters, false, count(value, at)?),
@@ -252,7 +279,8 @@ impl<'s> SchemaCompiler<'s> {
                 "minProperties" => size(Size::Properties, false, count(value, at)?),
                 "maxProperties" => size(Size::Properties, true, count(value, at)?),
                 "pattern" => {
-                    let text = value.as_str().ok_or_else(|| violation(at, "a pattern must be text"))?;
+                    let text =
+                        value.as_str().ok_or_else(|| violation(at, "a pattern must be text"))?;
                     Rule::Pattern(text, self.pattern(text, at)?)
                 }
                 "uniqueItems" => match value {
@@ -271,7 +299,9 @@ impl<'s> SchemaCompiler<'s> {
                 "oneOf" => Rule::One(self.list(value, resource, at)?),
                 "not" => Rule::Not(self.node(value, resource, at)?),
                 "unevaluatedItems" => Rule::UnevaluatedItems(self.node(value, resource, at)?),
-                "unevaluatedProperties" => Rule::UnevaluatedProperties(self.node(value, resource, at)?),
+                "unevaluatedProperties" => {
+                    Rule::UnevaluatedProperties(self.node(value, resource, at)?)
+                }
                 // `format` and unknown keywords are only annotations. The keywords that depend on
                 // each other are compiled together below.
                 _ => continue,
@@ -282,12 +312,17 @@ impl<'s> SchemaCompiler<'s> {
         rules.extend(self.items(keywords)?);
         if let Some(schema) = self.optional(keywords, "contains")? {
             let bound = |name: &str| {
-                keywords.all.get(name).map(|bound| count(bound, &child_pointer(keywords.at, name))).transpose()
+                keywords
+                    .all
+                    .get(name)
+                    .map(|bound| count(bound, &child_pointer(keywords.at, name)))
+                    .transpose()
             };
             let (least, most) = (bound("minContains")?.unwrap_or(1), bound("maxContains")?);
             rules.push(Rule::Contains { schema, least, most });
         }
-        let (then, otherwise) = (self.optional(keywords, "then")?, self.optional(keywords, "else")?);
+        let (then, otherwise) =
+            (self.optional(keywords, "then")?, self.optional(keywords, "else")?);
         let condition = self.optional(keywords, "if")?;
         rules.extend(condition.map(|condition| Rule::If { condition, then, otherwise }));
         Ok(rules)
@@ -301,23 +336,43 @@ impl<'s> SchemaCompiler<'s> {
     fn list(&mut self, value: &'s Value, resource: usize, at: &str) -> Result<Vec<Id>, Violation> {
         let list = value.as_array().filter(|list| !list.is_empty());
         let list = list.ok_or_else(|| violation(at, "must be a list of at least one schema"))?;
-        list.iter().enumerate().map(|(index, schema)| self.node(schema, resource, &format!("{at}/{index}"))).collect()
+        list.iter()
+            .enumerate()
+            .map(|(index, schema)| self.node(schema, resource, &format!("{at}/{index}")))
+            .collect()
     }
 
-    fn by_name(&mut self, value: &'s Value, resource: usize, at: &str) -> Result<BTreeMap<&'s str, Id>, Violation> {
-        let schemas = value.as_object().ok_or_else(|| violation(at, "must be an object of schemas"))?;
+    fn by_name(
+        &mut self,
+        value: &'s Value,
+        resource: usize,
+        at: &str,
+    ) -> Result<BTreeMap<&'s str, Id>, Violation> {
+        let schemas =
+            value.as_object().ok_or_else(|| violation(at, "must be an object of schemas"))?;
         let read = |(name, schema): (&'s String, &'s Value)| {
             Ok((name.as_str(), self.node(schema, resource, &child_pointer(at, name))?))
         };
         schemas.iter().map(read).collect()
     }
 
-    fn optional(&mut self, keywords: &Keywords<'s, '_>, name: &str) -> Result<Option<Id>, Violation> {
+    fn optional(
+        &mut self,
+        keywords: &Keywords<'s, '_>,
+        name: &str,
+    ) -> Result<Option<Id>, Violation> {
         let schema = keywords.all.get(name);
-        schema.map(|schema| self.node(schema, keywords.resource, &child_pointer(keywords.at, name))).transpose()
+        schema
+            .map(|schema| self.node(schema, keywords.resource, &child_pointer(keywords.at, name)))
+            .transpose()
     }
 
-    fn dependencies(&mut self, value: &'s Value, resource: usize, at: &str) -> Result<Vec<Rule<'s>>, Violation> {
+    fn dependencies(
+        &mut self,
+        value: &'s Value,
+        resource: usize,
+        at: &str,
+    ) -> Result<Vec<Rule<'s>>, Violation> {
         let all = value.as_object().ok_or_else(|| violation(at, "must be an object"))?;
         let read = |(name, needed): (&'s String, &'s Value)| {
             let at = &child_pointer(at, name);
@@ -336,13 +391,16 @@ impl<'s> SchemaCompiler<'s> {
 
     fn properties(&mut self, keywords: &Keywords<'s, '_>) -> Result<Option<Rule<'s>>, Violation> {
         let mut read = |name: &str| match keywords.all.get(name) {
-            Some(schemas) => self.by_name(schemas, keywords.resource, &child_pointer(keywords.at, name)),
+            Some(schemas) => {
+                self.by_name(schemas, keywords.resource, &child_pointer(keywords.at, name))
+            }
             None => Ok(BTreeMap::new()),
         };
         let (named, by_pattern) = (read("properties")?, read("patternProperties")?);
         let at = child_pointer(keywords.at, "patternProperties");
         let pattern = |(text, id)| Ok((self.pattern(text, &child_pointer(&at, text))?, id));
-        let patterns = by_pattern.into_iter().map(pattern).collect::<Result<Vec<_>, Violation>>()?;
+        let patterns =
+            by_pattern.into_iter().map(pattern).collect::<Result<Vec<_>, Violation>>()?;
         let rest = self.optional(keywords, "additionalProperties")?;
         let is_empty = named.is_empty() && patterns.is_empty() && rest.is_none();
         Ok((!is_empty).then_some(Rule::Properties { named, patterns, rest }))
@@ -354,7 +412,9 @@ impl<'s> SchemaCompiler<'s> {
             return Err(violation(&child_pointer(keywords.at, "items"), reason));
         }
         let first = match keywords.all.get("prefixItems") {
-            Some(list) => self.list(list, keywords.resource, &child_pointer(keywords.at, "prefixItems"))?,
+            Some(list) => {
+                self.list(list, keywords.resource, &child_pointer(keywords.at, "prefixItems"))?
+            }
             None => Vec::new(),
         };
         let rest = self.optional(keywords, "items")?;
@@ -365,11 +425,17 @@ impl<'s> SchemaCompiler<'s> {
 
     fn resolve(&mut self, reference: &Reference<'s>) -> Result<Id, Violation> {
         let at = &reference.at;
-        let nothing = || violation(at, format!("`{}` is not in this schema, and nothing is fetched", reference.to));
+        let nothing = || {
+            violation(
+                at,
+                format!("`{}` is not in this schema, and nothing is fetched", reference.to),
+            )
+        };
         let base = &self.resources[reference.resource].uri;
         let (address, fragment) = reference.to.split_once('#').unwrap_or((reference.to, ""));
         let uri = resolve_uri(base, address);
-        let resource = self.resources.iter().position(|known| known.uri == uri).ok_or_else(nothing)?;
+        let resource =
+            self.resources.iter().position(|known| known.uri == uri).ok_or_else(nothing)?;
         let fragment = percent_decode_str(fragment).decode_utf8().map_err(|_| nothing())?;
         match fragment.strip_prefix('/') {
             Some(pointer) => self.resolve_pointer(resource, pointer, at)?.ok_or_else(nothing),
@@ -379,13 +445,20 @@ impl<'s> SchemaCompiler<'s> {
     }
 
     /// The schema at a JSON pointer within a resource.
-    fn resolve_pointer(&mut self, mut resource: usize, pointer: &str, at: &str) -> Result<Option<Id>, Violation> {
+    fn resolve_pointer(
+        &mut self,
+        mut resource: usize,
+        pointer: &str,
+        at: &str,
+    ) -> Result<Option<Id>, Violation> {
         let mut value = self.resources[resource].root;
         for token in pointer.split('/') {
             let token = token.replace("~1", "/").replace("~0", "~");
             let inside = match value {
                 Value::Object(members) => members.get(&token),
-                Value::Array(items) => token.parse::<usize>().ok().and_then(|index| items.get(index)),
+                Value::Array(items) => {
+                    token.parse::<usize>().ok().and_then(|index| items.get(index))
+                }
                 _ => None,
             };
             let Some(inside) = inside else { return Ok(None) };
@@ -418,7 +491,8 @@ fn resolve_uri(base: &str, address: &str) -> String {
     let (root, old) = base.split_at(path);
     let directory = old.rfind('/').map_or("/", |end| &old[..=end]);
     let directory = if root.is_empty() && !old.contains('/') { "" } else { directory };
-    let whole = if address.starts_with('/') { address.to_owned() } else { format!("{directory}{address}") };
+    let whole =
+        if address.starts_with('/') { address.to_owned() } else { format!("{directory}{address}") };
     let mut kept: Vec<&str> = Vec::new();
     let parts: Vec<&str> = whole.split('/').collect();
     for (index, part) in parts.iter().enumerate() {
@@ -441,14 +515,24 @@ fn resolve_uri(base: &str, address: &str) -> String {
 
 fn types<'s>(value: &'s Value, at: &str) -> Result<Vec<&'s str>, Violation> {
     const KNOWN: [&str; 7] = ["null", "boolean", "integer", "number", "string", "array", "object"];
-    let list = if value.is_string() { vec![value.as_str().unwrap_or_default()] } else { names(value, at)? };
+    let list = if value.is_string() {
+        vec![value.as_str().unwrap_or_default()]
+    } else {
+        names(value, at)?
+    };
     // Limit the length of the list, because every value is compared with each of its entries.
-    let is_known = (1..=KNOWN.len()).contains(&list.len()) && list.iter().all(|name| KNOWN.contains(name));
-    if is_known { Ok(list) } else { Err(violation(at, format!("a type must be one of {}", KNOWN.join(", ")))) }
+    let is_known =
+        (1..=KNOWN.len()).contains(&list.len()) && list.iter().all(|name| KNOWN.contains(name));
+    if is_known {
+        Ok(list)
+    } else {
+        Err(violation(at, format!("a type must be one of {}", KNOWN.join(", "))))
+    }
 }
 
 fn names<'s>(value: &'s Value, at: &str) -> Result<Vec<&'s str>, Violation> {
-    let names: Option<Vec<_>> = value.as_array().and_then(|list| list.iter().map(Value::as_str).collect());
+    let names: Option<Vec<_>> =
+        value.as_array().and_then(|list| list.iter().map(Value::as_str).collect());
     names.ok_or_else(|| violation(at, "must be a list of names"))
 }
 
@@ -460,7 +544,12 @@ fn number<'s>(value: &'s Value, at: &str) -> Result<&'s Number, Violation> {
 }
 
 fn count(value: &Value, at: &str) -> Result<u64, Violation> {
-    let whole = || value.as_f64().filter(|number| *number >= 0.0 && number.fract() == 0.0).map(|number| number as u64);
+    let whole = || {
+        value
+            .as_f64()
+            .filter(|number| *number >= 0.0 && number.fract() == 0.0)
+            .map(|number| number as u64)
+    };
     value.as_u64().or_else(whole).ok_or_else(|| violation(at, "must be a whole number, 0 or more"))
 }
 

@@ -66,13 +66,20 @@ impl Schema<'_> {
         self.check_within(value, OPERATIONS_MAX)
     }
 
-    pub(crate) fn check_within(&self, value: &Value, operations: u64) -> Result<(), ValidationError> {
+    pub(crate) fn check_within(
+        &self,
+        value: &Value,
+        operations: u64,
+    ) -> Result<(), ValidationError> {
         let budget = Budget::new(operations);
         let mut run = Validator { schema: self, budget, quiet: 0, depth: 0, following: Vec::new() };
         run.node(0, value, None, None).map_err(|end| match end {
             RuleFailure::Aborted(limit) => ValidationError::Schema(limit),
             RuleFailure::Invalid(wrong) => {
-                let generic = || Violation { at: String::new(), problem: "it does not match the schema".to_owned() };
+                let generic = || Violation {
+                    at: String::new(),
+                    problem: "it does not match the schema".to_owned(),
+                };
                 ValidationError::Content(wrong.map_or_else(generic, |wrong| *wrong))
             }
         })
@@ -121,9 +128,13 @@ impl Validator<'_> {
         at: Location<'_>,
         mut marks: Option<&mut EvaluatedFlags>,
     ) -> Result<(), RuleFailure> {
-        let is_last = |rule: &Rule<'_>| matches!(rule, Rule::UnevaluatedItems(_) | Rule::UnevaluatedProperties(_));
+        let is_last = |rule: &Rule<'_>| {
+            matches!(rule, Rule::UnevaluatedItems(_) | Rule::UnevaluatedProperties(_))
+        };
         if !rules.last().is_some_and(is_last) {
-            return rules.iter().try_for_each(|rule| self.rule(rule, value, at, marks.as_deref_mut()));
+            return rules
+                .iter()
+                .try_for_each(|rule| self.rule(rule, value, at, marks.as_deref_mut()));
         }
         // An `unevaluated*` rule sees what this schema and its subschemas evaluated, but not what
         // its siblings did.
@@ -208,7 +219,9 @@ impl Validator<'_> {
         match rule {
             Rule::Never => self.fail(at, || "the schema allows nothing here".to_owned()),
             Rule::Types(types) if types.iter().any(|name| is_of(value, name)) => Ok(()),
-            Rule::Types(types) => self.fail(at, || format!("{} is not of type {}", quoted(value), types.join(" or "))),
+            Rule::Types(types) => {
+                self.fail(at, || format!("{} is not of type {}", quoted(value), types.join(" or ")))
+            }
             Rule::Among { values, heaviest } => {
                 self.budget.take((values.len().max(1).ilog2() as usize + 1) * heaviest)?;
                 if values.binary_search_by(|known| order(known, value)).is_ok() {
@@ -217,7 +230,8 @@ impl Validator<'_> {
                 self.fail(at, || match &values[..] {
                     [only] => format!("{} is not {}", quoted(value), quoted(only)),
                     _ => {
-                        let all: Vec<_> = values.iter().take(10).map(|known| quoted(known)).collect();
+                        let all: Vec<_> =
+                            values.iter().take(10).map(|known| quoted(known)).collect();
                         let more = if values.len() > 10 { ", ..." } else { "" };
                         format!("{} is not one of {}{more}", quoted(value), all.join(", "))
                     }
@@ -237,9 +251,10 @@ impl Validator<'_> {
             }
             Rule::Size { of, is_most, limit } => self.size(*of, *is_most, *limit, value, at),
             Rule::Pattern(text, pattern) => match value {
-                Value::String(string) if !pattern.is_match(string, &mut self.budget)? => {
-                    self.fail(at, || format!("{} does not match the pattern {}", quoted(value), short(text)))
-                }
+                Value::String(string) if !pattern.is_match(string, &mut self.budget)? => self
+                    .fail(at, || {
+                        format!("{} does not match the pattern {}", quoted(value), short(text))
+                    }),
                 _ => Ok(()),
             },
             Rule::Unique => self.unique(value, at),
@@ -251,8 +266,9 @@ impl Validator<'_> {
             Rule::Properties { .. } => self.properties(rule, value, at, marks),
             Rule::PropertyNames(schema) => {
                 let Value::Object(members) = value else { return Ok(()) };
-                let name_fits =
-                    |name: &String| self.member(*schema, &Value::String(name.clone()), at, PathSegment::Name(name));
+                let name_fits = |name: &String| {
+                    self.member(*schema, &Value::String(name.clone()), at, PathSegment::Name(name))
+                };
                 members.keys().try_for_each(name_fits)
             }
             Rule::Items { first, rest } => {
@@ -274,19 +290,20 @@ impl Validator<'_> {
                     }
                 }
                 if found < *least {
-                    return self
-                        .fail(at, || format!("{found} of the items match `contains`, but at least {least} must"));
+                    return self.fail(at, || {
+                        format!("{found} of the items match `contains`, but at least {least} must")
+                    });
                 }
                 match most {
-                    Some(most) if found > *most => {
-                        self.fail(at, || format!("{found} of the items match `contains`, but at most {most} may"))
-                    }
+                    Some(most) if found > *most => self.fail(at, || {
+                        format!("{found} of the items match `contains`, but at most {most} may")
+                    }),
                     _ => Ok(()),
                 }
             }
-            Rule::All(schemas) => {
-                schemas.iter().try_for_each(|schema| self.node(*schema, value, at, marks.as_deref_mut()))
-            }
+            Rule::All(schemas) => schemas
+                .iter()
+                .try_for_each(|schema| self.node(*schema, value, at, marks.as_deref_mut())),
             Rule::Any(schemas) => {
                 let mut fits = false;
                 for schema in schemas {
@@ -298,9 +315,9 @@ impl Validator<'_> {
                 let all = schemas.len();
                 match fits {
                     true => Ok(()),
-                    false => {
-                        self.fail(at, || format!("{} matches none of the {all} schemas in `anyOf`", quoted(value)))
-                    }
+                    false => self.fail(at, || {
+                        format!("{} matches none of the {all} schemas in `anyOf`", quoted(value))
+                    }),
                 }
             }
             Rule::One(schemas) => {
@@ -311,7 +328,9 @@ impl Validator<'_> {
                 let (all, suffix) = (schemas.len(), "schemas in `oneOf`, not exactly 1");
                 match fitting {
                     1 => Ok(()),
-                    _ => self.fail(at, || format!("{} matches {fitting} of the {all} {suffix}", quoted(value))),
+                    _ => self.fail(at, || {
+                        format!("{} matches {fitting} of the {all} {suffix}", quoted(value))
+                    }),
                 }
             }
             Rule::Not(schema) => match self.holds(*schema, value, at, None)? {
@@ -319,7 +338,11 @@ impl Validator<'_> {
                 false => Ok(()),
             },
             Rule::If { condition, then, otherwise } => {
-                let next = if self.try_subschema(*condition, value, at, &mut marks)? { then } else { otherwise };
+                let next = if self.try_subschema(*condition, value, at, &mut marks)? {
+                    then
+                } else {
+                    otherwise
+                };
                 next.map_or(Ok(()), |schema| self.node(schema, value, at, marks))
             }
             Rule::Reference(schema) => self.follow(*schema, value, at, marks),
@@ -335,7 +358,9 @@ impl Validator<'_> {
             Rule::UnevaluatedProperties(schema) => {
                 let Value::Object(members) = value else { return Ok(()) };
                 let Some(marks) = marks else { return Ok(()) };
-                for (_, (name, member)) in members.iter().enumerate().filter(|(index, _)| !marks[*index]) {
+                for (_, (name, member)) in
+                    members.iter().enumerate().filter(|(index, _)| !marks[*index])
+                {
                     self.member(*schema, member, at, PathSegment::Name(name))?;
                 }
                 marks.fill(true);
@@ -354,7 +379,8 @@ impl Validator<'_> {
         marks: Option<&mut EvaluatedFlags>,
     ) -> Result<(), RuleFailure> {
         let value_here = std::ptr::from_ref(value);
-        let of_value = self.following.iter().rev().take_while(|(_, of)| std::ptr::eq(*of, value_here));
+        let of_value =
+            self.following.iter().rev().take_while(|(_, of)| std::ptr::eq(*of, value_here));
         let mut visited = 0;
         let is_cycle = of_value.inspect(|_| visited += 1).any(|(known, _)| *known == schema);
         self.budget.take(visited / 4)?;
@@ -400,7 +426,12 @@ impl Validator<'_> {
         Ok(())
     }
 
-    fn required(&mut self, names: &[&str], value: &Value, at: Location<'_>) -> Result<(), RuleFailure> {
+    fn required(
+        &mut self,
+        names: &[&str],
+        value: &Value,
+        at: Location<'_>,
+    ) -> Result<(), RuleFailure> {
         let Value::Object(members) = value else { return Ok(()) };
         self.budget.take(names.len())?;
         match names.iter().find(|name| !members.contains_key(**name)) {
@@ -421,7 +452,13 @@ impl Validator<'_> {
         }
     }
 
-    fn bound(&self, bound: Bound, number: &Number, than: &Number, at: Location<'_>) -> Result<(), RuleFailure> {
+    fn bound(
+        &self,
+        bound: Bound,
+        number: &Number,
+        than: &Number,
+        at: Location<'_>,
+    ) -> Result<(), RuleFailure> {
         let found = order_of_numbers(number, than);
         let (holds, words) = match bound {
             Bound::AtLeast => (found.is_ge(), "is less than the minimum of"),
@@ -450,8 +487,12 @@ impl Validator<'_> {
             _ => return Ok(()),
         };
         match is_most {
-            true if found > limit => self.fail(at, || format!("{} has more than {limit} {unit}", quoted(value))),
-            false if found < limit => self.fail(at, || format!("{} has fewer than {limit} {unit}", quoted(value))),
+            true if found > limit => {
+                self.fail(at, || format!("{} has more than {limit} {unit}", quoted(value)))
+            }
+            false if found < limit => {
+                self.fail(at, || format!("{} has fewer than {limit} {unit}", quoted(value)))
+            }
             _ => Ok(()),
         }
     }
@@ -543,7 +584,8 @@ pub(crate) fn order(a: &Value, b: &Value) -> Ordering {
         }
         // Members are sorted by name.
         (Value::Object(a), Value::Object(b)) => {
-            let members = a.iter().zip(b).map(|((a, x), (b, y))| a.cmp(b).then_with(|| order(x, y)));
+            let members =
+                a.iter().zip(b).map(|((a, x), (b, y))| a.cmp(b).then_with(|| order(x, y)));
             members.into_iter().find(|found| found.is_ne()).unwrap_or_else(|| a.len().cmp(&b.len()))
         }
         _ => kind(a).cmp(&kind(b)),
@@ -612,9 +654,12 @@ mod tests {
         check(json!(0), json!(3), true);
         check(json!(u64::MAX), json!(5), true);
         assert!(
-            order(&json!(1.0), &json!(1)).is_eq() && order(&json!([1, {"a": 2.0}]), &json!([1.0, {"a": 2}])).is_eq()
+            order(&json!(1.0), &json!(1)).is_eq()
+                && order(&json!([1, {"a": 2.0}]), &json!([1.0, {"a": 2}])).is_eq()
         );
-        assert!(order(&json!(u64::MAX), &json!(-1)).is_gt() && order(&json!(1.5), &json!(1)).is_gt());
+        assert!(
+            order(&json!(u64::MAX), &json!(-1)).is_gt() && order(&json!(1.5), &json!(1)).is_gt()
+        );
         assert!(order(&json!(false), &json!(0)).is_ne() && order(&json!(""), &json!(null)).is_ne());
     }
 }

@@ -36,7 +36,10 @@ fn main() {
             // n + 3.
             vec![match n % 2 {
                 0 => v1::LockAcquireRequest { name, session: 7, ..Default::default() }.into(),
-                _ => v1::LockReleaseRequest { name, session: 7, token: n + 2, ..Default::default() }.into(),
+                _ => {
+                    v1::LockReleaseRequest { name, session: 7, token: n + 2, ..Default::default() }
+                        .into()
+                }
             }]
         });
     }
@@ -71,7 +74,8 @@ fn run(label: &str, per_entry: u64, ops: impl Fn(u64) -> Vec<Op>) {
     let entries: Vec<Vec<u8>> = batches.iter().map(Batch::encode).collect();
     let encoded = cpu_ns() - start;
     let start = cpu_ns();
-    let read: Vec<Batch> = entries.iter().map(|e| Batch::decode(e).expect("just encoded")).collect();
+    let read: Vec<Batch> =
+        entries.iter().map(|e| Batch::decode(e).expect("just encoded")).collect();
     let decoded = cpu_ns() - start;
     let start = cpu_ns();
     for (n, batch) in read.into_iter().enumerate() {
@@ -82,5 +86,7 @@ fn run(label: &str, per_entry: u64, ops: impl Fn(u64) -> Vec<Op>) {
     let applied = cpu_ns() - start;
     let each = |ns: u64| ns / ENTRIES;
     let (encode, decode, apply) = (each(encoded), each(decoded), each(applied));
-    println!("{label}, {per_entry} per entry: encode {encode} ns, read {decode} ns, apply {apply} ns");
+    println!(
+        "{label}, {per_entry} per entry: encode {encode} ns, read {decode} ns, apply {apply} ns"
+    );
 }

@@ -79,7 +79,9 @@ impl Fault {
             DecodeError::UnknownFormat { subject, format } => {
                 Self::UnknownEntry { index, subject, number: u64::from(format) }
             }
-            DecodeError::UnknownNumber { subject, number } => Self::UnknownEntry { index, subject, number },
+            DecodeError::UnknownNumber { subject, number } => {
+                Self::UnknownEntry { index, subject, number }
+            }
             reason => Self::Malformed { index, reason },
         }
     }
@@ -95,11 +97,19 @@ impl fmt::Display for Fault {
                 )
             }
             Self::UnknownEntry { index, subject, number } => {
-                write!(f, "entry {index} has {subject} {number}, which this release does not know: run a newer release")
+                write!(
+                    f,
+                    "entry {index} has {subject} {number}, which this release does not know: run a newer release"
+                )
             }
-            Self::Malformed { index, reason } => write!(f, "entry {index} cannot be read: {reason}"),
+            Self::Malformed { index, reason } => {
+                write!(f, "entry {index} cannot be read: {reason}")
+            }
             Self::TimeWentBackwards { index, stamp, before } => {
-                write!(f, "entry {index} has log time {stamp}, which is before the {before} of an earlier one")
+                write!(
+                    f,
+                    "entry {index} has log time {stamp}, which is before the {before} of an earlier one"
+                )
             }
         }
     }
@@ -130,7 +140,12 @@ impl Machine {
     /// Applies one entry. Clears `out`, then fills it with the replies to this entry's
     /// transactions, and to earlier waits that this entry ended. After a fault the machine must not
     /// be used.
-    pub fn apply(&mut self, at: Position, batch: Batch, out: &mut ApplyOutput) -> Result<(), Fault> {
+    pub fn apply(
+        &mut self,
+        at: Position,
+        batch: Batch,
+        out: &mut ApplyOutput,
+    ) -> Result<(), Fault> {
         out.changes.clear();
         out.replies.clear();
         out.sessions.clear();
@@ -141,7 +156,8 @@ impl Machine {
         self.position = at;
         let newest = self.revision;
         self.repay_work(batch.stamp.0 - self.stamp.0);
-        (self.stamp, self.wall, self.leaderless_ms) = (batch.stamp, batch.wall, batch.leaderless_ms);
+        (self.stamp, self.wall, self.leaderless_ms) =
+            (batch.stamp, batch.wall, batch.leaderless_ms);
         if self.has_writer_of_old_term() {
             self.system_commit(out, |commit| {
                 commit.end_writer();
@@ -187,7 +203,9 @@ impl Machine {
     fn end_denied_waits(&mut self, out: &mut ApplyOutput) {
         let mut queues = BTreeSet::new();
         for (number, refusal) in self.denied_waits() {
-            queues.extend(self.waits.get(number).into_iter().flat_map(|waiter| waiter.on.iter().cloned()));
+            queues.extend(
+                self.waits.get(number).into_iter().flat_map(|waiter| waiter.on.iter().cloned()),
+            );
             self.system_commit(out, |commit| {
                 commit.end_wait(number, Err(refusal.into()));
                 Ok(())
@@ -205,17 +223,31 @@ impl Machine {
     }
 
     /// Decodes an entry and applies it.
-    pub fn apply_encoded(&mut self, at: Position, entry: &[u8], out: &mut ApplyOutput) -> Result<(), Fault> {
+    pub fn apply_encoded(
+        &mut self,
+        at: Position,
+        entry: &[u8],
+        out: &mut ApplyOutput,
+    ) -> Result<(), Fault> {
         let batch = Batch::decode(entry).map_err(|error| Fault::unreadable(at.index, error))?;
         self.apply(at, batch, out)
     }
 
     fn check_entry(&self, at: Position, batch: &Batch) -> Result<(), Fault> {
-        assert!(at.index > self.position.index, "entry {} comes after entry {}", at.index, self.position.index);
+        assert!(
+            at.index > self.position.index,
+            "entry {} comes after entry {}",
+            at.index,
+            self.position.index
+        );
         let index = at.index;
         let cluster_version = batch.cluster_version.max(self.cluster_version);
         if cluster_version > self.supported_version {
-            return Err(Fault::UnknownVersion { index, cluster_version, known: self.supported_version });
+            return Err(Fault::UnknownVersion {
+                index,
+                cluster_version,
+                known: self.supported_version,
+            });
         }
         if batch.stamp < self.stamp {
             return Err(Fault::TimeWentBackwards { index, stamp: batch.stamp, before: self.stamp });
@@ -239,8 +271,14 @@ impl Machine {
                 }
                 // If the upgrade to the new cluster version will be rejected anyway (see
                 // `check_version`), a member that does not support that version need not stop.
-                Op::RaiseVersion { to } if *to > self.supported_version && self.members.check_version(*to).is_ok() => {
-                    return Err(Fault::UnknownVersion { index, cluster_version: *to, known: self.supported_version });
+                Op::RaiseVersion { to }
+                    if *to > self.supported_version && self.members.check_version(*to).is_ok() =>
+                {
+                    return Err(Fault::UnknownVersion {
+                        index,
+                        cluster_version: *to,
+                        known: self.supported_version,
+                    });
                 }
                 _ => {}
             }
@@ -287,7 +325,9 @@ impl Machine {
             }
         }
         for _ in 0..DUE_PER_ENTRY {
-            let Some(key) = self.objects.first_due(self.stamp, self.age(), self.wall) else { return };
+            let Some(key) = self.objects.first_due(self.stamp, self.age(), self.wall) else {
+                return;
+            };
             self.system_commit(out, |commit| commit.object_due(&key));
             // One record file is as much work as a thousand other objects.
             if out.work > self.work_portion() || key.kind() == RecordFile::KIND {
@@ -297,7 +337,11 @@ impl Machine {
     }
 
     /// Runs a commit that does not belong to a transaction.
-    fn system_commit(&mut self, out: &mut ApplyOutput, run: impl FnOnce(&mut Commit<'_>) -> Result<(), Rejection>) {
+    fn system_commit(
+        &mut self,
+        out: &mut ApplyOutput,
+        run: impl FnOnce(&mut Commit<'_>) -> Result<(), Rejection>,
+    ) {
         let system = Txn::default();
         let mut commit = Commit::new(self, &system, Ticket::default(), out, true);
         match run(&mut commit) {
@@ -311,7 +355,9 @@ impl Machine {
         let waited_ms = self.stamp.0 - waiter.since.0;
         let own = match &waiter.target {
             WaitTarget::Lock(_) => None,
-            WaitTarget::Call(logged) => logged.call.timeout_reply(self, waiter).map(|it| it.map(Into::into)),
+            WaitTarget::Call(logged) => {
+                logged.call.timeout_reply(self, waiter).map(|it| it.map(Into::into))
+            }
             // A receive that times out returns an empty list of jobs, not an error.
             WaitTarget::Receive(waiting) => Some(Ok(waiting.reply_with(Vec::new(), waited_ms))),
         };
@@ -325,7 +371,8 @@ impl Machine {
             return Err(Rejection::TimeoutWaiting { name: name.into(), waited_ms, holder });
         }
         let reason = format!("timed out after {waited_ms} ms waiting for `{}`", text(name));
-        let refusal = RuleError::new(RuleErrorCode::TimeoutWaiting, reason).fact("name", text(name));
+        let refusal =
+            RuleError::new(RuleErrorCode::TimeoutWaiting, reason).fact("name", text(name));
         Err(refusal.fact("waited_ms", waited_ms).into())
     }
 
@@ -346,8 +393,10 @@ impl Machine {
         // the session.
         if self.access_mode() == AccessMode::On {
             let principal = self.principal_ref(&txn.principal, txn.proof.as_ref());
-            let allowed =
-                session.map_or_else(|| self.require_login(principal), |id| self.may_use(principal, txn.namespace, id));
+            let allowed = session.map_or_else(
+                || self.require_login(principal),
+                |id| self.may_use(principal, txn.namespace, id),
+            );
             if let Err(denied) = allowed {
                 return Some(self.reply(Err(denied.into())));
             }
@@ -391,9 +440,18 @@ impl Machine {
                     if matches!(reason.code, RuleErrorCode::Quota | RuleErrorCode::RateLimited))
                     || result.as_ref().is_err_and(|it| it.needs_lookup() || it.is_held_back());
                 let reply = self.reply(result);
-                if rememberable && !is_temporary && self.has_capacity_for_reply(txn.namespace, &reply) {
+                if rememberable
+                    && !is_temporary
+                    && self.has_capacity_for_reply(txn.namespace, &reply)
+                {
                     self.requests.ensure_series(&txn.principal, request, txn.namespace, self.stamp);
-                    self.requests.remember_reply(&txn.principal, request, (txn.namespace, digest), &reply, self.stamp);
+                    self.requests.remember_reply(
+                        &txn.principal,
+                        request,
+                        (txn.namespace, digest),
+                        &reply,
+                        self.stamp,
+                    );
                     self.trim_replies(txn.namespace);
                 }
                 Some(reply)
@@ -402,7 +460,12 @@ impl Machine {
     }
 
     /// Runs a transaction without remembering it.
-    fn apply_without_id(&mut self, txn: &Txn, ticket: Ticket, out: &mut ApplyOutput) -> Option<Reply> {
+    fn apply_without_id(
+        &mut self,
+        txn: &Txn,
+        ticket: Ticket,
+        out: &mut ApplyOutput,
+    ) -> Option<Reply> {
         if let Err(denied) = self.authorize(txn) {
             return Some(self.reply(Err(denied)));
         }
@@ -418,7 +481,8 @@ impl Machine {
         {
             return Lookup::Refused(forgotten_with_session(*session));
         }
-        let (max_open, max_kept) = (self.limit(Limit::SessionRequests), self.limit(Limit::OneShotRequests));
+        let (max_open, max_kept) =
+            (self.limit(Limit::SessionRequests), self.limit(Limit::OneShotRequests));
         self.requests.lookup(&txn.principal, request, digest, self.stamp, max_open, max_kept)
     }
 
@@ -508,7 +572,11 @@ impl Commit<'_> {
                 }
                 op => self.op(op, alone),
             };
-            self.meter.charge(if let Ok(OpReply::Call(reply)) = &result { reply.encoded_len() } else { 0 });
+            self.meter.charge(if let Ok(OpReply::Call(reply)) = &result {
+                reply.encoded_len()
+            } else {
+                0
+            });
             self.check_budget()?;
             match result {
                 Ok(result) => results.push(result),
@@ -527,11 +595,15 @@ impl Commit<'_> {
             Op::Range(range) => Ok(OpReply::Range(self.range(range)?)),
             Op::SessionCreate(create) => self.session_create(create),
             Op::SessionEnd { session, token } => self.session_end(*session, *token),
-            Op::SessionExpire { session, token, term } => self.session_expire(*session, *token, *term),
+            Op::SessionExpire { session, token, term } => {
+                self.session_expire(*session, *token, *term)
+            }
             Op::SessionCheckpoint { session, token, remaining_ms } => {
                 Ok(self.session_checkpoint(*session, *token, *remaining_ms))
             }
-            Op::TreeConnect { session, secret, seen } => self.tree_connect(*session, *secret, *seen),
+            Op::TreeConnect { session, secret, seen } => {
+                self.tree_connect(*session, *secret, *seen)
+            }
             Op::Tree(write) => self.tree_write(write),
             Op::Consul(write) => self.consul_write(write),
             Op::Explain => self.explain(),
@@ -543,9 +615,13 @@ impl Commit<'_> {
                 Ok(OpReply::Done)
             }
             // The remaining operations cannot be undone, so each must be alone in its transaction.
-            _ if !alone => Err(Rejection::invalid("a system operation must be the only one of its transaction")),
+            _ if !alone => Err(Rejection::invalid(
+                "a system operation must be the only one of its transaction",
+            )),
             Op::Compact { revision } => self.compact(*revision),
-            Op::Genesis { cluster, issuer, cluster_version } => self.genesis(*cluster, *issuer, *cluster_version),
+            Op::Genesis { cluster, issuer, cluster_version } => {
+                self.genesis(*cluster, *issuer, *cluster_version)
+            }
             Op::RaiseVersion { to } => {
                 self.m.members.check_version(*to)?;
                 self.m.cluster_version = self.m.cluster_version.max(*to);
@@ -583,7 +659,9 @@ impl Commit<'_> {
             | Op::MemberRegister { .. }
             | Op::MemberFork { .. }
             | Op::MemberSeen { .. } => self.member(op),
-            Op::Txn(_) => Err(Rejection::invalid("a nested transaction cannot run as a plain operation")),
+            Op::Txn(_) => {
+                Err(Rejection::invalid("a nested transaction cannot run as a plain operation"))
+            }
         }
     }
 
@@ -596,7 +674,12 @@ impl Commit<'_> {
         Ok(OpReply::Member(Box::new(record)))
     }
 
-    fn genesis(&mut self, cluster: u64, issuer: [u8; 16], cluster_version: u16) -> Result<OpReply, Rejection> {
+    fn genesis(
+        &mut self,
+        cluster: u64,
+        issuer: [u8; 16],
+        cluster_version: u16,
+    ) -> Result<OpReply, Rejection> {
         if self.m.cluster != 0 || cluster == 0 {
             return Err(Rejection::invalid("a cluster gets its identity once"));
         }

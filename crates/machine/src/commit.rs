@@ -8,14 +8,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::entry::coded::encoded;
 use crate::entry::command::{JobId, Limit, ServerInput, SessionApi, Ticket, Txn};
 use crate::entry::record::{Meta, Record};
-use crate::entry::reply::{ApplyOutput, Change, FailedCompare, OpReply, Rejection, Reply, SessionEvent, TxnReply};
+use crate::entry::reply::{
+    ApplyOutput, Change, FailedCompare, OpReply, Rejection, Reply, SessionEvent, TxnReply,
+};
 use crate::entry::request_id::RequestId;
 use crate::entry::rule_error::text;
 use crate::state::Machine;
 use crate::tables::locks::{HoldKey, Lock, LockHold, LockShape};
 use crate::tables::meter::{Meter, written_bytes};
 use crate::tables::objects;
-use crate::tables::schema::{LOCKS, LockEvent, Object, ObjectKey, Stored, has_history, is_watched, kind_of};
+use crate::tables::schema::{
+    LOCKS, LockEvent, Object, ObjectKey, Stored, has_history, is_watched, kind_of,
+};
 use crate::tables::sessions::{Session, SessionAttrs};
 use crate::tables::waits::{WaitTarget, Waiter, WaiterNumber};
 use crate::types::*;
@@ -69,7 +73,9 @@ impl Undo {
             Self::Lock(key, old) => drop(m.locks.set_lock(&key, old)),
             Self::LockShape(key, old) => drop(m.locks.set_shape(&key, old)),
             Self::LockHold(key, at, old) => drop(m.locks.set_hold(&key, at, old.map(|hold| *hold))),
-            Self::LockEvent(key, removed) => m.objects.pop_lock_event(&key, removed.map(|event| *event)),
+            Self::LockEvent(key, removed) => {
+                m.objects.pop_lock_event(&key, removed.map(|event| *event))
+            }
             Self::Waiter(number, old) => drop(m.waits.set(number, old)),
             Self::Object(key, old) => drop(m.objects.set(&key, old)),
         }
@@ -203,14 +209,20 @@ impl<'a> Commit<'a> {
         let ring_max = m.limit(Limit::RingChanges);
         for change in &out.changes[self.changes_before..] {
             m.sums.change(change);
-            if change.record.key()[0] == Space::Native as u8 && kind_of(change.record.key()).is_some_and(has_history) {
+            if change.record.key()[0] == Space::Native as u8
+                && kind_of(change.record.key()).is_some_and(has_history)
+            {
                 m.ring_of(change.record.key()).push(change.clone(), ring_max);
             }
         }
         for event in &out.sessions[self.events_before..] {
             match event {
-                SessionEvent::Created { id, token, .. } => m.sums.event([sum_event::SESSION_CREATED, id.0, *token]),
-                SessionEvent::Ended { id, token } => m.sums.event([sum_event::SESSION_ENDED, id.0, *token]),
+                SessionEvent::Created { id, token, .. } => {
+                    m.sums.event([sum_event::SESSION_CREATED, id.0, *token])
+                }
+                SessionEvent::Ended { id, token } => {
+                    m.sums.event([sum_event::SESSION_ENDED, id.0, *token])
+                }
                 SessionEvent::ExpiryDropped { .. } | SessionEvent::Checkpoint { .. } => {}
             }
         }
@@ -225,7 +237,11 @@ impl<'a> Commit<'a> {
                     m.sums.event([sum_event::OBJECT, name, digest]);
                 }
                 Undo::LockHold(key, at, _) => {
-                    let depth = m.locks.wide(key).and_then(|wide| wide.holds.get(at)).map_or(0, |hold| hold.depth);
+                    let depth = m
+                        .locks
+                        .wide(key)
+                        .and_then(|wide| wide.holds.get(at))
+                        .map_or(0, |hold| hold.depth);
                     m.sums.event([sum_event::LOCK_HOLD, at.0.0, u64::from(depth)]);
                 }
                 _ => {}
@@ -267,7 +283,10 @@ impl<'a> Commit<'a> {
     /// Undoes all changes since the savepoint. Panics if anything other than objects has changed.
     pub(crate) fn undo_objects(&mut self, since: &Savepoint) {
         for step in self.undo.drain(since.steps..).rev() {
-            assert!(matches!(step, Undo::Object(..)), "only changes of objects can be undone alone");
+            assert!(
+                matches!(step, Undo::Object(..)),
+                "only changes of objects can be undone alone"
+            );
             step.undo(self.m);
         }
         self.out.changes.truncate(since.changes);
@@ -298,7 +317,13 @@ impl<'a> Commit<'a> {
     // ---- Keys ----
 
     /// Writes a key, and attaches it to its owner.
-    pub(crate) fn put_key(&mut self, key: &[u8], value: &[u8], tail: &[u8], owner: SessionId) -> Option<Record> {
+    pub(crate) fn put_key(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        tail: &[u8],
+        owner: SessionId,
+    ) -> Option<Record> {
         let index = self.next_index();
         let change = self.m.keys.put(key, value, tail, owner, self.at, index);
         self.record_key_change(change)
@@ -313,14 +338,21 @@ impl<'a> Commit<'a> {
     /// Updates the owners of the key, and sends the change to watchers. Returns the old version.
     fn record_key_change(&mut self, change: Change) -> Option<Record> {
         self.keys_changed = true;
-        let (old, new) = (change.before.as_ref().map(Record::meta).unwrap_or_default(), change.record.meta());
+        let (old, new) =
+            (change.before.as_ref().map(Record::meta).unwrap_or_default(), change.record.meta());
         if old.owner != new.owner {
             let key = change.record.key();
             if old.owner != SessionId(0) && self.m.detach_key(old.owner, key, old.create_revision) {
-                self.push_undo(Undo::Detach(old.owner, Key::from_bytes(key), old.create_revision), key.len());
+                self.push_undo(
+                    Undo::Detach(old.owner, Key::from_bytes(key), old.create_revision),
+                    key.len(),
+                );
             }
             if new.owner != SessionId(0) && self.m.attach_key(new.owner, key, new.create_revision) {
-                self.push_undo(Undo::Attach(new.owner, Key::from_bytes(key), new.create_revision), key.len());
+                self.push_undo(
+                    Undo::Attach(new.owner, Key::from_bytes(key), new.create_revision),
+                    key.len(),
+                );
             }
         }
         let before = change.before.clone();
@@ -333,7 +365,8 @@ impl<'a> Commit<'a> {
     pub(crate) fn set_session(&mut self, id: SessionId, session: Option<Session>) {
         // The attributes are shared by all versions of a session.
         let is_new = self.m.sessions.get(id).is_none();
-        let bytes = session.as_ref().filter(|_| is_new).map_or(0, |session| encoded(&session.attrs).len());
+        let bytes =
+            session.as_ref().filter(|_| is_new).map_or(0, |session| encoded(&session.attrs).len());
         let old = self.m.sessions.set(id, session);
         self.push_undo(Undo::Session(id, old), bytes);
     }
@@ -346,7 +379,9 @@ impl<'a> Commit<'a> {
     /// Looks up the session that will own a lock, key or object. Fails if the session has ended,
     /// or belongs to ZooKeeper or Consul.
     pub(crate) fn live_session(&self, id: SessionId) -> Result<&Session, Rejection> {
-        self.m.session_for(SessionApi::Native, self.txn.namespace, id).ok_or(Rejection::SessionExpired { session: id })
+        self.m
+            .session_for(SessionApi::Native, self.txn.namespace, id)
+            .ok_or(Rejection::SessionExpired { session: id })
     }
 
     /// The attributes of a session that receives a grant. If the session has been waiting, it may
@@ -384,7 +419,9 @@ impl<'a> Commit<'a> {
 
     /// Refuses a wait that would not be the only operation of its transaction.
     pub(crate) fn check_alone(&self) -> Result<(), Rejection> {
-        let refused = || Rejection::invalid("an operation that may wait must be the only one of its transaction");
+        let refused = || {
+            Rejection::invalid("an operation that may wait must be the only one of its transaction")
+        };
         if self.alone { Ok(()) } else { Err(refused()) }
     }
 
@@ -407,7 +444,9 @@ impl<'a> Commit<'a> {
     ) -> Vec<WaiterNumber> {
         let Some(request) = request else { return self.m.waits.of_session_in(queue, session) };
         let mut waits = self.m.waits.of_request_in(queue, request);
-        waits.retain(|number| self.m.waits.get(*number).is_some_and(|waiter| waiter.session == session));
+        waits.retain(|number| {
+            self.m.waits.get(*number).is_some_and(|waiter| waiter.session == session)
+        });
         waits
     }
 
@@ -435,7 +474,11 @@ impl<'a> Commit<'a> {
 
     /// Appends an event to a lock's event history in place. Fails, and returns the event, if the
     /// lock has no history yet.
-    pub(crate) fn push_lock_event(&mut self, key: &ObjectKey, event: LockEvent) -> Result<(), LockEvent> {
+    pub(crate) fn push_lock_event(
+        &mut self,
+        key: &ObjectKey,
+        event: LockEvent,
+    ) -> Result<(), LockEvent> {
         let bytes = event.owner.len() + event.detail.len();
         let removed = self.m.objects.push_lock_event(key, event)?;
         self.push_undo(Undo::LockEvent(key.clone(), removed.map(Box::new)), bytes);
@@ -466,7 +509,10 @@ impl<'a> Commit<'a> {
     /// only once per lock, unless the lock is granted in shared mode.
     pub(crate) fn record_grant(&mut self, key: &ObjectKey, alone: bool) -> Result<(), Rejection> {
         if self.granted_exclusively.contains(key) || (alone && self.granted.contains(key)) {
-            return Err(Rejection::invalid(format!("a transaction can grant lock `{}` only once", text(key.name()))));
+            return Err(Rejection::invalid(format!(
+                "a transaction can grant lock `{}` only once",
+                text(key.name())
+            )));
         }
         let list = if alone { &mut self.granted_exclusively } else { &mut self.granted };
         list.insert(key.clone());
@@ -520,7 +566,8 @@ impl<'a> Commit<'a> {
             let record = objects::record(key, new.as_ref(), self.at, index);
             // Watchers get the whole object, so they do not need the previous version. The
             // exception is a deleted znode, whose old ACL decides who may see the deletion.
-            let removed = old.as_ref().filter(|old| new.is_none() && matches!(old, Object::Znode(_)));
+            let removed =
+                old.as_ref().filter(|old| new.is_none() && matches!(old, Object::Znode(_)));
             let before = removed.map(|removed| objects::record(key, Some(removed), self.at, index));
             if let Some(before) = &before {
                 self.meter.charge(before.as_bytes().len());
@@ -547,7 +594,9 @@ impl<'a> Commit<'a> {
         if self.tokens_issued.contains(key) {
             // Strip the scope that precedes the name of an idempotency record.
             let name = key.name().rsplit(|&byte| byte == 0).next().map(text).unwrap_or_default();
-            return Err(Rejection::invalid(format!("a transaction can give `{name}` only one token")));
+            return Err(Rejection::invalid(format!(
+                "a transaction can give `{name}` only one token"
+            )));
         }
         self.tokens_issued.insert(key.clone());
         Ok(self.at)
@@ -581,14 +630,22 @@ impl Machine {
                 self.metrics.record_lock_wait(self.stamp.0 - waiter.since.0);
             }
         }
-        let result = result.map(|reply| TxnReply { succeeded: waiter.succeeded, results: vec![reply] });
+        let result =
+            result.map(|reply| TxnReply { succeeded: waiter.succeeded, results: vec![reply] });
         self.sums.event([sum_event::WAIT_ENDED, number, u64::from(result.is_ok())]);
         let reply = Reply { revision: self.revision, replayed: false, result };
         if let Some(request) = &waiter.request {
-            self.requests.remember_waiter_reply(&waiter.principal, request, number, &reply, self.stamp);
+            self.requests.remember_waiter_reply(
+                &waiter.principal,
+                request,
+                number,
+                &reply,
+                self.stamp,
+            );
         }
         // Usually there is one caller, and nothing is copied.
-        let callers: Vec<Ticket> = waiter.callers.into_iter().filter(|caller| out.is_awaited(*caller)).collect();
+        let callers: Vec<Ticket> =
+            waiter.callers.into_iter().filter(|caller| out.is_awaited(*caller)).collect();
         let replies = std::iter::repeat_n(reply, callers.len());
         out.replies.extend(callers.into_iter().zip(replies));
     }

@@ -57,7 +57,8 @@ impl Import {
         let mut next: Option<Record> = None;
         self.records.retain(|record| {
             let superseded = next.replace(record.clone()).filter(|next| next.key() == record.key());
-            let is_seen = !record.is_tombstone() && superseded.is_none_or(|next| next.mod_revision() > compacted);
+            let is_seen = !record.is_tombstone()
+                && superseded.is_none_or(|next| next.mod_revision() > compacted);
             is_seen || record.mod_revision() >= compacted
         });
         self.records.reverse();
@@ -69,7 +70,12 @@ impl Import {
             self.znodes.entry(path.into()).or_insert(node);
         }
         let mut children = BTreeMap::<Box<str>, u32>::new();
-        for parent in self.znodes.keys().filter(|path| ***path != *"/").filter_map(|path| parent_of(path).ok()) {
+        for parent in self
+            .znodes
+            .keys()
+            .filter(|path| ***path != *"/")
+            .filter_map(|path| parent_of(path).ok())
+        {
             *children.entry(parent.into()).or_default() += 1;
         }
         for (path, node) in &mut self.znodes {
@@ -86,7 +92,8 @@ impl Import {
 
     fn is_live(&self, at: usize) -> bool {
         let record = &self.records[at];
-        !record.is_tombstone() && self.records.get(at + 1).is_none_or(|next| next.key() != record.key())
+        !record.is_tombstone()
+            && self.records.get(at + 1).is_none_or(|next| next.key() != record.key())
     }
 
     /// Detaches keys from leases that do not exist, and returns the number of these keys. Call
@@ -95,7 +102,10 @@ impl Import {
         let mut released = 0;
         for at in 0..self.records.len() {
             let (meta, tail, value) = self.records[at].parts();
-            if meta.owner != SessionId(0) && !self.leases.contains_key(&meta.owner) && self.is_live(at) {
+            if meta.owner != SessionId(0)
+                && !self.leases.contains_key(&meta.owner)
+                && self.is_live(at)
+            {
                 let meta = Meta { owner: SessionId(0), ..meta };
                 self.records[at] = Record::new(self.records[at].key(), meta, tail, value);
                 released += 1;
@@ -113,10 +123,13 @@ impl Machine {
             return Err(Rejection::invalid("specify the cluster id and the log position"));
         }
         if import.compacted > import.revision || import.revision.0 >= 1 << 53 {
-            return Err(Rejection::invalid("the revision must be below 2^53, and not below the compacted one"));
+            return Err(Rejection::invalid(
+                "the revision must be below 2^53, and not below the compacted one",
+            ));
         }
         let mut m = Self::new();
-        (m.position, m.revision, m.cluster_version) = (import.position, import.revision, supported_version());
+        (m.position, m.revision, m.cluster_version) =
+            (import.position, import.revision, supported_version());
         (m.cluster, m.issuer) = (import.cluster, import.issuer);
         if import.compacted.0 > 0 {
             m.compact_floor = import.compacted.0 as i64;
@@ -145,10 +158,17 @@ impl Machine {
             }
         }
         import.access.take().into_iter().for_each(|access| m.put_global("", access));
-        std::mem::take(&mut import.users).into_iter().for_each(|(name, user)| m.put_global(&name, user));
-        std::mem::take(&mut import.roles).into_iter().for_each(|(name, role)| m.put_global(&name, role));
+        std::mem::take(&mut import.users)
+            .into_iter()
+            .for_each(|(name, user)| m.put_global(&name, user));
+        std::mem::take(&mut import.roles)
+            .into_iter()
+            .for_each(|(name, role)| m.put_global(&name, role));
         for (path, node) in std::mem::take(&mut import.znodes) {
-            m.objects.set(&ObjectKey::of::<Znode>(NamespaceId::DEFAULT, path.as_bytes()), Some(node.into_object()));
+            m.objects.set(
+                &ObjectKey::of::<Znode>(NamespaceId::DEFAULT, path.as_bytes()),
+                Some(node.into_object()),
+            );
         }
         import.compact(import.compacted);
         m.keys = AllKeys::load(&import.records, import.compacted, &[])
@@ -156,8 +176,9 @@ impl Machine {
         m.ring = ChangeRing::load(Vec::new(), m.revision.next());
         m.busy_ring = ChangeRing::busy(m.revision.next());
         m.sums = Checksums::new(m.position.index, 0);
-        attach_keys(&mut m)
-            .map_err(|_| Rejection::invalid("a key has a lease that does not exist, or a revision in the future"))?;
+        attach_keys(&mut m).map_err(|_| {
+            Rejection::invalid("a key has a lease that does not exist, or a revision in the future")
+        })?;
         Ok(m)
     }
 
@@ -215,8 +236,15 @@ mod tests {
         ];
         let check = |compacted: u64, versions: u64| {
             let machine = import(records.clone(), compacted).unwrap();
-            assert_eq!((machine.revision(), machine.compacted()), (Revision(20), Revision(compacted)));
-            assert_eq!((machine.counts().keys, machine.counts().revisions_kept), (1, versions), "{compacted}");
+            assert_eq!(
+                (machine.revision(), machine.compacted()),
+                (Revision(20), Revision(compacted))
+            );
+            assert_eq!(
+                (machine.counts().keys, machine.counts().revisions_kept),
+                (1, versions),
+                "{compacted}"
+            );
             assert_eq!(machine.session(SessionId(7)).unwrap().keys, 1);
             assert_eq!((machine.access_mode(), machine.access_revision()), (AccessMode::On, 9));
             assert_eq!((machine.user("ann"), machine.roles().count()), (Some(&user("reader")), 1));
@@ -232,7 +260,10 @@ mod tests {
 
     #[test]
     fn keys_with_a_missing_lease_are_detached() {
-        let mut import = Import { records: vec![record("b", 4, 1, 8), record("a", 3, 1, 8)], ..Import::default() };
+        let mut import = Import {
+            records: vec![record("b", 4, 1, 8), record("a", 3, 1, 8)],
+            ..Import::default()
+        };
         import.records.push(record("b", 5, 2, 0));
         import.compact(Revision(0));
         assert_eq!((import.release_orphans(), import.release_orphans()), (1, 0));
@@ -241,9 +272,11 @@ mod tests {
 
     #[test]
     fn inconsistent_input_is_refused() {
-        for records in
-            [vec![record("a", 3, 1, 0), record("a", 3, 1, 0)], vec![record("a", 3, 1, 8)], vec![record("a", 21, 1, 0)]]
-        {
+        for records in [
+            vec![record("a", 3, 1, 0), record("a", 3, 1, 0)],
+            vec![record("a", 3, 1, 8)],
+            vec![record("a", 21, 1, 0)],
+        ] {
             assert!(import(records, 0).is_err());
         }
         assert!(import(Vec::new(), 21).is_err());

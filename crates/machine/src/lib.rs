@@ -41,14 +41,18 @@ pub use entry::consul;
 pub use entry::record::{Meta, Record};
 pub use entry::reply::*;
 pub use entry::request_id::{RequestId, derive_id, request_id, session_id, uuid};
-pub use entry::rule_error::{RuleError, RuleErrorCode, check_name, check_token, text_or_bytes_field};
+pub use entry::rule_error::{
+    RuleError, RuleErrorCode, check_name, check_token, text_or_bytes_field,
+};
 pub use entry::store::{StoreLookup, StoreOp};
 pub use entry::tree::*;
 pub use entry::wait::{CanWait, Wait};
 pub use import::Import;
 pub use metrics::{BEGIN_OUTCOMES, FENCED_KINDS, MachineMetrics, WAIT_BOUNDS_MS, WaitHistogram};
 pub use query::{Counts, Overload};
-pub use release::{CLUSTER_VERSION, NextChange, pretend_next_release, release, supported_version, without_build};
+pub use release::{
+    CLUSTER_VERSION, NextChange, pretend_next_release, release, supported_version, without_build,
+};
 pub use rules::access::checks::{NameSet, PrincipalRef};
 pub use rules::archive::{FILE_RECORDS_MAX, FinishedRecord, RecordRef};
 pub use rules::configs::{ROLLOUT_ALL, check_config_key, check_instance};
@@ -64,7 +68,8 @@ pub use rules::registry::reads::{ProbedInstance, check_get};
 pub use rules::rollbacks::RESTARTS_MAX;
 pub use rules::schedules::DueSchedule;
 pub use rules::store::copy::{
-    BUCKETS, CopyPlan, Mark, Marks, RowContents, RowSlot, RowWrite, StoreBatch, StoreProblem, bucket_of,
+    BUCKETS, CopyPlan, Mark, Marks, RowContents, RowSlot, RowWrite, StoreBatch, StoreProblem,
+    bucket_of,
 };
 pub use rules::store::reads::{StoreQuery, StoreRows, StoredRow};
 pub use rules::tree::{SUPER_SCHEME, acl_allows};
@@ -78,11 +83,11 @@ pub use tables::memory::format_size;
 pub use tables::permissions::{PermissionSet, UserAuth, Verb};
 pub use tables::requests::{forgotten_with_session, too_many_retries};
 pub use tables::schema::{
-    Access, AccessMode, BackupFork, BackupForkState, CheckDeadline, Config, ConfigCandidate, ConfigSchema,
-    ConfigVersion, Counter, Health, Hold, HoldState, IdempotencyRecord, Instance, JOB_STATES, Job, Kind, LOCKS,
-    LockEvent, LockEventKind, LockEvents, NameHash, Namespace, Object, Permission, Pool, Queue, ROOT, RecordFile,
-    RecordState, Role, SESSIONS, STEP_SCOPE_PREFIX, Schedule, Sequence, Service, Stored, TickFailure, User, is_busy,
-    kind_of,
+    Access, AccessMode, BackupFork, BackupForkState, CheckDeadline, Config, ConfigCandidate,
+    ConfigSchema, ConfigVersion, Counter, Health, Hold, HoldState, IdempotencyRecord, Instance,
+    JOB_STATES, Job, Kind, LOCKS, LockEvent, LockEventKind, LockEvents, NameHash, Namespace,
+    Object, Permission, Pool, Queue, ROOT, RecordFile, RecordState, Role, SESSIONS,
+    STEP_SCOPE_PREFIX, Schedule, Sequence, Service, Stored, TickFailure, User, is_busy, kind_of,
 };
 pub use tables::sessions::{ResourceKind, SessionInfo, SessionResource};
 #[cfg(debug_assertions)]

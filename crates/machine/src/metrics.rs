@@ -12,13 +12,15 @@ use tenure_wire::tenure::v1::{self, idempotency_begin_reply::Result as BeginResu
 
 /// Upper bounds of the buckets of [`WaitHistogram`], in milliseconds. Longer waits are in the last
 /// bucket.
-pub const WAIT_BOUNDS_MS: [u64; 11] = [1, 5, 10, 50, 100, 500, 1_000, 5_000, 10_000, 60_000, 600_000];
+pub const WAIT_BOUNDS_MS: [u64; 11] =
+    [1, 5, 10, 50, 100, 500, 1_000, 5_000, 10_000, 60_000, 600_000];
 
 /// The outcomes of attempts to begin a request with an idempotency key.
 pub const BEGIN_OUTCOMES: [&str; 5] = ["granted", "replay", "in_flight", "mismatch", "reconcile"];
 
 /// The kinds of objects that a stale token can belong to.
-pub const FENCED_KINDS: [&str; 7] = ["lock", "requirement", "job", "attempt", "reservation", "instance", "other"];
+pub const FENCED_KINDS: [&str; 7] =
+    ["lock", "requirement", "job", "attempt", "reservation", "instance", "other"];
 
 /// A histogram of how long callers waited before they were served.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,7 +44,9 @@ pub struct MachineMetrics {
 
 /// Whether the facts of a stale receipt say that its own delivery has done the job.
 fn is_done_by_caller(facts: &[(impl AsRef<str>, impl AsRef<str>)]) -> bool {
-    let fact = |wanted| facts.iter().find(|(name, _)| name.as_ref() == wanted).map(|(_, value)| value.as_ref());
+    let fact = |wanted| {
+        facts.iter().find(|(name, _)| name.as_ref() == wanted).map(|(_, value)| value.as_ref())
+    };
     fact("state") == Some("done") && fact("newest") == fact("presented")
 }
 
@@ -72,8 +76,12 @@ impl MachineMetrics {
     pub(crate) fn record_reply(&mut self, reply: &OpReply) {
         let OpReply::Call(call_reply) = reply else { return };
         match &**call_reply {
-            CallReply::JobReceive(received) | CallReply::JobAck(received) => self.record_received(received),
-            CallReply::IdempotencyBegin(v1::IdempotencyBeginReply { result: Some(begun), .. }) => match begun {
+            CallReply::JobReceive(received) | CallReply::JobAck(received) => {
+                self.record_received(received)
+            }
+            CallReply::IdempotencyBegin(v1::IdempotencyBeginReply {
+                result: Some(begun), ..
+            }) => match begun {
                 BeginResult::Granted(_) => self.begins[0] += 1,
                 BeginResult::Replay(_) => self.begins[1] += 1,
                 BeginResult::InFlight(_) => self.begins[2] += 1,
@@ -84,9 +92,12 @@ impl MachineMetrics {
 
     fn record_received(&mut self, record_received: &v1::ReceiveReply) {
         self.deliveries += record_received.jobs.len() as u64;
-        self.redeliveries += record_received.jobs.iter().filter(|job| job.attempt > 1).count() as u64;
-        for _ in
-            record_received.settled.iter().filter(|settled| settled.error.as_ref().is_some_and(|e| e.code == "FENCED"))
+        self.redeliveries +=
+            record_received.jobs.iter().filter(|job| job.attempt > 1).count() as u64;
+        for _ in record_received
+            .settled
+            .iter()
+            .filter(|settled| settled.error.as_ref().is_some_and(|e| e.code == "FENCED"))
         {
             self.record_fenced("job");
         }

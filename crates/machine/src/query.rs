@@ -22,7 +22,9 @@ use crate::state::{LockCounts, Machine, Memory, MemoryLimits};
 use crate::tables::keys::ChangeSlice;
 use crate::tables::locks::{Lock, LockInfo, PlainLock, lock_key};
 use crate::tables::requests::Lookup;
-use crate::tables::schema::{LockEvent, LockEvents, Object, ObjectKey, Pool, Stored, hold_path, is_busy, kind_of};
+use crate::tables::schema::{
+    LockEvent, LockEvents, Object, ObjectKey, Pool, Stored, hold_path, is_busy, kind_of,
+};
 use crate::tables::sessions::{ResourceKind, Session, SessionInfo, SessionResource};
 use crate::types::*;
 
@@ -97,7 +99,9 @@ impl Machine {
     /// Until then, the cluster may reject calls even though all of its members support them.
     pub fn awaits_cluster_version(&self, member: MemberId) -> bool {
         let has_registered = self.member(member).is_some_and(MemberRecord::has_registered);
-        let mut counted = self.members().filter(|m| m.is_live() && (m.has_registered() || m.role == MemberRole::Voter));
+        let mut counted = self
+            .members()
+            .filter(|m| m.is_live() && (m.has_registered() || m.role == MemberRole::Voter));
         !has_registered || (self.cluster_version == 0 && counted.all(|m| m.cluster_version > 0))
     }
 
@@ -153,12 +157,19 @@ impl Machine {
         self.read_ops(self.select_branch(txn, &txn.compares, &txn.then, &txn.otherwise))
     }
 
-    fn read_ops(&self, Branch { succeeded, ops, nested, .. }: Branch<'_>) -> Result<TxnReply, Rejection> {
+    fn read_ops(
+        &self,
+        Branch { succeeded, ops, nested, .. }: Branch<'_>,
+    ) -> Result<TxnReply, Rejection> {
         let mut nested = nested.into_iter();
         let read = |op: &Op| match op {
-            Op::Range(range) => self.range_within(range, self.revision, self.revision).map(OpReply::Range),
+            Op::Range(range) => {
+                self.range_within(range, self.revision, self.revision).map(OpReply::Range)
+            }
             _ => self
-                .read_ops(nested.next().expect("a read-only transaction has only ranges and others"))
+                .read_ops(
+                    nested.next().expect("a read-only transaction has only ranges and others"),
+                )
                 .map(OpReply::Txn),
         };
         Ok(TxnReply { succeeded, results: ops.iter().map(read).collect::<Result<_, _>>()? })
@@ -184,7 +195,12 @@ impl Machine {
 
     /// The changes of a span from a revision on, in whole revisions and in order. Stops after about
     /// `max_bytes`. The start of the span determines the space.
-    pub fn changes(&self, span: &Span, from: Revision, max_bytes: usize) -> Result<ChangeSlice, Rejection> {
+    pub fn changes(
+        &self,
+        span: &Span,
+        from: Revision,
+        max_bytes: usize,
+    ) -> Result<ChangeSlice, Rejection> {
         match span.start.as_bytes().first() {
             Some(&space) if space == Space::Keys as u8 => {
                 self.keys.of(span).changes(span, from, max_bytes, self.revision)
@@ -206,9 +222,13 @@ impl Machine {
 
     /// Every session with its token, its time to live, and its remaining time at the last
     /// checkpoint. A new leader initializes its session deadlines from this.
-    pub fn session_times(&self) -> impl Iterator<Item = (SessionId, SessionToken, u64, Option<u64>)> {
+    pub fn session_times(
+        &self,
+    ) -> impl Iterator<Item = (SessionId, SessionToken, u64, Option<u64>)> {
         let all = self.sessions.table.iter();
-        all.map(|(id, session)| (*id, session.attrs.token, session.attrs.create.ttl_ms, session.remaining_ms))
+        all.map(|(id, session)| {
+            (*id, session.attrs.token, session.attrs.create.ttl_ms, session.remaining_ms)
+        })
     }
 
     /// The keys attached to a session, in key order.
@@ -222,25 +242,46 @@ impl Machine {
         let locks = self.locks.locks_of(id).into_iter().flat_map(|key| {
             let own = self.locks.get(&key).into_iter().flat_map(|lock| lock.holders_of(id));
             let (native, name) = (key.native_key(), key.name().to_vec());
-            let resource =
-                |token| SessionResource { kind: ResourceKind::Lock, key: native.clone(), name: name.clone(), token };
+            let resource = |token| SessionResource {
+                kind: ResourceKind::Lock,
+                key: native.clone(),
+                name: name.clone(),
+                token,
+            };
             own.map(|holder| resource(holder.token)).collect::<Vec<_>>()
         });
-        let held = self.objects.of_session(id).into_iter().filter_map(|key| held_by(&key, self.objects.any(&key)?));
-        let waits = self.waits.of_session(id).into_iter().filter_map(|number| self.waits.table.get(&number));
+        let held = self
+            .objects
+            .of_session(id)
+            .into_iter()
+            .filter_map(|key| held_by(&key, self.objects.any(&key)?));
+        let waits = self
+            .waits
+            .of_session(id)
+            .into_iter()
+            .filter_map(|number| self.waits.table.get(&number));
         let queued = waits.flat_map(|waiter| &waiter.on).map(|queue| {
             let kind = match queue.kind() {
                 Pool::KIND => ResourceKind::ReservationWait,
                 _ => ResourceKind::LockWait,
             };
-            SessionResource { kind, key: queue.native_key(), name: queue.name().to_vec(), token: Revision(0) }
+            SessionResource {
+                kind,
+                key: queue.native_key(),
+                name: queue.name().to_vec(),
+                token: Revision(0),
+            }
         });
         locks.chain(held).chain(queued).collect()
     }
 
     /// Up to `max` live sessions with larger ids, in the order of ids.
     pub fn sessions(&self, after: SessionId, max: usize) -> Vec<SessionInfo> {
-        self.sessions.after(after).take(max).map(|(_, session)| self.session_info(session)).collect()
+        self.sessions
+            .after(after)
+            .take(max)
+            .map(|(_, session)| self.session_info(session))
+            .collect()
     }
 
     pub(crate) fn session_info(&self, session: &Session) -> SessionInfo {
@@ -271,7 +312,12 @@ impl Machine {
 
     /// Like [`Self::lock`], but lists at most `waiters_max` waiters, because there may be very
     /// many.
-    pub fn lock_with_max_waiters(&self, ns: NamespaceId, name: &[u8], waiters_max: usize) -> Option<LockInfo> {
+    pub fn lock_with_max_waiters(
+        &self,
+        ns: NamespaceId,
+        name: &[u8],
+        waiters_max: usize,
+    ) -> Option<LockInfo> {
         self.lock_info(&lock_key(ns, name), waiters_max)
     }
 
@@ -293,7 +339,9 @@ impl Machine {
         let (holder, slots, depth) = match self.locks.get(&lock_key(ns, name.as_bytes()))? {
             Lock::Plain(PlainLock { holder, .. }) => (holder, Vec::new(), 1),
             Lock::Wide(wide) => {
-                let own = wide.of_session(session).filter(|(_, hold)| hold.is_live() && is_owner(&hold.holder));
+                let own = wide
+                    .of_session(session)
+                    .filter(|(_, hold)| hold.is_live() && is_owner(&hold.holder));
                 let (_, hold) = own.last()?;
                 (&hold.holder, hold.slots.clone(), hold.depth)
             }
@@ -338,7 +386,13 @@ impl Machine {
 
     /// Up to `max` held locks whose names begin with `prefix` and come after `after`, in the order
     /// of names.
-    pub fn locks(&self, ns: NamespaceId, prefix: &[u8], after: Option<&[u8]>, max: usize) -> Vec<LockInfo> {
+    pub fn locks(
+        &self,
+        ns: NamespaceId,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        max: usize,
+    ) -> Vec<LockInfo> {
         let found = self.locks.list(ns, prefix, after.map_or(Bound::Unbounded, Bound::Excluded));
         found.filter_map(|key| self.lock_info(key, usize::MAX)).take(max).collect()
     }
@@ -352,7 +406,10 @@ impl Machine {
         after: Option<&[u8]>,
         max: usize,
     ) -> Vec<(Box<[u8]>, &'a T)> {
-        let found = self.objects.list(ns, prefix, after.map_or(Bound::Unbounded, Bound::Excluded)).take(max);
+        let found = self
+            .objects
+            .list(ns, prefix, after.map_or(Bound::Unbounded, Bound::Excluded))
+            .take(max);
         found.map(|(key, object)| (key.name().into(), object)).collect()
     }
 
@@ -403,15 +460,23 @@ impl Machine {
 
 /// Describes an object that belongs to a session as a resource of that session.
 fn held_by(key: &ObjectKey, object: &Object) -> Option<SessionResource> {
-    let slashed = |key: &ObjectKey| key.name().iter().map(|&byte| if byte == 0 { b'/' } else { byte }).collect();
+    let slashed = |key: &ObjectKey| {
+        key.name().iter().map(|&byte| if byte == 0 { b'/' } else { byte }).collect()
+    };
     let (kind, name, token) = match object {
         Object::Instance(instance) => (ResourceKind::Instance, slashed(key), instance.token),
         Object::Hold(hold) => (ResourceKind::Reservation, hold_path(key), hold.token),
         Object::Znode(node) => (ResourceKind::Znode, key.name().to_vec(), node.created),
         Object::ConsulKey(pair) => {
             // The permissions for keys apply to Consul's keys too.
-            let (key, name) = (Key::new(Space::Keys, key.namespace(), key.name()), key.name().to_vec());
-            return Some(SessionResource { kind: ResourceKind::ConsulKey, key, name, token: pair.modified });
+            let (key, name) =
+                (Key::new(Space::Keys, key.namespace(), key.name()), key.name().to_vec());
+            return Some(SessionResource {
+                kind: ResourceKind::ConsulKey,
+                key,
+                name,
+                token: pair.modified,
+            });
         }
         _ => return None,
     };
@@ -423,7 +488,12 @@ impl Machine {
     /// The remembered reply to a request, marked as replayed. If `digest` differs from that of the
     /// remembered transaction, the reply is a mismatch error. `None` if nothing is remembered, or
     /// if the request still waits (see `waiting_tickets`).
-    pub fn remembered_reply(&self, principal: &str, request: &RequestId, digest: [u8; 16]) -> Option<Reply> {
+    pub fn remembered_reply(
+        &self,
+        principal: &str,
+        request: &RequestId,
+        digest: [u8; 16],
+    ) -> Option<Reply> {
         match self.requests.find(principal, request, digest, self.stamp)? {
             Lookup::Replied(reply) => Some(reply),
             Lookup::Refused(rejection) => {
@@ -445,7 +515,8 @@ impl Machine {
     /// this member.
     pub fn memory_limit_due(&self) -> Option<Op> {
         let value = Some(self.memory_limits.hard).filter(|hard| *hard > 0).unwrap_or(u64::MAX);
-        (value != self.limit(Limit::MemoryBytes)).then_some(Op::SetLimit { limit: Limit::MemoryBytes, value })
+        (value != self.limit(Limit::MemoryBytes))
+            .then_some(Op::SetLimit { limit: Limit::MemoryBytes, value })
     }
 
     /// Whether a transaction may be proposed now.
@@ -469,7 +540,8 @@ impl Machine {
     /// The earliest log time at which a wait, lock or object is due. The leader must propose an
     /// entry then. `leaderless_ms` is the value that this entry will have.
     pub fn next_deadline(&self, leaderless_ms: u64) -> Option<LogTime> {
-        let (waits, objects) = (self.waits.next_deadline(), self.objects.next_deadline(leaderless_ms));
+        let (waits, objects) =
+            (self.waits.next_deadline(), self.objects.next_deadline(leaderless_ms));
         waits.into_iter().chain(objects).chain(self.locks.next_deadline()).min()
     }
 
@@ -482,11 +554,20 @@ impl Machine {
     /// The compaction that a leader should propose now. It covers everything that is older than
     /// `keep_ms` and below the newest `keep_revisions`. If history takes more than its share of the
     /// memory limit, its oldest part is compacted regardless.
-    pub fn autocompact(&self, keep_ms: u64, keep_revisions: u64, history_share_percent: u64) -> Option<Op> {
-        let old = self.compactable_by_age(keep_ms, keep_revisions).filter(|to| *to > self.keys.compacted());
+    pub fn autocompact(
+        &self,
+        keep_ms: u64,
+        keep_revisions: u64,
+        history_share_percent: u64,
+    ) -> Option<Op> {
+        let old = self
+            .compactable_by_age(keep_ms, keep_revisions)
+            .filter(|to| *to > self.keys.compacted());
         let old = old.and_then(|to| i64::try_from(to.0).ok());
         match (old, self.compactable_by_memory(history_share_percent)) {
-            (Some(old), Some(Op::Compact { revision })) => Some(Op::Compact { revision: revision.max(old) }),
+            (Some(old), Some(Op::Compact { revision })) => {
+                Some(Op::Compact { revision: revision.max(old) })
+            }
             // Compact by age first. Compaction for memory is proposed later if it is still needed.
             (Some(old), _) => Some(Op::Compact { revision: old }),
             (None, by_memory) => by_memory,
@@ -521,7 +602,9 @@ impl Machine {
         let allowed = (u128::from(limit) * u128::from(percent) / 100) as u64;
         let excess = history.saturating_sub(allowed);
         let is_short = used > self.memory_limits.reclaim_threshold()? && history > limit / 64;
-        if let Some((namespace, most)) = self.keys.largest_history().filter(|(_, most)| *most > self.ring.memory()) {
+        if let Some((namespace, most)) =
+            self.keys.largest_history().filter(|(_, most)| *most > self.ring.memory())
+        {
             let bytes = if is_short { excess.max(most / 2) } else { excess };
             let revision = self.keys.cut_for(namespace, bytes).filter(|_| bytes > 0);
             return revision.map(|revision| Op::CutHistory { namespace, revision });
@@ -536,11 +619,13 @@ impl Machine {
     /// The compaction that caps a namespace's history (old key versions) at the size of its quota.
     /// History does not count towards the quota itself.
     fn cut_by_quota(&self) -> Option<Op> {
-        self.namespaces().iter().filter(|(_, (_, quota))| quota.bytes > 0).find_map(|(namespace, (_, quota))| {
-            let excess = self.keys.history_in(*namespace).checked_sub(quota.bytes + 1)?;
-            let revision = self.keys.cut_for(*namespace, excess + 1)?;
-            Some(Op::CutHistory { namespace: *namespace, revision })
-        })
+        self.namespaces().iter().filter(|(_, (_, quota))| quota.bytes > 0).find_map(
+            |(namespace, (_, quota))| {
+                let excess = self.keys.history_in(*namespace).checked_sub(quota.bytes + 1)?;
+                let revision = self.keys.cut_for(*namespace, excess + 1)?;
+                Some(Op::CutHistory { namespace: *namespace, revision })
+            },
+        )
     }
 
     /// Frees the memory of about `budget` compacted changes. Returns true if there is more.
@@ -570,7 +655,9 @@ impl Machine {
     /// recorded role, or `Removed` once its replacement votes. (The leader then removes it from the
     /// table too, with `Op::MemberRemove`.)
     pub fn desired_role(&self, id: MemberId, votes: impl Fn(MemberId) -> bool) -> MemberRole {
-        let replaced = self.members().any(|m| m.replaces == Some(id) && m.role == MemberRole::Voter && votes(m.id));
+        let replaced = self
+            .members()
+            .any(|m| m.replaces == Some(id) && m.role == MemberRole::Voter && votes(m.id));
         match self.member(id) {
             Some(record) if !replaced => record.role,
             _ => MemberRole::Removed,

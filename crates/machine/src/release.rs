@@ -36,7 +36,11 @@ pub(crate) fn is_next_release() -> bool {
 
 /// The name of this release, such as `0.1.0`.
 pub fn release() -> &'static str {
-    if is_next_release() { concat!(env!("CARGO_PKG_VERSION"), "+next") } else { env!("CARGO_PKG_VERSION") }
+    if is_next_release() {
+        concat!(env!("CARGO_PKG_VERSION"), "+next")
+    } else {
+        env!("CARGO_PKG_VERSION")
+    }
 }
 
 /// The release that a member reports, without its build. One release has a build for each
@@ -53,6 +57,7 @@ pub fn supported_version() -> u16 {
 impl NextChange {
     /// Whether this change applies to a state with that cluster version.
     pub(crate) fn is_in_force(self, cluster_version: u16) -> bool {
-        is_next_release() && (cluster_version > CLUSTER_VERSION || PRETENDED.get() == Some(&Some(self)))
+        is_next_release()
+            && (cluster_version > CLUSTER_VERSION || PRETENDED.get() == Some(&Some(self)))
     }
 }

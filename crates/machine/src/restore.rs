@@ -61,7 +61,11 @@ impl Machine {
     /// The caller writes a snapshot at that position. With an identity (cluster, issuer) the new
     /// cluster is a clone, whose tokens have another issuer. Without one it replaces the old
     /// cluster. A refusal changes nothing.
-    pub fn restore(&mut self, revision: Revision, identity: Option<(u64, [u8; 16])>) -> Result<Position, Rejection> {
+    pub fn restore(
+        &mut self,
+        revision: Revision,
+        identity: Option<(u64, [u8; 16])>,
+    ) -> Result<Position, Rejection> {
         if revision <= self.revision || revision.0 >= REVISION_END {
             return Err(Rejection::invalid(format!(
                 "the restored state must begin at a revision above {}, which is that of the backup, and below 2^53",
@@ -69,7 +73,9 @@ impl Machine {
             )));
         }
         if identity.is_some_and(|(cluster, _)| cluster == 0 || cluster == self.cluster) {
-            return Err(Rejection::invalid("a clone needs its own cluster id, which cannot be zero"));
+            return Err(Rejection::invalid(
+                "a clone needs its own cluster id, which cannot be zero",
+            ));
         }
         self.snapshot_abort();
         self.begin_recovery();
@@ -115,11 +121,14 @@ impl Machine {
         let mut commit = Commit::new(self, &system, Ticket::default(), &mut out, true);
         // Waits end first, or callers that are gone would be granted locks, attempts and jobs.
         for number in waits {
-            let reason = "the wait has ended, because the cluster was restored from a backup: ask again";
+            let reason =
+                "the wait has ended, because the cluster was restored from a backup: ask again";
             commit.end_wait(number, Err(RuleError::new(RuleErrorCode::Cancelled, reason).into()));
         }
         for id in sessions {
-            commit.end_session(id).expect("without waiters, the end of a session grants nothing that could be refused");
+            commit.end_session(id).expect(
+                "without waiters, the end of a session grants nothing that could be refused",
+            );
         }
         commit.finish();
         self.revision = revision;
@@ -136,11 +145,14 @@ impl Machine {
                 Object::IdempotencyRecord(it) => it.after_restore()?.into_object(),
                 Object::Sequence(it) => it.after_gap(gap).into_object(),
                 Object::Config(it) => Config::clone(it).after_gap(gap).into_object(),
-                Object::Pool(it) => Pool { granted: it.granted.saturating_add(gap), ..**it }.into_object(),
+                Object::Pool(it) => {
+                    Pool { granted: it.granted.saturating_add(gap), ..**it }.into_object()
+                }
                 Object::Access(it) => it.after_gap(gap).into_object(),
                 Object::Znode(it) => {
                     let [creations, version, acl_version] =
-                        [it.creations, it.version, it.acl_version].map(|number| skip_names(number, gap));
+                        [it.creations, it.version, it.acl_version]
+                            .map(|number| skip_names(number, gap));
                     Znode { creations, version, acl_version, ..Znode::clone(it) }.into_object()
                 }
                 Object::Service(it) => Service { index: now, ..Service::clone(it) }.into_object(),
@@ -150,7 +162,8 @@ impl Machine {
                 // The index of a read of one key must stay its `ModifyIndex`, because some clients
                 // use it for check-and-set.
                 Object::ConsulKey(it) => {
-                    let lock_index = if it.lock_index == 0 { 0 } else { it.lock_index.saturating_add(gap) };
+                    let lock_index =
+                        if it.lock_index == 0 { 0 } else { it.lock_index.saturating_add(gap) };
                     ConsulKey { modified: now, lock_index, ..ConsulKey::clone(it) }.into_object()
                 }
                 _ => return None,
@@ -163,7 +176,9 @@ impl Machine {
         // Keys of the lost period have vanished without tombstones. The catalog's index stays zero
         // until Consul's API is used.
         let catalog = (self.table_index(TableIndex::CATALOG) > 0).then_some(TableIndex::CATALOG);
-        for table in [TableIndex::REAPED_TOMBSTONES, TableIndex::SESSIONS].into_iter().chain(catalog) {
+        for table in
+            [TableIndex::REAPED_TOMBSTONES, TableIndex::SESSIONS].into_iter().chain(catalog)
+        {
             let key = ObjectKey::of::<TableIndex>(NamespaceId::DEFAULT, table.as_bytes());
             self.objects.set(&key, Some(TableIndex { value: now.0 }.into_object()));
         }

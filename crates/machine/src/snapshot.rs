@@ -37,8 +37,11 @@ impl Machine {
         self.keys.pin(self.revision);
         self.tables().into_iter().for_each(|table| table.begin());
         let (mut marks, mut last) = (Vec::new(), (0, 0));
-        let marks_section =
-            if NextChange::Format.is_in_force(self.cluster_version) { Section::NextMarks } else { Section::Marks };
+        let marks_section = if NextChange::Format.is_in_force(self.cluster_version) {
+            Section::NextMarks
+        } else {
+            Section::Marks
+        };
         for (stamp, revision) in self.marks.all() {
             marks.varint(stamp.0 - last.0);
             marks.varint(revision.0 - last.1);
@@ -148,16 +151,24 @@ impl Machine {
     }
 
     /// Writes the next part of the current section. Returns true if it has more.
-    fn write_section(&mut self, running: &mut RunningSnapshot, b: &mut Vec<u8>, max_bytes: usize) -> bool {
+    fn write_section(
+        &mut self,
+        running: &mut RunningSnapshot,
+        b: &mut Vec<u8>,
+        max_bytes: usize,
+    ) -> bool {
         match running.section {
             Section::Header => {
                 b.append(&mut running.header);
                 false
             }
-            Section::Keys => self.keys.snapshot_slice(&mut running.cursor, running.at, max_bytes, b),
-            Section::Sessions => {
-                self.sessions.table.write_slice(b, max_bytes, |b, _, session| sessions::write(b, session))
+            Section::Keys => {
+                self.keys.snapshot_slice(&mut running.cursor, running.at, max_bytes, b)
             }
+            Section::Sessions => self
+                .sessions
+                .table
+                .write_slice(b, max_bytes, |b, _, session| sessions::write(b, session)),
             Section::Locks => self.locks.held.write_slice(b, max_bytes, locks::write),
             Section::Waiters => self.waits.table.write_slice(b, max_bytes, waits::write),
             Section::Objects => self.objects.table.write_slice(b, max_bytes, objects::write),
@@ -288,9 +299,15 @@ impl SnapshotLoader {
     fn check_order(&self, section: Section) -> Result<(), DecodeError> {
         let in_order = match self.section {
             None => section == Section::Header,
-            Some(last) => section.index() > last.index() || (section == last && !section.is_single()),
+            Some(last) => {
+                section.index() > last.index() || (section == last && !section.is_single())
+            }
         };
-        if in_order { Ok(()) } else { Err(DecodeError::Malformed { subject: "the next block of this snapshot" }) }
+        if in_order {
+            Ok(())
+        } else {
+            Err(DecodeError::Malformed { subject: "the next block of this snapshot" })
+        }
     }
 
     fn check_end(&self, r: &mut Reader<'_>) -> Result<(), DecodeError> {
@@ -311,10 +328,10 @@ impl SnapshotLoader {
         m.stamp = LogTime(r.varint(SUBJECT)?);
         (m.wall, m.leaderless_ms) = (WallTime(r.varint(SUBJECT)?), r.varint(SUBJECT)?);
         let cluster_version = r.varint(SUBJECT)?;
-        m.cluster_version = u16::try_from(cluster_version)
-            .ok()
-            .filter(|b| *b <= m.supported_version)
-            .ok_or(DecodeError::UnknownNumber { subject: "cluster version", number: cluster_version })?;
+        m.cluster_version =
+            u16::try_from(cluster_version).ok().filter(|b| *b <= m.supported_version).ok_or(
+                DecodeError::UnknownNumber { subject: "cluster version", number: cluster_version },
+            )?;
         m.cluster = r.u64_fixed(SUBJECT)?;
         m.issuer = r.array(SUBJECT)?;
         m.sums = Checksums::new(m.position.index, r.u64_fixed(SUBJECT)?);
@@ -333,7 +350,8 @@ impl SnapshotLoader {
             let limit = Limit::read(r, "a limit")?;
             m.limits[limit as usize - 1] = r.varint(SUBJECT)?;
         }
-        self.cuts = r.list(SUBJECT, |r| Ok((NamespaceId(r.u32(SUBJECT)?), Revision(r.varint(SUBJECT)?))))?;
+        self.cuts =
+            r.list(SUBJECT, |r| Ok((NamespaceId(r.u32(SUBJECT)?), Revision(r.varint(SUBJECT)?))))?;
         m.work_debts = Vec::<(Box<str>, u64)>::read(r, SUBJECT)?.into_iter().collect();
         if !r.is_empty() {
             m.backups = Coded::read(r, SUBJECT)?;
@@ -360,7 +378,10 @@ impl SnapshotLoader {
             }
             Section::Waiters => {
                 let (number, waiter) = waits::read(r)?;
-                ensure_valid(number < m.waits.next && m.waits.set(number, Some(waiter)).is_none(), "a waiter")?;
+                ensure_valid(
+                    number < m.waits.next && m.waits.set(number, Some(waiter)).is_none(),
+                    "a waiter",
+                )?;
             }
             Section::Objects => {
                 let (key, object) = objects::read(r)?;
@@ -392,7 +413,9 @@ impl SnapshotLoader {
                 self.ring.push(Change { record, before });
             }
             Section::Members => m.members = Members::load(r)?,
-            Section::Marks => self.marks.push((LogTime(r.varint("a mark")?), Revision(r.varint("a mark")?))),
+            Section::Marks => {
+                self.marks.push((LogTime(r.varint("a mark")?), Revision(r.varint("a mark")?)))
+            }
             Section::NextMarks => {
                 let (stamp, revision) = self.marks.last().copied().unwrap_or_default();
                 let mut add = |last: u64| r.varint("a mark").map(|step| last.saturating_add(step));
@@ -418,7 +441,12 @@ pub(crate) fn attach_keys(m: &mut Machine) -> Result<(), DecodeError> {
         if meta.owner != SessionId(0) {
             ensure_valid(m.sessions.get(meta.owner).is_some(), "a key of a live session")?;
             m.sessions.attach(meta.owner, record.key());
-            m.objects.indexes.recipe_locks.update_key(record.key(), meta.owner, meta.create_revision, true);
+            m.objects.indexes.recipe_locks.update_key(
+                record.key(),
+                meta.owner,
+                meta.create_revision,
+                true,
+            );
         }
     }
     m.objects.indexes.recipe_locks.settle(None);
@@ -436,7 +464,8 @@ fn check_links(m: &Machine) -> Result<(), DecodeError> {
     for (_, waiter) in m.waits.table.iter() {
         let lock = waiter.single_queue().filter(|on| on.kind() == LOCKS);
         // A free lock only has waiters if one of them also waits for other locks.
-        let held = m.waits.any_multi_queue_waiter() || lock.is_none_or(|lock| m.locks.get(lock).is_some());
+        let held =
+            m.waits.any_multi_queue_waiter() || lock.is_none_or(|lock| m.locks.get(lock).is_some());
         let lives = waiter.session == SessionId(0) || m.sessions.get(waiter.session).is_some();
         ensure_valid(held && lives, "a waiter of a live session at a held lock")?;
     }

@@ -52,13 +52,15 @@ impl SnapshotItem {
         match Section::read(&mut r)? {
             Section::Header => {
                 const SUBJECT: &str = "a header";
-                let position = Position { index: Index(r.varint(SUBJECT)?), term: Term(r.varint(SUBJECT)?) };
+                let position =
+                    Position { index: Index(r.varint(SUBJECT)?), term: Term(r.varint(SUBJECT)?) };
                 let revision = Revision(r.varint(SUBJECT)?);
                 let [_stamp, wall, _leaderless_ms, _version] = [(); 4].map(|()| r.varint(SUBJECT));
                 let (wall, cluster) = (WallTime(wall?), r.u64_fixed(SUBJECT)?);
                 // Skip issuer and checksum.
                 r.take(16 + 8, SUBJECT)?;
-                let (compacted, _floor, gap) = (Revision(r.varint(SUBJECT)?), r.signed(SUBJECT)?, r.varint(SUBJECT)?);
+                let (compacted, _floor, gap) =
+                    (Revision(r.varint(SUBJECT)?), r.signed(SUBJECT)?, r.varint(SUBJECT)?);
                 let restored_at = Revision(if gap > 0 { r.varint(SUBJECT)? } else { 0 });
                 part(Self::State { position, revision, compacted, wall, cluster, restored_at });
             }
@@ -66,7 +68,8 @@ impl SnapshotItem {
                 let prefix = Key::new(Space::Keys, NamespaceId::DEFAULT, b"");
                 while !r.is_empty() {
                     let bytes = r.bytes("a record")?;
-                    let record = Record::from_bytes(bytes).ok_or(DecodeError::Malformed { subject: "a record" })?;
+                    let record = Record::from_bytes(bytes)
+                        .ok_or(DecodeError::Malformed { subject: "a record" })?;
                     if record.key().starts_with(prefix.as_bytes()) {
                         part(Self::Key { at: block.len() - r.remaining() - bytes.len(), record });
                     }
@@ -76,7 +79,8 @@ impl SnapshotItem {
                 while !r.is_empty() {
                     let session = sessions::read(&mut r)?;
                     let create = &session.attrs.create;
-                    let (id, api, ttl_ms, on_expire) = (create.id, create.api, create.ttl_ms, create.on_expire);
+                    let (id, api, ttl_ms, on_expire) =
+                        (create.id, create.api, create.ttl_ms, create.on_expire);
                     part(Self::Session { id, api, ttl_ms, on_expire });
                 }
             }

@@ -87,7 +87,8 @@ impl Memory {
 
     pub fn level(&self) -> MemoryLevel {
         let levels = [MemoryLevel::Full, MemoryLevel::DataRefused, MemoryLevel::Filling];
-        let is_reached = |level: &MemoryLevel| self.bytes_until(*level).is_some_and(|left| left.contains(&0));
+        let is_reached =
+            |level: &MemoryLevel| self.bytes_until(*level).is_some_and(|left| left.contains(&0));
         levels.into_iter().find(is_reached).unwrap_or(MemoryLevel::Normal)
     }
 
@@ -102,7 +103,8 @@ impl Memory {
             MemoryLevel::DataRefused => [Tier::Traffic, Tier::Data].map(ceiling),
             MemoryLevel::Full => [Tier::Coordination, Tier::Release].map(ceiling),
         };
-        (self.hard > 0).then(|| [lasting.saturating_sub(self.lasting()), used.saturating_sub(self.used)])
+        (self.hard > 0)
+            .then(|| [lasting.saturating_sub(self.lasting()), used.saturating_sub(self.used)])
     }
 
     /// Whether a new key with a large value would be refused.
@@ -264,7 +266,12 @@ impl Machine {
     }
 
     /// A live session of a namespace that `api` can use. For other APIs, its id does not exist.
-    pub(crate) fn session_for(&self, api: SessionApi, namespace: NamespaceId, id: SessionId) -> Option<&Session> {
+    pub(crate) fn session_for(
+        &self,
+        api: SessionApi,
+        namespace: NamespaceId,
+        id: SessionId,
+    ) -> Option<&Session> {
         self.session_in(namespace, id).filter(|session| api.can_use(session.attrs.create.api))
     }
 

@@ -50,9 +50,10 @@ impl WatchedValue {
         match kind_of(record.key()) {
             Some(LOCKS) if !record.is_tombstone() => lock(format, rest),
             _ if record.is_tombstone() || format != 1 => None,
-            Some(SESSIONS) => {
-                SessionCreate::read(&mut Reader::new(rest), "a session").ok().map(Box::new).map(Self::Session)
-            }
+            Some(SESSIONS) => SessionCreate::read(&mut Reader::new(rest), "a session")
+                .ok()
+                .map(Box::new)
+                .map(Self::Session),
             _ => Object::from_record(value).map(Self::Object),
         }
     }
@@ -63,12 +64,17 @@ fn lock(format: u8, value: &[u8]) -> Option<WatchedValue> {
     let mut r = Reader::new(value);
     Some(match format {
         PLAIN_FORMAT => WatchedValue::Lock(Holder::read(&mut r, SUBJECT).ok()?, None),
-        PUBLISHED_FORMAT => {
-            WatchedValue::Lock(Holder::read(&mut r, SUBJECT).ok()?, Some(PublishedValue::read(&mut r, SUBJECT).ok()?))
-        }
+        PUBLISHED_FORMAT => WatchedValue::Lock(
+            Holder::read(&mut r, SUBJECT).ok()?,
+            Some(PublishedValue::read(&mut r, SUBJECT).ok()?),
+        ),
         WIDE_FORMAT => {
             let (permits, holds) = (r.u32(SUBJECT).ok()?, r.varint(SUBJECT).ok()?);
-            WatchedValue::SharedLock(SharedLock { permits, holds, newest: Option::read(&mut r, SUBJECT).ok()? })
+            WatchedValue::SharedLock(SharedLock {
+                permits,
+                holds,
+                newest: Option::read(&mut r, SUBJECT).ok()?,
+            })
         }
         _ => return None,
     })
@@ -83,7 +89,12 @@ impl Machine {
 
     /// A page of the records of a span, after the key `after`. Also returns where the next page
     /// begins, if there may be one. Objects come first, then locks, then sessions.
-    pub fn native_slice(&self, span: &Span, after: Option<&Key>, max: usize) -> (Vec<Record>, Option<Key>) {
+    pub fn native_slice(
+        &self,
+        span: &Span,
+        after: Option<&Key>,
+        max: usize,
+    ) -> (Vec<Record>, Option<Key>) {
         let phase = after.and_then(|key| kind_of(key.as_bytes()));
         let is_object = !matches!(phase, Some(SESSIONS | LOCKS));
         let mut page: Vec<Record> = Vec::new();
@@ -98,11 +109,16 @@ impl Machine {
             let after = after.filter(|_| phase == Some(SESSIONS));
             page.extend(self.watched_sessions(span, after).take(max - page.len()));
         }
-        let next = page.last().filter(|_| page.len() == max).map(|last| Key::from_bytes(last.key()));
+        let next =
+            page.last().filter(|_| page.len() == max).map(|last| Key::from_bytes(last.key()));
         (page, next)
     }
 
-    fn watched_objects<'a>(&'a self, span: &'a Span, after: Option<&Key>) -> impl Iterator<Item = Record> + 'a {
+    fn watched_objects<'a>(
+        &'a self,
+        span: &'a Span,
+        after: Option<&Key>,
+    ) -> impl Iterator<Item = Record> + 'a {
         let from = match after {
             Some(after) => Bound::Excluded(ObjectKey::from_native(after.as_bytes())),
             None => Bound::Included(ObjectKey::from_native(span.start.as_bytes())),
@@ -117,8 +133,11 @@ impl Machine {
 
     fn watched_locks(&self, span: &Span, after: Option<&Key>, max: usize) -> Vec<Record> {
         let Some(prefix) = names_of(span, LOCKS) else { return Vec::new() };
-        let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(&after.as_bytes()[Key::PREFIX + 1..]));
-        let locks = self.locks.list(Key::namespace_of(span.start.as_bytes()), prefix, from).take(max);
+        let from = after.map_or(Bound::Unbounded, |after| {
+            Bound::Excluded(&after.as_bytes()[Key::PREFIX + 1..])
+        });
+        let locks =
+            self.locks.list(Key::namespace_of(span.start.as_bytes()), prefix, from).take(max);
         // If the span is a single name, only the first lock can match.
         let within = locks.filter(|key| span.contains(key.native_key().as_bytes()));
         let record = |key: &ObjectKey| match self.locks.get(key)? {
@@ -128,7 +147,11 @@ impl Machine {
         within.filter_map(record).collect()
     }
 
-    fn watched_sessions<'a>(&'a self, span: &'a Span, after: Option<&Key>) -> impl Iterator<Item = Record> + 'a {
+    fn watched_sessions<'a>(
+        &'a self,
+        span: &'a Span,
+        after: Option<&Key>,
+    ) -> impl Iterator<Item = Record> + 'a {
         let first = match (after, names_of(span, SESSIONS)) {
             (_, None) => SessionId(u64::MAX),
             (Some(after), _) => session_of(after.as_bytes()),
@@ -139,7 +162,9 @@ impl Machine {
         let sessions = self.sessions.after(first).take(if is_one { 1 } else { usize::MAX });
         // Watchers do not see etcd's leases.
         sessions
-            .filter(|(_, session)| session.is_native() && span.contains(session.native_key().as_bytes()))
+            .filter(|(_, session)| {
+                session.is_native() && span.contains(session.native_key().as_bytes())
+            })
             .map(|(_, session)| session.record())
     }
 }

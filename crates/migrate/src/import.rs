@@ -24,8 +24,9 @@ use ring::digest::{Context, SHA256};
 use tenure_bolt::Reader;
 use tenure_bolt::etcd::{self, RevisionId};
 use tenure_machine::{
-    Access, AccessMode, Import, Index, Key, Kind, Machine, MemberId, Meta, NamespaceId, Permission, Position, Range,
-    Record, Revision, Role, SessionId, SnapshotLoader, Space, Span, Term, User, Verb, Znode,
+    Access, AccessMode, Import, Index, Key, Kind, Machine, MemberId, Meta, NamespaceId, Permission,
+    Position, Range, Record, Revision, Role, SessionId, SnapshotLoader, Space, Span, Term, User,
+    Verb, Znode,
 };
 use tenure_replica::{BackupError, RestoreOptions, create_from_import, read_blocks};
 use tenure_wire::etcd::authpb;
@@ -94,7 +95,10 @@ impl ChecksumBuilder {
     }
 
     pub fn finish(self) -> Checksum {
-        Checksum { keys: self.0, sha256: self.1.finish().as_ref().try_into().expect("a SHA-256 has 32 bytes") }
+        Checksum {
+            keys: self.0,
+            sha256: self.1.finish().as_ref().try_into().expect("a SHA-256 has 32 bytes"),
+        }
     }
 }
 
@@ -140,19 +144,23 @@ pub fn check(file: &mut File, path: &Path) -> Result<u64, ImportError> {
 pub fn read(mut file: File, path: &Path, unhashed: bool) -> Result<ImportedState, ImportError> {
     let length = match check(&mut file, path) {
         // Without a valid hash, use the whole file. Any data after the pages is ignored.
-        Err(ImportError::NoHash(_) | ImportError::WrongHash(_)) if unhashed => {
-            file.metadata().map_err(|error| ImportError::Unreadable { path: path.to_owned(), error })?.len()
-        }
+        Err(ImportError::NoHash(_) | ImportError::WrongHash(_)) if unhashed => file
+            .metadata()
+            .map_err(|error| ImportError::Unreadable { path: path.to_owned(), error })?
+            .len(),
         checked => checked?,
     };
     let damaged = |error| ImportError::Damaged { path: path.to_owned(), error };
     let mut database = Reader::open(file, length).map_err(damaged)?;
     let mut imported = ImportedState::default();
     let metadata =
-        etcd::read(&mut database, |at, is_deletion, key| imported.add(at, is_deletion, &key)).map_err(damaged)?;
+        etcd::read(&mut database, |at, is_deletion, key| imported.add(at, is_deletion, &key))
+            .map_err(damaged)?;
     let (state, compacted) = (&mut imported.state, metadata.compacted.unwrap_or(0));
     for lease in metadata.leases {
-        state.leases.insert(SessionId(lease.id as u64), (lease.ttl.max(1) as u64).saturating_mul(1000));
+        state
+            .leases
+            .insert(SessionId(lease.id as u64), (lease.ttl.max(1) as u64).saturating_mul(1000));
     }
     state.revision = state.revision.max(Revision(compacted.max(1)));
     // Keep the Raft index increasing too, because clients may compare it with indexes from etcd.
@@ -171,7 +179,9 @@ pub fn read(mut file: File, path: &Path, unhashed: bool) -> Result<ImportedState
 /// Validates the name of a user or a role. The error is the escaped name.
 fn name_of(name: &[u8]) -> Result<String, String> {
     match std::str::from_utf8(name) {
-        Ok(text) if (1..=255).contains(&text.len()) && !text.contains(char::is_control) => Ok(text.to_owned()),
+        Ok(text) if (1..=255).contains(&text.len()) && !text.contains(char::is_control) => {
+            Ok(text.to_owned())
+        }
         _ => Err(name.escape_ascii().to_string()),
     }
 }
@@ -235,7 +245,8 @@ impl ImportedState {
             return;
         }
         let mode = if access.enabled { AccessMode::On } else { AccessMode::Off };
-        self.state.access = Some(Access { mode, revision: access.revision.max(1), ..Access::default() });
+        self.state.access =
+            Some(Access { mode, revision: access.revision.max(1), ..Access::default() });
         for user in &access.users {
             match name_of(&user.name) {
                 Ok(name) => drop(self.state.users.insert(name, user_of(user))),
@@ -280,19 +291,24 @@ impl ImportedState {
     /// Adds the changes of a watch, which must come in order and without a gap.
     pub fn follow(&mut self, events: &[Event]) -> Result<(), ImportError> {
         for event in events {
-            let key =
-                event.kv.as_ref().ok_or_else(|| ImportError::InvalidData("a change without its key".to_owned()))?;
+            let key = event
+                .kv
+                .as_ref()
+                .ok_or_else(|| ImportError::InvalidData("a change without its key".to_owned()))?;
             let revision = key.mod_revision as u64;
             let index = if revision == self.newest.revision { self.newest.sub + 1 } else { 0 };
             let is_deletion = event.r#type == EventType::Delete as i32;
-            self.add(RevisionId { revision, sub: index }, is_deletion, key).map_err(ImportError::InvalidData)?;
+            self.add(RevisionId { revision, sub: index }, is_deletion, key)
+                .map_err(ImportError::InvalidData)?;
         }
         Ok(())
     }
 
     /// Replaces the leases. Their times to live are in seconds.
     pub fn set_leases(&mut self, leases: impl IntoIterator<Item = (i64, i64)>) {
-        let in_ms = |(id, ttl): (i64, i64)| (SessionId(id as u64), (ttl.max(1) as u64).saturating_mul(1000));
+        let in_ms = |(id, ttl): (i64, i64)| {
+            (SessionId(id as u64), (ttl.max(1) as u64).saturating_mul(1000))
+        };
         self.state.leases = leases.into_iter().map(in_ms).collect();
     }
 
@@ -303,7 +319,10 @@ impl ImportedState {
 
     fn add(&mut self, at: RevisionId, is_deletion: bool, key: &KeyValue) -> Result<(), String> {
         if at <= self.newest {
-            return Err(format!("revision {} comes after revision {}", at.revision, self.newest.revision));
+            return Err(format!(
+                "revision {} comes after revision {}",
+                at.revision, self.newest.revision
+            ));
         }
         self.newest = at;
         self.state.revision = Revision(at.revision);
@@ -311,9 +330,16 @@ impl ImportedState {
         if key.key.is_empty() {
             return Ok(());
         }
-        let number = |n: i64| u64::try_from(n).map_err(|_| "a key has a negative revision".to_owned());
-        let index = u32::try_from(at.sub).map_err(|_| "a revision has too many changes".to_owned())?;
-        let meta = Meta { tombstone: is_deletion, mod_revision: Revision(at.revision), index, ..Meta::default() };
+        let number =
+            |n: i64| u64::try_from(n).map_err(|_| "a key has a negative revision".to_owned());
+        let index =
+            u32::try_from(at.sub).map_err(|_| "a revision has too many changes".to_owned())?;
+        let meta = Meta {
+            tombstone: is_deletion,
+            mod_revision: Revision(at.revision),
+            index,
+            ..Meta::default()
+        };
         let meta = match is_deletion {
             true => meta,
             false => Meta {
@@ -357,7 +383,12 @@ impl ImportedState {
 
     /// Creates the data directory for the first member of a new cluster. Call [`Self::finalize`]
     /// first.
-    pub fn create_cluster(self, data_dir: &Path, name: &str, cluster_token: &str) -> Result<NewCluster, ImportError> {
+    pub fn create_cluster(
+        self,
+        data_dir: &Path,
+        name: &str,
+        cluster_token: &str,
+    ) -> Result<NewCluster, ImportError> {
         backup::check_empty(data_dir)?;
         let (read, storage) = (self.sum(), backup::random()?);
         let mut machine = self.into_machine()?;
@@ -374,12 +405,16 @@ impl ImportedState {
             storage,
         };
         let mut directory = FsDisk::open(data_dir, true).map_err(RestoreError::from)?;
-        let written: Result<(), BackupError> = create_from_import(&mut directory, &mut machine, &restore);
+        let written: Result<(), BackupError> =
+            create_from_import(&mut directory, &mut machine, &restore);
         written.map_err(RestoreError::Backup)?;
         directory.make_private();
         // Free the state first, so that it is not in memory twice.
         drop(machine);
-        let written = sum_of(&load(&mut directory, &format!("snapshot-{index:016x}")).map_err(RestoreError::Backup)?);
+        let written = sum_of(
+            &load(&mut directory, &format!("snapshot-{index:016x}"))
+                .map_err(RestoreError::Backup)?,
+        );
         if written != read {
             return Err(ImportError::Differs { directory: data_dir.to_owned(), read, written });
         }
@@ -409,7 +444,10 @@ fn sum_of(machine: &Machine) -> Checksum {
     sum(all.iter(), root.into_iter().chain(machine.znodes_below("/")))
 }
 
-fn sum<'r>(records: impl Iterator<Item = &'r Record>, nodes: impl Iterator<Item = (&'r str, &'r Znode)>) -> Checksum {
+fn sum<'r>(
+    records: impl Iterator<Item = &'r Record>,
+    nodes: impl Iterator<Item = (&'r str, &'r Znode)>,
+) -> Checksum {
     let mut sum = ChecksumBuilder::default();
     for record in records {
         let (meta, _, value) = record.parts();

@@ -84,7 +84,9 @@ pub enum SourceError {
 impl From<io::Error> for SourceError {
     fn from(error: io::Error) -> Self {
         Self::Lost(match error.kind() {
-            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => "it closed the connection".to_owned(),
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
+                "it closed the connection".to_owned()
+            }
             io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
             _ => error.to_string(),
         })
@@ -111,12 +113,16 @@ impl FromStr for Address {
     fn from_str(text: &str) -> Result<Self, String> {
         let (hosts, root) = text.find('/').map_or((text, "/"), |at| text.split_at(at));
         let host = |host: &str| match host.rsplit_once(':').filter(|_| !host.ends_with(']')) {
-            Some((name, port)) if !name.is_empty() && port.parse::<u16>().is_ok() => Ok(host.to_owned()),
+            Some((name, port)) if !name.is_empty() && port.parse::<u16>().is_ok() => {
+                Ok(host.to_owned())
+            }
             None if !host.is_empty() => Ok(format!("{host}:2181")),
             _ => Err(format!("`{text}` is not the address of a ZooKeeper")),
         };
         let hosts = hosts.split(',').map(str::trim).map(host).collect::<Result<_, _>>()?;
-        if is_system_path(root) || (root != "/" && root[1..].split('/').any(|name| matches!(name, "" | "." | ".."))) {
+        if is_system_path(root)
+            || (root != "/" && root[1..].split('/').any(|name| matches!(name, "" | "." | "..")))
+        {
             return Err(format!("`{root}` is not a valid chroot"));
         }
         Ok(Self { hosts, root: root.into() })
@@ -185,7 +191,11 @@ impl Mirror {
         let paths: Vec<Box<str>> = paths.map(Into::into).collect();
         let nodes = connection.nodes(&paths).await?;
         Ok(Self {
-            ancestors: paths.into_iter().zip(nodes).filter_map(|(path, node)| Some((path, node?))).collect(),
+            ancestors: paths
+                .into_iter()
+                .zip(nodes)
+                .filter_map(|(path, node)| Some((path, node?)))
+                .collect(),
             unread: vec![address.root.clone()],
             address,
             logins,
@@ -203,7 +213,8 @@ impl Mirror {
         // Try the next host first, in case the current host still accepts connections but does not
         // work.
         self.address.hosts.rotate_left(1);
-        self.connection = SourceConnection::open(&self.address, &self.logins, self.connection.zxid).await?;
+        self.connection =
+            SourceConnection::open(&self.address, &self.logins, self.connection.zxid).await?;
         (self.unread, self.unlisted) = (vec![self.address.root.clone()], Vec::new());
         self.begin_comparison().await
     }
@@ -237,15 +248,19 @@ impl Mirror {
     /// work. If no work remains, waits briefly for more events.
     pub async fn step(&mut self) -> Result<(), SourceError> {
         self.read_changed().await?;
-        let some = |paths: &mut Vec<Box<str>>| paths.split_off(paths.len().saturating_sub(BATCH_SIZE));
+        let some =
+            |paths: &mut Vec<Box<str>>| paths.split_off(paths.len().saturating_sub(BATCH_SIZE));
         if !self.unread.is_empty() {
             let paths = some(&mut self.unread);
             return self.read(paths).await;
         }
         if !self.unlisted.is_empty() {
             let children = self.connection.children(&some(&mut self.unlisted)).await?;
-            self.unread
-                .extend(children.into_iter().filter(|path| !is_system_path(path) && !self.nodes.contains_key(path)));
+            self.unread.extend(
+                children
+                    .into_iter()
+                    .filter(|path| !is_system_path(path) && !self.nodes.contains_key(path)),
+            );
             return Ok(());
         }
         match replace(&mut self.comparison, Comparison::Done) {
@@ -268,7 +283,8 @@ impl Mirror {
         self.connection.sync().await?;
         let zxid = self.zxid();
         self.read_changed().await?;
-        (self.start, self.comparison) = ((zxid, self.changes), Comparison::Nodes { from: Bound::Unbounded });
+        (self.start, self.comparison) =
+            ((zxid, self.changes), Comparison::Nodes { from: Bound::Unbounded });
         Ok(())
     }
 
@@ -278,14 +294,18 @@ impl Mirror {
         self.connection.sync().await?;
         self.read_changed().await?;
         let was_quiet = self.zxid() == self.start.0 || self.changes == self.start.1;
-        Ok(was_quiet && self.is_complete() && self.connection.changed.is_empty() && self.miscounted().next().is_none())
+        Ok(was_quiet
+            && self.is_complete()
+            && self.connection.changed.is_empty()
+            && self.miscounted().next().is_none())
     }
 
     /// Takes the copied tree. Afterwards, only [`Self::wait`] and [`Self::close`] may be called.
     pub async fn take_tree(&mut self) -> Result<Tree, SourceError> {
         let mut tree = Tree { zxid: self.zxid(), ..Tree::default() };
         let own = self.connection.system_znodes().await?;
-        tree.skipped = own.iter().filter_map(|path| describe_skipped(path, &self.address.root)).collect();
+        tree.skipped =
+            own.iter().filter_map(|path| describe_skipped(path, &self.address.root)).collect();
         let mut nodes = take(&mut self.ancestors);
         for (path, entry) in take(&mut self.nodes) {
             if is_ephemeral(&entry.node) {
@@ -293,7 +313,9 @@ impl Mirror {
                 continue;
             }
             for unknown in
-                entry.node.acl.iter().filter(|it| !matches!(&*it.scheme, "world" | "digest" | "ip" | "x509" | "sasl"))
+                entry.node.acl.iter().filter(|it| {
+                    !matches!(&*it.scheme, "world" | "digest" | "ip" | "x509" | "sasl")
+                })
             {
                 *tree.unknown_schemes.entry(unknown.scheme.clone()).or_default() += 1;
             }
@@ -353,7 +375,10 @@ impl Mirror {
         if path != self.address.root {
             // If the parent is not copied yet, skip the znode: the walk finds it again through the
             // parent.
-            let Some(parent) = parent_of(&path).and_then(|parent| self.nodes.get_mut(parent)) else { return };
+            let Some(parent) = parent_of(&path).and_then(|parent| self.nodes.get_mut(parent))
+            else {
+                return;
+            };
             parent.known_children += 1;
         }
         if node.children > 0 {
@@ -374,7 +399,8 @@ impl Mirror {
         if entry.known_children > 0 {
             // `0` is the character after `/` in ASCII.
             let below = Box::<str>::from(format!("{path}/"))..format!("{path}0").into();
-            let below: Vec<Box<str>> = self.nodes.range(below).map(|(path, _)| path.clone()).collect();
+            let below: Vec<Box<str>> =
+                self.nodes.range(below).map(|(path, _)| path.clone()).collect();
             for path in below {
                 self.nodes.remove(&path);
             }
@@ -389,7 +415,8 @@ impl Mirror {
     async fn compare(&mut self, from: Bound<Box<str>>) -> Result<(), SourceError> {
         // `multiRead` was added in the same release as recursive watches.
         let is_multi = self.is_watching();
-        let (requests, bytes) = if is_multi { (MULTI_READS, MULTI_READ_BYTES) } else { (BATCH_SIZE, 0) };
+        let (requests, bytes) =
+            if is_multi { (MULTI_READS, MULTI_READ_BYTES) } else { (BATCH_SIZE, 0) };
         let mut rest = self.nodes.range((from, Bound::Unbounded)).peekable();
         let mut groups = Vec::new();
         while groups.len() < requests && rest.peek().is_some() {
@@ -438,7 +465,10 @@ impl Mirror {
 
     /// The znodes that have more or fewer children in ZooKeeper than in the copy.
     fn miscounted(&self) -> impl Iterator<Item = &str> {
-        self.nodes.iter().filter(|(_, entry)| entry.node.children != entry.known_children).map(|(path, _)| &**path)
+        self.nodes
+            .iter()
+            .filter(|(_, entry)| entry.node.children != entry.known_children)
+            .map(|(path, _)| &**path)
     }
 }
 
@@ -470,10 +500,16 @@ impl SourceConnection {
                 connection.is_watching = connection.response().await?.0 == 0;
                 // ZooKeeper closes the connection after an unknown opcode, so reconnect if
                 // `addWatch` failed.
-                if connection.is_watching { Ok(connection) } else { Self::log_in(host, logins, zxid).await }
+                if connection.is_watching {
+                    Ok(connection)
+                } else {
+                    Self::log_in(host, logins, zxid).await
+                }
             };
             reasons.push(match timeout(CONNECT_TIMEOUT, connect).await {
-                Ok(Err(error @ (SourceError::Lost(_) | SourceError::Malformed))) => format!("{host}: {error}"),
+                Ok(Err(error @ (SourceError::Lost(_) | SourceError::Malformed))) => {
+                    format!("{host}: {error}")
+                }
                 Ok(result) => return result,
                 Err(_) => format!("{host}: no response for {} s", CONNECT_TIMEOUT.as_secs()),
             });
@@ -485,7 +521,8 @@ impl SourceConnection {
         let stream = TcpStream::connect(host).await?;
         stream.set_nodelay(true)?;
         let stream = BufReader::with_capacity(64 << 10, stream);
-        let mut connection = Self { stream, out: Vec::new(), zxid, is_watching: false, changed: BTreeMap::new() };
+        let mut connection =
+            Self { stream, out: Vec::new(), zxid, is_watching: false, changed: BTreeMap::new() };
         let mut hello = Vec::new();
         hello.int(0);
         hello.long(zxid as i64);
@@ -524,7 +561,9 @@ impl SourceConnection {
         }
         let mut nodes = Vec::with_capacity(paths.len());
         for path in paths {
-            let (Some(acl), Some(data)) = (self.response_for(path).await?, self.response_for(path).await?) else {
+            let (Some(acl), Some(data)) =
+                (self.response_for(path).await?, self.response_for(path).await?)
+            else {
                 nodes.push(None);
                 continue;
             };
@@ -540,7 +579,8 @@ impl SourceConnection {
             }
             // The ACL may have changed between the two responses. Keep the version that belongs to
             // the ACL that was read, so that the next comparison detects such a change.
-            (node.acl, node.acl_version, node.created) = (entries, earlier.acl_version, earlier.created);
+            (node.acl, node.acl_version, node.created) =
+                (entries, earlier.acl_version, earlier.created);
             nodes.push(Some(node));
         }
         Ok(nodes)
@@ -555,7 +595,9 @@ impl SourceConnection {
         for path in paths {
             let Some(body) = self.response_for(path).await? else { continue };
             let parent = path.trim_end_matches('/');
-            children.extend(Reader(&body).list(|r| Ok(format!("{parent}/{}", r.text()?).into_boxed_str()))?);
+            children.extend(
+                Reader(&body).list(|r| Ok(format!("{parent}/{}", r.text()?).into_boxed_str()))?,
+            );
         }
         Ok(children)
     }
@@ -607,8 +649,10 @@ impl SourceConnection {
     /// in `changed`.
     async fn response(&mut self) -> Result<(i32, Vec<u8>), SourceError> {
         loop {
-            let silent = |_| SourceError::Lost(format!("no response for {} s", RESPONSE_TIMEOUT.as_secs()));
-            let frame = timeout(RESPONSE_TIMEOUT, self.frame(FRAME_MAX)).await.map_err(silent)??;
+            let silent =
+                |_| SourceError::Lost(format!("no response for {} s", RESPONSE_TIMEOUT.as_secs()));
+            let frame =
+                timeout(RESPONSE_TIMEOUT, self.frame(FRAME_MAX)).await.map_err(silent)??;
             let r = &mut Reader(&frame);
             let (xid, zxid, code) = (r.int()?, r.long()?, r.int()?);
             if xid != EVENT {
@@ -617,7 +661,9 @@ impl SourceConnection {
             }
             let (kind, _state, path) = (r.int()?, r.int()?, r.text()?);
             if self.changed.len() >= CHANGED_MAX {
-                return Err(SourceError::Lost("its nodes change faster than they can be read".to_owned()));
+                return Err(SourceError::Lost(
+                    "its nodes change faster than they can be read".to_owned(),
+                ));
             }
             if path.starts_with('/') && !is_system_path(path) {
                 *self.changed.entry(path.into()).or_default() |= kind != DATA_CHANGED;
@@ -699,7 +745,8 @@ fn describe_skipped(path: &str, root: &str) -> Option<String> {
         let limited = path[QUOTAS.len()..].strip_suffix("/zookeeper_limits")?;
         return is_within(limited, root).then(|| format!("the quota of {limited}"));
     }
-    (root == "/" && path != SYSTEM_ROOT && path != "/zookeeper/config").then(|| format!("the node {path}"))
+    (root == "/" && path != SYSTEM_ROOT && path != "/zookeeper/config")
+        .then(|| format!("the node {path}"))
 }
 
 fn is_system_path(path: &str) -> bool {
@@ -708,7 +755,8 @@ fn is_system_path(path: &str) -> bool {
 
 /// Whether `path` is `root`, or below it.
 fn is_within(path: &str, root: &str) -> bool {
-    root == "/" || path.strip_prefix(root).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    root == "/"
+        || path.strip_prefix(root).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 fn parent_of(path: &str) -> Option<&str> {
@@ -729,7 +777,19 @@ mod tests {
         let address: Address = "a, b:1,[::1],[::1]:2/x/y".parse().unwrap();
         assert_eq!(address.hosts, ["a:2181", "b:1", "[::1]:2181", "[::1]:2"]);
         assert_eq!(&*address.root, "/x/y");
-        for wrong in ["", "/x", "a,", ":1", "a:b", "a:70000", "http://a:1", "a/x/", "a//", "a/..", "a/zookeeper"] {
+        for wrong in [
+            "",
+            "/x",
+            "a,",
+            ":1",
+            "a:b",
+            "a:70000",
+            "http://a:1",
+            "a/x/",
+            "a//",
+            "a/..",
+            "a/zookeeper",
+        ] {
             assert!(wrong.parse::<Address>().is_err(), "{wrong}");
         }
     }

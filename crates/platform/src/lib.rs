@@ -9,7 +9,9 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 #[cfg(not(any(target_os = "linux", target_os = "macos")))]
-compile_error!("Tenure runs on Linux and macOS. On Windows, use WSL 2: see docs/operating/platforms.md.");
+compile_error!(
+    "Tenure runs on Linux and macOS. On Windows, use WSL 2: see docs/operating/platforms.md."
+);
 
 #[cfg(target_os = "linux")]
 mod linux;

@@ -48,7 +48,12 @@ impl Platform for Linux {
     }
 
     fn evict_from_cache(&self, file: &File, len: u64) {
-        let _ = rustix::fs::fadvise(file, 0, std::num::NonZeroU64::new(len), rustix::fs::Advice::DontNeed);
+        let _ = rustix::fs::fadvise(
+            file,
+            0,
+            std::num::NonZeroU64::new(len),
+            rustix::fs::Advice::DontNeed,
+        );
         // Readahead would bring the file back in large folios, which slow down small writes.
         let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::Random);
     }
@@ -75,7 +80,9 @@ impl Platform for Linux {
 
     fn ignores_hangup(&self) -> bool {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+        let mask = status
+            .lines()
+            .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
         mask.is_some_and(|signals| signals & 1 != 0)
     }
 
@@ -85,14 +92,20 @@ impl Platform for Linux {
 
     fn prepare_to_supervise(&self) -> io::Result<()> {
         fs::read("/proc/self/stat").map_err(|error| {
-            io::Error::other(format!("/proc is not readable: {error}; mount it with `mount -t proc proc /proc`"))
+            io::Error::other(format!(
+                "/proc is not readable: {error}; mount it with `mount -t proc proc /proc`"
+            ))
         })?;
         Ok(rustix::process::set_child_subreaper(Some(getpid()))?)
     }
 
     fn processes(&self) -> io::Result<Vec<Process>> {
         let pid = |entry: fs::DirEntry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?);
-        Ok(fs::read_dir("/proc")?.flatten().filter_map(pid).filter_map(|pid| self.process(pid)).collect())
+        Ok(fs::read_dir("/proc")?
+            .flatten()
+            .filter_map(pid)
+            .filter_map(|pid| self.process(pid))
+            .collect())
     }
 
     fn process(&self, pid: Pid) -> Option<Process> {
@@ -101,10 +114,17 @@ impl Platform for Linux {
         // but they panic if the result is outside this PID namespace.
         let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
         let name_end = stat.iter().rposition(|&byte| byte == b')')?;
-        let mut fields = std::str::from_utf8(&stat[name_end + 1..]).ok()?.split_whitespace().skip(1);
+        let mut fields =
+            std::str::from_utf8(&stat[name_end + 1..]).ok()?.split_whitespace().skip(1);
         let mut next = || fields.next()?.parse().ok();
         let (parent, group) = (next()?, next()?);
-        Some(Process { pid, parent, group, session: fields.next()?.to_owned(), started: fields.nth(15)?.to_owned() })
+        Some(Process {
+            pid,
+            parent,
+            group,
+            session: fields.next()?.to_owned(),
+            started: fields.nth(15)?.to_owned(),
+        })
     }
 
     fn command_line(&self, pid: Pid) -> Option<Vec<u8>> {

@@ -104,7 +104,9 @@ fn ps(options: &str) -> io::Result<String> {
 fn run<'a>(program: &str, args: impl IntoIterator<Item = &'a str>) -> io::Result<String> {
     // The locale and the time zone must not change the output, and Ctrl-C must not interrupt it.
     match Command::new(program).args(args).env_clear().env("TZ", "UTC0").process_group(0).output() {
-        Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+        Ok(output) if output.status.success() => {
+            Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        }
         Ok(output) => Err(io::Error::other(format!("{program} failed with {}", output.status))),
         Err(error) => Err(io::Error::other(format!("cannot run {program}: {error}"))),
     }
@@ -116,7 +118,13 @@ fn parse_process(line: &str) -> Option<Process> {
     let mut next = || fields.next()?.parse().ok();
     let (pid, parent, group) = (Pid::from_raw(next()?)?, next()?, next()?);
     let (is_zombie, session) = (fields.next()?.starts_with('Z'), fields.next()?.to_owned());
-    (!is_zombie).then(|| Process { pid, parent, group, session, started: fields.collect::<Vec<_>>().join(" ") })
+    (!is_zombie).then(|| Process {
+        pid,
+        parent,
+        group,
+        session,
+        started: fields.collect::<Vec<_>>().join(" "),
+    })
 }
 
 #[cfg(test)]
@@ -131,7 +139,8 @@ mod tests {
             "  813   812   811 Z+   ttys001  Tue Nov  3 09:41:08 2026    ",
         ];
         let [session, started] = ["ttys001", "Tue Nov 3 09:41:07 2026"].map(str::to_owned);
-        let process = Process { pid: Pid::from_raw(812).unwrap(), parent: 790, group: 811, session, started };
+        let process =
+            Process { pid: Pid::from_raw(812).unwrap(), parent: 790, group: 811, session, started };
         assert_eq!(lines.map(parse_process), [None, Some(process), None]);
     }
 }

@@ -83,7 +83,8 @@ impl Wake for LoopWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        let inside = self.state.compare_exchange(INSIDE, INSIDE_WOKEN, Ordering::SeqCst, Ordering::SeqCst);
+        let inside =
+            self.state.compare_exchange(INSIDE, INSIDE_WOKEN, Ordering::SeqCst, Ordering::SeqCst);
         if inside == Err(OUTSIDE) {
             self.task.wake();
         }
@@ -154,6 +155,9 @@ mod tests {
             Poll::<()>::Pending
         }));
         assert!(task.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-        assert_eq!((called.load(Ordering::SeqCst), outside.0.load(Ordering::SeqCst)), (ITERATIONS_MAX, 1));
+        assert_eq!(
+            (called.load(Ordering::SeqCst), outside.0.load(Ordering::SeqCst)),
+            (ITERATIONS_MAX, 1)
+        );
     }
 }

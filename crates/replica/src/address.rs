@@ -14,13 +14,15 @@ fn host(address: &str) -> &str {
 /// Whether only processes on the same machine can reach this address.
 pub fn is_loopback(address: &str) -> bool {
     let host = host(address);
-    host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
+    host.eq_ignore_ascii_case("localhost")
+        || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
 /// Whether the address can only be listened on, not connected to: `0.0.0.0`, `[::]`, or port 0.
 pub fn is_unspecified(address: &str) -> bool {
     let port = address.trim_end_matches('/').rsplit_once(':').map(|(_, port)| port.parse::<u16>());
-    port == Some(Ok(0)) || host(address).parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_unspecified())
+    port == Some(Ok(0))
+        || host(address).parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_unspecified())
 }
 
 #[cfg(test)]
@@ -44,7 +46,11 @@ mod tests {
             ("db-1:2380", false, false),
             ("[fe80::1]:2380", false, false),
         ] {
-            assert_eq!((is_loopback(address), is_unspecified(address)), (loopback, nowhere), "{address}");
+            assert_eq!(
+                (is_loopback(address), is_unspecified(address)),
+                (loopback, nowhere),
+                "{address}"
+            );
         }
     }
 }

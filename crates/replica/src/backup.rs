@@ -32,7 +32,9 @@ use raft::eraftpb::ConfState;
 use sha2::Digest as _;
 use std::collections::BTreeMap;
 use std::{fmt, io};
-use tenure_machine::{FinishedRecord, Index, Machine, MemberId, Position, Rejection, Revision, Term};
+use tenure_machine::{
+    FinishedRecord, Index, Machine, MemberId, Position, Rejection, Revision, Term,
+};
 
 /// The same segment sizes as in `Config::alone`.
 const SIZES: SegmentSizes = SegmentSizes { first_segment: 1 << 20, segment: 16 << 20 };
@@ -70,15 +72,24 @@ pub fn backup_part(file: u64, records: &[FinishedRecord]) -> Vec<u8> {
 }
 
 /// Checks the parts from `offset` to the end of the backup, and returns where each file is.
-fn read_parts(disk: &mut dyn Disk, name: &str, mut offset: u64) -> Result<BTreeMap<u64, (u64, usize)>, LoadError> {
+fn read_parts(
+    disk: &mut dyn Disk,
+    name: &str,
+    mut offset: u64,
+) -> Result<BTreeMap<u64, (u64, usize)>, LoadError> {
     let (mut files, end) = (BTreeMap::new(), disk.len(name).map_err(LoadError::Io)?);
     loop {
-        let damaged = move |reason: &str| Err(LoadError::Damaged { offset, reason: reason.to_owned() });
+        let damaged =
+            move |reason: &str| Err(LoadError::Damaged { offset, reason: reason.to_owned() });
         let head = disk.read(name, offset, PART_HEAD_BYTES).map_err(LoadError::Io)?;
-        let Some(mut fields) = head.get(..PART_HEAD_BYTES) else { return damaged("the last part is missing") };
-        let (crc, file, len) = (fields.get_u32_le(), fields.get_u64_le(), fields.get_u32_le() as usize);
+        let Some(mut fields) = head.get(..PART_HEAD_BYTES) else {
+            return damaged("the last part is missing");
+        };
+        let (crc, file, len) =
+            (fields.get_u32_le(), fields.get_u64_le(), fields.get_u32_le() as usize);
         let start = offset + PART_HEAD_BYTES as u64;
-        let bytes = disk.read(name, start, len.min(record_file::FILE_BYTES_MAX)).map_err(LoadError::Io)?;
+        let bytes =
+            disk.read(name, start, len.min(record_file::FILE_BYTES_MAX)).map_err(LoadError::Io)?;
         if bytes.len() != len || crc32c::crc32c_append(crc32c::crc32c(&head[4..]), &bytes) != crc {
             return damaged("the checksum of this part is wrong");
         }
@@ -96,7 +107,10 @@ fn read_parts(disk: &mut dyn Disk, name: &str, mut offset: u64) -> Result<BTreeM
 
 /// How many archived records of the state are missing in `source`.
 pub fn count_lost_results(machine: &Machine, source: &mut RecordSource) -> io::Result<usize> {
-    machine.record_files().map(|(id, index)| Ok(index.count_missing(&record_file::decode(&source(id)?), None))).sum()
+    machine
+        .record_files()
+        .map(|(id, index)| Ok(index.count_missing(&record_file::decode(&source(id)?), None)))
+        .sum()
 }
 
 /// The identity and first revision of the member that a restore creates.
@@ -153,7 +167,10 @@ impl fmt::Display for BackupError {
             }
             Self::Refused { reason } => f.write_str(reason),
             Self::NotEmpty { file } => {
-                write!(f, "the directory is not empty ({file} is there): choose an empty or a new one")
+                write!(
+                    f,
+                    "the directory is not empty ({file} is there): choose an empty or a new one"
+                )
             }
             Self::Directory(error) => {
                 write!(f, "the restored directory is not complete: {error}; empty it and try again")
@@ -172,7 +189,8 @@ pub fn read_blocks(
     mut block: impl FnMut(u64, &[u8]) -> Result<(), String>,
 ) -> Result<(), BackupError> {
     let each = |offset: u64, bytes: &[u8]| {
-        block(offset + snapshot::BLOCK_HEAD, bytes).map_err(|reason| LoadError::Damaged { offset, reason })
+        block(offset + snapshot::BLOCK_HEAD, bytes)
+            .map_err(|reason| LoadError::Damaged { offset, reason })
     };
     snapshot::read(disk, file, each).map(|_| ()).map_err(|error| from_load_error(file, error))
 }
@@ -192,13 +210,22 @@ impl Backup {
     pub fn read(disk: &mut dyn Disk, file: &str) -> Result<Self, BackupError> {
         let unreadable = |error| BackupError::Unreadable { file: file.to_owned(), error };
         let bytes = disk.len(file).map_err(unreadable)?;
-        let (meta, machine, end) = snapshot::load_prefix(disk, file).map_err(|error| from_load_error(file, error))?;
+        let (meta, machine, end) =
+            snapshot::load_prefix(disk, file).map_err(|error| from_load_error(file, error))?;
         let record_files = end.map(|end| read_parts(disk, file, end)).transpose();
         let record_files = record_files.map_err(|error| from_load_error(file, error))?;
         let digest = digest(disk, file, bytes).map_err(unreadable)?;
         let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
         let (voters, learners) = (ids(&meta.conf.1.voters), ids(&meta.conf.1.learners));
-        Ok(Self { bytes, digest, position: machine.position(), voters, learners, machine, record_files })
+        Ok(Self {
+            bytes,
+            digest,
+            position: machine.position(),
+            voters,
+            learners,
+            machine,
+            record_files,
+        })
     }
 
     /// Creates the data directory of a single-member cluster from the state of a backup, in any
@@ -209,21 +236,25 @@ impl Backup {
         directory: &mut dyn Disk,
         restore: &RestoreOptions,
     ) -> Result<Position, BackupError> {
-        let position = machine.restore(restore.revision, restore.identity).map_err(|rejection| {
-            let reason = match rejection {
-                Rejection::Invalid { reason } => reason.into(),
-                other => other.to_string(),
-            };
-            BackupError::Refused { reason }
-        })?;
+        let position =
+            machine.restore(restore.revision, restore.identity).map_err(|rejection| {
+                let reason = match rejection {
+                    Rejection::Invalid { reason } => reason.into(),
+                    other => other.to_string(),
+                };
+                BackupError::Refused { reason }
+            })?;
         machine.await_voters(restore.voters);
         assert_eq!(machine.position(), position, "the log continues where the state ends");
         check_empty(directory)?;
         for (id, _) in machine.record_files() {
             let Some(source) = &mut records else { break };
-            let copied =
-                source(id).and_then(|bytes| record_file::write(directory, id, &record_file::decode(&bytes), true));
-            copied.during("copy", &record_file::name(id)).map_err(|error| BackupError::Directory(error.into()))?;
+            let copied = source(id).and_then(|bytes| {
+                record_file::write(directory, id, &record_file::decode(&bytes), true)
+            });
+            copied
+                .during("copy", &record_file::name(id))
+                .map_err(|error| BackupError::Directory(error.into()))?;
         }
         write_directory(directory, &mut machine, restore).map_err(BackupError::Directory)?;
         Ok(position)
@@ -242,7 +273,9 @@ pub fn create_from_import(
 }
 
 fn check_empty(directory: &mut dyn Disk) -> Result<(), BackupError> {
-    let names = directory.list().map_err(|error| BackupError::Unreadable { file: ".".to_owned(), error })?;
+    let names = directory
+        .list()
+        .map_err(|error| BackupError::Unreadable { file: ".".to_owned(), error })?;
     names.into_iter().next().map_or(Ok(()), |file| Err(BackupError::NotEmpty { file }))
 }
 
@@ -252,7 +285,10 @@ fn digest(disk: &mut dyn Disk, file: &str, bytes: u64) -> io::Result<[u8; 32]> {
     while at < bytes {
         let piece = disk.read(file, at, DIGEST_BYTES)?;
         if piece.is_empty() {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the file became shorter while it was read"));
+            return Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "the file became shorter while it was read",
+            ));
         }
         at += piece.len() as u64;
         sum.update(&piece);
@@ -262,7 +298,11 @@ fn digest(disk: &mut dyn Disk, file: &str, bytes: u64) -> io::Result<[u8; 32]> {
 
 /// Writes the snapshot, then the log, and the identity file last, because no member starts without
 /// an identity file.
-fn write_directory(directory: &mut dyn Disk, machine: &mut Machine, restore: &RestoreOptions) -> Result<(), OpenError> {
+fn write_directory(
+    directory: &mut dyn Disk,
+    machine: &mut Machine,
+    restore: &RestoreOptions,
+) -> Result<(), OpenError> {
     let identity = Identity {
         cluster: restore.cluster_token.clone(),
         member: restore.member.0,
@@ -313,7 +353,8 @@ mod tests {
     use crate::disk::MemoryDisk;
     use crate::{Completion, Config, Effects, Member, Millis, revision_at, run_job};
     use tenure_machine::{
-        Key, NamespaceId, OnExpire, Op, OpReply, Put, SessionApi, SessionCreate, SessionId, Space, Txn, v1,
+        Key, NamespaceId, OnExpire, Op, OpReply, Put, SessionApi, SessionCreate, SessionId, Space,
+        Txn, v1,
     };
 
     const NS: NamespaceId = NamespaceId::DEFAULT;
@@ -357,7 +398,15 @@ mod tests {
         fn put(&mut self, name: &str) -> u64 {
             let key = Key::new(Space::Keys, NS, name.as_bytes());
             let (value, session) = (b"v"[..].into(), SessionId(0));
-            self.run(Op::Put(Put { key, value, session, prev: false, keep_value: false, keep_session: false })).0
+            self.run(Op::Put(Put {
+                key,
+                value,
+                session,
+                prev: false,
+                keep_value: false,
+                keep_session: false,
+            }))
+            .0
         }
 
         fn open_session(&mut self, id: u64) {
@@ -373,7 +422,8 @@ mod tests {
         }
 
         fn lock(&mut self, name: &str, session: u64) -> u64 {
-            let acquire = v1::LockAcquireRequest { name: name.into(), session, ..Default::default() };
+            let acquire =
+                v1::LockAcquireRequest { name: name.into(), session, ..Default::default() };
             crate::member::tests::token_of(&self.run(acquire.into()).1).expect("it is granted")
         }
 
@@ -420,7 +470,8 @@ mod tests {
         );
         let issuer = backup.machine.issuer();
         let mut directory = MemoryDisk::new();
-        let position = Backup::restore(backup.machine, None, &mut directory, &restore(1 << 40, None)).unwrap();
+        let position =
+            Backup::restore(backup.machine, None, &mut directory, &restore(1 << 40, None)).unwrap();
         assert!(position.index.0 >= 1 << 40);
         let mut tokens = vec![token];
         for round in 0..3u64 {
@@ -430,7 +481,10 @@ mod tests {
             assert_eq!((machine.issuer(), machine.compacted()), (issuer, Revision(1 << 40)));
             assert!(machine.lock(NS, b"held").is_none() && machine.session(SessionId(9)).is_none());
             assert!(machine.get(&Key::new(Space::Keys, NS, b"k")).is_some());
-            assert!(machine.member(MemberId(1)).is_none(), "no member of the old cluster is in the new one");
+            assert!(
+                machine.member(MemberId(1)).is_none(),
+                "no member of the old cluster is in the new one"
+            );
             new.open_session(10 + round);
             tokens.push(new.lock(&format!("new{round}"), 10 + round));
             assert_eq!(new.member.status().voters, [MemberId(2)]);
@@ -463,7 +517,13 @@ mod tests {
         assert!(given.is_sorted_by(|a, b| a < b), "{given:?}");
         let mut directory = MemoryDisk::new();
         let clone = restore(revision_at(1_700_000_000_002).0, Some((77, [8; 16])));
-        Backup::restore(Backup::read(&mut disk, &file).unwrap().machine, None, &mut directory, &clone).unwrap();
+        Backup::restore(
+            Backup::read(&mut disk, &file).unwrap().machine,
+            None,
+            &mut directory,
+            &clone,
+        )
+        .unwrap();
         let new = SingleMember::start(directory, 2);
         assert_eq!((new.member.machine().cluster(), new.member.machine().issuer()), (77, [8; 16]));
     }
@@ -474,13 +534,26 @@ mod tests {
         let backup = |disk: &mut MemoryDisk| Backup::read(disk, &file);
         let mut directory = MemoryDisk::new();
         let low = backup(&mut disk).unwrap().machine.revision().0;
-        let error =
-            Backup::restore(backup(&mut disk).unwrap().machine, None, &mut directory, &restore(low, None)).unwrap_err();
-        assert!(matches!(&error, BackupError::Refused { reason } if reason.contains("above")), "{error}");
+        let error = Backup::restore(
+            backup(&mut disk).unwrap().machine,
+            None,
+            &mut directory,
+            &restore(low, None),
+        )
+        .unwrap_err();
+        assert!(
+            matches!(&error, BackupError::Refused { reason } if reason.contains("above")),
+            "{error}"
+        );
         assert!(directory.names().is_empty());
         directory.create("notes", 0).unwrap();
-        let error = Backup::restore(backup(&mut disk).unwrap().machine, None, &mut directory, &restore(1 << 40, None))
-            .unwrap_err();
+        let error = Backup::restore(
+            backup(&mut disk).unwrap().machine,
+            None,
+            &mut directory,
+            &restore(1 << 40, None),
+        )
+        .unwrap_err();
         assert!(matches!(&error, BackupError::NotEmpty { file } if file == "notes"), "{error}");
         let len = disk.edit(&file, |b| b.len()).unwrap();
         for at in [0, 30, len / 2, len - 1] {
@@ -498,8 +571,13 @@ mod tests {
     fn no_member_starts_from_an_interrupted_restore() {
         let (mut disk, file, _) = saved();
         let mut whole = MemoryDisk::new();
-        Backup::restore(Backup::read(&mut disk, &file).unwrap().machine, None, &mut whole, &restore(1 << 40, None))
-            .unwrap();
+        Backup::restore(
+            Backup::read(&mut disk, &file).unwrap().machine,
+            None,
+            &mut whole,
+            &restore(1 << 40, None),
+        )
+        .unwrap();
         let without = whole.copy();
         without.clone().remove("identity").unwrap();
         let config = || Config::alone(MemberId(2), "n0", 1, [7; 32]);

@@ -202,7 +202,10 @@ impl Config {
             max_queued: 16_384,
             max_queued_bytes: 64 << 20,
             disk_reserve_bytes: 64 << 20,
-            memory: MemoryLimits { soft: 0, hard: tenure_machine::Limit::MemoryBytes.default_value() },
+            memory: MemoryLimits {
+                soft: 0,
+                hard: tenure_machine::Limit::MemoryBytes.default_value(),
+            },
             autocompact: Some(AutoCompact::default()),
             apply_observer: Arc::new(NoopObserver),
         }
@@ -237,10 +240,16 @@ impl Config {
         if self.join.is_none() && !self.voters().contains(&self.member.0) {
             return invalid("the list of members does not name this member");
         }
-        if self.tick_ms == 0 || self.heartbeat_ticks == 0 || self.election_ticks <= self.heartbeat_ticks {
+        if self.tick_ms == 0
+            || self.heartbeat_ticks == 0
+            || self.election_ticks <= self.heartbeat_ticks
+        {
             return invalid("the election timeout must be longer than the heartbeat interval");
         }
-        if self.first_segment_bytes < 64 << 10 || self.segment_bytes < 64 << 10 || self.segment_bytes > 1 << 30 {
+        if self.first_segment_bytes < 64 << 10
+            || self.segment_bytes < 64 << 10
+            || self.segment_bytes > 1 << 30
+        {
             return invalid("a segment of the log must have 64 KiB to 1 GiB");
         }
         if self.max_batch_bytes == 0

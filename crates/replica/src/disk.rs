@@ -82,7 +82,10 @@ pub(crate) fn remove_if_exists(disk: &mut dyn Disk, name: &str) -> io::Result<()
 }
 
 /// Reads a small file. Returns `None` if it does not exist.
-pub(crate) fn read_if_exists(disk: &mut dyn Disk, name: &str) -> Result<Option<Vec<u8>>, DiskError> {
+pub(crate) fn read_if_exists(
+    disk: &mut dyn Disk,
+    name: &str,
+) -> Result<Option<Vec<u8>>, DiskError> {
     match disk.read(name, 0, SMALL_FILE_BYTES) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         read => read.map(Some).during("read", name),
@@ -148,7 +151,11 @@ mod tests {
         fn write(&mut self, offset: usize, data: &[u8]) {
             let before = self.data.len();
             let end = offset + data.len();
-            self.undo.push((before, offset.min(before), self.data[offset.min(before)..end.min(before)].to_vec()));
+            self.undo.push((
+                before,
+                offset.min(before),
+                self.data[offset.min(before)..end.min(before)].to_vec(),
+            ));
             if before < end {
                 self.data.resize(end, 0);
             }
@@ -165,7 +172,9 @@ mod tests {
 
     impl MemoryFiles {
         fn file(&mut self, name: &str) -> io::Result<&mut File> {
-            self.files.get_mut(name).ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("no file {name}")))
+            self.files
+                .get_mut(name)
+                .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("no file {name}")))
         }
 
         fn used(&self) -> u64 {
@@ -194,7 +203,11 @@ mod tests {
         pub(crate) fn copy(&self) -> Self {
             let directory = self.directory();
             let files = directory.files.clone();
-            Self(Arc::new(Mutex::new(MemoryFiles { files, capacity: directory.capacity, ..MemoryFiles::default() })))
+            Self(Arc::new(Mutex::new(MemoryFiles {
+                files,
+                capacity: directory.capacity,
+                ..MemoryFiles::default()
+            })))
         }
 
         pub(crate) fn set_capacity(&self, bytes: u64) {
@@ -207,7 +220,11 @@ mod tests {
         }
 
         /// Gives `edit` access to the bytes of a file, to inspect or corrupt them.
-        pub(crate) fn edit<R>(&self, name: &str, edit: impl FnOnce(&mut Vec<u8>) -> R) -> Option<R> {
+        pub(crate) fn edit<R>(
+            &self,
+            name: &str,
+            edit: impl FnOnce(&mut Vec<u8>) -> R,
+        ) -> Option<R> {
             self.directory().files.get_mut(name).map(|f| edit(&mut f.data))
         }
 
@@ -265,10 +282,15 @@ mod tests {
         fn create(&mut self, name: &str, zeros: u64) -> io::Result<()> {
             let mut directory = self.directory();
             if directory.files.contains_key(name) {
-                return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("file {name} is there already")));
+                return Err(io::Error::new(
+                    io::ErrorKind::AlreadyExists,
+                    format!("file {name} is there already"),
+                ));
             }
             directory.check_capacity(zeros)?;
-            directory.files.insert(name.to_owned(), File { data: vec![0; zeros as usize], undo: Vec::new() });
+            directory
+                .files
+                .insert(name.to_owned(), File { data: vec![0; zeros as usize], undo: Vec::new() });
             Ok(())
         }
 
@@ -279,7 +301,9 @@ mod tests {
                 let pages = (skipped + data.len()).div_ceil(4096);
                 directory.pages_left = Some(left.saturating_sub(pages));
                 if pages > left {
-                    directory.file(name)?.write(offset as usize, &data[..(left * 4096).saturating_sub(skipped)]);
+                    directory
+                        .file(name)?
+                        .write(offset as usize, &data[..(left * 4096).saturating_sub(skipped)]);
                     return Err(io::Error::other("killed"));
                 }
             }

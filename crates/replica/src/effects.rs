@@ -5,8 +5,8 @@ use crate::job::Job;
 use crate::peer::PeerStats;
 use std::fmt;
 use tenure_machine::{
-    Change, FinishedRecord, MemberId, MemberRecord, MemoryLevel, Overload, Rejection, Reply, SessionId, SessionToken,
-    Ticket, format_size as size,
+    Change, FinishedRecord, MemberId, MemberRecord, MemoryLevel, Overload, Rejection, Reply,
+    SessionId, SessionToken, Ticket, format_size as size,
 };
 
 /// The results of one poll. The driver must deliver the changes to watchers before it sends the
@@ -106,11 +106,18 @@ impl fmt::Display for AdmissionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Overloaded => write!(f, "too many requests are waiting; try again later"),
-            Self::NoQuorum => write!(f, "no leader: an election is under way, or this member cannot reach a majority"),
-            Self::AwaitingMembers => write!(f, "this restored cluster waits for more members: see `tenure status`"),
+            Self::NoQuorum => write!(
+                f,
+                "no leader: an election is under way, or this member cannot reach a majority"
+            ),
+            Self::AwaitingMembers => {
+                write!(f, "this restored cluster waits for more members: see `tenure status`")
+            }
             Self::Memory(overload) => write!(f, "{overload}"),
             Self::TooExpensive(rejection) => write!(f, "{rejection}"),
-            Self::DiskFull => write!(f, "the disk is nearly full: only requests that free space are accepted"),
+            Self::DiskFull => {
+                write!(f, "the disk is nearly full: only requests that free space are accepted")
+            }
             Self::DiskFullForRecords => write!(
                 f,
                 "the disk is too full for new idempotency records: enlarge it, or delete records; replays and all other requests still work"
@@ -123,7 +130,9 @@ impl fmt::Display for AdmissionError {
                 f,
                 "writes are refused, because no majority of the members has the same state: see `tenure status`, and choose a state with `tenure member keep NAME`"
             ),
-            Self::TooLarge { bytes, max } => write!(f, "the request has {bytes} bytes; the limit is {max}"),
+            Self::TooLarge { bytes, max } => {
+                write!(f, "the request has {bytes} bytes; the limit is {max}")
+            }
             Self::Stopping => write!(f, "the member is stopping"),
             // Use the same message as the state machine's own rejection of this request.
             Self::NotYet { cluster_version } => {
@@ -231,8 +240,12 @@ impl fmt::Display for Alarm {
             }
             Self::Memory { level, used, limit, largest, full_in_s } => {
                 let (state, next) = match level {
-                    MemoryLevel::Normal | MemoryLevel::Filling => ("is filling up", "it is full for new data"),
-                    MemoryLevel::DataRefused => ("is full for new data", "sessions and locks are refused too"),
+                    MemoryLevel::Normal | MemoryLevel::Filling => {
+                        ("is filling up", "it is full for new data")
+                    }
+                    MemoryLevel::DataRefused => {
+                        ("is full for new data", "sessions and locks are refused too")
+                    }
                     MemoryLevel::Full => ("is full, even for new sessions and locks", ""),
                 };
                 write!(
@@ -243,7 +256,9 @@ impl fmt::Display for Alarm {
                 )?;
                 match full_in_s {
                     _ if *level == MemoryLevel::Full => {}
-                    Some(seconds) => write!(f, "; at the current rate, {next} in about {}", duration(*seconds))?,
+                    Some(seconds) => {
+                        write!(f, "; at the current rate, {next} in about {}", duration(*seconds))?
+                    }
                     None => write!(f, "; it is not growing now")?,
                 }
                 write!(f, ". Delete data, shorten its retention, or raise --memory-hard-limit")
@@ -277,16 +292,22 @@ impl fmt::Display for Alarm {
                 "the disk of the data directory is slow: a sync takes {ms} ms; give the member a faster disk. If it leads, every write waits for it until it hands over to a voter with a clearly faster disk"
             ),
             Self::Certificate { file, at, has_expired: true } => {
-                write!(f, "the certificate in {file} has expired at {at}, and others refuse it: replace it")
+                write!(
+                    f,
+                    "the certificate in {file} has expired at {at}, and others refuse it: replace it"
+                )
             }
             Self::Certificate { file, at, has_expired: false } => {
                 write!(f, "the certificate in {file} expires at {at}: replace it before then")
             }
             Self::AuditLog { is_required } => {
-                let effect = if *is_required { "this member refuses changes" } else { "lines are lost" };
+                let effect =
+                    if *is_required { "this member refuses changes" } else { "lines are lost" };
                 write!(f, "the audit log cannot be written, so {effect}: check its disk")
             }
-            Self::JobFailed { job, reason } => write!(f, "{job} failed and will be retried: {reason}"),
+            Self::JobFailed { job, reason } => {
+                write!(f, "{job} failed and will be retried: {reason}")
+            }
             Self::FileDamaged { file, offset, reason } => {
                 write!(
                     f,
@@ -303,7 +324,10 @@ impl fmt::Display for Alarm {
                 }
             ),
             Self::LogIncomplete { absent, .. } if absent.is_empty() => {
-                write!(f, "the end of the log was cut off, so this member cannot lead until it has caught up")
+                write!(
+                    f,
+                    "the end of the log was cut off, so this member cannot lead until it has caught up"
+                )
             }
             Self::LogIncomplete { absent, data_dir: None } => {
                 write!(
@@ -319,7 +343,8 @@ impl fmt::Display for Alarm {
                 shell_word(data_dir)
             ),
             Self::ClockSkew { member, ms } => {
-                let (by, how) = (ms.unsigned_abs() / 1000, if *ms > 0 { "ahead of" } else { "behind" });
+                let (by, how) =
+                    (ms.unsigned_abs() / 1000, if *ms > 0 { "ahead of" } else { "behind" });
                 write!(f, "the clock of member `{member}` is {by} s {how} this one")
             }
             Self::Diverged { member, releases: Some((theirs, own)) } => write!(
@@ -341,7 +366,9 @@ impl fmt::Display for Alarm {
                     groups.iter().map(choice).collect::<Vec<_>>().join(", or ")
                 )
             }
-            Self::NotFounded { reason } => write!(f, "this member is empty, and founds no cluster, because {reason}"),
+            Self::NotFounded { reason } => {
+                write!(f, "this member is empty, and founds no cluster, because {reason}")
+            }
             Self::AwaitingMembers { missing } => write!(
                 f,
                 "this restored cluster accepts no writes until {missing} more of its members have started. If you have restored on several machines, keep only one of the copies. Run `tenure member add NAME --peer HOST:PORT` there for each other member, and start these with empty directories. Servers of `consul agent` only need to start. For a smaller cluster, stop all other copies for good, and run `tenure member expect N`"
@@ -396,7 +423,10 @@ impl fmt::Display for Alarm {
                 absent.join(" and ")
             ),
             Self::RejoinRefused { member, reason } => {
-                write!(f, "member `{member}` cannot use its data directory, and cannot rejoin, because {reason}")
+                write!(
+                    f,
+                    "member `{member}` cannot use its data directory, and cannot rejoin, because {reason}"
+                )
             }
             Self::Fork { member } => write!(
                 f,
@@ -432,13 +462,18 @@ impl fmt::Display for Alarm {
                 )
             }
             Self::RecordStore { cause, refuses_calls: false } => {
-                write!(f, "no call is refused, but no records move to the record store, because {cause}")
+                write!(
+                    f,
+                    "no call is refused, but no records move to the record store, because {cause}"
+                )
             }
             Self::UnreadableMessage { member, release, message } => write!(
                 f,
                 "member `{member}` (release {release}) sends `{message}` messages that this member cannot read, so it ignores them: run the same release on both, and report the bug"
             ),
-            Self::Peer { member, reason } => write!(f, "no connection with member `{member}`: {reason}"),
+            Self::Peer { member, reason } => {
+                write!(f, "no connection with member `{member}`: {reason}")
+            }
         }
     }
 }

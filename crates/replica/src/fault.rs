@@ -77,9 +77,14 @@ impl fmt::Display for OpenError {
             Self::OtherFormat { file, reason } => {
                 write!(f, "the data directory is of another format: {file}: {reason}")
             }
-            Self::Foreign { file, reason } => write!(f, "the data directory cannot be used: {file}: {reason}"),
+            Self::Foreign { file, reason } => {
+                write!(f, "the data directory cannot be used: {file}: {reason}")
+            }
             Self::OtherCluster { found, wanted } => {
-                write!(f, "the data directory belongs to the cluster `{found}`, this member was started for `{wanted}`")
+                write!(
+                    f,
+                    "the data directory belongs to the cluster `{found}`, this member was started for `{wanted}`"
+                )
             }
             Self::OtherMember { found, found_name, wanted, wanted_name } => {
                 write!(
@@ -93,7 +98,9 @@ impl fmt::Display for OpenError {
                     "the data directory is damaged: {file} at byte {offset}: {reason}; the directory was not changed"
                 )
             }
-            Self::Diverged { reason } => write!(f, "this data directory is not used any more: {reason}"),
+            Self::Diverged { reason } => {
+                write!(f, "this data directory is not used any more: {reason}")
+            }
             Self::Retired { reason } => write!(f, "this member is retired: {reason}"),
             Self::OtherResult { index, own, expected } => write!(
                 f,
@@ -101,7 +108,9 @@ impl fmt::Display for OpenError {
                  {index}, so it could forget or repeat what clients were promised. The data directory was not changed"
             ),
             Self::Machine(fault) => write!(f, "the log cannot be applied: {fault}"),
-            Self::Consensus { reason } => write!(f, "the consensus library refused to start: {reason}"),
+            Self::Consensus { reason } => {
+                write!(f, "the consensus library refused to start: {reason}")
+            }
             Self::Io { operation, file, error } => {
                 write!(f, "cannot {operation} {file} in the data directory: {error}")
             }
@@ -187,14 +196,20 @@ pub enum Fault {
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Disk { operation, file, error } => write!(f, "cannot {operation} {file}: {error}"),
-            Self::Damaged { file, offset, reason } => write!(f, "{file} is damaged at byte {offset}: {reason}"),
+            Self::Disk { operation, file, error } => {
+                write!(f, "cannot {operation} {file}: {error}")
+            }
+            Self::Damaged { file, offset, reason } => {
+                write!(f, "{file} is damaged at byte {offset}: {reason}")
+            }
             Self::Machine(fault) => write!(f, "the log cannot be applied: {fault}"),
             Self::Consensus { reason } => write!(f, "consensus stopped: {reason}"),
-            Self::Expelled { reason } => write!(f, "this member cannot continue with its directory: {reason}"),
-            Self::Diverged { reason } | Self::OtherResult { reason } | Self::Superseded { reason } => {
-                f.write_str(reason)
+            Self::Expelled { reason } => {
+                write!(f, "this member cannot continue with its directory: {reason}")
             }
+            Self::Diverged { reason }
+            | Self::OtherResult { reason }
+            | Self::Superseded { reason } => f.write_str(reason),
             Self::Retired { reason } => write!(f, "this member is retired: {reason}"),
             Self::Stopped => write!(f, "the member has stopped"),
         }

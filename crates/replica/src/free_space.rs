@@ -53,7 +53,14 @@ impl FreeSpace {
     /// Creates an estimate that assumes unlimited free space until the file system is first
     /// queried.
     pub(crate) fn unknown(reserve: u64) -> Self {
-        Self { reserve, measured: u64::MAX, preallocated: 0, written: 0, pending_jobs: 0, refresh_at: 0 }
+        Self {
+            reserve,
+            measured: u64::MAX,
+            preallocated: 0,
+            written: 0,
+            pending_jobs: 0,
+            refresh_at: 0,
+        }
     }
 
     pub(crate) fn free(&self) -> u64 {
@@ -70,7 +77,8 @@ impl FreeSpace {
     /// Whether `bytes` fit on the disk if the reserve may be used.
     pub(crate) fn has_space_for(&self, bytes: u64, log_capacity: u64) -> bool {
         let last = MIN_FREE_BYTES.min(self.reserve);
-        self.free().saturating_add(log_capacity).saturating_add(self.preallocated) > bytes.saturating_add(last)
+        self.free().saturating_add(log_capacity).saturating_add(self.preallocated)
+            > bytes.saturating_add(last)
     }
 
     /// Queries the free space if a query is due, or if recent writes make the disk seem full.
@@ -120,7 +128,11 @@ mod tests {
         query(&mut space, 100, 0, false);
         space.wrote(10);
         assert_eq!(space.free(), 90);
-        let jobs = [None, Some("spare".to_owned())].map(|spare| Job::PrepareSegment { id: 1, bytes: 50, spare });
+        let jobs = [None, Some("spare".to_owned())].map(|spare| Job::PrepareSegment {
+            id: 1,
+            bytes: 50,
+            spare,
+        });
         jobs.iter().for_each(|job| space.job_started(job));
         assert_eq!(space.free(), 40);
         assert!(!space.is_full(10, 0) && space.is_full(11, 0) && !space.is_full(11, 1));

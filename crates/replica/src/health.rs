@@ -205,7 +205,8 @@ impl Health {
     /// Revises this judgement, because the member that made it has done nothing for `seconds`.
     #[must_use]
     pub fn stalled(mut self, member: &str, seconds: u64) -> Self {
-        let text = format!("it has served no request for {seconds} s: check whether its disk hangs");
+        let text =
+            format!("it has served no request for {seconds} s: check whether its disk hangs");
         self.problems.insert(0, Problem::new(ProblemKind::Stalled, member, text));
         let summary = format!("WRITES REFUSED: {}", phrases(&self.problems[..1]).join("; "));
         Self { level: HealthLevel::Unavailable, summary, tolerated_failures: 0, ..self }
@@ -240,9 +241,11 @@ pub(crate) fn assess(leader: Option<MemberId>, mut members: Vec<MemberView>) -> 
     let Some(leader) = leader else { return without_majority(&voters, alarms(&members, None)) };
 
     let synced: Vec<&MemberView> = voters.iter().copied().filter(|voter| voter.is_synced).collect();
-    let mut problems: Vec<Problem> = members.iter().filter(|member| !member.is_synced).map(not_synced).collect();
+    let mut problems: Vec<Problem> =
+        members.iter().filter(|member| !member.is_synced).map(not_synced).collect();
     if synced.len() < quorum {
-        let of_voters = problems.iter_mut().filter(|problem| problem.kind != ProblemKind::LearnerBehind);
+        let of_voters =
+            problems.iter_mut().filter(|problem| problem.kind != ProblemKind::LearnerBehind);
         of_voters.for_each(|problem| problem.level = HealthLevel::Unavailable);
     }
     // Two followers that cannot talk to each other work now, but cannot elect the next leader
@@ -250,7 +253,10 @@ pub(crate) fn assess(leader: Option<MemberId>, mut members: Vec<MemberView>) -> 
     let mut connected = synced.clone();
     for voter in &synced {
         for other in synced.iter().filter(|other| voter.unheard.contains(&other.id.0)) {
-            let text = format!("it receives no messages from {}: check the network between the two", other.name);
+            let text = format!(
+                "it receives no messages from {}: check the network between the two",
+                other.name
+            );
             problems.push(Problem::new(ProblemKind::Partitioned, &voter.name, text));
             if connected.iter().any(|counted| counted.id == other.id) {
                 connected.retain(|counted| counted.id != voter.id);
@@ -262,18 +268,21 @@ pub(crate) fn assess(leader: Option<MemberId>, mut members: Vec<MemberView>) -> 
 
     let level = problems.first().map_or(HealthLevel::Healthy, |worst| worst.level);
     // A full voter still counts for a quorum, but would accept no writes as the leader.
-    let is_full = |voter: &MemberView| voter.has(ProblemKind::DiskFull) || voter.has(ProblemKind::MemoryFull);
+    let is_full =
+        |voter: &MemberView| voter.has(ProblemKind::DiskFull) || voter.has(ProblemKind::MemoryFull);
     let possible_leaders = connected.iter().filter(|voter| !is_full(voter)).count();
-    let tolerated_failures = connected.len().saturating_sub(quorum).min(possible_leaders.saturating_sub(1));
-    let (of_voters, others): (Vec<_>, Vec<_>) = problems
-        .iter()
-        .cloned()
-        .partition(|it| matches!(it.kind, ProblemKind::Down | ProblemKind::Behind | ProblemKind::Partitioned));
+    let tolerated_failures =
+        connected.len().saturating_sub(quorum).min(possible_leaders.saturating_sub(1));
+    let (of_voters, others): (Vec<_>, Vec<_>) = problems.iter().cloned().partition(|it| {
+        matches!(it.kind, ProblemKind::Down | ProblemKind::Behind | ProblemKind::Partitioned)
+    });
     let mut parts = phrases(&others);
     let lost = phrases(&of_voters).join(", ");
     match tolerated_failures {
         _ if of_voters.is_empty() => parts.push(format!("{all} of {all} voters up")),
-        _ if synced.len() < quorum => parts.insert(0, format!("{lost}, so too few voters store new entries")),
+        _ if synced.len() < quorum => {
+            parts.insert(0, format!("{lost}, so too few voters store new entries"))
+        }
         _ if level == HealthLevel::Unavailable => parts.push(lost),
         0 => parts.insert(0, format!("{lost}, and losing ONE MORE voter stops the cluster")),
         more => parts.insert(0, format!("{lost}, and the cluster can lose {more} more")),
@@ -285,21 +294,31 @@ pub(crate) fn assess(leader: Option<MemberId>, mut members: Vec<MemberView>) -> 
         HealthLevel::Unavailable => "WRITES REFUSED:",
     };
     let summary = format!("{verdict} {}", parts.join("; "));
-    Health { level, summary, problems, voters: all, synced_voters: synced.len(), tolerated_failures }
+    Health {
+        level,
+        summary,
+        problems,
+        voters: all,
+        synced_voters: synced.len(),
+        tolerated_failures,
+    }
 }
 
 fn without_majority(voters: &[&MemberView], mut alarms: Vec<Problem>) -> Health {
-    let down: Vec<&MemberView> = voters.iter().copied().filter(|voter| !voter.is_connected).collect();
+    let down: Vec<&MemberView> =
+        voters.iter().copied().filter(|voter| !voter.is_connected).collect();
     let (all, up, quorum) = (voters.len(), voters.len() - down.len(), voters.len() / 2 + 1);
     let names: Vec<&str> = down.iter().map(|voter| voter.name.as_str()).collect();
-    let missing = if down.is_empty() { String::new() } else { format!(" (not {})", names.join(", ")) };
+    let missing =
+        if down.is_empty() { String::new() } else { format!(" (not {})", names.join(", ")) };
     let consequence = if all == 0 {
         "this member has not received the state of the cluster yet".to_owned()
     } else if voters.iter().any(|it| it.has(ProblemKind::NotFounded)) {
         "there is no cluster yet".to_owned()
     } else if up < all && voters.iter().any(|it| it.has(ProblemKind::FirstStart)) {
         "a first start needs all of them".to_owned()
-    } else if up >= quorum && up < all && voters.iter().any(|it| it.has(ProblemKind::LogIncomplete)) {
+    } else if up >= quorum && up < all && voters.iter().any(|it| it.has(ProblemKind::LogIncomplete))
+    {
         format!("they wait for {}, so that no write is lost", names.join(", "))
     } else if up >= quorum {
         "an election is under way, or the members cannot reach each other".to_owned()
@@ -338,23 +357,32 @@ fn alarms(members: &[MemberView], leader: Option<MemberId>) -> Vec<Problem> {
             // These texts name a member, and there may be several. In others, only figures vary.
             let names_member = matches!(
                 kind,
-                ProblemKind::Diverged | ProblemKind::RejoinRefused | ProblemKind::Forked | ProblemKind::Duplicate
+                ProblemKind::Diverged
+                    | ProblemKind::RejoinRefused
+                    | ProblemKind::Forked
+                    | ProblemKind::Duplicate
             );
-            let is_same = |known: &Problem| known.kind == *kind && (!names_member || known.text == *text);
+            let is_same =
+                |known: &Problem| known.kind == *kind && (!names_member || known.text == *text);
             if kind.is_shared() && problems.iter().any(is_same) {
                 continue;
             }
-            let mut problem = Problem::new(*kind, if kind.is_shared() { "" } else { &member.name }, text);
+            let mut problem =
+                Problem::new(*kind, if kind.is_shared() { "" } else { &member.name }, text);
             let stops_all_writes = match kind {
                 ProblemKind::DiskFull => leader == Some(member.id),
-                ProblemKind::AuditLogRequired => members.iter().all(|it| !it.is_connected || it.has(*kind)),
+                ProblemKind::AuditLogRequired => {
+                    members.iter().all(|it| !it.is_connected || it.has(*kind))
+                }
                 _ => false,
             };
             if stops_all_writes {
                 problem.level = HealthLevel::Unavailable;
             }
             // Only the leader's memory limit refuses writes, and it may be higher.
-            if *kind == ProblemKind::MemoryFull && members.iter().any(|it| Some(it.id) == leader && !it.has(*kind)) {
+            if *kind == ProblemKind::MemoryFull
+                && members.iter().any(|it| Some(it.id) == leader && !it.has(*kind))
+            {
                 problem.level = HealthLevel::Degraded;
             }
             problems.push(problem);
@@ -372,7 +400,8 @@ fn phrases(problems: &[Problem]) -> Vec<String> {
         }
     }
     let phrase = |kind: ProblemKind| {
-        let mut names: Vec<&str> = problems.iter().filter(|it| it.kind == kind).map(|it| it.member.as_str()).collect();
+        let mut names: Vec<&str> =
+            problems.iter().filter(|it| it.kind == kind).map(|it| it.member.as_str()).collect();
         names.dedup();
         let verb = match kind {
             ProblemKind::Down | ProblemKind::Behind if names.len() == 1 => " is",
@@ -415,15 +444,25 @@ mod tests {
     fn only_synced_voters_count() {
         assert_eq!(assessed(1, |_| {}).summary, "healthy, 1 of 1 voters up");
         let whole = assessed(5, |_| {});
-        assert_eq!((whole.level, whole.synced_voters, whole.tolerated_failures), (HealthLevel::Healthy, 5, 2));
+        assert_eq!(
+            (whole.level, whole.synced_voters, whole.tolerated_failures),
+            (HealthLevel::Healthy, 5, 2)
+        );
         assert_eq!(
             assessed(5, |all| stop(&mut all[4])).summary,
             "DEGRADED: n4 is down, and the cluster can lose 1 more"
         );
         let behind = assessed(3, |all| all[2].is_synced = false);
-        assert_eq!(behind.summary, "DEGRADED: n2 is behind, and losing ONE MORE voter stops the cluster");
-        let stuck = assessed(3, |all| all[1..].iter_mut().for_each(|member| member.is_synced = false));
-        assert_eq!(stuck.summary, "WRITES REFUSED: n1, n2 are behind, so too few voters store new entries");
+        assert_eq!(
+            behind.summary,
+            "DEGRADED: n2 is behind, and losing ONE MORE voter stops the cluster"
+        );
+        let stuck =
+            assessed(3, |all| all[1..].iter_mut().for_each(|member| member.is_synced = false));
+        assert_eq!(
+            stuck.summary,
+            "WRITES REFUSED: n1, n2 are behind, so too few voters store new entries"
+        );
         let learner = assessed(2, |all| (all[1].is_voter, all[1].is_synced) = (false, false));
         assert_eq!(learner.summary, "WARNING: learner n1 not caught up; 1 of 1 voters up");
     }
@@ -432,7 +471,10 @@ mod tests {
     fn followers_that_cannot_talk_to_each_other_count_once() {
         let cut = |all: &mut [MemberView]| (all[1].unheard, all[2].unheard) = (vec![2], vec![1]);
         let three = assessed(3, cut);
-        assert_eq!((three.level, three.synced_voters, three.tolerated_failures), (HealthLevel::Degraded, 3, 0));
+        assert_eq!(
+            (three.level, three.synced_voters, three.tolerated_failures),
+            (HealthLevel::Degraded, 3, 0)
+        );
         assert_eq!(assessed(5, cut).tolerated_failures, 1);
         let down = assessed(3, |all| {
             stop(&mut all[2]);
@@ -446,12 +488,20 @@ mod tests {
         let manual = include_str!("../../../docs/operating/health.md");
         for &kind in ProblemKind::ALL {
             let health = assessed(3, |all| all[0].alarms.push((kind, "text".to_owned())));
-            assert!(health.level > HealthLevel::Healthy && !health.summary.contains("healthy"), "{health:?}");
-            assert!(manual.contains(&format!("`{}`", kind.name())), "{kind:?} is not in the manual");
+            assert!(
+                health.level > HealthLevel::Healthy && !health.summary.contains("healthy"),
+                "{health:?}"
+            );
+            assert!(
+                manual.contains(&format!("`{}`", kind.name())),
+                "{kind:?} is not in the manual"
+            );
         }
         let two = assessed(3, |all| {
             stop(&mut all[2]);
-            all[..2].iter_mut().for_each(|member| member.alarms.push((ProblemKind::SlowDisk, String::new())));
+            all[..2]
+                .iter_mut()
+                .for_each(|member| member.alarms.push((ProblemKind::SlowDisk, String::new())));
         });
         assert_eq!(
             two.summary,
@@ -461,30 +511,42 @@ mod tests {
 
     #[test]
     fn full_memory_is_one_problem_of_the_whole_cluster() {
-        let report = |member: &mut MemberView| member.alarms.push((ProblemKind::MemoryFull, String::new()));
+        let report =
+            |member: &mut MemberView| member.alarms.push((ProblemKind::MemoryFull, String::new()));
         let health = assessed(3, |all| all.iter_mut().for_each(report));
         assert_eq!(health.summary, "WRITES REFUSED: the memory is full; 3 of 3 voters up");
         assert!(matches!(&health.problems[..], [only] if only.member.is_empty()), "{health:?}");
         let with_higher_limit = assessed(3, |all| all[1..].iter_mut().for_each(report));
-        assert_eq!((with_higher_limit.level, with_higher_limit.tolerated_failures), (HealthLevel::Degraded, 0));
+        assert_eq!(
+            (with_higher_limit.level, with_higher_limit.tolerated_failures),
+            (HealthLevel::Degraded, 0)
+        );
     }
 
     #[test]
     fn a_full_disk_stops_writes_only_at_the_leader() {
-        let full = |n: usize| assessed(3, |all| all[n].alarms.push((ProblemKind::DiskFull, String::new()))).summary;
+        let full = |n: usize| {
+            assessed(3, |all| all[n].alarms.push((ProblemKind::DiskFull, String::new()))).summary
+        };
         assert_eq!(full(0), "WRITES REFUSED: full disk at n0; 3 of 3 voters up");
         assert_eq!(full(1), "DEGRADED: full disk at n1; 3 of 3 voters up");
-        let fill = |member: &mut MemberView| member.alarms.push((ProblemKind::DiskFull, String::new()));
+        let fill =
+            |member: &mut MemberView| member.alarms.push((ProblemKind::DiskFull, String::new()));
         assert_eq!(
-            [2, 1].map(|from| assessed(3, |all| all[from..].iter_mut().for_each(fill)).tolerated_failures),
+            [2, 1]
+                .map(|from| assessed(3, |all| all[from..].iter_mut().for_each(fill))
+                    .tolerated_failures),
             [1, 0]
         );
     }
 
     #[test]
     fn a_required_audit_log_stops_writes_if_it_fails_at_all_members() {
-        let fail = |member: &mut MemberView| member.alarms.push((ProblemKind::AuditLogRequired, String::new()));
-        let levels = [1, 0].map(|from| assessed(3, |all| all[from..].iter_mut().for_each(fail)).level);
+        let fail = |member: &mut MemberView| {
+            member.alarms.push((ProblemKind::AuditLogRequired, String::new()))
+        };
+        let levels =
+            [1, 0].map(|from| assessed(3, |all| all[from..].iter_mut().for_each(fail)).level);
         assert_eq!(levels, [HealthLevel::Degraded, HealthLevel::Unavailable]);
     }
 
@@ -493,16 +555,25 @@ mod tests {
         let mut members = voters(3);
         stop(&mut members[2]);
         let summary = assess(None, members.clone()).summary;
-        assert!(summary.starts_with("NO MAJORITY: 2 of 3 voters up (not n2); an election"), "{summary}");
+        assert!(
+            summary.starts_with("NO MAJORITY: 2 of 3 voters up (not n2); an election"),
+            "{summary}"
+        );
         stop(&mut members[1]);
         let health = assess(None, members);
-        assert!(health.summary.starts_with("NO MAJORITY: 1 of 3 voters up (not n1, n2); writes"), "{health:?}");
+        assert!(
+            health.summary.starts_with("NO MAJORITY: 1 of 3 voters up (not n1, n2); writes"),
+            "{health:?}"
+        );
         assert_eq!(health.level, HealthLevel::Unavailable);
     }
 
     #[test]
     fn a_stalled_member_is_not_healthy() {
         let health = assessed(1, |_| {}).stalled("n0", 7);
-        assert_eq!((health.level, &*health.summary), (HealthLevel::Unavailable, "WRITES REFUSED: n0 is stalled"));
+        assert_eq!(
+            (health.level, &*health.summary),
+            (HealthLevel::Unavailable, "WRITES REFUSED: n0 is stalled")
+        );
     }
 }

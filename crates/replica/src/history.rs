@@ -52,7 +52,9 @@ impl History {
 
     /// Whether `other` has another entry at `index`, which both sides must have applied.
     pub(crate) fn differs_at(&self, index: u64, other: &[Epoch]) -> bool {
-        let at = |epochs: &[Epoch]| epochs.iter().rev().find(|epoch| epoch.first_index <= index).copied();
+        let at = |epochs: &[Epoch]| {
+            epochs.iter().rev().find(|epoch| epoch.first_index <= index).copied()
+        };
         let (Some(ours), Some(theirs)) = (at(&self.0), at(other)) else { return false };
         (ours.first_index, ours.term) != (theirs.first_index, theirs.term)
             || (ours.tag != theirs.tag && ours.tag != 0 && theirs.tag != 0)
@@ -85,7 +87,10 @@ mod tests {
             ("1 1a 2 2b", "1 1a 2 2c 2d 3", true),
         ] {
             let ((a, a_end), (b, b_end)) = (history(one), history(other));
-            let results = [a.differs_at(a_end.min(b_end), b.epochs()), b.differs_at(a_end.min(b_end), a.epochs())];
+            let results = [
+                a.differs_at(a_end.min(b_end), b.epochs()),
+                b.differs_at(a_end.min(b_end), a.epochs()),
+            ];
             assert_eq!(results, [has_forked; 2], "{one} and {other}");
         }
     }

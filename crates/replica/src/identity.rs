@@ -50,7 +50,8 @@ pub(crate) struct Identity {
 /// Returns the member id and cluster token if the directory belongs to a member called `name`. This
 /// lets a member that joined with a token restart without it.
 pub fn owner_of(disk: &mut dyn Disk, name: &str) -> Result<Option<(MemberId, String)>, OpenError> {
-    let owner = read_identity(disk)?.filter(|owner| owner.name == name.escape_default().to_string());
+    let owner =
+        read_identity(disk)?.filter(|owner| owner.name == name.escape_default().to_string());
     Ok(owner.map(|owner| (MemberId(owner.member), owner.cluster)))
 }
 
@@ -69,7 +70,8 @@ impl Identity {
     /// as in the file.
     pub(crate) fn read(bytes: &[u8]) -> Result<Self, OpenError> {
         let text = String::from_utf8_lossy(bytes);
-        let format = text.lines().next().and_then(|line| line.strip_prefix(FIRST_LINE)?.parse::<u32>().ok());
+        let format =
+            text.lines().next().and_then(|line| line.strip_prefix(FIRST_LINE)?.parse::<u32>().ok());
         if let Some(format) = format.filter(|format| *format != FORMAT) {
             return Err(other_format(FILE, format, FORMAT));
         }
@@ -78,7 +80,8 @@ impl Identity {
 
     fn parse(text: &str) -> Option<Self> {
         let mut lines = without_checksum(text)?.lines().skip(1);
-        let mut field = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ').map(str::to_owned);
+        let mut field =
+            |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ').map(str::to_owned);
         Some(Self {
             cluster: field("cluster")?,
             member: field("member")?.parse().ok()?,
@@ -98,10 +101,18 @@ impl Identity {
     }
 
     /// Parses an identity file, and fails if it belongs to another cluster or member.
-    pub(crate) fn check(bytes: &[u8], cluster: &str, member: u64, name: &str) -> Result<Self, OpenError> {
+    pub(crate) fn check(
+        bytes: &[u8],
+        cluster: &str,
+        member: u64,
+        name: &str,
+    ) -> Result<Self, OpenError> {
         let found = Self::read(bytes)?;
         if found.cluster != cluster.escape_default().to_string() {
-            return Err(OpenError::OtherCluster { found: found.cluster, wanted: cluster.to_owned() });
+            return Err(OpenError::OtherCluster {
+                found: found.cluster,
+                wanted: cluster.to_owned(),
+            });
         }
         if found.member != member {
             return Err(OpenError::OtherMember {
@@ -127,7 +138,9 @@ impl Identity {
     /// A hash of the cluster token, stored in log segment headers.
     pub(crate) fn cluster_hash(&self) -> u64 {
         // FNV-1a is enough here: the hash only has to distinguish cluster names.
-        self.cluster.bytes().fold(0xcbf2_9ce4_8422_2325, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3))
+        self.cluster
+            .bytes()
+            .fold(0xcbf2_9ce4_8422_2325, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3))
     }
 }
 
@@ -146,7 +159,11 @@ pub(crate) fn without_checksum(text: &str) -> Option<&str> {
 
 /// The error for a checksummed text file whose contents or checksum are invalid.
 pub(crate) fn damaged(file: &str) -> OpenError {
-    OpenError::Damaged { file: file.to_owned(), offset: 0, reason: "its lines or its checksum are wrong".to_owned() }
+    OpenError::Damaged {
+        file: file.to_owned(),
+        offset: 0,
+        reason: "its lines or its checksum are wrong".to_owned(),
+    }
 }
 
 pub(crate) fn other_format(file: &str, found: impl Display, known: impl Display) -> OpenError {
@@ -155,7 +172,11 @@ pub(crate) fn other_format(file: &str, found: impl Display, known: impl Display)
 }
 
 /// Writes a small file atomically.
-pub(crate) fn write_atomically(disk: &mut dyn Disk, name: &str, bytes: &[u8]) -> Result<(), DiskError> {
+pub(crate) fn write_atomically(
+    disk: &mut dyn Disk,
+    name: &str,
+    bytes: &[u8],
+) -> Result<(), DiskError> {
     remove_if_exists(disk, TEMPORARY).during("remove the temporary file for", name)?;
     disk.create(TEMPORARY, 0).during("create", name)?;
     disk.write(TEMPORARY, 0, bytes).during("write", name)?;
@@ -166,7 +187,11 @@ pub(crate) fn write_atomically(disk: &mut dyn Disk, name: &str, bytes: &[u8]) ->
 /// Records on disk that the cluster refused this data directory at the given start number.
 pub(crate) fn record_refused_start(disk: &mut dyn Disk, boots: u64) -> Result<(), DiskError> {
     let boots = boots.to_le_bytes();
-    write_atomically(disk, REFUSED_START_FILE, &[&boots[..], &crc32c::crc32c(&boots).to_le_bytes()].concat())
+    write_atomically(
+        disk,
+        REFUSED_START_FILE,
+        &[&boots[..], &crc32c::crc32c(&boots).to_le_bytes()].concat(),
+    )
 }
 
 /// The start number at which the cluster refused this data directory, unless the directory has been
@@ -174,7 +199,9 @@ pub(crate) fn record_refused_start(disk: &mut dyn Disk, boots: u64) -> Result<()
 pub(crate) fn refused_start(disk: &mut dyn Disk) -> Result<Option<u64>, OpenError> {
     let Some(bytes) = read_if_exists(disk, REFUSED_START_FILE)? else { return Ok(None) };
     match bytes.split_first_chunk() {
-        Some((boots, crc)) if crc32c::crc32c(boots).to_le_bytes() == *crc => Ok(Some(u64::from_le_bytes(*boots))),
+        Some((boots, crc)) if crc32c::crc32c(boots).to_le_bytes() == *crc => {
+            Ok(Some(u64::from_le_bytes(*boots)))
+        }
         _ => Err(OpenError::Damaged {
             file: REFUSED_START_FILE.to_owned(),
             offset: 0,
@@ -190,7 +217,9 @@ pub(crate) fn check_not_stopped(disk: &mut dyn Disk) -> Result<(), OpenError> {
     if let Some(reason) = read_if_exists(disk, RETIRED_FILE)?.map(text) {
         return Err(OpenError::Retired { reason });
     }
-    read_if_exists(disk, DIVERGED_FILE)?.map(text).map_or(Ok(()), |reason| Err(OpenError::Diverged { reason }))
+    read_if_exists(disk, DIVERGED_FILE)?
+        .map(text)
+        .map_or(Ok(()), |reason| Err(OpenError::Diverged { reason }))
 }
 
 #[cfg(test)]
@@ -198,7 +227,12 @@ mod tests {
     use super::*;
 
     fn identity() -> Identity {
-        Identity { cluster: "n0=a\nb".to_owned(), member: 7, name: "n 0".to_owned(), storage: [0xab; 16] }
+        Identity {
+            cluster: "n0=a\nb".to_owned(),
+            member: 7,
+            name: "n 0".to_owned(),
+            storage: [0xab; 16],
+        }
     }
 
     #[test]
@@ -214,8 +248,9 @@ mod tests {
     #[test]
     fn another_directory_is_refused_by_name() {
         let bytes = identity().encode();
-        let refused =
-            |bytes: &[u8], cluster, member| Identity::check(bytes, cluster, member, "n1").unwrap_err().to_string();
+        let refused = |bytes: &[u8], cluster, member| {
+            Identity::check(bytes, cluster, member, "n1").unwrap_err().to_string()
+        };
         assert_eq!(
             refused(&bytes, "other", 7),
             "the data directory belongs to the cluster `n0=a\\nb`, this member was started for `other`"

@@ -81,7 +81,9 @@ impl Job {
         match self {
             Self::PrepareSegment { bytes, spare: None, .. } => *bytes,
             Self::Records { job, .. } => job.bytes(),
-            Self::WritePiece { bytes, .. } | Self::FinishSnapshot { bytes, .. } => bytes.len() as u64,
+            Self::WritePiece { bytes, .. } | Self::FinishSnapshot { bytes, .. } => {
+                bytes.len() as u64
+            }
             Self::PrepareSegment { .. }
             | Self::RecycleSegment { .. }
             | Self::LoadSnapshot { .. }
@@ -137,8 +139,8 @@ fn run(disk: &mut dyn Disk, job: &Job) -> io::Result<JobOutput> {
         }
         Job::LoadSnapshot { index, .. } => {
             disk.sync(snapshot::INCOMING)?;
-            let loaded =
-                snapshot::load(disk, snapshot::INCOMING).map_err(|error| io::Error::other(error.to_string()))?;
+            let loaded = snapshot::load(disk, snapshot::INCOMING)
+                .map_err(|error| io::Error::other(error.to_string()))?;
             rename_synced(disk, snapshot::INCOMING, &snapshot::fetched_file(*index))?;
             return Ok(JobOutput::Loaded(Box::new(loaded)));
         }
@@ -167,8 +169,9 @@ fn fill(disk: &mut dyn Disk, bytes: u64) -> io::Result<()> {
     let mut at = 0;
     while at < bytes {
         let piece = (bytes - at).min(ZEROS_AT_ONCE);
-        let written =
-            disk.write(PREPARE_TEMPORARY, at, &zeros[..piece as usize]).and_then(|()| disk.sync(PREPARE_TEMPORARY));
+        let written = disk
+            .write(PREPARE_TEMPORARY, at, &zeros[..piece as usize])
+            .and_then(|()| disk.sync(PREPARE_TEMPORARY));
         if let Err(error) = written {
             // Remove the partial file, which would only waste space on a disk that may be full.
             disk.remove(PREPARE_TEMPORARY)?;

@@ -51,28 +51,35 @@ mod store;
 
 pub use address::{is_loopback, is_unspecified};
 pub use backup::{
-    Backup, BackupError, RecordSource, RestoreOptions, backup_part, count_lost_results, create_from_import, read_blocks,
+    Backup, BackupError, RecordSource, RestoreOptions, backup_part, count_lost_results,
+    create_from_import, read_blocks,
 };
 pub use clock::Millis;
 #[cfg(debug_assertions)]
 pub use config::Sabotage;
 pub use config::{AutoCompact, Config, Join};
 pub use disk::Disk;
-pub use effects::{AdmissionError, Alarm, Completion, Effects, PeerStatus, PollToken, Renewal, Role, Status};
+pub use effects::{
+    AdmissionError, Alarm, Completion, Effects, PeerStatus, PollToken, Renewal, Role, Status,
+};
 pub use fault::{Fault, OpenError};
 pub use health::{Health, HealthLevel, Problem, ProblemKind};
 pub use history::Epoch;
 pub use identity::{
-    CALLED_FILE, FILE as IDENTITY_FILE, FORK_ACCEPTED_FILE, FORKED_FILE, RETIRED_FILE, owner_of, read_name,
+    CALLED_FILE, FILE as IDENTITY_FILE, FORK_ACCEPTED_FILE, FORKED_FILE, RETIRED_FILE, owner_of,
+    read_name,
 };
 pub use job::{Job, JobResult, run_job};
 pub use log::{LOSS_ACCEPTED_FILE, TORN_LOG_FILE, is_spare_file};
 pub use member::{
-    Member, RecordPin, TTL_QUERY, is_member_file, is_unused, join_digest, removals_to_keep, retirement_reason,
+    Member, RecordPin, TTL_QUERY, is_member_file, is_unused, join_digest, removals_to_keep,
+    retirement_reason,
 };
 pub use peer::{
-    DataLoss, HeartbeatKind, Hello, Lane, PeerRefusal, PeerStats, RefusalKind, RejoinRequest, RejoinResponse,
-    heartbeat_kind,
+    DataLoss, HeartbeatKind, Hello, Lane, PeerRefusal, PeerStats, RefusalKind, RejoinRequest,
+    RejoinResponse, heartbeat_kind,
 };
-pub use skipped_entries::{ApplyObserver, LogEntry, LogLookup, find_entry, is_skipped, skip_entry, unskippable_reason};
+pub use skipped_entries::{
+    ApplyObserver, LogEntry, LogLookup, find_entry, is_skipped, skip_entry, unskippable_reason,
+};
 pub use tenure_machine::{Ticket, revision_at};

@@ -312,7 +312,8 @@ impl Log {
         before: (u64, u64),
     ) -> Result<(Self, RecoveredLog), OpenError> {
         let hard_state = HardState { term: before.1, vote: 0, commit: before.0 };
-        let contents = RecoveredLog { hard_state, conf: (before.0, conf), before, ..RecoveredLog::default() };
+        let contents =
+            RecoveredLog { hard_state, conf: (before.0, conf), before, ..RecoveredLog::default() };
         let mut log = Self::new(identity, sizes, 1, &contents);
         log.start_segment(disk, (0, 0), before, &[])?;
         Ok((log, contents))
@@ -328,9 +329,13 @@ impl Log {
     ) -> Result<(Self, RecoveredLog), OpenError> {
         let mut files = LogFiles::find(disk, identity)?;
         let (mut recovered, segments, tail) = files.read(disk, identity, covered)?;
-        if recovered.torn.is_some() && covered > recovered.before.0 && recovered.term_of(covered) != covered_term {
+        if recovered.torn.is_some()
+            && covered > recovered.before.0
+            && recovered.term_of(covered) != covered_term
+        {
             // The snapshot includes entries of the lost write, so it replaces the log.
-            (recovered.before, recovered.entries, recovered.unloaded) = ((covered, covered_term), Vec::new(), 0);
+            (recovered.before, recovered.entries, recovered.unloaded) =
+                ((covered, covered_term), Vec::new(), 0);
         }
         // A torn write may have kept the entries of a new term, but not the term itself.
         recovered.restore_vote((recovered.last().1, 0));
@@ -350,12 +355,23 @@ impl Log {
 
     /// Reads the log of an existing directory without changing anything. The entries up to
     /// `covered` may lack their data.
-    pub(crate) fn inspect(disk: &mut dyn Disk, identity: &Identity, covered: u64) -> Result<RecoveredLog, OpenError> {
-        LogFiles::find(disk, identity)?.read(disk, identity, covered).map(|(recovered, ..)| recovered)
+    pub(crate) fn inspect(
+        disk: &mut dyn Disk,
+        identity: &Identity,
+        covered: u64,
+    ) -> Result<RecoveredLog, OpenError> {
+        LogFiles::find(disk, identity)?
+            .read(disk, identity, covered)
+            .map(|(recovered, ..)| recovered)
     }
 
     /// Creates a log with the given contents that has no segment yet.
-    fn new(identity: &Identity, sizes: SegmentSizes, next_id: u64, contents: &RecoveredLog) -> Self {
+    fn new(
+        identity: &Identity,
+        sizes: SegmentSizes,
+        next_id: u64,
+        contents: &RecoveredLog,
+    ) -> Self {
         Self {
             identity: identity.clone(),
             sizes,
@@ -390,7 +406,8 @@ impl Log {
         tail: &[Record],
         recovered: &RecoveredLog,
     ) -> Result<Vec<String>, OpenError> {
-        let bytes: usize = recovered.entries.iter().map(|e| e.data.len() + e.context.len() + 32).sum();
+        let bytes: usize =
+            recovered.entries.iter().map(|e| e.data.len() + e.context.len() + 32).sum();
         if bytes <= COPY_WHOLE_BYTES && recovered.unloaded == 0 {
             let mut body = Vec::new();
             record::put_entries(&mut body, recovered.hard_state.commit, &recovered.entries);
@@ -426,7 +443,8 @@ impl Log {
         self.seal_pending(id, HEADER_BYTES as u32, 0);
         let end = self.pending.len() as u32;
         let is_tight = disk.free_bytes().is_ok_and(|free| free < 32 * self.sizes.growth());
-        let first = self.sizes.first_segment.min(if is_tight { SMALL_SEGMENT_BYTES } else { u64::MAX });
+        let first =
+            self.sizes.first_segment.min(if is_tight { SMALL_SEGMENT_BYTES } else { u64::MAX });
         let len = first.max(u64::from(end) + GROWN_BYTES);
         remove_if_exists(disk, PREPARE_TEMPORARY).during("remove the temporary file for", &file)?;
         disk.create(PREPARE_TEMPORARY, len).during("create", &file)?;
@@ -437,13 +455,25 @@ impl Log {
         disk.sync(PREPARE_TEMPORARY).during("sync", &file)?;
         disk.rename(PREPARE_TEMPORARY, &file).during("rename", &file)?;
         disk.sync_directory().during("sync the directory of", &file)?;
-        self.segments.push_back(Segment { id, first_index: before.0 + 1, len, end, marks: Vec::new() });
+        self.segments.push_back(Segment {
+            id,
+            first_index: before.0 + 1,
+            len,
+            end,
+            marks: Vec::new(),
+        });
         self.proven = 0;
         self.record_written(HEADER_BYTES as u32, end);
         Ok(())
     }
 
-    fn header(&self, id: u64, previous: (u64, u32), before: (u64, u64), file_bytes: u64) -> SegmentHeader {
+    fn header(
+        &self,
+        id: u64,
+        previous: (u64, u32),
+        before: (u64, u64),
+        file_bytes: u64,
+    ) -> SegmentHeader {
         SegmentHeader {
             cluster: self.identity.cluster_hash(),
             member: self.identity.member,
@@ -486,7 +516,11 @@ impl Log {
     pub(crate) fn entries(&mut self, entries: &[Entry]) {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
         let (before, _) = self.pending_last;
-        assert!(first.index <= before + 1, "entry {} would leave a hole behind entry {before}", first.index);
+        assert!(
+            first.index <= before + 1,
+            "entry {} would leave a hole behind entry {before}",
+            first.index
+        );
         assert!(
             last.index - first.index == entries.len() as u64 - 1 && last.term >= first.term,
             "{} entries from {} (term {}) to {} (term {}) do not follow one another",
@@ -505,7 +539,9 @@ impl Log {
         let (old, new) = (self.hard_state.term, hard_state.term);
         assert!(new >= old, "the term would go back on disk from {old} to {new}");
         (self.hard_state, self.logged_commit) = (hard_state.clone(), hard_state.commit);
-        let body = |out: &mut Vec<u8>| record::put_numbers(out, &[hard_state.term, hard_state.vote, hard_state.commit]);
+        let body = |out: &mut Vec<u8>| {
+            record::put_numbers(out, &[hard_state.term, hard_state.vote, hard_state.commit])
+        };
         self.put(RecordKind::HardState, body);
         self.put(RecordKind::Synced, |out| out.extend_from_slice(&[0; COPY_DISTANCE]));
         self.put(RecordKind::HardState, body);
@@ -526,7 +562,10 @@ impl Log {
     /// entries.
     pub(crate) fn reset(&mut self, index: u64, term: u64, conf: &ConfState) {
         let commit = self.hard_state.commit;
-        assert!(index >= commit, "a snapshot of entry {index} would undo what is committed up to {commit}");
+        assert!(
+            index >= commit,
+            "a snapshot of entry {index} would undo what is committed up to {commit}"
+        );
         self.put(RecordKind::Truncate, |out| record::put_numbers(out, &[index + 1]));
         self.compact(index, term);
         self.conf_state(index, conf);
@@ -587,7 +626,8 @@ impl Log {
         self.bytes_written += len as u64;
         let end = start + len as u32;
         // A sync marker carries no data, so no later record needs to prove that it was synced.
-        let only_marks = self.pending_records.iter().all(|record| record.kind == RecordKind::Synced);
+        let only_marks =
+            self.pending_records.iter().all(|record| record.kind == RecordKind::Synced);
         self.proven = if only_marks { end } else { start };
         self.durable_commit = self.hard_state.commit;
         self.last = self.pending_last;
@@ -600,7 +640,10 @@ impl Log {
     fn record_written(&mut self, first_record: u32, end: u32) {
         let segment = self.newest_mut();
         let (id, len) = (segment.id, segment.len);
-        assert!(u64::from(end) + GROWN_BYTES <= len, "segment {id} of {len} bytes was written to {end}");
+        assert!(
+            u64::from(end) + GROWN_BYTES <= len,
+            "segment {id} of {len} bytes was written to {end}"
+        );
         segment.end = end;
         for record in std::mem::take(&mut self.pending_records) {
             if let Some(entry) = record.first_entry {
@@ -645,7 +688,9 @@ impl Log {
         // Write the `Grown` record after extending the file, and before writing to the new part:
         // recovery must find this record before any data in that part.
         let mut record = Vec::new();
-        record::put_record(&mut record, RecordKind::Grown, |out| record::put_numbers(out, &[grown]));
+        record::put_record(&mut record, RecordKind::Grown, |out| {
+            record::put_numbers(out, &[grown])
+        });
         record::seal(&mut record, self.identity.seed(), id, end, end);
         append_synced(disk, &file, end, &[&record[..], &TERMINATOR].concat())?;
         self.bytes_written += record.len() as u64;
@@ -658,7 +703,13 @@ impl Log {
 
     /// Extends a file with zeros until the pending records fit after `end`, syncs it, and returns
     /// its new length.
-    fn lengthen(&mut self, disk: &mut dyn Disk, file: &str, len: u64, end: u32) -> Result<u64, Fault> {
+    fn lengthen(
+        &mut self,
+        disk: &mut dyn Disk,
+        file: &str,
+        len: u64,
+        end: u32,
+    ) -> Result<u64, Fault> {
         let zeros = vec![0; self.sizes.growth() as usize];
         let mut at = len;
         while !self.fits(end, at) {
@@ -675,8 +726,10 @@ impl Log {
         let fits = self.fits(segment.end, segment.len) && !self.must_rotate();
         // Do not switch segments if the pending records overwrite entries or reset the log to an
         // earlier index: the next segment's header must name the last entry that precedes it.
-        let replaces = |record: &PendingRecord| record.first_entry.is_some_and(|first| first <= self.last.0);
-        let goes_back = self.pending_last.0 < self.last.0 || self.pending_records.iter().any(replaces);
+        let replaces =
+            |record: &PendingRecord| record.first_entry.is_some_and(|first| first <= self.last.0);
+        let goes_back =
+            self.pending_last.0 < self.last.0 || self.pending_records.iter().any(replaces);
         if fits || goes_back {
             return None;
         }
@@ -725,10 +778,15 @@ impl Log {
     /// Returns jobs that remove or recycle the segments whose entries all precede `keep_from`,
     /// oldest first.
     pub(crate) fn release(&mut self, keep_from: u64) -> Vec<Job> {
-        assert!(keep_from <= self.last.0 + 1, "entries from {keep_from} on are to stay, the last is {}", self.last.0);
+        assert!(
+            keep_from <= self.last.0 + 1,
+            "entries from {keep_from} on are to stay, the last is {}",
+            self.last.0
+        );
         let mut jobs = Vec::new();
         let mut spares = self.spares.len() + usize::from(self.prepared.is_some());
-        let first_kept = self.segments.iter().rposition(|segment| segment.first_index <= keep_from).unwrap_or(0);
+        let first_kept =
+            self.segments.iter().rposition(|segment| segment.first_index <= keep_from).unwrap_or(0);
         for segment in self.segments.drain(..first_kept) {
             let name = segment_file(segment.id);
             let may_be_damaged = self.damaged.is_some();
@@ -760,7 +818,8 @@ impl Log {
     /// Returns the jobs that delete retired spares. Call this before `prepare`.
     pub(crate) fn remove_retired_spares(&mut self) -> impl Iterator<Item = Job> {
         let below = self.retired_below;
-        let is_retired = move |name: &String| parse_file_number(name, "spare-").is_some_and(|id| id < below);
+        let is_retired =
+            move |name: &String| parse_file_number(name, "spare-").is_some_and(|id| id < below);
         self.spares.extract_if(.., is_retired).map(|name| Job::Remove { name })
     }
 
@@ -768,20 +827,28 @@ impl Log {
 
     pub(crate) fn scrub_jobs(&self) -> impl Iterator<Item = ScrubJob> {
         self.segments.iter().rev().map(|&Segment { id, end, len, .. }| {
-            ScrubJob::new(segment_file(id), Contents::Segment { id, seed: self.identity.seed(), end: end.into(), len })
+            ScrubJob::new(
+                segment_file(id),
+                Contents::Segment { id, seed: self.identity.seed(), end: end.into(), len },
+            )
         })
     }
 
     /// Fails if another program has deleted, replaced or truncated the segment that is being
     /// written. Writes to it would succeed, and be lost.
-    pub(crate) fn check_open_files(&mut self, disk: &mut dyn Disk) -> Result<(), (String, std::io::Error)> {
+    pub(crate) fn check_open_files(
+        &mut self,
+        disk: &mut dyn Disk,
+    ) -> Result<(), (String, std::io::Error)> {
         self.check_prepared(disk);
         let file = segment_file(self.newest().id);
         disk.check_file(&file, self.newest().len).map_err(|error| (file, error))
     }
 
     fn check_prepared(&mut self, disk: &mut dyn Disk) {
-        if let Some((id, _)) = self.prepared.take_if(|(id, len)| disk.check_file(&segment_file(*id), *len).is_err()) {
+        if let Some((id, _)) =
+            self.prepared.take_if(|(id, len)| disk.check_file(&segment_file(*id), *len).is_err())
+        {
             // If this fails, the file is ignored once a later segment is in use.
             let _ = disk.remove(&segment_file(id));
         }
@@ -793,7 +860,8 @@ impl Log {
 
     /// Records that a file is damaged, if it is a segment of this log.
     pub(crate) fn set_damaged(&mut self, file: &str) {
-        self.damaged = self.damaged.max(parse_file_number(file, "log-").filter(|id| self.has_segment(*id)));
+        self.damaged =
+            self.damaged.max(parse_file_number(file, "log-").filter(|id| self.has_segment(*id)));
     }
 
     /// The last entry that a snapshot must cover before all damaged segments can be released. Zero
@@ -828,7 +896,8 @@ impl Log {
     /// How many bytes can be appended before a log file has to grow.
     pub(crate) fn spare_capacity(&self) -> u64 {
         let last = self.newest();
-        last.len.saturating_sub(u64::from(last.end) + GROWN_BYTES) + self.prepared.map_or(0, |(_, len)| len)
+        last.len.saturating_sub(u64::from(last.end) + GROWN_BYTES)
+            + self.prepared.map_or(0, |(_, len)| len)
     }
 
     /// Reads entries `low..high` back from disk. Stops at the first index for which the disk has no
@@ -855,10 +924,15 @@ impl Log {
                 if at == base + data.len() {
                     // Marks are at the starts of records, so the piece ends with a whole one.
                     let mut ends = segment.marks.iter().map(|(_, offset)| *offset as usize);
-                    let end = ends.find(|end| *end > at.saturating_add(max_bytes)).unwrap_or(segment.end as usize);
-                    (base, data) = (at, disk.read(&file, at as u64, end - at).during("read", &file)?.into());
+                    let end = ends
+                        .find(|end| *end > at.saturating_add(max_bytes))
+                        .unwrap_or(segment.end as usize);
+                    (base, data) =
+                        (at, disk.read(&file, at as u64, end - at).during("read", &file)?.into());
                 }
-                let Some(record) = record::record_in(&data, base, at - base, self.identity.seed(), segment.id) else {
+                let Some(record) =
+                    record::record_in(&data, base, at - base, self.identity.seed(), segment.id)
+                else {
                     let reason = "a record that was written is missing".to_owned();
                     return Err(Fault::Damaged { file, offset: at as u64, reason });
                 };
@@ -866,7 +940,9 @@ impl Log {
                 if record.kind != RecordKind::Entries {
                     continue;
                 }
-                for e in record::take_entries(&record.body).map_or_else(Vec::new, |(_, entries)| entries) {
+                for e in
+                    record::take_entries(&record.body).map_or_else(Vec::new, |(_, entries)| entries)
+                {
                     let next = low + entries.len() as u64;
                     if e.index != next || term_of(next) != Some(e.term) {
                         continue;
@@ -884,13 +960,23 @@ impl Log {
     }
 }
 
-fn write_synced(disk: &mut dyn Disk, file: &str, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
+fn write_synced(
+    disk: &mut dyn Disk,
+    file: &str,
+    offset: u64,
+    bytes: &[u8],
+) -> Result<(), DiskError> {
     disk.write(file, offset, bytes).during("write", file)?;
     disk.sync(file).during("sync", file)
 }
 
 /// Writes `bytes` over the terminator at `offset`, in such a way that a kill cannot tear them.
-fn append_synced(disk: &mut dyn Disk, file: &str, offset: u32, mut bytes: &[u8]) -> Result<(), DiskError> {
+fn append_synced(
+    disk: &mut dyn Disk,
+    file: &str,
+    offset: u32,
+    mut bytes: &[u8],
+) -> Result<(), DiskError> {
     if offset as usize % PAGE_BYTES + bytes.len() > PAGE_BYTES {
         let (first, rest) = bytes.split_at(TERMINATOR.len());
         disk.write(file, u64::from(offset) + first.len() as u64, rest).during("write", file)?;
@@ -929,7 +1015,9 @@ impl LogFiles {
             match read_header(disk, id, identity)? {
                 // Segment ids start at 1. So once a header names 0 as its predecessor, all older
                 // files are unused.
-                _ if previous.is_some_and(|previous| previous != id) => unused.push(segment_file(id)),
+                _ if previous.is_some_and(|previous| previous != id) => {
+                    unused.push(segment_file(id))
+                }
                 Some(header) => {
                     previous = Some(header.previous);
                     chain.push(header);
@@ -946,11 +1034,15 @@ impl LogFiles {
         if chain.is_empty() {
             // A directory with an identity file always had a log, so the log was lost.
             return Err(match ids.last() {
-                Some(newest) => no_header(*newest, "is missing, and no other segment of the log has one"),
+                Some(newest) => {
+                    no_header(*newest, "is missing, and no other segment of the log has one")
+                }
                 None => OpenError::Damaged {
                     file: crate::identity::FILE.to_owned(),
                     offset: 0,
-                    reason: "the directory is in use since this file was written, but no log is left".to_owned(),
+                    reason:
+                        "the directory is in use since this file was written, but no log is left"
+                            .to_owned(),
                 },
             });
         }
@@ -1004,7 +1096,9 @@ impl LogFiles {
         while disk.free_bytes().is_ok_and(|free| free < bytes) {
             // A torn segment may have the only copy of a vote.
             let torn = self.torn.map(segment_file);
-            let Some(at) = self.unused.iter().rposition(|file| Some(file) != torn.as_ref()) else { break };
+            let Some(at) = self.unused.iter().rposition(|file| Some(file) != torn.as_ref()) else {
+                break;
+            };
             let file = self.unused.remove(at);
             disk.remove(&file).during("remove", &file)?;
         }
@@ -1013,18 +1107,23 @@ impl LogFiles {
 
     /// Checks that the log has everything from the snapshot to the commit index.
     fn check(&self, recovered: &RecoveredLog, covered: u64) -> Result<(), OpenError> {
-        let (first, last, commit) = (recovered.before.0 + 1, recovered.last().0, recovered.hard_state.commit);
+        let (first, last, commit) =
+            (recovered.before.0 + 1, recovered.last().0, recovered.hard_state.commit);
         let log = segment_file(self.chain[0].segment);
         let (file, reason) = if first > covered + 1 {
             let reason = match covered {
-                0 => format!("the log begins at entry {first}, and the snapshot of the entries before it is missing"),
+                0 => format!(
+                    "the log begins at entry {first}, and the snapshot of the entries before it is missing"
+                ),
                 _ => format!("the log begins at entry {first}, but the snapshot ends at {covered}"),
             };
             (log, reason)
         } else if commit > last {
             (log, format!("entries up to {commit} were committed, the log ends at {last}"))
         } else if covered > last {
-            let reason = format!("the log has entries {first} to {last}, and the snapshot ends at {covered}");
+            let reason = format!(
+                "the log has entries {first} to {last}, and the snapshot ends at {covered}"
+            );
             (snapshot::file(covered), reason)
         } else {
             return Ok(());
@@ -1035,13 +1134,22 @@ impl LogFiles {
 
 /// Reads a segment's header. Returns `None` if the file does not begin with a valid header for this
 /// segment id.
-fn read_header(disk: &mut dyn Disk, id: u64, identity: &Identity) -> Result<Option<SegmentHeader>, OpenError> {
+fn read_header(
+    disk: &mut dyn Disk,
+    id: u64,
+    identity: &Identity,
+) -> Result<Option<SegmentHeader>, OpenError> {
     let file = segment_file(id);
     let bytes = disk.read(&file, 0, HEADER_BYTES).during("read", &file)?;
     match SegmentHeader::decode(&bytes) {
         Ok(Some(header)) if header.segment != id => Ok(None),
-        Ok(Some(header)) if header.storage != identity.storage || header.member != identity.member => {
-            Err(OpenError::Foreign { file, reason: "it belongs to the directory of another member".to_owned() })
+        Ok(Some(header))
+            if header.storage != identity.storage || header.member != identity.member =>
+        {
+            Err(OpenError::Foreign {
+                file,
+                reason: "it belongs to the directory of another member".to_owned(),
+            })
         }
         Ok(header) => Ok(header),
         Err(found) => Err(crate::identity::other_format(&file, found, record::FORMAT)),
@@ -1049,12 +1157,20 @@ fn read_header(disk: &mut dyn Disk, id: u64, identity: &Identity) -> Result<Opti
 }
 
 fn no_header(id: u64, reason: &str) -> OpenError {
-    OpenError::Damaged { file: segment_file(id), offset: 0, reason: format!("the header of this segment {reason}") }
+    OpenError::Damaged {
+        file: segment_file(id),
+        offset: 0,
+        reason: format!("the header of this segment {reason}"),
+    }
 }
 
 /// Whether a segment without a header had its first write torn, rather than never being used. If a
 /// record proves a sync, or the file is too short, its header was damaged later, which is an error.
-fn is_first_write_torn(disk: &mut dyn Disk, identity: &Identity, id: u64) -> Result<bool, OpenError> {
+fn is_first_write_torn(
+    disk: &mut dyn Disk,
+    identity: &Identity,
+    id: u64,
+) -> Result<bool, OpenError> {
     let data = read_file(disk, id)?;
     if data.len() < HEADER_BYTES {
         return Err(truncated(id, data.len(), HEADER_BYTES as u64));
@@ -1072,7 +1188,9 @@ fn is_reusable(header: &[u8]) -> bool {
 }
 
 fn truncated(id: u64, len: usize, min_len: u64) -> OpenError {
-    let reason = format!("the file ends here, and it had at least {min_len} bytes: it was cut short from outside");
+    let reason = format!(
+        "the file ends here, and it had at least {min_len} bytes: it was cut short from outside"
+    );
     OpenError::Damaged { file: segment_file(id), offset: len as u64, reason }
 }
 
@@ -1083,15 +1201,25 @@ fn read_file(disk: &mut dyn Disk, id: u64) -> Result<Bytes, OpenError> {
 }
 
 /// All intact records at or after `from`, even those behind a gap.
-fn records_after(data: &Bytes, from: usize, identity: &Identity, id: u64) -> impl Iterator<Item = Record> {
-    let (offsets, seed) = (from.next_multiple_of(ALIGN).max(HEADER_BYTES)..data.len(), identity.seed());
+fn records_after(
+    data: &Bytes,
+    from: usize,
+    identity: &Identity,
+    id: u64,
+) -> impl Iterator<Item = Record> {
+    let (offsets, seed) =
+        (from.next_multiple_of(ALIGN).max(HEADER_BYTES)..data.len(), identity.seed());
     offsets.step_by(ALIGN).filter_map(move |at| record::record_at(data, at, seed, id))
 }
 
 /// The newest term and vote in any record at or after `from`.
 fn vote_after(data: &Bytes, from: usize, identity: &Identity, id: u64) -> (u64, u64) {
     let votes = records_after(data, from, identity, id).filter(|r| r.kind == RecordKind::HardState);
-    votes.filter_map(|r| record::take_numbers(&r.body)).map(|[term, vote, _]| (term, vote)).max().unwrap_or_default()
+    votes
+        .filter_map(|r| record::take_numbers(&r.body))
+        .map(|[term, vote, _]| (term, vote))
+        .max()
+        .unwrap_or_default()
 }
 
 /// Replays one segment. `closed` is its end offset according to the next segment's header; the last
@@ -1111,21 +1239,29 @@ fn read_segment(
         offset: at as u64,
         reason: reason.to_owned(),
     };
-    let mut segment =
-        Segment { id, first_index: header.first_index, len: data.len() as u64, end: 0, marks: Vec::new() };
+    let mut segment = Segment {
+        id,
+        first_index: header.first_index,
+        len: data.len() as u64,
+        end: 0,
+        marks: Vec::new(),
+    };
     let mut at = HEADER_BYTES;
     let mut records: Vec<(usize, Record)> = Vec::new();
     let mut proven = HEADER_BYTES;
     while closed.is_none_or(|end| at < end as usize) {
         let Some(record) = record::record_at(&data, at, identity.seed(), id) else { break };
-        recovered.replay(&record).ok_or_else(|| damaged(at, "this record does not follow from the ones before it"))?;
+        recovered
+            .replay(&record)
+            .ok_or_else(|| damaged(at, "this record does not follow from the ones before it"))?;
         if let Some(entry) = first_entry(record.kind, &record.body) {
             segment.mark(entry, at as u32);
         }
         proven = proven.max(record.synced as usize);
         let next = at + record::record_bytes(record.body.len());
         if record.kind == RecordKind::Grown {
-            let [bytes] = record::take_numbers(&record.body).ok_or_else(|| damaged(at, "this growth has no length"))?;
+            let [bytes] = record::take_numbers(&record.body)
+                .ok_or_else(|| damaged(at, "this growth has no length"))?;
             file_bytes = bytes;
         } else if closed.is_none() {
             // `Grown` records are not copied to the new segment, because they only apply to this
@@ -1135,17 +1271,27 @@ fn read_segment(
         at = next;
     }
     if let Some(kind) = record::unknown_kind_at(&data, at, identity.seed(), id) {
-        let reason = format!("the record at byte {at} has the kind {kind}, which this release does not know");
+        let reason = format!(
+            "the record at byte {at} has the kind {kind}, which this release does not know"
+        );
         return Err(OpenError::OtherFormat { file: segment_file(id), reason });
     }
     match closed {
-        Some(end) if at != end as usize => return Err(damaged(at, "a record that was synced is missing")),
+        Some(end) if at != end as usize => {
+            return Err(damaged(at, "a record that was synced is missing"));
+        }
         Some(_) => {}
-        None if (data.len() as u64) < file_bytes => return Err(truncated(id, data.len(), file_bytes)),
+        None if (data.len() as u64) < file_bytes => {
+            return Err(truncated(id, data.len(), file_bytes));
+        }
         None => {
-            let later_proof = records_after(&data, at, identity, id).map(|r| r.synced as usize).max();
+            let later_proof =
+                records_after(&data, at, identity, id).map(|r| r.synced as usize).max();
             if later_proof > Some(at) {
-                return Err(damaged(at, "a record is missing that was synced, according to a later one"));
+                return Err(damaged(
+                    at,
+                    "a record is missing that was synced, according to a later one",
+                ));
             }
             // A sector that the disk has dropped also brings the terminator back, but without the
             // rest of the header.
@@ -1180,16 +1326,26 @@ mod tests {
             log.entries(&[entry(2, 2, 900)]);
             log.hard_state(&HardState { term: 2, vote: 3, commit: 1 });
             log.flush(&mut disk).unwrap();
-            let (file, last_write) = (segment_file(log.newest().id), log.proven as usize..log.newest().end as usize);
+            let (file, last_write) =
+                (segment_file(log.newest().id), log.proven as usize..log.newest().end as usize);
             for at in last_write.step_by(256).filter(|at| !(1..HEADER_BYTES).contains(at)) {
                 let mut disk = disk.copy();
-                if disk.edit(&file, |bytes| bytes.splice(at..at + 4096, [byte; 4096]).all(|old| old == byte)).unwrap() {
+                if disk
+                    .edit(&file, |bytes| {
+                        bytes.splice(at..at + 4096, [byte; 4096]).all(|old| old == byte)
+                    })
+                    .unwrap()
+                {
                     continue;
                 }
                 for is_first_start in [true, false] {
                     let (_, RecoveredLog { hard_state, torn, .. }) =
                         Log::open(&mut disk, &identity(), SIZES, (0, 0)).unwrap();
-                    assert_eq!((hard_state.term, hard_state.vote, torn.is_some()), (2, 3, is_first_start), "{at}");
+                    assert_eq!(
+                        (hard_state.term, hard_state.vote, torn.is_some()),
+                        (2, 3, is_first_start),
+                        "{at}"
+                    );
                     assert!(disk.len(TORN_LOG_FILE).is_ok());
                 }
             }
@@ -1212,7 +1368,8 @@ mod tests {
         log.entries(entries);
         log.flush(disk).unwrap();
         if let Some(job) = log.prepare() {
-            let crate::JobResult { job: Job::PrepareSegment { id, bytes, .. }, result } = crate::run_job(disk, job)
+            let crate::JobResult { job: Job::PrepareSegment { id, bytes, .. }, result } =
+                crate::run_job(disk, job)
             else {
                 panic!()
             };
@@ -1227,7 +1384,9 @@ mod tests {
     #[test]
     fn a_kill_between_any_two_pages_of_a_write_tears_nothing() {
         // The write extends the first segment, makes it grow, or begins the second one.
-        for (first_len, len, is_prepared) in [(9, 9, false), (9, 40_000, false), (3_000, 40_000, true)] {
+        for (first_len, len, is_prepared) in
+            [(9, 9, false), (9, 40_000, false), (3_000, 40_000, true)]
+        {
             for pages in 0.. {
                 let mut disk = MemoryDisk::new();
                 let mut log = new_log(&mut disk);
@@ -1239,7 +1398,11 @@ mod tests {
                 let is_written = log.flush(&mut disk).is_ok();
                 disk.kill_after_pages(None);
                 let (_, recovered) = Log::open(&mut disk, &identity(), SIZES, (0, 0)).unwrap();
-                assert_eq!((recovered.last().0, recovered.torn), (1 + u64::from(is_written), None), "{pages} pages");
+                assert_eq!(
+                    (recovered.last().0, recovered.torn),
+                    (1 + u64::from(is_written), None),
+                    "{pages} pages"
+                );
                 if is_written {
                     break;
                 }
@@ -1299,7 +1462,11 @@ mod tests {
         for _ in 0..3 {
             let (_, recovered) = Log::open(&mut disk, &identity(), SIZES, (0, 0)).unwrap();
             assert_eq!(terms(&recovered), [(1, 1), (2, 2), (3, 3), (4, 3)]);
-            assert_eq!(recovered.hard_state, HardState { term: 3, vote: 0, commit: 1 }, "the term of the last entry");
+            assert_eq!(
+                recovered.hard_state,
+                HardState { term: 3, vote: 0, commit: 1 },
+                "the term of the last entry"
+            );
             assert_eq!(recovered.conf.1.voters, [1]);
         }
     }
@@ -1327,11 +1494,16 @@ mod tests {
         for round in 0..3 {
             let (mut log, recovered) = Log::open(&mut disk, &identity(), SIZES, (0, 0)).unwrap();
             let last = 400 + round;
-            assert_eq!(terms(&recovered), (1..=last).map(|i| (i, 1 + i.min(400) / 100)).collect::<Vec<_>>());
+            assert_eq!(
+                terms(&recovered),
+                (1..=last).map(|i| (i, 1 + i.min(400) / 100)).collect::<Vec<_>>()
+            );
             write(&mut log, &mut disk, &[entry(last + 1, 5, 1000)]);
             // Old entries can be read back from any position.
             for low in [1, 2, 77, 250, 399] {
-                let read = log.read(&mut disk, low, low + 3, 1 << 20, |i| Some(1 + i.min(400) / 100)).unwrap();
+                let read = log
+                    .read(&mut disk, low, low + 3, 1 << 20, |i| Some(1 + i.min(400) / 100))
+                    .unwrap();
                 assert_eq!(
                     read.iter().map(|e| e.index).collect::<Vec<_>>(),
                     (low..(low + 3).min(last + 2)).collect::<Vec<_>>()
@@ -1372,7 +1544,10 @@ mod tests {
                     }
                     other => panic!("cut at {cut}: {:?}", other.map(|(_, r)| r)),
                 }
-                assert!(disk.edit(&file, |b| *b == before).unwrap(), "a refused log is not changed");
+                assert!(
+                    disk.edit(&file, |b| *b == before).unwrap(),
+                    "a refused log is not changed"
+                );
             }
         }
     }
@@ -1396,7 +1571,8 @@ mod tests {
         flipped.edit(&segment_file(2), |b| b[59] ^= 1).unwrap();
         let (_, recovered) = Log::open(&mut flipped, &identity(), SIZES, (0, 0)).unwrap();
         assert_eq!((recovered.last().0, recovered.torn), (i - 1, Some((segment_file(2), 0))));
-        for (len, byte, is_torn) in [(HEADER_BYTES, 0, true), (8192, 0x55, true), (8192, 0, false)] {
+        for (len, byte, is_torn) in [(HEADER_BYTES, 0, true), (8192, 0x55, true), (8192, 0, false)]
+        {
             let mut disk = disk.copy();
             disk.edit(&segment_file(2), |b| b[..len].fill(byte)).unwrap();
             let (_, recovered) = Log::open(&mut disk, &identity(), SIZES, (0, 0)).unwrap();
@@ -1414,7 +1590,9 @@ mod tests {
             // A segment grows in three steps: extend the file, write the `Grown` record, write the
             // batch.
             let done = match steps {
-                0 => log.lengthen(&mut disk, &segment_file(1), SIZES.first_segment, 4_300).map(drop),
+                0 => {
+                    log.lengthen(&mut disk, &segment_file(1), SIZES.first_segment, 4_300).map(drop)
+                }
                 1 => log.grow_if_needed(&mut disk),
                 2 => {
                     log.grow_if_needed(&mut disk).unwrap();
@@ -1465,6 +1643,9 @@ mod tests {
             assert_eq!((recovered.before, recovered.last()), ((200, 1), (400, 1)));
         }
         let error = Log::open(&mut disk, &identity(), SIZES, (150, 1)).err().unwrap();
-        assert!(error.to_string().contains("the log begins at entry 201, but the snapshot ends at 150"), "{error}");
+        assert!(
+            error.to_string().contains("the log begins at entry 201, but the snapshot ends at 150"),
+            "{error}"
+        );
     }
 }

@@ -239,7 +239,8 @@ impl RejoinRequest {
 
     /// Ignores trailing bytes. Returns `None` for an id or address that no member may have.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        Self::take(&mut &*bytes).filter(|it| it.id != ANY_MEMBER && (1..=ADDRESS_MAX).contains(&it.peer.len()))
+        Self::take(&mut &*bytes)
+            .filter(|it| it.id != ANY_MEMBER && (1..=ADDRESS_MAX).contains(&it.peer.len()))
     }
 }
 
@@ -585,7 +586,11 @@ impl Field<'_> for Epoch {
     }
 
     fn take(from: &mut &[u8]) -> Option<Self> {
-        Some(Self { first_index: Field::take(from)?, term: Field::take(from)?, tag: Field::take(from)? })
+        Some(Self {
+            first_index: Field::take(from)?,
+            term: Field::take(from)?,
+            tag: Field::take(from)?,
+        })
     }
 }
 
@@ -723,8 +728,15 @@ mod tests {
         };
         assert_eq!(request.encode(), b"\x01t\x01n\x03h:1\x07\x02\x011\x02\x09");
         assert_eq!(RejoinRequest::decode(&request.encode()).as_ref(), Some(&request));
-        assert_eq!(RejoinRequest::decode(&RejoinRequest { id: MemberId(0), ..request }.encode()), None);
-        let join = Join { cluster: 3, secret: [b's'; 16], peers: vec![(MemberId(4), "n".into(), "h:1".into())] };
+        assert_eq!(
+            RejoinRequest::decode(&RejoinRequest { id: MemberId(0), ..request }.encode()),
+            None
+        );
+        let join = Join {
+            cluster: 3,
+            secret: [b's'; 16],
+            peers: vec![(MemberId(4), "n".into(), "h:1".into())],
+        };
         for (response, mut bytes) in [
             (RejoinResponse::Granted(join), &b"\x01\x03ssssssssssssssss\x01\x04\x01n\x03h:1"[..]),
             (RejoinResponse::Wait("w".to_owned()), b"\x02\x01w"),
@@ -748,7 +760,10 @@ mod tests {
             PeerMessage::GetReadIndex { to_boot: 300, number: u64::MAX },
             PeerMessage::ReadIndex { to_boot: 1, number: 2, index: Some(0) },
             PeerMessage::ReadIndex { to_boot: 1, number: 2, index: None },
-            PeerMessage::Renew { to_boot: 1, renewals: vec![(1, SessionId(2), 3), (4, SessionId(5), 0)] },
+            PeerMessage::Renew {
+                to_boot: 1,
+                renewals: vec![(1, SessionId(2), 3), (4, SessionId(5), 0)],
+            },
             PeerMessage::Renewed {
                 to_boot: 1,
                 replies: vec![
@@ -799,7 +814,9 @@ mod tests {
 
         let beat = |kind| {
             let message = Message { msg_type: kind, ..Message::default() };
-            heartbeat_kind(&PeerMessage::Raft { bytes: &message.write_to_bytes().unwrap() }.encode())
+            heartbeat_kind(
+                &PeerMessage::Raft { bytes: &message.write_to_bytes().unwrap() }.encode(),
+            )
         };
         assert_eq!(beat(MessageType::MsgHeartbeat), Some(HeartbeatKind::Request));
         assert_eq!(beat(MessageType::MsgHeartbeatResponse), Some(HeartbeatKind::Response));

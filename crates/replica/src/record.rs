@@ -47,7 +47,9 @@ pub(crate) enum RecordKind {
 impl RecordKind {
     fn of(number: u8) -> Option<Self> {
         use RecordKind::{Compact, ConfState, Entries, Grown, HardState, Synced, Truncate};
-        [Entries, HardState, Truncate, Compact, ConfState, Synced, Grown].into_iter().find(|k| *k as u8 == number)
+        [Entries, HardState, Truncate, Compact, ConfState, Synced, Grown]
+            .into_iter()
+            .find(|k| *k as u8 == number)
     }
 }
 
@@ -66,11 +68,16 @@ pub(crate) fn record_bytes(body: usize) -> usize {
 }
 
 /// Appends a record without its position and checksum. `seal` adds them.
-pub(crate) fn put_record(out: &mut Vec<u8>, kind: RecordKind, body: impl FnOnce(&mut Vec<u8>)) -> usize {
+pub(crate) fn put_record(
+    out: &mut Vec<u8>,
+    kind: RecordKind,
+    body: impl FnOnce(&mut Vec<u8>),
+) -> usize {
     let start = out.len();
     out.resize(start + RECORD_HEADER, 0);
     body(out);
-    let len = u32::try_from(out.len() - start - RECORD_HEADER).expect("a batch is limited to much less than 4 GiB");
+    let len = u32::try_from(out.len() - start - RECORD_HEADER)
+        .expect("a batch is limited to much less than 4 GiB");
     out[start..start + 4].copy_from_slice(&len.to_le_bytes());
     out[start + 24..start + 28].copy_from_slice(&GROUP.to_le_bytes());
     out[start + 28] = kind as u8;
@@ -80,8 +87,14 @@ pub(crate) fn put_record(out: &mut Vec<u8>, kind: RecordKind, body: impl FnOnce(
 
 /// Adds position and checksum to the record at the start of `record`.
 pub(crate) fn seal(record: &mut [u8], seed: u32, segment: u64, offset: u32, synced: u32) {
-    assert!((offset as usize).is_multiple_of(ALIGN), "a record would begin at {offset} of segment {segment}");
-    assert!(synced <= offset, "a record at {offset} of segment {segment} would prove bytes up to {synced}");
+    assert!(
+        (offset as usize).is_multiple_of(ALIGN),
+        "a record would begin at {offset} of segment {segment}"
+    );
+    assert!(
+        synced <= offset,
+        "a record at {offset} of segment {segment} would prove bytes up to {synced}"
+    );
     record[8..16].copy_from_slice(&segment.to_le_bytes());
     record[16..20].copy_from_slice(&offset.to_le_bytes());
     record[20..24].copy_from_slice(&synced.to_le_bytes());
@@ -102,7 +115,13 @@ pub(crate) fn record_at(segment: &Bytes, offset: usize, seed: u32, id: u64) -> O
 }
 
 /// Like `record_at`, for the part of a segment from `base` on. `offset` is relative to that part.
-pub(crate) fn record_in(segment: &Bytes, base: usize, offset: usize, seed: u32, id: u64) -> Option<Record> {
+pub(crate) fn record_in(
+    segment: &Bytes,
+    base: usize,
+    offset: usize,
+    seed: u32,
+    id: u64,
+) -> Option<Record> {
     decode(segment, base, offset, seed, id)?.ok()
 }
 
@@ -118,7 +137,13 @@ pub(crate) fn has_position(segment: &[u8], offset: usize, id: u64) -> bool {
     position.is_some_and(|mut it| it.get_u64_le() == id && it.get_u32_le() as usize == offset)
 }
 
-fn decode(segment: &Bytes, base: usize, offset: usize, seed: u32, id: u64) -> Option<Result<Record, u8>> {
+fn decode(
+    segment: &Bytes,
+    base: usize,
+    offset: usize,
+    seed: u32,
+    id: u64,
+) -> Option<Result<Record, u8>> {
     let body = offset + RECORD_HEADER;
     let mut header = segment.get(offset..body)?;
     let (len, crc) = (header.get_u32_le() as usize, header.get_u32_le());
@@ -130,7 +155,11 @@ fn decode(segment: &Bytes, base: usize, offset: usize, seed: u32, id: u64) -> Op
     if checksum(segment.get(offset..end)?, len, seed) != crc || group != GROUP {
         return None;
     }
-    Some(RecordKind::of(kind).map(|kind| Record { kind, synced, body: segment.slice(body..end) }).ok_or(kind))
+    Some(
+        RecordKind::of(kind)
+            .map(|kind| Record { kind, synced, body: segment.slice(body..end) })
+            .ok_or(kind),
+    )
 }
 
 pub(crate) fn put_entries(out: &mut Vec<u8>, commit: u64, entries: &[Entry]) {
@@ -230,7 +259,12 @@ pub(crate) struct SegmentHeader {
 impl SegmentHeader {
     /// Encodes the header, padded to exactly `HEADER_BYTES`.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        assert!(self.previous < self.segment, "segment {} would continue segment {}", self.segment, self.previous);
+        assert!(
+            self.previous < self.segment,
+            "segment {} would continue segment {}",
+            self.segment,
+            self.previous
+        );
         let mut out = Vec::with_capacity(HEADER_BYTES);
         out.extend_from_slice(&MAGIC);
         out.put_u16_le(FORMAT);
@@ -238,12 +272,18 @@ impl SegmentHeader {
         put_numbers(&mut out, &[self.cluster, self.member]);
         out.extend_from_slice(&self.storage);
         put_numbers(&mut out, &[self.segment, self.previous, u64::from(self.previous_end)]);
-        put_numbers(&mut out, &[self.hard_state.term, self.hard_state.vote, self.hard_state.commit]);
+        put_numbers(
+            &mut out,
+            &[self.hard_state.term, self.hard_state.vote, self.hard_state.commit],
+        );
         put_numbers(&mut out, &[self.first_index, self.before_term, self.file_bytes]);
         put_conf_state(&mut out, self.conf_index, &self.conf_state);
         // A real configuration has a handful of members; about four hundred would overflow the
         // header.
-        assert!(out.len() <= HEADER_BYTES, "the configuration does not fit into a segment's header");
+        assert!(
+            out.len() <= HEADER_BYTES,
+            "the configuration does not fit into a segment's header"
+        );
         let len = out.len() as u32;
         out[12..16].copy_from_slice(&len.to_le_bytes());
         let crc = crc32c::crc32c(&out[20..]);
@@ -259,7 +299,8 @@ impl SegmentHeader {
             return Ok(None);
         }
         let mut head = &bytes[MAGIC.len()..];
-        let (format, _, len, crc) = (head.get_u16_le(), head.get_u16_le(), head.get_u32_le(), head.get_u32_le());
+        let (format, _, len, crc) =
+            (head.get_u16_le(), head.get_u16_le(), head.get_u32_le(), head.get_u32_le());
         // The length field is untrusted: the file may contain only the magic followed by zeros.
         let body = bytes.get(20..len as usize).filter(|_| len as usize <= HEADER_BYTES);
         // The checksum covers the format number, so that a torn write is not mistaken for a newer
@@ -282,7 +323,11 @@ impl SegmentHeader {
             segment: body.get_u64_le(),
             previous: body.get_u64_le(),
             previous_end: u32::try_from(body.get_u64_le()).ok()?,
-            hard_state: HardState { term: body.get_u64_le(), vote: body.get_u64_le(), commit: body.get_u64_le() },
+            hard_state: HardState {
+                term: body.get_u64_le(),
+                vote: body.get_u64_le(),
+                commit: body.get_u64_le(),
+            },
             first_index: body.get_u64_le(),
             before_term: body.get_u64_le(),
             file_bytes: body.get_u64_le(),

@@ -38,7 +38,9 @@ pub fn id_of(name: &str) -> Option<u64> {
 
 pub(crate) fn encode(records: &[FinishedRecord]) -> Vec<u8> {
     let (mut head, mut bodies) = (MAGIC.to_vec(), Vec::new());
-    [FORMAT, !FORMAT, records.len() as u16, records.len() as u16].into_iter().for_each(|it| head.put_u16_le(it));
+    [FORMAT, !FORMAT, records.len() as u16, records.len() as u16]
+        .into_iter()
+        .for_each(|it| head.put_u16_le(it));
     for record in records {
         let body = record.encode();
         head.extend_from_slice(&record.name[..4]);
@@ -59,8 +61,9 @@ pub(crate) fn other_format(bytes: &[u8]) -> Option<u16> {
 
 /// Fails for a file of an unknown format, which must not be taken for one without records.
 fn check_format(bytes: &[u8]) -> io::Result<()> {
-    other_format(bytes)
-        .map_or(Ok(()), |format| Err(io::Error::other(format!("this release does not know format {format}"))))
+    other_format(bytes).map_or(Ok(()), |format| {
+        Err(io::Error::other(format!("this release does not know format {format}")))
+    })
 }
 
 struct DirectoryEntry {
@@ -78,7 +81,9 @@ impl DirectoryEntry {
 
 /// The directory at the start of `bytes`. It needs no checksum: a damaged entry leads to no record.
 fn directory(bytes: &[u8]) -> impl Iterator<Item = DirectoryEntry> {
-    let count = bytes.get(MAGIC.len() + 4..HEADER_BYTES).map_or(0, |mut it| it.get_u16_le().max(it.get_u16_le()));
+    let count = bytes
+        .get(MAGIC.len() + 4..HEADER_BYTES)
+        .map_or(0, |mut it| it.get_u16_le().max(it.get_u16_le()));
     let entries = bytes.get(HEADER_BYTES..).unwrap_or_default().chunks_exact(ENTRY_BYTES);
     entries.take(FILE_RECORDS_MAX.min(count as usize)).map(|mut entry| DirectoryEntry {
         hash: entry.get_u32_le().to_le_bytes(),
@@ -90,7 +95,11 @@ fn directory(bytes: &[u8]) -> impl Iterator<Item = DirectoryEntry> {
 
 /// The intact records in the bytes of a file, sorted by hash.
 pub fn decode(bytes: &[u8]) -> Vec<FinishedRecord> {
-    distinct(directory(bytes).filter_map(|it| it.decode(bytes.get(it.offset..)?.get(..it.len)?)).collect())
+    distinct(
+        directory(bytes)
+            .filter_map(|it| it.decode(bytes.get(it.offset..)?.get(..it.len)?))
+            .collect(),
+    )
 }
 
 /// Keeps the first record of each name.
@@ -120,7 +129,12 @@ fn read_one(disk: &mut dyn Disk, file: u64, wanted: NameHash) -> Option<Finished
 }
 
 /// Creates or replaces a file, and returns its length. Only a planted bug clears `syncs`.
-pub(crate) fn write(disk: &mut dyn Disk, file: u64, records: &[FinishedRecord], syncs: bool) -> io::Result<u64> {
+pub(crate) fn write(
+    disk: &mut dyn Disk,
+    file: u64,
+    records: &[FinishedRecord],
+    syncs: bool,
+) -> io::Result<u64> {
     let bytes = encode(records);
     remove_if_exists(disk, TEMPORARY)?;
     disk.create(TEMPORARY, 0)?;
@@ -134,7 +148,10 @@ pub(crate) fn write(disk: &mut dyn Disk, file: u64, records: &[FinishedRecord], 
 
 /// Decodes the records that the state machine has archived.
 fn decode_archived(encoded: &[Vec<u8>]) -> Vec<FinishedRecord> {
-    encoded.iter().map(|bytes| FinishedRecord::decode(bytes).expect("the state machine has encoded it")).collect()
+    encoded
+        .iter()
+        .map(|bytes| FinishedRecord::decode(bytes).expect("the state machine has encoded it"))
+        .collect()
 }
 
 /// The bytes of the file for records that the state machine has archived.
@@ -190,7 +207,9 @@ impl RecordJob {
     /// About how many bytes the job adds to the data directory.
     pub(crate) fn bytes(&self) -> u64 {
         match self {
-            Self::Write { encoded, .. } => encoded.iter().map(|it| (ENTRY_BYTES + it.len()) as u64).sum(),
+            Self::Write { encoded, .. } => {
+                encoded.iter().map(|it| (ENTRY_BYTES + it.len()) as u64).sum()
+            }
             Self::Merge { bytes, stores, .. } => bytes.len() as u64 * u64::from(*stores),
             Self::Compact { .. } | Self::Remove | Self::Read { .. } | Self::Send { .. } => 0,
         }
@@ -199,7 +218,9 @@ impl RecordJob {
     pub(crate) fn run(&self, disk: &mut dyn Disk, file: u64) -> io::Result<RecordJobOutput> {
         let mut out = RecordJobOutput::default();
         match self {
-            Self::Write { encoded, syncs } => out.len = write(disk, file, &decode_archived(encoded), *syncs)?,
+            Self::Write { encoded, syncs } => {
+                out.len = write(disk, file, &decode_archived(encoded), *syncs)?
+            }
             Self::Merge { bytes, index, stores, .. } => {
                 check_format(bytes)?;
                 let theirs = decode(bytes);
@@ -220,7 +241,8 @@ impl RecordJob {
                 // An unreadable file needs a repair, not another try.
                 let bytes = read(disk, file).unwrap_or_default();
                 (out.len, out.records) = (bytes.len() as u64, decode(&bytes));
-                let live: Vec<_> = out.records.iter().filter_map(|record| index.live_part(record)).collect();
+                let live: Vec<_> =
+                    out.records.iter().filter_map(|record| index.live_part(record)).collect();
                 if live != out.records && index.count_missing(&live, None) == 0 {
                     out.len = write(disk, file, &live, true)?;
                 }
@@ -251,14 +273,19 @@ mod tests {
     fn golden_bytes_and_any_damage_to_them() {
         let hex = "54454e55524552460100feff01000100044fae06200000002a000000f588c2ed\
                    010a05000000006973006b30060201bf0d00008090fbd30900016e000002bf0d000708c9011a026f6b00";
-        let bytes: Vec<u8> =
-            (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
+        let bytes: Vec<u8> = (0..hex.len())
+            .step_by(2)
+            .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap())
+            .collect();
         let records = decode(&bytes);
         assert_eq!(encode(&records), bytes);
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(decode(&damaged).iter().all(|it| records.contains(it)) && decode(&bytes[..bit / 8]).is_empty());
+            assert!(
+                decode(&damaged).iter().all(|it| records.contains(it))
+                    && decode(&bytes[..bit / 8]).is_empty()
+            );
             assert_eq!(other_format(&damaged), None);
         }
         assert_eq!(other_format(b"TENURERF\x02\x00\xfd\xff"), Some(2));

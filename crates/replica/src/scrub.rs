@@ -51,13 +51,18 @@ impl ScrubJob {
         if offset == 0 {
             disk.check_file(file, 0)?;
             // The rest of a segment stays cached, or each write to a new page would first read it.
-            disk.evict(file, if let Contents::Segment { end, .. } = self.contents { Some(end) } else { None })?;
+            disk.evict(
+                file,
+                if let Contents::Segment { end, .. } = self.contents { Some(end) } else { None },
+            )?;
         }
-        let damaged = |offset, reason: &str| Err(LoadError::Damaged { offset, reason: reason.to_owned() });
+        let damaged =
+            |offset, reason: &str| Err(LoadError::Damaged { offset, reason: reason.to_owned() });
         let mut contents = self.contents.clone();
         let (reached, is_done) = match &mut contents {
             Contents::Segment { id, len, end, .. } if offset == 0 => {
-                let (header, found) = (SegmentHeader::decode(&disk.read(file, 0, HEADER_BYTES)?), disk.len(file)?);
+                let (header, found) =
+                    (SegmentHeader::decode(&disk.read(file, 0, HEADER_BYTES)?), disk.len(file)?);
                 if found < *len {
                     return damaged(found, "the file was cut short");
                 }
@@ -66,14 +71,21 @@ impl ScrubJob {
                 }
                 (HEADER_BYTES as u64, *end == HEADER_BYTES as u64)
             }
-            Contents::Segment { id, seed, end, .. } => match self.verify_records(disk, *id, *seed, *end)? {
-                0 => return damaged(offset, "the checksum of this record is wrong"),
-                bytes => (offset + bytes, offset + bytes >= *end),
-            },
-            Contents::Snapshot(totals) => snapshot::verify(disk, file, offset..offset + CHUNK_BYTES, totals)?,
+            Contents::Segment { id, seed, end, .. } => {
+                match self.verify_records(disk, *id, *seed, *end)? {
+                    0 => return damaged(offset, "the checksum of this record is wrong"),
+                    bytes => (offset + bytes, offset + bytes >= *end),
+                }
+            }
+            Contents::Snapshot(totals) => {
+                snapshot::verify(disk, file, offset..offset + CHUNK_BYTES, totals)?
+            }
             Contents::Records(index) => {
                 let bytes = disk.read(file, 0, record_file::FILE_BYTES_MAX)?;
-                if index.as_ref().is_some_and(|it| it.count_missing(&record_file::decode(&bytes), None) > 0) {
+                if index
+                    .as_ref()
+                    .is_some_and(|it| it.count_missing(&record_file::decode(&bytes), None) > 0)
+                {
                     return damaged(0, "records are missing");
                 }
                 (bytes.len() as u64, true)
@@ -91,9 +103,18 @@ impl ScrubJob {
     }
 
     /// Reads a chunk of a log segment, and returns the length of the intact records at its start.
-    fn verify_records(&self, disk: &mut dyn Disk, id: u64, seed: u32, end: u64) -> std::io::Result<u64> {
-        let length_field = disk.read(&self.file, self.offset, 4)?.try_into().map_or(0, u32::from_le_bytes);
-        let len = CHUNK_BYTES.max(record::record_bytes(length_field as usize) as u64).min(end - self.offset);
+    fn verify_records(
+        &self,
+        disk: &mut dyn Disk,
+        id: u64,
+        seed: u32,
+        end: u64,
+    ) -> std::io::Result<u64> {
+        let length_field =
+            disk.read(&self.file, self.offset, 4)?.try_into().map_or(0, u32::from_le_bytes);
+        let len = CHUNK_BYTES
+            .max(record::record_bytes(length_field as usize) as u64)
+            .min(end - self.offset);
         let chunk = Bytes::from(disk.read(&self.file, self.offset, len as usize)?);
         let mut at = 0;
         while let Some(record) = record::record_in(&chunk, self.offset as usize, at, seed, id) {

@@ -80,13 +80,29 @@ pub(crate) struct SessionDeadlines {
 impl SessionDeadlines {
     /// Starts tracking a session's deadline. A new leader calls this for every session, and later
     /// for each new one.
-    pub(crate) fn start(&mut self, now: u64, id: SessionId, token: SessionToken, ttl_ms: u64, checkpoint: Option<u64>) {
+    pub(crate) fn start(
+        &mut self,
+        now: u64,
+        id: SessionId,
+        token: SessionToken,
+        ttl_ms: u64,
+        checkpoint: Option<u64>,
+    ) {
         let remaining = checkpoint.map_or(ttl_ms, |c| c.min(ttl_ms));
         let deadline = now.saturating_add(remaining);
         let checkpoint_at = next_checkpoint(now, remaining);
         let check_at = deadline.min(checkpoint_at);
-        let state = if checkpoint.is_some() { SessionState::Checkpointed } else { SessionState::Live };
-        let session = Session { token, ttl_ms, deadline, check_at, checkpoint_at, state, waiting: Vec::new() };
+        let state =
+            if checkpoint.is_some() { SessionState::Checkpointed } else { SessionState::Live };
+        let session = Session {
+            token,
+            ttl_ms,
+            deadline,
+            check_at,
+            checkpoint_at,
+            state,
+            waiting: Vec::new(),
+        };
         if let Some(old) = self.sessions.insert(id, session) {
             self.queue.remove(&(old.check_at, id));
         }
@@ -95,7 +111,12 @@ impl SessionDeadlines {
 
     /// Renews a session. A majority must have confirmed the leader since the renewal arrived.
     /// Returns `None` if the reply has to wait for a log entry.
-    pub(crate) fn renew(&mut self, now: u64, id: SessionId, ticket: Ticket) -> Option<RenewalReply> {
+    pub(crate) fn renew(
+        &mut self,
+        now: u64,
+        id: SessionId,
+        ticket: Ticket,
+    ) -> Option<RenewalReply> {
         let Some(session) = self.sessions.get_mut(&id) else { return Some(RenewalReply::Ended) };
         if session.state == SessionState::Live {
             session.extend(now);
@@ -149,7 +170,11 @@ impl SessionDeadlines {
             };
             self.queue.insert((session.check_at, id));
         }
-        assert_eq!(self.queue.len(), self.sessions.len(), "each session has one position in the queue");
+        assert_eq!(
+            self.queue.len(),
+            self.sessions.len(),
+            "each session has one position in the queue"
+        );
         due
     }
 
@@ -159,14 +184,20 @@ impl SessionDeadlines {
 
     /// Handles a session change from an applied entry. Returns the renewals that can be completed
     /// now.
-    pub(crate) fn handle_event(&mut self, now: u64, handle_event: &SessionEvent) -> Vec<RenewalCompletion> {
+    pub(crate) fn handle_event(
+        &mut self,
+        now: u64,
+        handle_event: &SessionEvent,
+    ) -> Vec<RenewalCompletion> {
         match *handle_event {
             SessionEvent::Created { id, token, ttl_ms } => {
                 self.start(now, id, token, ttl_ms, None);
                 Vec::new()
             }
             SessionEvent::Ended { id, token } => self.ended(id, token),
-            SessionEvent::ExpiryDropped { id, token } => self.resumed(now, id, token, SessionState::Expiring),
+            SessionEvent::ExpiryDropped { id, token } => {
+                self.resumed(now, id, token, SessionState::Expiring)
+            }
             SessionEvent::Checkpoint { id, token, remaining_ms: None } => {
                 self.resumed(now, id, token, SessionState::Clearing)
             }
@@ -196,12 +227,23 @@ impl SessionDeadlines {
 
     /// Completes the waiting renewals successfully, after an expiry had no effect or a checkpoint
     /// was cleared.
-    fn resumed(&mut self, now: u64, id: SessionId, token: SessionToken, from: SessionState) -> Vec<RenewalCompletion> {
-        let Some(session) = self.of(id, token).filter(|session| session.state == from) else { return Vec::new() };
+    fn resumed(
+        &mut self,
+        now: u64,
+        id: SessionId,
+        token: SessionToken,
+        from: SessionState,
+    ) -> Vec<RenewalCompletion> {
+        let Some(session) = self.of(id, token).filter(|session| session.state == from) else {
+            return Vec::new();
+        };
         session.state = SessionState::Live;
         session.extend(now);
         let reply = RenewalReply::Renewed { token, ttl_ms: session.ttl_ms };
-        let completed = std::mem::take(&mut session.waiting).into_iter().map(|ticket| (ticket, id, reply)).collect();
+        let completed = std::mem::take(&mut session.waiting)
+            .into_iter()
+            .map(|ticket| (ticket, id, reply))
+            .collect();
         let at = session.deadline.min(session.checkpoint_at);
         self.check_again(id, at);
         completed
@@ -225,7 +267,11 @@ impl SessionDeadlines {
 impl Session {
     fn extend(&mut self, now: u64) {
         let deadline = now.saturating_add(self.ttl_ms);
-        assert!(deadline >= self.deadline, "a renewal would move a deadline back from {} to {deadline}", self.deadline);
+        assert!(
+            deadline >= self.deadline,
+            "a renewal would move a deadline back from {} to {deadline}",
+            self.deadline
+        );
         self.deadline = deadline;
         self.checkpoint_at = next_checkpoint(now, self.ttl_ms);
     }
@@ -299,7 +345,10 @@ mod tests {
     #[test]
     fn the_end_of_an_older_incarnation_does_not_touch_a_newer() {
         let mut d = one(1000);
-        assert_eq!(d.handle_event(10, &SessionEvent::Created { id: S, token: 6, ttl_ms: 1000 }), []);
+        assert_eq!(
+            d.handle_event(10, &SessionEvent::Created { id: S, token: 6, ttl_ms: 1000 }),
+            []
+        );
         assert_eq!(d.handle_event(11, &SessionEvent::Ended { id: S, token: 5 }), []);
         assert_eq!(d.due(1010, TERM, 9), [Op::SessionExpire { session: S, token: 6, term: TERM }]);
     }
@@ -314,7 +363,8 @@ mod tests {
         assert_eq!(d.renew(100, S, ticket(2)), None);
         assert_eq!(d.due(5_099, TERM, 9), [], "not while a renewal waits for the clearing");
         assert_eq!(d.due(5_100, TERM, 9), [CLEAR], "which is proposed again");
-        let completed = d.handle_event(5_200, &SessionEvent::Checkpoint { id: S, token: 5, remaining_ms: None });
+        let completed = d
+            .handle_event(5_200, &SessionEvent::Checkpoint { id: S, token: 5, remaining_ms: None });
         assert_eq!(completed, [1, 2].map(|number| (ticket(number), S, renewed(1_000_000))));
         assert_eq!(d.remaining_ms(5_200, S), Some(1_000_000));
         assert_eq!(d.renew(5_300, S, ticket(3)), Some(renewed(1_000_000)));

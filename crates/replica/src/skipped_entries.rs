@@ -94,7 +94,8 @@ pub struct LogLookup {
 
 /// Finds an entry by its index, without changing the directory.
 pub fn find_entry(disk: &mut dyn Disk, index: u64) -> Result<LogLookup, OpenError> {
-    let identity = Identity::read(&disk.read(identity::FILE, 0, 1 << 16).during("read", identity::FILE)?)?;
+    let identity =
+        Identity::read(&disk.read(identity::FILE, 0, 1 << 16).during("read", identity::FILE)?)?;
     let recovered = Log::inspect(disk, &identity, 0)?;
     let names = disk.list().during("list the directory of", identity::FILE)?;
     let covered = names.iter().filter_map(|name| snapshot::index_of(name)).max().unwrap_or(0);
@@ -126,9 +127,10 @@ pub fn unskippable_reason(entry: &LogEntry) -> Option<&'static str> {
     ops.find_map(|op| match op {
         Op::Genesis { .. } => Some("it defines the identity of the cluster"),
         Op::RaiseVersion { .. } => Some("it changes the cluster version of the members"),
-        Op::MemberAdd { .. } | Op::MemberRemove { .. } | Op::MemberPromote { .. } | Op::MemberRegister { .. } => {
-            Some("it changes the members of the cluster")
-        }
+        Op::MemberAdd { .. }
+        | Op::MemberRemove { .. }
+        | Op::MemberPromote { .. }
+        | Op::MemberRegister { .. } => Some("it changes the members of the cluster"),
         _ => None,
     })
 }
@@ -187,7 +189,10 @@ mod tests {
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(SkippedEntries::decode(&flipped).is_none_or(|other| other == read), "bit {bit}");
+            assert!(
+                SkippedEntries::decode(&flipped).is_none_or(|other| other == read),
+                "bit {bit}"
+            );
         }
     }
 }

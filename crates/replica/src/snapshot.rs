@@ -105,11 +105,16 @@ impl Writer {
     /// Encodes a block, and returns its file offset and bytes. Fails with the block's length if it
     /// is too long for a reader.
     pub(crate) fn block(&mut self, block: &[u8]) -> Result<(u64, Vec<u8>), usize> {
-        assert!(!block.is_empty(), "block {} is empty, which a reader takes for the trailer", self.blocks);
+        assert!(
+            !block.is_empty(),
+            "block {} is empty, which a reader takes for the trailer",
+            self.blocks
+        );
         if block.len() > BLOCK_BYTES_MAX {
             return Err(block.len());
         }
-        let mut piece = if self.offset == 0 { self.meta.encode() } else { Vec::with_capacity(8 + block.len()) };
+        let mut piece =
+            if self.offset == 0 { self.meta.encode() } else { Vec::with_capacity(8 + block.len()) };
         piece.put_u32_le(block.len() as u32);
         piece.put_u32_le(block_checksum(self.blocks, block));
         piece.extend_from_slice(block);
@@ -165,7 +170,9 @@ impl std::fmt::Display for LoadError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Io(error) => write!(f, "{error}"),
-            Self::Format(format) => write!(f, "this release does not know format {format} of a snapshot"),
+            Self::Format(format) => {
+                write!(f, "this release does not know format {format} of a snapshot")
+            }
             Self::Unknown { offset, reason } => {
                 write!(f, "this release cannot read the block at byte {offset}: {reason}")
             }
@@ -182,7 +189,10 @@ pub(crate) fn load(disk: &mut dyn Disk, name: &str) -> Result<(SnapshotMeta, Mac
 }
 
 /// Loads the snapshot at the start of a file. If more bytes follow, also returns their offset.
-pub(crate) fn load_prefix(disk: &mut dyn Disk, name: &str) -> Result<(SnapshotMeta, Machine, Option<u64>), LoadError> {
+pub(crate) fn load_prefix(
+    disk: &mut dyn Disk,
+    name: &str,
+) -> Result<(SnapshotMeta, Machine, Option<u64>), LoadError> {
     let mut loader = SnapshotLoader::new();
     let (meta, end) = read(disk, name, |offset, block| {
         loader.push(block).map_err(|e| match e {
@@ -192,12 +202,16 @@ pub(crate) fn load_prefix(disk: &mut dyn Disk, name: &str) -> Result<(SnapshotMe
             _ => LoadError::Damaged { offset, reason: format!("this block cannot be read: {e}") },
         })
     })?;
-    let machine = loader
-        .finish()
-        .map_err(|e| LoadError::Damaged { offset: 0, reason: format!("the blocks do not fit together: {e}") })?;
+    let machine = loader.finish().map_err(|e| LoadError::Damaged {
+        offset: 0,
+        reason: format!("the blocks do not fit together: {e}"),
+    })?;
     let position = machine.position();
     if (position.index.0, position.term.0) != (meta.index, meta.term) {
-        let reason = format!("the header says entry {}, but the state is at entry {}", meta.index, position.index);
+        let reason = format!(
+            "the header says entry {}, but the state is at entry {}",
+            meta.index, position.index
+        );
         return Err(LoadError::Damaged { offset: 0, reason });
     }
     Ok((meta, machine, end))
@@ -268,8 +282,13 @@ fn read_block(file: &mut Source<'_>, totals: &mut Totals) -> Result<Option<Bytes
     let (len, crc) = (head.get_u32_le() as usize, head.get_u32_le());
     if len == 0 {
         let trailer = file.take(TOTALS_BYTES)?;
-        let is_complete = take_numbers(&trailer) == Some([totals.blocks, totals.bytes, totals.index, totals.term]);
-        return if crc32c::crc32c(&trailer) == crc && is_complete { Ok(None) } else { damaged("the trailer is wrong") };
+        let is_complete = take_numbers(&trailer)
+            == Some([totals.blocks, totals.bytes, totals.index, totals.term]);
+        return if crc32c::crc32c(&trailer) == crc && is_complete {
+            Ok(None)
+        } else {
+            damaged("the trailer is wrong")
+        };
     }
     if len > BLOCK_BYTES_MAX {
         return damaged("the length of this block is wrong");
@@ -289,7 +308,8 @@ fn read_meta(file: &mut Source<'_>) -> Result<SnapshotMeta, LoadError> {
     if head.split_to(MAGIC.len()) != MAGIC[..] {
         return Err(damaged());
     }
-    let (format, _, len, crc) = (head.get_u16_le(), head.get_u16_le(), head.get_u32_le(), head.get_u32_le());
+    let (format, _, len, crc) =
+        (head.get_u16_le(), head.get_u16_le(), head.get_u32_le(), head.get_u32_le());
     if len > 1 << 16 {
         return Err(damaged());
     }
@@ -302,12 +322,22 @@ fn read_meta(file: &mut Source<'_>) -> Result<SnapshotMeta, LoadError> {
     }
     let (numbers, rest) = body.split_at_checked(32).ok_or_else(damaged)?;
     // The checksum is right, so another release has written this.
-    let unknown = || LoadError::Unknown { offset: 0, reason: "the header has other fields".to_owned() };
+    let unknown =
+        || LoadError::Unknown { offset: 0, reason: "the header has other fields".to_owned() };
     let [cluster, index, term, epochs] = take_numbers(numbers).ok_or_else(unknown)?;
-    let (epochs, conf) = rest.split_at_checked((epochs as usize).saturating_mul(24)).ok_or_else(unknown)?;
+    let (epochs, conf) =
+        rest.split_at_checked((epochs as usize).saturating_mul(24)).ok_or_else(unknown)?;
     let epochs = epochs.chunks(24).filter_map(take_numbers);
-    let history = History::new(epochs.map(|[first_index, term, tag]| Epoch { first_index, term, tag }).collect());
-    Ok(SnapshotMeta { cluster, index, term, history, conf: take_conf_state(conf).ok_or_else(unknown)? })
+    let history = History::new(
+        epochs.map(|[first_index, term, tag]| Epoch { first_index, term, tag }).collect(),
+    );
+    Ok(SnapshotMeta {
+        cluster,
+        index,
+        term,
+        history,
+        conf: take_conf_state(conf).ok_or_else(unknown)?,
+    })
 }
 
 /// A snapshot file that is read sequentially through a large buffer.
@@ -346,14 +376,22 @@ mod tests {
 
     fn meta() -> SnapshotMeta {
         let history = History::new(vec![Epoch { first_index: 1, term: 3, tag: 5 }]);
-        SnapshotMeta { cluster: 1, index: 2, term: 3, history, conf: (4, ConfState::from((vec![1], vec![]))) }
+        SnapshotMeta {
+            cluster: 1,
+            index: 2,
+            term: 3,
+            history,
+            conf: (4, ConfState::from((vec![1], vec![]))),
+        }
     }
 
     fn written() -> MemoryDisk {
         let mut disk = MemoryDisk::new();
         let mut writer = Writer::new(meta());
         disk.create("s", 0).unwrap();
-        for (offset, piece) in [writer.block(b"one").unwrap(), writer.block(b"three").unwrap(), writer.trailer()] {
+        for (offset, piece) in
+            [writer.block(b"one").unwrap(), writer.block(b"three").unwrap(), writer.trailer()]
+        {
             disk.write("s", offset, &piece).unwrap();
         }
         disk
@@ -406,6 +444,10 @@ mod tests {
         let disk = written();
         let len = disk.edit("s", |b| b.len() as u64);
         disk.edit("s", |b| b.push(0));
-        assert_eq!(read(&mut disk.clone(), "s", |_, _| Ok(())).unwrap().1, len, "`load` refuses what follows");
+        assert_eq!(
+            read(&mut disk.clone(), "s", |_, _| Ok(())).unwrap().1,
+            len,
+            "`load` refuses what follows"
+        );
     }
 }

@@ -90,13 +90,22 @@ impl Store {
             && first.index <= self.last
         {
             let commit = self.hard_state.commit;
-            assert!(first.index > commit, "entry {} would replace what is committed up to {commit}", first.index);
+            assert!(
+                first.index > commit,
+                "entry {} would replace what is committed up to {commit}",
+                first.index
+            );
             self.truncate(first.index);
         }
         for e in entries {
             assert_eq!(e.index, self.last + 1, "entries follow one another");
             let before = self.terms.back().map_or(self.before.1, |&(_, term)| term);
-            assert!(e.term >= before, "entry {} of term {} follows one of term {before}", e.index, e.term);
+            assert!(
+                e.term >= before,
+                "entry {} of term {} follows one of term {before}",
+                e.index,
+                e.term
+            );
             if self.terms.back().is_none_or(|&(_, term)| term != e.term) {
                 self.terms.push_back((e.index, e.term));
             }
@@ -205,7 +214,13 @@ impl Store {
 
     /// The entries from `low` on that are in memory, up to `max` bytes. If `verifies`, they end
     /// before the first damaged one.
-    fn cached_range(&self, low: u64, high: u64, max: Option<u64>, verifies: bool) -> Option<Vec<Entry>> {
+    fn cached_range(
+        &self,
+        low: u64,
+        high: u64,
+        max: Option<u64>,
+        verifies: bool,
+    ) -> Option<Vec<Entry>> {
         let first = self.cached.front().map_or(self.last + 1, |(e, _)| e.index);
         if low >= first {
             let cached = self.cached.range((low - first) as usize..(high - first) as usize);
@@ -220,7 +235,8 @@ impl Store {
         }
         let older = self.fetched.first()?.index;
         let from = usize::try_from(low.checked_sub(older)?).ok()?;
-        let mut piece = self.fetched.get(from..self.fetched.len().min((high - older) as usize))?.to_vec();
+        let mut piece =
+            self.fetched.get(from..self.fetched.len().min((high - older) as usize))?.to_vec();
         limit_size(&mut piece, max);
         (!piece.is_empty()).then_some(piece)
     }
@@ -282,14 +298,19 @@ impl Storage for Store {
         let fits = |offer: &&SnapshotOffer| {
             let conf = &offer.meta.conf.1;
             let knows = all_members(conf).any(|id| id == to);
-            knows && offer.meta.index >= request_index && offer.meta.index >= self.before.0.max(self.unreadable)
+            knows
+                && offer.meta.index >= request_index
+                && offer.meta.index >= self.before.0.max(self.unreadable)
         };
         let Some(offer) = self.newest.as_ref().filter(fits) else {
             self.wants_snapshot.set(true);
             return Err(StorageError::SnapshotTemporarilyUnavailable.into());
         };
-        let metadata =
-            SnapshotMetadata { conf_state: offer.meta.conf.1.clone(), index: offer.meta.index, term: offer.meta.term };
+        let metadata = SnapshotMetadata {
+            conf_state: offer.meta.conf.1.clone(),
+            index: offer.meta.index,
+            term: offer.meta.term,
+        };
         Ok(Snapshot { data: offer.bytes.to_le_bytes().to_vec().into(), metadata })
     }
 }
@@ -299,7 +320,15 @@ mod tests {
     use super::*;
 
     fn entries(terms: &[(u64, u64)]) -> Vec<Entry> {
-        terms.iter().map(|&(index, term)| Entry { index, term, data: vec![0; 10].into(), ..Entry::default() }).collect()
+        terms
+            .iter()
+            .map(|&(index, term)| Entry {
+                index,
+                term,
+                data: vec![0; 10].into(),
+                ..Entry::default()
+            })
+            .collect()
     }
 
     fn store() -> Store {
@@ -313,7 +342,10 @@ mod tests {
         let terms = |s: &Store| (0..7).map(|i| s.term_of(i)).collect::<Vec<_>>();
         assert_eq!(terms(&s), [Some(0), Some(1), Some(1), Some(2), Some(2), Some(4), None]);
         let last_of = |index, term| s.last_of(index, term);
-        assert_eq!([last_of(5, 4), last_of(5, 3), last_of(5, 1), last_of(3, 9), last_of(4, 0)], [5, 4, 2, 3, 0]);
+        assert_eq!(
+            [last_of(5, 4), last_of(5, 3), last_of(5, 1), last_of(3, 9), last_of(4, 0)],
+            [5, 4, 2, 3, 0]
+        );
         s.trim(4, 0);
         assert_eq!(s.after(0).map(|e| e.index).collect::<Vec<_>>(), [5]);
         assert_eq!(terms(&s), [Some(0), Some(1), Some(1), Some(2), Some(2), Some(4), None]);

@@ -21,7 +21,8 @@ const BACKLOG: u32 = 65_535;
 
 pub fn resolve(listen: &str) -> Result<SocketAddr, StartError> {
     let wrong = |reason: String| StartError::Address { address: listen.to_owned(), reason };
-    let mut found = strip_scheme(listen).to_socket_addrs().map_err(|error| wrong(error.to_string()))?;
+    let mut found =
+        strip_scheme(listen).to_socket_addrs().map_err(|error| wrong(error.to_string()))?;
     found.next().ok_or_else(|| wrong("the name has no address".to_owned()))
 }
 
@@ -42,8 +43,13 @@ pub fn listen(address: SocketAddr, flag: &'static str) -> Result<TcpListener, St
 
 /// The URL that is advertised to clients.
 pub(crate) fn client_url(config: &Config, address: SocketAddr) -> String {
-    let advertised = config.advertise.clone().unwrap_or_else(|| external_address(address).to_string());
-    if advertised.contains("://") { advertised } else { format!("{}://{advertised}", scheme(config)) }
+    let advertised =
+        config.advertise.clone().unwrap_or_else(|| external_address(address).to_string());
+    if advertised.contains("://") {
+        advertised
+    } else {
+        format!("{}://{advertised}", scheme(config))
+    }
 }
 
 /// The scheme of the advertised client URL. It stays `http` while other machines may use both TLS
@@ -54,7 +60,11 @@ fn scheme(config: &Config) -> &'static str {
 }
 
 /// The host names and addresses for the certificates of the ports at `addresses`.
-pub fn certificate_hosts(config: &Config, addresses: impl Iterator<Item = SocketAddr>, own_peer: &str) -> Vec<String> {
+pub fn certificate_hosts(
+    config: &Config,
+    addresses: impl Iterator<Item = SocketAddr>,
+    own_peer: &str,
+) -> Vec<String> {
     let mut names = own_names(config, own_peer);
     let here = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
     names.extend(here.into_iter().chain([own_ip(false).to_string()]));
@@ -78,9 +88,16 @@ pub fn certificate_hosts(config: &Config, addresses: impl Iterator<Item = Socket
 /// The names that certainly belong to this member: from its flags and from its machine.
 pub fn own_names(config: &Config, own_peer: &str) -> Vec<String> {
     let mut names = config.allowed_hosts.clone();
-    let flags = config.ports.iter().map(|port| &port.address).chain(&config.advertise).chain(&config.peer_advertise);
+    let flags = config
+        .ports
+        .iter()
+        .map(|port| &port.address)
+        .chain(&config.advertise)
+        .chain(&config.peer_advertise);
     let flags = flags.map(String::as_str).chain([own_peer]);
-    names.extend(flags.map(|address| host_of(strip_scheme(address).trim_end_matches('/')).to_owned()));
+    names.extend(
+        flags.map(|address| host_of(strip_scheme(address).trim_end_matches('/')).to_owned()),
+    );
     let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
     // If `/etc/resolv.conf` is missing, there are no search domains.
     let resolver = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
@@ -94,7 +111,8 @@ pub fn own_names(config: &Config, own_peer: &str) -> Vec<String> {
 /// them.
 fn search_domains(resolver: &str) -> impl Iterator<Item = &str> {
     let lines = resolver.lines().map(str::split_ascii_whitespace);
-    let search = lines.filter_map(|mut words| matches!(words.next(), Some("search" | "domain")).then_some(words));
+    let search = lines
+        .filter_map(|mut words| matches!(words.next(), Some("search" | "domain")).then_some(words));
     search.flatten().map(|domain| domain.trim_matches('.')).filter(|domain| !domain.is_empty())
 }
 
@@ -111,7 +129,11 @@ pub fn peer_address(config: &Config) -> Result<String, StartError> {
     }
     let address = resolve(&config.peer_listen)?;
     let everywhere = address.ip().is_unspecified();
-    Ok(if everywhere { external_address(address).to_string() } else { strip_scheme(&config.peer_listen).to_owned() })
+    Ok(if everywhere {
+        external_address(address).to_string()
+    } else {
+        strip_scheme(&config.peer_listen).to_owned()
+    })
 }
 
 /// A listen address as other machines see it.
@@ -136,7 +158,11 @@ fn own_ip(v6: bool) -> IpAddr {
 /// This machine's source address for traffic to `target`. No packet is sent: the kernel only
 /// chooses a route.
 pub fn source_for(target: IpAddr) -> io::Result<IpAddr> {
-    let any = if target.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any = if target.is_ipv4() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED)
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect((target, 9))?;
     Ok(socket.local_addr()?.ip())
@@ -146,7 +172,8 @@ pub fn source_for(target: IpAddr) -> io::Result<IpAddr> {
 pub fn check_advertised(flag: &str, address: Option<&String>) -> Result<(), StartError> {
     let Some(address) = address else { return Ok(()) };
     let has_port = strip_scheme(address).trim_end_matches('/').rsplit_once(':');
-    if has_port.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()) && !is_unspecified(address)
+    if has_port.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+        && !is_unspecified(address)
     {
         return Ok(());
     }
@@ -158,16 +185,24 @@ pub fn check_advertised(flag: &str, address: Option<&String>) -> Result<(), Star
 
 /// Refuses to start a member that listens for peers only on loopback, if it has peers on other
 /// machines.
-pub fn check_reachable(config: &Config, own: &str, others: &[(MemberId, String, String)]) -> Result<(), StartError> {
+pub fn check_reachable(
+    config: &Config,
+    own: &str,
+    others: &[(MemberId, String, String)],
+) -> Result<(), StartError> {
     if config.peer_advertise.is_some() || !resolve(&config.peer_listen)?.ip().is_loopback() {
         return Ok(());
     }
     // Resolve host names, because a name may refer to this machine's loopback address.
     let is_elsewhere = |address: &str| {
         !is_loopback(address)
-            && address.to_socket_addrs().is_ok_and(|mut found| found.all(|a| !a.ip().to_canonical().is_loopback()))
+            && address
+                .to_socket_addrs()
+                .is_ok_and(|mut found| found.all(|a| !a.ip().to_canonical().is_loopback()))
     };
-    let Some((_, name, address)) = others.iter().find(|(.., address)| is_elsewhere(address)) else { return Ok(()) };
+    let Some((_, name, address)) = others.iter().find(|(.., address)| is_elsewhere(address)) else {
+        return Ok(());
+    };
     let remedy = if is_loopback(own) { "HOST:PORT, with an address of this machine" } else { own };
     Err(StartError::Setting(format!(
         "member `{name}` is at {address} and could not reach this one, which listens at {} for this machine only: give --peer-listen {remedy}",
@@ -187,7 +222,11 @@ pub fn with_default_port(address: &str, port: u16) -> String {
 /// The host of `host:port`.
 pub fn host_of(address: &str) -> &str {
     match address.rsplit_once(':') {
-        Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) && !host.ends_with(':') => host,
+        Some((host, port))
+            if port.bytes().all(|byte| byte.is_ascii_digit()) && !host.ends_with(':') =>
+        {
+            host
+        }
         _ => address,
     }
 }
@@ -211,7 +250,8 @@ mod tests {
             let url = client_url(&config, listen.parse().unwrap());
             assert!(url.starts_with("http://") && !is_unspecified(&url), "{url}");
         }
-        let named = Config { peer_advertise: Some("http://db-1:7".to_owned()), ..Config::default() };
+        let named =
+            Config { peer_advertise: Some("http://db-1:7".to_owned()), ..Config::default() };
         assert_eq!(peer_address(&named).unwrap(), "db-1:7");
         for wrong in ["0.0.0.0:1", "[::]:1", "db-1:0", "db-1", ":7"] {
             let wrong = wrong.to_owned();
@@ -223,16 +263,22 @@ mod tests {
     fn an_unreachable_member_is_refused() {
         let listens = |at: &str| Config { peer_listen: at.to_owned(), ..Config::default() };
         let check = |config: &Config, other: &str| {
-            check_reachable(config, "10.0.0.1:2380", &[(MemberId(1), "n1".to_owned(), other.to_owned())])
+            check_reachable(
+                config,
+                "10.0.0.1:2380",
+                &[(MemberId(1), "n1".to_owned(), other.to_owned())],
+            )
         };
         let reason = check(&listens("127.0.0.1:2380"), "10.0.0.2:2380").unwrap_err().to_string();
         assert!(
-            reason.contains("`n1` is at 10.0.0.2:2380") && reason.ends_with("--peer-listen 10.0.0.1:2380"),
+            reason.contains("`n1` is at 10.0.0.2:2380")
+                && reason.ends_with("--peer-listen 10.0.0.1:2380"),
             "{reason}"
         );
         assert!(check(&listens("127.0.0.1:2380"), "127.0.0.1:2381").is_ok());
         assert!(check(&listens("0.0.0.0:2380"), "10.0.0.2:2380").is_ok());
-        let behind = Config { peer_advertise: Some("10.0.0.1:1".to_owned()), ..listens("127.0.0.1:2380") };
+        let behind =
+            Config { peer_advertise: Some("10.0.0.1:1".to_owned()), ..listens("127.0.0.1:2380") };
         assert!(check(&behind, "10.0.0.2:2380").is_ok());
     }
 }

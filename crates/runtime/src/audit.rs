@@ -50,7 +50,9 @@ use tokio::sync::Notify;
 
 use crate::call::{Code, Status};
 use crate::config::Config;
-use crate::descriptors::{Cardinality, FieldType, MessageLayout, RawValue, descriptors, next_field};
+use crate::descriptors::{
+    Cardinality, FieldType, MessageLayout, RawValue, descriptors, next_field,
+};
 use crate::limits::network;
 use crate::lock;
 use crate::metrics::{Counter, Exposition};
@@ -118,7 +120,9 @@ fn category_of(path: &str) -> AuditCategory {
         | "/tenure.v1.Snapshots/Follow"
         | "/tenure.v1.Snapshots/Save" => AuditCategory::Notable,
         _ if Query::PATHS.contains(&path) => AuditCategory::Read,
-        _ if Call::PATHS.iter().any(|(known, _)| *known == path) && method != "Heartbeat" => AuditCategory::Change,
+        _ if Call::PATHS.iter().any(|(known, _)| *known == path) && method != "Heartbeat" => {
+            AuditCategory::Change
+        }
         _ if has_word(READS, method) => AuditCategory::Read,
         // A new method counts as a change until it is listed as a read.
         _ => AuditCategory::Change,
@@ -128,8 +132,14 @@ fn category_of(path: &str) -> AuditCategory {
 /// The message descriptors of a method's request and response.
 fn shapes_of(path: &str) -> Option<(&'static MessageLayout, &'static MessageLayout)> {
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
-    let method = descriptors().get_service_by_name(service)?.methods().find(|known| known.name() == method)?;
-    Some((MessageLayout::named(method.input().full_name()), MessageLayout::named(method.output().full_name())))
+    let method = descriptors()
+        .get_service_by_name(service)?
+        .methods()
+        .find(|known| known.name() == method)?;
+    Some((
+        MessageLayout::named(method.input().full_name()),
+        MessageLayout::named(method.output().full_name()),
+    ))
 }
 
 /// True if the protobuf descriptors have a method with this path.
@@ -204,7 +214,9 @@ impl LineQueue {
 impl Audit {
     /// Opens the audit log, if one is configured. Also returns the function that the writer thread
     /// must run. The error is a message for the operator.
-    pub fn open(config: &Config) -> Result<Option<(Arc<Self>, impl FnOnce() + Send + use<>)>, String> {
+    pub fn open(
+        config: &Config,
+    ) -> Result<Option<(Arc<Self>, impl FnOnce() + Send + use<>)>, String> {
         let Some(path) = &config.audit_log else { return Ok(None) };
         let audit = Arc::new(Self {
             member: config.name.clone(),
@@ -220,7 +232,11 @@ impl Audit {
         });
         // Opening a pipe blocks until it has a reader, so the writer thread opens it later.
         let is_pipe = std::fs::metadata(path).is_ok_and(|found| found.file_type().is_fifo());
-        let mut file = if is_pipe { None } else { Some(open(path).map_err(|error| cannot_open(path, &error))?) };
+        let mut file = if is_pipe {
+            None
+        } else {
+            Some(open(path).map_err(|error| cannot_open(path, &error))?)
+        };
         if !audit.is_stderr() {
             // Log rotation tools send SIGHUP, which would end the process. The writer thread
             // detects a renamed file without the signal.
@@ -246,7 +262,14 @@ impl Audit {
         request: Option<Bytes>,
     ) -> AuditEntry {
         let call = Mutex::new(CallState { request, ..CallState::default() });
-        AuditEntry { audit: self.clone(), category: category_of(path), path, address, caller: Mutex::default(), call }
+        AuditEntry {
+            audit: self.clone(),
+            category: category_of(path),
+            path,
+            address,
+            caller: Mutex::default(),
+            call,
+        }
     }
 
     /// Waits a limited time for the remaining lines to be written.
@@ -254,7 +277,10 @@ impl Audit {
         lock(&self.queue).is_ending = true;
         self.wake.notify_one();
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.done.notified()).await.is_err() {
-            tracing::warn!("the last lines of the audit log {} could not be written", self.path.display());
+            tracing::warn!(
+                "the last lines of the audit log {} could not be written",
+                self.path.display()
+            );
         }
     }
 
@@ -264,7 +290,12 @@ impl Audit {
     }
 
     pub fn metrics(&self, out: &mut Exposition) {
-        out.counter("tenure_audit_lines_total", "Lines of the audit log.", &[], self.lines.get() as f64);
+        out.counter(
+            "tenure_audit_lines_total",
+            "Lines of the audit log.",
+            &[],
+            self.lines.get() as f64,
+        );
         let help = "Lines missing in the audit log because it could not be written.";
         out.counter("tenure_audit_lost_lines_total", help, &[], self.lost.get() as f64);
         let help = "Whether the audit log can be written.";
@@ -297,7 +328,10 @@ impl Audit {
         let is_first = queue.lost == 1;
         drop(queue);
         if is_first && !self.is_stderr() {
-            tracing::error!("the audit log {} loses lines: see tenure_audit_lost_lines_total", self.path.display());
+            tracing::error!(
+                "the audit log {} loses lines: see tenure_audit_lost_lines_total",
+                self.path.display()
+            );
         }
     }
 
@@ -313,10 +347,14 @@ impl Audit {
     fn count_refusal(&self, mut caller: RefusedCaller) -> bool {
         let mut queue = lock(&self.queue);
         let max = if caller.0.is_some() { USER_LINES } else { ANONYMOUS_LINES };
-        if caller.0.is_none() && queue.refusals.len() >= NETWORKS_MAX && !queue.refusals.contains_key(&caller) {
+        if caller.0.is_none()
+            && queue.refusals.len() >= NETWORKS_MAX
+            && !queue.refusals.contains_key(&caller)
+        {
             caller.1 = None;
         }
-        let new = || RefusalWindow { started: Instant::now(), since: self.time(), count: 0, omitted: 0 };
+        let new =
+            || RefusalWindow { started: Instant::now(), since: self.time(), count: 0, omitted: 0 };
         let refusals = queue.refusals.entry(caller).or_insert_with(new);
         refusals.count += 1;
         let has_line = refusals.count <= max;
@@ -330,7 +368,9 @@ impl Audit {
         let is_ending = queue.is_ending;
         let is_over = |refusals: &RefusalWindow| is_ending || refusals.started.elapsed() >= WINDOW;
         let over: Vec<_> = queue.refusals.extract_if(|_, refusals| is_over(refusals)).collect();
-        for ((user, network), refusals) in over.into_iter().filter(|(_, refusals)| refusals.omitted > 0) {
+        for ((user, network), refusals) in
+            over.into_iter().filter(|(_, refusals)| refusals.omitted > 0)
+        {
             queue.push(to_line(vec![
                 ("time", self.time()),
                 ("member", self.member.as_str().into()),
@@ -348,11 +388,15 @@ impl Audit {
     fn next(&self) -> Option<Vec<u8>> {
         let queue = lock(&self.queue);
         let pause = if queue.is_failing { RETRY_INTERVAL } else { IDLE_INTERVAL };
-        let waits = |queue: &mut LineQueue| !queue.is_ending && (queue.is_failing || queue.lines.is_empty());
+        let waits = |queue: &mut LineQueue| {
+            !queue.is_ending && (queue.is_failing || queue.lines.is_empty())
+        };
         let waited = self.wake.wait_timeout_while(queue, pause, waits);
         let mut queue = waited.unwrap_or_else(PoisonError::into_inner).0;
         // The queue of a busy log is never empty, so also check the windows periodically.
-        if queue.lines.is_empty() || queue.windows_checked_at.is_none_or(|at| at.elapsed() >= IDLE_INTERVAL) {
+        if queue.lines.is_empty()
+            || queue.windows_checked_at.is_none_or(|at| at.elapsed() >= IDLE_INTERVAL)
+        {
             queue.windows_checked_at = Some(Instant::now());
             self.end_windows(&mut queue);
         }
@@ -385,7 +429,9 @@ impl Audit {
             match result {
                 Ok(()) => tracing::warn!("the audit log {path} can be written again"),
                 Err(error) => {
-                    tracing::warn!("the audit log {path} cannot be written: {error}; calls continue, and lines wait");
+                    tracing::warn!(
+                        "the audit log {path} cannot be written: {error}; calls continue, and lines wait"
+                    );
                 }
             }
         }
@@ -439,7 +485,8 @@ fn ends_within_a_line(path: &Path) -> io::Result<bool> {
 fn write(file: &mut Option<File>, path: &Path, line: &[u8]) -> io::Result<()> {
     let is_stderr = path.as_os_str() == "-";
     let id = |found: Metadata| (found.dev(), found.ino());
-    let is_there = |file: &File| io::Result::Ok(id(std::fs::metadata(path)?) == id(file.metadata()?));
+    let is_there =
+        |file: &File| io::Result::Ok(id(std::fs::metadata(path)?) == id(file.metadata()?));
     if !is_stderr && !file.as_ref().is_some_and(|file| is_there(file).unwrap_or(false)) {
         match open(path) {
             Ok(new) => *file = Some(new),
@@ -517,7 +564,11 @@ struct AuditCaller {
 impl AuditEntry {
     /// Records the caller's user, if any, and how the caller was identified. `is_admitted` means
     /// that the caller was authenticated, or needed no authentication.
-    pub(crate) fn set_identity(&self, identity: Option<(Option<&str>, &'static str)>, is_admitted: bool) {
+    pub(crate) fn set_identity(
+        &self,
+        identity: Option<(Option<&str>, &'static str)>,
+        is_admitted: bool,
+    ) {
         let mut caller = lock(&self.caller);
         caller.identity = identity.map(|(user, known_by)| (user.map(Into::into), known_by));
         caller.is_admitted = is_admitted;
@@ -576,7 +627,9 @@ impl AuditEntry {
 
     /// True if the call must be refused, because it is a change that could not be recorded.
     pub fn must_be_refused(&self) -> bool {
-        self.audit.is_required && self.category == AuditCategory::Change && !lock(&self.audit.queue).is_writable()
+        self.audit.is_required
+            && self.category == AuditCategory::Change
+            && !lock(&self.audit.queue).is_writable()
     }
 
     /// The path of the audit log file, for display.
@@ -594,7 +647,9 @@ impl AuditEntry {
     /// Writes the line of a read that has no protobuf message, with the path of its znode.
     pub fn end_read(&self, code: &str, is_refused: bool, path: &str) {
         if self.is_logged(is_refused) {
-            self.write(code, is_refused, Written::default(), |names| names.put("path", path.as_bytes()));
+            self.write(code, is_refused, Written::default(), |names| {
+                names.put("path", path.as_bytes())
+            });
         }
     }
 
@@ -665,7 +720,13 @@ impl AuditEntry {
         });
     }
 
-    fn write(&self, code: &str, is_refused: bool, written: Written, read: impl FnOnce(&mut LoggedNames)) {
+    fn write(
+        &self,
+        code: &str,
+        is_refused: bool,
+        written: Written,
+        read: impl FnOnce(&mut LoggedNames),
+    ) {
         let audit = &self.audit;
         let is_ok = code == "OK";
         let AuditCaller { identity, claimed, is_admitted } = lock(&self.caller).clone();
@@ -696,7 +757,11 @@ impl AuditEntry {
             (None, Some((user, known_by))) => (user.as_deref(), Some(*known_by), None),
             (None, None) => (None, None, claimed.as_deref()),
         };
-        let mut line = vec![("time", audit.time()), ("member", audit.member.as_str().into()), ("user", user.into())];
+        let mut line = vec![
+            ("time", audit.time()),
+            ("member", audit.member.as_str().into()),
+            ("user", user.into()),
+        ];
         line.extend(known_by.map(|known_by| ("known_by", known_by.into())));
         line.extend(claimed.map(|claimed| ("claimed", claimed.into())));
         line.push(("address", self.address.map(|address| address.to_string()).into()));
@@ -792,7 +857,10 @@ impl LoggedNames {
     fn collect(&mut self, layout: &MessageLayout, mut message: &[u8], depth: usize) {
         while let Some((number, raw)) = next_field(&mut message) {
             // Skip map fields: their keys are chosen by callers, and are not object names.
-            let field = layout.fields.iter().find(|field| field.number == number && field.form != Cardinality::Map);
+            let field = layout
+                .fields
+                .iter()
+                .find(|field| field.number == number && field.form != Cardinality::Map);
             let Some(field) = field else { continue };
             match (&field.kind, raw) {
                 (FieldType::Message(inner), RawValue::Bytes(content)) if depth > 0 => {
@@ -804,7 +872,9 @@ impl LoggedNames {
                     }
                 }
                 _ if !has_word(NAMES, &field.name) => {}
-                (FieldType::String | FieldType::Bytes, RawValue::Bytes(name)) => self.put(&field.name, name),
+                (FieldType::String | FieldType::Bytes, RawValue::Bytes(name)) => {
+                    self.put(&field.name, name)
+                }
                 (FieldType::Int64 | FieldType::Uint64, RawValue::Number(id @ 1..)) => {
                     self.put(&field.name, id.to_string().as_bytes())
                 }
@@ -909,7 +979,11 @@ mod tests {
 
     /// A log without a writer thread, so its lines stay in the queue.
     fn log(is_required: bool) -> Arc<Audit> {
-        let config = Config { audit_log: Some("-".into()), audit_required: is_required, ..Config::default() };
+        let config = Config {
+            audit_log: Some("-".into()),
+            audit_required: is_required,
+            ..Config::default()
+        };
         Audit::open(&config).unwrap().unwrap().0
     }
 
@@ -917,7 +991,10 @@ mod tests {
     fn take_lines(audit: &Audit) -> Vec<String> {
         let short = |line: Vec<u8>| {
             let line: Value = serde_json::from_slice(&line).unwrap();
-            format!("{} {} {} {}", line["names"]["key"][0], line["code"], line["revision"], line["abandoned"])
+            format!(
+                "{} {} {} {}",
+                line["names"]["key"][0], line["code"], line["revision"], line["abandoned"]
+            )
         };
         lock(&audit.queue).lines.drain(..).map(short).map(|line| line.replace('"', "")).collect()
     }
@@ -950,7 +1027,9 @@ mod tests {
             assert!(handle.write(Txn::default()).now_or_never().is_none());
             drop((record, handle));
             assert_eq!(take_lines(&audit), [""; 0]);
-            let Some(DriverEvent::Request { caller, .. }) = queue.ready().next() else { panic!("no request") };
+            let Some(DriverEvent::Request { caller, .. }) = queue.ready().next() else {
+                panic!("no request")
+            };
             match outcome {
                 Some(outcome) => ResponseBatch::default().reply(caller, outcome),
                 None => drop(caller),
@@ -1006,7 +1085,10 @@ mod tests {
         let write = record.entry.begin_write(false);
         lock(&audit.queue).bytes = QUEUE_BYTES_MAX;
         open_put(&audit).end_as("ResourceExhausted", false);
-        assert_eq!((take_lines(&audit).len(), std::mem::take(&mut lock(&audit.queue).lost)), (0, 1));
+        assert_eq!(
+            (take_lines(&audit).len(), std::mem::take(&mut lock(&audit.queue).lost)),
+            (0, 1)
+        );
         write.finish(Ok(7));
         record.end(Ok(&[]));
         assert_eq!(take_lines(&audit), ["k OK 7 null"]);
@@ -1016,11 +1098,19 @@ mod tests {
     /// names.
     #[test]
     fn an_unknown_field_hides_no_name() {
-        let put = tenure_wire::etcd::etcdserverpb::PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
+        let put =
+            tenure_wire::etcd::etcdserverpb::PutRequest { key: "k".into(), ..Default::default() }
+                .encode_to_vec();
         // Unknown field 15 in each protobuf wire type: varint, 32 bits, 64 bits, bytes and group.
-        for unknown in [&b"\x78\x01"[..], b"\x7d1234", b"\x7912345678", b"\x7a\x01a", b"\x7b\x08\x01\x7c"] {
+        for unknown in
+            [&b"\x78\x01"[..], b"\x7d1234", b"\x7912345678", b"\x7a\x01a", b"\x7b\x08\x01\x7c"]
+        {
             let mut names = LoggedNames::default();
-            names.collect(MessageLayout::named("etcdserverpb.PutRequest"), &[unknown, &put].concat(), DEPTH);
+            names.collect(
+                MessageLayout::named("etcdserverpb.PutRequest"),
+                &[unknown, &put].concat(),
+                DEPTH,
+            );
             assert_eq!(names.found.get("key"), Some(&vec!["k".to_owned()]), "{unknown:?}");
         }
     }

@@ -119,23 +119,32 @@ pub fn read(file: &Path) -> Result<OpenBackup, BackupError> {
     let is_of_member = file.ends_with(format!("snapshot-{:016x}", backup.position.index.0));
     let path = file.to_owned();
     let mut records: RecordSource = match backup.record_files.take() {
-        Some(parts) => Box::new(move |id| parts.get(&id).map_or(Ok(Vec::new()), |&(at, len)| disk.read("", at, len))),
+        Some(parts) => Box::new(move |id| {
+            parts.get(&id).map_or(Ok(Vec::new()), |&(at, len)| disk.read("", at, len))
+        }),
         None if backup.machine.archived_records() > 0 && !is_of_member => {
             let reason = "the results of its idempotency records are missing; a member's own snapshot must keep its \
                           name, and have the files records-* beside it";
-            return Err(BackupError::Damaged { file: name, offset: backup.bytes, reason: reason.to_owned() });
+            return Err(BackupError::Damaged {
+                file: name,
+                offset: backup.bytes,
+                reason: reason.to_owned(),
+            });
         }
-        None => Box::new(move |id| match std::fs::read(path.with_file_name(record_file::name(id))) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            read => read,
-        }),
+        None => {
+            Box::new(move |id| match std::fs::read(path.with_file_name(record_file::name(id))) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+                read => read,
+            })
+        }
     };
     let lost_results = count_lost_results(&backup.machine, &mut records).map_err(unreadable)?;
     Ok(OpenBackup { backup, records, lost_results })
 }
 
 fn is_stream(file: &Path) -> bool {
-    file.as_os_str() == "-" || std::fs::metadata(file).is_ok_and(|there| !there.is_file() && !there.is_dir())
+    file.as_os_str() == "-"
+        || std::fs::metadata(file).is_ok_and(|there| !there.is_file() && !there.is_dir())
 }
 
 /// Creates a data directory from the state of a backup.
@@ -149,7 +158,9 @@ pub fn restore(
     let newest = backup_revision.max(Revision(config.newest_revision));
     let revision = match config.revision.map(Revision) {
         Some(revision) if backup_revision < revision && revision <= newest => {
-            let reason = format!("the restored state must begin above revision {newest}, which the backup has too");
+            let reason = format!(
+                "the restored state must begin above revision {newest}, which the backup has too"
+            );
             return Err(RestoreError::Backup(BackupError::Refused { reason }));
         }
         Some(revision) => revision,
@@ -162,8 +173,17 @@ pub fn restore(
     let (name, cluster_token) = (config.name.clone(), config.cluster_token.clone());
     let member = member_id(&name, &cluster_token);
     let mut directory = FsDisk::open(&config.data_dir, true)?;
-    let wanted = RestoreOptions { member, name, cluster_token, revision, identity, storage, voters: config.voters };
-    let position = Backup::restore(machine, records, &mut directory, &wanted).map_err(RestoreError::Backup)?;
+    let wanted = RestoreOptions {
+        member,
+        name,
+        cluster_token,
+        revision,
+        identity,
+        storage,
+        voters: config.voters,
+    };
+    let position =
+        Backup::restore(machine, records, &mut directory, &wanted).map_err(RestoreError::Backup)?;
     let copy = format!("{} {}", lost_from_ms.unwrap_or(config.newest_ms), config.voters);
     let server = Config { data_dir: config.data_dir.clone(), ..Config::default() };
     replace_file(&server, RESTORED_FILE, copy.as_bytes())
@@ -208,7 +228,8 @@ pub fn check_empty(directory: &Path) -> Result<(), RestoreError> {
         Err(error) => return Err(DirectoryError::Access(directory.to_owned(), error).into()),
     };
     for entry in entries {
-        let name = entry.map_err(|error| DirectoryError::Access(directory.to_owned(), error))?.file_name();
+        let name =
+            entry.map_err(|error| DirectoryError::Access(directory.to_owned(), error))?.file_name();
         // A freshly formatted volume contains `lost+found`.
         if name != "lost+found" {
             let file = directory.join(name).display().to_string();
@@ -314,6 +335,9 @@ mod tests {
     fn a_clock_that_is_behind_the_backup_gives_no_revision() {
         let now_ms = unix_ms(SystemTime::now());
         assert!(revision_from_clock(now_ms - 3_600_000, Revision(1)).is_ok());
-        assert!(matches!(revision_from_clock(now_ms + 3_600_000, Revision(1)), Err(RestoreError::ClockBehind(_))));
+        assert!(matches!(
+            revision_from_clock(now_ms + 3_600_000, Revision(1)),
+            Err(RestoreError::ClockBehind(_))
+        ));
     }
 }

@@ -27,7 +27,9 @@ fn build_id(mut program: impl Read) -> io::Result<String> {
     let hex = |id: &[u8]| id[..ID_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
     let mut head = Vec::new();
     program.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
-    if let Some(id) = head.windows(BUILD_ID_NOTE.len() + ID_BYTES).find_map(|it| it.strip_prefix(BUILD_ID_NOTE)) {
+    if let Some(id) =
+        head.windows(BUILD_ID_NOTE.len() + ID_BYTES).find_map(|it| it.strip_prefix(BUILD_ID_NOTE))
+    {
         return Ok(hex(id));
     }
     program.read_to_end(&mut head)?;
@@ -40,7 +42,8 @@ mod tests {
 
     #[test]
     fn without_a_build_id_every_byte_counts() {
-        let id = |head: &[u8], last: u8| build_id(&[head, &[1; 10_000], &[last]].concat()[..]).unwrap();
+        let id =
+            |head: &[u8], last: u8| build_id(&[head, &[1; 10_000], &[last]].concat()[..]).unwrap();
         assert_ne!(id(b"", 1), id(b"", 2));
         assert_eq!(id(BUILD_ID_NOTE, 2), "010101010101");
     }

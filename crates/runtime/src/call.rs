@@ -27,7 +27,9 @@ use futures_util::TryFutureExt as _;
 use tenure_wire::tenure::v1;
 
 use crate::audit::AuditEntry;
-use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse, SMALL};
+use crate::limits::memory_budget::{
+    BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse, SMALL,
+};
 use crate::limits::request_budget::LimitExceeded;
 use crate::limits::send_backlog::ResponsePermitError;
 use crate::listener::ClientInfo;
@@ -142,8 +144,10 @@ impl Code {
 
     /// The value of the `grpc-status` header.
     pub fn header(self) -> http::HeaderValue {
-        const TEXTS: [&str; 17] =
-            ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12", "13", "14", "15", "16"];
+        const TEXTS: [&str; 17] = [
+            "0", "1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12", "13", "14", "15",
+            "16",
+        ];
         http::HeaderValue::from_static(TEXTS[self as usize])
     }
 
@@ -177,8 +181,12 @@ impl Code {
         match self {
             Self::Ok => http::StatusCode::OK,
             // Proxies use 499 for "the client closed the request". The number is always valid.
-            Self::Cancelled => http::StatusCode::from_u16(499).unwrap_or(http::StatusCode::BAD_REQUEST),
-            Self::InvalidArgument | Self::FailedPrecondition | Self::OutOfRange => http::StatusCode::BAD_REQUEST,
+            Self::Cancelled => {
+                http::StatusCode::from_u16(499).unwrap_or(http::StatusCode::BAD_REQUEST)
+            }
+            Self::InvalidArgument | Self::FailedPrecondition | Self::OutOfRange => {
+                http::StatusCode::BAD_REQUEST
+            }
             Self::DeadlineExceeded => http::StatusCode::GATEWAY_TIMEOUT,
             Self::NotFound => http::StatusCode::NOT_FOUND,
             Self::AlreadyExists | Self::Aborted => http::StatusCode::CONFLICT,
@@ -187,7 +195,9 @@ impl Code {
             Self::Unimplemented => http::StatusCode::NOT_IMPLEMENTED,
             Self::Unavailable => http::StatusCode::SERVICE_UNAVAILABLE,
             Self::Unauthenticated => http::StatusCode::UNAUTHORIZED,
-            Self::Unknown | Self::Internal | Self::DataLoss => http::StatusCode::INTERNAL_SERVER_ERROR,
+            Self::Unknown | Self::Internal | Self::DataLoss => {
+                http::StatusCode::INTERNAL_SERVER_ERROR
+            }
         }
     }
 }
@@ -214,7 +224,10 @@ impl Status {
         if is_read {
             return exceeded.into();
         }
-        Self::new(Code::Unknown, format!("the request was carried out, but its response cannot be sent: {exceeded}"))
+        Self::new(
+            Code::Unknown,
+            format!("the request was carried out, but its response cannot be sent: {exceeded}"),
+        )
     }
 
     pub fn invalid_argument(message: impl Into<String>) -> Self {
@@ -243,7 +256,8 @@ impl Status {
     /// the call usually fails with the same code, because a value is then missing.
     pub fn undecodable(error: &prost::DecodeError) -> Self {
         let text = error.to_string();
-        let code = if text.contains("invalid wire type") { Code::InvalidArgument } else { Code::Internal };
+        let code =
+            if text.contains("invalid wire type") { Code::InvalidArgument } else { Code::Internal };
         Self::new(code, format!("grpc: error unmarshalling request: {text}"))
     }
 }
@@ -383,7 +397,9 @@ impl Router {
         F: Fn(RequestMetadata, Bytes) -> R + Send + Sync + 'static,
         R: Future<Output = Result<Bytes, Status>> + Send + 'static,
     {
-        self.unary_chunked(path, move |call, message| method(call, message).map_ok(UnaryResponse::Whole));
+        self.unary_chunked(path, move |call, message| {
+            method(call, message).map_ok(UnaryResponse::Whole)
+        });
     }
 
     /// Like [`Self::unary`], but the response may be [`UnaryResponse::Chunked`].
@@ -401,7 +417,8 @@ impl Router {
         F: Fn(RequestMetadata, Incoming, Outgoing) -> R + Send + Sync + 'static,
         R: Future<Output = Result<(), Status>> + Send + 'static,
     {
-        let method: StreamFn = Arc::new(move |call, incoming, outgoing| Box::pin(method(call, incoming, outgoing)));
+        let method: StreamFn =
+            Arc::new(move |call, incoming, outgoing| Box::pin(method(call, incoming, outgoing)));
         self.insert(path, Method::Stream(method));
     }
 
@@ -412,7 +429,8 @@ impl Router {
 
     /// Replaces every method with the result of calling `wrapper` on it.
     pub fn wrap(&mut self, wrapper: impl Fn(&'static str, Method) -> Method) {
-        self.methods = self.methods.drain().map(|(path, method)| (path, wrapper(path, method))).collect();
+        self.methods =
+            self.methods.drain().map(|(path, method)| (path, wrapper(path, method))).collect();
     }
 
     pub fn find(&self, path: &str) -> Option<&Method> {
@@ -427,10 +445,12 @@ impl Router {
     /// The error for an unknown method path. It uses the message of Go's gRPC server, because
     /// clients display it.
     pub fn unknown(&self, path: &str) -> Status {
-        let Some((service, method)) = path.strip_prefix('/').and_then(|rest| rest.rsplit_once('/')) else {
+        let Some((service, method)) = path.strip_prefix('/').and_then(|rest| rest.rsplit_once('/'))
+        else {
             return Status::unimplemented(format!("malformed method name: {path:?}"));
         };
-        let of_service = |known: &str| known[1..].rsplit_once('/').is_some_and(|(name, _)| name == service);
+        let of_service =
+            |known: &str| known[1..].rsplit_once('/').is_some_and(|(name, _)| name == service);
         if self.paths().any(of_service) {
             Status::unimplemented(format!("unknown method {method} for service {service}"))
         } else {
@@ -520,8 +540,16 @@ impl Deframer {
         let Some(head) = head.get(..FRAME_HEAD) else { return Ok(None) };
         match head[0] {
             0 => {}
-            1 => return Err(Status::unimplemented("grpc: compressed messages are not supported by this server")),
-            flag => return Err(Status::internal(format!("grpc: received unexpected payload format {flag}"))),
+            1 => {
+                return Err(Status::unimplemented(
+                    "grpc: compressed messages are not supported by this server",
+                ));
+            }
+            flag => {
+                return Err(Status::internal(format!(
+                    "grpc: received unexpected payload format {flag}"
+                )));
+            }
         }
         let len = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
         if len > self.message_bytes_max {
@@ -585,13 +613,23 @@ impl Incoming {
         is_unary: bool,
     ) -> Self {
         let deframer = Deframer::new(message_bytes_max);
-        let reader =
-            H2Reader { stream, deframer, budget, permit: None, timeout, timer: None, is_unary, has_started: false };
+        let reader = H2Reader {
+            stream,
+            deframer,
+            budget,
+            permit: None,
+            timeout,
+            timer: None,
+            is_unary,
+            has_started: false,
+        };
         Self { source: IncomingSource::H2(reader), is_finished: false }
     }
 
     /// Messages from another source, such as a JSON body or a test.
-    pub fn from_stream(messages: impl tokio_stream::Stream<Item = Result<Bytes, Status>> + Send + 'static) -> Self {
+    pub fn from_stream(
+        messages: impl tokio_stream::Stream<Item = Result<Bytes, Status>> + Send + 'static,
+    ) -> Self {
         Self { source: IncomingSource::Messages(Box::pin(messages)), is_finished: false }
     }
 
@@ -625,7 +663,10 @@ impl Incoming {
         }
     }
 
-    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+    pub(crate) fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, Status>>> {
         if self.is_finished {
             return Poll::Ready(None);
         }
@@ -646,13 +687,15 @@ impl H2Reader {
             match self.deframer.next_message() {
                 Ok(Some(message)) => {
                     if message.len() > 2 * FIELDS_MAX && !has_fields_at_most(&message, FIELDS_MAX) {
-                        let text = format!("grpc: received message with more than {FIELDS_MAX} fields");
+                        let text =
+                            format!("grpc: received message with more than {FIELDS_MAX} fields");
                         return Poll::Ready(Some(Err(Status::new(Code::ResourceExhausted, text))));
                     }
                     self.timer = None;
                     self.has_started = true;
                     return Poll::Ready(Some(
-                        reserve_for_request(&mut self.permit, &self.budget, message.len()).map(|()| message),
+                        reserve_for_request(&mut self.permit, &self.budget, message.len())
+                            .map(|()| message),
                     ));
                 }
                 Ok(None) => {}
@@ -666,9 +709,15 @@ impl H2Reader {
                     let _ = self.stream.flow_control().release_capacity(data.len());
                     self.deframer.push(data);
                 }
-                Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(read_failed(&error)))),
-                Poll::Ready(None) if self.deframer.is_between_messages() => return Poll::Ready(None),
-                Poll::Ready(None) => return Poll::Ready(Some(Err(Status::internal("unexpected EOF")))),
+                Poll::Ready(Some(Err(error))) => {
+                    return Poll::Ready(Some(Err(read_failed(&error))));
+                }
+                Poll::Ready(None) if self.deframer.is_between_messages() => {
+                    return Poll::Ready(None);
+                }
+                Poll::Ready(None) => {
+                    return Poll::Ready(Some(Err(Status::internal("unexpected EOF"))));
+                }
                 Poll::Pending => return self.poll_incomplete(cx),
             }
         }
@@ -999,7 +1048,11 @@ impl<'a> MessageBatcher<'a> {
     }
 
     /// Adds a message, and holds the `memory` permit until its bytes have been written.
-    pub async fn put<M: prost::Message>(&mut self, message: M, memory: Option<MemoryPermit>) -> Result<(), Closed> {
+    pub async fn put<M: prost::Message>(
+        &mut self,
+        message: M,
+        memory: Option<MemoryPermit>,
+    ) -> Result<(), Closed> {
         if memory.is_some() {
             self.flush().await?;
             return self.outgoing.send_message(message, memory).await;
@@ -1026,7 +1079,10 @@ pub async fn reserve(budget: &Arc<ConnectionBudget>, bytes: usize) -> Option<Mem
     }
 }
 
-fn try_reserve(budget: &Arc<ConnectionBudget>, bytes: usize) -> Result<Option<MemoryPermit>, BudgetExceeded> {
+fn try_reserve(
+    budget: &Arc<ConnectionBudget>,
+    bytes: usize,
+) -> Result<Option<MemoryPermit>, BudgetExceeded> {
     if bytes < SMALL { Ok(None) } else { budget.reserve(MemoryUse::Watch, bytes).map(Some) }
 }
 

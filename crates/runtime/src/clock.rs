@@ -47,7 +47,9 @@ impl WallClock {
         let is_near = |other: i64| other.abs_diff(found) <= JUMP_THRESHOLD;
         let ahead = match (self.ahead, self.jump) {
             (Some(ahead), _) if is_near(ahead) => found,
-            (Some(_), Some((to, since))) if is_near(to) && now >= since + JUMP_ACCEPTED_AFTER => found,
+            (Some(_), Some((to, since))) if is_near(to) && now >= since + JUMP_ACCEPTED_AFTER => {
+                found
+            }
             (Some(ahead), jump) => {
                 self.jump = jump.filter(|(to, _)| is_near(*to)).or(Some((found, now)));
                 return now.saturating_add_signed(ahead);

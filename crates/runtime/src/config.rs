@@ -43,7 +43,10 @@ pub const SET_ASIDE_PREFIX: &str = "set-aside-";
 pub trait BackupLocation: std::fmt::Debug + Send + Sync {
     /// Why no cluster may be founded: the location has a backup, or cannot be read. Returns within
     /// seconds. `member` is for the advice.
-    fn founding_obstacle(&self, member: &Config) -> futures_util::future::BoxFuture<'_, Option<String>>;
+    fn founding_obstacle(
+        &self,
+        member: &Config,
+    ) -> futures_util::future::BoxFuture<'_, Option<String>>;
 }
 
 /// All settings of `tenure serve`.
@@ -269,7 +272,8 @@ pub enum PlainText {
 impl PortConfig {
     /// A port with the safe defaults. DNS has no TLS.
     pub fn new(protocol: PortProtocol, address: impl Into<String>) -> Self {
-        let plain_text = if protocol == PortProtocol::Dns { PlainText::Always } else { PlainText::OnLoopback };
+        let plain_text =
+            if protocol == PortProtocol::Dns { PlainText::Always } else { PlainText::OnLoopback };
         Self { address: address.into(), protocol, plain_text, allows_anonymous: false }
     }
 
@@ -338,7 +342,8 @@ pub struct HttpConfig {
 /// Serves an HTTP request for the interactive tutorial, given the method, the path below `/tour/`,
 /// and whether the caller may start a demo.
 pub type TourHook = fn(&http::Method, &str, bool) -> http::Response<TourBody>;
-pub type TourBody = http_body_util::combinators::UnsyncBoxBody<bytes::Bytes, std::convert::Infallible>;
+pub type TourBody =
+    http_body_util::combinators::UnsyncBoxBody<bytes::Bytes, std::convert::Infallible>;
 
 impl Default for HttpConfig {
     fn default() -> Self {
@@ -543,8 +548,8 @@ pub struct ConsulFiles {
 impl ConsulFiles {
     /// Reads the files again. After an error, the earlier definitions stay in force.
     pub fn reload(&self) -> Result<(), String> {
-        let read =
-            (self.read)(&self.flags).map_err(|reason| format!("the configuration was not reloaded: {reason}"))?;
+        let read = (self.read)(&self.flags)
+            .map_err(|reason| format!("the configuration was not reloaded: {reason}"))?;
         self.definitions.send_replace(read);
         Ok(())
     }
@@ -582,7 +587,8 @@ pub enum Compaction {
 /// True if the main client port, which is bound to `address`, refuses plain text.
 pub(crate) fn is_tls_only(config: &Config, address: SocketAddr) -> bool {
     let has_tls_only_file = config.data_dir.join(TLS_ONLY_FILE).exists();
-    config.client_tls.is_some() && (has_tls_only_file || !config.ports[0].accepts_plain_text(address))
+    config.client_tls.is_some()
+        && (has_tls_only_file || !config.ports[0].accepts_plain_text(address))
 }
 
 /// The TLS settings of client ports, with the derived fields filled in. `listeners` has the address
@@ -590,7 +596,8 @@ pub(crate) fn is_tls_only(config: &Config, address: SocketAddr) -> bool {
 pub fn client_tls(config: &Config, listeners: &[(SocketAddr, bool)]) -> Option<TlsSettings> {
     let mut settings = config.client_tls.clone()?;
     settings.plain_text = listeners.iter().any(|(_, plain_text)| *plain_text);
-    settings.tls_only_listeners = listeners.iter().filter(|(_, plain_text)| !plain_text).map(|it| it.0).collect();
+    settings.tls_only_listeners =
+        listeners.iter().filter(|(_, plain_text)| !plain_text).map(|it| it.0).collect();
     settings.tls_only = config.data_dir.join(TLS_ONLY_FILE);
     settings.own_crl = config.data_dir.join(REVOKED_FILE);
     Some(settings)
@@ -614,6 +621,10 @@ pub fn member_id(name: &str, token: &str) -> MemberId {
 impl HttpConfig {
     /// The request size limit for the RPC method at this path.
     pub fn message_bytes_max_of(&self, path: &str) -> usize {
-        if path.starts_with("/tenure.") { self.native_message_bytes_max } else { self.message_bytes_max }
+        if path.starts_with("/tenure.") {
+            self.native_message_bytes_max
+        } else {
+            self.message_bytes_max
+        }
     }
 }

@@ -99,12 +99,14 @@ impl Context {
         &self,
         budget: Option<&Arc<ConnectionBudget>>,
     ) -> Result<StreamPermit, StreamPermitError> {
-        let memory = budget.map(|budget| budget.reserve(MemoryUse::Watch, STREAM_BYTES)).transpose();
+        let memory =
+            budget.map(|budget| budget.reserve(MemoryUse::Watch, STREAM_BYTES)).transpose();
         let memory = memory.map_err(StreamPermitError::Memory)?;
         // Without access control, all clients may share one certificate.
         let has_users = self.access.borrow().mode != tenure_machine::AccessMode::Off;
         let user = self.principal.identity().and_then(|(user, _)| user).filter(|_| has_users);
-        let holder = user.map_or(SlotOwner::Connection(self.peer), |user| SlotOwner::User(user.into()));
+        let holder =
+            user.map_or(SlotOwner::Connection(self.peer), |user| SlotOwner::User(user.into()));
         let slot = self.settings.watch_streams.acquire(holder);
         Ok(StreamPermit { _slot: slot.map_err(StreamPermitError::Streams)?, _memory: memory })
     }
@@ -168,9 +170,11 @@ pub struct Settings {
 fn needs_users(config: &Config) -> bool {
     let is_exposed = |port: &PortConfig| {
         !port.allows_anonymous
-            && !advertise::resolve(&port.address).is_ok_and(|address| port.accepts_plain_text(address))
+            && !advertise::resolve(&port.address)
+                .is_ok_and(|address| port.accepts_plain_text(address))
     };
-    !config.client_tls.as_ref().is_some_and(TlsSettings::needs_certificate) && config.ports.iter().any(is_exposed)
+    !config.client_tls.as_ref().is_some_and(TlsSettings::needs_certificate)
+        && config.ports.iter().any(is_exposed)
 }
 
 pub fn settings(
@@ -227,7 +231,8 @@ pub async fn propose_limits(context: &Context, config: &Config) -> Result<(), Re
         (Limit::TxnReplyBytes, config.max_txn_response_bytes),
     ];
     for (limit, value) in wanted {
-        if context.query(Consistency::Stale, move |view| view.machine.limit(limit)).await? != value {
+        if context.query(Consistency::Stale, move |view| view.machine.limit(limit)).await? != value
+        {
             context.write(Txn::of(Op::SetLimit { limit, value })).await?;
         }
     }
@@ -241,8 +246,13 @@ mod tests {
 
     #[test]
     fn any_port_for_other_machines_needs_users() {
-        let local = [Client, Client, Consul, Consul, ZooKeeper, Dns].map(|it| PortConfig::new(it, "127.0.0.1:1"));
-        let config = Config { ports: local.into(), client_tls: Some(TlsSettings::default()), ..Config::default() };
+        let local = [Client, Client, Consul, Consul, ZooKeeper, Dns]
+            .map(|it| PortConfig::new(it, "127.0.0.1:1"));
+        let config = Config {
+            ports: local.into(),
+            client_tls: Some(TlsSettings::default()),
+            ..Config::default()
+        };
         assert!(!needs_users(&config));
         for (at, port) in config.ports.iter().enumerate() {
             let mut exposed = config.clone();

@@ -5,22 +5,27 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use prost_reflect::{DescriptorPool, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor};
+use prost_reflect::{
+    DescriptorPool, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor,
+};
 
 /// The decoder refuses messages that are nested deeper.
 const DEPTH_MAX: u32 = 100;
 
 /// The protobuf descriptors of all APIs.
 pub fn descriptors() -> &'static DescriptorPool {
-    static POOL: LazyLock<DescriptorPool> =
-        LazyLock::new(|| DescriptorPool::decode(tenure_wire::DESCRIPTORS).expect("the descriptors are generated"));
+    static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
+        DescriptorPool::decode(tenure_wire::DESCRIPTORS).expect("the descriptors are generated")
+    });
     &POOL
 }
 
 /// The layouts of all messages except Google's, sorted by name.
 static LAYOUTS: LazyLock<Vec<MessageLayout>> = LazyLock::new(|| {
-    let mut all: Vec<_> =
-        descriptors().all_messages().filter(|kind| !kind.full_name().starts_with("google.")).collect();
+    let mut all: Vec<_> = descriptors()
+        .all_messages()
+        .filter(|kind| !kind.full_name().starts_with("google."))
+        .collect();
     all.sort_by(|a, b| a.full_name().cmp(b.full_name()));
     let indexes = all.iter().enumerate().map(|(index, kind)| (kind.full_name(), index)).collect();
     all.iter().map(|kind| MessageLayout::new(kind, &indexes)).collect()
@@ -103,7 +108,9 @@ impl MessageLayout {
                 Kind::Bytes => FieldType::Bytes,
                 Kind::Enum(kind) => FieldType::Enum(kind),
                 Kind::Message(kind) => FieldType::Message(MessageIndex(indexes[kind.full_name()])),
-                other => panic!("{} has the type {other:?}: add that to `FieldType`", field.full_name()),
+                other => {
+                    panic!("{} has the type {other:?}: add that to `FieldType`", field.full_name())
+                }
             },
             form: match (field.is_map(), field.is_list(), field.supports_presence()) {
                 (true, ..) => Cardinality::Map,
@@ -111,7 +118,9 @@ impl MessageLayout {
                 (.., true) => Cardinality::Optional,
                 _ => Cardinality::Plain,
             },
-            oneof: field.containing_oneof().and_then(|choices| Some(choices.fields().next()?.number())),
+            oneof: field
+                .containing_oneof()
+                .and_then(|choices| Some(choices.fields().next()?.number())),
             twin: twin(&field).map(|twin| twin.number()),
             is_never_empty: is_never_empty(&field),
         };
@@ -124,16 +133,22 @@ impl MessageLayout {
     /// # Panics
     /// If the APIs have no message with this name.
     pub fn named(name: &str) -> &'static Self {
-        &LAYOUTS[LAYOUTS.binary_search_by(|layout| (*layout.name).cmp(name)).expect("the name is from the descriptors")]
+        &LAYOUTS[LAYOUTS
+            .binary_search_by(|layout| (*layout.name).cmp(name))
+            .expect("the name is from the descriptors")]
     }
 
     /// The layout of the request of a method, by its path, such as `/tenure.v1.Kv/Put`.
     pub fn of_request(path: &str) -> Option<&'static Self> {
         static BY_PATH: LazyLock<HashMap<String, &MessageLayout>> = LazyLock::new(|| {
-            let methods = descriptors().services().flat_map(|service| service.methods().collect::<Vec<_>>());
-            let path =
-                |method: &MethodDescriptor| format!("/{}/{}", method.parent_service().full_name(), method.name());
-            methods.map(|method| (path(&method), MessageLayout::named(method.input().full_name()))).collect()
+            let methods =
+                descriptors().services().flat_map(|service| service.methods().collect::<Vec<_>>());
+            let path = |method: &MethodDescriptor| {
+                format!("/{}/{}", method.parent_service().full_name(), method.name())
+            };
+            methods
+                .map(|method| (path(&method), MessageLayout::named(method.input().full_name())))
+                .collect()
         });
         BY_PATH.get(path).copied()
     }
@@ -152,14 +167,19 @@ impl MessageLayout {
                 return Some(("body", format!("field {number} of {}", self.name)));
             };
             // `next_field` would skip these, and no field has them.
-            if matches!(wire_type, WireType::ThirtyTwoBit | WireType::StartGroup | WireType::EndGroup) {
+            if matches!(
+                wire_type,
+                WireType::ThirtyTwoBit | WireType::StartGroup | WireType::EndGroup
+            ) {
                 return None;
             }
             let unknown = match (&field.kind, next_field(&mut message)?.1) {
                 (FieldType::Message(inner), RawValue::Bytes(bytes)) => {
                     inner.layout().find_unknown_within(bytes, depth.checked_sub(1)?)
                 }
-                (FieldType::Enum(kind), RawValue::Number(value)) => unknown_value(field, kind, value),
+                (FieldType::Enum(kind), RawValue::Number(value)) => {
+                    unknown_value(field, kind, value)
+                }
                 (FieldType::Enum(kind), RawValue::Bytes(mut packed)) => {
                     std::iter::from_fn(|| decode_varint(&mut packed).ok())
                         .find_map(|value| unknown_value(field, kind, value))
@@ -191,16 +211,25 @@ impl MessageLayout {
     fn get<'m>(&self, mut message: &'m [u8], path: &str) -> Option<RawValue<'m>> {
         let (name, rest) = path.split_once('.').unwrap_or((path, ""));
         let field = self.fields.iter().find(|field| field.name == name)?;
-        let (_, raw) = std::iter::from_fn(|| next_field(&mut message)).find(|(number, _)| *number == field.number)?;
+        let (_, raw) = std::iter::from_fn(|| next_field(&mut message))
+            .find(|(number, _)| *number == field.number)?;
         match (raw, &field.kind) {
-            (RawValue::Bytes(message), FieldType::Message(inner)) => inner.layout().get(message, rest),
+            (RawValue::Bytes(message), FieldType::Message(inner)) => {
+                inner.layout().get(message, rest)
+            }
             _ => Some(raw),
         }
     }
 }
 
-fn unknown_value<'f>(field: &'f Field, kind: &EnumDescriptor, value: u64) -> Option<(&'f str, String)> {
-    kind.get_value(value as i32).is_none().then(|| (&*field.name, format!("value {value} of {}", kind.full_name())))
+fn unknown_value<'f>(
+    field: &'f Field,
+    kind: &EnumDescriptor,
+    value: u64,
+) -> Option<(&'f str, String)> {
+    kind.get_value(value as i32)
+        .is_none()
+        .then(|| (&*field.name, format!("value {value} of {}", kind.full_name())))
 }
 
 /// The value of a field in its wire encoding.
@@ -218,7 +247,9 @@ pub fn next_field<'m>(message: &mut &'m [u8]) -> Option<(u32, RawValue<'m>)> {
         let (number, wire_type) = decode_key(&mut rest).ok()?;
         let raw = match wire_type {
             WireType::Varint => RawValue::Number(decode_varint(&mut rest).ok()?),
-            WireType::SixtyFourBit => RawValue::Number(u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?)),
+            WireType::SixtyFourBit => {
+                RawValue::Number(u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?))
+            }
             WireType::LengthDelimited => {
                 let len = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
                 RawValue::Bytes(rest.split_off(..len)?)
@@ -239,7 +270,9 @@ pub fn next_field<'m>(message: &mut &'m [u8]) -> Option<(u32, RawValue<'m>)> {
 pub fn twin(field: &FieldDescriptor) -> Option<FieldDescriptor> {
     let (name, kind) = match field.kind() {
         Kind::String if !field.is_list() => (format!("{}_bytes", field.name()), Kind::Bytes),
-        Kind::Bytes if !field.is_list() => (field.name().strip_suffix("_bytes")?.to_owned(), Kind::String),
+        Kind::Bytes if !field.is_list() => {
+            (field.name().strip_suffix("_bytes")?.to_owned(), Kind::String)
+        }
         _ => return None,
     };
     field.parent_message().get_field_by_name(&name).filter(|twin| twin.kind() == kind)

@@ -27,7 +27,9 @@ pub fn code_of(rejection: &Rejection) -> &'static str {
         Rejection::Cancelled { .. } => "CANCELLED",
         Rejection::Deadlock { .. } => "DEADLOCK",
         Rejection::Fenced { .. } => "FENCED",
-        Rejection::MemberExists { .. } | Rejection::OtherStorage { .. } | Rejection::RolledBack { .. } => "CONFLICT",
+        Rejection::MemberExists { .. }
+        | Rejection::OtherStorage { .. }
+        | Rejection::RolledBack { .. } => "CONFLICT",
         Rejection::KeyConflict { .. } => "CONFLICT",
         Rejection::MemberRemoved { .. } => "NOT_FOUND",
         Rejection::Refused(refusal) => code_of_rule_error(refusal.code),
@@ -65,7 +67,9 @@ pub fn code_of_rule_error(code: RuleErrorCode) -> &'static str {
 /// Maps a native API error code to its gRPC code, following the table in `errors.proto`.
 pub fn grpc_code(code: &str) -> Code {
     match code {
-        "CONFLICT" | "FENCED" | "NEEDS_RECONCILE" | "RESULT_NOT_RETAINED" => Code::FailedPrecondition,
+        "CONFLICT" | "FENCED" | "NEEDS_RECONCILE" | "RESULT_NOT_RETAINED" => {
+            Code::FailedPrecondition
+        }
         "HELD" | "DEADLOCK" | "IN_FLIGHT" => Code::Aborted,
         "TIMEOUT_WAITING" => Code::DeadlineExceeded,
         "SESSION_EXPIRED" | "NOT_FOUND" => Code::NotFound,

@@ -43,7 +43,8 @@ pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 /// A new session id: 63 random bits, so it is unique and cannot be guessed.
 pub fn random_id() -> Result<tenure_machine::SessionId, call::Status> {
     let mut bytes = [0; 8];
-    getrandom::fill(&mut bytes)
-        .map_err(|error| call::Status::internal(format!("could not get random numbers from the system: {error}")))?;
+    getrandom::fill(&mut bytes).map_err(|error| {
+        call::Status::internal(format!("could not get random numbers from the system: {error}"))
+    })?;
     Ok(tenure_machine::SessionId((u64::from_le_bytes(bytes) >> 1).max(1)))
 }

@@ -16,7 +16,10 @@ pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Proposes a membership change, and returns the member's updated record.
-pub async fn change(context: &Context, op: Op) -> Result<Result<MemberRecord, Rejection>, RequestError> {
+pub async fn change(
+    context: &Context,
+    op: Op,
+) -> Result<Result<MemberRecord, Rejection>, RequestError> {
     let reply = context.write(Txn::of(op)).await?;
     match reply.result.map(|mut done| done.results.pop()) {
         Ok(Some(OpReply::Member(record))) => Ok(Ok(*record)),
@@ -51,7 +54,8 @@ pub async fn wait_until(
 /// change could commit, not even a change that undoes the removal.
 pub fn check_quorum_without(status: &Status, id: MemberId) -> Result<(), String> {
     let voters = status.members.iter().filter(|peer| is_voter(status, peer.record.id));
-    let (up, down): (Vec<_>, Vec<_>) = voters.partition(|peer| peer.is_connected || peer.record.id == status.member);
+    let (up, down): (Vec<_>, Vec<_>) =
+        voters.partition(|peer| peer.is_connected || peer.record.id == status.member);
     let Some(leaving) = up.iter().find(|peer| peer.record.id == id) else { return Ok(()) };
     let (up, down) = (up.len() - 1, down.iter().map(|peer| &*peer.record.name).collect::<Vec<_>>());
     if down.is_empty() || up > down.len() {
@@ -79,8 +83,9 @@ pub fn host_port(text: &str) -> Option<&str> {
     let plain = crate::strip_scheme(text);
     let plain = plain.strip_suffix('/').unwrap_or(plain);
     let (host, port) = plain.rsplit_once(':')?;
-    let is_host =
-        !host.is_empty() && !host.contains(['/', '@', '?', '#', ',', '=']) && !host.contains(char::is_whitespace);
+    let is_host = !host.is_empty()
+        && !host.contains(['/', '@', '?', '#', ',', '='])
+        && !host.contains(char::is_whitespace);
     (is_host && port.parse::<u16>().is_ok() && !is_unspecified(plain)).then_some(plain)
 }
 

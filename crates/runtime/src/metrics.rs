@@ -44,7 +44,13 @@ impl Exposition {
 
     /// Adds a histogram. The counts in `snapshot` are not cumulative: there is one for each bound
     /// and one for everything above.
-    pub fn histogram(&mut self, name: &'static str, help: &str, labels: &[(&str, &str)], snapshot: &HistogramSnapshot) {
+    pub fn histogram(
+        &mut self,
+        name: &'static str,
+        help: &str,
+        labels: &[(&str, &str)],
+        snapshot: &HistogramSnapshot,
+    ) {
         let (mut histogram, mut total) = (proto::Histogram::default(), 0);
         let buckets = snapshot.bounds.iter().zip(&snapshot.counts).map(|(bound, count)| {
             total += count;
@@ -65,7 +71,13 @@ impl Exposition {
         TextEncoder.encode_to_string(&families).expect("every family has a name and a sample")
     }
 
-    fn add(&mut self, name: &'static str, help: &str, kind: MetricType, labels: &[(&str, &str)]) -> &mut Metric {
+    fn add(
+        &mut self,
+        name: &'static str,
+        help: &str,
+        kind: MetricType,
+        labels: &[(&str, &str)],
+    ) -> &mut Metric {
         let family = self.families.entry(name).or_insert_with(|| {
             let mut family = MetricFamily::default();
             family.set_name(name.to_owned());
@@ -149,10 +161,22 @@ pub fn process(out: &mut Exposition) {
     if let Some(fields) = stat_fields() {
         // `fields` starts at the process state, which is field 3 in proc(5). The fields used are
         // utime 14, stime 15, starttime 22, vsize 23 and rss 24.
-        let field = |number: usize| fields.get(number - 3).and_then(|text| text.parse::<f64>().ok()).unwrap_or(0.0);
+        let field = |number: usize| {
+            fields.get(number - 3).and_then(|text| text.parse::<f64>().ok()).unwrap_or(0.0)
+        };
         let cpu = (field(14) + field(15)) / ticks;
-        out.counter("process_cpu_seconds_total", "Total user and system CPU time spent in seconds.", &[], cpu);
-        out.gauge("process_resident_memory_bytes", "Resident memory size in bytes.", &[], field(24) * page);
+        out.counter(
+            "process_cpu_seconds_total",
+            "Total user and system CPU time spent in seconds.",
+            &[],
+            cpu,
+        );
+        out.gauge(
+            "process_resident_memory_bytes",
+            "Resident memory size in bytes.",
+            &[],
+            field(24) * page,
+        );
         out.gauge("process_virtual_memory_bytes", "Virtual memory size in bytes.", &[], field(23));
         if let Some(boot) = boot_seconds() {
             let start = boot + field(22) / ticks;
@@ -213,7 +237,12 @@ mod tests {
         let mut out = Exposition::new();
         out.histogram("h", "help", &[], &histogram.snapshot());
         let text = out.into_text();
-        for line in ["h_bucket{le=\"0.001\"} 1", "h_bucket{le=\"0.01\"} 2", "h_bucket{le=\"+Inf\"} 3", "h_count 3"] {
+        for line in [
+            "h_bucket{le=\"0.001\"} 1",
+            "h_bucket{le=\"0.01\"} 2",
+            "h_bucket{le=\"+Inf\"} 3",
+            "h_count 3",
+        ] {
             assert!(text.contains(line), "{line} in {text}");
         }
     }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tenure_machine::{
-    LogTime, Machine, Marks, MemberId, Op, RuleError, RuleErrorCode, StoreBatch, StoreOp, StoreProblem, StoreQuery,
-    StoreRows, Txn, v1,
+    LogTime, Machine, Marks, MemberId, Op, RuleError, RuleErrorCode, StoreBatch, StoreOp,
+    StoreProblem, StoreQuery, StoreRows, Txn, v1,
 };
 use tenure_replica::Alarm;
 use tokio::sync::Semaphore;
@@ -105,12 +105,21 @@ fn needs_claim(problem: StoreProblem) -> bool {
 
 impl Default for StoreClient {
     fn default() -> Self {
-        Self { backend: OnceLock::new(), health: Mutex::default(), queries: Semaphore::new(QUERIES_MAX) }
+        Self {
+            backend: OnceLock::new(),
+            health: Mutex::default(),
+            queries: Semaphore::new(QUERIES_MAX),
+        }
     }
 }
 
-async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    timeout(limit, call).await.unwrap_or_else(|_| Err(format!("it has not responded within {} s", limit.as_secs())))
+async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, String>>,
+) -> Result<T, String> {
+    timeout(limit, call)
+        .await
+        .unwrap_or_else(|_| Err(format!("it has not responded within {} s", limit.as_secs())))
 }
 
 impl StoreClient {
@@ -137,9 +146,14 @@ impl StoreClient {
     }
 
     /// Decides by the response to any lookup.
-    pub(crate) fn admit(&self, machine: &Machine, response: &Result<StoreRows, String>) -> Admission {
-        let (health, refuse) =
-            (lock(&self.health), |cause: &str| Admission::Refuse(RuleError::store_unavailable(cause)));
+    pub(crate) fn admit(
+        &self,
+        machine: &Machine,
+        response: &Result<StoreRows, String>,
+    ) -> Admission {
+        let (health, refuse) = (lock(&self.health), |cause: &str| {
+            Admission::Refuse(RuleError::store_unavailable(cause))
+        });
         match (response.as_ref().map(|rows| machine.check_store(&rows.marks)), health.history) {
             (Ok(Ok(())), _) => Admission::Accept,
             _ if machine.cluster() == 0 => Admission::Retry,
@@ -189,7 +203,10 @@ impl StoreClient {
     /// Why reads fail, or else why nothing is copied.
     fn trouble(&self) -> (Option<String>, Option<String>) {
         let health = lock(&self.health);
-        (health.read_error.clone().or(health.problem.map(|it| it.to_string())), health.copy_error.clone())
+        (
+            health.read_error.clone().or(health.problem.map(|it| it.to_string())),
+            health.copy_error.clone(),
+        )
     }
 }
 
@@ -230,8 +247,14 @@ async fn propose(handle: &Handle, op: StoreOp) -> Result<bool, RequestError> {
 }
 
 /// Connects the member to a store, if it has one. The result must run until the member ends.
-pub fn start(member: Handle, backend: Option<Arc<dyn StoreBackend>>, window: u64) -> impl Future<Output = ()> {
-    let copies = backend.is_some_and(|it| member.store.backend.set((it, tokio::runtime::Handle::current())).is_ok());
+pub fn start(
+    member: Handle,
+    backend: Option<Arc<dyn StoreBackend>>,
+    window: u64,
+) -> impl Future<Output = ()> {
+    let copies = backend.is_some_and(|it| {
+        member.store.backend.set((it, tokio::runtime::Handle::current())).is_ok()
+    });
     async move {
         tokio::select! {
             () = watch(&member) => {}
@@ -254,7 +277,9 @@ async fn probe(handle: &Handle) -> Result<Probe, RequestError> {
     let own = MemberId(handle.identity.member());
     let check = move |machine: &Machine, marks: &Marks| {
         let is_awaited = !marks.is_empty() && machine.store_awaits(own);
-        machine.check_store(marks).map(|()| Probe { uncopied_records: machine.uncopied_records(marks), is_awaited })
+        machine
+            .check_store(marks)
+            .map(|()| Probe { uncopied_records: machine.uncopied_records(marks), is_awaited })
     };
     let mut result = with_marks(handle, check).await;
     for _ in 1..TRIES_MAX {
@@ -281,13 +306,17 @@ async fn probe(handle: &Handle) -> Result<Probe, RequestError> {
 
 /// Whether calls are refused while the store cannot be read.
 async fn is_needed(member: &Handle) -> Result<bool, RequestError> {
-    let (has_had_store, has_dropped) =
-        member.query(Consistency::Stale, |view| (view.machine.has_had_store(), view.machine.is_in_store(0))).await?;
+    let (has_had_store, has_dropped) = member
+        .query(Consistency::Stale, |view| {
+            (view.machine.has_had_store(), view.machine.is_in_store(0))
+        })
+        .await?;
     let awaits_claim = matches!(lock(&member.store.health).history, Some(Err(_)));
     if has_had_store || awaits_claim {
         return Ok(has_dropped || awaits_claim);
     }
-    let is_new = member.query(Consistency::Linearizable, |view| view.machine.knows_no_key()).await == Ok(true);
+    let is_new = member.query(Consistency::Linearizable, |view| view.machine.knows_no_key()).await
+        == Ok(true);
     let mut health = lock(&member.store.health);
     health.was_new |= is_new;
     Ok(health.was_new)
@@ -299,7 +328,11 @@ async fn watch(member: &Handle) {
         let mut alarm = None;
         if member.store.backend().is_ok() || lock(&member.stats).stored_records.is_some() {
             if probe(member).await.is_ok_and(|probe| probe.is_awaited) {
-                let _ = propose(member, StoreOp::Reached { member: MemberId(member.identity.member()) }).await;
+                let _ = propose(
+                    member,
+                    StoreOp::Reached { member: MemberId(member.identity.member()) },
+                )
+                .await;
             }
             let is_needed = is_needed(member).await != Ok(false);
             let (reading, copying) = member.store.trouble();
@@ -356,19 +389,26 @@ async fn copy(member: &Handle, window: u64) {
 /// Drops what is beyond the window, and copies one batch, if this member leads. Returns whether to
 /// continue at once.
 async fn copy_batch(member: &Handle, window: u64, pace: &mut CopyPace) -> Result<bool, StoreError> {
-    if !member.query(Consistency::Stale, |view| view.member.is_leader() && view.machine.cluster() != 0).await? {
+    if !member
+        .query(Consistency::Stale, |view| view.member.is_leader() && view.machine.cluster() != 0)
+        .await?
+    {
         return Ok(false);
     }
 
     let writer = random_id()?;
     let decide = move |machine: &Machine, marks: &Marks| {
-        let plan = machine.plan_copy(marks).ok()?.ok_or_else(|| StoreOp::begin_writer(writer, marks));
+        let plan =
+            machine.plan_copy(marks).ok()?.ok_or_else(|| StoreOp::begin_writer(writer, marks));
         let next = machine.plan_drop(marks, window).map_or(plan, Err);
-        let is_small = !marks.is_empty() && machine.uncopied_records(marks) < LARGE_COPY_RECORDS.min(window / 2);
+        let is_small = !marks.is_empty()
+            && machine.uncopied_records(marks) < LARGE_COPY_RECORDS.min(window / 2);
         Some((next, is_small, machine.stamp(), machine.dropped_to_store()))
     };
     // The probe reports a store that cannot be used.
-    let Some((next, is_small, stamp, dropped)) = with_marks(member, decide).await? else { return Ok(false) };
+    let Some((next, is_small, stamp, dropped)) = with_marks(member, decide).await? else {
+        return Ok(false);
+    };
     let mut plan = match next {
         Ok(plan) => plan,
         Err(op) => return Ok(propose(member, op).await?),
@@ -390,7 +430,10 @@ async fn copy_batch(member: &Handle, window: u64, pace: &mut CopyPace) -> Result
 
     let batch = plan.into_batch();
     let outcome = member.store.write(&batch).await?;
-    pace.swept = batch.expired_by.filter(|_| outcome == WriteOutcome::Written).map(|until| (Instant::now(), until));
+    pace.swept = batch
+        .expired_by
+        .filter(|_| outcome == WriteOutcome::Written)
+        .map(|until| (Instant::now(), until));
     // A copy of large results takes several batches, which count as one.
     if is_small && pace.swept.is_some() {
         pace.count_small_copy(Instant::now());
@@ -407,9 +450,13 @@ pub async fn status(handle: &Handle) -> Result<v1::RecordStoreStatus, RequestErr
     let (reading, copying) = handle.store.trouble();
     handle
         .query(Consistency::Linearizable, move |view| {
-            let (attached, (stored_records, stored_bytes)) = (view.machine.has_store(), view.machine.stored_records());
+            let (attached, (stored_records, stored_bytes)) =
+                (view.machine.has_store(), view.machine.stored_records());
             v1::RecordStoreStatus {
-                problem: reading.or(copying).filter(|_| attached || !location.is_empty()).unwrap_or_default(),
+                problem: reading
+                    .or(copying)
+                    .filter(|_| attached || !location.is_empty())
+                    .unwrap_or_default(),
                 member_records: view.machine.record_count(),
                 attached,
                 location,
@@ -423,9 +470,15 @@ pub async fn status(handle: &Handle) -> Result<v1::RecordStoreStatus, RequestErr
 
 /// Starts a new epoch in the store, unless the cluster can already use it. After a failure, it can
 /// be called again. The caller must have checked the permission.
-pub async fn claim(handle: &Handle, accept_loss: bool) -> Result<Result<(), RuleError>, StoreError> {
+pub async fn claim(
+    handle: &Handle,
+    accept_loss: bool,
+) -> Result<Result<(), RuleError>, StoreError> {
     let refuse = |cause: &dyn std::fmt::Display| {
-        Ok(Err(RuleError::new(RuleErrorCode::Conflict, format!("the record store cannot be claimed, because {cause}"))))
+        Ok(Err(RuleError::new(
+            RuleErrorCode::Conflict,
+            format!("the record store cannot be claimed, because {cause}"),
+        )))
     };
     if let Err(cause) = handle.store.backend() {
         return refuse(&cause);
@@ -434,17 +487,24 @@ pub async fn claim(handle: &Handle, accept_loss: bool) -> Result<Result<(), Rule
     for _ in 0..TRIES_MAX {
         let epoch = random_id()?;
         let decide = move |machine: &Machine, marks: &Marks| {
-            let plan = machine.check_store(marks).is_err().then(|| machine.plan_claim(marks, epoch, accept_loss));
+            let plan = machine
+                .check_store(marks)
+                .is_err()
+                .then(|| machine.plan_claim(marks, epoch, accept_loss));
             (plan, machine.is_waiting_copy())
         };
         let (batch, op) = match with_marks(handle, decide).await? {
             (None, _) => return Ok(Ok(())),
             // It could not log the claim, but would already have shut the old cluster out.
-            (_, true) => return refuse(&"this restored cluster waits for more members: see `tenure status`"),
+            (_, true) => {
+                return refuse(&"this restored cluster waits for more members: see `tenure status`");
+            }
             (Some(Err(problem)), _) => return refuse(&problem),
             (Some(Ok(plan)), _) => plan,
         };
-        if handle.store.write(&batch).await? != WriteOutcome::Conflict && propose(handle, op).await? {
+        if handle.store.write(&batch).await? != WriteOutcome::Conflict
+            && propose(handle, op).await?
+        {
             tracing::warn!(accept_loss, "an operator has claimed the record store");
             return Ok(Ok(()));
         }

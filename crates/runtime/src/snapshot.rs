@@ -32,7 +32,10 @@ pub(crate) struct SnapshotPacer {
 impl SnapshotPacer {
     /// Returns the index of a request that began after this call. Callers that wait together share
     /// one request.
-    async fn pace(&self, request: impl Future<Output = Result<u64, RequestError>>) -> Result<u64, RequestError> {
+    async fn pace(
+        &self,
+        request: impl Future<Output = Result<u64, RequestError>>,
+    ) -> Result<u64, RequestError> {
         let called_at = Instant::now();
         let mut last = self.last.lock().await;
         match *last {
@@ -49,27 +52,42 @@ impl SnapshotPacer {
 
 /// Makes this member write a snapshot. Returns its log index, the open file, and its size in bytes.
 /// `failed` converts an error of the driver to the status of the caller's API.
-pub async fn take_snapshot(context: &Context, failed: fn(RequestError) -> Status) -> Result<(u64, File, u64), Status> {
+pub async fn take_snapshot(
+    context: &Context,
+    failed: fn(RequestError) -> Status,
+) -> Result<(u64, File, u64), Status> {
     let wanted = context.snapshot_pacer.pace(context.request_snapshot()).await.map_err(failed)?;
     let opened = open(context, wanted, failed).await?;
     // The caller may have been admitted by a state from before access control was turned on.
     let authorize = |view: &View<'_>| {
-        view.machine.may_read(view.principal, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b"")).is_ok()
+        view.machine
+            .may_read(view.principal, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b""))
+            .is_ok()
     };
     match context.query(Consistency::Stale, authorize).await.map_err(failed)? {
         true => Ok(opened),
-        false => Err(Status::new(Code::PermissionDenied, "this needs the permission to read backups")),
+        false => {
+            Err(Status::new(Code::PermissionDenied, "this needs the permission to read backups"))
+        }
     }
 }
 
 /// Waits for a snapshot at or above the index `wanted`, and opens it. The open file stays readable
 /// even if it is deleted.
-async fn open(context: &Context, wanted: u64, failed: fn(RequestError) -> Status) -> Result<(u64, File, u64), Status> {
+async fn open(
+    context: &Context,
+    wanted: u64,
+    failed: fn(RequestError) -> Status,
+) -> Result<(u64, File, u64), Status> {
     let mut idle_since = Instant::now();
     loop {
-        let status = context.expensive_query(Consistency::Stale, |view| view.member.status()).await.map_err(failed)?;
+        let status = context
+            .expensive_query(Consistency::Stale, |view| view.member.status())
+            .await
+            .map_err(failed)?;
         if status.snapshot_index >= wanted {
-            let path = context.settings.data_dir.join(format!("snapshot-{:016x}", status.snapshot_index));
+            let path =
+                context.settings.data_dir.join(format!("snapshot-{:016x}", status.snapshot_index));
             match open_file(&path).await {
                 Ok((file, len)) => return Ok((status.snapshot_index, file, len)),
                 // A newer snapshot has replaced the file, so try again.
@@ -86,7 +104,9 @@ async fn open(context: &Context, wanted: u64, failed: fn(RequestError) -> Status
             } else {
                 alarms.join("; ")
             };
-            return Err(Status::unavailable(format!("this member does not write a snapshot: {reason}")));
+            return Err(Status::unavailable(format!(
+                "this member does not write a snapshot: {reason}"
+            )));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -103,7 +123,9 @@ async fn open_file(path: &Path) -> io::Result<(File, u64)> {
 }
 
 /// Runs disk access on a blocking thread: the threads of the runtime must not wait for it.
-pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+pub async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 
@@ -134,7 +156,9 @@ mod tests {
     async fn a_cancelled_request_delays_the_next_one_too() {
         let pacer = SnapshotPacer::default();
         let earliest = Instant::now() + REQUEST_INTERVAL;
-        assert!(tokio::time::timeout(Duration::ZERO, pacer.pace(std::future::pending())).await.is_err());
+        assert!(
+            tokio::time::timeout(Duration::ZERO, pacer.pace(std::future::pending())).await.is_err()
+        );
         assert_eq!(pacer.pace(async { Ok(1) }).await.unwrap(), 1);
         assert!(Instant::now() >= earliest);
     }

@@ -42,7 +42,9 @@ pub enum StartError {
     Directory(#[from] DirectoryError),
     #[error("{0}")]
     Member(#[from] tenure_replica::OpenError),
-    #[error("this member was stopped before it had received any data, and has no join token now (--join)")]
+    #[error(
+        "this member was stopped before it had received any data, and has no join token now (--join)"
+    )]
     JoinInterrupted,
     #[error(
         "the data directory is empty, but a member at {caller} expects this one in its cluster, so this would be a second cluster. To rejoin, copy the file cluster-secret from the data directory of another member, and pass it with --cluster-secret-file. To start a new cluster, use another --peer-listen"

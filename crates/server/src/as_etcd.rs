@@ -13,7 +13,10 @@ use tenure_runtime::{Config, StartError};
 
 /// Determines which member this is. In etcd, only the flags of the first start decide that; later
 /// starts may pass a different name or token.
-pub(crate) async fn resolve_identity(config: &mut Config, disk: &mut FsDisk) -> Result<(), StartError> {
+pub(crate) async fn resolve_identity(
+    config: &mut Config,
+    disk: &mut FsDisk,
+) -> Result<(), StartError> {
     let Some(etcd) = &config.as_etcd else { return Ok(()) };
     if let Some((name, token)) = tenure_replica::read_name(disk)? {
         if config.cluster_token.escape_default().to_string() != token {
@@ -74,10 +77,17 @@ mod tests {
     fn a_copy_needs_as_many_members_as_its_source() {
         let directory = tempfile::tempdir().unwrap();
         let is_accepted = |listed, is_added| {
-            let (as_etcd, cluster) =
-                (Some(crate::AsEtcd { is_added, ..Default::default() }), vec![String::new(); listed]);
-            check_list_for_copy(&Config { data_dir: directory.path().into(), as_etcd, cluster, ..Config::default() })
-                .is_ok()
+            let (as_etcd, cluster) = (
+                Some(crate::AsEtcd { is_added, ..Default::default() }),
+                vec![String::new(); listed],
+            );
+            check_list_for_copy(&Config {
+                data_dir: directory.path().into(),
+                as_etcd,
+                cluster,
+                ..Config::default()
+            })
+            .is_ok()
         };
         assert!(is_accepted(1, false) && !is_accepted(1, true));
         std::fs::write(directory.path().join(SOURCE_MEMBERS_FILE), "3").unwrap();

@@ -11,32 +11,47 @@ use tenure_runtime::call::{Method, RequestMetadata, Router, Status, UnaryRespons
 /// Wraps every method of `router` so that its calls are written to the audit log.
 pub(crate) fn wrap_router(audit: &Arc<Audit>, router: &mut Router) {
     router.wrap(|path, method| {
-        debug_assert!(is_described(path), "{path} is not in `proto/`, so the audit log cannot find its names");
+        debug_assert!(
+            is_described(path),
+            "{path} is not in `proto/`, so the audit log cannot find its names"
+        );
         let audit = audit.clone();
         match method {
-            Method::Unary(method) => Method::Unary(Arc::new(move |mut call: RequestMetadata, message: Bytes| {
-                let record = OpenRecord::new(audit.new_entry(path, call.peer, Some(message.clone())));
-                call.audit_entry = Some(record.entry.clone());
-                let method = method.clone();
-                Box::pin(async move {
-                    let response = match record.entry.must_be_refused() {
-                        true => Err(unaudited_status(path, &record.entry)),
-                        false => method(call, message).await,
-                    };
-                    end(record, response.as_ref().map(UnaryResponse::head).as_deref().map_err(|status| *status));
-                    response
-                })
-            })),
-            Method::Stream(method) => Method::Stream(Arc::new(move |mut call: RequestMetadata, incoming, outgoing| {
-                let record = OpenRecord::new(audit.new_entry(path, call.peer, None));
-                call.audit_entry = Some(record.entry.clone());
-                let service = method(call, incoming, outgoing);
-                Box::pin(async move {
-                    let ended = service.await;
-                    end(record, ended.as_ref().map(|()| &[][..]));
-                    ended
-                })
-            })),
+            Method::Unary(method) => {
+                Method::Unary(Arc::new(move |mut call: RequestMetadata, message: Bytes| {
+                    let record =
+                        OpenRecord::new(audit.new_entry(path, call.peer, Some(message.clone())));
+                    call.audit_entry = Some(record.entry.clone());
+                    let method = method.clone();
+                    Box::pin(async move {
+                        let response = match record.entry.must_be_refused() {
+                            true => Err(unaudited_status(path, &record.entry)),
+                            false => method(call, message).await,
+                        };
+                        end(
+                            record,
+                            response
+                                .as_ref()
+                                .map(UnaryResponse::head)
+                                .as_deref()
+                                .map_err(|status| *status),
+                        );
+                        response
+                    })
+                }))
+            }
+            Method::Stream(method) => {
+                Method::Stream(Arc::new(move |mut call: RequestMetadata, incoming, outgoing| {
+                    let record = OpenRecord::new(audit.new_entry(path, call.peer, None));
+                    call.audit_entry = Some(record.entry.clone());
+                    let service = method(call, incoming, outgoing);
+                    Box::pin(async move {
+                        let ended = service.await;
+                        end(record, ended.as_ref().map(|()| &[][..]));
+                        ended
+                    })
+                }))
+            }
         }
     });
 }

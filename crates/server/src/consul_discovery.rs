@@ -33,7 +33,9 @@ use tenure_runtime::{Config, Consistency, StartError, lock, strip_scheme};
 use tokio::time::{sleep, timeout};
 
 use crate::DriverExit;
-use crate::consul_lan::{GREETING_INTERVAL, HELLO, HELLO_TIMEOUT, KNOWN_MAX, LanApi, call, resolve_seeds, trust};
+use crate::consul_lan::{
+    GREETING_INTERVAL, HELLO, HELLO_TIMEOUT, KNOWN_MAX, LanApi, call, resolve_seeds, trust,
+};
 use crate::rejoin::Rejoin;
 
 /// A member greets more often after its start, so that all others soon know it.
@@ -48,7 +50,10 @@ fn to_json((name, server): (&String, &LanServer)) -> Value {
 fn parse(server: &Value) -> Option<(String, LanServer)> {
     let text = |field: &str| server[field].as_str().filter(|it| it.len() <= 260).map(str::to_owned);
     let expect = server["Expect"].as_u64().map(|it| it as usize);
-    Some((text("Name")?, LanServer { address: text("Address")?.parse().ok()?, peer: text("Peer")?, expect }))
+    Some((
+        text("Name")?,
+        LanServer { address: text("Address")?.parse().ok()?, peer: text("Peer")?, expect },
+    ))
 }
 
 fn parse_all(servers: &Value) -> impl Iterator<Item = (String, LanServer)> {
@@ -71,7 +76,10 @@ pub(crate) async fn find_members(lan: &ConsulLan, cluster: u64) -> Servers {
     targets.extend(lan.servers.borrow().values().map(|it| it.address));
     let greet = |address| timeout(HELLO_TIMEOUT, call(lan, address, HELLO, None, Value::Null));
     let replies = join_all(targets.into_iter().map(greet)).await.into_iter().flatten().flatten();
-    replies.filter(|reply| cluster == 0 || reply["Cluster"] == cluster).filter_map(|reply| parse(&reply)).collect()
+    replies
+        .filter(|reply| cluster == 0 || reply["Cluster"] == cluster)
+        .filter_map(|reply| parse(&reply))
+        .collect()
 }
 
 impl LanApi {
@@ -87,7 +95,8 @@ impl LanApi {
 
     /// The response to a greeting. `caller` is its body, if its sender is admitted.
     pub(crate) async fn hello(&self, source: IpAddr, caller: Option<Value>) -> Value {
-        let (mut reply, is_forming) = (self.introduction(), self.lan.awaited_voters.load(Ordering::Relaxed) > 0);
+        let (mut reply, is_forming) =
+            (self.introduction(), self.lan.awaited_voters.load(Ordering::Relaxed) > 0);
         if let Some(caller) = &caller {
             reply["Servers"] = self.lan.servers.borrow().iter().map(to_json).collect();
             self.greet_soon(parse(caller).into_iter());
@@ -95,22 +104,29 @@ impl LanApi {
         let (caller, lan) = (caller.unwrap_or_default(), self.lan.clone());
         let read = move |View { machine, member, .. }: &View<'_>| {
             let status = member.status();
-            let is_caller =
-                |it: &MemberRecord| caller["Name"] == *it.name || (it.is_live() && caller["Peer"] == *it.peer);
-            let present = status
-                .members
-                .iter()
-                .find(|it| is_caller(&it.record) && (it.is_connected || it.record.id == status.member));
-            let is_missed = has_majority(&status) && present.is_none() && machine.members().any(is_caller);
+            let is_caller = |it: &MemberRecord| {
+                caller["Name"] == *it.name || (it.is_live() && caller["Peer"] == *it.peer)
+            };
+            let present = status.members.iter().find(|it| {
+                is_caller(&it.record) && (it.is_connected || it.record.id == status.member)
+            });
+            let is_missed =
+                has_majority(&status) && present.is_none() && machine.members().any(is_caller);
             let has_namesake = present.is_some_and(|it| caller["Peer"] != *it.record.peer);
-            let is_same_restore = caller["RestoredAt"].as_u64().unwrap_or(0) == machine.restored_at().0;
-            let record =
-                caller["Member"].as_u64().filter(|_| is_same_restore).and_then(|id| machine.member(MemberId(id)));
+            let is_same_restore =
+                caller["RestoredAt"].as_u64().unwrap_or(0) == machine.restored_at().0;
+            let record = caller["Member"]
+                .as_u64()
+                .filter(|_| is_same_restore)
+                .and_then(|id| machine.member(MemberId(id)));
             if let Some((name, server)) = parse(&caller)
                 && server.address.ip() == source
-                && record.is_some_and(|it| it.is_live() && *it.name == name && server.is_at(&it.peer))
+                && record
+                    .is_some_and(|it| it.is_live() && *it.name == name && server.is_at(&it.peer))
             {
-                lan.servers.send_if_modified(|all| !all.contains_key(&name) && all.insert(name, server).is_none());
+                lan.servers.send_if_modified(|all| {
+                    !all.contains_key(&name) && all.insert(name, server).is_none()
+                });
             }
             let is_complete = !is_forming && !machine.is_waiting_copy();
             [
@@ -121,7 +137,9 @@ impl LanApi {
                 ("Removed", record.is_some_and(|it| !it.is_live())),
             ]
         };
-        for (name, flag) in self.context.handle.query(Consistency::Stale, read).await.into_iter().flatten() {
+        for (name, flag) in
+            self.context.handle.query(Consistency::Stale, read).await.into_iter().flatten()
+        {
             reply[name] = flag.into();
         }
         reply
@@ -142,19 +160,31 @@ impl LanApi {
         loop {
             let next_round = sleep(GREETING_INTERVAL / if rounds < FAST_ROUNDS { 8 } else { 1 });
             let seeds = resolve_seeds(&self.lan).await;
-            let peers = self.context.handle.query(Consistency::Stale, |view| view.member.peers()).await;
             let peers =
-                peers.into_iter().flatten().flat_map(|(.., addresses)| addresses).filter_map(|it| it.parse().ok());
+                self.context.handle.query(Consistency::Stale, |view| view.member.peers()).await;
+            let peers = peers
+                .into_iter()
+                .flatten()
+                .flat_map(|(.., addresses)| addresses)
+                .filter_map(|it| it.parse().ok());
             trust(&self.lan, seeds.iter().copied().chain(peers).map(|address| address.ip()));
             let mut targets = std::mem::take(&mut *lock(&self.mentioned));
-            targets.extend(self.lan.servers.borrow().values().map(|it| it.address).chain(seeds.iter().copied()));
+            targets.extend(
+                self.lan
+                    .servers
+                    .borrow()
+                    .values()
+                    .map(|it| it.address)
+                    .chain(seeds.iter().copied()),
+            );
             targets.remove(&self.lan.address);
             let mut founders = self.removed_founders().await;
             founders.retain(|address, _| *address != self.lan.address && targets.insert(*address));
             let greet = async |address| {
                 let mut greeting = self.introduction();
                 greeting["For"] = json!(founders.get(&address));
-                let reply = timeout(HELLO_TIMEOUT, call(&self.lan, address, HELLO, None, greeting)).await;
+                let reply =
+                    timeout(HELLO_TIMEOUT, call(&self.lan, address, HELLO, None, greeting)).await;
                 Some((address, reply.ok()?.ok()?))
             };
             let mut of_members = Vec::new();
@@ -162,15 +192,19 @@ impl LanApi {
             let mut replies: FuturesUnordered<_> = targets.into_iter().map(greet).collect();
             while let Some(reply) = replies.next().await {
                 let Some((address, reply)) = reply else { continue };
-                let is_same_restore = reply["RestoredAt"].as_u64().unwrap_or(0) == self.context.identity.restored_at();
-                let clusters = [reply["Cluster"].as_u64().unwrap_or(0), self.context.identity.cluster()];
+                let is_same_restore = reply["RestoredAt"].as_u64().unwrap_or(0)
+                    == self.context.identity.restored_at();
+                let clusters =
+                    [reply["Cluster"].as_u64().unwrap_or(0), self.context.identity.cluster()];
                 if reply["Namesake"] == true && unrelated.len() < KNOWN_MAX {
                     unrelated.insert(clusters[0]);
                 }
                 if clusters.contains(&0) {
                     continue;
                 } else if clusters[0] == clusters[1] && !is_same_restore {
-                    if let Some(exit) = self.compare_restores(address, seeds.contains(&address), &reply).await {
+                    if let Some(exit) =
+                        self.compare_restores(address, seeds.contains(&address), &reply).await
+                    {
                         return exit;
                     }
                     if warned.len() < KNOWN_MAX && warned.insert(address) {
@@ -210,13 +244,20 @@ impl LanApi {
 
     /// Handles the reply of a server on the other side of a restore. Returns how this server must
     /// end, if that side has replaced its own.
-    async fn compare_restores(&self, address: SocketAddr, is_seed: bool, reply: &Value) -> Option<DriverExit> {
+    async fn compare_restores(
+        &self,
+        address: SocketAddr,
+        is_seed: bool,
+        reply: &Value,
+    ) -> Option<DriverExit> {
         let restored_at = reply["RestoredAt"].as_u64().filter(|_| reply["Serving"] == true)?;
         let handle = &self.context.handle;
 
         // This only makes a waiting copy ask an operator, so it needs no proof.
         if restored_at < self.context.identity.restored_at() {
-            if handle.query(Consistency::Stale, |view| view.machine.watches_old_cluster()).await == Ok(true) {
+            if handle.query(Consistency::Stale, |view| view.machine.watches_old_cluster()).await
+                == Ok(true)
+            {
                 self.context.clone().into_member().write_detached(Txn::of(Op::OldClusterServed));
             }
             return None;
@@ -238,9 +279,11 @@ impl LanApi {
         let is_lan_port = address.port() == self.lan.address.port()
             || self.lan.servers.borrow().values().any(|server| server.address == address);
         let is_believed = move |View { machine, .. }: &View<'_>| {
-            let is_there =
-                |member: &MemberRecord| member.peer.parse().is_ok_and(|peer: SocketAddr| peer.ip() == address.ip());
-            machine.access_mode() != AccessMode::On || (is_lan_port && machine.members().any(is_there))
+            let is_there = |member: &MemberRecord| {
+                member.peer.parse().is_ok_and(|peer: SocketAddr| peer.ip() == address.ip())
+            };
+            machine.access_mode() != AccessMode::On
+                || (is_lan_port && machine.members().any(is_there))
         };
         self.context.handle.query(Consistency::Stale, is_believed).await == Ok(true)
     }
@@ -250,10 +293,17 @@ impl LanApi {
     async fn removed_founders(&self) -> BTreeMap<SocketAddr, String> {
         let port = self.lan.address.port();
         let read = move |View { machine, .. }: &View<'_>| {
-            let is_gone = |old: &MemberRecord| !machine.members().any(|it| it.is_live() && it.name == old.name);
-            let address = |old: &MemberRecord| Some(SocketAddr::new(old.peer.parse::<SocketAddr>().ok()?.ip(), port));
+            let is_gone = |old: &MemberRecord| {
+                !machine.members().any(|it| it.is_live() && it.name == old.name)
+            };
+            let address = |old: &MemberRecord| {
+                Some(SocketAddr::new(old.peer.parse::<SocketAddr>().ok()?.ip(), port))
+            };
             let founders = machine.members().filter(|it| it.join == [0; 32] && is_gone(it));
-            founders.filter_map(|it| Some((address(it)?, it.name.to_string()))).take(KNOWN_MAX).collect()
+            founders
+                .filter_map(|it| Some((address(it)?, it.name.to_string())))
+                .take(KNOWN_MAX)
+                .collect()
         };
         self.context.handle.query(Consistency::Stale, read).await.unwrap_or_default()
     }
@@ -261,14 +311,17 @@ impl LanApi {
     /// How this server must end, if `replies` say that it was removed, and their leader confirms
     /// it.
     async fn check_removal(&self, replies: &[Value]) -> Option<DriverExit> {
-        let witnesses: Servers = replies.iter().filter(|reply| reply["Removed"] == true).filter_map(parse).collect();
+        let witnesses: Servers =
+            replies.iter().filter(|reply| reply["Removed"] == true).filter_map(parse).collect();
         let other = witnesses.values().next()?.address;
-        let peers = witnesses.iter().map(|(name, server)| (server.peer.clone(), name.clone())).collect();
+        let peers =
+            witnesses.iter().map(|(name, server)| (server.peer.clone(), name.clone())).collect();
         let reason = Rejoin::of(&self.config, &Vec::new()).ok()??.confirm_removal(peers).await?;
         // A removal is committed, so only the leader of a second cluster can be unaware of it.
         let id = MemberId(self.context.identity.member());
         let is_live = move |view: &View<'_>| view.machine.member(id).is_some_and(|it| it.is_live());
-        let read = timeout(HELLO_TIMEOUT, self.context.handle.query(Consistency::Linearizable, is_live));
+        let read =
+            timeout(HELLO_TIMEOUT, self.context.handle.query(Consistency::Linearizable, is_live));
         if self.context.has_leader() && read.await == Ok(Ok(true)) {
             return Some(self.give_way(&format!(
                 "was removed from the cluster of {other}, and has formed a second cluster with other removed servers"
@@ -285,10 +338,13 @@ impl LanApi {
             live.map(|it| (it.name.to_string(), it.peer.to_string())).collect::<BTreeMap<_, _>>()
         };
         let Ok(members) = self.context.handle.query(Consistency::Stale, read).await else { return };
-        let is_confirmed =
-            |(name, server): &(String, LanServer)| members.get(name).is_some_and(|peer| server.is_at(peer));
-        let confirmed = replies.iter().filter(|reply| parse(reply).as_ref().is_some_and(is_confirmed));
-        let mut servers: Servers = confirmed.flat_map(|reply| parse_all(&reply["Servers"])).collect();
+        let is_confirmed = |(name, server): &(String, LanServer)| {
+            members.get(name).is_some_and(|peer| server.is_at(peer))
+        };
+        let confirmed =
+            replies.iter().filter(|reply| parse(reply).as_ref().is_some_and(is_confirmed));
+        let mut servers: Servers =
+            confirmed.flat_map(|reply| parse_all(&reply["Servers"])).collect();
         replies.iter().for_each(|reply| self.greet_soon(parse_all(&reply["Servers"])));
         // Later entries win: what a server says about itself, above all if the table agrees.
         servers.extend(self.lan.servers.borrow().clone());
@@ -299,7 +355,8 @@ impl LanApi {
         }
         // Without a leader, this member's table may be outdated.
         let is_kept = |name: &String| {
-            members.contains_key(name) || (!self.context.has_leader() && direct.iter().any(|it| it.0 == *name))
+            members.contains_key(name)
+                || (!self.context.has_leader() && direct.iter().any(|it| it.0 == *name))
         };
         servers.extend(direct.iter().cloned());
         servers.retain(|name, _| is_kept(name));
@@ -308,7 +365,9 @@ impl LanApi {
         self.lan.servers.send_if_modified(|known| std::mem::replace(known, servers) != *known);
         if std::mem::replace(stored, text.clone()) != text {
             let config = self.config.clone();
-            let writing = tokio::task::spawn_blocking(move || replace_file(&config, LAN_SERVERS_FILE, text.as_bytes()));
+            let writing = tokio::task::spawn_blocking(move || {
+                replace_file(&config, LAN_SERVERS_FILE, text.as_bytes())
+            });
             if let Ok(Err(error)) = writing.await {
                 tracing::warn!("cannot store the addresses of the other servers: {error}");
             }
@@ -321,7 +380,8 @@ impl LanApi {
         let is_lone = move |View { machine, .. }: &View<'_>| {
             machine.members().count() == 1 && (is_seed || machine.access_mode() != AccessMode::On)
         };
-        self.lan.tls.is_some() && self.context.handle.query(Consistency::Stale, is_lone).await == Ok(true)
+        self.lan.tls.is_some()
+            && self.context.handle.query(Consistency::Stale, is_lone).await == Ok(true)
     }
 
     fn give_way(&self, cause: &str) -> DriverExit {

@@ -70,7 +70,9 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::founding;
-use crate::rejoin::{check_not_dialled, had_copy, has_had_peers, is_empty, set_copy_aside, store_peers};
+use crate::rejoin::{
+    check_not_dialled, had_copy, has_had_peers, is_empty, set_copy_aside, store_peers,
+};
 
 pub(crate) const HELLO: &str = "/v1/tenure/hello";
 const JOIN: &str = "/v1/tenure/join";
@@ -89,13 +91,23 @@ const CLOSED: &str = "this server's API is closed to other machines, and it has 
 
 /// Uses the name in the data directory. A container gets a new host name whenever it is created.
 pub(crate) fn keep_name(config: &mut Config) -> Result<(), StartError> {
-    if config.as_consul.is_none() || !config.cluster.is_empty() || config.join.is_some() || is_empty(config)? {
+    if config.as_consul.is_none()
+        || !config.cluster.is_empty()
+        || config.join.is_some()
+        || is_empty(config)?
+    {
         return Ok(());
     }
     // The start reports a damaged file itself.
-    let stored = tenure_replica::read_name(&mut FsDisk::open(&config.data_dir, config.fsync)?).unwrap_or_default();
-    if let Some((name, _)) = stored.filter(|(name, _)| *name != config.name.escape_default().to_string()) {
-        tracing::warn!("this node keeps the name {name} from its data directory, instead of {}", config.name);
+    let stored = tenure_replica::read_name(&mut FsDisk::open(&config.data_dir, config.fsync)?)
+        .unwrap_or_default();
+    if let Some((name, _)) =
+        stored.filter(|(name, _)| *name != config.name.escape_default().to_string())
+    {
+        tracing::warn!(
+            "this node keeps the name {name} from its data directory, instead of {}",
+            config.name
+        );
         config.name = name;
     }
     Ok(())
@@ -122,7 +134,11 @@ impl Acquaintances {
     }
 
     fn addresses(&self) -> BTreeSet<SocketAddr> {
-        self.contacted.iter().filter(|(_, at)| at.elapsed() < FORGET_AFTER).map(|(address, _)| *address).collect()
+        self.contacted
+            .iter()
+            .filter(|(_, at)| at.elapsed() < FORGET_AFTER)
+            .map(|(address, _)| *address)
+            .collect()
     }
 }
 
@@ -155,7 +171,11 @@ enum Greeting {
 
 /// Whether this server may found the cluster. `greeted` has the responses of the last round, and
 /// `contacted` the servers that it has heard from until now.
-fn may_found(own: Candidate, greeted: &BTreeMap<SocketAddr, Greeting>, contacted: &BTreeSet<SocketAddr>) -> bool {
+fn may_found(
+    own: Candidate,
+    greeted: &BTreeMap<SocketAddr, Greeting>,
+    contacted: &BTreeSet<SocketAddr>,
+) -> bool {
     let (mut waiting, mut mentioned) = (BTreeMap::from([(own.id, own)]), contacted.clone());
     for greeting in greeted.values() {
         match greeting {
@@ -167,10 +187,13 @@ fn may_found(own: Candidate, greeted: &BTreeMap<SocketAddr, Greeting>, contacted
             Greeting::Absent(_) => {}
         }
     }
-    let first = waiting.values().filter(|it| it.expect > 0).min_by_key(|it| (Reverse(it.copy_ms), it.id));
+    let first =
+        waiting.values().filter(|it| it.expect > 0).min_by_key(|it| (Reverse(it.copy_ms), it.id));
     first == Some(&own)
         && waiting.values().all(|it| waiting.len() >= it.expect)
-        && mentioned.iter().all(|address| matches!(greeted.get(address), Some(Greeting::Waiting { .. })))
+        && mentioned
+            .iter()
+            .all(|address| matches!(greeted.get(address), Some(Greeting::Waiting { .. })))
 }
 
 /// Serves the LAN port and Consul's HTTP ports until there is a member.
@@ -185,24 +208,33 @@ struct Lobby {
 
 /// Prepares the first start of a server: returns when it may found a cluster, or has put into
 /// `config` what it needs to join one.
-pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Result<(), StartError> {
+pub(crate) async fn find_cluster(
+    config: &mut Config,
+    lan: Arc<ConsulLan>,
+) -> Result<(), StartError> {
     let had_peers = has_had_peers(config);
-    let awaited = std::fs::read_to_string(config.data_dir.join(AWAITED_FILE)).ok().and_then(|it| it.parse().ok());
+    let awaited = std::fs::read_to_string(config.data_dir.join(AWAITED_FILE))
+        .ok()
+        .and_then(|it| it.parse().ok());
     lan.awaited_voters.store(awaited.unwrap_or(0), Ordering::Relaxed);
     let has_data = !is_empty(config)?;
     let copy = RestoredCopy::read(&config.data_dir).filter(|_| has_data);
     let mut expect = match copy {
         Some(copy) => lan.expect.max(copy.voters),
         // A former member with the cluster's secret rejoins by itself.
-        None if has_data || (had_peers && TrustSource::of(config).is_ok_and(|it| it.is_secure())) => return Ok(()),
+        None if has_data
+            || (had_peers && TrustSource::of(config).is_ok_and(|it| it.is_secure())) =>
+        {
+            return Ok(());
+        }
         None if had_peers || had_copy(&config.data_dir) => 0,
         None => lan.expect,
     };
     let is_alone = expect == 1 && lock(&lan.seeds).is_empty();
-    let (is_greeted, dialled) =
-        tokio::join!(async { expect == 1 && !has_data && is_greeted_by_member(config, &lan).await }, async {
-            if is_alone { check_not_dialled(config).await } else { Ok(()) }
-        },);
+    let (is_greeted, dialled) = tokio::join!(
+        async { expect == 1 && !has_data && is_greeted_by_member(config, &lan).await },
+        async { if is_alone { check_not_dialled(config).await } else { Ok(()) } },
+    );
     if is_alone || is_greeted {
         match dialled {
             Err(StartError::Dialled { caller }) => {
@@ -217,7 +249,8 @@ pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Re
     let own = Candidate { id, expect, copy_ms: copy.map(|it| it.time_ms) };
     let member = config.clone();
     let obstacle = Mutex::new(founding::first_obstacle(config).filter(|_| copy.is_none()));
-    let lobby = Arc::new(Lobby { name: config.name.clone(), lan, own, obstacle, known: Mutex::default() });
+    let lobby =
+        Arc::new(Lobby { name: config.name.clone(), lan, own, obstacle, known: Mutex::default() });
     let waiting = async {
         tokio::select! {
             found = lobby.wait(config) => found,
@@ -232,7 +265,13 @@ pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Re
 async fn is_greeted_by_member(config: &Config, lan: &Arc<ConsulLan>) -> bool {
     let known = Mutex::new(Acquaintances { is_founding: true, ..Default::default() });
     let own = Candidate { id: 0, expect: 1, copy_ms: None };
-    let lobby = Arc::new(Lobby { name: config.name.clone(), lan: lan.clone(), own, obstacle: Mutex::default(), known });
+    let lobby = Arc::new(Lobby {
+        name: config.name.clone(),
+        lan: lan.clone(),
+        own,
+        obstacle: Mutex::default(),
+        known,
+    });
     // A server on loopback is usually part of a test, which does not wait that long.
     !lan.address.ip().is_loopback()
         && serve_while(&lobby, config, sleep(GREETING_INTERVAL + ROUND_PAUSE)).await.is_ok()
@@ -240,21 +279,38 @@ async fn is_greeted_by_member(config: &Config, lan: &Arc<ConsulLan>) -> bool {
 }
 
 /// Serves the lobby's ports until `task` ends.
-async fn serve_while<T>(lobby: &Arc<Lobby>, config: &Config, task: impl Future<Output = T>) -> Result<T, StartError> {
-    let settings =
-        HttpConfig { allowed_hosts: advertise::own_names(config, ""), stop_grace: ROUND_PAUSE, ..config.http.clone() };
+async fn serve_while<T>(
+    lobby: &Arc<Lobby>,
+    config: &Config,
+    task: impl Future<Output = T>,
+) -> Result<T, StartError> {
+    let settings = HttpConfig {
+        allowed_hosts: advertise::own_names(config, ""),
+        stop_grace: ROUND_PAUSE,
+        ..config.http.clone()
+    };
     let http = HttpServer::new(Router::new(), lobby.clone(), settings);
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let (stopped, mut serving) = (stopped.map(drop).shared(), Vec::new());
     for port in &config.ports {
         let (api, flag): (Arc<dyn HttpApi>, _) = match port.protocol {
             PortProtocol::ConsulLan => (lobby.clone(), LAN_FLAG),
-            PortProtocol::Consul => (Arc::new(ClientApi { lan: lobby.lan.clone(), consul: None }), "--consul"),
+            PortProtocol::Consul => {
+                (Arc::new(ClientApi { lan: lobby.lan.clone(), consul: None }), "--consul")
+            }
             _ => continue,
         };
         let listener = advertise::listen(advertise::resolve(&port.address)?, flag)?;
-        let tls = lobby.lan.tls.as_ref().filter(|_| port.protocol == PortProtocol::ConsulLan).map(ListenerTls::of_lan);
-        serving.push(tenure_api_consul::dedicated_server(&http, api, tls).serve(listener, stopped.clone().boxed()));
+        let tls = lobby
+            .lan
+            .tls
+            .as_ref()
+            .filter(|_| port.protocol == PortProtocol::ConsulLan)
+            .map(ListenerTls::of_lan);
+        serving.push(
+            tenure_api_consul::dedicated_server(&http, api, tls)
+                .serve(listener, stopped.clone().boxed()),
+        );
     }
     Ok(tokio::join!(task.inspect(|_| drop(stop)), join_all(serving)).0)
 }
@@ -268,7 +324,9 @@ fn set_awaited_voters(config: &Config, lan: &ConsulLan, voters: usize) -> Result
     }
     let _lock = FsDisk::open(&config.data_dir, config.fsync)?;
     let stored = replace_file(config, AWAITED_FILE, voters.to_string().as_bytes());
-    stored.map_err(|error| StartError::Fault(format!("cannot write {AWAITED_FILE} in the data directory: {error}")))
+    stored.map_err(|error| {
+        StartError::Fault(format!("cannot write {AWAITED_FILE} in the data directory: {error}"))
+    })
 }
 
 /// How errors name the LAN port.
@@ -290,7 +348,8 @@ impl Lobby {
             targets.extend(lock(&self.known).addresses().into_iter().chain(mentioned));
             trust(&self.lan, targets.iter().map(SocketAddr::ip));
             let greet = async |address| (address, self.greet(address).await);
-            let greeted: BTreeMap<_, _> = join_all(targets.into_iter().map(greet)).await.into_iter().collect();
+            let greeted: BTreeMap<_, _> =
+                join_all(targets.into_iter().map(greet)).await.into_iter().collect();
             mentioned = BTreeSet::new();
             let (mut ids, mut problems) = (BTreeSet::from([self.own.id]), Vec::new());
             for (&address, greeting) in &greeted {
@@ -316,7 +375,10 @@ impl Lobby {
                 }
             }
             if self.decide_to_found(&greeted) {
-                tracing::info!("this server founds the cluster, with {} others waiting", ids.len() - 1);
+                tracing::info!(
+                    "this server founds the cluster, with {} others waiting",
+                    ids.len() - 1
+                );
                 set_awaited_voters(config, &self.lan, self.own.expect)?;
                 return check_not_dialled(config).await;
             }
@@ -330,7 +392,9 @@ impl Lobby {
                 ),
                 expect => format!("{} of the {expect} servers of `bootstrap_expect` have started", ids.len()),
             };
-            problems.extend(lock(&self.obstacle).clone().map(|reason| Alarm::NotFounded { reason }.to_string()));
+            problems.extend(
+                lock(&self.obstacle).clone().map(|reason| Alarm::NotFounded { reason }.to_string()),
+            );
             let state = [state].into_iter().chain(problems).collect::<Vec<_>>().join("; ");
             if state != logged {
                 tracing::warn!("{state}");
@@ -351,7 +415,9 @@ impl Lobby {
             Ok(Err(reason)) => return Greeting::Absent(reason),
             Err(_) => return Greeting::Starting,
         };
-        self.other_address(&reply["Address"]).into_iter().for_each(|address| lock(&self.known).add(address));
+        self.other_address(&reply["Address"])
+            .into_iter()
+            .for_each(|address| lock(&self.known).add(address));
         if self.own.copy_ms.is_some() {
             self.track_old_server(address, &reply);
         }
@@ -362,7 +428,8 @@ impl Lobby {
             Some("waiting") => {
                 let known = reply["Known"].as_array().into_iter().flatten().take(KNOWN_MAX);
                 let known = known.filter_map(|address| self.other_address(address)).collect();
-                let (id, expect, copy_ms) = (number("ID"), number("Expect") as usize, reply["Copy"].as_u64());
+                let (id, expect, copy_ms) =
+                    (number("ID"), number("Expect") as usize, reply["Copy"].as_u64());
                 Greeting::Waiting { candidate: Candidate { id, expect, copy_ms }, known }
             }
             _ => Greeting::Starting,
@@ -389,23 +456,31 @@ impl Lobby {
     /// learns of the decision.
     fn decide_to_found(&self, greeted: &BTreeMap<SocketAddr, Greeting>) -> bool {
         let mut known = lock(&self.known);
-        known.is_founding = lock(&self.obstacle).is_none() && may_found(self.own, greeted, &known.addresses());
+        known.is_founding =
+            lock(&self.obstacle).is_none() && may_found(self.own, greeted, &known.addresses());
         known.is_founding
     }
 
     /// Asks a member for a place in its cluster. The inner error is a reason to try again.
-    async fn join(&self, config: &mut Config, member: SocketAddr) -> Result<Result<(), String>, StartError> {
+    async fn join(
+        &self,
+        config: &mut Config,
+        member: SocketAddr,
+    ) -> Result<Result<(), String>, StartError> {
         let request = json!({"Name": config.name, "Peer": advertise::peer_address(config)?});
         // Any admitted node can introduce itself as a member, so only the seeds get the password.
         let is_seed = resolve_seeds(&self.lan).await.contains(&member);
         let login = self.lan.login.as_deref().filter(|_| is_seed);
-        let reply = match timeout(JOIN_TIMEOUT, call(&self.lan, member, JOIN, login, request)).await {
+        let reply = match timeout(JOIN_TIMEOUT, call(&self.lan, member, JOIN, login, request)).await
+        {
             Ok(Ok(reply)) => reply,
             Ok(Err(reason)) => return Ok(Err(reason)),
             Err(_) => return Ok(Err("it does not respond".to_owned())),
         };
         let text = |value: &Value| value.as_str().map(str::to_owned);
-        let Some(name) = text(&reply["Name"]) else { return Ok(Err("its response has no name".to_owned())) };
+        let Some(name) = text(&reply["Name"]) else {
+            return Ok(Err("its response has no name".to_owned()));
+        };
         if self.own.copy_ms.is_some() && !is_empty(config)? {
             set_copy_aside(config, &format!("the server at {member} was restored too"))?;
             RestoredCopy::forget(&config.data_dir)?;
@@ -416,7 +491,9 @@ impl Lobby {
             // With the secret and the list of its peers, the server rejoins like any other member.
             config.cluster_secret = text(&reply["Secret"]);
             let peers = reply["Peers"].as_object().into_iter().flatten();
-            let peers = peers.map(|(name, peer)| (MemberId(0), name.clone(), Vec::from_iter(text(peer)))).collect();
+            let peers = peers
+                .map(|(name, peer)| (MemberId(0), name.clone(), Vec::from_iter(text(peer))))
+                .collect();
             let _lock = FsDisk::open(&config.data_dir, config.fsync)?;
             store_peers(config, reply["Cluster"].as_u64().unwrap_or(0), &peers);
             if !has_had_peers(config) {
@@ -429,7 +506,11 @@ impl Lobby {
 }
 
 impl HttpApi for Lobby {
-    fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>> {
+    fn serve(
+        self: Arc<Self>,
+        request: Request<Body>,
+        peer: ClientInfo,
+    ) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
             if let Err(refusal) = check_key(&self.lan, &peer, request.headers()) {
                 return *refusal;
@@ -478,11 +559,17 @@ pub(crate) struct ClientApi {
 }
 
 impl HttpApi for ClientApi {
-    fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>> {
+    fn serve(
+        self: Arc<Self>,
+        request: Request<Body>,
+        peer: ClientInfo,
+    ) -> BoxFuture<'static, Response<Body>> {
         if self.lan.tls.is_some() && request.headers().contains_key(LAN_HEADER) {
             return Box::pin(std::future::ready(plain(NOT_ADMITTED, OTHER_KEY)));
         }
-        if let Some(consul) = self.consul.as_ref().filter(|_| self.lan.awaited_voters.load(Ordering::Relaxed) == 0) {
+        if let Some(consul) =
+            self.consul.as_ref().filter(|_| self.lan.awaited_voters.load(Ordering::Relaxed) == 0)
+        {
             return consul.clone().serve(request, peer);
         }
         let path = request.uri().path();
@@ -493,10 +580,12 @@ impl HttpApi for ClientApi {
             (_, Some(_)) if !peer.address.ip().to_canonical().is_loopback() => {
                 plain(StatusCode::FORBIDDEN, JOIN_LOCALLY)
             }
-            (_, Some(address)) if request.method() == Method::PUT => match self.lan.add_seed(address) {
-                Ok(()) => plain(StatusCode::OK, ""),
-                Err(reason) => plain(StatusCode::BAD_REQUEST, reason),
-            },
+            (_, Some(address)) if request.method() == Method::PUT => {
+                match self.lan.add_seed(address) {
+                    Ok(()) => plain(StatusCode::OK, ""),
+                    Err(reason) => plain(StatusCode::BAD_REQUEST, reason),
+                }
+            }
             _ => plain(StatusCode::INTERNAL_SERVER_ERROR, NO_LEADER),
         };
         Box::pin(std::future::ready(response))
@@ -517,7 +606,11 @@ pub(crate) struct LanApi {
 }
 
 impl HttpApi for LanApi {
-    fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>> {
+    fn serve(
+        self: Arc<Self>,
+        request: Request<Body>,
+        peer: ClientInfo,
+    ) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
             if let Err(refusal) = check_key(&self.lan, &peer, request.headers()) {
                 return *refusal;
@@ -525,7 +618,8 @@ impl HttpApi for LanApi {
             match request.uri().path() {
                 HELLO => {
                     let caller = read_json(request).await;
-                    let is_meant = caller["For"].as_str().is_none_or(|name| name == self.config.name);
+                    let is_meant =
+                        caller["For"].as_str().is_none_or(|name| name == self.config.name);
                     respond(
                         &self
                             .hello(
@@ -542,7 +636,10 @@ impl HttpApi for LanApi {
                     let awaited = self.lan.awaited_voters.load(Ordering::Relaxed);
                     let mut joined = self.join(call, read_json(request).await).await;
                     joined.iter_mut().for_each(|reply| reply["Awaited"] = json!(awaited));
-                    joined.map_or_else(|reason| plain(StatusCode::CONFLICT, reason), |reply| respond(&reply))
+                    joined.map_or_else(
+                        |reason| plain(StatusCode::CONFLICT, reason),
+                        |reply| respond(&reply),
+                    )
                 }
                 _ if self.lan.awaited_voters.load(Ordering::Relaxed) > 0 => {
                     plain(StatusCode::INTERNAL_SERVER_ERROR, NO_LEADER)
@@ -558,34 +655,51 @@ impl LanApi {
     /// a known server that has lost its data, returns what it needs to ask for a rejoin. The caller
     /// needs the permissions of `tenure member add`.
     async fn join(&self, call: RequestMetadata, request: Value) -> Result<Value, String> {
-        let [name, peer] = ["Name", "Peer"].map(|field| request[field].as_str().unwrap_or_default().to_owned());
+        let [name, peer] =
+            ["Name", "Peer"].map(|field| request[field].as_str().unwrap_or_default().to_owned());
         self.report_old_servers().await?;
         let listed = self.native(&call, v1::MemberListRequest {}).await?;
-        let known =
-            listed.members.iter().find(|it| it.peer == peer).or(listed.members.iter().find(|it| it.name == name));
+        let known = listed
+            .members
+            .iter()
+            .find(|it| it.peer == peer)
+            .or(listed.members.iter().find(|it| it.name == name));
         match known {
             None => {
-                let added =
-                    self.native(&call, v1::MemberAddRequest { name: name.clone(), peer, learner: false }).await?;
+                let added = self
+                    .native(
+                        &call,
+                        v1::MemberAddRequest { name: name.clone(), peer, learner: false },
+                    )
+                    .await?;
                 Ok(json!({"Name": name, "Token": added.join_token}))
             }
             Some(known) if !known.started && known.peer == peer => {
                 let invited = self.native(&call, v1::MemberTokenRequest { id: known.id }).await?;
                 Ok(json!({"Name": known.name, "Token": invited.join_token}))
             }
-            Some(known) if !known.started || known.connected || known.id == listed.member_id => Err(format!(
-                "the server at {} has the name {} or this address: each needs its own `node_name` and `ports.server`",
-                known.peer, known.name
-            )),
+            Some(known) if !known.started || known.connected || known.id == listed.member_id => {
+                Err(format!(
+                    "the server at {} has the name {} or this address: each needs its own `node_name` and `ports.server`",
+                    known.peer, known.name
+                ))
+            }
             Some(known) => {
                 let admitted = self.context.clone().admit(&call, "/tenure.v1.Members/Add").await;
                 admitted.map_err(|refusal| refusal.message().to_owned())?;
                 let secret = self.context.settings.peer_tls.get().and_then(|tls| tls.secrets());
-                let secret = secret.ok_or("the members have no cluster secret, so none can rejoin")?.to_text();
+                let secret = secret
+                    .ok_or("the members have no cluster secret, so none can rejoin")?
+                    .to_text();
                 let others = listed.members.iter().filter(|it| it.id != known.id);
                 let peers: BTreeMap<_, _> = others.map(|it| (&it.name, &it.peer)).collect();
-                tracing::warn!("the server at {peer} has no data, and may ask to rejoin as {}", known.name);
-                Ok(json!({"Name": known.name, "Secret": secret, "Cluster": listed.cluster_id, "Peers": peers}))
+                tracing::warn!(
+                    "the server at {peer} has no data, and may ask to rejoin as {}",
+                    known.name
+                );
+                Ok(
+                    json!({"Name": known.name, "Secret": secret, "Cluster": listed.cluster_id, "Peers": peers}),
+                )
             }
         }
     }
@@ -596,7 +710,12 @@ impl LanApi {
         if lock(&self.lan.old_servers).is_empty() {
             return Ok(());
         }
-        self.context.clone().into_member().write(Txn::of(Op::OldClusterServed)).await.map_err(text)?;
+        self.context
+            .clone()
+            .into_member()
+            .write(Txn::of(Op::OldClusterServed))
+            .await
+            .map_err(text)?;
         lock(&self.lan.old_servers).clear();
         Ok(())
     }
@@ -610,7 +729,11 @@ impl LanApi {
         let mut expected_before = 0;
         loop {
             let count = |view: &View<'_>| {
-                (view.member.status().voters.len(), view.machine.voters_to_restore(), view.machine.is_waiting_copy())
+                (
+                    view.member.status().voters.len(),
+                    view.machine.voters_to_restore(),
+                    view.machine.is_waiting_copy(),
+                )
             };
             let counted = self.context.handle.query(Consistency::Stale, count).await;
             let (voters, expected, is_restoring) = counted.unwrap_or((0, expected_before, true));
@@ -633,9 +756,15 @@ impl LanApi {
         }
     }
 
-    async fn native<Q: tenure_wire::Method>(&self, call: &RequestMetadata, request: Q) -> Result<Q::Reply, String> {
-        let response = self.services.unary(Q::PATH, call.clone(), request.encode_to_vec().into()).await;
-        Q::Reply::decode(response.map_err(|status| status.message)?.into_bytes()).map_err(|error| error.to_string())
+    async fn native<Q: tenure_wire::Method>(
+        &self,
+        call: &RequestMetadata,
+        request: Q,
+    ) -> Result<Q::Reply, String> {
+        let response =
+            self.services.unary(Q::PATH, call.clone(), request.encode_to_vec().into()).await;
+        Q::Reply::decode(response.map_err(|status| status.message)?.into_bytes())
+            .map_err(|error| error.to_string())
     }
 }
 
@@ -655,7 +784,11 @@ pub(crate) fn trust(lan: &ConsulLan, addresses: impl Iterator<Item = IpAddr>) {
     trusted.extend(addresses);
 }
 
-fn check_key(lan: &ConsulLan, caller: &ClientInfo, headers: &HeaderMap) -> Result<(), Box<Response<Body>>> {
+fn check_key(
+    lan: &ConsulLan,
+    caller: &ClientInfo,
+    headers: &HeaderMap,
+) -> Result<(), Box<Response<Body>>> {
     // Only a caller with a certificate has a subject.
     if (lan.tls.is_none() || caller.subject.is_some())
         && headers.get(LAN_HEADER).is_some_and(|it| *it == lan.datacenter_digest)
@@ -679,7 +812,9 @@ pub(crate) async fn handshake(tls: &LanTls, stream: TcpStream) -> io::Result<Tls
 async fn read_body(mut body: Body) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     while let Some(frame) = timeout(HELLO_TIMEOUT, body.frame()).await.ok()? {
-        bytes.extend_from_slice(frame.ok()?.data_ref().filter(|data| bytes.len() + data.len() <= BODY_MAX)?);
+        bytes.extend_from_slice(
+            frame.ok()?.data_ref().filter(|data| bytes.len() + data.len() <= BODY_MAX)?,
+        );
     }
     Some(bytes)
 }
@@ -691,7 +826,9 @@ async fn read_json(request: Request<Body>) -> Value {
 
 fn respond(value: &Value) -> Response<Body> {
     let mut response = plain(StatusCode::OK, value.to_string());
-    response.headers_mut().insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static("application/json"));
+    response
+        .headers_mut()
+        .insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static("application/json"));
     response
 }
 
@@ -703,7 +840,10 @@ pub(crate) async fn resolve_seeds(lan: &ConsulLan) -> BTreeSet<SocketAddr> {
 
 /// All addresses of these names, each of which has a port.
 pub(crate) async fn resolve_all(names: BTreeSet<String>) -> BTreeSet<SocketAddr> {
-    let found = join_all(names.into_iter().map(|name| timeout(HELLO_TIMEOUT, tokio::net::lookup_host(name)))).await;
+    let found = join_all(
+        names.into_iter().map(|name| timeout(HELLO_TIMEOUT, tokio::net::lookup_host(name))),
+    )
+    .await;
     found.into_iter().flatten().flatten().flatten().take(KNOWN_MAX).collect()
 }
 
@@ -726,8 +866,13 @@ pub(crate) async fn call_with_key(
     login: Option<&str>,
     body: Value,
 ) -> Result<Value, String> {
-    let stream = timeout(HELLO_TIMEOUT, TcpStream::connect(address)).await.map_err(|_| "no response")?.map_err(text)?;
-    let mut request = Request::put(path).header("host", address.to_string()).header(LAN_HEADER, datacenter_digest);
+    let stream = timeout(HELLO_TIMEOUT, TcpStream::connect(address))
+        .await
+        .map_err(|_| "no response")?
+        .map_err(text)?;
+    let mut request = Request::put(path)
+        .header("host", address.to_string())
+        .header(LAN_HEADER, datacenter_digest);
     if let Some(login) = login {
         request = request.header("x-consul-token", login);
     }
@@ -742,11 +887,17 @@ fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
-async fn exchange(stream: impl AsyncRead + AsyncWrite + Unpin, request: Request<Full<Bytes>>) -> Result<Value, String> {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(text)?;
+async fn exchange(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: Request<Full<Bytes>>,
+) -> Result<Value, String> {
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(text)?;
     let response = async move {
         let (head, body) = sender.send_request(request).await.map_err(text)?.into_parts();
-        let body = read_body(body.map_err(Into::into).boxed_unsync()).await.ok_or("its response is incomplete")?;
+        let body = read_body(body.map_err(Into::into).boxed_unsync())
+            .await
+            .ok_or("its response is incomplete")?;
         if head.status != StatusCode::OK {
             return Err(String::from_utf8_lossy(&body).trim().to_owned());
         }
@@ -777,9 +928,13 @@ mod tests {
     fn only_the_newest_copy_founds_a_restored_cluster() {
         let all = [(1, None), (2, Some(5)), (3, Some(6)), (4, Some(6))];
         let all = all.map(|(id, copy_ms)| Candidate { id, expect: 3, copy_ms });
-        let greeted =
-            all.map(|it| (address(it.id), Greeting::Waiting { candidate: it, known: BTreeSet::new() })).into();
-        assert_eq!(all.map(|own| may_found(own, &greeted, &BTreeSet::new())), [false, false, true, false]);
+        let greeted = all
+            .map(|it| (address(it.id), Greeting::Waiting { candidate: it, known: BTreeSet::new() }))
+            .into();
+        assert_eq!(
+            all.map(|own| may_found(own, &greeted, &BTreeSet::new())),
+            [false, false, true, false]
+        );
     }
 
     #[test]
@@ -792,7 +947,13 @@ mod tests {
             (2, 3, vec![waiting(1, 0, &[]), waiting(3, 0, &[])], vec![], true),
             (1, 0, vec![waiting(2, 0, &[])], vec![], false),
             // A server may be its own seed, and have several addresses.
-            (1, 3, vec![waiting(1, 3, &[]), waiting(2, 3, &[]), (address(9), waiting(2, 3, &[]).1)], vec![], false),
+            (
+                1,
+                3,
+                vec![waiting(1, 3, &[]), waiting(2, 3, &[]), (address(9), waiting(2, 3, &[]).1)],
+                vec![],
+                false,
+            ),
             (1, 1, vec![waiting(2, 3, &[])], vec![], false),
             (1, 1, vec![absent(2)], vec![], true),
             // Each of these may be founding a cluster at this moment.
@@ -802,7 +963,8 @@ mod tests {
             (1, 1, vec![(address(2), Greeting::Starting)], vec![], false),
             (1, 1, vec![(address(2), Greeting::Member { is_restoring: true })], vec![], false),
         ] {
-            let (greeted, contacted) = (greeted.into_iter().collect(), contacted.into_iter().map(address).collect());
+            let (greeted, contacted) =
+                (greeted.into_iter().collect(), contacted.into_iter().map(address).collect());
             assert_eq!(
                 may_found(Candidate { id: own, expect, copy_ms: None }, &greeted, &contacted),
                 expected,

@@ -16,7 +16,8 @@ use tenure_api_native::into_status;
 use tenure_certs::expiry::{CertFiles, Expiry};
 use tenure_http::pages::{CheckFuture, Health, MetricsFuture};
 use tenure_machine::{
-    AccessMode, BEGIN_OUTCOMES, FENCED_KINDS, JOB_STATES, MemberId, QUEUE_STATS_MAX, QueueStats, Usage, WAIT_BOUNDS_MS,
+    AccessMode, BEGIN_OUTCOMES, FENCED_KINDS, JOB_STATES, MemberId, QUEUE_STATS_MAX, QueueStats,
+    Usage, WAIT_BOUNDS_MS,
 };
 use tenure_replica::{Alarm, ProblemKind};
 use tenure_runtime::call::RequestMetadata;
@@ -41,13 +42,23 @@ pub(crate) async fn watch_files(context: Context, config: Config) {
     if ports.is_empty() && context.settings.audit.is_none() {
         return;
     }
-    let alarm =
-        |Expiry { file, at, has_expired }| Alarm::Certificate { file: file.display().to_string(), at, has_expired };
+    let alarm = |Expiry { file, at, has_expired }| Alarm::Certificate {
+        file: file.display().to_string(),
+        at,
+        has_expired,
+    };
     let mut reported = Vec::new();
     loop {
         let (now, within) = ((unix_ms() / 1000) as i64, config.cert_expiry_warning);
-        let check =
-            move || (ports.iter_mut().flat_map(|port| port.expiring(now, within)).collect::<BTreeSet<_>>(), ports);
+        let check = move || {
+            (
+                ports
+                    .iter_mut()
+                    .flat_map(|port| port.expiring(now, within))
+                    .collect::<BTreeSet<_>>(),
+                ports,
+            )
+        };
         // Read the files on a blocking thread, because a network file system may be slow.
         let Ok((expiring, checked)) = tokio::task::spawn_blocking(check).await else { return };
         ports = checked;
@@ -62,9 +73,15 @@ pub(crate) async fn watch_files(context: Context, config: Config) {
     }
 }
 
-async fn check(context: &Context, consistency: Consistency, holds: fn(&View<'_>) -> bool) -> Result<bool, String> {
+async fn check(
+    context: &Context,
+    consistency: Consistency,
+    holds: fn(&View<'_>) -> bool,
+) -> Result<bool, String> {
     match tokio::time::timeout(CHECK_TIMEOUT, context.query(consistency, holds)).await {
-        Ok(read) => read.map_err(|failure| tenure_api_etcd::errors::from_request_error(&failure).message),
+        Ok(read) => {
+            read.map_err(|failure| tenure_api_etcd::errors::from_request_error(&failure).message)
+        }
         Err(_) => Err("the member did not respond in time".to_owned()),
     }
 }
@@ -75,8 +92,13 @@ async fn read(context: &Context, consistency: Consistency) -> Result<(), String>
 
 /// Keeps load balancers away from a restored copy that accepts no writes yet.
 async fn has_its_voters(context: &Context) -> Result<(), String> {
-    let is_complete = check(context, Consistency::Stale, |view| !view.machine.is_waiting_copy()).await?;
-    if is_complete { Ok(()) } else { Err(tenure_replica::AdmissionError::AwaitingMembers.to_string()) }
+    let is_complete =
+        check(context, Consistency::Stale, |view| !view.machine.is_waiting_copy()).await?;
+    if is_complete {
+        Ok(())
+    } else {
+        Err(tenure_replica::AdmissionError::AwaitingMembers.to_string())
+    }
 }
 
 /// Fails until the cluster has chosen its cluster version (the version of the state machine's
@@ -85,7 +107,9 @@ async fn has_its_voters(context: &Context) -> Result<(), String> {
 /// etcd's.
 async fn cluster_version(context: &Context) -> Result<(), String> {
     match context
-        .query(Consistency::Stale, |view| view.machine.awaits_cluster_version(MemberId(view.identity.member())))
+        .query(Consistency::Stale, |view| {
+            view.machine.awaits_cluster_version(MemberId(view.identity.member()))
+        })
         .await
     {
         Ok(false) => Ok(()),
@@ -124,10 +148,15 @@ impl Health for MemberHealth {
                     cluster_version(self).await
                 }
                 // The published stats would be a second old, and a rolling replacement is faster.
-                "non_learner" => match check(self, Consistency::Stale, |view| view.member.has_vote()).await? {
-                    true => Ok(()),
-                    false => Err("this member is a learner or still catching up: it has no vote yet".to_owned()),
-                },
+                "non_learner" => {
+                    match check(self, Consistency::Stale, |view| view.member.has_vote()).await? {
+                        true => Ok(()),
+                        false => {
+                            Err("this member is a learner or still catching up: it has no vote yet"
+                                .to_owned())
+                        }
+                    }
+                }
                 // `data_corruption` always passes, because a member with corrupt data does not run.
                 _ => Ok(()),
             }
@@ -145,7 +174,9 @@ impl Health for MemberHealth {
             if counts_space && is_out_of_space(&alarms, &stats.memory) {
                 return Err("ALARM NOSPACE".to_owned());
             }
-            read(self, Consistency::stale_if(serializable)).await.map_err(|reason| format!("RANGE ERROR:{reason}"))?;
+            read(self, Consistency::stale_if(serializable))
+                .await
+                .map_err(|reason| format!("RANGE ERROR:{reason}"))?;
             if serializable { Ok(()) } else { has_its_voters(self).await }
         })
     }
@@ -153,10 +184,13 @@ impl Health for MemberHealth {
     fn metrics_for<'a>(&'a self, caller: &'a RequestMetadata) -> MetricsFuture<'a> {
         Box::pin(async move {
             let visible = self.visible_namespaces(caller).await;
-            let visible = visible.map_err(|auth_error| into_status(Box::new(from_auth_error(auth_error))))?;
+            let visible =
+                visible.map_err(|auth_error| into_status(Box::new(from_auth_error(auth_error))))?;
             Ok(visible.map(|visible| {
                 let mut out = Exposition::new();
-                namespaces(&mut out, &self.stats(), |name| visible.iter().any(|known| **known == *name));
+                namespaces(&mut out, &self.stats(), |name| {
+                    visible.iter().any(|known| **known == *name)
+                });
                 out.into_text()
             }))
         })
@@ -165,7 +199,11 @@ impl Health for MemberHealth {
     fn queue_metrics<'a>(&'a self, caller: Option<&'a RequestMetadata>) -> MetricsFuture<'a> {
         Box::pin(async move {
             let (stats, mut out) = (self.stats(), Exposition::new());
-            let visible = if let Some(caller) = caller { self.visible_queues(caller).await } else { stats.queues };
+            let visible = if let Some(caller) = caller {
+                self.visible_queues(caller).await
+            } else {
+                stats.queues
+            };
             queues(&mut out, &visible, stats.idle_ms);
             Ok(Some(out.into_text()))
         })
@@ -179,7 +217,12 @@ impl Health for MemberHealth {
         storage(out, &stats);
         primitives(out, &stats);
         let stored = stats.stored_records.unwrap_or(0) as f64;
-        out.gauge("tenure_stored_records", "Idempotency records that only the record store has.", &[], stored);
+        out.gauge(
+            "tenure_stored_records",
+            "Idempotency records that only the record store has.",
+            &[],
+            stored,
+        );
         backups(out, &stats, (self.settings.clock)());
         if let Some(peers) = self.peers.get() {
             connections(out, &peers.stats());
@@ -189,20 +232,33 @@ impl Health for MemberHealth {
         for (member, times) in handle.peer_rtt.histograms() {
             let help = "Round-Trip-Time histogram between peers.";
             let to = format!("{:x}", member.0);
-            out.histogram("etcd_network_peer_round_trip_time_seconds", help, &[("To", &to)], &times);
+            out.histogram(
+                "etcd_network_peer_round_trip_time_seconds",
+                help,
+                &[("To", &to)],
+                &times,
+            );
         }
         let load = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed) as f64;
-        let help = "Open streams and long polls that watch or observe, including those of etcd clients.";
+        let help =
+            "Open streams and long polls that watch or observe, including those of etcd clients.";
         out.gauge("tenure_watch_streams", help, &[], self.watch_streams() as f64);
         if let Some(audit) = &self.settings.audit {
             audit.metrics(out);
         }
         let metrics = &handle.metrics;
-        out.counter("tenure_requests_total", "Requests handed to the driver.", &[], load(&metrics.requests));
+        out.counter(
+            "tenure_requests_total",
+            "Requests handed to the driver.",
+            &[],
+            load(&metrics.requests),
+        );
         let help = "Requests refused because the queue was full.";
         out.counter("tenure_requests_overloaded_total", help, &[], load(&metrics.overloaded));
         let ticks = &metrics.schedules;
-        for (result, count) in [("done", &ticks.done), ("skipped", &ticks.skipped), ("refused", &ticks.refused)] {
+        for (result, count) in
+            [("done", &ticks.done), ("skipped", &ticks.skipped), ("refused", &ticks.refused)]
+        {
             let help = "Ticks of schedules that this member proposed as a leader, by result.";
             out.counter("tenure_schedule_ticks_total", help, &[("result", result)], load(count));
         }
@@ -214,7 +270,12 @@ impl Health for MemberHealth {
         let help = "The longest time for which a log entry has blocked all others since the start.";
         out.gauge("tenure_apply_duration_seconds_max", help, &[], applying.longest());
         let help = "Which version is running. 1 for 'server_version' label with current version.";
-        out.gauge("etcd_server_version", help, &[("server_version", tenure_http::pages::ETCD_VERSION)], 1.0);
+        out.gauge(
+            "etcd_server_version",
+            help,
+            &[("server_version", tenure_http::pages::ETCD_VERSION)],
+            1.0,
+        );
         let version = [("version", tenure_machine::release())];
         out.gauge("tenure_build_info", "The version of the program; always 1.", &version, 1.0);
     }
@@ -224,8 +285,12 @@ impl Health for MemberHealth {
 fn namespaces(out: &mut Exposition, stats: &MemberStats, is_visible: impl Fn(&str) -> bool) {
     type NamespaceMetric = (&'static str, &'static str, fn(&(Box<str>, Usage, u64)) -> u64);
     let all: [NamespaceMetric; 3] = [
-        ("tenure_namespace_memory_bytes", "Bytes of state of a namespace as accounted.", |it| it.1.bytes),
-        ("tenure_namespace_sessions", "Live sessions and leases of a namespace.", |it| it.1.sessions),
+        ("tenure_namespace_memory_bytes", "Bytes of state of a namespace as accounted.", |it| {
+            it.1.bytes
+        }),
+        ("tenure_namespace_sessions", "Live sessions and leases of a namespace.", |it| {
+            it.1.sessions
+        }),
         ("tenure_namespace_jobs", "Jobs of a namespace that are not finished.", |it| it.2),
     ];
     for (name, help, value_of) in all {
@@ -238,28 +303,45 @@ fn namespaces(out: &mut Exposition, stats: &MemberStats, is_visible: impl Fn(&st
 /// Twelve series for each queue.
 fn queues(out: &mut Exposition, queues: &[QueueStats], idle_ms: u64) {
     fn labels(queue: &QueueStats) -> [(&str, &str); 2] {
-        let namespace = if queue.namespace_name.is_empty() { "default" } else { &queue.namespace_name };
+        let namespace =
+            if queue.namespace_name.is_empty() { "default" } else { &queue.namespace_name };
         [("namespace", namespace), ("queue", &queue.name)]
     }
     for queue in queues {
         // How many finished jobs are kept says nothing about the queue.
         let is_exported = |(state, _): &(&str, u64)| !matches!(*state, "done" | "cancelled");
         for (state, count) in JOB_STATES.into_iter().zip(queue.jobs.states).filter(is_exported) {
-            let ([namespace, name], help) = (labels(queue), "Jobs of a queue by state. Running jobs are `leased`.");
-            out.gauge("tenure_queue_jobs", help, &[namespace, name, ("state", state)], count as f64);
+            let ([namespace, name], help) =
+                (labels(queue), "Jobs of a queue by state. Running jobs are `leased`.");
+            out.gauge(
+                "tenure_queue_jobs",
+                help,
+                &[namespace, name, ("state", state)],
+                count as f64,
+            );
         }
     }
     type QueueMetric = (&'static str, &'static str, fn(&QueueStats, u64) -> f64);
     let all: [QueueMetric; 6] = [
-        ("tenure_queue_jobs_failing", "Unfinished jobs of a queue that keep failing.", |it, _| it.jobs.failing as f64),
-        ("tenure_queue_paused", "1 if an operator or its breaker has paused a queue.", |it, _| it.is_paused.into()),
+        ("tenure_queue_jobs_failing", "Unfinished jobs of a queue that keep failing.", |it, _| {
+            it.jobs.failing as f64
+        }),
+        ("tenure_queue_paused", "1 if an operator or its breaker has paused a queue.", |it, _| {
+            it.is_paused.into()
+        }),
         (
             "tenure_queue_oldest_ready_seconds",
             "The longest time for which a job of a queue has been ready; 0 if no job is ready.",
             |it, idle_ms| seconds(it.jobs.oldest_ready_ms(idle_ms)),
         ),
-        ("tenure_queue_receivers", "Idle workers that are waiting for a job of a queue.", |it, _| it.receivers as f64),
-        ("tenure_queue_jobs_done_total", "Jobs of a queue that were acknowledged.", |it, _| it.succeeded as f64),
+        (
+            "tenure_queue_receivers",
+            "Idle workers that are waiting for a job of a queue.",
+            |it, _| it.receivers as f64,
+        ),
+        ("tenure_queue_jobs_done_total", "Jobs of a queue that were acknowledged.", |it, _| {
+            it.succeeded as f64
+        }),
         (
             "tenure_queue_attempts_failed_total",
             "Attempts in a queue that failed, or whose visibility timeout expired.",
@@ -268,7 +350,9 @@ fn queues(out: &mut Exposition, queues: &[QueueStats], idle_ms: u64) {
     ];
     for (name, help, value_of) in all {
         let add = if name.ends_with("_total") { Exposition::counter } else { Exposition::gauge };
-        queues.iter().for_each(|queue| add(out, name, help, &labels(queue), value_of(queue, idle_ms)));
+        queues
+            .iter()
+            .for_each(|queue| add(out, name, help, &labels(queue), value_of(queue, idle_ms)));
     }
 }
 
@@ -276,7 +360,11 @@ fn queues(out: &mut Exposition, queues: &[QueueStats], idle_ms: u64) {
 fn backups(out: &mut Exposition, stats: &MemberStats, now_ms: u64) {
     type BackupMetric = (&'static str, &'static str, fn(&v1::BackupStatus, u64) -> Option<u64>);
     let all: [BackupMetric; 3] = [
-        ("tenure_backup_lag_seconds", "How far a backup was behind at its last report.", |it, _| it.lag_ms),
+        (
+            "tenure_backup_lag_seconds",
+            "How far a backup was behind at its last report.",
+            |it, _| it.lag_ms,
+        ),
         (
             "tenure_backup_age_seconds",
             "The time since the newest write that a backup is known to have. It reports once a minute.",
@@ -296,10 +384,13 @@ fn backups(out: &mut Exposition, stats: &MemberStats, now_ms: u64) {
 }
 
 fn cluster_health(out: &mut Exposition, stats: &MemberStats) {
-    let (Some(status), Some((health, assessed_at))) = (&stats.status, stats.health.clone()) else { return };
+    let (Some(status), Some((health, assessed_at))) = (&stats.status, stats.health.clone()) else {
+        return;
+    };
     // A driver whose disk hangs publishes nothing, and its last judgement may be "healthy".
     let age = assessed_at.elapsed();
-    let health = if age >= STALLED_AFTER { health.stalled(&status.name, age.as_secs()) } else { health };
+    let health =
+        if age >= STALLED_AFTER { health.stalled(&status.name, age.as_secs()) } else { health };
     let help = "The health of the cluster as this member judges it: 0 healthy, 1 warning, 2 degraded, 3 unavailable.";
     out.gauge("tenure_health_level", help, &[], f64::from(health.level as u8));
     for kind in ProblemKind::ALL {
@@ -313,10 +404,16 @@ fn cluster_health(out: &mut Exposition, stats: &MemberStats) {
     let help = "How many more voters may fail before writes stop.";
     out.gauge("tenure_tolerated_failures", help, &[], health.tolerated_failures as f64);
     // While a member rejoins, it has two records. Prometheus refuses a repeated series.
-    let by_name: std::collections::BTreeMap<_, _> = status.members.iter().map(|it| (&it.record.name, it)).collect();
+    let by_name: std::collections::BTreeMap<_, _> =
+        status.members.iter().map(|it| (&it.record.name, it)).collect();
     for peer in by_name.into_values() {
         let help = "Whether a member leads, or responds to the leader and keeps up with the log.";
-        out.gauge("tenure_member_synced", help, &[("name", &peer.record.name)], f64::from(u8::from(peer.is_synced)));
+        out.gauge(
+            "tenure_member_synced",
+            help,
+            &[("name", &peer.record.name)],
+            f64::from(u8::from(peer.is_synced)),
+        );
     }
 }
 
@@ -343,11 +440,18 @@ fn consensus(out: &mut Exposition, stats: &MemberStats) {
     out.counter("etcd_server_proposals_failed_total", help, &[], stats.failed as f64);
     let help = "Messages from other members that a correct member never sends.";
     out.counter("tenure_peer_messages_impossible_total", help, &[], status.refused_messages as f64);
-    out.gauge("tenure_alarms", "Active alarms, which an operator should check.", &[], status.alarms.len() as f64);
-    let diverged = status.alarms.iter().filter(|alarm| matches!(alarm, Alarm::Diverged { .. })).count();
+    out.gauge(
+        "tenure_alarms",
+        "Active alarms, which an operator should check.",
+        &[],
+        status.alarms.len() as f64,
+    );
+    let diverged =
+        status.alarms.iter().filter(|alarm| matches!(alarm, Alarm::Diverged { .. })).count();
     let help = "Other members that have stopped because their state differs from the majority's.";
     out.gauge("tenure_diverged_members", help, &[], diverged as f64);
-    let states_differ = status.alarms.iter().any(|alarm| matches!(alarm, Alarm::StatesDiffer { .. }));
+    let states_differ =
+        status.alarms.iter().any(|alarm| matches!(alarm, Alarm::StatesDiffer { .. }));
     let help = "1 while writes are refused because no majority of the members has the same state.";
     out.gauge("tenure_states_differ", help, &[], f64::from(u8::from(states_differ)));
 }
@@ -357,15 +461,30 @@ type PeerMetric = (&'static str, &'static str, &'static str, fn(&LaneStats) -> u
 
 fn connections(out: &mut Exposition, metrics: &PeerStats) {
     let stats: [PeerMetric; 8] = [
-        ("etcd_network_peer_sent_failures_total", "The total number of send failures from peers.", "To", |it| {
-            it.dropped_full + it.dropped_down
+        (
+            "etcd_network_peer_sent_failures_total",
+            "The total number of send failures from peers.",
+            "To",
+            |it| it.dropped_full + it.dropped_down,
+        ),
+        (
+            "etcd_network_peer_sent_bytes_total",
+            "The total number of bytes sent to peers.",
+            "To",
+            |it| it.sent_bytes,
+        ),
+        (
+            "etcd_network_peer_received_bytes_total",
+            "The total number of bytes received from peers.",
+            "From",
+            |it| it.received_bytes,
+        ),
+        ("tenure_peer_messages_sent_total", "Messages sent to a member.", "to", |it| {
+            it.sent_frames
         }),
-        ("etcd_network_peer_sent_bytes_total", "The total number of bytes sent to peers.", "To", |it| it.sent_bytes),
-        ("etcd_network_peer_received_bytes_total", "The total number of bytes received from peers.", "From", |it| {
-            it.received_bytes
+        ("tenure_peer_messages_received_total", "Messages received from a member.", "from", |it| {
+            it.received_frames
         }),
-        ("tenure_peer_messages_sent_total", "Messages sent to a member.", "to", |it| it.sent_frames),
-        ("tenure_peer_messages_received_total", "Messages received from a member.", "from", |it| it.received_frames),
         (
             "tenure_peer_messages_dropped_total",
             "Messages dropped because there was no connection or the queue was full.",
@@ -373,7 +492,9 @@ fn connections(out: &mut Exposition, metrics: &PeerStats) {
             |it| it.dropped_full + it.dropped_down,
         ),
         ("tenure_peer_connects_total", "Connections made to a member.", "to", |it| it.connects),
-        ("tenure_peer_queued_bytes", "Bytes that wait to be sent to a member.", "to", |it| it.queued_bytes as u64),
+        ("tenure_peer_queued_bytes", "Bytes that wait to be sent to a member.", "to", |it| {
+            it.queued_bytes as u64
+        }),
     ];
     for (name, help, label, value_of) in stats {
         let add = if name.ends_with("_total") { Exposition::counter } else { Exposition::gauge };
@@ -388,12 +509,16 @@ fn connections(out: &mut Exposition, metrics: &PeerStats) {
     for link in &metrics.links {
         let labels = [("name", link.name.as_str()), ("address", link.address.as_str())];
         let help = "Whether there is a connection for messages to a member.";
-        out.gauge("tenure_peer_connected", help, &labels, if link.is_connected { 1.0 } else { 0.0 });
+        out.gauge(
+            "tenure_peer_connected",
+            help,
+            &labels,
+            if link.is_connected { 1.0 } else { 0.0 },
+        );
     }
     let help = "Connections from other members.";
     out.gauge("tenure_peer_connections_inbound", help, &[], metrics.inbound as f64);
-    let help =
-        "Unauthenticated connections that were closed at the connection limit, and messages for unknown members.";
+    let help = "Unauthenticated connections that were closed at the connection limit, and messages for unknown members.";
     let refused = [("reason", "inbound"), ("reason", "unknown")];
     out.counter("tenure_peer_refused_total", help, &refused[..1], metrics.inbound_excess as f64);
     out.counter("tenure_peer_refused_total", help, &refused[1..], metrics.dropped_unknown as f64);
@@ -406,10 +531,22 @@ fn primitives(out: &mut Exposition, stats: &MemberStats) {
     for (state, count) in JOB_STATES.iter().zip(jobs.states) {
         out.gauge("tenure_jobs", "Jobs of all queues by state.", &[("state", state)], count as f64);
     }
-    out.gauge("tenure_jobs_failing", "Unfinished jobs of all queues that keep failing.", &[], jobs.failing as f64);
+    out.gauge(
+        "tenure_jobs_failing",
+        "Unfinished jobs of all queues that keep failing.",
+        &[],
+        jobs.failing as f64,
+    );
     let help = "Age of the oldest ready job in all queues.";
-    out.gauge("tenure_job_oldest_ready_seconds", help, &[], seconds(jobs.oldest_ready_ms(stats.idle_ms)));
-    let help = format!("Queues that have no metrics of their own, because there are more than {QUEUE_STATS_MAX}.");
+    out.gauge(
+        "tenure_job_oldest_ready_seconds",
+        help,
+        &[],
+        seconds(jobs.oldest_ready_ms(stats.idle_ms)),
+    );
+    let help = format!(
+        "Queues that have no metrics of their own, because there are more than {QUEUE_STATS_MAX}."
+    );
     out.gauge("tenure_queues_left_out", &help, &[], stats.queues_left_out as f64);
     let help = "Jobs delivered to workers.";
     out.counter("tenure_job_deliveries_total", help, &[], counters.deliveries as f64);
@@ -431,7 +568,12 @@ fn primitives(out: &mut Exposition, stats: &MemberStats) {
         counts: counters.lock_waits.counts.into(),
         sum: seconds(counters.lock_waits.sum_ms),
     };
-    out.histogram("tenure_lock_wait_seconds", "How long callers waited for the locks that they got.", &[], &waits);
+    out.histogram(
+        "tenure_lock_wait_seconds",
+        "How long callers waited for the locks that they got.",
+        &[],
+        &waits,
+    );
 }
 
 fn seconds(ms: u64) -> f64 {
@@ -456,19 +598,36 @@ fn storage(out: &mut Exposition, stats: &MemberStats) {
     let help = "The revision of the last compaction in store.";
     out.gauge("etcd_debugging_mvcc_compact_revision", help, &[], stats.compacted as f64);
     out.gauge("tenure_memory_used_bytes", "Bytes of state as accounted.", &[], memory.used as f64);
-    out.gauge("tenure_memory_history_bytes", "Bytes that compaction could free.", &[], memory.history as f64);
-    out.gauge("tenure_memory_limit_bytes", "The value of --memory-hard-limit.", &[], memory.hard as f64);
+    out.gauge(
+        "tenure_memory_history_bytes",
+        "Bytes that compaction could free.",
+        &[],
+        memory.history as f64,
+    );
+    out.gauge(
+        "tenure_memory_limit_bytes",
+        "The value of --memory-hard-limit.",
+        &[],
+        memory.hard as f64,
+    );
     for (kind, bytes) in stats.memory_by_kind {
-        out.gauge("tenure_memory_kind_bytes", "Bytes of state by the kind of data.", &[("kind", kind)], bytes as f64);
+        out.gauge(
+            "tenure_memory_kind_bytes",
+            "Bytes of state by the kind of data.",
+            &[("kind", kind)],
+            bytes as f64,
+        );
     }
     let help = "0: normal. 1: filling up. 2: new data is refused. 3: new sessions and locks are refused too.";
     out.gauge("tenure_memory_level", help, &[], f64::from(memory.level() as u8));
     if let Some(seconds) = status.memory_full_in_s {
-        let help =
-            "Estimated time until new data is refused or, after that, sessions and locks. Absent without growth.";
+        let help = "Estimated time until new data is refused or, after that, sessions and locks. Absent without growth.";
         out.gauge("tenure_memory_full_in_seconds", help, &[], seconds as f64);
     }
-    let is_full = status.alarms.iter().any(|alarm| matches!(alarm, tenure_replica::Alarm::RequestIdsFull { .. }));
+    let is_full = status
+        .alarms
+        .iter()
+        .any(|alarm| matches!(alarm, tenure_replica::Alarm::RequestIdsFull { .. }));
     out.gauge(
         "tenure_request_ids_full",
         "Whether the table of request ids is full.",
@@ -478,24 +637,55 @@ fn storage(out: &mut Exposition, stats: &MemberStats) {
     out.gauge("tenure_sessions", "Live sessions and leases.", &[], counts.sessions as f64);
     out.gauge("tenure_locks_held", "Held locks.", &[], counts.locks_held as f64);
     out.gauge("tenure_lock_waiters", "Waiters of all locks.", &[], counts.lock_waiters as f64);
-    let help = "Calls that are waiting for anything, such as a lock, a job or another caller's result.";
+    let help =
+        "Calls that are waiting for anything, such as a lock, a job or another caller's result.";
     out.gauge("tenure_waiters", help, &[], counts.waiters as f64);
     let locks = &stats.lock_counts;
     let help = "Waits for locks that were refused because of a deadlock.";
     out.counter("tenure_lock_deadlocks_total", help, &[], locks.deadlocks as f64);
     let help = "Searches for deadlocks that gave up because there was too much to check.";
-    out.counter("tenure_lock_deadlock_searches_given_up_total", help, &[], locks.searches_given_up as f64);
-    out.gauge("tenure_remembered_requests", "Requests whose responses are remembered.", &[], counts.requests as f64);
+    out.counter(
+        "tenure_lock_deadlock_searches_given_up_total",
+        help,
+        &[],
+        locks.searches_given_up as f64,
+    );
+    out.gauge(
+        "tenure_remembered_requests",
+        "Requests whose responses are remembered.",
+        &[],
+        counts.requests as f64,
+    );
     let on_disk = (status.log_file_bytes + status.snapshot_bytes + status.record_file_bytes) as f64;
-    out.gauge("tenure_disk_used_bytes", "Bytes of the log, the newest snapshot and the record files.", &[], on_disk);
+    out.gauge(
+        "tenure_disk_used_bytes",
+        "Bytes of the log, the newest snapshot and the record files.",
+        &[],
+        on_disk,
+    );
     let (archived, bytes) = (status.archived_records as f64, status.record_file_bytes as f64);
-    out.gauge("tenure_idempotency_archived", "Finished idempotency records that are in record files.", &[], archived);
+    out.gauge(
+        "tenure_idempotency_archived",
+        "Finished idempotency records that are in record files.",
+        &[],
+        archived,
+    );
     out.gauge("tenure_idempotency_file_bytes", "Bytes of the record files.", &[], bytes);
-    out.gauge("tenure_disk_free_bytes", "Free space on the disk of the data directory.", &[], status.disk_free as f64);
+    out.gauge(
+        "tenure_disk_free_bytes",
+        "Free space on the disk of the data directory.",
+        &[],
+        status.disk_free as f64,
+    );
     let help = "Bytes of the data directory that were reread and verified in the background.";
     out.counter("tenure_scrubbed_bytes_total", help, &[], status.scrubbed_bytes as f64);
     let help = "Damaged or missing files that this member has repaired.";
     out.counter("tenure_repaired_files_total", help, &[], status.repaired_files as f64);
     out.gauge("tenure_log_segments", "Files of the log.", &[], status.log_segments as f64);
-    out.gauge("tenure_snapshot_index", "Log index of the newest snapshot.", &[], status.snapshot_index as f64);
+    out.gauge(
+        "tenure_snapshot_index",
+        "Log index of the newest snapshot.",
+        &[],
+        status.snapshot_index as f64,
+    );
 }

@@ -27,8 +27,8 @@ mod toy;
 
 pub use tenure_runtime::StartError;
 pub use tenure_runtime::config::{
-    AsEtcd, AsZooKeeper, BackupLocation, Compaction, Config, HttpConfig, PlainText, PortConfig, PortProtocol, TlsFiles,
-    TlsSettings, TlsVersion, TourBody, TourHook,
+    AsEtcd, AsZooKeeper, BackupLocation, Compaction, Config, HttpConfig, PlainText, PortConfig,
+    PortProtocol, TlsFiles, TlsSettings, TlsVersion, TourBody, TourHook,
 };
 pub use tenure_runtime::driver::disk_fs::DirectoryError;
 pub use tenure_runtime::driver::event_loop::DriverExit;

@@ -50,7 +50,8 @@ pub(crate) fn check(config: &Config) -> Result<(), StartError> {
 /// Whether a server of `consul agent` can do without its LAN port.
 fn is_lan_optional(config: &Config) -> bool {
     let lan = config.consul_lan();
-    !config.cluster.is_empty() || lan.is_some_and(|lan| lan.expect == 1 && tenure_runtime::lock(&lan.seeds).is_empty())
+    !config.cluster.is_empty()
+        || lan.is_some_and(|lan| lan.expect == 1 && tenure_runtime::lock(&lan.seeds).is_empty())
 }
 
 impl Ports {
@@ -60,7 +61,11 @@ impl Ports {
             let listen = |flag| {
                 let address = advertise::resolve(&port.address)?;
                 let listener = advertise::listen(address, flag)?;
-                let address = listener.local_addr().map_err(|error| StartError::Listen { address, flag, error })?;
+                let address = listener.local_addr().map_err(|error| StartError::Listen {
+                    address,
+                    flag,
+                    error,
+                })?;
                 Ok::<_, StartError>((address, Socket::Tcp(listener)))
             };
             let (address, socket) = match port.protocol {
@@ -77,7 +82,9 @@ impl Ports {
                     }
                     bound => bound?,
                 },
-                PortProtocol::Dns => DnsListener::bind(&port.address).await.map(|it| (it.address, Socket::Dns(it)))?,
+                PortProtocol::Dns => DnsListener::bind(&port.address)
+                    .await
+                    .map(|it| (it.address, Socket::Dns(it)))?,
             };
             ports.push(BoundPort { config: port.clone(), address, socket, tls: None });
         }
@@ -101,7 +108,12 @@ impl Ports {
     /// The numbers of these ports and of the peer ports. Health checks must not connect to them.
     pub(crate) fn numbers(&self, config: &Config) -> Result<Vec<u16>, StartError> {
         let peers = config.peer_addresses().map(advertise::resolve);
-        self.0.iter().map(|port| Ok(port.address)).chain(peers).map(|address| Ok(address?.port())).collect()
+        self.0
+            .iter()
+            .map(|port| Ok(port.address))
+            .chain(peers)
+            .map(|address| Ok(address?.port()))
+            .collect()
     }
 
     /// Loads or issues the certificates. If `is_joining`, the cluster secret arrives later.
@@ -112,19 +124,27 @@ impl Ports {
         settings: &Arc<Settings>,
         is_joining: bool,
     ) -> Result<(), StartError> {
-        let hosts = advertise::certificate_hosts(config, self.0.iter().map(|port| port.address), own_peer);
+        let hosts =
+            advertise::certificate_hosts(config, self.0.iter().map(|port| port.address), own_peer);
         let load = |listeners: &[(SocketAddr, bool)]| {
             let Some(tls) = client_tls(config, listeners) else { return Ok(None) };
             // Like etcd, a member without a cluster secret signs its own certificate. No client can
             // have one from that authority.
-            let signs_itself =
-                config.as_etcd.is_some() && tls.pair.is_none() && (!tls.client_cert_auth || tls.trusted_ca.is_some());
-            let own = signs_itself.then(Secrets::generate).transpose().map_err(StartError::Random)?;
+            let signs_itself = config.as_etcd.is_some()
+                && tls.pair.is_none()
+                && (!tls.client_cert_auth || tls.trusted_ca.is_some());
+            let own =
+                signs_itself.then(Secrets::generate).transpose().map_err(StartError::Random)?;
             let settings = settings.clone();
-            let secrets = Box::new(move || settings.peer_tls.get().and_then(|tls| tls.secrets()).or(own.clone()));
-            ListenerTls::new(tls, hosts.clone(), secrets, is_joining).map(Some).map_err(StartError::ClientTls)
+            let secrets = Box::new(move || {
+                settings.peer_tls.get().and_then(|tls| tls.secrets()).or(own.clone())
+            });
+            ListenerTls::new(tls, hosts.clone(), secrets, is_joining)
+                .map(Some)
+                .map_err(StartError::ClientTls)
         };
-        let listener = |port: &BoundPort| (port.address, port.config.accepts_plain_text(port.address));
+        let listener =
+            |port: &BoundPort| (port.address, port.config.accepts_plain_text(port.address));
         // One HTTP server serves all client ports.
         let of_clients = load(&self.of(PortProtocol::Client).map(listener).collect::<Vec<_>>())?;
         for port in &mut self.0 {
@@ -153,7 +173,8 @@ impl Ports {
         exit: &watch::Sender<Option<DriverExit>>,
     ) -> (JoinHandle<io::Result<()>>, Arc<ConsulApi>) {
         let first = |protocol| self.of(protocol).next().map(|port| port.address);
-        let addresses = ConsulAddresses { http: first(PortProtocol::Consul), dns: first(PortProtocol::Dns) };
+        let addresses =
+            ConsulAddresses { http: first(PortProtocol::Consul), dns: first(PortProtocol::Dns) };
         let consul = Arc::new(ConsulApi::new(context.clone(), config, addresses));
         http.mount(consul.clone());
         let lan = config.consul_lan();
@@ -161,15 +182,23 @@ impl Ports {
         for BoundPort { config: port, address, socket, tls } in self.0 {
             let stop = stop.clone().boxed();
             match (port.protocol, socket) {
-                (PortProtocol::Client, Socket::Tcp(listener)) => serving.push(http.serve(listener, stop)),
-                (PortProtocol::Metrics, Socket::Tcp(listener)) => serving.push(http.pages(tls).serve(listener, stop)),
+                (PortProtocol::Client, Socket::Tcp(listener)) => {
+                    serving.push(http.serve(listener, stop))
+                }
+                (PortProtocol::Metrics, Socket::Tcp(listener)) => {
+                    serving.push(http.pages(tls).serve(listener, stop))
+                }
                 (PortProtocol::Consul, Socket::Tcp(listener)) => {
                     tracing::info!("clients of Consul connect to {address}");
                     let api: Arc<dyn tenure_http::server::HttpApi> = match lan {
-                        Some(lan) => Arc::new(ClientApi { lan: lan.clone(), consul: Some(consul.clone()) }),
+                        Some(lan) => {
+                            Arc::new(ClientApi { lan: lan.clone(), consul: Some(consul.clone()) })
+                        }
                         None => consul.clone(),
                     };
-                    serving.push(tenure_api_consul::dedicated_server(http, api, tls).serve(listener, stop));
+                    serving.push(
+                        tenure_api_consul::dedicated_server(http, api, tls).serve(listener, stop),
+                    );
                 }
                 (PortProtocol::ConsulLan, Socket::Tcp(listener)) => {
                     tracing::info!("other nodes join at {address}");
@@ -183,25 +212,37 @@ impl Ports {
                     });
                     let exit = exit.clone();
                     tasks.push(tokio::spawn(
-                        api.clone().greet_servers().map(move |reason| drop(exit.send_replace(Some(reason)))),
+                        api.clone()
+                            .greet_servers()
+                            .map(move |reason| drop(exit.send_replace(Some(reason)))),
                     ));
                     tasks.push(tokio::spawn(consul.clone().run_autopilot()));
                     tasks.push(tokio::spawn(api.clone().await_voters()));
-                    serving.push(tenure_api_consul::dedicated_server(http, api, tls).serve(listener, stop));
+                    serving.push(
+                        tenure_api_consul::dedicated_server(http, api, tls).serve(listener, stop),
+                    );
                 }
                 (PortProtocol::ZooKeeper, Socket::Tcp(listener)) => {
                     tracing::info!("clients of ZooKeeper connect to {address}");
-                    let api = Arc::new(ZooKeeperApi::new(http.port(tls), address, context.clone(), config));
+                    let api = Arc::new(ZooKeeperApi::new(
+                        http.port(tls),
+                        address,
+                        context.clone(),
+                        config,
+                    ));
                     tasks.push(tokio::spawn(api.clone().run_rebalancer()));
                     serving.push(api.listen(listener, stop));
                 }
                 (_, Socket::Dns(listener)) => {
                     tracing::info!("DNS for the domain `consul` is served on {address}");
-                    tasks.push(tokio::spawn(
-                        listener.serve(http.port(None), consul.clone().resolver(http.connection_budget())),
-                    ));
+                    tasks.push(tokio::spawn(listener.serve(
+                        http.port(None),
+                        consul.clone().resolver(http.connection_budget()),
+                    )));
                 }
-                (PortProtocol::Dns, Socket::Tcp(_)) => unreachable!("`bind` gives DNS its own kind of socket"),
+                (PortProtocol::Dns, Socket::Tcp(_)) => {
+                    unreachable!("`bind` gives DNS its own kind of socket")
+                }
             }
         }
         if addresses.is_used() {

@@ -25,8 +25,8 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tenure_certs::authority::MEMBER_NAME;
 use tenure_machine::{MemberId, supported_version};
 use tenure_replica::{
-    DataLoss, Disk as _, FORK_ACCEPTED_FILE, IDENTITY_FILE, Join, RejoinRequest, RejoinResponse, is_member_file,
-    is_spare_file, is_unused, record_file,
+    DataLoss, Disk as _, FORK_ACCEPTED_FILE, IDENTITY_FILE, Join, RejoinRequest, RejoinResponse,
+    is_member_file, is_spare_file, is_unused, record_file,
 };
 use tenure_runtime::config::{ConsulLan, DEFAULT_CLUSTER_TOKEN, PEERS_FILE, SET_ASIDE_PREFIX};
 use tenure_runtime::driver::disk_fs::{FsDisk, RESERVE_FILE, replace_file};
@@ -66,12 +66,18 @@ pub(crate) type PeerList = Vec<(MemberId, String, Vec<String>)>;
 /// Stores the id of the cluster, unless it is zero, and the addresses of the other members, which
 /// the flags may lack. A damaged member cannot read them from its state.
 pub(crate) fn store_peers(config: &Config, cluster: u64, peers: &PeerList) {
-    let lines = peers.iter().filter_map(|(_, name, addresses)| Some(format!("{name}={}\n", addresses.first()?)));
+    let lines = peers
+        .iter()
+        .filter_map(|(_, name, addresses)| Some(format!("{name}={}\n", addresses.first()?)));
     let mut text: String = lines.collect();
     let cluster = Some(cluster).filter(|id| *id != 0).or_else(|| cluster_in(&read_peers(config)));
-    text.extend(cluster.filter(|_| !peers.is_empty()).map(|id| format!("{CLUSTER_LINE}{id:016x}\n")));
+    text.extend(
+        cluster.filter(|_| !peers.is_empty()).map(|id| format!("{CLUSTER_LINE}{id:016x}\n")),
+    );
     if let Err(error) = replace_file(config, PEERS_FILE, text.as_bytes()) {
-        tracing::warn!("cannot store the addresses of the other members in the data directory: {error}");
+        tracing::warn!(
+            "cannot store the addresses of the other members in the data directory: {error}"
+        );
     }
 }
 
@@ -81,7 +87,8 @@ pub(crate) fn has_had_peers(config: &Config) -> bool {
 }
 
 fn read_peers(config: &Config) -> String {
-    String::from_utf8_lossy(&fs::read(config.data_dir.join(PEERS_FILE)).unwrap_or_default()).into_owned()
+    String::from_utf8_lossy(&fs::read(config.data_dir.join(PEERS_FILE)).unwrap_or_default())
+        .into_owned()
 }
 
 fn cluster_in(peers: &str) -> Option<u64> {
@@ -133,7 +140,8 @@ impl Rejoin {
         if config.as_etcd.is_some() {
             return Ok(None);
         }
-        let (mut cluster_token, mut listed) = (config.cluster_token.clone(), static_members(config)?);
+        let (mut cluster_token, mut listed) =
+            (config.cluster_token.clone(), static_members(config)?);
         let stored = read_peers(config);
         let mut cluster = cluster_in(&stored);
         if let Some(token) = &config.join {
@@ -141,18 +149,27 @@ impl Rejoin {
             if token.name != config.name {
                 return Ok(None);
             }
-            let peer = if config.peer_advertise.is_some() { advertise::peer_address(config)? } else { token.peer };
+            let peer = if config.peer_advertise.is_some() {
+                advertise::peer_address(config)?
+            } else {
+                token.peer
+            };
             (cluster_token, cluster) = (token.cluster_token, cluster.or(Some(token.cluster)));
             listed = [token.others, vec![(token.member, token.name, peer)]].concat();
         }
         let own = listed.iter().find(|(_, name, _)| *name == config.name);
         let peer = own.map(|(.., address)| address.clone()).unwrap_or_default();
-        let known = known.iter().filter_map(|(_, name, addresses)| Some((&**name, &**addresses.first()?)));
+        let known =
+            known.iter().filter_map(|(_, name, addresses)| Some((&**name, &**addresses.first()?)));
         let all = listed.iter().map(|(_, name, address)| (&**name, &**address)).chain(known);
-        let greeted = config.consul_lan().map(|lan| lan.servers.borrow().clone()).unwrap_or_default();
+        let greeted =
+            config.consul_lan().map(|lan| lan.servers.borrow().clone()).unwrap_or_default();
         let all = all.chain(greeted.iter().map(|(name, server)| (&**name, &*server.peer)));
-        let others = all.chain(stored.lines().filter_map(|line| line.split_once('='))).filter(|it| it.0 != config.name);
-        let peers: BTreeMap<_, _> = others.map(|(name, address)| (address.to_owned(), name.to_owned())).collect();
+        let others = all
+            .chain(stored.lines().filter_map(|line| line.split_once('=')))
+            .filter(|it| it.0 != config.name);
+        let peers: BTreeMap<_, _> =
+            others.map(|(name, address)| (address.to_owned(), name.to_owned())).collect();
         if peers.is_empty() {
             return Ok(None);
         }
@@ -186,7 +203,10 @@ impl Rejoin {
 
     /// The leader's words, if it confirms that this member was removed. Asks only `peers`, which
     /// are names by address.
-    pub(crate) async fn confirm_removal(mut self, peers: BTreeMap<String, String>) -> Option<String> {
+    pub(crate) async fn confirm_removal(
+        mut self,
+        peers: BTreeMap<String, String>,
+    ) -> Option<String> {
         (self.peers, self.lan) = (peers, None);
         if let Verdict::Removed(reason) = self.request_all().await { Some(reason) } else { None }
     }
@@ -224,7 +244,8 @@ impl Rejoin {
                 }
                 Outcome::NeverStarted if may_be_new => return Ok(()),
                 Outcome::NeverStarted => {
-                    let reason = "its cluster has no member with this name that has started".to_owned();
+                    let reason =
+                        "its cluster has no member with this name that has started".to_owned();
                     return Err(StartError::Rejoin { cause: cause.to_owned(), reason });
                 }
                 Outcome::Undecided => {}
@@ -235,7 +256,12 @@ impl Rejoin {
     /// Rejoins, because the data directory is unusable for the reason `cause`: clears it, and puts
     /// a join token into `config`. Returns false, and changes nothing, if the members have not
     /// decided within a few seconds.
-    pub(crate) async fn run(&mut self, config: &mut Config, loss: DataLoss, cause: &str) -> Result<bool, StartError> {
+    pub(crate) async fn run(
+        &mut self,
+        config: &mut Config,
+        loss: DataLoss,
+        cause: &str,
+    ) -> Result<bool, StartError> {
         if self.warn_at.is_none() {
             tracing::warn!("{cause}. Asking the other members to let this one rejoin");
         }
@@ -259,14 +285,17 @@ impl Rejoin {
             Outcome::Undecided => return Ok(false),
         };
         // Without this file, a crash could leave what looks like the directory of a new cluster.
-        let peers: Vec<_> = join.peers.iter().map(|(id, name, at)| (*id, name.clone(), vec![at.clone()])).collect();
+        let peers: Vec<_> =
+            join.peers.iter().map(|(id, name, at)| (*id, name.clone(), vec![at.clone()])).collect();
         store_peers(config, join.cluster, &peers);
         let label = if self.request.loss == DataLoss::Removed {
             // Each long reboot of a spare server ends here, and must not fill its disk.
-            let earlier: Vec<_> =
-                set_aside_labels(&config.data_dir).filter(|it| it.starts_with(REMOVED_LABEL)).collect();
+            let earlier: Vec<_> = set_aside_labels(&config.data_dir)
+                .filter(|it| it.starts_with(REMOVED_LABEL))
+                .collect();
             for label in earlier.iter().rev().skip(1) {
-                let _ = fs::remove_dir_all(config.data_dir.join(format!("{SET_ASIDE_PREFIX}{label}")));
+                let _ =
+                    fs::remove_dir_all(config.data_dir.join(format!("{SET_ASIDE_PREFIX}{label}")));
             }
             format!("{REMOVED_LABEL}{}", (config.clock)())
         } else {
@@ -275,7 +304,10 @@ impl Rejoin {
         let cleared = match loss {
             DataLoss::Empty => remove_empty_log(&mut disk),
             _ => set_aside(&mut disk, &config.data_dir, label, is_replaced).map(|path| {
-                tracing::warn!("the old files are in {}: delete them when you no longer need them", path.display());
+                tracing::warn!(
+                    "the old files are in {}: delete them when you no longer need them",
+                    path.display()
+                );
             }),
         };
         let failed = |error| StartError::Rejoin {
@@ -288,10 +320,16 @@ impl Rejoin {
 
     /// Like [`Self::run`], for a directory that this release replays differently. It is intact for
     /// another release, so this gives up soon, and returns false if the members refuse.
-    pub(crate) async fn run_for_release(mut self, config: &mut Config, cause: &str) -> Result<bool, StartError> {
+    pub(crate) async fn run_for_release(
+        mut self,
+        config: &mut Config,
+        cause: &str,
+    ) -> Result<bool, StartError> {
         // No data is lost, so the usual warnings would mislead.
         self.warn_at = Some(Instant::now() + WARNING_INTERVAL);
-        tracing::warn!("{cause}. Asking the other members whether a majority of them runs this release");
+        tracing::warn!(
+            "{cause}. Asking the other members whether a majority of them runs this release"
+        );
         for _ in 0..RELEASE_ROUNDS {
             match self.run(config, DataLoss::OtherRelease, cause).await {
                 Ok(false) => {}
@@ -305,16 +343,37 @@ impl Rejoin {
         Ok(false)
     }
 
-    fn accept(&self, config: &mut Config, join: Join, restrictions: &ClientRestrictions) -> Result<(), StartError> {
-        restrictions
-            .inherit(config)
-            .map_err(|error| StartError::Fault(format!("cannot write to the data directory: {error}")))?;
+    fn accept(
+        &self,
+        config: &mut Config,
+        join: Join,
+        restrictions: &ClientRestrictions,
+    ) -> Result<(), StartError> {
+        restrictions.inherit(config).map_err(|error| {
+            StartError::Fault(format!("cannot write to the data directory: {error}"))
+        })?;
         let RejoinRequest { cluster_token, name, peer, id: member, .. } = self.request.clone();
-        let cause = if self.request.loss == DataLoss::Removed { "had been removed" } else { "has lost its data" };
-        tracing::warn!("this member {cause}. A majority has agreed that it rejoins, with the new id {:016x}", member.0);
+        let cause = if self.request.loss == DataLoss::Removed {
+            "had been removed"
+        } else {
+            "has lost its data"
+        };
+        tracing::warn!(
+            "this member {cause}. A majority has agreed that it rejoins, with the new id {:016x}",
+            member.0
+        );
         let Join { cluster, secret, peers: others } = join;
-        let token =
-            JoinToken { cluster_token, member, name, peer, cluster, secret, others, tls: false, authority: None };
+        let token = JoinToken {
+            cluster_token,
+            member,
+            name,
+            peer,
+            cluster,
+            secret,
+            others,
+            tls: false,
+            authority: None,
+        };
         config.join = Some(token.encode());
         Ok(())
     }
@@ -326,14 +385,20 @@ impl Rejoin {
         self.warn_at.get_or_insert(Instant::now() + FIRST_WARNING_AFTER);
         while Instant::now() < end {
             let reasons = match self.request_all().await {
-                Verdict::Granted(join, restrictions) => return Ok(Outcome::Granted(join, restrictions)),
-                Verdict::Removed(_) if self.lan.is_some() && self.request.loss != DataLoss::Removed => {
+                Verdict::Granted(join, restrictions) => {
+                    return Ok(Outcome::Granted(join, restrictions));
+                }
+                Verdict::Removed(_)
+                    if self.lan.is_some() && self.request.loss != DataLoss::Removed =>
+                {
                     self.request.loss = DataLoss::Removed;
                     continue;
                 }
                 Verdict::Refused(reason) | Verdict::Removed(reason) => return refused(reason),
                 Verdict::NeverStarted => return Ok(Outcome::NeverStarted),
-                Verdict::Open { is_known: false, .. } if may_be_new => return Ok(Outcome::NeverStarted),
+                Verdict::Open { is_known: false, .. } if may_be_new => {
+                    return Ok(Outcome::NeverStarted);
+                }
                 Verdict::Open { reasons, .. } => {
                     self.connected_since = None;
                     format!(
@@ -342,10 +407,15 @@ impl Rejoin {
                     )
                 }
                 Verdict::Connected => {
-                    let reason = format!("another process is connected as member `{}`", self.request.name);
-                    if self.connected_since.get_or_insert_with(Instant::now).elapsed() >= CONNECTED_TIMEOUT {
+                    let reason =
+                        format!("another process is connected as member `{}`", self.request.name);
+                    if self.connected_since.get_or_insert_with(Instant::now).elapsed()
+                        >= CONNECTED_TIMEOUT
+                    {
                         // A supervisor does not restart a process whose settings are wrong.
-                        return Err(StartError::Setting(format!("{reason}: give each member its own --name")));
+                        return Err(StartError::Setting(format!(
+                            "{reason}: give each member its own --name"
+                        )));
                     }
                     reason
                 }
@@ -373,18 +443,26 @@ impl Rejoin {
         let mut responses = FuturesUnordered::new();
         let (credentials, request) = (&self.credentials, &self.request);
         for (address, name) in self.peers.clone() {
-            responses.push(async move { (credentials.request_rejoin(&address, request).await, name, address) });
+            responses.push(async move {
+                (credentials.request_rejoin(&address, request).await, name, address)
+            });
         }
         let (mut verdict, mut is_known, mut untrusted, mut reasons) = (None, false, 0, Vec::new());
         // A refusal does not end the round, because each member raises its own alarm.
         while let Some((response, name, address)) = responses.next().await {
             let mut explain = |reason: &str| reasons.push(format!("{name} at {address}: {reason}"));
             match response {
-                Ok((RejoinResponse::Granted(join), restrictions)) => return Verdict::Granted(join, restrictions),
+                Ok((RejoinResponse::Granted(join), restrictions)) => {
+                    return Verdict::Granted(join, restrictions);
+                }
                 Ok((RejoinResponse::NeverStarted, _)) => return Verdict::NeverStarted,
-                Ok((RejoinResponse::Refused(reason), _)) => verdict = Some(Verdict::Refused(reason)),
+                Ok((RejoinResponse::Refused(reason), _)) => {
+                    verdict = Some(Verdict::Refused(reason))
+                }
                 Ok((RejoinResponse::Removed(reason), _)) => return Verdict::Removed(reason),
-                Ok((RejoinResponse::Connected, _)) => verdict = verdict.or(Some(Verdict::Connected)),
+                Ok((RejoinResponse::Connected, _)) => {
+                    verdict = verdict.or(Some(Verdict::Connected))
+                }
                 Ok((RejoinResponse::Unknown, _)) => {
                     explain("it does not know this member, or belongs to another cluster")
                 }
@@ -422,16 +500,21 @@ pub(crate) async fn check_not_dialled(config: &Config) -> Result<(), StartError>
     if !is_alone || config.peer_listen == Config::default().peer_listen || !is_empty(config)? {
         return Ok(());
     }
-    let address = advertise::resolve(&config.peer_listen).ok().filter(|address| address.port() != 0);
+    let address =
+        advertise::resolve(&config.peer_listen).ok().filter(|address| address.port() != 0);
     // Consul's `testutil` sets such a port, and gives up on a server that takes two seconds.
-    let address = address.filter(|address| !(config.as_consul.is_some() && address.ip().is_loopback()));
-    let Some(listener) = address.and_then(|it| advertise::listen(it, "--peer-listen").ok()) else { return Ok(()) };
+    let address =
+        address.filter(|address| !(config.as_consul.is_some() && address.ip().is_loopback()));
+    let Some(listener) = address.and_then(|it| advertise::listen(it, "--peer-listen").ok()) else {
+        return Ok(());
+    };
     let call = async {
         loop {
             let (mut stream, caller) = listener.accept().await.ok()?;
             // A TLS client names the server in its first packet.
             let mut hello = [0; 4096];
-            if let Ok(Ok(bytes)) = tokio::time::timeout(DIAL_WAIT / 8, stream.read(&mut hello)).await
+            if let Ok(Ok(bytes)) =
+                tokio::time::timeout(DIAL_WAIT / 8, stream.read(&mut hello)).await
                 && hello[..bytes].windows(MEMBER_NAME.len()).any(|it| it == MEMBER_NAME.as_bytes())
             {
                 return Some(caller.ip());
@@ -463,9 +546,19 @@ pub(crate) fn set_copy_aside(config: &mut Config, reason: &str) -> Result<(), St
     }
     // Without this file, an empty directory is a first start again.
     let _ = fs::remove_file(config.data_dir.join(PEERS_FILE));
-    let moved = set_aside(&mut disk, &config.data_dir, format!("{COPY_LABEL}{}", (config.clock)()), is_member_file);
-    let path = moved.map_err(|error| StartError::Fault(format!("{reason}, but it cannot be set aside: {error}")))?;
-    tracing::warn!("{reason}. All members begin with the newest copy; this one was moved to {}", path.display());
+    let moved = set_aside(
+        &mut disk,
+        &config.data_dir,
+        format!("{COPY_LABEL}{}", (config.clock)()),
+        is_member_file,
+    );
+    let path = moved.map_err(|error| {
+        StartError::Fault(format!("{reason}, but it cannot be set aside: {error}"))
+    })?;
+    tracing::warn!(
+        "{reason}. All members begin with the newest copy; this one was moved to {}",
+        path.display()
+    );
     Ok(())
 }
 
@@ -475,7 +568,9 @@ pub(crate) fn had_copy(data_dir: &Path) -> bool {
 }
 
 fn set_aside_labels(data_dir: &Path) -> impl Iterator<Item = String> {
-    file_names(data_dir).into_iter().filter_map(|name| Some(name.strip_prefix(SET_ASIDE_PREFIX)?.to_owned()))
+    file_names(data_dir)
+        .into_iter()
+        .filter_map(|name| Some(name.strip_prefix(SET_ASIDE_PREFIX)?.to_owned()))
 }
 
 /// When damaged files were set aside in this data directory, in seconds since 1970.
@@ -502,8 +597,13 @@ fn set_aside(
 ) -> io::Result<PathBuf> {
     let partial = data_dir.join(format!("{SET_ASIDE_PREFIX}partial"));
     DirBuilder::new().recursive(true).mode(0o700).create(&partial)?;
-    let sync = || [&partial, data_dir].into_iter().try_for_each(|directory| File::open(directory)?.sync_all());
-    disk.list()?.iter().filter(|name| is_spare_file(name)).try_for_each(|name| disk.remove(name))?;
+    let sync = || {
+        [&partial, data_dir].into_iter().try_for_each(|directory| File::open(directory)?.sync_all())
+    };
+    disk.list()?
+        .iter()
+        .filter(|name| is_spare_file(name))
+        .try_for_each(|name| disk.remove(name))?;
     // The identity moves first, so that the files that a crash leaves behind are never opened.
     let (identity, others): (Vec<_>, Vec<_>) =
         disk.list()?.into_iter().filter(|name| moves(name)).partition(|name| name == IDENTITY_FILE);
@@ -545,12 +645,19 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         fs::create_dir(path.join("set-aside-partial")).unwrap();
-        for name in ["set-aside-partial/identity", "identity", "diverged", "notes.txt", "records-0000000000000009"] {
+        for name in [
+            "set-aside-partial/identity",
+            "identity",
+            "diverged",
+            "notes.txt",
+            "records-0000000000000009",
+        ] {
             fs::write(path.join(name), name).unwrap();
         }
         let mut disk = FsDisk::open(path, false).unwrap();
         let old = set_aside(&mut disk, path, 7, is_replaced).unwrap();
-        let kept = ["identity", "identity.newer", "diverged"].map(|name| fs::read_to_string(old.join(name)).unwrap());
+        let kept = ["identity", "identity.newer", "diverged"]
+            .map(|name| fs::read_to_string(old.join(name)).unwrap());
         assert_eq!(kept, ["set-aside-partial/identity", "identity", "diverged"]);
         assert_eq!(disk.list().unwrap(), ["notes.txt", "records-0000000000000009"]);
         assert_eq!(set_aside_times(path), [7]);

@@ -82,7 +82,9 @@ impl Server {
     /// Like [`Self::start`], for a directory that may have been used before. If it is empty, this
     /// may take two seconds longer, and fails if an old cluster still dials this member. A server
     /// of `consul agent` first waits for the servers that it needs.
-    pub fn start_unless_dialled(mut config: Config) -> BoxFuture<'static, Result<Self, StartError>> {
+    pub fn start_unless_dialled(
+        mut config: Config,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             consul_lan::keep_name(&mut config)?;
             let lan = config.consul_lan().cloned();
@@ -110,7 +112,9 @@ impl Server {
             // The member may have taken its name from its directory or its cluster.
             config.name.clone_from(&self.config.name);
             let known = self.wanted.borrow().clone();
-            let Some(mut rejoin) = Rejoin::of(&config, &known)? else { return Err(StartError::Lost(cause)) };
+            let Some(mut rejoin) = Rejoin::of(&config, &known)? else {
+                return Err(StartError::Lost(cause));
+            };
             // Disconnect first, so that the others elect a leader at once.
             if let Some(peers) = self.peers.get() {
                 peers.stop().await;
@@ -129,7 +133,11 @@ impl Server {
     }
 
     /// Starts a member that has ended with [`DriverExit::Superseded`] again, without its copy.
-    pub fn restart_empty(self, mut config: Config, reason: String) -> BoxFuture<'static, Result<Self, StartError>> {
+    pub fn restart_empty(
+        self,
+        mut config: Config,
+        reason: String,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             self.stop().await;
             // The tasks own some of the ports.
@@ -150,11 +158,16 @@ impl Server {
                 rejoin.run_if_wiped(&mut config).await?;
             }
             let (loss, error) = match Self::launch(config.clone()).await {
-                Err(StartError::Member(error)) if error.is_data_loss() => (DataLoss::Damaged, error.into()),
+                Err(StartError::Member(error)) if error.is_data_loss() => {
+                    (DataLoss::Damaged, error.into())
+                }
                 Err(error @ StartError::JoinInterrupted) => (DataLoss::Empty, error),
                 Err(StartError::Member(error @ OpenError::OtherResult { .. })) => {
-                    let Some(rejoin) = Rejoin::of(&config, &Vec::new())? else { return Err(error.into()) };
-                    let is_granted = rejoin.run_for_release(&mut config, &error.to_string()).await?;
+                    let Some(rejoin) = Rejoin::of(&config, &Vec::new())? else {
+                        return Err(error.into());
+                    };
+                    let is_granted =
+                        rejoin.run_for_release(&mut config, &error.to_string()).await?;
                     return if is_granted { Self::launch(config).await } else { Err(error.into()) };
                 }
                 started => return started,
@@ -181,7 +194,15 @@ impl Server {
         let (own_id, is_secure) = (member.status().member, !matches!(trust, PeerSecurity::Plain));
         let was_removed = member.machine().member(own_id).is_some_and(|record| !record.is_live());
         let logins = Logins::new(&config, address).map_err(StartError::Logins)?;
-        let settings = Arc::new(settings(&config, address, &own_peer, is_secure, crash_loop, logins, audit.clone()));
+        let settings = Arc::new(settings(
+            &config,
+            address,
+            &own_peer,
+            is_secure,
+            crash_loop,
+            logins,
+            audit.clone(),
+        ));
         if let PeerSecurity::Tls(tls) = &trust {
             settings.peer_tls.get_or_init(|| tls.clone());
         }
@@ -192,9 +213,14 @@ impl Server {
 
         let checks_backup = member.is_empty() && founding::first_obstacle(&config).is_some();
         let (ready, is_ready) = oneshot::channel();
-        let (peers, (peer_list, wanted)) = (Arc::new(OnceLock::new()), tokio::sync::watch::channel(Vec::new()));
-        let transport = PeerTransport { peers: peers.clone(), peer_rtt: Arc::default(), wanted: peer_list };
-        let driver = Arc::new(Driver::start(member, disk, config.clock, transport, ready).map_err(StartError::Thread)?);
+        let (peers, (peer_list, wanted)) =
+            (Arc::new(OnceLock::new()), tokio::sync::watch::channel(Vec::new()));
+        let transport =
+            PeerTransport { peers: peers.clone(), peer_rtt: Arc::default(), wanted: peer_list };
+        let driver = Arc::new(
+            Driver::start(member, disk, config.clock, transport, ready)
+                .map_err(StartError::Thread)?,
+        );
         let (handle, budget) = (driver.handle.clone(), ConnectionBudget::unlimited());
         let context = Context { peers: peers.clone(), handle, settings, peer: None, budget };
         // `internal` is the context for the member's own requests. The APIs authenticate each
@@ -209,19 +235,31 @@ impl Server {
             wanted.clone(),
             internal.clone(),
         ));
-        let mut tasks =
-            start_tasks(&config, &internal, &driver, is_ready, is_alone && !checks_backup, may_be_called, port_numbers)
-                .await?;
+        let mut tasks = start_tasks(
+            &config,
+            &internal,
+            &driver,
+            is_ready,
+            is_alone && !checks_backup,
+            may_be_called,
+            port_numbers,
+        )
+        .await?;
         tasks.push(connecting);
-        tasks
-            .extend(checks_backup.then(|| tokio::spawn(founding::watch_backup(config.clone(), driver.handle.clone()))));
+        tasks.extend(
+            checks_backup.then(|| {
+                tokio::spawn(founding::watch_backup(config.clone(), driver.handle.clone()))
+            }),
+        );
 
-        let services = http_server(&config, &own_peer, ports.client_tls(), &context, audit.as_ref());
+        let services =
+            http_server(&config, &own_peer, ports.client_tls(), &context, audit.as_ref());
         let (stop_listeners, stopped) = oneshot::channel::<()>();
         let exit = tokio::sync::watch::Sender::new(None);
         let (listeners, consul) =
             ports.serve(&config, &context, &services, &mut tasks, stopped.map(drop).boxed(), &exit);
-        let (stop_listeners, listeners) = (Mutex::new(Some(stop_listeners)), Mutex::new(Some(listeners)));
+        let (stop_listeners, listeners) =
+            (Mutex::new(Some(stop_listeners)), Mutex::new(Some(listeners)));
         Ok(Self {
             config,
             was_removed,
@@ -249,26 +287,39 @@ impl Server {
     /// anonymous.
     pub fn in_process(
         &self,
-    ) -> impl Fn(&str, Bytes) -> BoxFuture<'static, Result<Bytes, v1::Error>> + Send + Sync + use<> {
+    ) -> impl Fn(&str, Bytes) -> BoxFuture<'static, Result<Bytes, v1::Error>> + Send + Sync + use<>
+    {
         let (services, call) = (self.services.clone(), RequestMetadata::local(Encoding::Grpc));
         move |path, message| {
             let response = services.unary(path, call.clone(), message);
-            response.map_ok(UnaryResponse::into_bytes).map_err(|status| problem::error_of(&status).into_owned()).boxed()
+            response
+                .map_ok(UnaryResponse::into_bytes)
+                .map_err(|status| problem::error_of(&status).into_owned())
+                .boxed()
         }
     }
 
     /// Waits until this member has joined, follows a leader, and uses the same cluster version as
     /// all others. Unlike `/readyz`, this does not wait for its vote.
     pub async fn ready(&self) {
-        let settled = |view: &View<'_>| !view.machine.awaits_cluster_version(MemberId(view.identity.member()));
-        while !matches!(self.driver.handle.query(Consistency::Linearizable, settled).await, Ok(true)) {
+        let settled = |view: &View<'_>| {
+            !view.machine.awaits_cluster_version(MemberId(view.identity.member()))
+        };
+        while !matches!(
+            self.driver.handle.query(Consistency::Linearizable, settled).await,
+            Ok(true)
+        ) {
             tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
     }
 
     /// The newest revision that this member knows of.
     pub async fn revision(&self) -> u64 {
-        self.driver.handle.query(Consistency::Stale, |view| view.machine.revision().0).await.unwrap_or(0)
+        self.driver
+            .handle
+            .query(Consistency::Stale, |view| view.machine.revision().0)
+            .await
+            .unwrap_or(0)
     }
 
     /// The accounted memory of this member's state, or `None` if the member does not respond.
@@ -286,19 +337,24 @@ impl Server {
 
         if !self.config.returns_after_removal() {
             return match ended {
-                DriverExit::Removed { reason, .. } | DriverExit::Lost { loss: DataLoss::Removed, reason } => {
-                    DriverExit::Fault(reason)
-                }
+                DriverExit::Removed { reason, .. }
+                | DriverExit::Lost { loss: DataLoss::Removed, reason } => DriverExit::Fault(reason),
                 ended => ended,
             };
         }
         if self.is_dismissed(&ended).await {
-            tracing::info!("an operator has removed this server. If it is started again, it rejoins");
+            tracing::info!(
+                "an operator has removed this server. If it is started again, it rejoins"
+            );
             return DriverExit::Stopped;
         }
         match ended {
-            DriverExit::Removed { .. } | DriverExit::Lost { .. } if self.consul.is_leaving() => DriverExit::Stopped,
-            DriverExit::Removed { reason, .. } => DriverExit::Lost { loss: DataLoss::Removed, reason },
+            DriverExit::Removed { .. } | DriverExit::Lost { .. } if self.consul.is_leaving() => {
+                DriverExit::Stopped
+            }
+            DriverExit::Removed { reason, .. } => {
+                DriverExit::Lost { loss: DataLoss::Removed, reason }
+            }
             ended => ended,
         }
     }
@@ -372,13 +428,18 @@ struct OpenMember {
 }
 
 impl OpenMember {
-    async fn open(config: &mut Config, trust: TrustSource, ports: &Ports) -> Result<Self, StartError> {
+    async fn open(
+        config: &mut Config,
+        trust: TrustSource,
+        ports: &Ports,
+    ) -> Result<Self, StartError> {
         let is_secure = trust.is_secure();
         let mut disk = FsDisk::open(&config.data_dir, config.fsync)?;
         as_etcd::resolve_identity(config, &mut disk).await?;
         let is_new = tenure_replica::owner_of(&mut disk, &config.name)?.is_none();
         let crash_loop = CrashLoopGuard::open(&disk, &config.data_dir)?;
-        let mut member_config = member_config(config, &mut disk, ports.address(), ports.numbers(config)?)?;
+        let mut member_config =
+            member_config(config, &mut disk, ports.address(), ports.numbers(config)?)?;
         member_config.had_copy = had_copy(&config.data_dir);
         member_config.bootstrap_with_majority &= !member_config.had_copy;
         member_config.apply_observer = crash_loop.clone();
@@ -387,19 +448,27 @@ impl OpenMember {
         let own_peer = member_config.peers.iter().find(|(id, ..)| *id == member_config.member);
         let own_peer = own_peer.map_or_else(String::new, |(.., address)| address.clone());
         let (own_id, has_token) = (member_config.member, member_config.join.is_some());
-        let mut peer_listener = match member_config.peers.len() > 1 || member_config.join.is_some() {
+        let mut peer_listener = match member_config.peers.len() > 1 || member_config.join.is_some()
+        {
             true => Some(listen_for_peers(config, is_secure)?),
             // A single member does not need the port, so another process may have it.
             false if may_have_had_peers(config, &trust, is_new) => {
-                listen_for_peers(config, is_secure).ok().inspect(|_| member_config.listens_alone = true)
+                listen_for_peers(config, is_secure)
+                    .ok()
+                    .inspect(|_| member_config.listens_alone = true)
             }
             false => None,
         };
         let opened = disk.clone();
         // Reading a directory may take seconds, and must not block the runtime.
-        let opening = tokio::task::spawn_blocking(move || Member::open(opened, member_config, clock::now()));
+        let opening =
+            tokio::task::spawn_blocking(move || Member::open(opened, member_config, clock::now()));
         let member = opening.await.map_err(|error| StartError::Fault(error.to_string()))??;
-        if member.is_empty() && member.status().voters.is_empty() && !has_token && config.as_etcd.is_none() {
+        if member.is_empty()
+            && member.status().voters.is_empty()
+            && !has_token
+            && config.as_etcd.is_none()
+        {
             return Err(StartError::JoinInterrupted);
         }
         if member.machine().cluster() != 0
@@ -478,7 +547,11 @@ async fn start_tasks(
     }
     tasks.push(tokio::spawn(missing_peers::watch(internal.handle.clone(), internal.peers.clone())));
     tasks.push(tokio::spawn(checks::run(internal.clone(), ports, config.active_checks)));
-    let store = record_store::start(internal.handle.clone(), config.record_store.clone(), config.record_store_window);
+    let store = record_store::start(
+        internal.handle.clone(),
+        config.record_store.clone(),
+        config.record_store_window,
+    );
     tasks.push(tokio::spawn(store));
     tasks.push(tokio::spawn(schedules::run(internal.clone())));
     tasks.push(tokio::spawn(tenure_runtime::tasks::load::record(internal.clone())));
@@ -489,19 +562,28 @@ async fn start_tasks(
 
 /// Opens the audit log, if there is one, and starts its thread.
 fn open_audit(config: &Config) -> Result<Option<Arc<Audit>>, StartError> {
-    let Some((audit, write_lines)) = Audit::open(config).map_err(StartError::Unavailable)? else { return Ok(None) };
+    let Some((audit, write_lines)) = Audit::open(config).map_err(StartError::Unavailable)? else {
+        return Ok(None);
+    };
     let thread = std::thread::Builder::new().name("audit".to_owned());
     thread.spawn(write_lines).map_err(StartError::Thread)?;
     Ok(Some(audit))
 }
 
 fn log_start(config: &Config, status: &Status, is_new: bool) {
-    let directory = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
-    let mebibytes =
-        (status.log_file_bytes + status.snapshot_bytes + status.record_file_bytes) as f64 / f64::from(1 << 20);
-    let state = if is_new { "which is new".to_owned() } else { format!("which has {mebibytes:.1} MiB") };
+    let directory =
+        std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
+    let mebibytes = (status.log_file_bytes + status.snapshot_bytes + status.record_file_bytes)
+        as f64
+        / f64::from(1 << 20);
+    let state =
+        if is_new { "which is new".to_owned() } else { format!("which has {mebibytes:.1} MiB") };
     let version = tenure_runtime::build::release_and_build();
-    tracing::info!("Tenure {version}, member {}, data directory {}, {state}", config.name, directory.display());
+    tracing::info!(
+        "Tenure {version}, member {}, data directory {}, {state}",
+        config.name,
+        directory.display()
+    );
 }
 
 /// Builds the HTTP server with the etcd and native services.
@@ -540,7 +622,9 @@ fn may_have_had_peers(config: &Config, trust: &TrustSource, is_new: bool) -> boo
 }
 
 fn listen_for_peers(config: &Config, is_secure: bool) -> Result<Vec<TcpListener>, StartError> {
-    let listen = |address| advertise::listen(peer_listen_address(config, address, is_secure)?, "--peer-listen");
+    let listen = |address| {
+        advertise::listen(peer_listen_address(config, address, is_secure)?, "--peer-listen")
+    };
     config.peer_addresses().map(listen).collect()
 }
 
@@ -572,7 +656,9 @@ async fn maintain_peers(
             loop {
                 match listen_for_peers(&config, tls.is_some()) {
                     Ok(listener) => break listener,
-                    Err(error) => tracing::error!("other members cannot connect: {error}; trying again"),
+                    Err(error) => {
+                        tracing::error!("other members cannot connect: {error}; trying again")
+                    }
                 }
                 tokio::time::sleep(Duration::from_secs(2)).await;
             }
@@ -583,15 +669,21 @@ async fn maintain_peers(
     let peers = Peers::start(listener, tls, PeerLimits::default(), send_event);
     let peers = context.peers.get_or_init(|| peers).clone();
     let lan = config.consul_lan();
-    let mut found = lan.map_or_else(|| tokio::sync::watch::channel(Default::default()).1, |it| it.servers.subscribe());
+    let mut found = lan.map_or_else(
+        || tokio::sync::watch::channel(Default::default()).1,
+        |it| it.servers.subscribe(),
+    );
     loop {
         let list = wanted.borrow_and_update().clone();
         // If all servers have new addresses, only their greetings lead to them. The handshake
         // checks who responds there.
         let mut dialled = list.clone();
         for (_, name, addresses) in &mut dialled {
-            let other =
-                found.borrow().get(name).map(|it: &LanServer| it.peer.clone()).filter(|it| !addresses.contains(it));
+            let other = found
+                .borrow()
+                .get(name)
+                .map(|it: &LanServer| it.peer.clone())
+                .filter(|it| !addresses.contains(it));
             addresses.extend(other);
         }
         peers.set_peers(dialled);

@@ -20,8 +20,13 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
     if config.memory_soft_limit > config.memory_hard_limit {
         return wrong("the soft memory limit is above the hard one: raise --memory-hard-limit");
     }
-    if config.tick.is_zero() || config.election_timeout < config.heartbeat * 2 || config.heartbeat < config.tick {
-        return wrong("the election timeout must be at least two heartbeats, and a heartbeat at least one tick");
+    if config.tick.is_zero()
+        || config.election_timeout < config.heartbeat * 2
+        || config.heartbeat < config.tick
+    {
+        return wrong(
+            "the election timeout must be at least two heartbeats, and a heartbeat at least one tick",
+        );
     }
     if config.max_request_bytes == 0 || config.max_request_bytes > 64 << 20 {
         return wrong("--max-request-bytes must be between 1 and 64MiB");
@@ -31,13 +36,17 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
     {
         return wrong(&reason);
     }
-    let is_label = |name: &str| name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it));
+    let is_label =
+        |name: &str| name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it));
     if !(1..64).contains(&config.consul_datacenter.len()) || !is_label(&config.consul_datacenter) {
         return wrong("--consul-datacenter must have 1 to 63 letters, digits, `-` and `_`");
     }
-    let (shortest, longest) = (config.zookeeper_min_session_timeout, config.zookeeper_max_session_timeout);
+    let (shortest, longest) =
+        (config.zookeeper_min_session_timeout, config.zookeeper_max_session_timeout);
     if shortest.as_millis() == 0 || shortest > longest || longest.as_millis() > i32::MAX as u128 {
-        return wrong("--zookeeper-min-session-timeout must be between 1ms and the maximum, which is at most 24d");
+        return wrong(
+            "--zookeeper-min-session-timeout must be between 1ms and the maximum, which is at most 24d",
+        );
     }
     if config.max_txn_ops == 0 {
         return wrong("--max-txn-ops must be at least 1");
@@ -79,7 +88,9 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
         }
     };
     if config.cluster.len() > 1 || config.join.is_some() {
-        config.peer_addresses().try_for_each(|address| peer_listen_address(config, address, is_secure).map(drop))?;
+        config
+            .peer_addresses()
+            .try_for_each(|address| peer_listen_address(config, address, is_secure).map(drop))?;
     }
     if advertise::resolve(&config.peer_listen)?.port() == 0 {
         return wrong("--peer-listen needs a fixed port, because other members must know it");
@@ -90,20 +101,24 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
 }
 
 /// The members of a statically configured cluster: id, name and address.
-pub(crate) fn static_members(config: &Config) -> Result<Vec<(MemberId, String, String)>, StartError> {
+pub(crate) fn static_members(
+    config: &Config,
+) -> Result<Vec<(MemberId, String, String)>, StartError> {
     let wrong = |reason: String| StartError::Cluster(reason);
     let mut members: Vec<(MemberId, String, String)> = Vec::new();
     for entry in &config.cluster {
-        let (name, address) = entry
-            .split_once('=')
-            .ok_or_else(|| wrong(format!("`{entry}` is not a member: use name=host:port, separated by commas")))?;
+        let (name, address) = entry.split_once('=').ok_or_else(|| {
+            wrong(format!("`{entry}` is not a member: use name=host:port, separated by commas"))
+        })?;
         let address = strip_scheme(address);
         if is_unspecified(address) {
             return Err(wrong(format!(
                 "`{entry}` is not an address where others can reach {name}: use its own address"
             )));
         }
-        if name.is_empty() || address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
+        if name.is_empty()
+            || address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err())
+        {
             return Err(wrong(format!("`{entry}` is not a member: use name=host:port")));
         }
         if members.iter().any(|(_, known, at)| known == name || at == address) {
@@ -124,15 +139,26 @@ pub(crate) fn static_members(config: &Config) -> Result<Vec<(MemberId, String, S
         own.2 = advertise::peer_address(config)?;
     }
     if !members.iter().any(|(_, name, _)| *name == config.name) {
-        return Err(wrong(format!("this member's name `{}` is not in the list: set it with --name", config.name)));
+        return Err(wrong(format!(
+            "this member's name `{}` is not in the list: set it with --name",
+            config.name
+        )));
     }
     Ok(members)
 }
 
 /// Resolves a peer listen address, if it is allowed. `is_secure` means that peers use TLS.
-pub(crate) fn peer_listen_address(config: &Config, address: &str, is_secure: bool) -> Result<SocketAddr, StartError> {
+pub(crate) fn peer_listen_address(
+    config: &Config,
+    address: &str,
+    is_secure: bool,
+) -> Result<SocketAddr, StartError> {
     let address = advertise::resolve(address)?;
-    if !address.ip().is_loopback() && !is_secure && !config.insecure && config.as_zookeeper.is_none() {
+    if !address.ip().is_loopback()
+        && !is_secure
+        && !config.insecure
+        && config.as_zookeeper.is_none()
+    {
         return Err(StartError::PeerNotLoopback { address });
     }
     Ok(address)
@@ -147,16 +173,23 @@ pub(crate) fn member_config(
     ports: Vec<u16>,
 ) -> Result<tenure_replica::Config, StartError> {
     let known = tenure_replica::owner_of(disk, &config.name)?;
-    let (mut own, mut cluster_token) = (member_id(&config.name, &config.cluster_token), config.cluster_token.clone());
+    let (mut own, mut cluster_token) =
+        (member_id(&config.name, &config.cluster_token), config.cluster_token.clone());
     let (mut peers, mut join) = (Vec::new(), None);
     if let Some(text) = &config.join {
         let token = JoinToken::decode(text).map_err(StartError::Join)?;
         if token.name != config.name {
-            let reason = format!("the token is for a member called `{}`: start it with --name {0}", token.name);
+            let reason = format!(
+                "the token is for a member called `{}`: start it with --name {0}",
+                token.name
+            );
             return Err(StartError::Join(reason));
         }
         // A member that has rejoined since then has a newer id than its token.
-        own = known.map(|(id, _)| id).filter(|id| RejoinRequest::is_new_id(*id)).unwrap_or(token.member);
+        own = known
+            .map(|(id, _)| id)
+            .filter(|id| RejoinRequest::is_new_id(*id))
+            .unwrap_or(token.member);
         join = (own == token.member).then(|| token.join());
         cluster_token = token.cluster_token;
         if !config.cluster.is_empty() {
@@ -182,7 +215,11 @@ pub(crate) fn member_config(
     let number = || getrandom::u64().map_err(StartError::Random);
     let ticks = |length: Duration| (length.as_millis() / config.tick.as_millis()).max(1);
     Ok(tenure_replica::Config {
-        data_dir: std::path::absolute(&config.data_dir).as_ref().unwrap_or(&config.data_dir).display().to_string(),
+        data_dir: std::path::absolute(&config.data_dir)
+            .as_ref()
+            .unwrap_or(&config.data_dir)
+            .display()
+            .to_string(),
         cluster_token,
         peers,
         join,
@@ -201,7 +238,8 @@ pub(crate) fn member_config(
         disk_reserve_bytes: config.disk_reserve,
         // Allow some overhead: the APIs already check the size of incoming requests, and stored
         // keys are a little longer.
-        max_request_bytes: (config.max_request_bytes as usize + MESSAGE_OVERHEAD_BYTES).min(64 << 20),
+        max_request_bytes: (config.max_request_bytes as usize + MESSAGE_OVERHEAD_BYTES)
+            .min(64 << 20),
         memory: MemoryLimits { soft: config.memory_soft_limit, hard: config.memory_hard_limit },
         autocompact: autocompact(config),
         ..tenure_replica::Config::alone(own, &config.name, number()?, random)
@@ -222,7 +260,9 @@ fn autocompact(config: &Config) -> Option<AutoCompact> {
         Some(Some(Compaction::Periodic(history))) => Some(keep(history, 0, 100)),
         // Compact only as often as etcd does: clients that paginate or reconnect rely on the
         // history.
-        Some(Some(Compaction::Revisions(revisions))) => Some(keep(Duration::from_secs(300), revisions, 100)),
+        Some(Some(Compaction::Revisions(revisions))) => {
+            Some(keep(Duration::from_secs(300), revisions, 100))
+        }
     }
 }
 
@@ -230,7 +270,9 @@ fn autocompact(config: &Config) -> Option<AutoCompact> {
 /// checks.
 pub(crate) fn max_client_connections(wanted: usize) -> usize {
     const RESERVED_FDS: u64 = 384;
-    let Some(files) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current else { return wanted };
+    let Some(files) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current else {
+        return wanted;
+    };
     wanted.min((files - RESERVED_FDS.min(files / 2)) as usize).max(1)
 }
 
@@ -243,7 +285,8 @@ mod tests {
     fn history_is_kept_as_etcd_keeps_it() {
         let kept = |compaction| {
             let as_etcd = Some(AsEtcd { compaction, ..AsEtcd::default() });
-            autocompact(&Config { as_etcd, ..Config::default() }).map(|keep| (keep.keep_ms, keep.keep_revisions))
+            autocompact(&Config { as_etcd, ..Config::default() })
+                .map(|keep| (keep.keep_ms, keep.keep_revisions))
         };
         assert_eq!(kept(None), None);
         assert_eq!(kept(Some(Compaction::Periodic(Duration::from_secs(60)))), Some((60_000, 0)));

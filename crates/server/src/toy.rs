@@ -58,12 +58,20 @@ impl Protocol for Toy {
 impl Toy {
     async fn submit(&self, receiver: &ResponseReceiver, tag: Tag, request: &str) -> Option<()> {
         let mut words = request.splitn(3, ' ');
-        let (word, key) = (words.next()?, Key::new(Space::Keys, NamespaceId::DEFAULT, words.next()?.as_bytes()));
+        let (word, key) =
+            (words.next()?, Key::new(Space::Keys, NamespaceId::DEFAULT, words.next()?.as_bytes()));
         let request = match word {
             "get" => Request::Read(Read::Get(key), Consistency::Linearizable),
             "set" => {
                 let (value, session) = (words.next()?.as_bytes().into(), SessionId(0));
-                let put = Put { key, value, session, prev: false, keep_value: false, keep_session: false };
+                let put = Put {
+                    key,
+                    value,
+                    session,
+                    prev: false,
+                    keep_value: false,
+                    keep_session: false,
+                };
                 Request::Write(Txn::of(Op::Put(put)))
             }
             "watch" => {
@@ -93,7 +101,11 @@ fn text(item: StreamItem) -> String {
     let value = |record: &Record| String::from_utf8_lossy(record.value()).into_owned();
     match item {
         StreamItem::Change(change, _) => {
-            format!("changed {} {}", String::from_utf8_lossy(change.record.name()), value(&change.record))
+            format!(
+                "changed {} {}",
+                String::from_utf8_lossy(change.record.name()),
+                value(&change.record)
+            )
         }
         StreamItem::Reply(Ok(DriverReply::Read(Ok(ReadResult::Record(record)), _))) => {
             record.as_ref().map(value).unwrap_or_default()
@@ -113,11 +125,17 @@ async fn a_protocol_needs_only_this_directory() {
     let directory = tempfile::tempdir().unwrap();
     let config = tenure_runtime::Config::local(directory.path());
     let server = crate::Server::start(config).await.unwrap();
-    let toy = Arc::new(Toy { port: Port::new(Default::default(), None), handle: server.driver.handle.clone() });
+    let toy = Arc::new(Toy {
+        port: Port::new(Default::default(), None),
+        handle: server.driver.handle.clone(),
+    });
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    tokio::spawn(async move { tenure_runtime::listener::serve(&toy, listener, std::future::pending()).await });
-    let (responses, mut requests) = tokio::net::TcpStream::connect(address).await.unwrap().into_split();
+    tokio::spawn(async move {
+        tenure_runtime::listener::serve(&toy, listener, std::future::pending()).await
+    });
+    let (responses, mut requests) =
+        tokio::net::TcpStream::connect(address).await.unwrap().into_split();
     let mut responses = BufReader::new(responses).lines();
     for (request, expected) in [
         ("get a", &[""][..]),

@@ -53,7 +53,8 @@ impl Drop for CountDrop {
 }
 
 fn put(seen: &Arc<ServiceProbe>, message: &Bytes) -> Result<Result<Bytes, CountDrop>, Status> {
-    let request = pb::PutRequest::decode(message.clone()).map_err(|error| Status::undecodable(&error))?;
+    let request =
+        pb::PutRequest::decode(message.clone()).map_err(|error| Status::undecodable(&error))?;
     match &request.key[..] {
         b"" => Err(Status::invalid_argument("etcdserver: key is not provided")),
         b"odd" => Err(Status::new(Code::Internal, "50% of \u{fc}ber\n")),
@@ -62,9 +63,13 @@ fn put(seen: &Arc<ServiceProbe>, message: &Bytes) -> Result<Result<Bytes, CountD
             Ok(Err(CountDrop(seen.clone())))
         }
         _ => {
-            let prev_kv = KeyValue { key: request.key, value: request.value, ..KeyValue::default() };
+            let prev_kv =
+                KeyValue { key: request.key, value: request.value, ..KeyValue::default() };
             let header = pb::ResponseHeader { revision: 7, ..Default::default() };
-            let reply = pb::PutResponse { header: Some(header), prev_kv: request.prev_kv.then_some(prev_kv) };
+            let reply = pb::PutResponse {
+                header: Some(header),
+                prev_kv: request.prev_kv.then_some(prev_kv),
+            };
             Ok(Ok(reply.encode_to_vec().into()))
         }
     }
@@ -76,7 +81,8 @@ fn watch_reply(revision: i64, created: bool) -> Bytes {
 }
 
 fn held() -> Status {
-    let facts = [("name".to_owned(), "held".to_owned()), ("token".to_owned(), "42".to_owned())].into();
+    let facts =
+        [("name".to_owned(), "held".to_owned()), ("token".to_owned(), "42".to_owned())].into();
     let problem = v1::Error {
         code: "HELD".into(),
         message: "`held` is held by another".into(),
@@ -109,7 +115,8 @@ fn services(seen: &Arc<ServiceProbe>) -> Router {
         }
     });
     router.unary("/etcdserverpb.KV/Range", |_, message: Bytes| async move {
-        let request = pb::RangeRequest::decode(message).map_err(|error| Status::undecodable(&error))?;
+        let request =
+            pb::RangeRequest::decode(message).map_err(|error| Status::undecodable(&error))?;
         let kv = KeyValue { value: vec![b'v'; 1024].into(), ..KeyValue::default() };
         let kvs = vec![kv; usize::try_from(request.limit).unwrap_or(0)];
         Ok(pb::RangeResponse { kvs, ..Default::default() }.encode_to_vec().into())
@@ -120,12 +127,18 @@ fn services(seen: &Arc<ServiceProbe>) -> Router {
         async move {
             let mut revision = 0;
             while let Some(message) = incoming.next().await {
-                let request = pb::WatchRequest::decode(message?).map_err(|error| Status::undecodable(&error))?;
-                let Some(pb::watch_request::RequestUnion::CreateRequest(create)) = request.request_union else {
+                let request = pb::WatchRequest::decode(message?)
+                    .map_err(|error| Status::undecodable(&error))?;
+                let Some(pb::watch_request::RequestUnion::CreateRequest(create)) =
+                    request.request_union
+                else {
                     return Err(Status::invalid_argument("only creates"));
                 };
                 if create.key == "refuse" {
-                    return Err(Status::new(Code::PermissionDenied, "etcdserver: permission denied"));
+                    return Err(Status::new(
+                        Code::PermissionDenied,
+                        "etcdserver: permission denied",
+                    ));
                 }
                 revision += 1;
                 let _ = outgoing.send(watch_reply(revision, true)).await;
@@ -133,7 +146,10 @@ fn services(seen: &Arc<ServiceProbe>) -> Router {
                     if create.key != "flood" {
                         break;
                     }
-                    let big = pb::WatchResponse { cancel_reason: "x".repeat(64 << 10), ..Default::default() };
+                    let big = pb::WatchResponse {
+                        cancel_reason: "x".repeat(64 << 10),
+                        ..Default::default()
+                    };
                     if outgoing.send(big.encode_to_vec().into()).await.is_err() {
                         break;
                     }
@@ -158,11 +174,12 @@ fn services(seen: &Arc<ServiceProbe>) -> Router {
             let mut ttl = 0;
             // Messages that arrived together get their responses together.
             while let Some(message) = next {
-                let request =
-                    pb::LeaseKeepAliveRequest::decode(message?).map_err(|error| Status::undecodable(&error))?;
+                let request = pb::LeaseKeepAliveRequest::decode(message?)
+                    .map_err(|error| Status::undecodable(&error))?;
                 ttl += 1;
                 frame(
-                    &pb::LeaseKeepAliveResponse { id: request.id, ttl, ..Default::default() }.encode_to_vec(),
+                    &pb::LeaseKeepAliveResponse { id: request.id, ttl, ..Default::default() }
+                        .encode_to_vec(),
                     &mut framed,
                 );
                 next = incoming.try_next_ready();
@@ -172,16 +189,20 @@ fn services(seen: &Arc<ServiceProbe>) -> Router {
         Ok(())
     });
     router.unary("/tenure.v1.Locks/Acquire", |_, message: Bytes| async move {
-        let request = v1::LockAcquireRequest::decode(message).map_err(|error| Status::undecodable(&error))?;
+        let request =
+            v1::LockAcquireRequest::decode(message).map_err(|error| Status::undecodable(&error))?;
         if request.name == "held" {
             return Err(held());
         }
         let replayed = request.request.is_some();
         let header = Some(v1::Header { revision: 1 << 60, replayed, ..Default::default() });
-        Ok(v1::LockAcquireReply { header, token: 1 << 60, ..Default::default() }.encode_to_vec().into())
+        Ok(v1::LockAcquireReply { header, token: 1 << 60, ..Default::default() }
+            .encode_to_vec()
+            .into())
     });
     router.unary("/tenure.v1.Locks/Get", |_, message: Bytes| async move {
-        let request = v1::LockGetRequest::decode(message).map_err(|error| Status::undecodable(&error))?;
+        let request =
+            v1::LockGetRequest::decode(message).map_err(|error| Status::undecodable(&error))?;
         let lock = v1::Lock {
             name: request.name,
             waiter_count: request.waiters_limit.unwrap_or_default().into(),
@@ -190,7 +211,8 @@ fn services(seen: &Arc<ServiceProbe>) -> Router {
         Ok(v1::LockGetReply { lock: Some(lock), ..Default::default() }.encode_to_vec().into())
     });
     router.unary("/tenure.v1.Kv/Put", |_, message: Bytes| async move {
-        let request = v1::PutRequest::decode(message).map_err(|error| Status::undecodable(&error))?;
+        let request =
+            v1::PutRequest::decode(message).map_err(|error| Status::undecodable(&error))?;
         let uuid = match request.request.and_then(|meta| meta.id) {
             Some(v1::request_meta::Id::Uuid(uuid)) => uuid,
             _ => String::new(),
@@ -286,8 +308,14 @@ struct GrpcResponse {
 
 impl GrpcResponse {
     fn status(&self) -> (String, String) {
-        let from = if self.head.headers().contains_key("grpc-status") { self.head.headers() } else { &self.trailers };
-        let text = |name| from.get(name).map(|value| value.to_str().unwrap().to_owned()).unwrap_or_default();
+        let from = if self.head.headers().contains_key("grpc-status") {
+            self.head.headers()
+        } else {
+            &self.trailers
+        };
+        let text = |name| {
+            from.get(name).map(|value| value.to_str().unwrap().to_owned()).unwrap_or_default()
+        };
         (text("grpc-status"), text("grpc-message"))
     }
 
@@ -324,7 +352,13 @@ fn create_of(key: &'static str) -> pb::WatchRequest {
 }
 
 /// Sends a request over HTTP/1.1, and returns the status, the headers in lower case and the body.
-async fn http1(address: SocketAddr, verb: &str, path: &str, headers: &str, body: &str) -> (u16, String, String) {
+async fn http1(
+    address: SocketAddr,
+    verb: &str,
+    path: &str,
+    headers: &str,
+    body: &str,
+) -> (u16, String, String) {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let len = body.len();
     let text = format!(
@@ -367,18 +401,28 @@ async fn until_closed(server: &TestServer, bytes: &[u8]) -> Vec<u8> {
 #[tokio::test]
 async fn unary_calls_of_a_real_client() {
     let server = start().await;
-    let channel =
-        tonic::transport::Endpoint::new(format!("http://{}", server.address)).unwrap().connect().await.unwrap();
+    let channel = tonic::transport::Endpoint::new(format!("http://{}", server.address))
+        .unwrap()
+        .connect()
+        .await
+        .unwrap();
     let mut client = Caller::new(channel);
     let reply = client.call(put_of("k")).await.unwrap().into_inner();
     assert_eq!(reply.prev_kv.unwrap().value, "v");
     let status = client.call(put_of("")).await.unwrap_err();
-    assert_eq!((status.code(), status.message()), (tonic::Code::InvalidArgument, "etcdserver: key is not provided"));
+    assert_eq!(
+        (status.code(), status.message()),
+        (tonic::Code::InvalidArgument, "etcdserver: key is not provided")
+    );
     let status = client.call(put_of("odd")).await.unwrap_err();
     assert_eq!(status.message(), "50% of \u{fc}ber\n");
     // An 8 MiB response exceeds the client's flow control windows.
     let mut client = client;
-    let reply = client.call(pb::RangeRequest { limit: 8192, ..Default::default() }).await.unwrap().into_inner();
+    let reply = client
+        .call(pb::RangeRequest { limit: 8192, ..Default::default() })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(reply.kvs.len(), 8192);
     let status = client.call(pb::TxnRequest::default()).await.unwrap_err();
     assert_eq!(status.message(), "unknown method Txn for service etcdserverpb.KV");
@@ -388,8 +432,11 @@ async fn unary_calls_of_a_real_client() {
 #[tokio::test]
 async fn streams_of_a_real_client() {
     let server = start().await;
-    let channel =
-        tonic::transport::Endpoint::new(format!("http://{}", server.address)).unwrap().connect().await.unwrap();
+    let channel = tonic::transport::Endpoint::new(format!("http://{}", server.address))
+        .unwrap()
+        .connect()
+        .await
+        .unwrap();
     let mut client = Caller::new(channel);
     let requests = (1..=100).map(|id| pb::LeaseKeepAliveRequest { id });
     let mut replies = client.exchange(tokio_stream::iter(requests)).await.unwrap().into_inner();
@@ -427,7 +474,11 @@ async fn bad_messages_are_refused() {
     check(vec![0, 0, 0], ("13", "unexpected EOF")).await;
     check(vec![0, 0, 0, 0, 9, 1], ("13", "unexpected EOF")).await;
     check(vec![7, 0, 0, 0, 0], ("13", "grpc: received unexpected payload format 7")).await;
-    check(vec![1, 0, 0, 0, 0], ("12", "grpc: compressed messages are not supported by this server")).await;
+    check(
+        vec![1, 0, 0, 0, 0],
+        ("12", "grpc: compressed messages are not supported by this server"),
+    )
+    .await;
     let oversize = [0, 0x7f, 0xff, 0xff, 0xff].to_vec();
     check(oversize, ("8", "grpc: received message larger than max (2147483647 vs. 2097152)")).await;
     // Send 70,000 empty fields, which are small on the wire but large when decoded.
@@ -435,7 +486,9 @@ async fn bad_messages_are_refused() {
     check(many, ("8", "grpc: received message with more than 65536 fields")).await;
     let two = [framed(&put_of("a")), framed(&put_of("b"))].concat();
     check(two, ("13", "grpc: a unary call got more than one request message")).await;
-    let reply = call(&mut client, grpc_request(path), Bytes::from_static(&[0, 0, 0, 0, 2, 0x0a, 0x7f])).await;
+    let reply =
+        call(&mut client, grpc_request(path), Bytes::from_static(&[0, 0, 0, 0, 2, 0x0a, 0x7f]))
+            .await;
     assert_eq!(reply.status().0, "13");
     // The connection still works.
     let reply = call(&mut client, grpc_request(path), framed(&put_of("k"))).await;
@@ -463,15 +516,22 @@ async fn wrong_content_types_encodings_and_timeouts() {
         let request = Request::post(path).header("content-type", kind).body(()).unwrap();
         assert_eq!(call(&mut client, request, Bytes::new()).await.head.status(), 415, "{kind}");
     }
-    let request = Request::post(path).header("content-type", "application/grpc+proto").body(()).unwrap();
+    let request =
+        Request::post(path).header("content-type", "application/grpc+proto").body(()).unwrap();
     assert_eq!(call(&mut client, request, framed(&put_of("k"))).await.status().0, "0");
     let mut request = grpc_request("/etcdserverpb.KV/Put");
     request.headers_mut().insert("grpc-encoding", "gzip".parse().unwrap());
     let reply = call(&mut client, request, framed(&put_of("k"))).await;
-    assert_eq!(reply.status(), ("12".into(), "grpc: Decompressor is not installed for grpc-encoding \"gzip\"".into()));
+    assert_eq!(
+        reply.status(),
+        ("12".into(), "grpc: Decompressor is not installed for grpc-encoding \"gzip\"".into())
+    );
     let mut request = grpc_request("/etcdserverpb.KV/Put");
     request.headers_mut().insert("grpc-timeout", "soon".parse().unwrap());
-    assert_eq!(call(&mut client, request, framed(&put_of("k"))).await.status().1, "malformed grpc-timeout");
+    assert_eq!(
+        call(&mut client, request, framed(&put_of("k"))).await.status().1,
+        "malformed grpc-timeout"
+    );
     let mut request = grpc_request("/etcdserverpb.KV/Put");
     request.headers_mut().insert("grpc-timeout", "20m".parse().unwrap());
     let reply = call(&mut client, request, framed(&put_of("never"))).await;
@@ -483,7 +543,8 @@ async fn wrong_content_types_encodings_and_timeouts() {
 async fn a_reset_or_a_lost_connection_drops_the_call() {
     let server = start().await;
     let mut client = h2_client(server.address).await;
-    let (_response, mut send) = client.send_request(grpc_request("/etcdserverpb.KV/Put"), false).unwrap();
+    let (_response, mut send) =
+        client.send_request(grpc_request("/etcdserverpb.KV/Put"), false).unwrap();
     send.send_data(framed(&put_of("never")), true).unwrap();
     server.seen.is_waiting.notified().await;
     // Other calls continue meanwhile.
@@ -496,11 +557,15 @@ async fn a_reset_or_a_lost_connection_drops_the_call() {
     let (client, connection) = h2::client::handshake(stream).await.unwrap();
     let connection = tokio::spawn(connection);
     let mut client: SendRequest<Bytes> = client.ready().await.unwrap();
-    let (_response, mut send) = client.send_request(grpc_request("/etcdserverpb.KV/Put"), false).unwrap();
+    let (_response, mut send) =
+        client.send_request(grpc_request("/etcdserverpb.KV/Put"), false).unwrap();
     send.send_data(framed(&put_of("never")), true).unwrap();
     server.seen.is_waiting.notified().await;
     connection.abort();
-    until("the call is dropped with its connection", async || server.seen.dropped.load(Ordering::SeqCst) == 2).await;
+    until("the call is dropped with its connection", async || {
+        server.seen.dropped.load(Ordering::SeqCst) == 2
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -514,7 +579,8 @@ async fn a_slow_reader_is_bounded_and_delays_no_other_call() {
     let (client, connection) = builder.handshake::<_, Bytes>(stream).await.unwrap();
     tokio::spawn(connection);
     let mut client = client.ready().await.unwrap();
-    let (response, mut send) = client.send_request(grpc_request("/etcdserverpb.Watch/Watch"), false).unwrap();
+    let (response, mut send) =
+        client.send_request(grpc_request("/etcdserverpb.Watch/Watch"), false).unwrap();
     send.send_data(framed(&create_of("flood")), false).unwrap();
     let response = response.await.unwrap();
     // The client reads nothing. So the sender stops once its queue, the client's window and the
@@ -528,7 +594,8 @@ async fn a_slow_reader_is_bounded_and_delays_no_other_call() {
         // Other calls on the connection still get responses, and each gives the sender a chance to
         // run.
         for _ in 0..20 {
-            let reply = call(&mut client, grpc_request("/etcdserverpb.KV/Put"), framed(&put_of("k"))).await;
+            let reply =
+                call(&mut client, grpc_request("/etcdserverpb.KV/Put"), framed(&put_of("k"))).await;
             assert_eq!(reply.status().0, "0");
         }
     }
@@ -549,7 +616,8 @@ async fn headers_come_before_the_first_message() {
     let server = start().await;
     let mut client = h2_client(server.address).await;
     // The client waits for the headers before it sends its first message.
-    let (response, mut send) = client.send_request(grpc_request("/etcdserverpb.Watch/Watch"), false).unwrap();
+    let (response, mut send) =
+        client.send_request(grpc_request("/etcdserverpb.Watch/Watch"), false).unwrap();
     let response = tokio::time::timeout(TIMEOUT, response).await.unwrap().unwrap();
     send.send_data(framed(&create_of("refuse")), false).unwrap();
     let reply = finish(response).await;
@@ -558,7 +626,8 @@ async fn headers_come_before_the_first_message() {
 
 #[tokio::test]
 async fn garbage_and_silence_end_the_connection() {
-    let config = HttpConfig { header_timeout: HOUR, keepalive_interval: HOUR, ..HttpConfig::default() };
+    let config =
+        HttpConfig { header_timeout: HOUR, keepalive_interval: HOUR, ..HttpConfig::default() };
     let server = start_with(config, true).await;
     let tls = b"\x16\x03\x01\x02\0\x01\0\x01\xfc\x03\x03\r\n\r\n";
     assert!(until_closed(&server, tls).await.starts_with(b"HTTP/1.1 400"));
@@ -593,12 +662,16 @@ async fn a_stop_lets_calls_finish_and_ends_streams() {
     let config = HttpConfig { stop_grace: HOUR, ..HttpConfig::default() };
     let mut server = start_with(config, true).await;
     let mut client = h2_client(server.address).await;
-    let (response, mut send) = client.send_request(grpc_request("/etcdserverpb.Watch/Watch"), false).unwrap();
+    let (response, mut send) =
+        client.send_request(grpc_request("/etcdserverpb.Watch/Watch"), false).unwrap();
     send.send_data(framed(&create_of("quiet")), false).unwrap();
     let watch = response.await.unwrap();
     let mut line = TcpStream::connect(server.address).await.unwrap();
     let body = r#"{"create_request":{"key":"YQ=="}}"#;
-    let request = format!("POST /v3/watch HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    let request = format!(
+        "POST /v3/watch HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    );
     line.write_all(request.as_bytes()).await.unwrap();
     let mut start = [0; 64];
     line.read_exact(&mut start).await.unwrap();
@@ -620,15 +693,22 @@ async fn a_stop_lets_calls_finish_and_ends_streams() {
 #[tokio::test]
 async fn etcd_json() {
     let server = start().await;
-    let (status, reply) =
-        json_call(server.address, "/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy","prevKv":true,"new":1} x"#).await;
+    let (status, reply) = json_call(
+        server.address,
+        "/v3/kv/put",
+        r#"{"key":"Zm9v","value":"YmFy","prevKv":true,"new":1} x"#,
+    )
+    .await;
     assert_eq!(
         (status, reply),
         (200, json!({"header": {"revision": "7"}, "prev_kv": {"key": "Zm9v", "value": "YmFy"}}))
     );
     // etcd's older URL prefix works too.
     let (status, reply) = json_call(server.address, "/v3beta/kv/put", "").await;
-    assert_eq!((status, reply), (400, json!({"code": 3, "message": "etcdserver: key is not provided"})));
+    assert_eq!(
+        (status, reply),
+        (400, json!({"code": 3, "message": "etcdserver: key is not provided"}))
+    );
     let (status, reply) = json_call(server.address, "/v3/nothing", "{}").await;
     assert_eq!((status, reply), (404, json!({"code": 5, "message": "Not Found"})));
     let (status, _, reply) = http1(server.address, "GET", "/v3/kv/put", "", "").await;
@@ -665,7 +745,10 @@ async fn etcd_json_streams() {
     let server = start().await;
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     let body = r#"{"create_request":{"key":"bGF0ZXI="}}"#;
-    let request = format!("POST /v3/watch HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    let request = format!(
+        "POST /v3/watch HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    );
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut text = String::new();
     // The second line of the streamed response arrives long after the request has ended.
@@ -678,32 +761,51 @@ async fn etcd_json_streams() {
     assert!(text.contains("transfer-encoding: chunked"), "{text}");
     assert!(text.contains(r#"{"result":{"header":{"revision":"1"},"created":true}}"#), "{text}");
 
-    let (status, _, reply) = http1(server.address, "POST", "/v3/lease/keepalive", "", r#"{"ID":"5"}{"ID":6}"#).await;
+    let (status, _, reply) =
+        http1(server.address, "POST", "/v3/lease/keepalive", "", r#"{"ID":"5"}{"ID":6}"#).await;
     assert_eq!(status, 200);
     assert!(reply.contains(r#""ID":"5""#) && reply.contains(r#""ID":"6""#), "{reply}");
     // An error before the first line becomes the HTTP status. A later one is in the last line.
     let refuse = r#"{"create_request":{"key":"cmVmdXNl"}}"#;
     let (status, _, reply) = http1(server.address, "POST", "/v3/watch", "", refuse).await;
     assert_eq!(status, 403);
-    assert!(reply.contains(r#"{"error":{"code":7,"message":"etcdserver: permission denied"}}"#), "{reply}");
+    assert!(
+        reply.contains(r#"{"error":{"code":7,"message":"etcdserver: permission denied"}}"#),
+        "{reply}"
+    );
     let fail = r#"{"create_request":{"key":"ZmFpbA=="}}"#;
     let (status, _, reply) = http1(server.address, "POST", "/v3/watch", "", fail).await;
     assert!(status == 200 && reply.contains(r#"{"error":{"code":14"#), "{status} {reply}");
-    let (status, head, reply) = http1(server.address, "POST", "/v3/watch", "accept: text/event-stream\r\n", fail).await;
+    let (status, head, reply) =
+        http1(server.address, "POST", "/v3/watch", "accept: text/event-stream\r\n", fail).await;
     assert!(status == 200 && head.contains("content-type: text/event-stream"), "{head}");
-    assert!(reply.contains("data: {\"header\"") && reply.contains("event: error\ndata: {\"code\":14"), "{reply}");
+    assert!(
+        reply.contains("data: {\"header\"") && reply.contains("event: error\ndata: {\"code\":14"),
+        "{reply}"
+    );
 }
 
 #[tokio::test]
 async fn native_json() {
     let server = start().await;
-    let (status, reply) = json_call(server.address, "/v1/locks:acquire", r#"{"name":"a","wait_ms":"5"}"#).await;
+    let (status, reply) =
+        json_call(server.address, "/v1/locks:acquire", r#"{"name":"a","wait_ms":"5"}"#).await;
     let token = (1_u64 << 60).to_string();
-    assert_eq!((status, &reply["token"], &reply["header"]["revision"]), (200, &json!(token), &json!(token)));
-    assert_eq!((&reply["session"], &reply["slots"], &reply["depth"]), (&json!("0"), &json!([]), &json!(0)));
-    let (status, head, reply) = http1(server.address, "POST", "/v1/locks:acquire", "", r#"{"name":"held"}"#).await;
+    assert_eq!(
+        (status, &reply["token"], &reply["header"]["revision"]),
+        (200, &json!(token), &json!(token))
+    );
+    assert_eq!(
+        (&reply["session"], &reply["slots"], &reply["depth"]),
+        (&json!("0"), &json!([]), &json!(0))
+    );
+    let (status, head, reply) =
+        http1(server.address, "POST", "/v1/locks:acquire", "", r#"{"name":"held"}"#).await;
     assert_eq!(status, 409);
-    assert!(head.contains("retry-after: 2") && head.contains("content-type: application/problem+json"), "{head}");
+    assert!(
+        head.contains("retry-after: 2") && head.contains("content-type: application/problem+json"),
+        "{head}"
+    );
     let expected = json!({
         "header": {"cluster_id": token},
         "type": "held", "title": "Held by another owner", "status": 409, "detail": "`held` is held by another", "code": "HELD",
@@ -711,26 +813,39 @@ async fn native_json() {
     });
     assert_eq!(serde_json::from_str::<Value>(&reply).unwrap(), expected);
 
-    let (status, _, reply) = http1(server.address, "GET", "/v1/locks/a/b%2Fc:d?waiters_limit=3", "", "").await;
+    let (status, _, reply) =
+        http1(server.address, "GET", "/v1/locks/a/b%2Fc:d?waiters_limit=3", "", "").await;
     let reply: Value = serde_json::from_str(&reply).unwrap();
     assert_eq!((status, &reply["header"]), (200, &Value::Null), "what is not set is left out");
-    assert_eq!((&reply["lock"]["name"], &reply["lock"]["waiter_count"]), (&json!("a/b/c:d"), &json!("3")));
+    assert_eq!(
+        (&reply["lock"]["name"], &reply["lock"]["waiter_count"]),
+        (&json!("a/b/c:d"), &json!("3"))
+    );
     assert_eq!((&reply["lock"]["holders"], &reply["lock"]["permits"]), (&json!([]), &json!(0)));
 }
 
 #[tokio::test]
 async fn native_json_refuses_unknown_input() {
     let server = start().await;
-    let check = async |verb: &str, path: &str, body: &str, status: u16, code: &str, detail: &str| {
-        let (got, head, reply) = http1(server.address, verb, path, "", body).await;
-        let reply: Value = serde_json::from_str(&reply).unwrap();
-        assert_eq!((got, reply["code"].as_str().unwrap()), (status, code), "{path} {body}");
-        assert!(reply["detail"].as_str().unwrap().contains(detail), "{reply}");
-        head
-    };
+    let check =
+        async |verb: &str, path: &str, body: &str, status: u16, code: &str, detail: &str| {
+            let (got, head, reply) = http1(server.address, verb, path, "", body).await;
+            let reply: Value = serde_json::from_str(&reply).unwrap();
+            assert_eq!((got, reply["code"].as_str().unwrap()), (status, code), "{path} {body}");
+            assert!(reply["detail"].as_str().unwrap().contains(detail), "{reply}");
+            head
+        };
     check("POST", "/v1/locks:acquire", r#"{"name":"a","tl":1}"#, 400, "INVALID", "tl").await;
     check("POST", "/v1/locks:acquire", r#"{"name":"a"} x"#, 400, "INVALID", "trailing").await;
-    check("POST", "/v1/locks:acquire", r#"{"name":"a","wait_ms":1,"forever":true}"#, 400, "INVALID", "wait").await;
+    check(
+        "POST",
+        "/v1/locks:acquire",
+        r#"{"name":"a","wait_ms":1,"forever":true}"#,
+        400,
+        "INVALID",
+        "wait",
+    )
+    .await;
     check("POST", "/v1/locks:acquire", r#"{"name":"#, 400, "INVALID", "EOF").await;
     check("POST", "/v1/locks:acquire", "{\"name\":\"\u{1}\"}", 400, "INVALID", "").await;
     check("GET", "/v1/locks/a?nope=1", "", 400, "INVALID", "nope").await;
@@ -752,7 +867,8 @@ async fn native_json_refuses_unknown_input() {
 #[tokio::test]
 async fn a_client_that_is_still_sending_gets_its_refusal() {
     let server = start().await;
-    let (status, _, response) = http1(server.address, "POST", "/v1/kv:put", "", &" ".repeat(48 << 20)).await;
+    let (status, _, response) =
+        http1(server.address, "POST", "/v1/kv:put", "", &" ".repeat(48 << 20)).await;
     assert!(status == 413 && response.contains("TOO_LARGE"), "{response}");
 }
 
@@ -761,8 +877,11 @@ async fn the_idempotency_key_is_the_request_id() {
     let server = start().await;
     let uuid = "0123456789abcdef0123456789abcdef";
     let hyphens = "01234567-89AB-CDEF-0123-456789abcdef";
-    let call = async |headers: &str, body: &str| http1(server.address, "POST", "/v1/kv:put", headers, body).await;
-    let (status, _, reply) = call(&format!("idempotency-key: \"{uuid}\"\r\n"), r#"{"key":"a"}"#).await;
+    let call = async |headers: &str, body: &str| {
+        http1(server.address, "POST", "/v1/kv:put", headers, body).await
+    };
+    let (status, _, reply) =
+        call(&format!("idempotency-key: \"{uuid}\"\r\n"), r#"{"key":"a"}"#).await;
     assert!(status == 200 && reply.contains(uuid), "{reply}");
     let same = format!(r#"{{"key":"a","request":{{"uuid":"{hyphens}"}}}}"#);
     assert_eq!(call(&format!("idempotency-key: {uuid}\r\n"), &same).await.0, 200);
@@ -773,7 +892,8 @@ async fn the_idempotency_key_is_the_request_id() {
         assert_eq!(call(&format!("idempotency-key: {uuid}\r\n"), &other).await.0, 400);
     }
     let headers = format!("idempotency-key: {uuid}\r\n");
-    let (_, head, _) = http1(server.address, "POST", "/v1/locks:acquire", &headers, r#"{"name":"a"}"#).await;
+    let (_, head, _) =
+        http1(server.address, "POST", "/v1/locks:acquire", &headers, r#"{"name":"a"}"#).await;
     assert!(head.contains("idempotent-replayed: true"), "{head}");
 }
 
@@ -802,7 +922,10 @@ async fn health_pages() {
         (status, body)
     };
     assert_eq!(get(&well, "/health").await, (200, r#"{"health":"true","reason":""}"#.into()));
-    assert_eq!(get(&ill, "/health").await, (503, "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n".into()));
+    assert_eq!(
+        get(&ill, "/health").await,
+        (503, "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n".into())
+    );
     assert_eq!(get(&ill, "/health?serializable=true").await.0, 200);
     assert_eq!(get(&ill, "/health?exclude=NOSPACE").await.0, 200);
     assert_eq!(get(&well, "/readyz").await, (200, "ok\n".into()));
@@ -819,7 +942,10 @@ async fn health_pages() {
     assert_eq!(http1(well.address, "POST", "/readyz", "", "").await.0, 405);
     let (status, version) = get(&well, "/version").await;
     let version: Value = serde_json::from_str(&version).unwrap();
-    assert_eq!((status, &version["etcdcluster"], &version["storage"]), (200, &json!("3.7.0"), &json!("3.7.0")));
+    assert_eq!(
+        (status, &version["etcdcluster"], &version["storage"]),
+        (200, &json!("3.7.0"), &json!("3.7.0"))
+    );
     assert!(get(&well, "/").await.1.contains("Tenure"));
 }
 
@@ -843,7 +969,10 @@ async fn metrics_count_calls() {
     assert!(text.contains("\nprocess_resident_memory_bytes "), "{text}");
     // The server may count a closed connection for a moment longer.
     until("two connections", async || {
-        http1(server.address, "GET", "/metrics", "", "").await.2.contains("tenure_client_connections 2\n")
+        http1(server.address, "GET", "/metrics", "", "")
+            .await
+            .2
+            .contains("tenure_client_connections 2\n")
     })
     .await;
 }
@@ -861,19 +990,39 @@ async fn openapi_describes_the_native_api() {
     let schemas = &document["components"]["schemas"];
     assert_eq!(schemas["LockAcquireReply"]["properties"]["token"]["type"], "string");
     let is_required = |schema: &str, field: &str| {
-        schemas[schema]["required"].as_array().is_some_and(|all| all.iter().any(|name| name == field))
+        schemas[schema]["required"]
+            .as_array()
+            .is_some_and(|all| all.iter().any(|name| name == field))
     };
     // Numeric fields are always present in responses, but message fields only if they are set.
     // Requests may omit both.
     assert!(is_required("LockAcquireReply", "token") && !is_required("LockAcquireReply", "header"));
     assert!(!is_required("LockAcquireRequest", "name"));
-    assert!(is_required("IdempotencyResultOutput", "status") && !is_required("IdempotencyResult", "status"));
-    assert!(!is_required("Record", "value") && !is_required("Record", "value_bytes"), "one of them is there");
+    assert!(
+        is_required("IdempotencyResultOutput", "status")
+            && !is_required("IdempotencyResult", "status")
+    );
+    assert!(
+        !is_required("Record", "value") && !is_required("Record", "value_bytes"),
+        "one of them is there"
+    );
     let get = &document["paths"]["/v1/locks/{name}"]["get"]["parameters"];
-    assert!(get.as_array().unwrap().iter().any(|parameter| parameter["name"] == "name" && parameter["in"] == "path"));
-    assert!(get.as_array().unwrap().iter().any(|parameter| parameter["name"] == "stale" && parameter["in"] == "query"));
+    assert!(
+        get.as_array()
+            .unwrap()
+            .iter()
+            .any(|parameter| parameter["name"] == "name" && parameter["in"] == "path")
+    );
+    assert!(
+        get.as_array()
+            .unwrap()
+            .iter()
+            .any(|parameter| parameter["name"] == "stale" && parameter["in"] == "query")
+    );
     // Every schema reference in the OpenAPI document must resolve.
-    for reference in text.split("\"#/components/schemas/").skip(1).map(|rest| rest.split('"').next().unwrap()) {
+    for reference in
+        text.split("\"#/components/schemas/").skip(1).map(|rest| rest.split('"').next().unwrap())
+    {
         assert!(!document["components"]["schemas"][reference].is_null(), "{reference}");
     }
 }
@@ -883,22 +1032,27 @@ async fn openapi_describes_the_native_api() {
 #[tokio::test]
 async fn reflection_and_health() {
     let server = start().await;
-    let channel =
-        tonic::transport::Endpoint::new(format!("http://{}", server.address)).unwrap().connect().await.unwrap();
+    let channel = tonic::transport::Endpoint::new(format!("http://{}", server.address))
+        .unwrap()
+        .connect()
+        .await
+        .unwrap();
     let mut health = tonic_health::pb::health_client::HealthClient::new(channel.clone());
     let check = tonic_health::pb::HealthCheckRequest { service: String::new() };
     assert_eq!(health.check(check).await.unwrap().into_inner().status, 1);
 
     use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
     use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
-    let mut reflection = tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient::new(channel);
+    let mut reflection =
+        tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient::new(channel);
     let ask = |request| tonic_reflection::pb::v1::ServerReflectionRequest {
         host: String::new(),
         message_request: Some(request),
     };
     let requests = tokio_stream::once(ask(MessageRequest::ListServices(String::new())));
     let mut replies = reflection.server_reflection_info(requests).await.unwrap().into_inner();
-    let Some(MessageResponse::ListServicesResponse(list)) = replies.message().await.unwrap().unwrap().message_response
+    let Some(MessageResponse::ListServicesResponse(list)) =
+        replies.message().await.unwrap().unwrap().message_response
     else {
         panic!("a list");
     };
@@ -912,7 +1066,8 @@ async fn reflection_and_health() {
 
 /// A request of 1 MiB without its last byte.
 fn unfinished() -> Bytes {
-    let request = pb::PutRequest { key: "k".into(), value: vec![b'x'; 1 << 20].into(), ..Default::default() };
+    let request =
+        pb::PutRequest { key: "k".into(), value: vec![b'x'; 1 << 20].into(), ..Default::default() };
     let whole = framed(&request);
     whole.slice(..whole.len() - 1)
 }
@@ -920,7 +1075,10 @@ fn unfinished() -> Bytes {
 /// The bytes of requests that are charged to the memory budget.
 async fn counted(address: SocketAddr) -> f64 {
     let (_, _, page) = http1(address, "GET", "/metrics", "", "").await;
-    let line = page.lines().find_map(|line| line.strip_prefix("tenure_buffer_bytes{kind=\"request\"} ")).unwrap();
+    let line = page
+        .lines()
+        .find_map(|line| line.strip_prefix("tenure_buffer_bytes{kind=\"request\"} "))
+        .unwrap();
     line.parse().unwrap()
 }
 
@@ -930,23 +1088,30 @@ async fn until_nothing_is_counted(address: SocketAddr) {
 
 #[tokio::test]
 async fn a_request_must_be_complete_in_time() {
-    let config = HttpConfig { request_timeout: Duration::from_millis(200), ..HttpConfig::default() };
+    let config =
+        HttpConfig { request_timeout: Duration::from_millis(200), ..HttpConfig::default() };
     let server = start_with(config, true).await;
     let mut client = h2_client(server.address).await;
     let too_slow = ("4".to_owned(), "the request was not complete after 0 s".to_owned());
-    for begin in
-        [Bytes::new(), Bytes::from_static(&[0, 0, 0]), Bytes::from_static(&[0, 0, 0x10, 0, 0, 1]), unfinished()]
-    {
-        let (response, mut send) = client.send_request(grpc_request("/etcdserverpb.KV/Put"), false).unwrap();
+    for begin in [
+        Bytes::new(),
+        Bytes::from_static(&[0, 0, 0]),
+        Bytes::from_static(&[0, 0, 0x10, 0, 0, 1]),
+        unfinished(),
+    ] {
+        let (response, mut send) =
+            client.send_request(grpc_request("/etcdserverpb.KV/Put"), false).unwrap();
         send.send_data(begin, false).unwrap();
         assert_eq!(finish(response.await.unwrap()).await.status(), too_slow);
     }
     // A stream may pause between messages, but not inside one.
-    let (response, mut send) = client.send_request(grpc_request("/etcdserverpb.Lease/LeaseKeepAlive"), false).unwrap();
+    let (response, mut send) =
+        client.send_request(grpc_request("/etcdserverpb.Lease/LeaseKeepAlive"), false).unwrap();
     let mut replies = response.await.unwrap().into_body();
     for _ in 0..2 {
         // Keep the stream paused until a second, incomplete request has timed out.
-        let (canary, _unsent) = client.send_request(grpc_request("/etcdserverpb.KV/Put"), false).unwrap();
+        let (canary, _unsent) =
+            client.send_request(grpc_request("/etcdserverpb.KV/Put"), false).unwrap();
         assert_eq!(finish(canary.await.unwrap()).await.status(), too_slow);
         send.send_data(framed(&pb::LeaseKeepAliveRequest { id: 7 }), false).unwrap();
         assert!(!replies.data().await.unwrap().unwrap().is_empty());
@@ -955,8 +1120,11 @@ async fn a_request_must_be_complete_in_time() {
     assert!(replies.data().await.is_none());
     assert_eq!(replies.trailers().await.unwrap().unwrap()["grpc-status"], "4");
 
-    for (path, text) in [("/v3/kv/put", "\"code\":4"), ("/v1/kv:put", "\"outcome\":\"not_applied\""), ("/v3/watch", "")]
-    {
+    for (path, text) in [
+        ("/v3/kv/put", "\"code\":4"),
+        ("/v1/kv:put", "\"outcome\":\"not_applied\""),
+        ("/v3/watch", ""),
+    ] {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
         let head = format!("POST {path} HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\n{{");
         stream.write_all(head.as_bytes()).await.unwrap();
@@ -970,18 +1138,22 @@ async fn a_request_must_be_complete_in_time() {
 
 #[tokio::test]
 async fn unfinished_requests_are_bounded_and_leave_memory_for_others() {
-    let server = start_with(HttpConfig { buffer_bytes_max: 16 << 20, ..HttpConfig::default() }, true).await;
+    let server =
+        start_with(HttpConfig { buffer_bytes_max: 16 << 20, ..HttpConfig::default() }, true).await;
     let mut client = h2_client(server.address).await;
     let mut begun = Vec::new();
     for _ in 0..12 {
-        let (response, mut send) = client.send_request(grpc_request("/etcdserverpb.KV/Put"), false).unwrap();
+        let (response, mut send) =
+            client.send_request(grpc_request("/etcdserverpb.KV/Put"), false).unwrap();
         send.send_data(unfinished(), false).unwrap();
         begun.push((tokio::spawn(response), send));
     }
-    until("some are refused", async || begun.iter().any(|(response, _)| response.is_finished())).await;
+    until("some are refused", async || begun.iter().any(|(response, _)| response.is_finished()))
+        .await;
     // Another connection still gets memory, and the accepted requests can be completed.
     let mut other = h2_client(server.address).await;
-    let request = pb::PutRequest { key: "k".into(), value: vec![b'x'; 1 << 20].into(), ..Default::default() };
+    let request =
+        pb::PutRequest { key: "k".into(), value: vec![b'x'; 1 << 20].into(), ..Default::default() };
     let reply = call(&mut other, grpc_request("/etcdserverpb.KV/Put"), framed(&request)).await;
     assert_eq!(reply.status().0, "0");
     let mut statuses = Vec::new();
@@ -991,14 +1163,18 @@ async fn unfinished_requests_are_bounded_and_leave_memory_for_others() {
     }
     let refused: Vec<_> = statuses.iter().filter(|(code, _)| code == "8").collect();
     assert!((2..=8).contains(&refused.len()), "{statuses:?}");
-    assert!(refused.iter().all(|(_, text)| text.contains("has no memory for more")), "{statuses:?}");
+    assert!(
+        refused.iter().all(|(_, text)| text.contains("has no memory for more")),
+        "{statuses:?}"
+    );
     assert!(statuses.iter().all(|(code, _)| code == "0" || code == "8"), "{statuses:?}");
     until_nothing_is_counted(server.address).await;
 }
 
 #[tokio::test]
 async fn waiting_calls_and_their_headers_are_counted() {
-    let server = start_with(HttpConfig { buffer_bytes_max: 8 << 20, ..HttpConfig::default() }, true).await;
+    let server =
+        start_with(HttpConfig { buffer_bytes_max: 8 << 20, ..HttpConfig::default() }, true).await;
     for headers in ["", &"x".repeat(20_000)] {
         let mut client = h2_client(server.address).await;
         let mut calls = Vec::new();
@@ -1027,9 +1203,14 @@ async fn waiting_calls_and_their_headers_are_counted() {
 
 #[tokio::test]
 async fn unconsumed_request_data_is_counted() {
-    let config = HttpConfig { buffer_bytes_max: 4 << 20, outgoing_bytes_max: 1 << 10, ..HttpConfig::default() };
+    let config = HttpConfig {
+        buffer_bytes_max: 4 << 20,
+        outgoing_bytes_max: 1 << 10,
+        ..HttpConfig::default()
+    };
     let server = start_with(config, true).await;
-    let (from_server, mut to_server) = TcpStream::connect(server.address).await.unwrap().into_split();
+    let (from_server, mut to_server) =
+        TcpStream::connect(server.address).await.unwrap().into_split();
     // The server closes the connection while the client is still sending. The client's write error
     // must not hide the server's last frame.
     let (mut written, writer) = tokio::io::simplex(64 << 10);
@@ -1037,14 +1218,17 @@ async fn unconsumed_request_data_is_counted() {
         let _ = tokio::io::copy(&mut written, &mut to_server).await;
         tokio::io::copy(&mut written, &mut tokio::io::sink()).await
     });
-    let (client, connection) = h2::client::handshake(tokio::io::join(from_server, writer)).await.unwrap();
+    let (client, connection) =
+        h2::client::handshake(tokio::io::join(from_server, writer)).await.unwrap();
     let connection = tokio::spawn(connection);
     let mut client: SendRequest<Bytes> = client.ready().await.unwrap();
     let mut open = Vec::new();
     // Each call sends responses that are never read, and meanwhile consumes none of its own
     // requests.
     for _ in 0..8 {
-        let Ok((response, mut send)) = client.send_request(grpc_request("/etcdserverpb.Watch/Watch"), false) else {
+        let Ok((response, mut send)) =
+            client.send_request(grpc_request("/etcdserverpb.Watch/Watch"), false)
+        else {
             break;
         };
         // The connection may have ended by now.
@@ -1063,12 +1247,15 @@ async fn unconsumed_request_data_is_counted() {
 async fn a_new_connection_replaces_an_idle_one() {
     let server = start_with(HttpConfig { connections_max: 4, ..HttpConfig::default() }, true).await;
     let mut busy = h2_client(server.address).await;
-    let (_response, mut send) = busy.send_request(grpc_request("/etcdserverpb.KV/Put"), false).unwrap();
+    let (_response, mut send) =
+        busy.send_request(grpc_request("/etcdserverpb.KV/Put"), false).unwrap();
     send.send_data(framed(&put_of("never")), true).unwrap();
     server.seen.is_waiting.notified().await;
     let mut idle = Vec::new();
     for _ in 0..6 {
-        idle.push(h2::client::handshake(TcpStream::connect(server.address).await.unwrap()).await.unwrap());
+        idle.push(
+            h2::client::handshake(TcpStream::connect(server.address).await.unwrap()).await.unwrap(),
+        );
     }
     assert_eq!(http1(server.address, "GET", "/livez", "", "").await.0, 200);
     let reply = call(&mut busy, grpc_request("/etcdserverpb.KV/Put"), framed(&put_of("k"))).await;

@@ -120,7 +120,13 @@ impl SimDisk {
     pub fn copy(&self) -> Self {
         let directory = self.directory().clone();
         let faults = FaultRates::default();
-        Self(Arc::new(Mutex::new(Directory { faults, die_at: None, dead: false, capacity: None, ..directory })))
+        Self(Arc::new(Mutex::new(Directory {
+            faults,
+            die_at: None,
+            dead: false,
+            capacity: None,
+            ..directory
+        })))
     }
 
     pub fn set_faults(&self, faults: FaultRates) {
@@ -195,7 +201,11 @@ impl SimDisk {
         let Directory { names, files, .. } = &mut *self.directory();
         let mut flips = Vec::new();
         for (name, id) in names.iter() {
-            flips.extend(files[id].rot.iter().map(|(&offset, &bit)| BitFlip { name: name.clone(), offset, bit }));
+            flips.extend(files[id].rot.iter().map(|(&offset, &bit)| BitFlip {
+                name: name.clone(),
+                offset,
+                bit,
+            }));
         }
         files.values_mut().for_each(|file| file.rot.clear());
         flips
@@ -214,7 +224,8 @@ impl SimDisk {
     /// Chooses a bit of any file. Returns `None` if all files are empty.
     pub fn draw_flip(&self, random: &mut Random) -> Option<BitFlip> {
         let names = self.names();
-        let full: Vec<_> = names.into_iter().filter(|n| self.content(n).is_some_and(|c| !c.is_empty())).collect();
+        let full: Vec<_> =
+            names.into_iter().filter(|n| self.content(n).is_some_and(|c| !c.is_empty())).collect();
         if full.is_empty() {
             return None;
         }
@@ -257,7 +268,9 @@ impl SimDisk {
             None => directory.link(name),
         };
         directory.durable_names.insert(name.to_owned(), id);
-        directory.files.insert(id, File { current: content.clone(), durable: content, ..File::default() });
+        directory
+            .files
+            .insert(id, File { current: content.clone(), durable: content, ..File::default() });
     }
 
     fn directory(&self) -> MutexGuard<'_, Directory> {
@@ -291,7 +304,10 @@ impl Directory {
     }
 
     fn id(&self, name: &str) -> io::Result<u64> {
-        self.names.get(name).copied().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("no file {name}")))
+        self.names
+            .get(name)
+            .copied()
+            .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("no file {name}")))
     }
 
     fn file(&mut self, name: &str) -> io::Result<&mut File> {
@@ -300,13 +316,20 @@ impl Directory {
     }
 
     fn used(&self) -> u64 {
-        self.names.values().filter_map(|id| self.files.get(id)).map(|f| f.current.len() as u64).sum()
+        self.names
+            .values()
+            .filter_map(|id| self.files.get(id))
+            .map(|f| f.current.len() as u64)
+            .sum()
     }
 
     fn check_capacity(&mut self, more: u64) -> io::Result<()> {
         if more > 0 && self.capacity.is_some_and(|capacity| self.used() + more > capacity) {
             self.counts.add("writes to a full disk", 1);
-            return Err(io::Error::new(io::ErrorKind::StorageFull, "no space left on the simulated disk"));
+            return Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                "no space left on the simulated disk",
+            ));
         }
         Ok(())
     }
@@ -329,8 +352,13 @@ impl Directory {
             NameChange::Link { file, .. } | NameChange::Rename { file, .. } => Some(file),
             NameChange::Unlink { .. } => None,
         });
-        let named: BTreeSet<u64> =
-            self.names.values().chain(self.durable_names.values()).chain(pending).copied().collect();
+        let named: BTreeSet<u64> = self
+            .names
+            .values()
+            .chain(self.durable_names.values())
+            .chain(pending)
+            .copied()
+            .collect();
         self.files.retain(|file, _| named.contains(file));
     }
 
@@ -516,7 +544,10 @@ impl Disk for SimDisk {
     fn create(&mut self, name: &str, zeros: u64) -> io::Result<()> {
         self.change(|directory| {
             if directory.names.contains_key(name) {
-                return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("file {name} is there already")));
+                return Err(io::Error::new(
+                    io::ErrorKind::AlreadyExists,
+                    format!("file {name} is there already"),
+                ));
             }
             directory.check_capacity(zeros)?;
             directory.link(name);
@@ -540,8 +571,12 @@ impl Disk for SimDisk {
         directory.file(name)?.write(offset, data);
         if name.starts_with("log-") {
             // The calls between two syncs count as one write.
-            let earlier = directory.unsynced_from.get(name).map(|start| (*start, start + directory.last_write_len));
-            let (start, end) = earlier.map_or((offset, end), |it| (it.0.min(offset), it.1.max(end)));
+            let earlier = directory
+                .unsynced_from
+                .get(name)
+                .map(|start| (*start, start + directory.last_write_len));
+            let (start, end) =
+                earlier.map_or((offset, end), |it| (it.0.min(offset), it.1.max(end)));
             directory.unsynced_from.insert(name.to_owned(), start);
             directory.last_write = Some((name.to_owned(), start));
             directory.last_write_len = end - start;
@@ -576,7 +611,11 @@ impl Disk for SimDisk {
                 directory.unsynced_from.remove(name);
                 directory.synced.remove(name);
             }
-            directory.change_name(NameChange::Rename { from: from.to_owned(), to: to.to_owned(), file });
+            directory.change_name(NameChange::Rename {
+                from: from.to_owned(),
+                to: to.to_owned(),
+                file,
+            });
             Ok(())
         })
     }
@@ -606,7 +645,9 @@ impl Disk for SimDisk {
     }
 
     fn free_bytes(&mut self) -> io::Result<u64> {
-        self.access(|directory| Ok(directory.capacity.unwrap_or(u64::MAX).saturating_sub(directory.used())))
+        self.access(|directory| {
+            Ok(directory.capacity.unwrap_or(u64::MAX).saturating_sub(directory.used()))
+        })
     }
 }
 

@@ -92,7 +92,8 @@ fn load_mutated(blocks: &[Vec<u8>], random: &mut Random) {
 fn send_mutated_hellos(random: &mut Random) -> Result<(), String> {
     let peers = (1..=3).map(|id| (MemberId(id), format!("n{id}"), format!("n{id}:1"))).collect();
     let config = Config { peers, ..config(random) };
-    let mut member = Member::open(SimDisk::new(random.fork()), config, Millis(0)).map_err(|e| e.to_string())?;
+    let mut member =
+        Member::open(SimDisk::new(random.fork()), config, Millis(0)).map_err(|e| e.to_string())?;
     for peer in 2..=3 {
         let (name, storage) = (format!("n{peer}"), [peer as u8; 16]);
         let hello = Hello { member: MemberId(peer), name, boot: peer, storage, ..member.hello(0) };
@@ -113,8 +114,12 @@ fn open_mutated(seed: u64, random: &mut Random, verbose: bool) -> Result<(), Str
     let mut member = open(disk.clone(), random).map_err(|e| e.to_string())?;
     for (now, (_, batch)) in (1..).zip(lists::log(seed, 30)) {
         // Skip operations that would need responses from other members.
-        let is_alone =
-            |op: &Op| matches!(op, Op::Put(_) | Op::Delete(_) | Op::Txn(_) | Op::SessionCreate(_) | Op::Call(_));
+        let is_alone = |op: &Op| {
+            matches!(
+                op,
+                Op::Put(_) | Op::Delete(_) | Op::Txn(_) | Op::SessionCreate(_) | Op::Call(_)
+            )
+        };
         for txn in batch.txns.into_iter().filter(|txn| txn.then.iter().all(is_alone)) {
             // Ignore refusals: these transactions only serve to fill the directory with data.
             let _ = member.submit(txn);

@@ -41,7 +41,8 @@ struct EntryGenerator {
 /// The entries of one seed, for tests without a model.
 pub fn log(seed: u64, len: usize) -> Vec<Entry> {
     let mut generator = EntryGenerator::new(Random::new(seed));
-    let mut log: Vec<_> = generator.small_limits().into_iter().map(|limit| generator.entry(vec![limit])).collect();
+    let mut log: Vec<_> =
+        generator.small_limits().into_iter().map(|limit| generator.entry(vec![limit])).collect();
     for _ in 0..len {
         let txns = generator.txns();
         log.push(generator.entry(txns));
@@ -63,7 +64,8 @@ pub fn run(seed: u64, verbose: bool) -> Result<Counts, String> {
     let mut random = Random::new(seed);
     let entries = random.between(20, 120);
     let (generator, counts) = (EntryGenerator::new(random), Counts::default());
-    let mut list = ListRun { generator, machine: Machine::new(), done: Vec::new(), counts, verbose };
+    let mut list =
+        ListRun { generator, machine: Machine::new(), done: Vec::new(), counts, verbose };
     match list.play(entries) {
         Ok(()) => Ok(list.counts),
         // Replaying the entries alone may not reproduce a snapshot or compaction bug; then report
@@ -102,21 +104,39 @@ fn compare_all(log: &[Entry]) -> Result<(), String> {
 }
 
 /// Applies one entry, and compares the results of the machine with those of the model.
-fn compare_entry(machine: &mut Machine, at: Position, batch: &Batch, wanted: &ExpectedResults) -> Result<(), String> {
+fn compare_entry(
+    machine: &mut Machine,
+    at: Position,
+    batch: &Batch,
+    wanted: &ExpectedResults,
+) -> Result<(), String> {
     let bytes = batch.encode();
-    let decoded = Batch::decode(&bytes).map_err(|e| format!("{batch:?} cannot be decoded: {e:?}"))?;
+    let decoded =
+        Batch::decode(&bytes).map_err(|e| format!("{batch:?} cannot be decoded: {e:?}"))?;
     compare("an entry that is read back", &decoded, batch)?;
     let mut out = ApplyOutput::default();
     machine.apply_encoded(at, &bytes, &mut out).map_err(|f| f.to_string())?;
     check_order(&out.changes)?;
-    let keys: Vec<Record> =
-        out.changes.iter().map(|c| c.record.clone()).filter(|r| r.key()[0] == Space::Keys as u8).collect();
+    let keys: Vec<Record> = out
+        .changes
+        .iter()
+        .map(|c| c.record.clone())
+        .filter(|r| r.key()[0] == Space::Keys as u8)
+        .collect();
     compare(&format!("{batch:?}\nthe changes"), &keys, &wanted.keys)?;
-    let tickets = |replies: &[(Ticket, Reply)]| replies.iter().map(|(ticket, _)| *ticket).collect::<Vec<_>>();
-    compare(&format!("{batch:?}\nthe tickets that get a reply"), &tickets(&out.replies), &tickets(&wanted.replies))?;
+    let tickets =
+        |replies: &[(Ticket, Reply)]| replies.iter().map(|(ticket, _)| *ticket).collect::<Vec<_>>();
+    compare(
+        &format!("{batch:?}\nthe tickets that get a reply"),
+        &tickets(&out.replies),
+        &tickets(&wanted.replies),
+    )?;
     for ((ticket, got), (_, wanted)) in out.replies.iter().zip(&wanted.replies) {
         if !equal(wanted, got) {
-            let txn = ticket.number.checked_sub(batch.origin.first).and_then(|n| batch.txns.get(n as usize));
+            let txn = ticket
+                .number
+                .checked_sub(batch.origin.first)
+                .and_then(|n| batch.txns.get(n as usize));
             return Err(format!("{txn:?}\ngot      {got:?}\nwanted   {wanted:?}"));
         }
         let mut bytes = Vec::new();
@@ -131,7 +151,9 @@ fn compare_entry(machine: &mut Machine, at: Position, batch: &Batch, wanted: &Ex
 /// Checks that changes are in the order of revision and index, without gaps in a revision.
 fn check_order(changes: &[Change]) -> Result<(), String> {
     let mut before = None;
-    for (revision, index) in changes.iter().map(|c| (c.record.meta().mod_revision, c.record.meta().index)) {
+    for (revision, index) in
+        changes.iter().map(|c| (c.record.meta().mod_revision, c.record.meta().index))
+    {
         let fits = match before {
             Some((same, last)) if same == revision => index == last + 1,
             Some((earlier, _)) => earlier < revision && index == 0,
@@ -146,17 +168,21 @@ fn check_order(changes: &[Change]) -> Result<(), String> {
 }
 
 fn compare_state(machine: &Machine, model: &Model) -> Result<(), String> {
-    let all = Span { start: Key::new(Space::Keys, NS, b""), end: Some(Key::end_of(Space::Keys, NS)) };
+    let all =
+        Span { start: Key::new(Space::Keys, NS, b""), end: Some(Key::end_of(Space::Keys, NS)) };
     let (live, _) = machine.range_slice(&all, machine.revision(), None, usize::MAX);
     compare("keys", &live, &model.live())?;
     compare("the revision", &machine.revision().0, &model.revision())?;
     compare("the compacted revision", &machine.compacted().0, &model.compacted())?;
-    let sessions: Vec<_> = machine.sessions(SessionId(0), usize::MAX).iter().map(|s| (s.id, s.token)).collect();
+    let sessions: Vec<_> =
+        machine.sessions(SessionId(0), usize::MAX).iter().map(|s| (s.id, s.token)).collect();
     compare("sessions", &sessions, &model.sessions())?;
     let locks: Vec<_> = machine
         .locks(NS, b"", None, usize::MAX)
         .into_iter()
-        .filter_map(|l| Some((l.name.to_vec(), l.holder?, l.waiters.iter().map(|w| w.session).collect())))
+        .filter_map(|l| {
+            Some((l.name.to_vec(), l.holder?, l.waiters.iter().map(|w| w.session).collect()))
+        })
         .collect();
     compare("locks", &locks, &model.locks())?;
     compare("members", &machine.members().cloned().collect::<Vec<_>>().as_slice(), &model.members())
@@ -199,7 +225,9 @@ impl ListRun {
                     self.counts.add("members", 1)
                 }
                 Ok(_) => self.counts.add("granted later", waited.into()),
-                Err(Rejection::Quota { .. } | Rejection::RateLimited { .. }) => self.counts.add("limited", 1),
+                Err(Rejection::Quota { .. } | Rejection::RateLimited { .. }) => {
+                    self.counts.add("limited", 1)
+                }
                 Err(_) => {}
             }
         }
@@ -214,10 +242,15 @@ impl ListRun {
         let mut loader = SnapshotLoader::new();
         let first = self.done.len();
         let mut blocks = 0;
-        while let Some(block) = self.machine.snapshot_next(self.generator.random.between(1, 2000) as usize) {
+        while let Some(block) =
+            self.machine.snapshot_next(self.generator.random.between(1, 2000) as usize)
+        {
             blocks += 1;
             if blocks > BLOCKS_MAX {
-                return Err(format!("the snapshot of {pinned:?} does not end: block of {} bytes", block.len()));
+                return Err(format!(
+                    "the snapshot of {pinned:?} does not end: block of {} bytes",
+                    block.len()
+                ));
             }
             loader.push(&block).map_err(|e| format!("a snapshot block is refused: {e:?}"))?;
             if self.generator.random.chance(1, 3) {
@@ -232,7 +265,11 @@ impl ListRun {
         for (at, batch) in &self.done[first..] {
             loaded.apply(*at, batch.clone(), &mut out).map_err(|f| f.to_string())?;
         }
-        compare("the state after the snapshot", &state::dump(&loaded), &state::dump(&self.machine))?;
+        compare(
+            "the state after the snapshot",
+            &state::dump(&loaded),
+            &state::dump(&self.machine),
+        )?;
         self.machine = loaded;
         self.counts.add("snapshots", 1);
         Ok(())
@@ -264,7 +301,11 @@ impl EntryGenerator {
             (Limit::RingChanges, 20),
         ];
         let few = self.random.coin();
-        limits.into_iter().filter(|_| few).map(|(limit, value)| Txn::of(Op::SetLimit { limit, value })).collect()
+        limits
+            .into_iter()
+            .filter(|_| few)
+            .map(|(limit, value)| Txn::of(Op::SetLimit { limit, value }))
+            .collect()
     }
 
     fn txns(&mut self) -> Vec<Txn> {
@@ -284,7 +325,13 @@ impl EntryGenerator {
         self.stamp = self.stamp.plus(step);
         let origin = Origin { member: MemberId(1), boot: 9, first: self.ticket };
         self.ticket += txns.len() as u64;
-        let batch = Batch { cluster_version: CLUSTER_VERSION, stamp: self.stamp, origin, txns, ..Batch::default() };
+        let batch = Batch {
+            cluster_version: CLUSTER_VERSION,
+            stamp: self.stamp,
+            origin,
+            txns,
+            ..Batch::default()
+        };
         let expected = self.model.apply(self.at, &batch);
         (self.at, batch, expected)
     }
@@ -307,7 +354,9 @@ impl EntryGenerator {
             3 => Txn::of(Op::SessionCreate(self.create())),
             4 => Txn::of(self.release()),
             5 => Txn::of(self.session_end()),
-            6 => Txn::of(Op::Compact { revision: self.random.below(self.model.revision() + 4) as i64 - 1 }),
+            6 => Txn::of(Op::Compact {
+                revision: self.random.below(self.model.revision() + 4) as i64 - 1,
+            }),
             _ => self.mixed(),
         };
         if self.random.chance(1, 6) {
@@ -363,7 +412,11 @@ impl EntryGenerator {
     }
 
     fn requirement(&mut self) -> RequireLock {
-        RequireLock { name: self.lock_name().into_bytes().into(), token: self.token(), session: SessionId(0) }
+        RequireLock {
+            name: self.lock_name().into_bytes().into(),
+            token: self.token(),
+            session: SessionId(0),
+        }
     }
 
     fn put(&mut self, of: u8) -> Put {
@@ -381,13 +434,21 @@ impl EntryGenerator {
 
     fn range(&mut self) -> Op {
         let mut range = Range::of(self.span());
-        let bound =
-            |random: &mut Random| if random.chance(1, 8) { random.below(self.model.revision() + 2) as i64 } else { 0 };
-        range.revision = if self.random.chance(1, 3) { self.random.below(self.model.revision() + 3) as i64 } else { 0 };
-        (range.min_mod_revision, range.max_mod_revision) = (bound(&mut self.random), bound(&mut self.random));
-        (range.min_create_revision, range.max_create_revision) = (bound(&mut self.random), bound(&mut self.random));
+        let bound = |random: &mut Random| {
+            if random.chance(1, 8) { random.below(self.model.revision() + 2) as i64 } else { 0 }
+        };
+        range.revision = if self.random.chance(1, 3) {
+            self.random.below(self.model.revision() + 3) as i64
+        } else {
+            0
+        };
+        (range.min_mod_revision, range.max_mod_revision) =
+            (bound(&mut self.random), bound(&mut self.random));
+        (range.min_create_revision, range.max_create_revision) =
+            (bound(&mut self.random), bound(&mut self.random));
         range.limit = self.random.below(5) as i64;
-        range.order = *self.random.pick(&[Order::None, Order::None, Order::Ascending, Order::Descending]);
+        range.order =
+            *self.random.pick(&[Order::None, Order::None, Order::Ascending, Order::Descending]);
         range.sort_by = *self.random.pick(&[
             SortBy::Key,
             SortBy::Version,
@@ -403,7 +464,12 @@ impl EntryGenerator {
         let n = self.random.below(8) as i64;
         Compare {
             span: self.span(),
-            relation: *self.random.pick(&[Relation::Equal, Relation::NotEqual, Relation::Greater, Relation::Less]),
+            relation: *self.random.pick(&[
+                Relation::Equal,
+                Relation::NotEqual,
+                Relation::Greater,
+                Relation::Less,
+            ]),
             target: match self.random.below(5) {
                 0 => CompareTarget::Version(n),
                 1 => CompareTarget::CreateRevision(n * 3),
@@ -444,7 +510,8 @@ impl EntryGenerator {
                     }
                 }
                 6 if depth > 0 => {
-                    let compares = if self.random.coin() { vec![self.compare()] } else { Vec::new() };
+                    let compares =
+                        if self.random.coin() { vec![self.compare()] } else { Vec::new() };
                     let then = self.kv_ops(used_spans, depth - 1);
                     let otherwise = self.kv_ops(used_spans, depth - 1);
                     ops.push(Op::Txn(Box::new(SubTxn { compares, then, otherwise })));
@@ -470,7 +537,8 @@ impl EntryGenerator {
 
     fn session_end(&mut self) -> Op {
         let session = self.session_id();
-        let live = self.model.sessions().iter().find(|(id, _)| *id == session).map(|(_, token)| *token);
+        let live =
+            self.model.sessions().iter().find(|(id, _)| *id == session).map(|(_, token)| *token);
         let token = live.filter(|_| self.random.chance(4, 5)).unwrap_or(3);
         if self.random.coin() {
             return Op::SessionEnd { session, token: self.random.coin().then_some(token) };
@@ -494,13 +562,18 @@ impl EntryGenerator {
             name,
             session: if made.is_some() { 0 } else { self.session_id().0 },
             ttl_ms: made.as_ref().map_or(0, |create| create.ttl_ms),
-            owner_id: if self.random.chance(1, 3) { format!("o{}", self.random.below(3)) } else { String::new() },
+            owner_id: if self.random.chance(1, 3) {
+                format!("o{}", self.random.below(3))
+            } else {
+                String::new()
+            },
             wait: wait.into(),
             ..Default::default()
         };
         Op::Call(Box::new(LoggedCall {
             call: Call::LockAcquire(request),
-            server_input: made.map_or(ServerInput::Nothing, |create| ServerInput::Session(create.id)),
+            server_input: made
+                .map_or(ServerInput::Nothing, |create| ServerInput::Session(create.id)),
         }))
     }
 
@@ -510,13 +583,15 @@ impl EntryGenerator {
             let session = self.session_id().0;
             let own = self.earlier_requests.iter().filter_map(|t| t.request).next();
             let acquire = own.filter(|_| self.random.coin()).map(Into::into);
-            return v1::LockCancelWaitRequest { name, session, acquire, ..Default::default() }.into();
+            return v1::LockCancelWaitRequest { name, session, acquire, ..Default::default() }
+                .into();
         }
         let (session, token) = match self.model.holder(name.as_bytes()) {
             Some(holder) if self.random.chance(4, 5) => (holder.session, holder.token),
             _ => (self.session_id(), self.token()),
         };
-        v1::LockReleaseRequest { name, session: session.0, token: token.0, ..Default::default() }.into()
+        v1::LockReleaseRequest { name, session: session.0, token: token.0, ..Default::default() }
+            .into()
     }
 
     /// Operations of several kinds in one commit.
@@ -583,7 +658,9 @@ impl EntryGenerator {
 }
 
 fn overlap(a: &Span, b: &Span) -> bool {
-    (b'a'..=b'z').map(|c| Key::new(Space::Keys, NS, &[c])).any(|k| a.contains(k.as_bytes()) && b.contains(k.as_bytes()))
+    (b'a'..=b'z')
+        .map(|c| Key::new(Space::Keys, NS, &[c]))
+        .any(|k| a.contains(k.as_bytes()) && b.contains(k.as_bytes()))
 }
 
 fn compare<T: PartialEq + std::fmt::Debug>(label: &str, got: &T, wanted: &T) -> Result<(), String> {
@@ -619,6 +696,11 @@ mod tests {
         }
         // Check that the generated lists actually reach the cases that they are meant to cover.
         assert!(all.sum("transactions") > 10_000 && all.sum("members") > 1_000, "{all:?}");
-        assert!(["granted later", "replayed", "limited", "snapshots"].iter().all(|it| all.sum(it) > 100), "{all:?}");
+        assert!(
+            ["granted later", "replayed", "limited", "snapshots"]
+                .iter()
+                .all(|it| all.sum(it) > 100),
+            "{all:?}"
+        );
     }
 }

@@ -124,28 +124,38 @@ impl Case {
             Self::Divergence => world::run_divergence(seed, verbose).map(|report| report.counts),
             Self::Tree => simulate(seed, Options { tree: true, ..cluster }),
             Self::Consul => simulate(seed, Options { consul: true, ..cluster }),
-            Self::Records => simulate(seed, Options { records: true, alone: seed % 5 == 4, ..cluster }),
-            Self::Disks => simulate(seed, Options { disks: true, alone: seed % 10 == 9, ..cluster }),
+            Self::Records => {
+                simulate(seed, Options { records: true, alone: seed % 5 == 4, ..cluster })
+            }
+            Self::Disks => {
+                simulate(seed, Options { disks: true, alone: seed % 10 == 9, ..cluster })
+            }
             Self::Wipes => simulate(seed, Options { wipes: true, ..cluster }),
             Self::Rollback => world::run_rollback(seed, verbose, None).map(|report| report.counts),
-            Self::RecordsCrash => {
-                simulate(seed / 1_000, Options { records: true, die_at: Some(seed % 1_000), ..alone })
-            }
+            Self::RecordsCrash => simulate(
+                seed / 1_000,
+                Options { records: true, die_at: Some(seed % 1_000), ..alone },
+            ),
         }
     }
 
     /// Runs a seed, and reports a failure with the arguments that repeat it.
     fn run_and_report(self, seed: u64, verbose: bool) -> Option<Counts> {
-        let result = catch_unwind(AssertUnwindSafe(|| self.run(seed, verbose))).unwrap_or_else(|panic| {
-            let text = panic.downcast_ref::<String>().cloned();
-            Err(text.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned())).unwrap_or("a panic".to_owned()))
-        });
+        let result =
+            catch_unwind(AssertUnwindSafe(|| self.run(seed, verbose))).unwrap_or_else(|panic| {
+                let text = panic.downcast_ref::<String>().cloned();
+                Err(text
+                    .or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()))
+                    .unwrap_or("a panic".to_owned()))
+            });
         let reason = match result {
             Ok(counts) => return Some(counts),
             Err(reason) => shortened(&reason.replace('\n', " | ")),
         };
         let (commit, name) = (git("rev-parse --short=12 HEAD"), self.name());
-        println!("FAIL seed {seed} commit {commit}: {reason}\nrepeat: {name} --seed {seed} --trace");
+        println!(
+            "FAIL seed {seed} commit {commit}: {reason}\nrepeat: {name} --seed {seed} --trace"
+        );
         None
     }
 
@@ -165,14 +175,18 @@ fn shortened(reason: &str) -> String {
 
 fn git(args: &str) -> String {
     let out = std::process::Command::new("git").args(args.split(' ')).output();
-    out.map_or_else(|_| "unknown".to_owned(), |out| String::from_utf8_lossy(&out.stdout).trim().to_owned())
+    out.map_or_else(
+        |_| "unknown".to_owned(),
+        |out| String::from_utf8_lossy(&out.stdout).trim().to_owned(),
+    )
 }
 
 /// The first of the seeds that vary, from the output of `git ls-tree`. The same Rust code always
 /// gets the same seeds, so a change to a document cannot fail the simulator.
 fn first_varying_seed(files: &str) -> u64 {
     let code = files.lines().filter(|line| line.ends_with(".rs"));
-    let hashes = code.filter_map(|line| u64::from_str_radix(line.split(' ').nth(2)?.get(..12)?, 16).ok());
+    let hashes =
+        code.filter_map(|line| u64::from_str_radix(line.split(' ').nth(2)?.get(..12)?, 16).ok());
     hashes.fold(1 << 48, |seed, hash| seed ^ hash)
 }
 
@@ -221,7 +235,9 @@ fn main() -> ExitCode {
     }
     let (mut summary, began) = (Summary::default(), Instant::now());
     let fresh = first_varying_seed(&git("ls-tree -r --full-tree HEAD crates"));
-    for (one, always, new) in SEEDS.into_iter().filter(|(one, ..)| case == Case::All || *one == case) {
+    for (one, always, new) in
+        SEEDS.into_iter().filter(|(one, ..)| case == Case::All || *one == case)
+    {
         match (seed, seeds) {
             (Some(seed), _) => summary.run(one, seed..seed + 1, tier, trace),
             (None, Some(seeds)) => summary.run(one, from..from.saturating_add(seeds), tier, trace),
@@ -230,7 +246,13 @@ fn main() -> ExitCode {
                 summary.run(one, fresh..fresh + new, tier, trace);
             }
         }
-        println!("{}: {} passed, {} failed, {:?}", one.name(), summary.passed, summary.failed, began.elapsed());
+        println!(
+            "{}: {} passed, {} failed, {:?}",
+            one.name(),
+            summary.passed,
+            summary.failed,
+            began.elapsed()
+        );
     }
     println!("{:?}\n{} passed, {} failed", summary.counts, summary.passed, summary.failed);
     if summary.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -243,7 +265,9 @@ mod tests {
     #[test]
     fn only_a_change_to_the_code_changes_the_seeds() {
         let seed = |code: u8, text: u8| {
-            first_varying_seed(&format!("100644 blob {code:0<40}\tsim/lib.rs\n100644 blob {text:0<40}\tsim/README.md"))
+            first_varying_seed(&format!(
+                "100644 blob {code:0<40}\tsim/lib.rs\n100644 blob {text:0<40}\tsim/README.md"
+            ))
         };
         assert_eq!(seed(1, 2), seed(1, 3));
         assert_ne!(seed(1, 2), seed(4, 2));

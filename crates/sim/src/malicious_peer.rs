@@ -14,7 +14,9 @@ use crate::random::Random;
 use crate::trace::Counts;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tenure_machine::*;
-use tenure_replica::{Completion, Config, Effects, Hello, Member, Millis, PeerRefusal, RefusalKind, run_job};
+use tenure_replica::{
+    Completion, Config, Effects, Hello, Member, Millis, PeerRefusal, RefusalKind, run_job,
+};
 
 const SIZE: usize = 3;
 const ROUNDS: u64 = 40;
@@ -46,7 +48,8 @@ struct Group {
 /// Runs one seed: sends forged messages to a three-member cluster.
 pub fn run(seed: u64, verbose: bool) -> Result<Counts, String> {
     let mut random = Random::new(seed);
-    let attacker = [Attacker::Outsider, Attacker::Member, Attacker::Unrestricted][(seed % 3) as usize];
+    let attacker =
+        [Attacker::Outsider, Attacker::Member, Attacker::Unrestricted][(seed % 3) as usize];
     let mut group = Group::new(&mut random)?;
     group.check_serves()?;
     // The attacker has the credentials of at most one member.
@@ -73,12 +76,15 @@ pub fn run(seed: u64, verbose: bool) -> Result<Counts, String> {
 
 impl Group {
     fn new(random: &mut Random) -> Result<Self, String> {
-        let peers: Vec<_> = (1..=SIZE as u64).map(|id| (MemberId(id), format!("n{id}"), format!("n{id}:1"))).collect();
+        let peers: Vec<_> = (1..=SIZE as u64)
+            .map(|id| (MemberId(id), format!("n{id}"), format!("n{id}:1")))
+            .collect();
         let (mut members, mut disks) = (Vec::new(), Vec::new());
         for (id, name, _) in &peers {
             let disk = SimDisk::new(random.fork());
             let (member, name, peers) = (*id, name.clone(), peers.clone());
-            let config = Config { member, name, peers, snapshot_log_bytes: 16 << 10, ..config(random) };
+            let config =
+                Config { member, name, peers, snapshot_log_bytes: 16 << 10, ..config(random) };
             members.push(Member::open(disk.clone(), config, Millis(0)).map_err(|e| e.to_string())?);
             disks.push(disk);
         }
@@ -103,7 +109,9 @@ impl Group {
                 let member = &mut self.members[at];
                 member.set_wall(WallTime(1_700_000_000_000 + self.now));
                 member
-                    .poll(Millis(self.now), &mut out, &mut |to, _, bytes| messages.push((at, to, bytes)))
+                    .poll(Millis(self.now), &mut out, &mut |to, _, bytes| {
+                        messages.push((at, to, bytes))
+                    })
                     .map_err(|fault| format!("n{} stops: {fault}", at + 1))?;
                 // The next step reconnects members that were disconnected.
                 let _ = member.take_invalid_senders();
@@ -119,7 +127,10 @@ impl Group {
             }
             for (from, to, bytes) in messages {
                 let position = usize::try_from(to.0).ok().and_then(|id| id.checked_sub(1));
-                let Some(member) = position.and_then(|position| self.members.get_mut(position)) else { continue };
+                let Some(member) = position.and_then(|position| self.members.get_mut(position))
+                else {
+                    continue;
+                };
                 member.receive(MemberId(from as u64 + 1), &bytes);
                 self.captured.push_back(bytes);
                 if self.captured.len() > CAPTURED_MAX {
@@ -132,7 +143,8 @@ impl Group {
 
     fn write(&mut self, at: usize) {
         self.written += 1;
-        let key = Key::new(Space::Keys, NamespaceId::DEFAULT, format!("k{}", self.written).as_bytes());
+        let key =
+            Key::new(Space::Keys, NamespaceId::DEFAULT, format!("k{}", self.written).as_bytes());
         let put = Put {
             key: key.clone(),
             value: vec![7; 300].into(),
@@ -168,7 +180,8 @@ impl Group {
 
     fn check_agreement(&mut self) -> Result<(), String> {
         let until = self.now + 30_000;
-        let sum = |member: &Member<SimDisk>| (member.machine().position(), member.machine().checksum());
+        let sum =
+            |member: &Member<SimDisk>| (member.machine().position(), member.machine().checksum());
         while self.members.iter().any(|member| sum(member) != sum(&self.members[0])) {
             if self.now >= until {
                 return Err("the members do not come to agree".to_owned());
@@ -197,7 +210,8 @@ impl Group {
             }
             Attacker::Member | Attacker::Unrestricted => MemberId(impersonated as u64 + 1),
         };
-        let refusal = PeerRefusal { kind: RefusalKind::Fatal, reason: "refused by the attacker".to_owned() };
+        let refusal =
+            PeerRefusal { kind: RefusalKind::Fatal, reason: "refused by the attacker".to_owned() };
         let bytes = match random.below(8) {
             0 => {
                 // Occasionally, pretend that the sender has refused this member's `Hello`.
@@ -247,8 +261,15 @@ impl Group {
     /// index.
     fn boundary_value(&self, to: usize, random: &mut Random) -> u64 {
         let status = self.members[to].status();
-        let near =
-            *random.pick(&[0, status.term, status.committed, status.last_index, status.first_index, 1 << 40, u64::MAX]);
+        let near = *random.pick(&[
+            0,
+            status.term,
+            status.committed,
+            status.last_index,
+            status.first_index,
+            1 << 40,
+            u64::MAX,
+        ]);
         match random.below(4) {
             0 => near.wrapping_add(1),
             1 => near.saturating_sub(1),
@@ -257,14 +278,24 @@ impl Group {
     }
 
     /// Builds a forged Raft message field by field, in the encoding of `raft-proto`.
-    fn forge_raft_message(&self, attacker: Attacker, from: MemberId, to: usize, random: &mut Random) -> Vec<u8> {
+    fn forge_raft_message(
+        &self,
+        attacker: Attacker,
+        from: MemberId,
+        to: usize,
+        random: &mut Random,
+    ) -> Vec<u8> {
         const APPEND: u64 = 3;
         const APPEND_RESPONSE: u64 = 4;
         const SNAPSHOT: u64 = 7;
         const HEARTBEAT: u64 = 8;
         let status = self.members[to].status();
         let any = attacker != Attacker::Member;
-        let kind = if any { random.below(20) } else { *random.pick(&[APPEND_RESPONSE, HEARTBEAT, 10, 13, 14, 15, 16]) };
+        let kind = if any {
+            random.below(20)
+        } else {
+            *random.pick(&[APPEND_RESPONSE, HEARTBEAT, 10, 13, 14, 15, 16])
+        };
         let term = match random.below(6) {
             0 => self.boundary_value(to, random),
             1 => status.term + random.below(3_000),
@@ -285,8 +316,14 @@ impl Group {
         let entries = if any && kind == APPEND { random.below(3) } else { 0 };
         put_varint(&mut bytes, entries);
         for n in 0..entries {
-            let index = if random.coin() { head[5].wrapping_add(n + 1) } else { self.boundary_value(to, random) };
-            [random.below(3), term, index, 0, 0].into_iter().for_each(|n| put_varint(&mut bytes, n));
+            let index = if random.coin() {
+                head[5].wrapping_add(n + 1)
+            } else {
+                self.boundary_value(to, random)
+            };
+            [random.below(3), term, index, 0, 0]
+                .into_iter()
+                .for_each(|n| put_varint(&mut bytes, n));
         }
         // A disrupting member must not cause a false commit, so it only sends harmless commit
         // indexes, and its append responses always reject.
@@ -300,7 +337,8 @@ impl Group {
         } else {
             bytes.extend([0; 6]);
         }
-        let position = if kind == SNAPSHOT { [self.boundary_value(to, random), status.term] } else { [0; 2] };
+        let position =
+            if kind == SNAPSHOT { [self.boundary_value(to, random), status.term] } else { [0; 2] };
         position.into_iter().for_each(|n| put_varint(&mut bytes, n));
         put_varint(&mut bytes, random.below(10) / 9);
         bytes.push(u8::from(!any || random.coin()));

@@ -65,10 +65,13 @@ struct MapStore {
 
 impl MapStore {
     fn read(&self, query: &StoreQuery) -> StoreRows {
-        let mut rows: Vec<_> = self.rows.iter().map(|(name, (slot, it))| (name, slot, it)).collect();
+        let mut rows: Vec<_> =
+            self.rows.iter().map(|(name, (slot, it))| (name, slot, it)).collect();
         match query {
             StoreQuery::Marks => rows.clear(),
-            StoreQuery::Slots(names) | StoreQuery::Records(names) => rows.retain(|row| names.contains(row.0)),
+            StoreQuery::Slots(names) | StoreQuery::Records(names) => {
+                rows.retain(|row| names.contains(row.0))
+            }
             StoreQuery::Positions { ranges, limit, .. } => {
                 rows.retain(|row| ranges.iter().any(|range| range.contains(&row.2.position)));
                 rows.sort_by_key(|row| row.2.position);
@@ -99,7 +102,9 @@ impl MapStore {
         for (name, write) in batch.rows {
             match write {
                 RowWrite::Put(slot, contents) => drop(self.rows.insert(name, (slot, contents))),
-                RowWrite::Update(slot) => drop(self.rows.entry(name).and_modify(|row| row.0 = slot)),
+                RowWrite::Update(slot) => {
+                    drop(self.rows.entry(name).and_modify(|row| row.0 = slot))
+                }
                 RowWrite::Delete => drop(self.rows.remove(&name)),
             }
         }
@@ -133,7 +138,8 @@ impl State {
         let mut out = ApplyOutput::default();
         self.machine.apply_encoded(at, &batch.encode(), &mut out).expect("the entry is valid");
         for (file, encoded) in out.archived {
-            self.files.insert(file, encoded.iter().filter_map(|it| FinishedRecord::decode(it)).collect());
+            self.files
+                .insert(file, encoded.iter().filter_map(|it| FinishedRecord::decode(it)).collect());
         }
         self.files.retain(|file, _| self.machine.record_file(*file).is_some());
         out.replies.pop().map(|(_, reply)| reply)
@@ -157,8 +163,10 @@ impl State {
         for at in refs {
             match self.files.get(&at.file) {
                 Some(file) => records.extend(file.iter().filter(|it| it.name == at.name).cloned()),
-                None => records
-                    .extend(self.machine.records_in(&store.read(&StoreQuery::Records(vec![at.name])), &[at.name])?),
+                None => records.extend(
+                    self.machine
+                        .records_in(&store.read(&StoreQuery::Records(vec![at.name])), &[at.name])?,
+                ),
             }
         }
         Ok(records)
@@ -170,7 +178,12 @@ impl State {
         let stored = view.store_query(query).map(|wanted| store.read(&wanted));
         let mut reply = query.run(&QueryContext { stored: stored.as_ref(), ..view })?;
         match (query, &mut reply) {
-            (_, QueryReply::IdempotencyGet(v1::IdempotencyGetReply { record: Some(record), .. })) => {
+            (
+                _,
+                QueryReply::IdempotencyGet(v1::IdempotencyGetReply {
+                    record: Some(record), ..
+                }),
+            ) => {
                 if let Some(at) = RecordRef::of(record.result.as_ref()) {
                     at.resolve(record, &self.records([at], store)?, &self.machine);
                 }
@@ -178,18 +191,17 @@ impl State {
             (Query::IdempotencyList(list), QueryReply::IdempotencyList(page)) => {
                 while let Some(file) = file_of_page(list, page) {
                     *page = match view.store_query_of_page(list, page) {
-                        Some(wanted) => QueryContext { stored: Some(&store.read(&wanted)), ..view }.list_stored(
-                            list,
-                            page.clone(),
-                            &wanted,
-                        )?,
+                        Some(wanted) => QueryContext { stored: Some(&store.read(&wanted)), ..view }
+                            .list_stored(list, page.clone(), &wanted)?,
                         None => view.list_archived(list, page.clone(), &self.files[&file]),
                     };
                 }
             }
             (Query::Search(search), QueryReply::Search(page)) => {
-                let records =
-                    self.records(page.records.iter().filter_map(|it| RecordRef::of(it.result.as_ref())), store)?;
+                let records = self.records(
+                    page.records.iter().filter_map(|it| RecordRef::of(it.result.as_ref())),
+                    store,
+                )?;
                 view.finish_search(search, page, &records)?;
             }
             _ => {}
@@ -206,7 +218,9 @@ fn describe(result: &Result<TxnReply, Rejection>) -> String {
             format!(
                 "{:?} {:?}",
                 error.code,
-                Vec::from_iter(error.facts.iter().filter(|it| !["size", "sha256"].contains(&&*it.0)))
+                Vec::from_iter(
+                    error.facts.iter().filter(|it| !["size", "sha256"].contains(&&*it.0))
+                )
             )
         }
         other => format!("{other:?}"),
@@ -264,11 +278,21 @@ struct Simulation {
 /// # Errors
 /// The first difference between the two states.
 pub fn run(seed: u64, verbose: bool, bug: Option<StoreBug>) -> Result<Counts, String> {
-    let mut sim = Simulation { random: Random::new(seed), trace: Trace::new(verbose), bug, ..Simulation::default() };
+    let mut sim = Simulation {
+        random: Random::new(seed),
+        trace: Trace::new(verbose),
+        bug,
+        ..Simulation::default()
+    };
     let (attach_at, keys) = (sim.random.index(200), sim.random.between(4, 20) as usize);
     sim.window = *sim.random.pick(&[0, 0, 2, 8]);
-    sim.apply_to_both(Op::Genesis { cluster: 1, issuer: [1; 16], cluster_version: CLUSTER_VERSION });
-    let records_per_file = Op::SetLimit { limit: Limit::RecordsPerFile, value: sim.random.between(1, 3) };
+    sim.apply_to_both(Op::Genesis {
+        cluster: 1,
+        issuer: [1; 16],
+        cluster_version: CLUSTER_VERSION,
+    });
+    let records_per_file =
+        Op::SetLimit { limit: Limit::RecordsPerFile, value: sim.random.between(1, 3) };
     sim.subject.apply(sim.now, Some(Txn::of(records_per_file)));
     for step in 0..STEPS {
         while sim.keys.len() < keys {
@@ -288,7 +312,9 @@ pub fn run(seed: u64, verbose: bool, bug: Option<StoreBug>) -> Result<Counts, St
 impl Simulation {
     fn event(&mut self, name: &'static str) {
         self.counts.add(name, 1);
-        self.trace.log(|| format!("{:?} at revision {}: {name}", self.now, self.subject.machine.revision()));
+        self.trace.log(|| {
+            format!("{:?} at revision {}: {name}", self.now, self.subject.machine.revision())
+        });
     }
 
     fn apply_to_both(&mut self, op: Op) {
@@ -308,7 +334,10 @@ impl Simulation {
         let revision = self.subject.machine.revision().max(self.reference.machine.revision());
         for state in [&mut self.subject, &mut self.reference] {
             while state.machine.revision() < revision {
-                state.apply(self.now, Some(Txn::of(message!(CounterAddRequest, name: "filler", delta: 1).into())));
+                state.apply(
+                    self.now,
+                    Some(Txn::of(message!(CounterAddRequest, name: "filler", delta: 1).into())),
+                );
             }
         }
         // The filler may have caused a file to be written.
@@ -320,7 +349,9 @@ impl Simulation {
     fn add_key(&mut self) {
         self.next_key += 1;
         self.keys.insert(self.next_key, Caller::default());
-        self.apply_to_both(message!(PoolCreateRequest, name: self.next_key.to_string(), capacity: 1_000u64).into());
+        self.apply_to_both(
+            message!(PoolCreateRequest, name: self.next_key.to_string(), capacity: 1_000u64).into(),
+        );
     }
 
     fn step(&mut self) -> Result<(), String> {
@@ -345,7 +376,11 @@ impl Simulation {
             6 => self.replica = self.store.clone(),
             7 => {
                 self.event("stores that lost writes");
-                let older = if self.random.chance(1, 4) { MapStore::default() } else { self.replica.clone() };
+                let older = if self.random.chance(1, 4) {
+                    MapStore::default()
+                } else {
+                    self.replica.clone()
+                };
                 self.store.fail_over(older, *self.random.pick(&[0, BUCKETS / 2]));
             }
             8 => return self.repair(),
@@ -354,9 +389,14 @@ impl Simulation {
                 self.subject = self.subject.copy_by_snapshot();
             }
             10 => {
-                let (subject, reference) = (self.subject.copy_by_snapshot(), self.reference.copy_by_snapshot());
-                self.backup =
-                    Some(Backup { subject, reference, complete: self.complete.clone(), changed_keys: BTreeSet::new() });
+                let (subject, reference) =
+                    (self.subject.copy_by_snapshot(), self.reference.copy_by_snapshot());
+                self.backup = Some(Backup {
+                    subject,
+                    reference,
+                    complete: self.complete.clone(),
+                    changed_keys: BTreeSet::new(),
+                });
             }
             11 => self.restore(),
             _ => {}
@@ -375,7 +415,9 @@ impl Simulation {
     fn deliver(&mut self, next: Delayed) -> Result<(), String> {
         match next {
             Delayed::Call(key, txn) if self.keys.contains_key(&key) => return self.call(key, txn),
-            Delayed::Batch(batch) if self.store.accepts(&batch) || self.bug == Some(StoreBug::NoCompareAndSet) => {
+            Delayed::Batch(batch)
+                if self.store.accepts(&batch) || self.bug == Some(StoreBug::NoCompareAndSet) =>
+            {
                 self.event("batches");
                 self.store.write(batch);
             }
@@ -392,15 +434,19 @@ impl Simulation {
 
     fn propose(&mut self, op: StoreOp) -> bool {
         self.trace.log(|| format!("{op:?}"));
-        self.subject.apply(self.now, Some(Txn::of(Op::Store(op)))).is_some_and(|reply| reply.result.is_ok())
+        self.subject
+            .apply(self.now, Some(Txn::of(Op::Store(op))))
+            .is_some_and(|reply| reply.result.is_ok())
     }
 
     // ---- Callers ----
 
     fn new_op(&mut self, number: u64) -> Op {
-        let (key, Caller { attempt, job, hold }) = (&number.to_string(), self.keys[&number].clone());
+        let (key, Caller { attempt, job, hold }) =
+            (&number.to_string(), self.keys[&number].clone());
         let random = &mut self.random;
-        let retention_ms = *random.pick(&[MINUTE, MINUTE, MINUTE, 2 * MINUTE, 2 * MINUTE, 5 * MINUTE]);
+        let retention_ms =
+            *random.pick(&[MINUTE, MINUTE, MINUTE, 2 * MINUTE, 2 * MINUTE, 5 * MINUTE]);
         let retention_ms = if number % 5 == 2 { DAY } else { retention_ms };
         let content = u8::from(random.chance(1, 5));
         let print = v1::Fingerprint { algorithm: "a".into(), digest: vec![content].into() };
@@ -436,19 +482,26 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
     }
 
     fn new_txn(&mut self, key: u64) -> Txn {
-        let (mut then, not_done) =
-            (vec![self.new_op(key)], Box::new(Condition::NotDone(RecordName::new("", &key.to_string()))));
+        let (mut then, not_done) = (
+            vec![self.new_op(key)],
+            Box::new(Condition::NotDone(RecordName::new("", &key.to_string()))),
+        );
         match self.random.below(16) {
             0 if key % 5 > 1 => then.push(self.new_op(key)),
             1 => then.insert(0, Op::Require(not_done)),
             2 => {
-                let (span, target) = (Span::one(Key::from_bytes(b"")), CompareTarget::Condition(not_done));
+                let (span, target) =
+                    (Span::one(Key::from_bytes(b"")), CompareTarget::Condition(not_done));
                 let compares = vec![Compare { span, relation: Relation::Equal, target }];
                 then = vec![Op::Txn(Box::new(SubTxn { compares, then, otherwise: Vec::new() }))];
             }
             _ => {}
         }
-        Txn { then, request: self.random.coin().then(|| RequestId::Uuid(self.random.bytes())), ..Txn::default() }
+        Txn {
+            then,
+            request: self.random.coin().then(|| RequestId::Uuid(self.random.bytes())),
+            ..Txn::default()
+        }
     }
 
     /// The primary, a replica that lags, or nothing for a store that is down.
@@ -472,19 +525,33 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
     fn call(&mut self, key: u64, mut txn: Txn) -> Result<(), String> {
         self.align();
         if self.bug == Some(StoreBug::TrustOldMark) {
-            txn.lookups.iter_mut().for_each(|it| it.mark = it.mark.max(self.subject.machine.dropped_to_store()));
+            txn.lookups
+                .iter_mut()
+                .for_each(|it| it.mark = it.mark.max(self.subject.machine.dropped_to_store()));
         }
         let mut reply = self.subject.apply(self.now, Some(txn.clone())).ok_or("no reply")?;
-        self.trace.log(|| format!("{:?} {:?} {:?}\n  -> {}", self.now, txn.then, txn.lookups, describe(&reply.result)));
+        self.trace.log(|| {
+            format!(
+                "{:?} {:?} {:?}\n  -> {}",
+                self.now,
+                txn.then,
+                txn.lookups,
+                describe(&reply.result)
+            )
+        });
         if reply.result.as_ref().is_err_and(Rejection::needs_lookup) {
             self.event("calls without a valid lookup");
             let retry = self.look_up(key, txn, true);
             self.delayed.push(retry);
             return Ok(());
         }
-        self.counts.add("calls that found a row", txn.lookups.iter().any(|it| it.slot.is_some()).into());
+        self.counts
+            .add("calls that found a row", txn.lookups.iter().any(|it| it.slot.is_some()).into());
         self.backup.iter_mut().for_each(|backup| _ = backup.changed_keys.insert(key));
-        let expected = self.reference.apply(self.now, Some(Txn { lookups: Vec::new(), ..txn })).ok_or("no reply")?;
+        let expected = self
+            .reference
+            .apply(self.now, Some(Txn { lookups: Vec::new(), ..txn }))
+            .ok_or("no reply")?;
         if let Ok(TxnReply { results, .. }) = &expected.result
             && let Some(OpReply::Call(call)) = results.last()
         {
@@ -496,23 +563,35 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
                 }) => {
                     caller.attempt = it.attempt;
                 }
-                CallReply::JobReceive(it) => it.jobs.iter().for_each(|job| caller.job = (job.id.clone(), job.token)),
+                CallReply::JobReceive(it) => {
+                    it.jobs.iter().for_each(|job| caller.job = (job.id.clone(), job.token))
+                }
                 CallReply::Reserve(it) => caller.hold = (it.id, it.token),
                 _ => {}
             }
         }
         // A transaction that replays a record and deletes it cannot read the result any more.
         let is_resolvable = reply.is_of_single_call() || reply.record_refs().is_empty();
-        let (Ok(records), true) = (self.subject.records(reply.record_refs(), &self.store), is_resolvable) else {
+        let (Ok(records), true) =
+            (self.subject.records(reply.record_refs(), &self.store), is_resolvable)
+        else {
             return Ok(());
         };
         reply.resolve(&records, &self.subject.machine);
         self.compare(&describe(&reply.result), &describe(&expected.result))
     }
 
-    fn compare<T: PartialEq + std::fmt::Debug>(&mut self, found: &T, expected: &T) -> Result<(), String> {
+    fn compare<T: PartialEq + std::fmt::Debug>(
+        &mut self,
+        found: &T,
+        expected: &T,
+    ) -> Result<(), String> {
         self.counts.add("compared replies", 1);
-        if found == expected { Ok(()) } else { Err(format!("with the store: {found:?}\nwithout it: {expected:?}")) }
+        if found == expected {
+            Ok(())
+        } else {
+            Err(format!("with the store: {found:?}\nwithout it: {expected:?}"))
+        }
     }
 
     fn compare_reads(&mut self, key: u64) -> Result<(), String> {
@@ -543,16 +622,21 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
         self.align();
         let mut lists = [Vec::new(), Vec::new()];
         for (records, is_subject) in lists.iter_mut().zip([true, false]) {
-            let mut list = message!(IdempotencyListRequest, all_scopes: self.random.coin(), limit: 2);
+            let mut list =
+                message!(IdempotencyListRequest, all_scopes: self.random.coin(), limit: 2);
             loop {
                 let state = if is_subject { &self.subject } else { &self.reference };
                 let page = match state.read(&Query::IdempotencyList(list.clone()), &self.store) {
                     Ok(QueryReply::IdempotencyList(page)) => page,
-                    _ if self.subject.machine.check_store(&self.store.marks).is_err() => return Ok(()),
+                    _ if self.subject.machine.check_store(&self.store.marks).is_err() => {
+                        return Ok(());
+                    }
                     other => return Err(format!("a list gets {other:?}")),
                 };
                 records.extend(
-                    page.records.into_iter().filter(|it| it.key.parse().is_ok_and(|key| self.keys.contains_key(&key))),
+                    page.records
+                        .into_iter()
+                        .filter(|it| it.key.parse().is_ok_and(|key| self.keys.contains_key(&key))),
                 );
                 list.after = page.next;
                 if list.after.is_empty() {
@@ -570,10 +654,16 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
     fn lead(&mut self) -> Option<Delayed> {
         let machine = Some(&self.subject.machine).filter(|it| it.has_store())?;
         if self.bug == Some(StoreBug::SkipGap) {
-            self.store.marks.values_mut().for_each(|it| it.revision = it.revision.max(machine.dropped_to_store()));
+            self.store
+                .marks
+                .values_mut()
+                .for_each(|it| it.revision = it.revision.max(machine.dropped_to_store()));
         }
-        if let Some(mut op) = machine.plan_drop(&self.store.marks, self.window).filter(|_| self.random.coin()) {
-            if let (StoreOp::Drop { revision, .. }, Some(StoreBug::DropEarly)) = (&mut op, self.bug) {
+        if let Some(mut op) =
+            machine.plan_drop(&self.store.marks, self.window).filter(|_| self.random.coin())
+        {
+            if let (StoreOp::Drop { revision, .. }, Some(StoreBug::DropEarly)) = (&mut op, self.bug)
+            {
                 *revision = machine.revision();
             }
             return Some(Delayed::Drop(op, self.store.clone()));
@@ -588,7 +678,9 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
         }
         let mut batch = plan.into_batch();
         match self.bug {
-            Some(StoreBug::LoseDeletion) => batch.rows.retain(|_, write| !matches!(write, RowWrite::Delete)),
+            Some(StoreBug::LoseDeletion) => {
+                batch.rows.retain(|_, write| !matches!(write, RowWrite::Delete))
+            }
             Some(StoreBug::SweepEarly) => batch.expired_by = Some(machine.stamp()),
             _ => {}
         }
@@ -610,8 +702,9 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
         }
         self.event("claims");
         let planned = self.subject.machine.plan_claim(&self.store.marks, self.random.u64(), false);
-        let (mut batch, op) =
-            planned.map_err(|problem| format!("no copy of the store has the dropped records: {problem:?}"))?;
+        let (mut batch, op) = planned.map_err(|problem| {
+            format!("no copy of the store has the dropped records: {problem:?}")
+        })?;
         for (old, new) in batch.marks.values_mut() {
             match (self.bug, old) {
                 (Some(StoreBug::KeepMarks), Some(old)) => {
@@ -622,7 +715,11 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
             }
         }
         self.store.write(batch);
-        if self.replaced.take().is_some_and(|old| old.machine.check_store(&self.store.marks).is_ok()) {
+        if self
+            .replaced
+            .take()
+            .is_some_and(|old| old.machine.check_store(&self.store.marks).is_ok())
+        {
             return Err("the replaced cluster can still use the store".to_owned());
         }
         // The member may die between the two halves of a claim.
@@ -634,7 +731,10 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
 
     /// Returns to the backup: by a restore, or as members that start from old disks.
     fn restore(&mut self) {
-        let Some(mut backup) = self.backup.take().filter(|it| it.subject.machine.has_store()) else { return };
+        let Some(mut backup) = self.backup.take().filter(|it| it.subject.machine.has_store())
+        else {
+            return;
+        };
         let is_restore = self.random.coin();
         self.event(if is_restore { "restores of the cluster" } else { "old disk images" });
         if is_restore {
@@ -644,10 +744,15 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
             }
             let is_in_file = |record: &IdempotencyRecord| {
                 let RecordState::Done(done) = &record.state else { return false };
-                record.retention_ms == DAY && RecordRef::of(Some(&done.result())).is_some_and(|at| at.file > 0)
+                record.retention_ms == DAY
+                    && RecordRef::of(Some(&done.result())).is_some_and(|at| at.file > 0)
             };
-            let record =
-                |key: &u64| backup.subject.machine.idempotency_record(NS, &RecordName::new("", &key.to_string()));
+            let record = |key: &u64| {
+                backup
+                    .subject
+                    .machine
+                    .idempotency_record(NS, &RecordName::new("", &key.to_string()))
+            };
             backup.changed_keys.retain(|key| !record(key).is_some_and(|it| is_in_file(&it)));
         }
         self.keys.retain(|key, _| !backup.changed_keys.contains(key));
@@ -663,11 +768,16 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
     fn finish(&mut self) -> Result<(), String> {
         for _ in 0..30 {
             self.repair()?;
-            std::mem::take(&mut self.delayed).into_iter().try_for_each(|next| self.deliver(next))?;
+            std::mem::take(&mut self.delayed)
+                .into_iter()
+                .try_for_each(|next| self.deliver(next))?;
         }
-        self.compare(&self.delayed.len(), &0).map_err(|_| "calls still fail with a healthy store")?;
+        self.compare(&self.delayed.len(), &0)
+            .map_err(|_| "calls still fail with a healthy store")?;
         self.compare_lists()?;
-        Vec::from_iter(self.keys.keys().copied()).into_iter().try_for_each(|key| self.compare_reads(key))?;
+        Vec::from_iter(self.keys.keys().copied())
+            .into_iter()
+            .try_for_each(|key| self.compare_reads(key))?;
         for _ in 0..40 {
             self.now.1 += 10 * DAY;
             self.align();
@@ -705,7 +815,8 @@ mod tests {
             NoFence,
             SweepEarly,
         ] {
-            let (seed, error) = (0..500).find_map(|seed| Some((seed, run(seed, false, Some(bug)).err()?))).unzip();
+            let (seed, error) =
+                (0..500).find_map(|seed| Some((seed, run(seed, false, Some(bug)).err()?))).unzip();
             println!("{bug:?} at seed {seed:?}: {:.150}", error.unwrap_or_default());
             assert!(seed.is_some_and(|seed| run(seed, false, None).is_ok()), "{bug:?}");
         }

@@ -20,8 +20,15 @@ const SESSION_SETTINGS: &str = "SET enable_seqscan = off; SET jit = off; SET sta
     SET idle_in_transaction_session_timeout = '20s'; SET default_transaction_isolation = 'read committed'; \
     SET lock_timeout = '3s'; SET client_min_messages = error";
 /// The types that our statements take.
-const PARAMETER_TYPES: [Type; 7] =
-    [Type::INT4, Type::INT8, Type::BOOL_ARRAY, Type::BYTEA_ARRAY, Type::INT2_ARRAY, Type::INT4_ARRAY, Type::INT8_ARRAY];
+const PARAMETER_TYPES: [Type; 7] = [
+    Type::INT4,
+    Type::INT8,
+    Type::BOOL_ARRAY,
+    Type::BYTEA_ARRAY,
+    Type::INT2_ARRAY,
+    Type::INT4_ARRAY,
+    Type::INT8_ARRAY,
+];
 
 /// Its text continues a sentence about the store, and never has the password.
 pub(crate) enum Error {
@@ -86,7 +93,8 @@ impl Connection {
             let tls = has_tls.then(|| settings.tls.client_config()).transpose()?;
             Ok((config, tls))
         };
-        let read = spawn_blocking(read_files).await.unwrap_or_else(|stopped| Err(stopped.to_string()));
+        let read =
+            spawn_blocking(read_files).await.unwrap_or_else(|stopped| Err(stopped.to_string()));
         let (config, tls) = read.map_err(Error::Unusable)?;
 
         let mut task = JoinSet::new();
@@ -101,7 +109,10 @@ impl Connection {
         };
 
         client.batch_execute(SESSION_SETTINGS).await?;
-        let server = client.query_typed_one("SELECT pg_postmaster_start_time()::text", &[]).await?.try_get(0)?;
+        let server = client
+            .query_typed_one("SELECT pg_postmaster_start_time()::text", &[])
+            .await?
+            .try_get(0)?;
         Ok(Self { client, statements: HashMap::new(), _task: task, server })
     }
 
@@ -138,7 +149,12 @@ pub(crate) fn query(sql: &str) -> Query<'_> {
 
 impl<'a> Query<'a> {
     pub(crate) fn bind<T: ToSql + Send + Sync + 'a>(mut self, value: T) -> Self {
-        self.types.push(PARAMETER_TYPES.into_iter().find(T::accepts).expect("our statements take no other type"));
+        self.types.push(
+            PARAMETER_TYPES
+                .into_iter()
+                .find(T::accepts)
+                .expect("our statements take no other type"),
+        );
         self.values.push(Box::new(value));
         self
     }

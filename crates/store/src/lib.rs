@@ -22,7 +22,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
 use tenure_machine::{
-    BUCKETS, LogTime, Mark, RowSlot, RowWrite, StoreBatch, StoreQuery, StoreRows, StoredRow, bucket_of,
+    BUCKETS, LogTime, Mark, RowSlot, RowWrite, StoreBatch, StoreQuery, StoreRows, StoredRow,
+    bucket_of,
 };
 use tenure_runtime::record_store::{StoreBackend, WriteOutcome};
 use tokio_postgres::Row;
@@ -71,7 +72,8 @@ impl PostgresStore {
 
         let mut version: Option<i32> = None;
         if has_version {
-            version = query("SELECT max(version) FROM tenure_version").fetch_one(db).await?.try_get(0)?;
+            version =
+                query("SELECT max(version) FROM tenure_version").fetch_one(db).await?.try_get(0)?;
         }
 
         match version {
@@ -95,10 +97,13 @@ impl PostgresStore {
             StoreQuery::Slots(names) | StoreQuery::Records(names) => {
                 let buckets: BTreeSet<u8> = names.iter().map(bucket_of).collect();
                 let marks = buckets.iter().map(|bucket| vec![*bucket]);
-                let names: Vec<Vec<u8>> = marks.chain(names.iter().map(|name| name.to_vec())).collect();
+                let names: Vec<Vec<u8>> =
+                    marks.chain(names.iter().map(|name| name.to_vec())).collect();
                 // Citus needs the buckets to skip shards. PostgreSQL might search for each pair.
                 let sql = match (wanted, self.has_citus.load(Ordering::Relaxed)) {
-                    (StoreQuery::Slots(_), false) => return query(SLOTS).bind(names).fetch_all(db).await,
+                    (StoreQuery::Slots(_), false) => {
+                        return query(SLOTS).bind(names).fetch_all(db).await;
+                    }
                     (StoreQuery::Slots(_), true) => {
                         "SELECT name, slot FROM tenure_records WHERE name = ANY($1) AND bucket = ANY($2)"
                     }
@@ -110,7 +115,9 @@ impl PostgresStore {
                         WHERE name = ANY($1) AND bucket = ANY($2)"
                     }
                 };
-                query(sql).bind(names).bind(buckets.iter().map(|it| i16::from(*it)).collect::<Vec<_>>())
+                query(sql)
+                    .bind(names)
+                    .bind(buckets.iter().map(|it| i16::from(*it)).collect::<Vec<_>>())
             }
             StoreQuery::Positions { namespace, ranges, limit } => {
                 // A limit cannot share a scan with the marks. So this first finds where the page
@@ -120,10 +127,15 @@ impl PostgresStore {
                     let (start, end) = (ordered(*range.start()), ordered(*range.end()));
                     let sql = "SELECT position FROM tenure_records WHERE position BETWEEN $1 AND $2 AND namespace = $3 \
                         ORDER BY position LIMIT $4";
-                    let find = query(sql).bind(start).bind(end).bind(namespace.0.cast_signed()).bind(left as i64);
+                    let find = query(sql)
+                        .bind(start)
+                        .bind(end)
+                        .bind(namespace.0.cast_signed())
+                        .bind(left as i64);
                     let found = find.fetch_numbers(db).await?;
                     left -= found.len();
-                    bounds.push((start, found.last().copied().filter(|_| left == 0).unwrap_or(end)));
+                    bounds
+                        .push((start, found.last().copied().filter(|_| left == 0).unwrap_or(end)));
                     if left == 0 {
                         break;
                     }
@@ -132,7 +144,10 @@ impl PostgresStore {
                 let mut sql =
                     "SELECT name, slot, position, file, record FROM tenure_records WHERE name = ANY($1)".to_owned();
                 for start in (3..).step_by(2).take(bounds.len()) {
-                    sql += &format!(" OR position BETWEEN ${start} AND ${} AND namespace = $2", start + 1);
+                    sql += &format!(
+                        " OR position BETWEEN ${start} AND ${} AND namespace = $2",
+                        start + 1
+                    );
                 }
                 let mut select = query(&sql).bind(all_marks()).bind(namespace.0.cast_signed());
                 for (start, end) in bounds {
@@ -142,7 +157,11 @@ impl PostgresStore {
 
                 // A page that has lost a row meanwhile would look like the last one. Without marks,
                 // it is read again.
-                return Ok(if left == 0 && rows.len() < limit + usize::from(BUCKETS) { Vec::new() } else { rows });
+                return Ok(if left == 0 && rows.len() < limit + usize::from(BUCKETS) {
+                    Vec::new()
+                } else {
+                    rows
+                });
             }
             StoreQuery::NextFile { namespace, scope, files } => {
                 let (find, select) = match scope {
@@ -158,8 +177,10 @@ impl PostgresStore {
                     ),
                 };
                 let (namespace, scope) = (namespace.0.cast_signed(), scope.map(u64::cast_signed));
-                let find =
-                    query(find).bind(namespace).bind(files.start().cast_signed()).bind(files.end().cast_signed());
+                let find = query(find)
+                    .bind(namespace)
+                    .bind(files.start().cast_signed())
+                    .bind(files.end().cast_signed());
                 let file: Option<i64> = find.bind(scope).fetch_one(db).await?.try_get(0)?;
                 query(select).bind(namespace).bind(file).bind(all_marks()).bind(scope)
             }
@@ -173,7 +194,8 @@ impl PostgresStore {
             db.run_script("BEGIN").await?;
             db.run_script(include_str!("tables.sql")).await?;
             if self.has_citus.load(Ordering::Relaxed) {
-                db.run_script("SELECT create_distributed_table('tenure_records', 'bucket')").await?;
+                db.run_script("SELECT create_distributed_table('tenure_records', 'bucket')")
+                    .await?;
             }
             db.run_script("COMMIT").await?;
         }
@@ -206,7 +228,9 @@ impl StoreBackend for PostgresStore {
             match checkout.finish(rows) {
                 // The marks are only read if the table exists. For them, this error means that a
                 // shard of Citus has just moved.
-                Err(error) if error.is_missing_table() && *query != StoreQuery::Marks => Ok(StoreRows::default()),
+                Err(error) if error.is_missing_table() && *query != StoreQuery::Marks => {
+                    Ok(StoreRows::default())
+                }
                 rows => decode(&rows?),
             }
         };
@@ -230,18 +254,23 @@ fn ordered(position: u64) -> i64 {
 
 fn decode(rows: &[Row]) -> Result<StoreRows, Error> {
     let mut found = StoreRows::default();
-    let damaged = || Error::Unusable("it has a row that is damaged, or from a newer release".to_owned());
+    let damaged =
+        || Error::Unusable("it has a row that is damaged, or from a newer release".to_owned());
     for row in rows {
         let (name, slot): (&[u8], &[u8]) = (row.try_get(0)?, row.try_get(1)?);
         if let [bucket @ 0..BUCKETS] = name {
             found.marks.insert(*bucket, Mark::decode(slot).ok_or_else(damaged)?);
             continue;
         }
-        let mut stored =
-            StoredRow { name: name.try_into().map_err(|_| damaged())?, slot: slot.to_vec(), ..StoredRow::default() };
+        let mut stored = StoredRow {
+            name: name.try_into().map_err(|_| damaged())?,
+            slot: slot.to_vec(),
+            ..StoredRow::default()
+        };
         if row.len() > 2 {
             stored.position = (row.try_get::<_, i64>(2)? ^ i64::MIN).cast_unsigned();
-            (stored.file, stored.record) = (row.try_get::<_, i64>(3)?.cast_unsigned(), row.try_get(4)?);
+            (stored.file, stored.record) =
+                (row.try_get::<_, i64>(3)?.cast_unsigned(), row.try_get(4)?);
         }
         if row.len() > 5 {
             stored.result = row.try_get(5)?;
@@ -258,12 +287,12 @@ fn column<'a, R, T>(rows: &'a [R], value: impl Fn(&'a R) -> T) -> Vec<T> {
 
 /// Returns whether all marks were as expected. Their locks then keep other writers out.
 async fn move_marks(db: &mut Connection, batch: &StoreBatch) -> Result<bool, Error> {
-    let (existing, new): (Vec<_>, Vec<_>) = batch.marks.iter().partition(|(_, (old, _))| old.is_some());
+    let (existing, new): (Vec<_>, Vec<_>) =
+        batch.marks.iter().partition(|(_, (old, _))| old.is_some());
     // Without `coalesce`, Citus 13.2 crashes.
     let update = "UPDATE tenure_records SET slot = coalesce($3[array_position($1, bucket)], slot) \
         WHERE name = ANY($2) AND slot = $4[array_position($1, bucket)]";
-    let insert =
-        "INSERT INTO tenure_records (bucket, name, slot) SELECT * FROM unnest($1, $2, $3) ON CONFLICT DO NOTHING";
+    let insert = "INSERT INTO tenure_records (bucket, name, slot) SELECT * FROM unnest($1, $2, $3) ON CONFLICT DO NOTHING";
     let mut moved = 0;
     for (sql, marks) in [(update, existing), (insert, new)] {
         if !marks.is_empty() {
@@ -345,5 +374,9 @@ async fn sweep(db: &mut Connection, now: LogTime) -> Result<WriteOutcome, Error>
             query(sql).bind(first).bind(last).bind(now.0.cast_signed()).execute(db).await?;
         }
     }
-    Ok(if due.len() as i64 == SWEEP_ROWS { WriteOutcome::MoreExpired } else { WriteOutcome::Written })
+    Ok(if due.len() as i64 == SWEEP_ROWS {
+        WriteOutcome::MoreExpired
+    } else {
+        WriteOutcome::Written
+    })
 }

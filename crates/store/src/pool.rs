@@ -43,9 +43,19 @@ struct PoolState {
 
 impl Pool {
     pub(crate) fn new(settings: Settings) -> Arc<Self> {
-        let state = PoolState { idle: VecDeque::new(), host: 0, server: String::new(), checked_at: Instant::now() };
+        let state = PoolState {
+            idle: VecDeque::new(),
+            host: 0,
+            server: String::new(),
+            checked_at: Instant::now(),
+        };
         let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        Arc::new(Self { settings: Arc::new(settings), slots, state: Mutex::new(state), returned: Notify::new() })
+        Arc::new(Self {
+            settings: Arc::new(settings),
+            slots,
+            state: Mutex::new(state),
+            returned: Notify::new(),
+        })
     }
 
     pub(crate) fn location(&self) -> String {
@@ -59,8 +69,12 @@ impl Pool {
     /// Waits for a connection. The caller must limit the time.
     pub(crate) async fn checkout(self: &Arc<Self>) -> Result<Checkout, Error> {
         let slot = self.slots.clone().acquire_owned().await.expect("the semaphore is never closed");
-        let mut checkout =
-            Checkout { pool: self.clone(), connection: self.take_idle(), trusts_others: true, _slot: slot };
+        let mut checkout = Checkout {
+            pool: self.clone(),
+            connection: self.take_idle(),
+            trusts_others: true,
+            _slot: slot,
+        };
         if checkout.connection.is_some() {
             self.check_server_if_due();
             return Ok(checkout);
@@ -70,7 +84,9 @@ impl Pool {
             let last_host = checkout.pool.state().host;
             let connection = match checkout.pool.connect(last_host).await {
                 Ok(connection) => connection,
-                Err(error) => timeout(RETURN_WAIT, checkout.pool.next_idle()).await.map_err(|_| error)?,
+                Err(error) => {
+                    timeout(RETURN_WAIT, checkout.pool.next_idle()).await.map_err(|_| error)?
+                }
             };
             checkout.connection = Some(connection);
             Ok(checkout)
@@ -117,7 +133,12 @@ impl Pool {
         let mut failures = Vec::new();
 
         for host in (first..hosts.len()).chain(0..first) {
-            let failure = match timeout(*connect_timeout, Connection::open(self.settings.clone(), host)).await {
+            let failure = match timeout(
+                *connect_timeout,
+                Connection::open(self.settings.clone(), host),
+            )
+            .await
+            {
                 Ok(Ok(connection)) => {
                     let mut state = self.state();
                     state.host = host;
@@ -125,9 +146,15 @@ impl Pool {
                     return Ok(connection);
                 }
                 Ok(Err(error)) => error.to_string(),
-                Err(_) => format!("it accepts no connection within {} s", connect_timeout.as_secs()),
+                Err(_) => {
+                    format!("it accepts no connection within {} s", connect_timeout.as_secs())
+                }
             };
-            failures.push(if hosts.len() == 1 { failure } else { format!("{failure} (at {})", hosts[host]) });
+            failures.push(if hosts.len() == 1 {
+                failure
+            } else {
+                format!("{failure} (at {})", hosts[host])
+            });
         }
         Err(Error::Unusable(failures.join("; ")))
     }

@@ -18,8 +18,7 @@ use tokio_postgres::config::{ChannelBinding, SslMode, TargetSessionAttrs};
 
 use crate::tls::TlsSettings;
 
-const URL_FORM: &str =
-    "expected postgres://USER:PASSWORD@HOST:PORT/DATABASE; percent-encode special characters in the password";
+const URL_FORM: &str = "expected postgres://USER:PASSWORD@HOST:PORT/DATABASE; percent-encode special characters in the password";
 const DEFAULT_PORT: u16 = 5432;
 /// Long enough for a lookup that has to pass a silent name server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,7 +64,10 @@ impl Parameters {
     /// libpq's URLs may have several hosts, and `+` is not a space, so a URL library cannot do
     /// this.
     fn from_url(url: &str) -> Result<Self, String> {
-        let rest = url.strip_prefix("postgres://").or(url.strip_prefix("postgresql://")).ok_or(URL_FORM)?;
+        let rest = url
+            .strip_prefix("postgres://")
+            .or(url.strip_prefix("postgresql://"))
+            .ok_or(URL_FORM)?;
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (authority, database) = rest.split_once('/').unwrap_or((rest, ""));
         let (login, addresses) = authority.rsplit_once('@').unwrap_or(("", authority));
@@ -98,7 +100,10 @@ impl Parameters {
     fn set(&mut self, name: &str, encoded: &str) -> Result<(), String> {
         let known = PARAMETERS.map(|(name, _)| name);
         let Some(name) = known.into_iter().find(|known| *known == name) else {
-            return Err(format!("the URL has an unsupported parameter: use only {}", known.join(", ")));
+            return Err(format!(
+                "the URL has an unsupported parameter: use only {}",
+                known.join(", ")
+            ));
         };
 
         let value = percent_decode_str(encoded).decode_utf8().map_err(|_| URL_FORM)?;
@@ -110,8 +115,11 @@ impl Parameters {
 
     fn add_environment(&mut self, variable: impl Fn(&str) -> Option<String>) -> Result<(), String> {
         let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
-        if let Some(name) = UNSUPPORTED_VARIABLES.into_iter().find(|name| variable(name).is_some()) {
-            return Err(format!("{name} is set, but not supported: unset it, and put your settings into the URL"));
+        if let Some(name) = UNSUPPORTED_VARIABLES.into_iter().find(|name| variable(name).is_some())
+        {
+            return Err(format!(
+                "{name} is set, but not supported: unset it, and put your settings into the URL"
+            ));
         }
 
         for (name, variable_name) in PARAMETERS {
@@ -127,7 +135,11 @@ impl Parameters {
     }
 
     /// Returns the meaning of a parameter that has one of a few values, or `None` if it is not set.
-    pub(crate) fn choice<T: Copy>(&self, name: &str, choices: &[(&str, T)]) -> Result<Option<T>, String> {
+    pub(crate) fn choice<T: Copy>(
+        &self,
+        name: &str,
+        choices: &[(&str, T)],
+    ) -> Result<Option<T>, String> {
         let Some(value) = self.get(name) else { return Ok(None) };
         if let Some((_, meaning)) = choices.iter().find(|(word, _)| *word == value) {
             return Ok(Some(*meaning));
@@ -150,7 +162,9 @@ impl Parameters {
         let ports = self.list("port");
         let names = self.get("host").or(self.get("hostaddr")).unwrap_or_else(|| default_host());
         let names: Vec<_> = names.split(',').collect();
-        if ![0, names.len()].contains(&addresses.len()) || ![0, 1, names.len()].contains(&ports.len()) {
+        if ![0, names.len()].contains(&addresses.len())
+            || ![0, 1, names.len()].contains(&ports.len())
+        {
             return Err("host, hostaddr and port must have the same number of values".to_owned());
         }
 
@@ -166,7 +180,10 @@ impl Parameters {
     }
 
     fn number(&self, name: &str) -> Result<Option<u32>, String> {
-        self.get(name).map(str::parse).transpose().map_err(|_| format!("{name} must be a whole number"))
+        self.get(name)
+            .map(str::parse)
+            .transpose()
+            .map_err(|_| format!("{name} must be a whole number"))
     }
 
     fn connect_timeout(&self) -> Result<Duration, String> {
@@ -213,7 +230,8 @@ impl Parameters {
 
         // The store is written to, so the values that ask for a standby make no sense.
         let writable = TargetSessionAttrs::ReadWrite;
-        let targets = [("any", TargetSessionAttrs::Any), ("read-write", writable), ("primary", writable)];
+        let targets =
+            [("any", TargetSessionAttrs::Any), ("read-write", writable), ("primary", writable)];
         if let Some(target) = self.choice("target_session_attrs", &targets)? {
             config.target_session_attrs(target);
         } else if self.hosts()?.len() > 1 {
@@ -293,7 +311,10 @@ pub(crate) struct Settings {
 
 impl Settings {
     /// `variable` reads the environment.
-    pub(crate) fn new(url: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
+    pub(crate) fn new(
+        url: &str,
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> Result<Self, String> {
         let mut parameters = Parameters::from_url(url.trim())?;
         parameters.add_environment(variable)?;
 
@@ -346,7 +367,9 @@ impl Settings {
         let is_public = std::fs::metadata(file).is_ok_and(|found| found.mode() & 0o007 != 0);
         if password.is_some() && is_public {
             let file = file.display();
-            return Err(format!("every user of this machine can access the password in {file}: `chmod o= {file}`"));
+            return Err(format!(
+                "every user of this machine can access the password in {file}: `chmod o= {file}`"
+            ));
         }
         Ok(password)
     }
@@ -354,8 +377,14 @@ impl Settings {
 
 /// Returns the password of the first line that matches the host, port, database and user.
 fn find_password(contents: &str, wanted: [&str; 4]) -> Option<String> {
-    let matches = |fields: &Vec<String>| fields.iter().zip(wanted).all(|(field, value)| field == "*" || field == value);
-    contents.lines().map(split_fields).filter(matches).find_map(|fields| fields.into_iter().nth(wanted.len()))
+    let matches = |fields: &Vec<String>| {
+        fields.iter().zip(wanted).all(|(field, value)| field == "*" || field == value)
+    };
+    contents
+        .lines()
+        .map(split_fields)
+        .filter(matches)
+        .find_map(|fields| fields.into_iter().nth(wanted.len()))
 }
 
 /// Splits a line at its colons. A backslash escapes the next character.
@@ -384,7 +413,10 @@ mod tests {
 
     #[test]
     fn no_url_shows_its_password() {
-        assert_eq!(parse("postgres://app:s3cret@db:6432/keys?sslmode=verify-full").unwrap().location(), "db:6432/keys");
+        assert_eq!(
+            parse("postgres://app:s3cret@db:6432/keys?sslmode=verify-full").unwrap().location(),
+            "db:6432/keys"
+        );
         for url in [
             "mysql://app:s3cret@db/keys",
             "host=db password=s3cret",
@@ -406,8 +438,12 @@ mod tests {
         assert_eq!(settings.location(), "a:5432,::1:6432,/run/pg:5432/app");
         assert_eq!(settings.config.get_password(), Some(&b"a+b&"[..]));
 
-        let environment = |name: &str| ["PGPORT", "PGDATABASE"].contains(&name).then(|| "7".to_owned());
-        assert_eq!(Settings::new("postgres://app@db/keys", environment).unwrap().location(), "db:7/keys");
+        let environment =
+            |name: &str| ["PGPORT", "PGDATABASE"].contains(&name).then(|| "7".to_owned());
+        assert_eq!(
+            Settings::new("postgres://app@db/keys", environment).unwrap().location(),
+            "db:7/keys"
+        );
     }
 
     #[test]
@@ -429,7 +465,8 @@ mod tests {
 
     #[test]
     fn the_first_matching_line_has_the_password() {
-        let file = "#*:*:*:*:comment\n*:*\nother:*:*:*:no\ndb:5432:*:app:a\\:b\\\\\r\n*:*:*:*:later";
+        let file =
+            "#*:*:*:*:comment\n*:*\nother:*:*:*:no\ndb:5432:*:app:a\\:b\\\\\r\n*:*:*:*:later";
         assert_eq!(find_password(file, ["db", "5432", "keys", "app"]).unwrap(), r"a:b\");
         assert_eq!(find_password(file, ["db", "6432", "keys", "app"]).unwrap(), "later");
     }

@@ -19,15 +19,21 @@ use std::sync::Arc;
 use tenure_certs::ServerVerifier;
 use tokio_postgres::config::SslMode;
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
-use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
 use tokio_rustls::rustls::crypto::ring::default_provider;
-use tokio_rustls::rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use tokio_rustls::rustls::crypto::{
+    WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
+};
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
+use tokio_rustls::rustls::pki_types::{
+    CertificateDer, CertificateRevocationListDer, ServerName, UnixTime,
+};
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
-    ALL_VERSIONS, CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
-    SupportedProtocolVersion,
+    ALL_VERSIONS, CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore,
+    SignatureScheme, SupportedProtocolVersion,
 };
 use webpki::{EndEntityCert, VerifiedPath, anchor_from_trusted_cert};
 use x509_cert::crl::CertificateList;
@@ -82,7 +88,9 @@ impl TlsSettings {
         let minimums = [("TLSv1.2", ALL_VERSIONS), ("TLSv1.3", ONLY_TLS13)];
         Ok(Self {
             mode,
-            versions: parameters.choice("ssl_min_protocol_version", &minimums)?.unwrap_or(ALL_VERSIONS),
+            versions: parameters
+                .choice("ssl_min_protocol_version", &minimums)?
+                .unwrap_or(ALL_VERSIONS),
             trusts_system,
             authorities: parameters.file("sslrootcert", ".postgresql/root.crt"),
             revocations: parameters.file("sslcrl", ".postgresql/root.crl"),
@@ -107,15 +115,20 @@ impl TlsSettings {
             checks_name: self.mode == Mode::VerifyFull,
             algorithms: provider.signature_verification_algorithms,
         };
-        let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(self.versions);
+        let builder =
+            ClientConfig::builder_with_provider(provider).with_protocol_versions(self.versions);
         let builder = builder.map_err(|error| error.to_string())?;
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
 
-        let Some(certificate) = self.certificate.find() else { return Ok(builder.with_no_client_auth()) };
+        let Some(certificate) = self.certificate.find() else {
+            return Ok(builder.with_no_client_auth());
+        };
         let key = self.key.find().ok_or("sslcert needs sslkey")?;
         let chain = tenure_certs::own_chain(&certificate, &tenure_certs::read(&certificate)?)?;
         let key = tenure_certs::key(&key, &tenure_certs::read(&key)?)?;
-        builder.with_client_auth_cert(chain, key).map_err(|error| format!("sslcert and sslkey do not fit: {error}"))
+        builder
+            .with_client_auth_cert(chain, key)
+            .map_err(|error| format!("sslcert and sslkey do not fit: {error}"))
     }
 
     /// Returns `None` if any certificate is accepted.
@@ -133,28 +146,38 @@ impl TlsSettings {
         };
 
         // rustls would trust each of these as it is. libpq needs a chain that ends in a valid root.
-        let (mut pinned, intermediates): (Vec<_>, Vec<_>) = certificates.into_iter().partition(is_valid_root);
+        let (mut pinned, intermediates): (Vec<_>, Vec<_>) =
+            certificates.into_iter().partition(is_valid_root);
         if pinned.is_empty() {
             return Err("sslrootcert has no root certificate that is valid now".to_owned());
         }
 
-        let revocations = self.revocations.find().map(|file| revocation_lists(&file)).transpose()?;
+        let revocations =
+            self.revocations.find().map(|file| revocation_lists(&file)).transpose()?;
         if let Some(lists) = &revocations {
             pinned.retain(|root| is_known_unrevoked(root, lists));
             if pinned.is_empty() {
-                return Err("sslcrl has no current list of the root certificate, or has revoked it".to_owned());
+                return Err(
+                    "sslcrl has no current list of the root certificate, or has revoked it"
+                        .to_owned(),
+                );
             }
         }
 
         let issuers: Vec<_> = pinned.iter().filter(|root| may_issue(root)).cloned().collect();
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(if issuers.is_empty() { &pinned } else { &issuers }.iter().cloned());
+        roots.add_parsable_certificates(
+            if issuers.is_empty() { &pinned } else { &issuers }.iter().cloned(),
+        );
 
-        let mut builder = WebPkiServerVerifier::builder_with_provider(roots.into(), default_provider().into());
+        let mut builder =
+            WebPkiServerVerifier::builder_with_provider(roots.into(), default_provider().into());
         if let Some(lists) = revocations {
             builder = builder.with_crls(lists).enforce_revocation_expiration();
         }
-        let inner = builder.build().map_err(|error| format!("sslrootcert or sslcrl cannot be used: {error}"))?;
+        let inner = builder
+            .build()
+            .map_err(|error| format!("sslrootcert or sslcrl cannot be used: {error}"))?;
         Ok(Some(Trust { verifier: ServerVerifier { inner, pinned }, intermediates, issuers }))
     }
 }
@@ -173,13 +196,18 @@ fn is_valid_root(certificate: &CertificateDer<'_>) -> bool {
 /// Whether a certificate is meant for TLS servers, with a key usage that `allows` accepts. Without
 /// these extensions, it may be used for anything.
 fn has_usage(fields: &TbsCertificate, allows: fn(&KeyUsage) -> bool) -> bool {
-    let (Ok(usage), Ok(purposes)) = (fields.get::<KeyUsage>(), fields.get::<ExtendedKeyUsage>()) else { return false };
+    let (Ok(usage), Ok(purposes)) = (fields.get::<KeyUsage>(), fields.get::<ExtendedKeyUsage>())
+    else {
+        return false;
+    };
     usage.is_none_or(|(_, usage)| allows(&usage))
         && purposes.is_none_or(|(_, purposes)| purposes.0.contains(&ID_KP_SERVER_AUTH))
 }
 
 fn may_serve(certificate: &CertificateDer<'_>) -> bool {
-    let allows = |usage: &KeyUsage| usage.digital_signature() || usage.key_encipherment() || usage.key_agreement();
+    let allows = |usage: &KeyUsage| {
+        usage.digital_signature() || usage.key_encipherment() || usage.key_agreement()
+    };
     fields_of(certificate).is_some_and(|fields| has_usage(&fields, allows))
 }
 
@@ -200,27 +228,39 @@ fn path_length_limit(root: &CertificateDer<'_>) -> Option<usize> {
 }
 
 /// Whether a root's own list is current, and does not name it. `lists` has the newest first.
-fn is_known_unrevoked(root: &CertificateDer<'_>, lists: &[CertificateRevocationListDer<'_>]) -> bool {
+fn is_known_unrevoked(
+    root: &CertificateDer<'_>,
+    lists: &[CertificateRevocationListDer<'_>],
+) -> bool {
     let Some(root) = fields_of(root) else { return false };
-    let mut lists = lists.iter().filter_map(|list| Some(CertificateList::from_der(list).ok()?.tbs_cert_list));
+    let mut lists =
+        lists.iter().filter_map(|list| Some(CertificateList::from_der(list).ok()?.tbs_cert_list));
     let Some(list) = lists.find(|list| list.issuer == root.subject) else { return false };
 
-    let is_current = list.next_update.is_none_or(|next| next.to_unix_duration().as_secs() >= UnixTime::now().as_secs());
-    let is_revoked = list.revoked_certificates.iter().flatten().any(|entry| entry.serial_number == root.serial_number);
+    let is_current = list
+        .next_update
+        .is_none_or(|next| next.to_unix_duration().as_secs() >= UnixTime::now().as_secs());
+    let is_revoked = list
+        .revoked_certificates
+        .iter()
+        .flatten()
+        .any(|entry| entry.serial_number == root.serial_number);
     is_current && !is_revoked
 }
 
 fn revocation_lists(file: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
     let pem = tenure_certs::read(file)?;
-    let mut lists: Vec<_> =
-        CertificateRevocationListDer::pem_slice_iter(&pem).collect::<Result<_, _>>().unwrap_or_default();
+    let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&pem)
+        .collect::<Result<_, _>>()
+        .unwrap_or_default();
     if lists.is_empty() {
         return Err(format!("{} holds no certificate revocation list in PEM", file.display()));
     }
 
     // rustls uses an issuer's first list, and libpq its newest.
-    let issued_at =
-        |list: &[u8]| Some(CertificateList::from_der(list).ok()?.tbs_cert_list.this_update.to_unix_duration());
+    let issued_at = |list: &[u8]| {
+        Some(CertificateList::from_der(list).ok()?.tbs_cert_list.this_update.to_unix_duration())
+    };
     lists.sort_by_cached_key(|list| issued_at(list));
     lists.reverse();
     Ok(lists)
@@ -262,7 +302,15 @@ impl Verifier {
 
         let usage = webpki::KeyUsage::server_auth();
         certificate
-            .verify_for_usage(self.algorithms.all, &[anchor], intermediates, now, usage, None, Some(&check_length))
+            .verify_for_usage(
+                self.algorithms.all,
+                &[anchor],
+                intermediates,
+                now,
+                usage,
+                None,
+                Some(&check_length),
+            )
             .is_ok()
     }
 }
@@ -292,8 +340,15 @@ impl ServerCertVerifier for Verifier {
             return Err(CertificateError::InvalidPurpose.into());
         }
         let is_trusted = trust.verifier.pinned.contains(certificate)
-            || trust.issuers.iter().any(|root| self.is_issued_by(root, certificate, &intermediates, now));
-        if is_trusted { Ok(ServerCertVerified::assertion()) } else { Err(CertificateError::UnknownIssuer.into()) }
+            || trust
+                .issuers
+                .iter()
+                .any(|root| self.is_issued_by(root, certificate, &intermediates, now));
+        if is_trusted {
+            Ok(ServerCertVerified::assertion())
+        } else {
+            Err(CertificateError::UnknownIssuer.into())
+        }
     }
 
     // Signatures are checked in every mode, because channel binding relies on them.

@@ -19,7 +19,9 @@ pub const DEFAULT_ADDRESS: &str = "127.0.0.1:2379";
 
 pub fn needs_member(command: &str) -> bool {
     let alone = ["guard", "serve", "simulate", "tour", "restore"];
-    command.strip_prefix("tenure ").is_some_and(|rest| !alone.iter().any(|verb| rest.starts_with(verb)))
+    command
+        .strip_prefix("tenure ")
+        .is_some_and(|rest| !alone.iter().any(|verb| rest.starts_with(verb)))
 }
 
 /// Adds the member's address to an example command. Without it, the reader's environment variables
@@ -55,7 +57,8 @@ pub fn page(runs: &[StoryRun]) -> String {
     }
     html.push_str("</ul>\n");
     for run in runs {
-        let (name, title, intro) = (run.story.name, escaped(run.story.title), escaped(run.story.intro));
+        let (name, title, intro) =
+            (run.story.name, escaped(run.story.title), escaped(run.story.intro));
         let _ = write!(html, "<h2 id=\"{name}\">{title}</h2>\n<p>{intro}</p>\n{}", body(run));
     }
     html.push_str("</body>\n</html>\n");
@@ -69,7 +72,8 @@ fn body(run: &StoryRun) -> String {
     if let Some(reason) = &run.skipped {
         let _ = writeln!(html, "<p>Not played here: {}</p>", escaped(reason));
     }
-    let commands: Vec<String> = story.commands.iter().map(|command| with_endpoint(command, DEFAULT_ADDRESS)).collect();
+    let commands: Vec<String> =
+        story.commands.iter().map(|command| with_endpoint(command, DEFAULT_ADDRESS)).collect();
     let _ = writeln!(
         html,
         "<p class=\"rule\">{}</p>\n<pre>{}</pre>",
@@ -77,7 +81,12 @@ fn body(run: &StoryRun) -> String {
         escaped_lines(&commands.join("\n"))
     );
     if !story.code.is_empty() {
-        let _ = writeln!(html, "<p>In {}:</p>\n<pre>{}</pre>", story.language, escaped_lines(story.code));
+        let _ = writeln!(
+            html,
+            "<p>In {}:</p>\n<pre>{}</pre>",
+            story.language,
+            escaped_lines(story.code)
+        );
     }
     html
 }
@@ -93,8 +102,10 @@ fn act(played: &ActRun) -> String {
         escaped(&ending.summary)
     );
     if !ending.numbers.is_empty() {
-        let numbers =
-            ending.numbers.iter().map(|(name, value)| format!("<dt>{}</dt><dd>{}</dd>", escaped(name), escaped(value)));
+        let numbers = ending
+            .numbers
+            .iter()
+            .map(|(name, value)| format!("<dt>{}</dt><dd>{}</dd>", escaped(name), escaped(value)));
         let _ = writeln!(html, "<dl>{}</dl>", numbers.collect::<String>());
     }
     html
@@ -102,8 +113,13 @@ fn act(played: &ActRun) -> String {
 
 /// Renders a simulated run as an HTML page.
 pub fn simulation_page(title: &str, summary: &[String], scene: &Scene) -> String {
-    let lines: String = summary.iter().map(|line| format!("<li>{}</li>\n", escaped(line))).collect();
-    format!("{}<figure>{}</figure>\n<ul>\n{lines}</ul>\n</body>\n</html>\n", head(title), draw(scene, title))
+    let lines: String =
+        summary.iter().map(|line| format!("<li>{}</li>\n", escaped(line))).collect();
+    format!(
+        "{}<figure>{}</figure>\n<ul>\n{lines}</ul>\n</body>\n</html>\n",
+        head(title),
+        draw(scene, title)
+    )
 }
 
 // ---- Chapters ----
@@ -114,7 +130,10 @@ pub fn chapters(runs: &[StoryRun]) -> Vec<(String, String)> {
     for StoryRun { story, acts, .. } in runs {
         files.push((format!("{}.md", story.name), story.with_results(acts)));
         for (number, played) in acts.iter().enumerate() {
-            files.push((format!("{}-{}.svg", story.name, number + 1), draw(&played.scene, played.act.description)));
+            files.push((
+                format!("{}-{}.svg", story.name, number + 1),
+                draw(&played.scene, played.act.description),
+            ));
         }
     }
     files
@@ -126,7 +145,9 @@ fn contents() -> String {
         .to_owned();
     for (title, stories) in GROUPS {
         let _ = write!(text, "\n## {title}\n\n");
-        text.extend(stories.iter().map(|story| format!("- [{}]({}.md)\n", story.title, story.name)));
+        text.extend(
+            stories.iter().map(|story| format!("- [{}]({}.md)\n", story.title, story.name)),
+        );
     }
     text
 }

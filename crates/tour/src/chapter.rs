@@ -26,9 +26,15 @@ pub struct Chapter {
 
 impl Chapter {
     /// Parses a chapter. `plays` are the functions that run its acts, in order.
-    pub(crate) fn read(name: &'static str, text: &'static str, plays: &[fn(Stage) -> ActFuture]) -> Self {
+    pub(crate) fn read(
+        name: &'static str,
+        text: &'static str,
+        plays: &[fn(Stage) -> ActFuture],
+    ) -> Self {
         let sections: Vec<&str> = text.split("\n## ").collect();
-        let [opening, acts @ .., rule] = &*sections else { panic!("docs/tour/{name}.md has no sections") };
+        let [opening, acts @ .., rule] = &*sections else {
+            panic!("docs/tour/{name}.md has no sections")
+        };
         assert_eq!(acts.len(), plays.len(), "docs/tour/{name}.md has a section for each act");
         let act = |(section, play): (&&str, &fn(Stage) -> ActFuture)| Act {
             heading: paragraph(section, 0),
@@ -37,7 +43,8 @@ impl Chapter {
             play: *play,
         };
         let fences = [("SQL", "```sql\n"), ("Python", "```python\n")];
-        let (language, fence) = fences.into_iter().find(|it| rule.contains(it.1)).unwrap_or(("Rust", "```rust\n"));
+        let (language, fence) =
+            fences.into_iter().find(|it| rule.contains(it.1)).unwrap_or(("Rust", "```rust\n"));
         Self {
             name,
             title: paragraph(opening, 0).trim_start_matches("# "),
@@ -62,12 +69,15 @@ impl Chapter {
         let text = self.text.split("\nNext: ").next().unwrap_or_default();
         let mut sections: Vec<String> = text.split("\n## ").map(str::to_owned).collect();
         for (section, ActRun { ending, .. }) in sections[1..].iter_mut().zip(acts) {
-            let picture_end = section.match_indices("\n\n").nth(2).map_or(section.len(), |(at, _)| at);
+            let picture_end =
+                section.match_indices("\n\n").nth(2).map_or(section.len(), |(at, _)| at);
             section.truncate(picture_end);
             *section += &format!("\n\n{}\n", wrapped(&format!("**{}**", ending.summary), 100));
             if !ending.numbers.is_empty() {
                 *section += "\n| | |\n| --- | --- |\n";
-                section.extend(ending.numbers.iter().map(|(name, value)| format!("| {name} | {value} |\n")));
+                section.extend(
+                    ending.numbers.iter().map(|(name, value)| format!("| {name} | {value} |\n")),
+                );
             }
         }
         let next = self.next().map(|next| format!("\nNext: [{}]({}.md)\n", next.title, next.name));
@@ -100,7 +110,9 @@ pub fn wrapped(text: &str, columns: usize) -> String {
     for word in text.split_whitespace() {
         match lines.last_mut() {
             Some(line) if line.is_empty() => *line += word,
-            Some(line) if line.chars().count() + 1 + word.chars().count() <= columns => *line += &format!(" {word}"),
+            Some(line) if line.chars().count() + 1 + word.chars().count() <= columns => {
+                *line += &format!(" {word}")
+            }
             _ => lines.push(word.to_owned()),
         }
     }

@@ -109,7 +109,9 @@ pub async fn play(act: &'static Act, listener: Listener) -> Result<ActRun> {
         let scene = stage.close().await;
         let ending = ended?;
         match (act.guarded, ending.damage) {
-            (true, 0) | (false, 1..) => return Ok(ActRun { act, scene, ending, took: began.elapsed() }),
+            (true, 0) | (false, 1..) => {
+                return Ok(ActRun { act, scene, ending, took: began.elapsed() });
+            }
             (true, _) => bail!("this must not happen: {}", ending.summary),
             (false, 0) => {}
         }

@@ -63,7 +63,11 @@ pub static QUESTIONS: &[Question] = &[
     Question {
         question: "A network loses messages and acknowledgements. The sender repeats a message until it is acknowledged. \
                    What happens?",
-        choices: &["some messages are lost", "some messages arrive twice", "each message arrives exactly once"],
+        choices: &[
+            "some messages are lost",
+            "some messages arrive twice",
+            "each message arrives exactly once",
+        ],
         correct: 1,
         explanation: "This is delivery at least once. To send each message only once is delivery at most once, and loses some. \
               With an idempotency key at the receiver, a message that arrives twice has its effect once.",
@@ -71,7 +75,11 @@ pub static QUESTIONS: &[Question] = &[
     },
     Question {
         question: "Can a better protocol deliver each message exactly once over a network that loses some?",
-        choices: &["yes, with enough acknowledgements", "yes, if the sender waits for long enough", "no"],
+        choices: &[
+            "yes, with enough acknowledgements",
+            "yes, if the sender waits for long enough",
+            "no",
+        ],
         correct: 2,
         explanation: "A lost message and a lost acknowledgement look the same to the sender. What is possible is that the \
               effect happens once: the receiver recognises what it has seen.",
@@ -90,7 +98,11 @@ pub static QUESTIONS: &[Question] = &[
     },
     Question {
         question: "update pages set text = 'new', version = 8 where id = 1 and version = 7. How do you see a conflict?",
-        choices: &["the database returns an error", "the statement changes zero rows", "the statement waits"],
+        choices: &[
+            "the database returns an error",
+            "the statement changes zero rows",
+            "the statement waits",
+        ],
         correct: 1,
         explanation: "Another writer has made version 8 before you, so no row fits. Zero rows are not an error: a program that \
               ignores the number loses the update and does not notice.",
@@ -110,7 +122,11 @@ pub static QUESTIONS: &[Question] = &[
     },
     Question {
         question: "The network splits three members into two and one. What does the one do with a request for a lock?",
-        choices: &["it grants the lock, to stay available", "it refuses", "it grants the lock and merges later"],
+        choices: &[
+            "it grants the lock, to stay available",
+            "it refuses",
+            "it grants the lock and merges later",
+        ],
         correct: 1,
         explanation: "The other two may grant the same lock. Two holders are worse than a refusal, so a coordination service \
               chooses consistency: only a majority decides.",

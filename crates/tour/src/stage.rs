@@ -46,7 +46,8 @@ static DIRECTORIES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 pub fn clean_up() {
     for directory in DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
         // A member that is starting may still add files.
-        let is_refilled = |error: std::io::Error| error.kind() == std::io::ErrorKind::DirectoryNotEmpty;
+        let is_refilled =
+            |error: std::io::Error| error.kind() == std::io::ErrorKind::DirectoryNotEmpty;
         let _ = (0..100).all(|_| std::fs::remove_dir_all(&directory).is_err_and(is_refilled));
     }
 }
@@ -64,7 +65,10 @@ pub(crate) fn reserve_address() -> Result<(SocketAddr, Option<TcpSocket>)> {
 impl Stage {
     pub async fn open(listener: Listener) -> Result<Self> {
         let directory = tempfile::Builder::new().prefix("tenure-tour-").tempdir()?;
-        DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner).push(directory.path().to_owned());
+        DIRECTORIES
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(directory.path().to_owned());
         // Avoid the default peer port: the user's own server may be using it, and a member that
         // joins this demo cluster would connect to that server.
         let (peer_address, _peer_port) = reserve_address()?;
@@ -77,11 +81,20 @@ impl Stage {
             heartbeat: Duration::from_millis(20),
             ..Config::local(directory.path().join("data"))
         };
-        let member = Server::start(config).await.context("the member of the tour does not start")?;
+        let member =
+            Server::start(config).await.context("the member of the tour does not start")?;
         let client = client(&member)?;
         let scene = Mutex::default();
         Ok(Self {
-            inner: Arc::new(Inner { member, _peer_port, client, directory, began: Instant::now(), scene, listener }),
+            inner: Arc::new(Inner {
+                member,
+                _peer_port,
+                client,
+                directory,
+                began: Instant::now(),
+                scene,
+                listener,
+            }),
         })
     }
 

@@ -77,7 +77,11 @@ pub fn width(text: &str) -> f64 {
 
 /// The label of a step's marker, prefixed with the symbol that stands for its colour.
 fn marked(step: &Step) -> String {
-    if step.tone == Tone::Plain { step.text.clone() } else { format!("{} {}", step.tone.sign(), step.text) }
+    if step.tone == Tone::Plain {
+        step.text.clone()
+    } else {
+        format!("{} {}", step.tone.sign(), step.text)
+    }
 }
 
 /// The lane that the arrow of a step points to, if it has an arrow.
@@ -94,7 +98,11 @@ fn target(step: &Step) -> Option<usize> {
 fn positions(scene: &Scene) -> Vec<f64> {
     if scene.by_time {
         let last = scene.steps.last().map_or(1, |step| step.at_us.max(1));
-        return scene.steps.iter().map(|step| NAMES + TIMED * step.at_us as f64 / last as f64).collect();
+        return scene
+            .steps
+            .iter()
+            .map(|step| NAMES + TIMED * step.at_us as f64 / last as f64)
+            .collect();
     }
     // The x coordinate at which the labels of each row end. Each lane has two rows: bars, then
     // markers.
@@ -113,7 +121,11 @@ fn positions(scene: &Scene) -> Vec<f64> {
             at = free[in_the_way].iter().copied().fold(at + GAP, f64::max);
         }
         called = target(step);
-        let (row, text) = if step.kind == Kind::State { (bars, step.text.clone()) } else { (marks, marked(step)) };
+        let (row, text) = if step.kind == Kind::State {
+            (bars, step.text.clone())
+        } else {
+            (marks, marked(step))
+        };
         free[row] = at + INSET + width(&text) + 12.0;
         at
     };
@@ -141,19 +153,26 @@ pub fn draw(scene: &Scene, title: &str) -> String {
     // Writing to a `String` cannot fail, so the results of `write!` are ignored.
     for lane in 0..scene.lanes.len() {
         let (y, end) = (top_of(lane) + BAR, right - 12.0);
-        let _ = writeln!(svg, r##"<line x1="{NAMES}" y1="{y}" x2="{end:.0}" y2="{y}" stroke="#e4e7eb"/>"##);
+        let _ = writeln!(
+            svg,
+            r##"<line x1="{NAMES}" y1="{y}" x2="{end:.0}" y2="{y}" stroke="#e4e7eb"/>"##
+        );
     }
     if scene.by_time {
         axis(&mut svg, scene, bottom);
     }
-    let group = |number: usize| format!(r#"<g class="{}" data-step="{number}">"#, scene.steps[number].tone.name());
+    let group = |number: usize| {
+        format!(r#"<g class="{}" data-step="{number}">"#, scene.steps[number].tone.name())
+    };
     // For each lane, the x coordinate at which the captions below its bars end.
     let mut below = vec![0.0; scene.lanes.len()];
     for (number, step) in scene.steps.iter().enumerate() {
         if step.kind == Kind::State {
             let next = scene.steps.iter().zip(&positions).skip(number + 1);
             let end = next
-                .filter(|(other, _)| other.lane == step.lane && !matches!(other.kind, Kind::Mark { .. }))
+                .filter(|(other, _)| {
+                    other.lane == step.lane && !matches!(other.kind, Kind::Mark { .. })
+                })
                 .map(|(_, at)| *at)
                 .next();
             let (from, to) = (positions[number], end.unwrap_or(right - 12.0));
@@ -170,7 +189,9 @@ pub fn draw(scene: &Scene, title: &str) -> String {
         }
     }
     // Draw marks and arrows after the bars, so that an arrow stays visible where it crosses a bar.
-    for (number, step) in scene.steps.iter().enumerate().filter(|(_, step)| step.kind != Kind::State) {
+    for (number, step) in
+        scene.steps.iter().enumerate().filter(|(_, step)| step.kind != Kind::State)
+    {
         svg += &group(number);
         if let Some(to) = target(step) {
             arrow(&mut svg, step, positions[number], to);
@@ -187,7 +208,8 @@ pub fn draw(scene: &Scene, title: &str) -> String {
     );
     for (lane, name) in scene.lanes.iter().enumerate() {
         let (y, name) = (top_of(lane) + 16.0, escaped(name));
-        let _ = write!(svg, r##"<text x="14" y="{y}" fill="#1c1f24" font-weight="600">{name}</text>"##);
+        let _ =
+            write!(svg, r##"<text x="14" y="{y}" fill="#1c1f24" font-weight="600">{name}</text>"##);
     }
     svg + "</g>\n</svg>\n"
 }
@@ -201,13 +223,22 @@ fn bar(svg: &mut String, step: &Step, from: f64, to: f64, is_inside: bool) {
     let (fill, ink) = colours(step.tone);
     let (top, long) = (top_of(step.lane), (to - from - 2.0).max(2.0));
     let text = escaped(&step.text);
-    let border = if step.tone == Tone::Waiting { r##" stroke="#8a5a00" stroke-dasharray="4 3""## } else { "" };
+    let border = if step.tone == Tone::Waiting {
+        r##" stroke="#8a5a00" stroke-dasharray="4 3""##
+    } else {
+        ""
+    };
     let _ = write!(
         svg,
         r##"<rect x="{from:.1}" y="{top:.0}" width="{long:.1}" height="{BAR}" rx="4" fill="{fill}"{border}><title>{text}</title></rect>"##
     );
     if is_inside {
-        let _ = write!(svg, r##"<text x="{:.1}" y="{:.0}" fill="{ink}">{text}</text>"##, from + INSET, top + 16.0);
+        let _ = write!(
+            svg,
+            r##"<text x="{:.1}" y="{:.0}" fill="{ink}">{text}</text>"##,
+            from + INSET,
+            top + 16.0
+        );
     }
 }
 
@@ -242,7 +273,12 @@ fn mark(svg: &mut String, scene: &Scene, step: &Step, at: f64) {
         r##"<circle cx="{at:.1}" cy="{line:.0}" r="{radius}" fill="{ink}"><title>{text}</title></circle>"##
     );
     if !scene.by_time && !step.text.is_empty() {
-        let _ = write!(svg, r##"<text x="{:.1}" y="{:.0}" fill="{ink}">{text}</text>"##, at + INSET, line + 17.0);
+        let _ = write!(
+            svg,
+            r##"<text x="{:.1}" y="{:.0}" fill="{ink}">{text}</text>"##,
+            at + INSET,
+            line + 17.0
+        );
     }
 }
 
@@ -250,9 +286,12 @@ fn mark(svg: &mut String, scene: &Scene, step: &Step, at: f64) {
 fn axis(svg: &mut String, scene: &Scene, bottom: f64) {
     let last = scene.steps.last().map_or(1, |step| step.at_us.max(1));
     let seconds = last.div_ceil(1_000_000);
-    let every =
-        [1, 2, 5, 10, 30, 60, 300, 600, 3_600].into_iter().find(|every| seconds / every <= 12).unwrap_or(86_400);
-    for second in (0..=seconds).step_by(every as usize).filter(|second| second * 1_000_000 <= last) {
+    let every = [1, 2, 5, 10, 30, 60, 300, 600, 3_600]
+        .into_iter()
+        .find(|every| seconds / every <= 12)
+        .unwrap_or(86_400);
+    for second in (0..=seconds).step_by(every as usize).filter(|second| second * 1_000_000 <= last)
+    {
         let x = NAMES + TIMED * (second * 1_000_000) as f64 / last as f64;
         let _ = writeln!(
             svg,
@@ -268,7 +307,13 @@ mod tests {
 
     #[test]
     fn texts_are_escaped_and_do_not_overlap() {
-        let step = |lane, kind, text: &str| Step { at_us: 0, lane, kind, tone: Tone::Held, text: text.to_owned() };
+        let step = |lane, kind, text: &str| Step {
+            at_us: 0,
+            lane,
+            kind,
+            tone: Tone::Held,
+            text: text.to_owned(),
+        };
         let scene = Scene {
             lanes: vec!["<script>".to_owned(), "storage".to_owned()],
             steps: vec![
@@ -289,18 +334,32 @@ mod tests {
 
     #[test]
     fn the_effect_of_a_call_is_at_the_tip_of_its_arrow() {
-        let step = |lane, to| Step { at_us: 0, lane, kind: Kind::Mark { to }, tone: Tone::Plain, text: "x".repeat(20) };
+        let step = |lane, to| Step {
+            at_us: 0,
+            lane,
+            kind: Kind::Mark { to },
+            tone: Tone::Plain,
+            text: "x".repeat(20),
+        };
         let steps = vec![step(1, None), step(0, Some(1)), step(1, None), step(1, None)];
         let positions = positions(&Scene { lanes: vec![String::new(); 2], steps, by_time: false });
         assert!(
-            positions[0] < positions[1] && positions[1] == positions[2] && positions[2] < positions[3],
+            positions[0] < positions[1]
+                && positions[1] == positions[2]
+                && positions[2] < positions[3],
             "{positions:?}"
         );
     }
 
     #[test]
     fn a_text_that_does_not_fit_is_drawn_below_its_bar() {
-        let step = |at_us, kind| Step { at_us, lane: 0, kind, tone: Tone::Over, text: "is frozen".to_owned() };
+        let step = |at_us, kind| Step {
+            at_us,
+            lane: 0,
+            kind,
+            tone: Tone::Over,
+            text: "is frozen".to_owned(),
+        };
         let steps = vec![step(0, Kind::State), step(1, Kind::Idle), step(100, Kind::Idle)];
         let scene = Scene { lanes: vec!["n0".to_owned()], steps, by_time: true };
         assert!(draw(&scene, "").contains(">is frozen</text>"));

@@ -21,7 +21,11 @@ pub fn list() -> String {
     let mut text = String::new();
     for (title, stories) in GROUPS {
         text += &format!("\n{title}\n");
-        text.extend(stories.iter().map(|story| paragraph(&format!("  {:<22}", story.name), story.title) + "\n"));
+        text.extend(
+            stories
+                .iter()
+                .map(|story| paragraph(&format!("  {:<22}", story.name), story.title) + "\n"),
+        );
     }
     let first = stories().next().map_or("", |story| story.name);
     text + &format!(
@@ -36,14 +40,20 @@ pub fn opening(story: &Story) -> String {
 }
 
 pub fn act(act: &Act) -> String {
-    format!("\n{}", paragraph("  ", &format!("{}: {}", heading(act).to_uppercase(), act.description)))
+    format!(
+        "\n{}",
+        paragraph("  ", &format!("{}: {}", heading(act).to_uppercase(), act.description))
+    )
 }
 
 /// Renders a story's closing rule, and its example commands for the server at `address`.
 pub fn rule(StoryRun { story, skipped, .. }: &StoryRun, address: &str) -> String {
-    let commands: Vec<_> = story.commands.iter().map(|it| command(&with_endpoint(it, address))).collect();
+    let commands: Vec<_> =
+        story.commands.iter().map(|it| command(&with_endpoint(it, address))).collect();
     let parts = [
-        skipped.as_ref().map_or_else(String::new, |reason| paragraph("  ", &format!("Not played here: {reason}"))),
+        skipped.as_ref().map_or_else(String::new, |reason| {
+            paragraph("  ", &format!("Not played here: {reason}"))
+        }),
         paragraph("  ", &format!("REMEMBER: {}", story.rule)),
         commands.join("\n"),
         if story.code.is_empty() { String::new() } else { format!("  In {}:", story.language) },
@@ -108,7 +118,10 @@ impl Colours {
 
     pub fn ending(self, ending: &Ending) -> String {
         let tone = if ending.damage > 0 { Tone::Wrong } else { Tone::Done };
-        let mut text = format!("\n{}", self.paint(tone, &paragraph(&format!("  {} ", tone.sign()), &ending.summary)));
+        let mut text = format!(
+            "\n{}",
+            self.paint(tone, &paragraph(&format!("  {} ", tone.sign()), &ending.summary))
+        );
         for (name, value) in &ending.numbers {
             text += &format!("\n{}", paragraph("      ", &format!("{name}: {value}")));
         }
@@ -136,7 +149,11 @@ mod tests {
             let script = format!("tenure() {{ echo \"$@\"; cat; }}; {command}");
             let output = std::process::Command::new("bash").args(["-c", &script]).output().unwrap();
             assert!(output.status.success(), "{command}");
-            String::from_utf8(output.stdout).unwrap().split_whitespace().collect::<Vec<_>>().join(" ")
+            String::from_utf8(output.stdout)
+                .unwrap()
+                .split_whitespace()
+                .collect::<Vec<_>>()
+                .join(" ")
         };
         for command in crate::stories().flat_map(|story| &story.commands) {
             let command = crate::book::with_endpoint(command, "127.0.0.1:65535");

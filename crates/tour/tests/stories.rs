@@ -13,12 +13,20 @@ use tenure_tour::{GROUPS, Progress, Scene, StoryRun, book, svg};
 #[tokio::main]
 async fn shows(name: &str) {
     let story = tenure_tour::find(name).unwrap();
-    assert!(story.acts.iter().any(|act| act.guarded) && story.acts.iter().any(|act| !act.guarded), "{name}");
-    let print = |scene: &Scene| println!("{}", Colours(false).step(scene, scene.steps.last().unwrap()));
+    assert!(
+        story.acts.iter().any(|act| act.guarded) && story.acts.iter().any(|act| !act.guarded),
+        "{name}"
+    );
+    let print =
+        |scene: &Scene| println!("{}", Colours(false).step(scene, scene.steps.last().unwrap()));
     let run = tenure_tour::run_story(story, Arc::new(print), |progress| {
         if let Progress::Ended(played) = progress {
             println!("{:>14} {:?}", "", played.ending);
-            assert!(played.scene.steps.len() >= 3, "{name}: {}: too little to see", played.act.description);
+            assert!(
+                played.scene.steps.len() >= 3,
+                "{name}: {}: too little to see",
+                played.act.description
+            );
         }
     });
     let run = run.await.unwrap_or_else(|error| panic!("{error:#}"));
@@ -38,7 +46,9 @@ fn fits_a_terminal(text: &str) {
 /// protection. `tests/page/test_tour.py` measures the pictures with a real font.
 fn has_clear_words(scene: &Scene) {
     let picture = svg::draw(scene, "");
-    let numbers = |text: &str| -> Vec<f64> { text.split(['"', ' ', 'V', 'L']).flat_map(str::parse::<f64>).collect() };
+    let numbers = |text: &str| -> Vec<f64> {
+        text.split(['"', ' ', 'V', 'L']).flat_map(str::parse::<f64>).collect()
+    };
     for text in picture.split("<text ").skip(1) {
         let (attributes, words) = text.split_once("</text>").unwrap().0.split_once('>').unwrap();
         assert!(!words.starts_with("✓ refused"), "{words}");
@@ -46,7 +56,10 @@ fn has_clear_words(scene: &Scene) {
         for arrow in picture.split("<path d=\"M").skip(1) {
             let [x, start, end, ..] = numbers(arrow)[..] else { panic!("{arrow}") };
             let is_beside = x + 4.0 < left || x - 4.0 > left + svg::width(words);
-            assert!(is_beside || start.max(end) < base - 11.0 || start.min(end) > base + 3.0, "crossed: {words}");
+            assert!(
+                is_beside || start.max(end) < base - 11.0 || start.min(end) > base + 3.0,
+                "crossed: {words}"
+            );
         }
     }
 }
@@ -59,9 +72,12 @@ fn the_list_and_the_quiz_fit_a_terminal() {
 
 #[test]
 fn the_first_groups_are_the_five_jobs_of_the_tutorial() {
-    let page =
-        std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/start/tutorial.md")).unwrap();
-    let positions: Vec<_> = GROUPS[..5].iter().map(|(title, _)| page.find(&format!("# {title}\n"))).collect();
+    let page = std::fs::read_to_string(
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/start/tutorial.md"),
+    )
+    .unwrap();
+    let positions: Vec<_> =
+        GROUPS[..5].iter().map(|(title, _)| page.find(&format!("# {title}\n"))).collect();
     assert!(positions[0].is_some() && positions.is_sorted(), "{positions:?}");
 }
 
@@ -73,7 +89,10 @@ fn is_in_the_book(run: StoryRun) {
         if without_numbers(&known) == without_numbers(&text) {
             continue;
         }
-        assert!(std::env::var_os("UPDATE").is_some(), "docs/tour/{name} is old: run this test with UPDATE=1");
+        assert!(
+            std::env::var_os("UPDATE").is_some(),
+            "docs/tour/{name} is old: run this test with UPDATE=1"
+        );
         std::fs::create_dir_all(&directory).unwrap();
         std::fs::write(file, text).unwrap();
     }

@@ -185,20 +185,33 @@ mod tests {
             return None;
         }
         let rule = options.get_extension(&extension).as_message().unwrap().clone();
-        let (field, path) = rule.fields().find(|(field, _)| field.containing_oneof().is_some()).unwrap();
+        let (field, path) =
+            rule.fields().find(|(field, _)| field.containing_oneof().is_some()).unwrap();
         let body = rule.get_field_by_name("body").unwrap();
-        Some(format!("{} {} {}", field.name(), path.as_str().unwrap(), body.as_str().unwrap()).trim_end().to_owned())
+        Some(
+            format!("{} {} {}", field.name(), path.as_str().unwrap(), body.as_str().unwrap())
+                .trim_end()
+                .to_owned(),
+        )
     }
 
     #[test]
     fn http_annotations_survive() {
         let pool = pool();
         let check = |service: &str, name: &str, expected: Option<&str>| {
-            assert_eq!(http(&pool, &method(&pool, service, name)).as_deref(), expected, "{service}.{name}");
+            assert_eq!(
+                http(&pool, &method(&pool, service, name)).as_deref(),
+                expected,
+                "{service}.{name}"
+            );
         };
         check("etcdserverpb.KV", "Range", Some("post /v3/kv/range *"));
         check("etcdserverpb.KV", "RangeStream", None);
-        check("etcdserverpb.Maintenance", "MoveLeader", Some("post /v3/maintenance/transfer-leadership *"));
+        check(
+            "etcdserverpb.Maintenance",
+            "MoveLeader",
+            Some("post /v3/maintenance/transfer-leadership *"),
+        );
         check("v3lockpb.Lock", "Lock", Some("post /v3/lock/lock *"));
         check("v3electionpb.Election", "Observe", Some("post /v3/election/observe *"));
         check("tenure.v1.Locks", "Acquire", Some("post /v1/locks:acquire *"));
@@ -215,7 +228,12 @@ mod tests {
         let extension = pool.get_extension_by_name("google.api.http").unwrap();
         let revoke = method(&pool, "etcdserverpb.Lease", "LeaseRevoke").options();
         let rule = revoke.get_extension(&extension);
-        let more = rule.as_message().unwrap().get_field_by_name("additional_bindings").unwrap().into_owned();
+        let more = rule
+            .as_message()
+            .unwrap()
+            .get_field_by_name("additional_bindings")
+            .unwrap()
+            .into_owned();
         let Value::List(more) = more else { panic!("a list of rules") };
         let post = more[0].as_message().unwrap().get_field_by_name("post").unwrap();
         assert_eq!((more.len(), post.as_str()), (1, Some("/v3/kv/lease/revoke")));
@@ -230,10 +248,11 @@ mod tests {
         let mut seen = 0;
         for service in pool.services().filter(|service| service.package_name() == "tenure.v1") {
             for rule in service.methods().filter_map(|method| http(&pool, &method)) {
-                let change = rule.starts_with("post /v1/") && rule.contains(':') && rule.ends_with(" *");
-                let view = rule
-                    .split_once(':')
-                    .is_none_or(|(_, view)| ["history", "observe", "poll", "watch"].contains(&view));
+                let change =
+                    rule.starts_with("post /v1/") && rule.contains(':') && rule.ends_with(" *");
+                let view = rule.split_once(':').is_none_or(|(_, view)| {
+                    ["history", "observe", "poll", "watch"].contains(&view)
+                });
                 let read = rule.starts_with("get /v1/") && view && !rule.ends_with('*');
                 assert!(change || read, "{rule}");
                 seen += 1;
@@ -244,7 +263,8 @@ mod tests {
 
     #[test]
     fn namespace_and_request_have_one_number() {
-        for message in pool().all_messages().filter(|message| message.package_name() == "tenure.v1") {
+        for message in pool().all_messages().filter(|message| message.package_name() == "tenure.v1")
+        {
             for field in message.fields() {
                 match (field.name(), message.name()) {
                     ("namespace", _) => assert_eq!(field.number(), 14, "{}", message.name()),
@@ -266,12 +286,22 @@ mod tests {
         };
         assert_eq!(put.encode_to_vec(), b"\x0a\x01k\x12\x01v\x18\x07");
 
-        let event = etcd::mvccpb::Event { r#type: etcd::mvccpb::event::EventType::Delete.into(), ..Default::default() };
+        let event = etcd::mvccpb::Event {
+            r#type: etcd::mvccpb::event::EventType::Delete.into(),
+            ..Default::default()
+        };
         // `events` is field 11 of `WatchResponse`; the field numbers have a gap after 7.
-        let watch = etcd::etcdserverpb::WatchResponse { watch_id: 1, events: vec![event], ..Default::default() };
+        let watch = etcd::etcdserverpb::WatchResponse {
+            watch_id: 1,
+            events: vec![event],
+            ..Default::default()
+        };
         assert_eq!(watch.encode_to_vec(), b"\x10\x01\x5a\x02\x08\x01");
 
-        let compare = etcd::etcdserverpb::Compare { range_end: Bytes::from_static(b"z"), ..Default::default() };
+        let compare = etcd::etcdserverpb::Compare {
+            range_end: Bytes::from_static(b"z"),
+            ..Default::default()
+        };
         assert_eq!(compare.encode_to_vec(), b"\x82\x04\x01z");
 
         let acquire = tenure::v1::LockAcquireRequest {
@@ -288,7 +318,13 @@ mod tests {
     fn golden_bytes_of_the_primitives() {
         use tenure::v1::*;
         let check = |message: Vec<u8>, expected: &[u8]| {
-            assert_eq!(message, expected, "{} is not {}", message.escape_ascii(), expected.escape_ascii());
+            assert_eq!(
+                message,
+                expected,
+                "{} is not {}",
+                message.escape_ascii(),
+                expected.escape_ascii()
+            );
         };
         let text = str::to_owned;
         let begin = IdempotencyBeginRequest {
@@ -299,22 +335,46 @@ mod tests {
             ..Default::default()
         };
         check(begin.encode_to_vec(), b"\x0a\x01s\x12\x01k(\xac\x02@\x01");
-        let job = NewJob { payload: text("p"), delay_ms: 5, merge_key: text("d"), ..Default::default() };
+        let job =
+            NewJob { payload: text("p"), delay_ms: 5, merge_key: text("d"), ..Default::default() };
         let enqueue = EnqueueRequest { queue: text("q"), jobs: vec![job], ..Default::default() };
         check(enqueue.encode_to_vec(), b"\x0a\x01q\x12\x08\x0a\x01p\x18\x05B\x01d");
-        let receive = ReceiveRequest { queues: vec![text("q")], max: Some(2), wait_ms: 300, ..Default::default() };
+        let receive = ReceiveRequest {
+            queues: vec![text("q")],
+            max: Some(2),
+            wait_ms: 300,
+            ..Default::default()
+        };
         check(receive.encode_to_vec(), b"\x0a\x01q\x10\x02\x18\xac\x02");
         let receipt = JobReceipt { id: text("5-0"), token: 7, ..Default::default() };
         let ack = AckRequest { receipts: vec![receipt], ..Default::default() };
         check(ack.encode_to_vec(), b"\x0a\x07\x0a\x035-0\x10\x07");
-        let once = IdempotencyOnceRequest { key: text("a=1"), note: text("j"), ..Default::default() };
+        let once =
+            IdempotencyOnceRequest { key: text("a=1"), note: text("j"), ..Default::default() };
         check(once.encode_to_vec(), b"\x12\x03a=1Z\x01j");
-        let add = CounterAddRequest { name: text("c"), delta: Some(-1), min: Some(0), ..Default::default() };
-        check(add.encode_to_vec(), b"\x0a\x01c\x10\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\x18\x00");
-        let reserve = ReserveRequest { pool: text("p"), quantity: 2, hold_ms: Some(300), ..Default::default() };
+        let add = CounterAddRequest {
+            name: text("c"),
+            delta: Some(-1),
+            min: Some(0),
+            ..Default::default()
+        };
+        check(
+            add.encode_to_vec(),
+            b"\x0a\x01c\x10\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\x18\x00",
+        );
+        let reserve = ReserveRequest {
+            pool: text("p"),
+            quantity: 2,
+            hold_ms: Some(300),
+            ..Default::default()
+        };
         check(reserve.encode_to_vec(), b"\x0a\x01p\x10\x02\x18\xac\x02");
-        let publish =
-            ConfigPublishRequest { key: text("k"), content: text("c"), expect_version: Some(0), ..Default::default() };
+        let publish = ConfigPublishRequest {
+            key: text("k"),
+            content: text("c"),
+            expect_version: Some(0),
+            ..Default::default()
+        };
         check(publish.encode_to_vec(), b"\x0a\x01k\x12\x01c8\x00");
         let register = ServiceRegisterRequest {
             service: text("s"),
@@ -326,13 +386,26 @@ mod tests {
         };
         check(register.encode_to_vec(), b"\x0a\x01s\x12\x01i\x1a\x01a P@\x05");
         let held = check::Fact::LockHeld(RequireLock { name: text("l"), token: 7, session: 0 });
-        let run = TxnRunRequest { requires: vec![Check { fact: Some(held), not: false }], ..Default::default() };
+        let run = TxnRunRequest {
+            requires: vec![Check { fact: Some(held), not: false }],
+            ..Default::default()
+        };
         check(run.encode_to_vec(), b"\x0a\x07\x1a\x05\x0a\x01l\x10\x07");
-        let watch =
-            WatchRequest { kind: text("lock"), name: text("n"), prefix: true, snapshot: true, ..Default::default() };
+        let watch = WatchRequest {
+            kind: text("lock"),
+            name: text("n"),
+            prefix: true,
+            snapshot: true,
+            ..Default::default()
+        };
         check(watch.encode_to_vec(), b"(\x012\x04lock:\x01nP\x01");
-        let renewal =
-            SessionRenewal { id: 5, token: 7, ttl_ms: 300, should_yield: vec![text("e")], ..Default::default() };
+        let renewal = SessionRenewal {
+            id: 5,
+            token: 7,
+            ttl_ms: 300,
+            should_yield: vec![text("e")],
+            ..Default::default()
+        };
         check(renewal.encode_to_vec(), b"\x08\x05\x10\x07\x18\xac\x022\x01e");
         let request = Request { id: 1, method: text("/m"), body: Bytes::from_static(b"b") };
         check(request.encode_to_vec(), b"\x08\x01\x12\x02/m\x1a\x01b");

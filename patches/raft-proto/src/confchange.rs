@@ -1,6 +1,8 @@
 //! Helpers for configuration changes, for `raft` and its callers.
 
-use crate::eraftpb::{ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
+use crate::eraftpb::{
+    ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
+};
 use std::borrow::Cow;
 
 /// A configuration change in either format: `ConfChange` or `ConfChangeV2`.
@@ -92,9 +94,13 @@ mod tests {
     #[test]
     fn several_changes_are_joint_and_one_is_not() {
         let add = |id| new_conf_change_single(id, ConfChangeType::AddNode);
-        let change = |transition, changes| ConfChangeV2 { transition, changes, ..ConfChangeV2::default() };
+        let change =
+            |transition, changes| ConfChangeV2 { transition, changes, ..ConfChangeV2::default() };
         assert_eq!(change(ConfChangeTransition::Auto, vec![add(1)]).enter_joint(), None);
-        assert_eq!(change(ConfChangeTransition::Auto, vec![add(1), add(2)]).enter_joint(), Some(true));
+        assert_eq!(
+            change(ConfChangeTransition::Auto, vec![add(1), add(2)]).enter_joint(),
+            Some(true)
+        );
         assert_eq!(change(ConfChangeTransition::Implicit, vec![add(1)]).enter_joint(), Some(true));
         assert_eq!(change(ConfChangeTransition::Explicit, vec![add(1)]).enter_joint(), Some(false));
         assert!(!change(ConfChangeTransition::Auto, vec![add(1)]).leave_joint());

@@ -282,7 +282,11 @@ mod tests {
         back.merge_from_bytes(&bytes).unwrap();
         assert_eq!(&back, value);
         for cut in 1..bytes.len() {
-            assert_eq!(T::default().merge_from_bytes(&bytes[..cut]), Err(ProtobufError), "cut at {cut}");
+            assert_eq!(
+                T::default().merge_from_bytes(&bytes[..cut]),
+                Err(ProtobufError),
+                "cut at {cut}"
+            );
         }
         let longer = [&bytes[..], &[0]].concat();
         assert_eq!(T::default().merge_from_bytes(&longer), Err(ProtobufError));
@@ -305,8 +309,11 @@ mod tests {
             },
             "010109017807",
         );
-        let v2 =
-            ConfChangeV2 { transition: ConfChangeTransition::Explicit, changes: vec![single], context: Bytes::new() };
+        let v2 = ConfChangeV2 {
+            transition: ConfChangeTransition::Explicit,
+            changes: vec![single],
+            context: Bytes::new(),
+        };
         check(&v2, "010201020900");
     }
 

@@ -20,7 +20,7 @@ pub use wire::{put_varint, take_varint};
 pub mod prelude {
     //! The types that the `raft` crate re-exports.
     pub use crate::eraftpb::{
-        ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType,
-        HardState, Message, MessageType, Snapshot, SnapshotMetadata,
+        ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2,
+        ConfState, Entry, EntryType, HardState, Message, MessageType, Snapshot, SnapshotMetadata,
     };
 }

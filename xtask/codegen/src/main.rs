@@ -52,14 +52,18 @@ fn run() -> Result<String> {
         [flag] if flag == "--check" => true,
         _ => bail!("{USAGE}"),
     };
-    let root =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().context("the root of the workspace")?;
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../..")
+        .canonicalize()
+        .context("the root of the workspace")?;
     let directory = root.join("crates/wire/src/gen");
     let fresh = generate(&root.join("proto"))?;
     let stale = differences(&fresh, &read(&directory)?);
     if check && !stale.is_empty() {
         let names = stale.join(", ");
-        bail!("stale files in crates/wire/src/gen: {names}\nhint: run `cargo xtask codegen` and commit the result");
+        bail!(
+            "stale files in crates/wire/src/gen: {names}\nhint: run `cargo xtask codegen` and commit the result"
+        );
     }
     // Files that are up to date are not written, so that nothing is rebuilt.
     for name in stale {
@@ -83,14 +87,22 @@ fn generate(proto: &Path) -> Result<Files> {
     let mut config = prost_build::Config::new();
     // Ordered maps, so that equal messages have equal bytes.
     config.bytes(["."]).btree_map(["."]).service_generator(Box::new(Methods::new(&commented)));
-    let by_package = commented.file.into_iter().map(|file| (Module::from_protobuf_package_name(file.package()), file));
+    let by_package = commented
+        .file
+        .into_iter()
+        .map(|file| (Module::from_protobuf_package_name(file.package()), file));
     let modules = config.generate(by_package.collect()).context("cannot generate the code")?;
-    let mut files: Files =
-        modules.into_iter().map(|(module, code)| (module.to_file_name_or("_"), code.into_bytes())).collect();
+    let mut files: Files = modules
+        .into_iter()
+        .map(|(module, code)| (module.to_file_name_or("_"), code.into_bytes()))
+        .collect();
     files.remove(UNWANTED);
     files.insert(DESCRIPTIONS.to_owned(), descriptions.into_bytes());
     // Encoded by the compiler itself, because the plain descriptor types lose the HTTP annotations.
-    files.insert(DESCRIPTORS.to_owned(), compile(proto, &sources, false)?.encode_file_descriptor_set());
+    files.insert(
+        DESCRIPTORS.to_owned(),
+        compile(proto, &sources, false)?.encode_file_descriptor_set(),
+    );
     Ok(files)
 }
 
@@ -104,8 +116,13 @@ fn descriptions(set: &FileDescriptorSet) -> String {
                 lines.push(format!("{DESCRIBED}.{name}\t{text}\n"));
             }
             // The header of common.proto has a list with the items "`name`: description".
-            let common = text.split_once("Common fields").and_then(|(_, rest)| rest.split(" Fields:").next());
-            let items = common.into_iter().flat_map(|list| list.split(" - `")).filter_map(|it| it.split_once("`: "));
+            let common = text
+                .split_once("Common fields")
+                .and_then(|(_, rest)| rest.split(" Fields:").next());
+            let items = common
+                .into_iter()
+                .flat_map(|list| list.split(" - `"))
+                .filter_map(|it| it.split_once("`: "));
             lines.extend(items.map(|(name, text)| format!("{name}\t{text}\n")));
         }
     }
@@ -127,14 +144,20 @@ struct Methods {
 impl Methods {
     fn new(set: &FileDescriptorSet) -> Self {
         let with = |name: &str| {
-            let messages =
-                set.file.iter().flat_map(|file| file.message_type.iter().map(move |it| (file.package(), it)));
+            let messages = set
+                .file
+                .iter()
+                .flat_map(|file| file.message_type.iter().map(move |it| (file.package(), it)));
             messages
                 .filter(|(_, message)| message.field.iter().any(|field| field.name() == name))
                 .map(|(package, message)| format!(".{package}.{}", message.name()))
                 .collect()
         };
-        Self { in_namespace: with("namespace"), with_header: with("header"), written: BTreeSet::new() }
+        Self {
+            in_namespace: with("namespace"),
+            with_header: with("header"),
+            written: BTreeSet::new(),
+        }
     }
 }
 
@@ -144,13 +167,21 @@ impl ServiceGenerator for Methods {
         for method in methods {
             let (request, reply) = (method.input_type, method.output_type);
             if self.written.insert(method.input_proto_type.clone()) {
-                let namespace = if self.in_namespace.contains(&method.input_proto_type) { ", namespace" } else { "" };
+                let namespace = if self.in_namespace.contains(&method.input_proto_type) {
+                    ", namespace"
+                } else {
+                    ""
+                };
                 let path = format!("/{package}.{proto_name}/{}", method.proto_name);
                 code.push_str(&format!("method!({request}, \"{path}\", {reply}{namespace});\n"));
             }
             if self.written.insert(method.output_proto_type.clone()) {
                 let name = method.output_proto_type.rsplit('.').next().unwrap_or_default();
-                let header = if self.with_header.contains(&method.output_proto_type) { ", header" } else { "" };
+                let header = if self.with_header.contains(&method.output_proto_type) {
+                    ", header"
+                } else {
+                    ""
+                };
                 code.push_str(&format!("reply!({reply}, \"{package}\", \"{name}\"{header});\n"));
             }
         }
@@ -194,7 +225,9 @@ fn compile(proto: &Path, sources: &[PathBuf], comments: bool) -> Result<protox::
 /// Every proto file below `directory`, sorted, because their order determines the output.
 fn sources(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {
+    for entry in
+        fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))?
+    {
         let path = entry?.path();
         if path.is_dir() {
             found.extend(sources(&path)?);
@@ -209,7 +242,9 @@ fn sources(directory: &Path) -> Result<Vec<PathBuf>> {
 /// The files of a directory without subdirectories.
 fn read(directory: &Path) -> Result<Files> {
     let mut files = Files::new();
-    for entry in fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {
+    for entry in
+        fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))?
+    {
         let path = entry?.path();
         let content = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
         files.insert(path.file_name().unwrap_or_default().to_string_lossy().into_owned(), content);

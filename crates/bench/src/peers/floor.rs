@@ -12,8 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 /// The file is written in advance and then reused, so that a sync changes no metadata.
 const FILE_BYTES: usize = 16 << 20;
 /// Has every field that the callers of `tenure.rs` read.
-const RESPONSE: &str =
-    r#"{"token":"1","session_token":"1","granted":{"attempt":"1"},"jobs":[{"id":"1-1","token":"1"}]}"#;
+const RESPONSE: &str = r#"{"token":"1","session_token":"1","granted":{"attempt":"1"},"jobs":[{"id":"1-1","token":"1"}]}"#;
 
 #[derive(clap::Args)]
 pub(crate) struct FloorArgs {
@@ -24,7 +23,9 @@ pub(crate) struct FloorArgs {
 pub(crate) fn run(args: FloorArgs) -> Result<()> {
     let file = File::create(args.file)?;
     // Large writes would make large pages in the kernel's cache, which each sync must then scan.
-    (0..FILE_BYTES as u64).step_by(4096).try_for_each(|offset| file.write_all_at(&[0; 4096], offset))?;
+    (0..FILE_BYTES as u64)
+        .step_by(4096)
+        .try_for_each(|offset| file.write_all_at(&[0; 4096], offset))?;
     file.sync_all()?;
     tokio::runtime::Builder::new_current_thread().enable_io().build()?.block_on(async {
         let listener = TcpListener::bind(("127.0.0.1", args.port)).await?;
@@ -46,8 +47,9 @@ type Write = (Vec<u8>, oneshot::Sender<()>);
 
 async fn serve(mut stream: HttpStream, log: mpsc::UnboundedSender<Write>) -> Result<()> {
     let length = RESPONSE.len();
-    let response =
-        format!("HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n{RESPONSE}");
+    let response = format!(
+        "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n{RESPONSE}"
+    );
     loop {
         let (synced, is_synced) = oneshot::channel();
         log.send((stream.read().await?.1, synced))?;

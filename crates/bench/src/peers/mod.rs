@@ -109,18 +109,24 @@ pub(crate) async fn run(args: PeersArgs) -> Result<()> {
         "| work | server | operations/s | p50 ms | p99 ms | server us/operation | per server CPU s | Tenure / this |"
     );
     println!("|---|---|---|---|---|---|---|---|");
-    for (name, work, callers) in WORKLOADS.into_iter().filter(|(name, ..)| name.contains(&args.only)) {
+    for (name, work, callers) in
+        WORKLOADS.into_iter().filter(|(name, ..)| name.contains(&args.only))
+    {
         // The floor cannot make a caller wait.
-        let engines = args.servers.iter().filter(|it| **it != Engine::Floor || work != Work::SharedLock);
+        let engines =
+            args.servers.iter().filter(|it| **it != Engine::Floor || work != Work::SharedLock);
         let mut results: Vec<_> = engines.map(|engine| (*engine, Rounds::default())).collect();
         for _ in 0..args.rounds {
             for (engine, rounds) in &mut results {
                 rounds.add(
-                    measure(*engine, &program, work, callers, args.duration).await?.printed(engine.name(), name),
+                    measure(*engine, &program, work, callers, args.duration)
+                        .await?
+                        .printed(engine.name(), name),
                 )?;
             }
         }
-        let ours = results.iter().find(|(engine, _)| *engine == Engine::Tenure).map(|(_, rounds)| rounds);
+        let ours =
+            results.iter().find(|(engine, _)| *engine == Engine::Tenure).map(|(_, rounds)| rounds);
         for (engine, rounds) in &results {
             println!("| {name} | {} | {} |", engine.name(), rounds.cells(ours));
         }
@@ -128,17 +134,32 @@ pub(crate) async fn run(args: PeersArgs) -> Result<()> {
     Ok(())
 }
 
-async fn measure(engine: Engine, program: &Path, work: Work, count: usize, duration: Duration) -> Result<RunStats> {
+async fn measure(
+    engine: Engine,
+    program: &Path,
+    work: Work,
+    count: usize,
+    duration: Duration,
+) -> Result<RunStats> {
     let server = &Server::start(engine, program).await?;
     let callers = (0..count).map(|number| Caller::new(work, number));
     match engine {
         Engine::Tenure | Engine::Floor => {
-            measure_all(server, duration, callers.map(|it| tenure::TenureCaller::open(server, it))).await
+            measure_all(server, duration, callers.map(|it| tenure::TenureCaller::open(server, it)))
+                .await
         }
-        Engine::Redis => measure_all(server, duration, callers.map(|it| redis::RedisCaller::open(server, it))).await,
+        Engine::Redis => {
+            measure_all(server, duration, callers.map(|it| redis::RedisCaller::open(server, it)))
+                .await
+        }
         Engine::Postgres => {
             postgres::create_tables(server).await?;
-            measure_all(server, duration, callers.map(|it| postgres::PostgresCaller::open(server, it))).await
+            measure_all(
+                server,
+                duration,
+                callers.map(|it| postgres::PostgresCaller::open(server, it)),
+            )
+            .await
         }
     }
 }
@@ -155,5 +176,9 @@ async fn measure_all<C: Load>(
     }
     // List the processes only after connecting, because PostgreSQL starts one per connection.
     let (endpoints, pids) = (Vec::new(), server.pids()?);
-    closed_loop(&Target { endpoints, pids, clients: clients.len(), duration, value_bytes: 0, keys: 0 }, clients).await
+    closed_loop(
+        &Target { endpoints, pids, clients: clients.len(), duration, value_bytes: 0, keys: 0 },
+        clients,
+    )
+    .await
 }

@@ -41,7 +41,9 @@ pub(crate) async fn connect(server: &Server) -> Result<Client> {
     let address = format!("host=127.0.0.1 port={} user=bench dbname=postgres", server.port);
     // PostgreSQL opens its port shortly before it is ready for connections, so retry.
     for _ in 0..200 {
-        if let Ok((client, connection)) = tokio_postgres::connect(&address, tokio_postgres::NoTls).await {
+        if let Ok((client, connection)) =
+            tokio_postgres::connect(&address, tokio_postgres::NoTls).await
+        {
             tokio::spawn(connection);
             return Ok(client);
         }
@@ -65,7 +67,9 @@ pub(super) struct PostgresCaller {
 impl PostgresCaller {
     pub(super) async fn open(server: &Server, caller: Caller) -> Result<Self> {
         let client = connect(server).await?;
-        client.execute("insert into locks (name) values ($1) on conflict do nothing", &[&caller.lock]).await?;
+        client
+            .execute("insert into locks (name) values ($1) on conflict do nothing", &[&caller.lock])
+            .await?;
         let mut steps = Vec::new();
         for step in match caller.work {
             Work::Once => ONCE,
@@ -82,11 +86,18 @@ impl PostgresCaller {
 impl Load for PostgresCaller {
     async fn operate(&mut self) -> Result<()> {
         let key = self.caller.next_key();
-        let (Self { client, steps, .. }, Caller { name, lock, payload, .. }) = (&*self, &self.caller);
+        let (Self { client, steps, .. }, Caller { name, lock, payload, .. }) =
+            (&*self, &self.caller);
         match self.caller.work {
             Work::Once => {
-                ensure!(client.execute(&steps[0], &[&key, name]).await? == 1, "the key was not new");
-                ensure!(client.execute(&steps[1], &[&key, name, payload]).await? == 1, "the claim was lost");
+                ensure!(
+                    client.execute(&steps[0], &[&key, name]).await? == 1,
+                    "the key was not new"
+                );
+                ensure!(
+                    client.execute(&steps[1], &[&key, name, payload]).await? == 1,
+                    "the claim was lost"
+                );
             }
             Work::Job => {
                 client.execute(&steps[0], &[payload]).await?;
@@ -104,7 +115,10 @@ impl Load for PostgresCaller {
             Work::SharedLock => {
                 client.query_one(&steps[0], &[]).await?;
                 client.query_one(&steps[1], &[lock]).await?;
-                ensure!(client.query_one(&steps[2], &[]).await?.get::<_, bool>(0), "the lock was not held");
+                ensure!(
+                    client.query_one(&steps[2], &[]).await?.get::<_, bool>(0),
+                    "the lock was not held"
+                );
             }
         }
         Ok(())

@@ -11,9 +11,9 @@ use tokio::net::TcpStream;
 
 const STORE: &str = "if redis.call('get',KEYS[1])~=ARGV[1] then return 0 end \
                      redis.call('set',KEYS[1],ARGV[2],'EX',86400) return 1";
-const ACQUIRE: &str =
-    "if redis.call('set',KEYS[1],ARGV[1],'NX','PX',ARGV[2]) then return redis.call('incr',KEYS[2]) end return 0";
-const RELEASE: &str = "if redis.call('get',KEYS[1])==ARGV[1] then return redis.call('del',KEYS[1]) end return 0";
+const ACQUIRE: &str = "if redis.call('set',KEYS[1],ARGV[1],'NX','PX',ARGV[2]) then return redis.call('incr',KEYS[2]) end return 0";
+const RELEASE: &str =
+    "if redis.call('get',KEYS[1])==ARGV[1] then return redis.call('del',KEYS[1]) end return 0";
 
 /// A connection that speaks RESP.
 struct Redis(BufReader<TcpStream>);
@@ -107,15 +107,18 @@ impl RedisCaller {
         let mut redis = Redis::connect(server).await?;
         // This fails for all callers but the first, which is harmless.
         let _ = redis.call(&["XGROUP", "CREATE", "jobs", "g", "$", "MKSTREAM"]).await;
-        let scripts = [redis.load(STORE).await?, redis.load(ACQUIRE).await?, redis.load(RELEASE).await?];
+        let scripts =
+            [redis.load(STORE).await?, redis.load(ACQUIRE).await?, redis.load(RELEASE).await?];
         Ok(Self { redis, caller, scripts, received: None })
     }
 
     async fn once(&mut self) -> Result<()> {
         let key = self.caller.next_key();
         let Caller { name, payload, .. } = &self.caller;
-        let earlier = self.redis.call(&["SET", &key, name, "NX", "GET", "PX", &LEASE_MS.to_string()]).await?;
-        let stored = self.redis.call(&["EVALSHA", &self.scripts[0], "1", &key, name, payload]).await?;
+        let earlier =
+            self.redis.call(&["SET", &key, name, "NX", "GET", "PX", &LEASE_MS.to_string()]).await?;
+        let stored =
+            self.redis.call(&["EVALSHA", &self.scripts[0], "1", &key, name, payload]).await?;
         ensure!((earlier, stored) == (Resp::Nil, Resp::Number(1)), "the key was not new");
         Ok(())
     }
@@ -124,28 +127,50 @@ impl RedisCaller {
     async fn job(&mut self) -> Result<()> {
         let Caller { name, payload, .. } = &self.caller;
         self.redis.call(&["XADD", "jobs", "*", "p", payload]).await?;
-        let receive = ["XREADGROUP", "GROUP", "g", name, "COUNT", "1", "BLOCK", "20000", "STREAMS", "jobs", ">"];
+        let receive = [
+            "XREADGROUP",
+            "GROUP",
+            "g",
+            name,
+            "COUNT",
+            "1",
+            "BLOCK",
+            "20000",
+            "STREAMS",
+            "jobs",
+            ">",
+        ];
         if let Some(id) = self.received.take() {
-            self.redis.send(&[&["XACK", "jobs", "g", &id], &["XDEL", "jobs", &id], &receive]).await?;
+            self.redis
+                .send(&[&["XACK", "jobs", "g", &id], &["XDEL", "jobs", &id], &receive])
+                .await?;
             for _ in 0..2 {
-                ensure!(self.redis.read().await? == Resp::Number(1), "the job was not acknowledged");
+                ensure!(
+                    self.redis.read().await? == Resp::Number(1),
+                    "the job was not acknowledged"
+                );
             }
         } else {
             self.redis.send(&[&receive]).await?;
         }
         // The response is `[[stream, [[id, fields]]]]`.
-        self.received = Some(self.redis.read().await?.text_at(&[0, 1, 0, 0]).context("no job came")?);
+        self.received =
+            Some(self.redis.read().await?.text_at(&[0, 1, 0, 0]).context("no job came")?);
         Ok(())
     }
 
     /// Redis has no queue of waiters, so its clients try again after a pause.
     async fn lock(&mut self) -> Result<()> {
-        let (Caller { name, lock, numbers, .. }, [_, acquire, release]) = (&mut self.caller, &self.scripts);
+        let (Caller { name, lock, numbers, .. }, [_, acquire, release]) =
+            (&mut self.caller, &self.scripts);
         let acquire = ["EVALSHA", acquire, "2", lock, "token", name, &LEASE_MS.to_string()];
         while self.redis.call(&acquire).await? == Resp::Number(0) {
             tokio::time::sleep(Duration::from_millis(1 + numbers.next() % 9)).await;
         }
-        ensure!(self.redis.call(&["EVALSHA", release, "1", lock, name]).await? == Resp::Number(1), "the lock was lost");
+        ensure!(
+            self.redis.call(&["EVALSHA", release, "1", lock, name]).await? == Resp::Number(1),
+            "the lock was lost"
+        );
         Ok(())
     }
 }
@@ -166,10 +191,14 @@ pub(super) async fn fill(server: &Server, count: u64, stream: bool) -> Result<()
     for thousand in 0..count / 1000 {
         let mut numbers = Rng::new(thousand + 1);
         let command = |n| {
-            let (key, bytes) = (format!("bench/{:012}", thousand * 1000 + n), numbers.bytes(PAYLOAD_BYTES));
+            let (key, bytes) =
+                (format!("bench/{:012}", thousand * 1000 + n), numbers.bytes(PAYLOAD_BYTES));
             match stream {
                 true => [b"XADD".into(), b"jobs".into(), b"*".into(), b"p".into(), bytes].to_vec(),
-                false => [b"SET".into(), key.into(), bytes, b"NX".into(), b"EX".into(), b"86400".into()].to_vec(),
+                false => {
+                    [b"SET".into(), key.into(), bytes, b"NX".into(), b"EX".into(), b"86400".into()]
+                        .to_vec()
+                }
             }
         };
         let commands: Vec<Vec<Vec<u8>>> = (0..1000).map(command).collect();

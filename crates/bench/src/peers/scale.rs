@@ -51,7 +51,13 @@ pub(super) async fn run(programs: &Programs, objects: u64) -> Result<()> {
     let (member, before) = fresh(programs).await?;
     let began = Instant::now();
     tenure::complete(&member.endpoint(), objects).await?;
-    row("completed idempotency records of 256 B", "Tenure", objects, began.elapsed(), member.rss_mib()? - before);
+    row(
+        "completed idempotency records of 256 B",
+        "Tenure",
+        objects,
+        began.elapsed(),
+        member.rss_mib()? - before,
+    );
     drop(member);
     redis("completed idempotency records of 256 B", false).await?;
 
@@ -106,7 +112,9 @@ async fn storm(programs: &Programs, leases: u64) -> Result<()> {
     let mut tasks = Vec::new();
     for _ in 0..RENEWERS {
         let mut rpc = Rpc::connect(&endpoint).await?;
-        let made = rpc.unary(&v1::SessionCreateRequest { ttl_ms: Some(10_000), ..Default::default() }).await?;
+        let made = rpc
+            .unary(&v1::SessionCreateRequest { ttl_ms: Some(10_000), ..Default::default() })
+            .await?;
         let renew = v1::SessionRenewRequest {
             sessions: vec![v1::SessionRef { id: made.id, token: Some(made.token) }],
             ..Default::default()
@@ -119,7 +127,10 @@ async fn storm(programs: &Programs, leases: u64) -> Result<()> {
                 ticks.tick().await;
                 let (at, began) = (phase.load(Ordering::Relaxed) as usize, Instant::now());
                 let response = rpc.unary(&renew).await?;
-                ensure!(response.renewals.iter().all(|renewal| renewal.error.is_none()), "a session was lost");
+                ensure!(
+                    response.renewals.iter().all(|renewal| renewal.error.is_none()),
+                    "a session was lost"
+                );
                 seen[at].add(began.elapsed());
             }
             anyhow::Ok(seen)
@@ -128,7 +139,10 @@ async fn storm(programs: &Programs, leases: u64) -> Result<()> {
     let mut status_rpc = Rpc::connect(&endpoint).await?;
     let there = alive(&mut status_rpc).await?;
     ensure!(there >= leases, "only {there} of {leases} leases were there before the end");
-    tokio::time::sleep(end.saturating_duration_since(Instant::now()).saturating_sub(Duration::from_secs(2))).await;
+    tokio::time::sleep(
+        end.saturating_duration_since(Instant::now()).saturating_sub(Duration::from_secs(2)),
+    )
+    .await;
     phase.store(1, Ordering::Relaxed);
     let (mut first, began) = (None, Instant::now());
     loop {
@@ -139,7 +153,10 @@ async fn storm(programs: &Programs, leases: u64) -> Result<()> {
         if left <= RENEWERS as u64 {
             break;
         }
-        ensure!(began.elapsed() < Duration::from_secs(300), "{left} sessions are left after five minutes");
+        ensure!(
+            began.elapsed() < Duration::from_secs(300),
+            "{left} sessions are left after five minutes"
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let took = first.map(|at| at.elapsed()).unwrap_or_default();
@@ -159,7 +176,13 @@ async fn storm(programs: &Programs, leases: u64) -> Result<()> {
     println!("|---|---|---|---|---|");
     for (when, seen) in ["before", "while the leases end", "after"].iter().zip(&phases) {
         let p = |q| seen.percentile_ms(q);
-        println!("| {when} | {} | {:.2} | {:.2} | {:.2} |", seen.count(), p(0.5), p(0.99), p(0.999));
+        println!(
+            "| {when} | {} | {:.2} | {:.2} | {:.2} |",
+            seen.count(),
+            p(0.5),
+            p(0.99),
+            p(0.999)
+        );
     }
     Ok(())
 }

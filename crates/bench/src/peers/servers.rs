@@ -63,8 +63,11 @@ impl Drop for Server {
 impl Server {
     /// Starts a new server. `tenure` is the path of Tenure's program.
     pub(crate) async fn start(engine: Engine, tenure: &Path) -> Result<Self> {
-        let installed =
-            |name| find(name).with_context(|| format!("{name} is missing: apt-get install postgresql redis-server"));
+        let installed = |name| {
+            find(name).with_context(|| {
+                format!("{name} is missing: apt-get install postgresql redis-server")
+            })
+        };
         let program = match engine {
             Engine::Tenure => tenure.to_owned(),
             Engine::Postgres => installed("postgres")?,
@@ -77,12 +80,26 @@ impl Server {
         let mut command = Command::new(&program);
         match engine {
             Engine::Tenure => {
-                _ = command.args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--data-dir"]).arg(data)
+                _ = command
+                    .args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--data-dir"])
+                    .arg(data)
             }
             Engine::Postgres => postgres(&mut command, &program, &directory, &data, port)?,
             Engine::Redis => {
-                command.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--save", "", "--appendonly", "yes"]);
-                command.args(["--appendfsync", "always", "--loglevel", "warning"]).arg("--dir").arg(&data);
+                command.args([
+                    "--bind",
+                    "127.0.0.1",
+                    "--port",
+                    &port.to_string(),
+                    "--save",
+                    "",
+                    "--appendonly",
+                    "yes",
+                ]);
+                command
+                    .args(["--appendfsync", "always", "--loglevel", "warning"])
+                    .arg("--dir")
+                    .arg(&data);
             }
             Engine::Floor => _ = command.args(["floor", &port.to_string()]).arg(data.join("log")),
         }
@@ -121,7 +138,9 @@ impl Server {
         let parent = self.child.id();
         let mut pids = vec![parent];
         for entry in std::fs::read_dir("/proc")? {
-            let Some(pid) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+            let Some(pid) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) else {
+                continue;
+            };
             if parent_of(pid) == Some(parent) {
                 pids.push(pid);
             }
@@ -137,7 +156,13 @@ fn parent_of(pid: u32) -> Option<u32> {
 
 /// Creates a new database. PostgreSQL refuses to run as root, so under root it runs as another
 /// user.
-fn postgres(command: &mut Command, program: &Path, directory: &Directory, data: &Path, port: u16) -> Result<()> {
+fn postgres(
+    command: &mut Command,
+    program: &Path,
+    directory: &Directory,
+    data: &Path,
+    port: u16,
+) -> Result<()> {
     const UNPRIVILEGED: u32 = 65_534;
     let is_root = rustix::process::geteuid().is_root();
     let mut init = Command::new(program.with_file_name("initdb"));
@@ -148,7 +173,9 @@ fn postgres(command: &mut Command, program: &Path, directory: &Directory, data: 
         init.uid(UNPRIVILEGED);
         command.uid(UNPRIVILEGED);
     }
-    init.args(["-U", "bench", "-A", "trust", "-E", "UTF8", "--no-locale", "-D"]).arg(data).current_dir(data);
+    init.args(["-U", "bench", "-A", "trust", "-E", "UTF8", "--no-locale", "-D"])
+        .arg(data)
+        .current_dir(data);
     let done = init.stdin(Stdio::null()).output().context("initdb")?;
     ensure!(done.status.success(), "initdb failed: {}", String::from_utf8_lossy(&done.stderr));
     command.arg("-D").arg(data).args(["-h", "127.0.0.1", "-p", &port.to_string(), "-k"]).arg(data);

@@ -59,22 +59,30 @@ impl TenureCaller {
             "POST /v1/{call} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n\
              Content-Length: {length}\r\n\r\n{{{fields}}}"
         );
-        serde_json::from_slice(&self.stream.exchange(&request).await?).with_context(|| call.to_owned())
+        serde_json::from_slice(&self.stream.exchange(&request).await?)
+            .with_context(|| call.to_owned())
     }
 
     /// Like `call`, with a request id, so that the server remembers the response for a retry.
     async fn change<R: for<'a> Deserialize<'a>>(&mut self, call: &str, fields: &str) -> Result<R> {
         self.seq += 1;
         let (series, seq) = (self.series, self.seq);
-        let id = format!(r#"{{"series":{{"series":"{series}","seq":"{seq}","acked_below":"{seq}"}}}}"#);
+        let id =
+            format!(r#"{{"series":{{"series":"{series}","seq":"{seq}","acked_below":"{seq}"}}}}"#);
         self.call(call, &format!(r#"{fields},"request":{id}"#)).await
     }
 
     async fn once(&mut self) -> Result<()> {
-        let (key, waiter, name) = (self.caller.next_key(), self.caller.numbers.next(), &self.caller.name);
-        let begin = format!(r#""key":"{key}","note":"{name}","attempt_ttl_ms":{LEASE_MS},"waiter":"{waiter:x}""#);
+        let (key, waiter, name) =
+            (self.caller.next_key(), self.caller.numbers.next(), &self.caller.name);
+        let begin = format!(
+            r#""key":"{key}","note":"{name}","attempt_ttl_ms":{LEASE_MS},"waiter":"{waiter:x}""#
+        );
         let attempt = self.change::<BeginReply>("idempotency:begin", &begin).await?.granted.attempt;
-        let complete = format!(r#""key":"{key}","attempt":{attempt},"result":{{"body":"{}"}}"#, self.caller.payload);
+        let complete = format!(
+            r#""key":"{key}","attempt":{attempt},"result":{{"body":"{}"}}"#,
+            self.caller.payload
+        );
         self.change::<IgnoredAny>("idempotency:complete", &complete).await.map(drop)
     }
 
@@ -82,11 +90,15 @@ impl TenureCaller {
         let enqueue = format!(r#""queue":"jobs","jobs":[{{"payload":"{}"}}]"#, self.caller.payload);
         self.change::<IgnoredAny>("queues:enqueue", &enqueue).await?;
         let (receiver, name) = (self.caller.numbers.next(), &self.caller.name);
-        let receive = format!(r#""queues":["jobs"],"receiver":"{receiver:x}","worker":"{name}","wait_ms":20000"#);
+        let receive = format!(
+            r#""queues":["jobs"],"receiver":"{receiver:x}","worker":"{name}","wait_ms":20000"#
+        );
         let Received { mut jobs } = match self.received.take() {
             None => self.call("queues:receive", &receive).await?,
             Some(Receipt { id, token }) => {
-                let ack = format!(r#""receipts":[{{"id":"{id}","token":"{token}"}}],"receive":{{{receive}}}"#);
+                let ack = format!(
+                    r#""receipts":[{{"id":"{id}","token":"{token}"}}],"receive":{{{receive}}}"#
+                );
                 self.call("queues:ack", &ack).await?
             }
         };
@@ -96,7 +108,8 @@ impl TenureCaller {
 
     /// Each lock has its own session, which ends with the release.
     async fn lock(&mut self) -> Result<()> {
-        let (session, Caller { name, lock, work, .. }) = (self.caller.numbers.next() >> 1, &self.caller);
+        let (session, Caller { name, lock, work, .. }) =
+            (self.caller.numbers.next() >> 1, &self.caller);
         let wait = if *work == Work::SharedLock { r#","wait_ms":20000"# } else { "" };
         let held = format!(r#""name":"{lock}","session":{session}"#);
         let acquire = format!(
@@ -104,7 +117,8 @@ impl TenureCaller {
         );
         let Grant { token, session_token } = self.change("locks:acquire", &acquire).await?;
         let end = format!(r#"{{"session_end":{{"id":{session},"token":{session_token}}}}}"#);
-        let release = format!(r#""requires":[{{"lock_held":{{{held},"token":{token}}}}}],"then":[{end}]"#);
+        let release =
+            format!(r#""requires":[{{"lock_held":{{{held},"token":{token}}}}}],"then":[{end}]"#);
         self.change::<IgnoredAny>("txn:run", &release).await.map(drop)
     }
 }
@@ -140,7 +154,9 @@ pub(super) async fn complete(endpoint: &str, records: u64) -> Result<()> {
         let idempotent = idempotent.clone();
         async move {
             let key = format!("bench/{n:012}");
-            let BeginOutcome::Granted(attempt) = idempotent.begin(&key).await? else { bail!("the key is new") };
+            let BeginOutcome::Granted(attempt) = idempotent.begin(&key).await? else {
+                bail!("the key is new")
+            };
             attempt.complete(&StoredResult::new(Rng::new(n + 1).bytes(PAYLOAD_BYTES))).await?;
             Ok(())
         }

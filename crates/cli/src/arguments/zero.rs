@@ -40,7 +40,8 @@ fn check(arg: &Arg, matches: &ArgMatches) -> Result<(), Failure> {
     let id = arg.get_id().as_str();
     let source = matches.value_source(id);
     let is_flag = source == Some(ValueSource::CommandLine);
-    if arg.get::<ZeroIsAValue>().is_some() || !(is_flag || source == Some(ValueSource::EnvVariable)) {
+    if arg.get::<ZeroIsAValue>().is_some() || !(is_flag || source == Some(ValueSource::EnvVariable))
+    {
         return Ok(());
     }
     let is_zero = has(matches, id, Duration::is_zero)
@@ -50,7 +51,8 @@ fn check(arg: &Arg, matches: &ArgMatches) -> Result<(), Failure> {
         || has(matches, id, |number: &usize| *number == 0);
     // Allow empty connection flags, which clear the context's value, and empty environment
     // variables, which count as unset.
-    let is_empty = is_flag && arg.get_help_heading() != Some(HEADING) && has(matches, id, String::is_empty);
+    let is_empty =
+        is_flag && arg.get_help_heading() != Some(HEADING) && has(matches, id, String::is_empty);
     let positional = || arg.to_string().trim_matches(['<', '>', '[', ']', '.']).to_owned();
     let name = arg.get_long().map_or_else(positional, |long| format!("--{long}"));
     let failure = match (is_zero, is_empty) {
@@ -65,6 +67,10 @@ fn check(arg: &Arg, matches: &ArgMatches) -> Result<(), Failure> {
 }
 
 /// Whether the argument `id` has type `T` and a value that satisfies the predicate.
-fn has<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str, is: impl Fn(&T) -> bool) -> bool {
+fn has<T: Clone + Send + Sync + 'static>(
+    matches: &ArgMatches,
+    id: &str,
+    is: impl Fn(&T) -> bool,
+) -> bool {
     matches.try_get_many(id).is_ok_and(|values| values.is_some_and(|mut values| values.any(is)))
 }

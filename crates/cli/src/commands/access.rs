@@ -12,11 +12,13 @@ use tenure_wire::tenure::v1::{self, Permission};
 
 use crate::common::{print_deleted, quoted};
 use crate::connection::{
-    AsMember, CommonArgs, check_name, command_prefix, login_command_prefix, new_password, password_on_command_line,
+    AsMember, CommonArgs, check_name, command_prefix, login_command_prefix, new_password,
+    password_on_command_line,
 };
 use crate::error::{CommandResult, Failure, exit, optional};
 use crate::output::{
-    ListArgs, print_extra_table, print_fields, print_table, show, show_document, take_latest_response,
+    ListArgs, print_extra_table, print_fields, print_table, show, show_document,
+    take_latest_response,
 };
 
 /// The name of the user and of the role that may do everything.
@@ -117,8 +119,13 @@ pub(crate) async fn user(common: &CommonArgs, args: UserArgs) -> CommandResult {
             let secret = if no_password { String::new() } else { password.read(&name)? };
             let is_root = name == ROOT && role.is_empty();
             let roles = if is_root { vec![ROOT.to_owned()] } else { role };
-            let add =
-                v1::UserAddRequest { name: name.clone(), password: secret, no_password, roles, ..Default::default() };
+            let add = v1::UserAddRequest {
+                name: name.clone(),
+                password: secret,
+                no_password,
+                roles,
+                ..Default::default()
+            };
             let added = client.change(add).await?.user.unwrap_or_default();
             show::<v1::UserAddReply>(&name, || match added.roles.join(", ") {
                 roles if roles.is_empty() => {
@@ -135,30 +142,41 @@ pub(crate) async fn user(common: &CommonArgs, args: UserArgs) -> CommandResult {
             list!(client, UserListRequest { prefix: prefix } => users, limit, USER_HEADINGS, user_row)
         }
         UserCommand::Get { name } => {
-            let reply = client.read(v1::UserGetRequest { name: name.clone(), ..Default::default() }).await;
+            let reply =
+                client.read(v1::UserGetRequest { name: name.clone(), ..Default::default() }).await;
             let user = reply.map_err(|error| with_list_hint(error, "user"))?.user;
             show::<v1::UserGetReply>(name, || print_table(USER_HEADINGS, user.iter().map(user_row)))
         }
         UserCommand::Delete { name } => {
-            let existed =
-                optional(client.change(v1::UserDeleteRequest { name: name.clone(), request: None }).await)?.is_some();
+            let existed = optional(
+                client.change(v1::UserDeleteRequest { name: name.clone(), request: None }).await,
+            )?
+            .is_some();
             show::<v1::UserDeleteReply>(name, || print_deleted(existed))
         }
         UserCommand::Password { name, password } => {
             let password = password.read(&name)?;
-            let set = v1::UserSetPasswordRequest { name: name.clone(), password, ..Default::default() };
+            let set =
+                v1::UserSetPasswordRequest { name: name.clone(), password, ..Default::default() };
             client.change(set).await.map_err(|error| with_list_hint(error, "user"))?;
             show::<v1::UserSetPasswordReply>(&name, || {
                 out!("changed the password of `{name}`, and logged the user out everywhere")
             })
         }
         UserCommand::Grant { name, role } => {
-            let grant = v1::UserGrantRequest { name: name.clone(), role: role.clone(), request: None };
+            let grant =
+                v1::UserGrantRequest { name: name.clone(), role: role.clone(), request: None };
             client.change(grant).await?;
             show::<v1::UserGrantReply>(&name, || out!("user `{name}` now has role `{role}`"))
         }
         UserCommand::Revoke { name, role } => {
-            client.change(v1::UserRevokeRequest { name: name.clone(), role: role.clone(), request: None }).await?;
+            client
+                .change(v1::UserRevokeRequest {
+                    name: name.clone(),
+                    role: role.clone(),
+                    request: None,
+                })
+                .await?;
             show::<v1::UserRevokeReply>(&name, || out!("user `{name}` no longer has role `{role}`"))
         }
     }
@@ -234,7 +252,12 @@ struct PermissionArgs {
     #[arg(value_parser = PossibleValuesParser::new(KINDS.into_iter().chain(["all"]).chain(CLUSTER_KINDS)))]
     kind: String,
     /// Only objects whose names begin with this
-    #[arg(id = "right_prefix", long = "prefix", value_name = "TEXT", conflicts_with = "right_name")]
+    #[arg(
+        id = "right_prefix",
+        long = "prefix",
+        value_name = "TEXT",
+        conflicts_with = "right_name"
+    )]
     prefix: Option<String>,
     /// Only the object with this name
     #[arg(id = "right_name", long = "name", value_name = "NAME")]
@@ -289,7 +312,11 @@ pub(crate) async fn role(common: &CommonArgs, args: RoleArgs) -> CommandResult {
             // Read the role first, to get a helpful error if it does not exist.
             read_permissions(&client, &name).await?;
             for new in permission.permissions(common) {
-                let grant = v1::RoleGrantRequest { name: name.clone(), permission: Some(new), request: None };
+                let grant = v1::RoleGrantRequest {
+                    name: name.clone(),
+                    permission: Some(new),
+                    request: None,
+                };
                 client.change(grant).await?;
             }
             show_role(&client, &name).await
@@ -297,9 +324,15 @@ pub(crate) async fn role(common: &CommonArgs, args: RoleArgs) -> CommandResult {
         RoleCommand::Revoke { name, permission } => {
             let mut results = Vec::new();
             for old in permission.permissions(common) {
-                let revoke = v1::RoleRevokeRequest { name: name.clone(), permission: Some(old), request: None };
+                let revoke = v1::RoleRevokeRequest {
+                    name: name.clone(),
+                    permission: Some(old),
+                    request: None,
+                };
                 match client.change(revoke).await {
-                    Err(error) if error.code() != Some(Code::Conflict) => return Err(with_list_hint(error, "role")),
+                    Err(error) if error.code() != Some(Code::Conflict) => {
+                        return Err(with_list_hint(error, "role"));
+                    }
                     result => results.push(result),
                 }
             }
@@ -310,7 +343,9 @@ pub(crate) async fn role(common: &CommonArgs, args: RoleArgs) -> CommandResult {
         }
         RoleCommand::Get { name } => show_role(&client, &name).await,
         RoleCommand::Delete { name } => {
-            let reply = optional(client.change(v1::RoleDeleteRequest { name: name.clone(), request: None }).await)?;
+            let reply = optional(
+                client.change(v1::RoleDeleteRequest { name: name.clone(), request: None }).await,
+            )?;
             show::<v1::RoleDeleteReply>(name, || print_deleted(reply.is_some()))
         }
     }
@@ -321,10 +356,12 @@ const PERMISSION_HEADINGS: &str = "MAY, KIND, NAMES, NAMESPACE";
 async fn show_role(client: &Client, name: &str) -> CommandResult {
     let permissions = read_permissions(client, name).await?;
     // The role may have been read more than once, so use the latest response.
-    show_document(name, take_latest_response::<v1::RoleGetReply>()?, || match permissions.is_empty() {
-        true if name == ROOT => out!("role `{ROOT}` may do everything"),
-        true => out!("role `{name}` has no permissions yet"),
-        false => print_table(PERMISSION_HEADINGS, permissions.iter().map(permission_row)),
+    show_document(name, take_latest_response::<v1::RoleGetReply>()?, || {
+        match permissions.is_empty() {
+            true if name == ROOT => out!("role `{ROOT}` may do everything"),
+            true => out!("role `{name}` has no permissions yet"),
+            false => print_table(PERMISSION_HEADINGS, permissions.iter().map(permission_row)),
+        }
     })
 }
 
@@ -332,18 +369,26 @@ async fn show_role(client: &Client, name: &str) -> CommandResult {
 async fn read_permissions(client: &Client, role: &str) -> Result<Vec<Permission>, Failure> {
     match client.read(v1::RoleGetRequest { name: role.to_owned(), ..Default::default() }).await {
         Err(error) if error.code() == Some(Code::NotFound) && role == ROOT => Ok(Vec::new()),
-        reply => Ok(reply.map_err(|error| with_list_hint(error, "role"))?.role.unwrap_or_default().permissions),
+        reply => Ok(reply
+            .map_err(|error| with_list_hint(error, "role"))?
+            .role
+            .unwrap_or_default()
+            .permissions),
     }
 }
 
 fn permission_row(permission: &Permission) -> Vec<String> {
-    let verbs = [(permission.read, "read"), (permission.write, "write"), (permission.manage, "manage")];
-    let verbs: Vec<&str> = verbs.into_iter().filter(|(may, _)| *may).map(|(_, verb)| verb).collect();
+    let verbs =
+        [(permission.read, "read"), (permission.write, "write"), (permission.manage, "manage")];
+    let verbs: Vec<&str> =
+        verbs.into_iter().filter(|(may, _)| *may).map(|(_, verb)| verb).collect();
     let names = match (&*permission.name, &*permission.prefix) {
         _ if !permission.key.is_empty() => match &*permission.range_end {
             [] => permission.key.escape_ascii().to_string(),
             [0] => format!("from {}", permission.key.escape_ascii()),
-            end => format!("from {} to before {}", permission.key.escape_ascii(), end.escape_ascii()),
+            end => {
+                format!("from {} to before {}", permission.key.escape_ascii(), end.escape_ascii())
+            }
         },
         ("", "") => "all".to_owned(),
         ("", prefix) => format!("{prefix}*"),
@@ -393,9 +438,15 @@ pub(crate) async fn access(common: &CommonArgs, args: AccessArgs) -> CommandResu
             let now = client.read(v1::AccessStatusRequest::default()).await?;
             show::<v1::AccessStatusReply>(&now.mode, || {
                 let roles = now.roles.join(", ");
-                print_fields(&[("access control", now.mode.clone()), ("user", now.user.clone()), ("roles", roles)]);
+                print_fields(&[
+                    ("access control", now.mode.clone()),
+                    ("user", now.user.clone()),
+                    ("roles", roles),
+                ]);
                 print_extra_table(PERMISSION_HEADINGS, now.permissions.iter().map(permission_row));
-                let name = |user: &str| if user.is_empty() { "(no login)".to_owned() } else { user.to_owned() };
+                let name = |user: &str| {
+                    if user.is_empty() { "(no login)".to_owned() } else { user.to_owned() }
+                };
                 let counts = now.would_refuse.iter().map(|(user, count)| row![name(user), count]);
                 print_extra_table("USER, WOULD BE REFUSED", counts);
             })
@@ -406,13 +457,18 @@ pub(crate) async fn access(common: &CommonArgs, args: AccessArgs) -> CommandResu
             client.change(v1::AccessEnableRequest { observe, request: None }).await?;
             show::<v1::AccessEnableReply>("access", || match observe {
                 true => {
-                    out!("Nothing is refused yet. Each member counts by user what would be refused:");
+                    out!(
+                        "Nothing is refused yet. Each member counts by user what would be refused:"
+                    );
                     out!(
                         "log in (`{} login {ROOT}`), and run `{} access status`.",
                         login_command_prefix(),
                         command_prefix()
                     );
-                    out!("As soon as the counts stop growing, run `{} access enable`.", command_prefix());
+                    out!(
+                        "As soon as the counts stop growing, run `{} access enable`.",
+                        command_prefix()
+                    );
                 }
                 false if now.user.is_empty() => {
                     out!("Access control is on. Next: `{} login {ROOT}`", login_command_prefix());
@@ -430,13 +486,18 @@ pub(crate) async fn access(common: &CommonArgs, args: AccessArgs) -> CommandResu
 }
 
 /// Refuses to enable access control if no user could change users and roles afterwards.
-async fn check_root(client: &Client, now: &v1::AccessStatusReply, observe: bool) -> Result<(), Failure> {
+async fn check_root(
+    client: &Client,
+    now: &v1::AccessStatusReply,
+    observe: bool,
+) -> Result<(), Failure> {
     let refuse = |reason: &str, remedy: &str| {
         let reason = format!("{reason}, so no one could change users and roles any more");
         Err(Failure::new(exit::CONFLICT, reason)
             .hint(format!("`{0} {remedy}`, then `{0} access enable` again", command_prefix())))
     };
-    let root = client.read(v1::UserGetRequest { name: ROOT.to_owned(), ..Default::default() }).await;
+    let root =
+        client.read(v1::UserGetRequest { name: ROOT.to_owned(), ..Default::default() }).await;
     let Some(root) = optional(root)? else {
         return refuse("user `root` does not exist", "user add root");
     };
@@ -447,7 +508,10 @@ async fn check_root(client: &Client, now: &v1::AccessStatusReply, observe: bool)
     // With `--observe` nothing is refused yet, so root's certificate can still be tested later.
     let is_authenticated_as_root = now.roles.iter().any(|role| role == ROOT);
     if root.no_password && !observe && !is_authenticated_as_root {
-        return refuse("user `root` has no password, and you do not use its certificate", "user password root");
+        return refuse(
+            "user `root` has no password, and you do not use its certificate",
+            "user password root",
+        );
     }
     Ok(())
 }
@@ -458,8 +522,9 @@ async fn check_root(client: &Client, now: &v1::AccessStatusReply, observe: bool)
 /// existing names.
 fn with_list_hint(error: Error, kind: &str) -> Failure {
     let is_missing = error.code() == Some(Code::NotFound);
-    Failure::from(error)
-        .hint_if(is_missing.then(|| format!("`{} {kind} list` shows the existing ones", command_prefix())))
+    Failure::from(error).hint_if(
+        is_missing.then(|| format!("`{} {kind} list` shows the existing ones", command_prefix())),
+    )
 }
 
 #[cfg(test)]
@@ -479,8 +544,11 @@ mod tests {
         assert_eq!(permission_row(&permission("a", "")), ["read,manage", "keys", "a", "default"]);
         assert_eq!(permission_row(&permission("", "a/"))[2], "a/*");
         assert_eq!(permission_row(&permission("", ""))[2], "all");
-        let range =
-            Permission { key: b"a".as_slice().into(), range_end: b"c\xff".as_slice().into(), ..permission("", "") };
+        let range = Permission {
+            key: b"a".as_slice().into(),
+            range_end: b"c\xff".as_slice().into(),
+            ..permission("", "")
+        };
         assert_eq!(permission_row(&range)[2], "from a to before c\\xff");
     }
 }

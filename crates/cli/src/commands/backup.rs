@@ -27,7 +27,9 @@ use crate::commands::snapshot::{self, FileCommand};
 use crate::common::read_file;
 use crate::connection::{CommonArgs, dial};
 use crate::error::{CommandResult, Failure, exit};
-use crate::output::{format_duration_ms, format_timestamp, print_fields, print_table, show, show_all, show_document};
+use crate::output::{
+    format_duration_ms, format_timestamp, print_fields, print_table, show, show_all, show_document,
+};
 
 /// The time between two reports to the cluster.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
@@ -157,13 +159,15 @@ impl From<Error> for Failure {
             Error::Unavailable(reason) => Self::new(exit::UNAVAILABLE, reason),
             Error::Setting(reason) => Self::usage(reason),
             Error::Damaged(reason) => Self::new(exit::DAMAGED, reason),
-            Error::OtherResult(reason) => {
-                Self::new(exit::DAMAGED, reason).hint("the backup is intact: use the release that the cluster ran")
-            }
+            Error::OtherResult(reason) => Self::new(exit::DAMAGED, reason)
+                .hint("the backup is intact: use the release that the cluster ran"),
             Error::Incomplete { reason, until_ms } => {
                 let time = exact_time(until_ms);
-                Self::new(exit::DAMAGED, format!("{reason}; the last time that can be restored is {time}"))
-                    .hint(format!("`tenure restore --until {time}` stops there"))
+                Self::new(
+                    exit::DAMAGED,
+                    format!("{reason}; the last time that can be restored is {time}"),
+                )
+                .hint(format!("`tenure restore --until {time}` stops there"))
             }
         }
     }
@@ -171,14 +175,19 @@ impl From<Error> for Failure {
 
 /// A time with its milliseconds, so that `--until` means the same.
 fn exact_time(unix_ms: u64) -> String {
-    Timestamp::from_millisecond(unix_ms as i64).map_or_else(|_| "?".to_owned(), |time| format!("{time:.3}"))
+    Timestamp::from_millisecond(unix_ms as i64)
+        .map_or_else(|_| "?".to_owned(), |time| format!("{time:.3}"))
 }
 
 pub(crate) fn parse_until(text: &str) -> Result<Until, String> {
-    let time = || text.parse::<Timestamp>().ok().map(|time| Until::Time(time.as_millisecond().max(0) as u64));
+    let time = || {
+        text.parse::<Timestamp>().ok().map(|time| Until::Time(time.as_millisecond().max(0) as u64))
+    };
     let parsed = text.parse().ok().map(Until::Revision).or_else(time);
-    parsed
-        .ok_or_else(|| "expected a revision, or a time such as 2030-01-31T08:00Z or 2030-01-31T09:00+01:00".to_owned())
+    parsed.ok_or_else(|| {
+        "expected a revision, or a time such as 2030-01-31T08:00Z or 2030-01-31T09:00+01:00"
+            .to_owned()
+    })
 }
 
 /// Whether a location is that of a continuous backup, as opposed to a file.
@@ -193,32 +202,45 @@ pub(crate) async fn run(common: &CommonArgs, command: BackupCommand) -> CommandR
         BackupCommand::Verify { url, source, bases } if is_store(&url) => {
             verify(&url, &source, bases.map_or(usize::MAX, Into::into)).await
         }
-        BackupCommand::Verify { url, .. } => snapshot::run(common, FileCommand::Inspect { file: url.into() }).await,
+        BackupCommand::Verify { url, .. } => {
+            snapshot::run(common, FileCommand::Inspect { file: url.into() }).await
+        }
         BackupCommand::Forget { name } => {
             let request = v1::BackupForgetRequest { name: name.clone(), ..Default::default() };
             if !common.client()?.change(request).await?.existed {
-                let failure = Failure::new(exit::NOT_FOUND, format!("the cluster knows no backup `{name}`"));
+                let failure =
+                    Failure::new(exit::NOT_FOUND, format!("the cluster knows no backup `{name}`"));
                 return Err(failure.hint("`tenure status` shows the names"));
             }
             show::<v1::BackupForgetReply>(&name, || out!("forgot backup {name}"))
         }
         BackupCommand::AcceptLoss => {
-            let forks = common.client()?.change(v1::BackupAcceptLossRequest::default()).await?.forks;
+            let forks =
+                common.client()?.change(v1::BackupAcceptLossRequest::default()).await?.forks;
             show::<v1::BackupAcceptLossReply>(forks, || match forks {
-                0 => out!("there is nothing to accept: no backup reports writes that the cluster lacks"),
-                _ => out!("the writes that only the backup has are given up, and will expire with its retention"),
+                0 => out!(
+                    "there is nothing to accept: no backup reports writes that the cluster lacks"
+                ),
+                _ => out!(
+                    "the writes that only the backup has are given up, and will expire with its retention"
+                ),
             })
         }
         BackupCommand::SettlePeriod { remaining } => {
             let client = common.client()?;
             let ms = match remaining.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)) {
                 Some(ms) => {
-                    let request = v1::RestoreConfigureRequest { settle_remaining_ms: Some(ms), ..Default::default() };
+                    let request = v1::RestoreConfigureRequest {
+                        settle_remaining_ms: Some(ms),
+                        ..Default::default()
+                    };
                     client.change(request).await.map(|_| ms)?
                 }
                 None => client.read(v1::StatusGetRequest::default()).await?.settle_remaining_ms,
             };
-            show_document(ms, json!({ "settle_remaining_ms": ms.to_string() }), || out!("{}", settle_period(ms)))
+            show_document(ms, json!({ "settle_remaining_ms": ms.to_string() }), || {
+                out!("{}", settle_period(ms))
+            })
         }
         BackupCommand::File(command) => snapshot::run(common, command).await,
     }
@@ -227,7 +249,10 @@ pub(crate) async fn run(common: &CommonArgs, command: BackupCommand) -> CommandR
 pub(crate) fn settle_period(remaining_ms: u64) -> String {
     match remaining_ms {
         0 => "no settle period: new work runs without asking `settle`".to_owned(),
-        ms => format!("restored: for another {}, `settle` is asked before new work", format_duration_ms(ms)),
+        ms => format!(
+            "restored: for another {}, `settle` is asked before new work",
+            format_duration_ms(ms)
+        ),
     }
 }
 
@@ -250,11 +275,14 @@ impl Environment for Process<'_> {
         };
         let (endpoint, tls) = (&self.common.endpoints[member], self.common.tls().map_err(failed)?);
         // The writer has its own time limits for calls.
-        let dialled = dial(endpoint, tls.as_ref(), CONNECT_TIMEOUT, Duration::from_secs(3_600)).await;
-        let (_, channel) = dialled.map_err(|reason| Error::Unavailable(format!("{endpoint}: {reason}")))?;
+        let dialled =
+            dial(endpoint, tls.as_ref(), CONNECT_TIMEOUT, Duration::from_secs(3_600)).await;
+        let (_, channel) =
+            dialled.map_err(|reason| Error::Unavailable(format!("{endpoint}: {reason}")))?;
         let client = self.common.quiet_client(std::slice::from_ref(endpoint)).map_err(failed)?;
         let token = tokio::time::timeout(self.common.command_timeout, client.auth_token()).await;
-        let token = token.map_err(|_| Error::Unavailable(format!("{endpoint}: no response to the login")))?;
+        let token = token
+            .map_err(|_| Error::Unavailable(format!("{endpoint}: no response to the login")))?;
         Ok((channel, token.map_err(|error| failed(error.into()))?))
     }
 
@@ -264,7 +292,9 @@ impl Environment for Process<'_> {
             Ok(_) => "--key-file has changed".to_owned(),
             Err(failure) => failure.message,
         };
-        Err(Error::Setting(format!("{reason}, and a restore needs the old key: put it back, or use a new location")))
+        Err(Error::Setting(format!(
+            "{reason}, and a restore needs the old key: put it back, or use a new location"
+        )))
     }
 
     async fn verify(&self, chain: &str, bases: usize) -> Result<(), Error> {
@@ -273,12 +303,24 @@ impl Environment for Process<'_> {
         if let Some(file) = &self.args.key.key_file {
             child.arg("--key-file").arg(file);
         }
-        let output = child.args(["--", &self.args.url]).stdin(Stdio::null()).kill_on_drop(true).output().await;
-        let output = output.map_err(|error| Error::Unavailable(format!("cannot start the verification: {error}")))?;
+        let output = child
+            .args(["--", &self.args.url])
+            .stdin(Stdio::null())
+            .kill_on_drop(true)
+            .output()
+            .await;
+        let output = output.map_err(|error| {
+            Error::Unavailable(format!("cannot start the verification: {error}"))
+        })?;
         let errors = String::from_utf8_lossy(&output.stderr);
-        errors.lines().filter_map(|line| line.strip_prefix("warning: ")).for_each(|text| tracing::warn!("{text}"));
-        let reason = errors.lines().find_map(|line| line.strip_prefix("error: ")).map(str::to_owned);
-        let reason = reason.unwrap_or_else(|| format!("it ended with {}; it may need more memory", output.status));
+        errors
+            .lines()
+            .filter_map(|line| line.strip_prefix("warning: "))
+            .for_each(|text| tracing::warn!("{text}"));
+        let reason =
+            errors.lines().find_map(|line| line.strip_prefix("error: ")).map(str::to_owned);
+        let reason = reason
+            .unwrap_or_else(|| format!("it ended with {}; it may need more memory", output.status));
         match output.status.code() {
             Some(0) => Ok(()),
             Some(code) if code == i32::from(exit::DAMAGED) => Err(Error::Damaged(reason)),
@@ -293,8 +335,12 @@ async fn keep_up_to_date(common: &CommonArgs, args: &RunArgs) -> CommandResult {
         return Err(Failure::usage("a backup contains all data, so S3 needs --key-file FILE or --unencrypted")
             .hint("`openssl rand -hex 32 > FILE` makes a key; keep a copy where the loss of the members spares it"));
     }
-    if !(Duration::from_millis(10)..=REPORT_INTERVAL).contains(&args.interval) || args.base_interval < args.interval {
-        return Err(Failure::usage("--interval must be from 10ms to 1m, and --base-interval at least as long"));
+    if !(Duration::from_millis(10)..=REPORT_INTERVAL).contains(&args.interval)
+        || args.base_interval < args.interval
+    {
+        return Err(Failure::usage(
+            "--interval must be from 10ms to 1m, and --base-interval at least as long",
+        ));
     }
     // A wrong setting must fail now, instead of being retried.
     common.client()?;
@@ -310,12 +356,14 @@ async fn keep_up_to_date(common: &CommonArgs, args: &RunArgs) -> CommandResult {
         .init();
     if let Some(address) = &args.listen {
         let listener = tokio::net::TcpListener::bind(address).await;
-        let listener = listener.map_err(|error| Failure::new(exit::FAILURE, format!("--listen {address}: {error}")))?;
+        let listener = listener
+            .map_err(|error| Failure::new(exit::FAILURE, format!("--listen {address}: {error}")))?;
         tokio::spawn(super::backup_owner::serve(listener, store.clone()));
     }
     let RunArgs { retention, base_interval, interval, .. } = *args;
     let name = args.name.clone().unwrap_or_else(|| store.location().to_owned());
-    let options = Options { name, interval, base_interval, retention, report_interval: REPORT_INTERVAL };
+    let options =
+        Options { name, interval, base_interval, retention, report_interval: REPORT_INTERVAL };
     let writer = Writer::new(store, Process { common, args, key }, options);
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     crate::supervise::signals::mark_handled(&[rustix::process::Signal::TERM]);
@@ -353,7 +401,13 @@ async fn list(url: &str) -> CommandResult {
     };
     let row = |chain: &Chain| {
         let from = from(chain).unwrap_or_else(|| "no base yet".to_owned());
-        row![chain.name, from, exact_time(chain.last_time_ms), chain.bases.len(), format_size(newest(chain))]
+        row![
+            chain.name,
+            from,
+            exact_time(chain.last_time_ms),
+            chain.bases.len(),
+            format_size(newest(chain))
+        ]
     };
     show_all("chain", &chains.iter().map(document).collect::<Vec<_>>(), || {
         print_table("CHAIN, FROM, UNTIL, BASES, BASE SIZE", chains.iter().map(row));
@@ -365,7 +419,9 @@ fn print_events() -> impl Fn(Event<'_>) {
     let printed_at = Cell::new(Instant::now());
     move |event| match event {
         Event::Warning(text) => err!("warning: {text}"),
-        Event::Progress { unit, done, total } if printed_at.get().elapsed() >= PROGRESS_INTERVAL => {
+        Event::Progress { unit, done, total }
+            if printed_at.get().elapsed() >= PROGRESS_INTERVAL =>
+        {
             printed_at.set(Instant::now());
             err!("read {done} of {total} {unit}");
         }
@@ -377,17 +433,22 @@ async fn verify(url: &str, source: &SourceArgs, bases: usize) -> CommandResult {
     let store = Store::open(url, source.key.read()?, false)?;
     let chains = Chain::list(&store).await?;
     let chain = choose(&chains, source.chain.as_deref().unwrap_or_default(), Until::End)?;
-    let replayer = Replayer { store: &store, temp_dir: &std::env::temp_dir(), on_event: &print_events() };
+    let replayer =
+        Replayer { store: &store, temp_dir: &std::env::temp_dir(), on_event: &print_events() };
     let state = replayer.verify(chain, bases).await?;
     let (machine, lost) = (&state.machine, state.records()?.1);
     if lost > 0 {
         // The objects are intact, so no new base could be better.
-        err!("warning: the cluster had lost the results of {lost} idempotency records, so the backup lacks them too");
+        err!(
+            "warning: the cluster had lost the results of {lost} idempotency records, so the backup lacks them too"
+        );
     }
     let verdict = format!("release {} reaches the cluster's checksums", tenure_machine::release());
     let mut document = snapshot::contents_document(machine);
     document["chain"] = chain.name.clone().into();
-    let fields = [vec![("verified", verdict), ("chain", chain.name.clone())], snapshot::contents(machine)].concat();
+    let fields =
+        [vec![("verified", verdict), ("chain", chain.name.clone())], snapshot::contents(machine)]
+            .concat();
     show_document(&chain.name, document, || print_fields(&fields))
 }
 
@@ -412,7 +473,9 @@ pub(crate) async fn read(
     intent: Intent,
     data_dir: &Path,
 ) -> Result<Restorable, Failure> {
-    let warn = |error: &Error| err!("warning: {error}; retrying for up to {} s", RESTORE_PATIENCE.as_secs());
+    let warn = |error: &Error| {
+        err!("warning: {error}; retrying for up to {} s", RESTORE_PATIENCE.as_secs())
+    };
     let store = Store::open(url, source.key.read()?, false)?.with_retries(RESTORE_PATIENCE, warn);
     let chains = Chain::list(&store).await?;
     let listed_at = tokio::time::Instant::now();
@@ -430,13 +493,17 @@ pub(crate) async fn read(
         && state.machine.position().index.0 == chain.last_index
         && state.machine.revision().0 < wanted
     {
-        let reason = format!("--until {wanted} is a revision, and the backup ends at {}", state.machine.revision());
-        return Err(
-            Failure::usage(reason).hint("write a time like 2030-01-31T08:00Z; without --until, all is restored")
+        let reason = format!(
+            "--until {wanted} is a revision, and the backup ends at {}",
+            state.machine.revision()
         );
+        return Err(Failure::usage(reason)
+            .hint("write a time like 2030-01-31T08:00Z; without --until, all is restored"));
     }
 
-    let newer = related.iter().filter(|other| other.name >= chain.name || other.last_index >= chain.last_index);
+    let newer = related
+        .iter()
+        .filter(|other| other.name >= chain.name || other.last_index >= chain.last_index);
     let newest_ms = newer.map(|other| other.last_time_ms).max().unwrap_or(0);
     if intent.replaces {
         if tenure_runtime::clock::unix_ms() < newest_ms + REPORT_INTERVAL.as_millis() as u64 {
@@ -446,7 +513,8 @@ pub(crate) async fn read(
         check_forgotten_writes(&replayer, &related, chain, &state, &intent).await?;
     }
 
-    let newest_revision = related.iter().flat_map(|it| &it.bases).map(|base| base.revision).max().unwrap_or(0);
+    let newest_revision =
+        related.iter().flat_map(|it| &it.bases).map(|base| base.revision).max().unwrap_or(0);
     Ok(Restorable { state, newest_ms, newest_revision })
 }
 
@@ -455,12 +523,21 @@ fn of_same_cluster(chains: &[Chain], chain: &Chain) -> Vec<Chain> {
 }
 
 /// Fails if the chains from which a restore would choose have forked.
-async fn check_one_history(store: &Store, chains: &[Chain], prefix: &str, until: Until) -> Result<(), Failure> {
-    let is_candidate =
-        |chain: &&Chain| chain.name.starts_with(prefix) && chain.bases.first().is_some_and(|base| until.includes(base));
+async fn check_one_history(
+    store: &Store,
+    chains: &[Chain],
+    prefix: &str,
+    until: Until,
+) -> Result<(), Failure> {
+    let is_candidate = |chain: &&Chain| {
+        chain.name.starts_with(prefix)
+            && chain.bases.first().is_some_and(|base| until.includes(base))
+    };
     let candidates: Vec<Chain> = chains.iter().filter(is_candidate).cloned().collect();
     // `choose` has its own error for several clusters.
-    if candidates.len() < 2 || candidates.iter().any(|chain| chain.cluster() != candidates[0].cluster()) {
+    if candidates.len() < 2
+        || candidates.iter().any(|chain| chain.cluster() != candidates[0].cluster())
+    {
         return Ok(());
     }
 
@@ -468,14 +545,22 @@ async fn check_one_history(store: &Store, chains: &[Chain], prefix: &str, until:
     if heads.len() < 2 {
         return Ok(());
     }
-    let choice = |chain: &&Chain| format!("\n  --chain {}  (until {})", chain.name, exact_time(chain.last_time_ms));
+    let choice = |chain: &&Chain| {
+        format!("\n  --chain {}  (until {})", chain.name, exact_time(chain.last_time_ms))
+    };
     let choices: String = heads.iter().map(choice).collect();
-    let reason = "the backup has different histories, because members have started from old or copied disks";
-    Err(Failure::usage(reason).hint(format!("choose one. After a rollback, the first has the lost writes:{choices}")))
+    let reason =
+        "the backup has different histories, because members have started from old or copied disks";
+    Err(Failure::usage(reason)
+        .hint(format!("choose one. After a rollback, the first has the lost writes:{choices}")))
 }
 
 /// Rebuilds the state. If only files of results are damaged, the operator may do without them.
-async fn replay(replayer: &Replayer<'_>, chain: &Chain, intent: &Intent) -> Result<Replayed, Failure> {
+async fn replay(
+    replayer: &Replayer<'_>,
+    chain: &Chain,
+    intent: &Intent,
+) -> Result<Replayed, Failure> {
     let damage = match replayer.restore(chain, intent.until).await {
         Err(damage @ (Error::Damaged(_) | Error::Incomplete { .. })) => damage,
         restored => return Ok(restored?),
@@ -500,8 +585,11 @@ fn check_not_grown(before: &[Chain], after: &[Chain]) -> Result<(), Failure> {
     if before.iter().map(end).eq(after.iter().map(end)) {
         return Ok(());
     }
-    Err(Failure::new(exit::CONFLICT, "the backup has grown during the restore, so its cluster still runs")
-        .hint("stop the old members first. To look at old data beside a running cluster, use --clone"))
+    Err(Failure::new(
+        exit::CONFLICT,
+        "the backup has grown during the restore, so its cluster still runs",
+    )
+    .hint("stop the old members first. To look at old data beside a running cluster, use --clone"))
 }
 
 /// Fails if the `related` chains have writes that `state` lacks, unless the operator accepts that.
@@ -521,7 +609,8 @@ async fn check_forgotten_writes(
         let Some(fork) = own.and_then(|own| own.fork_from(other)) else { continue };
         same_history.retain(|chain| chain.name != other.chain.name);
         if other.revision > fork.revision {
-            let work = replayer.later_work(std::slice::from_ref(other.chain), fork.index - 1).await?;
+            let work =
+                replayer.later_work(std::slice::from_ref(other.chain), fork.index - 1).await?;
             losses.push(format!(
                 "chain {} has another history, with {} revisions that this restore forgets (as far as its log reaches, {})",
                 other.chain.name,
@@ -535,7 +624,10 @@ async fn check_forgotten_writes(
     if same_history.iter().any(|chain| chain.last_index > index) {
         let work = replayer.later_work(&same_history, index).await?;
         let time = format_timestamp(state.machine.wall().0.0);
-        losses.push(format!("the backup has writes after {time} that this restore forgets ({})", describe(&work)));
+        losses.push(format!(
+            "the backup has writes after {time} that this restore forgets ({})",
+            describe(&work)
+        ));
     }
 
     if losses.is_empty() {

@@ -42,7 +42,9 @@ impl Location {
             Some((scheme, rest)) => scheme == "s3" && !rest.is_empty(),
             None => !text.is_empty(),
         };
-        is_valid.then(|| Self(text.to_owned())).ok_or("expected a directory, s3://BUCKET/PREFIX or http://HOST:PORT")
+        is_valid
+            .then(|| Self(text.to_owned()))
+            .ok_or("expected a directory, s3://BUCKET/PREFIX or http://HOST:PORT")
     }
 
     fn is_port(&self) -> bool {
@@ -55,14 +57,22 @@ impl Location {
         }
         // A network file system may hang.
         let location = self.0.clone();
-        owner_of(&tokio::task::spawn_blocking(move || Store::open(&location, None, false)).await??).await
+        owner_of(&tokio::task::spawn_blocking(move || Store::open(&location, None, false)).await??)
+            .await
     }
 }
 
 impl BackupLocation for Location {
-    fn founding_obstacle(&self, member: &Config) -> Pin<Box<dyn Future<Output = Option<String>> + Send + '_>> {
-        let (directory, name) = (quoted(&member.data_dir.display().to_string()), quoted(&member.name));
-        let flags = format!("--data-dir {directory} --name {name} --cluster-token {}", quoted(&member.cluster_token));
+    fn founding_obstacle(
+        &self,
+        member: &Config,
+    ) -> Pin<Box<dyn Future<Output = Option<String>> + Send + '_>> {
+        let (directory, name) =
+            (quoted(&member.data_dir.display().to_string()), quoted(&member.name));
+        let flags = format!(
+            "--data-dir {directory} --name {name} --cluster-token {}",
+            quoted(&member.cluster_token)
+        );
         let others = match member.cluster.len() > 1 || member.consul_lan().is_some() {
             true => "restore ONE member, and the others get its data, if none of them has --join",
             false => {
@@ -71,20 +81,26 @@ impl BackupLocation for Location {
         };
         Box::pin(async move {
             let location = &self.0;
-            let source = if self.is_port() { "BACKUP".to_owned() } else { quoted(location).to_string() };
-            Some(match timeout(TIMEOUT, self.owner()).await.unwrap_or_else(|_| Err("no response".into())) {
-                Ok(owner) => format!(
-                    "{location} has a backup of cluster {}, whose finished work would run again. If that cluster is \
+            let source =
+                if self.is_port() { "BACKUP".to_owned() } else { quoted(location).to_string() };
+            Some(
+                match timeout(TIMEOUT, self.owner())
+                    .await
+                    .unwrap_or_else(|_| Err("no response".into()))
+                {
+                    Ok(owner) => format!(
+                        "{location} has a backup of cluster {}, whose finished work would run again. If that cluster is \
                      lost, {others}. Stop it, empty its directory, and run \
                      `tenure restore {source} {flags} --replace`. The Helm chart's README has its own steps. To start \
                      afresh instead, give the backup an empty location",
-                    owner?
-                ),
-                Err(error) => format!(
-                    "{location} may have a backup, and cannot be read: {error}. Start `tenure backup run`, or correct \
+                        owner?
+                    ),
+                    Err(error) => format!(
+                        "{location} may have a backup, and cannot be read: {error}. Start `tenure backup run`, or correct \
                      --backup"
-                ),
-            })
+                    ),
+                },
+            )
         })
     }
 }
@@ -101,20 +117,28 @@ async fn ask(url: Uri) -> Result<Option<String>, BoxError> {
     let request = Request::get("/").header("host", address).body(Empty::<Bytes>::new())?;
     let response = async move {
         let (head, body) = sender.send_request(request).await?.into_parts();
-        Ok::<_, BoxError>((head.status, Limited::new(body, RESPONSE_BYTES_MAX).collect().await?.to_bytes()))
+        Ok::<_, BoxError>((
+            head.status,
+            Limited::new(body, RESPONSE_BYTES_MAX).collect().await?.to_bytes(),
+        ))
     };
     let (status, body) = tokio::join!(response, connection).0?;
     match (status, serde_json::from_slice::<Value>(&body).unwrap_or_default().get("cluster")) {
         (StatusCode::OK, Some(Value::Null)) => Ok(None),
-        (StatusCode::OK, Some(Value::String(cluster))) => Ok(Some(cluster.escape_default().to_string())),
-        (StatusCode::SERVICE_UNAVAILABLE, _) => Err("its store fails, and its log has the reason".into()),
+        (StatusCode::OK, Some(Value::String(cluster))) => {
+            Ok(Some(cluster.escape_default().to_string()))
+        }
+        (StatusCode::SERVICE_UNAVAILABLE, _) => {
+            Err("its store fails, and its log has the reason".into())
+        }
         _ => Err("it is not the port of `tenure backup run --listen`".into()),
     }
 }
 
 /// Reports the owner of `store` to every caller, until the process ends.
 pub(crate) async fn serve(listener: TcpListener, store: Store) {
-    let (shared, slots) = (Arc::new((store, Mutex::new(None))), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
+    let (shared, slots) =
+        (Arc::new((store, Mutex::new(None))), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
     while let Ok(slot) = slots.clone().acquire_owned().await {
         let Ok((stream, _)) = listener.accept().await else {
             sleep(CACHE_TIME).await;
@@ -124,7 +148,11 @@ pub(crate) async fn serve(listener: TcpListener, store: Store) {
         tokio::spawn(async move {
             let service = hyper::service::service_fn(|_| respond(&shared.0, &shared.1));
             let mut http = hyper::server::conn::http1::Builder::new();
-            let _ = timeout(TIMEOUT, http.keep_alive(false).serve_connection(TokioIo::new(stream), service)).await;
+            let _ = timeout(
+                TIMEOUT,
+                http.keep_alive(false).serve_connection(TokioIo::new(stream), service),
+            )
+            .await;
             drop(slot);
         });
     }
@@ -132,7 +160,10 @@ pub(crate) async fn serve(listener: TcpListener, store: Store) {
 
 type Report = Response<Full<Bytes>>;
 
-async fn respond(store: &Store, cache: &Mutex<Option<(Instant, Report)>>) -> Result<Report, Infallible> {
+async fn respond(
+    store: &Store,
+    cache: &Mutex<Option<(Instant, Report)>>,
+) -> Result<Report, Infallible> {
     let mut cache = cache.lock().await;
     if let Some((_, report)) = cache.as_ref().filter(|(at, _)| at.elapsed() < CACHE_TIME) {
         return Ok(report.clone());

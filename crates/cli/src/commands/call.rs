@@ -47,7 +47,8 @@ struct Call {
 fn calls() -> Vec<Call> {
     let pool = json::descriptors();
     let methods = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
-    let methods = methods.filter(|method| !method.is_server_streaming() && !method.is_client_streaming());
+    let methods =
+        methods.filter(|method| !method.is_server_streaming() && !method.is_client_streaming());
     let mut calls: Vec<Call> =
         methods.filter_map(|method| Some(Call { name: name_of(pool, &method)?, method })).collect();
     calls.sort_by(|a, b| a.name.cmp(&b.name));
@@ -64,22 +65,29 @@ fn name_of(pool: &DescriptorPool, method: &MethodDescriptor) -> Option<String> {
     let more = rule.get_field_by_name("additional_bindings")?;
     let more = more.as_list().into_iter().flatten().filter_map(prost_reflect::Value::as_message);
     let paths = std::iter::once(rule).chain(more).flat_map(|rule| {
-        let path = |verb| rule.get_field_by_name(verb)?.as_str()?.strip_prefix("/v1/").map(str::to_owned);
+        let path =
+            |verb| rule.get_field_by_name(verb)?.as_str()?.strip_prefix("/v1/").map(str::to_owned);
         ["post", "get", "put", "delete"].into_iter().filter_map(path).collect::<Vec<_>>()
     });
     let paths: Vec<String> = paths.collect();
     let literal = paths.iter().find(|path| !path.contains('{')).cloned();
-    literal.or_else(|| Some(format!("{}:{}", paths.first()?.split('/').next()?, method.name().to_lowercase())))
+    literal.or_else(|| {
+        Some(format!("{}:{}", paths.first()?.split('/').next()?, method.name().to_lowercase()))
+    })
 }
 
 pub(crate) async fn run(common: &CommonArgs, args: CallArgs) -> CommandResult {
     let Some(name) = args.name else {
         let calls = calls();
-        let all = calls.iter().map(|call| json!({ "call": call.name, "request": call.method.input().name() }));
+        let all = calls
+            .iter()
+            .map(|call| json!({ "call": call.name, "request": call.method.input().name() }));
         let rows = calls.iter().map(|call| row![call.name, call.method.input().name()]);
         return show_all("call", &all.collect::<Vec<_>>(), || print_table("CALL, REQUEST", rows));
     };
-    show_json(&invoke(common, name.trim_start_matches("/v1/"), &payload(args.request.into())?).await?)
+    show_json(
+        &invoke(common, name.trim_start_matches("/v1/"), &payload(args.request.into())?).await?,
+    )
 }
 
 /// Makes a call with a request in JSON. Returns the response of the HTTP API.
@@ -88,18 +96,26 @@ async fn invoke(common: &CommonArgs, name: &str, request: &[u8]) -> Result<Value
     let Call { method, .. } = calls.iter().find(|call| call.name == name).ok_or_else(|| {
         // Suggest a call only for a one-character typo: `locks:delete` must not suggest
         // `pools:delete`.
-        let best = calls.iter().map(|call| &call.name).find(|other| strsim::osa_distance(other, name) == 1);
-        let hint = best.map_or("`tenure call` lists them".to_owned(), |best| format!("did you mean `{best}`?"));
+        let best = calls
+            .iter()
+            .map(|call| &call.name)
+            .find(|other| strsim::osa_distance(other, name) == 1);
+        let hint = best.map_or("`tenure call` lists them".to_owned(), |best| {
+            format!("did you mean `{best}`?")
+        });
         Failure::usage(format!("unknown call `{name}`")).hint(hint)
     })?;
     let shape = MessageLayout::named(method.input().full_name());
-    let request =
-        json::read(shape, request).map_err(|error| Failure::usage(format!("invalid request for {name}: {error}")))?;
+    let request = json::read(shape, request)
+        .map_err(|error| Failure::usage(format!("invalid request for {name}: {error}")))?;
     let is_write = method.input().get_field(REQUEST_FIELD).is_some();
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-    let (client, wait) = (common.client()?, Duration::from_millis(shape.number(&request, "wait_ms").unwrap_or(0)));
+    let (client, wait) =
+        (common.client()?, Duration::from_millis(shape.number(&request, "wait_ms").unwrap_or(0)));
     // `leak` is fine, because the program makes only one call.
-    let reply = client.call_encoded(path.leak(), &request, (is_write, shape.has("namespace")), wait).await?;
+    let reply = client
+        .call_encoded(path.leak(), &request, (is_write, shape.has("namespace")), wait)
+        .await?;
     document_of(&method.output(), &[reply.to_vec()])
 }
 
@@ -149,7 +165,10 @@ fn print(reply: &Value, succeeded: bool) {
     }
     if let Some(message) = reply["failed"]["message"].as_str() {
         let index = &reply["failed"]["index"];
-        print_failure(&format!("compare {} does not hold: {message}", index.as_u64().unwrap_or(0)), None);
+        print_failure(
+            &format!("compare {} does not hold: {message}", index.as_u64().unwrap_or(0)),
+            None,
+        );
     }
 }
 
@@ -158,11 +177,18 @@ fn print(reply: &Value, succeeded: bool) {
 fn collect_rows(rows: &mut Vec<Vec<String>>, path: &str, responses: &Value) {
     for (index, response) in responses.as_array().into_iter().flatten().enumerate() {
         let path = format!("{path}{index}");
-        let Some((operation, response)) = response.as_object().and_then(|one| one.iter().next()) else { continue };
+        let Some((operation, response)) = response.as_object().and_then(|one| one.iter().next())
+        else {
+            continue;
+        };
         let mut fields = response.clone();
         let nested = fields.as_object_mut().and_then(|fields| fields.remove("replies"));
         let is_empty = fields.as_object().is_some_and(serde_json::Map::is_empty);
-        rows.push(row![path, operation, if is_empty { "ok".to_owned() } else { fields.to_string() }]);
+        rows.push(row![
+            path,
+            operation,
+            if is_empty { "ok".to_owned() } else { fields.to_string() }
+        ]);
         collect_rows(rows, &format!("{path}."), &nested.unwrap_or_default());
     }
 }

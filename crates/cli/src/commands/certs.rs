@@ -22,7 +22,13 @@ use crate::error::{CommandResult, Failure, exit};
 #[derive(Debug, clap::Args)]
 pub(crate) struct DataDirArg {
     /// Data directory of a member of this machine
-    #[arg(long, env = "TENURE_DATA_DIR", hide_env_values = true, default_value = "tenure-data", value_name = "DIR")]
+    #[arg(
+        long,
+        env = "TENURE_DATA_DIR",
+        hide_env_values = true,
+        default_value = "tenure-data",
+        value_name = "DIR"
+    )]
     data_dir: PathBuf,
 }
 
@@ -102,13 +108,23 @@ pub(crate) fn run(command: CertsCommand) -> CommandResult {
     match command {
         CertsCommand::Ca(secret_source) => out!("{}", secret_source.certs()?.ca().trim_end()),
         CertsCommand::Client { name, issue } => {
-            let files = issue.secret_source.certs()?.client(&name, issue.valid_for).map_err(usage_failure)?;
+            let files = issue
+                .secret_source
+                .certs()?
+                .client(&name, issue.valid_for)
+                .map_err(usage_failure)?;
             let [cert, key, ca] = issue.write(&name, &files)?;
             out!("client `{name}`: {cert}, {key}; the members' authority: {ca}");
-            out!("try it: tenure --cacert {ca} --cert {cert} --key {key} --endpoints https://HOST:PORT status");
+            out!(
+                "try it: tenure --cacert {ca} --cert {cert} --key {key} --endpoints https://HOST:PORT status"
+            );
         }
         CertsCommand::Server { host, issue } => {
-            let files = issue.secret_source.certs()?.server(&host, issue.valid_for).map_err(usage_failure)?;
+            let files = issue
+                .secret_source
+                .certs()?
+                .server(&host, issue.valid_for)
+                .map_err(usage_failure)?;
             let [cert, key, ca] = issue.write(&host[0], &files)?;
             out!("for {}: {cert}, {key}; clients trust it with --cacert {ca}", host.join(", "));
             out!("start a member with it: tenure serve --cert-file {cert} --key-file {key}");
@@ -171,7 +187,9 @@ fn file_stem(name: &str) -> String {
     if name == "ca" {
         return "ca%".to_owned();
     }
-    let is_plain = |at: usize, c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '@') || (c == '.' && at > 0);
+    let is_plain = |at: usize, c: char| {
+        c.is_alphanumeric() || matches!(c, '-' | '_' | '@') || (c == '.' && at > 0)
+    };
     let word = |(at, c): (usize, char)| match is_plain(at, c) {
         true => c.to_string(),
         false => c.to_string().bytes().map(|byte| format!("%{byte:02X}")).collect(),
@@ -184,7 +202,10 @@ fn file_stem(name: &str) -> String {
 fn write_for_member(file: &Path, text: &str) -> Result<(), Failure> {
     let is_new = !file.exists();
     write(file, text, 0o600)?;
-    if is_new && let Some(directory) = file.parent().and_then(|directory| std::fs::metadata(directory).ok()) {
+    if is_new
+        && let Some(directory) =
+            file.parent().and_then(|directory| std::fs::metadata(directory).ok())
+    {
         // Only root can change the owner, and only root needs to, so errors are ignored.
         let _ = std::os::unix::fs::chown(file, Some(directory.uid()), Some(directory.gid()));
     }
@@ -213,7 +234,9 @@ fn usage_failure(error: CertsError) -> Failure {
 }
 
 fn show(facts: &CertInfo) {
-    let day = |seconds| Timestamp::from_second(seconds).map_or_else(|_| "?".to_owned(), |time| time.to_string());
+    let day = |seconds| {
+        Timestamp::from_second(seconds).map_or_else(|_| "?".to_owned(), |time| time.to_string())
+    };
     let now = Timestamp::now().as_second();
     let state = match (now < facts.not_before, now > facts.not_after) {
         (true, _) => ", NOT VALID YET",
@@ -234,19 +257,26 @@ fn show(facts: &CertInfo) {
 fn tls_only(data_dir: &Path, undo: bool) -> Result<(), Failure> {
     let file = data_dir.join(TLS_ONLY_FILE);
     if !data_dir.join("identity").exists() {
-        return Err(Failure::usage(format!("{} is not the data directory of a member", data_dir.display()))
-            .hint("use the same --data-dir DIR as for `tenure serve`"));
+        return Err(Failure::usage(format!(
+            "{} is not the data directory of a member",
+            data_dir.display()
+        ))
+        .hint("use the same --data-dir DIR as for `tenure serve`"));
     }
     if undo {
         match std::fs::remove_file(&file) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(cannot_write(&file, &error)),
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(cannot_write(&file, &error));
+            }
             _ => out!("this member accepts plain text again where its flags allow it"),
         }
         return Ok(());
     }
     write_for_member(&file, "")?;
     out!("this member no longer accepts plain text where TLS is on");
-    out!("if it runs with --insecure, restart it too: until then the list of members shows it with http://");
+    out!(
+        "if it runs with --insecure, restart it too: until then the list of members shows it with http://"
+    );
     Ok(())
 }
 
@@ -256,10 +286,18 @@ mod tests {
 
     #[test]
     fn two_names_never_share_a_file() {
-        let names = ["a/b", "a_b", "a b", "a%2Fb", ".a", "a", "ca", "ca_", "ca%", "é", "b.example.org"];
+        let names =
+            ["a/b", "a_b", "a b", "a%2Fb", ".a", "a", "ca", "ca_", "ca%", "é", "b.example.org"];
         let stems = names.map(file_stem);
-        assert_eq!(stems.iter().collect::<std::collections::BTreeSet<_>>().len(), names.len(), "{stems:?}");
-        assert!(stems.iter().all(|stem| !stem.contains('/') && !stem.starts_with('.')), "{stems:?}");
+        assert_eq!(
+            stems.iter().collect::<std::collections::BTreeSet<_>>().len(),
+            names.len(),
+            "{stems:?}"
+        );
+        assert!(
+            stems.iter().all(|stem| !stem.contains('/') && !stem.starts_with('.')),
+            "{stems:?}"
+        );
         assert_eq!((&*stems[0], &*stems[10]), ("a%2Fb", "b.example.org"));
     }
 }

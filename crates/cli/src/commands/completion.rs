@@ -60,12 +60,15 @@ pub(crate) fn complete_if_requested(cli: fn() -> clap::Command) {
 pub(crate) fn print_script(shell: clap_complete::Shell) -> CommandResult {
     let mut script = Vec::new();
     let shells = Shells::builtins();
-    let writer = shells.completer(&shell.to_string()).expect("the argument accepts only shells with a completer");
+    let writer = shells
+        .completer(&shell.to_string())
+        .expect("the argument accepts only shells with a completer");
     writer.write_registration(VARIABLE, "tenure", "tenure", "tenure", &mut script)?;
     if shell == clap_complete::Shell::Zsh {
         // When the script is installed in zsh's `fpath`, it is the body of the completion function,
         // and is loaded on the first completion.
-        script.extend(b"[[ ${funcstack[1]} != _tenure ]] || _clap_dynamic_completer_tenure \"$@\"\n");
+        script
+            .extend(b"[[ ${funcstack[1]} != _tenure ]] || _clap_dynamic_completer_tenure \"$@\"\n");
     }
     print_raw(&script);
     Ok(ExitCode::SUCCESS)
@@ -86,9 +89,13 @@ fn with_name_completion(command: clap::Command, path: &str) -> clap::Command {
         with_name_completion(inner, path.trim_start())
     });
     let path = path.to_owned();
-    command.mut_args(move |arg| match arg.is_positional().then(|| list_command(&arg, &path)).flatten() {
-        Some(list) => arg.add(ArgValueCompleter::new(move |prefix: &OsStr| names(list, prefix))),
-        None => arg,
+    command.mut_args(move |arg| {
+        match arg.is_positional().then(|| list_command(&arg, &path)).flatten() {
+            Some(list) => {
+                arg.add(ArgValueCompleter::new(move |prefix: &OsStr| names(list, prefix)))
+            }
+            None => arg,
+        }
     })
 }
 
@@ -100,8 +107,9 @@ fn list_command(arg: &clap::Arg, path: &str) -> Option<&'static str> {
     let is_below = |command_path: &str| {
         path.strip_prefix(command_path).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
     };
-    let fits =
-        |(name, command_paths, _): &&(&str, &str, &str)| *name == value && command_paths.split(", ").any(is_below);
+    let fits = |(name, command_paths, _): &&(&str, &str, &str)| {
+        *name == value && command_paths.split(", ").any(is_below)
+    };
     NAMES.iter().find(fits).map(|(_, _, list)| *list)
 }
 
@@ -112,7 +120,9 @@ fn names(list: &str, prefix: &OsStr) -> Vec<CompletionCandidate> {
     let Some(connection) = flags_for_completion(&line) else { return Vec::new() };
     let Ok(program) = std::env::current_exe() else { return Vec::new() };
     let mut command = Command::new(program);
-    command.args(connection).args(list.split(' ').map(|word| if word == "PREFIX" { prefix } else { word }));
+    command
+        .args(connection)
+        .args(list.split(' ').map(|word| if word == "PREFIX" { prefix } else { word }));
     command.args(["--output", "name"]);
     let limit = time_limit(&std::env::var(TIMEOUT).unwrap_or_default());
     let response = command.env(TIMEOUT, limit).stdin(Stdio::null()).stderr(Stdio::null()).output();
@@ -124,7 +134,8 @@ fn names(list: &str, prefix: &OsStr) -> Vec<CompletionCandidate> {
 
 /// Derives the timeout of a completion from the command timeout.
 fn time_limit(command_timeout: &str) -> String {
-    let limit = scale_timeout(Duration::from_millis(800), duration(command_timeout).unwrap_or_default());
+    let limit =
+        scale_timeout(Duration::from_millis(800), duration(command_timeout).unwrap_or_default());
     format!("{}ms", limit.as_millis())
 }
 
@@ -140,6 +151,9 @@ mod tests {
 
     #[test]
     fn completion_has_a_shorter_timeout_than_a_command() {
-        assert_eq!(["", "soon", "1s", "5s", "10s"].map(time_limit), ["800ms", "800ms", "800ms", "800ms", "1600ms"]);
+        assert_eq!(
+            ["", "soon", "1s", "5s", "10s"].map(time_limit),
+            ["800ms", "800ms", "800ms", "800ms", "1600ms"]
+        );
     }
 }

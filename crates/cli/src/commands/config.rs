@@ -27,11 +27,15 @@ use v1::config_watch_reply::Type;
 use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::lock::signal;
 use crate::common::{
-    BuilderExt as _, parse_pair, payload, print_deleted, print_raw, print_value, quoted, read_file, text_or_bytes,
+    BuilderExt as _, parse_pair, payload, print_deleted, print_raw, print_value, quoted, read_file,
+    text_or_bytes,
 };
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, found, optional};
-use crate::output::{ListArgs, format_timestamp, list, show, show_change, single_line, take_latest_response, value_of};
+use crate::output::{
+    ListArgs, format_timestamp, list, show, show_change, single_line, take_latest_response,
+    value_of,
+};
 use crate::supervise::{self, CommandExit, LeaseStatus, Signals, print_nonblocking};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -210,7 +214,14 @@ impl VersionCondition {
 #[derive(Debug, Args)]
 pub(crate) struct ChangeNote {
     /// Who makes the change
-    #[arg(long, alias = "author", env = "USER", default_value = "", hide_default_value = true, hide_env = true)]
+    #[arg(
+        long,
+        alias = "author",
+        env = "USER",
+        default_value = "",
+        hide_default_value = true,
+        hide_env = true
+    )]
     #[arg(value_name = "NAME", add = ZeroIsAValue)]
     by: String,
     /// Why the change is made
@@ -232,7 +243,12 @@ pub(crate) struct Instance {
 impl Instance {
     /// Reads `version`, or by default the version that this instance gets. Returns `None` if it
     /// does not exist.
-    async fn read(&self, client: &Client, key: &str, version: Option<u64>) -> Result<Option<v1::ConfigVersion>, Error> {
+    async fn read(
+        &self,
+        client: &Client,
+        key: &str,
+        version: Option<u64>,
+    ) -> Result<Option<v1::ConfigVersion>, Error> {
         let labels = self.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let (key, instance) = (key.to_owned(), self.instance.clone());
         let request = v1::ConfigGetRequest { key, version, instance, labels, ..Default::default() };
@@ -240,7 +256,10 @@ impl Instance {
     }
 
     fn watch(&self, client: &Client, key: &str) -> WatchConfig {
-        client.watch_config(key).instance(&self.instance).with(&self.labels, |it, (name, value)| it.label(name, value))
+        client
+            .watch_config(key)
+            .instance(&self.instance)
+            .with(&self.labels, |it, (name, value)| it.label(name, value))
     }
 }
 
@@ -255,24 +274,36 @@ pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandR
                 author: note.by,
                 comment: note.reason,
                 expect_version: expect.version(),
-                rollout: candidate.map(|share| v1::ConfigRollout { share, labels: labels.into_iter().collect() }),
+                rollout: candidate
+                    .map(|share| v1::ConfigRollout { share, labels: labels.into_iter().collect() }),
                 ..Default::default()
             };
             show_change_result("published", &key, client.change(request).await)
         }
         ConfigCommand::Get { key, schema: true, .. } => {
-            let reply =
-                client.read(v1::ConfigGetRequest { key: key.clone(), schema: true, ..Default::default() }).await?;
-            let text = found(Some(reply.schema_text).filter(|text| !text.is_empty()), "a schema of", &key)?;
+            let reply = client
+                .read(v1::ConfigGetRequest { key: key.clone(), schema: true, ..Default::default() })
+                .await?;
+            let text = found(
+                Some(reply.schema_text).filter(|text| !text.is_empty()),
+                "a schema of",
+                &key,
+            )?;
             show::<v1::ConfigGetReply>(key, || print_value(text.as_bytes()))
         }
         ConfigCommand::Get { key, version, instance, .. } => {
-            let it = instance.read(&client, &key, version).await.map_err(|error| config_failure(&key, error))?;
+            let it = instance
+                .read(&client, &key, version)
+                .await
+                .map_err(|error| config_failure(&key, error))?;
             let it = it.ok_or_else(|| not_found(&key, version))?;
-            show::<v1::ConfigGetReply>(key, || print_value(text_or_bytes(&it.content, &it.content_bytes)))
+            show::<v1::ConfigGetReply>(key, || {
+                print_value(text_or_bytes(&it.content, &it.content_bytes))
+            })
         }
         ConfigCommand::History { key } => {
-            let versions = history(&client, &key).await.map_err(|error| config_failure(&key, error))?.versions;
+            let versions =
+                history(&client, &key).await.map_err(|error| config_failure(&key, error))?.versions;
             let headings = "VERSION, STATE, PUBLISHED, DIGEST, AUTHOR, COMMENT";
             list::<v1::ConfigHistoryReply, _>(&versions, headings, |it| {
                 let state = match it {
@@ -298,7 +329,8 @@ pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandR
         }
         ConfigCommand::Stage { candidate, percent, labels } => {
             let (key, version) = (candidate.key.clone(), candidate.version(&client).await?);
-            let rollout = Some(v1::ConfigRollout { share: percent, labels: labels.into_iter().collect() });
+            let rollout =
+                Some(v1::ConfigRollout { share: percent, labels: labels.into_iter().collect() });
             let request = v1::ConfigStageRequest { key, version, rollout, ..Default::default() };
             show_change_result("staged", &candidate.key, client.change(request).await)
         }
@@ -313,8 +345,10 @@ pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandR
             show_change_result("aborted", &candidate.key, client.change(request).await)
         }
         ConfigCommand::SetSchema { key, content } => {
-            let schema = String::from_utf8(content.read()?).map_err(|_| Failure::usage("the schema is not UTF-8"))?;
-            let request = v1::ConfigSetSchemaRequest { key: key.clone(), schema, ..Default::default() };
+            let schema = String::from_utf8(content.read()?)
+                .map_err(|_| Failure::usage("the schema is not UTF-8"))?;
+            let request =
+                v1::ConfigSetSchemaRequest { key: key.clone(), schema, ..Default::default() };
             show_change_result("schema set", &key, client.change(request).await)
         }
         ConfigCommand::Delete { key, if_version, note, purge } => {
@@ -326,13 +360,21 @@ pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandR
                 };
                 v1::ConfigDeleteRequest { purge_version: Some(newest.version), ..request }
             } else {
-                v1::ConfigDeleteRequest { author: note.by, comment: note.reason, expect_version: if_version, ..request }
+                v1::ConfigDeleteRequest {
+                    author: note.by,
+                    comment: note.reason,
+                    expect_version: if_version,
+                    ..request
+                }
             };
-            let reply = optional(client.change(request).await).map_err(|error| config_failure(&key, error))?;
+            let reply = optional(client.change(request).await)
+                .map_err(|error| config_failure(&key, error))?;
             show::<v1::ConfigChangeReply>(key, || print_deleted(reply.is_some()))
         }
         ConfigCommand::Watch { key, prefix, instance, limit } => {
-            let watching = instance.watch(&common.retrying_client()?, &key).set_if(prefix, WatchConfig::prefix);
+            let watching = instance
+                .watch(&common.retrying_client()?, &key)
+                .set_if(prefix, WatchConfig::prefix);
             watch(watching, &key, limit).await
         }
         ConfigCommand::Run(args) => run_command(common, args).await,
@@ -350,26 +392,47 @@ async fn list_keys(client: &Client, of: &ListArgs, all: bool) -> CommandResult {
         row![it.key, version, schema, media, format_timestamp(it.time_ms), it.author]
     })?;
     if !all && of.limit.is_none() {
-        let request = v1::ConfigListRequest { prefix: of.prefix.clone(), deleted: true, ..Default::default() };
-        let page = |after, limit| v1::ConfigListRequest { after, limit: Some(limit), ..request.clone() };
+        let request = v1::ConfigListRequest {
+            prefix: of.prefix.clone(),
+            deleted: true,
+            ..Default::default()
+        };
+        let page =
+            |after, limit| v1::ConfigListRequest { after, limit: Some(limit), ..request.clone() };
         crate::output::stop_recording();
         let hidden = |reply: v1::ConfigListReply| {
-            (reply.configs.iter().filter(|it| it.deleted || it.candidate).map(|_| ()).collect(), reply.next)
+            (
+                reply.configs.iter().filter(|it| it.deleted || it.candidate).map(|_| ()).collect(),
+                reply.next,
+            )
         };
         if !client.list(usize::MAX, page, hidden).await?.is_empty() {
-            err!("note: keys that are deleted or only have a candidate are left out; --all includes them");
+            err!(
+                "note: keys that are deleted or only have a candidate are left out; --all includes them"
+            );
         }
     }
     Ok(exit_code)
 }
 
 /// Shows the state after a change.
-fn show_change_result(done: &str, key: &str, change: Result<v1::ConfigChangeReply, Error>) -> CommandResult {
+fn show_change_result(
+    done: &str,
+    key: &str,
+    change: Result<v1::ConfigChangeReply, Error>,
+) -> CommandResult {
     let now = change.map_err(|error| config_failure(key, error))?;
     show::<v1::ConfigChangeReply>(key, || {
-        let number = |name: &str, number: u64| if number == 0 { String::new() } else { format!("{name} {number}") };
-        let current = if now.current_version == 0 { "none".into() } else { number("version", now.current_version) };
-        let (candidate_label, schema) = (number(", candidate", now.candidate_version), number(", schema", now.schema));
+        let number = |name: &str, number: u64| {
+            if number == 0 { String::new() } else { format!("{name} {number}") }
+        };
+        let current = if now.current_version == 0 {
+            "none".into()
+        } else {
+            number("version", now.current_version)
+        };
+        let (candidate_label, schema) =
+            (number(", candidate", now.candidate_version), number(", schema", now.schema));
         out!("{done} (current: {current}{candidate_label}{schema})");
     })
 }
@@ -382,10 +445,15 @@ async fn watch(watching: WatchConfig, key: &str, limit: Option<u64>) -> CommandR
         remaining -= 1;
         match &event {
             ConfigEvent::Put(version) => {
-                let document = || take_latest_response::<v1::ConfigWatchReply>().map(without_position);
+                let document =
+                    || take_latest_response::<v1::ConfigWatchReply>().map(without_position);
                 let candidate_label = if version.candidate { ", candidate" } else { "" };
                 show_change(&version.key, document, || {
-                    out!("{} (version {}{candidate_label})", single_line(&version.key), version.version);
+                    out!(
+                        "{} (version {}{candidate_label})",
+                        single_line(&version.key),
+                        version.version
+                    );
                     print_raw(&version.content);
                     // End the line, so that the next change is printed on a new one.
                     if !version.content.ends_with(b"\n") {
@@ -396,9 +464,19 @@ async fn watch(watching: WatchConfig, key: &str, limit: Option<u64>) -> CommandR
             // Build the response here, because the client may have inferred the deletion from a key
             // that was missing after a reconnect.
             ConfigEvent::Deleted(key) => {
-                let version = Some(v1::ConfigVersion { key: key.clone(), deleted: true, ..Default::default() });
-                let reply = v1::ConfigWatchReply { r#type: Type::Deleted.into(), version, ..Default::default() };
-                let document = || value_of::<v1::ConfigWatchReply>(&[reply.encode_to_vec()]).map(without_position);
+                let version = Some(v1::ConfigVersion {
+                    key: key.clone(),
+                    deleted: true,
+                    ..Default::default()
+                });
+                let reply = v1::ConfigWatchReply {
+                    r#type: Type::Deleted.into(),
+                    version,
+                    ..Default::default()
+                };
+                let document = || {
+                    value_of::<v1::ConfigWatchReply>(&[reply.encode_to_vec()]).map(without_position)
+                };
                 show_change(key, document, || out!("{} (deleted)", single_line(key)))?;
             }
             // Ignore event types that a newer client library may add.
@@ -419,7 +497,11 @@ fn without_position(mut event: serde_json::Value) -> serde_json::Value {
 fn config_failure(key: &str, error: Error) -> Failure {
     let hint = match error.code() {
         Some(Code::Conflict) => {
-            format!("`{} config history {}` shows the current version and the candidate", command_prefix(), quoted(key))
+            format!(
+                "`{} config history {}` shows the current version and the candidate",
+                command_prefix(),
+                quoted(key)
+            )
         }
         Some(Code::Invalid) if error.to_string().contains("media_type") => {
             "--media-type text/plain publishes it unchanged".to_owned()
@@ -439,7 +521,8 @@ fn not_found(key: &str, version: Option<u64>) -> Failure {
 
 /// Parses a percentage into basis points (parts of 10,000).
 fn parse_percentage(text: &str) -> Result<u32, String> {
-    let percent: Option<f64> = text.trim_end_matches('%').parse().ok().filter(|number| (0.0..=100.0).contains(number));
+    let percent: Option<f64> =
+        text.trim_end_matches('%').parse().ok().filter(|number| (0.0..=100.0).contains(number));
     // The range is limited, so the cast never truncates.
     let share = percent.map(|percent| (percent * 100.0).round() as u32);
     share.ok_or_else(|| format!("`{text}` is not a percentage from 0 to 100"))
@@ -448,7 +531,9 @@ fn parse_percentage(text: &str) -> Result<u32, String> {
 // ---- A command with its settings in a file ----
 
 #[derive(Debug, Args)]
-#[command(after_help = "Example: tenure config run app/limits --file limits.json --signal hup ./app")]
+#[command(
+    after_help = "Example: tenure config run app/limits --file limits.json --signal hup ./app"
+)]
 pub(crate) struct RunArgs {
     key: String,
     /// File for the settings; the command also finds its path in TENURE_FILE
@@ -488,9 +573,9 @@ async fn write_initial_settings(client: &Client, args: &RunArgs) -> Result<(), F
             quoted(&args.key),
             quoted(&file.to_string())
         ))),
-        Err(error @ (Error::Unavailable { .. } | Error::Unknown { .. } | Error::NotApplied { .. }))
-            if args.file.is_file() =>
-        {
+        Err(
+            error @ (Error::Unavailable { .. } | Error::Unknown { .. } | Error::NotApplied { .. }),
+        ) if args.file.is_file() => {
             err!("warning: {error}; the command starts with the existing {file}");
             Ok(())
         }
@@ -507,12 +592,12 @@ async fn run_once(
 ) -> Result<Option<CommandExit>, Failure> {
     let outdated = Arc::new(AtomicBool::new(false));
     let is_outdated = Arc::clone(&outdated);
-    let command = supervise::Command::new(common, &args.command).env("TENURE_FILE", &args.file).with_lease(move || {
-        match is_outdated.load(Ordering::Relaxed) {
+    let command = supervise::Command::new(common, &args.command)
+        .env("TENURE_FILE", &args.file)
+        .with_lease(move || match is_outdated.load(Ordering::Relaxed) {
             true => LeaseStatus::StopRequested("the settings have changed".to_owned()),
             false => LeaseStatus::Unlimited,
-        }
-    });
+        });
     let mut running = std::pin::pin!(command.run());
     let (mut is_ending, mut is_watching) = (false, true);
     loop {
@@ -536,7 +621,9 @@ async fn run_once(
             // The watch retries during outages, so an error means that the server refused it. Keep
             // the command running.
             Err(error) => {
-                print_nonblocking(format!("warning: {error}; the command continues, but gets no further changes"));
+                print_nonblocking(format!(
+                    "warning: {error}; the command continues, but gets no further changes"
+                ));
                 is_watching = false;
                 continue;
             }
@@ -555,7 +642,10 @@ async fn run_once(
                 None => outdated.store(true, Ordering::Relaxed),
             },
             // The command continues with the old settings.
-            Err(failure) => print_nonblocking(format!("warning: version {}: {}", version.version, failure.message)),
+            Err(failure) => print_nonblocking(format!(
+                "warning: version {}: {}",
+                version.version, failure.message
+            )),
         }
     }
 }
@@ -569,6 +659,8 @@ fn store(path: &Path, content: &[u8]) -> Result<bool, Failure> {
         file.write_all(content)?;
         file.commit()
     });
-    written.map_err(|error| Failure::new(exit::FAILURE, format!("cannot write {}: {error}", path.display())))?;
+    written.map_err(|error| {
+        Failure::new(exit::FAILURE, format!("cannot write {}: {error}", path.display()))
+    })?;
     Ok(true)
 }

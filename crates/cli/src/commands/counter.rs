@@ -84,7 +84,12 @@ pub(crate) async fn run(common: &CommonArgs, command: CounterCommand) -> Command
     let client = common.client()?;
     match command {
         CounterCommand::Add { name, delta, min, max } => {
-            let sum = client.counter(&name).add(delta).with(min, CounterAdd::min).with(max, CounterAdd::max).await?;
+            let sum = client
+                .counter(&name)
+                .add(delta)
+                .with(min, CounterAdd::min)
+                .with(max, CounterAdd::max)
+                .await?;
             show::<v1::CounterAddReply>(name, || out!("{}", sum.value))
         }
         CounterCommand::Get { name } => {
@@ -93,8 +98,12 @@ pub(crate) async fn run(common: &CommonArgs, command: CounterCommand) -> Command
         }
         CounterCommand::Set { name, value, if_value } => {
             let expect = if_value.map(|value| v1::CounterExpect { fact: Some(Fact::Value(value)) });
-            let request =
-                v1::CounterSetRequest { name: name.clone(), value: Some(value), expect, ..Default::default() };
+            let request = v1::CounterSetRequest {
+                name: name.clone(),
+                value: Some(value),
+                expect,
+                ..Default::default()
+            };
             client.change(request).await?;
             show::<v1::CounterSetReply>(name, || out!("{value}"))
         }
@@ -104,14 +113,17 @@ pub(crate) async fn run(common: &CommonArgs, command: CounterCommand) -> Command
             })?;
             // Users of `counter next` would expect its sequences in this list, so point them to
             // `sequence list`.
-            let sequences = v1::SequenceListRequest { prefix, limit: Some(1), ..Default::default() };
+            let sequences =
+                v1::SequenceListRequest { prefix, limit: Some(1), ..Default::default() };
             if !client.read(sequences).await?.sequences.is_empty() {
                 err!("note: `{} sequence list` lists the sequences", command_prefix());
             }
             Ok(exit_code)
         }
         CounterCommand::Delete { name } => {
-            let reply = client.change(v1::CounterDeleteRequest { name: name.clone(), ..Default::default() }).await?;
+            let reply = client
+                .change(v1::CounterDeleteRequest { name: name.clone(), ..Default::default() })
+                .await?;
             show::<v1::CounterDeleteReply>(name, || print_deleted(reply.deleted))
         }
         CounterCommand::Next(args) => sequence(common, SequenceCommand::Next(args)).await,
@@ -122,8 +134,12 @@ pub(crate) async fn sequence(common: &CommonArgs, command: SequenceCommand) -> C
     let client = common.client()?;
     match command {
         SequenceCommand::Get { name } => {
-            let reply = client.read(v1::SequenceGetRequest { name: name.clone(), ..Default::default() }).await?;
-            show::<v1::SequenceGetReply>(name, || out!("{}", reply.sequence.unwrap_or_default().next))
+            let reply = client
+                .read(v1::SequenceGetRequest { name: name.clone(), ..Default::default() })
+                .await?;
+            show::<v1::SequenceGetReply>(name, || {
+                out!("{}", reply.sequence.unwrap_or_default().next)
+            })
         }
         SequenceCommand::List(ListArgs { prefix, limit }) => {
             list!(client, SequenceListRequest { prefix: prefix } => sequences, limit, "SEQUENCE, NEXT", |it| {
@@ -131,8 +147,12 @@ pub(crate) async fn sequence(common: &CommonArgs, command: SequenceCommand) -> C
             })
         }
         SequenceCommand::Next(NextArgs { name, block, at_least }) => {
-            let request =
-                v1::SequenceNextRequest { name: name.clone(), block: Some(block), at_least, ..Default::default() };
+            let request = v1::SequenceNextRequest {
+                name: name.clone(),
+                block: Some(block),
+                at_least,
+                ..Default::default()
+            };
             let numbers = client.change(request).await?;
             show::<v1::SequenceNextReply>(name, || match block {
                 1 => out!("{}", numbers.first),

@@ -11,7 +11,8 @@ use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure, exit, optional};
 use crate::output::listing::Listing;
 use crate::output::{
-    OutputFormat, descriptor, document_of, format_duration_ms, output_format, print_fields, stop_recording,
+    OutputFormat, descriptor, document_of, format_duration_ms, output_format, print_fields,
+    stop_recording,
 };
 
 #[derive(Debug, Args)]
@@ -28,12 +29,14 @@ pub(crate) async fn run(common: &CommonArgs, FindArgs { key }: FindArgs) -> Comm
     loop {
         let page = client.read(request.clone()).await?;
         for brief in page.records.into_iter().filter(|it| !is_second_record(it)) {
-            let record = optional(client.idempotent(&brief.scope).get(&brief.key).await)?.unwrap_or(brief);
+            let record =
+                optional(client.idempotent(&brief.scope).get(&brief.key).await)?.unwrap_or(brief);
             matches.show("record", &record.key, &record, once::print_record)?;
         }
         for brief in page.jobs {
             let get = v1::JobGetRequest { id: brief.id.clone(), ..Default::default() };
-            let whole = if brief.details_expired { None } else { optional(client.read(get).await)? };
+            let whole =
+                if brief.details_expired { None } else { optional(client.read(get).await)? };
             let job = whole.and_then(|reply| reply.job).unwrap_or(brief);
             matches.show("job", &job.id, &job, job::print_job)?;
         }
@@ -50,7 +53,11 @@ pub(crate) async fn run(common: &CommonArgs, FindArgs { key }: FindArgs) -> Comm
         let hint = "give the whole key; it may also have expired, be in another --namespace, or need a permission";
         return Err(Failure::new(exit::NOT_FOUND, reason).hint(hint));
     }
-    if output_format() == OutputFormat::Table { Ok(Default::default()) } else { matches.listing.finish(false) }
+    if output_format() == OutputFormat::Table {
+        Ok(Default::default())
+    } else {
+        matches.listing.finish(false)
+    }
 }
 
 struct Matches {
@@ -59,7 +66,13 @@ struct Matches {
 }
 
 impl Matches {
-    fn show<M: prost::Message>(&mut self, kind: &str, name: &str, found: &M, print: fn(&M)) -> Result<(), Failure> {
+    fn show<M: prost::Message>(
+        &mut self,
+        kind: &str,
+        name: &str,
+        found: &M,
+        print: fn(&M),
+    ) -> Result<(), Failure> {
         self.count += 1;
         if output_format() == OutputFormat::Table {
             if self.count > 1 {
@@ -67,10 +80,16 @@ impl Matches {
             }
             print(found);
         }
-        let field = descriptor::<v1::SearchReply>()?.get_field_by_name(&format!("{kind}s")).map(|it| it.kind());
-        let message = field.as_ref().and_then(|it| it.as_message()).expect("a search lists each kind");
-        let document =
-            || Ok(json!({"matches": [{kind: document_of(message, &[found.encode_to_vec()])?}], "count": self.count}));
+        let field = descriptor::<v1::SearchReply>()?
+            .get_field_by_name(&format!("{kind}s"))
+            .map(|it| it.kind());
+        let message =
+            field.as_ref().and_then(|it| it.as_message()).expect("a search lists each kind");
+        let document = || {
+            Ok(
+                json!({"matches": [{kind: document_of(message, &[found.encode_to_vec()])?}], "count": self.count}),
+            )
+        };
         self.listing.print_page(&[name], Vec::new(), document)
     }
 }
@@ -83,7 +102,10 @@ fn print_reservation(it: &v1::KeyedReservation) {
         ("units", it.quantity.to_string()),
         ("state", it.state.clone()),
         (since, format_duration_ms(it.since_ms) + " ago"),
-        (if it.state == "held" { "expires in" } else { "kept for" }, format_duration_ms(it.remaining_ms)),
+        (
+            if it.state == "held" { "expires in" } else { "kept for" },
+            format_duration_ms(it.remaining_ms),
+        ),
         ("effect key", it.effect_key.clone()),
     ]);
 }
@@ -107,11 +129,20 @@ impl<'a> RecordPages<'a> {
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<v1::IdempotencyRecord>>, Error> {
         let Some(after) = self.after.take() else { return Ok(None) };
         let (mut records, next) = if let Some(key) = self.key {
-            let page = self.client.read(v1::SearchRequest { key: key.to_owned(), after, ..Default::default() }).await?;
+            let page = self
+                .client
+                .read(v1::SearchRequest { key: key.to_owned(), after, ..Default::default() })
+                .await?;
             (page.records, page.next)
         } else {
             let (state, limit) = (self.state.to_owned(), Some(1_000));
-            let list = v1::IdempotencyListRequest { all_scopes: true, state, limit, after, ..Default::default() };
+            let list = v1::IdempotencyListRequest {
+                all_scopes: true,
+                state,
+                limit,
+                after,
+                ..Default::default()
+            };
             self.client.read(list).await.map(|page| (page.records, page.next))?
         };
         records.retain(|it| self.state.is_empty() || it.state == self.state);

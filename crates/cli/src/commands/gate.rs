@@ -64,7 +64,12 @@ pub(crate) struct GateArgs {
     #[arg(value_name = "URL")]
     upstream: Option<String>,
     /// Where clients connect
-    #[arg(long, env = "TENURE_GATE_LISTEN", default_value = "127.0.0.1:8080", value_name = "HOST:PORT")]
+    #[arg(
+        long,
+        env = "TENURE_GATE_LISTEN",
+        default_value = "127.0.0.1:8080",
+        value_name = "HOST:PORT"
+    )]
     listen: String,
     /// Name of the application. Gates of the same name share their keys [default: its HOST:PORT]
     #[arg(long, env = "TENURE_GATE_SERVICE", value_name = "NAME")]
@@ -171,7 +176,8 @@ fn serve_gate(common: &CommonArgs, args: &GateArgs) -> CommandResult {
         None => Settings::standard(),
     };
     let url = args.upstream.as_ref().or(settings.upstream.as_ref()).ok_or_else(|| {
-        Failure::usage("the URL of the application is missing").hint("for example: `tenure gate http://127.0.0.1:8000`")
+        Failure::usage("the URL of the application is missing")
+            .hint("for example: `tenure gate http://127.0.0.1:8000`")
     })?;
     let upstream = Upstream::new(url).map_err(Failure::usage)?;
     if upstream.path() != "/" {
@@ -181,7 +187,11 @@ fn serve_gate(common: &CommonArgs, args: &GateArgs) -> CommandResult {
         )));
     }
     serve::DRAIN_TIME.get_or_init(|| Gate::stop_limit(&settings));
-    serve::prepare_process(&serve::embedded_member_args(args.directory(), "127.0.0.1:0", args.insecure)?)?;
+    serve::prepare_process(&serve::embedded_member_args(
+        args.directory(),
+        "127.0.0.1:0",
+        args.insecure,
+    )?)?;
     let runtime = serve::runtime()?;
     let ended = runtime.block_on(async {
         // Install the signal handler first, because the gate may be stopped as soon as it is ready.
@@ -231,7 +241,8 @@ async fn start(
     settings: Settings,
 ) -> Result<(Gate, Option<Server>, Option<Registration>), Failure> {
     let listener = bind("--listen", &args.listen).await?;
-    let pages = bind("--admin-listen", args.admin_listen.as_deref().unwrap_or("127.0.0.1:0")).await?;
+    let pages =
+        bind("--admin-listen", args.admin_listen.as_deref().unwrap_or("127.0.0.1:0")).await?;
     let had_data = has_files(args.directory());
     let servers = find_record_servers(common, args).await?;
     let member = if servers.is_some() { None } else { Some(start_embedded_member(args).await?) };
@@ -242,7 +253,9 @@ async fn start(
     // The member in this process has no users and no namespaces, and uses plain text.
     let client = match &member {
         Some(member) => {
-            let options = ClientOptions::default().timeout(common.command_timeout).in_process(member.in_process());
+            let options = ClientOptions::default()
+                .timeout(common.command_timeout)
+                .in_process(member.in_process());
             Client::with_options(endpoints.iter().map(|own| format!("http://{own}")), options)?
         }
         None => common.quiet_client(&endpoints)?,
@@ -252,9 +265,11 @@ async fn start(
     let (address, pages_address) = (listener.local_addr()?, pages.local_addr()?);
     let authority = upstream.authority();
     let service = args.service.clone().unwrap_or_else(|| authority.clone());
-    let (registered, others) = register_and_find_peers(&client, address, &service, member.is_some()).await;
+    let (registered, others) =
+        register_and_find_peers(&client, address, &service, member.is_some()).await;
     // Large bodies go to the data directory if there is one: /tmp may be in memory.
-    let directory = if member.is_some() { args.directory().to_owned() } else { std::env::temp_dir() };
+    let directory =
+        if member.is_some() { args.directory().to_owned() } else { std::env::temp_dir() };
     let gate = Gate::start(tenure_gate::Config {
         listener,
         pages,
@@ -268,7 +283,8 @@ async fn start(
 
     let kept = match &member {
         Some(_) => {
-            let directory = std::path::absolute(args.directory()).unwrap_or_else(|_| args.directory().to_owned());
+            let directory = std::path::absolute(args.directory())
+                .unwrap_or_else(|_| args.directory().to_owned());
             // Point out a new data directory: a gate started in another directory or a new
             // container has lost its idempotency keys.
             let new = if had_data { "" } else { ", which is new: no earlier key is known" };
@@ -296,7 +312,8 @@ async fn start(
 
 async fn bind(flag: &str, address: &str) -> Result<TcpListener, Failure> {
     TcpListener::bind(address).await.map_err(|error| {
-        Failure::usage(format!("{flag} {address}: {error}")).hint(format!("{flag} 127.0.0.1:0 takes any free port"))
+        Failure::usage(format!("{flag} {address}: {error}"))
+            .hint(format!("{flag} 127.0.0.1:0 takes any free port"))
     })
 }
 
@@ -309,7 +326,10 @@ fn has_files(directory: &Path) -> bool {
 /// Without a flag these are the servers that every other command uses, so that `gate list` finds
 /// the keys. The choice is stored in the gate's directory. Otherwise the gate would start its own
 /// member while that server is down, and run every request again.
-async fn find_record_servers(common: &CommonArgs, args: &GateArgs) -> Result<Option<Vec<String>>, Failure> {
+async fn find_record_servers(
+    common: &CommonArgs,
+    args: &GateArgs,
+) -> Result<Option<Vec<String>>, Failure> {
     if common.endpoints_given {
         return Ok(Some(common.endpoints.clone()));
     }
@@ -326,8 +346,8 @@ async fn find_record_servers(common: &CommonArgs, args: &GateArgs) -> Result<Opt
     if found.instances.iter().any(|gate| gate.meta.contains_key(OWNS_RECORDS)) {
         return Ok(None);
     }
-    let kept =
-        std::fs::create_dir_all(args.directory()).and_then(|()| std::fs::write(&file, common.endpoints.join(",")));
+    let kept = std::fs::create_dir_all(args.directory())
+        .and_then(|()| std::fs::write(&file, common.endpoints.join(",")));
     kept.map_err(|error| Failure::new(exit::FAILURE, format!("{}: {error}", file.display())))?;
     Ok(Some(common.endpoints.clone()))
 }
@@ -338,10 +358,14 @@ fn command_for(common: &CommonArgs, records: &str, is_own: bool) -> Result<Strin
     let is_usual = !common.endpoints_given && records == common.endpoints.join(",");
     if !is_own {
         let again = command_prefix();
-        let is_named = is_usual || ["endpoints", "context"].iter().any(|flag| again.contains(&format!(" --{flag}=")));
-        let endpoints = if is_named { String::new() } else { format!(" --endpoints={}", quoted(records)) };
-        let namespace = common.identity.namespace.as_ref().filter(|_| !again.contains(" --namespace="));
-        let namespace = namespace.map_or_else(String::new, |name| format!(" --namespace={}", quoted(name)));
+        let is_named = is_usual
+            || ["endpoints", "context"].iter().any(|flag| again.contains(&format!(" --{flag}=")));
+        let endpoints =
+            if is_named { String::new() } else { format!(" --endpoints={}", quoted(records)) };
+        let namespace =
+            common.identity.namespace.as_ref().filter(|_| !again.contains(" --namespace="));
+        let namespace =
+            namespace.map_or_else(String::new, |name| format!(" --namespace={}", quoted(name)));
         return Ok(format!("{again}{endpoints}{namespace}"));
     }
     if is_usual && common.identity.namespace.is_none() && common.tls()?.is_none() {
@@ -356,7 +380,9 @@ fn command_for(common: &CommonArgs, records: &str, is_own: bool) -> Result<Strin
 
 /// Starts a member in this process, on the default port if that is free.
 async fn start_embedded_member(args: &GateArgs) -> Result<Server, Failure> {
-    let config = |listen: &str| serve::config(serve::embedded_member_args(args.directory(), listen, args.insecure)?);
+    let config = |listen: &str| {
+        serve::config(serve::embedded_member_args(args.directory(), listen, args.insecure)?)
+    };
     let started = match &args.records_listen {
         Some(listen) => Server::start(config(listen)?).await,
         None => match Server::start(config("127.0.0.1:2379")?).await {
@@ -382,11 +408,13 @@ async fn register_and_find_peers(
 ) -> (Option<Registration>, Vec<String>) {
     let registry = client.registry();
     let others = registry.find(SERVICE).await.map(|found| found.instances).unwrap_or_default();
-    let others = others.iter().filter(|other| other.meta.get("service").is_some_and(|name| name == service));
+    let others =
+        others.iter().filter(|other| other.meta.get("service").is_some_and(|name| name == service));
     let others = others.map(|other| format!("{} on {}", other.authority(), other.host)).collect();
     let name = format!("{}-{}", crate::common::hostname(), address.port());
     let ip = address.ip().to_string();
-    let mut registering = registry.register(SERVICE, name, ip, address.port()).meta("service", service);
+    let mut registering =
+        registry.register(SERVICE, name, ip, address.port()).meta("service", service);
     if owns_records {
         registering = registering.meta(OWNS_RECORDS, "");
     }
@@ -401,18 +429,29 @@ async fn run_subcommand(common: &CommonArgs, verb: GateCommand) -> CommandResult
     match verb {
         GateCommand::List { filter, all: true } => drop(list_requests(&client, &filter, "").await?),
         GateCommand::Get { key } => {
-            let matching =
-                find_requests(&client, &RequestFilter { key: Some(key.clone()), ..RequestFilter::default() }, "")
-                    .await?;
-            found(matching.iter().find(|(it, _)| !is_second_record(it)), "a request with the key", key)?;
+            let matching = find_requests(
+                &client,
+                &RequestFilter { key: Some(key.clone()), ..RequestFilter::default() },
+                "",
+            )
+            .await?;
+            found(
+                matching.iter().find(|(it, _)| !is_second_record(it)),
+                "a request with the key",
+                key,
+            )?;
             print_table(HEADINGS, rows(&matching));
             for (record, _) in matching.iter().filter(|(it, _)| !is_second_record(it)) {
                 out!("Tenure-Key: {}", record.effect_key);
             }
         }
         GateCommand::Delete { key, yes } => {
-            let matching =
-                find_requests(&client, &RequestFilter { key: Some(key), ..RequestFilter::default() }, "").await?;
+            let matching = find_requests(
+                &client,
+                &RequestFilter { key: Some(key), ..RequestFilter::default() },
+                "",
+            )
+            .await?;
             let count = matching.iter().filter(|(it, _)| !is_second_record(it)).count();
             if count > 1 && !yes {
                 print_table(HEADINGS, rows(&matching));
@@ -421,13 +460,22 @@ async fn run_subcommand(common: &CommonArgs, verb: GateCommand) -> CommandResult
             }
             for (it, _) in &matching {
                 let (scope, key, attempt) = (it.scope.clone(), it.key.clone(), Some(it.attempt));
-                client.change(v1::IdempotencyDeleteRequest { scope, key, attempt, ..Default::default() }).await?;
+                client
+                    .change(v1::IdempotencyDeleteRequest {
+                        scope,
+                        key,
+                        attempt,
+                        ..Default::default()
+                    })
+                    .await?;
             }
             print_deleted(count > 0);
         }
         GateCommand::List { filter, all: false } => {
             let (count, first) = list_requests(&client, &filter, UNKNOWN).await?;
-            err!("note: only requests with an unknown outcome are listed; --all includes the others");
+            err!(
+                "note: only requests with an unknown outcome are listed; --all includes the others"
+            );
             let again = command_prefix();
             match first {
                 Some(first) => {
@@ -476,8 +524,10 @@ async fn run_subcommand(common: &CommonArgs, verb: GateCommand) -> CommandResult
                 return Err(Failure::usage(reason).hint("--yes settles all of them"));
             }
             if count == 0 {
-                let of_key =
-                    filter.key.as_ref().map_or_else(String::new, |key| format!(" under the key {}", quoted(key)));
+                let of_key = filter
+                    .key
+                    .as_ref()
+                    .map_or_else(String::new, |key| format!(" under the key {}", quoted(key)));
                 print_owners(common, &client).await;
                 return Err(Failure::new(
                     exit::NOT_FOUND,
@@ -497,14 +547,21 @@ async fn run_subcommand(common: &CommonArgs, verb: GateCommand) -> CommandResult
 /// use a different cluster.
 async fn print_owners(common: &CommonArgs, client: &Client) {
     let Ok(found) = client.registry().find(SERVICE).await else { return };
-    let services: BTreeSet<&str> =
-        found.instances.iter().filter_map(|gate| Some(gate.meta.get("service")?.as_str())).collect();
+    let services: BTreeSet<&str> = found
+        .instances
+        .iter()
+        .filter_map(|gate| Some(gate.meta.get("service")?.as_str()))
+        .collect();
     let owners = match services.is_empty() {
         true => "no gate keeps its keys".to_owned(),
-        false => format!("only the gates of {} keep their keys", Vec::from_iter(services).join(", ")),
+        false => {
+            format!("only the gates of {} keep their keys", Vec::from_iter(services).join(", "))
+        }
     };
     let here = common.endpoints.join(",");
-    err!("{owners} at {here}. Any other gate prints the right address in its line `records:`; use it with --endpoints");
+    err!(
+        "{owners} at {here}. Any other gate prints the right address in its line `records:`; use it with --endpoints"
+    );
 }
 
 /// Passes the matching requests to `handle`, page by page. They are in `state`, unless that is
@@ -520,7 +577,9 @@ async fn for_requests(
         record.scope.starts_with(SCOPE_PREFIX)
             && filter.since.is_none_or(|since| Duration::from_millis(record.since_ms) <= since)
             && filter.route.as_ref().is_none_or(|route| {
-                method.parse().is_ok_and(|method| route.captures(&method, &normalize_path(path)).is_some())
+                method
+                    .parse()
+                    .is_ok_and(|method| route.captures(&method, &normalize_path(path)).is_some())
             })
     };
     let mut pages = RecordPages::new(client, filter.key.as_deref(), state);
@@ -544,7 +603,11 @@ async fn for_requests(
 }
 
 /// Collects the matching requests. The filter must have a key, so that they are few.
-async fn find_requests(client: &Client, filter: &RequestFilter, state: &str) -> Result<Vec<Request>, Failure> {
+async fn find_requests(
+    client: &Client,
+    filter: &RequestFilter,
+    state: &str,
+) -> Result<Vec<Request>, Failure> {
     let mut all = Vec::new();
     let collect = async |page| {
         all.extend::<Vec<Request>>(page);
@@ -572,9 +635,19 @@ async fn list_requests(
 }
 
 fn rows(requests: &[Request]) -> Vec<Vec<String>> {
-    let rows = requests.iter().filter(|(it, _)| !is_second_record(it)).map(|(it, response_status)| {
-        let caller = percent_decoded(it.scope.trim_start_matches(SCOPE_PREFIX).split(' ').nth(1).unwrap_or_default());
-        row![it.key, it.note, it.state, response_status, format_duration_ms(it.since_ms), caller]
-    });
+    let rows =
+        requests.iter().filter(|(it, _)| !is_second_record(it)).map(|(it, response_status)| {
+            let caller = percent_decoded(
+                it.scope.trim_start_matches(SCOPE_PREFIX).split(' ').nth(1).unwrap_or_default(),
+            );
+            row![
+                it.key,
+                it.note,
+                it.state,
+                response_status,
+                format_duration_ms(it.since_ms),
+                caller
+            ]
+        });
     rows.collect()
 }

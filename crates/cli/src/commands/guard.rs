@@ -99,14 +99,19 @@ pub(crate) fn run(command: GuardCommand) -> CommandResult {
 fn inherited_tokens() -> impl Iterator<Item = (&'static str, u64, String)> {
     Grant::ALL.into_iter().filter_map(|grant| {
         let (token, issuer) = grant.variables();
-        Some((token, std::env::var(token).ok()?.parse().ok()?, std::env::var(issuer).unwrap_or_default()))
+        Some((
+            token,
+            std::env::var(token).ok()?.parse().ok()?,
+            std::env::var(issuer).unwrap_or_default(),
+        ))
     })
 }
 
 /// The error for a missing fencing token. Only a lock excludes other writers, so other kinds of
 /// token are used only if the user passes them explicitly.
 fn no_token() -> Failure {
-    let flags: Vec<String> = inherited_tokens().map(|(variable, ..)| format!("--token \"${variable}\"")).collect();
+    let flags: Vec<String> =
+        inherited_tokens().map(|(variable, ..)| format!("--token \"${variable}\"")).collect();
     let flags = if flags.is_empty() { "--token N".to_owned() } else { flags.join(" or ") };
     Failure::usage("a fencing token is missing, because this command does not run under a lock")
         .hint(format!("run it under `tenure lock NAME`, or name another token with {flags}"))
@@ -116,8 +121,9 @@ fn write_file(args: &FileArgs) -> CommandResult {
     let number = args.token.ok_or_else(no_token)?;
     let token = Token::new(number);
     let token = args.issuer.as_deref().map_or(Ok(token), |issuer| token.of_issuer(issuer));
-    let token =
-        token.map_err(|_| Failure::usage("--issuer takes the 32 hexadecimal digits that `tenure status` shows"))?;
+    let token = token.map_err(|_| {
+        Failure::usage("--issuer takes the 32 hexadecimal digits that `tenure status` shows")
+    })?;
     // Read everything first, so that the file is locked only while it is written.
     let mut content = Vec::new();
     if !args.change_issuer && !args.raise {
@@ -131,7 +137,8 @@ fn write_file(args: &FileArgs) -> CommandResult {
     };
     // Use the token issuer from the environment only if the file already records an issuer.
     // Recording one by default would lock out writers that only pass the token number.
-    let inherited = inherited_tokens().find(|(_, value, _)| *value == number && args.issuer.is_none());
+    let inherited =
+        inherited_tokens().find(|(_, value, _)| *value == number && args.issuer.is_none());
     let done = apply(token).or_else(|error| {
         match (&error.problem, inherited.and_then(|(.., issuer)| token.of_issuer(&issuer).ok())) {
             (Problem::Refused(Rejection::OtherIssuer { .. }), Some(token)) => apply(token),
@@ -139,7 +146,8 @@ fn write_file(args: &FileArgs) -> CommandResult {
         }
     });
     done.map(|()| ExitCode::SUCCESS).map_err(|error| {
-        let code = if matches!(error.problem, Problem::Refused(_)) { exit::FENCED } else { exit::FAILURE };
+        let code =
+            if matches!(error.problem, Problem::Refused(_)) { exit::FENCED } else { exit::FAILURE };
         Failure::new(code, error.to_string())
     })
 }

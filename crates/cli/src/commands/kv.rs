@@ -17,7 +17,8 @@ use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, fenced_by_lock, found};
 use crate::output::listing::Listing;
 use crate::output::{
-    OutputFormat, list_names, output_format, preview, print_name, report_limit, show, take_latest_response,
+    OutputFormat, list_names, output_format, preview, print_name, report_limit, show,
+    take_latest_response,
 };
 
 #[derive(Debug, clap::Subcommand)]
@@ -88,7 +89,8 @@ pub(crate) struct GetArgs {
 
 /// Parses the end of a range. An empty end is refused, because it has a special meaning in the API.
 pub(crate) fn range_end() -> impl TypedValueParser<Value = OsString> {
-    OsStringValueParser::new().try_map(|end| if end.is_empty() { Err("it is empty: leave it out") } else { Ok(end) })
+    OsStringValueParser::new()
+        .try_map(|end| if end.is_empty() { Err("it is empty: leave it out") } else { Ok(end) })
 }
 
 /// Locks that must be held for a change.
@@ -112,7 +114,13 @@ pub(crate) struct PutArgs {
     #[arg(allow_negative_numbers = true)]
     value: OsString,
     /// Delete the key when this session ends (an etcd lease is a session)
-    #[arg(long, alias = "lease", default_value_t = 0, hide_default_value = true, value_name = "ID")]
+    #[arg(
+        long,
+        alias = "lease",
+        default_value_t = 0,
+        hide_default_value = true,
+        value_name = "ID"
+    )]
     session: u64,
     #[command(flatten)]
     guard: LockGuardArgs,
@@ -155,9 +163,12 @@ pub(crate) struct DeleteArgs {
 
 /// Parses `NAME:TOKEN`. The name may contain colons.
 fn lock_proof(text: &str) -> Result<LockProof, String> {
-    let wrong = || format!("`{text}` is not NAME:TOKEN or NAME:TOKEN@SESSION, such as jobs/nightly:42");
-    let (name, proof) = text.rsplit_once(':').filter(|(name, _)| !name.is_empty()).ok_or_else(wrong)?;
-    let number = |text: &str| text.parse::<u64>().ok().filter(|number| *number > 0).ok_or_else(wrong);
+    let wrong =
+        || format!("`{text}` is not NAME:TOKEN or NAME:TOKEN@SESSION, such as jobs/nightly:42");
+    let (name, proof) =
+        text.rsplit_once(':').filter(|(name, _)| !name.is_empty()).ok_or_else(wrong)?;
+    let number =
+        |text: &str| text.parse::<u64>().ok().filter(|number| *number > 0).ok_or_else(wrong);
     Ok(match proof.split_once('@') {
         Some((token, session)) => (name, number(token)?, number(session)?).into(),
         None => (name, number(proof)?, inherited_session(name, proof)).into(),
@@ -167,14 +178,19 @@ fn lock_proof(text: &str) -> Result<LockProof, String> {
 /// Returns the session of the enclosing `tenure lock` command if its lock name and token match, or
 /// 0 otherwise.
 fn inherited_session(name: &str, token: &str) -> u64 {
-    let is = |variable: &str, value: &str| std::env::var(variable).is_ok_and(|of_lock| of_lock == value);
-    let session = std::env::var("TENURE_SESSION").ok().filter(|_| is("TENURE_LOCK", name) && is("TENURE_TOKEN", token));
+    let is =
+        |variable: &str, value: &str| std::env::var(variable).is_ok_and(|of_lock| of_lock == value);
+    let session = std::env::var("TENURE_SESSION")
+        .ok()
+        .filter(|_| is("TENURE_LOCK", name) && is("TENURE_TOKEN", token));
     session.and_then(|session| session.parse().ok()).unwrap_or(0)
 }
 
 pub(crate) async fn run(common: &CommonArgs, command: KvCommand) -> CommandResult {
     match command {
-        KvCommand::List { prefix, limit } => list_keys(&common.client()?, prefix.into_vec(), limit).await,
+        KvCommand::List { prefix, limit } => {
+            list_keys(&common.client()?, prefix.into_vec(), limit).await
+        }
         KvCommand::Get(args) => get(common, args).await,
         KvCommand::Put(args) => put(common, args).await,
         KvCommand::Delete(args) => delete(common, args).await,
@@ -187,7 +203,8 @@ pub(crate) async fn get(common: &CommonArgs, args: GetArgs) -> CommandResult {
     let one = !prefix && end.is_none();
     // To read a single key, end the range at the next possible key, which has a zero byte appended.
     let end = end.or_else(|| one.then(|| [&key[..], &[0]].concat()));
-    let range = client.range(key.clone()).set_if(args.revision > 0, |range| range.at(args.revision));
+    let range =
+        client.range(key.clone()).set_if(args.revision > 0, |range| range.at(args.revision));
     let range = range
         .with(end, |it, end| it.until(end))
         .set_if(prefix, Range::prefix)
@@ -201,22 +218,34 @@ pub(crate) async fn get(common: &CommonArgs, args: GetArgs) -> CommandResult {
         [record] if one && !args.keys_only => print_value(&record.value),
         records => print_records(records, args.print_value_only, args.keys_only),
     })?;
-    report_limit(range.records.len(), args.limit > 0 && !args.count_only && range.count > range.records.len() as u64);
+    report_limit(
+        range.records.len(),
+        args.limit > 0 && !args.count_only && range.count > range.records.len() as u64,
+    );
     if args.stale && output_format() == OutputFormat::Table {
-        let age = range.age.map_or("of unknown age".to_owned(), |age| format!("at most {} ms old", age.as_millis()));
+        let age = range.age.map_or("of unknown age".to_owned(), |age| {
+            format!("at most {} ms old", age.as_millis())
+        });
         err!("revision {}, {age}", range.revision);
     }
     found((!one || range.count > 0).then_some(ExitCode::SUCCESS), "key", readable(&key, &[]))
 }
 
 async fn list_keys(client: &Client, prefix: Vec<u8>, limit: Option<usize>) -> CommandResult {
-    let (mut listing, mut next) = (Listing::new("KEY, VERSION, REVISION, VALUE", "records", limit), Default::default());
+    let (mut listing, mut next) =
+        (Listing::new("KEY, VERSION, REVISION, VALUE", "records", limit), Default::default());
     // The pages are not tied to one revision, because a slow reader could outlast it.
     while let Some(limit) = listing.page_size() {
         let page = client.range(prefix.clone()).prefix().limit(limit).resume(next).await?;
-        let row = |it: &Record| row![readable(&it.key, &[]), it.version, it.mod_revision, preview(&it.value)];
+        let row = |it: &Record| {
+            row![readable(&it.key, &[]), it.version, it.mod_revision, preview(&it.value)]
+        };
         let rows = page.records.iter().map(row).collect();
-        listing.print_page(&keys_of(&page.records), rows, take_latest_response::<v1::RangeReply>)?;
+        listing.print_page(
+            &keys_of(&page.records),
+            rows,
+            take_latest_response::<v1::RangeReply>,
+        )?;
         if page.next.is_empty() {
             return listing.finish(false);
         }
@@ -257,8 +286,13 @@ fn key_failure(key: &[u8], error: tenure_client::Error) -> Failure {
     let is_conflict = error.code() == Some(Code::Conflict);
     let mut failure = fenced_by_lock(error);
     if is_conflict {
-        failure.message = failure.message.replacen("the key", &format!("key `{}`", readable(key, &[])), 1);
-        failure = failure.hint(format!("`{} get {} -o yaml` shows it", command_prefix(), quoted_bytes(key)));
+        failure.message =
+            failure.message.replacen("the key", &format!("key `{}`", readable(key, &[])), 1);
+        failure = failure.hint(format!(
+            "`{} get {} -o yaml` shows it",
+            command_prefix(),
+            quoted_bytes(key)
+        ));
     }
     failure
 }
@@ -286,9 +320,13 @@ pub(crate) async fn delete(common: &CommonArgs, args: DeleteArgs) -> CommandResu
     let (key, range_end, prefix) = args.span.bytes();
     // Require confirmation, because an empty key may come from an unset variable in a script.
     if prefix && key.is_empty() && !args.yes {
-        return Err(Failure::usage("this deletes all keys, and cannot be undone").hint("add --yes to do it"));
+        return Err(Failure::usage("this deletes all keys, and cannot be undone")
+            .hint("add --yes to do it"));
     }
-    let delete = client.delete(key.clone()).with(range_end, |it, end| it.until(end)).set_if(prefix, Delete::prefix);
+    let delete = client
+        .delete(key.clone())
+        .with(range_end, |it, end| it.until(end))
+        .set_if(prefix, Delete::prefix);
     let delete = delete
         .with(args.guard.require_lock, |it, proof| it.require_lock(proof))
         .with(args.if_version, Delete::expect_version)
@@ -309,7 +347,12 @@ mod tests {
     fn a_lock_name_may_hold_colons() {
         let proof = lock_proof("a:b:42").unwrap();
         assert_eq!((proof.name.as_str(), proof.token), ("a:b", 42));
-        assert!(lock_proof("a").is_err() && lock_proof(":1").is_err() && lock_proof("a:x").is_err());
-        assert!(lock_proof("a:0").is_err() && lock_proof("a:1@0").is_err(), "zero would mean no token");
+        assert!(
+            lock_proof("a").is_err() && lock_proof(":1").is_err() && lock_proof("a:x").is_err()
+        );
+        assert!(
+            lock_proof("a:0").is_err() && lock_proof("a:1@0").is_err(),
+            "zero would mean no token"
+        );
     }
 }

@@ -29,7 +29,9 @@ use crate::common::{BuilderExt as _, duration, hostname, one_of, quoted, text_or
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit};
 use crate::output::waiting::{WaitStatus, describe_owner, with_wait_status};
-use crate::output::{ListArgs, format_duration, format_duration_ms, preview, print_extra_table, show, single_line};
+use crate::output::{
+    ListArgs, format_duration, format_duration_ms, preview, print_extra_table, show, single_line,
+};
 use crate::supervise::{self, CommandExit, LeaseStatus, Leftovers, Signals};
 
 /// How long to wait for a server to release the lock or the session after the command.
@@ -84,7 +86,13 @@ pub(crate) struct LockArgs {
     #[arg(long, value_name = "N", requires = "permits")]
     of: Option<u32>,
     /// Waiters with a higher priority get the lock first
-    #[arg(long, value_name = "NUMBER", default_value_t = 0, allow_negative_numbers = true, hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "NUMBER",
+        default_value_t = 0,
+        allow_negative_numbers = true,
+        hide_default_value = true
+    )]
     priority: i32,
     /// Name of the owner, shown to people and used to detect deadlocks [default: this process]
     #[arg(long, value_name = "NAME")]
@@ -130,7 +138,12 @@ enum LockVerb {
         #[arg(long, value_name = "N")]
         token: Option<u64>,
         /// Why it is taken away; `get` shows it
-        #[arg(long, default_value = "no reason was given", hide_default_value = true, value_name = "TEXT")]
+        #[arg(
+            long,
+            default_value = "no reason was given",
+            hide_default_value = true,
+            value_name = "TEXT"
+        )]
         reason: String,
     },
 }
@@ -162,7 +175,9 @@ struct HoldArgs {
 impl HoldArgs {
     fn check(&self) -> Result<(), Failure> {
         if self.ttl < Duration::from_secs(1) {
-            return Err(Failure::usage("--ttl must be at least 1s: a short pause of the machine would lose the lock"));
+            return Err(Failure::usage(
+                "--ttl must be at least 1s: a short pause of the machine would lose the lock",
+            ));
         }
         if self.grace.is_some_and(|grace| grace > self.ttl / 2) {
             return Err(Failure::usage("--grace must be at most half of --ttl")
@@ -200,11 +215,9 @@ impl LockArgs {
             return Err(Failure::usage("--lock-delay must be at most 60s"));
         }
         if self.command.is_empty() {
-            return Err(Failure::usage(format!("no command to run while `{name}` is held")).hint(format!(
-                "`{} lock get {}` shows who holds it",
-                command_prefix(),
-                quoted(name)
-            )));
+            return Err(Failure::usage(format!("no command to run while `{name}` is held")).hint(
+                format!("`{} lock get {}` shows who holds it", command_prefix(), quoted(name)),
+            ));
         }
         if name.is_empty() || name.len() > 1_024 {
             return Err(Failure::usage("lock names must be 1 to 1,024 bytes long"));
@@ -226,7 +239,9 @@ impl LockArgs {
 pub(crate) async fn run(common: &CommonArgs, mut args: LockArgs) -> CommandResult {
     match args.verb.take() {
         Some(LockCommand::Shared(verb)) => return run_verb(&common.client()?, "lock", verb).await,
-        Some(LockCommand::Resize { name, permits }) => return resize(&common.client()?, &name, permits).await,
+        Some(LockCommand::Resize { name, permits }) => {
+            return resize(&common.client()?, &name, permits).await;
+        }
         None => {}
     }
     args.check()?;
@@ -272,7 +287,13 @@ pub(crate) struct ElectArgs {
     #[arg(long, default_value = "", hide_default_value = true, add = ZeroIsAValue)]
     value: String,
     /// Waiters with a higher priority are elected first
-    #[arg(long, default_value_t = 0, allow_negative_numbers = true, hide_default_value = true, value_name = "N")]
+    #[arg(
+        long,
+        default_value_t = 0,
+        allow_negative_numbers = true,
+        hide_default_value = true,
+        value_name = "N"
+    )]
     priority: i32,
     /// Wait at most this long to be elected [default: no limit]
     #[arg(long, short = 'w', value_name = "DURATION", value_parser = duration, conflicts_with = "nonblock", add = ZeroIsAValue)]
@@ -302,8 +323,17 @@ pub(crate) async fn elect(common: &CommonArgs, args: ElectArgs) -> CommandResult
         return show_lock(&common.client()?, name).await;
     }
     let (yields, command) = (args.yields, &args.command);
-    let locked = LockedCommand { name, hold: &args.hold, wait: args.wait, leftovers: Leftovers::End, yields, command };
-    locked.run(common, |session| session.lock(name).value(args.value.clone()).priority(args.priority)).await
+    let locked = LockedCommand {
+        name,
+        hold: &args.hold,
+        wait: args.wait,
+        leftovers: Leftovers::End,
+        yields,
+        command,
+    };
+    locked
+        .run(common, |session| session.lock(name).value(args.value.clone()).priority(args.priority))
+        .await
 }
 
 /// Returns the start of a command line, for display to users on other machines. Passwords are
@@ -352,23 +382,29 @@ async fn release_after_command(
         Err(Failure::new(lost_code, format!("{label} was lost {when}: {reason}")).hint(hint))
     };
     if let Some(reason) = &ended.stopped {
-        let hint =
-            "the command was stopped. The next owner has a higher token: writes that carry the old one are refused";
+        let hint = "the command was stopped. The next owner has a higher token: writes that carry the old one are refused";
         return lost("while the command ran", reason, hint);
     }
-    let release_timeout =
-        if ended.is_interrupted || ended.was_killed() { RELEASE_TIMEOUT_AFTER_SIGNAL } else { RELEASE_TIMEOUT };
+    let release_timeout = if ended.is_interrupted || ended.was_killed() {
+        RELEASE_TIMEOUT_AFTER_SIGNAL
+    } else {
+        RELEASE_TIMEOUT
+    };
     match timeout(common.scale_timeout(release_timeout), guard.release()).await {
         Ok(Ok(())) => {}
         Ok(Err(error))
-            if matches!(error, Error::Lost(_)) || matches!(error.code(), Some(Code::Fenced | Code::SessionExpired)) =>
+            if matches!(error, Error::Lost(_))
+                || matches!(error.code(), Some(Code::Fenced | Code::SessionExpired)) =>
         {
-            let hint =
-                "another holder may have run at the same time: check its writes, and fence writes with the token";
+            let hint = "another holder may have run at the same time: check its writes, and fence writes with the token";
             return lost("before the command ended", &error, hint);
         }
-        Ok(Err(error)) => err!("warning: {label} was not released ({error}); it will expire after its TTL"),
-        Err(_) => err!("warning: {label} was not released (no response); it will expire after its TTL"),
+        Ok(Err(error)) => {
+            err!("warning: {label} was not released ({error}); it will expire after its TTL")
+        }
+        Err(_) => {
+            err!("warning: {label} was not released (no response); it will expire after its TTL")
+        }
     }
     ended.exit_result()
 }
@@ -390,13 +426,23 @@ struct LockedCommand<'a> {
 impl LockedCommand<'_> {
     /// Runs the command under a session that ends when the command does. The session's metadata
     /// shows other waiters the host, the process and the command.
-    async fn run(&self, common: &CommonArgs, acquire: impl for<'s> Fn(&'s Session) -> Acquire<'s>) -> CommandResult {
+    async fn run(
+        &self,
+        common: &CommonArgs,
+        acquire: impl for<'s> Fn(&'s Session) -> Acquire<'s>,
+    ) -> CommandResult {
         self.hold.check()?;
         let mut signals = Signals::catch()?;
         let client = common.client()?;
-        let session = client.session().ttl(self.hold.ttl).name(format!("tenure lock {}", self.name));
-        let session = session.metadata("command", redacted_command(self.command)).metadata("host", hostname());
-        let session = session.metadata("pid", std::process::id().to_string()).metadata("user", login_name()).await?;
+        let session =
+            client.session().ttl(self.hold.ttl).name(format!("tenure lock {}", self.name));
+        let session = session
+            .metadata("command", redacted_command(self.command))
+            .metadata("host", hostname());
+        let session = session
+            .metadata("pid", std::process::id().to_string())
+            .metadata("user", login_name())
+            .await?;
         let work = async {
             let guard = signals.or_terminate(self.take(acquire(&session), &session)).await??;
             self.run_under(common, guard, &mut signals).await
@@ -418,13 +464,20 @@ impl LockedCommand<'_> {
         };
         let client = session.client();
         let label = format!("lock `{}`", self.name);
-        match with_wait_status(&label, async { acquire.await }, || wait_status(client, self.name, session.id())).await {
+        match with_wait_status(&label, async { acquire.await }, || {
+            wait_status(client, self.name, session.id())
+        })
+        .await
+        {
             Ok(guard) => Ok(guard),
             Err(error) if matches!(error.code(), Some(Code::Held | Code::TimeoutWaiting)) => {
                 Err(self.held_failure(client, &error).await)
             }
             Err(error) => {
-                let of = error.problem().and_then(|problem| problem.number("permits")).filter(|permits| *permits > 0);
+                let of = error
+                    .problem()
+                    .and_then(|problem| problem.number("permits"))
+                    .filter(|permits| *permits > 0);
                 let hint = of.map(|of| format!("--permits 1 --of {of} takes one of its permits"));
                 Err(Failure::from(error).hint_if(hint))
             }
@@ -433,7 +486,11 @@ impl LockedCommand<'_> {
 
     async fn held_failure(&self, client: &Client, error: &Error) -> Failure {
         let name = self.name;
-        let wait = if self.hold.nonblock { "to wait for it, use --wait 30s" } else { "to wait longer, raise --wait" };
+        let wait = if self.hold.nonblock {
+            "to wait for it, use --wait 30s"
+        } else {
+            "to wait longer, raise --wait"
+        };
         let now = client.lock_info(name).await.ok();
         let message = match (now.as_ref().and_then(describe_holders), self.wait) {
             (Some((owner_text, _)), Some(wait)) if !self.hold.nonblock => {
@@ -448,11 +505,17 @@ impl LockedCommand<'_> {
             // No holder can be reported, because the lock has just been released.
             (None, _) => error.to_string(),
         };
-        let hint = format!("see `{} lock get {}` for details; {wait}", command_prefix(), quoted(name));
+        let hint =
+            format!("see `{} lock get {}` for details; {wait}", command_prefix(), quoted(name));
         Failure::new(self.hold.conflict_exit_code, message).hint(hint)
     }
 
-    async fn run_under(&self, common: &CommonArgs, guard: LockGuard, signals: &mut Signals) -> CommandResult {
+    async fn run_under(
+        &self,
+        common: &CommonArgs,
+        guard: LockGuard,
+        signals: &mut Signals,
+    ) -> CommandResult {
         let guard = Arc::new(guard);
         let (name, held) = (guard.name(), Arc::clone(&guard));
         let mut command = supervise::Command::new(common, self.command)
@@ -469,7 +532,9 @@ impl LockedCommand<'_> {
         command.leftovers = self.leftovers;
         let yielding = async {
             guard.should_yield().await;
-            supervise::print_nonblocking("a waiter has a higher priority: asking the command to stop".to_owned());
+            supervise::print_nonblocking(
+                "a waiter has a higher priority: asking the command to stop".to_owned(),
+            );
             supervise::forward_signal(self.hold.warn_signal);
             std::future::pending::<Infallible>().await
         };
@@ -480,7 +545,8 @@ impl LockedCommand<'_> {
             ended = signals.forward_during(command.run()) => ended?,
             never = yielding, if self.yields => match never {},
         };
-        let guard = Arc::into_inner(guard).expect("the supervisor of the command has ended with it");
+        let guard =
+            Arc::into_inner(guard).expect("the supervisor of the command has ended with it");
         release_after_command(common, guard, self.hold.lost_code, ended).await
     }
 }
@@ -488,14 +554,16 @@ impl LockedCommand<'_> {
 /// The holder of a lock, and the position of this session in its queue.
 async fn wait_status(client: &Client, name: &str, session: u64) -> Option<WaitStatus> {
     let info = client.lock_info(name).await.ok()?;
-    let position = info.waiters.iter().find(|waiter| waiter.session == session).map(|waiter| waiter.position);
+    let position =
+        info.waiters.iter().find(|waiter| waiter.session == session).map(|waiter| waiter.position);
     // The request has not reached the lock's wait queue yet. Print nothing, because a status line
     // without the queue position would remain in logs.
     if position.is_none() && info.waiters.len() as u64 == info.waiter_count {
         return None;
     }
-    let position =
-        position.map_or_else(String::new, |position| format!("; position {position} of {}", info.waiter_count));
+    let position = position.map_or_else(String::new, |position| {
+        format!("; position {position} of {}", info.waiter_count)
+    });
     let (holder, held_ms) = describe_holders(&info)?;
     Some(WaitStatus { holder, since: Some(Duration::from_millis(held_ms)), detail: position })
 }
@@ -506,7 +574,9 @@ fn describe_holders(info: &v1::Lock) -> Option<(String, u64)> {
     let owner_text = describe_owner(&first.metadata, &first.session_name, first.session);
     let holders = match first.delay_remaining_ms {
         0 => format!("held by {owner_text}{}", and_others(info)),
-        kept => format!("lost by {owner_text}, and kept from others for {}", format_duration_ms(kept)),
+        kept => {
+            format!("lost by {owner_text}, and kept from others for {}", format_duration_ms(kept))
+        }
     };
     Some((holders, first.held_ms))
 }
@@ -517,7 +587,11 @@ fn holder(info: &v1::Lock) -> Option<&v1::LockHolder> {
 }
 
 fn and_others(info: &v1::Lock) -> String {
-    if info.holder_count > 1 { format!(" and {} more", info.holder_count - 1) } else { String::new() }
+    if info.holder_count > 1 {
+        format!(" and {} more", info.holder_count - 1)
+    } else {
+        String::new()
+    }
 }
 
 // ---- Showing and changing locks ----
@@ -536,25 +610,40 @@ async fn run_verb(client: &Client, command: &str, verb: LockVerb) -> CommandResu
             if info.holders.is_empty() {
                 refuse_other_protocols(client, &name).await?;
             }
-            let Some(((holders, _), first)) = describe_holders(&info).zip(info.holders.first()) else {
+            let Some(((holders, _), first)) = describe_holders(&info).zip(info.holders.first())
+            else {
                 // Fail, because the user may have meant to run the command `name` under a lock
                 // called "release".
                 let free = Failure::new(exit::NOT_FOUND, format!("lock `{name}` is not held"));
                 return Err(free.hint(verb_as_name_hint(command, "release")));
             };
-            let release = format!("{} {command} release {} --token {}", command_prefix(), quoted(&name), first.token);
-            Err(Failure::usage(format!("lock `{name}` is {holders}, and was not released"))
-                .hint(format!("it is released when its command ends; `{release}` takes it away by force")))
+            let release = format!(
+                "{} {command} release {} --token {}",
+                command_prefix(),
+                quoted(&name),
+                first.token
+            );
+            Err(Failure::usage(format!("lock `{name}` is {holders}, and was not released")).hint(
+                format!("it is released when its command ends; `{release}` takes it away by force"),
+            ))
         }
         LockVerb::Release { name, token: Some(token), reason } => {
-            let request =
-                v1::LockForceReleaseRequest { name: name.clone(), expected_token: token, reason, ..Default::default() };
+            let request = v1::LockForceReleaseRequest {
+                name: name.clone(),
+                expected_token: token,
+                reason,
+                ..Default::default()
+            };
             let done = client.change(request).await;
             if matches!(done, Err(tenure_client::Error::Refused(_))) {
                 refuse_other_protocols(client, &name).await?;
             }
             let done = done.map_err(|error| {
-                let hint = format!("`{} lock get {}` shows the holder and its token", command_prefix(), quoted(&name));
+                let hint = format!(
+                    "`{} lock get {}` shows the holder and its token",
+                    command_prefix(),
+                    quoted(&name)
+                );
                 let is_other = error.code() == Some(Code::Fenced);
                 Failure::from(error).hint_if(is_other.then_some(hint))
             })?;
@@ -566,14 +655,23 @@ async fn run_verb(client: &Client, command: &str, verb: LockVerb) -> CommandResu
 }
 
 async fn resize(client: &Client, name: &str, permits: u32) -> CommandResult {
-    let request = v1::LockResizeRequest { name: name.to_owned(), of: permits, ..Default::default() };
+    let request =
+        v1::LockResizeRequest { name: name.to_owned(), of: permits, ..Default::default() };
     let before = client.change(request).await?.before;
-    show::<v1::LockResizeReply>(name, || out!("lock `{name}` now has {permits} permits (was {before})"))
+    show::<v1::LockResizeReply>(name, || {
+        out!("lock `{name}` now has {permits} permits (was {before})")
+    })
 }
 
 /// The locks of this name that etcd, ZooKeeper or Consul clients hold.
-async fn of_other_protocols(client: &Client, name: &str) -> Result<Vec<v1::Lock>, tenure_client::Error> {
-    let mut locks = client.read(v1::LockListRequest { name: name.to_owned(), ..Default::default() }).await?.locks;
+async fn of_other_protocols(
+    client: &Client,
+    name: &str,
+) -> Result<Vec<v1::Lock>, tenure_client::Error> {
+    let mut locks = client
+        .read(v1::LockListRequest { name: name.to_owned(), ..Default::default() })
+        .await?
+        .locks;
     locks.retain(|lock| lock.name == name && lock.protocol() != v1::LockProtocol::Tenure);
     Ok(locks)
 }
@@ -581,12 +679,17 @@ async fn of_other_protocols(client: &Client, name: &str) -> Result<Vec<v1::Lock>
 /// Explains how to release a lock of another protocol, if there is one with this name.
 async fn refuse_other_protocols(client: &Client, name: &str) -> Result<(), Failure> {
     let others = of_other_protocols(client, name).await.unwrap_or_default();
-    let Some((lock, holder)) = others.first().and_then(|lock| Some((lock, lock.holders.first()?))) else {
+    let Some((lock, holder)) = others.first().and_then(|lock| Some((lock, lock.holders.first()?)))
+    else {
         return Ok(());
     };
-    let reason = format!("lock `{name}` was taken through the {} protocol, and was not released", protocol(lock));
+    let reason = format!(
+        "lock `{name}` was taken through the {} protocol, and was not released",
+        protocol(lock)
+    );
     let end = format!("{} session end {}", command_prefix(), holder.session);
-    Err(Failure::usage(reason).hint(format!("`{end}` ends the holder's session, with everything that it owns")))
+    Err(Failure::usage(reason)
+        .hint(format!("`{end}` ends the holder's session, with everything that it owns")))
 }
 
 async fn show_lock(client: &Client, name: &str) -> CommandResult {
@@ -597,9 +700,13 @@ async fn show_lock(client: &Client, name: &str) -> CommandResult {
         return show::<v1::LockGetReply>(name, || print_lock(&native));
     };
     let native = native.ok().filter(|lock| !lock.holders.is_empty());
-    let reply = v1::LockGetReply { lock: Some(native.as_ref().unwrap_or(first).clone()), header: None };
-    let document = crate::output::value_of::<v1::LockGetReply>(&[prost::Message::encode_to_vec(&reply)])?;
-    crate::output::show_document(name, document, || native.iter().chain(&others).for_each(print_lock))
+    let reply =
+        v1::LockGetReply { lock: Some(native.as_ref().unwrap_or(first).clone()), header: None };
+    let document =
+        crate::output::value_of::<v1::LockGetReply>(&[prost::Message::encode_to_vec(&reply)])?;
+    crate::output::show_document(name, document, || {
+        native.iter().chain(&others).for_each(print_lock)
+    })
 }
 
 fn protocol(info: &v1::Lock) -> String {
@@ -610,7 +717,8 @@ fn row(info: &v1::Lock) -> Vec<String> {
     match holder(info).or_else(|| info.holders.first()) {
         None => row![info.name, "-", "-", info.waiter_count, protocol(info), "-"],
         Some(first) => {
-            let owner_text = describe_owner(&first.metadata, &first.session_name, first.session) + &and_others(info);
+            let owner_text = describe_owner(&first.metadata, &first.session_name, first.session)
+                + &and_others(info);
             row![
                 info.name,
                 first.token,
@@ -633,7 +741,11 @@ fn print_lock(info: &v1::Lock) {
         1 => "1 holder".to_owned(),
         holders => format!("{holders} holders"),
     };
-    let of = if info.protocol() == v1::LockProtocol::Tenure { String::new() } else { format!(" ({})", protocol(info)) };
+    let of = if info.protocol() == v1::LockProtocol::Tenure {
+        String::new()
+    } else {
+        format!(" ({})", protocol(info))
+    };
     let waiting = match info.protocol() {
         v1::LockProtocol::Consul => "waiters unknown".to_owned(),
         _ => format!("{} waiting", info.waiter_count),
@@ -645,7 +757,8 @@ fn print_lock(info: &v1::Lock) {
         } else {
             format!("kept {}", format_duration_ms(it.delay_remaining_ms))
         };
-        let (mode, owner_text) = (mode(it.mode()), describe_owner(&it.metadata, &it.session_name, it.session));
+        let (mode, owner_text) =
+            (mode(it.mode()), describe_owner(&it.metadata, &it.session_name, it.session));
         row![
             it.token,
             held,
@@ -657,8 +770,9 @@ fn print_lock(info: &v1::Lock) {
             owner_text
         ]
     });
-    if let Some(value) =
-        holder(info).map(|it| text_or_bytes(&it.value, &it.value_bytes)).filter(|value| !value.is_empty())
+    if let Some(value) = holder(info)
+        .map(|it| text_or_bytes(&it.value, &it.value_bytes))
+        .filter(|value| !value.is_empty())
     {
         out!("value: {}", preview(value));
     }
@@ -705,7 +819,8 @@ fn mode(mode: v1::LockMode) -> String {
 /// Returns an owner id for display. Clients build it from the process name and a random suffix,
 /// which is removed here.
 fn owner(name: &str) -> &str {
-    let is_random = |text: &str| text.len() >= 16 && text.chars().all(|c| c.is_ascii_hexdigit() || c == '-');
+    let is_random =
+        |text: &str| text.len() >= 16 && text.chars().all(|c| c.is_ascii_hexdigit() || c == '-');
     match name.rsplit_once('/') {
         Some((process, suffix)) if is_random(suffix) => process,
         _ if is_random(name) => "-",
@@ -727,12 +842,21 @@ mod tests {
     #[test]
     fn passwords_in_the_command_are_masked() {
         let check = |command: &str, expected: &str| {
-            assert_eq!(redacted_command(&command.split(' ').map(OsString::from).collect::<Vec<_>>()), expected);
+            assert_eq!(
+                redacted_command(&command.split(' ').map(OsString::from).collect::<Vec<_>>()),
+                expected
+            );
         };
         check("./report.sh --day=1 x", "./report.sh --day=1 x");
-        check("pg_dump postgres://ann:hush@db:5432/shop", "pg_dump postgres://ann:***@db:5432/shop");
+        check(
+            "pg_dump postgres://ann:hush@db:5432/shop",
+            "pg_dump postgres://ann:***@db:5432/shop",
+        );
         check("curl https://host/a@b:c", "curl https://host/a@b:c");
         check("env PGPASSWORD=hush pg_dump", "env PGPASSWORD=*** pg_dump");
-        check("send --api-token hush --password=hush all", "send --api-token *** --password=*** all");
+        check(
+            "send --api-token hush --password=hush all",
+            "send --api-token *** --password=*** all",
+        );
     }
 }

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use tenure_machine::{Batch, Key, Op, Txn};
-use tenure_replica::{FORK_ACCEPTED_FILE, FORKED_FILE, LOSS_ACCEPTED_FILE, LogEntry, TORN_LOG_FILE};
+use tenure_replica::{
+    FORK_ACCEPTED_FILE, FORKED_FILE, LOSS_ACCEPTED_FILE, LogEntry, TORN_LOG_FILE,
+};
 use tenure_runtime::driver::crash_loop::{LogError, StoppedLog};
 use tenure_server::DirectoryError;
 
@@ -86,7 +88,9 @@ fn accept_loss(directory: &Path) -> Result<(), Failure> {
         }
         Err(_) if !fork_accepted.exists() => {}
         _ => {
-            out!("this member now sets its files aside and rejoins, as soon as it runs and a majority is up");
+            out!(
+                "this member now sets its files aside and rejoins, as soon as it runs and a majority is up"
+            );
             out!("the writes that only it has are lost");
             return Ok(());
         }
@@ -99,7 +103,9 @@ fn accept_loss(directory: &Path) -> Result<(), Failure> {
             exit::NOT_FOUND,
             format!("{path} does not belong to a member that waits for lost entries"),
         )
-        .hint("`tenure status` names the member and its directory; run this on that member's machine")),
+        .hint(
+            "`tenure status` names the member and its directory; run this on that member's machine",
+        )),
         _ => {
             out!("this member now votes without the absent voters, as soon as a majority is up");
             out!("a write that only they have is lost, and its fencing tokens may be issued again");
@@ -113,7 +119,8 @@ fn open(directory: &Path) -> Result<StoppedLog, Failure> {
 }
 
 fn log_failure(error: LogError) -> Failure {
-    let hint = matches!(error, LogError::Directory(DirectoryError::Locked(_))).then_some("stop the member first");
+    let hint = matches!(error, LogError::Directory(DirectoryError::Locked(_)))
+        .then_some("stop the member first");
     Failure::new(exit::FAILURE, error.to_string()).hint_if(hint)
 }
 
@@ -166,7 +173,8 @@ fn show(directory: &Path, index: u64) -> Result<(), Failure> {
 
 /// Describes a transaction: its user, its operations, and its number of compares.
 fn describe(txn: &Txn) -> String {
-    let user = if txn.principal.is_empty() { String::new() } else { format!("{}: ", txn.principal) };
+    let user =
+        if txn.principal.is_empty() { String::new() } else { format!("{}: ", txn.principal) };
     let compares = match txn.compares.len() {
         0 => String::new(),
         count => format!("if {count} compares hold: "),
@@ -180,7 +188,9 @@ fn describe(txn: &Txn) -> String {
 
 fn describe_ops(ops: &[Op]) -> String {
     // Prints a key without its key space and namespace prefix.
-    let name = |key: &Key| key.as_bytes().get(Key::PREFIX..).unwrap_or_default().escape_ascii().to_string();
+    let name = |key: &Key| {
+        key.as_bytes().get(Key::PREFIX..).unwrap_or_default().escape_ascii().to_string()
+    };
     let describe = |op: &Op| match op {
         Op::Put(put) => format!("put {}: {}", name(&put.key), put.value.escape_ascii()),
         Op::Delete(delete) => format!("delete {}", name(&delete.span.start)),
@@ -196,8 +206,11 @@ fn skip(directory: &Path, index: u64, term: Option<u64>) -> Result<(), Failure> 
     let refuse = |reason: String| Err(Failure::new(exit::CONFLICT, reason));
     let term = match (&entry, term) {
         (None, None) => {
-            return Err(Failure::new(exit::NOT_FOUND, format!("the log ends before entry {index}"))
-                .hint("add --term N: the member that left it out has printed the number"));
+            return Err(Failure::new(
+                exit::NOT_FOUND,
+                format!("the log ends before entry {index}"),
+            )
+            .hint("add --term N: the member that left it out has printed the number"));
         }
         (None, Some(term)) => term,
         (Some(entry), _) if entry.is_skipped => {
@@ -211,16 +224,22 @@ fn skip(directory: &Path, index: u64, term: Option<u64>) -> Result<(), Failure> 
             if requested_term.is_some_and(|term| term != entry.term) {
                 return refuse(format!("entry {index} has term {} here", entry.term));
             }
-            if requested_term.is_none() && log.crash_record().is_none_or(|tried| tried.index != index) {
+            if requested_term.is_none()
+                && log.crash_record().is_none_or(|tried| tried.index != index)
+            {
                 let reason = format!("no start of this member has ended with entry {index}");
-                return Err(Failure::new(exit::CONFLICT, reason)
-                    .hint(format!("if every other member leaves it out, add --term {}", entry.term)));
+                return Err(Failure::new(exit::CONFLICT, reason).hint(format!(
+                    "if every other member leaves it out, add --term {}",
+                    entry.term
+                )));
             }
             entry.term
         }
     };
     log.skip(index, term).map_err(log_failure)?;
-    out!("entry {index} is left out from the next start on; clients must repeat the requests in it");
+    out!(
+        "entry {index} is left out from the next start on; clients must repeat the requests in it"
+    );
     out!("if there are other members, run this on each before it starts, with its own directory:");
     out!("  tenure log skip {index} --term {term} --data-dir DIR");
     Ok(())

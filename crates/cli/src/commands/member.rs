@@ -20,7 +20,9 @@ use tenure_wire::tenure::v1::{self, Member};
 use crate::common::quoted;
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, explain_tls_failure};
-use crate::output::{LimitArg, list, record_response, replace_response, report_limit, show, show_fields};
+use crate::output::{
+    LimitArg, list, record_response, replace_response, report_limit, show, show_fields,
+};
 
 /// The extra request timeout for membership changes. It is slightly longer than the few seconds
 /// that the server waits for a change to complete.
@@ -134,11 +136,23 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
                 let yes = |yes: bool| if yes { "yes" } else { "no" };
                 let lag = it.lag.map_or_else(|| "?".to_owned(), |lag| lag.to_string());
                 let (id, clients) = (format!("{:016x}", it.id), it.client_urls.join(","));
-                row![it.name, id, role(it), yes(it.connected), yes(it.encrypted), lag, it.peer, clients, it.version]
+                row![
+                    it.name,
+                    id,
+                    role(it),
+                    yes(it.connected),
+                    yes(it.encrypted),
+                    lag,
+                    it.peer,
+                    clients,
+                    it.version
+                ]
             })?;
             report_limit(now.members.len(), now.members.len() < count);
             if !now.has_majority {
-                err!("NO MAJORITY: an election is under way, or this member cannot reach a majority");
+                err!(
+                    "NO MAJORITY: an election is under way, or this member cannot reach a majority"
+                );
             }
             Ok(exit_code)
         }
@@ -156,7 +170,11 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
                 return Err(Failure::new(exit::CONFLICT, reason).hint(alarm));
             }
 
-            let request = v1::RestoreConfigureRequest { voters: Some(voters), accept_loss, ..Default::default() };
+            let request = v1::RestoreConfigureRequest {
+                voters: Some(voters),
+                accept_loss,
+                ..Default::default()
+            };
             let missing = common.client()?.change(request).await?.missing_voters;
             show::<v1::RestoreConfigureReply>(missing, || match missing {
                 0 => out!("the cluster waits for no more members"),
@@ -166,7 +184,8 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
         MemberCommand::Promote { member } => {
             let Member { id, name, .. } = find(common, &member).await?;
             let response = call(common, v1::MemberPromoteRequest { id, wait: None }).await?;
-            let now = if response.done { "is a voter" } else { "becomes a voter when it has caught up" };
+            let now =
+                if response.done { "is a voter" } else { "becomes a voter when it has caught up" };
             show::<v1::MemberPromoteReply>(&name, || out!("member `{name}` {now}"))
         }
         MemberCommand::Update { member, peer } => {
@@ -176,7 +195,10 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
         }
         MemberCommand::Add { name, peer, learner } => {
             let response = call(common, v1::MemberAddRequest { name, peer, learner }).await?;
-            let members = call(common, v1::MemberListRequest {}).await.map(|now| now.members).unwrap_or_default();
+            let members = call(common, v1::MemberListRequest {})
+                .await
+                .map(|now| now.members)
+                .unwrap_or_default();
             let exit_code = print_added(common, &response, None, &members)?;
             if members.iter().filter(|it| it.wanted() == v1::MemberRole::Voter).count() == 2 {
                 err!(
@@ -196,13 +218,19 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
         }
         MemberCommand::Remove { member, no_wait } => {
             let Member { id, name, .. } = find(common, &member).await?;
-            let response = call(common, v1::MemberRemoveRequest { id, wait: Some(!no_wait) }).await?;
-            let now = if response.done { "is removed" } else { "will be removed as soon as the leader can do it" };
+            let response =
+                call(common, v1::MemberRemoveRequest { id, wait: Some(!no_wait) }).await?;
+            let now = if response.done {
+                "is removed"
+            } else {
+                "will be removed as soon as the leader can do it"
+            };
             show::<v1::MemberRemoveReply>(&name, || out!("member `{name}` {now}"))
         }
         MemberCommand::Secret => {
-            let secret = ClusterSecret::generate()
-                .map_err(|error| Failure::new(exit::FAILURE, format!("the system gives no random numbers: {error}")))?;
+            let secret = ClusterSecret::generate().map_err(|error| {
+                Failure::new(exit::FAILURE, format!("the system gives no random numbers: {error}"))
+            })?;
             out!("{}", secret.to_text());
             Ok(ExitCode::SUCCESS)
         }
@@ -229,12 +257,16 @@ async fn alarm_text(common: &CommonArgs, kind: ProblemKind) -> Option<String> {
 }
 
 async fn keep(common: &CommonArgs, member: &str) -> CommandResult {
-    let v1::MemberListReply { mut members, member_id, .. } = call(common, v1::MemberListRequest {}).await?;
+    let v1::MemberListReply { mut members, member_id, .. } =
+        call(common, v1::MemberListRequest {}).await?;
     let Member { name, checksum, client_urls, .. } = find_in(&members, member)?;
     let Some(checksum) = checksum else {
         let reason = match members.iter().any(|it| it.checksum.is_some()) {
-            true => format!("the state of member `{name}` is unknown: choose a voter that is running"),
-            false => "there is nothing to choose: the members that are running have the same state".to_owned(),
+            true => {
+                format!("the state of member `{name}` is unknown: choose a voter that is running")
+            }
+            false => "there is nothing to choose: the members that are running have the same state"
+                .to_owned(),
         };
         return Err(Failure::new(exit::CONFLICT, reason));
     };
@@ -243,22 +275,33 @@ async fn keep(common: &CommonArgs, member: &str) -> CommandResult {
     let voters = members.iter().filter(|it| it.role() == v1::MemberRole::Voter);
     let voters = voters.map(|it| (MemberId(it.id), it.checksum.filter(|_| it.connected))).collect();
     let removals = tenure_replica::removals_to_keep(voters, checksum);
-    let removals: Vec<&Member> = removals.iter().filter_map(|id| members.iter().find(|it| it.id == id.0)).collect();
+    let removals: Vec<&Member> =
+        removals.iter().filter_map(|id| members.iter().find(|it| it.id == id.0)).collect();
     for (count, leaving) in (1..).zip(&removals) {
         // A member that waits for its own removal may exit before it responds.
         let wait = Some(leaving.id != member_id);
         let response = call(common, v1::MemberRemoveRequest { id: leaving.id, wait }).await?;
         if !response.done && count < removals.len() {
-            return Err(Failure::new(exit::UNAVAILABLE, format!("member `{}` is not removed yet", leaving.name))
-                .hint("run this command again when `tenure member list` no longer shows it"));
+            return Err(Failure::new(
+                exit::UNAVAILABLE,
+                format!("member `{}` is not removed yet", leaving.name),
+            )
+            .hint("run this command again when `tenure member list` no longer shows it"));
         }
     }
     let removed: Vec<&str> = removals.iter().map(|it| it.name.as_str()).collect();
     show::<v1::MemberRemoveReply>(&name, || {
-        out!("the cluster continues with the state of member `{name}`; removed: {}", removed.join(", "));
+        out!(
+            "the cluster continues with the state of member `{name}`; removed: {}",
+            removed.join(", ")
+        );
         out!("Writes resume when that state is saved, which `tenure status` shows.");
-        out!("Keep the data directories for a bug report, and add new members with `tenure member add`.");
-        if let Some(url) = client_urls.first().filter(|_| removals.iter().any(|it| it.id == member_id)) {
+        out!(
+            "Keep the data directories for a bug report, and add new members with `tenure member add`."
+        );
+        if let Some(url) =
+            client_urls.first().filter(|_| removals.iter().any(|it| it.id == member_id))
+        {
             out!("This command has used a removed member. From now on, use --endpoints={url}");
         }
     })
@@ -268,7 +311,8 @@ async fn move_leader(common: &CommonArgs, member: Option<&str>) -> CommandResult
     let members = call(common, v1::MemberListRequest {}).await?.members;
     let id = member.map(|text| find_in(&members, text)).transpose()?.map(|to| to.id);
     let moved = call(common, v1::MoveLeaderRequest { id }).await?;
-    let name = members.iter().find(|member| member.id == moved.leader).map_or("", |member| &member.name);
+    let name =
+        members.iter().find(|member| member.id == moved.leader).map_or("", |member| &member.name);
     show::<v1::MoveLeaderReply>(name, || out!("{name} leads"))
 }
 
@@ -281,21 +325,33 @@ pub(crate) enum UpgradeCommand {
     Finish,
 }
 
-pub(crate) async fn upgrade(common: &CommonArgs, UpgradeCommand::Finish: UpgradeCommand) -> CommandResult {
+pub(crate) async fn upgrade(
+    common: &CommonArgs,
+    UpgradeCommand::Finish: UpgradeCommand,
+) -> CommandResult {
     let v1::FinishUpgradeReply { cluster_version, previous_version } =
         call(common, v1::FinishUpgradeRequest {}).await?;
     show::<v1::FinishUpgradeReply>(cluster_version, || match cluster_version == previous_version {
-        true => out!("nothing to finish: cluster version {cluster_version} is the newest that the members support"),
-        false => out!("the upgrade is finished: cluster version {previous_version} became {cluster_version}"),
+        true => out!(
+            "nothing to finish: cluster version {cluster_version} is the newest that the members support"
+        ),
+        false => out!(
+            "the upgrade is finished: cluster version {previous_version} became {cluster_version}"
+        ),
     })
 }
 
 /// Sends a request to the first member that accepts a connection. It is never retried, because the
 /// change may have been made even if the response was lost.
-pub(super) async fn call<Q: Method + 'static>(common: &CommonArgs, request: Q) -> Result<Q::Reply, Failure> {
-    let (proof, (remote, channel)) = (common.credentials().await?, common.connect(SERVER_WAIT).await?);
+pub(super) async fn call<Q: Method + 'static>(
+    common: &CommonArgs,
+    request: Q,
+) -> Result<Q::Reply, Failure> {
+    let (proof, (remote, channel)) =
+        (common.credentials().await?, common.connect(SERVER_WAIT).await?);
     let response = tenure_client::grpc::call(channel, &proof, request).await;
-    let response = response.map_err(|status| explain_tls_failure(&remote, status_failure(&status)))?;
+    let response =
+        response.map_err(|status| explain_tls_failure(&remote, status_failure(&status)))?;
     record_response(Q::Reply::NAME, response.encode_to_vec());
     Ok(response)
 }
@@ -331,12 +387,15 @@ fn status_failure(status: &tonic::Status) -> Failure {
 fn find_in(members: &[Member], text: &str) -> Result<Member, Failure> {
     let by_id = |member: &&Member| {
         let digits = text.trim_start_matches("0x").trim_start_matches('0');
-        !digits.is_empty() && (format!("{:x}", member.id) == digits.to_lowercase() || member.id.to_string() == text)
+        !digits.is_empty()
+            && (format!("{:x}", member.id) == digits.to_lowercase()
+                || member.id.to_string() == text)
     };
     // While a member rejoins, its name means the old id. Removing that one cancels the rejoin.
     let named = members.iter().filter(|member| member.name == text);
-    let found =
-        named.min_by_key(|member| member.role() != v1::MemberRole::Voter).or_else(|| members.iter().find(by_id));
+    let found = named
+        .min_by_key(|member| member.role() != v1::MemberRole::Voter)
+        .or_else(|| members.iter().find(by_id));
     found.cloned().ok_or_else(|| {
         let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
         Failure::new(exit::NOT_FOUND, format!("member `{text}` does not exist"))
@@ -364,11 +423,14 @@ pub(crate) fn role(member: &Member) -> String {
 
 /// The client port flags for a new member, whose security must match that of the existing members.
 fn client_flags(common: &CommonArgs, peer: &str, members: &[Member]) -> &'static str {
-    let by_tls = matches!(common.tls(), Ok(Some(_))) || common.endpoints.iter().any(|it| it.starts_with("https://"));
+    let by_tls = matches!(common.tls(), Ok(Some(_)))
+        || common.endpoints.iter().any(|it| it.starts_with("https://"));
     let urls = members.iter().flat_map(|member| &member.client_urls);
     // A secured member accepts plain text on loopback too, so this command's connection proves
     // nothing.
-    let is_open = urls.filter_map(|url| url.strip_prefix("http://")).any(|it| !tenure_replica::is_loopback(it));
+    let is_open = urls
+        .filter_map(|url| url.strip_prefix("http://"))
+        .any(|it| !tenure_replica::is_loopback(it));
     match by_tls {
         true if common.cert.is_some() => " --auto-tls --client-cert-auth",
         false if tenure_replica::is_loopback(peer) => "",
@@ -385,13 +447,22 @@ fn serve_command(member: &Member, token: &str, peer_tls: bool, clients: &str) ->
     let is_local = is_free(&format!("{host}:0"));
     // If the new member runs on this machine, the default client port is already in use. Derive
     // another from the peer port, so that members added at the same time get different ports.
-    let peer_port = peer.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok()).unwrap_or(2380);
-    let mut ports = (1..600)
-        .map(|n| peer_port.checked_add(100 * n).unwrap_or_else(|| peer_port.saturating_sub(100 * (n % 100 + 1))));
+    let peer_port =
+        peer.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok()).unwrap_or(2380);
+    let mut ports = (1..600).map(|n| {
+        peer_port
+            .checked_add(100 * n)
+            .unwrap_or_else(|| peer_port.saturating_sub(100 * (n % 100 + 1)))
+    });
     let port = if is_local { ports.find(|port| is_free(&format!("{host}:{port}"))) } else { None };
     let port = port.unwrap_or(2379);
-    let directory = |n: u32| if n == 1 { format!("{name}-data") } else { format!("{name}-data-{n}") };
-    let data = if is_local { (1..100).map(directory).find(|directory| !Path::new(directory).exists()) } else { None };
+    let directory =
+        |n: u32| if n == 1 { format!("{name}-data") } else { format!("{name}-data-{n}") };
+    let data = if is_local {
+        (1..100).map(directory).find(|directory| !Path::new(directory).exists())
+    } else {
+        None
+    };
     let data = data.unwrap_or_else(|| directory(1));
     let mut more = String::new();
     if peer_tls {
@@ -399,7 +470,10 @@ fn serve_command(member: &Member, token: &str, peer_tls: bool, clients: &str) ->
         more += &format!(" --peer-cert {cert} --peer-key {key} --peer-ca ca.crt");
     }
     more += clients;
-    let program = std::env::args().next().filter(|called| called.contains('/')).unwrap_or_else(|| "tenure".to_owned());
+    let program = std::env::args()
+        .next()
+        .filter(|called| called.contains('/'))
+        .unwrap_or_else(|| "tenure".to_owned());
     let line = format!(
         "{} serve --name {} --data-dir {} --listen {} --peer-listen {}{more} --join {token}",
         quoted(&program),
@@ -421,7 +495,11 @@ fn print_added(
     let then = match replaced {
         Some(old_member) => format!("it replaces `{}` when it has caught up", old_member.name),
         None if member.wanted() == v1::MemberRole::Learner => {
-            format!("it stays a learner until `{} member promote {}`", command_prefix(), quoted(&member.name))
+            format!(
+                "it stays a learner until `{} member promote {}`",
+                command_prefix(),
+                quoted(&member.name)
+            )
         }
         None => "it becomes a voter when it has caught up".to_owned(),
     };
@@ -433,18 +511,27 @@ fn print_added(
 
 fn print_serve_command(common: &CommonArgs, member: &Member, token: &str, members: &[Member]) {
     let peer_tls = tenure_runtime::peers::join_token::join_needs_tls(token);
-    let (line, is_local) = serve_command(member, token, peer_tls, client_flags(common, &member.peer, members));
+    let (line, is_local) =
+        serve_command(member, token, peer_tls, client_flags(common, &member.peer, members));
     let machine = if is_local { "this machine" } else { "its machine" };
-    out!("Start it on {machine} with the command below, within a day. Until then keep the command secret:");
-    out!("anyone who has it can become this member. Use the same command for every later start: without");
+    out!(
+        "Start it on {machine} with the command below, within a day. Until then keep the command secret:"
+    );
+    out!(
+        "anyone who has it can become this member. Use the same command for every later start: without"
+    );
     out!("--join, a member that has lost its directory would start a new cluster.");
     if peer_tls {
-        out!("--peer-cert, --peer-key and --peer-ca must name its certificate, its key and your CA.");
+        out!(
+            "--peer-cert, --peer-key and --peer-ca must name its certificate, its key and your CA."
+        );
     }
     out!("\n{line}\n");
     out!("Add the other flags that your members have, such as --zookeeper, --consul and limits.");
     if is_local {
-        out!("To start it on another machine, change --listen and --peer-listen to addresses of that machine.");
+        out!(
+            "To start it on another machine, change --listen and --peer-listen to addresses of that machine."
+        );
     }
 }
 

@@ -17,7 +17,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use tenure_client::{AuthToken, grpc};
-use tenure_migrate::import::{self, Checksum, ChecksumBuilder, ImportError, ImportedState, NewCluster};
+use tenure_migrate::import::{
+    self, Checksum, ChecksumBuilder, ImportError, ImportedState, NewCluster,
+};
 use tenure_migrate::zookeeper::{Mirror, SourceError, Tree};
 use tenure_runtime::config::SOURCE_MEMBERS_FILE;
 use tenure_runtime::driver::disk_fs::RESERVE_FILE;
@@ -27,7 +29,9 @@ use tokio_stream::StreamExt as _;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use crate::commands::snapshot::{NewMemberArgs, backup_failure, connect_to_etcd, fetch_for_etcd, hex, with_timeout};
+use crate::commands::snapshot::{
+    NewMemberArgs, backup_failure, connect_to_etcd, fetch_for_etcd, hex, with_timeout,
+};
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure, exit};
 use crate::output::show_document;
@@ -66,7 +70,9 @@ pub(crate) enum MigrateCommand {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(override_usage = "tenure migrate from-zookeeper [OPTIONS] --data-dir DIR --name NAME SOURCE")]
+#[command(
+    override_usage = "tenure migrate from-zookeeper [OPTIONS] --data-dir DIR --name NAME SOURCE"
+)]
 pub(crate) struct FromZookeeperArgs {
     /// Members of the ZooKeeper as HOST:PORT, comma separated. With a chroot such as /kafka at the
     /// end, only that subtree is copied
@@ -77,7 +83,12 @@ pub(crate) struct FromZookeeperArgs {
     #[arg(long)]
     follow: bool,
     /// Log in as with `addauth digest`, to read znodes with restricted access; repeatable
-    #[arg(long, env = "TENURE_ZOOKEEPER_LOGIN", hide_env_values = true, value_name = "USER:PASSWORD")]
+    #[arg(
+        long,
+        env = "TENURE_ZOOKEEPER_LOGIN",
+        hide_env_values = true,
+        value_name = "USER:PASSWORD"
+    )]
     login: Vec<String>,
 }
 
@@ -112,13 +123,14 @@ async fn from_etcd(common: &CommonArgs, args: FromEtcdArgs) -> CommandResult {
         if args.follow {
             return Err(Failure::usage("--follow needs a running etcd, but SOURCE is a file"));
         }
-        let file =
-            File::open(path).map_err(|error| Failure::new(exit::FAILURE, format!("{}: {error}", args.source)))?;
+        let file = File::open(path)
+            .map_err(|error| Failure::new(exit::FAILURE, format!("{}: {error}", args.source)))?;
         let mut copy = import::read(file, path, args.skip_hash_check).map_err(import_failure)?;
         copy.finalize();
         return bootstrap_from_etcd(copy, &args, None);
     }
-    let is_address = args.source.contains("://") || (args.source.contains(':') && !args.source.contains('/'));
+    let is_address =
+        args.source.contains("://") || (args.source.contains(':') && !args.source.contains('/'));
     if !is_address {
         return Err(Failure::usage(format!("file {} does not exist", args.source))
             .hint("to copy from a running etcd, use http://HOST:PORT"));
@@ -142,9 +154,13 @@ async fn from_etcd(common: &CommonArgs, args: FromEtcdArgs) -> CommandResult {
     }
     let (now, _) = source.revision().await?;
     if now > copy.revision() {
-        let reason = format!("the etcd is still written to: the copy lacks {} later revisions", now - copy.revision());
+        let reason = format!(
+            "the etcd is still written to: the copy lacks {} later revisions",
+            now - copy.revision()
+        );
         if args.follow {
-            return Err(Failure::new(exit::CONFLICT, reason).hint("nothing was written. Stop its clients first"));
+            return Err(Failure::new(exit::CONFLICT, reason)
+                .hint("nothing was written. Stop its clients first"));
         }
         err!("warning: {reason}. Use it only for a trial");
     }
@@ -153,8 +169,13 @@ async fn from_etcd(common: &CommonArgs, args: FromEtcdArgs) -> CommandResult {
 
 /// Writes the data directory and prints a summary. `source_sum` is the checksum of the source, if
 /// it was compared.
-fn bootstrap_from_etcd(copy: ImportedState, args: &FromEtcdArgs, source_sum: Option<Checksum>) -> CommandResult {
-    let (revision, compacted, versions, leases) = (copy.revision(), copy.compacted(), copy.versions(), copy.leases());
+fn bootstrap_from_etcd(
+    copy: ImportedState,
+    args: &FromEtcdArgs,
+    source_sum: Option<Checksum>,
+) -> CommandResult {
+    let (revision, compacted, versions, leases) =
+        (copy.revision(), copy.compacted(), copy.versions(), copy.leases());
     let (orphans, users, skipped) = (copy.orphans, copy.users(), copy.skipped.clone());
     let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
     let source_members = copy.source_members;
@@ -173,7 +194,10 @@ fn bootstrap_from_etcd(copy: ImportedState, args: &FromEtcdArgs, source_sum: Opt
         "member_id": member.0.to_string(), "cluster_id": cluster.to_string(), "issuer_id": hex(&issuer),
     });
     show_document(name, document, || {
-        out!("copied {} into {directory}: revision {revision}, compacted up to {compacted}", args.source);
+        out!(
+            "copied {} into {directory}: revision {revision}, compacted up to {compacted}",
+            args.source
+        );
         out!("{} keys in {versions} versions, {leases} leases", sum.keys);
         match source_sum {
             Some(_) => out!("the copy equals the etcd: sha256 {sha256}"),
@@ -186,11 +210,18 @@ fn bootstrap_from_etcd(copy: ImportedState, args: &FromEtcdArgs, source_sum: Opt
             out!("{users} users with their passwords and roles");
         }
         if !skipped.is_empty() {
-            out!("not copied, because these names are not allowed in Tenure: {}", skipped.join(", "));
+            out!(
+                "not copied, because these names are not allowed in Tenure: {}",
+                skipped.join(", ")
+            );
         }
         args.member.print_next_steps();
-        out!("or copy on each machine, and start all with `tenure etcd` and one full --initial-cluster");
-        out!("leases start to run when the member serves; later changes in the etcd are not copied");
+        out!(
+            "or copy on each machine, and start all with `tenure etcd` and one full --initial-cluster"
+        );
+        out!(
+            "leases start to run when the member serves; later changes in the etcd are not copied"
+        );
     })
 }
 
@@ -200,7 +231,8 @@ fn import_failure(error: ImportError) -> Failure {
         ImportError::NoHash(_) => Failure::new(exit::DAMAGED, error.to_string())
             .hint("save it again with `etcdctl snapshot save`, or use --skip-hash-check"),
         ImportError::WrongHash(_) | ImportError::Damaged { .. } => {
-            Failure::new(exit::DAMAGED, error.to_string()).hint("save it again with `etcdctl snapshot save`")
+            Failure::new(exit::DAMAGED, error.to_string())
+                .hint("save it again with `etcdctl snapshot save`")
         }
         ImportError::Directory(RestoreError::Backup(error)) => backup_failure(error),
         _ => Failure::new(exit::FAILURE, error.to_string()),
@@ -210,16 +242,18 @@ fn import_failure(error: ImportError) -> Failure {
 /// Checks that the directory is empty before the copy starts, because copying may take an hour.
 fn check_empty(data_dir: &Path) -> Result<(), Failure> {
     match fs::read_dir(data_dir) {
-        Ok(mut entries) => match entries.find_map(|entry| entry.ok().filter(|it| it.file_name() != "lost+found")) {
-            None => Ok(()),
-            Some(entry) => {
-                let reason = format!(
-                    "the directory is not empty ({} is there): use an empty or a new one",
-                    entry.path().display()
-                );
-                Err(Failure::usage(reason))
+        Ok(mut entries) => {
+            match entries.find_map(|entry| entry.ok().filter(|it| it.file_name() != "lost+found")) {
+                None => Ok(()),
+                Some(entry) => {
+                    let reason = format!(
+                        "the directory is not empty ({} is there): use an empty or a new one",
+                        entry.path().display()
+                    );
+                    Err(Failure::usage(reason))
+                }
             }
-        },
+        }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(Failure::new(exit::FAILURE, format!("{}: {error}", data_dir.display()))),
     }
@@ -262,7 +296,8 @@ impl EtcdSource {
     /// Fetches a snapshot and imports it. The temporary file, and the directory if it is new, are
     /// unlinked immediately, so that a crash leaves nothing behind.
     async fn copy(&self, data_dir: &Path) -> Result<ImportedState, Failure> {
-        let unwritable = |error| Failure::new(exit::FAILURE, format!("{}: {error}", data_dir.display()));
+        let unwritable =
+            |error| Failure::new(exit::FAILURE, format!("{}: {error}", data_dir.display()));
         let connected = self.connect().await?;
         let is_new = !data_dir.exists();
         fs::create_dir_all(data_dir).map_err(unwritable)?;
@@ -316,7 +351,11 @@ impl EtcdSource {
 
     /// Applies the source etcd's changes to the copy until the user starts the cutover, or the
     /// watch ends.
-    async fn watch(&self, copy: &mut ImportedState, interrupts: &mut Signal) -> Result<WatchEnd, Failure> {
+    async fn watch(
+        &self,
+        copy: &mut ImportedState,
+        interrupts: &mut Signal,
+    ) -> Result<WatchEnd, Failure> {
         let mut changes = match self.changes(copy.revision() + 1).await {
             Ok(changes) => changes,
             Err(reason) => return Ok(WatchEnd::Disconnected(reason)),
@@ -355,11 +394,14 @@ impl EtcdSource {
             fragment: true,
             ..Default::default()
         };
-        let request = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
+        let request = pb::WatchRequest {
+            request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
+        };
         // The watch ends when the request stream ends, so keep the stream open forever.
         let requests = tokio_stream::once(request).chain(tokio_stream::pending());
-        let responses =
-            grpc::exchange(channel, &proof, requests).await.map_err(|status| status.message().to_owned())?;
+        let responses = grpc::exchange(channel, &proof, requests)
+            .await
+            .map_err(|status| status.message().to_owned())?;
         Ok(ChangeStream { responses, pending_events: Vec::new() })
     }
 
@@ -368,7 +410,8 @@ impl EtcdSource {
     async fn cut_over(&self, copy: &mut ImportedState, data_dir: &Path) -> Result<(), Failure> {
         // A watch does not deliver changes to users and roles, and etcd before 3.5 does not report
         // whether they changed.
-        let users = request_optional(self.call(pb::AuthStatusRequest {}), Code::Unimplemented).await?;
+        let users =
+            request_optional(self.call(pb::AuthStatusRequest {}), Code::Unimplemented).await?;
         if users.is_none_or(|now| now.auth_revision != copy.access_revision()) {
             err!("users or roles may have changed: copying again");
             *copy = self.copy(data_dir).await?;
@@ -389,14 +432,19 @@ impl EtcdSource {
                 return Ok(());
             }
         }
-        let reason = format!("the etcd is still written to: {} revisions since Ctrl-C", copy.revision() - first);
+        let reason = format!(
+            "the etcd is still written to: {} revisions since Ctrl-C",
+            copy.revision() - first
+        );
         Err(Failure::new(exit::CONFLICT, reason)
             .hint("nothing was written. Stop its clients first, or leave out --follow to copy a single revision"))
     }
 
     /// Applies all changes up to a revision. Returns `false` if some of them are already compacted.
     async fn catch_up(&self, copy: &mut ImportedState, to: u64) -> Result<bool, Failure> {
-        let broken = |reason: String| Failure::new(exit::UNAVAILABLE, format!("the etcd does not respond: {reason}"));
+        let broken = |reason: String| {
+            Failure::new(exit::UNAVAILABLE, format!("the etcd does not respond: {reason}"))
+        };
         let mut changes = self.changes(copy.revision() + 1).await.map_err(broken)?;
         while copy.revision() < to {
             match tokio::time::timeout(CATCH_UP_IDLE_TIMEOUT, changes.next(copy)).await {
@@ -406,14 +454,20 @@ impl EtcdSource {
                     Some(WatchEnd::Disconnected(reason)) => return Err(broken(reason)),
                     Some(WatchEnd::Interrupted) => {}
                 },
-                Err(_) => return Err(broken(format!("no change came for {} s", CATCH_UP_IDLE_TIMEOUT.as_secs()))),
+                Err(_) => {
+                    return Err(broken(format!(
+                        "no change came for {} s",
+                        CATCH_UP_IDLE_TIMEOUT.as_secs()
+                    )));
+                }
             }
         }
         Ok(true)
     }
 
     async fn call<Q: tenure_wire::Method + 'static>(&self, request: Q) -> Result<Q::Reply, Status> {
-        let (channel, proof) = self.connect().await.map_err(|failure| Status::unavailable(failure.message))?;
+        let (channel, proof) =
+            self.connect().await.map_err(|failure| Status::unavailable(failure.message))?;
         grpc::call(channel, &proof, request).await
     }
 
@@ -434,7 +488,12 @@ impl EtcdSource {
     async fn compacted(&self, mut low: u64, high: u64) -> Result<u64, Failure> {
         let is_readable = async |revision: u64| {
             let key = ALL_KEYS.into();
-            let request = pb::RangeRequest { key, revision: revision as i64, count_only: true, ..Default::default() };
+            let request = pb::RangeRequest {
+                key,
+                revision: revision as i64,
+                count_only: true,
+                ..Default::default()
+            };
             match request_optional(self.call(request), Code::OutOfRange).await? {
                 Some(_) => Ok::<bool, Failure>(true),
                 None => Ok(false),
@@ -455,17 +514,23 @@ impl EtcdSource {
     /// Every lease with its granted TTL.
     async fn leases(&self) -> Result<Vec<(i64, i64)>, Failure> {
         let (channel, proof) = self.connect().await?;
-        let ids = request_with_timeout(grpc::call(channel.clone(), &proof, pb::LeaseLeasesRequest {})).await?.leases;
+        let ids =
+            request_with_timeout(grpc::call(channel.clone(), &proof, pb::LeaseLeasesRequest {}))
+                .await?
+                .leases;
         let mut leases = Vec::with_capacity(ids.len());
         for some in ids.chunks(LEASE_CONCURRENCY) {
             let mut requests = tokio::task::JoinSet::new();
             for lease in some {
                 let request = pb::LeaseTimeToLiveRequest { id: lease.id, keys: false };
                 let (channel, proof) = (channel.clone(), proof.clone());
-                requests.spawn(async move { request_with_timeout(grpc::call(channel, &proof, request)).await });
+                requests.spawn(async move {
+                    request_with_timeout(grpc::call(channel, &proof, request)).await
+                });
             }
             while let Some(response) = requests.join_next().await {
-                let lease = response.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))??;
+                let lease =
+                    response.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))??;
                 // A lease that has ended since it was listed reports a TTL of -1.
                 if lease.granted_ttl > 0 {
                     leases.push((lease.id, lease.granted_ttl));
@@ -489,11 +554,17 @@ impl EtcdSource {
                 limit,
                 ..Default::default()
             };
-            let page = match request_optional(grpc::call(channel.clone(), &proof, request), Code::OutOfRange).await? {
+            let page = match request_optional(
+                grpc::call(channel.clone(), &proof, request),
+                Code::OutOfRange,
+            )
+            .await?
+            {
                 Some(page) => page,
                 None => return Ok(None),
             };
-            let bytes: usize = page.kvs.iter().map(|key| key.key.len() + key.value.len() + 32).sum();
+            let bytes: usize =
+                page.kvs.iter().map(|key| key.key.len() + key.value.len() + 32).sum();
             if let Some(last) = page.kvs.last() {
                 key = last.key.to_vec();
                 key.push(0);
@@ -511,13 +582,18 @@ impl EtcdSource {
 /// In etcd's API, this value means the first key as the start of a range, and no limit as its end.
 const ALL_KEYS: &[u8] = &[0];
 
-async fn request_with_timeout<T>(work: impl Future<Output = Result<T, Status>>) -> Result<T, Failure> {
+async fn request_with_timeout<T>(
+    work: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Failure> {
     // Drop the error's hint, which was written for `tenure backup save`.
     with_timeout(work).await.map_err(|failure| Failure { hint: None, ..failure })
 }
 
 /// Like [`request_with_timeout`], but returns `None` if the call fails with `code`.
-async fn request_optional<T>(work: impl Future<Output = Result<T, Status>>, code: Code) -> Result<Option<T>, Failure> {
+async fn request_optional<T>(
+    work: impl Future<Output = Result<T, Status>>,
+    code: Code,
+) -> Result<Option<T>, Failure> {
     let work = async {
         match work.await {
             Ok(response) => Ok(Some(response)),
@@ -560,21 +636,28 @@ impl ChangeStream {
 
 async fn from_zookeeper(args: FromZookeeperArgs) -> CommandResult {
     let address = args.source.parse().map_err(|reason: String| {
-        Failure::usage(reason).hint("use HOST:PORT, or a connect string such as zk1:2181,zk2:2181/kafka")
+        Failure::usage(reason)
+            .hint("use HOST:PORT, or a connect string such as zk1:2181,zk2:2181/kafka")
     })?;
-    let logins: Vec<String> = args.login.iter().filter(|login| !login.is_empty()).cloned().collect();
+    let logins: Vec<String> =
+        args.login.iter().filter(|login| !login.is_empty()).cloned().collect();
     if logins.iter().any(|login| !login.contains(':')) {
         return Err(Failure::usage("--login needs USER:PASSWORD"));
     }
     check_empty(&args.member.data_dir)?;
     let mut mirror = Mirror::open(address, logins).await.map_err(|error| match error {
-        SourceError::Lost(reason) => Failure::new(exit::UNAVAILABLE, format!("no ZooKeeper responds ({reason})"))
-            .hint("use its clientPort, without TLS, and check that it has a leader"),
+        SourceError::Lost(reason) => {
+            Failure::new(exit::UNAVAILABLE, format!("no ZooKeeper responds ({reason})"))
+                .hint("use its clientPort, without TLS, and check that it has a leader")
+        }
         error => source_failure(error),
     })?;
     if args.follow && !mirror.is_watching() {
         err!("warning: this ZooKeeper has no recursive watches, which came with 3.6. The copy");
-        err!("compares all nodes every {} s instead, and the switch takes longer", COMPARE_EVERY.as_secs());
+        err!(
+            "compares all nodes every {} s instead, and the switch takes longer",
+            COMPARE_EVERY.as_secs()
+        );
     }
     copy_zookeeper(&mut mirror).await?;
     let tree = match args.follow {
@@ -602,7 +685,11 @@ async fn copy_zookeeper(mirror: &mut Mirror) -> Result<(), Failure> {
 }
 
 /// Connects again if the error is a lost connection, until that works or `gives_up` returns true.
-async fn reconnect(mirror: &mut Mirror, mut error: SourceError, gives_up: impl Fn() -> bool) -> Result<(), Failure> {
+async fn reconnect(
+    mirror: &mut Mirror,
+    mut error: SourceError,
+    gives_up: impl Fn() -> bool,
+) -> Result<(), Failure> {
     let mut reported: Option<Instant> = None;
     loop {
         if !matches!(error, SourceError::Lost(_)) || gives_up() {
@@ -637,7 +724,8 @@ async fn follow_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
         second_interrupt(&mut interrupts).await
     };
     let work = async {
-        let (mut reported, mut compared, mut reported_zxid) = (Instant::now(), Instant::now(), mirror.zxid());
+        let (mut reported, mut compared, mut reported_zxid) =
+            (Instant::now(), Instant::now(), mirror.zxid());
         while !switch_wanted.load(Ordering::Relaxed) {
             let stepped = if mirror.is_complete() && compared.elapsed() >= COMPARE_EVERY {
                 mirror.begin_comparison().await
@@ -648,13 +736,17 @@ async fn follow_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
                 // The reconnect timeout starts only after the user has requested the cutover.
                 let started = std::sync::OnceLock::new();
                 let is_late = || started.get_or_init(Instant::now).elapsed() >= QUIESCE_TIMEOUT;
-                reconnect(mirror, error, || switch_wanted.load(Ordering::Relaxed) && is_late()).await?;
+                reconnect(mirror, error, || switch_wanted.load(Ordering::Relaxed) && is_late())
+                    .await?;
             }
             // The pause between two comparisons begins when the first one ends.
             if mirror.is_comparing() {
                 compared = Instant::now();
             }
-            if reported.elapsed() >= REPORT_EVERY && mirror.zxid() > reported_zxid && mirror.is_watching() {
+            if reported.elapsed() >= REPORT_EVERY
+                && mirror.zxid() > reported_zxid
+                && mirror.is_watching()
+            {
                 (reported, reported_zxid) = (Instant::now(), mirror.zxid());
                 err!("following: zxid {reported_zxid:#x}, {} nodes", mirror.count());
             }
@@ -693,47 +785,66 @@ async fn cut_over_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
             Ok(None) => comparisons += 1,
             Err(error) => {
                 let limit = QUIESCE_TIMEOUT + started.elapsed();
-                reconnect(mirror, error, || started.elapsed() >= limit || losses >= COMPARISONS_MIN).await?;
+                reconnect(mirror, error, || {
+                    started.elapsed() >= limit || losses >= COMPARISONS_MIN
+                })
+                .await?;
                 losses += 1;
             }
         }
     }
-    let reason = format!("the ZooKeeper is still written to: {comparisons} comparisons found changes");
-    Err(Failure::new(exit::CONFLICT, reason).hint("nothing was written. Stop its clients before the copy ends"))
+    let reason =
+        format!("the ZooKeeper is still written to: {comparisons} comparisons found changes");
+    Err(Failure::new(exit::CONFLICT, reason)
+        .hint("nothing was written. Stop its clients before the copy ends"))
 }
 
 /// Writes the directory and prints a summary.
-async fn bootstrap_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZookeeperArgs) -> CommandResult {
+async fn bootstrap_from_zookeeper(
+    mut mirror: Mirror,
+    tree: Tree,
+    args: &FromZookeeperArgs,
+) -> CommandResult {
     let Tree { nodes, zxid, ephemeral, skipped, unknown_schemes } = tree;
     let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
     let (count, directory) = (nodes.len(), data_dir.display());
     err!("all nodes are compared; writing the directory");
     let writing = tokio::task::spawn_blocking({
-        let (data_dir, name, cluster_token) = (data_dir.clone(), name.clone(), cluster_token.clone());
-        move || ImportedState::of_nodes(nodes, zxid).create_cluster(&data_dir, &name, &cluster_token)
+        let (data_dir, name, cluster_token) =
+            (data_dir.clone(), name.clone(), cluster_token.clone());
+        move || {
+            ImportedState::of_nodes(nodes, zxid).create_cluster(&data_dir, &name, &cluster_token)
+        }
     });
     // Keep watching while the directory is written, to detect clients that were not stopped.
     let mut is_connected = true;
     while is_connected && !writing.is_finished() {
         is_connected = mirror.wait().await.is_ok();
     }
-    let made =
-        writing.await.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?.map_err(import_failure)?;
+    let made = writing
+        .await
+        .map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?
+        .map_err(import_failure)?;
     let changed = if is_connected { mirror.close().await.ok().flatten() } else { None };
     if let Some(path) = &changed {
         // The directory was empty before. It may be a mount point, which cannot be removed.
         let is_own = |name: &str| tenure_replica::is_member_file(name) || name == RESERVE_FILE;
-        for entry in fs::read_dir(data_dir)?.flatten().filter(|it| is_own(&it.file_name().to_string_lossy())) {
+        for entry in
+            fs::read_dir(data_dir)?.flatten().filter(|it| is_own(&it.file_name().to_string_lossy()))
+        {
             fs::remove_file(entry.path())?;
         }
         let _ = fs::remove_dir(data_dir);
-        let reason = format!("the ZooKeeper is still written to; the directory lacks a later change of {path}");
-        return Err(
-            Failure::new(exit::CONFLICT, reason).hint("the directory was removed. Stop its clients, and copy again")
+        let reason = format!(
+            "the ZooKeeper is still written to; the directory lacks a later change of {path}"
         );
+        return Err(Failure::new(exit::CONFLICT, reason)
+            .hint("the directory was removed. Stop its clients, and copy again"));
     }
     for (scheme, entries) in &unknown_schemes {
-        err!("warning: Tenure has no `{scheme}` logins; such ACL entries ({entries}) match no client");
+        err!(
+            "warning: Tenure has no `{scheme}` logins; such ACL entries ({entries}) match no client"
+        );
     }
     let sha256 = hex(&made.sum.sha256);
     let document = json!({
@@ -764,13 +875,19 @@ async fn bootstrap_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZoo
 fn source_failure(error: SourceError) -> Failure {
     let reason = error.to_string();
     match error {
-        SourceError::Lost(_) => Failure::new(exit::UNAVAILABLE, format!("the ZooKeeper does not respond: {reason}"))
-            .hint("nothing was written. Try again"),
-        SourceError::Unreadable(_) | SourceError::HiddenAcl(_) => Failure::new(exit::DENIED, reason)
-            .hint("add --login for a user with READ and ADMIN there, or for the super user"),
+        SourceError::Lost(_) => {
+            Failure::new(exit::UNAVAILABLE, format!("the ZooKeeper does not respond: {reason}"))
+                .hint("nothing was written. Try again")
+        }
+        SourceError::Unreadable(_) | SourceError::HiddenAcl(_) => {
+            Failure::new(exit::DENIED, reason)
+                .hint("add --login for a user with READ and ADMIN there, or for the super user")
+        }
         SourceError::Login => Failure::new(exit::DENIED, reason),
         SourceError::NoRoot(_) => Failure::new(exit::NOT_FOUND, reason),
-        SourceError::Malformed => Failure::new(exit::FAILURE, "the ZooKeeper sent an invalid response"),
+        SourceError::Malformed => {
+            Failure::new(exit::FAILURE, "the ZooKeeper sent an invalid response")
+        }
         SourceError::Refused { .. } => Failure::new(exit::FAILURE, reason),
     }
 }

@@ -78,14 +78,23 @@ const HEADINGS: &str = "NAME, MEMORY, SESSIONS, JOBS, REQUESTS PER SECOND";
 
 pub(crate) async fn run(common: &CommonArgs, args: NamespaceArgs) -> CommandResult {
     let client = args.as_member.apply(common)?.client()?;
-    let get = |name: &String| client.read(v1::NamespaceGetRequest { name: name.clone(), ..Default::default() });
+    let get = |name: &String| {
+        client.read(v1::NamespaceGetRequest { name: name.clone(), ..Default::default() })
+    };
     match args.command {
         NamespaceCommand::Create { name, limits } => {
             let quota = limits.or(NamespaceQuota::default());
-            let request = v1::NamespaceCreateRequest { name: name.clone(), quota: Some(quota), request: None };
+            let request = v1::NamespaceCreateRequest {
+                name: name.clone(),
+                quota: Some(quota),
+                request: None,
+            };
             client.change(request).await?;
             show::<v1::NamespaceCreateReply>(&name, || {
-                out!("created namespace `{name}`: use it with -n {0}, or with TENURE_NAMESPACE={0}", quoted(&name));
+                out!(
+                    "created namespace `{name}`: use it with -n {0}, or with TENURE_NAMESPACE={0}",
+                    quoted(&name)
+                );
             })
         }
         NamespaceCommand::List(ListArgs { prefix, limit }) => {
@@ -96,14 +105,22 @@ pub(crate) async fn run(common: &CommonArgs, args: NamespaceArgs) -> CommandResu
             show::<v1::NamespaceGetReply>(name, || print_table(HEADINGS, found.iter().map(row)))
         }
         NamespaceCommand::Configure { name, limits } => {
-            let quota = Some(limits.or(get(&name).await?.found.and_then(|it| it.quota).unwrap_or_default()));
-            let reply =
-                client.change(v1::NamespaceConfigureRequest { name: name.clone(), quota, request: None }).await?;
-            show::<v1::NamespaceConfigureReply>(name, || print_table(HEADINGS, reply.found.iter().map(row)))
+            let quota = Some(
+                limits.or(get(&name).await?.found.and_then(|it| it.quota).unwrap_or_default()),
+            );
+            let reply = client
+                .change(v1::NamespaceConfigureRequest { name: name.clone(), quota, request: None })
+                .await?;
+            show::<v1::NamespaceConfigureReply>(name, || {
+                print_table(HEADINGS, reply.found.iter().map(row))
+            })
         }
         NamespaceCommand::Delete { name } => {
-            let reply =
-                optional(client.change(v1::NamespaceDeleteRequest { name: name.clone(), request: None }).await)?;
+            let reply = optional(
+                client
+                    .change(v1::NamespaceDeleteRequest { name: name.clone(), request: None })
+                    .await,
+            )?;
             show::<v1::NamespaceDeleteReply>(name, || print_deleted(reply.is_some()))
         }
     }
@@ -112,8 +129,9 @@ pub(crate) async fn run(common: &CommonArgs, args: NamespaceArgs) -> CommandResu
 /// Builds the table row with a namespace's usage and limits.
 fn row(it: &v1::Namespace) -> Vec<String> {
     let quota = it.quota.unwrap_or_default();
-    let of =
-        |used: String, limit: String, is_limited: bool| if is_limited { format!("{used} of {limit}") } else { used };
+    let of = |used: String, limit: String, is_limited: bool| {
+        if is_limited { format!("{used} of {limit}") } else { used }
+    };
     vec![
         it.name.clone(),
         of(format_size(it.bytes), format_size(quota.bytes), quota.bytes > 0),

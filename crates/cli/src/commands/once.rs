@@ -23,8 +23,8 @@ use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tenure_client::{
-    BeginOutcome, BodySink, BootTime, Client, Code, Decision, Error, FOREVER, Fingerprint, Idempotent, OnUnknown,
-    Replay, StoredResult, check_once_key,
+    BeginOutcome, BodySink, BootTime, Client, Code, Decision, Error, FOREVER, Fingerprint,
+    Idempotent, OnUnknown, Replay, StoredResult, check_once_key,
 };
 use tenure_gate::is_second_record;
 use tenure_wire::tenure::v1;
@@ -32,8 +32,8 @@ use tenure_wire::tenure::v1;
 use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::find::RecordPages;
 use crate::common::{
-    BuilderExt as _, default_holder_name, duration, locked, one_of, parse_pair, print_deleted, print_value, quoted,
-    read_file, text_or_bytes,
+    BuilderExt as _, default_holder_name, duration, locked, one_of, parse_pair, print_deleted,
+    print_value, quoted, read_file, text_or_bytes,
 };
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, found, optional, print_failure};
@@ -239,8 +239,11 @@ impl UnknownFilter {
 /// Parses a time, or a duration before now, into milliseconds since 1970.
 fn past_time(text: &str) -> Result<u64, String> {
     let ago = || Timestamp::now().checked_sub(duration(text).ok()?).ok();
-    let time =
-        text.parse().ok().or_else(ago).ok_or("expected a duration such as 2h, or a time such as 2026-12-24T09:00Z")?;
+    let time = text
+        .parse()
+        .ok()
+        .or_else(ago)
+        .ok_or("expected a duration such as 2h, or a time such as 2026-12-24T09:00Z")?;
     Ok(time.as_millisecond().try_into().unwrap_or(0))
 }
 
@@ -266,7 +269,8 @@ pub(crate) struct ResultArgs {
 
 impl ResultArgs {
     pub(crate) fn read(self) -> Result<StoredResult, Failure> {
-        let body = self.file.as_deref().map(read_file).transpose()?.unwrap_or(self.body.into_bytes());
+        let body =
+            self.file.as_deref().map(read_file).transpose()?.unwrap_or(self.body.into_bytes());
         Ok(StoredResult { headers: self.header, ..StoredResult::new(body).status(self.status) })
     }
 }
@@ -274,7 +278,9 @@ impl ResultArgs {
 /// Parses `NAME=VALUE`, or `Name: value` as in HTTP.
 fn header(text: &str) -> Result<(String, String), String> {
     match text.split_once(':') {
-        Some((name, value)) if !name.contains('=') => Ok((name.trim().to_owned(), value.trim().to_owned())),
+        Some((name, value)) if !name.contains('=') => {
+            Ok((name.trim().to_owned(), value.trim().to_owned()))
+        }
         _ => parse_pair(text),
     }
 }
@@ -304,16 +310,19 @@ impl DecisionArg {
         let ErrorArgs { error_type, error_code } = error;
         match self {
             Self::Fail => {
-                let failure =
-                    StoredResult::failure(&error_type.unwrap_or_default(), "", &error_code.unwrap_or_default());
+                let failure = StoredResult::failure(
+                    &error_type.unwrap_or_default(),
+                    "",
+                    &error_code.unwrap_or_default(),
+                );
                 let mut result = result.read()?;
                 result.headers.extend(failure.headers);
                 result.status = result.status.max(failure.status);
                 Ok(Decision::Fail(result))
             }
-            _ if error_type.is_some() || error_code.is_some() => {
-                Err(Failure::usage("--error-type and --error-code are only for the decision `fail`"))
-            }
+            _ if error_type.is_some() || error_code.is_some() => Err(Failure::usage(
+                "--error-type and --error-code are only for the decision `fail`",
+            )),
             Self::Complete => Ok(Decision::Complete(result.read()?)),
             Self::Release => Ok(Decision::Release),
         }
@@ -324,7 +333,11 @@ fn on_unknown() -> impl TypedValueParser<Value = OnUnknown> {
     one_of([
         ("ask", "nothing: someone must decide", OnUnknown::Ask),
         ("retry", "it runs the command again, perhaps for the second time", OnUnknown::Retry),
-        ("skip", "after a crash, it treats the work as done, though it may never have been", OnUnknown::Skip),
+        (
+            "skip",
+            "after a crash, it treats the work as done, though it may never have been",
+            OnUnknown::Skip,
+        ),
     ])
 }
 
@@ -349,7 +362,11 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
     let Some(action) = args.action.take() else {
         let may_repeat = args.on_unknown == OnUnknown::Retry;
         let running = once(common, args);
-        return if may_repeat { running.await } else { supervise::protection::protected(running).await };
+        return if may_repeat {
+            running.await
+        } else {
+            supervise::protection::protected(running).await
+        };
     };
 
     let client = common.client()?;
@@ -367,15 +384,21 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
                 scope: scope, prefix: of.prefix, all_scopes: all_scopes, state: state
             } => records if |it| !is_second_record(it), of.limit, HEADINGS, row);
             if omits_scopes {
-                err!("note: keys with a scope are left out: add --scope TEXT, or remove the prefix to list all scopes");
+                err!(
+                    "note: keys with a scope are left out: add --scope TEXT, or remove the prefix to list all scopes"
+                );
             }
             listed
         }
         OnceCommand::Reconcile { key, decision, scope, token, result, error } => {
             let decision = decision.with(result, error)?;
             let (scope, key) = locate(&client, key, scope, "decided").await?;
-            client.idempotent(&scope).reconcile(&key, token.unwrap_or_default(), for_scope(&scope, decision)).await?;
-            let location = if scope.is_empty() { scope } else { format!(" in the scope {}", quoted(&scope)) };
+            client
+                .idempotent(&scope)
+                .reconcile(&key, token.unwrap_or_default(), for_scope(&scope, decision))
+                .await?;
+            let location =
+                if scope.is_empty() { scope } else { format!(" in the scope {}", quoted(&scope)) };
             show::<v1::IdempotencyReconcileReply>(key, || out!("decided{location}"))
         }
         OnceCommand::ReconcileAll { decision, filter, yes, result, error } => {
@@ -384,22 +407,38 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
         OnceCommand::Delete { key, scope, reason, token } => {
             let name = key.clone();
             let scope = match scope.scope {
-                given if given.is_empty() => scope_of_failed_step(&client, &key).await.unwrap_or_default(),
+                given if given.is_empty() => {
+                    scope_of_failed_step(&client, &key).await.unwrap_or_default()
+                }
                 given => given,
             };
             if token.is_none()
                 && let Some(record) = optional(client.idempotent(scope.clone()).get(&key).await)?
                 && record.state == "running"
             {
-                let reason = format!("`{key}` is running, and without its record a second run could overlap it");
+                let reason = format!(
+                    "`{key}` is running, and without its record a second run could overlap it"
+                );
                 let hint = format!("wait until it finishes, or add --token {}", record.attempt);
                 return Err(Failure::new(exit::IN_FLIGHT, reason).hint(hint));
             }
-            let request = v1::IdempotencyDeleteRequest { scope, key, attempt: token, reason, ..Default::default() };
+            let request = v1::IdempotencyDeleteRequest {
+                scope,
+                key,
+                attempt: token,
+                reason,
+                ..Default::default()
+            };
             let existed = client.change(request).await?.deleted;
             // A deletion lets work run again, so its scope is never guessed.
-            if !existed && let others @ [_, ..] = &*records_with_key(&client, &name).await.unwrap_or_default() {
-                err!("note: other scopes have this key; to delete it there, {}", scopes_hint(others));
+            if !existed
+                && let others @ [_, ..] =
+                    &*records_with_key(&client, &name).await.unwrap_or_default()
+            {
+                err!(
+                    "note: other scopes have this key; to delete it there, {}",
+                    scopes_hint(others)
+                );
             }
             show::<v1::IdempotencyDeleteReply>(name, || print_deleted(existed))
         }
@@ -410,7 +449,8 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
 async fn scope_of_failed_step(client: &Client, key: &str) -> Option<String> {
     key.rsplit_once('@').filter(|(_, effect_key)| effect_key.len() == 64)?;
     let [step] = records_with_key(client, key).await.ok()?.try_into().ok()?;
-    (step.scope.starts_with(tenure_machine::STEP_SCOPE_PREFIX) && step.state == "failed").then_some(step.scope)
+    (step.scope.starts_with(tenure_machine::STEP_SCOPE_PREFIX) && step.state == "failed")
+        .then_some(step.scope)
 }
 
 /// A handler branches on the value of its step, so `false` must not reach it as text.
@@ -425,7 +465,12 @@ fn for_scope(scope: &str, mut decision: Decision) -> Decision {
     decision
 }
 
-async fn reconcile_all(client: &Client, decision: Decision, filter: &UnknownFilter, yes: bool) -> CommandResult {
+async fn reconcile_all(
+    client: &Client,
+    decision: Decision,
+    filter: &UnknownFilter,
+    yes: bool,
+) -> CommandResult {
     if filter.since.zip(filter.until).is_some_and(|(since, until)| since > until) {
         return Err(Failure::usage("--since must be earlier than --until"));
     }
@@ -437,19 +482,25 @@ async fn reconcile_all(client: &Client, decision: Decision, filter: &UnknownFilt
         for record in records.iter().filter(|_| yes) {
             let decision = for_scope(&record.scope, decision.clone());
             // With the token, a newer attempt is left alone.
-            match client.idempotent(&record.scope).reconcile(&record.key, record.attempt, decision).await {
+            match client
+                .idempotent(&record.scope)
+                .reconcile(&record.key, record.attempt, decision)
+                .await
+            {
                 Ok(()) => decided += 1,
                 Err(error @ Error::Refused(_)) => err!("warning: {}: {error}", quoted(&record.key)),
                 Err(error) => {
-                    return Err(
-                        Failure::from(error).hint(format!("{decided} were decided; repeat the command for the rest"))
-                    );
+                    return Err(Failure::from(error)
+                        .hint(format!("{decided} were decided; repeat the command for the rest")));
                 }
             }
         }
-        (count, newest) = (count + records.len(), records.iter().map(began).fold(newest, Timestamp::max));
+        (count, newest) =
+            (count + records.len(), records.iter().map(began).fold(newest, Timestamp::max));
         let names: Vec<_> = records.iter().map(|it| &it.key).collect();
-        let rows = records.iter().map(|it| row![it.key, it.scope, format!("{:.0}", began(it)), unknown_reason(it)]);
+        let rows = records
+            .iter()
+            .map(|it| row![it.key, it.scope, format!("{:.0}", began(it)), unknown_reason(it)]);
         let items = records.iter().map(
             |it| json!({"key": it.key, "scope": it.scope, "effect_key": it.effect_key, "reason": unknown_reason(it)}),
         );
@@ -479,7 +530,12 @@ fn unknown_reason(record: &v1::IdempotencyRecord) -> &str {
 
 /// The scope and the key of the record that an operator means. They usually know the key of a
 /// request, or its effect key, but not the scope that the middleware gave it.
-async fn locate(client: &Client, key: String, given: Option<String>, verb: &str) -> Result<(String, String), Failure> {
+async fn locate(
+    client: &Client,
+    key: String,
+    given: Option<String>,
+    verb: &str,
+) -> Result<(String, String), Failure> {
     let scope = given.clone().unwrap_or_default();
     let missing = match client.idempotent(&scope).get(&key).await {
         Err(error) if error.code() == Some(Code::NotFound) => Failure::from(error),
@@ -497,7 +553,11 @@ async fn locate(client: &Client, key: String, given: Option<String>, verb: &str)
         }
         (_, Some(_)) => Err(missing.hint(scopes_hint(&records))),
         (_, None) => {
-            let count = if records.len() > SCOPES_MAX { "many".to_owned() } else { records.len().to_string() };
+            let count = if records.len() > SCOPES_MAX {
+                "many".to_owned()
+            } else {
+                records.len().to_string()
+            };
             let reason = format!("{count} scopes have the key `{key}`, so nothing was {verb}");
             Err(Failure::usage(reason).hint(scopes_hint(&records)))
         }
@@ -516,7 +576,10 @@ async fn records_with_key(client: &Client, key: &str) -> Result<Vec<v1::Idempote
 }
 
 fn scopes_hint(records: &[v1::IdempotencyRecord]) -> String {
-    let choices = records.iter().take(SCOPES_MAX).map(|it| format!("\n  --scope {}   {}", quoted(&it.scope), it.state));
+    let choices = records
+        .iter()
+        .take(SCOPES_MAX)
+        .map(|it| format!("\n  --scope {}   {}", quoted(&it.scope), it.state));
     format!("use one of these:{}", choices.collect::<String>())
 }
 
@@ -532,7 +595,11 @@ fn row(it: &v1::IdempotencyRecord) -> Vec<String> {
 
 async fn show_record(records: &Idempotent, key: &str) -> CommandResult {
     let record = found(optional(records.get(key).await)?, "record", key).map_err(|missing| {
-        missing.hint(format!("`{} find {}` searches all scopes, queues and pools", command_prefix(), quoted(key)))
+        missing.hint(format!(
+            "`{} find {}` searches all scopes, queues and pools",
+            command_prefix(),
+            quoted(key)
+        ))
     })?;
     let document = take_latest_response::<v1::IdempotencyGetReply>()?;
     show_document(key, document, || print_record(&record))
@@ -562,7 +629,8 @@ pub(crate) fn print_record(record: &v1::IdempotencyRecord) {
 }
 
 fn reconcile_hint(key: &str, scope: &str) -> String {
-    let scope = if scope.is_empty() { String::new() } else { format!(" --scope {}", quoted(scope)) };
+    let scope =
+        if scope.is_empty() { String::new() } else { format!(" --scope {}", quoted(scope)) };
     let reconcile = format!("{} once reconcile {}", command_prefix(), quoted(key));
     format!(
         "check whether the work was done, then run one of these:\n  {reconcile} complete{scope}   it was: never run it again\n  {reconcile} release{scope}    it was not: the next run does it"
@@ -578,7 +646,11 @@ fn report_repeat(note: &str, since_ms: u64, failed: bool, unconfirmed: bool, qui
             format_duration_ms(since_ms)
         );
     } else if !quiet {
-        err!("already done{by} {} ago{}", format_duration_ms(since_ms), if failed { ", and it failed" } else { "" });
+        err!(
+            "already done{by} {} ago{}",
+            format_duration_ms(since_ms),
+            if failed { ", and it failed" } else { "" }
+        );
     }
 }
 
@@ -588,11 +660,17 @@ fn report_repeat(note: &str, since_ms: u64, failed: bool, unconfirmed: bool, qui
 /// displays it while waiting.
 async fn begin(records: &Idempotent, key: &str, quiet: bool) -> Result<BeginOutcome, Error> {
     let reason = || async {
-        let record = records.get(key).await.ok().filter(|record| record.state == "running" && !quiet)?;
+        let record =
+            records.get(key).await.ok().filter(|record| record.state == "running" && !quiet)?;
         let holder = format!("attempt {} is running", record.attempt_no);
-        Some(WaitStatus { holder, since: Some(Duration::from_millis(record.since_ms)), detail: String::new() })
+        Some(WaitStatus {
+            holder,
+            since: Some(Duration::from_millis(record.since_ms)),
+            detail: String::new(),
+        })
     };
-    with_wait_status(&format!("the result of `{key}`"), async { records.begin(key).await }, reason).await
+    with_wait_status(&format!("the result of `{key}`"), async { records.begin(key).await }, reason)
+        .await
 }
 
 /// Converts the status of a stored result to an exit code. A failure that a program stored without
@@ -605,19 +683,28 @@ fn stored_exit(status: u64, failed: bool) -> u8 {
 /// and whether it failed.
 fn stored_without_output(error: &Error) -> Option<(u64, bool)> {
     let problem = error.problem().filter(|problem| problem.code == Code::ResultNotRetained)?;
-    Some((problem.number("status")?, problem.facts.get("state").is_some_and(|state| state == "failed")))
+    Some((
+        problem.number("status")?,
+        problem.facts.get("state").is_some_and(|state| state == "failed"),
+    ))
 }
 
 /// Ends a run that was not allowed to execute the command. Missing stored output is not an error if
 /// the caller does not need it, and never hides that the work failed.
-fn finish_without_attempt(error: Error, key: &str, scope: &str, needs_output: bool) -> CommandResult {
+fn finish_without_attempt(
+    error: Error,
+    key: &str,
+    scope: &str,
+    needs_output: bool,
+) -> CommandResult {
     if let Some((status, failed)) = stored_without_output(&error) {
         let code = stored_exit(status, failed);
         return match (needs_output, failed) {
             (false, _) => Ok(ExitCode::from(code)),
-            (true, true) => {
-                Err(Failure::new(code, format!("`{key}` has run and failed, and its output is not stored")))
-            }
+            (true, true) => Err(Failure::new(
+                code,
+                format!("`{key}` has run and failed, and its output is not stored"),
+            )),
             (true, false) => Err(Failure::from(error).hint("with --quiet, this is not an error")),
         };
     }
@@ -627,7 +714,13 @@ fn finish_without_attempt(error: Error, key: &str, scope: &str, needs_output: bo
 
 /// Prints the output of the first run, and returns its exit code.
 fn replay(replay: &Replay, quiet: bool) -> CommandResult {
-    report_repeat(&replay.note, replay.finished.as_millis() as u64, replay.failed, replay.unconfirmed, quiet);
+    report_repeat(
+        &replay.note,
+        replay.finished.as_millis() as u64,
+        replay.failed,
+        replay.unconfirmed,
+        quiet,
+    );
     let StoredResult { status, headers, body, .. } = &replay.result;
     // Results stored through the API have a content type; stored command output does not.
     let content_type = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("content-type"));
@@ -636,7 +729,8 @@ fn replay(replay: &Replay, quiet: bool) -> CommandResult {
         if content_type.is_some() && out.is_terminal() {
             print_value(body);
         } else {
-            let is_json = content_type.is_some_and(|(_, value)| value.starts_with("application/json"));
+            let is_json =
+                content_type.is_some_and(|(_, value)| value.starts_with("application/json"));
             let line_end: &[u8] = if is_json && !body.ends_with(b"\n") { b"\n" } else { b"" };
             // Ignore write errors, so that the exit code is correct even if standard output is
             // closed.
@@ -666,8 +760,11 @@ async fn mark_done(records: &Idempotent, key: &str, args: &OnceArgs) -> CommandR
 }
 
 fn mark_done_failure(key: &str) -> Failure {
-    Failure::new(exit::FAILURE, format!("`{key}` was not marked as done, because it has a stored failure"))
-        .hint("`tenure once delete` forgets the failure")
+    Failure::new(
+        exit::FAILURE,
+        format!("`{key}` was not marked as done, because it has a stored failure"),
+    )
+    .hint("`tenure once delete` forgets the failure")
 }
 
 async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
@@ -697,7 +794,8 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
         let begun = begin(&records, key, quiet).await;
         let is_mismatch = begun.as_ref().is_err_and(|error| error.code() == Some(Code::Mismatch));
         // A record stored by `--mark-done` or by a program has no command fingerprint to compare.
-        let is_mark = |record: v1::IdempotencyRecord| record.fingerprint.is_none() && record.result.is_some();
+        let is_mark =
+            |record: v1::IdempotencyRecord| record.fingerprint.is_none() && record.result.is_some();
         if is_mismatch && records.get(key).await.is_ok_and(is_mark) {
             return begin(&without_fingerprint, key, quiet).await;
         }
@@ -713,15 +811,22 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
     let attempt = match begun {
         Ok(BeginOutcome::Granted(attempt)) => attempt,
         Ok(BeginOutcome::InFlight(flight)) => {
-            return Err(Failure::new(exit::IN_FLIGHT, format!("`{key}` is running: {flight}")).hint(WAIT_HINT));
+            return Err(Failure::new(exit::IN_FLIGHT, format!("`{key}` is running: {flight}"))
+                .hint(WAIT_HINT));
         }
         Ok(BeginOutcome::Replay(first)) => return replay(&first, args.quiet),
         Err(error @ Error::Unknown { .. }) => {
-            err!("warning: {error}; waiting for a server, to report that the command was not started");
-            let undone = signals.or_terminate(tokio::time::timeout(UNDO_WAIT, client.grants_undone())).await;
+            err!(
+                "warning: {error}; waiting for a server, to report that the command was not started"
+            );
+            let undone =
+                signals.or_terminate(tokio::time::timeout(UNDO_WAIT, client.grants_undone())).await;
             let hint = match undone {
                 Ok(Ok(())) => "run it again".to_owned(),
-                _ => format!("the next run may ask for a decision about this attempt; {}", reconcile_hint(key, scope)),
+                _ => format!(
+                    "the next run may ask for a decision about this attempt; {}",
+                    reconcile_hint(key, scope)
+                ),
             };
             return Err(Failure::new(
                 exit::UNAVAILABLE,
@@ -733,7 +838,10 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
     };
     let consequence = format!("the key may need a decision; {}", reconcile_hint(key, scope));
     if let Err(stopped) = signals.or_terminate(std::future::ready(())).await {
-        supervise::report_with_retries(&mut signals, &consequence, async || attempt.nothing_ran().await).await?;
+        supervise::report_with_retries(&mut signals, &consequence, async || {
+            attempt.nothing_ran().await
+        })
+        .await?;
         return Err(stopped);
     }
     let (output, checked_attempt) = (Arc::new(Mutex::new(BodySink::default())), attempt.clone());
@@ -753,7 +861,10 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
     let ended = match signals.forward_during(command.run()).await {
         Ok(ended) => ended,
         Err(not_run) => {
-            supervise::report_with_retries(&mut signals, &consequence, async || attempt.nothing_ran().await).await?;
+            supervise::report_with_retries(&mut signals, &consequence, async || {
+                attempt.nothing_ran().await
+            })
+            .await?;
             return Err(not_run);
         }
     };
@@ -767,13 +878,22 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
             None if has_timed_out => format!("the command timed out (exit code {TIMED_OUT})"),
             None => format!("signal {} ended the command", ended.code().saturating_sub(128)),
         };
-        supervise::report_with_retries(&mut signals, &consequence, async || attempt.abandon(&reason).await).await?;
+        supervise::report_with_retries(&mut signals, &consequence, async || {
+            attempt.abandon(&reason).await
+        })
+        .await?;
         let hint = match args.on_unknown {
-            OnUnknown::Retry => "the next run does it again, because of --on-unknown retry".to_owned(),
+            OnUnknown::Retry => {
+                "the next run does it again, because of --on-unknown retry".to_owned()
+            }
             OnUnknown::Ask | OnUnknown::Skip => reconcile_hint(key, scope),
         };
         print_failure(&format!("{reason}; it is unknown whether its work was done"), Some(&hint));
-        return if ended.stopped.is_some() { Ok(ExitCode::from(exit::LOST)) } else { ended.exit_result() };
+        return if ended.stopped.is_some() {
+            Ok(ExitCode::from(exit::LOST))
+        } else {
+            ended.exit_result()
+        };
     }
     let result = std::mem::take(&mut *locked(&output)).finish().status(ended.code().into());
     let has_failed = !ended.status.success();
@@ -791,7 +911,9 @@ mod tests {
 
     #[test]
     fn a_header_may_be_written_as_in_http() {
-        let is = |text, name: &str, value: &str| assert_eq!(header(text), Ok((name.to_owned(), value.to_owned())));
+        let is = |text, name: &str, value: &str| {
+            assert_eq!(header(text), Ok((name.to_owned(), value.to_owned())))
+        };
         is("Content-Type: text/html; charset=utf-8", "Content-Type", "text/html; charset=utf-8");
         is("Location=http://a/b", "Location", "http://a/b");
     }

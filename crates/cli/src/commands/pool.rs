@@ -61,7 +61,9 @@ pub(crate) async fn run(common: &CommonArgs, command: PoolCommand) -> CommandRes
         }
         PoolCommand::Get { pool } => return get(&client, &pool).await,
         PoolCommand::Delete { pool } => {
-            let reply = client.change(v1::PoolDeleteRequest { name: pool.clone(), ..Default::default() }).await;
+            let reply = client
+                .change(v1::PoolDeleteRequest { name: pool.clone(), ..Default::default() })
+                .await;
             let reply = optional(reply).map_err(|error| {
                 let hint = (error.code() == Some(Code::Held)).then(|| holds_hint(&pool));
                 Failure::from(error).hint_if(hint)
@@ -69,17 +71,25 @@ pub(crate) async fn run(common: &CommonArgs, command: PoolCommand) -> CommandRes
             return show::<v1::PoolReply>(pool, || print_deleted(reply.is_some()));
         }
         PoolCommand::Create { pool: name, units } => {
-            client.change(v1::PoolCreateRequest { name, capacity: units, ..Default::default() }).await?
+            client
+                .change(v1::PoolCreateRequest { name, capacity: units, ..Default::default() })
+                .await?
         }
         PoolCommand::Resize { pool: name, units } => {
-            client.change(v1::PoolResizeRequest { name, capacity: Some(units), ..Default::default() }).await?
+            client
+                .change(v1::PoolResizeRequest { name, capacity: Some(units), ..Default::default() })
+                .await?
         }
         PoolCommand::Restock { pool: name, units } => {
-            client.change(v1::PoolRestockRequest { name, quantity: units, ..Default::default() }).await?
+            client
+                .change(v1::PoolRestockRequest { name, quantity: units, ..Default::default() })
+                .await?
         }
         PoolCommand::Return { pool: name, units, key } => {
             let key = key.unwrap_or_default();
-            client.change(v1::PoolReturnRequest { name, key, quantity: units, ..Default::default() }).await?
+            client
+                .change(v1::PoolReturnRequest { name, key, quantity: units, ..Default::default() })
+                .await?
         }
     };
     let pool = changed.pool.unwrap_or_default();
@@ -91,7 +101,12 @@ pub(crate) fn holds_hint(pool: &str) -> String {
 }
 
 async fn get(client: &Client, name: &str) -> CommandResult {
-    let page = |after| v1::PoolGetRequest { name: name.to_owned(), limit: Some(1_000), after, ..Default::default() };
+    let page = |after| v1::PoolGetRequest {
+        name: name.to_owned(),
+        limit: Some(1_000),
+        after,
+        ..Default::default()
+    };
     let mut reply = client.read(page(0)).await?;
     while reply.next != 0 {
         let more = client.read(page(reply.next)).await?;
@@ -103,15 +118,25 @@ async fn get(client: &Client, name: &str) -> CommandResult {
     show::<v1::PoolGetReply>(name, || {
         print_table(HEADINGS, reply.pool.iter().map(row));
         let holds = reply.holds.iter().map(|it| {
-            let left =
-                if it.state() == v1::hold::State::Held { format_duration_ms(it.remaining_ms) } else { "-".to_owned() };
-            row![it.id, it.token, it.quantity, state(it.state()), format_duration_ms(it.age_ms), left, it.owner_id]
+            let left = if it.state() == v1::hold::State::Held {
+                format_duration_ms(it.remaining_ms)
+            } else {
+                "-".to_owned()
+            };
+            row![
+                it.id,
+                it.token,
+                it.quantity,
+                state(it.state()),
+                format_duration_ms(it.age_ms),
+                left,
+                it.owner_id
+            ]
         });
         print_extra_table("HOLD, TOKEN, UNITS, STATE, AGE, REMAINING, OWNER", holds);
-        let waiters = reply
-            .waiters
-            .iter()
-            .map(|it| row![it.position, it.quantity, format_duration_ms(it.waited_ms), it.owner_id]);
+        let waiters = reply.waiters.iter().map(|it| {
+            row![it.position, it.quantity, format_duration_ms(it.waited_ms), it.owner_id]
+        });
         print_extra_table("POSITION, UNITS, WAITED, OWNER", waiters);
     })
 }

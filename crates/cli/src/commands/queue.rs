@@ -28,13 +28,14 @@ use tokio::time::Instant;
 use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::job;
 use crate::common::{
-    BuilderExt as _, default_holder_name, duration, duration_ms, locked, parse_pair, payload, print_deleted, quoted,
-    text_or_bytes,
+    BuilderExt as _, default_holder_name, duration, duration_ms, locked, parse_pair, payload,
+    print_deleted, quoted, text_or_bytes,
 };
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure, exit, optional};
 use crate::output::{
-    ListArgs, format_duration, format_duration_ms, preview, print_fields, replace_response, show, show_fields,
+    ListArgs, format_duration, format_duration_ms, preview, print_fields, replace_response, show,
+    show_fields,
 };
 use crate::supervise::{self, LeaseStatus, Signals, protection};
 
@@ -201,11 +202,15 @@ impl JobArgs {
 
 /// Parses a time with its offset from UTC.
 fn parse_timestamp(text: &str) -> Result<Timestamp, String> {
-    text.parse().map_err(|_| format!("`{text}` is not a time such as 2026-12-24T09:00+01:00 or 2026-12-24T08:00Z"))
+    text.parse().map_err(|_| {
+        format!("`{text}` is not a time such as 2026-12-24T09:00+01:00 or 2026-12-24T08:00Z")
+    })
 }
 
 #[derive(Debug, Args)]
-#[command(after_help = "`tenure call queues:configure` sets the others; docs/guides/http/queues.md lists them.")]
+#[command(
+    after_help = "`tenure call queues:configure` sets the others; docs/guides/http/queues.md lists them."
+)]
 pub(crate) struct ConfigureArgs {
     /// The queue; it is created if it does not exist
     queue: String,
@@ -316,10 +321,19 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
         }
         QueueCommand::Delete { queue, force } => delete(&client, &queue, force).await,
         QueueCommand::Redrive { queue, jobs: ids, contains, group, to, rate } => {
-            let request =
-                v1::RedriveRequest { queue: queue.clone(), ids, contains, group, to, rate, ..Default::default() };
+            let request = v1::RedriveRequest {
+                queue: queue.clone(),
+                ids,
+                contains,
+                group,
+                to,
+                rate,
+                ..Default::default()
+            };
             let all = redrive(&client, request).await?;
-            show::<v1::SweepReply>(queue, || out!("redriven {}, skipped {}", all.count, all.skipped))
+            show::<v1::SweepReply>(queue, || {
+                out!("redriven {}, skipped {}", all.count, all.skipped)
+            })
         }
         QueueCommand::Retry { queue, contains, rate } => {
             if let dead @ 1.. = read(&client, &queue).await?.dead {
@@ -329,8 +343,13 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
                     crate::common::quoted(&queue)
                 );
             }
-            let request =
-                v1::RedriveRequest { queue: queue.clone(), contains, rate, backoff: true, ..Default::default() };
+            let request = v1::RedriveRequest {
+                queue: queue.clone(),
+                contains,
+                rate,
+                backoff: true,
+                ..Default::default()
+            };
             let all = redrive(&client, request).await?;
             show::<v1::SweepReply>(queue, || out!("retried {}", all.count))
         }
@@ -340,7 +359,8 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
 }
 
 pub(crate) async fn read(client: &Client, name: &str) -> Result<v1::Queue, tenure_client::Error> {
-    let reply = client.read(v1::QueueGetRequest { name: name.to_owned(), ..Default::default() }).await?;
+    let reply =
+        client.read(v1::QueueGetRequest { name: name.to_owned(), ..Default::default() }).await?;
     Ok(reply.queue.unwrap_or_default())
 }
 
@@ -349,12 +369,21 @@ async fn set_paused(client: &Client, name: &str, paused: bool) -> CommandResult 
     // one unchanged.
     read(client, name).await?;
     let settings = Some(v1::QueueSettings { paused: Some(paused), ..Default::default() });
-    client.change(v1::QueueConfigureRequest { queue: name.to_owned(), settings, ..Default::default() }).await?;
+    client
+        .change(v1::QueueConfigureRequest {
+            queue: name.to_owned(),
+            settings,
+            ..Default::default()
+        })
+        .await?;
     show::<v1::QueueConfigureReply>(name, || out!("{}", if paused { "paused" } else { "resumed" }))
 }
 
 /// Redrives in as many calls as needed, and returns the combined result.
-async fn redrive(client: &Client, mut request: v1::RedriveRequest) -> Result<v1::SweepReply, Failure> {
+async fn redrive(
+    client: &Client,
+    mut request: v1::RedriveRequest,
+) -> Result<v1::SweepReply, Failure> {
     let mut skipped = 0;
     loop {
         let part = client.change(request.clone()).await?;
@@ -370,7 +399,12 @@ async fn redrive(client: &Client, mut request: v1::RedriveRequest) -> Result<v1:
 }
 
 /// Purges a queue in as many calls as needed, and returns the combined result.
-async fn purge(client: &Client, name: &str, states: Vec<String>, remove: bool) -> Result<v1::SweepReply, Failure> {
+async fn purge(
+    client: &Client,
+    name: &str,
+    states: Vec<String>,
+    remove: bool,
+) -> Result<v1::SweepReply, Failure> {
     let (queue, confirm) = (name.to_owned(), name.to_owned());
     let request = v1::PurgeRequest { queue, confirm, states, remove, ..Default::default() };
     let mut count = 0;
@@ -390,7 +424,10 @@ async fn delete(client: &Client, name: &str, force: bool) -> CommandResult {
         return show::<v1::SweepReply>(name, || print_deleted(false));
     };
     if queue.leased > 0 && !force {
-        let failure = Failure::new(exit::CONFLICT, format!("cannot delete queue `{name}`: it has running jobs"));
+        let failure = Failure::new(
+            exit::CONFLICT,
+            format!("cannot delete queue `{name}`: it has running jobs"),
+        );
         return Err(failure.hint("stop its workers first, or add --force"));
     }
     let purged = purge(client, name, job::STATES.map(str::to_owned).into(), true).await?;
@@ -409,7 +446,9 @@ pub(crate) async fn put(client: &Client, args: EnqueueArgs) -> CommandResult {
     };
     args.key.as_deref().map(tenure_client::check_once_key).transpose()?;
     let job = v1::NewJob {
-        run_at_unix_ms: args.at.map_or(0, |at| u64::try_from(at.as_millisecond()).unwrap_or(0).max(1)),
+        run_at_unix_ms: args
+            .at
+            .map_or(0, |at| u64::try_from(at.as_millisecond()).unwrap_or(0).max(1)),
         merge_key: args.merge_key.unwrap_or_default(),
         merge_scope: v1::MergeScope::UntilStarted.into(),
         key: args.key.unwrap_or_default(),
@@ -420,12 +459,15 @@ pub(crate) async fn put(client: &Client, args: EnqueueArgs) -> CommandResult {
         ..args.job.job(args.payload)?
     };
     let parent_job = std::env::var("TENURE_JOB").unwrap_or_default();
-    let request = v1::EnqueueRequest { queue: args.queue, jobs: vec![job], parent_job, ..Default::default() };
+    let request =
+        v1::EnqueueRequest { queue: args.queue, jobs: vec![job], parent_job, ..Default::default() };
     let job = client.change(request).await?.jobs.pop().unwrap_or_default();
     if ["dead", "cancelled"].contains(&job.state()) {
         err!("warning: job {} has this key, but is {}, so nothing will run", job.id, job.state());
     }
-    show::<v1::EnqueueReply>(&job.id, || out!("{}{}", job.id, if job.duplicate { " duplicate" } else { "" }))
+    show::<v1::EnqueueReply>(&job.id, || {
+        out!("{}{}", job.id, if job.duplicate { " duplicate" } else { "" })
+    })
 }
 
 async fn configure(client: &Client, args: ConfigureArgs) -> CommandResult {
@@ -511,26 +553,39 @@ pub(crate) async fn schedule(common: &CommonArgs, command: ScheduleCommand) -> C
             list!(client, ScheduleListRequest { prefix: args.prefix } => schedules, args.limit, SCHEDULE_HEADINGS, row)
         }
         ScheduleCommand::Get { name } => {
-            let reply = client.read(v1::ScheduleGetRequest { name: name.clone(), ..Default::default() }).await?;
-            show::<v1::ScheduleGetReply>(name, || print_schedule(&reply.schedule.unwrap_or_default()))
+            let reply = client
+                .read(v1::ScheduleGetRequest { name: name.clone(), ..Default::default() })
+                .await?;
+            show::<v1::ScheduleGetReply>(name, || {
+                print_schedule(&reply.schedule.unwrap_or_default())
+            })
         }
         ScheduleCommand::Run { name } => {
-            let job =
-                client.change(v1::ScheduleRunRequest { name, ..Default::default() }).await?.job.unwrap_or_default();
+            let job = client
+                .change(v1::ScheduleRunRequest { name, ..Default::default() })
+                .await?
+                .job
+                .unwrap_or_default();
             show::<v1::ScheduleRunReply>(&job.id, || {
                 out!("{}{}", job.id, if job.duplicate { " duplicate" } else { "" })
             })
         }
         ScheduleCommand::Pause { name } => {
-            client.change(v1::SchedulePauseRequest { name: name.clone(), ..Default::default() }).await?;
+            client
+                .change(v1::SchedulePauseRequest { name: name.clone(), ..Default::default() })
+                .await?;
             show::<v1::SchedulePauseReply>(name, || out!("paused"))
         }
         ScheduleCommand::Resume { name } => {
-            client.change(v1::ScheduleResumeRequest { name: name.clone(), ..Default::default() }).await?;
+            client
+                .change(v1::ScheduleResumeRequest { name: name.clone(), ..Default::default() })
+                .await?;
             show::<v1::ScheduleResumeReply>(name, || out!("resumed"))
         }
         ScheduleCommand::Delete { name } => {
-            let reply = client.change(v1::ScheduleDeleteRequest { name: name.clone(), ..Default::default() }).await?;
+            let reply = client
+                .change(v1::ScheduleDeleteRequest { name: name.clone(), ..Default::default() })
+                .await?;
             show::<v1::ScheduleDeleteReply>(name, || print_deleted(reply.deleted))
         }
     }
@@ -539,11 +594,25 @@ pub(crate) async fn schedule(common: &CommonArgs, command: ScheduleCommand) -> C
 const SCHEDULE_HEADINGS: &str = "NAME, CALENDAR, QUEUE, STATE, LAST, RESULT, NEXT";
 
 fn print_schedule(it: &v1::Schedule) {
-    let mut fields: Vec<_> = SCHEDULE_HEADINGS.split(", ").map(str::to_lowercase).zip(row(it)).collect();
-    fields.extend(it.next_unix_ms.iter().skip(1).map(|at| ("then".to_owned(), format_in_zone(*at, &it.time_zone))));
-    let payload =
-        it.job.as_ref().map(|job| preview(text_or_bytes(&job.payload, &job.payload_bytes))).unwrap_or_default();
-    let more = [("zone", &it.time_zone), ("payload", &payload), ("last job", &it.job_id), ("error", &it.last_error)];
+    let mut fields: Vec<_> =
+        SCHEDULE_HEADINGS.split(", ").map(str::to_lowercase).zip(row(it)).collect();
+    fields.extend(
+        it.next_unix_ms
+            .iter()
+            .skip(1)
+            .map(|at| ("then".to_owned(), format_in_zone(*at, &it.time_zone))),
+    );
+    let payload = it
+        .job
+        .as_ref()
+        .map(|job| preview(text_or_bytes(&job.payload, &job.payload_bytes)))
+        .unwrap_or_default();
+    let more = [
+        ("zone", &it.time_zone),
+        ("payload", &payload),
+        ("last job", &it.job_id),
+        ("error", &it.last_error),
+    ];
     fields.extend(more.map(|(name, value)| (name.to_owned(), value.clone())));
     print_fields(&fields);
 }
@@ -554,19 +623,29 @@ async fn put_schedule(client: &Client, args: SchedulePutArgs) -> CommandResult {
     let is_path = ["./", "../", "~/"].iter().any(|start| args.queue.starts_with(start));
     if is_path || args.queue.starts_with('/') && Path::new(&args.queue).is_file() {
         let (name, calendar) = (quoted(&args.name), quoted(&args.calendar));
-        let reason = format!("`{}` looks like a program, but a schedule only adds jobs to a queue", args.queue);
+        let reason = format!(
+            "`{}` looks like a program, but a schedule only adds jobs to a queue",
+            args.queue
+        );
         return Err(Failure::usage(reason).hint(format!(
             "name a queue, and keep a worker running for it:\n  tenure schedule put {name} {calendar} {name}\n  \
              tenure queue work {name} {queue}"
         )));
     }
-    let expect = if args.if_absent { Some(Fact::Absent(true)) } else { args.if_revision.map(Fact::Revision) };
+    let expect = if args.if_absent {
+        Some(Fact::Absent(true))
+    } else {
+        args.if_revision.map(Fact::Revision)
+    };
     let request = v1::SchedulePutRequest {
         name: args.name.clone(),
         calendar: args.calendar,
         time_zone: args.zone.clone(),
         queue: args.queue.clone(),
-        job: Some(v1::NewJob { merge_key: args.merge_key.unwrap_or_default(), ..args.job.job(args.payload)? }),
+        job: Some(v1::NewJob {
+            merge_key: args.merge_key.unwrap_or_default(),
+            ..args.job.job(args.payload)?
+        }),
         no_overlap: args.no_overlap,
         expect: expect.map(|fact| v1::ScheduleExpect { fact: Some(fact) }),
         grace_ms: args.max_late,
@@ -574,9 +653,16 @@ async fn put_schedule(client: &Client, args: SchedulePutArgs) -> CommandResult {
     };
     let stored = client.change(request).await?;
     show::<v1::SchedulePutReply>(&args.name, || {
-        out!("{} at revision {}", if stored.created { "created" } else { "stored" }, stored.revision);
+        out!(
+            "{} at revision {}",
+            if stored.created { "created" } else { "stored" },
+            stored.revision
+        );
         stored.next_unix_ms.iter().for_each(|at| out!("next {}", format_in_zone(*at, &args.zone)));
-        out!("its jobs go to the queue `{}`, which needs a worker: tenure queue work {queue} COMMAND", args.queue);
+        out!(
+            "its jobs go to the queue `{}`, which needs a worker: tenure queue work {queue} COMMAND",
+            args.queue
+        );
     })
 }
 
@@ -595,7 +681,8 @@ fn row(it: &v1::Schedule) -> Vec<String> {
         "overlapping" => format!("overlapping ({} skipped)", it.skipped),
         state => state.to_owned(),
     };
-    let format_time = |at: Option<u64>| at.map_or_else(|| "-".to_owned(), |at| format_in_zone(at, &it.time_zone));
+    let format_time =
+        |at: Option<u64>| at.map_or_else(|| "-".to_owned(), |at| format_in_zone(at, &it.time_zone));
     let last = Some(it.last_run_unix_ms).filter(|at| *at > 0);
     let result = if it.last_run_state.is_empty() { "-" } else { &it.last_run_state };
     row![
@@ -614,7 +701,10 @@ fn row(it: &v1::Schedule) -> Vec<String> {
 async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
     let (client, mut signals) = (common.retrying_client()?, Signals::catch()?);
     if let Some(program) = args.command.first().filter(|program| !exists(program)) {
-        let missing = Failure::new(exit::NO_SUCH_COMMAND, format!("program `{}` not found", program.display()));
+        let missing = Failure::new(
+            exit::NO_SUCH_COMMAND,
+            format!("program `{}` not found", program.display()),
+        );
         return Err(missing.hint_if(supervise::shell_hint(&args.command)));
     }
     let (stopping, stopped) = watch::channel(None);
@@ -636,14 +726,20 @@ async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
                     // worker. If the worker only lost its lease on this job, continue.
                     if failure.exit != exit::LOST {
                         locked(&cannot_run).get_or_insert(failure);
-                        stopping.send_modify(|end| *end = end.or_else(|| Some(Instant::now() + FOREVER)));
+                        stopping.send_modify(|end| {
+                            *end = end.or_else(|| Some(Instant::now() + FOREVER))
+                        });
                     }
                     Err(JobFailure::release())
                 })
             }
         }
     };
-    let work = client.queue(&args.queue).work(handler).concurrency(args.concurrency.into()).stop_time(STOP_TIMEOUT);
+    let work = client
+        .queue(&args.queue)
+        .work(handler)
+        .concurrency(args.concurrency.into())
+        .stop_time(STOP_TIMEOUT);
     let work = args.also.iter().fold(work, Work::also);
     // The runner enforces the time limit itself, so that it can report the command's last output.
     let work = work
@@ -669,10 +765,17 @@ async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
         }
     };
     if let Some(failure) = locked(&cannot_run).take() {
-        return Err(failure.hint("the job was released without losing an attempt, and the worker has ended"));
+        return Err(failure
+            .hint("the job was released without losing an attempt, and the worker has ended"));
     }
     let done = done?;
-    err!("{} done, {} failed, {} lost, {} released", done.acked, done.failed, done.lost, done.released);
+    err!(
+        "{} done, {} failed, {} lost, {} released",
+        done.acked,
+        done.failed,
+        done.lost,
+        done.released
+    );
     Ok(ExitCode::SUCCESS)
 }
 
@@ -681,8 +784,9 @@ fn exists(program: &OsStr) -> bool {
     if program.as_bytes().contains(&b'/') {
         return Path::new(program).exists();
     }
-    std::env::var_os("PATH")
-        .is_none_or(|path| std::env::split_paths(&path).any(|directory| directory.join(program).exists()))
+    std::env::var_os("PATH").is_none_or(|path| {
+        std::env::split_paths(&path).any(|directory| directory.join(program).exists())
+    })
 }
 
 /// Runs the command for each job.
@@ -711,12 +815,17 @@ impl JobRunner {
             never = listener.serve(job) => never,
         };
 
-        let name = format!("job {} (attempt {} of {})", job.id(), job.attempt(), job.max_attempts());
+        let name =
+            format!("job {} (attempt {} of {})", job.id(), job.attempt(), job.max_attempts());
         let failed = |reason: &dyn std::fmt::Display| {
             // Log only the reason, because the command's standard error has already been printed.
             err!("{name} failed: {reason}");
             let output = String::from_utf8_lossy(&locked(&stderr_tail)).trim().to_owned();
-            Err(JobFailure::retry(if output.is_empty() { reason.to_string() } else { format!("{reason}: {output}") }))
+            Err(JobFailure::retry(if output.is_empty() {
+                reason.to_string()
+            } else {
+                format!("{reason}: {output}")
+            }))
         };
         Ok(match (&ended.stopped, ended.status.code()) {
             // It may have ignored the signal and finished, or have handled it and given up.
@@ -725,7 +834,9 @@ impl JobRunner {
                 err!("{name} may have finished, and is not repeated: {reason}");
                 Err(JobFailure::unconfirmed(reason))
             }
-            (Some(reason), _) if job.check().is_ok() && (job.must_stop() || job.is_cancel_requested()) => {
+            (Some(reason), _)
+                if job.check().is_ok() && (job.must_stop() || job.is_cancel_requested()) =>
+            {
                 err!("{name} was stopped: {reason}");
                 Err(if job.is_cancel_requested() {
                     JobFailure::release()
@@ -749,7 +860,9 @@ impl JobRunner {
         // headers and trace.
         let is_nested = std::env::var_os("TENURE_JOB").is_some();
         let command = supervise::Command::new(&self.common, &self.command)
-            .without_env(|name| name.starts_with("TENURE_HEADER_") || (is_nested && name == "TRACEPARENT"))
+            .without_env(|name| {
+                name.starts_with("TENURE_HEADER_") || (is_nested && name == "TRACEPARENT")
+            })
             .env("TENURE_QUEUE", job.queue())
             .env("TENURE_JOB", job.id())
             .env("TENURE_JOB_KEY", job.effect_key())
@@ -760,10 +873,16 @@ impl JobRunner {
             .env("TENURE_TENANT", job.tenant())
             .finishing_leftovers()
             .input(job.payload())
-            .with(Some(job.trace().0).filter(|trace| !trace.is_empty()), |it, trace| it.env("TRACEPARENT", trace))
+            .with(Some(job.trace().0).filter(|trace| !trace.is_empty()), |it, trace| {
+                it.env("TRACEPARENT", trace)
+            })
             .with(job.headers(), |it, (name, value)| {
-                let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
-                it.env(format!("TENURE_HEADER_{}", name.chars().map(plain).collect::<String>()), value)
+                let plain =
+                    |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
+                it.env(
+                    format!("TENURE_HEADER_{}", name.chars().map(plain).collect::<String>()),
+                    value,
+                )
             });
         command.with_lease(move || {
             let is_too_long = |timeout: &Duration| BootTime::now().since(started) >= *timeout;

@@ -119,17 +119,31 @@ pub(crate) async fn run(common: &CommonArgs, args: ReserveArgs) -> CommandResult
     let hold = match args.command {
         None => return take_hold(common, &client, &args).await,
         Some(ReserveCommand::Confirm(HoldId { pool, id, token })) => {
-            client.change(v1::ReservationConfirmRequest { pool, id, token, ..Default::default() }).await?
+            client
+                .change(v1::ReservationConfirmRequest { pool, id, token, ..Default::default() })
+                .await?
         }
         Some(ReserveCommand::Cancel(HoldId { pool, id, token })) => {
-            client.change(v1::ReservationCancelRequest { pool, id, token, ..Default::default() }).await?
+            client
+                .change(v1::ReservationCancelRequest { pool, id, token, ..Default::default() })
+                .await?
         }
         Some(ReserveCommand::Extend { hold: HoldId { pool, id, token }, ttl }) => {
             let hold_ms = Some(ttl);
-            client.change(v1::ReservationExtendRequest { pool, id, token, hold_ms, ..Default::default() }).await?
+            client
+                .change(v1::ReservationExtendRequest {
+                    pool,
+                    id,
+                    token,
+                    hold_ms,
+                    ..Default::default()
+                })
+                .await?
         }
     };
-    show::<v1::ReservationReply>(hold.id, || out!("hold {} is {}", hold.id, pool::state(hold.state())))
+    show::<v1::ReservationReply>(hold.id, || {
+        out!("hold {} is {}", hold.id, pool::state(hold.state()))
+    })
 }
 
 // ---- Taking a hold, and running a command under it ----
@@ -138,15 +152,18 @@ async fn take_hold(common: &CommonArgs, client: &Client, take: &ReserveArgs) -> 
     let (Some(pool), Some(quantity)) = (&take.pool, take.quantity) else {
         return Err(Failure::usage("set a pool and a quantity, such as `concert 2`"));
     };
-    let reserve =
-        client.reserve(pool, quantity).hold(take.ttl).owner(take.by.clone().unwrap_or_else(default_holder_name));
+    let reserve = client
+        .reserve(pool, quantity)
+        .hold(take.ttl)
+        .owner(take.by.clone().unwrap_or_else(default_holder_name));
     let reserve = reserve
         .with(take.wait, |it, wait| it.wait(wait))
         .with(take.key.as_ref(), |it, key| it.key(key))
         .with(take.key_retention, |it, time| it.key_retention(time));
     let label = format!("{quantity} of `{pool}`");
     let hold = async {
-        let hold = with_wait_status(&label, async { reserve.await }, || wait_status(client, pool)).await;
+        let hold =
+            with_wait_status(&label, async { reserve.await }, || wait_status(client, pool)).await;
         hold.map_err(|error| reserve_failure(pool, error))
     };
     if take.run.is_empty() {
@@ -182,7 +199,8 @@ async fn cancel_wait(common: &CommonArgs, client: &Client, stopped: Failure) -> 
 
 /// Describes the state of the pool while the command waits for units.
 async fn wait_status(client: &Client, pool: &str) -> Option<WaitStatus> {
-    let request = v1::PoolGetRequest { name: pool.to_owned(), limit: Some(1_000), ..Default::default() };
+    let request =
+        v1::PoolGetRequest { name: pool.to_owned(), limit: Some(1_000), ..Default::default() };
     let info = client.read(request).await.ok()?;
     let v1::Pool { available, capacity, waiter_count, .. } = info.pool?;
     let by = match (info.holds.first(), info.holds.len()) {
@@ -200,7 +218,11 @@ fn reserve_failure(pool: &str, error: Error) -> Failure {
         Some(Code::Held) => format!("--wait 30s waits for it; {holds}"),
         Some(Code::TimeoutWaiting) => format!("--wait sets how long to wait; {holds}"),
         Some(Code::NotFound) => {
-            format!("`{} pool create {} 100` creates one with 100 units", command_prefix(), quoted(pool))
+            format!(
+                "`{} pool create {} 100` creates one with 100 units",
+                command_prefix(),
+                quoted(pool)
+            )
         }
         _ => return error.into(),
     };
@@ -236,7 +258,9 @@ async fn run_under(
     let shared = Arc::new(Mutex::new(Some(hold)));
     let checked = Arc::clone(&shared);
     let command = command.with_lease(move || {
-        locked(&checked).as_ref().map_or(LeaseStatus::Unlimited, |hold| LeaseStatus::of(hold.check(), hold.deadline()))
+        locked(&checked)
+            .as_ref()
+            .map_or(LeaseStatus::Unlimited, |hold| LeaseStatus::of(hold.check(), hold.deadline()))
     });
     let ended = signals.forward_during(command.run()).await;
     let hold = locked(&shared).take().expect("only this takes it");
@@ -250,16 +274,20 @@ async fn run_under(
     let (pool, id, token) = (hold.pool().to_owned(), hold.id(), hold.token());
     if let Some(reason) = &ended.stopped {
         hold.forget();
-        let failure =
-            Failure::new(exit::LOST, format!("the hold on `{pool}` was lost while the command ran: {reason}"));
+        let failure = Failure::new(
+            exit::LOST,
+            format!("the hold on `{pool}` was lost while the command ran: {reason}"),
+        );
         return Err(failure.hint("the command was stopped; others may already have its units"));
     }
     if !ended.status.success() || take.give_back {
         cancel_hold(hold).await;
         return ended.exit_result();
     }
-    let consequence =
-        format!("the command has run; confirm its hold before it ends: `{}`", confirm_command(&pool, id, token));
+    let consequence = format!(
+        "the command has run; confirm its hold before it ends: `{}`",
+        confirm_command(&pool, id, token)
+    );
     let request = v1::ReservationConfirmRequest { pool, id, token, ..Default::default() };
     let confirm = async || client.change(request.clone()).await;
     let confirmed = supervise::report_with_retries(signals, &consequence, confirm).await;

@@ -10,8 +10,8 @@ use clap::builder::TypedValueParser;
 use clap::{Args, Subcommand};
 use rustix::process::Signal;
 use tenure_client::{
-    Client, Code, Error, FindInstances, FollowInstances, Health, RegisterInstance, Registration, Registry,
-    ServiceCheck, ServiceInstances,
+    Client, Code, Error, FindInstances, FollowInstances, Health, RegisterInstance, Registration,
+    Registry, ServiceCheck, ServiceInstances,
 };
 use tenure_wire::tenure::v1;
 use tokio::time::{sleep, timeout};
@@ -19,10 +19,15 @@ use tokio::time::{sleep, timeout};
 use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::lock::RELEASE_TIMEOUT;
 use crate::commands::watch::open_with_retries;
-use crate::common::{BuilderExt as _, duration, hostname, one_of, parse_pair, print_deleted, quoted};
+use crate::common::{
+    BuilderExt as _, duration, hostname, one_of, parse_pair, print_deleted, quoted,
+};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, exit_code_for};
-use crate::output::{LimitArg, OutputFormat, list_names, output_format, print_table, show, show_change, take_response};
+use crate::output::{
+    LimitArg, OutputFormat, list_names, output_format, print_table, show, show_change,
+    take_response,
+};
 use crate::supervise::{self, Signals};
 
 /// The pause between attempts to register an instance whose command is already running.
@@ -182,11 +187,15 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
             })
         }
         ServiceCommand::Get(filter) => {
-            let found = filter.find(&registry).await.map_err(|error| service_failure(&filter.service, error))?;
+            let found = filter
+                .find(&registry)
+                .await
+                .map_err(|error| service_failure(&filter.service, error))?;
             let names: Vec<&str> = found.instances.iter().map(|it| it.instance.as_str()).collect();
             let exit_code = list_names::<v1::ServiceGetReply>(&names, || print_instances(&found))?;
             if filter.is_default() {
-                let all = InstanceFilter { all: true, ..filter }.find(&registry).await?.instances.len();
+                let all =
+                    InstanceFilter { all: true, ..filter }.find(&registry).await?.instances.len();
                 if all > names.len() {
                     err!(
                         "note: {} of {all} instances are critical or draining; --all includes them",
@@ -203,14 +212,27 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
             watch(&common.retrying_client()?.registry(), &filter).await
         }
         ServiceCommand::Drain { service, instance, undo } => {
-            let request = v1::ServiceDrainRequest { service, instance: instance.clone(), undo, ..Default::default() };
+            let request = v1::ServiceDrainRequest {
+                service,
+                instance: instance.clone(),
+                undo,
+                ..Default::default()
+            };
             client.change(request).await?;
             let state = if undo { "no longer draining" } else { "draining" };
             show::<v1::ServiceDrainReply>(&instance, || out!("instance `{instance}` is {state}"))
         }
         ServiceCommand::Guard { service, percent } => {
-            client.change(v1::ServiceGuardRequest { service: service.clone(), percent, ..Default::default() }).await?;
-            show::<v1::ServiceGuardReply>(service, || out!("the guard is {}", if percent == 0 { "off" } else { "on" }))
+            client
+                .change(v1::ServiceGuardRequest {
+                    service: service.clone(),
+                    percent,
+                    ..Default::default()
+                })
+                .await?;
+            show::<v1::ServiceGuardReply>(service, || {
+                out!("the guard is {}", if percent == 0 { "off" } else { "on" })
+            })
         }
         ServiceCommand::Delete { service, instance } => delete(&client, &service, instance).await,
         ServiceCommand::Run { service, instance, address, spec, command } => {
@@ -228,16 +250,24 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
             let mut signals = Signals::catch()?;
             let registration = match register().await {
                 Err(error) if is_outage(&error) => {
-                    err!("warning: {error}; the command starts, and is registered as soon as a server responds");
+                    err!(
+                        "warning: {error}; the command starts, and is registered as soon as a server responds"
+                    );
                     None
                 }
-                registration => Some(registration.map_err(|error| service_failure(&service, error))?),
+                registration => {
+                    Some(registration.map_err(|error| service_failure(&service, error))?)
+                }
             };
             // Check for a signal only after the response. Otherwise, the instance could be
             // registered and never removed.
             if let Err(stopped) = signals.or_terminate(std::future::ready(())).await {
                 if let Some(registration) = registration {
-                    let _ = timeout(common.scale_timeout(RELEASE_TIMEOUT), spawn_deregister(registration)).await;
+                    let _ = timeout(
+                        common.scale_timeout(RELEASE_TIMEOUT),
+                        spawn_deregister(registration),
+                    )
+                    .await;
                 }
                 return Err(stopped);
             }
@@ -246,7 +276,9 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
                 .env("TENURE_INSTANCE", &instance);
             let (token, issuer) = supervise::Grant::Instance.variables();
             let command = match &registration {
-                Some(registration) => command.token(supervise::Grant::Instance, registration.token(), &client),
+                Some(registration) => {
+                    command.token(supervise::Grant::Instance, registration.token(), &client)
+                }
                 // Clear the token environment variables, so that the command does not inherit the
                 // token of an outer `service run`.
                 None => command.env(token, "").env(issuer, ""),
@@ -261,19 +293,32 @@ async fn delete(client: &Client, service: &str, instance: Option<String>) -> Com
     let instances = match instance {
         Some(instance) => vec![instance],
         None => {
-            let request = v1::ServiceGetRequest { service: service.to_owned(), all: true, ..Default::default() };
+            let request = v1::ServiceGetRequest {
+                service: service.to_owned(),
+                all: true,
+                ..Default::default()
+            };
             let found = client.read(request).await?;
             // Turn off the mass-failure guard (`tenure service guard`), which would keep the
             // service listed even without instances.
             if found.guard_percent > 0 {
-                client.change(v1::ServiceGuardRequest { service: service.to_owned(), ..Default::default() }).await?;
+                client
+                    .change(v1::ServiceGuardRequest {
+                        service: service.to_owned(),
+                        ..Default::default()
+                    })
+                    .await?;
                 existed = true;
             }
             found.instances.into_iter().map(|it| it.instance).collect()
         }
     };
     for instance in instances {
-        let request = v1::ServiceDeregisterRequest { service: service.to_owned(), instance, ..Default::default() };
+        let request = v1::ServiceDeregisterRequest {
+            service: service.to_owned(),
+            instance,
+            ..Default::default()
+        };
         existed |= client.change(request).await?.deregistered;
     }
     show::<v1::ServiceDeregisterReply>(service, || print_deleted(existed))
@@ -282,9 +327,15 @@ async fn delete(client: &Client, service: &str, instance: Option<String>) -> Com
 /// Converts a client error, with a hint if the instance is registered by another owner.
 fn service_failure(service: &str, error: Error) -> Failure {
     let hint = match error.code() {
-        Some(Code::Held) => "choose another --instance, or replace the other one with --replace TOKEN".to_owned(),
+        Some(Code::Held) => {
+            "choose another --instance, or replace the other one with --replace TOKEN".to_owned()
+        }
         Some(Code::Fenced) => {
-            format!("`{} service get {} --all` shows the current registration", command_prefix(), quoted(service))
+            format!(
+                "`{} service get {} --all` shows the current registration",
+                command_prefix(),
+                quoted(service)
+            )
         }
         _ => return error.into(),
     };
@@ -306,7 +357,8 @@ impl InstanceFilter {
 
 impl InstanceArgs {
     fn check(&self) -> Option<ServiceCheck> {
-        let check = self.http.as_ref().map(ServiceCheck::http).or_else(|| self.tcp.then(ServiceCheck::tcp));
+        let check =
+            self.http.as_ref().map(ServiceCheck::http).or_else(|| self.tcp.then(ServiceCheck::tcp));
         let check = check.or_else(|| self.grpc.as_ref().map(ServiceCheck::grpc))?;
         let check = check
             .with(self.check_port, ServiceCheck::port)
@@ -322,7 +374,8 @@ impl InstanceArgs {
 
     fn describe<'a>(&self, register: RegisterInstance<'a>) -> RegisterInstance<'a> {
         let register = register.with(&self.tags, |it, tag| it.tag(tag));
-        let register = register.with(&self.meta, |it, (name, value)| it.meta(name, value)).weight(self.weight);
+        let register =
+            register.with(&self.meta, |it, (name, value)| it.meta(name, value)).weight(self.weight);
         let register = register.deregister_critical_after(self.deregister_after);
         register.set_if(self.replace > 0, |it| it.replace(self.replace))
     }
@@ -340,7 +393,9 @@ async fn watch(registry: &Registry, filter: &InstanceFilter) -> CommandResult {
             // Machine-readable formats print a complete response, so query the service again.
             open_with_retries(|| filter.find(registry)).await?;
         }
-        show_change(&filter.service, take_response::<v1::ServiceGetReply>, || print_instances(&cache.now()))?;
+        show_change(&filter.service, take_response::<v1::ServiceGetReply>, || {
+            print_instances(&cache.now())
+        })?;
         cache.changed().await;
         if output_format() == OutputFormat::Table {
             out!();
@@ -448,9 +503,14 @@ async fn replaced(registration: Option<&Registration>) {
 async fn warn_replaced(registry: &Registry, registration: &Registration) {
     let (service, instance) = (registration.service(), registration.instance());
     let found = registry.find(service).all().await.ok();
-    let other = found.and_then(|found| found.instances.into_iter().find(|one| one.instance == instance));
-    let by = other.map_or_else(String::new, |one| format!(": by host `{}`, at {}", one.host, one.authority()));
-    err!("warning: another process has registered instance `{instance}` of service `{service}`{by}");
+    let other =
+        found.and_then(|found| found.instances.into_iter().find(|one| one.instance == instance));
+    let by = other.map_or_else(String::new, |one| {
+        format!(": by host `{}`, at {}", one.host, one.authority())
+    });
+    err!(
+        "warning: another process has registered instance `{instance}` of service `{service}`{by}"
+    );
 }
 
 fn spawn_deregister(registration: Registration) -> tokio::task::JoinHandle<()> {

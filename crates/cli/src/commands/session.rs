@@ -52,7 +52,11 @@ pub(crate) async fn run(common: &CommonArgs, command: SessionCommand) -> Command
                 });
                 print_extra_table("KIND, NAME, TOKEN", owned);
                 if (session.owned.len() as u64) < session.owned_count {
-                    err!("note: {} of the {} objects that it owns are shown", session.owned.len(), session.owned_count);
+                    err!(
+                        "note: {} of the {} objects that it owns are shown",
+                        session.owned.len(),
+                        session.owned_count
+                    );
                 }
             })
         }
@@ -69,8 +73,9 @@ fn row(it: &v1::Session) -> Vec<String> {
     let host = it.metadata.get("host").map_or("", String::as_str);
     let kind = if it.lease { "etcd lease" } else { "session" };
     let [ttl, left, age] = [it.ttl_ms, it.remaining_ms, it.age_ms].map(format_duration_ms);
-    let [ttl, left] =
-        [ttl, left].map(|time| if it.ttl_ms >= tenure_machine::NEVER_EXPIRES_MS { "-".to_owned() } else { time });
+    let [ttl, left] = [ttl, left].map(|time| {
+        if it.ttl_ms >= tenure_machine::NEVER_EXPIRES_MS { "-".to_owned() } else { time }
+    });
     row![it.id, it.token, it.name, host, ttl, left, age, it.owned_count, kind]
 }
 

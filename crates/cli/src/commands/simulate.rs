@@ -69,7 +69,8 @@ pub(crate) fn run(args: SimulateArgs) -> CommandResult {
     let is_none = faults.is_empty();
     faults.retain(|fault| args.members > 1 || !fault.is_between_members());
     if faults.is_empty() && !is_none {
-        return Err(Failure::usage("a single member has no network to other members").hint("add --members 3"));
+        return Err(Failure::usage("a single member has no network to other members")
+            .hint("add --members 3"));
     }
     let repeat_command = command(seed, &args);
     let played = play(seed, args.members.into(), args.length.as_millis() as u64, &faults).map_err(|reason| {
@@ -80,9 +81,14 @@ pub(crate) fn run(args: SimulateArgs) -> CommandResult {
     let summary = summary(&args, &played, &repeat_command);
     if let Some(file) = &args.html {
         let title = format!("{} members, seed {seed}", args.members);
-        let page = tenure_tour::book::simulation_page(&title, &summary, &scene(args.members.into(), &played.timeline));
-        std::fs::write(file, page)
-            .map_err(|error| Failure::new(exit::FAILURE, format!("cannot write {}: {error}", file.display())))?;
+        let page = tenure_tour::book::simulation_page(
+            &title,
+            &summary,
+            &scene(args.members.into(), &played.timeline),
+        );
+        std::fs::write(file, page).map_err(|error| {
+            Failure::new(exit::FAILURE, format!("cannot write {}: {error}", file.display()))
+        })?;
     }
     show_document(seed, document(seed, &args, &played), || {
         for TimelineEvent { at_us, subject, event_kind } in &played.timeline {
@@ -95,8 +101,11 @@ pub(crate) fn run(args: SimulateArgs) -> CommandResult {
 
 /// The command that repeats this run.
 fn command(seed: u64, args: &SimulateArgs) -> String {
-    let name = |fault: &Option<Fault>| FAULTS.iter().find(|(.., it)| it == fault).map_or("", |(name, ..)| name);
-    let faults: String = args.faults.iter().map(|fault| format!(" --fault {}", name(fault))).collect();
+    let name = |fault: &Option<Fault>| {
+        FAULTS.iter().find(|(.., it)| it == fault).map_or("", |(name, ..)| name)
+    };
+    let faults: String =
+        args.faults.iter().map(|fault| format!(" --fault {}", name(fault))).collect();
     let length = match args.length.as_millis() as u64 {
         ms if ms % 1_000 == 0 => format!("{}s", ms / 1_000),
         ms => format!("{ms}ms"),
@@ -112,7 +121,8 @@ fn summary(args: &SimulateArgs, played: &RunReport, repeat_command: &str) -> Vec
             calls.completed, calls.refused, calls.unknown
         ),
         "No acknowledged write was lost, and no term had two leaders.".to_owned(),
-        "A leader that is cut off may still believe that it leads, but it can confirm no write.".to_owned(),
+        "A leader that is cut off may still believe that it leads, but it can confirm no write."
+            .to_owned(),
         format!(
             "The faults ended after {}. {} later every member served.",
             format_duration(args.length),
@@ -142,7 +152,8 @@ fn scene(members: usize, moments: &[TimelineEvent]) -> Scene {
     }
     let mut leads = vec![false; members];
     for TimelineEvent { at_us, subject, event_kind } in moments {
-        let lane = scene.lane(&if *subject == Subject::All { Subject::Network } else { *subject }.to_string());
+        let lane = scene
+            .lane(&if *subject == Subject::All { Subject::Network } else { *subject }.to_string());
         let (kind, tone) = match event_kind {
             EventKind::Leads { .. } => (Kind::State, Tone::Held),
             // A leader that resumes after a pause still believes that it leads, until another
@@ -153,9 +164,10 @@ fn scene(members: usize, moments: &[TimelineEvent]) -> Scene {
             | EventKind::StepsDown
             | EventKind::NetworkRestored
             | EventKind::Heals => (Kind::Idle, Tone::Plain),
-            EventKind::Crashes | EventKind::LosesPower | EventKind::Stops(_) | EventKind::Freezes => {
-                (Kind::State, Tone::Over)
-            }
+            EventKind::Crashes
+            | EventKind::LosesPower
+            | EventKind::Stops(_)
+            | EventKind::Freezes => (Kind::State, Tone::Over),
             EventKind::CutOff(_) | EventKind::Slow | EventKind::Lossy | EventKind::NotServed => {
                 (Kind::State, Tone::Waiting)
             }
@@ -164,7 +176,10 @@ fn scene(members: usize, moments: &[TimelineEvent]) -> Scene {
                 (Kind::Mark { to: None }, Tone::Plain)
             }
         };
-        if lane < members && matches!(kind, Kind::State | Kind::Idle) && *event_kind != EventKind::Freezes {
+        if lane < members
+            && matches!(kind, Kind::State | Kind::Idle)
+            && *event_kind != EventKind::Freezes
+        {
             leads[lane] = tone == Tone::Held;
         }
         let text = match event_kind {

@@ -20,7 +20,8 @@ use tenure_machine::{JOB_STATES, Machine, MemberRole};
 use tenure_migrate::import;
 use tenure_replica::ProblemKind;
 use tenure_runtime::backup::{
-    self, Backup, BackupError, OpenBackup, RecordSource, RestoreConfig, RestoreError, RestoredMember,
+    self, Backup, BackupError, OpenBackup, RecordSource, RestoreConfig, RestoreError,
+    RestoredMember,
 };
 use tenure_wire::etcd::etcdserverpb::{
     AuthenticateRequest, AuthenticateResponse, MemberListRequest, SnapshotRequest, StatusRequest,
@@ -81,7 +82,9 @@ pub(crate) async fn run(common: &CommonArgs, command: FileCommand) -> CommandRes
             delete_older(&directory, &names, &file, count as usize - 1)?;
             Ok(saved)
         }
-        FileCommand::Save { file, stale, format, rotate: None } => save(common, &file, stale, format).await,
+        FileCommand::Save { file, stale, format, rotate: None } => {
+            save(common, &file, stale, format).await
+        }
         FileCommand::Inspect { file } => show(&file, &read(&file)?.backup),
     }
 }
@@ -99,13 +102,15 @@ async fn rotation_pattern(common: &CommonArgs, format: Format) -> Result<String,
 /// Deletes old backups, keeping `new` and the `others` most recent other files. `new` is always
 /// kept, because its name may sort oldest if the clock was set back.
 fn delete_older(directory: &Path, names: &str, new: &Path, others: usize) -> Result<(), Failure> {
-    let wrong = |path: &Path, error| Failure::new(exit::FAILURE, format!("{}: {error}", path.display()));
+    let wrong =
+        |path: &Path, error| Failure::new(exit::FAILURE, format!("{}: {error}", path.display()));
     let files = std::fs::read_dir(directory).map_err(|error| wrong(directory, error))?;
     let is_by_time = |path: &PathBuf| {
         let name = path.file_name().and_then(|name| name.to_str());
         path != new && name.is_some_and(|name| jiff::civil::DateTime::strptime(names, name).is_ok())
     };
-    let mut old: Vec<PathBuf> = files.filter_map(|file| Some(file.ok()?.path())).filter(is_by_time).collect();
+    let mut old: Vec<PathBuf> =
+        files.filter_map(|file| Some(file.ok()?.path())).filter(is_by_time).collect();
     old.sort_unstable_by(|a, b| b.cmp(a));
     old.iter().skip(others).try_for_each(|file| match std::fs::remove_file(file) {
         // Another machine that backs up this cluster has already deleted the file.
@@ -115,10 +120,13 @@ fn delete_older(directory: &Path, names: &str, new: &Path, others: usize) -> Res
 }
 
 async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> CommandResult {
-    let unwritable = |error| Failure::new(exit::FAILURE, format!("{} cannot be written: {error}", file.display()));
+    let unwritable = |error| {
+        Failure::new(exit::FAILURE, format!("{} cannot be written: {error}", file.display()))
+    };
     let (new, bytes) = match format {
         Format::Tenure => {
-            let (auth_token, (remote, channel)) = (common.credentials().await?, common.connect(CHUNK_TIMEOUT).await?);
+            let (auth_token, (remote, channel)) =
+                (common.credentials().await?, common.connect(CHUNK_TIMEOUT).await?);
             let mut new = NewFile::create(file).map_err(unwritable)?;
             let bytes = fetch(channel.clone(), &auth_token, &mut new, stale, unwritable).await;
             let bytes = bytes.map_err(|failure| explain_tls_failure(&remote, failure))?;
@@ -132,7 +140,12 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
                 // etcd's snapshot call returns whatever the member has. A linearizable read makes
                 // it catch up first, and this one needs no permission on any key.
                 let (channel, auth_token) = connected.clone();
-                with_timeout(grpc::call(channel, &auth_token, MemberListRequest { linearizable: true })).await?;
+                with_timeout(grpc::call(
+                    channel,
+                    &auth_token,
+                    MemberListRequest { linearizable: true },
+                ))
+                .await?;
             }
             let mut new = NewFile::create(file).map_err(unwritable)?;
             let bytes = fetch_for_etcd(connected.clone(), &mut new, unwritable, |_, _| ()).await?;
@@ -144,7 +157,8 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
         (Some(written), Format::Tenure) => Some(read(written)?.backup),
         (Some(written), Format::Etcd) => {
             let mut written = std::fs::File::open(written).map_err(unwritable)?;
-            import::check(&mut written, file).map_err(|error| Failure::new(exit::DAMAGED, error.to_string()))?;
+            import::check(&mut written, file)
+                .map_err(|error| Failure::new(exit::DAMAGED, error.to_string()))?;
             None
         }
         (None, _) => None,
@@ -153,7 +167,8 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
     match backup {
         Some(backup) => show(file, &backup),
         None if format == Format::Etcd && file.as_os_str() != "-" => {
-            let document = json!({ "file": file.display().to_string(), "bytes": bytes.to_string() });
+            let document =
+                json!({ "file": file.display().to_string(), "bytes": bytes.to_string() });
             show_document(file.display(), document, || {
                 out!("saved {bytes} bytes into {}, for `etcdutl snapshot restore`", file.display());
             })
@@ -173,7 +188,9 @@ async fn warn_if_states_differ((channel, auth_token): (Channel, AuthToken)) {
         && status.alarms.iter().any(|alarm| alarm == ProblemKind::StatesDiffer.name())
     {
         let name = status.name;
-        err!("warning: this is the state of `{name}`, which differs from that of other members and may be damaged");
+        err!(
+            "warning: this is the state of `{name}`, which differs from that of other members and may be damaged"
+        );
         err!("hint: keep your older backups, and see `tenure status`");
     }
 }
@@ -181,20 +198,24 @@ async fn warn_if_states_differ((channel, auth_token): (Channel, AuthToken)) {
 /// Connects and logs in through the etcd API, which has its own login mechanism.
 pub(crate) async fn connect_to_etcd(common: &CommonArgs) -> Result<(Channel, AuthToken), Failure> {
     let (_, channel) = common.connect(CHUNK_TIMEOUT).await?;
-    let Some(name) = common.identity.user.clone().filter(|_| common.identity.token.is_none()) else {
+    let Some(name) = common.identity.user.clone().filter(|_| common.identity.token.is_none())
+    else {
         return Ok((channel, common.credentials().await?));
     };
     let password = common.identity.password(&name)?;
     match grpc::call(channel.clone(), &None, AuthenticateRequest { name, password }).await {
         Ok(AuthenticateResponse { token, .. }) => {
-            let mut auth_token: AsciiMetadataValue =
-                token.parse().map_err(|_| Failure::new(exit::FAILURE, "the server sent no usable token"))?;
+            let mut auth_token: AsciiMetadataValue = token
+                .parse()
+                .map_err(|_| Failure::new(exit::FAILURE, "the server sent no usable token"))?;
             auth_token.set_sensitive(true);
             Ok((channel, Some(auth_token)))
         }
         // The server has authentication disabled, so no token is needed.
         Err(status) if status.code() == Code::FailedPrecondition => Ok((channel, None)),
-        Err(status) if status.code() == Code::InvalidArgument => Err(Failure::new(exit::DENIED, status.message())),
+        Err(status) if status.code() == Code::InvalidArgument => {
+            Err(Failure::new(exit::DENIED, status.message()))
+        }
         Err(status) => Err(status_failure(&status)),
     }
 }
@@ -216,7 +237,8 @@ pub(crate) async fn fetch_for_etcd(
     }
     // A complete etcd snapshot consists of whole database pages followed by a 32-byte hash.
     if received % 512 != 32 {
-        let reason = format!("the snapshot ended after {received} bytes, before the hash that ends it");
+        let reason =
+            format!("the snapshot ended after {received} bytes, before the hash that ends it");
         return Err(Failure::new(exit::UNAVAILABLE, reason));
     }
     Ok(received)
@@ -229,7 +251,8 @@ async fn fetch(
     stale: bool,
     unwritable: impl Fn(std::io::Error) -> Failure,
 ) -> Result<u64, Failure> {
-    let mut chunks = with_timeout(grpc::stream(channel, auth_token, SnapshotSaveRequest { stale })).await?;
+    let mut chunks =
+        with_timeout(grpc::stream(channel, auth_token, SnapshotSaveRequest { stale })).await?;
     let (mut total, mut received) = (None, 0);
     while let Some(chunk) = with_timeout(chunks.message()).await? {
         total = Some(chunk.total_bytes);
@@ -243,10 +266,15 @@ async fn fetch(
     Ok(received)
 }
 
-pub(crate) async fn with_timeout<T>(work: impl Future<Output = Result<T, tonic::Status>>) -> Result<T, Failure> {
+pub(crate) async fn with_timeout<T>(
+    work: impl Future<Output = Result<T, tonic::Status>>,
+) -> Result<T, Failure> {
     match tokio::time::timeout(CHUNK_TIMEOUT, work).await {
         Ok(response) => response.map_err(|status| status_failure(&status)),
-        Err(_) => Err(Failure::new(exit::UNAVAILABLE, format!("no response for {} s", CHUNK_TIMEOUT.as_secs()))),
+        Err(_) => Err(Failure::new(
+            exit::UNAVAILABLE,
+            format!("no response for {} s", CHUNK_TIMEOUT.as_secs()),
+        )),
     }
 }
 
@@ -259,9 +287,15 @@ fn status_failure(status: &tonic::Status) -> Failure {
         return Failure::new(exit::DENIED, "this cluster requires a login: specify a user")
             .hint("--user root asks for the password of root, and --password-file FILE reads it from a file");
     }
-    let unavailable = matches!(status.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded);
-    let failure = Failure::new(if unavailable { exit::UNAVAILABLE } else { exit::FAILURE }, status.message());
-    if unavailable { failure.hint("--stale saves the state of this member without a majority") } else { failure }
+    let unavailable =
+        matches!(status.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded);
+    let failure =
+        Failure::new(if unavailable { exit::UNAVAILABLE } else { exit::FAILURE }, status.message());
+    if unavailable {
+        failure.hint("--stale saves the state of this member without a majority")
+    } else {
+        failure
+    }
 }
 
 fn read(file: &Path) -> Result<OpenBackup, Failure> {
@@ -280,12 +314,15 @@ fn warn_of_lost_results(count: usize) {
 
 pub(crate) fn backup_failure(error: &BackupError) -> Failure {
     match error {
-        BackupError::Damaged { .. } => {
-            Failure::new(exit::DAMAGED, error.to_string()).hint("use another backup: a damaged one cannot be restored")
-        }
+        BackupError::Damaged { .. } => Failure::new(exit::DAMAGED, error.to_string())
+            .hint("use another backup: a damaged one cannot be restored"),
         BackupError::OtherFormat { .. } => Failure::new(exit::DAMAGED, error.to_string()),
-        BackupError::Refused { .. } | BackupError::NotEmpty { .. } => Failure::usage(error.to_string()),
-        BackupError::Unreadable { .. } | BackupError::Directory(_) => Failure::new(exit::FAILURE, error.to_string()),
+        BackupError::Refused { .. } | BackupError::NotEmpty { .. } => {
+            Failure::usage(error.to_string())
+        }
+        BackupError::Unreadable { .. } | BackupError::Directory(_) => {
+            Failure::new(exit::FAILURE, error.to_string())
+        }
     }
 }
 
@@ -311,7 +348,11 @@ fn jobs(machine: &Machine) -> String {
     let counts = machine.job_counts().states;
     let states = counts.iter().zip(JOB_STATES).filter(|(count, _)| **count > 0);
     let states: Vec<_> = states.map(|(count, state)| format!("{count} {state}")).collect();
-    if states.is_empty() { "0".to_owned() } else { format!("{} ({})", counts.iter().sum::<u64>(), states.join(", ")) }
+    if states.is_empty() {
+        "0".to_owned()
+    } else {
+        format!("{} ({})", counts.iter().sum::<u64>(), states.join(", "))
+    }
 }
 
 /// Follows the number of records in a backup.
@@ -319,24 +360,34 @@ fn stored_records(machine: &Machine) -> String {
     if !machine.has_store() {
         return String::new();
     }
-    format!(", and {} old ones in the record store, which need the database's own backup", machine.stored_records().0)
+    format!(
+        ", and {} old ones in the record store, which need the database's own backup",
+        machine.stored_records().0
+    )
 }
 
 /// What a state contains, for people.
 pub(crate) fn contents(machine: &Machine) -> Vec<(&'static str, String)> {
     let (counts, position) = (machine.counts(), machine.position());
     let members = machine.members().filter(|member| member.is_live());
-    let members: Vec<_> = members.map(|it| format!("{} ({:016x}, {})", it.name, it.id.0, it.peer)).collect();
+    let members: Vec<_> =
+        members.map(|it| format!("{} ({:016x}, {})", it.name, it.id.0, it.peer)).collect();
     vec![
         ("time", format!("{} (the last log entry)", format_timestamp(machine.wall().0.0))),
         ("revision", format!("{} (compacted up to {})", machine.revision(), machine.compacted())),
         ("log", format!("entry {} of term {}", position.index, position.term)),
         ("cluster", format!("{:016x}", machine.cluster())),
         ("issuer", hex(&machine.issuer())),
-        ("records", format!("{} idempotency records{}", machine.record_count(), stored_records(machine))),
+        (
+            "records",
+            format!("{} idempotency records{}", machine.record_count(), stored_records(machine)),
+        ),
         ("jobs", jobs(machine)),
         ("keys", format!("{} in {} versions", counts.keys, counts.revisions_kept)),
-        ("Consul", format!("{} keys, {} services", machine.consul_counts().0, machine.consul_counts().1)),
+        (
+            "Consul",
+            format!("{} keys, {} services", machine.consul_counts().0, machine.consul_counts().1),
+        ),
         ("znodes", machine.znode_count().to_string()),
         ("sessions", counts.sessions.to_string()),
         ("locks", format!("{} held, {} waiting", counts.locks_held, counts.lock_waiters)),
@@ -350,16 +401,24 @@ fn show(file: &Path, backup: &Backup) -> CommandResult {
         json!({ "id": member.id.0.to_string(), "name": member.name, "peer": member.peer, "voter": is_voter })
     });
     let mut document = contents_document(&backup.machine);
-    (document["file"], document["bytes"]) = (file.display().to_string().into(), backup.bytes.to_string().into());
+    (document["file"], document["bytes"]) =
+        (file.display().to_string().into(), backup.bytes.to_string().into());
     (document["sha256"], document["members"]) = (hex(&backup.digest).into(), members.collect());
-    let head = vec![("file", format!("{}, {} bytes", file.display(), backup.bytes)), ("sha256", hex(&backup.digest))];
-    show_document(file.display(), document, || print_fields(&[head, contents(&backup.machine)].concat()))
+    let head = vec![
+        ("file", format!("{}, {} bytes", file.display(), backup.bytes)),
+        ("sha256", hex(&backup.digest)),
+    ];
+    show_document(file.display(), document, || {
+        print_fields(&[head, contents(&backup.machine)].concat())
+    })
 }
 
 /// When the file was written, in ms since 1970.
 fn modified_ms(file: &Path) -> u64 {
     let written = std::fs::metadata(file).and_then(|metadata| metadata.modified()).ok();
-    written.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok()).map_or(0, |it| it.as_millis() as u64)
+    written
+        .and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok())
+        .map_or(0, |it| it.as_millis() as u64)
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
@@ -429,7 +488,11 @@ impl NewMemberArgs {
             DEFAULT_TOKEN => String::new(),
             token => format!(" --cluster-token {}", quoted(token)),
         };
-        format!("tenure serve --name {} --data-dir {}{token}", quoted(name), quoted(&data_dir.display().to_string()))
+        format!(
+            "tenure serve --name {} --data-dir {}{token}",
+            quoted(name),
+            quoted(&data_dir.display().to_string())
+        )
     }
 
     /// Prints the commands that start the member and grow its cluster.
@@ -442,30 +505,46 @@ impl NewMemberArgs {
     /// each voter in the backup, by name.
     fn print_restored_steps(&self, voters: u32, old_members: &BTreeMap<String, String>) {
         // A copy that has once run alone ignores the list, so only one of the two ways is offered.
-        if voters > 1 && old_members.len() == voters as usize && old_members.contains_key(&self.name) {
-            let list: Vec<String> = old_members.iter().map(|(name, peer)| format!("{name}={peer}")).collect();
-            out!("now start all members with their usual commands. The others may be restored too, or empty");
+        if voters > 1
+            && old_members.len() == voters as usize
+            && old_members.contains_key(&self.name)
+        {
+            let list: Vec<String> =
+                old_members.iter().map(|(name, peer)| format!("{name}={peer}")).collect();
+            out!(
+                "now start all members with their usual commands. The others may be restored too, or empty"
+            );
             out!(
                 "each needs the same secret and list instead of --join, such as --cluster {}",
                 quoted(&list.join(","))
             );
-            out!("`tenure etcd`, `tenure zookeeper` and `consul agent` need only their usual settings");
+            out!(
+                "`tenure etcd`, `tenure zookeeper` and `consul agent` need only their usual settings"
+            );
             return;
         }
 
         if voters > 1 {
-            out!("start all members with one --cluster that lists this name, the others restored or empty");
-            out!("or, without any --cluster, start only this copy. It accepts writes once there are {voters} voters:");
+            out!(
+                "start all members with one --cluster that lists this name, the others restored or empty"
+            );
+            out!(
+                "or, without any --cluster, start only this copy. It accepts writes once there are {voters} voters:"
+            );
         }
         self.print_next_steps();
-        out!("add the old members' flags for ports, TLS and limits, but neither --cluster nor --join");
+        out!(
+            "add the old members' flags for ports, TLS and limits, but neither --cluster nor --join"
+        );
     }
 }
 
 /// The state in a file from `etcdctl snapshot save`, or `None` for any other file.
 fn read_of_etcd(path: &Path) -> Result<Option<Machine>, Failure> {
     // A pipe can be read only once.
-    let Some(Ok(mut file)) = path.is_file().then(|| std::fs::File::open(path)) else { return Ok(None) };
+    let Some(Ok(mut file)) = path.is_file().then(|| std::fs::File::open(path)) else {
+        return Ok(None);
+    };
     if import::check(&mut file, path).is_err() {
         return Ok(None);
     }
@@ -483,8 +562,11 @@ async fn read_source(
     if let Some(url) = args.file.to_str().filter(|location| continuous::is_store(location)) {
         // Replaying may take long.
         backup::check_empty(&config.data_dir).map_err(restore_failure)?;
-        let intent =
-            Intent { until: args.until.unwrap_or(Until::End), replaces: args.replace, accepts_loss: args.accept_loss };
+        let intent = Intent {
+            until: args.until.unwrap_or(Until::End),
+            replaces: args.replace,
+            accepts_loss: args.accept_loss,
+        };
         let read = continuous::read(url, &args.source, intent, &config.data_dir).await?;
         (config.newest_ms, config.newest_revision) = (read.newest_ms, read.newest_revision);
         let (records, lost) = read.state.records()?;
@@ -497,7 +579,9 @@ async fn read_source(
     let Some(machine) = read_of_etcd(&args.file)? else {
         return read(&args.file).map(|open| (open.backup.machine, Some(open.records)));
     };
-    err!("warning: a snapshot in etcd's format has only etcd's keys, leases and users, and the cluster gets new ids");
+    err!(
+        "warning: a snapshot in etcd's format has only etcd's keys, leases and users, and the cluster gets new ids"
+    );
     config.newest_ms = modified_ms(&args.file);
     Ok((machine, None))
 }
@@ -516,22 +600,28 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
     };
     let (machine, records) = read_source(&args, &mut config).await?;
     config.voters = args.members.unwrap_or_else(|| machine.voters_to_restore());
-    let (record_count, stored, jobs) = (machine.record_count(), stored_records(&machine), jobs(&machine));
-    let members: Vec<String> = machine.members().filter(|it| it.is_live()).map(|it| it.name.to_string()).collect();
-    let has_services =
-        |member: &&String| machine.on_node::<CatalogService>(member).any(|it| &*it.spec.id != MEMBERS_SERVICE);
+    let (record_count, stored, jobs) =
+        (machine.record_count(), stored_records(&machine), jobs(&machine));
+    let members: Vec<String> =
+        machine.members().filter(|it| it.is_live()).map(|it| it.name.to_string()).collect();
+    let has_services = |member: &&String| {
+        machine.on_node::<CatalogService>(member).any(|it| &*it.spec.id != MEMBERS_SERVICE)
+    };
     for member in members.iter().filter(|member| *member != name).filter(has_services) {
         err!(
             "warning: Consul services are registered at member `{member}`: they stay critical until a member has that name"
         );
     }
     // A clone must not be given the addresses of the original.
-    let old_voters = machine.members().filter(|member| args.replace && member.role == MemberRole::Voter);
-    let old_voters = old_voters.map(|member| (member.name.to_string(), member.peer.to_string())).collect();
+    let old_voters =
+        machine.members().filter(|member| args.replace && member.role == MemberRole::Voter);
+    let old_voters =
+        old_voters.map(|member| (member.name.to_string(), member.peer.to_string())).collect();
 
     let made = backup::restore(machine, records, &config).map_err(restore_failure)?;
     let (file, directory, issuer) = (args.file.display(), data_dir.display(), hex(&made.issuer));
-    let (lost_from, lost_until) = (made.lost_from_ms.map(format_timestamp), format_timestamp(made.lost_until_ms));
+    let (lost_from, lost_until) =
+        (made.lost_from_ms.map(format_timestamp), format_timestamp(made.lost_until_ms));
     let document = json!({
         "file": file.to_string(), "data_dir": directory.to_string(), "name": name,
         "backup_revision": made.backup_revision.0.to_string(), "revision": made.revision.0.to_string(),
@@ -557,12 +647,16 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
         let lost_from = lost_from.as_deref().unwrap_or("the backup");
         if args.replace {
             out!("lost: every change after {lost_from}, until now ({lost_until})");
-            out!("work from that period can run again: jobs, scheduled ticks, and requests with an idempotency key");
+            out!(
+                "work from that period can run again: jobs, scheduled ticks, and requests with an idempotency key"
+            );
             out!(
                 "for a day, clients and gates ask `settle` first. Without one, check providers without keys for that period"
             );
         } else {
-            out!("this copy lacks every change after {lost_from}: connect no workers or gates to it");
+            out!(
+                "this copy lacks every change after {lost_from}: connect no workers or gates to it"
+            );
         }
         out!(
             "all sessions and leases have ended ({} in the backup): a client learns that at its first contact, and until \

@@ -57,13 +57,15 @@ pub(crate) async fn run(common: &CommonArgs, checks_health: bool) -> CommandResu
     add_other_clusters(&mut all);
     let view = best_view(&all);
     let documents = all.iter().map(document).collect::<Result<Vec<_>, Failure>>()?;
-    let exit_code = show_all("name", &documents, || view.into_iter().for_each(|view| print(view, &all)))?;
+    let exit_code =
+        show_all("name", &documents, || view.into_iter().for_each(|view| print(view, &all)))?;
     let Some(view) = view else {
         if let Some(denial) = all.iter().find_map(|probe| probe.denial.clone()) {
             return Err(denial.into());
         }
-        let reason =
-            all.iter().filter_map(|it| it.response.as_ref().err().map(|reason| format!("{}: {reason}", it.endpoint)));
+        let reason = all.iter().filter_map(|it| {
+            it.response.as_ref().err().map(|reason| format!("{}: {reason}", it.endpoint))
+        });
         return Err(unreachable_failure(&reason.collect::<Vec<_>>()));
     };
     if !checks_health {
@@ -89,12 +91,15 @@ async fn probe_cluster(common: &CommonArgs, access: &Credentials) -> Vec<Probe> 
             .collect();
         // An endpoint that did not respond may be the address of a known member.
         for (url, name) in &others {
-            let probe = all
-                .iter_mut()
-                .find(|probe| probe.response.is_err() && without_scheme(&probe.endpoint) == without_scheme(url));
+            let probe = all.iter_mut().find(|probe| {
+                probe.response.is_err() && without_scheme(&probe.endpoint) == without_scheme(url)
+            });
             probe.into_iter().for_each(|probe| probe.name.clone_from(name));
         }
-        let others = others.into_iter().filter(|(_, name)| all.iter().all(|probe| probe.name != *name)).collect();
+        let others = others
+            .into_iter()
+            .filter(|(_, name)| all.iter().all(|probe| probe.name != *name))
+            .collect();
         all.extend(probe_all(others, access, common.command_timeout.min(OTHERS_TIMEOUT)).await);
     }
     all
@@ -106,9 +111,11 @@ fn problems(view: &StatusGetReply) -> impl Iterator<Item = &v1::HealthProblem> {
 
 /// Whether a member responds, but does not count.
 fn may_be_settling(all: &[Probe]) -> bool {
-    let kinds = [ProblemKind::Down, ProblemKind::Behind, ProblemKind::Partitioned].map(ProblemKind::name);
+    let kinds =
+        [ProblemKind::Down, ProblemKind::Behind, ProblemKind::Partitioned].map(ProblemKind::name);
     let is_pending = |problem: &v1::HealthProblem| {
-        kinds.contains(&problem.kind.as_str()) && responses(all).any(|response| response.name == problem.member)
+        kinds.contains(&problem.kind.as_str())
+            && responses(all).any(|response| response.name == problem.member)
     };
     best_view(all).is_some_and(|view| view.has_majority && problems(view).any(is_pending))
 }
@@ -116,12 +123,14 @@ fn may_be_settling(all: &[Probe]) -> bool {
 /// Whether a member belongs to another cluster than `view`. That happens after a restore, or if it
 /// was started on an empty directory without `--join`. It may even have the same member id.
 fn is_other_cluster(response: &StatusGetReply, view: &StatusGetReply) -> bool {
-    response.cluster_id != 0 && (response.cluster_id, response.restored_at) != (view.cluster_id, view.restored_at)
+    response.cluster_id != 0
+        && (response.cluster_id, response.restored_at) != (view.cluster_id, view.restored_at)
 }
 
 /// Whether the member's cluster has not begun to accept writes.
 fn is_waiting(response: &StatusGetReply) -> bool {
-    let kinds = [ProblemKind::AwaitingMembers, ProblemKind::OldCluster, ProblemKind::FirstStart].map(ProblemKind::name);
+    let kinds = [ProblemKind::AwaitingMembers, ProblemKind::OldCluster, ProblemKind::FirstStart]
+        .map(ProblemKind::name);
     response.alarms.iter().any(|alarm| kinds.contains(&alarm.as_str()))
 }
 
@@ -143,7 +152,8 @@ fn describe_other(other: &StatusGetReply, view: &StatusGetReply) -> &'static str
 fn add_other_clusters(all: &mut [Probe]) {
     let Some(view) = best_view(all) else { return };
     let problem = |probe: &Probe| {
-        let other = probe.response.as_ref().ok().filter(|response| is_other_cluster(response, view))?;
+        let other =
+            probe.response.as_ref().ok().filter(|response| is_other_cluster(response, view))?;
         Some(v1::HealthProblem {
             kind: OTHER_CLUSTER.to_owned(),
             level: HealthLevel::Degraded.name().to_owned(),
@@ -156,7 +166,11 @@ fn add_other_clusters(all: &mut [Probe]) {
         return;
     }
     for health in all.iter_mut().filter_map(|probe| probe.response.as_mut().ok()?.health.as_mut()) {
-        let rest = if health.problems.is_empty() { String::new() } else { format!("; {}", health.summary) };
+        let rest = if health.problems.is_empty() {
+            String::new()
+        } else {
+            format!("; {}", health.summary)
+        };
         health.summary = format!("DANGER: the endpoints belong to different clusters{rest}");
         if health.level != HealthLevel::Unavailable.name() {
             HealthLevel::Degraded.name().clone_into(&mut health.level);
@@ -168,9 +182,14 @@ fn add_other_clusters(all: &mut [Probe]) {
 /// The TLS options and the login for all endpoints.
 type Credentials = (Option<TlsOptions>, AuthToken);
 
-async fn probe_all(endpoints: Vec<(String, String)>, access: &Credentials, timeout: Duration) -> Vec<Probe> {
-    let probes =
-        endpoints.into_iter().map(|(endpoint, name)| tokio::spawn(probe_one(endpoint, name, access.clone(), timeout)));
+async fn probe_all(
+    endpoints: Vec<(String, String)>,
+    access: &Credentials,
+    timeout: Duration,
+) -> Vec<Probe> {
+    let probes = endpoints
+        .into_iter()
+        .map(|(endpoint, name)| tokio::spawn(probe_one(endpoint, name, access.clone(), timeout)));
     let mut all = Vec::new();
     for probe in probes.collect::<Vec<_>>() {
         all.extend(probe.await);
@@ -178,7 +197,12 @@ async fn probe_all(endpoints: Vec<(String, String)>, access: &Credentials, timeo
     all
 }
 
-async fn probe_one(endpoint: String, name: String, (tls, proof): Credentials, timeout: Duration) -> Probe {
+async fn probe_one(
+    endpoint: String,
+    name: String,
+    (tls, proof): Credentials,
+    timeout: Duration,
+) -> Probe {
     let mut denial = None;
     let response = match dial(&endpoint, tls.as_ref(), timeout, Duration::ZERO).await {
         Ok((remote, channel)) => {
@@ -206,27 +230,49 @@ fn responses(all: &[Probe]) -> impl Iterator<Item = &StatusGetReply> {
 fn best_view(all: &[Probe]) -> Option<&StatusGetReply> {
     let rank = |status: &&StatusGetReply| {
         let serves = status.has_majority && !is_waiting(status);
-        (serves, status.has_majority, status.leader == status.member_id, status.raft_term, status.applied_index)
+        (
+            serves,
+            status.has_majority,
+            status.leader == status.member_id,
+            status.raft_term,
+            status.applied_index,
+        )
     };
-    let given = all.iter().filter(|probe| probe.is_given).filter_map(|probe| probe.response.as_ref().ok());
+    let given =
+        all.iter().filter(|probe| probe.is_given).filter_map(|probe| probe.response.as_ref().ok());
     let asked = given.max_by_key(rank)?;
     responses(all).filter(|response| !is_other_cluster(response, asked)).max_by_key(rank)
 }
 
 fn print(view: &StatusGetReply, all: &[Probe]) {
     let is_other = |response: &StatusGetReply| is_other_cluster(response, view);
-    let response_of =
-        |member: &v1::Member| responses(all).find(|response| response.member_id == member.id && !is_other(response));
+    let response_of = |member: &v1::Member| {
+        responses(all).find(|response| response.member_id == member.id && !is_other(response))
+    };
     // A member that is running but cut off from the majority cannot serve clients.
     let serves = |response: &StatusGetReply| response.has_majority || !view.has_majority;
     let down = down_voters(view, |member| response_of(member).is_some_and(serves));
     out!("{}", summary_line(view));
     let StatusGetReply { revision, keys, sessions, locks, lock_waiters, .. } = view;
-    let counted = |(count, noun): (&u64, &str)| format!("{count} {noun}{}", if *count == 1 { "" } else { "s" });
-    let (consul, znodes) = (view.consul.clone().unwrap_or_default(), view.zookeeper.as_ref().map_or(0, |it| it.nodes));
-    let data = [(keys, "key"), (&consul.keys, "Consul key"), (&consul.services, "Consul service"), (&znodes, "znode")];
-    let data = data.into_iter().filter(|(count, noun)| **count > 0 || (*noun == "key" && consul.keys + znodes == 0));
-    let counts = data.chain([(sessions, "session"), (locks, "lock")]).map(counted).collect::<Vec<_>>().join(", ");
+    let counted = |(count, noun): (&u64, &str)| {
+        format!("{count} {noun}{}", if *count == 1 { "" } else { "s" })
+    };
+    let (consul, znodes) =
+        (view.consul.clone().unwrap_or_default(), view.zookeeper.as_ref().map_or(0, |it| it.nodes));
+    let data = [
+        (keys, "key"),
+        (&consul.keys, "Consul key"),
+        (&consul.services, "Consul service"),
+        (&znodes, "znode"),
+    ];
+    let data = data
+        .into_iter()
+        .filter(|(count, noun)| **count > 0 || (*noun == "key" && consul.keys + znodes == 0));
+    let counts = data
+        .chain([(sessions, "session"), (locks, "lock")])
+        .map(counted)
+        .collect::<Vec<_>>()
+        .join(", ");
     out!("revision {revision}, {counts} held, {lock_waiters} waiting");
     let mut members: Vec<&v1::Member> = view.members.iter().collect();
     members.sort_by(|a, b| a.name.cmp(&b.name));
@@ -235,11 +281,13 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
         members if members.iter().all(|member| member.encrypted) => ", peer TLS on",
         _ => ", peer TLS OFF",
     };
-    let release =
-        |member: &v1::Member| response_of(member).map_or(&member.version, |response| &response.version).clone();
+    let release = |member: &v1::Member| {
+        response_of(member).map_or(&member.version, |response| &response.version).clone()
+    };
     // List the members that run a different release, as happens during an upgrade.
     let differs = |member: &&&v1::Member| !["", &view.version].contains(&release(member).as_str());
-    let others = members.iter().filter(differs).map(|it| format!(" ({} has {})", it.name, release(it)));
+    let others =
+        members.iter().filter(differs).map(|it| format!(" ({} has {})", it.name, release(it)));
     let others = others.collect::<String>();
     out!("release {}{others}, cluster version {}{transport}", view.version, view.cluster_version);
     if !view.upgrade.is_empty() {
@@ -250,32 +298,54 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     }
     for backup in &view.backups {
         let ago = |ms: u64| format_duration_ms(view.unix_ms.saturating_sub(ms));
-        let progress =
-            match backup.lag_ms.map(|lag_ms| (format_duration_ms(lag_ms), ago(backup.stored_unix_ms + lag_ms))) {
-                Some((lag, reported)) => format!("{lag} behind, as of {reported} ago"),
-                None => "no progress reported".to_owned(),
-            };
-        let verified = Some(backup.verified_unix_ms).filter(|ms| *ms > 0).map(|ms| format!("verified {} ago", ago(ms)));
-        out!("backup {}: {progress}; {}", backup.name, verified.as_deref().unwrap_or("not verified yet"));
+        let progress = match backup
+            .lag_ms
+            .map(|lag_ms| (format_duration_ms(lag_ms), ago(backup.stored_unix_ms + lag_ms)))
+        {
+            Some((lag, reported)) => format!("{lag} behind, as of {reported} ago"),
+            None => "no progress reported".to_owned(),
+        };
+        let verified = Some(backup.verified_unix_ms)
+            .filter(|ms| *ms > 0)
+            .map(|ms| format!("verified {} ago", ago(ms)));
+        out!(
+            "backup {}: {progress}; {}",
+            backup.name,
+            verified.as_deref().unwrap_or("not verified yet")
+        );
     }
     if let Some(records) = view.stored_records {
-        out!("record store: {records} old keys exist only there, and need the database's own backup");
+        out!(
+            "record store: {records} old keys exist only there, and need the database's own backup"
+        );
     }
     out!();
     let rows = members.iter().map(|member| row(member, response_of(member), all, view));
     // Keep the table within 80 columns. `-o json` has the remaining fields.
     print_table("NAME, ENDPOINT, ROLE, STATE, LAG, MEMORY, DISK FREE, UPTIME", rows);
-    let ports = members.iter().filter_map(|member| Some((&member.name, response_of(member)?.zookeeper.as_ref()?)));
+    let ports = members
+        .iter()
+        .filter_map(|member| Some((&member.name, response_of(member)?.zookeeper.as_ref()?)));
     print_zookeeper(&ports.collect::<Vec<_>>());
-    let ports = members.iter().filter_map(|member| Some((&member.name, response_of(member)?.consul.as_ref()?)));
+    let ports = members
+        .iter()
+        .filter_map(|member| Some((&member.name, response_of(member)?.consul.as_ref()?)));
     print_consul(&ports.collect::<Vec<_>>());
-    for probe in all.iter().filter(|probe| probe.response.is_err() && !members.iter().any(|m| m.name == probe.name)) {
+    for probe in all
+        .iter()
+        .filter(|probe| probe.response.is_err() && !members.iter().any(|m| m.name == probe.name))
+    {
         let outcome = if probe.denial.is_some() { "refused" } else { "no response" };
-        out!("{}: {outcome} ({})", probe.endpoint, probe.response.as_ref().err().map_or("", String::as_str));
+        out!(
+            "{}: {outcome} ({})",
+            probe.endpoint,
+            probe.response.as_ref().err().map_or("", String::as_str)
+        );
     }
     for v1::HealthProblem { kind, member, text, .. } in problems(view) {
         // The first line and the hint explain these.
-        let is_explained = kind == ProblemKind::NoMajority.name() || down.iter().any(|down| down.name == *member);
+        let is_explained =
+            kind == ProblemKind::NoMajority.name() || down.iter().any(|down| down.name == *member);
         match kind.as_str() {
             OTHER_CLUSTER => out!("DANGER: {text}"),
             _ if is_explained => {}
@@ -288,7 +358,8 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
         response.alarm_texts.iter().for_each(|alarm| out!("ALARM at {}: {alarm}", response.name));
     }
     // The directory of such a member belongs to another cluster, so restarting it would not help.
-    let is_elsewhere = |member: &v1::Member| responses(all).any(|it| it.name == member.name && is_other(it));
+    let is_elsewhere =
+        |member: &v1::Member| responses(all).any(|it| it.name == member.name && is_other(it));
     let down: Vec<_> = down.into_iter().filter(|member| !is_elsewhere(member)).collect();
     if let Some(hint) = recovery_hint(view, &down) {
         err!("hint: {hint}");
@@ -312,27 +383,38 @@ fn print_zookeeper(members: &[(&String, &v1::ZookeeperStatus)]) {
 fn print_consul(members: &[(&String, &v1::ConsulStatus)]) {
     /// The number of TTL-less sessions that suggests an application is leaking them.
     const MANY_SESSIONS: u64 = 1_000;
-    let with_port = || members.iter().filter(|(_, it)| !it.address.is_empty() || !it.dns_address.is_empty());
+    let with_port =
+        || members.iter().filter(|(_, it)| !it.address.is_empty() || !it.dns_address.is_empty());
     if with_port().next().is_some() {
         out!();
-        let port = |address: &String| if address.is_empty() { "no port".to_owned() } else { address.clone() };
+        let port = |address: &String| {
+            if address.is_empty() { "no port".to_owned() } else { address.clone() }
+        };
         print_table(
             "NAME, CONSUL, DNS",
             with_port().map(|(name, it)| row![name, port(&it.address), port(&it.dns_address)]),
         );
     }
     if let Some((_, it)) = members.iter().find(|(_, it)| it.endless_sessions >= MANY_SESSIONS) {
-        let (node, address) = (&it.endless_node, if it.address.is_empty() { "127.0.0.1:8500" } else { &it.address });
+        let (node, address) =
+            (&it.endless_node, if it.address.is_empty() { "127.0.0.1:8500" } else { &it.address });
         out!("node {node} has {} Consul sessions without a TTL. To end them:", it.endless_sessions);
-        out!("  curl -X PUT {}", quoted(&format!("http://{address}/v1/session/destroy?node={node}")));
+        out!(
+            "  curl -X PUT {}",
+            quoted(&format!("http://{address}/v1/session/destroy?node={node}"))
+        );
     }
 }
 
 /// Returns the voters that are down, sorted by name. `is_serving` returns whether a member has
 /// responded and is not cut off from the majority.
-fn down_voters(view: &StatusGetReply, is_serving: impl Fn(&v1::Member) -> bool) -> Vec<&v1::Member> {
-    let is_down =
-        |member: &&v1::Member| member.role() == v1::MemberRole::Voter && !is_serving(member) && !member.connected;
+fn down_voters(
+    view: &StatusGetReply,
+    is_serving: impl Fn(&v1::Member) -> bool,
+) -> Vec<&v1::Member> {
+    let is_down = |member: &&v1::Member| {
+        member.role() == v1::MemberRole::Voter && !is_serving(member) && !member.connected
+    };
     let mut down: Vec<&v1::Member> = view.members.iter().filter(is_down).collect();
     down.sort_by(|a, b| a.name.cmp(&b.name));
     down
@@ -340,7 +422,8 @@ fn down_voters(view: &StatusGetReply, is_serving: impl Fn(&v1::Member) -> bool) 
 
 /// Whether the member has stopped because its state differs.
 fn has_diverged(view: &StatusGetReply, member: &v1::Member) -> bool {
-    let (mut alarms, name) = (view.alarms.iter().zip(&view.alarm_texts), format!("member `{}`", member.name));
+    let (mut alarms, name) =
+        (view.alarms.iter().zip(&view.alarm_texts), format!("member `{}`", member.name));
     alarms.any(|(kind, text)| kind == ProblemKind::Diverged.name() && text.contains(&name))
 }
 
@@ -357,16 +440,24 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
     if problems(view).any(|problem| explained.iter().any(|kind| problem.kind == kind.name())) {
         return None;
     }
-    let has_successor = |member: &v1::Member| view.members.iter().any(|next| next.replaces == member.id);
-    let down: Vec<_> = down.iter().filter(|member| !has_diverged(view, member) || has_successor(member)).collect();
+    let has_successor =
+        |member: &v1::Member| view.members.iter().any(|next| next.replaces == member.id);
+    let down: Vec<_> =
+        down.iter().filter(|member| !has_diverged(view, member) || has_successor(member)).collect();
     let first = down.first()?;
     let names = down.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(" and ");
-    let start = format!("start {names} again, with the same flags and directory: no acknowledged write is lost");
+    let start = format!(
+        "start {names} again, with the same flags and directory: no acknowledged write is lost"
+    );
     let tenure = command_prefix();
-    if let Some(next) = view.members.iter().find(|member| member.replaces == first.id && view.has_majority) {
+    if let Some(next) =
+        view.members.iter().find(|member| member.replaces == first.id && view.has_majority)
+    {
         let (old_name, name) = (&first.name, &next.name);
         return Some(match next.started {
-            _ if name == old_name => format!("{name} has lost its data, and is rejoining: keep it running"),
+            _ if name == old_name => {
+                format!("{name} has lost its data, and is rejoining: keep it running")
+            }
             true => format!("{name} replaces {old_name} as soon as it has caught up"),
             false => format!(
                 "{name} will replace {old_name}, but has not started yet. To get a new start command:\n  \
@@ -376,9 +467,13 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
         });
     }
     // Members that are refused are running, so starting them again would change nothing.
-    let is_refused = !view.has_majority && problems(view).any(|problem| problem.kind == ProblemKind::Peer.name());
+    let is_refused = !view.has_majority
+        && problems(view).any(|problem| problem.kind == ProblemKind::Peer.name());
     let start = match is_refused {
-        true => "the PEER alarms say why members are refused. An old copy of a directory counts as gone".to_owned(),
+        true => {
+            "the PEER alarms say why members are refused. An old copy of a directory counts as gone"
+                .to_owned()
+        }
         false => start,
     };
     Some(match view.has_majority {
@@ -386,7 +481,14 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
             "{start}. If the directory is lost or damaged, start it with the cluster's secret and with --cluster \
              {}, and it rejoins by itself. To replace it by hand:\n  \
              {tenure} member replace {} NEW-NAME --peer HOST:PORT",
-            quoted(&view.members.iter().map(|it| format!("{}={}", it.name, it.peer)).collect::<Vec<_>>().join(",")),
+            quoted(
+                &view
+                    .members
+                    .iter()
+                    .map(|it| format!("{}={}", it.name, it.peer))
+                    .collect::<Vec<_>>()
+                    .join(",")
+            ),
             quoted(&first.name)
         ),
         true => format!(
@@ -408,19 +510,31 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
 fn summary_line(view: &StatusGetReply) -> String {
     let summary = view.health.as_ref().map_or("?", |health| &health.summary);
     let leader = view.members.iter().find(|member| member.leader && view.has_majority);
-    let leader = leader.map_or_else(String::new, |it| format!("; leader {}, term {}", it.name, view.raft_term));
+    let leader = leader
+        .map_or_else(String::new, |it| format!("; leader {}, term {}", it.name, view.raft_term));
     format!("cluster {:016x}: {summary}{leader}", view.cluster_id)
 }
 
-fn row(member: &v1::Member, response: Option<&StatusGetReply>, all: &[Probe], view: &StatusGetReply) -> Vec<String> {
-    let size_or = |own: Option<u64>, known: Option<u64>| own.or(known).map_or_else(|| "?".to_owned(), format_size);
+fn row(
+    member: &v1::Member,
+    response: Option<&StatusGetReply>,
+    all: &[Probe],
+    view: &StatusGetReply,
+) -> Vec<String> {
+    let size_or = |own: Option<u64>, known: Option<u64>| {
+        own.or(known).map_or_else(|| "?".to_owned(), format_size)
+    };
     let probe = all.iter().find(|probe| probe.name == member.name);
     let endpoint = probe.map(|probe| without_scheme(&probe.endpoint).to_owned());
     let state = match response {
-        Some(s) if s.fetch_bytes > 0 => format!("fetching {}%", s.fetched_bytes * 100 / s.fetch_bytes),
+        Some(s) if s.fetch_bytes > 0 => {
+            format!("fetching {}%", s.fetched_bytes * 100 / s.fetch_bytes)
+        }
         Some(s) if s.transferring_leadership => "transferring".to_owned(),
         Some(s) if !s.has_majority => "no majority".to_owned(),
-        _ if view.has_majority && !member.synced && (response.is_some() || member.connected) => "behind".to_owned(),
+        _ if view.has_majority && !member.synced && (response.is_some() || member.connected) => {
+            "behind".to_owned()
+        }
         Some(s) => {
             // That alarm is about another member.
             let own = s.alarms.iter().filter(|alarm| *alarm != ProblemKind::Diverged.name());
@@ -436,7 +550,10 @@ fn row(member: &v1::Member, response: Option<&StatusGetReply>, all: &[Probe], vi
         endpoint.unwrap_or_else(|| "?".to_owned()),
         crate::commands::member::role(member),
         state,
-        member.lag.filter(|_| response.is_some() || member.connected).map_or_else(|| "?".to_owned(), |n| n.to_string()),
+        member
+            .lag
+            .filter(|_| response.is_some() || member.connected)
+            .map_or_else(|| "?".to_owned(), |n| n.to_string()),
         size_or(response.map(|s| s.memory_used_bytes), member.memory_used_bytes),
         size_or(response.map(|s| s.disk_free_bytes), member.disk_free_bytes),
         response.map_or_else(|| "?".to_owned(), |s| format_duration_ms(s.uptime_ms)),
@@ -483,9 +600,15 @@ mod tests {
     #[test]
     fn the_hint_for_a_replaced_member_names_its_successor() {
         let mut view = view(true, &[true, true, false]);
-        let cure_now = |view: &StatusGetReply| recovery_hint(view, &down_voters(view, |_| false)).unwrap();
+        let cure_now =
+            |view: &StatusGetReply| recovery_hint(view, &down_voters(view, |_| false)).unwrap();
         assert!(cure_now(&view).contains("member replace n2 n2b"), "{}", cure_now(&view));
-        view.members.push(v1::Member { id: 9, name: "n2b".into(), replaces: 3, ..Default::default() });
+        view.members.push(v1::Member {
+            id: 9,
+            name: "n2b".into(),
+            replaces: 3,
+            ..Default::default()
+        });
         assert!(cure_now(&view).contains("member token n2b"), "{}", cure_now(&view));
         view.members[3].started = true;
         assert!(cure_now(&view).contains("as soon as it has caught up"), "{}", cure_now(&view));

@@ -34,8 +34,12 @@ pub(crate) enum StoreCommand {
 pub(crate) async fn run(common: &CommonArgs, command: StoreCommand) -> CommandResult {
     let status = match command {
         StoreCommand::Status => call(common, v1::RecordStoreGetRequest {}).await?,
-        StoreCommand::Claim { accept_loss } => call(common, v1::RecordStoreClaimRequest { accept_loss }).await?,
-        StoreCommand::Detach { accept_loss } => call(common, v1::RecordStoreDetachRequest { accept_loss }).await?,
+        StoreCommand::Claim { accept_loss } => {
+            call(common, v1::RecordStoreClaimRequest { accept_loss }).await?
+        }
+        StoreCommand::Detach { accept_loss } => {
+            call(common, v1::RecordStoreDetachRequest { accept_loss }).await?
+        }
     };
     let is_broken = matches!(command, StoreCommand::Status) && !status.problem.is_empty();
     show::<v1::RecordStoreStatus>(status.stored_records, || {
@@ -46,14 +50,20 @@ pub(crate) async fn run(common: &CommonArgs, command: StoreCommand) -> CommandRe
             _ if matches!(command, StoreCommand::Detach { .. }) => {
                 out!("{name} is detached: restart the members without --record-store")
             }
-            (false, _, "") => out!("{name} responds, and is used once the leader has --record-store"),
+            (false, _, "") => {
+                out!("{name} responds, and is used once the leader has --record-store")
+            }
             (true, _, "") => out!("{name} works"),
             (.., problem) => out!("{name} cannot be used, because {problem}"),
         }
         out!("records at the members: {}", status.member_records);
         if status.attached {
             out!("waiting to be copied: {}", status.uncopied_records);
-            out!("only in the store: {} ({})", status.stored_records, format_size(status.stored_bytes));
+            out!(
+                "only in the store: {} ({})",
+                status.stored_records,
+                format_size(status.stored_bytes)
+            );
         }
     })
     .map(|code| if is_broken { exit::UNHEALTHY.into() } else { code })

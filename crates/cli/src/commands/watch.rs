@@ -61,9 +61,12 @@ pub(crate) async fn run(common: &CommonArgs, args: WatchArgs) -> CommandResult {
     if let Some(kind) = &args.kind {
         return watch_objects(&client, kind, &args, remaining).await;
     }
-    let watching = client.watch(args.key.unwrap_or_default().into_vec()).set_if(args.prefix, WatchKeys::prefix);
+    let watching = client
+        .watch(args.key.unwrap_or_default().into_vec())
+        .set_if(args.prefix, WatchKeys::prefix);
     let watching = watching.with(args.range_end, |it, end| it.until(end.into_vec()));
-    let watching = watching.with(args.revision, WatchKeys::from_revision).set_if(args.prev, WatchKeys::prev);
+    let watching =
+        watching.with(args.revision, WatchKeys::from_revision).set_if(args.prev, WatchKeys::prev);
     let mut watch = open_with_retries(|| async { watching.clone().await }).await?;
     while remaining > 0
         && let Some(event) = watch.next().await
@@ -89,21 +92,33 @@ pub(crate) async fn open_with_retries<T, Fut: Future<Output = Result<T, Error>>>
 /// Prints the state of one object, and each of its changes.
 pub(crate) async fn watch_object(common: &CommonArgs, kind: &str, name: &str) -> CommandResult {
     let client = common.retrying_client()?;
-    let mut watch = open_with_retries(|| async { client.watch_objects(kind).name(name).snapshot().await }).await?;
+    let mut watch =
+        open_with_retries(|| async { client.watch_objects(kind).name(name).snapshot().await })
+            .await?;
     while let Some(event) = watch.next().await {
         print_object_event(&event?)?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn watch_objects(client: &Client, kind: &str, args: &WatchArgs, mut remaining: u64) -> CommandResult {
-    let name =
-        args.key.as_ref().map(|name| name.to_str().ok_or_else(|| Failure::usage("the name must be text in UTF-8")));
-    let watching = client.watch_objects(kind).with(name.transpose()?, |it, name| match args.prefix {
-        true => it.prefix(name),
-        false => it.name(name),
-    });
-    let watching = watching.set_if(args.snapshot, WatchObjects::snapshot).set_if(args.prev, WatchObjects::prev);
+async fn watch_objects(
+    client: &Client,
+    kind: &str,
+    args: &WatchArgs,
+    mut remaining: u64,
+) -> CommandResult {
+    let name = args
+        .key
+        .as_ref()
+        .map(|name| name.to_str().ok_or_else(|| Failure::usage("the name must be text in UTF-8")));
+    let watching =
+        client.watch_objects(kind).with(name.transpose()?, |it, name| match args.prefix {
+            true => it.prefix(name),
+            false => it.name(name),
+        });
+    let watching = watching
+        .set_if(args.snapshot, WatchObjects::snapshot)
+        .set_if(args.prev, WatchObjects::prev);
     let watching = watching.with(args.revision, WatchObjects::from_revision);
     let mut watch = open_with_retries(|| async { watching.clone().await }).await?;
     while remaining > 0
@@ -131,7 +146,13 @@ fn print_object_event(event: &ObjectEvent) -> Result<(), Failure> {
     };
     let document = || take_latest_response::<v1::WatchReply>().map(without_position);
     show_change(&object.name, document, || {
-        out!("{} {} {} {name}{}", kind.as_str_name(), object.revision, object.kind, facts(&object.facts));
+        out!(
+            "{} {} {} {name}{}",
+            kind.as_str_name(),
+            object.revision,
+            object.kind,
+            facts(&object.facts)
+        );
         if !object.prev.is_empty() {
             out!("was:{}", facts(&object.prev));
         }

@@ -43,11 +43,22 @@ pub(crate) async fn run(common: &CommonArgs, command: ZnodeCommand) -> CommandRe
             })
         }
         ZnodeCommand::Get { path } => {
-            let znode = client.read(v1::ZnodeGetRequest { path, ..Default::default() }).await?.node.unwrap_or_default();
-            show::<v1::ZnodeGetReply>(&znode.path, || print_value(text_or_bytes(&znode.data, &znode.data_bytes)))
+            let znode = client
+                .read(v1::ZnodeGetRequest { path, ..Default::default() })
+                .await?
+                .node
+                .unwrap_or_default();
+            show::<v1::ZnodeGetReply>(&znode.path, || {
+                print_value(text_or_bytes(&znode.data, &znode.data_bytes))
+            })
         }
         ZnodeCommand::Delete { path, recursive, ignore_acl } => {
-            let request = v1::ZnodeDeleteRequest { path: path.clone(), recursive, ignore_acl, ..Default::default() };
+            let request = v1::ZnodeDeleteRequest {
+                path: path.clone(),
+                recursive,
+                ignore_acl,
+                ..Default::default()
+            };
             let mut all = v1::ZnodeDeleteReply::default();
             while let Some(part) = optional(client.change(request.clone()).await)? {
                 all = v1::ZnodeDeleteReply { deleted: all.deleted + part.deleted, ..part };

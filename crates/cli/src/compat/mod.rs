@@ -13,7 +13,8 @@ const REQUEST_BYTES_MAX: u64 = 32 << 20;
 /// Whether the name of an unknown setting suggests that it restricts access. etcd and ZooKeeper
 /// ignore unknown keys, and real files have many, so only these are refused.
 fn may_restrict_access(name: &str) -> bool {
-    const WORDS: &str = "acl allow auth ca-file cert cipher crl deny enforce kerberos sasl secur ssl tls whitelist";
+    const WORDS: &str =
+        "acl allow auth ca-file cert cipher crl deny enforce kerberos sasl secur ssl tls whitelist";
     let name = name.to_lowercase();
     WORDS.split(' ').any(|word| name.contains(word))
 }
@@ -28,16 +29,18 @@ fn translate_flags(mut failure: Failure, rename: impl Fn(&str) -> Option<String>
         let value = if known.get_action().takes_values() { "" } else { "=true" };
         Some(format!("{}{value}", known.get_env()?.display()))
     };
-    let commands_and_flags =
-        regex_lite::Regex::new(r"`tenure [^`]*`|\n +tenure .*|--[a-z][a-z-]*").expect("it is valid");
+    let commands_and_flags = regex_lite::Regex::new(r"`tenure [^`]*`|\n +tenure .*|--[a-z][a-z-]*")
+        .expect("it is valid");
     let translate = |text: &str| {
         let replace = |found: &regex_lite::Captures<'_>| {
             let flag = Some(&found[0]).filter(|it| it.starts_with("--"));
-            flag.and_then(|flag| rename(flag).or_else(|| variable(flag))).unwrap_or_else(|| found[0].to_owned())
+            flag.and_then(|flag| rename(flag).or_else(|| variable(flag)))
+                .unwrap_or_else(|| found[0].to_owned())
         };
         commands_and_flags.replace_all(text, replace).into_owned()
     };
-    (failure.message, failure.hint) = (translate(&failure.message), failure.hint.as_deref().map(translate));
+    (failure.message, failure.hint) =
+        (translate(&failure.message), failure.hint.as_deref().map(translate));
     failure
 }
 
@@ -49,9 +52,12 @@ mod tests {
     fn a_hint_names_only_what_the_command_accepts() {
         let hint = "use --listen or --insecure, see `tenure restore --data-dir`:\n  tenure member add --name x";
         let failure = Failure::usage("--audit-log is wrong").hint(hint);
-        let failure = translate_flags(failure, |flag| (flag == "--listen").then(|| "`ports.grpc`".to_owned()));
+        let failure = translate_flags(failure, |flag| {
+            (flag == "--listen").then(|| "`ports.grpc`".to_owned())
+        });
         assert_eq!(failure.message, "TENURE_AUDIT_LOG is wrong");
-        let expected = hint.replace("--listen", "`ports.grpc`").replace("--insecure", "TENURE_INSECURE=true");
+        let expected =
+            hint.replace("--listen", "`ports.grpc`").replace("--insecure", "TENURE_INSECURE=true");
         assert_eq!(failure.hint, Some(expected));
     }
 }

@@ -5,7 +5,10 @@ use std::process::ExitCode;
 use prost::{Message, Name};
 use serde_json::{Map, Value};
 
-use super::{OutputFormat, Table, output_format, print_name, report_limit, take_latest_response, take_responses, yaml};
+use super::{
+    OutputFormat, Table, output_format, print_name, report_limit, take_latest_response,
+    take_responses, yaml,
+};
 use crate::common::print_raw;
 use crate::error::{CommandResult, Failure};
 
@@ -24,7 +27,13 @@ pub(crate) struct Listing {
 
 impl Listing {
     pub(crate) fn new(headings: &str, field: &'static str, limit: Option<usize>) -> Self {
-        Self { table: Table::new(headings), field, rest: Map::new(), printed: 0, limit: limit.unwrap_or(usize::MAX) }
+        Self {
+            table: Table::new(headings),
+            field,
+            rest: Map::new(),
+            printed: 0,
+            limit: limit.unwrap_or(usize::MAX),
+        }
     }
 
     /// How many items to request next, or `None` at the limit.
@@ -33,7 +42,10 @@ impl Listing {
     }
 
     /// Prints the recorded response `A`. The first cell of a row is its item's name.
-    pub(crate) fn print_response<A: Message + Name>(&mut self, rows: Vec<Vec<String>>) -> Result<(), Failure> {
+    pub(crate) fn print_response<A: Message + Name>(
+        &mut self,
+        rows: Vec<Vec<String>>,
+    ) -> Result<(), Failure> {
         let names: Vec<String> = rows.iter().map(|row| row[0].clone()).collect();
         self.print_page(&names, rows, take_latest_response::<A>)
     }
@@ -53,7 +65,9 @@ impl Listing {
             _ => {
                 self.rest = document()?.as_object_mut().map(std::mem::take).unwrap_or_default();
                 if let Some(Value::Array(items)) = self.rest.remove(self.field) {
-                    let texts = (self.printed..).zip(items).map(|(number, item)| self.item_text(item, number == 0));
+                    let texts = (self.printed..)
+                        .zip(items)
+                        .map(|(number, item)| self.item_text(item, number == 0));
                     print_raw(texts.collect::<String>().as_bytes());
                 }
             }

@@ -44,7 +44,14 @@ pub(crate) enum OutputFormat {
 #[derive(Debug, clap::Args)]
 pub(crate) struct OutputArg {
     /// How to print the response: table, json, yaml, jsonl or name
-    #[arg(long, short = 'o', value_enum, default_value = "table", value_name = "FORMAT", hide_possible_values = true)]
+    #[arg(
+        long,
+        short = 'o',
+        value_enum,
+        default_value = "table",
+        value_name = "FORMAT",
+        hide_possible_values = true
+    )]
     output: OutputFormat,
 }
 
@@ -118,12 +125,19 @@ fn take_responses(message: &str) -> Vec<Vec<u8>> {
 }
 
 /// Prints the recorded response `A`, which describes a single object. `-o name` prints `name`.
-pub(crate) fn show<A: Message + Name>(name: impl fmt::Display, table: impl FnOnce()) -> CommandResult {
+pub(crate) fn show<A: Message + Name>(
+    name: impl fmt::Display,
+    table: impl FnOnce(),
+) -> CommandResult {
     show_value(name, take_response::<A>, table)
 }
 
 /// Like [`show`], but for a JSON document that the command builds itself.
-pub(crate) fn show_document(name: impl fmt::Display, document: Value, table: impl FnOnce()) -> CommandResult {
+pub(crate) fn show_document(
+    name: impl fmt::Display,
+    document: Value,
+    table: impl FnOnce(),
+) -> CommandResult {
     show_value(name, || Ok(document), table)
 }
 
@@ -143,8 +157,15 @@ fn fields(kind: &MessageDescriptor, message: &Value) -> Vec<(String, String)> {
         match (value, inner) {
             (Value::Object(_), Some(kind)) => all.extend(fields(&kind, value)),
             (Value::Array(items), Some(kind)) => all.extend(items.iter().map(|item| {
-                let entries = fields(&kind, item).into_iter().filter(|(_, entry)| !entry.is_empty());
-                (name.to_owned(), entries.map(|(name, entry)| format!("{name} {entry}")).collect::<Vec<_>>().join(", "))
+                let entries =
+                    fields(&kind, item).into_iter().filter(|(_, entry)| !entry.is_empty());
+                (
+                    name.to_owned(),
+                    entries
+                        .map(|(name, entry)| format!("{name} {entry}"))
+                        .collect::<Vec<_>>()
+                        .join(", "),
+                )
             })),
             (Value::String(word), _) if field.kind().as_enum().is_some() => {
                 all.push((name.replace('_', " "), word.to_lowercase().replace('_', " ")));
@@ -167,7 +188,9 @@ fn text(value: &Value) -> String {
         Value::Bool(yes) => if *yes { "yes" } else { "no" }.to_owned(),
         Value::String(text) => preview(text.as_bytes()),
         Value::Array(items) => items.iter().map(text).collect::<Vec<_>>().join(", "),
-        Value::Object(map) => map.iter().map(|(k, v)| format!("{k}={}", text(v))).collect::<Vec<_>>().join(", "),
+        Value::Object(map) => {
+            map.iter().map(|(k, v)| format!("{k}={}", text(v))).collect::<Vec<_>>().join(", ")
+        }
         other => other.to_string(),
     }
 }
@@ -196,9 +219,9 @@ pub(crate) fn show_json(response: &Value) -> CommandResult {
 pub(crate) fn show_all(by: &str, documents: &[Value], table: impl FnOnce()) -> CommandResult {
     match output_format() {
         OutputFormat::Table => table(),
-        OutputFormat::Name => {
-            documents.iter().for_each(|it| print_name(it[by].as_str().unwrap_or_default().as_bytes()))
-        }
+        OutputFormat::Name => documents
+            .iter()
+            .for_each(|it| print_name(it[by].as_str().unwrap_or_default().as_bytes())),
         OutputFormat::Jsonl => documents.iter().for_each(|it| out!("{it}")),
         _ => print(&documents.into()),
     }
@@ -234,14 +257,19 @@ pub(crate) fn list<A: Message + Name, T>(
 
 /// Prints the items of the list response `A`, which may span several pages. `names` contains the
 /// names of the items to print.
-pub(crate) fn list_names<A: Message + Name>(names: &[impl AsRef<[u8]>], table: impl FnOnce()) -> CommandResult {
+pub(crate) fn list_names<A: Message + Name>(
+    names: &[impl AsRef<[u8]>],
+    table: impl FnOnce(),
+) -> CommandResult {
     match output_format() {
         OutputFormat::Table => table(),
         OutputFormat::Name => names.iter().for_each(|name| print_name(name.as_ref())),
         output => {
             let mut response = take_response::<A>()?;
             let list = descriptor::<A>()?.fields().find(FieldDescriptor::is_list);
-            if let Some(items) = list.and_then(|field| response.get_mut(field.name())?.as_array_mut()) {
+            if let Some(items) =
+                list.and_then(|field| response.get_mut(field.name())?.as_array_mut())
+            {
                 items.truncate(names.len());
                 if output == OutputFormat::Jsonl {
                     items.iter().for_each(|item| out!("{item}"));
@@ -294,7 +322,9 @@ pub(crate) fn value_of<A: Message + Name>(pages: &[Vec<u8>]) -> Result<Value, Fa
 
 /// Like [`value_of`], but takes a message descriptor instead of a type.
 pub(crate) fn document_of(kind: &MessageDescriptor, pages: &[Vec<u8>]) -> Result<Value, Failure> {
-    let decode = |bytes: &[u8]| DynamicMessage::decode(kind.clone(), bytes).map_err(|error| render_failure(&error));
+    let decode = |bytes: &[u8]| {
+        DynamicMessage::decode(kind.clone(), bytes).map_err(|error| render_failure(&error))
+    };
     // Decoding several messages as one merges them: lists are joined, and other fields have their
     // last value.
     let mut whole = decode(&pages.concat())?;
@@ -309,7 +339,9 @@ pub(crate) fn document_of(kind: &MessageDescriptor, pages: &[Vec<u8>]) -> Result
 
 pub(crate) fn descriptor<A: Name>() -> Result<MessageDescriptor, Failure> {
     let name = A::full_name();
-    descriptors().get_message_by_name(&name).ok_or_else(|| render_failure(&format!("no message {name}")))
+    descriptors()
+        .get_message_by_name(&name)
+        .ok_or_else(|| render_failure(&format!("no message {name}")))
 }
 
 fn render_failure(error: &dyn fmt::Display) -> Failure {
@@ -319,8 +351,10 @@ fn render_failure(error: &dyn fmt::Display) -> Failure {
 /// Renders a document as YAML, with each value on one line. Strings that YAML could parse as
 /// another type are quoted.
 pub(crate) fn yaml(value: &Value) -> String {
-    let options = serde_saphyr::ser_options! { compact_list_indent: false, prefer_block_scalars: false };
-    let text = serde_saphyr::to_string_with_options(value, options).expect("YAML can express every JSON value");
+    let options =
+        serde_saphyr::ser_options! { compact_list_indent: false, prefer_block_scalars: false };
+    let text = serde_saphyr::to_string_with_options(value, options)
+        .expect("YAML can express every JSON value");
     text.trim_end_matches('\n').to_owned()
 }
 
@@ -351,8 +385,10 @@ impl Table {
             *width = rows.iter().map(|row| row[column].width()).fold(*width, usize::max);
         }
         for row in &rows {
-            let cells =
-                row.iter().zip(&self.widths).map(|(cell, width)| cell.clone() + &" ".repeat(width + 2 - cell.width()));
+            let cells = row
+                .iter()
+                .zip(&self.widths)
+                .map(|(cell, width)| cell.clone() + &" ".repeat(width + 2 - cell.width()));
             out!("{}", cells.collect::<String>().trim_end());
         }
     }
@@ -378,7 +414,8 @@ pub(crate) fn print_fields<N: AsRef<str>>(entries: &[(N, String)]) {
 /// Wraps a paragraph to 80 columns, and prefixes each line with `indent`.
 pub(crate) fn wrapped(indent: &str, text: &str) -> String {
     const WIDTH: usize = 80;
-    indent.to_owned() + &tenure_tour::wrapped(text, WIDTH - indent.len()).replace('\n', &format!("\n{indent}"))
+    indent.to_owned()
+        + &tenure_tour::wrapped(text, WIDTH - indent.len()).replace('\n', &format!("\n{indent}"))
 }
 
 /// The text on one line: line breaks and control characters are escaped.
@@ -406,7 +443,9 @@ pub(crate) fn format_duration(time: Duration) -> String {
     match seconds {
         0 if time.is_zero() => "0s".to_owned(),
         0 => format!("{}ms", time.as_millis()),
-        1..10 if time.subsec_millis() >= 100 => format!("{seconds}.{}s", time.subsec_millis() / 100),
+        1..10 if time.subsec_millis() >= 100 => {
+            format!("{seconds}.{}s", time.subsec_millis() / 100)
+        }
         1..60 => format!("{seconds}s"),
         60..3_600 => two(seconds / 60, "m", seconds % 60, "s"),
         3_600..86_400 => two(seconds / 3_600, "h", seconds / 60 % 60, "m"),
@@ -439,32 +478,52 @@ mod tests {
             version: 1,
             ..Default::default()
         };
-        let first =
-            v1::RangeReply { records: vec![record("a", b"")], next: "x".into(), count: 2, ..Default::default() };
-        let second = v1::RangeReply { records: vec![record("b", b"\xff")], count: 2, ..Default::default() };
-        let value = value_of::<v1::RangeReply>(&[first.encode_to_vec(), second.encode_to_vec()]).unwrap();
-        let common = json!({ "create_revision": "0", "mod_revision": "0", "version": "1", "session": "0" });
+        let first = v1::RangeReply {
+            records: vec![record("a", b"")],
+            next: "x".into(),
+            count: 2,
+            ..Default::default()
+        };
+        let second =
+            v1::RangeReply { records: vec![record("b", b"\xff")], count: 2, ..Default::default() };
+        let value =
+            value_of::<v1::RangeReply>(&[first.encode_to_vec(), second.encode_to_vec()]).unwrap();
+        let common =
+            json!({ "create_revision": "0", "mod_revision": "0", "version": "1", "session": "0" });
         let with = |more: Value| {
             let mut all = common.clone();
             all.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
             all
         };
-        let records = [with(json!({ "key": "a", "value": "" })), with(json!({ "key": "b", "value_bytes": "/w==" }))];
+        let records = [
+            with(json!({ "key": "a", "value": "" })),
+            with(json!({ "key": "b", "value_bytes": "/w==" })),
+        ];
         assert_eq!(value, json!({ "records": records, "count": "2", "next": "" }));
     }
 
     #[test]
     fn table_output_has_every_field_of_a_response() {
-        let settings = v1::QueueSettings { visibility_ms: Some(30_000), jitter: Some(true), ..Default::default() };
+        let settings = v1::QueueSettings {
+            visibility_ms: Some(30_000),
+            jitter: Some(true),
+            ..Default::default()
+        };
         let queue = v1::Queue { settings: Some(settings), ..Default::default() };
         let reply = v1::QueueGetReply { queue: Some(queue), ..Default::default() };
         let value = value_of::<v1::QueueGetReply>(&[reply.encode_to_vec()]).unwrap();
         let mut entries = fields(&descriptor::<v1::QueueGetReply>().unwrap(), &value);
-        let reply = v1::ReservationReply { state: v1::hold::State::Confirmed.into(), ..Default::default() };
+        let reply =
+            v1::ReservationReply { state: v1::hold::State::Confirmed.into(), ..Default::default() };
         let value = value_of::<v1::ReservationReply>(&[reply.encode_to_vec()]).unwrap();
         entries.extend(fields(&descriptor::<v1::ReservationReply>().unwrap(), &value));
-        for (name, entry) in [("visibility", "30s"), ("jitter", "yes"), ("state", "confirmed"), ("ready", "0")] {
-            assert!(entries.contains(&(name.to_owned(), entry.to_owned())), "{name} {entry} in {entries:?}");
+        for (name, entry) in
+            [("visibility", "30s"), ("jitter", "yes"), ("state", "confirmed"), ("ready", "0")]
+        {
+            assert!(
+                entries.contains(&(name.to_owned(), entry.to_owned())),
+                "{name} {entry} in {entries:?}"
+            );
         }
     }
 
@@ -479,16 +538,33 @@ mod tests {
     #[test]
     fn yaml_round_trips() {
         let long = "word ".repeat(40);
-        let texts = ["18446744073709551615", "0", "", "~", "1e3", "0x1f", "a: b", "a #b", " a\n", "\u{1b}[0m", &long];
+        let texts = [
+            "18446744073709551615",
+            "0",
+            "",
+            "~",
+            "1e3",
+            "0x1f",
+            "a: b",
+            "a #b",
+            " a\n",
+            "\u{1b}[0m",
+            &long,
+        ];
         let value = json!({ "texts": texts, "1": 1, "<<": {}, "nested": [[], [{ "on": null }]] });
         let text = yaml(&value);
         assert_eq!(serde_saphyr::from_str::<Value>(&text).unwrap(), value, "{text}");
-        assert!(text.contains("- \"18446744073709551615\"\n") && !text.contains('\u{1b}'), "{text}");
+        assert!(
+            text.contains("- \"18446744073709551615\"\n") && !text.contains('\u{1b}'),
+            "{text}"
+        );
     }
 
     #[test]
     fn durations_are_brief() {
-        let check = |ms: u64, expected: &str| assert_eq!(format_duration(Duration::from_millis(ms)), expected);
+        let check = |ms: u64, expected: &str| {
+            assert_eq!(format_duration(Duration::from_millis(ms)), expected)
+        };
         check(0, "0s");
         check(60_000, "1m");
         check(5_000, "5s");
@@ -512,7 +588,10 @@ mod tests {
     #[test]
     fn line_breaks_are_escaped() {
         assert_eq!(single_line("a\nb\u{1b}[31m"), "a\\nb\\u{1b}[31m");
-        assert_eq!(single_line("\u{202e}a\u{2066}b\u{200f}c\u{2028}é"), "\\u{202e}a\\u{2066}b\\u{200f}c\\u{2028}é");
+        assert_eq!(
+            single_line("\u{202e}a\u{2066}b\u{200f}c\u{2028}é"),
+            "\\u{202e}a\\u{2066}b\\u{200f}c\\u{2028}é"
+        );
         assert_eq!(preview(b"a\xff\0\xc3\xa9"), "a\\xff\\u{0}é");
         assert_eq!(preview(&[b'x'; 100]).len(), 80);
     }

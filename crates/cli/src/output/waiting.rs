@@ -39,8 +39,10 @@ pub(crate) async fn with_wait_status<T, Fut: Future<Output = Option<WaitStatus>>
     fetch_status: impl Fn() -> Fut,
 ) -> T {
     let mut work = std::pin::pin!(work);
-    let live = std::io::stderr().is_terminal() && std::env::var_os("TERM").is_some_and(|kind| kind != "dumb");
-    let mut status_line = WaitLine { live, is_visible: false, holder: None, at: Instant::now(), held_since: None };
+    let live = std::io::stderr().is_terminal()
+        && std::env::var_os("TERM").is_some_and(|kind| kind != "dumb");
+    let mut status_line =
+        WaitLine { live, is_visible: false, holder: None, at: Instant::now(), held_since: None };
     let mut pause = INITIAL_DELAY;
     loop {
         let polling = async {
@@ -87,10 +89,11 @@ impl WaitLine {
         // Keep the earliest start time of all responses, so that the displayed duration never
         // decreases.
         self.held_since = self.held_since.min(held_since).or(self.held_since).or(held_since);
-        let since = self
-            .held_since
-            .map_or_else(String::new, |held_since| format!(" for {}", format_duration(held_since.elapsed())));
-        let text = single_line(&format!("waiting for {label}: {}{since}{}", reason.holder, reason.detail));
+        let since = self.held_since.map_or_else(String::new, |held_since| {
+            format!(" for {}", format_duration(held_since.elapsed()))
+        });
+        let text =
+            single_line(&format!("waiting for {label}: {}{since}{}", reason.holder, reason.detail));
         if self.live {
             // Disable line wrapping, so that even a long line can be overwritten.
             let _ = write!(std::io::stderr(), "\r\x1b[2K\x1b[?7l{text}\x1b[?7h");
@@ -121,7 +124,11 @@ impl Drop for WaitLine {
 
 /// Describes the owner of a session: its command, process and host if they are known, otherwise its
 /// name.
-pub(crate) fn describe_owner(metadata: &BTreeMap<String, String>, name: &str, session: u64) -> String {
+pub(crate) fn describe_owner(
+    metadata: &BTreeMap<String, String>,
+    name: &str,
+    session: u64,
+) -> String {
     let of = |key: &str| metadata.get(key).filter(|value| !value.is_empty());
     match (of("command"), of("pid"), of("host")) {
         (Some(command), Some(pid), Some(host)) => format!("`{command}` (process {pid} on {host})"),
@@ -139,11 +146,19 @@ mod tests {
 
     #[test]
     fn an_owner_is_a_process_and_not_a_number() {
-        let metadata = |pairs: &[(&str, &str)]| pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
+        let metadata = |pairs: &[(&str, &str)]| {
+            pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect()
+        };
         let all = metadata(&[("host", "web-3"), ("pid", "42"), ("command", "./report.sh")]);
         assert_eq!(describe_owner(&all, "x", 7), "`./report.sh` (process 42 on web-3)");
-        assert_eq!(describe_owner(&metadata(&[("host", "web-3"), ("pid", "42")]), "x", 7), "process 42 on web-3");
-        assert_eq!(describe_owner(&metadata(&[("host", "db-1")]), "patroni", 7), "`patroni` on db-1");
+        assert_eq!(
+            describe_owner(&metadata(&[("host", "web-3"), ("pid", "42")]), "x", 7),
+            "process 42 on web-3"
+        );
+        assert_eq!(
+            describe_owner(&metadata(&[("host", "db-1")]), "patroni", 7),
+            "`patroni` on db-1"
+        );
         assert_eq!(describe_owner(&metadata(&[]), "nightly", 7), "`nightly` (session 7)");
         assert_eq!(describe_owner(&metadata(&[]), "", 7), "session 7");
     }

@@ -26,11 +26,12 @@ use std::time::Duration;
 
 use rustix::io::{Errno, FdFlags, fcntl_setfd};
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags,
 };
 use rustix::process::{
-    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, getppid, kill_process, kill_process_group, setpgid, wait,
-    waitid,
+    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, getppid, kill_process,
+    kill_process_group, setpgid, wait, waitid,
 };
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use tenure_platform::PLATFORM;
@@ -124,7 +125,12 @@ pub(super) fn send_command(
     let mut with = SendAncillaryBuffer::new(&mut space);
     let input = [input];
     with.push(SendAncillaryMessage::ScmRights(&input));
-    rustix::net::sendmsg(socket, &[IoSlice::new(&[has_terminal.into()])], &mut with, SendFlags::empty())?;
+    rustix::net::sendmsg(
+        socket,
+        &[IoSlice::new(&[has_terminal.into()])],
+        &mut with,
+        SendFlags::empty(),
+    )?;
     let words = words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>().join(&0);
     let length = u32::try_from(words.len()).map_err(|_| ErrorKind::ArgumentListTooLong)?;
     socket.write_all(&length.to_le_bytes())?;
@@ -141,7 +147,12 @@ fn receive_command(mut socket: &UnixStream) -> io::Result<CommandSpec> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut with = RecvAncillaryBuffer::new(&mut space);
     let mut has_terminal = [0];
-    rustix::net::recvmsg(socket, &mut [IoSliceMut::new(&mut has_terminal)], &mut with, RecvFlags::WAITALL)?;
+    rustix::net::recvmsg(
+        socket,
+        &mut [IoSliceMut::new(&mut has_terminal)],
+        &mut with,
+        RecvFlags::WAITALL,
+    )?;
     let input = with.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut files) => files.next(),
         _ => None,
@@ -152,7 +163,8 @@ fn receive_command(mut socket: &UnixStream) -> io::Result<CommandSpec> {
     socket.read_exact(&mut length)?;
     let mut words = vec![0; u32::from_le_bytes(length) as usize];
     socket.read_exact(&mut words)?;
-    let words = words.split(|&byte| byte == 0).map(|word| OsString::from_vec(word.to_vec())).collect();
+    let words =
+        words.split(|&byte| byte == 0).map(|word| OsString::from_vec(word.to_vec())).collect();
     Ok(CommandSpec { words, has_terminal: has_terminal == [1], input })
 }
 
@@ -172,7 +184,8 @@ pub(crate) fn run_if_keeper() -> Option<ExitCode> {
 async fn run_keeper() -> io::Result<()> {
     // Catch and ignore these signals. A service manager sends SIGTERM to every process, and this
     // helper process must outlive the command.
-    let _caught: Vec<_> = signals_to_catch().map(|number| signal(SignalKind::from_raw(number.as_raw()))).collect();
+    let _caught: Vec<_> =
+        signals_to_catch().map(|number| signal(SignalKind::from_raw(number.as_raw()))).collect();
     let mut child_changed = signal(SignalKind::child())?;
     PLATFORM.set_process_name(c"keeper");
     PLATFORM.prepare_to_supervise()?;
@@ -249,7 +262,9 @@ fn start_command(task: &CommandSpec) -> io::Result<Pid> {
     let (program, args) = task.words.split_first().ok_or(ErrorKind::InvalidInput)?;
     start(program, args).or_else(|error| match error.raw_os_error() {
         // The shell runs a script without `#!`, as with execvp(3).
-        Some(number) if number == Errno::NOEXEC.raw_os_error() => start("/bin/sh".as_ref(), &task.words),
+        Some(number) if number == Errno::NOEXEC.raw_os_error() => {
+            start("/bin/sh".as_ref(), &task.words)
+        }
         _ => Err(error),
     })
 }
@@ -292,16 +307,20 @@ impl KeeperState {
                 }
             }
             match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
-                Ok(Some((pid, status))) if pid == self.command && !self.has_ended => match status.stopping_signal() {
-                    Some(signal) => self.handle_stop(signal),
-                    None => {
-                        self.has_ended = true;
-                        self.report(KeeperEvent::Ended(status.as_raw()));
+                Ok(Some((pid, status))) if pid == self.command && !self.has_ended => {
+                    match status.stopping_signal() {
+                        Some(signal) => self.handle_stop(signal),
+                        None => {
+                            self.has_ended = true;
+                            self.report(KeeperEvent::Ended(status.as_raw()));
+                        }
                     }
-                },
+                }
                 Ok(Some(_)) | Err(Errno::INTR) => {}
                 Ok(None) => return,
-                Err(_) if self.tracker.as_ref().is_some_and(|tracker| !tracker.is_empty()) => return,
+                Err(_) if self.tracker.as_ref().is_some_and(|tracker| !tracker.is_empty()) => {
+                    return;
+                }
                 // There are no children, so everything that the command has started has ended.
                 Err(_) => {
                     self.is_empty = true;
@@ -362,8 +381,9 @@ impl KeeperState {
     /// Sends the signal that a supervisor's one-byte order specifies. Errors are ignored, because
     /// the target may just have exited.
     fn execute(&mut self, order: u8) {
-        let Some(signal) = Signal::from_named_raw(i32::from(order & !(ALL_DESCENDANTS | OUTSIDE_GROUP | COMMAND_ONLY)))
-        else {
+        let Some(signal) = Signal::from_named_raw(i32::from(
+            order & !(ALL_DESCENDANTS | OUTSIDE_GROUP | COMMAND_ONLY),
+        )) else {
             return;
         };
         self.is_stop_ordered = match signal {
@@ -400,12 +420,15 @@ impl KeeperState {
 /// Whether a process group contains this supervisor or an enclosing one, such as a `tenure lock`
 /// that runs `tenure once`.
 pub(super) fn contains_supervisor(mut supervisor: Option<Pid>, group: Pid) -> bool {
-    let is_keeper = |&process: &Pid| PLATFORM.command_line(process).is_some_and(|it| it.starts_with(NAME.as_bytes()));
+    let is_keeper = |&process: &Pid| {
+        PLATFORM.command_line(process).is_some_and(|it| it.starts_with(NAME.as_bytes()))
+    };
     while let Some(process) = supervisor {
         if PLATFORM.process(process).is_some_and(|it| it.group == group.as_raw_pid()) {
             return true;
         }
-        let outer = std::iter::successors(parent_of(process), |process| parent_of(*process)).find(is_keeper);
+        let outer = std::iter::successors(parent_of(process), |process| parent_of(*process))
+            .find(is_keeper);
         supervisor = outer.and_then(parent_of);
     }
     false

@@ -50,7 +50,8 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{
-    Pid, Signal, WaitOptions, getpgrp, getpid, kill_process, kill_process_group, test_kill_process_group, waitpid,
+    Pid, Signal, WaitOptions, getpgrp, getpid, kill_process, kill_process_group,
+    test_kill_process_group, waitpid,
 };
 use rustix::termios::tcgetpgrp;
 use tenure_client::{BootTime, Client, Error};
@@ -58,8 +59,8 @@ use tenure_platform::PLATFORM;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::keeper::{
-    ALL_DESCENDANTS, COMMAND_ONLY, DETACH, KILL_ALL, KeeperEvent, OUTSIDE_GROUP, contains_supervisor, order,
-    send_command,
+    ALL_DESCENDANTS, COMMAND_ONLY, DETACH, KILL_ALL, KeeperEvent, OUTSIDE_GROUP,
+    contains_supervisor, order, send_command,
 };
 use self::tree::{ProcessTracker, descendants, parent_of};
 use crate::common::{locked, quoted};
@@ -116,7 +117,8 @@ pub(crate) enum Grant {
 }
 
 impl Grant {
-    pub(crate) const ALL: [Self; 5] = [Self::Lock, Self::Once, Self::Job, Self::Reservation, Self::Instance];
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Lock, Self::Once, Self::Job, Self::Reservation, Self::Instance];
 
     /// Returns the names of the environment variables for the grant's token and for the token's
     /// issuer.
@@ -259,7 +261,9 @@ impl Command {
 
     /// Removes matching variables from the environment that the command would inherit.
     pub(crate) fn without_env(mut self, is_removed: impl Fn(&str) -> bool) -> Self {
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(&is_removed)) {
+        for (name, _) in
+            std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(&is_removed))
+        {
             self.keeper.env_remove(name);
         }
         self
@@ -274,7 +278,10 @@ impl Command {
 
     /// Sets the function that returns whether the command may still run. It must return
     /// immediately, without asking a server.
-    pub(crate) fn with_lease(mut self, lease_status: impl Fn() -> LeaseStatus + Send + 'static) -> Self {
+    pub(crate) fn with_lease(
+        mut self,
+        lease_status: impl Fn() -> LeaseStatus + Send + 'static,
+    ) -> Self {
         self.lease_status = Box::new(lease_status);
         self
     }
@@ -331,8 +338,9 @@ impl Command {
         let killer = KillOnDrop { socket, watchdog_exited };
         let ended = ended.await;
         drop(killer);
-        ended
-            .unwrap_or_else(|_| Err(Failure::new(exit::FAILURE, "the thread that watches over the command has failed")))
+        ended.unwrap_or_else(|_| {
+            Err(Failure::new(exit::FAILURE, "the thread that watches over the command has failed"))
+        })
     }
 }
 
@@ -390,9 +398,9 @@ impl Signals {
     pub(crate) fn catch() -> Result<Self, Failure> {
         crate::output::stop_recording();
         // As a subreaper, this process inherits the children of a keeper that is killed.
-        PLATFORM
-            .prepare_to_supervise()
-            .map_err(|error| Failure::new(exit::NOT_EXECUTABLE, format!("cannot supervise a command: {error}")))?;
+        PLATFORM.prepare_to_supervise().map_err(|error| {
+            Failure::new(exit::NOT_EXECUTABLE, format!("cannot supervise a command: {error}"))
+        })?;
         mark_handled(&CAUGHT);
         let (sender, receiver) = tokio::sync::mpsc::channel(64);
         for number in signals_to_catch() {
@@ -432,7 +440,10 @@ impl Signals {
     ///
     /// # Errors
     /// A signal arrived first. The failure has no message, and has the exit code for that signal.
-    pub(crate) async fn or_terminate<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Failure> {
+    pub(crate) async fn or_terminate<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Failure> {
         tokio::select! {
             biased;
             signal = self.next_terminating() => Err(Failure::new(signal_exit_code(signal.as_raw()), "")),
@@ -474,7 +485,9 @@ pub(crate) async fn report_with_retries<T>(
             Err(error) => return Err(error.into()),
         };
         if !std::mem::replace(&mut has_warned, true) {
-            err!("warning: the command has ended, but no server accepts the report ({error}); still trying");
+            err!(
+                "warning: the command has ended, but no server accepts the report ({error}); still trying"
+            );
         }
         tokio::select! {
             () = tokio::time::sleep(REPORT_RETRY_INTERVAL) => {}
@@ -505,7 +518,9 @@ pub(crate) fn forward_signal(signal: Signal) {
         thread::sleep(TERMINAL_TIME);
         // Follow up with STOP, because a process may ignore TSTP, and processes in other groups do
         // not receive it.
-        locked(&RUNNING).iter().for_each(|socket| socket.order(ALL_DESCENDANTS | order(Signal::STOP)));
+        locked(&RUNNING)
+            .iter()
+            .for_each(|socket| socket.order(ALL_DESCENDANTS | order(Signal::STOP)));
         let _ = kill_process(getpid(), Signal::STOP);
     }
 }
@@ -523,7 +538,8 @@ pub(crate) fn signal_reload(signal: Signal) {
 fn is_continued_by_a_shell() -> bool {
     let Some(own) = PLATFORM.process(getpid()) else { return false };
     let ancestors = std::iter::successors(parent_of(getpid()), |process| parent_of(*process));
-    let mut others = ancestors.filter_map(|it| PLATFORM.process(it)).skip_while(|it| it.group == own.group);
+    let mut others =
+        ancestors.filter_map(|it| PLATFORM.process(it)).skip_while(|it| it.group == own.group);
     others.next().is_some_and(|shell| shell.session == own.session)
 }
 
@@ -591,7 +607,8 @@ impl KeeperSocket {
     }
 
     fn signal(&self, signal: Signal) {
-        let is_terminating = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT].contains(&signal);
+        let is_terminating =
+            [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT].contains(&signal);
         if is_terminating {
             // Store the signal before sending it, because the command may exit before this thread
             // continues.
@@ -607,7 +624,8 @@ impl KeeperSocket {
     /// Whether the socket becomes readable within `limit`. A signal ends the wait early.
     fn has_event(&self, limit: Duration) -> bool {
         let limit = Timespec::try_from(limit).expect("it is short");
-        poll(&mut [PollFd::new(&self.stream, PollFlags::IN)], Some(&limit)).is_ok_and(|ready| ready > 0)
+        poll(&mut [PollFd::new(&self.stream, PollFlags::IN)], Some(&limit))
+            .is_ok_and(|ready| ready > 0)
     }
 
     /// The next event from the keeper process, or `None` if none arrives within `limit`.
@@ -656,7 +674,11 @@ struct Watchdog<'a> {
     tapped: Vec<usize>,
 }
 
-fn watch(mut command: Command, socket: &KeeperSocket, theirs: UnixStream) -> Result<CommandExit, Failure> {
+fn watch(
+    mut command: Command,
+    socket: &KeeperSocket,
+    theirs: UnixStream,
+) -> Result<CommandExit, Failure> {
     // Check the lease before starting the command, because this process may have been paused since
     // the lease was granted.
     let lease = match (command.lease_status)() {
@@ -668,7 +690,8 @@ fn watch(mut command: Command, socket: &KeeperSocket, theirs: UnixStream) -> Res
         LeaseStatus::Unlimited => Duration::MAX,
     };
     let [least, most] = WARNING_LEAD_RANGE;
-    let tapped = [1, 2].into_iter().filter(|descriptor| command.taps[descriptor - 1].is_some()).collect();
+    let tapped =
+        [1, 2].into_iter().filter(|descriptor| command.taps[descriptor - 1].is_some()).collect();
     let started = start(&mut command, socket, theirs).map_err(cannot_start);
     let (keeper, pumps) = started.inspect_err(|_| socket.close())?;
     let mut watchdog = Watchdog {
@@ -692,11 +715,16 @@ fn watch(mut command: Command, socket: &KeeperSocket, theirs: UnixStream) -> Res
     let of_keeper = watchdog.keeper.wait();
     pumps.into_iter().for_each(Pump::finish);
     watched?;
-    let status = watchdog.status.or(of_keeper.ok()).unwrap_or(ExitStatus::from_raw(Signal::KILL.as_raw()));
+    let status =
+        watchdog.status.or(of_keeper.ok()).unwrap_or(ExitStatus::from_raw(Signal::KILL.as_raw()));
     Ok(CommandExit { status, is_interrupted: watchdog.is_interrupted(), stopped: watchdog.stopped })
 }
 
-fn start(command: &mut Command, socket: &KeeperSocket, theirs: UnixStream) -> io::Result<(Child, Vec<Pump>)> {
+fn start(
+    command: &mut Command,
+    socket: &KeeperSocket,
+    theirs: UnixStream,
+) -> io::Result<(Child, Vec<Pump>)> {
     command.keeper.stdin(OwnedFd::from(theirs));
     let mut keeper = {
         // Spawn while holding the mutex, because `kill_orphans` kills every child that is not yet
@@ -729,7 +757,10 @@ fn start(command: &mut Command, socket: &KeeperSocket, theirs: UnixStream) -> io
 }
 
 /// Starts the threads that copy the command's captured output, and feed its input if any was set.
-fn prepare_pipes(command: &mut Command, keeper: &mut Child) -> io::Result<(Vec<Pump>, Option<io::PipeReader>)> {
+fn prepare_pipes(
+    command: &mut Command,
+    keeper: &mut Child,
+) -> io::Result<(Vec<Pump>, Option<io::PipeReader>)> {
     let mut pumps = Vec::new();
     let [stdout, stderr] = command.taps.each_mut().map(Option::take);
     if let (Some(from), Some(tap)) = (keeper.stdout.take(), stdout) {
@@ -741,7 +772,9 @@ fn prepare_pipes(command: &mut Command, keeper: &mut Child) -> io::Result<(Vec<P
     let Some(bytes) = command.input.take() else { return Ok((pumps, None)) };
     let (reader, mut writer) = between_spawns(io::pipe)?;
     // It is not a failure if the command does not read its input.
-    thread::Builder::new().name("input".to_owned()).spawn(move || drop(writer.write_all(&bytes)))?;
+    thread::Builder::new()
+        .name("input".to_owned())
+        .spawn(move || drop(writer.write_all(&bytes)))?;
     Ok((pumps, Some(reader)))
 }
 
@@ -752,8 +785,8 @@ impl Watchdog<'_> {
             // Check the lease first in every iteration, so that the check is the first action after
             // this process was frozen. But work that finished during the freeze must be reported as
             // done, not as stopped.
-            let may_have_finished =
-                self.command.leftovers == Leftovers::Finish && self.socket.has_event(Duration::ZERO);
+            let may_have_finished = self.command.leftovers == Leftovers::Finish
+                && self.socket.has_event(Duration::ZERO);
             let pause = if may_have_finished { Duration::ZERO } else { self.check() };
             if self.status.is_some() && self.is_done() {
                 return Ok(());
@@ -761,7 +794,9 @@ impl Watchdog<'_> {
             match self.socket.receive(pause) {
                 Ok(None) => {}
                 Ok(Some(KeeperEvent::Started(pid))) => self.group = Pid::from_raw(pid),
-                Ok(Some(KeeperEvent::NotStarted(error))) => return Err(cannot_run(&self.command.words, error)),
+                Ok(Some(KeeperEvent::NotStarted(error))) => {
+                    return Err(cannot_run(&self.command.words, error));
+                }
                 Ok(Some(KeeperEvent::Stopped(signal))) => self.handle_stop(signal),
                 Ok(Some(KeeperEvent::Ended(status))) => {
                     self.status = Some(ExitStatus::from_raw(status));
@@ -782,9 +817,13 @@ impl Watchdog<'_> {
             // program and all others in its group have stopped.
             let _ = kill_process_group(getpgrp(), Signal::TSTP);
         } else if self.command.has_terminal {
-            print_nonblocking("the command waits for the terminal; `fg` gives it to the command".to_owned());
+            print_nonblocking(
+                "the command waits for the terminal; `fg` gives it to the command".to_owned(),
+            );
         } else {
-            print_nonblocking("warning: the command was stopped because it wants to use the terminal".to_owned());
+            print_nonblocking(
+                "warning: the command was stopped because it wants to use the terminal".to_owned(),
+            );
         }
     }
 
@@ -828,12 +867,16 @@ impl Watchdog<'_> {
                 self.ask_to_stop(reason, Some(now.plus(GRACE)), GRACE);
                 GRACE
             }
-            (LeaseStatus::Until(deadline), StopState::Running) if deadline.since(now) <= self.grace => {
+            (LeaseStatus::Until(deadline), StopState::Running)
+                if deadline.since(now) <= self.grace =>
+            {
                 let reason = "the lease could not be renewed and its deadline was near".to_owned();
                 self.ask_to_stop(reason, None, deadline.since(now));
                 deadline.since(now)
             }
-            (LeaseStatus::Until(deadline), StopState::Running) => deadline.since(now).saturating_sub(self.grace),
+            (LeaseStatus::Until(deadline), StopState::Running) => {
+                deadline.since(now).saturating_sub(self.grace)
+            }
             _ => CHECK_INTERVAL,
         };
         next.min(CHECK_INTERVAL)
@@ -915,11 +958,16 @@ impl Watchdog<'_> {
             return false;
         }
         let keeper = Pid::from_child(&self.keeper);
-        let pipes: Vec<_> =
-            self.tapped.iter().filter_map(|&descriptor| PLATFORM.open_file(keeper, descriptor)).collect();
+        let pipes: Vec<_> = self
+            .tapped
+            .iter()
+            .filter_map(|&descriptor| PLATFORM.open_file(keeper, descriptor))
+            .collect();
         let ours = PLATFORM.process(keeper).map(|keeper| keeper.session);
         descendants(keeper, &[]).into_iter().any(|process| {
-            let mut outputs = [1, 2].into_iter().filter_map(|descriptor| PLATFORM.open_file(process.pid, descriptor));
+            let mut outputs = [1, 2]
+                .into_iter()
+                .filter_map(|descriptor| PLATFORM.open_file(process.pid, descriptor));
             Some(&process.session) == ours.as_ref() || outputs.any(|output| pipes.contains(&output))
         })
     }
@@ -937,8 +985,11 @@ impl Watchdog<'_> {
                 return false;
             }
             Leftovers::Finish if self.is_group_alive() || self.has_attached_process() => {
-                let waited = BootTime::now().since(*self.finishing.get_or_insert_with(BootTime::now));
-                if waited >= REPORT_WAIT_AFTER && !std::mem::replace(&mut self.wait_is_reported, true) {
+                let waited =
+                    BootTime::now().since(*self.finishing.get_or_insert_with(BootTime::now));
+                if waited >= REPORT_WAIT_AFTER
+                    && !std::mem::replace(&mut self.wait_is_reported, true)
+                {
                     print_nonblocking(
                         "the command has ended; waiting for the processes that it left in the background".to_owned(),
                     );
@@ -964,7 +1015,10 @@ impl Watchdog<'_> {
         if CAUGHT.map(Signal::as_raw).contains(&signal) {
             // The keeper process installs handlers for these signals before it starts the command.
             // So if one of them killed the keeper, the command has not run.
-            return Err(Failure::new(signal_exit_code(signal), "interrupted by a signal before the command started"));
+            return Err(Failure::new(
+                signal_exit_code(signal),
+                "interrupted by a signal before the command started",
+            ));
         }
         if self.status.is_none() || self.finishing.is_some() {
             self.stopped.get_or_insert("its keeper was killed".to_owned());
@@ -978,7 +1032,9 @@ impl Watchdog<'_> {
         while BootTime::now().since(began) < KILL_TIMEOUT {
             {
                 let running = locked(&RUNNING);
-                let keepers = running.iter().filter_map(|socket| Pid::from_raw(socket.keeper.load(Ordering::Relaxed)));
+                let keepers = running
+                    .iter()
+                    .filter_map(|socket| Pid::from_raw(socket.keeper.load(Ordering::Relaxed)));
                 let strays = match &mut tracker {
                     Some(tracker) => tracker.scan(),
                     None => descendants(getpid(), &keepers.collect::<Vec<_>>()),
@@ -993,17 +1049,26 @@ impl Watchdog<'_> {
             }
             thread::sleep(Duration::from_millis(10));
         }
-        print_nonblocking("warning: a process that the command has started cannot be killed".to_owned());
+        print_nonblocking(
+            "warning: a process that the command has started cannot be killed".to_owned(),
+        );
         Ok(())
     }
 }
 
 fn cannot_run(words: &[OsString], error: i32) -> Failure {
     let error = io::Error::from_raw_os_error(error);
-    let code = if error.kind() == ErrorKind::NotFound { exit::NO_SUCH_COMMAND } else { exit::NOT_EXECUTABLE };
+    let code = if error.kind() == ErrorKind::NotFound {
+        exit::NO_SUCH_COMMAND
+    } else {
+        exit::NOT_EXECUTABLE
+    };
     Failure::new(
         code,
-        format!("cannot run {}: {error}", words.first().map_or("nothing".into(), |program| program.to_string_lossy())),
+        format!(
+            "cannot run {}: {error}",
+            words.first().map_or("nothing".into(), |program| program.to_string_lossy())
+        ),
     )
     .hint_if(shell_hint(words))
 }
@@ -1032,7 +1097,9 @@ impl Pump {
         let thread = thread::Builder::new().name("output".to_owned()).spawn(move || {
             let mut buffer = vec![0; 64 << 10];
             loop {
-                match Self::has_more(&from, &ended).and_then(|more| if more { from.read(&mut buffer) } else { Ok(0) }) {
+                match Self::has_more(&from, &ended)
+                    .and_then(|more| if more { from.read(&mut buffer) } else { Ok(0) })
+                {
                     Ok(0) => break,
                     Ok(length) => {
                         tap(&buffer[..length]);
@@ -1072,8 +1139,14 @@ mod tests {
 
     #[test]
     fn exit_codes_are_those_of_a_shell() {
-        let code =
-            |status| CommandExit { status: ExitStatus::from_raw(status), stopped: None, is_interrupted: false }.code();
+        let code = |status| {
+            CommandExit {
+                status: ExitStatus::from_raw(status),
+                stopped: None,
+                is_interrupted: false,
+            }
+            .code()
+        };
         assert_eq!((code(3 << 8), code(15)), (3, 143));
     }
 
@@ -1116,7 +1189,10 @@ mod tests {
         let warned = [Signal::TERM, Signal::CONT].map(order);
         assert_eq!(check(HOUR), (CHECK_INTERVAL, warned.to_vec()));
         let (pause, orders) = check(CHECK_INTERVAL / 2);
-        assert!(pause <= CHECK_INTERVAL / 2 || orders.contains(&KILL_ALL), "it sleeps past the deadline");
+        assert!(
+            pause <= CHECK_INTERVAL / 2 || orders.contains(&KILL_ALL),
+            "it sleeps past the deadline"
+        );
         assert_eq!(check(Duration::ZERO).1, [&warned[..], &[KILL_ALL]].concat());
         socket.close();
     }

@@ -61,7 +61,9 @@ pub(crate) fn handle_signals_as_pid1() -> Result<(), Failure> {
 pub(crate) async fn wait_for_termination() -> u8 {
     mark_handled(&[Signal::INT, Signal::TERM]);
     let streams = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
-    let (Ok(mut interrupt), Ok(mut terminate)) = streams else { return std::future::pending().await };
+    let (Ok(mut interrupt), Ok(mut terminate)) = streams else {
+        return std::future::pending().await;
+    };
     tokio::select! {
         _ = interrupt.recv() => signal_exit_code(Signal::INT.as_raw()),
         _ = terminate.recv() => signal_exit_code(Signal::TERM.as_raw()),

@@ -59,14 +59,19 @@ impl ProcessTracker {
 
     fn update(&mut self, mut all: Vec<Process>) {
         self.group = self.group.filter(|group| all.iter().any(|it| it.group == group.as_raw_pid()));
-        let is_known = |it: &mut Process| self.known.iter().any(|old| (old.pid, &old.started) == (it.pid, &it.started));
+        let is_known = |it: &mut Process| {
+            self.known.iter().any(|old| (old.pid, &old.started) == (it.pid, &it.started))
+        };
         self.known = all.extract_if(.., is_known).collect();
         loop {
             // Follow only the groups that these processes lead. A nested keeper briefly joins the
             // terminal's foreground group, which does not belong to the command.
-            let ids: HashSet<i32> = self.known.iter().map(|it| it.pid).chain(self.group).map(Pid::as_raw_pid).collect();
+            let ids: HashSet<i32> =
+                self.known.iter().map(|it| it.pid).chain(self.group).map(Pid::as_raw_pid).collect();
             let count = self.known.len();
-            self.known.extend(all.extract_if(.., |it| ids.contains(&it.parent) || ids.contains(&it.group)));
+            self.known.extend(
+                all.extract_if(.., |it| ids.contains(&it.parent) || ids.contains(&it.group)),
+            );
             if self.known.len() == count {
                 return;
             }
@@ -95,7 +100,8 @@ mod tests {
     fn orphans_are_remembered_and_reused_ids_are_left_alone() {
         let mut tracker = ProcessTracker { group: Pid::from_raw(10), known: Vec::new() };
         let (shell, command, orphan) = ((5, 1, 5, "a"), (10, 9, 10, "a"), (11, 1, 10, "a"));
-        let (leader, in_group_of_shell, orphan_of_leader) = ((12, 10, 12, "a"), (13, 10, 5, "a"), (14, 1, 12, "a"));
+        let (leader, in_group_of_shell, orphan_of_leader) =
+            ((12, 10, 12, "a"), (13, 10, 5, "a"), (14, 1, 12, "a"));
         let all = [shell, command, orphan, leader, in_group_of_shell, orphan_of_leader];
         assert_eq!(scan(&mut tracker, &all), [10, 11, 12, 13, 14]);
         assert_eq!(scan(&mut tracker, &[shell, orphan_of_leader, (15, 14, 15, "b")]), [14, 15]);

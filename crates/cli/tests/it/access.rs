@@ -15,7 +15,9 @@ use serde_json::{Value, json};
 use tenure_client::{Client, ClientOptions, Code};
 use tokio::time::timeout;
 
-use crate::common::{COMMAND_TIMEOUT, CommandOutput, LIMIT, Server, TENURE, http, isolated, run, wait_for};
+use crate::common::{
+    COMMAND_TIMEOUT, CommandOutput, LIMIT, Server, TENURE, http, isolated, run, wait_for,
+};
 
 /// Lowers the bcrypt cost. Passwords are hashed with low priority, which takes long on a busy
 /// machine.
@@ -36,7 +38,9 @@ impl<'a> Person<'a> {
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         isolated(&mut command).env_remove("TENURE_CONTEXTS").envs([COMMAND_TIMEOUT]);
-        command.env("XDG_CONFIG_HOME", self.home.path()).env("TENURE_ENDPOINTS", &self.server.address);
+        command
+            .env("XDG_CONFIG_HOME", self.home.path())
+            .env("TENURE_ENDPOINTS", &self.server.address);
         command.current_dir(self.home.path());
         command
     }
@@ -70,11 +74,16 @@ impl<'a> Person<'a> {
 
     /// Runs a command at a terminal, where the test can respond to prompts.
     fn at_terminal(&self, args: &str) -> Terminal {
-        Terminal::run(self.command("script").args(["-qec", &format!("{TENURE} {args}"), "/dev/null"]))
+        Terminal::run(self.command("script").args([
+            "-qec",
+            &format!("{TENURE} {args}"),
+            "/dev/null",
+        ]))
     }
 
     fn add_root(&self) {
-        let output = self.run_fed(&["user", "add", "root", "--password-file", "-"], "very secret\n");
+        let output =
+            self.run_fed(&["user", "add", "root", "--password-file", "-"], "very secret\n");
         assert_eq!(output.code, 0, "{}", output.err);
     }
 
@@ -98,7 +107,11 @@ impl<'a> Person<'a> {
 
     /// Waits until a new session with this TTL, which is never renewed, has expired.
     fn outlast(&self, ttl: Duration) {
-        self.ok(&["call", "locks:acquire", &json!({ "name": "canary", "ttl_ms": ttl.as_millis() }).to_string()]);
+        self.ok(&[
+            "call",
+            "locks:acquire",
+            &json!({ "name": "canary", "ttl_ms": ttl.as_millis() }).to_string(),
+        ]);
         self.ok(&["lock", "canary", "--", "true"]);
     }
 
@@ -113,7 +126,11 @@ impl<'a> Person<'a> {
 fn run_command(command: &mut Command, input: &str) -> CommandOutput {
     let output = run(command, input);
     let text = |bytes| String::from_utf8(bytes).unwrap();
-    CommandOutput { code: output.status.code().unwrap_or(-1), out: text(output.stdout), err: text(output.stderr) }
+    CommandOutput {
+        code: output.status.code().unwrap_or(-1),
+        out: text(output.stdout),
+        err: text(output.stderr),
+    }
 }
 
 struct Terminal {
@@ -124,7 +141,11 @@ struct Terminal {
 
 impl Terminal {
     fn run(command: &mut Command) -> Self {
-        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("`script` is installed");
+        let mut process = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("`script` is installed");
         let output_text = Arc::new(Mutex::new(String::new()));
         let (mut out, text) = (process.stdout.take().unwrap(), output_text.clone());
         let reader = std::thread::spawn(move || {
@@ -172,7 +193,9 @@ fn enabling_access_control_does_not_lock_the_user_out() {
     terminal.respond("Repeat the password: ", "very secrex\u{7f}t\n");
     let (code, output_text) = terminal.end();
     assert!(
-        code == 0 && output_text.contains("added user `root` with role root") && !output_text.contains("secr"),
+        code == 0
+            && output_text.contains("added user `root` with role root")
+            && !output_text.contains("secr"),
         "{code} {output_text}"
     );
 
@@ -222,21 +245,37 @@ fn a_refusal_names_the_missing_permission() {
     assert!(output_text.contains("app   app    password"), "{output_text}");
 
     let app = Person::new(&server);
-    let as_app = |args: &[&str]| app.run(&[&["--user", "app", "--password-file", &file], args].concat());
+    let as_app =
+        |args: &[&str]| app.run(&[&["--user", "app", "--password-file", &file], args].concat());
     assert_eq!(as_app(&["put", "config/a", "1"]).code, 0);
     let denied = as_app(&["put", "other", "1"]);
-    assert!(denied.code == 77 && denied.err.contains("tenure role grant ROLE write keys"), "{}", denied.err);
+    assert!(
+        denied.code == 77 && denied.err.contains("tenure role grant ROLE write keys"),
+        "{}",
+        denied.err
+    );
     let denied = as_app(&["get", "other"]);
     assert!(denied.err.contains("tenure role grant ROLE read keys --name other"), "{}", denied.err);
     // Child processes run as the same user, even if the password came from a pipe.
     let inner = format!("{TENURE} put config/b 2 && {TENURE} call access");
     let args = ["--user", "app", "--password-file", "-", "lock", "nightly", "sh", "-c", &inner];
     let below = app.run_fed(&args, "app's own");
-    assert!(below.code == 0 && below.out.contains("\"user\": \"app\""), "{}{}", below.out, below.err);
+    assert!(
+        below.code == 0 && below.out.contains("\"user\": \"app\""),
+        "{}{}",
+        below.out,
+        below.err
+    );
 
     let revoke = |prefix: &str| {
         let permission = json!({ "kind": "keys", "prefix": prefix, "write": true });
-        admin.run(&["call", "roles:revoke", &json!({ "name": "app", "permission": permission }).to_string()]).code
+        admin
+            .run(&[
+                "call",
+                "roles:revoke",
+                &json!({ "name": "app", "permission": permission }).to_string(),
+            ])
+            .code
     };
     assert_eq!(revoke("config/"), 0);
     assert_eq!(as_app(&["put", "config/a", "2"]).code, 77);
@@ -251,18 +290,31 @@ fn each_call_of_a_batch_needs_its_permission() {
     root.enable_access_control();
     root.ok(&["role", "add", "reader"]);
     root.ok(&["role", "grant", "reader", "read", "all"]);
-    root.ok(&["user", "add", "ann", "--role", "reader", "--password-file", &root.file("ann", "first")]);
-    let login = server.post("/v1/access:login", json!({ "user": "ann", "password": "first" }).to_string());
+    root.ok(&[
+        "user",
+        "add",
+        "ann",
+        "--role",
+        "reader",
+        "--password-file",
+        &root.file("ann", "first"),
+    ]);
+    let login =
+        server.post("/v1/access:login", json!({ "user": "ann", "password": "first" }).to_string());
     let login: Value = serde_json::from_str(&login.body).unwrap();
     let put = json!({ "path": "/v1/kv:put", "body": { "key": "k" } });
     let batch = json!({ "calls": [{ "method": "GET", "path": "/v1/kv/k" }, put] }).to_string();
     let statuses = |headers: &str| {
-        let response = http(&server.address, "POST", "/v1/batch", headers, batch.as_bytes()).unwrap();
+        let response =
+            http(&server.address, "POST", "/v1/batch", headers, batch.as_bytes()).unwrap();
         let response: Value = serde_json::from_str(&response.body).unwrap();
         [0, 1].map(|call| response["replies"][call]["status"].as_u64().unwrap())
     };
     assert_eq!(statuses(""), [401, 401]);
-    assert_eq!(statuses(&format!("authorization: Bearer {}\r\n", login["token"].as_str().unwrap())), [404, 403]);
+    assert_eq!(
+        statuses(&format!("authorization: Bearer {}\r\n", login["token"].as_str().unwrap())),
+        [404, 403]
+    );
 }
 
 #[test]
@@ -277,7 +329,11 @@ fn secrets_on_the_command_line_are_refused() {
         &["login", "alice:hunter2"],
     ] {
         let output = person.run(args);
-        assert!(output.code == 64 && output.err.contains("--password-file FILE"), "{args:?}: {}", output.err);
+        assert!(
+            output.code == 64 && output.err.contains("--password-file FILE"),
+            "{args:?}: {}",
+            output.err
+        );
         assert!(!output.err.contains("hunter2"), "{args:?}: {}", output.err);
     }
 }
@@ -288,7 +344,8 @@ fn secrets_on_the_command_line_are_refused() {
 fn a_password_needs_a_terminal_or_a_file() {
     let server = Server::start(&[]);
     let person = Person::new(&server);
-    let output = run_command(person.command("setsid").args(["-w", TENURE, "user", "add", "alice"]), "");
+    let output =
+        run_command(person.command("setsid").args(["-w", TENURE, "user", "add", "alice"]), "");
     assert!(output.code == 64 && output.err.contains("without a terminal"), "{}", output.err);
 }
 
@@ -299,7 +356,10 @@ fn a_lost_root_password_is_set_anew_on_the_machine_of_a_member() {
     admin.enable_access_control();
     let other = Person::new(&server);
     let data = server.data.display().to_string();
-    let output = other.run_fed(&["user", "password", "root", "--data-dir", &data, "--password-file", "-"], "new one");
+    let output = other.run_fed(
+        &["user", "password", "root", "--data-dir", &data, "--password-file", "-"],
+        "new one",
+    );
     assert_eq!(output.code, 0, "{}", output.err);
     admin.refused(&["put", "a", "1"], 77, "hint: log in with `tenure login");
     assert_eq!(other.run_fed(&["login", "root", "--password-file", "-"], "new one").code, 0);
@@ -323,23 +383,42 @@ fn a_lost_root_password_is_set_anew_on_the_machine_of_a_member() {
 fn contexts_supply_defaults_for_flags() {
     let server = Server::start(&[CHEAP_HASHES]);
     let person = Person::new(&server);
-    let run = |args: &[&str]| run_command(person.command(TENURE).env_remove("TENURE_ENDPOINTS").args(args), "");
+    let run = |args: &[&str]| {
+        run_command(person.command(TENURE).env_remove("TENURE_ENDPOINTS").args(args), "")
+    };
     assert_eq!(run(&["context", "put", "here", "--endpoints", &server.address]).code, 0);
     assert_eq!(run(&["put", "a", "1"]).code, 0);
-    assert_eq!(run(&["context", "set", "nowhere", "--endpoints", "127.0.0.1:9", "--namespace", "x"]).code, 0);
+    assert_eq!(
+        run(&["context", "set", "nowhere", "--endpoints", "127.0.0.1:9", "--namespace", "x"]).code,
+        0
+    );
     assert_eq!(run(&["--context", "nowhere", "get", "a"]).code, 69);
     // An environment variable may be meant for another cluster, for example if `tenure lock` set it
     // for its child process.
     person.refused(&["--context", "nowhere", "get", "a"], 69, "127.0.0.1:9");
     assert_eq!(person.ok(&["get", "a"]).trim(), "1");
     // A flag overrides the environment and the context, and an empty value restores the default.
-    let output = run(&["--context", "nowhere", "get", "a", "--endpoints", &server.address, "--namespace", ""]);
+    let output = run(&[
+        "--context",
+        "nowhere",
+        "get",
+        "a",
+        "--endpoints",
+        &server.address,
+        "--namespace",
+        "",
+    ]);
     assert_eq!((output.code, output.out.trim()), (0, "1"), "{}", output.err);
     assert_eq!(run(&["context", "use", "nowhere"]).code, 0);
     assert_eq!(run(&["get", "a"]).code, 69);
-    let output_text: Value = serde_json::from_str(&run(&["context", "list", "-o", "json"]).out).unwrap();
-    let current = output_text.as_array().unwrap().iter().find(|context| context["current"] == true).unwrap();
-    assert_eq!((&current["name"], &current["endpoints"]), (&"nowhere".into(), &"127.0.0.1:9".into()));
+    let output_text: Value =
+        serde_json::from_str(&run(&["context", "list", "-o", "json"]).out).unwrap();
+    let current =
+        output_text.as_array().unwrap().iter().find(|context| context["current"] == true).unwrap();
+    assert_eq!(
+        (&current["name"], &current["endpoints"]),
+        (&"nowhere".into(), &"127.0.0.1:9".into())
+    );
     for format in ["table", "json", "yaml", "jsonl", "name"] {
         assert_eq!(run(&["context", "list", "-o", format]).code, 0, "{format}");
     }
@@ -348,7 +427,11 @@ fn contexts_supply_defaults_for_flags() {
     let path = person.home.path().join("tenure/contexts.toml");
     fs::write(&path, "[contexts.a]\ncolour = \"green\"\n").unwrap();
     let wrong = run(&["--context", "a", "get", "a"]);
-    assert!(wrong.code == 64 && wrong.err.contains("`colour` is not a connection flag"), "{}", wrong.err);
+    assert!(
+        wrong.code == 64 && wrong.err.contains("`colour` is not a connection flag"),
+        "{}",
+        wrong.err
+    );
     fs::write(&path, "damaged").unwrap();
     assert_eq!((run(&["get", "a"]).code, run(&["options"]).code), (64, 0), "help needs no context");
 }
@@ -362,9 +445,14 @@ fn a_login_is_sent_only_to_the_endpoints_of_its_context() {
     stranger.enable_access_control();
     // A saved login must only go to its own server. Another one would report it as invalid.
     let is_withheld = |output: &CommandOutput| {
-        let hint = format!("hint: the login of context `default` is sent only to {}.", server.address);
+        let hint =
+            format!("hint: the login of context `default` is sent only to {}.", server.address);
         assert!(output.code == 77 && output.err.contains("requires a login"), "{}", output.err);
-        assert!(output.err.contains(&hint) && output.err.contains("--context NAME login root"), "{}", output.err);
+        assert!(
+            output.err.contains(&hint) && output.err.contains("--context NAME login root"),
+            "{}",
+            output.err
+        );
     };
     let elsewhere = || {
         let mut command = admin.command(TENURE);
@@ -374,7 +462,10 @@ fn a_login_is_sent_only_to_the_endpoints_of_its_context() {
     is_withheld(&admin.run(&["put", "a", "1", "--endpoints", &other.address]));
     is_withheld(&run_command(elsewhere().args(["put", "a", "1"]), ""));
     admin.ok(&["put", "a", "1", "--endpoints", &format!("http://{}", server.address)]);
-    assert_eq!(run_command(elsewhere().args(["--context", "default", "put", "a", "1"]), "").code, 0);
+    assert_eq!(
+        run_command(elsewhere().args(["--context", "default", "put", "a", "1"]), "").code,
+        0
+    );
 
     // A logout ends the login at its own cluster.
     let contexts = admin.home.path().join("tenure/contexts.toml");
@@ -397,7 +488,8 @@ fn a_proposed_login_is_at_the_same_cluster() {
     let (person, at) = (Person::new(&server), server.address.as_str());
     person.add_root();
     let proposes = |args: &[&str], code: i32, login: &str| {
-        let output = run_command(person.command(TENURE).env_remove("TENURE_ENDPOINTS").args(args), "");
+        let output =
+            run_command(person.command(TENURE).env_remove("TENURE_ENDPOINTS").args(args), "");
         let text = format!("{}{}", output.out, output.err);
         assert!(output.code == code && text.contains(login), "{args:?}: {} {text}", output.code);
     };
@@ -424,7 +516,9 @@ fn a_password_file_is_for_its_user_and_its_cluster() {
     admin.ok(&["logout"]);
     let login = ["--user", "root", "--password-file", &root];
     for context in ["other", "bare"] {
-        let line = [&login[..], &["lock", "a", "--", TENURE, "--context", context, "put", "a", "1"]].concat();
+        let line =
+            [&login[..], &["lock", "a", "--", TENURE, "--context", context, "put", "a", "1"]]
+                .concat();
         admin.refused(&line, 77, "requires a login");
     }
     admin.ok(&[&login[..], &["lock", "a", "--", TENURE, "put", "a", "1"]].concat());
@@ -472,7 +566,9 @@ fn teams_share_a_cluster() {
     admin.ok(&[&["namespace", "create", "team-a"], &limits[..]].concat());
     let output_text = admin.ok(&["namespace", "list", "team-a"]);
     assert!(
-        output_text.contains("of 1.0 GiB") && output_text.contains("0 of 9") && output_text.contains("at most 500"),
+        output_text.contains("of 1.0 GiB")
+            && output_text.contains("0 of 9")
+            && output_text.contains("at most 500"),
         "{output_text}"
     );
     admin.ok(&["role", "add", "team-a"]);
@@ -511,14 +607,28 @@ fn a_team_sees_only_the_metrics_of_its_namespaces() {
     admin.ok(&["user", "add", "eve", "--password-file", &file]);
     let page = |user: &str| {
         let login = BASE64_STANDARD.encode(format!("{user}:very secret"));
-        http(&server.address, "GET", "/metrics", &format!("authorization: Basic {login}\r\n"), b"").unwrap()
+        http(&server.address, "GET", "/metrics", &format!("authorization: Basic {login}\r\n"), b"")
+            .unwrap()
     };
     // Metrics are up to a second old.
-    wait_for("the metrics of team-b", || page("prometheus").body.contains(r#""team-b",queue="mails""#));
+    wait_for("the metrics of team-b", || {
+        page("prometheus").body.contains(r#""team-b",queue="mails""#)
+    });
     let (own, all) = (page("team-b").body, page("prometheus").body);
-    assert!(own.contains("tenure_namespace_memory_bytes{namespace=\"team-b\"}") && !own.contains("team-a"), "{own}");
-    assert!(own.lines().all(|line| line.contains("tenure_namespace_") || line.contains("tenure_queue_")), "{own}");
-    assert!(own.contains(r#"tenure_queue_jobs{namespace="team-b",queue="mails",state="ready"} 1"#), "{own}");
+    assert!(
+        own.contains("tenure_namespace_memory_bytes{namespace=\"team-b\"}")
+            && !own.contains("team-a"),
+        "{own}"
+    );
+    assert!(
+        own.lines()
+            .all(|line| line.contains("tenure_namespace_") || line.contains("tenure_queue_")),
+        "{own}"
+    );
+    assert!(
+        own.contains(r#"tenure_queue_jobs{namespace="team-b",queue="mails",state="ready"} 1"#),
+        "{own}"
+    );
     assert!(all.contains("team-a") && all.contains("etcd_server_has_leader"), "{all}");
     assert_eq!(page("eve").status, 403);
     assert_eq!(http(&server.address, "GET", "/metrics", "", b"").unwrap().status, 401);
@@ -553,7 +663,10 @@ async fn a_lock_is_kept_over_a_new_login() {
     admin.outlast(ttl);
     guard.check().unwrap();
     client.put("k", "v").require_lock(&guard).await.unwrap();
-    assert_eq!(timeout(LIMIT, watch.next()).await.unwrap().unwrap().unwrap().record.key_str(), Some("k"));
+    assert_eq!(
+        timeout(LIMIT, watch.next()).await.unwrap().unwrap().unwrap().record.key_str(),
+        Some("k")
+    );
 
     let options = ClientOptions::default().timeout(LIMIT).user("worker", "first");
     let late = Client::with_options([&server.address], options).unwrap();
@@ -568,7 +681,8 @@ async fn a_new_password_does_not_end_a_long_wait() {
     let admin = Person::new(&server);
     admin.enable_access_control();
     let (client, file) = admin.worker();
-    let [holder, waiter] = [client.session().ttl(HOUR).await.unwrap(), client.session().ttl(HOUR).await.unwrap()];
+    let [holder, waiter] =
+        [client.session().ttl(HOUR).await.unwrap(), client.session().ttl(HOUR).await.unwrap()];
     let guard = holder.lock("l").await.unwrap();
     let waiting = tokio::spawn(async move { waiter.lock("l").wait(LIMIT).await.map(drop) });
     let mut watch = client.watch("watched").await.unwrap();
@@ -583,7 +697,10 @@ async fn a_new_password_does_not_end_a_long_wait() {
     admin.ok(&["user", "password", "worker", "--password-file", &file]);
     // The watch event proves that the client has noticed that its login is invalid.
     client.put("watched", "v").await.unwrap();
-    assert_eq!(timeout(LIMIT, watch.next()).await.unwrap().unwrap().unwrap().record.key_str(), Some("watched"));
+    assert_eq!(
+        timeout(LIMIT, watch.next()).await.unwrap().unwrap().unwrap().record.key_str(),
+        Some("watched")
+    );
     guard.release().await.unwrap();
     waiting.await.unwrap().unwrap();
 }
@@ -600,7 +717,11 @@ fn kubernetes_service_variables_are_ignored() {
     ];
     let output = run_command(person.command(TENURE).envs(links).args(["put", "a", "1"]), "");
     let names = "TENURE_PORT, TENURE_PORT_2379_TCP_ADDR, TENURE_SERVICE_HOST";
-    assert!(output.code == 0 && output.err.contains(names) && !output.err.contains("10.9"), "{}", output.err);
+    assert!(
+        output.code == 0 && output.err.contains(names) && !output.err.contains("10.9"),
+        "{}",
+        output.err
+    );
     assert_eq!(output.err.matches("TENURE_SERVICE_HOST").count(), 1, "{}", output.err);
     assert!(output.err.contains("ignored TENURE_COMMAND_TIMEOUT"), "{}", output.err);
 
@@ -614,7 +735,16 @@ fn kubernetes_service_variables_are_ignored() {
 fn an_empty_variable_counts_as_not_set() {
     let server = Server::start(&[CHEAP_HASHES]);
     let person = Person::new(&server);
-    let names = ["COMMAND_TIMEOUT", "CACERT", "CERT", "CERT_KEY", "INSECURE_TRANSPORT", "NAMESPACE", "USER", "GROUP"];
+    let names = [
+        "COMMAND_TIMEOUT",
+        "CACERT",
+        "CERT",
+        "CERT_KEY",
+        "INSECURE_TRANSPORT",
+        "NAMESPACE",
+        "USER",
+        "GROUP",
+    ];
     let empty = names.map(|name| (format!("TENURE_{name}"), ""));
     let output = run_command(person.command(TENURE).envs(empty).args(["put", "a", "1"]), "");
     assert_eq!((output.code, output.err.as_str()), (0, ""));

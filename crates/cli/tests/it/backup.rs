@@ -10,8 +10,8 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::common::{
-    COMMAND_TIMEOUT, CommandOutput, STABLE_LEADER, Server, assert_fast, http, isolated, ok, refused_start, tenure,
-    wait_for,
+    COMMAND_TIMEOUT, CommandOutput, STABLE_LEADER, Server, assert_fast, http, isolated, ok,
+    refused_start, tenure, wait_for,
 };
 use crate::znodes::ZooKeeperClient;
 use serde_json::Value;
@@ -55,7 +55,14 @@ fn post(server: &Server, path: &str, body: &str) -> Value {
 /// Takes a lock under a new session, and returns its token.
 fn acquire(server: &Server, name: &str) -> u64 {
     let session = number(&post(server, "/v1/sessions:create", r#"{"ttl_ms":"600000"}"#), "id");
-    number(&post(server, "/v1/locks:acquire", &format!(r#"{{"name":"{name}","session":"{session}"}}"#)), "token")
+    number(
+        &post(
+            server,
+            "/v1/locks:acquire",
+            &format!(r#"{{"name":"{name}","session":"{session}"}}"#),
+        ),
+        "token",
+    )
 }
 
 /// Starts a server with a key, a session and a lock, and backs it up. Returns the server, the
@@ -82,7 +89,11 @@ fn restoring_a_backup_twice_repeats_no_token() {
         assert_eq!((&status(&new)["issuer_id"], &status(&new)["cluster_id"]), (&issuer, &cluster));
         assert_eq!(ok(&new.address, &["get", "a"]), "1");
         assert!(Some(&acquire(&new, "held")) > given.last(), "the lock of the backup is free");
-        assert_eq!(tenure(&new.address, &["watch", "a", "--revision", "2"]).code, 17, "older revisions are compacted");
+        assert_eq!(
+            tenure(&new.address, &["watch", "a", "--revision", "2"]).code,
+            17,
+            "older revisions are compacted"
+        );
         for i in 0..50 {
             let token = acquire(&new, &format!("l{i}"));
             assert!(Some(&token) > given.last(), "round {round}: {token} after {:?}", given.last());
@@ -112,7 +123,12 @@ fn with_all_protocols(backup: Option<(&Path, &[&str])>) -> (Server, String, Stri
     if let Some((file, flags)) = backup {
         assert_eq!(restore(file, &data, flags).code, 0);
     }
-    let flags = ["--name=r", "--zookeeper=127.0.0.1:0", "--zookeeper-max-session-timeout=10m", "--consul=127.0.0.1:0"];
+    let flags = [
+        "--name=r",
+        "--zookeeper=127.0.0.1:0",
+        "--zookeeper-max-session-timeout=10m",
+        "--consul=127.0.0.1:0",
+    ];
     let mut server = Server::start_in(directory, data, &flags);
     let zookeeper = server.logged_address("clients of ZooKeeper connect to ");
     let consul = server.logged_address("clients of Consul connect to ");
@@ -138,7 +154,11 @@ fn a_restore_names_the_lost_period() {
     assert!([started, second(from), saved_by, second(until), now()].is_sorted(), "{made}");
     assert_eq!(number(&made, "sessions_ended"), 1);
     let text = restore(&file, &server.directory.path().join("b"), &["--replace"]).out;
-    assert!(text.contains(&format!("lost: every change after {from}")) && text.contains("can run again"), "{text}");
+    assert!(
+        text.contains(&format!("lost: every change after {from}"))
+            && text.contains("can run again"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -162,13 +182,19 @@ fn a_zookeeper_client_loses_its_session_and_no_sequential_name_repeats() {
         assert_eq!(holder.resume(&address).session, 0, "the session has expired");
         let mut client = ZooKeeperClient::connect(&address);
         assert!(client.exists("/"));
-        assert!(client.misses_change("/saved", holder.seen), "a watch from before the restore fires");
+        assert!(
+            client.misses_change("/saved", holder.seen),
+            "a watch from before the restore fires"
+        );
         assert!(!client.misses_change("/saved", client.seen));
         if round == 1 {
             backup = backup_of(&new);
         }
         let later = next_names(&mut client);
-        assert!(later.iter().zip(&names).all(|(new, old)| new > old && new.len() == old.len()), "{later:?} {names:?}");
+        assert!(
+            later.iter().zip(&names).all(|(new, old)| new > old && new.len() == old.len()),
+            "{later:?} {names:?}"
+        );
         (names, holder) = (later, client);
         clusters.push(new);
     }
@@ -181,25 +207,34 @@ fn an_etcd_client_loses_its_lease_and_a_native_poll_returns() {
     post(&old, "/v3/kv/put", r#"{"key":"YQ==","value":"MQ==","lease":"7"}"#);
     let register = |server: &Server, service: &str| {
         let session = number(&post(server, "/v1/sessions:create", r#"{"ttl_ms":"600000"}"#), "id");
-        let instance =
-            format!(r#"{{"service":"{service}","instance":"i","address":"h","port":1,"session":"{session}"}}"#);
+        let instance = format!(
+            r#"{{"service":"{service}","instance":"i","address":"h","port":1,"session":"{session}"}}"#
+        );
         post(server, "/v1/services:register", &instance);
     };
     register(&old, "saved");
     let file = backup_of(&old);
     register(&old, "lost");
-    let seen = number(&post(&old, "/v3/kv/put", r#"{"key":"Yg==","value":"MQ=="}"#)["header"], "revision");
+    let seen =
+        number(&post(&old, "/v3/kv/put", r#"{"key":"Yg==","value":"MQ=="}"#)["header"], "revision");
     old.kill();
     let new = restored(&file, &["--replace"]);
     assert_eq!(post(&new, "/v3/lease/timetolive", r#"{"ID":"7"}"#)["TTL"], "-1");
-    assert!(post(&new, "/v3/kv/range", r#"{"key":"YQ=="}"#)["kvs"].is_null(), "the key of the lease is gone");
+    assert!(
+        post(&new, "/v3/kv/range", r#"{"key":"YQ=="}"#)["kvs"].is_null(),
+        "the key of the lease is gone"
+    );
     let read = new.post("/v3/kv/range", format!(r#"{{"key":"Yg==","revision":"{seen}"}}"#));
     assert!(read.body.contains("compacted"), "{read:?}");
     for service in ["saved", "lost"] {
         let started = Instant::now();
         let polled = new.get(&format!("/v1/services/{service}?after={seen}&wait_ms=20000"));
         assert!(polled.status == 200 && !polled.body.contains(r#""address""#), "{polled:?}");
-        assert_fast("a long poll from before the restore", started.elapsed(), Duration::from_secs(10));
+        assert_fast(
+            "a long poll from before the restore",
+            started.elapsed(),
+            Duration::from_secs(10),
+        );
     }
 }
 
@@ -220,7 +255,8 @@ fn a_consul_client_loses_its_session_and_blocking_queries_return() {
         (session, consul(address, "GET", &format!("kv/{key}"), "")[0].take())
     };
     let register = |port: u16| {
-        let service = format!(r#"{{"Node":"x","Address":"h","Service":{{"Service":"web","Port":{port}}}}}"#);
+        let service =
+            format!(r#"{{"Node":"x","Address":"h","Service":{{"Service":"web","Port":{port}}}}}"#);
         consul(&address, "PUT", "catalog/register", &service)
     };
     register(1);
@@ -233,18 +269,25 @@ fn a_consul_client_loses_its_session_and_blocking_queries_return() {
     old.kill();
 
     let (_new, _, address) = with_all_protocols(Some((&file, &["--replace"])));
-    let status = |method: &str, path: &str| http(&address, method, &format!("/v1/{path}"), "", b"").unwrap().status;
+    let status = |method: &str, path: &str| {
+        http(&address, method, &format!("/v1/{path}"), "", b"").unwrap().status
+    };
     assert_eq!(status("PUT", &format!("session/renew/{session}")), 404);
     // A query that blocks fails the test, because it waits longer than the client.
     let seen = format!("index={}&wait=10m", lost["ModifyIndex"]);
-    for path in ["kv/plain?", "kv/p?recurse&", "session/list?", "catalog/service/web?", "catalog/nodes?"] {
+    for path in
+        ["kv/plain?", "kv/p?recurse&", "session/list?", "catalog/service/web?", "catalog/nodes?"]
+    {
         assert_eq!(status("GET", &format!("{path}{seen}")), 200, "{path}");
     }
     assert_eq!(status("GET", &format!("kv/lost?{seen}")), 404);
     assert!(consul(&address, "GET", &format!("kv/held?{seen}"), "")[0]["Session"].is_null());
     for (key, before) in [("held", held), ("lost", lost)] {
         let (_, after) = lock(&address, key);
-        assert!(["LockIndex", "ModifyIndex"].iter().all(|it| after[it].as_u64() > before[it].as_u64()), "{after}");
+        assert!(
+            ["LockIndex", "ModifyIndex"].iter().all(|it| after[it].as_u64() > before[it].as_u64()),
+            "{after}"
+        );
     }
 }
 
@@ -254,8 +297,11 @@ fn a_backup_during_writes_is_consistent() {
     // One transaction writes both keys, so they are equal at every revision.
     let address = server.address.clone();
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
-    let pair =
-        |i: u32| format!(r#"{{"then":[{{"put":{{"key":"x","value":"{i}"}}}},{{"put":{{"key":"y","value":"{i}"}}}}]}}"#);
+    let pair = |i: u32| {
+        format!(
+            r#"{{"then":[{{"put":{{"key":"x","value":"{i}"}}}},{{"put":{{"key":"y","value":"{i}"}}}}]}}"#
+        )
+    };
     let writer = std::thread::spawn(move || {
         let mut i = 0;
         while stopped.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
@@ -300,7 +346,10 @@ fn an_empty_member_is_saved_and_a_file_is_replaced_only_by_a_whole_one() {
     let bytes = fs::read(&file).unwrap();
     assert_eq!(number(&output, "bytes"), bytes.len() as u64);
     let printed = ok("127.0.0.1:1", &["snapshot", "status", file.to_str().unwrap()]);
-    assert!(["revision  1 ", "issuer    ", "n0 ("].iter().all(|part| printed.contains(part)), "{printed}");
+    assert!(
+        ["revision  1 ", "issuer    ", "n0 ("].iter().all(|part| printed.contains(part)),
+        "{printed}"
+    );
     let printed = ok("127.0.0.1:1", &["snapshot", "status", file.to_str().unwrap(), "-o", "json"]);
     assert_eq!(serde_json::from_str::<Value>(&printed).unwrap(), output);
     let made = restore(&file, &server.directory.path().join("clone"), &["--clone", "-o", "json"]);
@@ -309,8 +358,9 @@ fn an_empty_member_is_saved_and_a_file_is_replaced_only_by_a_whole_one() {
     let unreachable = tenure("127.0.0.1:1", &["snapshot", "save", file.to_str().unwrap()]);
     assert_eq!(unreachable.code, 69, "{}", unreachable.err);
     assert_eq!(fs::read(&file).unwrap(), bytes);
-    let left =
-        fs::read_dir(server.directory.path()).unwrap().filter(|e| e.as_ref().unwrap().path().extension().is_some());
+    let left = fs::read_dir(server.directory.path())
+        .unwrap()
+        .filter(|e| e.as_ref().unwrap().path().extension().is_some());
     assert_eq!(left.count(), 0);
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
 }
@@ -323,14 +373,20 @@ fn a_backup_goes_through_pipes_and_replaces_none() {
     let directory = server.directory.path();
     let run = |script: &str| {
         let mut shell = Command::new("sh");
-        shell.args(["-ec", script]).env("TENURE_ENDPOINTS", &server.address).env("T", crate::common::TENURE);
-        let output = crate::common::run(isolated(shell.envs([COMMAND_TIMEOUT]).current_dir(directory)), "");
+        shell
+            .args(["-ec", script])
+            .env("TENURE_ENDPOINTS", &server.address)
+            .env("T", crate::common::TENURE);
+        let output =
+            crate::common::run(isolated(shell.envs([COMMAND_TIMEOUT]).current_dir(directory)), "");
         assert!(output.status.success(), "{script}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     };
     let whole = run("\"$T\" snapshot save - | \"$T\" snapshot status -");
     assert!(whole.contains("revision  2 "), "{whole}");
-    let whole = run("mkfifo pipe; \"$T\" snapshot save pipe & \"$T\" snapshot status pipe; wait; test -p pipe");
+    let whole = run(
+        "mkfifo pipe; \"$T\" snapshot save pipe & \"$T\" snapshot status pipe; wait; test -p pipe",
+    );
     assert!(whole.contains("revision  2 "), "{whole}");
     run(
         "mkdir vault; ln -s vault/today latest; \"$T\" snapshot save latest; test -L latest; \"$T\" snapshot status vault/today",
@@ -338,9 +394,15 @@ fn a_backup_goes_through_pipes_and_replaces_none() {
     run("\"$T\" snapshot save /dev/stdout > out; \"$T\" snapshot status out; test ! -e ./-");
     let (piped, data) = (fs::read(directory.join("out")).unwrap(), directory.join("restored"));
     let restore = |more: &[&str]| {
-        let args = ["restore", "-", "--data-dir", data.to_str().unwrap(), "--name", "r", "--replace"];
+        let args =
+            ["restore", "-", "--data-dir", data.to_str().unwrap(), "--name", "r", "--replace"];
         let mut command = Command::new(crate::common::TENURE);
-        isolated(&mut command).args(args).args(more).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+        isolated(&mut command)
+            .args(args)
+            .args(more)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped());
         let mut process = command.spawn().unwrap();
         // A restore that fails early may not read its input, so ignore write errors.
         let _ = process.stdin.take().unwrap().write_all(&piped);
@@ -374,7 +436,12 @@ fn an_unsafe_restore_is_refused_with_the_reason() {
     fs::write(&damaged, &bytes).unwrap();
     refuse(&damaged, &["--replace"], 65, "damaged at byte ");
     let output = tenure("127.0.0.1:1", &["snapshot", "status", damaged.to_str().unwrap()]);
-    assert!(output.code == 65 && output.err.contains("damaged at byte "), "{} {}", output.code, output.err);
+    assert!(
+        output.code == 65 && output.err.contains("damaged at byte "),
+        "{} {}",
+        output.code,
+        output.err
+    );
     fs::write(&damaged, &bytes[..middle]).unwrap();
     refuse(&damaged, &["--replace"], 65, "damaged at byte ");
 
@@ -409,11 +476,13 @@ fn a_snapshot_of_a_damaged_directory_is_a_backup() {
     fs::write(&log, bytes).unwrap();
     let (code, output) = refused_start(&server.data, &[]);
     assert!(
-        code == 1 && output.contains("Each file snapshot-* in the damaged directory is also a backup"),
+        code == 1
+            && output.contains("Each file snapshot-* in the damaged directory is also a backup"),
         "{code}: {output}"
     );
     let files = fs::read_dir(&server.data).unwrap().map(|entry| entry.unwrap().path());
-    let is_snapshot = |file: &PathBuf| file.file_name().unwrap().to_string_lossy().starts_with("snapshot-");
+    let is_snapshot =
+        |file: &PathBuf| file.file_name().unwrap().to_string_lossy().starts_with("snapshot-");
     let newest = files.filter(is_snapshot).max().unwrap();
     let again = restored(&newest, &["--replace"]);
     assert_eq!(ok(&again.address, &["get", "a"]), "1");
@@ -438,11 +507,14 @@ fn a_restored_member_grows_and_the_last_one_left_is_saved_without_a_majority() {
     let data = directory.path().join("data");
     assert_eq!(restore(&file, &data, &["--replace"]).code, 0);
     let peer = crate::common::free_address();
-    let mut first = Server::start_in(directory, data, &["--name", "r", "--peer-listen", &peer, STABLE_LEADER]);
+    let mut first =
+        Server::start_in(directory, data, &["--name", "r", "--peer-listen", &peer, STABLE_LEADER]);
     let peer = crate::common::free_address();
     let output = ok(&first.address, &["member", "add", "s", "--peer", &peer, "-o", "json"]);
-    let join = serde_json::from_str::<Value>(&output).unwrap()["join_token"].as_str().unwrap().to_owned();
-    let second = Server::start(&["--name", "s", "--peer-listen", &peer, "--join", &join, STABLE_LEADER]);
+    let join =
+        serde_json::from_str::<Value>(&output).unwrap()["join_token"].as_str().unwrap().to_owned();
+    let second =
+        Server::start(&["--name", "s", "--peer-listen", &peer, "--join", &join, STABLE_LEADER]);
     wait_for("a second voter", || {
         // Wait until the second member is listed as a voter; the first is listed as the leader.
         ok(&second.address, &["member", "list"]).contains(" voter ")
@@ -458,7 +530,9 @@ fn a_restored_member_grows_and_the_last_one_left_is_saved_without_a_majority() {
     assert_eq!(whole["members"].as_array().unwrap().len(), 2, "{whole}");
     first.kill();
     let file = saved.to_str().unwrap();
-    wait_for("the loss to be noticed", || tenure(&second.address, &["snapshot", "save", file]).code == 69);
+    wait_for("the loss to be noticed", || {
+        tenure(&second.address, &["snapshot", "save", file]).code == 69
+    });
     let refused = tenure(&second.address, &["snapshot", "save", file, "--format=etcd"]);
     assert!(refused.code == 69 && refused.err.contains("--stale"), "{}", refused.err);
     ok(&second.address, &["snapshot", "save", file, "--format=etcd", "--stale"]);
@@ -488,12 +562,16 @@ fn a_directory_keeps_the_newest_backups_and_all_other_files() {
     }
     let path = directory.path().to_str().unwrap();
     let rotate = |count: &str, format: &str| {
-        let output =
-            ok(&server.address, &["snapshot", "save", path, "--rotate", count, "--format", format, "-o", "json"]);
+        let output = ok(
+            &server.address,
+            &["snapshot", "save", path, "--rotate", count, "--format", format, "-o", "json"],
+        );
         let output: Value = serde_json::from_str(&output).unwrap();
         PathBuf::from(output["file"].as_str().unwrap())
     };
-    let left = || -> BTreeSet<_> { fs::read_dir(path).unwrap().map(|file| file.unwrap().file_name()).collect() };
+    let left = || -> BTreeSet<_> {
+        fs::read_dir(path).unwrap().map(|file| file.unwrap().file_name()).collect()
+    };
     let new = rotate("2", "tenure");
     ok(&server.address, &["snapshot", "status", new.to_str().unwrap()]);
     let name = |file: &Path| file.file_name().unwrap().to_owned();
@@ -514,13 +592,17 @@ fn a_worker_learns_that_its_job_was_lost() {
     let job = &post(&old, "/v1/queues:receive", r#"{"queues": ["q"]}"#)["jobs"][0];
     let ack = serde_json::json!({"receipts": [{"id": job["id"], "token": job["token"]}]});
     let refused = restored(&file, &["--replace"]).post("/v1/queues:ack", ack.to_string()).body;
-    assert!(refused.contains("was restored from a backup") && !refused.contains("gone"), "{refused}");
+    assert!(
+        refused.contains("was restored from a backup") && !refused.contains("gone"),
+        "{refused}"
+    );
 }
 
 #[test]
 fn a_backup_in_the_format_of_etcd_is_restored_like_any_other() {
     let (old, file, token) = saved();
-    let lease = serde_json::json!({"ID": post(&old, "/v3/lease/grant", r#"{"TTL": 600}"#)["ID"]}).to_string();
+    let lease = serde_json::json!({"ID": post(&old, "/v3/lease/grant", r#"{"TTL": 600}"#)["ID"]})
+        .to_string();
     let file = file.with_extension("db");
     ok(&old.address, &["snapshot", "save", file.to_str().unwrap(), "--format", "etcd"]);
     let new = restored(&file, &["--replace"]);
@@ -544,5 +626,8 @@ fn a_copy_that_lacks_members_writes_only_when_told_to_run_alone() {
     }
     assert!(tenure(&new.address, &["status"]).out.contains("`tenure member expect N`"));
     ok(&new.address, &["member", "expect", "1"]);
-    assert_eq!(post(&new, "/v1/idempotency:begin", r#"{"key":"k"}"#)["granted"]["may_have_run"], true);
+    assert_eq!(
+        post(&new, "/v1/idempotency:begin", r#"{"key":"k"}"#)["granted"]["may_have_run"],
+        true
+    );
 }

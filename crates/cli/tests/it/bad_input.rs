@@ -18,7 +18,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::common::{LIMIT, Server, TENURE, assert_fast, http, refused_start, run_to_exit, wait_for};
+use crate::common::{
+    LIMIT, Server, TENURE, assert_fast, http, refused_start, run_to_exit, wait_for,
+};
 use base64::Engine as _;
 use bytes::Bytes;
 use tenure_wire::etcd::etcdserverpb as etcd;
@@ -44,8 +46,12 @@ fn etcd_put(key: &[u8], value: impl Into<Vec<u8>>) -> etcd::PutRequest {
 
 /// The revision and the number of keys, which bad input must not change.
 async fn state(kv: &mut EtcdKv) -> (i64, i64) {
-    let everything =
-        etcd::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), count_only: true, ..Default::default() };
+    let everything = etcd::RangeRequest {
+        key: vec![0].into(),
+        range_end: vec![0].into(),
+        count_only: true,
+        ..Default::default()
+    };
     let response = kv.call(everything).await.unwrap().into_inner();
     (response.header.unwrap().revision, response.count)
 }
@@ -77,26 +83,42 @@ async fn oversize_requests_are_refused_by_every_api() {
 
     let mut native = Caller::new(channel(&server).await);
     for size in [OVER, 6 << 20] {
-        let put = v1::PutRequest { key: "k".into(), value_bytes: vec![0; size].into(), ..Default::default() };
+        let put = v1::PutRequest {
+            key: "k".into(),
+            value_bytes: vec![0; size].into(),
+            ..Default::default()
+        };
         let refusal = native.call(put).await.unwrap_err();
-        assert!(matches!(refusal.code(), Code::InvalidArgument | Code::ResourceExhausted), "{refusal}");
-        assert!(refusal.message().contains("large") || refusal.message().contains("at most"), "{refusal}");
+        assert!(
+            matches!(refusal.code(), Code::InvalidArgument | Code::ResourceExhausted),
+            "{refusal}"
+        );
+        assert!(
+            refusal.message().contains("large") || refusal.message().contains("at most"),
+            "{refusal}"
+        );
     }
 
     let json = server.post("/v1/kv:put", format!(r#"{{"key":"k","value":"{large}"}}"#));
     assert_eq!(json.status, 413, "{json:?}");
     assert!(json.body.contains("TOO_LARGE") && json.body.contains("not_applied"), "{json:?}");
-    let json = server.post("/v3/kv/put", format!(r#"{{"key":"aw==","value":"{}"}}"#, base64(&large)));
+    let json =
+        server.post("/v3/kv/put", format!(r#"{{"key":"aw==","value":"{}"}}"#, base64(&large)));
     assert!(matches!(json.status, 400 | 429) && json.body.contains("large"), "{json:?}");
 
     // In a pipeline, only the request that is too large is refused. The others succeed.
     let put = |id, size| {
-        let put = v1::PutRequest { key: format!("p{id}"), value_bytes: vec![0; size].into(), ..Default::default() };
+        let put = v1::PutRequest {
+            key: format!("p{id}"),
+            value_bytes: vec![0; size].into(),
+            ..Default::default()
+        };
         piped(id, &put)
     };
     let requests = v1::Requests { requests: vec![put(1, 1), put(2, OVER), put(3, 1)] };
     let stream = tokio_stream::once(requests).chain(tokio_stream::pending());
-    let mut replies = Caller::new(channel(&server).await).exchange(stream).await.unwrap().into_inner();
+    let mut replies =
+        Caller::new(channel(&server).await).exchange(stream).await.unwrap().into_inner();
     let mut outcomes = std::collections::BTreeMap::new();
     while outcomes.len() < 3 {
         for reply in replies.message().await.unwrap().unwrap().replies {
@@ -108,7 +130,11 @@ async fn oversize_requests_are_refused_by_every_api() {
         }
     }
     assert_eq!(outcomes.into_values().collect::<Vec<_>>(), ["ok", "TOO_LARGE", "ok"]);
-    assert_eq!(state(&mut kv).await, (before.0 + 2, before.1 + 2), "the two neighbours and nothing else");
+    assert_eq!(
+        state(&mut kv).await,
+        (before.0 + 2, before.1 + 2),
+        "the two neighbours and nothing else"
+    );
 }
 
 #[tokio::test]
@@ -116,7 +142,11 @@ async fn a_message_too_large_for_the_pipeline_ends_the_stream_and_nothing_else()
     let server = Server::start(&[]);
     let mut kv = etcd_kv(&server).await;
     let before = state(&mut kv).await;
-    let put = v1::PutRequest { key: "k".into(), value_bytes: vec![0; 6 << 20].into(), ..Default::default() };
+    let put = v1::PutRequest {
+        key: "k".into(),
+        value_bytes: vec![0; 6 << 20].into(),
+        ..Default::default()
+    };
     let requests = v1::Requests { requests: vec![piped(1, &put)] };
     let stream = tokio_stream::once(requests).chain(tokio_stream::pending());
     let mut client = Caller::new(channel(&server).await);
@@ -144,9 +174,16 @@ async fn keys_leases_and_sessions_out_of_range() {
     let mut lease = Caller::new(channel(&server).await);
     let grant = |ttl, id| etcd::LeaseGrantRequest { ttl, id };
     assert_eq!(lease.call(grant(9_000_000_001, 0)).await.unwrap_err().code(), Code::OutOfRange);
-    assert_eq!(lease.call(grant(600, -5)).await.unwrap().into_inner().id, -5, "etcd accepts any number except zero");
+    assert_eq!(
+        lease.call(grant(600, -5)).await.unwrap().into_inner().id,
+        -5,
+        "etcd accepts any number except zero"
+    );
     assert!(lease.call(etcd::LeaseRevokeRequest { id: -5 }).await.is_ok());
-    assert_eq!(lease.call(etcd::LeaseRevokeRequest { id: -5 }).await.unwrap_err().code(), Code::NotFound);
+    assert_eq!(
+        lease.call(etcd::LeaseRevokeRequest { id: -5 }).await.unwrap_err().code(),
+        Code::NotFound
+    );
     // As in etcd, a TTL that is too small or negative is raised to the minimum.
     assert_eq!(lease.call(grant(-5, 77)).await.unwrap().into_inner().ttl, 2);
     assert_eq!(state(&mut kv).await, before);
@@ -165,7 +202,8 @@ async fn keys_leases_and_sessions_out_of_range() {
         assert_eq!(response.status, 400, "{path} {body}: {response:?}");
         assert!(response.body.contains(r#""code":"INVALID""#), "{path} {body}: {response:?}");
     }
-    let long = server.post("/v1/locks:acquire", format!(r#"{{"name":"{}","ttl_ms":"5000"}}"#, "n".repeat(1025)));
+    let long = server
+        .post("/v1/locks:acquire", format!(r#"{{"name":"{}","ttl_ms":"5000"}}"#, "n".repeat(1025)));
     assert_eq!(long.status, 400, "{long:?}");
     assert_eq!(state(&mut kv).await, before);
 }
@@ -194,7 +232,12 @@ async fn unknown_fields_and_broken_json() {
     ] {
         refuse("/v1/kv:put", body);
     }
-    for body in [&br#"{"key":{}}"#[..], br#"{"key":"***"}"#, br#"{"key":"aw==","lease":"x"}"#, br#"{"key":"aw=="#] {
+    for body in [
+        &br#"{"key":{}}"#[..],
+        br#"{"key":"***"}"#,
+        br#"{"key":"aw==","lease":"x"}"#,
+        br#"{"key":"aw=="#,
+    ] {
         refuse("/v3/kv/put", body);
     }
     // Deep nesting must not crash the process.
@@ -220,7 +263,11 @@ async fn wrong_protobuf_frames_and_content_types() {
         ("a number where bytes belong", put, frame(b"\x08\x01")),
         ("bytes where a number belongs", put, frame(b"\x0a\x01k\x1a\x01v")),
         ("a length beyond the end", put, frame(b"\x0a\x10k")),
-        ("an endless number", put, frame(&[0x18, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01])),
+        (
+            "an endless number",
+            put,
+            frame(&[0x18, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01]),
+        ),
         ("field zero", put, frame(b"\x02\x01k")),
         ("the end of a group", put, frame(b"\x0c")),
         ("a text that is not UTF-8", native, frame(b"\x0a\x02\xff\xfe")),
@@ -248,15 +295,28 @@ async fn wrong_protobuf_frames_and_content_types() {
         assert_eq!(state(&mut kv).await, before, "`{content_type}`");
     }
     // gRPC needs HTTP/2, and unknown methods and paths are refused.
-    let over_http1 =
-        crate::common::http(&server.address, "POST", put, "content-type: application/grpc\r\n", &frame(good)).unwrap();
+    let over_http1 = crate::common::http(
+        &server.address,
+        "POST",
+        put,
+        "content-type: application/grpc\r\n",
+        &frame(good),
+    )
+    .unwrap();
     assert_eq!(over_http1.status, 505, "{over_http1:?}");
-    assert_eq!(crate::common::http(&server.address, "DELETE", "/v1/locks/k", "", b"").unwrap().status, 405);
-    assert_eq!(crate::common::http(&server.address, "GET", "/v1/nothing", "", b"").unwrap().status, 404);
+    assert_eq!(
+        crate::common::http(&server.address, "DELETE", "/v1/locks/k", "", b"").unwrap().status,
+        405
+    );
+    assert_eq!(
+        crate::common::http(&server.address, "GET", "/v1/nothing", "", b"").unwrap().status,
+        404
+    );
     assert_eq!(state(&mut kv).await, before);
 
     // As usual in protobuf, the fields of newer clients are ignored.
-    let unknown = grpc(&server, put, "application/grpc", &frame(b"\x0a\x01k\x12\x01v\xf8\x07\x01")).await;
+    let unknown =
+        grpc(&server, put, "application/grpc", &frame(b"\x0a\x01k\x12\x01v\xf8\x07\x01")).await;
     assert_eq!(unknown.grpc_status, Some(0), "{unknown:?}");
     assert_eq!(state(&mut kv).await, (before.0 + 1, before.1 + 1));
 }
@@ -278,15 +338,22 @@ async fn grpc(server: &Server, path: &str, content_type: &str, body: &[u8]) -> G
     let tcp = tokio::net::TcpStream::connect(&server.address).await.unwrap();
     let (mut client, connection) = h2::client::handshake(tcp).await.unwrap();
     let connection = tokio::spawn(connection);
-    let request = http::Request::post(format!("http://{}{path}", server.address)).header("te", "trailers");
-    let request = if content_type.is_empty() { request } else { request.header("content-type", content_type) };
+    let request =
+        http::Request::post(format!("http://{}{path}", server.address)).header("te", "trailers");
+    let request = if content_type.is_empty() {
+        request
+    } else {
+        request.header("content-type", content_type)
+    };
     let (response, mut send) = client.send_request(request.body(()).unwrap(), false).unwrap();
     // The server may reject the request after its headers without reading the body, so ignore send
     // errors.
     let _ = send.send_data(Bytes::copy_from_slice(body), true);
     let response = tokio::time::timeout(LIMIT, response).await.expect("a response in time");
     let response = match response {
-        Err(error) => GrpcResponse { http_status: 0, grpc_status: Some(13), message: error.to_string() },
+        Err(error) => {
+            GrpcResponse { http_status: 0, grpc_status: Some(13), message: error.to_string() }
+        }
         Ok(response) => {
             let http_status = response.status().as_u16();
             let mut fields = response.headers().clone();
@@ -295,9 +362,15 @@ async fn grpc(server: &Server, path: &str, content_type: &str, body: &[u8]) -> G
             if let Ok(Ok(Some(trailers))) = tokio::time::timeout(LIMIT, body.trailers()).await {
                 fields.extend(trailers);
             }
-            let text = |name: &str| fields.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
+            let text = |name: &str| {
+                fields.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)
+            };
             let grpc_status = text("grpc-status").and_then(|status| status.parse().ok());
-            GrpcResponse { http_status, grpc_status, message: text("grpc-message").unwrap_or_default() }
+            GrpcResponse {
+                http_status,
+                grpc_status,
+                message: text("grpc-message").unwrap_or_default(),
+            }
         }
     };
     connection.abort();
@@ -324,22 +397,32 @@ fn closed_after(address: &str, label: &str, sent: &[u8]) -> Duration {
 fn stalled_connections_are_closed_and_others_are_served() {
     let server = Server::start(&[]);
     let files = server.open_files();
-    let silent: Vec<TcpStream> = (0..300).map(|_| TcpStream::connect(&server.address).unwrap()).collect();
+    let silent: Vec<TcpStream> =
+        (0..300).map(|_| TcpStream::connect(&server.address).unwrap()).collect();
     let address = &server.address;
     std::thread::scope(|scope| {
         let cases: [(&str, &[u8], u64); 5] = [
             ("silence", b"", 14),
             ("half of a preface", b"PRI * HT", 14),
             ("half of a head", b"POST /v1/kv:put HTTP/1.1\r\nhost: x\r\ncontent-", 14),
-            ("half of a body", b"POST /v1/kv:put HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\n{\"key\":", 35),
+            (
+                "half of a body",
+                b"POST /v1/kv:put HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\n{\"key\":",
+                35,
+            ),
             ("nonsense", b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", 14),
         ];
         for (label, sent, seconds) in cases {
-            scope.spawn(move || assert_fast(label, closed_after(address, label, sent), Duration::from_secs(seconds)));
+            scope.spawn(move || {
+                assert_fast(label, closed_after(address, label, sent), Duration::from_secs(seconds))
+            });
         }
         let began = Instant::now();
         for i in 0..20 {
-            assert_eq!(server.post("/v1/kv:put", format!(r#"{{"key":"k{i}","value":"v"}}"#)).status, 200);
+            assert_eq!(
+                server.post("/v1/kv:put", format!(r#"{{"key":"k{i}","value":"v"}}"#)).status,
+                200
+            );
         }
         assert_fast("serving others", began.elapsed(), Duration::from_secs(5));
     });
@@ -352,7 +435,9 @@ fn pages_of_other_sites_are_refused() {
     let server = Server::start(&[]);
     let put = |origin: &str| {
         let headers = format!("content-type: text/plain\r\norigin: {origin}\r\n");
-        http(&server.address, "POST", "/v1/kv:put", &headers, br#"{"key":"page","value":"v"}"#).unwrap().status
+        http(&server.address, "POST", "/v1/kv:put", &headers, br#"{"key":"page","value":"v"}"#)
+            .unwrap()
+            .status
     };
     for foreign in ["http://example.org", "null", "http://127.0.0.1:1"] {
         assert_eq!(put(foreign), 403, "{foreign}");
@@ -361,7 +446,8 @@ fn pages_of_other_sites_are_refused() {
     assert_eq!(put(&format!("http://{}", server.address)), 200, "its own pages may");
     // Browsers send no `Origin` header for images and frames, only `Sec-Fetch-Site`.
     for page in ["/v1/watch:poll?key=page&wait_ms=100", "/metrics", "/v1/kv/page"] {
-        let response = http(&server.address, "GET", page, "sec-fetch-site: cross-site\r\n", b"").unwrap();
+        let response =
+            http(&server.address, "GET", page, "sec-fetch-site: cross-site\r\n", b"").unwrap();
         assert_eq!(response.status, 403, "{page}");
     }
 }
@@ -442,14 +528,22 @@ async fn a_watcher_that_does_not_read_costs_little_and_catches_up() {
     // must stay small.
     let history = EVENTS as u64 * VALUE as u64;
     let grown = server.resident_bytes().saturating_sub(before);
-    assert!(grown < history + (64 << 20), "{} MiB for {} MiB of history", grown >> 20, history >> 20);
+    assert!(
+        grown < history + (64 << 20),
+        "{} MiB for {} MiB of history",
+        grown >> 20,
+        history >> 20
+    );
     assert_fast("the slowest event of another watcher", slowest, Duration::from_secs(3));
 
     let mut seen = Vec::new();
     while (seen.len() as i64) < EVENTS {
         seen.extend(next_events(&mut slow).await.into_iter().map(|(_, revision)| revision));
     }
-    assert!(seen.is_sorted_by(|a, b| a < b) && seen.len() as i64 == EVENTS, "every event once and in order");
+    assert!(
+        seen.is_sorted_by(|a, b| a < b) && seen.len() as i64 == EVENTS,
+        "every event once and in order"
+    );
 }
 
 type WatchStream = tonic::Streaming<etcd::WatchResponse>;
@@ -457,7 +551,9 @@ type WatchStream = tonic::Streaming<etcd::WatchResponse>;
 /// Watches one key from now on.
 async fn watch(server: &Server, key: &[u8]) -> WatchStream {
     let create = etcd::WatchCreateRequest { key: key.to_vec().into(), ..Default::default() };
-    let request = etcd::WatchRequest { request_union: Some(etcd::watch_request::RequestUnion::CreateRequest(create)) };
+    let request = etcd::WatchRequest {
+        request_union: Some(etcd::watch_request::RequestUnion::CreateRequest(create)),
+    };
     let requests = tokio_stream::once(request).chain(tokio_stream::pending());
     let mut client = Caller::new(channel(server).await);
     let mut stream = client.exchange(requests).await.unwrap().into_inner();
@@ -550,7 +646,10 @@ fn directories_that_cannot_be_used_are_refused() {
     let file = directory.path().join("file");
     fs::write(&file, "not a directory").unwrap();
     let (code, text) = refused_start(&file, &[]);
-    assert!(code == 1 && text.contains("file") && text.contains("cannot be created"), "{code} {text}");
+    assert!(
+        code == 1 && text.contains("file") && text.contains("cannot be created"),
+        "{code} {text}"
+    );
     let (code, text) = refused_start(&file.join("below"), &[]);
     assert!(code == 1 && text.contains("cannot be created"), "{code} {text}");
     assert_eq!(fs::read_to_string(&file).unwrap(), "not a directory");
@@ -577,7 +676,10 @@ fn the_directory_of_an_etcd_is_refused() {
     fs::create_dir_all(directory.path().join("member/snap")).unwrap();
     let mut as_etcd = Command::new(TENURE);
     as_etcd.arg("etcd").arg("--data-dir").arg(directory.path());
-    as_etcd.args(["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:1"]);
+    as_etcd.args([
+        "--listen-client-urls=http://127.0.0.1:0",
+        "--advertise-client-urls=http://127.0.0.1:1",
+    ]);
     for (code, text) in [refused_start(directory.path(), &[]), run_to_exit(&mut as_etcd)] {
         assert!(code == 1 && text.contains("contains the data of an etcd"), "{code} {text}");
         assert!(text.contains("`tenure migrate from-etcd`"), "{text}");
@@ -591,8 +693,9 @@ fn segments(data: &Path) -> Vec<PathBuf> {
 
 fn files(data: &Path, prefix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(data).unwrap().map(|entry| entry.unwrap().path());
-    let mut files: Vec<_> =
-        entries.filter(|path| path.file_name().unwrap().to_str().unwrap().starts_with(prefix)).collect();
+    let mut files: Vec<_> = entries
+        .filter(|path| path.file_name().unwrap().to_str().unwrap().starts_with(prefix))
+        .collect();
     files.sort();
     files
 }
@@ -607,7 +710,8 @@ fn flip(file: &Path, offset: u64) -> Vec<u8> {
 
 /// The number after `at byte` in an error.
 fn offset_in(text: &str) -> u64 {
-    let (_, rest) = text.split_once("at byte ").unwrap_or_else(|| panic!("no position is named: {text}"));
+    let (_, rest) =
+        text.split_once("at byte ").unwrap_or_else(|| panic!("no position is named: {text}"));
     rest.chars().take_while(char::is_ascii_digit).collect::<String>().parse().unwrap()
 }
 
@@ -668,7 +772,10 @@ fn with_two_snapshots() -> (Server, String) {
         }
         assert!(Instant::now() < until, "no snapshots came");
         newest = format!("k{put}");
-        assert_eq!(server.post("/v1/kv:put", format!(r#"{{"key":"{newest}","value":"{value}"}}"#)).status, 200);
+        assert_eq!(
+            server.post("/v1/kv:put", format!(r#"{{"key":"{newest}","value":"{value}"}}"#)).status,
+            200
+        );
     }
     server.stop();
     (server, newest)
@@ -684,7 +791,11 @@ fn a_flipped_byte_of_the_newest_snapshot_is_logged_and_the_older_one_is_used() {
     flip(&newest, fs::metadata(&newest).unwrap().len() / 2);
     server.start_again(&SNAPSHOT_FLAGS);
     let last = server.get(&format!("/v1/kv/{key}"));
-    assert!(last.status == 200 && last.body.contains(&"x".repeat(SNAPSHOT_VALUE)), "{:.200}", last.body);
+    assert!(
+        last.status == 200 && last.body.contains(&"x".repeat(SNAPSHOT_VALUE)),
+        "{:.200}",
+        last.body
+    );
     let name = newest.file_name().unwrap().to_str().unwrap();
     assert!(server.log().contains(name), "the damaged file is named in the log: {}", server.log());
 }
@@ -713,13 +824,24 @@ struct Tmpfs {
 impl Tmpfs {
     fn mount(options: &str) -> Self {
         let mount_point = tempfile::tempdir().unwrap();
-        let script = r#"mount -t tmpfs -o "$0" tmpfs "$1" && cd "$1" && echo mounted && read -r line"#;
+        let script =
+            r#"mount -t tmpfs -o "$0" tmpfs "$1" && cd "$1" && echo mounted && read -r line"#;
         let mut command = Command::new("unshare");
-        command.args(["--user", "--map-root-user", "--mount", "sh", "-c", script, options]).arg(mount_point.path());
-        let mut holder = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("`unshare` is installed");
+        command
+            .args(["--user", "--map-root-user", "--mount", "sh", "-c", script, options])
+            .arg(mount_point.path());
+        let mut holder = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("`unshare` is installed");
         let mut line = String::new();
         BufReader::new(holder.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        let mount = Self { path: format!("/proc/{}/cwd", holder.id()).into(), holder, _mount_point: mount_point };
+        let mount = Self {
+            path: format!("/proc/{}/cwd", holder.id()).into(),
+            holder,
+            _mount_point: mount_point,
+        };
         assert_eq!(line, "mounted\n", "this test needs user namespaces to mount a tmpfs");
         mount
     }
@@ -748,8 +870,9 @@ async fn a_disk_that_fills_up_refuses_writes_serves_reads_and_recovers() {
             let mut kv = kv.clone();
             tokio::spawn(async move {
                 for acknowledged in 0..10_000 {
-                    if let Err(refusal) =
-                        kv.call(etcd_put(format!("w{writer}").as_bytes(), vec![writer; 512 << 10])).await
+                    if let Err(refusal) = kv
+                        .call(etcd_put(format!("w{writer}").as_bytes(), vec![writer; 512 << 10]))
+                        .await
                     {
                         return (acknowledged, refusal);
                     }
@@ -772,7 +895,9 @@ async fn a_disk_that_fills_up_refuses_writes_serves_reads_and_recovers() {
     // A snapshot may still let the member remove a log file, which would end the shortage. So take
     // more than it can free: it always keeps one log file and `room`, of 16 MiB each.
     fs::File::options().append(true).open(&filler).unwrap().write_all(&vec![1; 20 << 20]).unwrap();
-    wait_for("the member to notice", || server.post("/v1/kv:put", r#"{"key":"k","value":"v"}"#).status != 200);
+    wait_for("the member to notice", || {
+        server.post("/v1/kv:put", r#"{"key":"k","value":"v"}"#).status != 200
+    });
     let json = server.post("/v1/kv:put", r#"{"key":"k","value":"v"}"#);
     assert!(json.status == 507 && json.body.contains("QUOTA"), "{json:?}");
     let read = server.get("/v1/kv/w0");
@@ -798,7 +923,8 @@ async fn a_disk_that_fills_up_refuses_writes_serves_reads_and_recovers() {
 fn a_member_starts_reads_and_deletes_on_a_full_disk() {
     let directory = tempfile::tempdir().unwrap();
     let mount = Tmpfs::mount("size=128m");
-    let mut server = Server::start_in(directory, mount.path.join("data"), &["--disk-reserve", "8MiB"]);
+    let mut server =
+        Server::start_in(directory, mount.path.join("data"), &["--disk-reserve", "8MiB"]);
     let put = |server: &Server, key: &str, size: usize| {
         let value = "v".repeat(size);
         server.post("/v1/kv:put", format!(r#"{{"key":"{key}","value":"{value}"}}"#)).status
@@ -847,10 +973,20 @@ fn a_file_that_may_appear_later_is_not_a_usage_error() {
         &["--cluster-secret-file", "/nowhere/file"],
         &["--cluster-secret-file", "/dev/null"],
         &["--cert-file", "/nowhere/file", "--key-file", "/nowhere/file"],
-        &["--peer-cert", "/nowhere/file", "--peer-key", "/nowhere/file", "--peer-ca", "/nowhere/file"],
+        &[
+            "--peer-cert",
+            "/nowhere/file",
+            "--peer-key",
+            "/nowhere/file",
+            "--peer-ca",
+            "/nowhere/file",
+        ],
     ] {
         let (code, text) = refused_start(&directory.path().join("data"), flags);
-        assert!(code == 1 && (text.contains("/nowhere/file") || text.contains("secret")), "{flags:?}: {code} {text}");
+        assert!(
+            code == 1 && (text.contains("/nowhere/file") || text.contains("secret")),
+            "{flags:?}: {code} {text}"
+        );
     }
 }
 
@@ -875,7 +1011,10 @@ fn invalid_settings_are_usage_errors() {
         (&["--cluster", "n0=127.0.0.1:1,n0=127.0.0.1:2"], "another member"),
         (&["--cluster", "n0=127.0.0.1"], "name=host:port"),
         (&["--join", "hello"], "--join"),
-        (&["--cluster", "n0=127.0.0.1:1,n1=127.0.0.1:2", "--peer-listen", "0.0.0.0:0"], "--cluster-secret-file"),
+        (
+            &["--cluster", "n0=127.0.0.1:1,n1=127.0.0.1:2", "--peer-listen", "0.0.0.0:0"],
+            "--cluster-secret-file",
+        ),
     ] {
         let (code, text) = refused_start(&data, flags);
         assert_eq!(code, 64, "{flags:?}: {text}");
@@ -904,7 +1043,10 @@ fn a_port_in_use_is_reported() {
     let data = server.directory.path().join("other");
     let (code, text) = refused_start(&data, &["--listen", &server.address]);
     assert_eq!(code, 1, "{text}");
-    assert!(text.contains(&server.address) && text.contains("in use") && text.contains("--listen"), "{text}");
+    assert!(
+        text.contains(&server.address) && text.contains("in use") && text.contains("--listen"),
+        "{text}"
+    );
     assert!(!data.exists(), "nothing was made");
 }
 
@@ -918,7 +1060,9 @@ fn flags_override_environment_and_environment_overrides_file() {
     let refusal = |flag: Option<&str>, environment: Option<&str>, in_file: &str| {
         fs::write(&file, in_file).unwrap();
         let mut command = Command::new(TENURE);
-        command.args(["serve", "--listen", "127.0.0.1:0", "--data-dir"]).arg(directory.path().join("data"));
+        command
+            .args(["serve", "--listen", "127.0.0.1:0", "--data-dir"])
+            .arg(directory.path().join("data"));
         command.arg("--config").arg(&file).args(flag);
         if let Some(value) = environment {
             command.env("TENURE_HEARTBEAT", value);
@@ -927,10 +1071,15 @@ fn flags_override_environment_and_environment_overrides_file() {
         assert_eq!(code, 64, "{text}");
         text
     };
-    assert!(refusal(Some("--heartbeat=flagged"), Some("1s"), "heartbeat = \"1s\"").contains("flagged"));
+    assert!(
+        refusal(Some("--heartbeat=flagged"), Some("1s"), "heartbeat = \"1s\"").contains("flagged")
+    );
     assert!(refusal(None, Some("surrounding"), "heartbeat = \"1s\"").contains("surrounding"));
     assert!(refusal(None, None, "heartbeat = \"filed\"").contains("filed"));
     // A heartbeat of 5s is too long, so the error shows that this value won over the valid ones.
-    assert!(refusal(Some("--heartbeat=5s"), Some("100ms"), "heartbeat = \"100ms\"").contains("election timeout"));
+    assert!(
+        refusal(Some("--heartbeat=5s"), Some("100ms"), "heartbeat = \"100ms\"")
+            .contains("election timeout")
+    );
     assert!(refusal(None, Some("5s"), "heartbeat = \"100ms\"").contains("election timeout"));
 }

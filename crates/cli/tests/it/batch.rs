@@ -7,7 +7,8 @@ use crate::common::{Server, http, median_syncs};
 fn batch(server: &Server, calls: Value) -> Vec<Value> {
     let response = server.post("/v1/batch", json!({ "calls": calls }).to_string());
     assert_eq!(response.status, 200, "{}", response.body);
-    serde_json::from_value(serde_json::from_str::<Value>(&response.body).unwrap()["replies"].take()).unwrap()
+    serde_json::from_value(serde_json::from_str::<Value>(&response.body).unwrap()["replies"].take())
+        .unwrap()
 }
 
 fn statuses(responses: &[Value]) -> Vec<u64> {
@@ -37,7 +38,10 @@ fn a_refused_call_does_not_affect_the_others() {
     assert_eq!(statuses(&responses), calls.map(|(_, status)| status));
     assert_eq!(responses[1]["body"]["record"]["value"], "1");
     assert_eq!(responses[2]["body"]["code"], "NOT_FOUND");
-    assert_eq!(["a", "b", "c"].map(|key| server.get(&format!("/v1/kv/{key}")).status), [200, 404, 200]);
+    assert_eq!(
+        ["a", "b", "c"].map(|key| server.get(&format!("/v1/kv/{key}")).status),
+        [200, 404, 200]
+    );
 }
 
 #[test]
@@ -57,7 +61,9 @@ fn calls_that_may_wait_are_refused() {
     );
     assert_eq!(statuses(&responses), [400, 400, 400, 400, 400, 200], "{responses:?}");
     assert!(
-        responses[..5].iter().all(|response| response["body"]["detail"].as_str().unwrap().contains("send it alone"))
+        responses[..5]
+            .iter()
+            .all(|response| response["body"]["detail"].as_str().unwrap().contains("send it alone"))
     );
 }
 
@@ -67,9 +73,14 @@ fn a_call_is_repeated_under_its_id_in_a_batch_or_alone() {
     let (id, body) = ("0b7f3c1e-8a35-4f0e-9a0f-6f0d0a3c1b2d", json!({ "name": "n", "delta": 1 }));
     let add = json!({ "path": "/v1/counters:add", "body": body, "idempotency_key": id });
     let responses = batch(&server, json!([add, add]));
-    assert!(responses.iter().all(|response| response["body"]["counter"]["value"] == "1"), "{responses:?}");
+    assert!(
+        responses.iter().all(|response| response["body"]["counter"]["value"] == "1"),
+        "{responses:?}"
+    );
     let header = format!("idempotency-key: {id}\r\n");
-    let alone = http(&server.address, "POST", "/v1/counters:add", &header, body.to_string().as_bytes()).unwrap();
+    let alone =
+        http(&server.address, "POST", "/v1/counters:add", &header, body.to_string().as_bytes())
+            .unwrap();
     assert!(alone.body.contains(r#""replayed":true"#), "{}", alone.body);
 }
 
@@ -77,7 +88,8 @@ fn a_call_is_repeated_under_its_id_in_a_batch_or_alone() {
 fn an_invalid_batch_runs_nothing() {
     let server = Server::start(&[]);
     let of = |calls: Vec<Value>| json!({ "calls": calls }).to_string();
-    let large = json!({ "path": "/v1/kv:put", "body": { "key": "b", "value": "x".repeat(1 << 20) } });
+    let large =
+        json!({ "path": "/v1/kv:put", "body": { "key": "b", "value": "x".repeat(1 << 20) } });
     for (headers, body, status) in [
         ("", of(Vec::new()), 400),
         ("", of(vec![put("a"); 129]), 400),
@@ -87,7 +99,8 @@ fn an_invalid_batch_runs_nothing() {
         ("if-none-match: *\r\n", of(vec![put("a")]), 400),
     ] {
         // The server may close the connection before a large body is sent completely.
-        let Ok(response) = http(&server.address, "POST", "/v1/batch", headers, body.as_bytes()) else {
+        let Ok(response) = http(&server.address, "POST", "/v1/batch", headers, body.as_bytes())
+        else {
             assert_eq!(status, 413);
             continue;
         };
@@ -113,7 +126,8 @@ fn large_reads_fill_a_batch_only_up_to_a_limit() {
     let server = Server::start(&[]);
     let value = json!({ "key": "large", "value": "x".repeat(1 << 20) });
     assert_eq!(server.post("/v1/kv:put", value.to_string()).status, 200);
-    let responses = batch(&server, vec![json!({ "method": "GET", "path": "/v1/kv/large" }); 24].into());
+    let responses =
+        batch(&server, vec![json!({ "method": "GET", "path": "/v1/kv/large" }); 24].into());
     let refused: Vec<_> = responses.iter().filter(|response| response["status"] != 200).collect();
     assert_eq!(refused.len(), 8);
     assert!(refused.iter().all(|response| response["body"]["retryable"] == true), "{refused:?}");

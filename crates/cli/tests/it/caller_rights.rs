@@ -16,7 +16,8 @@ struct Consul(String);
 impl Consul {
     /// Starts a member with this port.
     fn start(flags: &[&str]) -> (Server, Self) {
-        let mut server = Server::start(&[&["--consul=127.0.0.1:0", "--bcrypt-cost=4"], flags].concat());
+        let mut server =
+            Server::start(&[&["--consul=127.0.0.1:0", "--bcrypt-cost=4"], flags].concat());
         let address = server.logged_address("clients of Consul connect to ");
         (server, Self(address))
     }
@@ -27,15 +28,34 @@ impl Consul {
     }
 
     /// Sends a request as the agent of `node` would.
-    fn send_from(&self, node: &str, user: &str, method: &str, path: &str, body: &Value) -> HttpResponse {
+    fn send_from(
+        &self,
+        node: &str,
+        user: &str,
+        method: &str,
+        path: &str,
+        body: &Value,
+    ) -> HttpResponse {
         self.send_with(&format!("x-tenure-agent: {node}\r\n"), user, method, path, body)
     }
 
-    fn send_with(&self, headers: &str, user: &str, method: &str, path: &str, body: &Value) -> HttpResponse {
-        let token = if user.is_empty() { String::new() } else { format!("x-consul-token: {user}:secret\r\n") };
+    fn send_with(
+        &self,
+        headers: &str,
+        user: &str,
+        method: &str,
+        path: &str,
+        body: &Value,
+    ) -> HttpResponse {
+        let token = if user.is_empty() {
+            String::new()
+        } else {
+            format!("x-consul-token: {user}:secret\r\n")
+        };
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let failed = |error: std::io::Error| HttpResponse { status: 0, body: error.to_string() };
-        http(&self.0, method, &format!("/v1/{path}"), &(token + headers), body.as_bytes()).unwrap_or_else(failed)
+        http(&self.0, method, &format!("/v1/{path}"), &(token + headers), body.as_bytes())
+            .unwrap_or_else(failed)
     }
 
     /// Repeats a request until the cluster has a leader, and the agent has joined.
@@ -55,7 +75,12 @@ impl Consul {
     }
 
     fn register(&self, user: &str, service: &str, id: &str, checks: Vec<Value>) {
-        self.must(user, "PUT", "agent/service/register", &json!({"Name": service, "ID": id, "Checks": checks}));
+        self.must(
+            user,
+            "PUT",
+            "agent/service/register",
+            &json!({"Name": service, "ID": id, "Checks": checks}),
+        );
     }
 
     fn checks(&self, user: &str, service: &str) -> Vec<Value> {
@@ -65,7 +90,8 @@ impl Consul {
 
 /// Turns access control on. Each user may use the services and nodes that begin with its name.
 fn add_users(server: &Server, users: &[(&str, &str)]) {
-    let call = |name: &str, request: Value| ok(&server.address, &["call", name, &request.to_string()]);
+    let call =
+        |name: &str, request: Value| ok(&server.address, &["call", name, &request.to_string()]);
     call("users:add", json!({"name": "root", "password": "secret", "roles": ["root"]}));
     for (user, verbs) in users {
         ok(&server.address, &["role", "add", user]);
@@ -93,7 +119,12 @@ fn nodes_need_a_permission_and_no_reader_sees_the_secrets_of_a_check() {
     });
     consul.must("root", "PUT", "catalog/register", &registration);
     let probed = json!({"Name": "c", "HTTP": "http://localhost:1/", "Interval": "1h", "Header": definition["Header"]});
-    consul.must("root", "PUT", "agent/check/register", &json!({"Notes": "member-notes", "Name": "m", "TTL": "1h"}));
+    consul.must(
+        "root",
+        "PUT",
+        "agent/check/register",
+        &json!({"Notes": "member-notes", "Name": "m", "TTL": "1h"}),
+    );
     consul.must("root", "PUT", "agent/check/register", &probed);
     consul.register("root", "web", "local", Vec::new());
 
@@ -101,11 +132,15 @@ fn nodes_need_a_permission_and_no_reader_sees_the_secrets_of_a_check() {
         health/state/any health/node/host-1 health/service/web health/checks/web agent/checks agent/members \
         agent/self agent/health/service/name/web tenure/probes";
     let seen_by = |user: &str| {
-        let get = json!([{"Check": {"Verb": "get", "Check": {"Node": "host-1", "CheckID": "disk"}}}]);
-        let responses = paths.split_whitespace().map(|path| consul.send(user, "GET", path, &Value::Null));
-        let all: String = responses.chain([consul.send(user, "PUT", "txn", &get)]).map(|it| it.body).collect();
+        let get =
+            json!([{"Check": {"Verb": "get", "Check": {"Node": "host-1", "CheckID": "disk"}}}]);
+        let responses =
+            paths.split_whitespace().map(|path| consul.send(user, "GET", path, &Value::Null));
+        let all: String =
+            responses.chain([consul.send(user, "PUT", "txn", &get)]).map(|it| it.body).collect();
         assert!(!all.contains("secret-"), "{user}: {all}");
-        ["10.9.9.9", "node-rack", "node-output", "member-notes", "consul-version"].map(|text| all.contains(text))
+        ["10.9.9.9", "node-rack", "node-output", "member-notes", "consul-version"]
+            .map(|text| all.contains(text))
     };
     assert_eq!(seen_by("root"), [true; 5]);
     assert_eq!(seen_by("host"), [true, true, true, false, false]);
@@ -120,8 +155,12 @@ fn nodes_need_a_permission_and_no_reader_sees_the_secrets_of_a_check() {
     assert_eq!(entry["Checks"][1]["Definition"], rendered);
     // A filter cannot guess what the response does not show.
     assert_eq!(consul.get("web", "health/service/web?node-meta=rack:node-rack"), json!([]));
-    assert_eq!(consul.get("root", "health/checks/web?filter=Definition.Body==%22secret-body%22"), json!([]));
-    let as_agent = |user: &str| consul.send_from("host-1", user, "GET", "tenure/probes", &Value::Null).status;
+    assert_eq!(
+        consul.get("root", "health/checks/web?filter=Definition.Body==%22secret-body%22"),
+        json!([])
+    );
+    let as_agent =
+        |user: &str| consul.send_from("host-1", user, "GET", "tenure/probes", &Value::Null).status;
     assert_eq!((as_agent("host"), as_agent("root")), (403, 200));
 }
 
@@ -133,7 +172,10 @@ fn no_probe_reaches_a_port_of_a_member_or_an_agent() {
     let mut members = [0, 1].map(|n| {
         let ([peer, consul, zookeeper], name) = (&ports[n], format!("n{n}"));
         let flags = ["--consul", consul, "--zookeeper", zookeeper, "--dns=127.0.0.1:0"];
-        Server::begin(&[&["--name", &name, "--peer-listen", peer, "--cluster", &cluster], &flags[..]].concat())
+        Server::begin(
+            &[&["--name", &name, "--peer-listen", peer, "--cluster", &cluster], &flags[..]]
+                .concat(),
+        )
     });
     members.iter_mut().for_each(Server::await_ready);
     let mut targets = ports.concat();
@@ -141,20 +183,34 @@ fn no_probe_reaches_a_port_of_a_member_or_an_agent() {
         targets.extend([member.address.clone(), member.logged_address("`consul` is served on ")]);
     }
     let (member, agent) = (Consul(ports[0][1].clone()), Consul(free_address()));
-    let flags = ["agent", "--name=a", "--join", &members[0].address, "--consul", &agent.0, "--dns=127.0.0.1:0"];
+    let flags = [
+        "agent",
+        "--name=a",
+        "--join",
+        &members[0].address,
+        "--consul",
+        &agent.0,
+        "--dns=127.0.0.1:0",
+    ];
     let process = Process::start(tenure_at(&members[0].address).args(flags));
     process.await_stderr("node a is registered");
     let log = process.stderr();
-    targets.extend([agent.0.clone(), log.split_once("DNS is served on ").unwrap().1.lines().next().unwrap().into()]);
+    targets.extend([
+        agent.0.clone(),
+        log.split_once("DNS is served on ").unwrap().1.lines().next().unwrap().into(),
+    ]);
 
     let open = TcpListener::bind("127.0.0.1:0").unwrap();
     let check = |target: &str| json!({"TCP": target, "Interval": "1s", "Timeout": "1m"});
     for (service, consul) in [("by-member", &member), ("by-agent", &agent)] {
-        let spellings = targets.iter().flat_map(|it| [it.clone(), it.replace("127.0.0.1", "0.0.0.0")]);
+        let spellings =
+            targets.iter().flat_map(|it| [it.clone(), it.replace("127.0.0.1", "0.0.0.0")]);
         consul.register("", service, service, spellings.map(|target| check(&target)).collect());
         wait_for("all probes to be refused", || {
             let all = member.checks("", service);
-            all.iter().all(|it| it["Status"] == "critical" && it["Output"].as_str().unwrap().ends_with(NEVER_PROBED))
+            all.iter().all(|it| {
+                it["Status"] == "critical" && it["Output"].as_str().unwrap().ends_with(NEVER_PROBED)
+            })
         });
         let id = format!("open-{service}");
         consul.register("", &id, &id, vec![check(&open.local_addr().unwrap().to_string())]);
@@ -163,7 +219,8 @@ fn no_probe_reaches_a_port_of_a_member_or_an_agent() {
 
     // Another cluster does not know these ports, but its probes are marked.
     let (_other, other) = Consul::start(&[]);
-    let urls = [&member.0, &agent.0, &members[1].address].map(|address| format!("http://{address}/v1/kv/by-a-probe"));
+    let urls = [&member.0, &agent.0, &members[1].address]
+        .map(|address| format!("http://{address}/v1/kv/by-a-probe"));
     let put = |url| json!({"HTTP": url, "Method": "PUT", "Body": "{}", "Interval": "1s", "Timeout": "1m"});
     other.register("", "far", "far", urls.iter().map(put).collect());
     wait_for("the refusals", || {
@@ -182,7 +239,8 @@ fn hanging_probes_delay_only_their_own_user_and_a_check_that_waits_is_not_passin
     let hanging = json!({
         "HTTP": url, "Interval": "1s", "Timeout": "1m", "Status": "passing", "FailuresBeforeCritical": 1_000,
     });
-    let services = ["eve-1", "eve-2", "eve-3", "eve-4", "eve-5", "eve-6", "eve-7", "eve-8", "eve-9", "eve-10"];
+    let services =
+        ["eve-1", "eve-2", "eve-3", "eve-4", "eve-5", "eve-6", "eve-7", "eve-8", "eve-9", "eve-10"];
     services.iter().for_each(|name| consul.register("eve", name, name, vec![hanging.clone(); 60]));
     wait_for("a check that could not run", || {
         let waiting = consul.get("eve", "health/state/warning");
@@ -211,21 +269,32 @@ fn a_check_is_not_passing_if_its_probe_is_turned_off_or_forbidden() {
 
 #[test]
 fn a_session_of_zookeeper_or_consul_cannot_be_used_through_another_protocol() {
-    let (mut server, consul) = Consul::start(&["--zookeeper=127.0.0.1:0", "--zookeeper-max-session-timeout=10m"]);
-    let zookeeper = ZooKeeperClient::connect(&server.logged_address("clients of ZooKeeper connect to "));
+    let (mut server, consul) =
+        Consul::start(&["--zookeeper=127.0.0.1:0", "--zookeeper-max-session-timeout=10m"]);
+    let zookeeper =
+        ZooKeeperClient::connect(&server.logged_address("clients of ZooKeeper connect to "));
     let created = consul.must("", "PUT", "session/create", &json!({"TTL": "5m", "Checks": []}));
     let uuid = u128::from_str_radix(&created["ID"].as_str().unwrap().replace('-', ""), 16).unwrap();
     for id in [zookeeper.session as u128, uuid >> 65] {
         let post = |path: &str, body: Value| server.post(path, body.to_string());
         let remaining_ms = || {
             let found: Value =
-                serde_json::from_str(&post("/v1/sessions:get", json!({"id": id.to_string()})).body).unwrap();
-            found["session"]["remaining_ms"].as_str().expect("the session lives").parse::<u64>().unwrap()
+                serde_json::from_str(&post("/v1/sessions:get", json!({"id": id.to_string()})).body)
+                    .unwrap();
+            found["session"]["remaining_ms"]
+                .as_str()
+                .expect("the session lives")
+                .parse::<u64>()
+                .unwrap()
         };
         wait_for("a part of the TTL to pass", || remaining_ms() < 598_000);
         let (before, lease) = (remaining_ms(), json!({"ID": id.to_string()}));
         assert!(post("/v3/lease/revoke", lease.clone()).body.contains("lease not found"));
-        assert!(post("/v3/kv/put", json!({"key": "YQ==", "lease": lease["ID"]})).body.contains("lease not found"));
+        assert!(
+            post("/v3/kv/put", json!({"key": "YQ==", "lease": lease["ID"]}))
+                .body
+                .contains("lease not found")
+        );
         assert!(post("/v3/lease/timetolive", lease.clone()).body.contains(r#""TTL":"-1""#));
         assert_eq!(post("/v3/lease/keepalive", lease).status, 200);
         let renewal = post("/v1/sessions:renew", json!({"sessions": [{"id": id.to_string()}]}));
@@ -233,7 +302,10 @@ fn a_session_of_zookeeper_or_consul_cannot_be_used_through_another_protocol() {
         // A session's id is the first 63 bits of its UUID.
         let hex = format!("{:032x}", id << 65);
         let forged = [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-");
-        assert_eq!(consul.send("", "PUT", &format!("session/renew/{forged}"), &Value::Null).status, 404);
+        assert_eq!(
+            consul.send("", "PUT", &format!("session/renew/{forged}"), &Value::Null).status,
+            404
+        );
         consul.must("", "PUT", &format!("session/destroy/{forged}"), &Value::Null);
         assert!(remaining_ms() <= before, "the session was renewed");
     }
@@ -243,12 +315,21 @@ fn a_session_of_zookeeper_or_consul_cannot_be_used_through_another_protocol() {
 fn a_permission_for_a_node_does_not_move_or_remove_its_services() {
     let (server, consul) = Consul::start(&[]);
     add_users(&server, &[("host", "write")]);
-    let agent = |address: &str, ms: u32| json!({"Node": "host-1", "Address": address, "LeaveAfterMs": ms});
+    let agent =
+        |address: &str, ms: u32| json!({"Node": "host-1", "Address": address, "LeaveAfterMs": ms});
     consul.must("root", "PUT", "tenure/attach", &agent("10.0.0.1", 3_600_000));
-    assert_eq!(consul.send_from("host-1", "root", "PUT", "agent/service/register", &json!({"Name": "db"})).status, 200);
-    let attach = |address, ms| consul.send("host", "PUT", "tenure/attach", &agent(address, ms)).status;
+    assert_eq!(
+        consul
+            .send_from("host-1", "root", "PUT", "agent/service/register", &json!({"Name": "db"}))
+            .status,
+        200
+    );
+    let attach =
+        |address, ms| consul.send("host", "PUT", "tenure/attach", &agent(address, ms)).status;
     assert_eq!(attach("10.0.0.1", 1), 403);
-    wait_for("the agent to be away", || consul.get("root", "health/service/db?passing") == json!([]));
+    wait_for("the agent to be away", || {
+        consul.get("root", "health/service/db?passing") == json!([])
+    });
     assert_eq!([attach("10.6.6.6", 3_600_000), attach("10.0.0.1", 3_600_000)], [403, 200]);
 }
 
@@ -260,7 +341,12 @@ fn an_agent_cannot_block_the_probes_of_services_that_it_may_not_write() {
     let address = web.local_addr().unwrap();
     let agent = json!({"Node": "eve", "Address": "10.0.0.9", "ConsulPort": address.port()});
     consul.must("eve", "PUT", "tenure/attach", &agent);
-    consul.register("web", "web", "web", vec![json!({"TCP": address.to_string(), "Interval": "1s", "Timeout": "1m"})]);
+    consul.register(
+        "web",
+        "web",
+        "web",
+        vec![json!({"TCP": address.to_string(), "Interval": "1s", "Timeout": "1m"})],
+    );
     wait_for("the probe to pass", || {
         let check = &consul.checks("web", "web")[0];
         assert!(!check["Output"].as_str().unwrap().contains(NEVER_PROBED));
@@ -273,12 +359,18 @@ fn the_filters_of_events_match_only_services_that_the_reader_may_see() {
     let (server, consul) = Consul::start(&[]);
     ok(&server.address, &["role", "add", "events"]);
     ok(&server.address, &["role", "grant", "events", "read", "keys", "--prefix", "e"]);
-    ok(&server.address, &["call", "users:add", r#"{"name": "eve", "password": "secret", "roles": ["events"]}"#]);
+    ok(
+        &server.address,
+        &["call", "users:add", r#"{"name": "eve", "password": "secret", "roles": ["events"]}"#],
+    );
     add_users(&server, &[]);
     consul.register("root", "vault", "vault", Vec::new());
     consul.must("root", "PUT", "event/fire/e?service=vault", &Value::Null);
     consul.must("root", "PUT", "event/fire/e", &Value::Null);
-    assert_eq!(["root", "eve"].map(|user| consul.get(user, "event/list").as_array().unwrap().len()), [2, 1]);
+    assert_eq!(
+        ["root", "eve"].map(|user| consul.get(user, "event/list").as_array().unwrap().len()),
+        [2, 1]
+    );
 }
 
 #[test]
@@ -291,7 +383,12 @@ fn an_external_node_and_its_checks_need_a_permission_on_every_path() {
     let responses = [
         consul.send("eve", "PUT", "txn", &set),
         consul.send_from("vault", "eve", "PUT", "agent/service/register", &json!({"Name": "eve"})),
-        consul.send("eve", "PUT", "session/create", &json!({"Node": "vault", "NodeChecks": ["disk"]})),
+        consul.send(
+            "eve",
+            "PUT",
+            "session/create",
+            &json!({"Node": "vault", "NodeChecks": ["disk"]}),
+        ),
     ];
     assert!(responses.iter().all(|it| it.status == 403), "{responses:?}");
 }

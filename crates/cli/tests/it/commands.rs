@@ -24,18 +24,34 @@ fn an_empty_prefix_deletes_nothing_unless_it_is_confirmed() {
 fn keys_are_written_read_and_deleted() {
     let server = Server::start(&[]);
     assert_eq!(tenure(&server.address, &["put", "a/1", "one"]).out, "ok, revision 2\n");
-    assert_eq!(tenure_with_input(&server.address, &["put", "a/2", "-"], "two\nlines").out, "ok, revision 3\n");
+    assert_eq!(
+        tenure_with_input(&server.address, &["put", "a/2", "-"], "two\nlines").out,
+        "ok, revision 3\n"
+    );
     assert_eq!(tenure(&server.address, &["get", "a/1"]).out, "one");
-    assert_eq!(tenure(&server.address, &["get", "a/", "--prefix"]).out, "a/1\none\na/2\ntwo\nlines\n");
-    assert_eq!(tenure(&server.address, &["get", "a/", "--prefix", "--keys-only"]).out, "a/1\na/2\n");
+    assert_eq!(
+        tenure(&server.address, &["get", "a/", "--prefix"]).out,
+        "a/1\none\na/2\ntwo\nlines\n"
+    );
+    assert_eq!(
+        tenure(&server.address, &["get", "a/", "--prefix", "--keys-only"]).out,
+        "a/1\na/2\n"
+    );
     assert_eq!(tenure(&server.address, &["get", "a/", "--prefix", "--count-only"]).out, "2\n");
     assert_eq!(
         tenure(&server.address, &["get", "a/1", "a/2"]).out,
         "a/1\none\n",
         "the end of the range is not included"
     );
-    assert_eq!(tenure(&server.address, &["del", "a/1", "--prev"]).out, "1 deleted, revision 4\na/1\none\n");
-    assert_eq!(tenure(&server.address, &["get", "a/1", "--revision", "3"]).out, "one", "the past is kept");
+    assert_eq!(
+        tenure(&server.address, &["del", "a/1", "--prev"]).out,
+        "1 deleted, revision 4\na/1\none\n"
+    );
+    assert_eq!(
+        tenure(&server.address, &["get", "a/1", "--revision", "3"]).out,
+        "one",
+        "the past is kept"
+    );
     let record = &json(&server.address, &["get", "a/2"])["records"][0];
     assert_eq!((record["key"].as_str(), record["mod_revision"].as_str()), (Some("a/2"), Some("3")));
 }
@@ -58,7 +74,10 @@ fn keys_and_values_are_bytes() {
     for content in [&b"no line end"[..], b"two\nlines\n", b"\0\xff\x1b[2J", b""] {
         run(&[b"put", b"file", b"-"], content);
         assert_eq!(run(&[b"get", b"file"], b""), content);
-        run(&[b"config", b"put", b"file", b"--media-type", b"application/octet-stream", b"-"], content);
+        run(
+            &[b"config", b"put", b"file", b"--media-type", b"application/octet-stream", b"-"],
+            content,
+        );
         assert_eq!(run(&[b"config", b"get", b"file"], b""), content);
     }
     run(&[b"put", b"hash/\xff", b"\xfe"], b"");
@@ -72,7 +91,10 @@ fn keys_and_values_are_bytes() {
     for expected_name in ["hash/\\xff", "jobs/\\u{202e}x\\u{1b}[2J"] {
         assert!(listed.contains(expected_name), "{listed}");
     }
-    assert_eq!(run(&[b"kv", b"list", b"jobs/", b"-o", b"name"], b""), format!("{name}\n").as_bytes());
+    assert_eq!(
+        run(&[b"kv", b"list", b"jobs/", b"-o", b"name"], b""),
+        format!("{name}\n").as_bytes()
+    );
     assert_eq!(run(&[b"del", b"hash/\xff", b"-o", b"name"], b""), b"hash/\xff\n");
 }
 
@@ -92,7 +114,11 @@ fn refusals_have_their_exit_codes() {
     assert_eq!(tenure(&server.address, &["get", "k"]).out, "2", "refused changes have no effect");
     assert_eq!(tenure(&server.address, &["put", "k"]).code, 64, "wrong use");
     assert_eq!(tenure(&server.address, &["get", "k", "--revision", "99"]).code, 64);
-    assert_eq!(tenure(&server.address, &["--endpoints", "127.0.0.1:1", "get", "k"]).code, 69, "no server");
+    assert_eq!(
+        tenure(&server.address, &["--endpoints", "127.0.0.1:1", "get", "k"]).code,
+        69,
+        "no server"
+    );
 }
 
 #[test]
@@ -100,12 +126,21 @@ fn every_call_of_the_api_can_be_made() {
     let server = Server::start(&[]);
     let at = &server.address;
     let list = ok(at, &["call"]);
-    assert!(["queues:receive", "locks:get", "users:get", "status"].iter().all(|call| list.contains(call)), "{list}");
+    assert!(
+        ["queues:receive", "locks:get", "users:get", "status"]
+            .iter()
+            .all(|call| list.contains(call)),
+        "{list}"
+    );
     let added = json(at, &["call", "queues:enqueue", r#"{"queue":"q","jobs":[{"payload":"x"}]}"#]);
     // `tenure call` always prints JSON, and `-` reads the request from standard input.
     let received = tenure_with_input(at, &["call", "queues:receive", "-"], r#"{"queues":["q"]}"#);
-    let received: Value = serde_json::from_str(&received.out).unwrap_or_else(|_| panic!("{received:?}"));
-    assert_eq!((&received["jobs"][0]["id"], &received["jobs"][0]["payload"]), (&added["jobs"][0]["id"], &"x".into()));
+    let received: Value =
+        serde_json::from_str(&received.out).unwrap_or_else(|_| panic!("{received:?}"));
+    assert_eq!(
+        (&received["jobs"][0]["id"], &received["jobs"][0]["payload"]),
+        (&added["jobs"][0]["id"], &"x".into())
+    );
     // Without a request, all fields have their defaults.
     assert_eq!(json(at, &["call", "queues"])["queues"][0]["leased"], "1");
 }
@@ -134,7 +169,10 @@ fn a_wrong_call_is_explained_and_a_refused_one_has_its_exit_code() {
         ("kv:get", r#"{"key":"nothing"}"#, 19, "does not exist"),
     ] {
         let refused = tenure(&server.address, &["call", call, request]);
-        assert!(refused.code == code && refused.err.contains(words), "{call} {request}: {refused:?}");
+        assert!(
+            refused.code == code && refused.err.contains(words),
+            "{call} {request}: {refused:?}"
+        );
         assert_eq!(refused.out, "", "{call} {request}");
     }
 }
@@ -143,7 +181,8 @@ fn a_wrong_call_is_explained_and_a_refused_one_has_its_exit_code() {
 fn a_watch_replays_history_and_survives_a_restart() {
     let mut server = Server::start(&[]);
     tenure(&server.address, &["put", "w/1", "a"]);
-    let service = r#"{"service":"web","instance":"i","address":"10.0.0.1","check":{"ttl_ms":3600000}}"#;
+    let service =
+        r#"{"service":"web","instance":"i","address":"10.0.0.1","check":{"ttl_ms":3600000}}"#;
     assert_eq!(server.post("/v1/services:register", service).status, 200);
     let services = server.directory.path().join("services");
     let mut watch_services = isolated(&mut Command::new(TENURE))
@@ -168,8 +207,13 @@ fn a_watch_replays_history_and_survives_a_restart() {
         wait_for("the watch to see three changes", || watch.try_wait().unwrap().is_some());
         watch.wait_with_output().unwrap()
     };
-    assert_eq!(server.post("/v1/services:drain", r#"{"service":"web","instance":"i"}"#).status, 200);
-    wait_for("the drained service", || std::fs::read_to_string(&services).unwrap().contains("DRAINING"));
+    assert_eq!(
+        server.post("/v1/services:drain", r#"{"service":"web","instance":"i"}"#).status,
+        200
+    );
+    wait_for("the drained service", || {
+        std::fs::read_to_string(&services).unwrap().contains("DRAINING")
+    });
     watch_services.kill().unwrap();
     watch_services.wait().unwrap();
     assert_eq!(service_events(), 2, "the restart did not change the service");
@@ -189,7 +233,11 @@ fn status_and_sessions_for_programs() {
     assert_eq!(listed[0]["id"].as_str(), Some(id.as_str()));
     assert_eq!(tenure(&server.address, &["put", "mine", "1", "--session", &id]).code, 0);
     assert_eq!(tenure(&server.address, &["session", "delete", &id]).code, 0);
-    assert_eq!(tenure(&server.address, &["get", "mine"]).code, 19, "what a session owns ends with it");
+    assert_eq!(
+        tenure(&server.address, &["get", "mine"]).code,
+        19,
+        "what a session owns ends with it"
+    );
 }
 
 #[test]
@@ -200,8 +248,13 @@ fn settings_come_from_flag_then_environment_then_file() {
     let config = file.to_str().unwrap();
     let server = Server::start(&["--config", config]);
     assert_eq!(json(&server.address, &["status"])[0]["name"].as_str(), Some("from-file"));
-    let three = r#"{"then": [{"put": {"key": "a"}}, {"put": {"key": "b"}}, {"put": {"key": "c"}}]}"#;
-    assert_eq!(tenure_with_input(&server.address, &["txn"], three).code, 64, "the file's limit holds");
+    let three =
+        r#"{"then": [{"put": {"key": "a"}}, {"put": {"key": "b"}}, {"put": {"key": "c"}}]}"#;
+    assert_eq!(
+        tenure_with_input(&server.address, &["txn"], three).code,
+        64,
+        "the file's limit holds"
+    );
     let server = Server::start(&["--config", config, "--name", "from-flag"]);
     assert_eq!(json(&server.address, &["status"])[0]["name"].as_str(), Some("from-flag"));
 }
@@ -220,15 +273,24 @@ fn a_closed_pipe_ends_only_commands_that_just_print() {
     let server = Server::start(&[]);
     let unread = |args: &[&str]| {
         let mut command = Command::new(TENURE);
-        isolated(&mut command).args(args).env("TENURE_ENDPOINTS", &server.address).stdin(Stdio::null());
+        isolated(&mut command)
+            .args(args)
+            .env("TENURE_ENDPOINTS", &server.address)
+            .stdin(Stdio::null());
         command.stdout(closed_pipe()).stderr(closed_pipe()).status().unwrap().code()
     };
     tenure(&server.address, &["put", "a", "1"]);
-    for printing in [&["get", "a"][..], &["status"], &["session", "list"], &["watch", "a", "--revision", "2"]] {
+    for printing in
+        [&["get", "a"][..], &["status"], &["session", "list"], &["watch", "a", "--revision", "2"]]
+    {
         assert_eq!(unread(printing), Some(0), "{printing:?}");
     }
     assert_eq!(unread(&["completion", "bash"]), Some(0));
-    assert_eq!(unread(&["get", "nothing"]), Some(19), "an error keeps its exit code without a reader");
+    assert_eq!(
+        unread(&["get", "nothing"]),
+        Some(19),
+        "an error keeps its exit code without a reader"
+    );
     let lock = ["lock", "l", "--", "sh", "-c", "exit 5"];
     assert_eq!(unread(&lock), Some(5));
     // The worker must acknowledge a completed job even if its output pipe is closed.
@@ -237,8 +299,11 @@ fn a_closed_pipe_ends_only_commands_that_just_print() {
     isolated(&mut worker)
         .args(["queue", "work", "q", "--", "sh", "-c", "echo loud >&2"])
         .env("TENURE_ENDPOINTS", &server.address);
-    let mut worker = worker.stdin(Stdio::null()).stdout(closed_pipe()).stderr(closed_pipe()).spawn().unwrap();
-    wait_for("the job to be done", || json(&server.address, &["queue", "list", "q"])["queues"][0]["done"] == "1");
+    let mut worker =
+        worker.stdin(Stdio::null()).stdout(closed_pipe()).stderr(closed_pipe()).spawn().unwrap();
+    wait_for("the job to be done", || {
+        json(&server.address, &["queue", "list", "q"])["queues"][0]["done"] == "1"
+    });
     assert_eq!(worker.try_wait().unwrap(), None, "the worker continues");
     worker.kill().unwrap();
     worker.wait().unwrap();
@@ -252,7 +317,11 @@ fn hints_refer_to_the_refused_object() {
     assert!(guarded.err.contains("take it again"), "{}", guarded.err);
     assert_eq!(tenure(at, &["pool", "create", "p", "1"]).code, 0);
     let stale = tenure(at, &["call", "reservations:confirm", r#"{"pool":"p","id":1,"token":1}"#]);
-    assert!(stale.code == 12 && stale.err.contains("hint: ") && !stale.err.contains("lock"), "{}", stale.err);
+    assert!(
+        stale.code == 12 && stale.err.contains("hint: ") && !stale.err.contains("lock"),
+        "{}",
+        stale.err
+    );
     assert_eq!(tenure(at, &["reserve", "p", "1"]).code, 0);
     let used = tenure(at, &["call", "pools:delete", r#"{"name":"p"}"#]);
     assert!(used.code == 1 && !used.err.contains("--wait"), "{}", used.err);

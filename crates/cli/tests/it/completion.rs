@@ -36,7 +36,9 @@ fn completion_offers_commands_flags_and_names() {
         ok(address, &["queue", "put", queue, "x"]);
     }
     ok(address, &["put", "greeting", "hello"]);
-    let check = |line: &str, expected: &[&str]| assert_eq!(offered(address, "1h", line), expected, "{line}");
+    let check = |line: &str, expected: &[&str]| {
+        assert_eq!(offered(address, "1h", line), expected, "{line}")
+    };
     check("tenure que", &["queue"]);
     check("tenure queue red", &["redrive"]);
     check("tenure lock --non", &["--nonblock"]);

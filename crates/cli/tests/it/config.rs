@@ -8,8 +8,7 @@ use crate::supervise::{Process, tenure_at};
 use serde_json::{Value, json};
 use tenure_client::{Error, v1};
 
-const SCHEMA: &str =
-    r#"{"type": "object", "required": ["rate"], "properties": {"rate": {"type": "integer", "maximum": 100}}}"#;
+const SCHEMA: &str = r#"{"type": "object", "required": ["rate"], "properties": {"rate": {"type": "integer", "maximum": 100}}}"#;
 
 /// Makes a call about configuration, and returns its exit code.
 fn call(at: &str, verb: &str, request: &Value) -> i32 {
@@ -25,7 +24,12 @@ fn versions_are_published_compared_and_rolled_back() {
         "published (current: version 1)\n"
     );
     assert_eq!(
-        tenure_with_input(at, &["config", "put", "app", "-", "--if-version", "1", "-m", "why"], "a\nc\n").code,
+        tenure_with_input(
+            at,
+            &["config", "put", "app", "-", "--if-version", "1", "-m", "why"],
+            "a\nc\n"
+        )
+        .code,
         0
     );
     let late = tenure(at, &["config", "put", "app", "x", "--if-version", "1"]);
@@ -34,7 +38,10 @@ fn versions_are_published_compared_and_rolled_back() {
     assert_eq!(ok(at, &["config", "get", "app"]), "a\nc\n");
     assert_eq!(ok(at, &["config", "get", "app", "--version", "1"]), "a\nb");
     assert_eq!(tenure(at, &["config", "rollback", "app", "1", "--if-version", "1"]).code, 10);
-    assert_eq!(json(at, &["config", "rollback", "app", "1", "--if-version", "2"])["current_version"], "3");
+    assert_eq!(
+        json(at, &["config", "rollback", "app", "1", "--if-version", "2"])["current_version"],
+        "3"
+    );
     assert_eq!(ok(at, &["config", "get", "app"]), "a\nb");
     let history = json(at, &["config", "history", "app"])["versions"].clone();
     assert_eq!(history.as_array().unwrap().len(), 3);
@@ -50,7 +57,11 @@ fn versions_are_published_compared_and_rolled_back() {
     assert_eq!(tenure(at, &["config", "get", "app"]).code, 19);
     assert_eq!(call(at, "delete", &json!({ "key": "app" })), 19);
     assert_eq!(ok(at, &["config", "get", "app", "--version", "2"]), "a\nc\n");
-    assert_eq!(json(at, &["config", "put", "app", "new", "--if-absent"])["version"], "5", "numbers are never reused");
+    assert_eq!(
+        json(at, &["config", "put", "app", "new", "--if-absent"])["version"],
+        "5",
+        "numbers are never reused"
+    );
     assert_eq!(json(at, &["config", "list"])["configs"][0]["version"], "5");
     assert_eq!(tenure(at, &["config", "put", "app"]).code, 64);
 }
@@ -60,9 +71,13 @@ fn a_schema_violation_is_refused_with_its_location() {
     let server = Server::start(&[]);
     let at = server.address.as_str();
     ok(at, &["config", "put", "limits", r#"{"rate": 5}"#]);
-    let set_schema = |schema: &str| call(at, "set-schema", &json!({ "key": "limits", "schema": schema }));
+    let set_schema =
+        |schema: &str| call(at, "set-schema", &json!({ "key": "limits", "schema": schema }));
     assert_eq!(set_schema(SCHEMA), 0);
-    assert_eq!(json(at, &["call", "configs:get", r#"{"key":"limits","schema":true}"#])["schema_text"], SCHEMA);
+    assert_eq!(
+        json(at, &["call", "configs:get", r#"{"key":"limits","schema":true}"#])["schema_text"],
+        SCHEMA
+    );
     let refused = tenure(at, &["config", "put", "limits", r#"{"rate": 101}"#]);
     assert_eq!(refused.code, 64, "{}", refused.err);
     assert!(refused.err.contains("/rate") && refused.err.contains("101"), "{}", refused.err);
@@ -71,8 +86,12 @@ fn a_schema_violation_is_refused_with_its_location() {
     ok(at, &["config", "put", "limits", r#"{"rate": 6}"#]);
     // All of these schemas are refused: the stored configuration violates the first, the second
     // refers to an external document, and the last two are invalid.
-    for schema in [r#"{"maximum": 1, "type": "number"}"#, r#"{"$ref": "http://127.0.0.1:1/x"}"#, r#"{"type": 7}"#, " "]
-    {
+    for schema in [
+        r#"{"maximum": 1, "type": "number"}"#,
+        r#"{"$ref": "http://127.0.0.1:1/x"}"#,
+        r#"{"type": 7}"#,
+        " ",
+    ] {
         assert_eq!(set_schema(schema), 64, "{schema}");
     }
     assert_eq!(set_schema(""), 0);
@@ -87,15 +106,25 @@ fn a_candidate_goes_to_its_share_of_the_instances_and_then_to_all_or_none() {
     let server = Server::start(&[]);
     let at = server.address.as_str();
     ok(at, &["config", "put", "f", "old"]);
-    let staged = json(at, &["config", "put", "f", "new", "--candidate", "20", "--label", "region=eu"]);
-    assert_eq!((&staged["current_version"], &staged["candidate_version"]), (&"1".into(), &"2".into()));
-    let given = |instance: &str, label: &str| ok(at, &["config", "get", "f", "--instance", instance, "--label", label]);
+    let staged =
+        json(at, &["config", "put", "f", "new", "--candidate", "20", "--label", "region=eu"]);
+    assert_eq!(
+        (&staged["current_version"], &staged["candidate_version"]),
+        (&"1".into(), &"2".into())
+    );
+    let given = |instance: &str, label: &str| {
+        ok(at, &["config", "get", "f", "--instance", instance, "--label", label])
+    };
     // Over HTTP, because a process for each instance would be slow.
     let gets_new = |number: &u32, label: &str| {
         let response = server.get(&format!("/v1/configs/f?instance=web-{number}&labels={label}"));
-        serde_json::from_str::<Value>(&response.body).unwrap()["version"]["content"].as_str().unwrap() == "new"
+        serde_json::from_str::<Value>(&response.body).unwrap()["version"]["content"]
+            .as_str()
+            .unwrap()
+            == "new"
     };
-    let instances_with_candidate = |label| (0..30).filter(|number| gets_new(number, label)).collect::<Vec<_>>();
+    let instances_with_candidate =
+        |label| (0..30).filter(|number| gets_new(number, label)).collect::<Vec<_>>();
     let chosen = instances_with_candidate("region=eu");
     let few = chosen.len();
     assert!(few > 0 && few < 20, "{few} of 30 at 20 %");
@@ -104,7 +133,10 @@ fn a_candidate_goes_to_its_share_of_the_instances_and_then_to_all_or_none() {
     assert_eq!([given(&first, "region=eu"), given(&first, "region=us")], ["new", "old"]);
     assert_eq!(ok(at, &["config", "get", "f"]), "old");
     assert_eq!(tenure(at, &["config", "put", "f", "third"]).code, 10, "while there is a candidate");
-    assert_eq!(call(at, "stage", &json!({ "key": "f", "version": 2, "rollout": { "share": 10_000 } })), 0);
+    assert_eq!(
+        call(at, "stage", &json!({ "key": "f", "version": 2, "rollout": { "share": 10_000 } })),
+        0
+    );
     assert_eq!(given("web-1", "region=us"), "new");
     assert_eq!(call(at, "promote", &json!({ "key": "f", "version": 1 })), 10);
     assert_eq!(call(at, "promote", &json!({ "key": "f", "version": 2 })), 0);
@@ -120,7 +152,8 @@ fn a_watch_begins_with_the_current_versions_and_continues_after_a_restart() {
     let at = server.address.clone();
     ok(&at, &["config", "put", "w/1", "a"]);
     ok(&at, &["config", "put", "other", "x"]);
-    let mut watch = Process::start(tenure_at(&at).args(["config", "watch", "w/", "--prefix", "--limit", "4"]));
+    let mut watch =
+        Process::start(tenure_at(&at).args(["config", "watch", "w/", "--prefix", "--limit", "4"]));
     wait_for("the first version", || watch.stdout().contains("w/1 (version 1)"));
     ok(&at, &["config", "put", "w/2", "b"]);
     wait_for("another key", || watch.stdout().contains("w/2 (version 1)"));
@@ -129,7 +162,10 @@ fn a_watch_begins_with_the_current_versions_and_continues_after_a_restart() {
     ok(&at, &["config", "put", "w/1", "c"]);
     assert_eq!(call(&at, "delete", &json!({ "key": "w/2" })), 0);
     assert_eq!(watch.wait(), Some(0));
-    assert_eq!(watch.stdout(), "w/1 (version 1)\na\nw/2 (version 1)\nb\nw/1 (version 2)\nc\nw/2 (deleted)\n");
+    assert_eq!(
+        watch.stdout(),
+        "w/1 (version 1)\na\nw/2 (version 1)\nb\nw/1 (version 2)\nc\nw/2 (deleted)\n"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,12 +175,24 @@ async fn the_client_runs_on_the_last_known_good() {
     let file = server.directory.path().join("limit.config");
     let read = |content: &[u8]| std::str::from_utf8(content).ok()?.parse::<u32>().ok();
     let open = async |key: &str, patience| {
-        client.settings(key).instance("web-1").cache(&file).startup_timeout(patience).open(read).await
+        client
+            .settings(key)
+            .instance("web-1")
+            .cache(&file)
+            .startup_timeout(patience)
+            .open(read)
+            .await
     };
-    assert!(matches!(open("limit", LIMIT).await, Err(Error::Refused(_))), "there is none, and nothing is stored");
+    assert!(
+        matches!(open("limit", LIMIT).await, Err(Error::Refused(_))),
+        "there is none, and nothing is stored"
+    );
     let publish = async |content: &str, rollout: Option<v1::ConfigRollout>| {
         let (key, content) = ("limit".to_owned(), content.to_owned());
-        client.change(v1::ConfigPublishRequest { key, content, rollout, ..Default::default() }).await.unwrap();
+        client
+            .change(v1::ConfigPublishRequest { key, content, rollout, ..Default::default() })
+            .await
+            .unwrap();
     };
     publish("10", None).await;
     let mut limit = open("limit", LIMIT).await.unwrap();
@@ -160,7 +208,8 @@ async fn the_client_runs_on_the_last_known_good() {
     };
     publish("20", Some(v1::ConfigRollout { share: 10_000, ..Default::default() })).await;
     until(&mut limit, 20, false).await;
-    let promote = v1::ConfigPromoteRequest { key: "limit".to_owned(), version: 2, ..Default::default() };
+    let promote =
+        v1::ConfigPromoteRequest { key: "limit".to_owned(), version: 2, ..Default::default() };
     client.change(promote).await.unwrap();
     // The client never adopts a version that it cannot parse.
     publish("none", None).await;
@@ -179,7 +228,10 @@ async fn the_client_runs_on_the_last_known_good() {
     publish("40", None).await;
     until(&mut alone, 40, false).await;
     until(&mut limit, 40, false).await;
-    client.change(v1::ConfigDeleteRequest { key: "limit".to_owned(), ..Default::default() }).await.unwrap();
+    client
+        .change(v1::ConfigDeleteRequest { key: "limit".to_owned(), ..Default::default() })
+        .await
+        .unwrap();
     until(&mut limit, 40, true).await;
 }
 
@@ -199,36 +251,87 @@ fn bad_input_over_http_changes_nothing() {
     assert_eq!(server.post("/v1/configs:publish", r#"{"key": "a/b", "content": "1"}"#).status, 200);
     check("/v1/configs:publish", r#"{"content": "1"}"#, 400, "INVALID");
     check("/v1/configs:publish", r#"{"key": "a\u0000", "content": "1"}"#, 400, "INVALID");
-    check("/v1/configs:publish", r#"{"key": "a/b", "content": "1", "content_bytes": "MQ=="}"#, 400, "INVALID");
+    check(
+        "/v1/configs:publish",
+        r#"{"key": "a/b", "content": "1", "content_bytes": "MQ=="}"#,
+        400,
+        "INVALID",
+    );
     check("/v1/configs:publish", r#"{"key": "a/b", "text": "1"}"#, 400, "INVALID");
-    check("/v1/configs:publish", r#"{"key": "a/b", "content": "1", "rollout": {"share": 10001}}"#, 400, "INVALID");
-    check("/v1/configs:publish", r#"{"key": "new", "content": "1", "rollout": {"share": 1}}"#, 400, "INVALID");
-    check("/v1/configs:publish", r#"{"key": "a/b", "content": "1", "expect_version": "0"}"#, 412, "CONFLICT");
-    check("/v1/configs:publish", r#"{"key": "a/b", "content": "1", "namespace": "x"}"#, 404, "NOT_FOUND");
+    check(
+        "/v1/configs:publish",
+        r#"{"key": "a/b", "content": "1", "rollout": {"share": 10001}}"#,
+        400,
+        "INVALID",
+    );
+    check(
+        "/v1/configs:publish",
+        r#"{"key": "new", "content": "1", "rollout": {"share": 1}}"#,
+        400,
+        "INVALID",
+    );
+    check(
+        "/v1/configs:publish",
+        r#"{"key": "a/b", "content": "1", "expect_version": "0"}"#,
+        412,
+        "CONFLICT",
+    );
+    check(
+        "/v1/configs:publish",
+        r#"{"key": "a/b", "content": "1", "namespace": "x"}"#,
+        404,
+        "NOT_FOUND",
+    );
     let large = format!(r#"{{"key": "a/b", "content": "{}"}}"#, "x".repeat((256 << 10) + 1));
     check("/v1/configs:publish", &large, 413, "TOO_LARGE");
     check("/v1/configs:rollback", r#"{"key": "a/b"}"#, 400, "INVALID");
     check("/v1/configs:rollback", r#"{"key": "a/b", "version": "7"}"#, 404, "NOT_FOUND");
     check("/v1/configs:set-schema", r#"{"key": "none", "schema": "true"}"#, 404, "NOT_FOUND");
-    check("/v1/configs:set-schema", r#"{"key": "a/b", "schema": "true", "expect_schema": "3"}"#, 412, "CONFLICT");
+    check(
+        "/v1/configs:set-schema",
+        r#"{"key": "a/b", "schema": "true", "expect_schema": "3"}"#,
+        412,
+        "CONFLICT",
+    );
     check("/v1/configs:stage", r#"{"key": "a/b", "version": "1"}"#, 400, "INVALID");
     check("/v1/configs:stage", r#"{"key": "a/b", "version": "1", "rollout": {}}"#, 412, "CONFLICT");
     check("/v1/configs:promote", r#"{"key": "a/b"}"#, 400, "INVALID");
     check("/v1/configs:abort", r#"{"key": "none", "version": "1"}"#, 404, "NOT_FOUND");
-    check("/v1/configs:delete", r#"{"key": "a/b", "purge_version": "1", "author": "me"}"#, 400, "INVALID");
+    check(
+        "/v1/configs:delete",
+        r#"{"key": "a/b", "purge_version": "1", "author": "me"}"#,
+        400,
+        "INVALID",
+    );
     check("/v1/configs:delete", r#"{"key": "a/b", "purge_version": "2"}"#, 412, "CONFLICT");
     assert_eq!(server.get("/v1/configs/a/b?labels=no").status, 400);
     assert_eq!(server.get("/v1/configs/a/b?version=2").status, 404);
     let config: Value = serde_json::from_str(&server.get("/v1/configs/a/b").body).unwrap();
-    assert_eq!((&config["version"]["content"], &config["version"]["version"]), (&"1".into(), &"1".into()), "{config}");
+    assert_eq!(
+        (&config["version"]["content"], &config["version"]["version"]),
+        (&"1".into(), &"1".into()),
+        "{config}"
+    );
     // A retry returns the same version.
     let again = || {
         let body = r#"{"key": "once", "content": "1"}"#;
         let headers = "content-type: application/json\r\nidempotency-key: 5f0c9d4e-2a47-4c19-9b0a-0d8a1c2b3e50\r\n";
-        crate::common::http(&server.address, "POST", "/v1/configs:publish", headers, body.as_bytes()).unwrap().body
+        crate::common::http(
+            &server.address,
+            "POST",
+            "/v1/configs:publish",
+            headers,
+            body.as_bytes(),
+        )
+        .unwrap()
+        .body
     };
-    let versions = [again(), again()].map(|body| serde_json::from_str::<Value>(&body).unwrap()["version"].clone());
+    let versions = [again(), again()]
+        .map(|body| serde_json::from_str::<Value>(&body).unwrap()["version"].clone());
     assert_eq!(versions, ["1", "1"]);
-    assert_eq!(server.post("/v1/configs:delete", r#"{"key": "a/b", "purge_version": "1"}"#).status, 200);
+    assert_eq!(
+        server.post("/v1/configs:delete", r#"{"key": "a/b", "purge_version": "1"}"#).status,
+        200
+    );
     assert_eq!(server.get("/v1/configs:history?key=a/b").status, 404);
 }

@@ -21,7 +21,9 @@ use tenure_client::{AuthToken, grpc};
 use tenure_wire::tenure::v1;
 use tonic::transport::Channel;
 
-use crate::common::{LIMIT, NO_FSYNC, Server, TENURE, isolated, json, metric, ok, tenure, wait_for};
+use crate::common::{
+    LIMIT, NO_FSYNC, Server, TENURE, isolated, json, metric, ok, tenure, wait_for,
+};
 use crate::members::{secret_in, stable_three, wait_for_roles};
 
 const KEY: &str = "0123456789abcdef0123456789abcdef";
@@ -38,15 +40,18 @@ struct Location {
 impl Location {
     fn in_directory() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let [url, key_file] = ["backup", "key"].map(|name| directory.path().join(name).display().to_string());
+        let [url, key_file] =
+            ["backup", "key"].map(|name| directory.path().join(name).display().to_string());
         fs::write(&key_file, format!("{KEY}\n")).unwrap();
         Self { url, key_file, directory }
     }
 
     fn new() -> Self {
         let local = Self::in_directory();
-        let name = local.directory.path().file_name().unwrap().to_str().unwrap().trim_start_matches('.');
-        let url = std::env::var("BACKUP_TEST_URL").map_or(local.url.clone(), |bucket| format!("{bucket}/{name}"));
+        let name =
+            local.directory.path().file_name().unwrap().to_str().unwrap().trim_start_matches('.');
+        let url = std::env::var("BACKUP_TEST_URL")
+            .map_or(local.url.clone(), |bucket| format!("{bucket}/{name}"));
         Self { url, ..local }
     }
 
@@ -66,14 +71,20 @@ impl Location {
     /// Waits until the backup restores to a revision, or to a later one.
     async fn reach(&self, revision: u64) {
         // Objects may expire while they are read.
-        until(async || self.restore(Until::End).await.is_ok_and(|it| it.machine.revision().0 >= revision)).await;
+        until(async || {
+            self.restore(Until::End).await.is_ok_and(|it| it.machine.revision().0 >= revision)
+        })
+        .await;
     }
 
     /// The files of the objects, sorted.
     fn objects(&self) -> Vec<PathBuf> {
         let inside = |path: PathBuf| fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
-        let mut all: Vec<_> =
-            inside(self.url.clone().into()).flat_map(inside).flat_map(inside).flat_map(inside).collect();
+        let mut all: Vec<_> = inside(self.url.clone().into())
+            .flat_map(inside)
+            .flat_map(inside)
+            .flat_map(inside)
+            .collect();
         all.sort();
         all
     }
@@ -98,8 +109,14 @@ async fn channel(address: &str) -> Result<Channel, tonic::transport::Error> {
 
 /// Writes a key, and returns the revision.
 async fn put(server: &Server) -> u64 {
-    let request = v1::PutRequest { key: "k".to_owned(), value: "v".to_owned(), ..Default::default() };
-    grpc::call(channel(&server.address).await.unwrap(), &None, request).await.unwrap().header.unwrap().revision
+    let request =
+        v1::PutRequest { key: "k".to_owned(), value: "v".to_owned(), ..Default::default() };
+    grpc::call(channel(&server.address).await.unwrap(), &None, request)
+        .await
+        .unwrap()
+        .header
+        .unwrap()
+        .revision
 }
 
 struct InProcess(String, Store);
@@ -130,7 +147,12 @@ fn options(period: Duration) -> Options {
 }
 
 /// Runs a writer until `work` ends.
-async fn with_writer<T>(address: &str, store: Store, period: Duration, work: impl Future<Output = T>) -> T {
+async fn with_writer<T>(
+    address: &str,
+    store: Store,
+    period: Duration,
+    work: impl Future<Output = T>,
+) -> T {
     let writer = Writer::new(store.clone(), InProcess(address.to_owned(), store), options(period));
     tokio::select! {
         error = writer.run() => panic!("{error}"),
@@ -141,9 +163,14 @@ async fn with_writer<T>(address: &str, store: Store, period: Duration, work: imp
 /// Finishes an idempotency record.
 fn pay(server: &Server, key: &str, result: &str) {
     let begun = server.post("/v1/idempotency:begin", json!({ "key": key }).to_string());
-    let attempt = &serde_json::from_str::<serde_json::Value>(&begun.body).unwrap()["granted"]["attempt"];
+    let attempt =
+        &serde_json::from_str::<serde_json::Value>(&begun.body).unwrap()["granted"]["attempt"];
     let complete = json!({ "key": key, "attempt": attempt, "result": { "body": result } });
-    assert_eq!(server.post("/v1/idempotency:complete", complete.to_string()).status, 200, "{begun:?}");
+    assert_eq!(
+        server.post("/v1/idempotency:complete", complete.to_string()).status,
+        200,
+        "{begun:?}"
+    );
 }
 
 /// A fault comes before or after an operation. The writer then either continues, or crashes.
@@ -154,11 +181,14 @@ async fn a_failure_at_each_operation_of_the_store_loses_nothing() {
     // Returns how many objects were deleted before the fault.
     let run = async |server: &Server, step: usize, crashes: bool| {
         let (location, steps) = (Location::new(), Arc::new(AtomicUsize::new(0)));
-        let (failed, delete_steps) = (Arc::new(tokio::sync::Notify::new()), Arc::new(AtomicUsize::new(0)));
-        let (counter, delete_counter, notify) = (steps.clone(), delete_steps.clone(), failed.clone());
+        let (failed, delete_steps) =
+            (Arc::new(tokio::sync::Notify::new()), Arc::new(AtomicUsize::new(0)));
+        let (counter, delete_counter, notify) =
+            (steps.clone(), delete_steps.clone(), failed.clone());
         let fails = move |verb: &str| {
             let current = counter.fetch_add(1, Ordering::Relaxed);
-            delete_counter.fetch_add((verb == "delete" && current < step).into(), Ordering::Relaxed);
+            delete_counter
+                .fetch_add((verb == "delete" && current < step).into(), Ordering::Relaxed);
             (current == step).then(|| notify.notify_one()).is_some()
         };
         let store = location.store().with_faults(Arc::new(fails));
@@ -174,7 +204,10 @@ async fn a_failure_at_each_operation_of_the_store_loses_nothing() {
         let last = async { location.reach(put(server).await).await };
         with_writer(&server.address, store.clone(), FOREVER, last).await;
         let chains = location.chains().await;
-        replayer(&store).verify(choose(&chains, "", Until::End).unwrap(), usize::MAX).await.unwrap();
+        replayer(&store)
+            .verify(choose(&chains, "", Until::End).unwrap(), usize::MAX)
+            .await
+            .unwrap();
         delete_steps.load(Ordering::Relaxed) / 2
     };
     let run_share = async |first: usize| {
@@ -201,7 +234,9 @@ async fn other_backups_do_not_end_the_chain() {
             location.reach(put(&server).await).await;
             put(&server).await;
             let request = v1::SnapshotSaveRequest { stale: false };
-            let mut chunks = grpc::stream(channel(&server.address).await.unwrap(), &None, request).await.unwrap();
+            let mut chunks = grpc::stream(channel(&server.address).await.unwrap(), &None, request)
+                .await
+                .unwrap();
             while chunks.message().await.unwrap().is_some() {}
         }
         location.reach(put(&server).await).await;
@@ -227,7 +262,8 @@ async fn store_history(server: &Server, location: &Location) -> Vec<v1::LogEntry
     with_writer(&server.address, location.store(), FOREVER, work).await;
     let chain = location.chains().await.remove(0);
     let request = v1::SnapshotFollowRequest { index: chain.bases[0].index };
-    let mut replies = grpc::stream(channel(&server.address).await.unwrap(), &None, request).await.unwrap();
+    let mut replies =
+        grpc::stream(channel(&server.address).await.unwrap(), &None, request).await.unwrap();
     let mut entries: Vec<v1::LogEntry> = Vec::new();
     while entries.last().is_none_or(|entry| entry.index < chain.last_index) {
         entries.extend(replies.message().await.unwrap().unwrap().entries);
@@ -250,11 +286,18 @@ async fn every_entry_restores_to_its_checksum() {
         files.push(machine.record_files().count());
         if machine.revision().0 > last_revision + 1 && last_revision > 0 {
             let inside = location.restore(Until::Revision(last_revision + 1)).await.unwrap();
-            assert_eq!(inside.machine.revision().0, last_revision, "a restore stops between entries");
+            assert_eq!(
+                inside.machine.revision().0,
+                last_revision,
+                "a restore stops between entries"
+            );
         }
         last_revision = machine.revision().0;
     }
-    assert!(0 < files[0] && Some(&files[0]) < files.last(), "both the base and the log have record files: {files:?}");
+    assert!(
+        0 < files[0] && Some(&files[0]) < files.last(),
+        "both the base and the log have record files: {files:?}"
+    );
 }
 
 #[tokio::test]
@@ -269,7 +312,8 @@ async fn damage_to_any_object_names_a_time_that_can_be_restored() {
             true => fs::remove_file(path).unwrap(),
             false => fs::write(
                 path,
-                [&bytes[..bytes.len() - 5], &[!bytes[bytes.len() - 5]], &bytes[bytes.len() - 4..]].concat(),
+                [&bytes[..bytes.len() - 5], &[!bytes[bytes.len() - 5]], &bytes[bytes.len() - 4..]]
+                    .concat(),
             )
             .unwrap(),
         }
@@ -277,11 +321,20 @@ async fn damage_to_any_object_names_a_time_that_can_be_restored() {
             Ok(state) => {
                 // Nothing shows that the newest object is missing.
                 let is_newest = is_deleted
-                    && path.to_str().unwrap().contains(&format!("/log/{:016x}", entries.last().unwrap().index));
-                assert!(is_newest || Some(state.machine.checksum()) == entries.last().unwrap().checksum, "{path:?}");
+                    && path
+                        .to_str()
+                        .unwrap()
+                        .contains(&format!("/log/{:016x}", entries.last().unwrap().index));
+                assert!(
+                    is_newest || Some(state.machine.checksum()) == entries.last().unwrap().checksum,
+                    "{path:?}"
+                );
             }
             Err(Error::Incomplete { until_ms, .. }) => {
-                assert_eq!(location.restore(Until::Time(until_ms)).await.unwrap().machine.wall().0.0, until_ms);
+                assert_eq!(
+                    location.restore(Until::Time(until_ms)).await.unwrap().machine.wall().0.0,
+                    until_ms
+                );
                 incomplete += 1;
             }
             Err(error) => assert!(!path.parent().unwrap().ends_with("log"), "{path:?}: {error}"),
@@ -294,7 +347,9 @@ async fn damage_to_any_object_names_a_time_that_can_be_restored() {
 #[tokio::test]
 async fn an_idle_cluster_writes_nothing_unless_the_store_is_emptied() {
     let (server, location) = (Server::start(&[NO_FSYNC]), Location::in_directory());
-    let number = |field: &str| json(&server.address, &["status"])[0][field].as_str().unwrap().parse::<u64>().unwrap();
+    let number = |field: &str| {
+        json(&server.address, &["status"])[0][field].as_str().unwrap().parse::<u64>().unwrap()
+    };
     let work = async {
         location.reach(put(&server).await).await;
         until(async || ok(&server.address, &["status"]).contains("; verified")).await;
@@ -325,8 +380,13 @@ async fn old_bases_expire_only_after_a_verification() {
         }
     }
     let (server, location) = (Server::start(&[NO_FSYNC]), Location::new());
-    let bases =
-        async || (put(&server).await, location.chains().await.pop().map(|chain| chain.bases).unwrap_or_default()).1;
+    let bases = async || {
+        (
+            put(&server).await,
+            location.chains().await.pop().map(|chain| chain.bases).unwrap_or_default(),
+        )
+            .1
+    };
     let options = Options {
         name: "test".to_owned(),
         interval: TICK,
@@ -334,15 +394,20 @@ async fn old_bases_expire_only_after_a_verification() {
         retention: TICK,
         report_interval: TICK,
     };
-    let writer =
-        Writer::new(location.store(), Unverified(InProcess(server.address.clone(), location.store())), options);
-    let has_alarm = || ok(&server.address, &["status"]).contains("has failed (verification: planted)");
+    let writer = Writer::new(
+        location.store(),
+        Unverified(InProcess(server.address.clone(), location.store())),
+        options,
+    );
+    let has_alarm =
+        || ok(&server.address, &["status"]).contains("has failed (verification: planted)");
     tokio::select! {
         error = writer.run() => panic!("{error}"),
         () = until(async || bases().await.len() >= 5 && has_alarm()) => {}
     }
     let oldest = bases().await[0];
-    let expired = until(async || bases().await.first().is_some_and(|it| *it > oldest) && !has_alarm());
+    let expired =
+        until(async || bases().await.first().is_some_and(|it| *it > oldest) && !has_alarm());
     with_writer(&server.address, location.store(), TICK, expired).await;
 }
 
@@ -351,9 +416,14 @@ async fn another_history_or_a_lost_log_begins_a_new_chain() {
     let (mut server, location) = (Server::start(&[NO_FSYNC]), Location::new());
     let back_up = async |server: &Server| {
         let stored = async {
-            let (revision, now) = (put(server).await, jiff::Timestamp::now().as_millisecond() as u64);
+            let (revision, now) =
+                (put(server).await, jiff::Timestamp::now().as_millisecond() as u64);
             let is_stored = |chain: &Chain| !chain.bases.is_empty() && chain.last_time_ms > now;
-            until(async || put(server).await > revision && location.chains().await.last().is_some_and(is_stored)).await;
+            until(async || {
+                put(server).await > revision
+                    && location.chains().await.last().is_some_and(is_stored)
+            })
+            .await;
         };
         with_writer(&server.address, location.store(), FOREVER, stored).await;
         location.chains().await.len()
@@ -385,8 +455,9 @@ async fn another_history_or_a_lost_log_begins_a_new_chain() {
     assert!(refusal.to_string().contains("different histories"), "{refusal}");
     // A cluster that has started empty must not replace the backup of the real one.
     let emptied = Server::start(&[NO_FSYNC]);
-    let alarm =
-        until(async || ok(&emptied.address, &["status"]).contains("has failed (the location belongs to cluster"));
+    let alarm = until(async || {
+        ok(&emptied.address, &["status"]).contains("has failed (the location belongs to cluster")
+    });
     with_writer(&emptied.address, location.store(), TICK, alarm).await;
     assert_eq!(location.chains().await.len(), 3);
 }
@@ -400,20 +471,24 @@ fn is_healthy(server: &Server) -> bool {
 async fn a_missing_object_is_replaced_and_an_unmounted_directory_is_not_written() {
     let (server, location) = (Server::start(&[NO_FSYNC]), Location::in_directory());
     let work = async {
-        for (kind, is_deleted) in [("log", true), ("log", false), ("parts", true), ("parts", false), ("bases", true)] {
+        for (kind, is_deleted) in
+            [("log", true), ("log", false), ("parts", true), ("parts", false), ("bases", true)]
+        {
             until(async || is_healthy(&server)).await;
             location.reach(put(&server).await).await;
             let newest = location.chains().await[0].bases.last().copied();
             // A name with `#` is that of a put in progress.
-            let is_stored =
-                |path: &&PathBuf| path.parent().unwrap().ends_with(kind) && !path.to_str().unwrap().contains('#');
+            let is_stored = |path: &&PathBuf| {
+                path.parent().unwrap().ends_with(kind) && !path.to_str().unwrap().contains('#')
+            };
             for path in location.objects().iter().filter(is_stored) {
                 if is_deleted { fs::remove_file(path) } else { fs::write(path, "cut") }.unwrap();
             }
             location.reach(put(&server).await).await;
             until(async || location.chains().await[0].bases.last().copied() > newest).await;
             // The status may be from before the damage, so wait for a newer verification.
-            let verified = || json(&server.address, &["status"])[0]["backups"][0]["verified_unix_ms"].clone();
+            let verified =
+                || json(&server.address, &["status"])[0]["backups"][0]["verified_unix_ms"].clone();
             let time_ms = location.chains().await[0].bases.last().unwrap().time_ms;
             until(async || verified().as_str().unwrap().parse::<u64>().unwrap() > time_ms).await;
         }
@@ -433,17 +508,23 @@ async fn a_missing_object_is_replaced_and_an_unmounted_directory_is_not_written(
 #[tokio::test]
 async fn bases_share_record_files_until_a_result_is_erased() {
     let (server, location) = (Server::start(&[NO_FSYNC]), Location::in_directory());
-    (0..12).for_each(|n| pay(&server, &format!("key-{n}"), &format!("result {n:02}.").repeat(25_000)));
+    (0..12)
+        .for_each(|n| pay(&server, &format!("key-{n}"), &format!("result {n:02}.").repeat(25_000)));
     let store = Store::open(&location.url, None, true).unwrap();
     // The search is slow, and would starve the writer on this thread.
     let copies = async || {
         let contents = location.objects().into_iter().filter_map(|path| fs::read(path).ok());
-        let count = move || contents.filter(|bytes| String::from_utf8_lossy(bytes).contains("result 00.")).count();
+        let count = move || {
+            contents.filter(|bytes| String::from_utf8_lossy(bytes).contains("result 00.")).count()
+        };
         tokio::task::spawn_blocking(count).await.unwrap()
     };
     let options = Options { retention: FOREVER, ..options(10 * TICK) };
-    let writer = Writer::new(store.clone(), InProcess(server.address.clone(), store.clone()), options);
-    let has_three = async || put(&server).await > 0 && location.chains().await.iter().any(|it| it.bases.len() >= 3);
+    let writer =
+        Writer::new(store.clone(), InProcess(server.address.clone(), store.clone()), options);
+    let has_three = async || {
+        put(&server).await > 0 && location.chains().await.iter().any(|it| it.bases.len() >= 3)
+    };
     tokio::select! {
         error = writer.run() => panic!("{error}"),
         () = until(has_three) => assert_eq!(copies().await, 1),
@@ -454,7 +535,8 @@ async fn bases_share_record_files_until_a_result_is_erased() {
     unfinished.set_modified(std::time::UNIX_EPOCH).unwrap();
     assert_eq!(server.post("/v1/idempotency:delete", r#"{"key": "key-0"}"#).status, 200);
     with_writer(&server.address, store.clone(), TICK, until(async || copies().await == 0)).await;
-    let state = replayer(&store).verify(location.chains().await.last().unwrap(), usize::MAX).await.unwrap();
+    let state =
+        replayer(&store).verify(location.chains().await.last().unwrap(), usize::MAX).await.unwrap();
     assert_eq!((state.machine.record_count(), state.records().unwrap().1), (11, 0));
 }
 
@@ -462,8 +544,11 @@ async fn bases_share_record_files_until_a_result_is_erased() {
 async fn a_full_store_makes_room_for_the_base_of_a_new_chain() {
     let (server, location) = (Server::start(&[NO_FSYNC]), Location::in_directory());
     let (store, options) = (location.store(), Options { retention: FOREVER, ..options(TICK) });
-    let writer = Writer::new(store.clone(), InProcess(server.address.clone(), store.clone()), options);
-    let has_three = async || put(&server).await > 0 && location.chains().await.iter().any(|it| it.bases.len() >= 3);
+    let writer =
+        Writer::new(store.clone(), InProcess(server.address.clone(), store.clone()), options);
+    let has_three = async || {
+        put(&server).await > 0 && location.chains().await.iter().any(|it| it.bases.len() >= 3)
+    };
     tokio::select! {
         error = writer.run() => panic!("{error}"),
         () = until(has_three) => {}
@@ -472,9 +557,15 @@ async fn a_full_store_makes_room_for_the_base_of_a_new_chain() {
         put(&server).await;
         ok(&server.address, &["backup", "save", "/dev/null"]);
     }
-    let bases: Vec<_> = location.objects().into_iter().filter(|it| it.parent().unwrap().ends_with("bases")).collect();
+    let bases: Vec<_> = location
+        .objects()
+        .into_iter()
+        .filter(|it| it.parent().unwrap().ends_with("bases"))
+        .collect();
     // There is room again once the two oldest bases are gone.
-    let full = store.with_faults(Arc::new(move |verb| verb == "write" && bases[..2].iter().any(|it| it.exists())));
+    let full = store.with_faults(Arc::new(move |verb| {
+        verb == "write" && bases[..2].iter().any(|it| it.exists())
+    }));
     with_writer(&server.address, full, TICK, location.reach(put(&server).await)).await;
 }
 
@@ -488,7 +579,11 @@ impl Environment for TwoMembers<'_> {
 
     async fn connect(&self, member: usize) -> Result<(Channel, AuthToken), Error> {
         let refuses = member == 0 && self.1.load(Ordering::Relaxed);
-        if refuses { Err(Error::Unavailable("planted".to_owned())) } else { self.0.connect(member).await }
+        if refuses {
+            Err(Error::Unavailable("planted".to_owned()))
+        } else {
+            self.0.connect(member).await
+        }
     }
 
     async fn verify(&self, chain: &str, bases: usize) -> Result<(), Error> {
@@ -498,9 +593,11 @@ impl Environment for TwoMembers<'_> {
 
 #[tokio::test]
 async fn another_member_sends_the_base_if_the_one_with_the_log_cannot() {
-    let (server, location, refuses) = (Server::start(&[NO_FSYNC]), Location::new(), AtomicBool::new(false));
+    let (server, location, refuses) =
+        (Server::start(&[NO_FSYNC]), Location::new(), AtomicBool::new(false));
     let members = TwoMembers(InProcess(server.address.clone(), location.store()), &refuses);
-    let writer = Writer::new(location.store(), members, Options { retention: FOREVER, ..options(TICK) });
+    let writer =
+        Writer::new(location.store(), members, Options { retention: FOREVER, ..options(TICK) });
     let work = async {
         location.reach(0).await;
         refuses.store(true, Ordering::Relaxed);
@@ -534,14 +631,21 @@ impl Environment for Hanging {
 #[tokio::test]
 async fn a_verification_that_hangs_raises_an_alarm_and_hides_no_damage() {
     let (server, location) = (Server::start(&[NO_FSYNC]), Location::in_directory());
-    let writer =
-        Writer::new(location.store(), Hanging(InProcess(server.address.clone(), location.store())), options(TICK));
+    let writer = Writer::new(
+        location.store(),
+        Hanging(InProcess(server.address.clone(), location.store())),
+        options(TICK),
+    );
     let work = async {
         location.reach(0).await;
-        until(async || ok(&server.address, &["status"]).contains("its verification is overdue")).await;
+        until(async || ok(&server.address, &["status"]).contains("its verification is overdue"))
+            .await;
         // If the writer has not begun its verification yet, it repairs the damage.
         until(async || {
-            let parts = location.objects().into_iter().filter(|path| path.parent().unwrap().ends_with("parts"));
+            let parts = location
+                .objects()
+                .into_iter()
+                .filter(|path| path.parent().unwrap().ends_with("parts"));
             parts.for_each(|path| drop(fs::remove_file(path)));
             ok(&server.address, &["status"]).contains("is missing or cut short")
         })
@@ -564,13 +668,23 @@ async fn a_wrong_checksum_ends_the_chain() {
         server.next_release = next_release;
         server.start_again(&[NO_FSYNC]);
         let work = async {
-            until(async || location.chains().await.iter().filter(|it| !it.bases.is_empty()).count() == chains).await;
+            until(async || {
+                location.chains().await.iter().filter(|it| !it.bases.is_empty()).count() == chains
+            })
+            .await;
             // A later verification would notice the payment's checksum, and take a new base. The
             // member would then start from that snapshot, and never replay the payment.
             until(async || ok(&server.address, &["status"]).contains("; verified")).await;
             pay(&server, &format!("key-{chains}"), "paid");
-            let index = json(&server.address, &["status"])[0]["applied_index"].as_str().unwrap().parse().unwrap();
-            until(async || put(&server).await > 0 && location.chains().await.last().unwrap().last_index > index).await;
+            let index = json(&server.address, &["status"])[0]["applied_index"]
+                .as_str()
+                .unwrap()
+                .parse()
+                .unwrap();
+            until(async || {
+                put(&server).await > 0 && location.chains().await.last().unwrap().last_index > index
+            })
+            .await;
         };
         with_writer(&server.address, location.store(), FOREVER, work).await;
     }
@@ -584,7 +698,12 @@ impl Uploader {
     pub(crate) fn start(endpoints: &str, url: &str, key_file: &str) -> Self {
         let mut command = Command::new(TENURE);
         command.args(["backup", "run", url, "--key-file", key_file, "--interval=50ms"]);
-        Self(isolated(command.args(["--endpoints", endpoints])).stderr(std::process::Stdio::null()).spawn().unwrap())
+        Self(
+            isolated(command.args(["--endpoints", endpoints]))
+                .stderr(std::process::Stdio::null())
+                .spawn()
+                .unwrap(),
+        )
     }
 }
 
@@ -618,33 +737,61 @@ async fn three_members_come_back_with_one_command_each() {
     assert_eq!(location.chains().await.len(), 1);
 
     let mode = |path: &PathBuf| std::os::unix::fs::MetadataExt::mode(&path.metadata().unwrap());
-    assert!(Store::is_url(&location.url) || location.objects().iter().all(|path| mode(path) & 0o077 == 0));
+    assert!(
+        Store::is_url(&location.url)
+            || location.objects().iter().all(|path| mode(path) & 0o077 == 0)
+    );
     let verified = ok(&all, &[&["backup", "verify"], &source[..]].concat());
-    assert!(verified.contains("2 idempotency records") && verified.contains("1 (1 ready)"), "{verified}");
+    assert!(
+        verified.contains("2 idempotency records") && verified.contains("1 (1 ready)"),
+        "{verified}"
+    );
     let mut next = Command::new(TENURE);
-    let next =
-        next.args(["backup", "verify"]).args(source).env("TENURE_NEXT_RELEASE", "ungated-rule").output().unwrap();
+    let next = next
+        .args(["backup", "verify"])
+        .args(source)
+        .env("TENURE_NEXT_RELEASE", "ungated-rule")
+        .output()
+        .unwrap();
     assert_eq!(next.status.code(), Some(if cfg!(debug_assertions) { 65 } else { 0 }), "{next:?}");
-    assert!(!String::from_utf8_lossy(&next.stderr).contains("--until"), "that would drop good data: {next:?}");
+    assert!(
+        !String::from_utf8_lossy(&next.stderr).contains("--until"),
+        "that would drop good data: {next:?}"
+    );
     for member in &mut members {
         fs::rename(&member.server.data, member.server.data.with_extension("old")).unwrap();
-        let target = ["--data-dir", member.server.data.to_str().unwrap(), "--name", &member.name, "--replace"];
+        let target = [
+            "--data-dir",
+            member.server.data.to_str().unwrap(),
+            "--name",
+            &member.name,
+            "--replace",
+        ];
         // One of them starts empty.
         if member.name != "n1" {
             ok(&all, &[&["restore"], &source[..], &target].concat());
         }
     }
     // The restored members wait if an old one returns, and its own directory is then emptied.
-    let (flags, data) = (["--cluster", &list, "--cluster-secret-file", &secret], members[1].server.data.clone());
+    let (flags, data) =
+        (["--cluster", &list, "--cluster-secret-file", &secret], members[1].server.data.clone());
     fs::rename(data.with_extension("old"), &data).unwrap();
     members.iter_mut().for_each(|member| member.begin_again(&flags));
-    wait_for("the advice", || [0, 2].iter().any(|n| members[*n].server.log().contains("`n1` with an empty directory")));
+    wait_for("the advice", || {
+        [0, 2].iter().any(|n| members[*n].server.log().contains("`n1` with an empty directory"))
+    });
     members[1].server.kill();
     fs::remove_dir_all(&data).unwrap();
     members[1].begin_again(&flags);
     for member in &mut members {
         member.server.await_ready();
-        assert!(member.server.post("/v1/idempotency:begin", r#"{"key": "after"}"#).body.contains("paid"));
+        assert!(
+            member
+                .server
+                .post("/v1/idempotency:begin", r#"{"key": "after"}"#)
+                .body
+                .contains("paid")
+        );
     }
     wait_for_roles(&all, "n0 voter, n1 voter, n2 voter");
 }
@@ -663,30 +810,54 @@ async fn a_restore_forgets_finished_work_only_if_asked() {
     let restore = |key_file: &str, flags: &[&str]| {
         let directory = tempfile::tempdir().unwrap();
         let common = ["restore", &location.url, "--key-file", key_file, "--name=n0", "--data-dir"];
-        tenure(&server.address, &[&common[..], &[directory.path().to_str().unwrap()], flags].concat())
+        tenure(
+            &server.address,
+            &[&common[..], &[directory.path().to_str().unwrap()], flags].concat(),
+        )
     };
     let refused = restore(&location.key_file, &["--replace", "--until", &before]);
-    assert!(refused.code == 10 && refused.err.contains("finished idempotency records: 1,"), "{refused:?}");
+    assert!(
+        refused.code == 10 && refused.err.contains("finished idempotency records: 1,"),
+        "{refused:?}"
+    );
     for flags in [&["--clone"][..], &["--replace", "--accept-loss"]] {
         let restored = restore(&location.key_file, &[flags, &["--until", &before]].concat());
         assert!(restored.out.contains(&format!("revision {before} became")), "{restored:?}");
     }
-    assert!(restore(&location.key_file, &["--clone", "--until", "1798676452"]).err.contains("is a revision"));
-    assert!(restore(&location.key_file, &["--clone", "--until", "2020-01-01T00:00Z"]).err.contains("oldest base"));
+    assert!(
+        restore(&location.key_file, &["--clone", "--until", "1798676452"])
+            .err
+            .contains("is a revision")
+    );
+    assert!(
+        restore(&location.key_file, &["--clone", "--until", "2020-01-01T00:00Z"])
+            .err
+            .contains("oldest base")
+    );
     fs::write(&location.key_file, KEY.to_uppercase()).unwrap();
     for refused in [
         restore(&location.key_file, &["--clone"]),
-        tenure(&server.address, &["backup", "run", &location.url, "--key-file", &location.key_file]),
+        tenure(
+            &server.address,
+            &["backup", "run", &location.url, "--key-file", &location.key_file],
+        ),
     ] {
-        assert!(refused.code == 64 && refused.err.contains("the key in --key-file is wrong"), "{refused:?}");
+        assert!(
+            refused.code == 64 && refused.err.contains("the key in --key-file is wrong"),
+            "{refused:?}"
+        );
     }
-    assert!(tenure(&server.address, &["backup", "run", "s3://bucket"]).err.contains("--unencrypted"));
+    assert!(
+        tenure(&server.address, &["backup", "run", "s3://bucket"]).err.contains("--unencrypted")
+    );
 }
 
 #[test]
 fn a_backup_that_stops_raises_an_alarm_until_it_is_forgotten() {
     let mut server = Server::start(&[]);
-    let report = |server: &Server, body: &str| assert_eq!(server.post("/v1/backups:report", body).status, 200);
+    let report = |server: &Server, body: &str| {
+        assert_eq!(server.post("/v1/backups:report", body).status, 200)
+    };
     report(&server, r#"{"name": "s3://b", "lag_ms": 900}"#);
     assert!(ok(&server.address, &["status", "--check"]).contains("backup s3://b: 900ms behind"));
     // An outage that has ended is shown, but raises no alarm.
@@ -699,8 +870,13 @@ fn a_backup_that_stops_raises_an_alarm_until_it_is_forgotten() {
     server.kill();
     server.start_again(&[]);
     let status = tenure(&server.address, &["status", "--check"]);
-    assert!(status.code == 22 && status.out.contains("3 minutes behind (the store is down)"), "{status:?}");
-    wait_for("the metric", || metric(&server.address, "tenure_backup_age_seconds{name=\"s3://b\"}") >= 3_600.0);
+    assert!(
+        status.code == 22 && status.out.contains("3 minutes behind (the store is down)"),
+        "{status:?}"
+    );
+    wait_for("the metric", || {
+        metric(&server.address, "tenure_backup_age_seconds{name=\"s3://b\"}") >= 3_600.0
+    });
     ok(&server.address, &["backup", "forget", "s3://b"]);
     ok(&server.address, &["status", "--check"]);
     assert_eq!(tenure(&server.address, &["backup", "forget", "s3://b"]).code, 19);

@@ -4,7 +4,9 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::common::{STABLE_LEADER, Server, TENURE, free_address, metric, ok, run, tenure, wait_for};
+use crate::common::{
+    STABLE_LEADER, Server, TENURE, free_address, metric, ok, run, tenure, wait_for,
+};
 use crate::members::Member;
 
 const PAID: &str = "order-4711-is-paid";
@@ -22,7 +24,10 @@ fn segment_with_payment(server: &Server) -> (PathBuf, Vec<u8>, usize) {
     let mut segments = files.filter(|it| it.file_name().to_string_lossy().starts_with("log-"));
     let found = segments.find_map(|it| {
         let bytes = fs::read(it.path()).unwrap();
-        bytes.windows(PAID.len()).position(|it| it == PAID.as_bytes()).map(|at| (it.path(), bytes, at))
+        bytes
+            .windows(PAID.len())
+            .position(|it| it == PAID.as_bytes())
+            .map(|at| (it.path(), bytes, at))
     });
     found.unwrap()
 }
@@ -42,11 +47,16 @@ fn a_running_member_repairs_a_log_that_was_deleted_while_it_was_open() {
 #[test]
 fn members_wait_for_the_only_copy_of_a_write_until_its_loss_is_accepted() {
     let (peers, cluster) = three_peers();
-    let mut members = peers.map(|(name, peer)| Member::begin(name, &peer, &["--cluster", &cluster]));
+    let mut members =
+        peers.map(|(name, peer)| Member::begin(name, &peer, &["--cluster", &cluster]));
     members.iter_mut().for_each(|member| member.server.await_ready());
     let [intact, damaged, behind] = &mut members;
     assert_ne!(
-        tenure(intact.address(), &["log", "accept-loss", "--data-dir", intact.server.data.to_str().unwrap()]).code,
+        tenure(
+            intact.address(),
+            &["log", "accept-loss", "--data-dir", intact.server.data.to_str().unwrap()]
+        )
+        .code,
         0
     );
     behind.server.stop();
@@ -63,7 +73,8 @@ fn members_wait_for_the_only_copy_of_a_write_until_its_loss_is_accepted() {
     let command = ["log", "accept-loss", "--data-dir", damaged.server.data.to_str().unwrap()];
     wait_for("the advice", || {
         let status = tenure(behind.address(), &["status"]);
-        status.out.contains("they wait for n0") && (status.out + &status.err).contains(&command.join(" "))
+        status.out.contains("they wait for n0")
+            && (status.out + &status.err).contains(&command.join(" "))
     });
     ok(behind.address(), &command);
     behind.server.await_ready();
@@ -80,22 +91,42 @@ const SLOW_SYNCS: &str = r#"
 fn a_leader_with_a_slow_disk_transfers_leadership() {
     let (shared, (peers, cluster)) = (tempfile::tempdir().unwrap(), three_peers());
     let library = shared.path().join("slow.so");
-    let built = run(Command::new("cc").args(["-shared", "-fPIC", "-x", "c", "-", "-o"]).arg(&library), SLOW_SYNCS);
+    let built = run(
+        Command::new("cc").args(["-shared", "-fPIC", "-x", "c", "-", "-o"]).arg(&library),
+        SLOW_SYNCS,
+    );
     assert!(built.status.success(), "{built:?}");
     let mut servers = peers.map(|(name, peer)| {
-        let (directory, address, mut serve) = (tempfile::tempdir().unwrap(), free_address(), Command::new(TENURE));
+        let (directory, address, mut serve) =
+            (tempfile::tempdir().unwrap(), free_address(), Command::new(TENURE));
         serve.env("LD_PRELOAD", &library).env("SLOW", shared.path().join(name));
-        serve.args(["serve", "--name", name, "--listen", &address, "--peer-listen", &peer, "--cluster", &cluster]);
+        serve.args([
+            "serve",
+            "--name",
+            name,
+            "--listen",
+            &address,
+            "--peer-listen",
+            &peer,
+            "--cluster",
+            &cluster,
+        ]);
         serve.args([STABLE_LEADER, "--data-dir"]).arg(directory.path().join("data"));
         Server::begin_by(&mut serve, directory, &address)
     });
     servers.iter_mut().for_each(Server::await_ready);
-    let leader = || servers.iter().position(|server| metric(&server.address, "etcd_server_is_leader") == 1.0);
+    let leader = || {
+        servers.iter().position(|server| metric(&server.address, "etcd_server_is_leader") == 1.0)
+    };
     wait_for("the leader's metric", || leader().is_some());
     let slow = leader().unwrap();
     fs::write(shared.path().join(format!("n{slow}")), "").unwrap();
     let other = &servers[(slow + 1) % 3].address;
-    wait_for("another leader", || tenure(other, &["put", "k", "v"]).code == 0 && leader().is_some_and(|it| it != slow));
+    wait_for("another leader", || {
+        tenure(other, &["put", "k", "v"]).code == 0 && leader().is_some_and(|it| it != slow)
+    });
     servers[slow].await_log("hands the leadership to");
-    wait_for("the status", || tenure(other, &["status"]).out.contains(&format!("slow disk at n{slow}")));
+    wait_for("the status", || {
+        tenure(other, &["status"]).out.contains(&format!("slow disk at n{slow}"))
+    });
 }

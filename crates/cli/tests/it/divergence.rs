@@ -11,7 +11,8 @@ const PRICE: &str = "one-hundred-and-five";
 /// Flips one bit of [`PRICE`] wherever the process has it.
 fn flip_in_memory(server: &Server) {
     const PAGE: usize = 4_096;
-    let memory = File::options().read(true).write(true).open(format!("/proc/{}/mem", server.id())).unwrap();
+    let memory =
+        File::options().read(true).write(true).open(format!("/proc/{}/mem", server.id())).unwrap();
     let maps = fs::read_to_string(format!("/proc/{}/maps", server.id())).unwrap();
     let mut flipped = 0;
     for line in maps.lines().filter(|line| line.contains(" rw-p ") && !line.contains('/')) {
@@ -23,7 +24,9 @@ fn flip_in_memory(server: &Server) {
             if !bytes.contains(&PRICE.as_bytes()[0]) {
                 continue;
             }
-            for (at, _) in (page..).zip(bytes[..length].windows(PRICE.len())).filter(|(_, it)| *it == PRICE.as_bytes())
+            for (at, _) in (page..)
+                .zip(bytes[..length].windows(PRICE.len()))
+                .filter(|(_, it)| *it == PRICE.as_bytes())
             {
                 flipped += memory.write_at(&[PRICE.as_bytes()[0] ^ 1], at).unwrap();
             }
@@ -36,9 +39,11 @@ fn flip_in_memory(server: &Server) {
 /// members: first the leader, and last the absent ones.
 fn with_a_wrong_leader(size: usize, absent: usize, flags: &[&str]) -> Vec<Member> {
     let peers: Vec<_> = (0..size).map(|n| (format!("n{n}"), free_address())).collect();
-    let cluster = peers.iter().map(|(name, peer)| format!("{name}={peer}")).collect::<Vec<_>>().join(",");
-    let begin =
-        |(name, peer): &(String, String)| Member::begin(name, peer, &[&["--cluster", &cluster], flags].concat());
+    let cluster =
+        peers.iter().map(|(name, peer)| format!("{name}={peer}")).collect::<Vec<_>>().join(",");
+    let begin = |(name, peer): &(String, String)| {
+        Member::begin(name, peer, &[&["--cluster", &cluster], flags].concat())
+    };
     let mut members: Vec<_> = peers.iter().map(begin).collect();
     members.iter_mut().for_each(|Member { server, .. }| server.await_ready());
     // The metrics can be a second behind the election.
@@ -49,9 +54,9 @@ fn with_a_wrong_leader(size: usize, absent: usize, flags: &[&str]) -> Vec<Member
     let leader = &members[0].server;
     ok(&leader.address, &["put", "price", PRICE]);
     // A follower must have received the entry before the leader's copy of it changes.
-    members[..size - absent]
-        .iter()
-        .for_each(|Member { server, .. }| assert!(ok(&server.address, &["get", "price"]).contains(PRICE)));
+    members[..size - absent].iter().for_each(|Member { server, .. }| {
+        assert!(ok(&server.address, &["get", "price"]).contains(PRICE))
+    });
     flip_in_memory(leader);
     // In base64: if `price` is the original value, set it to `new`.
     let txn = r#"{"compare": [{"key": "cHJpY2U=", "target": "VALUE", "value": "b25lLWh1bmRyZWQtYW5kLWZpdmU="}],
@@ -85,7 +90,8 @@ fn a_leader_whose_state_differs_stops_alone() {
 #[test]
 fn with_the_secret_it_rejoins_in_the_same_process() {
     let directory = tempfile::tempdir().unwrap();
-    let mut members = with_a_wrong_leader(3, 0, &["--cluster-secret-file", &secret_in(directory.path())]);
+    let mut members =
+        with_a_wrong_leader(3, 0, &["--cluster-secret-file", &secret_in(directory.path())]);
     members[0].server.await_log("the old files are in");
     members[0].server.await_ready();
     wait_for_roles(members[0].address(), "n0 voter, n1 voter, n2 voter");
@@ -105,7 +111,10 @@ fn an_operator_chooses_a_state_if_none_has_a_majority() {
         assert!(refused.body.contains("tenure member keep"), "{}", refused.body);
     }
     let kept = ok(&members[0].server.address, &["member", "keep", &name]);
-    assert!(kept.contains(&format!("removed: {}", members[0].name)) && kept.contains(&right), "{kept}");
+    assert!(
+        kept.contains(&format!("removed: {}", members[0].name)) && kept.contains(&right),
+        "{kept}"
+    );
     members[0].server.await_end();
     wait_for("a write", || tenure(&right, &["put", "after", "1"]).code == 0);
     assert!(ok(&right, &["get", "price"]).contains("new"));
@@ -121,9 +130,13 @@ fn a_returning_voter_breaks_the_tie() {
     let right = members[1].server.address.clone();
     wait_for("the tie", || metric(&right, "tenure_states_differ") > 0.0);
     let status = tenure(&right, &["status"]);
-    assert!(status.out.contains("start any voter") && !status.err.contains("member replace"), "{status:?}");
+    assert!(
+        status.out.contains("start any voter") && !status.err.contains("member replace"),
+        "{status:?}"
+    );
     let directory = tempfile::tempdir().unwrap();
-    let saved = tenure(&right, &["snapshot", "save", directory.path().join("backup").to_str().unwrap()]);
+    let saved =
+        tenure(&right, &["snapshot", "save", directory.path().join("backup").to_str().unwrap()]);
     assert!(saved.code == 0 && saved.err.contains("may be damaged"), "{saved:?}");
     members[2].begin_again(&[]);
     members[2].server.await_ready();

@@ -19,7 +19,8 @@ fn a_command_runs_while_elected() {
     let server = Server::start(&[]);
     let at = &server.address;
     // The leader's writes are fenced as under any lock.
-    let script = "echo $TENURE_LOCK; tenure put k v --require-lock $TENURE_LOCK:$TENURE_TOKEN; exit 7";
+    let script =
+        "echo $TENURE_LOCK; tenure put k v --require-lock $TENURE_LOCK:$TENURE_TOKEN; exit 7";
     let script = script.replace("tenure", TENURE);
     let done = tenure(at, &["elect", "e", "--value", "one", "--", "sh", "-c", &script]);
     assert_eq!((done.code, done.out.starts_with("e\n")), (7, true), "{}{}", done.out, done.err);
@@ -66,7 +67,8 @@ fn watchers_see_each_leader_and_each_value() {
     };
     let (_, session) = post("/v1/sessions:create", r#"{"ttl_ms":"3600000"}"#);
     let session = session["id"].as_str().unwrap();
-    let (_, led) = post("/v1/locks:acquire", &format!(r#"{{"name":"e","session":"{session}","value":"a"}}"#));
+    let (_, led) =
+        post("/v1/locks:acquire", &format!(r#"{{"name":"e","session":"{session}","value":"a"}}"#));
     let token = led["token"].as_str().unwrap();
     let publish = format!(r#"{{"name":"e","session":"{session}","token":"{token}","value":"b"}}"#);
     assert_eq!(post("/v1/locks:publish", &publish).0, 200);

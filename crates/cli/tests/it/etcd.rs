@@ -3,7 +3,9 @@
 use std::fs;
 use std::process::Command;
 
-use crate::common::{Server, TENURE, free_address, http, isolated, json, ok, run, run_to_exit, tenure, wait_for};
+use crate::common::{
+    Server, TENURE, free_address, http, isolated, json, ok, run, run_to_exit, tenure, wait_for,
+};
 
 struct Member {
     name: &'static str,
@@ -47,7 +49,8 @@ impl Member {
 
 #[test]
 fn a_cluster_grows_like_an_etcd_cluster() {
-    let mut named: Vec<(&str, String)> = ["infra0", "infra1", "infra2"].map(|name| (name, free_address())).into();
+    let mut named: Vec<(&str, String)> =
+        ["infra0", "infra1", "infra2"].map(|name| (name, free_address())).into();
     let cluster = cluster_of(&named);
     let mut members: Vec<Member> =
         named.iter().map(|(name, peer)| Member::begin(name, peer, &cluster, "new")).collect();
@@ -59,7 +62,9 @@ fn a_cluster_grows_like_an_etcd_cluster() {
 
     // Send the same request as `etcdctl member add`.
     let peer = free_address();
-    let added = members[0].server.post("/v3/cluster/member/add", format!("{{\"peerURLs\": [\"http://{peer}\"]}}"));
+    let added = members[0]
+        .server
+        .post("/v3/cluster/member/add", format!("{{\"peerURLs\": [\"http://{peer}\"]}}"));
     assert_eq!(added.status, 200, "{added:?}");
     named.push(("infra3", peer.clone()));
     let cluster = cluster_of(&named);
@@ -74,7 +79,13 @@ fn a_cluster_grows_like_an_etcd_cluster() {
     // etcd reads these flags at the first start only.
     fourth.server.stop();
     let client = fourth.address().to_owned();
-    fourth.server.begin_as_etcd_again(&flags(fourth.name, &client, &fourth.peer, &cluster, "existing"));
+    fourth.server.begin_as_etcd_again(&flags(
+        fourth.name,
+        &client,
+        &fourth.peer,
+        &cluster,
+        "existing",
+    ));
     fourth.server.await_ready();
 
     public_dashboards_and_alerts_have_their_metrics(&members);
@@ -83,7 +94,8 @@ fn a_cluster_grows_like_an_etcd_cluster() {
 /// As in etcd, the cluster health check before a member removal is on by default.
 #[test]
 fn a_frozen_member_is_not_healthy() {
-    let named: Vec<(&str, String)> = ["infra0", "infra1", "infra2"].map(|name| (name, free_address())).into();
+    let named: Vec<(&str, String)> =
+        ["infra0", "infra1", "infra2"].map(|name| (name, free_address())).into();
     let cluster = cluster_of(&named);
     let begin = |(name, peer): &(&str, String)| {
         let client = free_address();
@@ -96,13 +108,16 @@ fn a_frozen_member_is_not_healthy() {
     let address = servers[0].address.clone();
     ok(&address, &["put", "k", "v"]);
     servers[2].freeze();
-    wait_for("the silence to be noticed", || tenure(&address, &["status"]).out.contains("infra2 is down"));
+    wait_for("the silence to be noticed", || {
+        tenure(&address, &["status"]).out.contains("infra2 is down")
+    });
     // The frozen member may have been the leader.
     servers[0].await_ready();
     let first = &servers[0];
     let members = json(&first.address, &["member", "list"])["members"].clone();
     let remove = |name: &str| {
-        let member = members.as_array().unwrap().iter().find(|member| member["name"] == name).unwrap();
+        let member =
+            members.as_array().unwrap().iter().find(|member| member["name"] == name).unwrap();
         first.post("/v3/cluster/member/remove", format!("{{\"ID\": {}}}", member["id"]))
     };
     let refused = remove("infra1");
@@ -130,7 +145,11 @@ const DASHBOARDS: &[(&str, &str, &[&str])] = &[
     ("etcd_network_peer_sent_failures_total", "counter", &["To"]),
     ("etcd_network_peer_round_trip_time_seconds", "histogram", &["To"]),
     ("grpc_server_started_total", "counter", &["grpc_method", "grpc_service", "grpc_type"]),
-    ("grpc_server_handled_total", "counter", &["grpc_code", "grpc_method", "grpc_service", "grpc_type"]),
+    (
+        "grpc_server_handled_total",
+        "counter",
+        &["grpc_code", "grpc_method", "grpc_service", "grpc_type"],
+    ),
     ("grpc_server_handling_seconds", "histogram", &["grpc_method", "grpc_service", "grpc_type"]),
     ("process_resident_memory_bytes", "gauge", &[]),
 ];
@@ -139,18 +158,27 @@ const DASHBOARDS: &[(&str, &str, &[&str])] = &[
 /// COMPAT.md explains why.
 fn public_dashboards_and_alerts_have_their_metrics(members: &[Member]) {
     // Some metrics exist only on the leader, and only after the first response to a heartbeat.
-    let all = || members.iter().map(|member| member.server.get("/metrics").body).collect::<String>();
-    wait_for("the round-trip time of a heartbeat", || all().contains("etcd_network_peer_round_trip_time"));
+    let all =
+        || members.iter().map(|member| member.server.get("/metrics").body).collect::<String>();
+    wait_for("the round-trip time of a heartbeat", || {
+        all().contains("etcd_network_peer_round_trip_time")
+    });
     let pages = all();
     for (name, kind, labels) in DASHBOARDS {
         assert!(pages.contains(&format!("# TYPE {name} {kind}\n")), "{name} is a {kind}");
-        let sample = if *kind == "histogram" { format!("{name}_bucket") } else { (*name).to_owned() };
-        let lines: Vec<&str> =
-            pages.lines().filter(|line| line.split(['{', ' ']).next() == Some(sample.as_str())).collect();
+        let sample =
+            if *kind == "histogram" { format!("{name}_bucket") } else { (*name).to_owned() };
+        let lines: Vec<&str> = pages
+            .lines()
+            .filter(|line| line.split(['{', ' ']).next() == Some(sample.as_str()))
+            .collect();
         assert!(!lines.is_empty(), "{name}");
         let wanted = labels.iter().chain((*kind == "histogram").then_some(&"le"));
         for label in wanted {
-            assert!(lines.iter().all(|line| line.contains(&format!("{label}=\""))), "{label} in {lines:?}");
+            assert!(
+                lines.iter().all(|line| line.contains(&format!("{label}=\""))),
+                "{label} in {lines:?}"
+            );
         }
         for line in lines {
             let value = line.rsplit(' ').next().and_then(|value| value.parse::<f64>().ok());
@@ -161,16 +189,21 @@ fn public_dashboards_and_alerts_have_their_metrics(members: &[Member]) {
     // must exist.
     for service in ["Watch", "Lease"] {
         for name in ["started", "handled"] {
-            let labels = format!("grpc_service=\"etcdserverpb.{service}\",grpc_type=\"bidi_stream\"");
-            let found =
-                pages.lines().any(|l| l.starts_with(&format!("grpc_server_{name}_total")) && l.contains(&labels));
+            let labels =
+                format!("grpc_service=\"etcdserverpb.{service}\",grpc_type=\"bidi_stream\"");
+            let found = pages.lines().any(|l| {
+                l.starts_with(&format!("grpc_server_{name}_total")) && l.contains(&labels)
+            });
             assert!(found, "{name} {service}");
         }
     }
     // The metrics must reflect this member's actual state. They are up to a second old.
     let value = |name: &str| {
         let pages = all();
-        let line = pages.lines().find(|line| line.split(' ').next() == Some(name)).unwrap_or_else(|| panic!("{name}"));
+        let line = pages
+            .lines()
+            .find(|line| line.split(' ').next() == Some(name))
+            .unwrap_or_else(|| panic!("{name}"));
         line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()
     };
     assert_eq!(value("etcd_server_quota_backend_bytes"), f64::from(1_u32 << 31));
@@ -192,10 +225,17 @@ fn several_ports_and_one_for_metrics() {
     ok(&client, &["put", "k", "v"]);
     assert_eq!(ok(&more, &["get", "k"]), "v");
     let page = http(&metrics, "GET", "/metrics", "", b"").unwrap().body;
-    let is_counted = |line: &str| line.starts_with("grpc_server_started_total") && !line.ends_with(" 0");
+    let is_counted =
+        |line: &str| line.starts_with("grpc_server_started_total") && !line.ends_with(" 0");
     assert!(page.lines().any(is_counted), "the calls of the other ports");
     assert_eq!(http(&metrics, "GET", "/health", "", b"").unwrap().status, 200);
-    let call = http(&metrics, "POST", "/v3/kv/range", "content-type: application/json\r\n", b"{\"key\":\"aw==\"}");
+    let call = http(
+        &metrics,
+        "POST",
+        "/v3/kv/range",
+        "content-type: application/json\r\n",
+        b"{\"key\":\"aw==\"}",
+    );
     assert_ne!(call.unwrap().status, 200, "no data on the port for metrics");
     server.stop();
 }
@@ -230,17 +270,26 @@ fn a_full_quota_raises_the_alarm_until_space_is_freed() {
     let mut server = Server::begin_as_etcd(&client, &flags);
     server.await_ready();
     // Writes the key "k" with a value of 4 KiB.
-    let put = || server.post("/v3/kv/put", format!("{{\"key\":\"aw==\",\"value\":\"{}\"}}", "AAAA".repeat(1365)));
+    let put = || {
+        server.post(
+            "/v3/kv/put",
+            format!("{{\"key\":\"aw==\",\"value\":\"{}\"}}", "AAAA".repeat(1365)),
+        )
+    };
     let alarms = || server.post("/v3/maintenance/alarm", "{}").body;
     assert!(!alarms().contains("NOSPACE"));
-    let full = (0..100).map(|_| put()).find(|response| response.status != 200).expect("the quota is reached");
+    let full = (0..100)
+        .map(|_| put())
+        .find(|response| response.status != 200)
+        .expect("the quota is reached");
     assert!(full.body.contains("database space exceeded"), "{full:?}");
     wait_for("the alarm", || {
         put();
         alarms().contains("NOSPACE")
     });
     let header = server.post("/v3/kv/range", "{\"key\":\"aw==\"}").body;
-    let revision = header.split("\"revision\":\"").nth(1).unwrap().split('"').next().unwrap().to_owned();
+    let revision =
+        header.split("\"revision\":\"").nth(1).unwrap().split('"').next().unwrap().to_owned();
     server.post("/v3/kv/compaction", format!("{{\"revision\":\"{revision}\",\"physical\":true}}"));
     wait_for("free space", || put().status == 200);
     wait_for("the end of the alarm", || !alarms().contains("NOSPACE"));
@@ -251,7 +300,13 @@ fn unsupported_flags_are_refused_at_once() {
     let directory = tempfile::tempdir().unwrap();
     let refused = |flags: &[&str], variable: (&str, &str)| {
         let mut command = Command::new(TENURE);
-        run_to_exit(command.arg("etcd").args(flags).env(variable.0, variable.1).current_dir(directory.path()))
+        run_to_exit(
+            command
+                .arg("etcd")
+                .args(flags)
+                .env(variable.0, variable.1)
+                .current_dir(directory.path()),
+        )
     };
     for (flags, expected) in [
         (&["--force-new-cluster"][..], "`tenure backup save FILE --stale`"),

@@ -60,11 +60,15 @@ const USERS: &str = "tenure namespace create billing
 fn every_example_in_the_help_runs() {
     let (mut helps, mut open) = (Vec::new(), vec![(String::new(), tenure::command_line())]);
     while let Some((path, mut command)) = open.pop() {
-        let inner = command.get_subcommands().map(|it| (format!("{path} {}", it.get_name()), it.clone()));
+        let inner =
+            command.get_subcommands().map(|it| (format!("{path} {}", it.get_name()), it.clone()));
         open.extend(inner);
         let help = command.render_long_help().to_string();
         let examples = examples(&help);
-        assert!(!examples.is_empty() || !help.contains("\nExample"), "no example was found in{path}: {help}");
+        assert!(
+            !examples.is_empty() || !help.contains("\nExample"),
+            "no example was found in{path}: {help}"
+        );
         if !examples.is_empty() {
             helps.push((path.trim().to_owned(), examples));
         }
@@ -74,7 +78,9 @@ fn every_example_in_the_help_runs() {
     let next = || helps.lock().unwrap().pop();
     std::thread::scope(|scope| {
         for _ in 0..4 {
-            scope.spawn(|| std::iter::from_fn(next).for_each(|(path, examples)| run_all(&path, &examples)));
+            scope.spawn(|| {
+                std::iter::from_fn(next).for_each(|(path, examples)| run_all(&path, &examples))
+            });
         }
     });
 }
@@ -83,11 +89,14 @@ fn every_example_in_the_help_runs() {
 fn examples(help: &str) -> Vec<String> {
     let mut all = Vec::new();
     for paragraph in help.split("\n\n").filter(|paragraph| !paragraph.starts_with("Usage:")) {
-        let lines =
-            paragraph.lines().filter_map(|line| line.strip_prefix("  ").or_else(|| line.strip_prefix("Example: ")));
+        let lines = paragraph
+            .lines()
+            .filter_map(|line| line.strip_prefix("  ").or_else(|| line.strip_prefix("Example: ")));
         let lines: Vec<&str> = lines.collect();
         match lines[..] {
-            [first, ..] if first.starts_with('{') => all.push(format!("tenure txn <<'END'\n{}\nEND", lines.join("\n"))),
+            [first, ..] if first.starts_with('{') => {
+                all.push(format!("tenure txn <<'END'\n{}\nEND", lines.join("\n")))
+            }
             [first, ..] if first.contains("<<") => all.push(lines.join("\n")),
             _ if lines.iter().any(|line| line.starts_with("tenure ")) => {
                 all.extend(lines.iter().map(|line| line.split("   ").next().unwrap().to_owned()));
@@ -99,11 +108,14 @@ fn examples(help: &str) -> Vec<String> {
 }
 
 fn run_all(path: &str, examples: &[String]) {
-    let (parsed, examples): (Vec<_>, Vec<_>) =
-        examples.iter().partition(|example| ONLY_PARSED.iter().any(|start| example.starts_with(start)));
+    let (parsed, examples): (Vec<_>, Vec<_>) = examples
+        .iter()
+        .partition(|example| ONLY_PARSED.iter().any(|start| example.starts_with(start)));
     for example in parsed {
         let words = example.split(' ').take_while(|word| *word != "|");
-        tenure::command_line().try_get_matches_from(words).unwrap_or_else(|error| panic!("{example}: {error}"));
+        tenure::command_line()
+            .try_get_matches_from(words)
+            .unwrap_or_else(|error| panic!("{example}: {error}"));
     }
     if examples.is_empty() {
         return;
@@ -112,17 +124,28 @@ fn run_all(path: &str, examples: &[String]) {
     let mut replacements = vec![("127.0.0.1:8080".to_owned(), shell.gate.clone())];
     // The member also acts as the application behind a gate.
     let addresses = ["127.0.0.1:2379", "10.0.0.1:2379", "127.0.0.1:8000"];
-    replacements.extend(addresses.map(|address| (address.to_owned(), shell.server.address.clone())));
+    replacements
+        .extend(addresses.map(|address| (address.to_owned(), shell.server.address.clone())));
     replacements.push(("./tenure-data".to_owned(), shell.server.data.display().to_string()));
-    for (_, script) in SETUP.iter().filter(|(paths, _)| paths.split(", ").any(|other| other == path)) {
+    for (_, script) in
+        SETUP.iter().filter(|(paths, _)| paths.split(", ").any(|other| other == path))
+    {
         let output = shell.run(script, script.starts_with("while"));
-        replacements.extend(output.lines().filter_map(|line| line.split_once("=>")).map(|(a, b)| (a.into(), b.into())));
+        replacements.extend(
+            output
+                .lines()
+                .filter_map(|line| line.split_once("=>"))
+                .map(|(a, b)| (a.into(), b.into())),
+        );
     }
     for example in examples {
         shell.create_files(example);
-        let mut line = replacements.iter().fold(example.clone(), |line, (from, to)| line.replace(from, to));
+        let mut line =
+            replacements.iter().fold(example.clone(), |line, (from, to)| line.replace(from, to));
         // The command has no terminal at which it could prompt for a password.
-        if ["user add", "user password"].iter().any(|it| line.contains(it)) && !line.contains("--no-password") {
+        if ["user add", "user password"].iter().any(|it| line.contains(it))
+            && !line.contains("--no-password")
+        {
             line += " --password-file password";
         }
         if line.contains("$TENURE_TOKEN") || path == "guard file" {
@@ -142,7 +165,8 @@ struct Shell {
 
 impl Shell {
     fn new() -> Self {
-        let (server, directory) = (Server::start(&["--bcrypt-cost=4"]), tempfile::tempdir().unwrap());
+        let (server, directory) =
+            (Server::start(&["--bcrypt-cost=4"]), tempfile::tempdir().unwrap());
         let shell = Self { server, directory, gate: free_address(), started: Vec::new() };
         fs::write(shell.directory.path().join("password"), "secret").unwrap();
         shell
@@ -156,9 +180,13 @@ impl Shell {
                 // Write the script from a child process: while this process has a file open for
                 // writing, other threads cannot execute it.
                 let write = format!("printf '#!/bin/sh\\n{reads}\\necho ran\\n' > \"$0\"");
-                assert!(Command::new("sh").args(["-c", &write]).arg(&file).status().unwrap().success());
+                assert!(
+                    Command::new("sh").args(["-c", &write]).arg(&file).status().unwrap().success()
+                );
                 fs::set_permissions(file, fs::Permissions::from_mode(0o755)).unwrap();
-            } else if [".json", ".txt"].iter().any(|ending| word.ends_with(ending)) && !file.exists() {
+            } else if [".json", ".txt"].iter().any(|ending| word.ends_with(ending))
+                && !file.exists()
+            {
                 fs::write(file, "{}").unwrap();
             }
         }
@@ -167,12 +195,23 @@ impl Shell {
     /// Runs a script, which must succeed, and returns its standard output.
     fn run(&mut self, script: &str, is_endless: bool) -> String {
         let here = self.directory.path();
-        let [out, err] = ["out", "err"].map(|name| here.join(format!("{name}-{}", self.started.len())));
+        let [out, err] =
+            ["out", "err"].map(|name| here.join(format!("{name}-{}", self.started.len())));
         let programs = Path::new(TENURE).parent().unwrap().display();
         let mut bash = Command::new("bash");
-        isolated(&mut bash).args(["-eo", "pipefail", "-c", script]).current_dir(here).process_group(0);
-        bash.env("PATH", format!("{programs}:{}:{}", here.display(), std::env::var("PATH").unwrap()));
-        bash.envs([COMMAND_TIMEOUT, ("TENURE_ENDPOINTS", &self.server.address), ("TENURE_GATE_LISTEN", &self.gate)]);
+        isolated(&mut bash)
+            .args(["-eo", "pipefail", "-c", script])
+            .current_dir(here)
+            .process_group(0);
+        bash.env(
+            "PATH",
+            format!("{programs}:{}:{}", here.display(), std::env::var("PATH").unwrap()),
+        );
+        bash.envs([
+            COMMAND_TIMEOUT,
+            ("TENURE_ENDPOINTS", &self.server.address),
+            ("TENURE_GATE_LISTEN", &self.gate),
+        ]);
         bash.env("TENURE_CONTEXTS", here.join("contexts.toml")).env("TMPDIR", here);
         if script.contains(" serve") {
             bash.env("TENURE_LISTEN", "127.0.0.1:0").env("TENURE_PEER_LISTEN", free_address());
@@ -180,13 +219,22 @@ impl Shell {
         if script.contains(" login ") {
             bash.env("TENURE_PASSWORD_FILE", here.join("password"));
         }
-        bash.stdin(Stdio::null()).stdout(fs::File::create(&out).unwrap()).stderr(fs::File::create(&err).unwrap());
+        bash.stdin(Stdio::null())
+            .stdout(fs::File::create(&out).unwrap())
+            .stderr(fs::File::create(&err).unwrap());
         self.started.push(bash.spawn().unwrap());
-        let (process, read) = (self.started.last_mut().unwrap(), |file| fs::read_to_string(file).unwrap());
+        let (process, read) =
+            (self.started.last_mut().unwrap(), |file| fs::read_to_string(file).unwrap());
         wait_for(script, || {
             let ended = process.try_wait().unwrap();
-            assert!(ended.is_none_or(|status| status.success()), "{script}\n{ended:?}: {}{}", read(&out), read(&err));
-            ended.is_some() || is_endless && (!read(&out).is_empty() || read(&err).contains("serving on"))
+            assert!(
+                ended.is_none_or(|status| status.success()),
+                "{script}\n{ended:?}: {}{}",
+                read(&out),
+                read(&err)
+            );
+            ended.is_some()
+                || is_endless && (!read(&out).is_empty() || read(&err).contains("serving on"))
         });
         read(&out)
     }

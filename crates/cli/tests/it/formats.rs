@@ -23,7 +23,8 @@ fn every_response_is_printed_in_every_format() {
 pub(crate) fn try_all(server: &Server, format: &str) {
     let mut kept = BTreeMap::from([("n".to_owned(), format.to_owned())]);
     for line in SCRIPT.lines().filter(|line| !line.starts_with('#')) {
-        let (keeps, command) = line.split_once(" <- ").map_or((None, line), |(keeps, command)| (Some(keeps), command));
+        let (keeps, command) =
+            line.split_once(" <- ").map_or((None, line), |(keeps, command)| (Some(keeps), command));
         let words: Vec<String> = command.split(' ').map(|word| filled(word, &kept)).collect();
         let output = run(server, &words, if keeps.is_some() { "json" } else { format });
         assert_eq!(output.code, 0, "{words:?} -o {format}: {}{}", output.out, output.err);
@@ -33,7 +34,9 @@ pub(crate) fn try_all(server: &Server, format: &str) {
         };
         let response: Value = serde_json::from_str(&output.out).unwrap();
         for (name, pointer) in keeps.split(' ').map(|keep| keep.split_once('=').unwrap()) {
-            let value = response.pointer(pointer).unwrap_or_else(|| panic!("{words:?} has no {pointer}: {response}"));
+            let value = response
+                .pointer(pointer)
+                .unwrap_or_else(|| panic!("{words:?} has no {pointer}: {response}"));
             kept.insert(name.to_owned(), value.as_str().unwrap().to_owned());
         }
     }
@@ -50,21 +53,29 @@ fn run(server: &Server, words: &[String], format: &str) -> CommandOutput {
 }
 
 fn filled(word: &str, kept: &BTreeMap<String, String>) -> String {
-    kept.iter().fold(word.to_owned(), |word, (name, value)| word.replace(&format!("{{{name}}}"), value))
+    kept.iter()
+        .fold(word.to_owned(), |word, (name, value)| word.replace(&format!("{{{name}}}"), value))
 }
 
 fn check(words: &[String], format: &str, text: &str) {
     match format {
-        "json" => drop(serde_json::from_str::<Value>(text).unwrap_or_else(|e| panic!("{words:?}: {e}: {text}"))),
+        "json" => drop(
+            serde_json::from_str::<Value>(text)
+                .unwrap_or_else(|e| panic!("{words:?}: {e}: {text}")),
+        ),
         "jsonl" => text.lines().for_each(|line| {
-            let item: Value = serde_json::from_str(line).unwrap_or_else(|e| panic!("{words:?}: {e}: {text}"));
+            let item: Value =
+                serde_json::from_str(line).unwrap_or_else(|e| panic!("{words:?}: {e}: {text}"));
             assert!(item.is_object(), "{words:?}: {text}");
         }),
         "yaml" => assert!(text.contains(':') || text.trim() == "[]", "{words:?}: {text}"),
         // With the format `name`, `tenure call` still prints JSON, because its response has no
         // name.
         "name" if words[0] != "call" => {
-            assert!(!text.contains('{') && !text.contains(':'), "{words:?} prints names alone: {text}")
+            assert!(
+                !text.contains('{') && !text.contains(':'),
+                "{words:?} prints names alone: {text}"
+            )
         }
         _ => {}
     }

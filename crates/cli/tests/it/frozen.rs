@@ -30,18 +30,26 @@ fn frozen(name: &str, write: impl FnOnce(&Path)) -> Vec<PathBuf> {
 pub(crate) fn check_lines(name: &str, now: &str) {
     for file in frozen(name, |file| fs::write(file, now).unwrap()) {
         let then = fs::read_to_string(&file).unwrap();
-        let changed = Vec::from_iter(then.lines().filter(|old| !now.lines().any(|new| new == *old)));
-        assert!(changed.is_empty() && !then.is_empty(), "{}: {changed:#?} have changed", file.display());
+        let changed =
+            Vec::from_iter(then.lines().filter(|old| !now.lines().any(|new| new == *old)));
+        assert!(
+            changed.is_empty() && !then.is_empty(),
+            "{}: {changed:#?} have changed",
+            file.display()
+        );
     }
 }
 
 #[test]
 fn frozen_exit_codes_are_unchanged() {
-    let constants = include_str!("../../src/error.rs").lines().filter_map(|line| line.split_once(" const "));
-    let codes = constants.filter_map(|(_, constant)| constant.strip_suffix(';')?.split_once(": u8 = "));
+    let constants =
+        include_str!("../../src/error.rs").lines().filter_map(|line| line.split_once(" const "));
+    let codes =
+        constants.filter_map(|(_, constant)| constant.strip_suffix(';')?.split_once(": u8 = "));
     let codes = codes.map(|(name, code)| format!("{code} {name}\n"));
     // A unit test of `error.rs` checks the command line against this table.
-    let errors = include_str!("../../../../tests/errors.txt").lines().filter(|line| !line.starts_with('#'));
+    let errors =
+        include_str!("../../../../tests/errors.txt").lines().filter(|line| !line.starts_with('#'));
     let errors = errors.map(|row| Vec::from_iter(row.split_whitespace()).join(" ") + "\n");
     check_lines("exit-codes.txt", &String::from_iter(codes.chain(errors)));
 }
@@ -50,17 +58,27 @@ fn frozen_exit_codes_are_unchanged() {
 fn frozen_directories_start_and_frozen_backups_restore() {
     for file in frozen("files.tar.gz", write_files) {
         let directory = tempfile::tempdir().unwrap();
-        tar::Archive::new(GzDecoder::new(File::open(file).unwrap())).unpack(directory.path()).unwrap();
+        tar::Archive::new(GzDecoder::new(File::open(file).unwrap()))
+            .unpack(directory.path())
+            .unwrap();
         let path = |name: &str| directory.path().join(name).display().to_string();
         // This replays the backup, and compares the result with the checksums of that release.
         ok(NOWHERE, &["backup", "verify", &path("backup"), "--key-file", &path("key")]);
         let restore = |source: &[&str], target| {
-            ok(NOWHERE, &[&["restore"], source, &["--data-dir", &path(target), "--name=n0", "--replace"]].concat())
+            ok(
+                NOWHERE,
+                &[&["restore"], source, &["--data-dir", &path(target), "--name=n0", "--replace"]]
+                    .concat(),
+            )
         };
         restore(&[&path("backup"), "--key-file", &path("key")], "from-backup");
         restore(&[&path("saved")], "from-saved");
         for data in ["data", "from-backup", "from-saved"] {
-            check_contents(&Server::start_in(tempfile::tempdir().unwrap(), path(data).into(), FLAGS));
+            check_contents(&Server::start_in(
+                tempfile::tempdir().unwrap(),
+                path(data).into(),
+                FLAGS,
+            ));
         }
     }
 }
@@ -82,11 +100,13 @@ fn check_contents(server: &Server) {
         for (command, expected) in
             [("get", "kept"), ("counter get", "7"), ("config get", "kept"), ("queue jobs", "ready")]
         {
-            let found = ok(&server.address, &[&Vec::from_iter(command.split(' '))[..], &[part]].concat());
+            let found =
+                ok(&server.address, &[&Vec::from_iter(command.split(' '))[..], &[part]].concat());
             assert!(found.contains(expected), "{command} {part}: {found}");
         }
         for key in [0, RECORDS - 1] {
-            let replay = server.post("/v1/idempotency:begin", format!(r#"{{"key": "{part}/{key}"}}"#)).body;
+            let replay =
+                server.post("/v1/idempotency:begin", format!(r#"{{"key": "{part}/{key}"}}"#)).body;
             assert!(replay.contains("paid"), "{part}/{key}: {replay}");
         }
     }
@@ -97,19 +117,26 @@ const RECORDS: usize = 40;
 
 /// Runs every command before a snapshot, and again after it, while a backup follows the log.
 fn write_files(archive: &Path) {
-    let mut server = Server::start(&[FLAGS, &["--memory-soft-limit=4MiB", "--memory-hard-limit=4MiB"]].concat());
+    let mut server =
+        Server::start(&[FLAGS, &["--memory-soft-limit=4MiB", "--memory-hard-limit=4MiB"]].concat());
     let (directory, address) = (server.data.parent().unwrap().to_owned(), server.address.clone());
     let path = |name: &str| directory.join(name).display().to_string();
     fs::write(path("key"), "0123456789abcdef0123456789abcdef\n").unwrap();
     let fill = |part: &str, format| {
         crate::formats::try_all(&server, format);
-        for command in ["put {} kept", "counter add {} 7", "config put {} kept", "queue put {} kept"] {
+        for command in
+            ["put {} kept", "counter add {} 7", "config put {} kept", "queue put {} kept"]
+        {
             ok(&address, &Vec::from_iter(command.replace("{}", part).split(' ')));
         }
         let result = format!(r#"{{"body": "{}"}}"#, "paid".repeat(1_000));
         for key in (0..RECORDS).map(|key| format!(r#""key": "{part}/{key}""#)) {
-            let begun = server.post("/v1/idempotency:begin", format!(r#"{{{key}, "retention_ms": 3000000000000}}"#));
-            let attempt = &serde_json::from_str::<Value>(&begun.body).unwrap()["granted"]["attempt"];
+            let begun = server.post(
+                "/v1/idempotency:begin",
+                format!(r#"{{{key}, "retention_ms": 3000000000000}}"#),
+            );
+            let attempt =
+                &serde_json::from_str::<Value>(&begun.body).unwrap()["granted"]["attempt"];
             let complete = format!(r#"{{{key}, "attempt": {attempt}, "result": {result}}}"#);
             assert_eq!(server.post("/v1/idempotency:complete", complete).status, 200);
         }
@@ -118,10 +145,13 @@ fn write_files(archive: &Path) {
     // The base of the backup makes the member take a snapshot.
     let uploader = Uploader::start(&address, &path("backup"), &path("key"));
     let await_backup = || {
-        let revision = |response: &Value| response["revision"].as_str().and_then(|it| it.parse::<u64>().ok());
+        let revision =
+            |response: &Value| response["revision"].as_str().and_then(|it| it.parse::<u64>().ok());
         let newest = revision(&json(&address, &["put", "marker", "set"])["header"]);
-        let verify = ["backup", "verify", &path("backup"), "--key-file", &path("key"), "-o", "json"];
-        let stored = || revision(&serde_json::from_str(&tenure(NOWHERE, &verify).out).unwrap_or_default());
+        let verify =
+            ["backup", "verify", &path("backup"), "--key-file", &path("key"), "-o", "json"];
+        let stored =
+            || revision(&serde_json::from_str(&tenure(NOWHERE, &verify).out).unwrap_or_default());
         wait_for("the backup", || stored() >= newest);
     };
     await_backup();
@@ -132,7 +162,8 @@ fn write_files(archive: &Path) {
     copy_and_save(&directory);
     mark_as_another_release(&server.data.join("checksum"));
 
-    let mut tar = tar::Builder::new(GzEncoder::new(File::create(archive).unwrap(), Compression::best()));
+    let mut tar =
+        tar::Builder::new(GzEncoder::new(File::create(archive).unwrap(), Compression::best()));
     tar.mode(tar::HeaderMode::Deterministic);
     ["data", "backup"].iter().for_each(|name| tar.append_dir_all(name, path(name)).unwrap());
     ["key", "saved"].iter().for_each(|name| tar.append_path_with_name(path(name), name).unwrap());
@@ -144,7 +175,9 @@ fn copy_and_save(directory: &Path) {
     let copy = tempfile::tempdir().unwrap();
     let data = copy.path().join("data");
     fs::create_dir(&data).unwrap();
-    for file in fs::read_dir(directory.join("data")).unwrap().flatten().filter(|it| it.path().is_file()) {
+    for file in
+        fs::read_dir(directory.join("data")).unwrap().flatten().filter(|it| it.path().is_file())
+    {
         fs::copy(file.path(), data.join(file.file_name())).unwrap();
     }
     let server = Server::start_in(copy, data, FLAGS);

@@ -43,15 +43,24 @@ fn a_frozen_follower_counts_nowhere() {
     }
     members.sort_by_cached_key(|member| metric(member.address(), "etcd_server_is_leader ") == 0.0);
     let zookeeper = members[0].server.logged_address(ZOOKEEPER_LINE);
-    wait_for("two synced followers", || four_letter_word(&zookeeper, "mntr").contains("zk_synced_followers\t2\n"));
+    wait_for("two synced followers", || {
+        four_letter_word(&zookeeper, "mntr").contains("zk_synced_followers\t2\n")
+    });
     members[2].server.freeze();
-    let line = format!("DEGRADED: {} is down, and losing ONE MORE voter stops the cluster", members[2].name);
+    let line = format!(
+        "DEGRADED: {} is down, and losing ONE MORE voter stops the cluster",
+        members[2].name
+    );
     for member in &members[..2] {
         await_health(member.address(), &line, 22, 2.0);
-        wait_for("the metric", || metric(member.address(), "tenure_health_problems{kind=\"DOWN\"} ") == 1.0);
+        wait_for("the metric", || {
+            metric(member.address(), "tenure_health_problems{kind=\"DOWN\"} ") == 1.0
+        });
         assert_eq!(metric(member.address(), "tenure_tolerated_failures "), 0.0);
     }
-    wait_for("one synced follower", || four_letter_word(&zookeeper, "mntr").contains("zk_synced_followers\t1\n"));
+    wait_for("one synced follower", || {
+        four_letter_word(&zookeeper, "mntr").contains("zk_synced_followers\t1\n")
+    });
     members[2].server.thaw();
     await_health(members[1].address(), ": healthy, 3 of 3 voters up", 0, 0.0);
 }
@@ -59,7 +68,8 @@ fn a_frozen_follower_counts_nowhere() {
 #[test]
 fn an_expiring_certificate_is_a_warning_that_fails_no_probe() {
     let directory = tempfile::tempdir().unwrap();
-    let [cert, key] = ["cert", "key"].map(|name| directory.path().join(name).to_str().unwrap().to_owned());
+    let [cert, key] =
+        ["cert", "key"].map(|name| directory.path().join(name).to_str().unwrap().to_owned());
     let pair = KeyPair::generate().unwrap();
     fs::write(&key, pair.serialize_pem()).unwrap();
     fs::set_permissions(&key, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
@@ -70,8 +80,11 @@ fn an_expiring_certificate_is_a_warning_that_fails_no_probe() {
     };
     expire_in(2100);
     let files = ["--peer-cert", &cert, "--peer-key", &key, "--peer-ca", &cert];
-    let mut server = Server::start(&[&files[..], &[NO_FSYNC, ZOOKEEPER, "--cert-expiry-warning=30000d"]].concat());
-    let output = await_health(&server.address, ": WARNING: expiring certificate at n0; 1 of 1", 22, 1.0);
+    let mut server = Server::start(
+        &[&files[..], &[NO_FSYNC, ZOOKEEPER, "--cert-expiry-warning=30000d"]].concat(),
+    );
+    let output =
+        await_health(&server.address, ": WARNING: expiring certificate at n0; 1 of 1", 22, 1.0);
     let alarm = format!("ALARM at n0: the certificate in {cert} expires at 2100-01-01");
     assert_eq!(output.matches(&alarm).count(), 1, "{output}");
     let zookeeper = server.logged_address(ZOOKEEPER_LINE);
@@ -97,14 +110,20 @@ fn a_full_disk_at_the_leader_is_unavailable() {
 
 #[test]
 fn a_cluster_that_refuses_a_write_for_lack_of_memory_is_not_healthy() {
-    let mut server = Server::start(&[NO_FSYNC, "--memory-hard-limit=2MiB", "--memory-soft-limit=1MiB"]);
+    let mut server =
+        Server::start(&[NO_FSYNC, "--memory-hard-limit=2MiB", "--memory-soft-limit=1MiB"]);
     let body = format!(r#"{{"value": "{}"}}"#, "x".repeat(20_000));
-    let put = |n| http(&server.address, "PUT", &format!("/v1/kv/{n}"), "", body.as_bytes()).unwrap().status;
+    let put = |n| {
+        http(&server.address, "PUT", &format!("/v1/kv/{n}"), "", body.as_bytes()).unwrap().status
+    };
     assert_eq!((0..1_000).map(put).find(|status| *status != 200), Some(507));
     let output = tenure(&server.address, &["status", "--check"]);
     assert!([22, 69].contains(&output.code), "{output:?}");
     assert!(output.out.lines().next().unwrap().contains(": the memory is full"), "{output:?}");
-    assert!(output.out.contains("ALARM: the memory") && output.out.contains("--memory-hard-limit"), "{output:?}");
+    assert!(
+        output.out.contains("ALARM: the memory") && output.out.contains("--memory-hard-limit"),
+        "{output:?}"
+    );
     wait_for("the metric", || metric(&server.address, "tenure_health_level ") >= 2.0);
     server.await_ready();
 }
@@ -115,10 +134,18 @@ fn unknown_outcomes_and_requests_of_consul_are_counted() {
     let consul = server.logged_address("clients of Consul connect to ");
     assert_eq!(http(&consul, "GET", "/v1/kv/none", "", b"").unwrap().status, 404);
     assert_eq!(metric(&server.address, "tenure_consul_requests_total{code=\"4xx\"} "), 1.0);
-    let begun = json(&server.address, &["call", "idempotency:begin", r#"{"key": "k", "attempt_ttl_ms": 600000}"#]);
-    let unknown = format!(r#"{{"key": "k", "attempt": {}, "unknown": true}}"#, begun["granted"]["attempt"]);
+    let begun = json(
+        &server.address,
+        &["call", "idempotency:begin", r#"{"key": "k", "attempt_ttl_ms": 600000}"#],
+    );
+    let unknown =
+        format!(r#"{{"key": "k", "attempt": {}, "unknown": true}}"#, begun["granted"]["attempt"]);
     ok(&server.address, &["call", "idempotency:fail", &unknown]);
-    wait_for("an undecided record", || metric(&server.address, "tenure_idempotency_undecided ") == 1.0);
+    wait_for("an undecided record", || {
+        metric(&server.address, "tenure_idempotency_undecided ") == 1.0
+    });
     ok(&server.address, &["call", "idempotency:delete", r#"{"key": "k"}"#]);
-    wait_for("no undecided record", || metric(&server.address, "tenure_idempotency_undecided ") == 0.0);
+    wait_for("no undecided record", || {
+        metric(&server.address, "tenure_idempotency_undecided ") == 0.0
+    });
 }

@@ -40,14 +40,17 @@ impl Call {
     /// The fields of the call's request message.
     fn fields<'d>(&'d self, document: &'d Value) -> &'d Value {
         let content = &self.operation["requestBody"]["content"]["application/json"];
-        let Some(reference) = content["schema"]["$ref"].as_str() else { return &content["schema"]["properties"] };
+        let Some(reference) = content["schema"]["$ref"].as_str() else {
+            return &content["schema"]["properties"];
+        };
         let name = reference.rsplit('/').next().unwrap();
         &document["components"]["schemas"][name]["properties"]
     }
 
     fn takes(&self, parameter: &str, location: &str) -> bool {
         let parameters = self.operation["parameters"].as_array();
-        parameters.is_some_and(|all| all.iter().any(|it| it["name"] == parameter && it["in"] == location))
+        parameters
+            .is_some_and(|all| all.iter().any(|it| it["name"] == parameter && it["in"] == location))
     }
 
     fn run(&self, server: &Server, query: &str, body: &str) -> HttpResponse {
@@ -66,7 +69,11 @@ fn calls(document: &Value) -> Vec<Call> {
     let mut calls = Vec::new();
     for (path, verbs) in document["paths"].as_object().unwrap() {
         for (verb, operation) in verbs.as_object().unwrap() {
-            calls.push(Call { verb: verb.clone(), path: path.clone(), operation: operation.clone() });
+            calls.push(Call {
+                verb: verb.clone(),
+                path: path.clone(),
+                operation: operation.clone(),
+            });
         }
     }
     assert!(calls.len() > 30, "{}", calls.len());
@@ -92,7 +99,10 @@ fn bad_input_is_refused_by_every_call_and_changes_nothing() {
     for call in calls(&document) {
         let mut expect = |label: &str, response: HttpResponse, status: u16, name: &str| {
             if (response.status, code(&response).as_str()) != (status, name) {
-                wrong.push(format!("{} {}: {label}: {} {}", call.verb, call.path, response.status, response.body));
+                wrong.push(format!(
+                    "{} {}: {label}: {} {}",
+                    call.verb, call.path, response.status, response.body
+                ));
             }
             let refusal: Value = serde_json::from_str(&response.body).unwrap_or_default();
             if call.takes("Idempotency-Key", "header") && refusal["outcome"] != "not_applied" {
@@ -100,7 +110,12 @@ fn bad_input_is_refused_by_every_call_and_changes_nothing() {
             }
         };
         if call.has_body() {
-            expect("an unknown field", call.run(&server, "", r#"{"no_such_field":1}"#), 400, "INVALID");
+            expect(
+                "an unknown field",
+                call.run(&server, "", r#"{"no_such_field":1}"#),
+                400,
+                "INVALID",
+            );
             expect("no JSON", call.run(&server, "", "{"), 400, "INVALID");
             expect("a parameter", call.run(&server, "?no_such_parameter=1", "{}"), 400, "INVALID");
             expect("a list", call.run(&server, "", "[]"), 400, "INVALID");
@@ -118,9 +133,19 @@ fn bad_input_is_refused_by_every_call_and_changes_nothing() {
             }
         } else {
             expect("a body", call.run(&server, "", r#"{"no_such_field":1}"#), 400, "INVALID");
-            expect("an unknown parameter", call.run(&server, "?no_such_parameter=1", ""), 400, "INVALID");
+            expect(
+                "an unknown parameter",
+                call.run(&server, "?no_such_parameter=1", ""),
+                400,
+                "INVALID",
+            );
             if call.takes("namespace", "query") {
-                expect("another namespace", call.run(&server, "?namespace=elsewhere", ""), 404, "NOT_FOUND");
+                expect(
+                    "another namespace",
+                    call.run(&server, "?namespace=elsewhere", ""),
+                    404,
+                    "NOT_FOUND",
+                );
             }
         }
     }
@@ -131,7 +156,9 @@ fn bad_input_is_refused_by_every_call_and_changes_nothing() {
 #[test]
 fn misplaced_parameters_are_refused() {
     let server = Server::start(&[]);
-    let whole = |verb: &str, path: &str, headers: &str, body: &str| exchange(&server, verb, path, headers, body).0;
+    let whole = |verb: &str, path: &str, headers: &str, body: &str| {
+        exchange(&server, verb, path, headers, body).0
+    };
     assert_eq!(whole("PUT", "/v1/kv/d", "", r#"{"key":"d","value":"1"}"#), 200);
     let before = revision(&server);
     // A condition in the wrong part of a request would have no effect, and a name that is given
@@ -158,17 +185,27 @@ fn an_empty_request_is_never_an_internal_error() {
     let document = document(&server);
     for call in calls(&document).iter().filter(|call| !call.is_stream()) {
         let response = call.run(&server, "", "");
-        assert!(response.status < 500, "{} {}: {} {}", call.verb, call.path, response.status, response.body);
+        assert!(
+            response.status < 500,
+            "{} {}: {} {}",
+            call.verb,
+            call.path,
+            response.status,
+            response.body
+        );
         if response.status >= 400 {
             assert!(!code(&response).is_empty(), "{} {}: {}", call.verb, call.path, response.body);
         }
     }
     let verb = http(&server.address, "PATCH", "/v1/kv:put", JSON, b"{}").unwrap();
     assert_eq!(verb.status, 405, "{verb:?}");
-    let kind = http(&server.address, "POST", "/v1/kv:put", "content-type: text/xml\r\n", b"<k/>").unwrap();
+    let kind =
+        http(&server.address, "POST", "/v1/kv:put", "content-type: text/xml\r\n", b"<k/>").unwrap();
     assert_eq!((kind.status, code(&kind).as_str()), (415, "INVALID"), "{kind:?}");
-    let known: Value =
-        serde_json::from_str(&server.post("/v3/kv/range", r#"{"key":"aw==","no_such_field":1}"#).body).unwrap();
+    let known: Value = serde_json::from_str(
+        &server.post("/v3/kv/range", r#"{"key":"aw==","no_such_field":1}"#).body,
+    )
+    .unwrap();
     assert!(known["header"].is_object(), "the etcd API ignores unknown fields: {known}");
 }
 
@@ -190,25 +227,37 @@ fn the_description_is_valid() {
 #[ignore = "needs Python"]
 fn a_public_validator_and_a_client_generator_accept_the_description() {
     let validator = std::env::var_os("OPENAPI_VALIDATOR");
-    let validator = validator.expect("OPENAPI_VALIDATOR is not set: run this test with `cargo xtask test`");
+    let validator =
+        validator.expect("OPENAPI_VALIDATOR is not set: run this test with `cargo xtask test`");
     let server = Server::start(&[]);
     let file = server.directory.path().join("openapi.json");
     fs::write(&file, server.get("/openapi.json").body).unwrap();
     let output = Command::new(&validator).arg(&file).output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
+    let text = String::from_utf8_lossy(&output.stdout).into_owned()
+        + &String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}");
     // A client generator is installed next to the validator. It must accept the OpenAPI document
     // without warnings.
     let generator = Path::new(&validator).with_file_name("openapi-python-client");
     let target = server.directory.path().join("client");
     let mut generate = Command::new(&generator);
-    generate.args(["generate", "--fail-on-warning", "--path"]).arg(&file).arg("--output-path").arg(&target);
+    generate
+        .args(["generate", "--fail-on-warning", "--path"])
+        .arg(&file)
+        .arg("--output-path")
+        .arg(&target);
     let tools = generator.parent().unwrap().to_owned();
-    let path =
-        std::env::join_paths([tools].into_iter().chain(std::env::split_paths(&std::env::var_os("PATH").unwrap())));
+    let path = std::env::join_paths(
+        [tools].into_iter().chain(std::env::split_paths(&std::env::var_os("PATH").unwrap())),
+    );
     let output = generate.env("PATH", path.unwrap()).output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && target.join("tenure_client/api/locks/locks_acquire.py").is_file(), "{text}");
+    let text = String::from_utf8_lossy(&output.stdout).into_owned()
+        + &String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success()
+            && target.join("tenure_client/api/locks/locks_acquire.py").is_file(),
+        "{text}"
+    );
 }
 
 #[test]
@@ -228,8 +277,15 @@ fn check_page(file: &Path) {
     let page = fs::read_to_string(file).unwrap();
     let (examples, rest) = examples(&page);
     let directory = server.directory.path();
-    fs::write(directory.join(".curlrc"), format!("silent\nshow-error\nmax-time = {}\n", LIMIT.as_secs())).unwrap();
-    let blocks = examples.iter().enumerate().map(|(n, it)| format!("{{ {}\n}} >{n}.out 2>{n}.err\n", it.commands));
+    fs::write(
+        directory.join(".curlrc"),
+        format!("silent\nshow-error\nmax-time = {}\n", LIMIT.as_secs()),
+    )
+    .unwrap();
+    let blocks = examples
+        .iter()
+        .enumerate()
+        .map(|(n, it)| format!("{{ {}\n}} >{n}.out 2>{n}.err\n", it.commands));
     let script = blocks.collect::<String>().replace("localhost:2379", &server.address);
     // The commands in docs/guides/http.md read streams for one second. A busy machine may need
     // longer to deliver the first events.
@@ -241,11 +297,17 @@ fn check_page(file: &Path) {
     }"#;
     let script = format!("{until_synced}\n{}", script.replace("curl -N -m 1 ", "until_synced "));
     let mut shell = Command::new("sh");
-    isolated(&mut shell).args(["-c", &script]).current_dir(directory).env("CURL_HOME", directory).stdin(Stdio::null());
+    isolated(&mut shell)
+        .args(["-c", &script])
+        .current_dir(directory)
+        .env("CURL_HOME", directory)
+        .stdin(Stdio::null());
     assert!(shell.status().unwrap().success(), "the commands failed: are curl and jq installed?");
-    let (mut fresh, mut wrong, mut has_header) = (String::new(), Vec::new(), !file.ends_with("http.md"));
+    let (mut fresh, mut wrong, mut has_header) =
+        (String::new(), Vec::new(), !file.ends_with("http.md"));
     for (n, example) in examples.iter().enumerate() {
-        let printed = |kind: &str| fs::read_to_string(directory.join(format!("{n}.{kind}"))).unwrap();
+        let printed =
+            |kind: &str| fs::read_to_string(directory.join(format!("{n}.{kind}"))).unwrap();
         let (out, err) = (printed("out"), printed("err"));
         assert!(err.is_empty(), "{}\n{err}", example.commands);
         let response = formatted(&out, !has_header);
@@ -267,7 +329,11 @@ fn check_page(file: &Path) {
     if std::env::var_os("UPDATE").is_some() {
         fs::write(file, fresh + rest).unwrap();
     } else {
-        assert!(wrong.is_empty(), "{}\n(UPDATE=1 writes the responses into the page)", wrong.join("\n\n"));
+        assert!(
+            wrong.is_empty(),
+            "{}\n(UPDATE=1 writes the responses into the page)",
+            wrong.join("\n\n")
+        );
     }
 }
 
@@ -297,7 +363,8 @@ fn examples(page: &str) -> (Vec<Example<'_>>, &str) {
 
 /// Formats responses for docs/guides/http.md: wraps lines, and omits repeated headers.
 fn formatted(out: &str, with_header: bool) -> String {
-    let values: Result<Vec<Json>, _> = serde_json::Deserializer::from_str(out).into_iter().collect();
+    let values: Result<Vec<Json>, _> =
+        serde_json::Deserializer::from_str(out).into_iter().collect();
     let Ok(mut values) = values else { return out.trim_end().to_owned() };
     for value in values.iter_mut().filter(|_| !with_header) {
         if let Json::Object(fields) = value {
@@ -340,7 +407,10 @@ impl<'de> serde::Deserialize<'de> for Json {
                 Ok(Json::Plain(value.into()))
             }
 
-            fn visit_seq<A: serde::de::SeqAccess<'de>>(self, mut list: A) -> Result<Json, A::Error> {
+            fn visit_seq<A: serde::de::SeqAccess<'de>>(
+                self,
+                mut list: A,
+            ) -> Result<Json, A::Error> {
                 let mut items = Vec::new();
                 while let Some(item) = list.next_element()? {
                     items.push(item);
@@ -365,9 +435,13 @@ impl Json {
         const WIDTH: usize = 100;
         let parts = |indent| match self {
             Self::Plain(value) => ("", vec![value.to_string()], ""),
-            Self::List(items) => ("[", items.iter().map(|item| item.wrapped(indent)).collect(), "]"),
+            Self::List(items) => {
+                ("[", items.iter().map(|item| item.wrapped(indent)).collect(), "]")
+            }
             Self::Object(fields) => {
-                let field = |(name, value): &(String, Self)| format!("{}: {}", json!(name), value.wrapped(indent));
+                let field = |(name, value): &(String, Self)| {
+                    format!("{}: {}", json!(name), value.wrapped(indent))
+                };
                 ("{", fields.iter().map(field).collect::<Vec<_>>(), "}")
             }
         };
@@ -382,7 +456,10 @@ impl Json {
             let last = lines.last_mut().unwrap();
             if last.is_empty() {
                 *last = part;
-            } else if indent + 4 + last.len() + part.len() <= WIDTH && !last.contains('\n') && !part.contains('\n') {
+            } else if indent + 4 + last.len() + part.len() <= WIDTH
+                && !last.contains('\n')
+                && !part.contains('\n')
+            {
                 last.push_str(", ");
                 last.push_str(&part);
             } else {
@@ -401,15 +478,20 @@ fn masked(response: &str) -> String {
         const RANDOM: [&str; 4] = ["cluster_id", "member_id", "raft_term", "resume"];
         // The service may commit something between two calls, so revisions differ too.
         const COMMITS: [&str; 5] = ["token", "attempt", "newest", "presented", "index"];
-        let of_a_commit = name.ends_with("revision") || name.ends_with("_token") || COMMITS.contains(&name);
+        let of_a_commit =
+            name.ends_with("revision") || name.ends_with("_token") || COMMITS.contains(&name);
         let is_job = |text: &str| {
-            text.split_once('-').is_some_and(|(a, b)| a.parse::<u64>().is_ok() && b.parse::<u64>().is_ok())
+            text.split_once('-')
+                .is_some_and(|(a, b)| a.parse::<u64>().is_ok() && b.parse::<u64>().is_ok())
         };
         let is_time = name.ends_with("_ms") && !["ttl_ms", "hold_ms", "grace_ms"].contains(&name);
-        let is_random =
-            value.as_str().is_some_and(|it| [32, 64].contains(&it.len()) && it.bytes().all(|b| b.is_ascii_hexdigit()));
+        let is_random = value.as_str().is_some_and(|it| {
+            [32, 64].contains(&it.len()) && it.bytes().all(|b| b.is_ascii_hexdigit())
+        });
         match value {
-            _ if is_time || is_random || of_a_commit || RANDOM.contains(&name) => *value = Value::Null,
+            _ if is_time || is_random || of_a_commit || RANDOM.contains(&name) => {
+                *value = Value::Null
+            }
             Value::String(text) if is_job(text) => text.clear(),
             Value::String(text) if matches!(name, "detail" | "message") => {
                 text.retain(|letter| !letter.is_ascii_digit())
@@ -419,7 +501,8 @@ fn masked(response: &str) -> String {
             _ => {}
         }
     }
-    let values: Result<Vec<Value>, _> = serde_json::Deserializer::from_str(response).into_iter().collect();
+    let values: Result<Vec<Value>, _> =
+        serde_json::Deserializer::from_str(response).into_iter().collect();
     if let Ok(mut values) = values {
         values.iter_mut().for_each(|value| mask("", value));
         return json!(values).to_string();
@@ -438,11 +521,16 @@ fn masked(response: &str) -> String {
 #[test]
 fn the_documented_claims_hold() {
     let server = Server::start(&[NO_FSYNC]);
-    let mut claims =
-        Claims { server: &server, known: BTreeMap::new(), called: BTreeSet::new(), waiting: VecDeque::new() };
+    let mut claims = Claims {
+        server: &server,
+        known: BTreeMap::new(),
+        called: BTreeSet::new(),
+        waiting: VecDeque::new(),
+    };
     let mut wrong = Vec::new();
-    for claim in
-        include_str!("claims.txt").split("\n\n").filter(|claim| claim.starts_with("# ") && !claim.starts_with("# ----"))
+    for claim in include_str!("claims.txt")
+        .split("\n\n")
+        .filter(|claim| claim.starts_with("# ") && !claim.starts_with("# ----"))
     {
         claims.known.clear();
         if let Err(reason) = claims.try_one(claim) {
@@ -459,8 +547,10 @@ fn the_documented_claims_hold() {
         };
         claims.called.iter().any(fits)
     };
-    let missing: Vec<_> = calls(&document(&server)).into_iter().filter(|call| !is_called(call)).collect();
-    let missing: Vec<_> = missing.iter().map(|call| format!("{} {}", call.verb, call.path)).collect();
+    let missing: Vec<_> =
+        calls(&document(&server)).into_iter().filter(|call| !is_called(call)).collect();
+    let missing: Vec<_> =
+        missing.iter().map(|call| format!("{} {}", call.verb, call.path)).collect();
     assert!(missing.is_empty(), "no claim covers {missing:#?}");
 }
 
@@ -488,7 +578,9 @@ impl Claims<'_> {
                 let (status, rest) = rest.split_once(' ').unwrap_or((rest, ""));
                 let (verb, call) = last.ok_or("nothing was called")?;
                 let until = std::time::Instant::now() + LIMIT;
-                while let Err(reason) = self.check(line, status.parse().map_err(|_| "no status")?, rest, &response) {
+                while let Err(reason) =
+                    self.check(line, status.parse().map_err(|_| "no status")?, rest, &response)
+                {
                     if std::time::Instant::now() > until {
                         return Err(reason);
                     }
@@ -501,7 +593,8 @@ impl Claims<'_> {
                 let (status, rest) = rest.split_once(' ').unwrap_or((rest, ""));
                 self.check(line, status.parse().map_err(|_| "no status")?, rest, &response)?;
             } else {
-                let (word, rest) = if word == "waiting" { rest.split_once(' ').unwrap() } else { (word, rest) };
+                let (word, rest) =
+                    if word == "waiting" { rest.split_once(' ').unwrap() } else { (word, rest) };
                 last = Some((word, rest));
                 let call = self.call(word, rest, std::mem::take(&mut headers));
                 // A stream is read until it has sent as many responses as the claim expects.
@@ -533,7 +626,9 @@ impl Claims<'_> {
         let (path, body) = (self.filled(path), self.filled(body));
         self.called.insert((verb.to_owned(), path.split('?').next().unwrap().to_owned()));
         let length = body.len();
-        let head = format!("{verb} {path} HTTP/1.0\r\nhost: x\r\ncontent-length: {length}\r\n{headers}\r\n{body}");
+        let head = format!(
+            "{verb} {path} HTTP/1.0\r\nhost: x\r\ncontent-length: {length}\r\n{headers}\r\n{body}"
+        );
         let mut stream = std::net::TcpStream::connect(&self.server.address).unwrap();
         move |count| {
             stream.set_read_timeout(Some(LIMIT)).unwrap();
@@ -547,12 +642,19 @@ impl Claims<'_> {
         }
     }
 
-    fn check(&mut self, line: &str, status: u16, expected: &str, response: &(u16, Vec<Value>)) -> Result<(), String> {
+    fn check(
+        &mut self,
+        line: &str,
+        status: u16,
+        expected: &str,
+        response: &(u16, Vec<Value>),
+    ) -> Result<(), String> {
         let all = || response.1.iter().map(Value::to_string).collect::<Vec<_>>().join("\n");
         if response.0 != status {
             return Err(format!("{line}: {} {}", response.0, all()));
         }
-        let expected: Result<Vec<Value>, _> = serde_json::Deserializer::from_str(expected).into_iter().collect();
+        let expected: Result<Vec<Value>, _> =
+            serde_json::Deserializer::from_str(expected).into_iter().collect();
         let expected = expected.map_err(|error| format!("{line}: {error}"))?;
         for (n, expected) in expected.iter().enumerate() {
             let got = response.1.get(n).unwrap_or(&Value::Null);
@@ -563,9 +665,12 @@ impl Claims<'_> {
 
     fn fits(&mut self, expected: &Value, got: &Value) -> Result<(), String> {
         match (expected, got) {
-            (Value::Object(expected), Value::Object(got)) => expected.iter().try_for_each(|(name, expected)| {
-                self.fits(expected, got.get(name).unwrap_or(&Value::Null)).map_err(|reason| format!("{name}: {reason}"))
-            }),
+            (Value::Object(expected), Value::Object(got)) => {
+                expected.iter().try_for_each(|(name, expected)| {
+                    self.fits(expected, got.get(name).unwrap_or(&Value::Null))
+                        .map_err(|reason| format!("{name}: {reason}"))
+                })
+            }
             (Value::Array(expected), Value::Array(got)) if expected.len() == got.len() => {
                 expected.iter().zip(got).try_for_each(|(expected, got)| self.fits(expected, got))
             }
@@ -578,7 +683,11 @@ impl Claims<'_> {
                     Ok(())
                 }
             },
-            (Value::String(text), Value::String(got)) if text.starts_with('~') && got.contains(&text[1..]) => Ok(()),
+            (Value::String(text), Value::String(got))
+                if text.starts_with('~') && got.contains(&text[1..]) =>
+            {
+                Ok(())
+            }
             _ if expected == got => Ok(()),
             _ => Err(format!("{got} is not {expected}")),
         }
@@ -589,25 +698,41 @@ impl Claims<'_> {
         // Longer names come first, because one name may be a prefix of another.
         let mut text = text.to_owned();
         for (name, value) in self.known.iter().rev() {
-            text = text.replace(name, value.as_str().map_or_else(|| value.to_string(), str::to_owned).as_str());
+            text = text.replace(
+                name,
+                value.as_str().map_or_else(|| value.to_string(), str::to_owned).as_str(),
+            );
         }
         text
     }
 }
 
 /// Sends a request, and returns the status, the ETag and the body.
-fn exchange(server: &Server, verb: &str, path: &str, headers: &str, body: &str) -> (u16, String, Value) {
+fn exchange(
+    server: &Server,
+    verb: &str,
+    path: &str,
+    headers: &str,
+    body: &str,
+) -> (u16, String, Value) {
     use std::io::{Read as _, Write as _};
     let mut stream = std::net::TcpStream::connect(&server.address).unwrap();
     let length = body.len();
-    let head = format!("{verb} {path} HTTP/1.0\r\nhost: x\r\ncontent-length: {length}\r\n{headers}\r\n{body}");
+    let head = format!(
+        "{verb} {path} HTTP/1.0\r\nhost: x\r\ncontent-length: {length}\r\n{headers}\r\n{body}"
+    );
     stream.set_read_timeout(Some(LIMIT)).unwrap();
     stream.write_all(head.as_bytes()).unwrap();
     let mut text = String::new();
     stream.read_to_string(&mut text).unwrap();
     let (head, body) = text.split_once("\r\n\r\n").unwrap();
-    let etag = head.lines().find_map(|line| line.strip_prefix("etag: ")).unwrap_or_default().to_owned();
-    (head.split(' ').nth(1).unwrap().parse().unwrap(), etag, serde_json::from_str(body).unwrap_or_default())
+    let etag =
+        head.lines().find_map(|line| line.strip_prefix("etag: ")).unwrap_or_default().to_owned();
+    (
+        head.split(' ').nth(1).unwrap().parse().unwrap(),
+        etag,
+        serde_json::from_str(body).unwrap_or_default(),
+    )
 }
 
 #[test]
@@ -619,7 +744,10 @@ fn conditions_of_http() {
     let (status, first, _) = put("if-none-match: *\r\n", "1");
     assert_eq!((status, first.as_str()), (200, "\"2\""));
     let (status, _, refused) = put("if-none-match: *\r\n", "2");
-    assert_eq!((status, &refused["code"], &refused["current"]["value"]), (412, &"CONFLICT".into(), &"1".into()));
+    assert_eq!(
+        (status, &refused["code"], &refused["current"]["value"]),
+        (412, &"CONFLICT".into(), &"1".into())
+    );
     let (status, etag, response) = exchange(&server, "GET", "/v1/kv/a/b", "", "");
     assert_eq!((status, &etag, &response["record"]["value"]), (200, &first, &"1".into()));
     assert_eq!(exchange(&server, "HEAD", "/v1/kv/a/b", "", ""), (200, first.clone(), Value::Null));
@@ -633,7 +761,8 @@ fn conditions_of_http() {
     assert_eq!((status, second.as_str()), (200, "\"3\""));
     assert_eq!(put(&format!("if-match: {first}\r\n"), "3").0, 412);
     assert_eq!(put("if-match: *\r\n", "3").0, 200);
-    let by_post = |headers: &str, path: &str, body: &str| exchange(&server, "POST", path, headers, body);
+    let by_post =
+        |headers: &str, path: &str, body: &str| exchange(&server, "POST", path, headers, body);
     assert_eq!(by_post("if-match: \"3\"\r\n", "/v1/kv:put", r#"{"key":"a/b","value":"4"}"#).0, 412);
     assert_eq!(by_post("if-match: \"4\"\r\n", "/v1/kv:put", r#"{"key":"a/b","value":"4"}"#).0, 200);
     assert_eq!(by_post("if-match: \"4\"\r\n", "/v1/kv:delete", r#"{"key":"a/b"}"#).0, 412);
@@ -647,7 +776,11 @@ fn conditions_of_http() {
         ("if-match: \"5\"\r\n", "/v1/sessions:create", "{}"),
     ] {
         let (status, _, refused) = by_post(headers, path, body);
-        assert_eq!((status, &refused["code"]), (400, &"INVALID".into()), "{headers}{path} {body}: {refused}");
+        assert_eq!(
+            (status, &refused["code"]),
+            (400, &"INVALID".into()),
+            "{headers}{path} {body}: {refused}"
+        );
     }
     assert_eq!(revision(&server), before);
     assert_eq!(exchange(&server, "DELETE", "/v1/kv/a/b", "if-match: \"4\"\r\n", "").0, 412);
@@ -665,12 +798,16 @@ fn conditions_of_configuration() {
     let change = |headers: &str, verb: &str, body: Value| {
         exchange(&server, "POST", &format!("/v1/configs:{verb}"), headers, &body.to_string())
     };
-    let publish =
-        |headers: &str, content: &str| change(headers, "publish", json!({ "key": "app", "content": content }));
+    let publish = |headers: &str, content: &str| {
+        change(headers, "publish", json!({ "key": "app", "content": content }))
+    };
     let (status, first, _) = publish("if-none-match: *\r\n", "one");
     assert_eq!((status, first.as_str()), (200, "\"1\""));
     let (status, _, refused) = publish("if-none-match: *\r\n", "lost");
-    assert_eq!((status, &refused["code"], &refused["facts"]["version"]), (412, &"CONFLICT".into(), &"1".into()));
+    assert_eq!(
+        (status, &refused["code"], &refused["facts"]["version"]),
+        (412, &"CONFLICT".into(), &"1".into())
+    );
     let read = |headers: &str| exchange(&server, "GET", "/v1/configs/app", headers, "");
     let (status, etag, response) = read("");
     assert_eq!((status, &etag, &response["version"]["content"]), (200, &first, &"one".into()));
@@ -678,7 +815,10 @@ fn conditions_of_configuration() {
     let (status, second, _) = publish(&format!("if-match: {first}\r\n"), "two");
     assert_eq!((status, second.as_str()), (200, "\"2\""));
     let (status, _, refused) = publish(&format!("if-match: {first}\r\n"), "lost");
-    assert_eq!((status, &refused["code"], &refused["facts"]["version"]), (412, &"CONFLICT".into(), &"2".into()));
+    assert_eq!(
+        (status, &refused["code"], &refused["facts"]["version"]),
+        (412, &"CONFLICT".into(), &"2".into())
+    );
     let (status, etag, _) = read(&format!("if-none-match: {first}\r\n"));
     assert_eq!((status, &etag), (200, &second));
     assert_eq!(exchange(&server, "GET", "/v1/configs/app?version=1", "", "").1, first);
@@ -696,12 +836,20 @@ fn conditions_of_configuration() {
     for (headers, verb, body) in [
         ("if-match: *\r\n", "publish", json!({ "key": "app", "content": "x" })),
         ("if-match: \"3\", \"4\"\r\n", "publish", json!({ "key": "app", "content": "x" })),
-        ("if-match: \"4\"\r\n", "publish", json!({ "key": "app", "content": "x", "expect_version": "4" })),
+        (
+            "if-match: \"4\"\r\n",
+            "publish",
+            json!({ "key": "app", "content": "x", "expect_version": "4" }),
+        ),
         ("if-match: \"4\"\r\n", "promote", json!({ "key": "app", "version": "4" })),
         ("if-match: \"4\"\r\n", "set-schema", json!({ "key": "app", "schema": "{}" })),
     ] {
         let (status, _, refused) = change(headers, verb, body);
-        assert_eq!((status, &refused["code"]), (400, &"INVALID".into()), "{headers}{verb}: {refused}");
+        assert_eq!(
+            (status, &refused["code"]),
+            (400, &"INVALID".into()),
+            "{headers}{verb}: {refused}"
+        );
     }
     assert_eq!(read("").2["version"]["content"], "one");
     let (status, etag, _) = change("if-match: W/\"4\"\r\n", "delete", json!({ "key": "app" }));
@@ -712,13 +860,20 @@ fn conditions_of_configuration() {
 #[test]
 fn the_command_line_watches_objects() {
     let server = Server::start(&[]);
-    let session: Value =
-        serde_json::from_str(&server.post("/v1/sessions:create", r#"{"ttl_ms":60000,"name":"worker"}"#).body).unwrap();
+    let session: Value = serde_json::from_str(
+        &server.post("/v1/sessions:create", r#"{"ttl_ms":60000,"name":"worker"}"#).body,
+    )
+    .unwrap();
     let id = session["id"].as_str().unwrap().to_owned();
     let event = ok(&server.address, &["watch", "--kind", "session", "--snapshot", "--limit", "1"]);
-    assert!(event.starts_with("SNAPSHOT ") && event.contains(&id) && event.contains("name=\"worker\""), "{event}");
-    let event =
-        ok(&server.address, &["watch", "--kind", "session", &id, "--revision", "1", "--limit", "1", "-o", "json"]);
+    assert!(
+        event.starts_with("SNAPSHOT ") && event.contains(&id) && event.contains("name=\"worker\""),
+        "{event}"
+    );
+    let event = ok(
+        &server.address,
+        &["watch", "--kind", "session", &id, "--revision", "1", "--limit", "1", "-o", "json"],
+    );
     let event: Value = serde_json::from_str(&event).unwrap();
     assert_eq!((&event["type"], &event["name"]), (&"PUT".into(), &id.into()));
     let refused = tenure(&server.address, &["watch", "--kind", "nonsense"]);

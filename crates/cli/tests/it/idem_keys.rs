@@ -30,7 +30,8 @@ async fn serve(layer: IdempotencyLayer, orders: Arc<Orders>) -> String {
         drop(orders.gate.read().await);
         let order = orders.count.fetch_add(1, Ordering::SeqCst) + 1;
         assert!(attempt.token() > 0);
-        let headers = [("content-encoding", "identity"), ("set-cookie", "secret=1"), ("traceparent", "t")];
+        let headers =
+            [("content-encoding", "identity"), ("set-cookie", "secret=1"), ("traceparent", "t")];
         (StatusCode::CREATED, headers, format!("order {order} of {} bytes", body.len()))
     };
     let status = |headers: HeaderMap| async move {
@@ -75,10 +76,20 @@ async fn send_retrying(
     }
 }
 
-async fn send(address: &str, method: &'static str, path: &'static str, headers: &str, body: &str) -> HttpResponse {
-    let (address, headers, body) = (address.to_owned(), format!("x-user: alice\r\n{headers}"), body.to_owned());
+async fn send(
+    address: &str,
+    method: &'static str,
+    path: &'static str,
+    headers: &str,
+    body: &str,
+) -> HttpResponse {
+    let (address, headers, body) =
+        (address.to_owned(), format!("x-user: alice\r\n{headers}"), body.to_owned());
     let began = Instant::now();
-    let response = tokio::task::spawn_blocking(move || http(&address, method, path, &headers, body.as_bytes())).await;
+    let response = tokio::task::spawn_blocking(move || {
+        http(&address, method, path, &headers, body.as_bytes())
+    })
+    .await;
     HAS_STALLED.fetch_or(began.elapsed() >= STORE_WAIT, Ordering::SeqCst);
     response.unwrap().unwrap()
 }
@@ -103,8 +114,13 @@ async fn raw(address: &str, headers: &str, body: &str) -> String {
 }
 
 fn kind(response: &HttpResponse) -> String {
-    let problem: Value = serde_json::from_str(&response.body).unwrap_or_else(|_| panic!("{}", response.body));
-    problem["type"].as_str().unwrap().trim_start_matches(tenure_client::tower::PROBLEM_TYPES).to_owned()
+    let problem: Value =
+        serde_json::from_str(&response.body).unwrap_or_else(|_| panic!("{}", response.body));
+    problem["type"]
+        .as_str()
+        .unwrap()
+        .trim_start_matches(tenure_client::tower::PROBLEM_TYPES)
+        .to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -125,8 +141,11 @@ async fn a_service_runs_each_key_once() {
     assert_eq!(send_retrying(&address, "GET", "/orders", "", "").await.body, "all");
     let missing = send_retrying(&address, "POST", "/orders", "", "{}").await;
     assert_eq!((missing.status, &*kind(&missing)), (400, "key-missing"));
-    for bad in ["idempotency-key: \"open\r\n", "idempotency-key: \r\n", "idempotency-key: a\r\nidempotency-key: b\r\n"]
-    {
+    for bad in [
+        "idempotency-key: \"open\r\n",
+        "idempotency-key: \r\n",
+        "idempotency-key: a\r\nidempotency-key: b\r\n",
+    ] {
         let response = send_retrying(&address, "POST", "/orders", bad, "{}").await;
         assert_eq!((response.status, &*kind(&response)), (400, "key-malformed"), "{bad}");
     }
@@ -141,7 +160,8 @@ async fn a_service_runs_each_key_once() {
     for _ in 0..20 {
         let address = address.clone();
         at_once.spawn(async move {
-            send(&address, "POST", "/orders", "idempotency-key: k-1\r\n", r#"{"a":1,"sent_at":1}"#).await
+            send(&address, "POST", "/orders", "idempotency-key: k-1\r\n", r#"{"a":1,"sent_at":1}"#)
+                .await
         });
     }
     for _ in 0..19 {
@@ -151,43 +171,70 @@ async fn a_service_runs_each_key_once() {
     drop(closed);
     let created = within_limit(at_once.join_next()).await.unwrap().unwrap();
     assert_eq!((created.status, orders.count.load(Ordering::SeqCst)), (201, 1));
-    let again =
-        send_retrying(&address, "POST", "/orders", "idempotency-key: \"k-1\"\r\n", r#"{"sent_at": 2, "a": 1}"#).await;
+    let again = send_retrying(
+        &address,
+        "POST",
+        "/orders",
+        "idempotency-key: \"k-1\"\r\n",
+        r#"{"sent_at": 2, "a": 1}"#,
+    )
+    .await;
     assert_eq!((again.status, &*again.body), (201, "order 1 of 19 bytes"));
     assert_eq!(orders.count.load(Ordering::SeqCst), 1);
-    let shipping = serve(IdempotencyLayer::new(&client, user).service("shipping"), orders.clone()).await;
-    let passed_on = send_retrying(&shipping, "POST", "/orders", "idempotency-key: k-1\r\n", r#"{"a":1}"#).await;
+    let shipping =
+        serve(IdempotencyLayer::new(&client, user).service("shipping"), orders.clone()).await;
+    let passed_on =
+        send_retrying(&shipping, "POST", "/orders", "idempotency-key: k-1\r\n", r#"{"a":1}"#).await;
     assert_eq!(passed_on.body, "order 2 of 7 bytes", "a key belongs to its service");
-    let other = send_retrying(&address, "POST", "/orders", "idempotency-key: k-1\r\n", r#"{"a":2}"#).await;
+    let other =
+        send_retrying(&address, "POST", "/orders", "idempotency-key: k-1\r\n", r#"{"a":2}"#).await;
     assert_eq!((other.status, &*kind(&other)), (422, "mismatch"));
     let bob = {
         let address = address.clone();
         tokio::task::spawn_blocking(move || {
-            http(&address, "POST", "/orders", "x-user: bob\r\nidempotency-key: k-1\r\n", b"{}").unwrap()
+            http(&address, "POST", "/orders", "x-user: bob\r\nidempotency-key: k-1\r\n", b"{}")
+                .unwrap()
         })
     };
     assert_eq!(bob.await.unwrap().body, "order 3 of 2 bytes", "a key belongs to its caller");
 
     // A replay has the headers that describe the body.
     let raw = raw(&address, "idempotency-key: k-1\r\n", r#"{"a":1}"#).await;
-    assert!(raw.contains("content-encoding: identity") && raw.contains("idempotent-replayed: true"), "{raw}");
+    assert!(
+        raw.contains("content-encoding: identity") && raw.contains("idempotent-replayed: true"),
+        "{raw}"
+    );
     assert!(!raw.contains("set-cookie") && !raw.contains("traceparent"), "{raw}");
 
     // The status decides whether a response is stored, unless the service sets the outcome.
     let status_of = async |key: &str, headers: &str| {
-        send_retrying(&address, "POST", "/status", &format!("idempotency-key: {key}\r\n{headers}"), "").await.status
+        send_retrying(
+            &address,
+            "POST",
+            "/status",
+            &format!("idempotency-key: {key}\r\n{headers}"),
+            "",
+        )
+        .await
+        .status
     };
     assert_eq!(status_of("s1", "x-status: 404\r\n").await, 404);
     assert_eq!(status_of("s1", "x-status: 200\r\n").await, 404, "a refusal is a response");
     assert_eq!(status_of("s2", "x-status: 429\r\n").await, 429);
-    assert_eq!(status_of("s2", "x-status: 200\r\n").await, 200, "a refusal that may be temporary is not stored");
+    assert_eq!(
+        status_of("s2", "x-status: 200\r\n").await,
+        200,
+        "a refusal that may be temporary is not stored"
+    );
     assert_eq!(status_of("s3", "x-status: 500\r\nx-outcome: final\r\n").await, 500);
     assert_eq!(status_of("s3", "x-status: 200\r\n").await, 500);
     assert_eq!(status_of("s4", "x-status: 500\r\nx-outcome: retryable\r\n").await, 500);
     assert_eq!(status_of("s4", "x-status: 200\r\n").await, 200);
     // The outcome is unknown, so the request is not repeated.
     assert_eq!(status_of("s5", "x-status: 500\r\n").await, 500);
-    let dead = send_retrying(&address, "POST", "/status", "idempotency-key: s5\r\nx-status: 200\r\n", "").await;
+    let dead =
+        send_retrying(&address, "POST", "/status", "idempotency-key: s5\r\nx-status: 200\r\n", "")
+            .await;
     assert_eq!((dead.status, &*kind(&dead)), (409, "needs-reconcile"));
 
     // A response that is too large to store is sent once. Retries are refused.
@@ -208,7 +255,8 @@ async fn without_the_service_nothing_runs() {
     let options = tenure_client::ClientOptions::default().timeout(Duration::from_millis(300));
     let client = Client::with_options([unused], options).unwrap();
     let orders = Arc::new(Orders::default());
-    let address = serve(IdempotencyLayer::new(&client, |_| Some("alice".to_owned())), orders.clone()).await;
+    let address =
+        serve(IdempotencyLayer::new(&client, |_| Some("alice".to_owned())), orders.clone()).await;
     let refused = send_retrying(&address, "POST", "/orders", "idempotency-key: k\r\n", "{}").await;
     assert_eq!((refused.status, &*kind(&refused)), (503, "unavailable"));
     assert_eq!(orders.count.load(Ordering::SeqCst), 0);
@@ -221,11 +269,14 @@ async fn a_service_runs_in_the_span_of_its_request() {
     let server = Server::start(&[]);
     let client = connect(&server);
     let _logs = tracing::subscriber::set_default(tracing_subscriber::registry());
-    let span_name = || async { tracing::Span::current().metadata().map_or("none", tracing::Metadata::name) };
+    let span_name =
+        || async { tracing::Span::current().metadata().map_or("none", tracing::Metadata::name) };
     let layer = IdempotencyLayer::new(&client, |_| Some("alice".to_owned()));
     let mut app: Router = Router::new().route("/", post(span_name)).layer(layer);
-    let request =
-        axum::http::Request::post("/").header("idempotency-key", "1").body(axum::body::Body::empty()).unwrap();
+    let request = axum::http::Request::post("/")
+        .header("idempotency-key", "1")
+        .body(axum::body::Body::empty())
+        .unwrap();
     let response = app.call(request).instrument(tracing::info_span!("request")).await.unwrap();
     assert_eq!(axum::body::to_bytes(response.into_body(), 100).await.unwrap(), "request");
 }

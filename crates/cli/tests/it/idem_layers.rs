@@ -31,7 +31,11 @@ fn request(path: &str, key: &str) -> axum::http::request::Builder {
     Request::post(path).header("idempotency-key", key)
 }
 
-async fn call(app: &Router, request: axum::http::request::Builder, body: impl Into<Body>) -> Response {
+async fn call(
+    app: &Router,
+    request: axum::http::request::Builder,
+    body: impl Into<Body>,
+) -> Response {
     within_limit(app.clone().call(request.body(body.into()).unwrap())).await.unwrap()
 }
 
@@ -56,7 +60,8 @@ async fn listen(app: Router) -> String {
 
 async fn send(address: &str, path: &'static str, headers: String, body: Vec<u8>) -> String {
     let address = address.to_owned();
-    let response = tokio::task::spawn_blocking(move || http(&address, "POST", path, &headers, &body).unwrap());
+    let response =
+        tokio::task::spawn_blocking(move || http(&address, "POST", path, &headers, &body).unwrap());
     let response = response.await.unwrap();
     summary(response.status, response.body.as_bytes())
 }
@@ -66,7 +71,11 @@ async fn transaction(request: Request, next: Next) -> Response {
     let fails = request.headers().contains_key("x-commit-fails");
     let response = next.run(request).await;
     tokio::task::yield_now().await;
-    if fails { (StatusCode::INTERNAL_SERVER_ERROR, "rolled back").into_response() } else { response }
+    if fails {
+        (StatusCode::INTERNAL_SERVER_ERROR, "rolled back").into_response()
+    } else {
+        response
+    }
 }
 
 #[tokio::test]
@@ -80,7 +89,9 @@ async fn a_failed_commit_is_never_replayed_as_a_success() {
     for app in [inside, outside] {
         let address = listen(app).await;
         for (path, success) in [("/orders", "201 order"), ("/empty", "204 ")] {
-            let ask = |headers: &str| send(&address, path, format!("idempotency-key: {headers}\r\n"), Vec::new());
+            let ask = |headers: &str| {
+                send(&address, path, format!("idempotency-key: {headers}\r\n"), Vec::new())
+            };
             assert_eq!(ask("1\r\nx-commit-fails: yes").await, "500 rolled back");
             assert_eq!(ask("1").await, "409 needs-reconcile");
             assert_eq!([ask("2").await, ask("2").await], [success; 2]);
@@ -98,17 +109,23 @@ async fn a_response_that_is_not_read_is_replayed() {
         finishing.notified().await;
         "slow"
     };
-    let effect = |Extension(attempt): Extension<Attempt>| async move { attempt.effect_key().to_owned() };
+    let effect =
+        |Extension(attempt): Extension<Attempt>| async move { attempt.effect_key().to_owned() };
     // With two nested idempotency layers, the inner one must not wait for the key that the outer
     // one holds.
-    let app = Router::new().route("/slow", post(slow)).route("/effect", post(effect).layer(keys(&server)));
+    let app = Router::new()
+        .route("/slow", post(slow))
+        .route("/effect", post(effect).layer(keys(&server)));
     let app = app.layer(keys(&server));
 
     let unread = call(&app, request("/effect", "1"), "").await;
     let retry = read(call(&app, request("/effect", "1"), "").await).await;
     assert_eq!((retry.len(), &retry), ("200 ".len() + 64, &read(unread).await));
     drop(call(&app, request("/effect", "2"), "").await);
-    assert_eq!(call(&app, request("/effect", "2"), "").await.headers()["idempotent-replayed"], "true");
+    assert_eq!(
+        call(&app, request("/effect", "2"), "").await.headers()["idempotent-replayed"],
+        "true"
+    );
 
     tokio::select! {
         _ = call(&app, request("/slow", "1"), "") => panic!("the client disconnects first"),
@@ -133,7 +150,13 @@ async fn a_stream_is_passed_on_at_once_and_replayed_only_if_it_is_complete() {
         sender.send(Ok("one ")).unwrap();
         assert_eq!(within_limit(body.frame()).await.unwrap().unwrap().into_data().unwrap(), "one ");
         let body = (key != "disconnected").then_some(body);
-        sender.send(if key == "broken" { Err(std::io::Error::other("no database")) } else { Ok("two") }).unwrap();
+        sender
+            .send(if key == "broken" {
+                Err(std::io::Error::other("no database"))
+            } else {
+                Ok("two")
+            })
+            .unwrap();
         drop(sender);
         if let Some(body) = body {
             let rest = within_limit(to_bytes(body, 100)).await.ok();
@@ -158,7 +181,9 @@ async fn a_panic_is_an_unknown_outcome_at_once() {
 async fn a_request_that_was_decided_as_failed_is_never_replayed_as_a_success() {
     let server = TestServer::start().await;
     let fail = |_, _| async { Ok(Some(Decision::Fail(StoredResult::failure("", "declined", "")))) };
-    let app = Router::new().route("/", post(async || StatusCode::GATEWAY_TIMEOUT)).layer(keys(&server).settle(fail));
+    let app = Router::new()
+        .route("/", post(async || StatusCode::GATEWAY_TIMEOUT))
+        .layer(keys(&server).settle(fail));
 
     assert_eq!(read(call(&app, request("/", "1"), "").await).await, "504 ");
     assert_eq!(read(call(&app, request("/", "1"), "").await).await, "500 declined");
@@ -169,10 +194,13 @@ async fn limits_and_logins_are_those_of_the_gate() {
     let server = TestServer::start().await;
     let runs = Arc::new(AtomicU64::new(0));
     let count = move || async move { (runs.fetch_add(1, Ordering::SeqCst) + 1).to_string() };
-    let size = |body: Body| async move { to_bytes(body, usize::MAX).await.unwrap().len().to_string() };
+    let size =
+        |body: Body| async move { to_bytes(body, usize::MAX).await.unwrap().len().to_string() };
     let routes = Router::new().route("/login", post(count)).route("/photos", post(size));
     let address = listen(routes.clone().layer(keys(&server))).await;
-    let ask = |path, key: &str, size| send(&address, path, format!("idempotency-key: {key}\r\n"), vec![7; size]);
+    let ask = |path, key: &str, size| {
+        send(&address, path, format!("idempotency-key: {key}\r\n"), vec![7; size])
+    };
     assert_eq!(ask("/photos", "1", 16 << 20).await, "200 16777216");
     assert_eq!(ask("/photos", "2", (16 << 20) + 1).await, "413 request-too-large");
     assert_eq!([ask("/login", "1", 0).await, ask("/login", "1", 0).await], ["200 1", "200 2"]);
@@ -187,9 +215,12 @@ async fn limits_and_logins_are_those_of_the_gate() {
 async fn replays_and_refusals_work_with_cors_and_compression_in_either_order() {
     let server = TestServer::start().await;
     let text = "an order that is long enough to be compressed";
-    let routes = Router::new().route("/", post(move || async move { ([("set-cookie", "id=1")], text) }));
+    let routes =
+        Router::new().route("/", post(move || async move { ([("set-cookie", "id=1")], text) }));
     let origins = ["https://a.example", "https://b.example"];
-    let cors = CorsLayer::new().allow_origin(origins.map(|origin| origin.parse().unwrap())).allow_credentials(true);
+    let cors = CorsLayer::new()
+        .allow_origin(origins.map(|origin| origin.parse().unwrap()))
+        .allow_credentials(true);
     let others = (cors, CompressionLayer::new());
     // Adding the layers as a tuple gives the idempotency layer the compression layer's body type
     // instead of axum's.
@@ -213,7 +244,11 @@ async fn replays_and_refusals_work_with_cors_and_compression_in_either_order() {
         for origin in origins {
             let replay = call(&app, from(origin, "1"), "").await;
             check(replay.headers(), origin);
-            assert!(["set-cookie", "content-encoding"].iter().all(|name| !replay.headers().contains_key(*name)));
+            assert!(
+                ["set-cookie", "content-encoding"]
+                    .iter()
+                    .all(|name| !replay.headers().contains_key(*name))
+            );
             assert_eq!(read(replay).await, format!("200 {text}"));
             for (key, refusal) in [("1", "422 mismatch"), ("undefined", "400 key-malformed")] {
                 let response = call(&app, from(origin, key), "other").await;

@@ -40,14 +40,19 @@ mod transactions {
         assert_refused(&server);
         // Transactions that only read never enter the log, and are refused too.
         let range = json!({ "request_range": { "key": "aw==", "range_end": "bA==", "serializable": true } });
-        let response = server.post("/v3/kv/txn", json!({ "success": vec![range; 128] }).to_string());
+        let response =
+            server.post("/v3/kv/txn", json!({ "success": vec![range; 128] }).to_string());
         assert_eq!(response.status, 429, "{}", response.body);
         // The native API refuses the same transaction, and includes the details in its error.
         let range = json!({ "range": { "prefix": true, "key": "k" } });
         let inner = json!({ "txn": { "then": vec![range; 60] } });
         let response = server.post("/v1/txn:run", json!({ "then": vec![inner; 60] }).to_string());
         let refused: Value = serde_json::from_str(&response.body).unwrap();
-        assert_eq!((response.status, refused["code"].as_str()), (413, Some("TOO_LARGE")), "{refused}");
+        assert_eq!(
+            (response.status, refused["code"].as_str()),
+            (413, Some("TOO_LARGE")),
+            "{refused}"
+        );
         assert!(response.body.contains("\"--max-txn-keys\""), "{refused}");
         let grown = server.resident_bytes().saturating_sub(before);
         assert!(grown < 200 << 20, "{grown} bytes more");
@@ -61,7 +66,8 @@ mod transactions {
         let server = Server::start(&["--max-txn-keys", "200", "--max-txn-answer-bytes", "1KiB"]);
         fill(&server);
         let all = json!({ "key": "aw==", "range_end": "bA==" });
-        let response = server.post("/v3/kv/txn", json!({ "success": [{ "request_range": all }] }).to_string());
+        let response =
+            server.post("/v3/kv/txn", json!({ "success": [{ "request_range": all }] }).to_string());
         assert_eq!(response.status, 429, "{}", response.body);
         let count = |response: &str, field: &str| {
             let response: Value = serde_json::from_str(response).unwrap();
@@ -75,7 +81,8 @@ mod transactions {
 
     #[test]
     fn every_member_of_three_refuses_them() {
-        let mut members: Vec<Server> = stable_three(&[]).0.into_iter().map(|member| member.server).collect();
+        let mut members: Vec<Server> =
+            stable_three(&[]).0.into_iter().map(|member| member.server).collect();
         fill(&members[0]);
         for member in &members {
             // After a read, this member has applied everything that was acknowledged.
@@ -110,7 +117,10 @@ mod arriving {
     /// Writes a value over a connection that stays open.
     fn put(stream: &mut TcpStream, value: &str) {
         let body = format!(r#"{{"key":"k","value":"{value}"}}"#);
-        let head = format!("POST /v1/kv:put HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n", body.len());
+        let head = format!(
+            "POST /v1/kv:put HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n",
+            body.len()
+        );
         stream.write_all((head + &body).as_bytes()).unwrap();
         let mut response = Vec::new();
         while !response.ends_with(b"}") {
@@ -150,7 +160,10 @@ mod arriving {
     fn others_are_served_while_a_large_request_is_read() {
         let server = Server::start(&[]);
         let large = format!(r#"{{"key":"{}"}}"#, "A".repeat(2 << 20));
-        let head = format!("POST /v3/kv/put HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n", large.len());
+        let head = format!(
+            "POST /v3/kv/put HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n",
+            large.len()
+        );
         let (most, last) = large.split_at(large.len() - 1);
         // Scheduling decides which request finishes first, so retry. If parsing the large request
         // blocked the network, several small requests in a row could never overtake it.
@@ -172,9 +185,14 @@ mod arriving {
     fn unfinished_requests_do_not_delay_shutdown() {
         let mut server = Server::start(&[]);
         let begin = "POST /v1/kv:put HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\n{";
-        let watch = "GET /v1/configs:watch?key=a HTTP/1.1\r\nhost: x\r\naccept: text/event-stream\r\n\r\n";
-        let open: Vec<_> =
-            [begin, watch, "GET /", ""].iter().cycle().take(40).map(|text| send(&server, text)).collect();
+        let watch =
+            "GET /v1/configs:watch?key=a HTTP/1.1\r\nhost: x\r\naccept: text/event-stream\r\n\r\n";
+        let open: Vec<_> = [begin, watch, "GET /", ""]
+            .iter()
+            .cycle()
+            .take(40)
+            .map(|text| send(&server, text))
+            .collect();
         // A server that waited for these callers would exceed its shutdown timeout, and exit with a
         // failure.
         server.stop();
@@ -206,7 +224,10 @@ mod arriving {
         let log = process.0.stderr.take().unwrap();
         wait_for("the pipe to be full", || {
             for _ in 0..10 {
-                drop(TcpStream::connect(&address).map(|mut stream| stream.write_all(PREFACE.as_bytes())));
+                drop(
+                    TcpStream::connect(&address)
+                        .map(|mut stream| stream.write_all(PREFACE.as_bytes())),
+                );
             }
             rustix::io::ioctl_fionread(&log).unwrap() > 61_000
         });
@@ -245,7 +266,10 @@ mod leaving {
         fill(&server);
         let before = server.resident_bytes();
         let body = r#"{"key":"aw==","range_end":"bA=="}"#;
-        let request = format!("POST /v3/kv/range HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        let request = format!(
+            "POST /v3/kv/range HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        );
         let ask = |_| {
             let mut stream = TcpStream::connect(&server.address).unwrap();
             stream.write_all(request.as_bytes()).unwrap();
@@ -299,14 +323,22 @@ mod watchers {
     }
 
     async fn put(client: &SendRequest<Bytes>, key: &str, bytes: usize) {
-        let put = pb::PutRequest { key: key.to_owned().into(), value: vec![b'v'; bytes].into(), ..Default::default() };
+        let put = pb::PutRequest {
+            key: key.to_owned().into(),
+            value: vec![b'v'; bytes].into(),
+            ..Default::default()
+        };
         let mut call = Call::open(client, "/etcdserverpb.KV/Put").await;
         call.send(&put).await;
         call.read::<pb::PutResponse>().await;
     }
 
     fn create(key: &str, start_revision: i64) -> pb::WatchRequest {
-        let create = pb::WatchCreateRequest { key: key.to_owned().into(), start_revision, ..Default::default() };
+        let create = pb::WatchCreateRequest {
+            key: key.to_owned().into(),
+            start_revision,
+            ..Default::default()
+        };
         pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
     }
 
@@ -324,7 +356,8 @@ mod watchers {
                 .header("content-type", "application/grpc")
                 .header("te", "trailers");
             let mut client = client.clone().ready().await.unwrap();
-            let (response, requests) = client.send_request(request.body(()).unwrap(), false).unwrap();
+            let (response, requests) =
+                client.send_request(request.body(()).unwrap(), false).unwrap();
             Self { requests, response: Some(response), responses: None, unread: BytesMut::new() }
         }
 
@@ -337,8 +370,13 @@ mod watchers {
         async fn send_frames(&mut self, mut frames: Bytes) {
             while !frames.is_empty() {
                 self.requests.reserve_capacity(frames.len());
-                let capacity = std::future::poll_fn(|cx| self.requests.poll_capacity(cx)).await.unwrap().unwrap();
-                self.requests.send_data(frames.split_to(capacity.min(frames.len())), false).unwrap();
+                let capacity = std::future::poll_fn(|cx| self.requests.poll_capacity(cx))
+                    .await
+                    .unwrap()
+                    .unwrap();
+                self.requests
+                    .send_data(frames.split_to(capacity.min(frames.len())), false)
+                    .unwrap();
             }
         }
 
@@ -404,7 +442,9 @@ mod watchers {
         let mut received = BTreeMap::new();
         while received.values().sum::<usize>() < 300 {
             let response: pb::WatchResponse = watch.read().await;
-            assert!(response.events.iter().all(|event| event.kv.as_ref().unwrap().value.len() == MIB));
+            assert!(
+                response.events.iter().all(|event| event.kv.as_ref().unwrap().value.len() == MIB)
+            );
             *received.entry(response.watch_id).or_default() += response.events.len();
         }
         assert!(received.values().all(|&events| events <= 1), "each watcher gets the event once");
@@ -438,7 +478,9 @@ mod watchers {
             let mut revisions = Vec::new();
             while revisions.len() < PUTS as usize {
                 let response: pb::WatchResponse = watch.read().await;
-                revisions.extend(response.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision));
+                revisions.extend(
+                    response.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision),
+                );
             }
             assert_eq!(revisions, (3..3 + PUTS).collect::<Vec<_>>());
         }
@@ -476,8 +518,10 @@ mod watchers {
         const STREAMS: usize = 200;
         let server = Server::start(&["--memory-buffer-limit", "64MiB"]);
         let body = r#"{"create_request": {"key": "Ymln"}}"#;
-        let watch =
-            format!("POST /v3/watch HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        let watch = format!(
+            "POST /v3/watch HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        );
         let mut streams = Vec::new();
         for _ in 0..STREAMS {
             let mut stream = tokio::net::TcpStream::connect(&server.address).await.unwrap();
@@ -495,7 +539,8 @@ mod watchers {
         }
         // The memory is enough for 20 streams at a time, so some of these had to wait for it.
         for _ in 0..25 {
-            let stream = crate::rust_client::within_limit(readers.join_next()).await.unwrap().unwrap();
+            let stream =
+                crate::rust_client::within_limit(readers.join_next()).await.unwrap().unwrap();
             assert_eq!(stream.limit(), 0, "the stream ended early");
         }
         let grown = server.resident_bytes().saturating_sub(before);
@@ -510,7 +555,9 @@ mod watchers {
         watch.send(&create("k", 0)).await;
         until_metric(&server, WATCHERS_TOTAL, 1).await;
         let before = server.resident_bytes();
-        let progress = pb::WatchRequest { request_union: Some(RequestUnion::ProgressRequest(Default::default())) };
+        let progress = pb::WatchRequest {
+            request_union: Some(RequestUnion::ProgressRequest(Default::default())),
+        };
         let mut frames = BytesMut::new();
         (0..1_000).for_each(|_| frame(&progress.encode_to_vec(), &mut frames));
         let (frames, sent) = (frames.freeze(), Cell::new(0));
@@ -569,18 +616,24 @@ mod work {
         assert_eq!(server.post("/v1/configs:publish", r#"{"key":"a","content":"{}"}"#).status, 200);
         let set = json!({ "key": "a", "schema": doubling() }).to_string();
         std::thread::scope(|scope| {
-            let requests: Vec<_> =
-                (0..2).map(|_| scope.spawn(|| server.post("/v1/configs:set-schema", &set))).collect();
+            let requests: Vec<_> = (0..2)
+                .map(|_| scope.spawn(|| server.post("/v1/configs:set-schema", &set)))
+                .collect();
             for response in requests {
                 let response = response.join().unwrap();
-                assert!(response.status == 400 && response.body.contains("operations"), "{response:?}");
+                assert!(
+                    response.status == 400 && response.body.contains("operations"),
+                    "{response:?}"
+                );
             }
         });
         assert_eq!(server.post("/v1/configs:publish", r#"{"key":"a","content":"{}"}"#).status, 200);
         // Callers that do not wait for the response leave no work behind either.
         for _ in 0..8 {
-            let head =
-                format!("POST /v1/configs:set-schema HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n", set.len());
+            let head = format!(
+                "POST /v1/configs:set-schema HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n",
+                set.len()
+            );
             let mut gone = std::net::TcpStream::connect(&server.address).unwrap();
             std::io::Write::write_all(&mut gone, (head + &set).as_bytes()).unwrap();
         }
@@ -629,16 +682,21 @@ mod memory {
         create_objects(&server, 0..2_000);
         let (counted_before, before) = (counted(&server), server.resident_bytes());
         create_objects(&server, 2_000..12_000);
-        let (counted, resident) = (counted(&server) - counted_before, server.resident_bytes() - before);
+        let (counted, resident) =
+            (counted(&server) - counted_before, server.resident_bytes() - before);
         // Each number has an attempt and two jobs. Their reservations are counted, not allocated.
         let counted = counted - 10_000.0 * (1_792.0 + 2.0 * 160.0);
         let share = counted / resident as f64;
-        assert!((0.75..1.34).contains(&share), "{counted} bytes are counted, {resident} are resident");
+        assert!(
+            (0.75..1.34).contains(&share),
+            "{counted} bytes are counted, {resident} are resident"
+        );
     }
 
     #[test]
     fn an_alarm_names_the_data_and_the_time_left_before_it_is_refused() {
-        let server = Server::start(&["--memory-hard-limit", "256KiB", "--memory-soft-limit", "192KiB"]);
+        let server =
+            Server::start(&["--memory-hard-limit", "256KiB", "--memory-soft-limit", "192KiB"]);
         let mut keys = 0..;
         let mut once = || {
             let body = json!({ "key": keys.next().unwrap().to_string(), "result": { "body": "x".repeat(900) } });
@@ -648,9 +706,18 @@ mod memory {
             assert_eq!(once().status, 200);
         }
         let status = server.get("/v1/status").body;
-        assert!(status.contains("mostly by idempotency records") && status.contains("in about"), "{status}");
-        let refused = (0..1_000).map(|_| once()).find(|response| response.status != 200).expect("the limit holds");
-        assert!(refused.status == 507 && refused.body.contains("--memory-hard-limit"), "{refused:?}");
+        assert!(
+            status.contains("mostly by idempotency records") && status.contains("in about"),
+            "{status}"
+        );
+        let refused = (0..1_000)
+            .map(|_| once())
+            .find(|response| response.status != 200)
+            .expect("the limit holds");
+        assert!(
+            refused.status == 507 && refused.body.contains("--memory-hard-limit"),
+            "{refused:?}"
+        );
         assert!(server.get("/v1/status").body.contains("MEMORY_DATA_REFUSED"));
         wait_for("the metric", || metric(&server.address, "tenure_memory_level ") == 2.0);
         assert!(metric(&server.address, "tenure_memory_kind_bytes{kind=\"records\"} ") > 200_000.0);

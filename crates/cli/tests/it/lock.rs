@@ -62,7 +62,10 @@ impl Server {
     }
 
     fn get(&self, key: &str) -> String {
-        String::from_utf8(self.tenure(&["get", key]).output().unwrap().stdout).unwrap().trim().to_owned()
+        String::from_utf8(self.tenure(&["get", key]).output().unwrap().stdout)
+            .unwrap()
+            .trim()
+            .to_owned()
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -101,7 +104,8 @@ fn two_jobs_under_one_lock_never_overlap() {
         }
     }
     assert_eq!(server.read("trouble"), "");
-    let tokens: Vec<u64> = server.read("tokens").lines().map(|line| line.parse().unwrap()).collect();
+    let tokens: Vec<u64> =
+        server.read("tokens").lines().map(|line| line.parse().unwrap()).collect();
     assert_eq!(tokens.len(), 9);
     assert!(tokens.is_sorted_by(|a, b| a < b), "each grant has a higher token: {tokens:?}");
 }
@@ -120,7 +124,14 @@ fn a_frozen_owners_guarded_write_is_refused() {
     frozen.signal(Signal::STOP);
     kill_process_group(child, Signal::STOP).unwrap();
     // End the session by hand. In the demo test below, it expires instead.
-    assert!(server.tenure(&["session", "end", &server.read("session.a")]).output().unwrap().status.success());
+    assert!(
+        server
+            .tenure(&["session", "end", &server.read("session.a")])
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
 
     // The new owner still holds the lock when the old one wakes up.
     let takeover = r#"echo $TENURE_TOKEN > token.b
@@ -138,8 +149,14 @@ fn a_frozen_owners_guarded_write_is_refused() {
     kill_process_group(child, Signal::CONT).unwrap();
     assert_eq!(server.await_file("code.a"), "12");
     let refusal = server.read("refusal");
-    assert!(refusal.contains(&format!("token {token_a} of lock `jobs/report` is stale")), "{refusal}");
-    assert!(refusal.contains(&format!("under token {token_b}")) && refusal.contains("hint:"), "{refusal}");
+    assert!(
+        refusal.contains(&format!("token {token_a} of lock `jobs/report` is stale")),
+        "{refusal}"
+    );
+    assert!(
+        refusal.contains(&format!("under token {token_b}")) && refusal.contains("hint:"),
+        "{refusal}"
+    );
     assert_eq!((server.get("careless").as_str(), server.get("guarded").as_str()), ("a", "b"));
 
     frozen.signal(Signal::CONT);
@@ -178,12 +195,22 @@ fn exit_codes_are_the_commands_own_or_of_the_table() {
     assert_eq!(code(&["l"], "exit 0"), Some(0));
     assert_eq!(code(&["l"], "exit 23"), Some(23));
     assert_eq!(code(&["l"], "kill -9 $$"), Some(137));
-    assert_eq!(server.tenure(&["lock", "l", "--", "/no/such/command"]).output().unwrap().status.code(), Some(127));
-    assert_eq!(server.tenure(&["lock", "l", "--", "/etc/passwd"]).output().unwrap().status.code(), Some(126));
-    assert_eq!(server.tenure(&["lock", "l", "sh", "-c", "exit 4"]).output().unwrap().status.code(), Some(4));
+    assert_eq!(
+        server.tenure(&["lock", "l", "--", "/no/such/command"]).output().unwrap().status.code(),
+        Some(127)
+    );
+    assert_eq!(
+        server.tenure(&["lock", "l", "--", "/etc/passwd"]).output().unwrap().status.code(),
+        Some(126)
+    );
+    assert_eq!(
+        server.tenure(&["lock", "l", "sh", "-c", "exit 4"]).output().unwrap().status.code(),
+        Some(4)
+    );
     assert_eq!(server.tenure(&["lock", "l"]).output().unwrap().status.code(), Some(64));
     let nowhere = free_address();
-    let unreachable = server.tenure(&["lock", "l", "--endpoints", &nowhere, "--", "true"]).output().unwrap();
+    let unreachable =
+        server.tenure(&["lock", "l", "--endpoints", &nowhere, "--", "true"]).output().unwrap();
     assert_eq!(unreachable.status.code(), Some(69));
     assert!(text(&unreachable.stderr).contains(&nowhere), "{}", text(&unreachable.stderr));
 }
@@ -191,7 +218,8 @@ fn exit_codes_are_the_commands_own_or_of_the_table() {
 #[test]
 fn a_held_lock_is_refused_with_or_without_a_wait_and_names_its_holder() {
     let server = Server::start();
-    let mut holder = server.spawn(&["l", "--ttl", "1h"], "echo $TENURE_SESSION > session; exec sleep 600");
+    let mut holder =
+        server.spawn(&["l", "--ttl", "1h"], "echo $TENURE_SESSION > session; exec sleep 600");
     server.await_file("session");
 
     let began = Instant::now();
@@ -202,7 +230,10 @@ fn a_held_lock_is_refused_with_or_without_a_wait_and_names_its_holder() {
     assert_fast("the refusal", began.elapsed(), Duration::from_secs(2));
 
     let began = Instant::now();
-    assert_eq!(server.run(&["-w", "0.5", "-E", "42", "l"], "echo ran > ran").status.code(), Some(42));
+    assert_eq!(
+        server.run(&["-w", "0.5", "-E", "42", "l"], "echo ran > ran").status.code(),
+        Some(42)
+    );
     assert!(began.elapsed() >= Duration::from_millis(500));
     assert_eq!(server.read("ran"), "", "no command ran without the lock");
 
@@ -214,7 +245,11 @@ fn a_held_lock_is_refused_with_or_without_a_wait_and_names_its_holder() {
 
     holder.signal(Signal::TERM);
     assert_eq!(holder.wait(), Some(143), "the command got the signal, too");
-    assert_eq!(server.run(&["-n", "l"], "true").status.code(), Some(0), "the lock is free, and the queue is empty");
+    assert_eq!(
+        server.run(&["-n", "l"], "true").status.code(),
+        Some(0),
+        "the lock is free, and the queue is empty"
+    );
 }
 
 #[test]
@@ -224,19 +259,30 @@ fn the_environment_names_the_grant() {
     let began_ms = now_ms();
     let output = server.run(&["a b", "--ttl", "1h"], "env");
     let environment = text(&output.stdout);
-    let value =
-        |name: &str| environment.lines().find_map(|line| line.strip_prefix(&format!("{name}="))).unwrap().to_owned();
+    let value = |name: &str| {
+        environment
+            .lines()
+            .find_map(|line| line.strip_prefix(&format!("{name}=")))
+            .unwrap()
+            .to_owned()
+    };
     assert_eq!(
         (value("TENURE_LOCK"), value("ETCD_LOCK_KEY"), value("CONSUL_LOCK_HELD")),
         ("a b".into(), "a b".into(), "true".into())
     );
     assert_eq!(value("TENURE_TOKEN"), value("ETCD_LOCK_REV"));
     assert_eq!(value("TENURE_ENDPOINTS"), server.0.address);
-    assert!(value("TENURE_TOKEN").parse::<u64>().unwrap() > 1 && value("TENURE_SESSION").parse::<u64>().unwrap() > 0);
+    assert!(
+        value("TENURE_TOKEN").parse::<u64>().unwrap() > 1
+            && value("TENURE_SESSION").parse::<u64>().unwrap() > 0
+    );
     let deadline: u128 = value("TENURE_DEADLINE_MS").parse().unwrap();
     // The client's deadline is 11 % shorter than the TTL, to allow for the safety margin and clock
     // drift.
-    assert!((began_ms + 3_000_000..now_ms() + 3_600_000).contains(&deadline), "{deadline} {began_ms}");
+    assert!(
+        (began_ms + 3_000_000..now_ms() + 3_600_000).contains(&deadline),
+        "{deadline} {began_ms}"
+    );
 }
 
 #[test]
@@ -260,7 +306,9 @@ fn without_a_server_the_command_is_warned_and_then_killed() {
                   echo $$ > pid; while :; do date +%s%N >> alive; sleep 0.05; done";
     // A busy machine needs seconds both to start the command and to let it handle the warning
     // signal.
-    let mut job = Process::start(server.lock(&["l", "--ttl", "8s", "--grace", "3s"], script).envs([DEFAULT_TIMEOUT]));
+    let mut job = Process::start(
+        server.lock(&["l", "--ttl", "8s", "--grace", "3s"], script).envs([DEFAULT_TIMEOUT]),
+    );
     let (parent, child) = (server.await_file("pid"), server.await_file("pid.child"));
     let killed_at = Instant::now();
     server.kill();
@@ -275,7 +323,11 @@ fn without_a_server_the_command_is_warned_and_then_killed() {
     assert!(warned < alive, "the warning comes while there is time left");
     // Allow 5 s of slack, because `tenure lock` may be starved of CPU. A unit test checks the exact
     // moment of the kill.
-    assert!(alive < lease_end + Duration::from_secs(5), "it ran {:?} after its lease", alive - lease_end);
+    assert!(
+        alive < lease_end + Duration::from_secs(5),
+        "it ran {:?} after its lease",
+        alive - lease_end
+    );
     assert_fast("the kill after the warning", alive - warned, Duration::from_millis(3_200));
 }
 
@@ -283,9 +335,13 @@ fn without_a_server_the_command_is_warned_and_then_killed() {
 fn without_a_server_a_signal_ends_it_before_its_lease_does() {
     let mut server = Server::start();
     // The second command handles the signal, and succeeds.
-    let scripts = ["echo up > a; exec sleep 600", "trap 'exit 0' TERM; echo up > b; while :; do sleep 0.05; done"];
+    let scripts = [
+        "echo up > a; exec sleep 600",
+        "trap 'exit 0' TERM; echo up > b; while :; do sleep 0.05; done",
+    ];
     let jobs = ["a", "b"].into_iter().zip(scripts).map(|(name, script)| {
-        let job = Process::start(server.lock(&[name, "--ttl", "1h"], script).envs([DEFAULT_TIMEOUT]));
+        let job =
+            Process::start(server.lock(&[name, "--ttl", "1h"], script).envs([DEFAULT_TIMEOUT]));
         server.await_file(name);
         job
     });
@@ -315,10 +371,14 @@ fn a_restart_of_the_server_within_the_ttl_keeps_the_lock() {
     // Only a renewal makes the remaining time grow.
     let mut last_ms = u64::MAX;
     wait_for("a renewal at the new process", || {
-        let remaining_ms = server.info()["holders"][0]["remaining_ms"].as_str().unwrap().parse().unwrap();
+        let remaining_ms =
+            server.info()["holders"][0]["remaining_ms"].as_str().unwrap().parse().unwrap();
         remaining_ms > std::mem::replace(&mut last_ms, remaining_ms)
     });
-    let guarded = server.tenure(&["put", "k", "v", "--require-lock", &format!("l:{token}")]).output().unwrap();
+    let guarded = server
+        .tenure(&["put", "k", "v", "--require-lock", &format!("l:{token}")])
+        .output()
+        .unwrap();
     assert!(guarded.status.success(), "{}", text(&guarded.stderr));
     fs::write(server.path("go"), "go").unwrap();
     assert_eq!(job.wait(), Some(7));
@@ -335,7 +395,10 @@ fn a_session_that_an_operator_ends_stops_the_command() {
     assert!([&*session, "tenure lock l", "host"].iter().all(|part| list.contains(part)), "{list}");
     assert!(server.tenure(&["session", "end", &session]).output().unwrap().status.success());
     assert_eq!(job.wait(), Some(99));
-    assert_eq!(server.tenure(&["session", "end", &session]).output().unwrap().status.code(), Some(13));
+    assert_eq!(
+        server.tenure(&["session", "end", &session]).output().unwrap().status.code(),
+        Some(13)
+    );
 }
 
 #[test]
@@ -359,8 +422,13 @@ fn the_lock_outlives_the_command_while_its_background_processes_run() {
 fn the_demo_shows_the_damage_and_the_guard() {
     let demo = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/guarded-job/demo.sh");
     // The demo needs its own group, because it stops and continues processes.
-    let output =
-        run(isolated(&mut Command::new(demo)).env("TENURE", TENURE).envs([COMMAND_TIMEOUT]).process_group(0), "");
+    let output = run(
+        isolated(&mut Command::new(demo))
+            .env("TENURE", TENURE)
+            .envs([COMMAND_TIMEOUT])
+            .process_group(0),
+        "",
+    );
     let printed = format!("{}\n{}", text(&output.stdout), text(&output.stderr));
     assert_eq!(output.status.code(), Some(0), "{printed}");
     assert!(printed.contains("worker A: guarded write refused, exit code 12"), "{printed}");
@@ -384,7 +452,12 @@ fn readers_and_permit_holders_run_concurrently_and_are_listed() {
     );
     let out = server.run(&["p", "--permits", "1", "--of", "2"], &script);
     let said = text(&out.stdout);
-    let printed = ["1 holder, 1 of 2 permits free", "granted", "released", "lock `p` now has 3 permits (was 2)"];
+    let printed = [
+        "1 holder, 1 of 2 permits free",
+        "granted",
+        "released",
+        "lock `p` now has 3 permits (was 2)",
+    ];
     for expected in ["out 0", "in 1", "third 1", "other 15"].into_iter().chain(printed) {
         assert!(said.contains(expected), "`{expected}` in {said} {}", text(&out.stderr));
     }
@@ -407,7 +480,10 @@ fn a_free_lock_can_be_taken_in_any_mode() {
     // permits, and does not mention an earlier request.
     let out = server.run(&permit, r#""$TENURE" lock gpu -n -- true; echo "whole $?""#);
     let (said, reason) = (text(&out.stdout), text(&out.stderr));
-    assert!(said.contains("whole 15") && reason.contains("lock `gpu` is in use with 3 permits"), "{said} {reason}");
+    assert!(
+        said.contains("whole 15") && reason.contains("lock `gpu` is in use with 3 permits"),
+        "{said} {reason}"
+    );
     assert!(reason.contains("hint: --permits 1 --of 3") && !reason.contains("request"), "{reason}");
 }
 
@@ -425,7 +501,8 @@ fn an_operator_takes_a_lock_away_and_the_events_say_why() {
     let printed = server.tenure(&["lock", "get", "l", "-o", "json"]).output().unwrap();
     let printed: Value = serde_json::from_slice(&printed.stdout).unwrap();
     let printed = &printed["lock"];
-    let kinds: Vec<_> = printed["events"].as_array().unwrap().iter().map(|event| event["kind"].clone()).collect();
+    let kinds: Vec<_> =
+        printed["events"].as_array().unwrap().iter().map(|event| event["kind"].clone()).collect();
     assert_eq!(kinds, ["granted", "force-released"], "{printed}");
     assert_eq!(printed["events"][1]["detail"], "its machine burns");
     assert_eq!(printed["holder_count"], "0");

@@ -5,7 +5,9 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 
-use crate::common::{LIMIT, NO_FSYNC, STABLE_LEADER, Server, free_address, http, json, ok, tenure, wait_for};
+use crate::common::{
+    LIMIT, NO_FSYNC, STABLE_LEADER, Server, free_address, http, json, ok, tenure, wait_for,
+};
 use serde_json::{Value, json};
 
 pub(crate) struct Member {
@@ -23,14 +25,18 @@ impl Member {
     }
 
     fn begin_with(election: &'static str, name: &str, peer: &str, more: &[&str]) -> Self {
-        let server = Server::begin(&[&["--name", name, "--peer-listen", peer, election], more].concat());
+        let server =
+            Server::begin(&[&["--name", name, "--peer-listen", peer, election], more].concat());
         Self { name: name.to_owned(), peer: peer.to_owned(), server, election }
     }
 
     /// Starts the member from the command that `tenure member add` printed, with another port for
     /// clients.
     pub(crate) fn of_line(output: &str) -> Self {
-        let line = output.lines().find(|line| line.contains("tenure serve ")).unwrap_or_else(|| panic!("{output}"));
+        let line = output
+            .lines()
+            .find(|line| line.contains("tenure serve "))
+            .unwrap_or_else(|| panic!("{output}"));
         let flag = |flag: &str| {
             let mut words = line.split(' ');
             words.find(|word| *word == flag).unwrap_or_else(|| panic!("{flag} in {line}"));
@@ -46,7 +52,9 @@ impl Member {
 
     pub(crate) fn begin_again(&mut self, more: &[&str]) {
         let (name, peer) = (self.name.clone(), self.peer.clone());
-        self.server.begin_again(&[&["--name", &name, "--peer-listen", &peer, self.election], more].concat());
+        self.server.begin_again(
+            &[&["--name", &name, "--peer-listen", &peer, self.election], more].concat(),
+        );
     }
 }
 
@@ -56,11 +64,19 @@ const QUICK_ELECTION: &str = "--election-timeout=1s";
 
 /// Starts three members with their own flags, without waiting for them. Also returns the value of
 /// their `--cluster` flag.
-fn begin_three<'a>(election: &'static str, flags: impl Fn(usize) -> Vec<&'a str>) -> (Vec<Member>, String) {
+fn begin_three<'a>(
+    election: &'static str,
+    flags: impl Fn(usize) -> Vec<&'a str>,
+) -> (Vec<Member>, String) {
     let peers = [(); 3].map(|()| free_address());
     let cluster = format!("n0={},n1={},n2={}", peers[0], peers[1], peers[2]);
     let begin = |n: usize| {
-        Member::begin_with(election, &format!("n{n}"), &peers[n], &[&["--cluster", &cluster][..], &flags(n)].concat())
+        Member::begin_with(
+            election,
+            &format!("n{n}"),
+            &peers[n],
+            &[&["--cluster", &cluster][..], &flags(n)].concat(),
+        )
     };
     ((0..3).map(begin).collect(), cluster)
 }
@@ -137,7 +153,9 @@ fn only_the_lost_one_is_removed(lose: impl FnOnce(&mut Server)) {
     let endpoint = members[0].address().to_owned();
     ok(&endpoint, &["put", "k", "v"]);
     lose(&mut members[2].server);
-    wait_for("the loss to be noticed", || tenure(&endpoint, &["status"]).out.contains("n2 is down"));
+    wait_for("the loss to be noticed", || {
+        tenure(&endpoint, &["status"]).out.contains("n2 is down")
+    });
     // The lost member may have been the leader.
     members[0].server.await_ready();
     let output = tenure(&endpoint, &["member", "remove", "n1"]);
@@ -171,7 +189,13 @@ fn a_member_that_has_not_applied_access_control_yet_accepts_a_login() {
     let members = leader_first();
     let (leader, late) = (members[0].address(), &members[2]);
     let post = |call: &str, body: Value| {
-        let response = http(leader, "POST", call, "content-type: application/json\r\n", body.to_string().as_bytes());
+        let response = http(
+            leader,
+            "POST",
+            call,
+            "content-type: application/json\r\n",
+            body.to_string().as_bytes(),
+        );
         serde_json::from_str::<Value>(&response.unwrap().body).unwrap()
     };
     post("/v3/auth/user/add", json!({"name": "root", "password": "secret"}));
@@ -184,7 +208,8 @@ fn a_member_that_has_not_applied_access_control_yet_accepts_a_login() {
     // caught up.
     let mut stream = TcpStream::connect(late.address()).unwrap();
     stream.set_read_timeout(Some(LIMIT)).unwrap();
-    let head = format!("host: {}\r\nconnection: close\r\nauthorization: Bearer {token}", late.address());
+    let head =
+        format!("host: {}\r\nconnection: close\r\nauthorization: Bearer {token}", late.address());
     write!(stream, "GET /v1/kv/k HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
     late.server.thaw();
     let response = std::io::read_to_string(stream).unwrap();
@@ -197,14 +222,20 @@ fn a_follower_knows_the_leases_and_moves_the_leader() {
     let members = leader_first();
     let follower = members[1].address();
     json(follower, &["call", "locks:acquire", r#"{"name": "l", "ttl_ms": 600000}"#]);
-    let is_known =
-        |it: &Value| (400_000..=600_000).contains(&it["remaining_ms"].as_str().unwrap().parse::<u64>().unwrap());
+    let is_known = |it: &Value| {
+        (400_000..=600_000).contains(&it["remaining_ms"].as_str().unwrap().parse::<u64>().unwrap())
+    };
     // The remaining lease time is omitted if the leader takes more than two seconds to report it,
     // so poll.
-    wait_for("the lease", || is_known(&json(follower, &["call", "locks"])["locks"][0]["holders"][0]));
+    wait_for("the lease", || {
+        is_known(&json(follower, &["call", "locks"])["locks"][0]["holders"][0])
+    });
     wait_for("the lease", || is_known(&json(follower, &["call", "sessions"])["sessions"][0]));
     for heir in [&members[2], &members[1]] {
-        assert_eq!(ok(follower, &["member", "move-leader", &heir.name]), format!("{} leads\n", heir.name));
+        assert_eq!(
+            ok(follower, &["member", "move-leader", &heir.name]),
+            format!("{} leads\n", heir.name)
+        );
     }
 }
 
@@ -222,7 +253,8 @@ fn three_start_together_and_say_when_they_have_no_majority() {
     wait_for("a healthy cluster", || {
         output = ok(&endpoints[1], &["status"]);
         let rows = |word: &str| output.lines().filter(|line| line.contains(word)).count();
-        output.contains(": healthy, 3 of 3 voters up; ") && (rows(" leader  up "), rows(" voter   up ")) == (1, 2)
+        output.contains(": healthy, 3 of 3 voters up; ")
+            && (rows(" leader  up "), rows(" voter   up ")) == (1, 2)
     });
     assert!(output.lines().all(|line| line.len() <= 80), "{output}");
     let status = json(&endpoints[2], &["status"]);
@@ -236,7 +268,11 @@ fn three_start_together_and_say_when_they_have_no_majority() {
     members[2].server.kill();
     wait_for("the loss to be noticed", || tenure(&endpoints[0], &["status"]).code == 69);
     let output = tenure(&endpoints[0], &["status"]);
-    assert!(output.err.contains("start n1 and n2 again, with the same flags and directory"), "{}", output.err);
+    assert!(
+        output.err.contains("start n1 and n2 again, with the same flags and directory"),
+        "{}",
+        output.err
+    );
     let output = output.out;
     let verdict = "NO MAJORITY: 1 of 3 voters up (not n1, n2); writes and consistent reads are refused until 2 are up";
     assert!(output.contains(verdict), "{output}");
@@ -248,7 +284,8 @@ fn three_start_together_and_say_when_they_have_no_majority() {
     members[1].server.await_ready();
     assert_eq!(ok(&endpoints[0], &["get", "k"]), "v");
     wait_for("n1 to count again", || {
-        ok(&endpoints[0], &["status"]).contains("DEGRADED: n2 is down, and losing ONE MORE voter stops the cluster")
+        ok(&endpoints[0], &["status"])
+            .contains("DEGRADED: n2 is down, and losing ONE MORE voter stops the cluster")
     });
     let output = tenure(&endpoints[0], &["status", "--check"]);
     assert_eq!(output.code, 22);
@@ -256,7 +293,10 @@ fn three_start_together_and_say_when_they_have_no_majority() {
     assert!(output.err.contains(&hint), "{}", output.err);
     // The command in the hint repeats the `--endpoints` flag of the original command.
     let output = tenure("127.0.0.1:1", &["--endpoints", &endpoints[0], "status"]);
-    let hint = format!("tenure --endpoints={} member replace n2 n2b --peer {}", endpoints[0], members[2].peer);
+    let hint = format!(
+        "tenure --endpoints={} member replace n2 n2b --peer {}",
+        endpoints[0], members[2].peer
+    );
     assert!(output.err.contains(&hint), "{}", output.err);
 }
 
@@ -267,7 +307,11 @@ fn no_tick_of_a_schedule_comes_twice_when_the_leader_changes() {
     let all = endpoints.join(",");
     ok(&all, &["schedule", "put", "s", "@every 1s", "q", "x"]);
     let enqueued = || -> u64 {
-        json(&all, &["schedule", "list", "s"])["schedules"][0]["enqueued"].as_str().unwrap().parse().unwrap()
+        json(&all, &["schedule", "list", "s"])["schedules"][0]["enqueued"]
+            .as_str()
+            .unwrap()
+            .parse()
+            .unwrap()
     };
     for round in 1..=4 {
         wait_for("the next tick", || enqueued() >= round);
@@ -278,20 +322,25 @@ fn no_tick_of_a_schedule_comes_twice_when_the_leader_changes() {
     let led = leader(&endpoints[0]);
     let dead = members.iter().position(|member| member.name == led).unwrap();
     members[dead].server.kill();
-    members.iter_mut().filter(|member| member.name != led).for_each(|member| member.server.await_ready());
+    members
+        .iter_mut()
+        .filter(|member| member.name != led)
+        .for_each(|member| member.server.await_ready());
     let before = enqueued();
     wait_for("ticks of the next leader", || enqueued() >= before + 2);
     members[dead].begin_again(&["--cluster", &cluster]);
     members[dead].server.await_ready();
     ok(&all, &["call", "schedules:pause", r#"{"name":"s"}"#]);
     let jobs = json(&all, &["queue", "jobs", "q"])["jobs"].clone();
-    let tick = |job: &Value| job["headers"]["tenure-tick-ms"].as_str().unwrap().parse::<u64>().unwrap();
+    let tick =
+        |job: &Value| job["headers"]["tenure-tick-ms"].as_str().unwrap().parse::<u64>().unwrap();
     let mut ticks: Vec<u64> = jobs.as_array().unwrap().iter().map(tick).collect();
     assert_eq!(ticks.len() as u64, enqueued());
     ticks.sort_unstable();
     let first = ticks[0];
     assert!(
-        ticks.iter().all(|tick| (tick - first).is_multiple_of(1_000)) && ticks.is_sorted_by(|a, b| a < b),
+        ticks.iter().all(|tick| (tick - first).is_multiple_of(1_000))
+            && ticks.is_sorted_by(|a, b| a < b),
         "{ticks:?}"
     );
 }
@@ -309,7 +358,10 @@ fn one_grows_to_three_and_shrinks_again() {
         let output = output.out;
         assert!(output.contains("it becomes a voter when it has caught up"), "{output}");
         others.push(Member::of_line(&output));
-        wait_for_roles(&endpoint, if name == "n1" { "n0 voter, n1 voter" } else { "n0 voter, n1 voter, n2 voter" });
+        wait_for_roles(
+            &endpoint,
+            if name == "n1" { "n0 voter, n1 voter" } else { "n0 voter, n1 voter, n2 voter" },
+        );
     }
     others.iter_mut().for_each(|other| other.server.await_ready());
     assert_eq!(ok(others[1].address(), &["get", "k"]), "v", "the new member has the existing data");
@@ -319,7 +371,8 @@ fn one_grows_to_three_and_shrinks_again() {
     assert!(bad.code == 64 && bad.err.contains("host:port"), "{}", bad.err);
 
     // A learner stays a learner until it is promoted. Every member accepts the change.
-    let output = ok(others[1].address(), &["member", "add", "n3", "--peer", &free_address(), "--learner"]);
+    let output =
+        ok(others[1].address(), &["member", "add", "n3", "--peer", &free_address(), "--learner"]);
     assert!(output.contains("`tenure member promote n3`"), "{output}");
     let promote = ["member", "promote", "n3"];
     let mut learner = Member::of_line(&output);
@@ -423,7 +476,10 @@ fn endpoints_of_two_clusters_are_reported() {
     let both = format!("{},{}", one.address, other.address);
     let output = tenure(&both, &["status", "--check"]);
     let (line, _) = output.out.split_once('\n').unwrap();
-    assert!(output.code == 22 && line.contains("different clusters") && !line.contains("healthy"), "{output:?}");
+    assert!(
+        output.code == 22 && line.contains("different clusters") && !line.contains("healthy"),
+        "{output:?}"
+    );
     assert_eq!(json(&both, &["status"])[0]["health"]["problems"][0]["kind"], "OTHER_CLUSTER");
     let output = output.out;
     assert_eq!(output.matches("serves ANOTHER CLUSTER").count(), 1, "{output}");
@@ -451,9 +507,15 @@ fn a_member_without_a_peer_port_cannot_add_members() {
 #[test]
 fn two_of_three_serve_everything_and_name_the_missing_member() {
     let named: Vec<(String, String)> = (0..3).map(|n| (format!("n{n}"), free_address())).collect();
-    let cluster = named.iter().map(|(name, peer)| format!("{name}={peer}")).collect::<Vec<_>>().join(",");
-    let begin =
-        |n: usize| Member::begin(&named[n].0, &named[n].1, &["--cluster", &cluster, "--bootstrap-with-majority"]);
+    let cluster =
+        named.iter().map(|(name, peer)| format!("{name}={peer}")).collect::<Vec<_>>().join(",");
+    let begin = |n: usize| {
+        Member::begin(
+            &named[n].0,
+            &named[n].1,
+            &["--cluster", &cluster, "--bootstrap-with-majority"],
+        )
+    };
     let mut first = begin(0);
     let waits = format!(
         "waiting for a majority: 1 of 3 members are here, 2 are needed; no connection with n1 at {} (",
@@ -479,8 +541,9 @@ const ALL: &str = "1000000GiB";
 
 #[test]
 fn a_full_follower_passes_requests_on() {
-    let (members, _) =
-        ready(begin_three(STABLE_LEADER, |n| vec!["--disk-reserve", if n == 0 { ALL } else { "64MiB" }]));
+    let (members, _) = ready(begin_three(STABLE_LEADER, |n| {
+        vec!["--disk-reserve", if n == 0 { ALL } else { "64MiB" }]
+    }));
     let full = members[0].address().to_owned();
     // A leader without disk space transfers leadership to a member that has some.
     wait_for("another to lead", || leader(&full) != "n0");
@@ -492,7 +555,8 @@ fn a_full_follower_passes_requests_on() {
         output.contains("DEGRADED: full disk at n0")
     });
     assert!(
-        output.contains("ALARM at n0: the disk of the data directory is full") && output.contains("free some space"),
+        output.contains("ALARM at n0: the disk of the data directory is full")
+            && output.contains("free some space"),
         "{output}"
     );
 }
@@ -543,7 +607,10 @@ fn a_dead_member_is_replaced_by_one_command_and_does_not_come_back() {
     // A join token is only valid for the member it was issued for, and must not be truncated.
     let directory = tempfile::tempdir().unwrap();
     let refused = |name: &str, token: &str| {
-        crate::common::refused_start(&directory.path().join("x"), &["--name", name, "--join", token])
+        crate::common::refused_start(
+            &directory.path().join("x"),
+            &["--name", name, "--join", token],
+        )
     };
     let (code, said) = refused("n4", &token);
     assert!(code == 64 && said.contains("n3"), "{code}: {said}");
@@ -612,13 +679,18 @@ fn a_stale_read_reports_its_age() {
     // The age is an upper bound, which grows with the clock while no other member responds.
     let elapsed = u64::try_from(killed.elapsed().as_millis()).unwrap();
     let (first, second) = (age(), age());
-    assert!(first + 500 >= elapsed && second >= first, "{first} and {second} ms, {elapsed} ms after the others ended");
+    assert!(
+        first + 500 >= elapsed && second >= first,
+        "{first} and {second} ms, {elapsed} ms after the others ended"
+    );
     let output = tenure(alone.address(), &["get", "k", "--stale"]);
     assert_eq!((output.code, output.out.as_str()), (0, "1"), "{}", output.err);
     // For people, the age is printed to standard error.
     let revision = fresh["header"]["revision"].as_str().unwrap();
-    let printed =
-        output.err.strip_prefix(&format!("revision {revision}, at most ")).unwrap_or_else(|| panic!("{}", output.err));
+    let printed = output
+        .err
+        .strip_prefix(&format!("revision {revision}, at most "))
+        .unwrap_or_else(|| panic!("{}", output.err));
     let printed: u64 = printed.strip_suffix(" ms old\n").unwrap().parse().unwrap();
     assert!(printed >= second, "{printed}, {second}");
     // A member that starts alone does not know how old its state is, or whether its newest entry
@@ -661,7 +733,8 @@ fn one_secret_makes_three_members_speak_tls() {
     assert_eq!(ok(members[1].address(), &["get", "k"]), "v");
     // Only its owner can read the stored secret, and backups do not contain it.
     let kept = members[1].server.data.join("cluster-secret");
-    let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&kept).unwrap().permissions());
+    let mode =
+        std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&kept).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o600);
     let backup = directory.path().join("backup");
     ok(&endpoint, &["snapshot", "save", backup.to_str().unwrap()]);
@@ -706,8 +779,11 @@ fn members_that_were_off_for_years_find_each_other() {
     let secret = secret_in(directory.path());
     let flags = ["--cluster-secret-file", &secret, "--auto-tls"];
     let (mut members, _) = begin_three(QUICK_ELECTION, |_| flags.to_vec());
-    let endpoints: Vec<String> = members.iter().map(|member| format!("https://{}", member.address())).collect();
-    let trusting = |args: &[&str]| tenure(&endpoints.join(","), &[&["--insecure-skip-tls-verify"], args].concat());
+    let endpoints: Vec<String> =
+        members.iter().map(|member| format!("https://{}", member.address())).collect();
+    let trusting = |args: &[&str]| {
+        tenure(&endpoints.join(","), &[&["--insecure-skip-tls-verify"], args].concat())
+    };
     wait_for("the first write", || trusting(&["put", "k", "v"]).code == 0);
     for member in &mut members {
         member.server.stop();
@@ -731,7 +807,10 @@ fn a_join_token_works_once() {
     let token = output.split_whitespace().skip_while(|word| *word != "--join").nth(1).unwrap();
     let mut thief = Member::begin("n1", &free_address(), &["--join", token]);
     let (code, log) = thief.server.await_end();
-    assert!(code == 1 && log.contains("the join token of member `n1` was used already"), "{code}: {log}");
+    assert!(
+        code == 1 && log.contains("the join token of member `n1` was used already"),
+        "{code}: {log}"
+    );
     assert!(!thief.server.data.join("cluster-secret").exists());
     first.server.await_log("the join token of member `n1` was used already");
     ok(first.address(), &["put", "k", "v"]);
@@ -770,7 +849,10 @@ fn a_peer_authentication_failure_is_logged_once() {
         (["--cluster", "n0=127.0.0.1:1,n1=127.0.0.1:2"], "--cluster-secret-file FILE"),
     ] {
         let everywhere = ["--peer-listen", &free_address().replace("127.0.0.1", "0.0.0.0")];
-        let (code, output) = crate::common::refused_start(&directory.path().join("x"), &[flags, everywhere].concat());
+        let (code, output) = crate::common::refused_start(
+            &directory.path().join("x"),
+            &[flags, everywhere].concat(),
+        );
         let exit = if flags[0] == "--cluster" { 64 } else { 1 };
         assert!(code == exit && output.contains(reason), "{flags:?}: {output}");
     }
@@ -790,7 +872,8 @@ fn certificates_of_an_operator_are_taken_instead_of_a_secret() {
     std::fs::write(path("cert"), certificate.signed_by(&key, &authority).unwrap().pem()).unwrap();
     std::fs::write(path("key"), key.serialize_pem()).unwrap();
     std::fs::set_permissions(path("key"), std::fs::Permissions::from_mode(0o600)).unwrap();
-    let flags = ["--peer-cert", &path("cert"), "--peer-key", &path("key"), "--peer-ca", &path("ca")];
+    let flags =
+        ["--peer-cert", &path("cert"), "--peer-key", &path("key"), "--peer-ca", &path("ca")];
     let (members, _) = stable_three(&flags);
     let endpoint = members[0].address().to_owned();
     ok(&endpoint, &["put", "k", "v"]);
@@ -807,9 +890,11 @@ fn a_member_that_may_be_behind_does_not_deny_a_namespace() {
     members[1..].iter_mut().for_each(|member| member.server.kill());
     let address = members[0].address();
     std::thread::scope(|scope| {
-        for call in ["queues?", "watch?key=k&", "configs:watch?key=k&", "services:watch?service=s&"] {
+        for call in ["queues?", "watch?key=k&", "configs:watch?key=k&", "services:watch?service=s&"]
+        {
             scope.spawn(move || {
-                let response = http(address, "GET", &format!("/v1/{call}namespace=shop"), "", b"").unwrap();
+                let response =
+                    http(address, "GET", &format!("/v1/{call}namespace=shop"), "", b"").unwrap();
                 assert!(response.body.contains("NO_QUORUM"), "{call}: {}", response.body);
             });
         }

@@ -31,12 +31,24 @@ fn put(server: &Server, key: &str, value: &str, lease: &str) -> Value {
 /// All keys at a revision, and the current revision.
 fn keys(server: &Server, revision: u64) -> (Value, String) {
     let all = text("\0");
-    let found = etcd(server, "kv/range", &json!({ "key": all, "range_end": all, "revision": revision.to_string() }));
+    let found = etcd(
+        server,
+        "kv/range",
+        &json!({ "key": all, "range_end": all, "revision": revision.to_string() }),
+    );
     (found["kvs"].clone(), found["header"]["revision"].as_str().unwrap().to_owned())
 }
 
 fn migrate(from: &str, directory: &Path, more: &[&str]) -> CommandOutput {
-    let mut args = vec!["migrate", "from-etcd", from, "--data-dir", directory.to_str().unwrap(), "--name", "m"];
+    let mut args = vec![
+        "migrate",
+        "from-etcd",
+        from,
+        "--data-dir",
+        directory.to_str().unwrap(),
+        "--name",
+        "m",
+    ];
     args.extend(more);
     tenure("127.0.0.1:1", &args)
 }
@@ -51,7 +63,11 @@ fn a_missing_file_is_reported_as_a_file() {
     let directory = tempfile::tempdir().unwrap();
     for name in ["nofile", "no/file:1.db"] {
         let output = migrate(name, &directory.path().join("new"), &[]);
-        assert!(output.code == 64 && output.err.contains(&format!("file {name} does not exist")), "{}", output.err);
+        assert!(
+            output.code == 64 && output.err.contains(&format!("file {name} does not exist")),
+            "{}",
+            output.err
+        );
     }
 }
 
@@ -79,7 +95,11 @@ fn migration_from_a_file_or_a_live_server_keeps_history_and_leases() {
         }
         let left = etcd(&copy, "lease/timetolive", &json!({ "ID": "77", "keys": true }));
         assert_eq!((&left["grantedTTL"], &left["keys"]), (&json!("600"), &json!([text("leased")])));
-        let next = put(&copy, "b", "", "0")["header"]["revision"].as_str().unwrap().parse::<u64>().unwrap();
+        let next = put(&copy, "b", "", "0")["header"]["revision"]
+            .as_str()
+            .unwrap()
+            .parse::<u64>()
+            .unwrap();
         assert_eq!(next, keys(&source, 0).1.parse::<u64>().unwrap() + 1);
         let again = migrate(from, &copy.directory.path().join("data"), &[]);
         assert!(again.code == 64 && again.err.contains("is not empty"), "{}", again.err);
@@ -97,8 +117,11 @@ fn following_ends_no_lease_and_takes_every_change() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
     let mut follower = Command::new(TENURE);
-    follower.args(["migrate", "from-etcd", &source.address, "--follow", "--name", "m", "--data-dir"]).arg(&data);
-    let mut follower = Server::begin_by(follower.envs([COMMAND_TIMEOUT]), tempfile::tempdir().unwrap(), "");
+    follower
+        .args(["migrate", "from-etcd", &source.address, "--follow", "--name", "m", "--data-dir"])
+        .arg(&data);
+    let mut follower =
+        Server::begin_by(follower.envs([COMMAND_TIMEOUT]), tempfile::tempdir().unwrap(), "");
     wait_for("the first copy", || {
         renew();
         follower.log().contains("following")
@@ -158,7 +181,8 @@ fn truncating_proxy(to: &str, bytes: u64) -> String {
     std::thread::spawn(move || {
         for near in listener.incoming() {
             let (mut near, mut far) = (near.unwrap(), TcpStream::connect(&to).unwrap());
-            let (mut requests, mut upstream) = (near.try_clone().unwrap(), far.try_clone().unwrap());
+            let (mut requests, mut upstream) =
+                (near.try_clone().unwrap(), far.try_clone().unwrap());
             std::thread::spawn(move || std::io::copy(&mut requests, &mut upstream));
             std::thread::spawn(move || {
                 let _ = std::io::copy(&mut (&mut far).take(bytes), &mut near);

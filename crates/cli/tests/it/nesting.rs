@@ -26,7 +26,10 @@ const KINDS: [(&str, &str); 7] = [
         "reserve seats 1 --ttl 1h",
         "TENURE_POOL TENURE_RESERVATION TENURE_QUANTITY TENURE_RESERVATION_TOKEN TENURE_RESERVATION_ISSUER",
     ),
-    ("service run # --port 80", "TENURE_SERVICE TENURE_INSTANCE TENURE_INSTANCE_TOKEN TENURE_INSTANCE_ISSUER"),
+    (
+        "service run # --port 80",
+        "TENURE_SERVICE TENURE_INSTANCE TENURE_INSTANCE_TOKEN TENURE_INSTANCE_ISSUER",
+    ),
     ("config run settings --file #", "TENURE_FILE"),
 ];
 
@@ -35,7 +38,11 @@ const JOB_EXTRAS: &str = "TENURE_HEADER_COLOR TRACEPARENT";
 
 fn at_server(server: &Server, directory: &Path, words: &str) -> Command {
     let mut command = tenure_at(&server.address);
-    command.args(words.split(' ')).current_dir(directory).env("TENURE", TENURE).env_remove("TRACEPARENT");
+    command
+        .args(words.split(' '))
+        .current_dir(directory)
+        .env("TENURE", TENURE)
+        .env_remove("TRACEPARENT");
     command
 }
 
@@ -43,10 +50,13 @@ fn at_server(server: &Server, directory: &Path, words: &str) -> Command {
 fn variables(file: &Path) -> BTreeMap<String, String> {
     let text = fs::read_to_string(file).unwrap();
     let is_of_grant = |name: &str| {
-        ["TENURE_", "ETCD_LOCK_", "CONSUL_LOCK_", "TRACEPARENT"].iter().any(|start| name.starts_with(start))
+        ["TENURE_", "ETCD_LOCK_", "CONSUL_LOCK_", "TRACEPARENT"]
+            .iter()
+            .any(|start| name.starts_with(start))
             && !["TENURE_ENDPOINTS", "TENURE_COMMAND_TIMEOUT", "TENURE_CONTEXTS"].contains(&name)
     };
-    let pairs = text.lines().filter_map(|line| line.split_once('=')).filter(|(name, _)| is_of_grant(name));
+    let pairs =
+        text.lines().filter_map(|line| line.split_once('=')).filter(|(name, _)| is_of_grant(name));
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
@@ -58,7 +68,8 @@ fn a_nested_command_replaces_all_variables_of_its_kind_and_no_others() {
         ok(&server.address, &["pool", "create", "seats", "1000"]);
         ok(&server.address, &["config", "put", "settings", "1"]);
     }
-    let inner_issuer = json(&servers[1].address, &["status"])[0]["issuer_id"].as_str().unwrap().to_owned();
+    let inner_issuer =
+        json(&servers[1].address, &["status"])[0]["issuer_id"].as_str().unwrap().to_owned();
     let enqueue = |server: &Server, queue: &str, more: &str| {
         let body = format!(r#"{{"queue":"{queue}","jobs":[{{"payload":"x"{more}}}]}}"#);
         assert_eq!(server.post("/v1/queues:enqueue", body).status, 200);
@@ -66,7 +77,9 @@ fn a_nested_command_replaces_all_variables_of_its_kind_and_no_others() {
     for (round, (outer_words, outer_names)) in KINDS.into_iter().enumerate() {
         let directory = tempfile::tempdir().unwrap();
         let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-        let extras = format!(r#","group":"g","tenant":"t","headers":{{"color":"red"}},"traceparent":"{trace}""#);
+        let extras = format!(
+            r#","group":"g","tenant":"t","headers":{{"color":"red"}},"traceparent":"{trace}""#
+        );
         let outer_name = format!("outer{round}");
         enqueue(&servers[0], &outer_name, &extras);
         let mut script = format!("env > outer; export TENURE_ENDPOINTS={}\n", servers[1].address);
@@ -74,9 +87,12 @@ fn a_nested_command_replaces_all_variables_of_its_kind_and_no_others() {
             let name = format!("inner{round}-{index}");
             enqueue(&servers[1], &name, "");
             let words = words.replace('#', &name);
-            script += &format!("\"$TENURE\" {words} -- sh -c 'env > new{index}; mv new{index} {index}' &\n");
+            script += &format!(
+                "\"$TENURE\" {words} -- sh -c 'env > new{index}; mv new{index} {index}' &\n"
+            );
         }
-        let mut outer = at_server(&servers[0], directory.path(), &outer_words.replace('#', &outer_name));
+        let mut outer =
+            at_server(&servers[0], directory.path(), &outer_words.replace('#', &outer_name));
         let process = Process::start(outer.args(["--", "sh", "-c", &(script + "wait")]));
         let file = |index: usize| directory.path().join(index.to_string());
         wait_for("the inner commands", || (0..KINDS.len()).all(|index| file(index).exists()));
@@ -88,7 +104,8 @@ fn a_nested_command_replaces_all_variables_of_its_kind_and_no_others() {
         expected.sort_unstable();
         assert_eq!(outer.keys().collect::<Vec<_>>(), expected, "{outer_words}");
         for (index, (inner_words, inner_names)) in KINDS.into_iter().enumerate() {
-            let (mut inner, pair) = (variables(&file(index)), format!("`{inner_words}` under `{outer_words}`"));
+            let (mut inner, pair) =
+                (variables(&file(index)), format!("`{inner_words}` under `{outer_words}`"));
             for name in inner_names.split(' ') {
                 let value = inner.remove(name).unwrap_or_else(|| panic!("{pair}: no {name}"));
                 assert!(!name.ends_with("ISSUER") || value == inner_issuer, "{pair}: {name}");
@@ -102,8 +119,9 @@ fn a_nested_command_replaces_all_variables_of_its_kind_and_no_others() {
 
 /// Runs a script under a command, and returns its exit code and standard error.
 fn run_under(server: &Server, words: &str, script: &str) -> (Option<i32>, String) {
-    let mut process =
-        Process::start(at_server(server, server.directory.path(), words).args(["--", "sh", "-c", script]));
+    let mut process = Process::start(
+        at_server(server, server.directory.path(), words).args(["--", "sh", "-c", script]),
+    );
     (process.wait(), process.stderr())
 }
 
@@ -123,7 +141,10 @@ fn a_step_under_a_stale_lock_does_not_pass_the_guard() {
 fn without_a_lock_a_guard_names_the_tokens_that_exist() {
     let server = Server::start(&[]);
     let (code, text) = run_under(&server, "once monday", r#""$TENURE" guard file report --raise"#);
-    assert!(code == Some(64) && text.contains(r#"with --token "$TENURE_ONCE_TOKEN""#), "{code:?}: {text}");
+    assert!(
+        code == Some(64) && text.contains(r#"with --token "$TENURE_ONCE_TOKEN""#),
+        "{code:?}: {text}"
+    );
 }
 
 #[test]

@@ -5,11 +5,15 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::common::{COMMAND_TIMEOUT, CommandOutput, Server, TENURE, isolated, json, metric, ok, tenure, wait_for};
+use crate::common::{
+    COMMAND_TIMEOUT, CommandOutput, Server, TENURE, isolated, json, metric, ok, tenure, wait_for,
+};
 use crate::rust_client::{HOUR, SHORT_LEASE, connect, outlives_its_lease, until, within_limit};
 use crate::supervise::{Process, tenure_at};
 use serde_json::{Value, json};
-use tenure_client::{Attempt, BeginOutcome, Code, Failure, Fingerprint, OnUnknown, RunError, StoredResult};
+use tenure_client::{
+    Attempt, BeginOutcome, Code, Failure, Fingerprint, OnUnknown, RunError, StoredResult,
+};
 use tokio::sync::watch;
 
 /// Runs a shell script under a key.
@@ -27,8 +31,11 @@ fn post(server: &Server, verb: &str, body: &Value) -> (u16, Value) {
 #[test]
 fn many_unknown_outcomes_are_listed_and_then_decided_by_reason_and_time() {
     let server = Server::start(&[]);
-    for (scope, key, reason) in [("", "a", "refused"), ("shop", "b", "connection refused"), ("", "c", "timed out")] {
-        let attempt = &post(&server, "begin", &json!({"scope": scope, "key": key})).1["granted"]["attempt"];
+    for (scope, key, reason) in
+        [("", "a", "refused"), ("shop", "b", "connection refused"), ("", "c", "timed out")]
+    {
+        let attempt =
+            &post(&server, "begin", &json!({"scope": scope, "key": key})).1["granted"]["attempt"];
         post(
             &server,
             "fail",
@@ -36,7 +43,10 @@ fn many_unknown_outcomes_are_listed_and_then_decided_by_reason_and_time() {
         );
     }
     let decide = |flags: &[&str]| {
-        let output = tenure(&server.address, &[&["once", "reconcile-all", "release", "-o", "name"], flags].concat());
+        let output = tenure(
+            &server.address,
+            &[&["once", "reconcile-all", "release", "-o", "name"], flags].concat(),
+        );
         format!("{} {}", output.code, output.out.split_whitespace().collect::<String>())
     };
     assert_eq!(decide(&["--contains", "refused"]), "64 ab");
@@ -83,7 +93,11 @@ fn with_retry_failures_the_next_run_tries_again() {
     let key = failed.out.strip_prefix("1 ").unwrap();
     assert_eq!((done.out.strip_prefix("2 "), &again.out), (Some(key), &done.out));
     assert_ne!(run("another mail", 0).out, failed.out);
-    assert_eq!((run("slow mail", 124).code, run("slow mail", 0).code), (124, 16), "a timeout is an unknown outcome");
+    assert_eq!(
+        (run("slow mail", 124).code, run("slow mail", 0).code),
+        (124, 16),
+        "a timeout is an unknown outcome"
+    );
 }
 
 #[test]
@@ -92,23 +106,32 @@ fn reconcile_finds_the_scope_of_a_key_but_never_guesses() {
     for (key, scope) in [("single", "shop ann"), ("shared", "shop ann"), ("shared", "shop bob")] {
         once(&server, key, &["--scope", scope], "kill -9 $$");
     }
-    let decide =
-        |key, flags: &[&str]| tenure(&server.address, &[&["once", "reconcile", key, "complete"], flags].concat());
+    let decide = |key, flags: &[&str]| {
+        tenure(&server.address, &[&["once", "reconcile", key, "complete"], flags].concat())
+    };
     let wrong = decide("single", &["--scope", "shop"]);
     assert!(wrong.code == 19 && wrong.err.contains("--scope 'shop ann'"), "{wrong:?}");
     assert_eq!(decide("single", &[]).out, "decided in the scope 'shop ann'\n");
     assert_eq!(decide("shared", &["--scope", "shop ann"]).code, 0);
     let unsure = decide("shared", &[]);
-    assert!(unsure.code == 64 && unsure.err.contains("--scope 'shop bob'   needs-reconcile"), "{unsure:?}");
+    assert!(
+        unsure.code == 64 && unsure.err.contains("--scope 'shop bob'   needs-reconcile"),
+        "{unsure:?}"
+    );
     assert_eq!(decide("absent", &[]).code, 19);
 }
 
 #[test]
 fn with_on_unknown_skip_the_work_of_a_dead_run_counts_as_done() {
     let server = Server::start(&[]);
-    let [failed, repeated] = [(); 2].map(|()| once(&server, "mail", &["--on-unknown", "skip"], "kill -9 $$"));
+    let [failed, repeated] =
+        [(); 2].map(|()| once(&server, "mail", &["--on-unknown", "skip"], "kill -9 $$"));
     assert_eq!([failed.code, repeated.code], [137, 16], "a reported failure needs a decision");
-    post(&server, "begin", &json!({"key": "report", "on_unknown": "SKIP", "note": "me", "attempt_ttl_ms": 1_000}));
+    post(
+        &server,
+        "begin",
+        &json!({"key": "report", "on_unknown": "SKIP", "note": "me", "attempt_ttl_ms": 1_000}),
+    );
     let later = once(&server, "report", &["--any-command", "--wait", "1h"], "echo again");
     assert_eq!((later.code, &*later.out), (0, ""));
     assert!(later.err.contains("may already be done: it was started by `me` "), "{later:?}");
@@ -126,7 +149,8 @@ fn the_fields_of_a_key_may_be_in_any_order() {
     let other = once(&server, "user=2,type=mail", &[], "echo $TENURE_KEY");
     assert_ne!(other.out, first.out);
     let listed = json(&server.address, &["once", "list", "type=mail"])["records"].clone();
-    let keys: Vec<_> = listed.as_array().unwrap().iter().map(|record| record["key"].as_str().unwrap()).collect();
+    let keys: Vec<_> =
+        listed.as_array().unwrap().iter().map(|record| record["key"].as_str().unwrap()).collect();
     assert_eq!(keys, ["type=mail,user=1", "type=mail,user=2"]);
 }
 
@@ -135,9 +159,14 @@ fn the_fields_of_a_key_may_be_in_any_order() {
 #[test]
 fn a_field_without_a_value_is_refused() {
     let server = Server::start(&[]);
-    for args in [&["once", "type=mail,user=", "true"][..], &["once", "user=", "true"], &["once", "user="]] {
+    for args in
+        [&["once", "type=mail,user=", "true"][..], &["once", "user=", "true"], &["once", "user="]]
+    {
         let refused = tenure(&server.address, args);
-        assert!(refused.code == 64 && refused.err.contains("`user` of the key has no value"), "{args:?}: {refused:?}");
+        assert!(
+            refused.code == 64 && refused.err.contains("`user` of the key has no value"),
+            "{args:?}: {refused:?}"
+        );
     }
     assert_eq!(tenure(&server.address, &["once", "", "true"]).code, 64);
     assert_eq!(tenure(&server.address, &["once"]).code, 64);
@@ -146,7 +175,9 @@ fn a_field_without_a_value_is_refused() {
 #[test]
 fn a_key_can_be_marked_as_done() {
     let server = Server::start(&[]);
-    let mark = |flags: &[&str]| tenure(&server.address, &[&["once", "moved=db1", "--mark-done"], flags].concat());
+    let mark = |flags: &[&str]| {
+        tenure(&server.address, &[&["once", "moved=db1", "--mark-done"], flags].concat())
+    };
     let first = mark(&["--by", "me"]);
     assert_eq!((first.code, &*first.out, &*first.err), (0, "", ""));
     let again = mark(&[]);
@@ -170,9 +201,14 @@ fn without_a_command_the_record_is_printed_and_nothing_is_stored() {
     assert_eq!(once(&server, "order-99", &[], "echo charged").out, "charged\n");
     let printed = ok(at, &["once", "order-99"]);
     assert!(printed.contains("completed") && printed.contains("charged"), "{printed}");
-    for flags in [&["--quiet"][..], &["--wait", "1h"], &["--retention", "forever"], &["--mark-done", "true"]] {
+    for flags in
+        [&["--quiet"][..], &["--wait", "1h"], &["--retention", "forever"], &["--mark-done", "true"]]
+    {
         let refused = tenure(at, &[&["once", "order-99"], flags].concat());
-        assert!(refused.code == 64 && refused.err.contains("--mark-done"), "{flags:?}: {refused:?}");
+        assert!(
+            refused.code == 64 && refused.err.contains("--mark-done"),
+            "{flags:?}: {refused:?}"
+        );
     }
 }
 
@@ -216,7 +252,11 @@ fn a_result_that_a_program_stored_is_replayed() {
     let server = Server::start(&[]);
     let typed = |kind: &str| json!([{ "name": "Content-Type", "value": kind }]);
     for (key, result, output) in [
-        ("value", json!({ "headers": typed("application/json"), "body": r#"{"id":7}"# }), "{\"id\":7}\n"),
+        (
+            "value",
+            json!({ "headers": typed("application/json"), "body": r#"{"id":7}"# }),
+            "{\"id\":7}\n",
+        ),
         ("nothing", json!({ "headers": typed("application/json") }), ""),
         ("bytes", json!({ "headers": typed("application/octet-stream"), "body": "a\0b" }), "a\0b"),
     ] {
@@ -225,8 +265,10 @@ fn a_result_that_a_program_stored_is_replayed() {
         assert_eq!((replayed.code, &*replayed.out), (0, output), "{key}");
     }
     // Record a permanent failure that has no exit status.
-    let attempt = post(&server, "begin", &json!({ "key": "failure" })).1["granted"]["attempt"].take();
-    let (status, problem) = post(&server, "fail", &json!({ "key": "failure", "attempt": attempt, "final": {} }));
+    let attempt =
+        post(&server, "begin", &json!({ "key": "failure" })).1["granted"]["attempt"].take();
+    let (status, problem) =
+        post(&server, "fail", &json!({ "key": "failure", "attempt": attempt, "final": {} }));
     assert_eq!(status, 200, "{problem}");
     let failed = once(&server, "failure", &[], "true");
     assert!(failed.code == 1 && failed.err.contains("it failed"), "{failed:?}");
@@ -240,7 +282,10 @@ fn a_list_reports_omitted_scopes() {
     ok(at, &["once", "order-2", "--mark-done", "--scope", "shop"]);
     let list = |flags: &[&str]| tenure(at, &[&["once", "list", "-o", "name"], flags].concat());
     assert_eq!(list(&[]).out, "order-1\norder-2\n");
-    assert_eq!((&*list(&["--scope", ""]).out, &*list(&["--scope", "shop"]).out), ("order-1\n", "order-2\n"));
+    assert_eq!(
+        (&*list(&["--scope", ""]).out, &*list(&["--scope", "shop"]).out),
+        ("order-1\n", "order-2\n")
+    );
     let by_prefix = list(&["order"]);
     assert!(by_prefix.out == "order-1\n" && by_prefix.err.contains("--scope"), "{by_prefix:?}");
 }
@@ -252,7 +297,10 @@ fn records_are_printed_and_deleted() {
     let run = || once(&server, "order-1", &["--scope", "shop"], "echo $TENURE_KEY");
     let first = run();
     let record = json(at, &["once", "get", "order-1", "--scope", "shop"])["record"].clone();
-    assert_eq!((&record["state"], &record["result"]["body"]), (&"completed".into(), &first.out.as_str().into()));
+    assert_eq!(
+        (&record["state"], &record["result"]["body"]),
+        (&"completed".into(), &first.out.as_str().into())
+    );
     assert_eq!(tenure(at, &["once", "get", "order-1", "--scope", ""]).code, 19, "another scope");
     assert_eq!(json(at, &["once", "get", "order-1"])["record"]["scope"], "shop");
     assert!(ok(at, &["once", "list", "--state", "completed"]).contains("order-1"));
@@ -280,17 +328,29 @@ fn running(server: &Server, words: &[&str]) -> Process {
 fn work_whose_outcome_is_unknown_is_not_repeated() {
     let server = Server::start(&[]);
     let at = &server.address;
-    let again = |key: &str, flags: &[&str]| once(&server, key, &[&["--any-command"], flags].concat(), "echo again");
+    let again = |key: &str, flags: &[&str]| {
+        once(&server, key, &[&["--any-command"], flags].concat(), "echo again")
+    };
     let _lives = running(&server, &["busy", "--ttl", "1h"]);
     let busy = again("busy", &[]);
     assert!(busy.code == 14 && busy.err.contains("--wait"), "{busy:?}");
     // The command is killed together with its supervisor, as if the machine had failed.
     drop(running(&server, &["pay", "--ttl", "1s"]));
     let refused = again("pay", &["--wait", "1h"]);
-    assert!(refused.code == 16 && refused.err.contains("tenure once reconcile pay release"), "{refused:?}");
+    assert!(
+        refused.code == 16 && refused.err.contains("tenure once reconcile pay release"),
+        "{refused:?}"
+    );
     assert_eq!(again("pay", &["--on-unknown", "retry"]).code, 16, "the first run did not allow it");
-    assert_eq!(json(at, &["once", "list", "--state", "needs-reconcile"])["records"][0]["key"], "pay");
-    assert_eq!(tenure(at, &["once", "reconcile", "pay", "release", "--token", "1"]).code, 12, "another attempt");
+    assert_eq!(
+        json(at, &["once", "list", "--state", "needs-reconcile"])["records"][0]["key"],
+        "pay"
+    );
+    assert_eq!(
+        tenure(at, &["once", "reconcile", "pay", "release", "--token", "1"]).code,
+        12,
+        "another attempt"
+    );
     ok(at, &["once", "reconcile", "pay", "release"]);
     assert_eq!(again("pay", &[]).out, "again\n");
     assert_eq!(tenure(at, &["once", "reconcile", "pay", "release"]).code, 10, "it has a result");
@@ -316,14 +376,16 @@ fn the_commands_that_decide_work_as_they_are_printed() {
     let at = &server.address;
     ok(at, &["namespace", "create", "team"]);
     let record = ["it's 1", "--scope", "the shop"];
-    let run = [&["--namespace", "team", "once"], &record[..], &["--", "sh", "-c", "kill -9 $$"]].concat();
+    let run =
+        [&["--namespace", "team", "once"], &record[..], &["--", "sh", "-c", "kill -9 $$"]].concat();
     let died = tenure(at, &run);
     assert_eq!(died.code, 137, "{died:?}");
     let line = died.err.lines().find_map(|line| line.split_once("   it was: ")).unwrap().0;
     let words = line.trim_start().strip_prefix("tenure ").unwrap();
     let mut pasted = Command::new("sh");
     pasted.args(["-c", &format!("{TENURE} {words}")]);
-    let done = isolated(&mut pasted).env("TENURE_ENDPOINTS", at).envs([COMMAND_TIMEOUT]).status().unwrap();
+    let done =
+        isolated(&mut pasted).env("TENURE_ENDPOINTS", at).envs([COMMAND_TIMEOUT]).status().unwrap();
     assert!(done.success(), "{line}");
     let printed = json(at, &[&["--namespace", "team", "once", "get"], &record[..]].concat());
     assert_eq!(printed["record"]["state"], "completed", "{printed}");
@@ -337,18 +399,35 @@ fn a_caller_that_hangs_up_while_it_waits_is_granted_nothing() {
     let waiters = || metric(&server.address, "tenure_waiters ") as u64;
     let mut gone = std::net::TcpStream::connect(&server.address).unwrap();
     let body = r#"{"key":"k","wait_ms":"600000"}"#;
-    write!(gone, "POST /v1/idempotency:begin HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len())
-        .unwrap();
+    write!(
+        gone,
+        "POST /v1/idempotency:begin HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    )
+    .unwrap();
     // The second caller is a process that is killed while it waits.
-    let killed =
-        Process::start(tenure_at(&server.address).args(["once", "k", "--any-command", "--wait", "1h", "true"]));
+    let killed = Process::start(tenure_at(&server.address).args([
+        "once",
+        "k",
+        "--any-command",
+        "--wait",
+        "1h",
+        "true",
+    ]));
     wait_for("two waiters", || waiters() == 2);
     drop((gone, killed));
     wait_for("the end of their waits", || waiters() == 0);
-    let (status, _) =
-        post(&server, "fail", &json!({ "key": "k", "attempt": begun["granted"]["attempt"], "nothing_ran": true }));
+    let (status, _) = post(
+        &server,
+        "fail",
+        &json!({ "key": "k", "attempt": begun["granted"]["attempt"], "nothing_ran": true }),
+    );
     assert_eq!(status, 200);
-    assert_eq!(tenure(&server.address, &["once", "get", "k"]).code, 19, "no one got the next attempt");
+    assert_eq!(
+        tenure(&server.address, &["once", "get", "k"]).code,
+        19,
+        "no one got the next attempt"
+    );
 }
 
 // ---- Over HTTP ----
@@ -356,9 +435,13 @@ fn a_caller_that_hangs_up_while_it_waits_is_granted_nothing() {
 #[test]
 fn bad_input_over_http_is_refused() {
     let server = Server::start(&[]);
-    let (status, granted) = post(&server, "begin", &json!({"scope": "s", "key": "a/b", "attempt_ttl_ms": 3_600_000}));
+    let (status, granted) =
+        post(&server, "begin", &json!({"scope": "s", "key": "a/b", "attempt_ttl_ms": 3_600_000}));
     assert_eq!((status, &granted["granted"]["attempt_no"]), (200, &json!(1)), "{granted}");
-    assert!(granted["warning"].as_str().is_some_and(|warning| !warning.is_empty()), "the key is easy to guess");
+    assert!(
+        granted["warning"].as_str().is_some_and(|warning| !warning.is_empty()),
+        "the key is easy to guess"
+    );
     let attempt = granted["granted"]["attempt"].clone();
     let of = |mut body: Value| {
         body["scope"] = json!("s");
@@ -396,8 +479,12 @@ fn bad_input_over_http_is_refused() {
         let (status, problem) = post(&server, verb, &body);
         assert_eq!(status, expected, "{verb} {body}: {problem}");
     }
-    let record: Value = serde_json::from_str(&server.get("/v1/idempotency/a/b?scope=s").body).unwrap();
-    assert_eq!((&record["record"]["state"], &record["record"]["attempt"]), (&json!("running"), &attempt));
+    let record: Value =
+        serde_json::from_str(&server.get("/v1/idempotency/a/b?scope=s").body).unwrap();
+    assert_eq!(
+        (&record["record"]["state"], &record["record"]["attempt"]),
+        (&json!("running"), &attempt)
+    );
     assert_eq!(server.get("/v1/idempotency/k").status, 404, "nothing was stored");
     // A result that is too large is not stored, but the work does not run again.
     let large = of(json!({"result": {"status": 200, "body": "x".repeat(300_000)}}));
@@ -444,7 +531,10 @@ async fn the_library_runs_work_once() {
     let stored = large.clone();
     let plain = client.idempotent("orders");
     plain.run("large", |_| async { Ok::<_, Failure>(stored) }).await.unwrap();
-    let again = plain.run("large", |_| async { Err(Failure::Retryable("it runs again".into())) }).await.unwrap();
+    let again = plain
+        .run("large", |_| async { Err(Failure::Retryable("it runs again".into())) })
+        .await
+        .unwrap();
     assert!(again.replayed && again.result == large);
 }
 
@@ -454,7 +544,10 @@ async fn a_retryable_failure_frees_the_key_and_heartbeats_keep_a_long_attempt() 
     let client = connect(&server);
     let short = client.idempotent("orders").attempt_ttl(SHORT_LEASE);
     let failed = short.run("long", |_| async { Err(Failure::Retryable("no paper".into())) }).await;
-    assert!(matches!(&failed, Err(RunError::Work(error)) if error.to_string() == "no paper"), "{failed:?}");
+    assert!(
+        matches!(&failed, Err(RunError::Work(error)) if error.to_string() == "no paper"),
+        "{failed:?}"
+    );
     let long = short.run("long", async |attempt: Attempt| {
         outlives_its_lease(&short, "long").await;
         Ok(StoredResult::new(attempt.number().to_string()))
@@ -468,14 +561,23 @@ async fn an_attempt_with_an_unknown_outcome_is_replaced_only_if_both_callers_all
     let client = connect(&server);
     let asks = client.idempotent("orders");
     let repeats = asks.clone().on_unknown(OnUnknown::Retry);
-    let BeginOutcome::Granted(old) = repeats.begin("left").await.unwrap() else { panic!("the key is new") };
+    let BeginOutcome::Granted(old) = repeats.begin("left").await.unwrap() else {
+        panic!("the key is new")
+    };
     assert!(old.deadline().is_some() && old.check().is_ok());
     old.abandon("timed out").await.unwrap();
-    let BeginOutcome::Granted(new) = repeats.begin("left").await.unwrap() else { panic!("both allow it") };
+    let BeginOutcome::Granted(new) = repeats.begin("left").await.unwrap() else {
+        panic!("both allow it")
+    };
     assert!(new.token() > old.token() && new.number() == 2);
-    assert_eq!(old.complete(&StoredResult::default()).await.unwrap_err().code(), Some(Code::Fenced));
+    assert_eq!(
+        old.complete(&StoredResult::default()).await.unwrap_err().code(),
+        Some(Code::Fenced)
+    );
 
-    let BeginOutcome::Granted(sent) = asks.begin("sent").await.unwrap() else { panic!("the key is new") };
+    let BeginOutcome::Granted(sent) = asks.begin("sent").await.unwrap() else {
+        panic!("the key is new")
+    };
     assert!(sent.deadline().is_none(), "no other attempt follows automatically");
     sent.abandon("timed out").await.unwrap();
     assert_eq!(repeats.begin("sent").await.unwrap_err().code(), Some(Code::NeedsReconcile));

@@ -24,7 +24,9 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(3);
 
 fn crc32c(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(!0, |crc: u32, byte| {
-        (0..8).fold(crc ^ u32::from(*byte), |crc, _| crc >> 1 ^ if crc & 1 == 1 { 0x82f6_3b78 } else { 0 })
+        (0..8).fold(crc ^ u32::from(*byte), |crc, _| {
+            crc >> 1 ^ if crc & 1 == 1 { 0x82f6_3b78 } else { 0 }
+        })
     })
 }
 
@@ -84,7 +86,12 @@ fn no_message_ends_a_member() {
     let (mut members, _) = stable_three(&[]);
     let list: Value = serde_json::from_str(&members[0].server.get("/v1/members").body).unwrap();
     let ids = ["n0", "n1", "n2"].map(|name| {
-        let member = list["members"].as_array().unwrap().iter().find(|member| member["name"] == name).unwrap();
+        let member = list["members"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|member| member["name"] == name)
+            .unwrap();
         MemberId(number_of(&member["id"]))
     });
     let (cluster, term) = (number_of(&list["cluster_id"]), number_of(&list["raft_term"]));
@@ -108,7 +115,9 @@ fn no_message_ends_a_member() {
     for member in &members {
         let (mut stream, kind, body) = send_hello(member, &stranger, &[]);
         assert_eq!(kind, REFUSED);
-        assert!(PeerRefusal::decode(&body).unwrap().reason.contains("is not a member of this cluster"));
+        assert!(
+            PeerRefusal::decode(&body).unwrap().reason.contains("is not a member of this cluster")
+        );
         // The member has closed the connection or is about to, so the write may fail.
         let _ = stream.write_all(&frame(REFUSED, &refusal.encode()));
     }
@@ -150,7 +159,9 @@ fn no_message_ends_a_member() {
     wait_for("the metric", || {
         let metrics = members[0].server.get("/metrics").body;
         // After an election, forged messages of the old term are ignored and not counted.
-        let total = metrics.lines().find_map(|line| line.strip_prefix("tenure_peer_messages_impossible_total "));
+        let total = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("tenure_peer_messages_impossible_total "));
         total.is_some_and(|total| (2..=5).contains(&total.parse::<u64>().unwrap()))
     });
 }
@@ -166,7 +177,9 @@ fn hold(peer: &str, count: usize, on: &Weak<()>) {
     while on.strong_count() > 0 {
         for slot in &mut held {
             let is_open = slot.as_mut().is_some_and(|stream| {
-                stream.read(&mut [0; 1]).is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
+                stream
+                    .read(&mut [0; 1])
+                    .is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
             });
             if !is_open {
                 *slot = connect();

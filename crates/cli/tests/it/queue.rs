@@ -23,13 +23,19 @@ fn jobs_from_a_shell() {
     let id = ok(at, &["queue", "put", "mail", "hello", "--key", "k", "--header", "a=b"]);
     let id = id.trim();
     assert_eq!(tenure(at, &["queue", "put", "mail", "other", "--key", "k"]).code, 15);
-    assert_eq!(ok(at, &["queue", "put", "mail", "hello", "--key", "k"]), format!("{id} duplicate\n"));
+    assert_eq!(
+        ok(at, &["queue", "put", "mail", "hello", "--key", "k"]),
+        format!("{id} duplicate\n")
+    );
     assert_eq!(tenure(at, &["queue", "put", "mail", "hello", "--key", "k", "--unique"]).code, 10);
     let job = &receive(at, "mail", 1)[0];
     assert_eq!((job["id"].as_str(), job["payload"].as_str()), (Some(id), Some("hello")));
     assert_eq!(job["headers"]["a"].as_str(), Some("b"));
     // A stale receipt is refused, and the error names the newest one.
-    let stale = tenure(at, &["call", "queues:ack", &json!({ "receipts": [{ "id": id, "token": "1" }] }).to_string()]);
+    let stale = tenure(
+        at,
+        &["call", "queues:ack", &json!({ "receipts": [{ "id": id, "token": "1" }] }).to_string()],
+    );
     assert_eq!(stale.code, 12);
     assert!(stale.err.contains("the job is leased, its newest delivery is"), "{}", stale.err);
     let failed = json!({ "id": id, "token": job["token"], "reason": "no route", "dead": true });
@@ -39,13 +45,19 @@ fn jobs_from_a_shell() {
     assert_eq!(ok(at, &["queue", "redrive", "mail"]), "redriven 1, skipped 0\n");
     assert_eq!(receive(at, "mail", 1)[0]["id"].as_str(), Some(id));
     let put_at = |time: &str| tenure(at, &["queue", "put", "later", "x", "--at", time]).code;
-    assert_eq!([put_at("2026-01-01T09:00+01:00"), put_at("2199-01-01T09:00Z"), put_at("09:00")], [0, 64, 64]);
+    assert_eq!(
+        [put_at("2026-01-01T09:00+01:00"), put_at("2199-01-01T09:00Z"), put_at("09:00")],
+        [0, 64, 64]
+    );
     assert_eq!(receive(at, "later", 1)[0]["payload"], "x", "that moment has passed");
     ok(at, &["queue", "configure", "mail", "--pause", "--max-attempts", "3"]);
     ok(at, &["queue", "put", "mail", "later"]);
     assert_eq!(receive(at, "mail", 1), json!([]));
     let queue = &json(at, &["queue", "list", "mail"])["queues"][0];
-    assert_eq!((queue["ready"].as_str(), queue["settings"]["max_attempts"].as_u64()), (Some("1"), Some(3)));
+    assert_eq!(
+        (queue["ready"].as_str(), queue["settings"]["max_attempts"].as_u64()),
+        (Some("1"), Some(3))
+    );
     assert_eq!(tenure(at, &["queue", "jobs", "nothing"]).code, 19);
     assert!(ok(at, &["queue", "list"]).contains("mail"));
 }
@@ -139,13 +151,15 @@ fn a_worker_runs_a_command_for_each_job_and_stops_in_order() {
     assert_eq!(worker.wait(), Some(0));
     wait_for("no receiver", || receivers(&server) == 0);
     assert_eq!(receivers_of(&server, "canary"), 1, "the waits end with their worker");
-    let mut lines: Vec<String> = std::fs::read_to_string(&out).unwrap().lines().map(str::to_owned).collect();
+    let mut lines: Vec<String> =
+        std::fs::read_to_string(&out).unwrap().lines().map(str::to_owned).collect();
     lines.sort();
     assert_eq!(lines, ["one 1", "two 1"]);
     let dead = json(at, &["queue", "jobs", "q", "--state", "dead"])["jobs"].clone();
     assert_eq!(dead[0]["attempt"].as_u64(), Some(2));
     assert!(dead[0]["attempts"][1]["error"].as_str().unwrap().contains("broken"), "{dead}");
-    let report = format!("job {} (attempt 2 of 2) failed: exit status: 3", dead[0]["id"].as_str().unwrap());
+    let report =
+        format!("job {} (attempt 2 of 2) failed: exit status: 3", dead[0]["id"].as_str().unwrap());
     assert!(worker.stderr().contains(&report), "{}", worker.stderr());
 }
 
@@ -186,7 +200,9 @@ fn a_command_that_cannot_be_started_costs_no_job_an_attempt() {
     }
     let text = server.directory.path().join("text");
     std::fs::write(&text, "text").unwrap();
-    for (program, code) in [("no-such-program", 127), ("/no/such/program", 127), (text.to_str().unwrap(), 126)] {
+    for (program, code) in
+        [("no-such-program", 127), ("/no/such/program", 127), (text.to_str().unwrap(), 126)]
+    {
         let mut ended = worker(at, &["--", program]);
         assert_eq!(ended.wait(), Some(code));
         assert!(ended.stderr().contains(program));
@@ -238,7 +254,8 @@ fn a_job_that_cannot_be_passed_to_a_command_is_refused() {
 fn a_signal_lets_jobs_finish_and_a_second_one_interrupts_them() {
     let server = Server::start(&[]);
     let at = &server.address;
-    let (began, ended) = (server.directory.path().join("began"), server.directory.path().join("ended"));
+    let (began, ended) =
+        (server.directory.path().join("began"), server.directory.path().join("ended"));
     let go = server.directory.path().join("go");
     let script = format!(
         "echo x >> {}; until [ -e {} ]; do sleep 0.05; done; echo x >> {}",
@@ -255,7 +272,11 @@ fn a_signal_lets_jobs_finish_and_a_second_one_interrupts_them() {
     first.await_stderr("finishing the running jobs");
     std::fs::write(&go, "").unwrap();
     assert_eq!(first.wait(), Some(0));
-    assert_eq!((lines(&ended), count(at, "done"), count(at, "ready")), (1, 1, 1), "one is finished, no other begun");
+    assert_eq!(
+        (lines(&ended), count(at, "done"), count(at, "ready")),
+        (1, 1, 1),
+        "one is finished, no other begun"
+    );
     std::fs::remove_file(&go).unwrap();
     let mut second = worker(at, &work);
     wait_for("the command", || lines(&began) == 2);
@@ -266,7 +287,11 @@ fn a_signal_lets_jobs_finish_and_a_second_one_interrupts_them() {
     assert_eq!(second.wait(), Some(0));
     let response = server.post("/v1/queues:receive", r#"{"queues":["q"],"wait_ms":20000}"#);
     let job = &serde_json::from_str::<Value>(&response.body).unwrap()["jobs"][0];
-    assert_eq!((job["attempt"].as_u64(), lines(&ended)), (Some(2), 1), "the interrupted attempt counts: {job}");
+    assert_eq!(
+        (job["attempt"].as_u64(), lines(&ended)),
+        (Some(2), 1),
+        "the interrupted attempt counts: {job}"
+    );
 }
 
 #[test]
@@ -274,7 +299,8 @@ fn a_signal_lets_jobs_finish_and_a_second_one_interrupts_them() {
 fn an_outage_stops_a_script_unless_it_is_inside_a_once() {
     let mut server = Server::start(&[]);
     let at = &server.address.clone();
-    let [began, go, ended] = ["began", "go", "ended"].map(|name| server.directory.path().join(name));
+    let [began, go, ended] =
+        ["began", "go", "ended"].map(|name| server.directory.path().join(name));
     let script = format!(
         "echo x >> {}; until [ -e {} ]; do sleep 0.05; done; echo x >> {}",
         began.display(),
@@ -283,8 +309,10 @@ fn an_outage_stops_a_script_unless_it_is_inside_a_once() {
     );
 
     ok(at, &["queue", "put", "q", "one"]);
-    let _protected =
-        worker(at, &["--visibility=9s", env!("CARGO_BIN_EXE_tenure"), "once", "order-1", "sh", "-c", &script]);
+    let _protected = worker(
+        at,
+        &["--visibility=9s", env!("CARGO_BIN_EXE_tenure"), "once", "order-1", "sh", "-c", &script],
+    );
     wait_for("the first command", || lines(&began) == 1);
     // This lease ends last, so its end shows that the other has run out too.
     ok(at, &["queue", "put", "q", "two"]);
@@ -304,7 +332,9 @@ fn an_outage_stops_a_script_unless_it_is_inside_a_once() {
 #[test]
 fn a_signal_ends_the_wait_of_a_command_inside_begun_work() {
     let mut command = tenure_at("127.0.0.1:1");
-    command.args(["once", "order-1", "true"]).envs([("TENURE_JOB", "1-0"), ("TENURE_COMMAND_TIMEOUT", "300ms")]);
+    command
+        .args(["once", "order-1", "true"])
+        .envs([("TENURE_JOB", "1-0"), ("TENURE_COMMAND_TIMEOUT", "300ms")]);
     let mut waiting = Process::start(&mut command);
 
     // This warning comes after a second, so the command has outlasted its timeout.
@@ -320,7 +350,10 @@ fn a_job_that_runs_too_long_is_stopped_and_has_failed() {
     ok(at, &["queue", "configure", "q", "--max-attempts", "1"]);
     ok(at, &["queue", "put", "q", "long"]);
     // The timeout must leave the command enough time to print its line.
-    let mut works = worker(at, &["--timeout", SHORT_TTL, "--", "sh", "-c", "echo still here >&2; exec sleep 600"]);
+    let mut works = worker(
+        at,
+        &["--timeout", SHORT_TTL, "--", "sh", "-c", "echo still here >&2; exec sleep 600"],
+    );
     wait_for("its end", || count(at, "dead") == 1);
     let dead = &json(at, &["queue", "jobs", "q", "--state", "dead"])["jobs"][0];
     let reason = dead["attempts"][0]["error"].as_str().unwrap();
@@ -340,7 +373,11 @@ fn a_stopped_command_that_exits_with_0_is_neither_done_nor_repeated() {
     works.signal(Signal::HUP);
     works.wait();
     let dead = &json(at, &["queue", "jobs", "q", "--state", "dead"])["jobs"][0];
-    assert_eq!((&dead["attempt"], &dead["attempts"][0]["how"]), (&1.into(), &"unconfirmed".into()), "{dead}");
+    assert_eq!(
+        (&dead["attempt"], &dead["attempts"][0]["how"]),
+        (&1.into(), &"unconfirmed".into()),
+        "{dead}"
+    );
 }
 
 /// The worker is frozen while its command succeeds, and wakes up after the job has become dead.
@@ -353,7 +390,9 @@ fn a_command_that_succeeded_is_acknowledged_even_late() {
     // sits between them.
     let script = "read -r _ _ _ worker _ < /proc/$PPID/stat; kill -STOP $worker; echo $$";
     let works = worker(at, &["--visibility", SHORT_TTL, "--", "sh", "-c", script]);
-    wait_for("the end of the command", || works.stdout().strip_suffix('\n').is_some_and(|pid| !is_alive(pid)));
+    wait_for("the end of the command", || {
+        works.stdout().strip_suffix('\n').is_some_and(|pid| !is_alive(pid))
+    });
     wait_for("the end of the delivery", || count(at, "dead") == 1);
     works.signal(Signal::CONT);
     wait_for("the ack", || count(at, "done") == 1);
@@ -364,7 +403,11 @@ fn a_killed_worker_takes_its_command_with_it_and_a_killed_server_no_result() {
     let mut server = Server::start(&[]);
     let at = server.address.clone();
     let (began, go) = (server.directory.path().join("began"), server.directory.path().join("go"));
-    let script = format!("echo $$ >> {}; until [ -e {} ]; do sleep 0.05; done", began.display(), go.display());
+    let script = format!(
+        "echo $$ >> {}; until [ -e {} ]; do sleep 0.05; done",
+        began.display(),
+        go.display()
+    );
     ok(&at, &["queue", "configure", "q", "--backoff", "0", "--max-attempts", "100"]);
     ok(&at, &["queue", "put", "q", "one"]);
     // On a busy machine the worker may lose the job and run it again, so the runs are counted
@@ -372,7 +415,9 @@ fn a_killed_worker_takes_its_command_with_it_and_a_killed_server_no_result() {
     let first = worker(&at, &["--visibility", "3s", "--", "sh", "-c", &script]);
     wait_for("the command", || lines(&began) > 0);
     drop(first);
-    wait_for("the end of the command", || !std::fs::read_to_string(&began).unwrap().lines().any(is_alive));
+    wait_for("the end of the command", || {
+        !std::fs::read_to_string(&began).unwrap().lines().any(is_alive)
+    });
     let runs = lines(&began);
     let words = ["queue", "work", "q", "--visibility", SHORT_TTL, "--", "sh", "-c", &script];
     let mut second = Process::start(tenure_at(&at).args(words).envs([DEFAULT_TIMEOUT]));
@@ -415,7 +460,8 @@ fn jobs_over_http() {
     );
     assert_eq!(status, 200, "{put}");
     let (first, second) = (put["jobs"][0]["id"].clone(), put["jobs"][1]["id"].clone());
-    let (_, got) = post(&server, "receive", r#"{"queues":["a/b"],"max":10,"visibility_ms":3600000}"#);
+    let (_, got) =
+        post(&server, "receive", r#"{"queues":["a/b"],"max":10,"visibility_ms":3600000}"#);
     assert_eq!(
         (&got["jobs"][0]["id"], got["jobs"].as_array().unwrap().len()),
         (&first, 1),
@@ -425,7 +471,8 @@ fn jobs_over_http() {
     // The state survives a restart.
     server.stop();
     server.start_again(&[]);
-    let (status, stale) = post(&server, "ack", &format!(r#"{{"receipts":[{{"id":{first},"token":"7777"}}]}}"#));
+    let (status, stale) =
+        post(&server, "ack", &format!(r#"{{"receipts":[{{"id":{first},"token":"7777"}}]}}"#));
     assert_eq!((status, stale["code"].as_str()), (412, Some("FENCED")), "{stale}");
     assert_eq!(stale["facts"]["state"].as_str(), Some("leased"), "{stale}");
     let ack = format!(
@@ -451,7 +498,10 @@ fn jobs_over_http() {
         ("enqueue", r#"{"queue":"q","jobs":[{"payload":"x","priority":8}]}"#),
         ("enqueue", r#"{"queue":"q","jobs":[{"payload":"x","colour":1}]}"#),
         ("enqueue", r#"{"queue":"q","jobs":[{"payload":"x","payload_bytes":"eA=="}]}"#),
-        ("enqueue", r#"{"queue":"q","jobs":[{"payload":"x","delay_ms":"1","run_at_unix_ms":"1"}]}"#),
+        (
+            "enqueue",
+            r#"{"queue":"q","jobs":[{"payload":"x","delay_ms":"1","run_at_unix_ms":"1"}]}"#,
+        ),
         ("receive", r#"{"queues":[]}"#),
         ("receive", r#"{"queues":["q"],"max":101}"#),
         ("receive", r#"{"queues":["q"],"wait_ms":"20001"}"#),
@@ -463,7 +513,11 @@ fn jobs_over_http() {
         ("configure", r#"{"queue":"q","settings":{"visibility_ms":"1"}}"#),
     ] {
         let (status, body) = post(&server, verb, wrong);
-        assert_eq!((status, body["code"].as_str()), (400, Some("INVALID")), "{verb} {wrong}: {body}");
+        assert_eq!(
+            (status, body["code"].as_str()),
+            (400, Some("INVALID")),
+            "{verb} {wrong}: {body}"
+        );
     }
     assert_eq!(server.get("/v1/queues/q").status, 404, "nothing of that was done");
     let large = format!(r#"{{"queue":"q","jobs":[{{"payload":"{}"}}]}}"#, "x".repeat(262_145));
@@ -480,7 +534,10 @@ async fn counts(client: &Client) -> v1::Queue {
 
 async fn set_up(client: &Client, settings: v1::QueueSettings) {
     let (queue, settings) = ("q".to_owned(), Some(settings));
-    client.change(v1::QueueConfigureRequest { queue, settings, ..Default::default() }).await.unwrap();
+    client
+        .change(v1::QueueConfigureRequest { queue, settings, ..Default::default() })
+        .await
+        .unwrap();
 }
 
 /// A queue with too many waiting receivers refuses a receive, together with the ack that it
@@ -493,13 +550,20 @@ async fn an_ack_goes_alone_while_its_worker_may_not_receive() {
     let (member, refused) = (server.in_process(), Arc::new(Notify::new()));
     let refusing = refused.clone();
     let options = ClientOptions::default().timeout(LIMIT).in_process(move |path, body| {
-        if path != "/tenure.v1.Queues/Ack" || v1::AckRequest::decode(body.clone()).unwrap().receive.is_none() {
+        if path != "/tenure.v1.Queues/Ack"
+            || v1::AckRequest::decode(body.clone()).unwrap().receive.is_none()
+        {
             return member(path, body);
         }
         refusing.notify_one();
         let outcome = v1::Outcome::NotApplied.into();
-        let error =
-            v1::Error { code: "QUOTA".into(), retryable: true, retry_after_ms: 5_000, outcome, ..Default::default() };
+        let error = v1::Error {
+            code: "QUOTA".into(),
+            retryable: true,
+            retry_after_ms: 5_000,
+            outcome,
+            ..Default::default()
+        };
         Box::pin(async { Err(error) })
     });
     let client = Client::with_options([server.address().to_string()], options).unwrap();
@@ -510,7 +574,10 @@ async fn an_ack_goes_alone_while_its_worker_may_not_receive() {
         refused.notified().await;
         until("the job is done", async || counts(&client).await.done > 0).await;
     });
-    assert_eq!(within_limit(working).await.unwrap(), WorkStats { acked: 1, ..WorkStats::default() });
+    assert_eq!(
+        within_limit(working).await.unwrap(),
+        WorkStats { acked: 1, ..WorkStats::default() }
+    );
     server.stop().await;
 }
 
@@ -545,7 +612,10 @@ async fn a_worker_that_stops_repeats_its_ack_until_its_grace_is_over() {
     }
     assert!(!working.is_finished(), "it has an hour");
     server.start_again(&[]);
-    assert_eq!(within_limit(working).await.unwrap().unwrap(), WorkStats { acked: 1, ..WorkStats::default() });
+    assert_eq!(
+        within_limit(working).await.unwrap().unwrap(),
+        WorkStats { acked: 1, ..WorkStats::default() }
+    );
     assert_eq!(counts(&client).await.done, 1);
 }
 
@@ -561,7 +631,10 @@ async fn a_handler_that_panics_before_its_first_await_has_failed_one_attempt() {
         async { Ok::<(), JobFailure>(()) }
     });
     let all_done = until("the job is done", async || counts(&client).await.done > 0);
-    assert_eq!(work.run_until(all_done).await.unwrap(), WorkStats { acked: 1, failed: 1, ..WorkStats::default() });
+    assert_eq!(
+        work.run_until(all_done).await.unwrap(),
+        WorkStats { acked: 1, failed: 1, ..WorkStats::default() }
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -583,15 +656,22 @@ async fn an_interrupted_job_uses_an_attempt_and_returns_when_its_handler_has_end
         }
     });
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let work = work.visibility(HOUR).grace(Duration::ZERO).run_until(async move { drop(stopped.await) });
+    let work =
+        work.visibility(HOUR).grace(Duration::ZERO).run_until(async move { drop(stopped.await) });
     let working = tokio::spawn(work);
     let job = within_limit(taken.recv()).await.unwrap();
     drop(stop);
     until("the grace is over", async || job.must_stop()).await;
-    assert!(queue.receive().wait(Duration::from_millis(500)).await.unwrap().is_empty(), "two work on one job");
+    assert!(
+        queue.receive().wait(Duration::from_millis(500)).await.unwrap().is_empty(),
+        "two work on one job"
+    );
     drop(finish);
     assert_eq!(queue.receive().wait(WAIT_MAX).await.unwrap()[0].attempt(), 2);
-    assert_eq!(within_limit(working).await.unwrap().unwrap(), WorkStats { failed: 1, ..WorkStats::default() });
+    assert_eq!(
+        within_limit(working).await.unwrap().unwrap(),
+        WorkStats { failed: 1, ..WorkStats::default() }
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

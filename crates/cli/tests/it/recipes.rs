@@ -44,13 +44,21 @@ fn the_tutorial_and_all_recipes_work_one_after_the_other() {
     let tutorial_steps = steps(&tutorial.replace(section(&tutorial, "## Three machines"), ""));
     let _server = computer.serve(&tutorial_steps[0].commands, "http://127.0.0.1:2379");
     let mut terminal = computer.terminal();
-    terminal.run(&format!("export PGHOST={} PGUSER=postgres PGDATABASE=postgres", postgres.0.path().display()));
+    terminal.run(&format!(
+        "export PGHOST={} PGUSER=postgres PGDATABASE=postgres",
+        postgres.0.path().display()
+    ));
     terminal.follow(&tutorial_steps[1..]);
 
     let index = page("docs/recipes/README.md");
-    let recipes: Vec<_> = index.lines().filter_map(|row| row.strip_suffix(") |")?.rsplit('(').next()).collect();
+    let recipes: Vec<_> =
+        index.lines().filter_map(|row| row.strip_suffix(") |")?.rsplit('(').next()).collect();
     let files = fs::read_dir(root().join("docs/recipes")).unwrap().count();
-    assert_eq!(recipes.len() + 1, files, "the table in docs/recipes/README.md must list every recipe");
+    assert_eq!(
+        recipes.len() + 1,
+        files,
+        "the table in docs/recipes/README.md must list every recipe"
+    );
     for recipe in recipes {
         terminal.follow(&steps(&page(&format!("docs/recipes/{recipe}"))));
     }
@@ -67,12 +75,17 @@ fn the_tutorial_grows_a_cluster_to_three_members() {
     let steps = steps(section(&tutorial, "## Three machines"));
     for (step, voters) in steps.iter().zip(2..=3) {
         let screen = terminal.run(&step.commands);
-        let command = screen.iter().find(|line| line.starts_with("tenure serve")).expect("it prints a command");
+        let command = screen
+            .iter()
+            .find(|line| line.starts_with("tenure serve"))
+            .expect("it prints a command");
         let mut member = computer.terminal();
         member.run(start[1].commands.lines().next().unwrap());
         member.paste(command);
         members.push(member);
-        terminal.run(&format!("until tenure status | grep -q '{voters} of {voters} voters'; do sleep 0.1; done"));
+        terminal.run(&format!(
+            "until tenure status | grep -q '{voters} of {voters} voters'; do sleep 0.1; done"
+        ));
     }
     terminal.follow(&steps[2..]);
 }
@@ -111,7 +124,8 @@ fn a_member_starts_with_the_settings_file_for_operators() {
     terminal.run("mount -t tmpfs none /var/lib && ip address add 10.0.0.1/24 dev lo");
     terminal.run("PATH=$PWD/target/release:$PATH");
     terminal.follow(&steps[..1]);
-    let _server = computer.serve(&format!("target/release/{}", steps[1].commands), "https://127.0.0.1:2379");
+    let _server =
+        computer.serve(&format!("target/release/{}", steps[1].commands), "https://127.0.0.1:2379");
     terminal.follow(&steps[2..]);
 }
 
@@ -159,14 +173,20 @@ fn the_operating_guides_work_one_after_the_other() {
     );
     // A caller without a user, or without a certificate, is refused. That is not an outage.
     operator.run("tenure certs client eve --data-dir /var/lib/tenure");
-    operator.run("TENURE_CONTEXTS=none tenure status --check --cert eve.crt --key eve.key; [ $? = 77 ]");
-    operator.run("TENURE_CONTEXTS=none TENURE_CERT= TENURE_CERT_KEY= tenure status --check; [ $? = 77 ]");
+    operator.run(
+        "TENURE_CONTEXTS=none tenure status --check --cert eve.crt --key eve.key; [ $? = 77 ]",
+    );
+    operator.run(
+        "TENURE_CONTEXTS=none TENURE_CERT= TENURE_CERT_KEY= tenure status --check; [ $? = 77 ]",
+    );
 
     // A lock from before access control still belongs to its certificate, and so does the wait.
     operator.run("tenure lock get billing/idle -o json | grep -o 'session\": *\"[0-9]*' | tr -dc '0-9\\n' > sessions");
     operator.run("TENURE_CONTEXTS=none tenure --cert prometheus.crt --key prometheus.key session end $(head -1 sessions); [ $? = 77 ]");
 
-    operator.run("for dir in /var/lib/tenure n?-data; do tenure certs revoke eve.crt --data-dir $dir; done");
+    operator.run(
+        "for dir in /var/lib/tenure n?-data; do tenure certs revoke eve.crt --data-dir $dir; done",
+    );
     operator.destroy("n2");
     operator.follow("operating/members.md", "## Replace a dead member", 0..1);
     operator.run("[ -s n4-data/revoked.crl ]");
@@ -189,12 +209,17 @@ fn no_port_lets_a_stranger_in() {
     operator.run("ln -s $(which tenure) bin/consul");
     let start = "TENURE_AUTO_TLS=true consul agent -server -bootstrap -data-dir data -client '127.0.0.1 10.0.0.1'";
     let _server = computer.serve(start, "https://127.0.0.1:2379");
-    operator.run("tenure certs ca --data-dir data > ca.crt && tenure user add root --password-file password");
-    let put = "curl -sS -o reply -w '%{http_code}' --cacert ca.crt -X PUT https://10.0.0.1:8500/v1/kv/a";
+    operator.run(
+        "tenure certs ca --data-dir data > ca.crt && tenure user add root --password-file password",
+    );
+    let put =
+        "curl -sS -o reply -w '%{http_code}' --cacert ca.crt -X PUT https://10.0.0.1:8500/v1/kv/a";
     operator.run(&format!("{put} | grep 403"));
     operator.run("tenure namespace create hidden && curl -sS --cacert ca.crt --interface 10.0.0.2 https://127.0.0.1:2379/metrics | grep 'only serves'");
     for mode in ["--observe", ""] {
-        operator.run(&format!("tenure access enable {mode} && {put} | grep 403 && {put} -u root:secret | grep 200"));
+        operator.run(&format!(
+            "tenure access enable {mode} && {put} | grep 403 && {put} -u root:secret | grep 200"
+        ));
     }
 }
 
@@ -208,9 +233,11 @@ struct Operator<'c> {
 
 impl<'c> Operator<'c> {
     fn new(computer: &'c Computer) -> Self {
-        let mut operator = Self { computer, terminal: computer.terminal(), members: BTreeMap::new() };
+        let mut operator =
+            Self { computer, terminal: computer.terminal(), members: BTreeMap::new() };
         operator.run("mount -t tmpfs none /var/lib && for n in 1 2 3 4 5; do ip address add 10.0.0.$n dev lo; done");
-        operator.run("ln -s $PWD/target/release/tenure bin && mkdir backup && echo secret > password");
+        operator
+            .run("ln -s $PWD/target/release/tenure bin && mkdir backup && echo secret > password");
         operator
     }
 
@@ -224,8 +251,11 @@ impl<'c> Operator<'c> {
     /// Runs these `sh` blocks of a section, and the commands that they print for new members.
     fn follow(&mut self, file: &str, heading: &str, range: Range<usize>) {
         let page = page(&format!("docs/{file}"));
-        let blocks: Vec<_> = blocks(section(&page, heading)).filter(|it| it.0 == "sh").map(|it| it.1).collect();
-        for line in blocks[range].join("\n").replace("\\\n", "").replace(" /backup", " backup").lines() {
+        let blocks: Vec<_> =
+            blocks(section(&page, heading)).filter(|it| it.0 == "sh").map(|it| it.1).collect();
+        for line in
+            blocks[range].join("\n").replace("\\\n", "").replace(" /backup", " backup").lines()
+        {
             let (command, comment) = line.split_once(" # ").unwrap_or((line, ""));
             if command.starts_with("tenure serve") {
                 self.start(command);
@@ -246,12 +276,18 @@ impl<'c> Operator<'c> {
     }
 
     fn start(&mut self, command: &str) {
-        assert!(command.contains("--client-cert-auth") && !command.contains("--insecure"), "{command}");
+        assert!(
+            command.contains("--client-cert-auth") && !command.contains("--insecure"),
+            "{command}"
+        );
         let flag = |name| command.split(' ').skip_while(|word| *word != name).nth(1).unwrap();
         // A busy machine must not cause an election in the middle of a command.
-        let start = format!("echo $$ > {}.pid; TENURE_ELECTION_TIMEOUT=10s exec {command}", flag("--name"));
-        self.members
-            .insert(flag("--name").to_owned(), self.computer.serve(&start, &format!("https://{}", flag("--listen"))));
+        let start =
+            format!("echo $$ > {}.pid; TENURE_ELECTION_TIMEOUT=10s exec {command}", flag("--name"));
+        self.members.insert(
+            flag("--name").to_owned(),
+            self.computer.serve(&start, &format!("https://{}", flag("--listen"))),
+        );
     }
 
     fn destroy(&mut self, member: &str) {
@@ -272,9 +308,17 @@ fn a_report_that_fails_leaves_the_last_one_unchanged() {
     let (_, script) = blocks(&page).find(|(_, block)| block.contains("make-report")).unwrap();
     let report = directory.path().join("report.json");
     fs::write(&report, "the last one").unwrap();
-    let path = format!("{}:{}", Path::new(TENURE).parent().unwrap().display(), std::env::var("PATH").unwrap());
+    let path = format!(
+        "{}:{}",
+        Path::new(TENURE).parent().unwrap().display(),
+        std::env::var("PATH").unwrap()
+    );
     let mut shell = Command::new("sh");
-    isolated(&mut shell).args(["-c", script]).current_dir(&directory).env("PATH", path).env("TENURE_TOKEN", "34");
+    isolated(&mut shell)
+        .args(["-c", script])
+        .current_dir(&directory)
+        .env("PATH", path)
+        .env("TENURE_TOKEN", "34");
     let errors = String::from_utf8(shell.output().unwrap().stderr).unwrap();
     assert!(errors.contains("make-report"), "{errors}");
     assert_eq!(fs::read_to_string(report).unwrap(), "the last one");
@@ -336,7 +380,9 @@ fn steps(page: &str) -> Vec<Step> {
 fn fits(expected: &str, line: &str) -> bool {
     let Some((before, behind)) = expected.split_once("...") else { return expected == line };
     line.strip_prefix(before).is_some_and(|rest| {
-        behind.is_empty() || rest.char_indices().any(|(at, _)| fits(behind, &rest[at..])) || fits(behind, "")
+        behind.is_empty()
+            || rest.char_indices().any(|(at, _)| fits(behind, &rest[at..]))
+            || fits(behind, "")
     })
 }
 
@@ -350,7 +396,8 @@ struct Computer {
 impl Computer {
     fn new() -> Self {
         for program in ["curl", "script", "ip", "unshare", "nsenter"] {
-            let is_installed = std::env::split_paths(&system_path()).any(|directory| directory.join(program).exists());
+            let is_installed = std::env::split_paths(&system_path())
+                .any(|directory| directory.join(program).exists());
             assert!(is_installed, "this test needs the program `{program}`");
         }
         // The home directory is in memory, so that a busy disk cannot delay the renewal of a lease.
@@ -362,8 +409,13 @@ impl Computer {
         let mut unshare = Command::new("unshare");
         unshare.args(["--user", "--map-root-user"]).env("PATH", system_path());
         unshare.args(["--net", "--pid", "--fork", "--mount-proc", "sh", "-c", script, "sh"]);
-        let mut init =
-            unshare.arg(home.path()).arg(TENURE).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut init = unshare
+            .arg(home.path())
+            .arg(TENURE)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
         let ready = init.stdout.as_mut().unwrap().read_exact(&mut [0; "ready\n".len()]);
         ready.expect("this test needs user namespaces");
         Self { init, home }
@@ -389,11 +441,24 @@ impl Computer {
             &init.to_string(),
         ]);
         command.arg(format!("--pid=/proc/{init}/ns/pid_for_children"));
-        command.args(["script", "-qc", &format!("cd && stty cols {COLUMNS} rows 24 && exec {shell}"), "/dev/null"]);
-        command.env_clear().env("HOME", home).env("TMPDIR", home).env("TERM", "xterm").env("LANG", "C.UTF-8");
-        command.env("PATH", format!("{}/bin:{}", home.display(), system_path())).envs([COMMAND_TIMEOUT]);
+        command.args([
+            "script",
+            "-qc",
+            &format!("cd && stty cols {COLUMNS} rows 24 && exec {shell}"),
+            "/dev/null",
+        ]);
+        command
+            .env_clear()
+            .env("HOME", home)
+            .env("TMPDIR", home)
+            .env("TERM", "xterm")
+            .env("LANG", "C.UTF-8");
+        command
+            .env("PATH", format!("{}/bin:{}", home.display(), system_path()))
+            .envs([COMMAND_TIMEOUT]);
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (keyboard, mut screen) = (process.stdin.take().unwrap(), process.stdout.take().unwrap());
+        let (keyboard, mut screen) =
+            (process.stdin.take().unwrap(), process.stdout.take().unwrap());
         let (sender, output) = channel();
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
@@ -414,7 +479,8 @@ impl Computer {
         terminal.read_until("serving on");
         // A restored member is not ready before the operator has added the others.
         let is_waiting = format!("curl -sk {url}/health | grep 'waits for more members'");
-        self.terminal().run(&format!("until curl -fsk {url}/readyz || {is_waiting}; do sleep 0.1; done"));
+        self.terminal()
+            .run(&format!("until curl -fsk {url}/readyz || {is_waiting}; do sleep 0.1; done"));
         terminal
     }
 }
@@ -446,7 +512,8 @@ impl Terminal {
             for line in self.run(commands) {
                 let is_expected = expected.next_if(|expected| fits(expected, &line)).is_some();
                 let errors = ["error", "ERROR", "Traceback", "bash: ", "zsh: ", "psql:"];
-                let is_error = errors.iter().any(|start| line.starts_with(start)) || line.ends_with("not found");
+                let is_error = errors.iter().any(|start| line.starts_with(start))
+                    || line.ends_with("not found");
                 assert!(is_expected || !is_error, "{commands}\nprinted an error: {line}");
             }
             assert_eq!(expected.next(), None, "{commands}\ndid not print this line");
@@ -474,13 +541,17 @@ impl Terminal {
     fn read_until(&mut self, mark: &str) -> String {
         let deadline = Instant::now() + LIMIT;
         loop {
-            if let Some(at) = self.unread.windows(mark.len()).position(|bytes| bytes == mark.as_bytes()) {
+            if let Some(at) =
+                self.unread.windows(mark.len()).position(|bytes| bytes == mark.as_bytes())
+            {
                 let read: Vec<_> = self.unread.drain(..at + mark.len()).take(at).collect();
                 return String::from_utf8_lossy(&read).into_owned();
             }
             match self.output.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
                 Ok(bytes) => self.unread.extend(bytes),
-                Err(error) => panic!("{error}; the screen shows:\n{}", String::from_utf8_lossy(&self.unread)),
+                Err(error) => {
+                    panic!("{error}; the screen shows:\n{}", String::from_utf8_lossy(&self.unread))
+                }
             }
         }
     }
@@ -490,7 +561,9 @@ impl Terminal {
 fn visible(line: &str) -> String {
     let mut parts = line.trim_end_matches('\r').rsplit('\r').next().unwrap().split("\x1b[");
     let first = parts.next().unwrap().to_owned();
-    parts.fold(first, |text, part| text + part.split_once(char::is_alphabetic).map_or("", |(_, rest)| rest))
+    parts.fold(first, |text, part| {
+        text + part.split_once(char::is_alphabetic).map_or("", |(_, rest)| rest)
+    })
 }
 
 /// A PostgreSQL server with a socket in this directory, and without a port.
@@ -501,8 +574,10 @@ impl Postgres {
         let directory = tempfile::tempdir().unwrap();
         fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o777)).unwrap();
         let postgres = Self(directory);
-        let options = format!("-c listen_addresses= -c fsync=off -k {}", postgres.0.path().display());
-        let is_ready = postgres.control("initdb", "-A trust -U postgres -E UTF8 --locale=C.UTF-8 --no-sync")
+        let options =
+            format!("-c listen_addresses= -c fsync=off -k {}", postgres.0.path().display());
+        let is_ready = postgres
+            .control("initdb", "-A trust -U postgres -E UTF8 --locale=C.UTF-8 --no-sync")
             && postgres.control("start", &options);
         assert!(is_ready, "PostgreSQL does not start: `cargo xtask test` installs it");
         postgres
@@ -514,8 +589,16 @@ impl Postgres {
             [ $(id -u) = 0 ] && user='setpriv --reuid postgres --regid postgres --clear-groups'
             exec $user pg_ctl -s -D \"$1/data\" -l \"$1/log\" -m immediate -o \"$2\" \"$3\"";
         let mut shell = Command::new("sh");
-        shell.args(["-c", script, "sh"]).arg(self.0.path()).args([options, action]).current_dir("/");
-        shell.stdin(Stdio::null()).stdout(Stdio::null()).status().is_ok_and(|status| status.success())
+        shell
+            .args(["-c", script, "sh"])
+            .arg(self.0.path())
+            .args([options, action])
+            .current_dir("/");
+        shell
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .status()
+            .is_ok_and(|status| status.success())
     }
 }
 

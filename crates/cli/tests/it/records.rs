@@ -16,15 +16,16 @@ fn body(n: usize) -> String {
 
 fn once(server: &Server, namespace: &str, n: usize, body: &str) -> HttpResponse {
     let (scope, key) = (format!("scope-{}", n % 2), format!("key-{n}"));
-    let request =
-        json!({ "namespace": namespace, "scope": scope, "key": key, "note": key, "result": { "body": body } });
+    let request = json!({ "namespace": namespace, "scope": scope, "key": key, "note": key, "result": { "body": body } });
     server.post("/v1/idempotency:once", request.to_string())
 }
 
 pub(crate) fn files(directory: &Path, prefix: &str) -> Vec<PathBuf> {
     let all = fs::read_dir(directory).unwrap().map(Result::unwrap);
-    let mut files: Vec<_> =
-        all.filter(|it| it.file_name().to_str().unwrap().starts_with(prefix)).map(|it| it.path()).collect();
+    let mut files: Vec<_> = all
+        .filter(|it| it.file_name().to_str().unwrap().starts_with(prefix))
+        .map(|it| it.path())
+        .collect();
     files.sort();
     files
 }
@@ -39,7 +40,10 @@ fn filled() -> Server {
 fn assert_replays_all(server: &Server) {
     for n in 0..RECORDS {
         let reply: Value = serde_json::from_str(&once(server, "default", n, "again").body).unwrap();
-        assert!(reply["already_done"] == true && reply["record"]["result"]["body"] == body(n), "record {n}");
+        assert!(
+            reply["already_done"] == true && reply["record"]["result"]["body"] == body(n),
+            "record {n}"
+        );
     }
 }
 
@@ -61,13 +65,18 @@ fn results_survive_a_kill_and_a_restore() {
     for len in [whole.len() - 16, whole.len() / 2, fs::read(&snapshot).unwrap().len()] {
         fs::write(&backup, &whole[..len]).unwrap();
         assert!(
-            tenure(&server.address, &["snapshot", "status", backup.to_str().unwrap()]).err.contains("damaged"),
+            tenure(&server.address, &["snapshot", "status", backup.to_str().unwrap()])
+                .err
+                .contains("damaged"),
             "{len}"
         );
     }
     server.start_again(&[]);
     assert_replays_all(&server);
-    assert_eq!(json(&server.address, &["once", "get", "key-0", "--scope", "scope-0"])["record"]["note"], "key-0");
+    assert_eq!(
+        json(&server.address, &["once", "get", "key-0", "--scope", "scope-0"])["record"]["note"],
+        "key-0"
+    );
 }
 
 #[test]
@@ -83,14 +92,25 @@ fn a_stop_saves_a_state_that_would_take_long_to_replay() {
 fn the_pages_of_a_list_form_one_table_or_document() {
     let server = Server::start(&[]);
     for first in (0..1_100).step_by(100) {
-        let jobs: Value =
-            (first..first + 100).map(|n| json!({"key": format!("order-{n}"), "payload": "a\nb"})).collect();
-        assert_eq!(server.post("/v1/queues:enqueue", json!({"queue": "q", "jobs": jobs}).to_string()).status, 200);
+        let jobs: Value = (first..first + 100)
+            .map(|n| json!({"key": format!("order-{n}"), "payload": "a\nb"}))
+            .collect();
+        assert_eq!(
+            server
+                .post("/v1/queues:enqueue", json!({"queue": "q", "jobs": jobs}).to_string())
+                .status,
+            200
+        );
     }
     let list = |format| ok(&server.address, &["queue", "jobs", "--limit", "1050", "-o", format]);
-    assert_eq!(["table", "name", "jsonl"].map(|format| list(format).lines().count()), [1_051, 1_050, 1_050]);
-    let documents: [Value; 2] =
-        [serde_json::from_str(&list("json")).unwrap(), serde_saphyr::from_str(&list("yaml")).unwrap()];
+    assert_eq!(
+        ["table", "name", "jsonl"].map(|format| list(format).lines().count()),
+        [1_051, 1_050, 1_050]
+    );
+    let documents: [Value; 2] = [
+        serde_json::from_str(&list("json")).unwrap(),
+        serde_saphyr::from_str(&list("yaml")).unwrap(),
+    ];
     for document in documents {
         assert_eq!(document["jobs"][1_049]["key"], "order-1049");
         assert_eq!(document["jobs"][1_049]["id"], document["next"]);
@@ -106,9 +126,15 @@ fn a_lost_file_is_reported_and_its_work_does_not_run_again() {
     assert!(once(&server, "default", 0, "again").body.contains("RESULT_NOT_RETAINED"));
     assert!(tenure(&server.address, &["find", "key-0"]).err.contains("no member can read"));
     server.await_log("is missing or damaged");
-    let saved =
-        tenure(&server.address, &["snapshot", "save", server.directory.path().join("backup").to_str().unwrap()]);
-    assert!(saved.code == 0 && saved.err.contains("lacks the results of 11 idempotency records"), "{}", saved.err);
+    let saved = tenure(
+        &server.address,
+        &["snapshot", "save", server.directory.path().join("backup").to_str().unwrap()],
+    );
+    assert!(
+        saved.code == 0 && saved.err.contains("lacks the results of 11 idempotency records"),
+        "{}",
+        saved.err
+    );
 }
 
 #[test]
@@ -119,22 +145,32 @@ fn a_list_has_only_the_archived_records_that_its_caller_may_see() {
     fs::write(&password, "a long password").unwrap();
     let password = password.to_str().unwrap();
     let count = |login: &[&str], request: Value| {
-        json(at, &[login, &["call", "idempotency", &request.to_string()]].concat())["records"].as_array().unwrap().len()
+        json(at, &[login, &["call", "idempotency", &request.to_string()]].concat())["records"]
+            .as_array()
+            .unwrap()
+            .len()
     };
     assert_eq!(count(&[], json!({ "all_scopes": true })), RECORDS);
     assert_eq!(count(&[], json!({ "scope": "scope-1", "prefix": "key-1" })), 6);
     ok(at, &["namespace", "create", "other"]);
-    let token = json(at, &["call", "idempotency", r#"{"all_scopes": true, "limit": 5}"#])["next"].clone();
+    let token =
+        json(at, &["call", "idempotency", r#"{"all_scopes": true, "limit": 5}"#])["next"].clone();
     assert_eq!(count(&[], json!({ "namespace": "other", "all_scopes": true, "after": token })), 0);
     ok(at, &["user", "add", "root", "--password-file", password]);
     ok(at, &["role", "add", "reader"]);
     ok(at, &["role", "grant", "reader", "read", "idempotency", "--name", "scope-1"]);
     ok(at, &["user", "add", "ann", "--role", "reader", "--password-file", password]);
     ok(at, &["access", "enable"]);
-    assert_eq!(count(&["--user", "ann", "--password-file", password], json!({ "all_scopes": true })), RECORDS / 2);
+    assert_eq!(
+        count(&["--user", "ann", "--password-file", password], json!({ "all_scopes": true })),
+        RECORDS / 2
+    );
     for command in [&["find"][..], &["once", "get"]] {
-        let finds =
-            |key| tenure(at, &[&["--user", "ann", "--password-file", password], command, &[key]].concat()).code == 0;
+        let finds = |key| {
+            tenure(at, &[&["--user", "ann", "--password-file", password], command, &[key]].concat())
+                .code
+                == 0
+        };
         assert_eq!(["key-0", "key-1"].map(finds), [false, true]);
     }
 }
@@ -143,7 +179,9 @@ fn a_list_has_only_the_archived_records_that_its_caller_may_see() {
 fn a_quota_also_limits_the_disk() {
     let server = Server::start(&[]);
     ok(&server.address, &["namespace", "create", "small", "--max-memory", "256KiB"]);
-    let refused = (0..2_000).find(|n| once(&server, "small", *n, &"x".repeat(50_000)).status != 200);
-    let bytes: u64 = files(&server.data, "records-").iter().map(|file| file.metadata().unwrap().len()).sum();
+    let refused =
+        (0..2_000).find(|n| once(&server, "small", *n, &"x".repeat(50_000)).status != 200);
+    let bytes: u64 =
+        files(&server.data, "records-").iter().map(|file| file.metadata().unwrap().len()).sum();
     assert!(refused > Some(160) && bytes < 33 * (256 << 10), "{refused:?} {bytes}");
 }

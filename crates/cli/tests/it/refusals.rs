@@ -22,7 +22,8 @@ impl Background {
         let errors = tempfile::NamedTempFile::new().unwrap();
         let mut command = Command::new(TENURE);
         isolated(&mut command).args(args).env("TENURE_ENDPOINTS", endpoints);
-        let process = command.stdout(Stdio::null()).stderr(errors.reopen().unwrap()).spawn().unwrap();
+        let process =
+            command.stdout(Stdio::null()).stderr(errors.reopen().unwrap()).spawn().unwrap();
         Self { process, errors }
     }
 
@@ -58,7 +59,12 @@ fn a_missing_server_is_reported_at_once() {
         &["member", "list"],
     ] {
         let output = in_time(&unused, args);
-        assert!(output.code == 69 && output.err.contains("tenure serve"), "{args:?}: {} {}", output.code, output.err);
+        assert!(
+            output.code == 69 && output.err.contains("tenure serve"),
+            "{args:?}: {} {}",
+            output.code,
+            output.err
+        );
         assert_eq!(output.err.lines().count(), 2, "an error and a hint: {}", output.err);
     }
 }
@@ -73,14 +79,20 @@ fn every_endpoint_is_tried_before_failing() {
 
 #[test]
 fn a_missing_majority_is_reported_soon() {
-    let mut members: Vec<Server> = stable_three(&[]).0.into_iter().map(|member| member.server).collect();
+    let mut members: Vec<Server> =
+        stable_three(&[]).0.into_iter().map(|member| member.server).collect();
     let at = members[0].address.clone();
     ok(&at, &["put", "k", "v"]);
     members[1].kill();
     members[2].kill();
     for args in [&["put", "k", "w"][..], &["get", "k"], &["lock", "l", "true"], &["lock", "list"]] {
         let output = in_time(&at, args);
-        assert!(output.code == 69 && output.err.contains("hint: "), "{args:?}: {} {}", output.code, output.err);
+        assert!(
+            output.code == 69 && output.err.contains("hint: "),
+            "{args:?}: {} {}",
+            output.code,
+            output.err
+        );
     }
 }
 
@@ -96,7 +108,9 @@ fn every_watcher_says_that_it_reaches_no_server() {
         &["queue", "work", "q", "true"],
     ];
     for (args, watcher) in watchers.map(|args| (args, Background::start(&unused, args))) {
-        wait_for(&format!("a warning from {args:?}"), || watcher.errors().contains("no server is accepting requests"));
+        wait_for(&format!("a warning from {args:?}"), || {
+            watcher.errors().contains("no server is accepting requests")
+        });
     }
 }
 
@@ -105,9 +119,13 @@ fn a_watcher_waits_for_its_server_and_reports_it() {
     let mut server = Server::start(&[]);
     server.stop();
     let mut watcher = Background::start(&server.address, &["watch", "k", "--limit", "1"]);
-    wait_for("the warning about the outage", || watcher.errors().contains("no server is accepting requests"));
+    wait_for("the warning about the outage", || {
+        watcher.errors().contains("no server is accepting requests")
+    });
     server.start_again(&[]);
-    wait_for("the line about its end", || watcher.errors().contains("a server is accepting requests again"));
+    wait_for("the line about its end", || {
+        watcher.errors().contains("a server is accepting requests again")
+    });
     wait_for("the change", || {
         ok(&server.address, &["put", "k", "v"]);
         watcher.process.try_wait().unwrap().is_some()
@@ -120,8 +138,12 @@ fn a_wait_names_the_holder() {
     let server = Server::start(&[]);
     let at = &server.address;
     let kinds = [["lock", "l"], ["elect", "e"]];
-    let holders = kinds.map(|[kind, name]| Background::start(at, &[kind, name, "--ttl", "10m", "sleep", "600"]));
-    let is_held = || ok(at, &["lock", "list"]).contains("sleep 600") && ok(at, &["elect", "e"]).contains("sleep 600");
+    let holders = kinds
+        .map(|[kind, name]| Background::start(at, &[kind, name, "--ttl", "10m", "sleep", "600"]));
+    let is_held = || {
+        ok(at, &["lock", "list"]).contains("sleep 600")
+            && ok(at, &["elect", "e"]).contains("sleep 600")
+    };
     wait_for("both to be held", is_held);
     for ([kind, name], holder) in kinds.into_iter().zip(&holders) {
         let holder = format!("`sleep 600` (process {} on ", holder.process.id());
@@ -138,7 +160,9 @@ fn a_wait_names_the_holder() {
         wait_for("the line of the waiter", || waiter.errors().ends_with('\n'));
         let line = waiter.errors();
         assert!(
-            line.starts_with("waiting for ") && line.contains(&holder) && line.contains("position 1 of 1"),
+            line.starts_with("waiting for ")
+                && line.contains(&holder)
+                && line.contains("position 1 of 1"),
             "{line}"
         );
     }
@@ -150,8 +174,11 @@ fn a_wait_names_the_holder() {
 
 /// Extracts the suggested commands from an error's hint.
 fn commands(hint: &str) -> Vec<Vec<String>> {
-    let quoted = hint.split('`').skip(1).step_by(2).filter_map(|command| command.strip_prefix("tenure "));
-    quoted.map(|command| command.split(' ').map(|word| word.trim_matches('\'').to_owned()).collect()).collect()
+    let quoted =
+        hint.split('`').skip(1).step_by(2).filter_map(|command| command.strip_prefix("tenure "));
+    quoted
+        .map(|command| command.split(' ').map(|word| word.trim_matches('\'').to_owned()).collect())
+        .collect()
 }
 
 #[test]
@@ -181,11 +208,16 @@ fn commands_in_hints_run_as_printed() {
     ] {
         let output = tenure(at, args);
         assert!(output.code != 0 && output.err.starts_with("error: "), "{args:?}: {}", output.err);
-        let hint = output.err.lines().find_map(|line| line.strip_prefix("hint: ")).unwrap_or_default();
+        let hint =
+            output.err.lines().find_map(|line| line.strip_prefix("hint: ")).unwrap_or_default();
         for command in commands(hint) {
             let words: Vec<&str> = command.iter().map(String::as_str).collect();
             let copied = tenure(at, &words);
-            assert_eq!(copied.code, 0, "the hint of {args:?} has {words:?}, which fails: {}", copied.err);
+            assert_eq!(
+                copied.code, 0,
+                "the hint of {args:?} has {words:?}, which fails: {}",
+                copied.err
+            );
             tried += 1;
         }
     }
@@ -215,10 +247,17 @@ fn wrong_use_is_explained() {
 fn running_without_arguments_prints_an_overview() {
     let output = tenure("127.0.0.1:1", &[]);
     assert_eq!(output.code, 0, "{}", output.err);
-    assert!(output.out.contains("\n  Run a command      lock ") && output.out.lines().count() <= 24, "{}", output.out);
+    assert!(
+        output.out.contains("\n  Run a command      lock ") && output.out.lines().count() <= 24,
+        "{}",
+        output.out
+    );
     assert_eq!(tenure("127.0.0.1:1", &["-h"]).out, output.out);
     let [short, long] = ["-h", "--help"].map(|flag| tenure("127.0.0.1:1", &["serve", flag]).out);
-    assert!(short.lines().count() <= 30 && !short.contains("--auto-tls") && long.contains("--auto-tls"), "{short}");
+    assert!(
+        short.lines().count() <= 30 && !short.contains("--auto-tls") && long.contains("--auto-tls"),
+        "{short}"
+    );
     let all = tenure("127.0.0.1:1", &["--help"]).out;
     assert!(all.contains("Run a command:\n  lock "), "{all}");
     assert_eq!(tenure("127.0.0.1:1", &["help"]).out, all);

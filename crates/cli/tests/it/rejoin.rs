@@ -29,7 +29,8 @@ impl Cluster {
         let first = members[0].address();
         wait_for("all registrations", || {
             let list = json(first, &["member", "list"]);
-            list["members"].as_array().unwrap().iter().filter(|it| it["started"] == true).count() == 3
+            list["members"].as_array().unwrap().iter().filter(|it| it["started"] == true).count()
+                == 3
         });
         ok(first, &["member", "move-leader", "n0"]);
         ok(first, &["put", "k", VALUE]);
@@ -38,7 +39,12 @@ impl Cluster {
     }
 
     fn begin(&mut self, n: usize) {
-        self.members[n].begin_again(&["--cluster", &self.list, "--cluster-secret-file", &self.secret]);
+        self.members[n].begin_again(&[
+            "--cluster",
+            &self.list,
+            "--cluster-secret-file",
+            &self.secret,
+        ]);
     }
 
     fn wipe(&mut self, n: usize) {
@@ -55,11 +61,17 @@ fn await_voter(member: &mut Member) {
 
 fn paths(directory: &Path, prefix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).unwrap().map(Result::unwrap);
-    entries.filter(|it| it.file_name().to_str().unwrap().starts_with(prefix)).map(|it| it.path()).collect()
+    entries
+        .filter(|it| it.file_name().to_str().unwrap().starts_with(prefix))
+        .map(|it| it.path())
+        .collect()
 }
 
 fn logs(directory: &Path) -> BTreeMap<OsString, Vec<u8>> {
-    paths(directory, "log-").iter().map(|it| (it.file_name().unwrap().to_owned(), fs::read(it).unwrap())).collect()
+    paths(directory, "log-")
+        .iter()
+        .map(|it| (it.file_name().unwrap().to_owned(), fs::read(it).unwrap()))
+        .collect()
 }
 
 fn damage_log(directory: &Path) {
@@ -72,13 +84,19 @@ fn damage_log(directory: &Path) {
 #[test]
 fn a_wiped_member_rejoins_and_keeps_the_same_clients_out() {
     let mut cluster = Cluster::start();
-    cluster.members.iter().for_each(|it| fs::write(it.server.data.join("revoked.crl"), VALUE.repeat(999)).unwrap());
+    cluster
+        .members
+        .iter()
+        .for_each(|it| fs::write(it.server.data.join("revoked.crl"), VALUE.repeat(999)).unwrap());
     for _ in 0..2 {
         cluster.wipe(1);
         cluster.begin(1);
         await_voter(&mut cluster.members[1]);
     }
-    assert_eq!(fs::read_to_string(cluster.members[1].server.data.join("revoked.crl")).unwrap(), VALUE.repeat(999));
+    assert_eq!(
+        fs::read_to_string(cluster.members[1].server.data.join("revoked.crl")).unwrap(),
+        VALUE.repeat(999)
+    );
     // It restarts with its new id, and its vote counts.
     cluster.members[1].server.stop();
     cluster.begin(1);
@@ -97,7 +115,8 @@ fn two_wiped_members_found_no_second_cluster() {
     fs::rename(&data, data.with_extension("unmounted")).unwrap();
     [1, 2].into_iter().for_each(|n| cluster.begin(n));
     cluster.members[1].server.await_log("waiting for n0, because a first start needs all");
-    let stale = cluster.members[1].server.post("/v3/kv/range", r#"{"key": "aw==", "serializable": true}"#);
+    let stale =
+        cluster.members[1].server.post("/v3/kv/range", r#"{"key": "aw==", "serializable": true}"#);
     assert_eq!(stale.status, 503, "{}", stale.body);
     cluster.begin(0);
     cluster.members[1].server.await_log("waits to rejoin: it needs a majority");
@@ -140,7 +159,12 @@ fn neither_a_wrong_secret_nor_a_removed_member_gets_in() {
         &secret_in(directory.path()),
     ]);
     let (code, log) = cluster.members[2].server.await_end();
-    assert!(code == 1 && log.contains("it has another secret") && !cluster.members[2].server.data.exists(), "{log}");
+    assert!(
+        code == 1
+            && log.contains("it has another secret")
+            && !cluster.members[2].server.data.exists(),
+        "{log}"
+    );
     wait_for_roles(cluster.members[0].address(), VOTERS);
     ok(cluster.members[0].address(), &["member", "remove", "n2"]);
     cluster.begin(2);
@@ -167,7 +191,9 @@ fn a_damaged_member_sets_its_files_aside_after_the_majority_has_agreed_and_only_
     cluster.begin(2);
     let (code, log) = cluster.members[2].server.await_end();
     assert!(code == 1 && log.contains("damaged again"), "{log}");
-    wait_for("the alarm", || tenure(cluster.members[0].address(), &["status"]).out.contains("damaged again"));
+    wait_for("the alarm", || {
+        tenure(cluster.members[0].address(), &["status"]).out.contains("damaged again")
+    });
     fs::remove_dir_all(&paths(&data, "set-aside")[0]).unwrap();
     cluster.begin(2);
     await_voter(&mut cluster.members[2]);
@@ -178,11 +204,15 @@ fn the_founder_of_a_grown_cluster_finds_the_others_and_the_secret_in_its_directo
     let mut first = Member::begin("n0", &free_address(), &[]);
     first.server.await_ready();
     ok(first.address(), &["put", "k", VALUE]);
-    let [mut second, _third] = [("n1", "n0 voter, n1 voter"), ("n2", VOTERS)].map(|(name, roles)| {
-        let added = Member::of_line(&ok(first.address(), &["member", "add", name, "--peer", &free_address()]));
-        wait_for_roles(first.address(), roles);
-        added
-    });
+    let [mut second, _third] =
+        [("n1", "n0 voter, n1 voter"), ("n2", VOTERS)].map(|(name, roles)| {
+            let added = Member::of_line(&ok(
+                first.address(),
+                &["member", "add", name, "--peer", &free_address()],
+            ));
+            wait_for_roles(first.address(), roles);
+            added
+        });
     first.server.stop();
     fs::remove_file(first.server.data.join("identity")).unwrap();
     first.begin_again(&[]);
@@ -214,7 +244,8 @@ fn a_member_without_data_lets_no_stranger_in() {
         let headers = "content-type: application/json\r\n";
         let snapshot = http(&server.address, "POST", "/v3/maintenance/snapshot", headers, b"{}");
         assert!(!snapshot.is_ok_and(|response| response.body.contains("blob")));
-        http(&server.address, "GET", "/readyz", "", b"").is_ok_and(|response| response.status == 200)
+        http(&server.address, "GET", "/readyz", "", b"")
+            .is_ok_and(|response| response.status == 200)
     });
     assert!(!server.data.join("members-without-tls").exists());
 }
@@ -283,7 +314,8 @@ fn the_newest_copy_is_kept_until_an_operator_gives_it_up() {
     for n in [1, 2] {
         fs::create_dir(data[n].with_extension("image")).unwrap();
         for file in paths(&data[n], "") {
-            fs::copy(&file, data[n].with_extension("image").join(file.file_name().unwrap())).unwrap();
+            fs::copy(&file, data[n].with_extension("image").join(file.file_name().unwrap()))
+                .unwrap();
         }
         cluster.begin(n);
     }
@@ -302,9 +334,15 @@ fn the_newest_copy_is_kept_until_an_operator_gives_it_up() {
     wait_for("the alarm", || status(&cluster).out.contains("acknowledged writes may be lost"));
     let backup = data[0].with_extension("backup");
     ok(cluster.members[0].address(), &["snapshot", "save", "--stale", backup.to_str().unwrap()]);
-    assert!(fs::read(backup).unwrap().windows(4).any(|it| it == b"paid") && paths(&data[0], "set-aside").is_empty());
+    assert!(
+        fs::read(backup).unwrap().windows(4).any(|it| it == b"paid")
+            && paths(&data[0], "set-aside").is_empty()
+    );
 
-    ok(cluster.members[0].address(), &["log", "accept-loss", "--data-dir", data[0].to_str().unwrap()]);
+    ok(
+        cluster.members[0].address(),
+        &["log", "accept-loss", "--data-dir", data[0].to_str().unwrap()],
+    );
     wait_for("a healthy cluster", || status(&cluster).code == 0);
     assert_eq!(paths(&data[0], "set-aside").len(), 1);
 }

@@ -1,6 +1,8 @@
 //! Reservations on the command line and over HTTP, against a real server.
 
-use crate::common::{COMMAND_TIMEOUT, CommandOutput, Server, TENURE, isolated, json, ok, tenure, wait_for};
+use crate::common::{
+    COMMAND_TIMEOUT, CommandOutput, Server, TENURE, isolated, json, ok, tenure, wait_for,
+};
 use crate::supervise::{Process, SHORT_TTL, tenure_at};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -21,7 +23,12 @@ fn the_last_seat_goes_to_one_of_many() {
     let server = Server::start(&[]);
     let at = server.address.as_str();
     let early = tenure(at, &["reserve", "seats", "1"]);
-    assert!(early.code == 19 && early.err.contains("hint: `tenure pool create"), "{} {}", early.code, early.err);
+    assert!(
+        early.code == 19 && early.err.contains("hint: `tenure pool create"),
+        "{} {}",
+        early.code,
+        early.err
+    );
     ok(at, &["pool", "create", "seats", "1"]);
     let buyers: Vec<_> = (0..12)
         .map(|n| {
@@ -34,9 +41,14 @@ fn the_last_seat_goes_to_one_of_many() {
     let said: Vec<_> = buyers.into_iter().map(|buyer| buyer.join().unwrap()).collect();
     let winners: Vec<_> = said.iter().filter(|said| said.code == 0).collect();
     assert_eq!(winners.len(), 1);
-    assert!(said.iter().filter(|said| said.code != 0).all(|said| said.code == 1 && said.err.contains("--wait")));
+    assert!(
+        said.iter()
+            .filter(|said| said.code != 0)
+            .all(|said| said.code == 1 && said.err.contains("--wait"))
+    );
     let won: Value = serde_json::from_str(&winners[0].out).unwrap();
-    let stale = about(at, "reservations:confirm", "seats", &json!({ "id": won["id"], "token": "1" }));
+    let stale =
+        about(at, "reservations:confirm", "seats", &json!({ "id": won["id"], "token": "1" }));
     assert_eq!(stale.code, 12, "{}", stale.err);
     let confirmed = about(at, "reservations:confirm", "seats", &won);
     assert!(confirmed.out.contains("CONFIRMED"), "{confirmed:?}");
@@ -53,7 +65,10 @@ fn a_printed_confirmation_runs_unchanged() {
     let printed = ok(at, &["reserve", "two seats", "2", "--ttl", "1h"]);
     let line = printed.lines().find_map(|line| line.strip_prefix("confirm with: tenure ")).unwrap();
     let mut shell = std::process::Command::new("sh");
-    isolated(&mut shell).args(["-c", &format!("{TENURE} {line}")]).env("TENURE_ENDPOINTS", at).envs([COMMAND_TIMEOUT]);
+    isolated(&mut shell)
+        .args(["-c", &format!("{TENURE} {line}")])
+        .env("TENURE_ENDPOINTS", at)
+        .envs([COMMAND_TIMEOUT]);
     assert!(shell.status().unwrap().success(), "{line}");
     assert_eq!(pool(at, "two seats")["pool"]["confirmed"], "2");
 }
@@ -64,11 +79,16 @@ fn a_command_confirms_by_its_success_and_a_waiter_is_served_by_a_failure() {
     let at = server.address.as_str();
     ok(at, &["pool", "create", "slots", "2"]);
     ok(at, &["pool", "create", "canary", "1"]);
-    let shell = |ttl, script: &str| tenure(at, &["reserve", "slots", "2", "--ttl", ttl, "--", "sh", "-c", script]);
+    let shell = |ttl, script: &str| {
+        tenure(at, &["reserve", "slots", "2", "--ttl", ttl, "--", "sh", "-c", script])
+    };
     // The command waits until a later reservation with the same TTL has expired, so it succeeds
     // only if its own reservation is extended.
     let canary = format!("{TENURE} reserve canary 1 --ttl {SHORT_TTL} --wait 1h > /dev/null");
-    let failed = shell(SHORT_TTL, &format!("{canary} && {canary} && echo $TENURE_POOL $TENURE_QUANTITY; exit 7"));
+    let failed = shell(
+        SHORT_TTL,
+        &format!("{canary} && {canary} && echo $TENURE_POOL $TENURE_QUANTITY; exit 7"),
+    );
     assert_eq!((failed.code, failed.out.trim()), (7, "slots 2"));
     assert_eq!(shell("1h", "true").code, 0);
     let slots = &pool(at, "slots")["pool"];
@@ -89,7 +109,8 @@ fn an_interrupted_wait_has_left_the_list_when_the_command_ends() {
     ok(at, &["reserve", "p", "1", "--ttl", "1h"]);
     let waiters = || pool(at, "p")["waiters"].as_array().unwrap().len();
     for command in [&["true"][..], &[]] {
-        let mut waiting = Process::start(tenure_at(at).args(["reserve", "p", "1", "--wait", "1h"]).args(command));
+        let mut waiting =
+            Process::start(tenure_at(at).args(["reserve", "p", "1", "--wait", "1h"]).args(command));
         wait_for("the wait", || waiters() == 1);
         waiting.signal(Signal::INT);
         assert_eq!((waiting.wait(), waiters()), (Some(130), 0));
@@ -137,24 +158,64 @@ fn bad_input_over_http_changes_nothing() {
     check("/v1/reservations:reserve", r#"{"pool": "a/b"}"#, 400, "INVALID");
     check("/v1/reservations:reserve", r#"{"pool": "none", "quantity": 1}"#, 404, "NOT_FOUND");
     check("/v1/reservations:reserve", r#"{"pool": "a/b", "quantity": 4}"#, 412, "CONFLICT");
-    check("/v1/reservations:reserve", r#"{"pool": "a/b", "quantity": 1, "hold_ms": 999}"#, 400, "INVALID");
-    check("/v1/reservations:reserve", r#"{"pool": "a/b", "quantity": 1, "wait_ms": 86400001}"#, 400, "INVALID");
-    check("/v1/reservations:reserve", r#"{"pool": "a/b", "quantity": 1, "forever": true}"#, 400, "INVALID");
-    check("/v1/reservations:reserve", r#"{"pool": "a/b", "quantity": 1, "session": "99"}"#, 410, "SESSION_EXPIRED");
-    check("/v1/reservations:reserve", r#"{"pool": "a/b", "quantity": 1, "namespace": "x"}"#, 404, "NOT_FOUND");
+    check(
+        "/v1/reservations:reserve",
+        r#"{"pool": "a/b", "quantity": 1, "hold_ms": 999}"#,
+        400,
+        "INVALID",
+    );
+    check(
+        "/v1/reservations:reserve",
+        r#"{"pool": "a/b", "quantity": 1, "wait_ms": 86400001}"#,
+        400,
+        "INVALID",
+    );
+    check(
+        "/v1/reservations:reserve",
+        r#"{"pool": "a/b", "quantity": 1, "forever": true}"#,
+        400,
+        "INVALID",
+    );
+    check(
+        "/v1/reservations:reserve",
+        r#"{"pool": "a/b", "quantity": 1, "session": "99"}"#,
+        410,
+        "SESSION_EXPIRED",
+    );
+    check(
+        "/v1/reservations:reserve",
+        r#"{"pool": "a/b", "quantity": 1, "namespace": "x"}"#,
+        404,
+        "NOT_FOUND",
+    );
     check("/v1/reservations:confirm", r#"{"pool": "a/b", "id": "1", "token": "9"}"#, 412, "FENCED");
     check("/v1/reservations:confirm", r#"{"pool": "a/b", "token": "9"}"#, 400, "INVALID");
     check("/v1/reservations:cancel", r#"{"pool": "a/b", "id": "1"}"#, 400, "INVALID");
-    check("/v1/reservations:extend", r#"{"pool": "a/b", "id": "1", "token": "9", "hold_ms": 1}"#, 400, "INVALID");
+    check(
+        "/v1/reservations:extend",
+        r#"{"pool": "a/b", "id": "1", "token": "9", "hold_ms": 1}"#,
+        400,
+        "INVALID",
+    );
     check("/v1/reservations:cancel-wait", r#"{"pool": "a/b"}"#, 400, "INVALID");
-    let granted = server.post("/v1/reservations:reserve", r#"{"pool": "a/b", "quantity": 3, "hold_ms": 3600000}"#);
+    let granted = server
+        .post("/v1/reservations:reserve", r#"{"pool": "a/b", "quantity": 3, "hold_ms": 3600000}"#);
     assert_eq!(granted.status, 200, "{}", granted.body);
     check("/v1/reservations:reserve", r#"{"pool": "a/b", "quantity": 1}"#, 409, "HELD");
-    check("/v1/reservations:reserve", r#"{"pool": "a/b", "quantity": 1, "wait_ms": 50}"#, 409, "TIMEOUT_WAITING");
+    check(
+        "/v1/reservations:reserve",
+        r#"{"pool": "a/b", "quantity": 1, "wait_ms": 50}"#,
+        409,
+        "TIMEOUT_WAITING",
+    );
     check("/v1/pools:resize", r#"{"name": "a/b", "capacity": 2}"#, 412, "CONFLICT");
     check("/v1/pools:delete", r#"{"name": "a/b"}"#, 409, "HELD");
     let pool: Value = serde_json::from_str(&server.get("/v1/pools/a/b").body).unwrap();
-    assert_eq!((&pool["pool"]["capacity"], &pool["pool"]["held"]), (&"3".into(), &"3".into()), "{pool}");
+    assert_eq!(
+        (&pool["pool"]["capacity"], &pool["pool"]["held"]),
+        (&"3".into(), &"3".into()),
+        "{pool}"
+    );
     assert_eq!(server.get("/v1/pools/none").status, 404);
 }
 
@@ -166,7 +227,8 @@ fn a_command_does_not_outlive_a_hold_that_cannot_be_extended() {
     // The command ignores the warning signal.
     let script = "trap '' TERM; : > started; exec sleep 600";
     let mut run = tenure_at(&server.address);
-    run.args(["reserve", "p", "1", "--ttl", SHORT_TTL, "--", "sh", "-c", script]).current_dir(server.directory.path());
+    run.args(["reserve", "p", "1", "--ttl", SHORT_TTL, "--", "sh", "-c", script])
+        .current_dir(server.directory.path());
     let mut run = Process::start(&mut run);
     wait_for("the command", || started.exists());
     server.kill();

@@ -6,7 +6,9 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use crate::common::{LIMIT, Server, metric};
-use tenure_client::{BeginOutcome, Client, ClientOptions, Code, Idempotent, NewJob, OnUnknown, StoredResult, v1};
+use tenure_client::{
+    BeginOutcome, Client, ClientOptions, Code, Idempotent, NewJob, OnUnknown, StoredResult, v1,
+};
 use tokio::sync::{oneshot, watch};
 
 /// For leases and waits that must not end during a test.
@@ -34,7 +36,9 @@ pub(crate) async fn within_limit<T>(work: impl Future<Output = T>) -> T {
 /// Checks that an attempt stays alive for longer than [`SHORT_LEASE`], by the server's clock.
 pub(crate) async fn outlives_its_lease(records: &Idempotent, key: &str) {
     until("the attempt is older than its lease", async || match records.begin(key).await {
-        Ok(BeginOutcome::InFlight(flight)) => flight.running > SHORT_LEASE + Duration::from_millis(200),
+        Ok(BeginOutcome::InFlight(flight)) => {
+            flight.running > SHORT_LEASE + Duration::from_millis(200)
+        }
         other => panic!("heartbeats must extend the lease: {other:?}"),
     })
     .await;
@@ -67,7 +71,8 @@ async fn a_busy_client_leaves_little_to_remember() {
 async fn waits_sessions_and_the_rest_leave_little_to_remember() {
     let server = Server::start(&[]);
     let client = connect(&server);
-    let [holder, other] = [client.session().ttl(HOUR).await.unwrap(), client.session().ttl(HOUR).await.unwrap()];
+    let [holder, other] =
+        [client.session().ttl(HOUR).await.unwrap(), client.session().ttl(HOUR).await.unwrap()];
     let held = holder.lock("held").await.unwrap();
     // This wait stays open until the test ends, so the server cannot forget later responses in the
     // same request id series.
@@ -76,16 +81,24 @@ async fn waits_sessions_and_the_rest_leave_little_to_remember() {
     until("it waits", async || client.lock_info("held").await.unwrap().waiter_count > 0).await;
     create_pool(&client).await;
     let check = tenure_client::ServiceCheck::ttl(HOUR);
-    let registered = client.registry().register("web", "a", "10.0.0.1", 80).check(check).await.unwrap();
+    let registered =
+        client.registry().register("web", "a", "10.0.0.1", 80).check(check).await.unwrap();
     for round in 0..60 {
         let (key, content) = ("flags".to_owned(), round.to_string());
         // Concurrent requests share a disk write.
         tokio::join!(
             async { other.lock("free").wait(LIMIT).await.unwrap().release().await.unwrap() },
-            async { other.lock("led").value("x").wait(LIMIT).await.unwrap().release().await.unwrap() },
+            async {
+                other.lock("led").value("x").wait(LIMIT).await.unwrap().release().await.unwrap()
+            },
             async { client.reserve("pool", 1).wait(LIMIT).await.unwrap().cancel().await.unwrap() },
             async { client.session().ttl(HOUR).await.unwrap().end().await.unwrap() },
-            async { client.change(v1::ConfigPublishRequest { key, content, ..Default::default() }).await.unwrap() },
+            async {
+                client
+                    .change(v1::ConfigPublishRequest { key, content, ..Default::default() })
+                    .await
+                    .unwrap()
+            },
             async { registered.set_health(tenure_client::Health::Passing, "").await.unwrap() },
             async { client.counter("rounds").add(1).await.unwrap() },
         );
@@ -113,9 +126,12 @@ async fn all_pages_of_a_historical_read_use_its_revision() {
     client.delete("k/5").await.unwrap();
     let read = async |revision: u64| {
         let range = client.range("k/").prefix().limit(2);
-        let all = if revision > 0 { range.at(revision).all().await } else { range.all().await }.unwrap();
-        let records =
-            all.records.iter().map(|record| format!("{} {}", record.key_str().unwrap(), record.value_str().unwrap()));
+        let all =
+            if revision > 0 { range.at(revision).all().await } else { range.all().await }.unwrap();
+        let records = all
+            .records
+            .iter()
+            .map(|record| format!("{} {}", record.key_str().unwrap(), record.value_str().unwrap()));
         records.collect::<Vec<_>>().join(", ")
     };
     assert_eq!(read(past).await, "k/1 old, k/2 old, k/3 old, k/4 old, k/5 old");
@@ -142,18 +158,26 @@ async fn updates_at_the_same_time_are_all_counted() {
     visitors.join_all().await;
     let visits = client.get("visits").await.unwrap().unwrap();
     assert_eq!((visits.value_str(), visits.version), (Some("40"), 40));
-    assert_eq!(client.update("visits", |_| None).await.unwrap(), visits.mod_revision, "it stays unchanged");
+    assert_eq!(
+        client.update("visits", |_| None).await.unwrap(),
+        visits.mod_revision,
+        "it stays unchanged"
+    );
 }
 
 async fn create_pool(client: &Client) {
-    let request = v1::PoolCreateRequest { name: "pool".to_owned(), capacity: 1, ..Default::default() };
+    let request =
+        v1::PoolCreateRequest { name: "pool".to_owned(), capacity: 1, ..Default::default() };
     client.change(request).await.unwrap();
 }
 
 async fn few_are_kept(server: &Server, max: u32) {
     // The metrics are updated about once a second.
     let kept = || metric(&server.address, "tenure_remembered_requests ");
-    until(&format!("at most {max} responses are kept"), async || (1.0..=f64::from(max)).contains(&kept())).await;
+    until(&format!("at most {max} responses are kept"), async || {
+        (1.0..=f64::from(max)).contains(&kept())
+    })
+    .await;
 }
 
 /// Polls a call once: the request is sent, and the response is not read.
@@ -182,8 +206,12 @@ async fn an_unclaimed_grant_is_released() {
     let is_led = async || client.lock_info("election").await.unwrap().holder_count > 0;
     let pool = v1::PoolGetRequest { name: "pool".to_owned(), ..Default::default() };
     let is_reserved = async || client.read(pool.clone()).await.unwrap().pool.unwrap().held > 0;
-    let is_running = async || records.get("key").await.is_ok_and(|record| record.state == "running");
-    until("granted", async || is_held().await && is_led().await && is_reserved().await && is_running().await).await;
+    let is_running =
+        async || records.get("key").await.is_ok_and(|record| record.state == "running");
+    until("granted", async || {
+        is_held().await && is_led().await && is_reserved().await && is_running().await
+    })
+    .await;
     // Use a later write as a barrier: its response arrives on the same stream, after the responses
     // to the earlier calls.
     client.put("marker", "x").await.unwrap();
@@ -201,7 +229,9 @@ async fn an_attempt_granted_after_its_caller_has_left_is_released() {
     let server = Server::start(&[]);
     let client = connect(&server);
     let records = client.idempotent("scope").attempt_ttl(HOUR);
-    let BeginOutcome::Granted(first) = records.begin("key").await.unwrap() else { panic!("the key is free") };
+    let BeginOutcome::Granted(first) = records.begin("key").await.unwrap() else {
+        panic!("the key is free")
+    };
     let patient = records.clone().wait(HOUR);
     let waiting = start(patient.begin("key")).await;
     until("it waits", async || metric(&server.address, "tenure_waiters ") > 0.0).await;
@@ -212,7 +242,9 @@ async fn an_attempt_granted_after_its_caller_has_left_is_released() {
         (record.attempt_no, &*record.state) == (1, "released")
     })
     .await;
-    let BeginOutcome::Granted(second) = records.begin("key").await.unwrap() else { panic!("the key is free") };
+    let BeginOutcome::Granted(second) = records.begin("key").await.unwrap() else {
+        panic!("the key is free")
+    };
     assert_eq!(second.number(), 2);
 }
 
@@ -234,7 +266,9 @@ async fn a_leader_whose_work_is_cut_off_releases_its_lock() {
     until("the election has no leader", async || !is_led().await).await;
     let same = session.clone();
     let broken = tokio::spawn(async move {
-        same.lock("election").lead(|leader| async move { assert_eq!(leader.token(), 0, "the work breaks") }).await
+        same.lock("election")
+            .lead(|leader| async move { assert_eq!(leader.token(), 0, "the work breaks") })
+            .await
     });
     assert!(broken.await.unwrap_err().is_panic());
     until("the election has no leader", async || !is_led().await).await;
@@ -272,9 +306,11 @@ async fn a_failed_release_continues_in_the_background() {
     let server = Server::start(&[]);
     let (address, is_up) = switchable_proxy(server.address.clone()).await;
     // This client has the default timeout, which the healthy calls must meet.
-    let (client, direct) = (Client::with_options([address], ClientOptions::default()).unwrap(), connect(&server));
+    let (client, direct) =
+        (Client::with_options([address], ClientOptions::default()).unwrap(), connect(&server));
     let session = client.session().ttl(HOUR).await.unwrap();
-    let (failing, left) = (session.lock("failing").await.unwrap(), session.lock("left").await.unwrap());
+    let (failing, left) =
+        (session.lock("failing").await.unwrap(), session.lock("left").await.unwrap());
     let dropped = session.lock("dropped").await.unwrap();
     is_up.send_replace(false);
     until("the connections are closed", async || is_up.receiver_count() == 1).await;
@@ -297,14 +333,20 @@ async fn a_client_in_a_hurry_waits_for_a_slow_server() {
     let server = Server::start(&[]);
     let slow = async || {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let options = ClientOptions::default().timeout(LIMIT).connect_timeout(Duration::from_millis(300)).fail_fast();
-        let client = Client::with_options([listener.local_addr().unwrap().to_string()], options).unwrap();
+        let options = ClientOptions::default()
+            .timeout(LIMIT)
+            .connect_timeout(Duration::from_millis(300))
+            .fail_fast();
+        let client =
+            Client::with_options([listener.local_addr().unwrap().to_string()], options).unwrap();
         let address = server.address.clone();
         tokio::spawn(async move {
             let _silent = [listener.accept().await.unwrap(), listener.accept().await.unwrap()];
             while let Ok((mut near, _)) = listener.accept().await {
                 let mut far = tokio::net::TcpStream::connect(&address).await.unwrap();
-                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+                tokio::spawn(
+                    async move { tokio::io::copy_bidirectional(&mut near, &mut far).await },
+                );
             }
         });
         client
@@ -343,6 +385,8 @@ async fn an_attempt_lives_as_long_as_its_work() {
     });
     let ran = run.await.unwrap();
     assert!(!ran.replayed && ran.result == StoredResult::new("sent"), "{ran:?}");
-    let BeginOutcome::Replay(later) = mails.begin("mail=welcome").await.unwrap() else { panic!("the work is done") };
+    let BeginOutcome::Replay(later) = mails.begin("mail=welcome").await.unwrap() else {
+        panic!("the work is done")
+    };
     assert!(!later.unconfirmed && later.result == StoredResult::new("sent"), "{later:?}");
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use tenure_client::testing::TestServer;
-use tenure_client::{Attempt, BeginOutcome, Code, Error, FOREVER, Failure, OnUnknown, RunError, Step, StoredResult};
+use tenure_client::{
+    Attempt, BeginOutcome, Code, Error, FOREVER, Failure, OnUnknown, RunError, Step, StoredResult,
+};
 use tokio::io::AsyncReadExt as _;
 
 use crate::rust_client::within_limit;
@@ -36,14 +38,19 @@ async fn unconfirmed_work_has_no_result() {
     server.expire_attempt(key).await;
     assert!(records.run(key, never).await.unwrap().unconfirmed);
     assert!(records.run_json::<(), _, _>(key, never).await.unwrap().unconfirmed);
-    assert!(matches!(records.run_json::<String, _, _>(key, never).await, Err(RunError::Unconfirmed)));
+    assert!(matches!(
+        records.run_json::<String, _, _>(key, never).await,
+        Err(RunError::Unconfirmed)
+    ));
 }
 
 #[tokio::test]
 async fn a_panic_leaves_the_outcome_unknown_at_once() {
     let server = TestServer::start().await;
     let (records, in_task) = (server.client().idempotent(""), server.client().idempotent(""));
-    assert!(tokio::spawn(async move { in_task.run("k", never).await }).await.unwrap_err().is_panic());
+    assert!(
+        tokio::spawn(async move { in_task.run("k", never).await }).await.unwrap_err().is_panic()
+    );
     let record = records.get("k").await.unwrap();
     assert_eq!((&*record.state, &*record.reason), ("needs-reconcile", "the work panicked"));
 }
@@ -70,7 +77,10 @@ async fn a_result_keeps_its_type_or_is_an_error_for_later_callers() {
     assert_eq!(records.run_json("large", async |_| Ok(large.clone())).await.unwrap().result, large);
     for key in ["nan", "pairs", "large"] {
         let later = records.run_json::<serde_json::Value, _, _>(key, never).await;
-        assert!(matches!(later, Err(RunError::Service(it)) if it.code() == Some(Code::ResultNotRetained)), "{key}");
+        assert!(
+            matches!(later, Err(RunError::Service(it)) if it.code() == Some(Code::ResultNotRetained)),
+            "{key}"
+        );
     }
 }
 
@@ -83,8 +93,13 @@ async fn keys_that_were_made_by_mistake_are_refused() {
     assert!(matches!(records.store(&key, StoredResult::default()).await, Err(Error::Invalid(_))));
     let step = Step::once(&records, &key, [Step::put("k", "v")]);
     assert!(matches!(client.transaction().then(step).await, Err(Error::Invalid(_))));
-    assert!(matches!(records.begin(&key).await, Ok(BeginOutcome::Granted(_))), "another system may have chosen it");
-    assert!(!records.store(Ipv4Addr::LOCALHOST, StoredResult::default()).await.unwrap().already_done);
+    assert!(
+        matches!(records.begin(&key).await, Ok(BeginOutcome::Granted(_))),
+        "another system may have chosen it"
+    );
+    assert!(
+        !records.store(Ipv4Addr::LOCALHOST, StoredResult::default()).await.unwrap().already_done
+    );
 }
 
 #[tokio::test]

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tenure_client::testing::TestServer;
 use tenure_client::{
-    Attempt, Client, ClientOptions, Delivery, Error, Failure, NewJob, OnUnknown, RetryableError, RunError, v1,
+    Attempt, Client, ClientOptions, Delivery, Error, Failure, NewJob, OnUnknown, RetryableError,
+    RunError, v1,
 };
 
 use crate::common::{LIMIT, Server};
@@ -29,7 +30,12 @@ async fn time_out(_: Attempt) -> Result<(), Failure> {
 
 async fn start_with_job(max_attempts: u32) -> TestServer {
     let server = TestServer::start().await;
-    server.client().queue("q").enqueue(NewJob::new("").key("k").max_attempts(max_attempts)).await.unwrap();
+    server
+        .client()
+        .queue("q")
+        .enqueue(NewJob::new("").key("k").max_attempts(max_attempts))
+        .await
+        .unwrap();
     server
 }
 
@@ -39,11 +45,16 @@ async fn read_job(server: &TestServer) -> v1::Job {
 }
 
 /// Runs a worker until the job is done or dead.
-async fn run_job<Fut>(server: &TestServer, handler: impl Fn(Arc<Delivery>) -> Fut + Send + Sync + 'static) -> v1::Job
+async fn run_job<Fut>(
+    server: &TestServer,
+    handler: impl Fn(Arc<Delivery>) -> Fut + Send + Sync + 'static,
+) -> v1::Job
 where
     Fut: Future<Output = Result<(), RunError>> + Send + 'static,
 {
-    let ended = until("the job has ended", async || ["done", "dead"].contains(&&*read_job(server).await.state));
+    let ended = until("the job has ended", async || {
+        ["done", "dead"].contains(&&*read_job(server).await.state)
+    });
     server.client().queue("q").work(handler).run_until(ended).await.unwrap();
     read_job(server).await
 }
@@ -58,7 +69,9 @@ async fn run_command(server: &TestServer, line: &str) {
 
 async fn follow_hint(server: &TestServer, dead: &v1::Job) {
     assert_eq!((&*dead.state, dead.attempt), ("dead", 1));
-    for line in dead.attempts.last().unwrap().error.split('`').filter(|part| part.starts_with("tenure ")) {
+    for line in
+        dead.attempts.last().unwrap().error.split('`').filter(|part| part.starts_with("tenure "))
+    {
         run_command(server, &line.replace("VALUE", "true")).await;
     }
 }
@@ -86,7 +99,9 @@ async fn a_failed_step_runs_again_under_a_new_effect_key_if_its_hint_is_followed
 #[tokio::test]
 async fn an_operator_can_decide_a_failure_and_supply_a_missing_value() {
     async fn handler(job: Arc<Delivery>) -> Result<(), RunError> {
-        let Err(RunError::Failed(stored)) = job.step("charge").run_json(time_out).await else { panic!() };
+        let Err(RunError::Failed(stored)) = job.step("charge").run_json(time_out).await else {
+            panic!()
+        };
         assert_eq!([stored.error_type, stored.message, stored.code], ["CardError", "no", "funds"]);
         job.step("mail").run_json(time_out).await?;
         assert_eq!(job.step("stock").run_json(|_| async { Ok(None) }).await?, Some(true));
@@ -100,7 +115,11 @@ async fn an_operator_can_decide_a_failure_and_supply_a_missing_value() {
         job.step(step).run_json(time_out).await.unwrap_err();
         assert!(matches!(job.ack().await, Err(Error::AttemptEnded)));
         job.nack(tenure_client::Snooze(Duration::ZERO)).await.unwrap();
-        run_command(&server, &format!("tenure once reconcile {step}@{} {decision}", job.effect_key())).await;
+        run_command(
+            &server,
+            &format!("tenure once reconcile {step}@{} {decision}", job.effect_key()),
+        )
+        .await;
     }
 
     follow_hint(&server, &run_job(&server, handler).await).await;
@@ -128,7 +147,10 @@ async fn a_dropped_step_ends_the_attempt() {
         }
     };
 
-    assert_eq!(run_job(&server, handler).await.attempts[0].error, "the step `charge` was cancelled while it ran");
+    assert_eq!(
+        run_job(&server, handler).await.attempts[0].error,
+        "the step `charge` was cancelled while it ran"
+    );
 }
 
 #[tokio::test]
@@ -154,7 +176,8 @@ async fn a_failure_cancels_no_step_and_is_not_offered_for_a_retry_once_it_is_com
     async fn handler(job: Arc<Delivery>) -> Result<(), RunError> {
         let succeed = |name| job.step(name).run_json(|_| async { Ok(()) });
         let decline = |_| async { Err(CardError.into()) };
-        let charge = job.step("charge").fails_with(|_: &CardError| Some(String::new())).run(decline);
+        let charge =
+            job.step("charge").fails_with(|_: &CardError| Some(String::new())).run(decline);
         let branch = async {
             succeed("stock").await?;
             succeed("label").await
@@ -336,7 +359,14 @@ async fn a_handover_waits_for_running_steps_and_for_an_open_hold() {
                 tokio::try_join!(ticket, mail).map(drop)
             }
         };
-        let done = server.client().queue("q").work(handler).stop_time(LIMIT).run_under(stopped).await.unwrap();
+        let done = server
+            .client()
+            .queue("q")
+            .work(handler)
+            .stop_time(LIMIT)
+            .run_under(stopped)
+            .await
+            .unwrap();
 
         let has_begun_mail = read_job(&server).await.steps.iter().any(|step| step.name == "mail");
         assert_eq!((done.released, has_begun_mail), (u64::from(!has_hold), has_hold));

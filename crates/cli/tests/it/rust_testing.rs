@@ -7,7 +7,11 @@ use tenure_client::testing::TestServer;
 use tenure_client::{Client, Code, RunError, RunOutcome, StoredResult};
 
 /// The code under test: it charges each order once.
-async fn pay(client: &Client, order: u64, charge: impl AsyncFnOnce()) -> Result<RunOutcome, RunError> {
+async fn pay(
+    client: &Client,
+    order: u64,
+    charge: impl AsyncFnOnce(),
+) -> Result<RunOutcome, RunError> {
     let work = async |_| {
         charge().await;
         Ok(StoredResult::new("paid"))
@@ -47,7 +51,9 @@ async fn after_a_crash_the_next_caller_must_reconcile() {
 
     let retry = pay(server.client(), 42, async || panic!("charged twice")).await;
 
-    assert!(matches!(retry, Err(RunError::Service(error)) if error.code() == Some(Code::NeedsReconcile)));
+    assert!(
+        matches!(retry, Err(RunError::Service(error)) if error.code() == Some(Code::NeedsReconcile))
+    );
 }
 
 #[tokio::test]

@@ -25,18 +25,28 @@ struct Log {
 impl Log {
     fn capture() -> Self {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(file.reopen().unwrap()).finish();
+        let subscriber =
+            tracing_subscriber::fmt().with_ansi(false).with_writer(file.reopen().unwrap()).finish();
         let second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
         Self { file, _second: second, _subscribed: tracing::subscriber::set_default(subscriber) }
     }
 
     fn count(&self, text: &str) -> usize {
-        std::fs::read_to_string(&self.file).unwrap().lines().filter(|line| line.contains(text)).count()
+        std::fs::read_to_string(&self.file)
+            .unwrap()
+            .lines()
+            .filter(|line| line.contains(text))
+            .count()
     }
 }
 
 async fn job(client: &Client, id: &str) -> v1::Job {
-    client.read(v1::JobGetRequest { id: id.to_owned(), ..Default::default() }).await.unwrap().job.unwrap()
+    client
+        .read(v1::JobGetRequest { id: id.to_owned(), ..Default::default() })
+        .await
+        .unwrap()
+        .job
+        .unwrap()
 }
 
 #[tokio::test]
@@ -58,13 +68,20 @@ async fn errors_and_panics_are_logged_and_passed_to_the_hook() {
         tracker.lock().unwrap().push(format!("{}: {error}", job.payload_str().unwrap()));
         panic!("the tracker is down");
     });
-    let all_ran = until("all jobs have run", async || job(server.client(), &jobs[2].id).await.state == "done");
+    let all_ran = until("all jobs have run", async || {
+        job(server.client(), &jobs[2].id).await.state == "done"
+    });
     let done = work.run_until(all_ran).await.unwrap();
     assert_eq!((done.acked, done.failed), (1, 2));
-    assert_eq!(*tracked.lock().unwrap(), ["error: cannot print", "panic: the handler panicked: the printer burns"]);
+    assert_eq!(
+        *tracked.lock().unwrap(),
+        ["error: cannot print", "panic: the handler panicked: the printer burns"]
+    );
     let lines = ["cannot print: no paper", "panicked: the printer burns", "the tracker is down"];
     assert_eq!(lines.map(|line| log.count(line)), [1, 1, 2]);
-    assert!(format!("{:?}", job(server.client(), &jobs[0].id).await).contains("cannot print: no paper"));
+    assert!(
+        format!("{:?}", job(server.client(), &jobs[0].id).await).contains("cannot print: no paper")
+    );
 }
 
 #[tokio::test]
@@ -72,13 +89,20 @@ async fn the_start_and_the_end_of_an_outage_are_logged_once() {
     let (mut server, log) = (Server::start(&[]), Log::capture());
     server.stop();
     // No call times out during this test.
-    let client = Client::with_options([&server.address], ClientOptions::default().timeout(2 * LIMIT)).unwrap();
+    let client =
+        Client::with_options([&server.address], ClientOptions::default().timeout(2 * LIMIT))
+            .unwrap();
     let work = client.queue("q").work(|_| async { Ok::<(), JobFailure>(()) }).concurrency(3);
     let outage = async {
         until("the outage is logged", async || log.count("cannot reach a server") > 0).await;
-        let hasty = Client::with_options([&server.address], ClientOptions::default().fail_fast()).unwrap();
+        let hasty =
+            Client::with_options([&server.address], ClientOptions::default().fail_fast()).unwrap();
         hasty.put("canary", "x").await.unwrap_err();
-        assert_eq!(log.count("cannot reach a server"), 1, "the worker has tried several times by now");
+        assert_eq!(
+            log.count("cannot reach a server"),
+            1,
+            "the worker has tried several times by now"
+        );
         server.start_again(&[]);
         until("the end is logged", async || log.count("reached a server again") > 0).await;
     };
@@ -105,7 +129,10 @@ async fn a_handler_that_succeeds_after_its_deadline_is_acknowledged() {
     let outage = async {
         let delivery = within_limit(taken.recv()).await.unwrap();
         server.stop();
-        until("the delivery is lost", async || delivery.deadline() < tenure_client::BootTime::now()).await;
+        until("the delivery is lost", async || {
+            delivery.deadline() < tenure_client::BootTime::now()
+        })
+        .await;
         server.start_again(&[]);
         drop(finish);
         until("the job is done", async || job(&client, &id).await.state == "done").await;
@@ -119,7 +146,8 @@ async fn an_attempt_that_times_out_is_logged_and_its_delivery_ends() {
     let queue = server.client().queue("q");
     let id = queue.enqueue(NewJob::new("hang").max_attempts(2)).await.unwrap().id;
     let settings = Some(v1::QueueSettings { backoff_first_ms: Some(0), ..Default::default() });
-    let configure = v1::QueueConfigureRequest { queue: "q".to_owned(), settings, ..Default::default() };
+    let configure =
+        v1::QueueConfigureRequest { queue: "q".to_owned(), settings, ..Default::default() };
     server.client().change(configure).await.unwrap();
     let (deliveries, mut delivered) = mpsc::unbounded_channel();
     let work = queue.work(move |job| {
@@ -127,14 +155,20 @@ async fn an_attempt_that_times_out_is_logged_and_its_delivery_ends() {
         std::future::pending::<Result<(), JobFailure>>()
     });
     let (errors, mut reported) = mpsc::unbounded_channel();
-    let work = work.job_timeout(Duration::from_millis(50)).on_error(move |it, _| errors.send(it.to_string()).unwrap());
-    let is_dead = until("the job is dead", async || job(server.client(), &id).await.state == "dead");
+    let work = work
+        .job_timeout(Duration::from_millis(50))
+        .on_error(move |it, _| errors.send(it.to_string()).unwrap());
+    let is_dead =
+        until("the job is dead", async || job(server.client(), &id).await.state == "dead");
     assert_eq!(work.run_until(is_dead).await.unwrap().failed, 2);
     assert_eq!(reported.recv().await.unwrap(), "the attempt timed out after 50ms");
     assert_eq!(log.count("the attempt timed out after 50ms"), 2);
     let (first, second) = (delivered.recv().await.unwrap(), delivered.recv().await.unwrap());
     assert!(first.must_stop() && first.check().unwrap_err().to_string().contains("time limit"));
-    assert_eq!([first.effect_key(), second.effect_key()], [&job(server.client(), &id).await.effect_key; 2]);
+    assert_eq!(
+        [first.effect_key(), second.effect_key()],
+        [&job(server.client(), &id).await.effect_key; 2]
+    );
 }
 
 /// Collects the spans that have ended.
@@ -151,7 +185,8 @@ impl SpanExporter for Spans {
 /// Samples one trace and its children. The provider is global, and other tests share this process.
 fn start_trace(spans: &Spans) -> opentelemetry::Context {
     let sampler = Sampler::ParentBased(Box::new(Sampler::AlwaysOff));
-    let provider = SdkTracerProvider::builder().with_sampler(sampler).with_simple_exporter(spans.clone());
+    let provider =
+        SdkTracerProvider::builder().with_sampler(sampler).with_simple_exporter(spans.clone());
     opentelemetry::global::set_tracer_provider(provider.build());
     let state = "vendor=value".parse().unwrap();
     let request = SpanContext::new(7.into(), 8.into(), TraceFlags::SAMPLED, true, state);
@@ -178,20 +213,35 @@ async fn one_trace_shows_a_request_with_its_lock_its_job_and_the_work_of_that_jo
             Err::<(), _>("no stamp")
         }
     });
-    work.run_until(until("the job is dead", async || job(&client, &id).await.state == "dead")).await.unwrap();
+    work.run_until(until("the job is dead", async || job(&client, &id).await.state == "dead"))
+        .await
+        .unwrap();
 
     let audit = client.queue("audit").receive().await.unwrap().remove(0);
     assert_eq!(audit.trace(), (&*format!("00-{:032x}-{:016x}-01", 7, 8), "vendor=value"));
     let spans = spans.0.lock().unwrap();
     let [lock, send, once, process] = &spans[..] else { panic!("{spans:#?}") };
     let value = |span: &SpanData, key: &str| {
-        span.attributes.iter().find(|it| it.key.as_str() == key).map(|it| it.value.to_string()).unwrap_or_default()
+        span.attributes
+            .iter()
+            .find(|it| it.key.as_str() == key)
+            .map(|it| it.value.to_string())
+            .unwrap_or_default()
     };
-    assert_eq!(spans.iter().map(|it| &*it.name).collect::<Vec<_>>(), ["lock", "send mails", "once", "process mails"]);
+    assert_eq!(
+        spans.iter().map(|it| &*it.name).collect::<Vec<_>>(),
+        ["lock", "send mails", "once", "process mails"]
+    );
     assert!(spans.iter().all(|span| span.span_context.trace_id() == 7.into()));
-    assert_eq!([process.parent_span_id, once.parent_span_id], [send, process].map(|it| it.span_context.span_id()));
+    assert_eq!(
+        [process.parent_span_id, once.parent_span_id],
+        [send, process].map(|it| it.span_context.span_id())
+    );
     assert_eq!([&send.span_kind, &process.span_kind], [&SpanKind::Producer, &SpanKind::Consumer]);
     assert_eq!([send, process].map(|span| value(span, "messaging.message.id")), [&*id; 2]);
-    assert_eq!((value(lock, "tenure.token"), value(once, "tenure.once.ran")), (token.to_string(), "true".to_owned()));
+    assert_eq!(
+        (value(lock, "tenure.token"), value(once, "tenure.once.ran")),
+        (token.to_string(), "true".to_owned())
+    );
     assert_eq!((process.links.len(), &process.status), (1, &Status::error("no stamp")));
 }

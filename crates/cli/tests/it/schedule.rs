@@ -10,7 +10,9 @@ fn a_program_instead_of_the_queue_is_refused() {
     let server = Server::start(&[]);
     for program in ["./backup.sh", "/bin/sh"] {
         let refused = tenure(&server.address, &["schedule", "put", "backup", "0 3 * * *", program]);
-        let hint = format!("tenure schedule put backup '0 3 * * *' backup\n  tenure queue work backup {program}\n");
+        let hint = format!(
+            "tenure schedule put backup '0 3 * * *' backup\n  tenure queue work backup {program}\n"
+        );
         assert!(refused.code == 64 && refused.err.ends_with(&hint), "{}", refused.err);
     }
     assert_eq!(tenure(&server.address, &["schedule", "get", "backup"]).code, 19);
@@ -24,15 +26,24 @@ fn schedules_from_a_shell() {
     // during the test.
     let hour = (SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3_600 + 17) % 24;
     let (calendar, time) = (format!("30 {hour} * * *"), format!("T{hour:02}:30:00+05:30"));
-    let nightly = ["schedule", "put", "nightly", &calendar, "reports", "full", "--zone", "Asia/Kolkata"];
-    let said = ok(at, &[&nightly[..], &["--no-overlap", "--max-late=1h", "--header", "a=b"]].concat());
+    let nightly =
+        ["schedule", "put", "nightly", &calendar, "reports", "full", "--zone", "Asia/Kolkata"];
+    let said =
+        ok(at, &[&nightly[..], &["--no-overlap", "--max-late=1h", "--header", "a=b"]].concat());
     let lines: Vec<&str> = said.lines().collect();
     assert!(lines[0].starts_with("created at revision ") && lines.len() == 7, "{said}");
     assert!(lines[6].ends_with("needs a worker: tenure queue work reports COMMAND"), "{said}");
-    assert!(lines[1..6].iter().all(|line| line.starts_with("next 2") && line.ends_with(&time)), "{said}");
+    assert!(
+        lines[1..6].iter().all(|line| line.starts_with("next 2") && line.ends_with(&time)),
+        "{said}"
+    );
     let seen = json(at, &["schedule", "list", "nightly"])["schedules"][0].clone();
     let revision = seen["revision"].as_str().unwrap();
-    assert_eq!((seen["time_zone"].as_str(), seen["paused"].as_bool()), (Some("Asia/Kolkata"), Some(false)), "{seen}");
+    assert_eq!(
+        (seen["time_zone"].as_str(), seen["paused"].as_bool()),
+        (Some("Asia/Kolkata"), Some(false)),
+        "{seen}"
+    );
     assert_eq!(tenure(at, &[&nightly[..], &["--if-absent"]].concat()).code, 10);
     assert_eq!(tenure(at, &[&nightly[..], &["--if-revision", "1"]].concat()).code, 10);
     let stored = json(at, &[&nightly[..], &["--if-revision", revision]].concat());
@@ -42,7 +53,10 @@ fn schedules_from_a_shell() {
     call("schedules:pause");
     let list = ok(at, &["schedule", "list", "night"]);
     let row = list.lines().nth(1).unwrap();
-    assert!(row.starts_with(&format!("nightly  {calendar}  reports  paused  ")) && row.ends_with("  -"), "{list}");
+    assert!(
+        row.starts_with(&format!("nightly  {calendar}  reports  paused  ")) && row.ends_with("  -"),
+        "{list}"
+    );
     let job = call("schedules:run")["job"]["id"].clone();
     assert_eq!(json(at, &["queue", "jobs", "reports"])["jobs"][0]["id"], job);
     call("schedules:resume");
@@ -50,14 +64,32 @@ fn schedules_from_a_shell() {
 
     let bad = tenure(at, &["schedule", "put", "nightly", "0 0 0 * *", "reports"]);
     assert_eq!((bad.code, bad.out.as_str()), (64, ""), "{}", bad.err);
-    assert!(bad.err.contains("field 3, the day of the month (1 to 31), is `0`: Number out of bounds"), "{}", bad.err);
+    assert!(
+        bad.err.contains("field 3, the day of the month (1 to 31), is `0`: Number out of bounds"),
+        "{}",
+        bad.err
+    );
     let bad = tenure(at, &["schedule", "put", "nightly", "@daily", "reports", "--zone", "Berlin"]);
-    assert!(bad.code == 64 && bad.err.contains("`Berlin` is not the name of a time zone"), "{}", bad.err);
-    assert_eq!(tenure(at, &["schedule", "put", "n", "@daily", "q", "--no-overlap", "--merge-key", "k"]).code, 64);
+    assert!(
+        bad.code == 64 && bad.err.contains("`Berlin` is not the name of a time zone"),
+        "{}",
+        bad.err
+    );
+    assert_eq!(
+        tenure(at, &["schedule", "put", "n", "@daily", "q", "--no-overlap", "--merge-key", "k"])
+            .code,
+        64
+    );
     let missing = tenure(at, &["call", "schedules:get", r#"{"name":"none"}"#]);
-    assert_eq!((missing.code, missing.err.as_str()), (19, "error: schedule `none` does not exist\n"));
+    assert_eq!(
+        (missing.code, missing.err.as_str()),
+        (19, "error: schedule `none` does not exist\n")
+    );
     for was_there in [true, false] {
-        assert_eq!(json(at, &["call", "schedules:delete", r#"{"name":"nightly"}"#])["deleted"], was_there);
+        assert_eq!(
+            json(at, &["call", "schedules:delete", r#"{"name":"nightly"}"#])["deleted"],
+            was_there
+        );
     }
 }
 
@@ -66,7 +98,11 @@ fn a_killed_server_does_no_tick_again() {
     let mut server = Server::start(&[]);
     ok(&server.address, &["schedule", "put", "s", "@every 1s", "q", "x"]);
     let enqueued = |server: &Server| -> u64 {
-        json(&server.address, &["schedule", "list", "s"])["schedules"][0]["enqueued"].as_str().unwrap().parse().unwrap()
+        json(&server.address, &["schedule", "list", "s"])["schedules"][0]["enqueued"]
+            .as_str()
+            .unwrap()
+            .parse()
+            .unwrap()
     };
     wait_for("two ticks", || enqueued(&server) >= 2);
     server.kill();
@@ -75,13 +111,15 @@ fn a_killed_server_does_no_tick_again() {
     wait_for("more ticks", || enqueued(&server) >= before + 2);
     assert_eq!(server.post("/v1/schedules:pause", r#"{"name":"s"}"#).status, 200);
     let jobs = json(&server.address, &["queue", "jobs", "q"])["jobs"].clone();
-    let tick = |job: &Value| job["headers"]["tenure-tick-ms"].as_str().unwrap().parse::<u64>().unwrap();
+    let tick =
+        |job: &Value| job["headers"]["tenure-tick-ms"].as_str().unwrap().parse::<u64>().unwrap();
     let mut ticks: Vec<u64> = jobs.as_array().unwrap().iter().map(tick).collect();
     assert_eq!(ticks.len() as u64, enqueued(&server));
     ticks.sort_unstable();
     let first = ticks[0];
     assert!(
-        ticks.iter().all(|tick| (tick - first).is_multiple_of(1_000)) && ticks.is_sorted_by(|a, b| a < b),
+        ticks.iter().all(|tick| (tick - first).is_multiple_of(1_000))
+            && ticks.is_sorted_by(|a, b| a < b),
         "{ticks:?}"
     );
     let metrics = server.get("/metrics").body;
@@ -95,7 +133,8 @@ fn schedules_over_http() {
         let response = server.post(path, body);
         (response.status, serde_json::from_str::<Value>(&response.body).unwrap())
     };
-    let body = r#"{"name":"a/b","calendar":"@hourly","queue":"q","job":{"payload":"x","max_attempts":3}}"#;
+    let body =
+        r#"{"name":"a/b","calendar":"@hourly","queue":"q","job":{"payload":"x","max_attempts":3}}"#;
     let (status, put) = call("/v1/schedules:put", body);
     assert_eq!(
         (status, put["created"].as_bool(), put["next_unix_ms"][0].is_string()),
@@ -104,7 +143,8 @@ fn schedules_over_http() {
     );
     let got: Value = serde_json::from_str(&server.get("/v1/schedules/a/b").body).unwrap();
     assert_eq!(got["schedule"]["job"]["max_attempts"], 3, "{got}");
-    let (status, bad) = call("/v1/schedules:put", r#"{"name":"a/b","calendar":"0 0 31 4 *","queue":"q"}"#);
+    let (status, bad) =
+        call("/v1/schedules:put", r#"{"name":"a/b","calendar":"0 0 31 4 *","queue":"q"}"#);
     assert_eq!(
         (status, bad["code"].as_str(), bad["facts"]["field"].as_str()),
         (400, Some("INVALID"), Some("calendar"))
@@ -121,9 +161,19 @@ fn schedules_over_http() {
     };
     let (status, refused) = call("/v1/txn:run", &both(r#","max":"0""#));
     assert_eq!((status, refused["facts"]["op"].as_str()), (412, Some("2")), "{refused}");
-    assert_eq!((server.get("/v1/schedules/t").status, server.get("/v1/schedules/a/b").status), (404, 200));
+    assert_eq!(
+        (server.get("/v1/schedules/t").status, server.get("/v1/schedules/a/b").status),
+        (404, 200)
+    );
     let (status, done) = call("/v1/txn:run", &both(""));
-    assert_eq!((status, done["replies"][1]["schedule_delete"]["deleted"].as_bool()), (200, Some(true)), "{done}");
+    assert_eq!(
+        (status, done["replies"][1]["schedule_delete"]["deleted"].as_bool()),
+        (200, Some(true)),
+        "{done}"
+    );
     assert!(done["replies"][0]["schedule_put"]["next_unix_ms"].is_array(), "{done}");
-    assert_eq!((server.get("/v1/schedules/t").status, server.get("/v1/schedules/a/b").status), (200, 404));
+    assert_eq!(
+        (server.get("/v1/schedules/t").status, server.get("/v1/schedules/a/b").status),
+        (200, 404)
+    );
 }

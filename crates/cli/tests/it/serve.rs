@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::{
-    COMMAND_TIMEOUT, LIMIT, Server, TENURE, assert_fast, free_address, http, isolated, json, ok, refused_start, run,
-    run_to_exit, tenure_with_default_signals, wait_for,
+    COMMAND_TIMEOUT, LIMIT, Server, TENURE, assert_fast, free_address, http, isolated, json, ok,
+    refused_start, run, run_to_exit, tenure_with_default_signals, wait_for,
 };
 use crate::supervise::{Process, tenure_at};
 
@@ -39,9 +39,10 @@ fn a_refused_directory_comes_with_a_hint() {
     let mut server = Server::start(&[]);
     ok(&server.address, &["put", "k", "v"]);
     server.stop();
-    for (flags, cure) in
-        [(["--name", "n1"], "--name n0 starts it"), (["--cluster-token", "x"], "--cluster-token tenure")]
-    {
+    for (flags, cure) in [
+        (["--name", "n1"], "--name n0 starts it"),
+        (["--cluster-token", "x"], "--cluster-token tenure"),
+    ] {
         let (code, text) = refused_start(&server.data, &flags);
         assert!(code == 1 && text.contains(cure), "{code}: {text}");
     }
@@ -50,7 +51,10 @@ fn a_refused_directory_comes_with_a_hint() {
     bytes[4_200] ^= 1;
     fs::write(&log, bytes).unwrap();
     let (code, text) = refused_start(&server.data, &[]);
-    assert!(code == 1 && text.contains("tenure member replace") && text.contains("tenure restore"), "{code}: {text}");
+    assert!(
+        code == 1 && text.contains("tenure member replace") && text.contains("tenure restore"),
+        "{code}: {text}"
+    );
     assert!(!text.contains("chooses another directory"), "{text}");
 }
 
@@ -87,15 +91,17 @@ fn the_line_of_member_add_runs_as_printed() {
     };
     // The command picks a client port that is free on the host of the peer address. On 127.0.0.1
     // that could be a port which another test has reserved.
-    let output = add(&["member", "add", "n1", "--peer", &free_address().replace("127.0.0.1", "127.0.0.3")]);
+    let output =
+        add(&["member", "add", "n1", "--peer", &free_address().replace("127.0.0.1", "127.0.0.3")]);
     let line = output.lines().find(|line| line.contains(" serve ")).unwrap();
     let mut shell = Command::new("sh");
     shell.args(["-c", &format!("exec {line}")]).current_dir(here.path());
     let mut second = Server::begin_by(&mut shell, here, "");
     let votes = || {
         let list = json(&first.address, &["member", "list"])["members"].clone();
-        let is_one =
-            |m: &serde_json::Value| m["name"] == "n1" && m["role"].as_str().unwrap().eq_ignore_ascii_case("voter");
+        let is_one = |m: &serde_json::Value| {
+            m["name"] == "n1" && m["role"].as_str().unwrap().eq_ignore_ascii_case("voter")
+        };
         list.as_array().unwrap().iter().any(is_one)
     };
     wait_for("a second voter", || {
@@ -109,14 +115,18 @@ fn the_line_of_member_add_runs_as_printed() {
 #[test]
 fn a_thousand_simultaneous_connections_are_accepted() {
     const ALL: usize = 1_000;
-    let queue: usize = fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap().trim().parse().unwrap();
+    let queue: usize =
+        fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap().trim().parse().unwrap();
     let count = ALL.min(queue * 9 / 10);
     let server = Server::start(&[]);
     server.freeze();
     // The kernel accepts connections for a stopped server until the accept queue is full. Further
     // connections hang.
     let address = server.address.parse().unwrap();
-    let connect = |n| TcpStream::connect_timeout(&address, LIMIT).unwrap_or_else(|e| panic!("connection {n}: {e}"));
+    let connect = |n| {
+        TcpStream::connect_timeout(&address, LIMIT)
+            .unwrap_or_else(|e| panic!("connection {n}: {e}"))
+    };
     let _open: Vec<_> = (0..count).map(connect).collect();
     server.thaw();
     wait_for("all to be accepted", || server.open_files() > count);
@@ -155,12 +165,22 @@ struct DevServer {
 impl DevServer {
     fn start(temp: &Path, variables: &[(&str, &str)]) -> Self {
         let mut command = tenure_with_default_signals();
-        command.args(["serve", "--dev", "--listen", "127.0.0.1:0", "--stop-on-eof"]).current_dir(temp);
+        command
+            .args(["serve", "--dev", "--listen", "127.0.0.1:0", "--stop-on-eof"])
+            .current_dir(temp);
         command.env("TMPDIR", temp).envs(variables.iter().copied());
-        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        let mut process = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap();
         let mut line = String::new();
         BufReader::new(process.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
-        Self { process, address: line.strip_suffix('\n').expect("it prints its address").to_owned() }
+        Self {
+            process,
+            address: line.strip_suffix('\n').expect("it prints its address").to_owned(),
+        }
     }
 
     /// Sends the signal, or closes standard input. Returns the exit code.
@@ -183,7 +203,9 @@ fn entries(directory: &Path) -> usize {
 #[test]
 fn a_dev_server_is_empty_and_leaves_nothing_behind() {
     let temp = tempfile::tempdir().unwrap();
-    for signal in [None, Some(Signal::TERM), Some(Signal::INT), Some(Signal::HUP), Some(Signal::QUIT)] {
+    for signal in
+        [None, Some(Signal::TERM), Some(Signal::INT), Some(Signal::HUP), Some(Signal::QUIT)]
+    {
         let began = Instant::now();
         let server = DevServer::start(temp.path(), &[]);
         assert_fast("the start", began.elapsed(), Duration::from_millis(200));
@@ -200,7 +222,9 @@ fn a_dev_server_with_open_calls_stops_cleanly() {
     let server = DevServer::start(temp.path(), &[]);
     ok(&server.address, &["queue", "configure", "q"]);
     let _worker = Process::start(tenure_at(&server.address).args(["queue", "work", "q", "true"]));
-    wait_for("the worker", || json(&server.address, &["queue", "list"])["queues"][0]["receivers"] == "1");
+    wait_for("the worker", || {
+        json(&server.address, &["queue", "list"])["queues"][0]["receivers"] == "1"
+    });
     let began = Instant::now();
     assert_eq!((server.stop(None), entries(temp.path())), (Some(0), 0));
     assert_fast("the stop", began.elapsed(), Duration::from_secs(1));
@@ -230,10 +254,18 @@ fn a_dev_server_never_uses_real_data() {
         ("TENURE_JOIN", "--join", "token"),
     ];
     for (variable, flag, value) in settings {
-        assert_eq!(DevServer::start(temp.path(), &[(variable, value)]).stop(None), Some(0), "{variable}");
-        let (code, text) =
-            run_to_exit(Command::new(TENURE).args(["serve", "--dev", flag, value]).current_dir(temp.path()));
-        assert!(code == 64 && text.contains(&format!("--dev cannot be used with {flag}")), "{code}: {text}");
+        assert_eq!(
+            DevServer::start(temp.path(), &[(variable, value)]).stop(None),
+            Some(0),
+            "{variable}"
+        );
+        let (code, text) = run_to_exit(
+            Command::new(TENURE).args(["serve", "--dev", flag, value]).current_dir(temp.path()),
+        );
+        assert!(
+            code == 64 && text.contains(&format!("--dev cannot be used with {flag}")),
+            "{code}: {text}"
+        );
     }
     assert_eq!(entries(temp.path()), 0);
 }
@@ -242,7 +274,10 @@ fn a_dev_server_never_uses_real_data() {
 fn a_dev_server_that_cannot_start_leaves_nothing_behind() {
     let (temp, taken) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
     let address = taken.local_addr().unwrap().to_string();
-    let (code, text) =
-        run_to_exit(Command::new(TENURE).args(["serve", "--dev", "--listen", &address]).env("TMPDIR", temp.path()));
+    let (code, text) = run_to_exit(
+        Command::new(TENURE)
+            .args(["serve", "--dev", "--listen", &address])
+            .env("TMPDIR", temp.path()),
+    );
     assert_eq!((code, entries(temp.path())), (1, 0), "{text}");
 }

@@ -34,7 +34,10 @@ impl Web {
                 let _ = stream.read(&mut asked);
                 counted.fetch_add(1, Ordering::Relaxed);
                 let status = own.load(Ordering::Relaxed);
-                let _ = write!(stream, "HTTP/1.1 {status} Said\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+                let _ = write!(
+                    stream,
+                    "HTTP/1.1 {status} Said\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
+                );
             }
         });
         Self { address, status, requests }
@@ -60,7 +63,8 @@ fn port(address: &str) -> &str {
 
 /// Every instance of a service, whatever its health.
 fn instances(endpoint: &str, service: &str) -> Vec<Value> {
-    let response = http(endpoint, "GET", &format!("/v1/services/{service}?all=true"), "", b"").unwrap();
+    let response =
+        http(endpoint, "GET", &format!("/v1/services/{service}?all=true"), "", b"").unwrap();
     assert_eq!(response.status, 200, "{}", response.body);
     serde_json::from_str::<Value>(&response.body).unwrap()["instances"].as_array().unwrap().clone()
 }
@@ -104,22 +108,37 @@ fn the_command_line_shows_instances_and_why_they_are_unhealthy() {
     );
     let found = json(at, &["service", "get", "web", "--tag", "blue"]);
     let one = &found["instances"][0];
-    assert_eq!((&one["address"], &one["port"], &one["weight"]), (&json!("10.0.0.1"), &json!(80), &json!(3)), "{found}");
+    assert_eq!(
+        (&one["address"], &one["port"], &one["weight"]),
+        (&json!("10.0.0.1"), &json!(80), &json!(3)),
+        "{found}"
+    );
     assert_eq!((&one["health"], &one["meta"]["zone"]), (&json!("PASSING"), &json!("a")), "{found}");
     assert_eq!(one["token"], registered["token"]);
     assert_eq!(json(at, &["service", "get", "web", "--tag", "green"])["instances"], json!([]));
 
     let change = |call: &str, field: &str, value: Value| {
-        post(&server, call, &json!({ "service": "web", "instance": "a", field: value }))["health"].clone()
+        post(&server, call, &json!({ "service": "web", "instance": "a", field: value }))["health"]
+            .clone()
     };
     let ill = json!({ "service": "web", "instance": "a", "health": "WARNING", "reason": "slow" });
     post(&server, "heartbeat", &ill);
     assert!(ok(at, &["service", "get", "web"]).contains("slow"));
     assert_eq!(change("drain", "undo", json!(false)), "DRAINING");
-    assert_eq!(json(at, &["service", "get", "web"])["instances"], json!([]), "a draining instance gets no callers");
+    assert_eq!(
+        json(at, &["service", "get", "web"])["instances"],
+        json!([]),
+        "a draining instance gets no callers"
+    );
     assert_eq!(change("drain", "undo", json!(true)), "WARNING");
     assert_eq!(change("heartbeat", "health", json!("CRITICAL")), "CRITICAL");
-    assert_eq!(json(at, &["service", "get", "web", "--health", "critical"])["instances"].as_array().unwrap().len(), 1);
+    assert_eq!(
+        json(at, &["service", "get", "web", "--health", "critical"])["instances"]
+            .as_array()
+            .unwrap()
+            .len(),
+        1
+    );
 
     // The only instance is critical, but the guard against mass failures keeps it in the results.
     post(&server, "guard", &json!({ "service": "web", "percent": 50 }));
@@ -127,7 +146,11 @@ fn the_command_line_shows_instances_and_why_they_are_unhealthy() {
     assert!(ok(at, &["service", "list"]).contains("50%, ON"));
     post(&server, "deregister", &json!({ "service": "web", "instance": "a" }));
     assert_eq!(health(at, "web", "a"), "absent");
-    assert_eq!(tenure(at, &["service", "run", "web", "--interval", "1s", "true"]).code, 64, "nothing is probed");
+    assert_eq!(
+        tenure(at, &["service", "run", "web", "--interval", "1s", "true"]).code,
+        64,
+        "nothing is probed"
+    );
 }
 
 #[test]
@@ -138,8 +161,7 @@ fn probes_notice_failures_and_returns_over_http_tcp_and_grpc() {
     let register = |instance: &str, port: &str, kind: &str, probe: Value| {
         let check = json!({ kind: probe, "interval_ms": 1_000, "timeout_ms": 60_000, "failures_before_critical": 2 });
         let port: u16 = port.parse().unwrap();
-        let request =
-            json!({ "service": "mix", "instance": instance, "address": "127.0.0.1", "port": port, "check": check });
+        let request = json!({ "service": "mix", "instance": instance, "address": "127.0.0.1", "port": port, "check": check });
         post(&server, "register", &request);
     };
     register("http", web.port(), "http", json!({ "path": "/health" }));
@@ -154,9 +176,9 @@ fn probes_notice_failures_and_returns_over_http_tcp_and_grpc() {
         wait_for_health(at, "mix", instance, "passing");
     }
     wait_for("the reason", || {
-        instances(at, "mix")
-            .iter()
-            .any(|one| one["instance"] == "unknown" && one["reason"].as_str().unwrap().contains("gRPC"))
+        instances(at, "mix").iter().any(|one| {
+            one["instance"] == "unknown" && one["reason"].as_str().unwrap().contains("gRPC")
+        })
     });
 
     let revision = || server.get("/v1/services").body;
@@ -166,7 +188,9 @@ fn probes_notice_failures_and_returns_over_http_tcp_and_grpc() {
     for instance in ["http", "tcp", "grpc"] {
         wait_for_health(at, "mix", instance, "critical");
     }
-    let reason = instances(at, "mix").into_iter().find(|one| one["instance"] == "http").unwrap()["reason"].clone();
+    let reason =
+        instances(at, "mix").into_iter().find(|one| one["instance"] == "http").unwrap()["reason"]
+            .clone();
     assert!(reason.as_str().unwrap().contains("503"), "{reason}");
     // Probes whose result has not changed write nothing.
     let before = revision();
@@ -196,7 +220,10 @@ fn a_member_without_active_checks_probes_nothing() {
     canary.await_more_probes(2);
     assert_eq!(web.requests.load(Ordering::Relaxed), 0);
     let all = instances(at, "web");
-    assert_eq!((&all[0]["health"], &all[0]["reason"]), (&json!("CRITICAL"), &json!("not checked yet")));
+    assert_eq!(
+        (&all[0]["health"], &all[0]["reason"]),
+        (&json!("CRITICAL"), &json!("not checked yet"))
+    );
 }
 
 /// Users who may register an instance must not reach other hosts through the probes of a member.
@@ -209,7 +236,9 @@ fn probes_reach_only_allowed_targets_and_report_only_the_status() {
         for stream in inside.incoming() {
             let mut stream = stream.unwrap();
             let _ = stream.read(&mut [0; 1024]);
-            let _ = stream.write_all(b"HTTP/1.1 500 a-secret-banner token=42\r\nlocation: /secret\r\n\r\nsecret");
+            let _ = stream.write_all(
+                b"HTTP/1.1 500 a-secret-banner token=42\r\nlocation: /secret\r\n\r\nsecret",
+            );
         }
     });
     let register = |instance: &str, address: &str, port: u16| {
@@ -220,22 +249,31 @@ fn probes_reach_only_allowed_targets_and_report_only_the_status() {
     for (instance, address, port) in
         [("banner", "127.0.0.1", secret), ("own", "localhost", own), ("far", "198.51.100.1", 80)]
     {
-        let response = server.post("/v1/services:register", register(instance, address, port).to_string());
+        let response =
+            server.post("/v1/services:register", register(instance, address, port).to_string());
         assert_eq!(response.status, 200, "{address}: {}", response.body);
     }
-    for address in ["192.0.2.1", "169.254.169.254", "::ffff:169.254.169.254", "0.0.0.0", "198.51.101.1"] {
+    for address in
+        ["192.0.2.1", "169.254.169.254", "::ffff:169.254.169.254", "0.0.0.0", "198.51.101.1"]
+    {
         let body = register("no", address, 80);
         let response = server.post("/v1/services:register", body.to_string());
         assert_eq!(response.status, 400, "{address}: {}", response.body);
         let within = json!({ "then": [{ "service_register": body }] });
-        assert_eq!(server.post("/v1/txn:run", within.to_string()).status, 400, "{address} in a transaction");
+        assert_eq!(
+            server.post("/v1/txn:run", within.to_string()).status,
+            400,
+            "{address} in a transaction"
+        );
     }
     let reason = |instance: &str| {
         let all = instances(&server.address, "x");
         let one = all.into_iter().find(|one| one["instance"] == instance).unwrap();
         one["reason"].as_str().unwrap().to_owned()
     };
-    wait_for("both to be probed", || ["banner", "own"].iter().all(|one| reason(one) != "not checked yet"));
+    wait_for("both to be probed", || {
+        ["banner", "own"].iter().all(|one| reason(one) != "not checked yet")
+    });
     assert_eq!(reason("banner"), "HTTP status 500");
     assert!(reason("own").contains("a port of a member"), "{}", reason("own"));
 }
@@ -247,7 +285,11 @@ impl Events {
     fn open(address: &str, path: &str) -> Self {
         let mut stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(LIMIT)).unwrap();
-        write!(stream, "GET {path} HTTP/1.1\r\nhost: {address}\r\naccept: text/event-stream\r\n\r\n").unwrap();
+        write!(
+            stream,
+            "GET {path} HTTP/1.1\r\nhost: {address}\r\naccept: text/event-stream\r\n\r\n"
+        )
+        .unwrap();
         Self(BufReader::new(stream))
     }
 
@@ -296,11 +338,17 @@ fn over_http_with_a_long_poll_and_events() {
     assert_eq!(get(&format!("?after={index}&wait_ms=300"))["index"], seen["index"]);
     assert!(from.elapsed() >= Duration::from_millis(300));
     let await_streams = |count| {
-        wait_for("the streams", || metric(&server.address, "tenure_watch_streams ") as u32 == count);
+        wait_for("the streams", || {
+            metric(&server.address, "tenure_watch_streams ") as u32 == count
+        });
     };
     let poll = |service: &str| {
-        let now: Value = serde_json::from_str(&server.get(&format!("/v1/services/{service}")).body).unwrap();
-        let path = format!("/v1/services/{service}?after={}&wait_ms=20000", now["index"].as_str().unwrap());
+        let now: Value =
+            serde_json::from_str(&server.get(&format!("/v1/services/{service}")).body).unwrap();
+        let path = format!(
+            "/v1/services/{service}?after={}&wait_ms=20000",
+            now["index"].as_str().unwrap()
+        );
         let address = server.address.clone();
         std::thread::spawn(move || http(&address, "GET", &path, "", b"").unwrap().body)
     };
@@ -312,7 +360,9 @@ fn over_http_with_a_long_poll_and_events() {
     let waiting = poll("api");
     await_streams(3);
     assert_eq!(register("b", json!({})).status, 200);
-    let count = |body: String| serde_json::from_str::<Value>(&body).unwrap()["instances"].as_array().unwrap().len();
+    let count = |body: String| {
+        serde_json::from_str::<Value>(&body).unwrap()["instances"].as_array().unwrap().len()
+    };
     assert_eq!(count(waiting.join().unwrap()), 2);
     assert_eq!(register("y", json!({ "service": "canary" })).status, 200);
     assert_eq!(count(canary.join().unwrap()), 2, "the poll ended with the change");
@@ -353,19 +403,32 @@ fn over_http_with_a_long_poll_and_events() {
         assert_eq!(code(register("a", more.clone())), invalid, "{more}");
     }
     assert_eq!(register("a", json!({ "colour": "blue" })).status, 400, "an unknown field");
-    assert_eq!(code(beat(json!({ "service": "api", "instance": "a", "health": "DRAINING" }))), invalid);
-    assert_eq!(code(beat(json!({ "service": "api", "instance": "a", "token": "1" }))), (412, "FENCED".to_owned()));
-    assert_eq!(code(beat(json!({ "service": "api", "instance": "z" }))), (404, "NOT_FOUND".to_owned()));
+    assert_eq!(
+        code(beat(json!({ "service": "api", "instance": "a", "health": "DRAINING" }))),
+        invalid
+    );
+    assert_eq!(
+        code(beat(json!({ "service": "api", "instance": "a", "token": "1" }))),
+        (412, "FENCED".to_owned())
+    );
+    assert_eq!(
+        code(beat(json!({ "service": "api", "instance": "z" }))),
+        (404, "NOT_FOUND".to_owned())
+    );
     assert_eq!(code(beat(json!({ "service": "api", "instance": "a", "namespace": "x" }))).0, 404);
     assert_eq!(code(server.get("/v1/services/api?wait_ms=30000")), invalid);
     assert_eq!(code(server.get("/v1/services:watch")), invalid);
-    assert_eq!(code(register("c", json!({ "session": "77", "check": null }))), (410, "SESSION_EXPIRED".to_owned()));
+    assert_eq!(
+        code(register("c", json!({ "session": "77", "check": null }))),
+        (410, "SESSION_EXPIRED".to_owned())
+    );
     assert_eq!(get("?all=true")["index"], before);
 }
 
 /// Runs a script as the instance `j` of the service `job`.
 fn run_job(at: &str, script: &str) -> Process {
-    let words = ["service", "run", "job", "--port", "7", "--instance", "j", "--", "sh", "-c", script];
+    let words =
+        ["service", "run", "job", "--port", "7", "--instance", "j", "--", "sh", "-c", script];
     Process::start(tenure_at(at).args(words))
 }
 
@@ -386,7 +449,9 @@ fn a_registered_command() {
 #[test]
 fn a_command_without_a_port_is_registered_with_a_warning() {
     let server = Server::start(&[]);
-    let run = |more: &[&str]| tenure(&server.address, &[&["service", "run", "job"], more, &["--", "true"]].concat());
+    let run = |more: &[&str]| {
+        tenure(&server.address, &[&["service", "run", "job"], more, &["--", "true"]].concat())
+    };
     let said = run(&[]);
     assert!(said.code == 0 && said.err.contains("without a port: set --port"), "{said:?}");
     let said = run(&["--port", "7"]);
@@ -418,17 +483,22 @@ fn a_late_registration_is_removed_even_if_its_response_comes_after_the_end() {
     // unlocked.
     let gate = Arc::new(std::sync::Mutex::new(()));
     let closed = gate.lock().unwrap();
-    let (listener, address, shared) = (TcpListener::bind(&relay).unwrap(), server.address.clone(), gate.clone());
+    let (listener, address, shared) =
+        (TcpListener::bind(&relay).unwrap(), server.address.clone(), gate.clone());
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
-            let (member, has_asked) = (TcpStream::connect(&address).unwrap(), Arc::new(AtomicBool::new(false)));
+            let (member, has_asked) =
+                (TcpStream::connect(&address).unwrap(), Arc::new(AtomicBool::new(false)));
             for (from, to, is_request) in [(&client, &member, true), (&member, &client, false)] {
                 let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
                 let (gate, has_asked, mut buffer) = (shared.clone(), has_asked.clone(), [0; 4_096]);
                 std::thread::spawn(move || {
                     while let Ok(length @ 1..) = from.read(&mut buffer) {
                         if is_request {
-                            has_asked.fetch_or(buffer[..length].windows(3).any(|it| it == b"job"), Ordering::SeqCst);
+                            has_asked.fetch_or(
+                                buffer[..length].windows(3).any(|it| it == b"job"),
+                                Ordering::SeqCst,
+                            );
                         } else if has_asked.load(Ordering::SeqCst) {
                             drop(gate.lock());
                         }
@@ -452,8 +522,7 @@ fn both_hosts_learn_that_they_have_registered_the_same_id() {
     let at = server.address.as_str();
     let elsewhere = |more: Value| {
         let check = json!({ "ttl_ms": 3_600_000 });
-        let mut body =
-            json!({ "service": "job", "instance": "j", "address": "10.0.0.9", "port": 9, "host": "elsewhere" });
+        let mut body = json!({ "service": "job", "instance": "j", "address": "10.0.0.9", "port": 9, "host": "elsewhere" });
         body.as_object_mut().unwrap().extend([("check".to_owned(), check)]);
         body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
         let response = server.post("/v1/services:register", body.to_string());
@@ -470,7 +539,11 @@ fn both_hosts_learn_that_they_have_registered_the_same_id() {
     let long = run_job(at, "exec sleep 600");
     wait_for_health(at, "job", "j", "passing");
     let (status, held) = elsewhere(json!({}));
-    assert_eq!((status, &held["code"], &held["facts"]["port"]), (409, &json!("HELD"), &json!("7")), "{held}");
+    assert_eq!(
+        (status, &held["code"], &held["facts"]["port"]),
+        (409, &json!("HELD"), &json!("7")),
+        "{held}"
+    );
     let token = held["facts"]["token"].clone();
     assert_eq!(elsewhere(json!({ "replace_token": token })).0, 200);
     long.await_stderr("host `elsewhere`, at 10.0.0.9:9");
@@ -480,22 +553,35 @@ fn both_hosts_learn_that_they_have_registered_the_same_id() {
 #[test]
 fn another_member_takes_the_probes_over() {
     let peers: Vec<String> = (0..3).map(|_| free_address()).collect();
-    let cluster: Vec<String> = peers.iter().enumerate().map(|(n, peer)| format!("n{n}={peer}")).collect();
+    let cluster: Vec<String> =
+        peers.iter().enumerate().map(|(n, peer)| format!("n{n}={peer}")).collect();
     let cluster = cluster.join(",");
-    let begin =
-        |n: usize| Server::begin(&["--name", &format!("n{n}"), "--peer-listen", &peers[n], "--cluster", &cluster]);
+    let begin = |n: usize| {
+        Server::begin(&[
+            "--name",
+            &format!("n{n}"),
+            "--peer-listen",
+            &peers[n],
+            "--cluster",
+            &cluster,
+        ])
+    };
     let mut members: Vec<Server> = (0..3).map(begin).collect();
     members.iter_mut().for_each(Server::await_ready);
     let all = members.iter().map(|member| member.address.as_str()).collect::<Vec<_>>().join(",");
     let web = Web::start();
     // On a busy machine an election may come at any time, and then requests are refused.
-    let shows = |health: &str| tenure(&all, &["service", "get", "web", "--all", "-o", "json"]).out.contains(health);
+    let shows = |health: &str| {
+        tenure(&all, &["service", "get", "web", "--all", "-o", "json"]).out.contains(health)
+    };
     let register = || members[0].post("/v1/services:register", probed("web", &web).to_string());
     wait_for("a registration", || register().status == 200 || shows("PASSING"));
     wait_for("the first probe", || shows("PASSING"));
 
     let is_leader = |member: &Server| metric(&member.address, "etcd_server_is_leader ") > 0.0;
-    wait_for("a leader to kill", || members.iter_mut().find(|member| is_leader(member)).map(Server::kill).is_some());
+    wait_for("a leader to kill", || {
+        members.iter_mut().find(|member| is_leader(member)).map(Server::kill).is_some()
+    });
     web.set_status(500);
     wait_for("another member to notice", || shows("CRITICAL"));
     web.set_status(200);
@@ -511,7 +597,8 @@ async fn until(cache: &mut tenure_client::ServiceCache, expected: &[(&str, u64)]
     let waiting = async {
         loop {
             let now = known(cache);
-            if now.iter().map(|(name, token)| (name.as_str(), *token)).eq(expected.iter().copied()) {
+            if now.iter().map(|(name, token)| (name.as_str(), *token)).eq(expected.iter().copied())
+            {
                 return;
             }
             cache.changed().await;
@@ -560,5 +647,9 @@ async fn a_registration_is_restored_and_a_cache_survives_an_outage() {
     server.start_again(&[]);
     let third = client.registry().register("svc", "c-new", "10.0.0.3", 3).session(&next).await;
     let third = third.unwrap();
-    until(&mut cache, &[("a-kept", kept.token()), ("b-bound", bound.token()), ("c-new", third.token())]).await;
+    until(
+        &mut cache,
+        &[("a-kept", kept.token()), ("b-bound", bound.token()), ("c-new", third.token())],
+    )
+    .await;
 }

@@ -10,7 +10,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
-use crate::common::{HttpResponse, LIMIT, Server, TENURE, free_address, http, isolated, metric, wait_for};
+use crate::common::{
+    HttpResponse, LIMIT, Server, TENURE, free_address, http, isolated, metric, wait_for,
+};
 
 /// A TCP proxy in front of one member, whose connections can be cut.
 struct CuttableProxy {
@@ -23,7 +25,8 @@ impl CuttableProxy {
     fn to(member: String) -> Self {
         let address = free_address();
         let listener = TcpListener::bind(&address).unwrap();
-        let (is_cut, sockets) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
+        let (is_cut, sockets) =
+            (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
         let (cut, open) = (is_cut.clone(), sockets.clone());
         std::thread::spawn(move || {
             for incoming in listener.incoming().flatten() {
@@ -50,7 +53,11 @@ impl CuttableProxy {
         self.is_cut.store(true, Ordering::SeqCst);
         // Wake the listener, which checks `is_cut` only when it accepts a connection.
         let _ = TcpStream::connect(&self.address);
-        self.sockets.lock().unwrap().drain(..).for_each(|socket| drop(socket.shutdown(Shutdown::Both)));
+        self.sockets
+            .lock()
+            .unwrap()
+            .drain(..)
+            .for_each(|socket| drop(socket.shutdown(Shutdown::Both)));
     }
 }
 
@@ -179,7 +186,8 @@ fn continue_elsewhere(lose: impl FnOnce(&Group)) {
 
     lose(&group);
     change("after");
-    let _lead = Follower::start(&group, "lead", &["elect", "e", "--value", "boss", "--", "sleep", "60"]);
+    let _lead =
+        Follower::start(&group, "lead", &["elect", "e", "--value", "boss", "--", "sleep", "60"]);
     followers.iter().for_each(|follower| follower.await_word("after"));
     leaders.await_word("boss");
     for follower in &followers[..3] {
@@ -202,7 +210,9 @@ struct OpenCall {
 impl OpenCall {
     fn start(group: &Group, request: [&'static str; 4]) -> Self {
         let (address, [verb, path, headers, body]) = (group.first().to_owned(), request);
-        let thread = std::thread::spawn(move || http(&address, verb, path, headers, body.as_bytes()).unwrap());
+        let thread = std::thread::spawn(move || {
+            http(&address, verb, path, headers, body.as_bytes()).unwrap()
+        });
         Self { request, thread }
     }
 
@@ -212,7 +222,8 @@ impl OpenCall {
         if self.thread.is_finished() {
             let ended = std::mem::replace(self, Self::start(group, self.request)).response();
             let reasons = ["NO_QUORUM", "no leader", r#""events":[]"#, r#""jobs":[]"#];
-            let is_expected = ended.status == 503 || reasons.iter().any(|reason| ended.body.contains(reason));
+            let is_expected =
+                ended.status == 503 || reasons.iter().any(|reason| ended.body.contains(reason));
             assert!(is_expected, "{:?}: {ended:?}", self.request);
         }
     }
@@ -235,21 +246,33 @@ fn every_api_of_a_cut_off_member_reports_an_error() {
         "/v1/services:watch?service=web",
     ]
     .into_iter()
-    .flat_map(|path| ["", events].map(|headers| OpenCall::start(&group, ["GET", path, headers, ""])))
+    .flat_map(|path| {
+        ["", events].map(|headers| OpenCall::start(&group, ["GET", path, headers, ""]))
+    })
     .collect();
     let id = "idempotency-key: 0b7f3c1e-8a35-4f0e-9a0f-6f0d0a3c1b2d\r\n";
     let mut waits = [
-        ["POST", "/v1/locks:acquire", id, r#"{"name":"l","session":"7","owner_id":"other","wait_ms":"300000"}"#],
+        [
+            "POST",
+            "/v1/locks:acquire",
+            id,
+            r#"{"name":"l","session":"7","owner_id":"other","wait_ms":"300000"}"#,
+        ],
         ["POST", "/v1/queues:receive", "", r#"{"queues":["q"],"wait_ms":"20000"}"#],
         ["GET", "/v1/watch:poll?key=a&resume=1", "", ""],
     ]
     .map(|request| OpenCall::start(&group, request));
     let create = r#"{"create_request":{"key":"YQ=="}}"#;
-    let mut etcd = OpenCall::start(&group, ["POST", "/v3/watch", "grpc-metadata-hasleader: true\r\n", create]);
+    let mut etcd =
+        OpenCall::start(&group, ["POST", "/v3/watch", "grpc-metadata-hasleader: true\r\n", create]);
     // A stream that does not require a leader stays open, as in etcd.
     let mut patient = TcpStream::connect(group.first()).unwrap();
     let length = create.len();
-    write!(patient, "POST /v3/watch HTTP/1.1\r\nhost: x\r\ncontent-length: {length}\r\n\r\n{create}").unwrap();
+    write!(
+        patient,
+        "POST /v3/watch HTTP/1.1\r\nhost: x\r\ncontent-length: {length}\r\n\r\n{create}"
+    )
+    .unwrap();
     patient.set_read_timeout(Some(LIMIT)).unwrap();
     let mut text = String::new();
     while !text.contains("created") {
@@ -259,7 +282,11 @@ fn every_api_of_a_cut_off_member_reports_an_error() {
         text.push_str(&String::from_utf8_lossy(&buffer[..len]));
     }
     wait_for("the streams and the wait for the lock", || {
-        lines.iter_mut().chain(&mut waits).chain([&mut etcd]).for_each(|call| call.keep_open(&group));
+        lines
+            .iter_mut()
+            .chain(&mut waits)
+            .chain([&mut etcd])
+            .for_each(|call| call.keep_open(&group));
         group.servers[1].get("/v1/locks/l").body.contains("other")
             && metric(group.first(), "tenure_watch_streams ") >= 11.0
     });
@@ -268,7 +295,10 @@ fn every_api_of_a_cut_off_member_reports_an_error() {
     group.servers[2].kill();
     for line in lines {
         let (request, response) = (line.request, line.response());
-        assert!(response.status == 200 && response.body.contains("NO_QUORUM"), "{request:?}: {response:?}");
+        assert!(
+            response.status == 200 && response.body.contains("NO_QUORUM"),
+            "{request:?}: {response:?}"
+        );
     }
     let response = etcd.response();
     assert!(response.body.contains("etcdserver: no leader"), "{response:?}");
@@ -278,7 +308,10 @@ fn every_api_of_a_cut_off_member_reports_an_error() {
     // The other streams have ended, but this one is open and has no error.
     patient.set_nonblocking(true).unwrap();
     let end = patient.read_to_string(&mut text);
-    assert!(end.is_err_and(|error| error.kind() == ErrorKind::WouldBlock) && !text.contains("error"), "{text}");
+    assert!(
+        end.is_err_and(|error| error.kind() == ErrorKind::WouldBlock) && !text.contains("error"),
+        "{text}"
+    );
 
     // New calls are refused immediately. A browser gets the error as an event, because otherwise it
     // would not reconnect.
@@ -287,7 +320,9 @@ fn every_api_of_a_cut_off_member_reports_an_error() {
     let refused = http(group.first(), "GET", "/v1/watch?key=a&resume=1", events, b"").unwrap();
     assert!(refused.status == 200 && refused.body.contains("event: error\ndata: "), "{refused:?}");
     let range = br#"{"key":"YQ==","serializable":true}"#;
-    let refused = http(group.first(), "POST", "/v3/kv/range", "grpc-metadata-hasleader: true\r\n", range).unwrap();
+    let refused =
+        http(group.first(), "POST", "/v3/kv/range", "grpc-metadata-hasleader: true\r\n", range)
+            .unwrap();
     assert!(refused.body.contains("etcdserver: no leader"), "{refused:?}");
     assert_eq!(http(group.first(), "POST", "/v3/kv/range", "", range).unwrap().status, 200);
 }

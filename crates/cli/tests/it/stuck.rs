@@ -58,7 +58,10 @@ fn an_entry_that_ends_the_member_is_left_out() {
     assert_eq!(log(&server.data, &["skip", &beyond]).code, 19, "the log ends before this entry");
     assert_eq!(log(&server.data, &["skip", "1"]).code, 10, "this entry has not failed");
     let skipped = log(&server.data, &["skip", &index]);
-    assert!(skipped.code == 0 && skipped.out.contains("is left out from the next start on"), "{skipped:?}");
+    assert!(
+        skipped.code == 0 && skipped.out.contains("is left out from the next start on"),
+        "{skipped:?}"
+    );
 
     for life in ["2", "3"] {
         server.start_again(&[]);
@@ -72,11 +75,22 @@ fn an_entry_that_ends_the_member_is_left_out() {
 
 #[test]
 fn all_members_leave_out_the_same() {
-    let named_at: Vec<(String, String)> = (0..3).map(|n| (format!("n{n}"), free_address())).collect();
-    let cluster: Vec<String> = named_at.iter().map(|(name, peer)| format!("{name}={peer}")).collect();
+    let named_at: Vec<(String, String)> =
+        (0..3).map(|n| (format!("n{n}"), free_address())).collect();
+    let cluster: Vec<String> =
+        named_at.iter().map(|(name, peer)| format!("{name}={peer}")).collect();
     let cluster = cluster.join(",");
-    let flags =
-        |n: usize| ["--name", &named_at[n].0, "--peer-listen", &named_at[n].1, "--cluster", &cluster, STABLE_LEADER];
+    let flags = |n: usize| {
+        [
+            "--name",
+            &named_at[n].0,
+            "--peer-listen",
+            &named_at[n].1,
+            "--cluster",
+            &cluster,
+            STABLE_LEADER,
+        ]
+    };
     let mut servers: Vec<Server> = (0..3).map(|n| Server::begin(&flags(n))).collect();
     servers.iter_mut().for_each(Server::await_ready);
     ok(&servers[0].address, &["put", "before", "1"]);
@@ -88,7 +102,9 @@ fn all_members_leave_out_the_same() {
     servers.iter_mut().for_each(Server::await_ready);
     put_poison(&servers[0]);
     // The last member may lose the majority before it applies the entry.
-    wait_for("the end of a majority", || servers.iter_mut().map(Server::is_running).filter(|runs| !runs).count() >= 2);
+    wait_for("the end of a majority", || {
+        servers.iter_mut().map(Server::is_running).filter(|runs| !runs).count() >= 2
+    });
     let dead = (0..3).find(|n| !servers[*n].is_running()).unwrap();
     servers[dead].begin_again(&flags(dead));
     let index = named(&servers[dead].await_end().1);

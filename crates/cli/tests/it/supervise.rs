@@ -12,8 +12,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::common::{
-    COMMAND_TIMEOUT, Server, TENURE, assert_fast, isolated, json, metric, ok, tenure, tenure_with_default_signals,
-    wait_for,
+    COMMAND_TIMEOUT, Server, TENURE, assert_fast, isolated, json, metric, ok, tenure,
+    tenure_with_default_signals, wait_for,
 };
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tempfile::NamedTempFile;
@@ -29,7 +29,10 @@ pub(crate) const DEFAULT_TIMEOUT: (&str, &str) = ("TENURE_COMMAND_TIMEOUT", "5s"
 /// request, such as a release.
 pub(crate) fn tenure_at(address: &str) -> Command {
     let mut command = tenure_with_default_signals();
-    command.env("TENURE_ENDPOINTS", address).env("TENURE_COMMAND_TIMEOUT", "60s").stdin(Stdio::null());
+    command
+        .env("TENURE_ENDPOINTS", address)
+        .env("TENURE_COMMAND_TIMEOUT", "60s")
+        .stdin(Stdio::null());
     command
 }
 
@@ -45,10 +48,15 @@ impl Process {
     }
 
     /// `redirect` may send the output elsewhere.
-    pub(crate) fn start_with(command: &mut Command, redirect: impl FnOnce(&mut Command) -> &mut Command) -> Self {
+    pub(crate) fn start_with(
+        command: &mut Command,
+        redirect: impl FnOnce(&mut Command) -> &mut Command,
+    ) -> Self {
         let output = [(); 2].map(|()| NamedTempFile::new().unwrap());
         command.stdout(output[0].reopen().unwrap()).stderr(output[1].reopen().unwrap());
-        let child = redirect(command).spawn().unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
+        let child = redirect(command)
+            .spawn()
+            .unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
         Self { child, output }
     }
 
@@ -80,7 +88,12 @@ impl Drop for Process {
         let _ = self.child.kill();
         let status = self.child.wait();
         if std::thread::panicking() {
-            eprintln!("process {}: {status:?}\n{}{}", self.child.id(), self.stdout(), self.stderr());
+            eprintln!(
+                "process {}: {status:?}\n{}{}",
+                self.child.id(),
+                self.stdout(),
+                self.stderr()
+            );
         }
     }
 }
@@ -168,7 +181,10 @@ impl Drop for Directory {
 
 impl<'a> Run<'a> {
     fn new(server: &'a Server) -> Self {
-        Self { server, directory: Directory(tempfile::tempdir_in(server.directory.path()).unwrap()) }
+        Self {
+            server,
+            directory: Directory(tempfile::tempdir_in(server.directory.path()).unwrap()),
+        }
     }
 
     fn command(&self, words: &[&str], script: &str) -> Command {
@@ -225,7 +241,8 @@ fn ctrl_z_stops_what_ignores_it() {
     let server = Server::start(&[]);
     let run = Run::new(&server);
     let mut supervisor = Process::start(run.command(COMMANDS[0], SCRIPT).stdin(Stdio::piped()));
-    let pids = [run.await_file("command"), run.await_file("outside"), supervisor.child.id().to_string()];
+    let pids =
+        [run.await_file("command"), run.await_file("outside"), supervisor.child.id().to_string()];
     let is_stopped = |pid: &String| state(pid).unwrap() == 'T';
     supervisor.signal(Signal::TSTP);
     wait_for("all to stop", || pids.iter().all(is_stopped));
@@ -240,18 +257,22 @@ fn nothing_outlives_its_supervisor() {
     for signal in [Signal::KILL, Signal::HUP, Signal::TERM] {
         let server = with_pool();
         ok(&server.address, &["queue", "put", "q", "x"]);
-        let runs = COMMANDS.into_iter().chain((signal != Signal::TERM).then_some(WORKER)).map(|words| {
-            let run = Run::new(&server);
-            let child = run.start(words, FAMILY);
-            (words[0], run, child)
-        });
+        let runs =
+            COMMANDS.into_iter().chain((signal != Signal::TERM).then_some(WORKER)).map(|words| {
+                let run = Run::new(&server);
+                let child = run.start(words, FAMILY);
+                (words[0], run, child)
+            });
         let runs: Vec<_> = runs.collect();
         for (name, run, mut supervisor) in runs {
             let family = run.family();
             assert!(family.iter().all(|pid| is_alive(pid)), "{name}: {family:?}");
             supervisor.signal(signal);
             let code = supervisor.wait();
-            wait_for_end_of(&family, &format!("the end of what `{name}` ran, after {signal:?}: {code:?}"));
+            wait_for_end_of(
+                &family,
+                &format!("the end of what `{name}` ran, after {signal:?}: {code:?}"),
+            );
         }
     }
 }
@@ -307,8 +328,14 @@ fn type_into(run: &Run, line: &str, typed: &str) -> (Process, std::process::Chil
     let mut terminal = Command::new("env");
     isolated(&mut terminal).args(["--default-signal=INT", "script", "-qefc", line, "/dev/null"]);
     terminal.current_dir(run.directory.path()).env("SHELL", "/bin/bash").env("TERM", "xterm");
-    terminal.env("TENURE_ENDPOINTS", &run.server.address).envs([COMMAND_TIMEOUT]).stdin(Stdio::piped());
-    assert!(Command::new("script").arg("--version").output().is_ok(), "this test needs the program `script`");
+    terminal
+        .env("TENURE_ENDPOINTS", &run.server.address)
+        .envs([COMMAND_TIMEOUT])
+        .stdin(Stdio::piped());
+    assert!(
+        Command::new("script").arg("--version").output().is_ok(),
+        "this test needs the program `script`"
+    );
     let mut terminal = Process::start(&mut terminal);
     let mut keys = terminal.child.stdin.take().unwrap();
     keys.write_all(typed.as_bytes()).unwrap();
@@ -320,20 +347,28 @@ fn type_into(run: &Run, line: &str, typed: &str) -> (Process, std::process::Chil
 #[test]
 #[ignore = "needs script"]
 fn a_command_can_ask_a_question() {
-    const ASK: &str = "stty -echo; read one; read two < /dev/tty; stty echo; echo $one $two > received";
+    const ASK: &str =
+        "stty -echo; read one; read two < /dev/tty; stty echo; echo $one $two > received";
     let server = with_pool();
     ok(&server.address, &["config", "put", "c", "1"]);
     let config = &["config", "run", "c", "--file", "settings"][..];
     let nested = &["lock", "outer", "--", TENURE, "once", "type=inner"][..];
     let all = COMMANDS.into_iter().chain([config, nested]).map(|words| {
         let run = Run::new(&server);
-        let line = format!("{TENURE} {} -- sh -c '{ASK}'; read three; echo $three > after", words.join(" "));
+        let line = format!(
+            "{TENURE} {} -- sh -c '{ASK}'; read three; echo $three > after",
+            words.join(" ")
+        );
         let terminal = type_into(&run, &line, "a\nb\nc\n");
         (words, run, terminal)
     });
     for (words, run, (mut terminal, _keys)) in all.collect::<Vec<_>>() {
         terminal.wait();
-        assert_eq!((run.read("received").as_str(), run.read("after").as_str()), ("a b", "c"), "{words:?}");
+        assert_eq!(
+            (run.read("received").as_str(), run.read("after").as_str()),
+            ("a b", "c"),
+            "{words:?}"
+        );
     }
 }
 
@@ -360,11 +395,16 @@ fn a_command_that_waits_in_the_background_writes_nothing_to_the_terminal() {
     let run = Run::new(&server);
     let _holder = run.start(COMMANDS[0], "echo x > up; exec sleep 600");
     run.await_file("up");
-    let line = format!("set -m; {TENURE} lock l -w 1 true & wait; echo and now; {TENURE} lock l -w 1h true");
+    let line = format!(
+        "set -m; {TENURE} lock l -w 1 true & wait; echo and now; {TENURE} lock l -w 1h true"
+    );
     let (mut terminal, mut keys) = type_into(&run, &line, "");
     let shows_the_wait = |text: &str| text.contains("waiting for lock");
     wait_for("the line in the foreground", || {
-        terminal.stdout().split_once("and now").is_some_and(|(_, after_fg)| shows_the_wait(after_fg))
+        terminal
+            .stdout()
+            .split_once("and now")
+            .is_some_and(|(_, after_fg)| shows_the_wait(after_fg))
     });
     keys.write_all(b"\x03").unwrap();
     terminal.wait();
@@ -375,9 +415,13 @@ fn a_command_that_waits_in_the_background_writes_nothing_to_the_terminal() {
 
 /// A command that runs its remaining arguments as the first process of a new PID namespace.
 fn container(run: &Run) -> Command {
-    const ALONE: [&str; 6] = ["--user", "--map-root-user", "--pid", "--fork", "--kill-child", "--mount-proc"];
+    const ALONE: [&str; 6] =
+        ["--user", "--map-root-user", "--pid", "--fork", "--kill-child", "--mount-proc"];
     let tried = Command::new("unshare").args(ALONE).arg("true").output();
-    assert!(tried.as_ref().is_ok_and(|tried| tried.status.success()), "this test needs user namespaces: {tried:?}");
+    assert!(
+        tried.as_ref().is_ok_and(|tried| tried.status.success()),
+        "this test needs user namespaces: {tried:?}"
+    );
     let mut command = Command::new("unshare");
     isolated(&mut command).args(ALONE).current_dir(run.directory.path());
     command.env("TENURE_ENDPOINTS", &run.server.address).envs([COMMAND_TIMEOUT]);
@@ -399,7 +443,10 @@ fn ctrl_z_stops_a_command_in_a_container() {
         until grep -q '^State:.T' /proc/$pid/status; do sleep 0.02; done
         kill -CONT $pid; echo x > go; wait $pid"
     );
-    assert_eq!(Process::start(container(&run).args(["bash", "-c", &script]).stdin(Stdio::null())).wait(), Some(0));
+    assert_eq!(
+        Process::start(container(&run).args(["bash", "-c", &script]).stdin(Stdio::null())).wait(),
+        Some(0)
+    );
 }
 
 /// `docker stop` sends SIGTERM to the first process of a container, which the kernel does not
@@ -429,7 +476,8 @@ fn sigterm_ends_the_first_process_of_a_container() {
     for (words, mut outer) in started {
         wait_for(&format!("the end of {words:?}"), || {
             let inner =
-                fs::read_to_string(format!("/proc/{0}/task/{0}/children", outer.child.id())).unwrap_or_default();
+                fs::read_to_string(format!("/proc/{0}/task/{0}/children", outer.child.id()))
+                    .unwrap_or_default();
             if let Some(inner) = inner.trim().parse().ok().and_then(Pid::from_raw) {
                 // The signal is lost until the process is ready, so it is repeated.
                 let _ = kill_process(inner, Signal::TERM);
@@ -444,8 +492,12 @@ fn sigterm_ends_the_first_process_of_a_container() {
 fn a_command_that_cannot_start_releases_its_grant() {
     let server = with_pool();
     let at = &server.address;
-    let start = |words: &[&str], command: &[&str]| Process::start(tenure_at(at).args(words).arg("--").args(command));
-    for (program, code) in [("/no/such/program", 127), ("no-such-program", 127), ("/etc/passwd", 126)] {
+    let start = |words: &[&str], command: &[&str]| {
+        Process::start(tenure_at(at).args(words).arg("--").args(command))
+    };
+    for (program, code) in
+        [("/no/such/program", 127), ("no-such-program", 127), ("/etc/passwd", 126)]
+    {
         for (words, mut process) in COMMANDS.map(|words| (words, start(words, &[program]))) {
             assert_eq!(process.wait(), Some(code), "{words:?}");
             assert!(process.stderr().contains(&format!("cannot run {program}: ")), "{words:?}");
@@ -476,7 +528,10 @@ fn every_command_finds_its_token_and_who_issued_it() {
         supervisor.signal(Signal::TERM);
         supervisor.wait();
         let (token, by) = text.split_once(' ').unwrap_or_default();
-        assert!(token.parse::<u64>().is_ok_and(|token| token > 1) && by == issuer, "{words:?}: {text}");
+        assert!(
+            token.parse::<u64>().is_ok_and(|token| token > 1) && by == issuer,
+            "{words:?}: {text}"
+        );
     }
 }
 
@@ -519,7 +574,10 @@ fn is_recorded(at: &str, words: &[&str]) -> bool {
 
 /// Starts each command in [`RECORDING`] with a script, and waits until the command is waiting for
 /// the script's background processes.
-fn start_background_work<'a>(server: &'a Server, script: &str) -> [(&'static [&'static str], Run<'a>, Process); 3] {
+fn start_background_work<'a>(
+    server: &'a Server,
+    script: &str,
+) -> [(&'static [&'static str], Run<'a>, Process); 3] {
     ok(&server.address, &["queue", "put", "q", "x"]);
     let runs = RECORDING.map(|words| {
         let run = Run::new(server);
@@ -550,7 +608,10 @@ fn work_in_the_background_is_finished_before_a_success_is_recorded() {
         run.await_file("second");
         assert!(is_alive(&run.await_file("outside")), "{words:?}");
     }
-    assert_eq!(json(&server.address, &["once", "get", "type=a"])["record"]["result"]["body"], "late\n");
+    assert_eq!(
+        json(&server.address, &["once", "get", "type=a"])["record"]["result"]["body"],
+        "late\n"
+    );
 }
 
 #[test]
@@ -570,11 +631,16 @@ fn work_in_the_background_is_awaited_even_in_its_own_process_group() {
 fn work_in_the_background_that_is_interrupted_is_not_recorded_as_done() {
     for signal in [Signal::INT, Signal::HUP] {
         let server = with_pool();
-        for (words, run, mut supervisor) in start_background_work(&server, "sleep 600 & echo $! > child") {
+        for (words, run, mut supervisor) in
+            start_background_work(&server, "sleep 600 & echo $! > child")
+        {
             supervisor.signal(if words == WORKER { Signal::HUP } else { signal });
             let expected = if words == WORKER { 0 } else { 128 + signal.as_raw() };
             assert_eq!(supervisor.wait(), Some(expected), "{words:?}");
-            assert!(!is_alive(&run.read("child")) && !is_recorded(&server.address, words), "{words:?}");
+            assert!(
+                !is_alive(&run.read("child")) && !is_recorded(&server.address, words),
+                "{words:?}"
+            );
         }
     }
 }
@@ -589,8 +655,9 @@ fn what_a_command_leaves_behind_keeps_nothing_open() {
         let run = Run::new(&server);
         // The leftover process holds the pipes of the command's output.
         let began = Instant::now();
-        let mut supervisor =
-            Process::start_with(&mut run.command(words, script), |it| it.stdout(Stdio::piped()).stderr(Stdio::piped()));
+        let mut supervisor = Process::start_with(&mut run.command(words, script), |it| {
+            it.stdout(Stdio::piped()).stderr(Stdio::piped())
+        });
         assert_eq!(supervisor.wait(), Some(3), "{words:?}");
         assert_fast(words[0], began.elapsed(), Duration::from_secs(4));
         let outside = run.read("outside");
@@ -637,7 +704,8 @@ fn a_service_gets_the_signal_to_stop_without_a_server() {
     let run = Run::new(&server);
     let script = "trap 'echo x > stopped; exit 0' TERM; echo x > up; while :; do sleep 0.02; done";
     // This supervisor would hang if it waited for the server before it forwarded the signal.
-    let mut patient = Process::start(run.command(SERVICE, script).env("TENURE_COMMAND_TIMEOUT", "1h"));
+    let mut patient =
+        Process::start(run.command(SERVICE, script).env("TENURE_COMMAND_TIMEOUT", "1h"));
     run.await_file("up");
     let other = Run::new(&server);
     let words = ["service", "run", "other", "--port", "80"];
@@ -663,7 +731,9 @@ fn a_lock_that_is_taken_away_stops_its_command() {
         let script = "echo $TENURE_SESSION > session; echo $TENURE_TOKEN > token; exec sleep 600";
         let mut supervisor = run.start(COMMANDS[0], script);
         let (token, session) = (run.await_file("token"), run.read("session"));
-        wait_for("watches of the session and the lock", || metric(at, "tenure_watch_streams ") >= 2.0);
+        wait_for("watches of the session and the lock", || {
+            metric(at, "tenure_watch_streams ") >= 2.0
+        });
         let began = Instant::now();
         match how {
             "force" => ok(at, &["lock", "release", "l", "--token", &token, "--reason", "a test"]),
@@ -684,12 +754,13 @@ const REPORT_FAILED: &str = "no server accepts the report";
 fn a_result_waits_for_the_server() {
     let mut server = with_pool();
     let at = server.address.clone();
-    let runs = [&["once", "type=b", "--ttl", "1h"][..], &["reserve", "seats", "7", "--hold", "1h"]].map(|words| {
-        let run = Run::new(&server);
-        let supervisor = Process::start(run.command(words, UNTIL_GO).envs([DEFAULT_TIMEOUT]));
-        run.await_file("up");
-        (run.directory, supervisor)
-    });
+    let runs = [&["once", "type=b", "--ttl", "1h"][..], &["reserve", "seats", "7", "--hold", "1h"]]
+        .map(|words| {
+            let run = Run::new(&server);
+            let supervisor = Process::start(run.command(words, UNTIL_GO).envs([DEFAULT_TIMEOUT]));
+            run.await_file("up");
+            (run.directory, supervisor)
+        });
     server.kill();
     for (directory, _) in &runs {
         fs::write(directory.path().join("go"), "x").unwrap();
@@ -708,7 +779,8 @@ fn a_result_waits_for_the_server() {
 fn a_command_that_is_never_retried_outlives_an_outage() {
     let mut server = Server::start(&[]);
     let run = Run::new(&server);
-    let mut supervisor = run.start(&["once", "type=d", "--ttl", "1s", "--on-unknown", "skip"], UNTIL_GO);
+    let mut supervisor =
+        run.start(&["once", "type=d", "--ttl", "1s", "--on-unknown", "skip"], UNTIL_GO);
     run.await_file("up");
     let directory = run.directory;
     server.kill();
@@ -748,6 +820,11 @@ fn a_command_that_a_signal_ended_leaves_its_key_undecided() {
     let server = Server::start(&[]);
     let at = &server.address;
     let cut = tenure(at, &["once", "type=c", "--", "sh", "-c", "kill -9 $$"]);
-    assert!(cut.code == 137 && cut.err.contains("tenure once reconcile type=c complete"), "{} {}", cut.code, cut.err);
+    assert!(
+        cut.code == 137 && cut.err.contains("tenure once reconcile type=c complete"),
+        "{} {}",
+        cut.code,
+        cut.err
+    );
     assert_eq!(tenure(at, &["once", "type=c", "--any-command", "--", "true"]).code, 16);
 }

@@ -9,12 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
+    RevokedCertParams, SerialNumber, date_time_ymd,
 };
 
 use crate::common::{
-    COMMAND_TIMEOUT, STABLE_LEADER, Server, TENURE, free_address, http, isolated, ok, refused_start, tenure, wait_for,
+    COMMAND_TIMEOUT, STABLE_LEADER, Server, TENURE, free_address, http, isolated, ok,
+    refused_start, tenure, wait_for,
 };
 use crate::members::stable_three;
 use crate::znodes::ZooKeeperClient;
@@ -45,7 +47,8 @@ fn curl(args: &[&str]) -> (u32, String) {
 
 /// Like [`curl`], but through a `program` that runs `curl` if its arguments begin with `prefix`.
 fn curl_by(program: &str, prefix: &[&str], args: &[&str]) -> (u32, String) {
-    let (succeeded, output) = run(program, &[prefix, &["-q", "-sS", "-w", "\n%{http_code}"], args].concat(), "");
+    let (succeeded, output) =
+        run(program, &[prefix, &["-q", "-sS", "-w", "\n%{http_code}"], args].concat(), "");
     let (body, code) = output.rsplit_once('\n').unwrap_or(("", &output));
     assert!(succeeded, "curl {args:?}: {output}");
     (code.parse().unwrap(), body.to_owned())
@@ -77,7 +80,13 @@ impl Authority {
         Self { directory, issuer: Issuer::new(params, key), ca }
     }
 
-    fn issue(&self, name: &str, hosts: &[&str], uses: &[ExtendedKeyUsagePurpose], serial: u64) -> Pair {
+    fn issue(
+        &self,
+        name: &str,
+        hosts: &[&str],
+        uses: &[ExtendedKeyUsagePurpose],
+        serial: u64,
+    ) -> Pair {
         let path = |ending| self.directory.path().join(format!("{name}-{serial}.{ending}"));
         let key = KeyPair::generate().unwrap();
         fs::write(path("key"), key.serialize_pem()).unwrap();
@@ -93,7 +102,12 @@ impl Authority {
 
     /// A certificate for a server, like those of public authorities.
     fn server_cert(&self, serial: u64) -> Pair {
-        self.issue("server", &["localhost", "127.0.0.1"], &[ExtendedKeyUsagePurpose::ServerAuth], serial)
+        self.issue(
+            "server",
+            &["localhost", "127.0.0.1"],
+            &[ExtendedKeyUsagePurpose::ServerAuth],
+            serial,
+        )
     }
 
     fn client(&self, name: &str, serial: u64) -> Pair {
@@ -148,9 +162,15 @@ fn one_flag_is_enough_for_tls() {
     let output = ok(NOWHERE, &["certs", "client", "alice", "--data-dir", &data, "--out", &out]);
     let file = |name: &str| text(&directory.path().join(name));
     assert!(output.contains(&file("alice.crt")) && output.contains(&file("ca.crt")), "{output}");
-    assert!(ok(NOWHERE, &["certs", "ca", "--data-dir", &data]).starts_with("-----BEGIN CERTIFICATE-----"));
+    assert!(
+        ok(NOWHERE, &["certs", "ca", "--data-dir", &data])
+            .starts_with("-----BEGIN CERTIFICATE-----")
+    );
     let output = ok(NOWHERE, &["certs", "show", &file("alice.crt")]);
-    assert!(output.starts_with("alice\n  for: a client\n") && !output.contains("EXPIRED"), "{output}");
+    assert!(
+        output.starts_with("alice\n  for: a client\n") && !output.contains("EXPIRED"),
+        "{output}"
+    );
 
     let ca = ["--cacert", &file("ca.crt")];
     // Try every kind of call: the pipeline, single calls, and streams.
@@ -170,7 +190,17 @@ fn one_flag_is_enough_for_tls() {
     let inner = format!("{TENURE} get k");
     let mut command = Command::new(TENURE);
     isolated(&mut command).envs([COMMAND_TIMEOUT]).current_dir(directory.path());
-    command.args(["--endpoints", &there, "--cacert", "ca.crt", "lock", "l", "sh", "-c", &format!("cd / && {inner}")]);
+    command.args([
+        "--endpoints",
+        &there,
+        "--cacert",
+        "ca.crt",
+        "lock",
+        "l",
+        "sh",
+        "-c",
+        &format!("cd / && {inner}"),
+    ]);
     let relative = crate::common::run(&mut command, "");
     assert_eq!(String::from_utf8_lossy(&relative.stdout), "w", "{relative:?}");
 }
@@ -209,7 +239,11 @@ fn errors_of_tls_say_what_to_do() {
     let check = |endpoint: &str, args: &[&str], expected: &str| {
         for command in [&["put", "k", "v"][..], &["member", "list"], &["status"]] {
             let output = tenure(endpoint, &[args, command].concat());
-            assert!(output.code != 0 && output.err.contains(expected), "{args:?} {command:?}: {}", output.err);
+            assert!(
+                output.code != 0 && output.err.contains(expected),
+                "{args:?} {command:?}: {}",
+                output.err
+            );
         }
     };
     let there = format!("https://{}", with_tls.address);
@@ -219,7 +253,8 @@ fn errors_of_tls_say_what_to_do() {
         &["--cacert", &ca],
         "the server speaks plain text, but this client uses TLS",
     );
-    let elsewhere = other.issue("server", &["db.example"], &[ExtendedKeyUsagePurpose::ServerAuth], 7);
+    let elsewhere =
+        other.issue("server", &["db.example"], &[ExtendedKeyUsagePurpose::ServerAuth], 7);
     let named = Server::start(&words(&[&elsewhere.of_server()]));
     let expected = "the server's certificate is for db.example, not for `127.0.0.1`";
     check(&format!("https://{}", named.address), &["--cacert", &text(&other.ca)], expected);
@@ -229,7 +264,10 @@ fn errors_of_tls_say_what_to_do() {
 
     // Once plain text is off, clients that use it get an explanation.
     let output = ok(NOWHERE, &["certs", "tls-only", "--data-dir", &data]);
-    assert!(output.contains("no longer accepts plain text") && output.contains("restart it too"), "{output}");
+    assert!(
+        output.contains("no longer accepts plain text") && output.contains("restart it too"),
+        "{output}"
+    );
     wait_for("the end of plain text", || plain_status(&with_tls.address) == Some(400));
     assert!(with_tls.get("/health").body.contains("takes only TLS: connect with https://"));
     check(&with_tls.address, &[], "takes only TLS: connect with https://");
@@ -248,17 +286,38 @@ fn a_client_without_a_certificate_may_only_check_health() {
     let secret = directory.path().join("secret");
     fs::write(&secret, ok(NOWHERE, &["member", "secret"])).unwrap();
     let secret = text(&secret);
-    let common =
-        ["--cluster-secret-file", &secret, "--cluster", &cluster, "--auto-tls", "--client-cert-auth", STABLE_LEADER];
-    let mut server = Server::begin(&[&common[..], &["--name", "n0", "--peer-listen", &peer]].concat());
-    let mut second = Server::begin(&[&common[..], &["--name", "n1", "--peer-listen", &other]].concat());
+    let common = [
+        "--cluster-secret-file",
+        &secret,
+        "--cluster",
+        &cluster,
+        "--auto-tls",
+        "--client-cert-auth",
+        STABLE_LEADER,
+    ];
+    let mut server =
+        Server::begin(&[&common[..], &["--name", "n0", "--peer-listen", &peer]].concat());
+    let mut second =
+        Server::begin(&[&common[..], &["--name", "n1", "--peer-listen", &other]].concat());
     server.await_ready();
     second.await_ready();
 
     let out = text(directory.path());
     let file = |name: &str| text(&directory.path().join(name));
     ok(NOWHERE, &["certs", "client", "alice", "--cluster-secret-file", &secret, "--out", &out]);
-    ok(NOWHERE, &["certs", "server", "--host", "localhost", "--cluster-secret-file", &secret, "--out", &out]);
+    ok(
+        NOWHERE,
+        &[
+            "certs",
+            "server",
+            "--host",
+            "localhost",
+            "--cluster-secret-file",
+            &secret,
+            "--out",
+            &out,
+        ],
+    );
     let there = format!("https://{}", server.address);
     let url = |path: &str| format!("{there}{path}");
     for path in ["/livez", "/readyz", "/health", "/livez/serializable_read"] {
@@ -269,7 +328,11 @@ fn a_client_without_a_certificate_may_only_check_health() {
         let (code, output) = curl(&["--cacert", &file("ca.crt"), &url(path)]);
         assert!(code == 401 && output.contains("client certificate"), "{path}: {code} {output}");
         assert_eq!(server.get(path).status, 401, "in plain text: {path}");
-        assert_eq!(curl(&[&alice[..], &["--cacert", &file("ca.crt"), &url(path)]].concat()).0, 200, "{path}");
+        assert_eq!(
+            curl(&[&alice[..], &["--cacert", &file("ca.crt"), &url(path)]].concat()).0,
+            200,
+            "{path}"
+        );
     }
     let output = tenure(&there, &["--cacert", &file("ca.crt"), "put", "k", "v"]);
     assert!(output.code != 0 && output.err.contains("client certificate"), "{}", output.err);
@@ -277,14 +340,23 @@ fn a_client_without_a_certificate_may_only_check_health() {
 
     // A server certificate does not identify a client.
     let server_cert = ["--cert", &file("localhost.crt"), "--key", &file("localhost.key")];
-    let output = tenure(&there, &[&server_cert[..], &["--cacert", &file("ca.crt"), "put", "k", "v"]].concat());
+    let output = tenure(
+        &there,
+        &[&server_cert[..], &["--cacert", &file("ca.crt"), "put", "k", "v"]].concat(),
+    );
     assert!(output.code != 0 && output.err.contains("certificate"), "{}", output.err);
     // Neither certificate is accepted on the peer port.
     for subject in ["alice", "localhost"] {
         let (cert, key) = (file(&format!("{subject}.crt")), file(&format!("{subject}.key")));
-        let (_, output) =
-            run("openssl", &["s_client", "-ign_eof", "-connect", &peer, "-cert", &cert, "-key", &key], "TNRP\x01");
-        assert!(output.contains("alert unknown ca") || output.contains("alert number 4"), "{subject}: {output}");
+        let (_, output) = run(
+            "openssl",
+            &["s_client", "-ign_eof", "-connect", &peer, "-cert", &cert, "-key", &key],
+            "TNRP\x01",
+        );
+        assert!(
+            output.contains("alert unknown ca") || output.contains("alert number 4"),
+            "{subject}: {output}"
+        );
     }
     server.await_log("it has another secret");
 }
@@ -310,7 +382,9 @@ fn certificates_follow_their_files() {
     let file = |name: &str| text(&mount.path().join(name));
     let server = Server::start(&["--cert-file", &file("tls.crt"), "--key-file", &file("tls.key")]);
     let there = format!("https://{}", server.address);
-    let is_served = |n: usize| tenure(&there, &["--cacert", &text(&authorities[n].ca), "member", "list"]).code == 0;
+    let is_served = |n: usize| {
+        tenure(&there, &["--cacert", &text(&authorities[n].ca), "member", "list"]).code == 0
+    };
     assert!(is_served(0) && !is_served(1));
     // A private key that does not match the certificate is logged once, and ignored.
     publish("..x", &second.cert, &first.key);
@@ -321,7 +395,12 @@ fn certificates_follow_their_files() {
     assert!(is_served(0));
     publish("..2", &second.cert, &second.key);
     wait_for("the second", || is_served(1));
-    assert_eq!(server.log().matches("is not the key of the certificate").count(), 1, "{}", server.log());
+    assert_eq!(
+        server.log().matches("is not the key of the certificate").count(),
+        1,
+        "{}",
+        server.log()
+    );
 }
 
 /// Starts a `curl` that prints every change, and ends when its connection is closed.
@@ -329,7 +408,10 @@ fn watch(address: &str, flags: &[&str]) -> Child {
     let url = format!("https://{address}/v3/watch");
     let body = r#"{"create_request":{"key":"aw=="}}"#;
     let mut command = Command::new("curl");
-    isolated(&mut command).args(["-q", "-sSN", "--max-time", "120", "-d", body]).args(flags).arg(url);
+    isolated(&mut command)
+        .args(["-q", "-sSN", "--max-time", "120", "-d", body])
+        .args(flags)
+        .arg(url);
     let mut process = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let mut created = String::new();
     BufReader::new(process.stdout.as_mut().unwrap()).read_line(&mut created).unwrap();
@@ -345,7 +427,8 @@ fn a_revoked_certificate_ends_what_it_has_opened() {
         (authority.server_cert(1), authority.client("alice", 2), authority.client("bob", 3));
     let (ca, crl) = (text(&authority.ca), authority.directory.path().join("list.crl"));
     fs::write(&crl, authority.revoke(&[])).unwrap();
-    let flags = [server_cert.of_server().to_vec(), vec!["--trusted-ca-file".into(), ca.clone()]].concat();
+    let flags =
+        [server_cert.of_server().to_vec(), vec!["--trusted-ca-file".into(), ca.clone()]].concat();
     let crl_flag = ["--client-crl-file".to_owned(), text(&crl)];
     let server = Server::start(&words(&[&flags, &crl_flag]));
     let trusts = ["--cacert".to_owned(), ca];
@@ -354,8 +437,16 @@ fn a_revoked_certificate_ends_what_it_has_opened() {
     let session = text(&authority.directory.path().join("session"));
     let there = format!("https://{}", server.address);
     let connect = |more: &[&str]| {
-        let flags = ["s_client", "-connect", &server.address, "-cert", &text(&alice.cert), "-key", &text(&alice.key)]
-            .map(str::to_owned);
+        let flags = [
+            "s_client",
+            "-connect",
+            &server.address,
+            "-cert",
+            &text(&alice.cert),
+            "-key",
+            &text(&alice.key),
+        ]
+        .map(str::to_owned);
         let request = "GET /v1/members HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
         run("openssl", &[&words(&[&flags])[..], &["-quiet"], more].concat(), request).1
     };
@@ -376,7 +467,8 @@ fn a_revoked_certificate_ends_what_it_has_opened() {
         }
         assert!(!connect(&more).contains("200 OK"), "{version}");
     }
-    let output = tenure(&there, &[&words(&[&trusts, &alice.flags()])[..], &["put", "k", "v"]].concat());
+    let output =
+        tenure(&there, &[&words(&[&trusts, &alice.flags()])[..], &["put", "k", "v"]].concat());
     assert!(output.code != 0 && output.err.contains("was revoked"), "{}", output.err);
     ok(&there, &[&words(&[&trusts, &bob.flags()])[..], &["put", "k", "v"]].concat());
     server.await_log("its certificate is no longer accepted");
@@ -388,7 +480,10 @@ fn the_clusters_own_certificates_are_revoked_by_a_command() {
     let (directory, data) = (tempfile::tempdir().unwrap(), text(&server.data));
     let file = |name: &str| text(&directory.path().join(name));
     for name in ["alice", "bob"] {
-        ok(NOWHERE, &["certs", "client", name, "--data-dir", &data, "--out", &text(directory.path())]);
+        ok(
+            NOWHERE,
+            &["certs", "client", name, "--data-dir", &data, "--out", &text(directory.path())],
+        );
     }
     let there = format!("https://{}", server.address);
     let run = |name: &str, command: &[&str]| {
@@ -399,7 +494,8 @@ fn the_clusters_own_certificates_are_revoked_by_a_command() {
     let put = |name: &str| run(name, &["put", "k", "v"]);
     assert_eq!((put("alice").code, put("bob").code), (0, 0));
     for name in ["alice", "bob"] {
-        let output = ok(NOWHERE, &["certs", "revoke", &file(&format!("{name}.crt")), "--data-dir", &data]);
+        let output =
+            ok(NOWHERE, &["certs", "revoke", &file(&format!("{name}.crt")), "--data-dir", &data]);
         assert!(output.starts_with(&format!("revoked: {name} (")), "{output}");
     }
     wait_for("the revocation", || put("bob").err.contains("was revoked"));
@@ -408,14 +504,18 @@ fn the_clusters_own_certificates_are_revoked_by_a_command() {
         let refused = run("alice", command);
         assert_eq!(refused.code, 77, "a refusal is not an outage: {refused:?}");
         let output = refused.err;
-        assert!(output.contains("was revoked") && output.contains("tenure certs client NAME"), "{command:?}: {output}");
+        assert!(
+            output.contains("was revoked") && output.contains("tenure certs client NAME"),
+            "{command:?}: {output}"
+        );
     }
     let all = tenure(NOWHERE, &["certs", "revoke", &file("ca.crt"), "--data-dir", &data]);
     assert!(all.code != 0 && all.err.contains("the authority itself"), "{}", all.err);
     let stranger = Authority::new("another").client("eve", 9);
     let output = tenure(NOWHERE, &["certs", "revoke", &text(&stranger.cert), "--data-dir", &data]);
     assert!(
-        output.code != 0 && output.err.contains("No such file") || output.err.contains("own authority"),
+        output.code != 0 && output.err.contains("No such file")
+            || output.err.contains("own authority"),
         "{}",
         output.err
     );
@@ -430,11 +530,16 @@ fn a_restored_cluster_takes_the_certificates_of_the_old_one() {
     ok(NOWHERE, &["certs", "client", "ann", "--data-dir", &data, "--out", &text(directory.path())]);
     let file = |name: &str| text(&directory.path().join(name));
     let ann = ["--cacert", &file("ca.crt"), "--cert", &file("ann.crt"), "--key", &file("ann.key")];
-    let run = |server: &Server, words: &[&str]| ok(&format!("https://{}", server.address), &[&ann[..], words].concat());
+    let run = |server: &Server, words: &[&str]| {
+        ok(&format!("https://{}", server.address), &[&ann[..], words].concat())
+    };
     run(&old, &["put", "k", "v"]);
     run(&old, &["snapshot", "save", &file("backup")]);
     old.stop();
-    let output = ok(NOWHERE, &["restore", &file("backup"), "--data-dir", &file("new"), "--name", "r0", "--replace"]);
+    let output = ok(
+        NOWHERE,
+        &["restore", &file("backup"), "--data-dir", &file("new"), "--name", "r0", "--replace"],
+    );
     assert!(output.contains("--cluster-secret-file DIR/cluster-secret"), "{output}");
     let (data, secret) = (directory.path().join("new"), text(&old.data.join("cluster-secret")));
     let more = ["--name", "r0", "--cluster-secret-file", &secret];
@@ -445,14 +550,19 @@ fn a_restored_cluster_takes_the_certificates_of_the_old_one() {
 /// The printed command must not start a member that is less strict than the others.
 #[test]
 fn a_new_member_asks_for_certificates_too() {
-    let server = Server::start(&["--auto-tls", "--client-cert-auth", "--peer-listen", &free_address()]);
+    let server =
+        Server::start(&["--auto-tls", "--client-cert-auth", "--peer-listen", &free_address()]);
     let (directory, data) = (tempfile::tempdir().unwrap(), text(&server.data));
     ok(NOWHERE, &["certs", "client", "ann", "--data-dir", &data, "--out", &text(directory.path())]);
     let file = |name: &str| text(&directory.path().join(name));
     let ann = ["--cacert", &file("ca.crt"), "--cert", &file("ann.crt"), "--key", &file("ann.key")];
     let there = format!("https://{}", server.address);
-    let output = ok(&there, &[&ann[..], &["member", "add", "n1", "--peer", &free_address()]].concat());
-    assert!(output.contains(" --auto-tls --client-cert-auth ") && !output.contains("--insecure"), "{output}");
+    let output =
+        ok(&there, &[&ann[..], &["member", "add", "n1", "--peer", &free_address()]].concat());
+    assert!(
+        output.contains(" --auto-tls --client-cert-auth ") && !output.contains("--insecure"),
+        "{output}"
+    );
 }
 
 /// A login token would still be valid after the client certificate has expired or was revoked.
@@ -460,13 +570,20 @@ fn a_new_member_asks_for_certificates_too() {
 fn a_client_with_a_certificate_gets_no_token() {
     let server = Server::start(&["--auto-tls", "--client-cert-auth", "--bcrypt-cost=4"]);
     let (directory, data) = (tempfile::tempdir().unwrap(), text(&server.data));
-    ok(NOWHERE, &["certs", "client", "root", "--data-dir", &data, "--out", &text(directory.path())]);
+    ok(
+        NOWHERE,
+        &["certs", "client", "root", "--data-dir", &data, "--out", &text(directory.path())],
+    );
     let file = |name: &str| text(&directory.path().join(name));
-    let root = ["--cacert", &file("ca.crt"), "--cert", &file("root.crt"), "--key", &file("root.key")];
+    let root =
+        ["--cacert", &file("ca.crt"), "--cert", &file("root.crt"), "--key", &file("root.key")];
     let there = format!("https://{}", server.address);
     let password = directory.path().join("password");
     fs::write(&password, "very secret").unwrap();
-    ok(&there, &[&root[..], &["user", "add", "root", "--password-file", &text(&password)]].concat());
+    ok(
+        &there,
+        &[&root[..], &["user", "add", "root", "--password-file", &text(&password)]].concat(),
+    );
     ok(&there, &[&root[..], &["access", "enable"]].concat());
     let output = tenure(&there, &[&root[..], &["call", "access:login", "{}"]].concat());
     assert!(output.code == 64 && output.err.contains("needs no token"), "{output:?}");
@@ -504,25 +621,56 @@ fn keys_in_every_usual_form_are_taken() {
     openssl(&["genrsa", "-traditional", "-out", &file("pkcs1"), "2048"]);
     openssl(&["genpkey", "-algorithm", "RSA", "-out", &file("pkcs8")]);
     openssl(&["ecparam", "-name", "prime256v1", "-genkey", "-out", &file("sec1")]);
-    for (name, start) in
-        [("pkcs1", "BEGIN RSA PRIVATE KEY"), ("pkcs8", "BEGIN PRIVATE KEY"), ("sec1", "BEGIN EC PARAMETERS")]
-    {
+    for (name, start) in [
+        ("pkcs1", "BEGIN RSA PRIVATE KEY"),
+        ("pkcs8", "BEGIN PRIVATE KEY"),
+        ("sec1", "BEGIN EC PARAMETERS"),
+    ] {
         assert!(fs::read_to_string(file(name)).unwrap().contains(start));
         let cert = file(&format!("{name}.crt"));
         let names = ["-subj", "/CN=door", "-addext", "subjectAltName=DNS:localhost"];
-        openssl(&[&["req", "-x509", "-key", &file(name), "-out", &cert, "-days", "2"], &names[..]].concat());
+        openssl(
+            &[&["req", "-x509", "-key", &file(name), "-out", &cert, "-days", "2"], &names[..]]
+                .concat(),
+        );
         let server = Server::start(&["--cert-file", &cert, "--key-file", &file(name)]);
         let port = server.address.rsplit_once(':').unwrap().1;
-        assert_eq!(curl(&["--cacert", &cert, &format!("https://localhost:{port}/health")]).0, 200, "{name}");
+        assert_eq!(
+            curl(&["--cacert", &cert, &format!("https://localhost:{port}/health")]).0,
+            200,
+            "{name}"
+        );
     }
     // Encrypted keys have two formats.
-    openssl(&["pkey", "-in", &file("pkcs1"), "-aes256", "-passout", "pass:x", "-out", &file("locked8")]);
-    openssl(&["rsa", "-in", &file("pkcs1"), "-aes256", "-traditional", "-passout", "pass:x", "-out", &file("locked1")]);
+    openssl(&[
+        "pkey",
+        "-in",
+        &file("pkcs1"),
+        "-aes256",
+        "-passout",
+        "pass:x",
+        "-out",
+        &file("locked8"),
+    ]);
+    openssl(&[
+        "rsa",
+        "-in",
+        &file("pkcs1"),
+        "-aes256",
+        "-traditional",
+        "-passout",
+        "pass:x",
+        "-out",
+        &file("locked1"),
+    ]);
     for name in ["locked1", "locked8"] {
         let flags = ["--cert-file", &file("pkcs1.crt"), "--key-file", &file(name)];
         let (code, output) = refused_start(&directory.path().join("data"), &flags);
         let cure = format!("`openssl pkey -in {} -out NEW.key`", file(name));
-        assert!(code == 1 && output.contains("is encrypted") && output.contains(&cure), "{code}: {output}");
+        assert!(
+            code == 1 && output.contains("is encrypted") && output.contains(&cure),
+            "{code}: {output}"
+        );
     }
     let flags = ["--cert-file", &file("pkcs1.crt"), "--key-file", &file("sec1")];
     let (code, output) = refused_start(&directory.path().join("data"), &flags);
@@ -530,13 +678,25 @@ fn keys_in_every_usual_form_are_taken() {
 
     // Servers and clients refuse a key that other users can read, and a certificate of version 1.
     let both = |cert: &str, key: &str, reason: &str| {
-        let (code, output) = refused_start(&directory.path().join("data"), &["--cert-file", cert, "--key-file", key]);
+        let (code, output) = refused_start(
+            &directory.path().join("data"),
+            &["--cert-file", cert, "--key-file", key],
+        );
         assert!(code == 1 && output.contains(reason), "{code}: {output}");
         let output = tenure(NOWHERE, &["--cert", cert, "--key", key, "get", "k"]);
-        assert!(output.code == 64 && output.err.contains(reason), "{}: {}", output.code, output.err);
+        assert!(
+            output.code == 64 && output.err.contains(reason),
+            "{}: {}",
+            output.code,
+            output.err
+        );
     };
     // This certificate has no version field, which makes it X.509 version 1.
-    fs::write(file("old.crt"), "-----BEGIN CERTIFICATE-----\nMAUwAwIBBw==\n-----END CERTIFICATE-----\n").unwrap();
+    fs::write(
+        file("old.crt"),
+        "-----BEGIN CERTIFICATE-----\nMAUwAwIBBw==\n-----END CERTIFICATE-----\n",
+    )
+    .unwrap();
     both(&file("old.crt"), &file("pkcs8"), "X.509 version 1");
     fs::set_permissions(file("pkcs8"), fs::Permissions::from_mode(0o644)).unwrap();
     both(&file("pkcs8.crt"), &file("pkcs8"), &format!("`chmod o= {}`", file("pkcs8")));
@@ -561,12 +721,14 @@ fn a_server_only_certificate_is_refused_for_peers() {
 #[ignore = "needs openssl"]
 fn versions_and_cipher_suites_are_those_of_the_flags() {
     let server = Server::start(&["--auto-tls", "--tls-max-version", "TLS1.2"]);
-    let hello =
-        |address: &str, more: &[&str]| run("openssl", &[&["s_client", "-connect", address], more].concat(), "").1;
+    let hello = |address: &str, more: &[&str]| {
+        run("openssl", &[&["s_client", "-connect", address], more].concat(), "").1
+    };
     assert!(hello(&server.address, &["-tls1_2"]).contains("Protocol  : TLSv1.2"));
     assert!(!hello(&server.address, &["-tls1_3"]).contains("BEGIN CERTIFICATE"));
     let suite = "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384";
-    let server = Server::start(&["--auto-tls", "--cipher-suites", suite, "--tls-min-version", "TLS1.2"]);
+    let server =
+        Server::start(&["--auto-tls", "--cipher-suites", suite, "--tls-min-version", "TLS1.2"]);
     assert!(hello(&server.address, &["-tls1_2"]).contains("ECDHE-ECDSA-AES256-GCM-SHA384"));
     assert!(hello(&server.address, &["-tls1_3"]).contains("BEGIN CERTIFICATE"));
 }
@@ -604,19 +766,25 @@ fn beyond_loopback_only_tls_is_taken() {
     assert!(response.status == 400 && response.body.contains("takes only TLS"), "{response:?}");
     let file = |name: &str| text(&server.directory.path().join(name));
     ok(NOWHERE, &["certs", "client", "a", "--data-dir", &file("data"), "--out", &file("")]);
-    ok(&here, &["--cacert", &file("ca.crt"), "--cert", &file("a.crt"), "--key", &file("a.key"), "status"]);
+    ok(
+        &here,
+        &["--cacert", &file("ca.crt"), "--cert", &file("a.crt"), "--key", &file("a.key"), "status"],
+    );
 }
 
 /// Sends `srvr` with TLS. Probes may send `ruok` without a certificate.
 fn responds_with_tls(address: &str, flags: &[&str]) -> bool {
-    run("openssl", &[&["s_client", "-quiet", "-connect", address], flags].concat(), "srvr").1.contains("Node count")
+    run("openssl", &[&["s_client", "-quiet", "-connect", address], flags].concat(), "srvr")
+        .1
+        .contains("Node count")
 }
 
 #[test]
 #[ignore = "needs openssl"]
 fn the_port_for_zookeeper_refuses_plain_text_even_if_the_other_one_is_local() {
     let mut server = Server::start(&["--auto-tls", "--zookeeper", "0.0.0.0:0"]);
-    let address = server.logged_address("clients of ZooKeeper connect to ").replace("0.0.0.0", "127.0.0.1");
+    let address =
+        server.logged_address("clients of ZooKeeper connect to ").replace("0.0.0.0", "127.0.0.1");
     assert!(responds_with_tls(&address, &[]));
     assert!(ZooKeeperClient::try_connect(&address).is_none());
 }
@@ -624,13 +792,22 @@ fn the_port_for_zookeeper_refuses_plain_text_even_if_the_other_one_is_local() {
 #[test]
 #[ignore = "needs openssl"]
 fn the_secure_port_of_a_zoo_cfg_needs_a_certificate() {
-    let (authority, directory, address) = (Authority::new("ca"), tempfile::tempdir().unwrap(), free_address());
+    let (authority, directory, address) =
+        (Authority::new("ca"), tempfile::tempdir().unwrap(), free_address());
     let (server_cert, client) = (authority.server_cert(1), authority.client("app", 2));
     let (store, file) = (directory.path().join("store.pem"), directory.path().join("zoo.cfg"));
-    fs::write(&store, [server_cert.key, server_cert.cert].map(|file| fs::read(file).unwrap()).concat()).unwrap();
+    fs::write(
+        &store,
+        [server_cert.key, server_cert.cert].map(|file| fs::read(file).unwrap()).concat(),
+    )
+    .unwrap();
     fs::set_permissions(&store, fs::Permissions::from_mode(0o600)).unwrap();
-    let (data, port, store, ca) =
-        (text(directory.path()), address.rsplit(':').next().unwrap(), text(&store), text(&authority.ca));
+    let (data, port, store, ca) = (
+        text(directory.path()),
+        address.rsplit(':').next().unwrap(),
+        text(&store),
+        text(&authority.ca),
+    );
     let lines = format!(
         "dataDir={data}\nadmin.enableServer=false\nsecureClientPort={port}\nssl.keyStore.location={store}\n\
          ssl.trustStore.location={ca}\nssl.trustStore.type=PEM\n"
@@ -649,11 +826,13 @@ fn three_members_move_to_tls_while_clients_write() {
     let secret = directory.path().join("secret");
     fs::write(&secret, ok(NOWHERE, &["member", "secret"])).unwrap();
     let secret = text(&secret);
-    let endpoints = members.iter().map(|member| member.address().to_owned()).collect::<Vec<_>>().join(",");
+    let endpoints =
+        members.iter().map(|member| member.address().to_owned()).collect::<Vec<_>>().join(",");
     let (on, written) = (Arc::new(()), Arc::new(AtomicUsize::new(0)));
     let writers: Vec<_> = (0..3)
         .map(|n| {
-            let (on, written, endpoints) = (Arc::downgrade(&on), written.clone(), endpoints.clone());
+            let (on, written, endpoints) =
+                (Arc::downgrade(&on), written.clone(), endpoints.clone());
             std::thread::spawn(move || {
                 while on.strong_count() > 0 {
                     let count = written.fetch_add(1, Ordering::Relaxed);
@@ -677,7 +856,18 @@ fn three_members_move_to_tls_while_clients_write() {
     for member in &members {
         ok(NOWHERE, &["certs", "tls-only", "--data-dir", &text(&member.server.data)]);
     }
-    ok(NOWHERE, &["certs", "client", "a", "--cluster-secret-file", &secret, "--out", &text(directory.path())]);
+    ok(
+        NOWHERE,
+        &[
+            "certs",
+            "client",
+            "a",
+            "--cluster-secret-file",
+            &secret,
+            "--out",
+            &text(directory.path()),
+        ],
+    );
     let ca = text(&directory.path().join("ca.crt"));
     for member in &members {
         wait_for("the end of plain text", || plain_status(member.address()) == Some(400));
@@ -706,14 +896,16 @@ fn other_machines_are_served_once_access_control_is_on() {
     command.args(["--user", "--map-root-user", "--net", "sh", "-c", script, "sh", TENURE]);
     let mut server = begin_everywhere(&mut command, "--bcrypt-cost=4");
     let everywhere = server.logged_address("serving on ");
-    let enter = ["--target", &server.id().to_string(), "--user", "--net", "--preserve-credentials", "curl"];
+    let enter =
+        ["--target", &server.id().to_string(), "--user", "--net", "--preserve-credentials", "curl"];
     let curl = |args: &[&str]| curl_by("nsenter", &enter, args);
     let near = |path: &str| format!("https://{}{path}", everywhere.replace("0.0.0.0", "127.0.0.1"));
     wait_for("the server", || curl(&["-k", &near("/readyz")]).0 == 200);
     let far = format!("https://{}/v1/kv/k", everywhere.replace("0.0.0.0", "192.0.2.1"));
     let before = curl(&["-k", &far]);
-    let post =
-        |path: &str, body: &str| curl(&["-k", "-H", "content-type: application/json", "-d", body, &near(path)]).0;
+    let post = |path: &str, body: &str| {
+        curl(&["-k", "-H", "content-type: application/json", "-d", body, &near(path)]).0
+    };
     let made = post("/v1/users:add", r#"{"name": "root", "password": "r", "roles": ["root"]}"#);
     let enabled = post("/v1/access:enable", "{}");
     let (stranger, root) = (curl(&["-k", &far]), curl(&["-k", "-u", "root:r", &far]));
@@ -730,7 +922,12 @@ fn a_check_over_tls_passes_only_if_the_certificate_is_trusted_or_not_verified() 
     let port: u16 = instance.address.rsplit_once(':').unwrap().1.parse().unwrap();
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
-    let trusting = Server::start_by(Command::new(TENURE).env("SSL_CERT_FILE", &authority.ca), directory, data, &[]);
+    let trusting = Server::start_by(
+        Command::new(TENURE).env("SSL_CERT_FILE", &authority.ca),
+        directory,
+        data,
+        &[],
+    );
     let distrusting = Server::start(&[]);
 
     let passing = ("PASSING", "");
@@ -743,10 +940,11 @@ fn a_check_over_tls_passes_only_if_the_certificate_is_trusted_or_not_verified() 
         (&distrusting, "skipped", json!({ "skip_verify": true }), passing),
     ];
     for (member, service, tls, _) in &cases {
-        for (kind, probe) in [("http", json!({ "path": "/livez" })), ("tcp", json!({})), ("grpc", json!({}))] {
+        for (kind, probe) in
+            [("http", json!({ "path": "/livez" })), ("tcp", json!({})), ("grpc", json!({}))]
+        {
             let check = json!({ kind: probe, "tls": tls, "timeout_ms": 60_000, "failures_before_critical": 1 });
-            let request =
-                json!({ "service": service, "instance": kind, "address": "127.0.0.1", "port": port, "check": check });
+            let request = json!({ "service": service, "instance": kind, "address": "127.0.0.1", "port": port, "check": check });
             let response = member.post("/v1/services:register", request.to_string());
             assert_eq!(response.status, 200, "{}", response.body);
         }
@@ -757,7 +955,11 @@ fn a_check_over_tls_passes_only_if_the_certificate_is_trusted_or_not_verified() 
         let found: Value = serde_json::from_str(&get()).unwrap();
         for at in 0..3 {
             let one = &found["instances"][at];
-            assert_eq!((&one["health"], &one["reason"]), (&json!(health), &json!(reason)), "{service}: {one}");
+            assert_eq!(
+                (&one["health"], &one["reason"]),
+                (&json!(health), &json!(reason)),
+                "{service}: {one}"
+            );
         }
     }
 }

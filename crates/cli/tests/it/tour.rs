@@ -15,7 +15,8 @@ use crate::common::{Server, TENURE, http, tenure, tenure_with_input, wait_for};
 /// count.
 fn production() -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, count) = (listener.local_addr().unwrap().to_string(), Arc::new(AtomicUsize::new(0)));
+    let (address, count) =
+        (listener.local_addr().unwrap().to_string(), Arc::new(AtomicUsize::new(0)));
     let counter = count.clone();
     std::thread::spawn(move || {
         for _ in listener.incoming() {
@@ -60,7 +61,8 @@ fn stories_are_listed_and_a_wrong_name_is_refused() {
 fn a_run_is_written_as_json_and_as_a_page_that_needs_no_script() {
     let directory = tempfile::tempdir().unwrap();
     let page = directory.path().join("page.html");
-    let output = tenure("127.0.0.1:1", &["tour", "lost-reply", "--json", "--html", page.to_str().unwrap()]);
+    let output =
+        tenure("127.0.0.1:1", &["tour", "lost-reply", "--json", "--html", page.to_str().unwrap()]);
     let story: Value = serde_json::from_str(&output.out).unwrap();
     assert_eq!(story.pointer("/0/acts/0/damage"), Some(&1.into()));
     assert_eq!(story.pointer("/0/acts/1/damage"), Some(&0.into()));
@@ -73,7 +75,9 @@ fn a_run_is_written_as_json_and_as_a_page_that_needs_no_script() {
 fn the_quiz_lets_people_predict_and_then_runs_the_experiment() {
     let said = tenure_with_input("127.0.0.1:1", &["tour", "--quiz"], "many\n1\n");
     assert_eq!(said.code, 0, "{}", said.err);
-    for expected in ["Type a number", "✗ It is 4.", "Ada bought once and paid twice.", "0 of 1 were right"] {
+    for expected in
+        ["Type a number", "✗ It is 4.", "Ada bought once and paid twice.", "0 of 1 were right"]
+    {
         assert!(said.out.contains(expected), "{expected}: {}", said.out);
     }
     assert!(fits_a_terminal(&said.out), "{}", said.out);
@@ -82,7 +86,9 @@ fn the_quiz_lets_people_predict_and_then_runs_the_experiment() {
 /// Checks which requests may start a demo scenario under the URL path `root`, and runs one
 /// scenario.
 fn runs_stories_for_its_own_page(address: &str, root: &str) {
-    let ask = |method, path, headers| http(address, method, &format!("{root}{path}"), headers, b"").unwrap();
+    let ask = |method, path, headers| {
+        http(address, method, &format!("{root}{path}"), headers, b"").unwrap()
+    };
     assert!(ask("GET", "", "").body.contains("./tour.js"));
     assert!(ask("GET", "stories.json", "").body.contains("Never charge twice"));
     assert_eq!(ask("GET", "check-first", "").status, 405);
@@ -95,13 +101,21 @@ fn runs_stories_for_its_own_page(address: &str, root: &str) {
         assert_eq!(ask("POST", "check-first", foreign).status, 403, "{foreign}");
     }
     let events = ask("POST", "check-first", "").body;
-    assert!(events.contains("<svg") && events.contains(r#"{"ended":{"skipped":null}}"#), "{events}");
+    assert!(
+        events.contains("<svg") && events.contains(r#"{"ended":{"skipped":null}}"#),
+        "{events}"
+    );
 }
 
 #[test]
 fn the_tour_serves_its_page() {
     let mut tour = Command::new(TENURE);
-    let mut tour = tour.args(["tour", "--serve"]).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let mut tour = tour
+        .args(["tour", "--serve"])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
     let mut line = String::new();
     BufReader::new(tour.stdout.take().unwrap()).read_line(&mut line).unwrap();
     let address = line.split("http://").nth(1).unwrap().trim().trim_end_matches('/');
@@ -124,7 +138,10 @@ fn a_member_runs_stories_in_isolation_and_only_for_local_browsers() {
     };
     assert!(is_refused("X-Forwarded-For: 10.0.0.1\r\n"));
     assert!(is_refused("Origin: https://tenure.example.com\r\nSec-Fetch-Site: same-origin\r\n"));
-    assert_eq!(server.post("/v1/users:add", r#"{"name":"root","password":"pw","roles":["root"]}"#).status, 200);
+    assert_eq!(
+        server.post("/v1/users:add", r#"{"name":"root","password":"pw","roles":["root"]}"#).status,
+        200
+    );
     assert_eq!(server.post("/v1/access:enable", "{}").status, 200);
     wait_for("a refusal", || is_refused(""));
     assert_eq!(server.get("/tour/").status, 200);

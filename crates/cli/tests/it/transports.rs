@@ -123,18 +123,31 @@ impl Transports {
     async fn start() -> Self {
         let server = Server::start(&[]);
         let document = serde_json::from_str(&server.get("/openapi.json").body).unwrap();
-        let channel = Channel::from_shared(format!("http://{}", server.address)).unwrap().connect().await.unwrap();
+        let channel = Channel::from_shared(format!("http://{}", server.address))
+            .unwrap()
+            .connect()
+            .await
+            .unwrap();
         let (requests, receiver) = mpsc::channel(4);
         let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
         let mut pipeline = Caller::new(channel.clone());
         let replies = pipeline.exchange(stream).await.unwrap().into_inner();
         let pool = DescriptorPool::decode(tenure_wire::DESCRIPTORS).unwrap();
-        Self { server, document, pool, grpc: tonic::client::Grpc::new(channel), requests, replies, next: 0 }
+        Self {
+            server,
+            document,
+            pool,
+            grpc: tonic::client::Grpc::new(channel),
+            requests,
+            replies,
+            next: 0,
+        }
     }
 
     fn methods(&self) -> Vec<MethodDescriptor> {
         let services = self.pool.services().filter(|service| service.package_name() == "tenure.v1");
-        let methods: Vec<_> = services.flat_map(|service| service.methods().collect::<Vec<_>>()).collect();
+        let methods: Vec<_> =
+            services.flat_map(|service| service.methods().collect::<Vec<_>>()).collect();
         assert!(methods.len() > 80, "{}", methods.len());
         methods
     }
@@ -170,8 +183,14 @@ impl Transports {
         for (path, verbs) in self.document["paths"].as_object().unwrap() {
             for (verb, operation) in verbs.as_object().unwrap() {
                 let mut id = operation["operationId"].as_str().unwrap().split('_');
-                if (id.next(), id.next()) == (Some(method.parent_service().name()), Some(method.name())) {
-                    found.push((verb.to_uppercase(), path.clone(), !operation["requestBody"].is_null()));
+                if (id.next(), id.next())
+                    == (Some(method.parent_service().name()), Some(method.name()))
+                {
+                    found.push((
+                        verb.to_uppercase(),
+                        path.clone(),
+                        !operation["requestBody"].is_null(),
+                    ));
                 }
             }
         }
@@ -180,12 +199,22 @@ impl Transports {
 
     fn over_json(&self, method: &MethodDescriptor, body: &Value) -> Option<Outcome> {
         let mut posts = self.bindings(method).into_iter().filter(|(verb, ..)| verb == "POST");
-        posts.next().map(|(_, path, _)| Outcome::of_response(&self.server.post(&path, body.to_string())))
+        posts
+            .next()
+            .map(|(_, path, _)| Outcome::of_response(&self.server.post(&path, body.to_string())))
     }
 
-    async fn over_pipeline(&mut self, method: &MethodDescriptor, message: &DynamicMessage) -> Outcome {
+    async fn over_pipeline(
+        &mut self,
+        method: &MethodDescriptor,
+        message: &DynamicMessage,
+    ) -> Outcome {
         self.next += 1;
-        let request = v1::Request { id: self.next, method: path(method), body: message.encode_to_vec().into() };
+        let request = v1::Request {
+            id: self.next,
+            method: path(method),
+            body: message.encode_to_vec().into(),
+        };
         self.requests.send(v1::Requests { requests: vec![request] }).await.unwrap();
         let replies = tokio::time::timeout(LIMIT, self.replies.message()).await;
         let reply = replies.expect("a response in time").unwrap().unwrap().replies.pop().unwrap();
@@ -208,7 +237,8 @@ impl Transports {
     }
 
     fn revision(&self) -> String {
-        let response: Value = serde_json::from_str(&self.server.get("/v1/kv?count_only").body).unwrap();
+        let response: Value =
+            serde_json::from_str(&self.server.get("/v1/kv?count_only").body).unwrap();
         response["header"]["revision"].as_str().unwrap().to_owned()
     }
 }
@@ -240,22 +270,39 @@ async fn another_namespace_is_not_found_by_every_call() {
         let message = transports.message(&method, &body);
         let mut outcomes = vec![("gRPC".to_owned(), transports.over_grpc(&method, &message).await)];
         let bindings = transports.bindings(&method);
-        assert!(!bindings.is_empty() || method.is_client_streaming(), "{} has no JSON", short(&method));
+        assert!(
+            !bindings.is_empty() || method.is_client_streaming(),
+            "{} has no JSON",
+            short(&method)
+        );
         for (verb, path, has_body) in bindings {
             // Fill in each path parameter with a number, which is valid for all of them.
-            let parts: Vec<_> = path.split('/').map(|part| if part.starts_with('{') { "7" } else { part }).collect();
+            let parts: Vec<_> = path
+                .split('/')
+                .map(|part| if part.starts_with('{') { "7" } else { part })
+                .collect();
             let query = if has_body { "" } else { "?namespace=elsewhere" };
             let target = format!("{}{query}", parts.join("/"));
             let body = if has_body { body.to_string() } else { String::new() };
             let headers = "content-type: application/json\r\n";
-            let response = http(&transports.server.address, &verb, &target, headers, body.as_bytes()).unwrap();
+            let response =
+                http(&transports.server.address, &verb, &target, headers, body.as_bytes()).unwrap();
             outcomes.push((format!("{verb} {target}"), Outcome::of_response(&response)));
         }
         if is_on_the_pipeline(&method) {
-            outcomes.push(("pipeline".to_owned(), transports.over_pipeline(&method, &message).await));
+            outcomes
+                .push(("pipeline".to_owned(), transports.over_pipeline(&method, &message).await));
         }
-        let elsewhere = Outcome { code: "NOT_FOUND".into(), facts: [("namespace".into(), "elsewhere".into())].into() };
-        wrong.extend(outcomes.into_iter().filter(|(_, outcome)| *outcome != elsewhere).map(|it| (short(&method), it)));
+        let elsewhere = Outcome {
+            code: "NOT_FOUND".into(),
+            facts: [("namespace".into(), "elsewhere".into())].into(),
+        };
+        wrong.extend(
+            outcomes
+                .into_iter()
+                .filter(|(_, outcome)| *outcome != elsewhere)
+                .map(|it| (short(&method), it)),
+        );
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
     assert_eq!(transports.revision(), before);
@@ -272,7 +319,8 @@ async fn an_empty_request_has_the_same_code_everywhere() {
         if is_on_the_pipeline(&method) {
             outcomes.push(transports.over_pipeline(&method, &message).await);
         }
-        let codes: BTreeSet<_> = outcomes.iter().map(|outcome| (&outcome.code, outcome.names())).collect();
+        let codes: BTreeSet<_> =
+            outcomes.iter().map(|outcome| (&outcome.code, outcome.names())).collect();
         if codes.len() > 1 {
             wrong.push(format!("{}: {outcomes:?}", short(&method)));
         }
@@ -290,7 +338,9 @@ async fn only_reads_ignore_unknown_protobuf_fields() {
         // The message has only field 1000, a number.
         let plain = transports.raw(&method, Bytes::new()).await.code;
         let more = transports.raw(&method, Bytes::from_static(b"\xc0\x3e\x01")).await.code;
-        let is_read = ["Get", "List", "Range", "Poll", "History", "Status"].iter().any(|it| method.name().contains(it));
+        let is_read = ["Get", "List", "Range", "Poll", "History", "Status"]
+            .iter()
+            .any(|it| method.name().contains(it));
         assert_eq!(more, if is_read { &plain } else { "INVALID" }, "{}", short(&method));
         assert!(!plain.starts_with("gRPC"), "{}: {plain}", short(&method));
     }
@@ -320,11 +370,16 @@ fn create_objects(transports: &Transports) -> BTreeMap<&'static str, String> {
     keep("$attempt", &begun["granted"]["attempt"]);
     let begun = transports.post("/v1/idempotency:begin", json!({ "key": "done" }));
     let attempt = text(&begun["granted"]["attempt"]);
-    transports
-        .post("/v1/idempotency:complete", json!({ "key": "done", "attempt": attempt, "result": { "body": "42" } }));
+    transports.post(
+        "/v1/idempotency:complete",
+        json!({ "key": "done", "attempt": attempt, "result": { "body": "42" } }),
+    );
     let jobs = json!([{ "payload": "1" }, { "payload": "2" }]);
     transports.post("/v1/queues:enqueue", json!({ "queue": "q", "jobs": jobs }));
-    let given = transports.post("/v1/queues:receive", json!({ "queues": ["q"], "visibility_ms": "600000", "max": 2 }));
+    let given = transports.post(
+        "/v1/queues:receive",
+        json!({ "queues": ["q"], "visibility_ms": "600000", "max": 2 }),
+    );
     keep("$job", &given["jobs"][0]["id"]);
     keep("$receipt", &given["jobs"][0]["token"]);
     keep("$done", &given["jobs"][1]["id"]);
@@ -336,10 +391,12 @@ fn create_objects(transports: &Transports) -> BTreeMap<&'static str, String> {
     keep("$hold", &held["id"]);
     transports.post("/v1/counters:set", json!({ "name": "five", "value": "5" }));
     transports.post("/v1/configs:publish", json!({ "key": "cfg", "content": "a" }));
-    let instance = json!({ "service": "svc", "instance": "one", "address": "127.0.0.1", "session": live });
+    let instance =
+        json!({ "service": "svc", "instance": "one", "address": "127.0.0.1", "session": live });
     keep("$instance", &transports.post("/v1/services:register", instance)["token"]);
     // The schedule is paused, so that it enqueues nothing.
-    transports.post("/v1/schedules:put", json!({ "name": "daily", "calendar": "@daily", "queue": "q" }));
+    transports
+        .post("/v1/schedules:put", json!({ "name": "daily", "calendar": "@daily", "queue": "q" }));
     transports.post("/v1/schedules:pause", json!({ "name": "daily" }));
     transports.post("/v1/kv:put", json!({ "key": "k", "value": "v" }));
     numbers
@@ -355,7 +412,11 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ("Locks.Acquire", r#"{"name":"held","session":"$live"}"#, "DEADLOCK"),
     ("Locks.Acquire", r#"{"name":"free","session":"$dead"}"#, "SESSION_EXPIRED"),
     ("Locks.Acquire", r#"{"name":"held","session":"$other","wait_ms":"20"}"#, "TIMEOUT_WAITING"),
-    ("Locks.AcquireMany", r#"{"locks":[{"name":"held"},{"name":"free"}],"session":"$other"}"#, "HELD"),
+    (
+        "Locks.AcquireMany",
+        r#"{"locks":[{"name":"held"},{"name":"free"}],"session":"$other"}"#,
+        "HELD",
+    ),
     ("Locks.AcquireMany", r#"{"locks":[{"name":"free"}],"session":"$dead"}"#, "SESSION_EXPIRED"),
     ("Locks.Release", r#"{"name":"held","session":"$live","token":"1"}"#, "FENCED"),
     ("Locks.Release", r#"{"name":"held","session":"$other","token":"$lock"}"#, "FENCED"),
@@ -366,7 +427,11 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ("Locks.CancelWait", r#"{"name":"held","session":"$other"}"#, "NOT_FOUND"),
     ("Locks.Publish", r#"{"name":"held","session":"$live","token":"1","value":"x"}"#, "FENCED"),
     ("Locks.Publish", r#"{"name":"free","session":"$live","token":"$lock","value":"x"}"#, "FENCED"),
-    ("Locks.Release", r#"{"name":"held","session":"$live","token":"$lock","to":"$other"}"#, "NOT_FOUND"),
+    (
+        "Locks.Release",
+        r#"{"name":"held","session":"$live","token":"$lock","to":"$other"}"#,
+        "NOT_FOUND",
+    ),
     ("Idempotency.Heartbeat", r#"{"key":"running","attempt":"1"}"#, "FENCED"),
     ("Idempotency.Heartbeat", r#"{"key":"never","attempt":"$attempt"}"#, "FENCED"),
     ("Idempotency.Complete", r#"{"key":"running","attempt":"1","result":{"body":"x"}}"#, "FENCED"),
@@ -376,8 +441,16 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ("Idempotency.Reconcile", r#"{"key":"running","release":true}"#, "IN_FLIGHT"),
     ("Idempotency.Reconcile", r#"{"key":"done","release":true}"#, "CONFLICT"),
     ("Idempotency.Reconcile", r#"{"key":"never","release":true}"#, "NOT_FOUND"),
-    ("Idempotency.Once", r#"{"key":"running","fingerprint":{"algorithm":"a","digest":"YQ=="}}"#, "IN_FLIGHT"),
-    ("Idempotency.Once", r#"{"key":"running","fingerprint":{"algorithm":"a","digest":"Yg=="}}"#, "MISMATCH"),
+    (
+        "Idempotency.Once",
+        r#"{"key":"running","fingerprint":{"algorithm":"a","digest":"YQ=="}}"#,
+        "IN_FLIGHT",
+    ),
+    (
+        "Idempotency.Once",
+        r#"{"key":"running","fingerprint":{"algorithm":"a","digest":"Yg=="}}"#,
+        "MISMATCH",
+    ),
     ("Idempotency.Delete", r#"{"key":"running","attempt":"1"}"#, "FENCED"),
     ("Queues.Ack", r#"{"receipts":[{"id":"$job","token":"1"}]}"#, "FENCED"),
     ("Queues.Nack", r#"{"id":"$job","token":"1"}"#, "FENCED"),
@@ -387,7 +460,11 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ("Queues.Cancel", r#"{"id":"1-0"}"#, "NOT_FOUND"),
     ("Queues.Purge", r#"{"queue":"q","states":["ready"],"confirm":"another"}"#, "INVALID"),
     ("Queues.Redrive", r#"{"queue":"never"}"#, "NOT_FOUND"),
-    ("Schedules.Put", r#"{"name":"daily","calendar":"@daily","queue":"q","expect":{"absent":true}}"#, "CONFLICT"),
+    (
+        "Schedules.Put",
+        r#"{"name":"daily","calendar":"@daily","queue":"q","expect":{"absent":true}}"#,
+        "CONFLICT",
+    ),
     ("Schedules.Put", r#"{"name":"daily","calendar":"0 25 * * *","queue":"q"}"#, "INVALID"),
     ("Schedules.Pause", r#"{"name":"never"}"#, "NOT_FOUND"),
     ("Schedules.Resume", r#"{"name":"never"}"#, "NOT_FOUND"),
@@ -401,7 +478,11 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ("Reservations.Reserve", r#"{"pool":"never","quantity":"1"}"#, "NOT_FOUND"),
     ("Reservations.Confirm", r#"{"pool":"sold-out","id":"$hold","token":"1"}"#, "FENCED"),
     ("Reservations.Cancel", r#"{"pool":"sold-out","id":"$hold","token":"1"}"#, "FENCED"),
-    ("Reservations.Extend", r#"{"pool":"sold-out","id":"$hold","token":"1","hold_ms":"1000"}"#, "FENCED"),
+    (
+        "Reservations.Extend",
+        r#"{"pool":"sold-out","id":"$hold","token":"1","hold_ms":"1000"}"#,
+        "FENCED",
+    ),
     ("Counters.Add", r#"{"name":"five","delta":"-6","min":"0"}"#, "CONFLICT"),
     ("Counters.Set", r#"{"name":"five","value":"1","expect":{"value":"4"}}"#, "CONFLICT"),
     ("Counters.Delete", r#"{"name":"five","expect":{"revision":"1"}}"#, "CONFLICT"),
@@ -430,7 +511,11 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ("Kv.Get", r#"{"key":"never"}"#, "NOT_FOUND"),
     ("Kv.Put", r#"{"key":"k","value":"x","expect":{"version":"7"}}"#, "CONFLICT"),
     ("Kv.Put", r#"{"key":"k","value":"x","session":"$dead"}"#, "SESSION_EXPIRED"),
-    ("Kv.Put", r#"{"key":"k","value":"x","require_locks":[{"name":"held","token":"1"}]}"#, "FENCED"),
+    (
+        "Kv.Put",
+        r#"{"key":"k","value":"x","require_locks":[{"name":"held","token":"1"}]}"#,
+        "FENCED",
+    ),
     ("Kv.Delete", r#"{"key":"k","expect":{"version":"7"}}"#, "CONFLICT"),
     ("Kv.Delete", r#"{"key":"k","require_locks":[{"name":"held","token":"1"}]}"#, "FENCED"),
     (
@@ -448,7 +533,11 @@ const REFUSED: &[(&str, &str, &str)] = &[
         r#"{"requires":[{"attempt_valid":{"key":"running","attempt":"1"}}],"then":[{"put":{"key":"k","value":"x"}}]}"#,
         "FENCED",
     ),
-    ("Txns.Run", r#"{"requires":[{"not_done":{"key":"done"}}],"then":[{"put":{"key":"k","value":"x"}}]}"#, "CONFLICT"),
+    (
+        "Txns.Run",
+        r#"{"requires":[{"not_done":{"key":"done"}}],"then":[{"put":{"key":"k","value":"x"}}]}"#,
+        "CONFLICT",
+    ),
 ];
 
 /// The request fields with which a caller states an expectation, such as a token.
@@ -469,8 +558,13 @@ async fn wrong_tokens_and_states_are_refused_alike_and_change_nothing() {
     let mut transports = Transports::start().await;
     let tabled: BTreeSet<_> = REFUSED.iter().map(|(method, ..)| (*method).to_owned()).collect();
     for method in transports.methods() {
-        let has_expectation = EXPECTATIONS.iter().any(|field| method.input().get_field_by_name(field).is_some());
-        assert!(!has_expectation || tabled.contains(&short(&method)), "{} has no line in the table", short(&method));
+        let has_expectation =
+            EXPECTATIONS.iter().any(|field| method.input().get_field_by_name(field).is_some());
+        assert!(
+            !has_expectation || tabled.contains(&short(&method)),
+            "{} has no line in the table",
+            short(&method)
+        );
     }
     let numbers = create_objects(&transports);
     let before = transports.revision();

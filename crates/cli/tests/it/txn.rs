@@ -12,7 +12,8 @@ fn run(server: &Server, txn: &Value) -> (u16, Value) {
 }
 
 fn held(server: &Server, name: &str) -> (String, String) {
-    let response = server.post("/v1/locks:acquire", json!({ "name": name, "ttl_ms": "60000" }).to_string());
+    let response =
+        server.post("/v1/locks:acquire", json!({ "name": name, "ttl_ms": "60000" }).to_string());
     let grant: Value = serde_json::from_str(&response.body).unwrap();
     (grant["token"].as_str().unwrap().to_owned(), grant["session"].as_str().unwrap().to_owned())
 }
@@ -44,13 +45,18 @@ fn one_commit_over_the_primitives() {
     assert_eq!(second["replies"][0]["once"]["already_done"], true, "{second}");
     assert_eq!(second["replies"][0]["once"]["record"]["note"], "job-1");
     let value = |key: &str| {
-        let record: Value = serde_json::from_str(&server.get(&format!("/v1/kv/{key}")).body).unwrap();
+        let record: Value =
+            serde_json::from_str(&server.get(&format!("/v1/kv/{key}")).body).unwrap();
         record["record"]["value"].as_str().unwrap().to_owned()
     };
     assert_eq!((value("effect").as_str(), value("last").as_str()), ("one", "two"));
     // For the third job the counter is out of range, and the reply identifies the failed compare.
     let (_, third) = run(&server, &once("job-3", "three"));
-    assert_eq!((third["failed"]["facts"]["value"].as_str(), value("last").as_str()), (Some("2"), "two"), "{third}");
+    assert_eq!(
+        (third["failed"]["facts"]["value"].as_str(), value("last").as_str()),
+        (Some("2"), "two"),
+        "{third}"
+    );
     assert_eq!(third["replies"][0]["range"]["records"][0]["value"], "two");
     // A refused operation cancels the whole transaction, and its position is named.
     let (status, refused) = run(
@@ -70,7 +76,11 @@ fn one_commit_over_the_primitives() {
     ] });
     assert_eq!(run(&server, &end).0, 200);
     let (status, fenced) = run(&server, &once("job-4", "four"));
-    assert_eq!((status, fenced["code"].as_str(), value("last").as_str()), (412, Some("FENCED"), "two"), "{fenced}");
+    assert_eq!(
+        (status, fenced["code"].as_str(), value("last").as_str()),
+        (412, Some("FENCED"), "two"),
+        "{fenced}"
+    );
 }
 
 #[test]
@@ -81,12 +91,14 @@ fn configuration_and_services_in_one_commit() {
             "service": "web", "instance": instance, "address": "10.0.0.1", "port": 80, "check": { "ttl_ms": "60000" },
         } })
     };
-    let publish =
-        |content: &str| json!({ "config_publish": { "key": "web/flags", "content": content, "author": "ann" } });
+    let publish = |content: &str| json!({ "config_publish": { "key": "web/flags", "content": content, "author": "ann" } });
     let at = |version: &str| json!({ "config": { "key": "web/flags", "version": version } });
-    let passing = json!({ "registered": { "service": "web", "instance": "a", "health": ["PASSING"] } });
-    let (status, first) =
-        run(&server, &json!({ "compares": [at("0")], "then": [publish("{\"n\": 1}"), register("a")] }));
+    let passing =
+        json!({ "registered": { "service": "web", "instance": "a", "health": ["PASSING"] } });
+    let (status, first) = run(
+        &server,
+        &json!({ "compares": [at("0")], "then": [publish("{\"n\": 1}"), register("a")] }),
+    );
     assert_eq!((status, &first["succeeded"]), (200, &json!(true)), "{first}");
     assert_eq!(first["replies"][0]["config_publish"]["current_version"], "1", "{first}");
     let token = first["replies"][1]["service_register"]["token"].as_str().unwrap().to_owned();
@@ -111,27 +123,41 @@ fn configuration_and_services_in_one_commit() {
         again
     };
     let (_, lost) = run(&server, &again("02"));
-    assert_eq!((&lost["failed"]["facts"]["version"], &lost["failed"]["facts"]["author"]), (&json!("2"), &json!("ann")));
+    assert_eq!(
+        (&lost["failed"]["facts"]["version"], &lost["failed"]["facts"]["author"]),
+        (&json!("2"), &json!("ann"))
+    );
     let mut drained = again("03");
     drained["compares"][0] = at("2");
     let (_, lost) = run(&server, &drained);
-    assert_eq!((lost["failed"]["index"].as_u64(), &lost["failed"]["facts"]["health"]), (Some(1), &json!("draining")));
+    assert_eq!(
+        (lost["failed"]["index"].as_u64(), &lost["failed"]["facts"]["health"]),
+        (Some(1), &json!("draining"))
+    );
     // When the same conditions are given as requirements, the whole transaction is refused with the
     // error code of the object that was checked.
     for (fact, status, code) in [
         (at("1"), 412, "CONFLICT"),
         (passing.clone(), 412, "CONFLICT"),
-        (json!({ "registered": { "service": "web", "instance": "a", "token": "1" } }), 412, "FENCED"),
+        (
+            json!({ "registered": { "service": "web", "instance": "a", "token": "1" } }),
+            412,
+            "FENCED",
+        ),
         (json!({ "registered": { "service": "web", "instance": "z" } }), 404, "NOT_FOUND"),
     ] {
-        let (got, refused) =
-            run(&server, &json!({ "requires": [fact], "then": [{ "put": { "key": "lost", "value": "1" } }] }));
+        let (got, refused) = run(
+            &server,
+            &json!({ "requires": [fact], "then": [{ "put": { "key": "lost", "value": "1" } }] }),
+        );
         assert_eq!((got, refused["code"].as_str()), (status, Some(code)), "{fact}: {refused}");
     }
     // Content that violates its schema cancels the whole transaction, at any position.
-    let schema = json!({ "key": "web/flags", "schema": "{\"properties\": {\"n\": {\"maximum\": 5}}}" });
+    let schema =
+        json!({ "key": "web/flags", "schema": "{\"properties\": {\"n\": {\"maximum\": 5}}}" });
     assert_eq!(server.post("/v1/configs:set-schema", schema.to_string()).status, 200);
-    let bad = json!({ "then": [{ "put": { "key": "lost", "value": "1" } }, publish("{\"n\": 6}")] });
+    let bad =
+        json!({ "then": [{ "put": { "key": "lost", "value": "1" } }, publish("{\"n\": 6}")] });
     let (status, refused) = run(&server, &bad);
     assert_eq!(
         (status, refused["code"].as_str(), &refused["facts"]["at"]),
@@ -198,7 +224,11 @@ fn a_retry_of_a_validated_change_gets_the_remembered_response() {
         ("/v1/txn:run", in_txn(1, 5)),
     ] {
         let (status, response) = post(path, &body);
-        assert_eq!((status, &response["header"]["replayed"]), (200, &json!(true)), "{path} {body}: {response}");
+        assert_eq!(
+            (status, &response["header"]["replayed"]),
+            (200, &json!(true)),
+            "{path} {body}: {response}"
+        );
         // With a new id the change is checked again, and refused.
         if path != "/v1/configs:set-schema" && !body.to_string().contains("n\\\":1") {
             let mut anew = body.clone();
@@ -218,10 +248,14 @@ fn a_wait_must_be_the_only_operation() {
     let wait = json!({ "lock_acquire": { "name": "busy", "ttl_ms": "9000", "wait_ms": "1000" } });
     let receive = json!({ "job_receive": { "queues": ["q"], "wait_ms": "1000" } });
     for op in [wait, receive] {
-        let (status, refused) = run(&server, &json!({ "then": [{ "put": { "key": "a", "value": "1" } }, op] }));
+        let (status, refused) =
+            run(&server, &json!({ "then": [{ "put": { "key": "a", "value": "1" } }, op] }));
         assert_eq!((status, refused["code"].as_str()), (400, Some("INVALID")), "{op}: {refused}");
         let detail = refused["detail"].as_str().unwrap();
-        assert!(detail.contains("must be the only o") && detail.contains("of its transaction"), "{detail}");
+        assert!(
+            detail.contains("must be the only o") && detail.contains("of its transaction"),
+            "{detail}"
+        );
     }
     assert_eq!(server.get("/v1/kv/a").status, 404);
 }
@@ -268,10 +302,19 @@ async fn a_client_settles_a_job_an_attempt_and_a_key_in_one_commit() {
     let written = client.get("orders/42").await.unwrap().unwrap();
     let revision = done.header.unwrap().revision;
     assert_eq!((written.value_str(), written.mod_revision), (Some("paid"), revision), "one commit");
-    let record = client.read(v1::JobGetRequest { id: job.id().to_owned(), ..Default::default() }).await.unwrap().job;
+    let record = client
+        .read(v1::JobGetRequest { id: job.id().to_owned(), ..Default::default() })
+        .await
+        .unwrap()
+        .job;
     assert_eq!(record.unwrap().state, "done");
-    let BeginOutcome::Replay(replay) = orders.begin("order-42").await.unwrap() else { panic!("it is completed") };
-    assert_eq!((replay.result.status, &replay.result.body[..], replay.attempt), (201, &b"paid"[..], attempt.token()));
+    let BeginOutcome::Replay(replay) = orders.begin("order-42").await.unwrap() else {
+        panic!("it is completed")
+    };
+    assert_eq!(
+        (replay.result.status, &replay.result.body[..], replay.attempt),
+        (201, &b"paid"[..], attempt.token())
+    );
     // Repeating the transaction changes nothing, and the reply reports the failed check with the
     // current value.
     let lost = settle("twice").await.unwrap();
@@ -286,13 +329,24 @@ async fn a_client_settles_a_job_an_attempt_and_a_key_in_one_commit() {
         (Check::attempt_valid(&attempt), "state", "completed"),
         (Check::counter_within("paid", 2..), "value", "1"),
         (Check::lock_held(("scheduler", 1)), "presented", "1"),
-        (v1::check::Fact::ReceiptValid(v1::ReceiptRef { id: job.id().to_owned(), token: 1 }).into(), "presented", "1"),
+        (
+            v1::check::Fact::ReceiptValid(v1::ReceiptRef { id: job.id().to_owned(), token: 1 })
+                .into(),
+            "presented",
+            "1",
+        ),
     ] {
         let response = client.transaction().when(check).then(Step::put("lost", "1")).await.unwrap();
-        assert_eq!(response.failed.as_ref().map(|failed| failed.facts[fact].as_str()), Some(value), "{response:?}");
+        assert_eq!(
+            response.failed.as_ref().map(|failed| failed.facts[fact].as_str()),
+            Some(value),
+            "{response:?}"
+        );
     }
-    let refused =
-        client.transaction().then(Step::put("lost", "1")).then(Step::complete(&attempt, &StoredResult::new("no")));
+    let refused = client
+        .transaction()
+        .then(Step::put("lost", "1"))
+        .then(Step::complete(&attempt, &StoredResult::new("no")));
     let Err(Error::Refused(refused)) = refused.await else { panic!("the attempt is over") };
     assert_eq!((refused.code, refused.facts["op"].as_str()), (Code::Fenced, "1"), "{refused:?}");
     assert_eq!(client.get("lost").await.unwrap(), None);
@@ -305,7 +359,11 @@ async fn a_client_runs_steps_once_and_the_rest_in_any_case() {
     let client = connect(&server);
     let mails = client.idempotent("mails").note("job-1");
     let deliver = || {
-        let mail = Step::once(&mails, "type=welcome,user=42", [Step::enqueue("mail", NewJob::new("welcome 42"))]);
+        let mail = Step::once(
+            &mails,
+            "type=welcome,user=42",
+            [Step::enqueue("mail", NewJob::new("welcome 42"))],
+        );
         client.transaction().then(mail).then(Step::add("deliveries", 1))
     };
     let first = deliver().await.unwrap().replies;
@@ -325,14 +383,25 @@ async fn a_client_reserves_and_confirms_in_one_commit_with_other_steps() {
     let server = Server::start(&[]);
     let client = connect(&server);
     let name = || "seats".to_owned();
-    client.change(v1::PoolCreateRequest { name: name(), capacity: 3, ..Default::default() }).await.unwrap();
+    client
+        .change(v1::PoolCreateRequest { name: name(), capacity: 3, ..Default::default() })
+        .await
+        .unwrap();
     let flags = |content: &str| {
         let (key, content) = ("flags".to_owned(), content.to_owned());
-        v1::txn_op::Op::ConfigPublish(v1::ConfigPublishRequest { key, content, ..Default::default() })
+        v1::txn_op::Op::ConfigPublish(v1::ConfigPublishRequest {
+            key,
+            content,
+            ..Default::default()
+        })
     };
-    let sell = |content: &str| client.transaction().then(flags(content)).then(client.reserve("seats", 2));
+    let sell =
+        |content: &str| client.transaction().then(flags(content)).then(client.reserve("seats", 2));
     let responses = sell("one").await.unwrap().replies;
-    assert!(matches!(&responses[1].reply, Some(Reply::Reserve(hold)) if hold.quantity == 2), "{responses:?}");
+    assert!(
+        matches!(&responses[1].reply, Some(Reply::Reserve(hold)) if hold.quantity == 2),
+        "{responses:?}"
+    );
     // There are not enough seats, so the transaction is refused and publishes no second version of
     // the configuration.
     let Err(Error::Refused(refused)) = sell("two").await else { panic!("there is one seat") };
@@ -341,7 +410,12 @@ async fn a_client_reserves_and_confirms_in_one_commit_with_other_steps() {
     let last = client.reserve("seats", 1).await.unwrap();
     client.transaction().then(Step::confirm(&last)).then(Step::put("sold", "3")).await.unwrap();
     last.forget();
-    let pool = client.read(v1::PoolGetRequest { name: name(), ..Default::default() }).await.unwrap().pool.unwrap();
+    let pool = client
+        .read(v1::PoolGetRequest { name: name(), ..Default::default() })
+        .await
+        .unwrap()
+        .pool
+        .unwrap();
     assert_eq!((pool.held, pool.confirmed), (2, 1));
 }
 
@@ -359,7 +433,11 @@ fn a_schedule_and_what_belongs_to_it_change_in_one_commit() {
     };
     let (_, first) = run(&server, &begin("0 3 * * *"));
     let stored = &first["replies"][0]["schedule_put"];
-    assert_eq!((&stored["created"], &stored["revision"]), (&json!(true), &first["header"]["revision"]), "{first}");
+    assert_eq!(
+        (&stored["created"], &stored["revision"]),
+        (&json!(true), &first["header"]["revision"]),
+        "{first}"
+    );
     assert!(first["replies"][1]["schedule_run"]["job"]["id"].is_string(), "{first}");
     // The schedule exists by now, and the failed check names its revision.
     let (_, lost) = run(&server, &begin("0 4 * * *"));
@@ -371,13 +449,18 @@ fn a_schedule_and_what_belongs_to_it_change_in_one_commit() {
     assert_eq!(run(&server, &old).1["code"], "CONFLICT", "it was paused since");
     // A refused step, such as a bad calendar, cancels the others.
     let bad = json!({ "name": "nightly", "calendar": "soon", "queue": "reports" });
-    let bad = json!({ "then": [{ "schedule_resume": { "name": "nightly" } }, { "schedule_put": bad }] });
+    let bad =
+        json!({ "then": [{ "schedule_resume": { "name": "nightly" } }, { "schedule_put": bad }] });
     assert_eq!(run(&server, &bad).1["code"], "INVALID");
-    let nightly = || serde_json::from_str::<Value>(&server.get("/v1/schedules/nightly").body).unwrap();
+    let nightly =
+        || serde_json::from_str::<Value>(&server.get("/v1/schedules/nightly").body).unwrap();
     assert_eq!(nightly()["schedule"]["paused"], true);
     let end = json!({ "then": [{ "schedule_delete": { "name": "nightly" } }, { "delete": { "key": "reports/by" } }] });
     assert_eq!(run(&server, &end).0, 200);
-    assert_eq!([server.get("/v1/schedules/nightly").status, server.get("/v1/kv/lost").status], [404, 404]);
+    assert_eq!(
+        [server.get("/v1/schedules/nightly").status, server.get("/v1/kv/lost").status],
+        [404, 404]
+    );
     // A transaction can create a schedule through `tenure txn` too.
     let txn = begin("@hourly").to_string();
     assert!(tenure_with_input(&server.address, &["txn"], &txn).out.contains("schedule_put"));
@@ -429,7 +512,11 @@ fn bad_transactions_change_nothing() {
         json!({ "then": vec![json!({ "counter_add": { "name": "n", "delta": "1" } }); 129] }),
     ] {
         let (status, refused) = run(&server, &wrong);
-        assert_eq!((status, refused["code"].as_str()), (400, Some("INVALID")), "{wrong}: {refused}");
+        assert_eq!(
+            (status, refused["code"].as_str()),
+            (400, Some("INVALID")),
+            "{wrong}: {refused}"
+        );
     }
     assert_eq!(server.get("/v1/kv/a").status, 404);
     assert_eq!(server.get("/v1/counters/n").status, 404);
@@ -448,7 +535,11 @@ fn transactions_from_a_shell() {
     let second = tenure_with_input(at, &["txn", "-"], txn);
     assert_eq!(second.code, 10, "{}", second.err);
     assert!(second.out.contains("ann"), "{}", second.out);
-    assert!(second.err.starts_with("error: compare 0 does not hold: key `seat/12` is at version 1"), "{}", second.err);
+    assert!(
+        second.err.starts_with("error: compare 0 does not hold: key `seat/12` is at version 1"),
+        "{}",
+        second.err
+    );
     let file = server.directory.path().join("txn.json");
     std::fs::write(&file, txn).unwrap();
     let third = tenure_with_input(at, &["txn", file.to_str().unwrap(), "-o", "json"], "");
@@ -467,7 +558,8 @@ fn a_refused_copy_of_an_acquire_ends_nothing() {
     let id = "0b7f3c1e-8a35-4f0e-9a0f-6f0d0a3c1b2d";
     let acquire = |body: &str| {
         let header = format!("idempotency-key: {id}\r\n");
-        let response = http(&server.address, "POST", "/v1/locks:acquire", &header, body.as_bytes()).unwrap();
+        let response =
+            http(&server.address, "POST", "/v1/locks:acquire", &header, body.as_bytes()).unwrap();
         serde_json::from_str::<Value>(&response.body).unwrap()
     };
     let first = r#"{"name":"mm/a","ttl_ms":"60000"}"#;
@@ -502,6 +594,7 @@ async fn a_key_takes_and_returns_its_units_once() {
 
 /// `Client::connect` gives up after a second, which a busy machine can exceed.
 fn connect(server: &Server) -> Client {
-    let options = tenure_client::ClientOptions::default().timeout(std::time::Duration::from_secs(60));
+    let options =
+        tenure_client::ClientOptions::default().timeout(std::time::Duration::from_secs(60));
     Client::with_options([&server.address], options).unwrap()
 }

@@ -12,7 +12,9 @@ const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 /// Begins an idempotency record with the default retention, which the next release changes.
 fn begin(server: &Server, key: &str) -> String {
-    server.post("/v1/idempotency:begin", format!(r#"{{"key": "{key}", "attempt_ttl_ms": 600000}}"#)).body
+    server
+        .post("/v1/idempotency:begin", format!(r#"{{"key": "{key}", "attempt_ttl_ms": 600000}}"#))
+        .body
 }
 
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -96,7 +98,10 @@ fn only_the_release_of_the_majority_may_rejoin() {
     assert!(begin(&members[2].server, "next").contains("granted"));
     restart(&mut members[2], Some("ungated-rule"), &flags);
     let (_, log) = members[2].server.await_end();
-    assert!(log.contains("no majority of the others runs") && !log.contains("the old files are in"), "{log}");
+    assert!(
+        log.contains("no majority of the others runs") && !log.contains("the old files are in"),
+        "{log}"
+    );
 }
 
 #[test]
@@ -104,12 +109,14 @@ fn every_member_can_go_back_until_the_operator_finishes() {
     let (mut members, list) = stable_three(&[]);
     let (flags, first) = (["--cluster", &list], members[0].address().to_owned());
     let finish = || tenure(&first, &["upgrade", "finish"]);
-    let await_status = |text: &str| wait_for(text, || tenure(&first, &["status", "--check"]).out.contains(text));
+    let await_status =
+        |text: &str| wait_for(text, || tenure(&first, &["status", "--check"]).out.contains(text));
     let mut switch = |n: usize, next| {
         restart(&mut members[n], next, &flags);
         members[n].server.await_ready();
         let release = format!("{RELEASE}{}", if next.is_some() { "+next" } else { "" });
-        let is_listed = |it: &serde_json::Value| it["name"] == format!("n{n}") && it["version"] == release;
+        let is_listed =
+            |it: &serde_json::Value| it["name"] == format!("n{n}") && it["version"] == release;
         wait_for("its release", || {
             json(&first, &["member", "list"])["members"].as_array().unwrap().iter().any(is_listed)
         });
@@ -119,7 +126,10 @@ fn every_member_can_go_back_until_the_operator_finishes() {
     switch(0, Some("gated"));
     await_status("upgrade: in progress; every member can still go back");
     let refused = finish();
-    assert!(refused.code != 0 && refused.err.contains("run an older release: upgrade n"), "{refused:?}");
+    assert!(
+        refused.code != 0 && refused.err.contains("run an older release: upgrade n"),
+        "{refused:?}"
+    );
     [(1, Some("gated")), (2, Some("gated")), (2, None), (2, Some("gated"))]
         .into_iter()
         .for_each(|(n, next)| switch(n, next));
@@ -153,7 +163,10 @@ fn a_restore_retires_the_old_members_and_can_be_undone() {
         new.server.kill();
         fs::remove_dir_all(&new.server.data).unwrap();
         let data = new.server.data.to_str().unwrap();
-        ok(new.address(), &["restore", backup.to_str().unwrap(), "--data-dir", data, "--name", "n0", fate]);
+        ok(
+            new.address(),
+            &["restore", backup.to_str().unwrap(), "--data-dir", data, "--name", "n0", fate],
+        );
         new.begin_again(&flags[2..]);
         if fate == "--clone" {
             members[1].server.await_log("runs as a cluster of its own");

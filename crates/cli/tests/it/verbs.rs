@@ -24,9 +24,13 @@ fn post(server: &Server, call: &str, request: &serde_json::Value) -> serde_json:
 /// The object kinds are derived from the API's list calls.
 #[test]
 fn everything_that_can_be_listed_has_list_get_and_delete() {
-    let services = tenure_http::json::descriptors().services().filter(|it| it.package_name() == "tenure.v1");
-    let requests: Vec<_> = services.flat_map(|it| it.methods().map(|call| call.input()).collect::<Vec<_>>()).collect();
-    let kinds = requests.iter().filter_map(|request| Some(request.name().strip_suffix("ListRequest")?.to_lowercase()));
+    let services =
+        tenure_http::json::descriptors().services().filter(|it| it.package_name() == "tenure.v1");
+    let requests: Vec<_> =
+        services.flat_map(|it| it.methods().map(|call| call.input()).collect::<Vec<_>>()).collect();
+    let kinds = requests
+        .iter()
+        .filter_map(|request| Some(request.name().strip_suffix("ListRequest")?.to_lowercase()));
     let mut kinds: Vec<String> = kinds.map(|kind| kind.replace("idempotency", "once")).collect();
     assert!(kinds.len() >= 16, "{kinds:?}");
     // Consul's own command line manages its keys.
@@ -34,13 +38,19 @@ fn everything_that_can_be_listed_has_list_get_and_delete() {
     kinds.extend(["kv", "elect", "gate", "context"].map(String::from));
     let cli = tenure::command_line();
     for kind in kinds {
-        let command = cli.find_subcommand(&kind).unwrap_or_else(|| panic!("`tenure {kind}` is missing"));
+        let command =
+            cli.find_subcommand(&kind).unwrap_or_else(|| panic!("`tenure {kind}` is missing"));
         for words in [&["list", "ls"][..], &["get", "show"], &["delete", "del", "rm", "remove"]] {
-            let verbs: Vec<_> =
-                words.iter().map(|word| command.find_subcommand(word).map(|it| it.get_name())).collect();
+            let verbs: Vec<_> = words
+                .iter()
+                .map(|word| command.find_subcommand(word).map(|it| it.get_name()))
+                .collect();
             // Sequences have no `delete`, because a recreated sequence would repeat its numbers.
             let is_expected = (&*kind, words[0]) != ("sequence", "delete");
-            assert!(verbs.iter().all(|verb| *verb == verbs[0] && verb.is_some() == is_expected), "{kind}: {verbs:?}");
+            assert!(
+                verbs.iter().all(|verb| *verb == verbs[0] && verb.is_some() == is_expected),
+                "{kind}: {verbs:?}"
+            );
         }
     }
 }
@@ -49,7 +59,8 @@ fn everything_that_can_be_listed_has_list_get_and_delete() {
 fn delete_removes_the_object_and_nothing_else() {
     let server = Server::start(&[]);
     out(&server, "put it value");
-    let instance = json!({ "service": "it", "instance": "a", "address": "h", "check": { "ttl_ms": 600_000 } });
+    let instance =
+        json!({ "service": "it", "instance": "a", "address": "h", "check": { "ttl_ms": 600_000 } });
     post(&server, "services:register", &instance);
     for (kind, create) in [
         ("schedule", "put it @daily other"),
@@ -63,7 +74,8 @@ fn delete_removes_the_object_and_nothing_else() {
         ("role", "create it"),
         ("user", "create it --no-password"),
     ] {
-        let is_listed = || out(&server, &format!("{kind} ls -o name")).lines().any(|name| name == "it");
+        let is_listed =
+            || out(&server, &format!("{kind} ls -o name")).lines().any(|name| name == "it");
         out(&server, &format!("{kind} {create}"));
         assert!(is_listed() && !out(&server, &format!("{kind} show it")).is_empty(), "{kind}");
         assert!(out(&server, &format!("{kind} delete it")).starts_with("deleted"), "{kind}");
@@ -130,12 +142,16 @@ fn a_wrong_guess_is_refused_with_the_right_command() {
 fn a_hint_stays_with_the_kind_of_object() {
     for kind in ["sequence", "session", "role", "member", "backup"] {
         for word in ["put", "set", "write", "del", "run", "send", "watch"] {
-            if tenure::command_line().find_subcommand(kind).unwrap().find_subcommand(word).is_some() {
+            if tenure::command_line().find_subcommand(kind).unwrap().find_subcommand(word).is_some()
+            {
                 continue;
             }
             let output = tenure("127.0.0.1:1", &[kind, word, "x"]);
             let mut commands = output.err.split("`tenure ").skip(1);
-            assert!(output.code == 64 && commands.all(|it| it.starts_with(kind)), "{kind} {word}: {output:?}");
+            assert!(
+                output.code == 64 && commands.all(|it| it.starts_with(kind)),
+                "{kind} {word}: {output:?}"
+            );
         }
     }
 }
@@ -143,7 +159,9 @@ fn a_hint_stays_with_the_kind_of_object() {
 #[test]
 fn a_verb_is_a_name_after_two_dashes() {
     let server = Server::start(&[]);
-    for line in ["lock -w 1m -- release echo ran", "elect -- list echo ran", "once -- status echo ran"] {
+    for line in
+        ["lock -w 1m -- release echo ran", "elect -- list echo ran", "once -- status echo ran"]
+    {
         assert_eq!(out(&server, line), "ran\n", "{line}");
     }
     assert!(out(&server, "lock get release").contains("released"));
@@ -183,24 +201,37 @@ fn jobs_are_listed_in_every_state() {
     let server = Server::start(&[]);
     let take = || {
         post(&server, "queues:enqueue", &json!({ "queue": "q", "jobs": [{}] }));
-        let job = &post(&server, "queues:receive", &json!({ "queues": ["q"], "visibility_ms": 600_000 }))["jobs"][0];
+        let job =
+            &post(&server, "queues:receive", &json!({ "queues": ["q"], "visibility_ms": 600_000 }))
+                ["jobs"][0];
         (job["id"].as_str().unwrap().to_owned(), job["token"].clone())
     };
     let [done, dead, backoff, leased, cancelled] = [(); 5].map(|()| take());
     post(&server, "queues:ack", &json!({ "receipts": [{ "id": done.0, "token": done.1 }] }));
     post(&server, "queues:nack", &json!({ "id": dead.0, "token": dead.1, "dead": true }));
-    post(&server, "queues:nack", &json!({ "id": backoff.0, "token": backoff.1, "delay_ms": 600_000 }));
+    post(
+        &server,
+        "queues:nack",
+        &json!({ "id": backoff.0, "token": backoff.1, "delay_ms": 600_000 }),
+    );
     out(&server, &format!("job cancel {} --force", cancelled.0));
     let jobs = json!([{ "delay_ms": 600_000 }, { "group": "g" }, { "group": "g" }]);
     post(&server, "queues:enqueue", &json!({ "queue": "q", "jobs": jobs }));
     for list in [&["queue", "jobs", "q"][..], &["queue", "jobs"]] {
         let jobs = crate::common::json(&server.address, list)["jobs"].clone();
-        let states: Vec<_> = jobs.as_array().unwrap().iter().map(|job| job["state"].as_str().unwrap()).collect();
-        assert_eq!(states, ["done", "dead", "backoff", "leased", "cancelled", "scheduled", "ready", "held"]);
+        let states: Vec<_> =
+            jobs.as_array().unwrap().iter().map(|job| job["state"].as_str().unwrap()).collect();
+        assert_eq!(
+            states,
+            ["done", "dead", "backoff", "leased", "cancelled", "scheduled", "ready", "held"]
+        );
     }
     // A command that has changed nothing does not report success.
-    for line in [format!("job delete {}", leased.0), format!("job retry {}", done.0), format!("job cancel {}", done.0)]
-    {
+    for line in [
+        format!("job delete {}", leased.0),
+        format!("job retry {}", done.0),
+        format!("job cancel {}", done.0),
+    ] {
         assert_eq!(run(&server, &line).code, 10, "{line}");
     }
     assert_eq!(run(&server, "queue pause typo").code, 19);
@@ -229,7 +260,9 @@ fn a_list_reports_omitted_items() {
         assert!(run(&server, &format!("{list} --limit 1")).err.contains("--limit"), "{list}");
         assert_eq!(run(&server, &format!("{list} --limit 2")).err, "", "{list}");
     }
-    for (list, change) in [("service get web", "service drain web b"), ("config list", "config delete b")] {
+    for (list, change) in
+        [("service get web", "service drain web b"), ("config list", "config delete b")]
+    {
         assert_eq!(run(&server, list).err, "", "{list}");
         out(&server, change);
         let short = run(&server, &format!("{list} -o name"));

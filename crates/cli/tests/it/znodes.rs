@@ -49,7 +49,9 @@ impl ZooKeeperClient {
         stream.set_read_timeout(Some(LIMIT)).unwrap();
         let mut client = Self { stream, timeout_ms: 0, session, secret, seen };
         let (seen, session) = (seen.to_be_bytes(), session.to_be_bytes());
-        let hello = [&[0; 4][..], &seen, &600_000_i32.to_be_bytes(), &session, &sized(&secret), &[0]].concat();
+        let hello =
+            [&[0; 4][..], &seen, &600_000_i32.to_be_bytes(), &session, &sized(&secret), &[0]]
+                .concat();
         client.stream.write_all(&sized(&hello)).ok()?;
         let response = client.frame()?;
         (client.timeout_ms, client.session) =
@@ -70,12 +72,15 @@ impl ZooKeeperClient {
     fn frame(&mut self) -> Option<Vec<u8>> {
         let mut length = [0; 4];
         self.stream.read_exact(&mut length).ok()?;
-        let mut frame = vec![0; usize::try_from(int(&length, 0)).ok().filter(|length| *length < 8 << 20)?];
+        let mut frame =
+            vec![0; usize::try_from(int(&length, 0)).ok().filter(|length| *length < 8 << 20)?];
         self.stream.read_exact(&mut frame).ok().map(|()| frame)
     }
 
     fn send(&mut self, kind: i32, body: &[u8]) {
-        self.stream.write_all(&sized(&[&1_i32.to_be_bytes(), &kind.to_be_bytes(), body].concat())).unwrap();
+        self.stream
+            .write_all(&sized(&[&1_i32.to_be_bytes(), &kind.to_be_bytes(), body].concat()))
+            .unwrap();
     }
 
     /// The error code of the next response.
@@ -99,7 +104,11 @@ impl ZooKeeperClient {
 
     /// Sets a data watch again, as of the zxid `seen`. Returns whether it fires at once.
     pub(crate) fn misses_change(&mut self, path: &str, seen: i64) -> bool {
-        self.send(101, &[&seen.to_be_bytes()[..], &1_i32.to_be_bytes(), &sized(path.as_bytes()), &[0; 8]].concat());
+        self.send(
+            101,
+            &[&seen.to_be_bytes()[..], &1_i32.to_be_bytes(), &sized(path.as_bytes()), &[0; 8]]
+                .concat(),
+        );
         let is_event = int(&self.response(), 0) == -1;
         if is_event {
             assert_eq!(self.code(), 0);
@@ -108,8 +117,17 @@ impl ZooKeeperClient {
     }
 
     fn send_create(&mut self, path: &str, data: &[u8], (perms, scheme, id): Acl<'_>, flags: i32) {
-        let acl = [&1_i32.to_be_bytes()[..], &perms.to_be_bytes(), &sized(scheme.as_bytes()), &sized(id.as_bytes())];
-        self.send(1, &[sized(path.as_bytes()), sized(data), acl.concat(), flags.to_be_bytes().into()].concat());
+        let acl = [
+            &1_i32.to_be_bytes()[..],
+            &perms.to_be_bytes(),
+            &sized(scheme.as_bytes()),
+            &sized(id.as_bytes()),
+        ];
+        self.send(
+            1,
+            &[sized(path.as_bytes()), sized(data), acl.concat(), flags.to_be_bytes().into()]
+                .concat(),
+        );
     }
 
     pub(crate) fn create(&mut self, path: &str, data: &[u8]) -> i32 {
@@ -133,8 +151,11 @@ impl ZooKeeperClient {
 
 /// A server, a ZooKeeper client of it, and the address of that port.
 pub(crate) fn start() -> (Server, ZooKeeperClient, String) {
-    let mut server =
-        Server::start(&["--zookeeper=127.0.0.1:0", "--zookeeper-max-session-timeout=10m", "--bcrypt-cost=4"]);
+    let mut server = Server::start(&[
+        "--zookeeper=127.0.0.1:0",
+        "--zookeeper-max-session-timeout=10m",
+        "--bcrypt-cost=4",
+    ]);
     let address = server.logged_address("clients of ZooKeeper connect to ");
     (server, ZooKeeperClient::connect(&address), address)
 }
@@ -144,7 +165,12 @@ fn call(server: &Server, name: &str, request: Value) -> Value {
 }
 
 fn paths(list: &Value) -> Vec<String> {
-    list["nodes"].as_array().unwrap().iter().map(|node| node["path"].as_str().unwrap().to_owned()).collect()
+    list["nodes"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|node| node["path"].as_str().unwrap().to_owned())
+        .collect()
 }
 
 #[test]
@@ -156,8 +182,9 @@ fn a_long_list_of_children_is_read_and_deleted_in_pieces() {
     client.create_all(&["/big", "/big-2", "/big0"], b"", OPEN, 0);
     client.create_all(&children, b"x", OPEN, 0);
     client.create_all(&["/big/a/x", "/big/a/x/y", "/big/a-b/x", "/big/n0999/x"], b"", OPEN, 0);
-    let page =
-        |after: &Value, limit: u32| call(&server, "nodes", json!({"path": "/big", "after": after, "limit": limit}));
+    let page = |after: &Value, limit: u32| {
+        call(&server, "nodes", json!({"path": "/big", "after": after, "limit": limit}))
+    };
     assert_eq!(paths(&page(&json!("a"), 2)), ["/big/a-b", "/big/a0"]);
     let (mut listed, mut after) = (Vec::new(), json!(""));
     for expected in [1_000, 1_000, 103] {
@@ -181,8 +208,16 @@ fn a_long_list_of_children_is_read_and_deleted_in_pieces() {
     assert_eq!(call(&server, "nodes:get", json!({"path": "/"}))["node"]["children"], 3);
 
     // A recursive delete removes fewer znodes per call if they are large.
-    client.create_all(&["/big0/1", "/big0/2", "/big0/3", "/big0/4", "/big0/5"], &vec![7; (1 << 20) - 100], OPEN, 0);
-    assert_eq!(call(&server, "nodes:delete", json!({"path": "/big0", "recursive": true}))["deleted"], "4");
+    client.create_all(
+        &["/big0/1", "/big0/2", "/big0/3", "/big0/4", "/big0/5"],
+        &vec![7; (1 << 20) - 100],
+        OPEN,
+        0,
+    );
+    assert_eq!(
+        call(&server, "nodes:delete", json!({"path": "/big0", "recursive": true}))["deleted"],
+        "4"
+    );
 }
 
 #[test]
@@ -198,10 +233,16 @@ fn status_and_sessions_show_the_clients_of_zookeeper() {
         [&node["data"], &node["size"], &node["acl"][0], &node["session"]],
         ["web-1", "5", "world:anyone:cdrwa", &session]
     );
-    let owned = &call(&server, "sessions:get", json!({"id": session, "owned": true}))["session"]["owned"];
-    assert_eq!(*owned, json!([{"kind": "ZNODE", "name": "/leader", "token": node["create_revision"]}]));
+    let owned =
+        &call(&server, "sessions:get", json!({"id": session, "owned": true}))["session"]["owned"];
+    assert_eq!(
+        *owned,
+        json!([{"kind": "ZNODE", "name": "/leader", "token": node["create_revision"]}])
+    );
     let has_row = |row: &str| {
-        ok(at, &["status"]).lines().any(|line| line.split_whitespace().collect::<Vec<_>>().join(" ") == row)
+        ok(at, &["status"])
+            .lines()
+            .any(|line| line.split_whitespace().collect::<Vec<_>>().join(" ") == row)
     };
     wait_for("the counts in the status", || has_row(&format!("n0 {address} 1 2 5")));
     server.stop();
@@ -223,24 +264,37 @@ fn an_acl_applies_to_the_native_api_unless_the_caller_manages_the_znode() {
     std::fs::write(&password, "secret").unwrap();
     let password = password.to_str().unwrap();
     let ask = |user: &str, name: &str, request: Value| {
-        let login = if user.is_empty() { &[][..] } else { &["--user", user, "--password-file", password] };
+        let login =
+            if user.is_empty() { &[][..] } else { &["--user", user, "--password-file", password] };
         tenure(at, &[&["call", name, &request.to_string()], login].concat())
     };
-    let denied =
-        |said: CommandOutput, reason: &str| assert!(said.code != 0 && said.err.contains(reason), "{reason}: {said:?}");
+    let denied = |said: CommandOutput, reason: &str| {
+        assert!(said.code != 0 && said.err.contains(reason), "{reason}: {said:?}")
+    };
     let acl_holds = |user: &str| {
-        let list: Value = serde_json::from_str(&ask(user, "nodes", json!({"path": "/app"})).out).unwrap();
+        let list: Value =
+            serde_json::from_str(&ask(user, "nodes", json!({"path": "/app"})).out).unwrap();
         let [locked, open] = [0, 1].map(|at| &list["nodes"][at]);
-        assert!(locked["protected"] == true && locked["size"].is_null() && open["size"] == "6", "{list}");
+        assert!(
+            locked["protected"] == true && locked["size"].is_null() && open["size"] == "6",
+            "{list}"
+        );
         denied(ask(user, "nodes:get", json!({"path": "/app/locked/key"})), "an ACL protects");
         denied(ask(user, "nodes", json!({"path": "/app/locked"})), "an ACL protects");
-        denied(ask(user, "nodes:delete", json!({"path": "/app/locked", "recursive": true})), "an ACL protects");
+        denied(
+            ask(user, "nodes:delete", json!({"path": "/app/locked", "recursive": true})),
+            "an ACL protects",
+        );
     };
     acl_holds("");
     // The refusal also undoes the earlier deletions of the same call.
     denied(ask("", "nodes:delete", json!({"path": "/app", "recursive": true})), "an ACL protects");
     assert!(ask("", "nodes:get", json!({"path": "/app/open"})).out.contains("public"));
-    let unlocked = call(&server, "nodes:delete", json!({"path": "/lost", "recursive": true, "ignore_acl": true}));
+    let unlocked = call(
+        &server,
+        "nodes:delete",
+        json!({"path": "/lost", "recursive": true, "ignore_acl": true}),
+    );
     assert_eq!(unlocked["deleted"], "2");
 
     for (user, verbs) in [("dev", "read,write"), ("ops", "all")] {
@@ -257,13 +311,22 @@ fn an_acl_applies_to_the_native_api_unless_the_caller_manages_the_znode() {
     call(&server, "access:enable", json!({}));
     acl_holds("dev");
     denied(ask("", "nodes:get", json!({"path": "/app"})), "login");
-    assert_eq!(paths(&serde_json::from_str(&ask("dev", "nodes", json!({})).out).unwrap()), ["/app", "/other"]);
+    assert_eq!(
+        paths(&serde_json::from_str(&ask("dev", "nodes", json!({})).out).unwrap()),
+        ["/app", "/other"]
+    );
     denied(ask("ops", "nodes:get", json!({"path": "/other"})), "needs the permission `read nodes`");
-    denied(ask("dev", "nodes:delete", json!({"path": "/other", "recursive": true})), "names that begin with `/other/`");
+    denied(
+        ask("dev", "nodes:delete", json!({"path": "/other", "recursive": true})),
+        "names that begin with `/other/`",
+    );
     let forced = json!({"path": "/app/locked", "recursive": true, "ignore_acl": true});
     denied(ask("dev", "nodes:delete", forced.clone()), "needs the permission `manage nodes`");
     let read = ask("ops", "nodes:get", json!({"path": "/app/locked/key"}));
-    assert!(read.out.contains("hidden") && read.out.contains("\"digest:super:x:cdrwa\""), "{read:?}");
+    assert!(
+        read.out.contains("hidden") && read.out.contains("\"digest:super:x:cdrwa\""),
+        "{read:?}"
+    );
     assert_eq!(ask("ops", "nodes:delete", forced).code, 0);
     denied(ask("ops", "nodes:get", json!({"path": "/app/locked"})), "does not exist");
 }

@@ -15,7 +15,11 @@ fn port(address: &str) -> &str {
 /// A directory that is the `dataDir` of its own `zoo.cfg`.
 fn directory_with(lines: &str) -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
-    fs::write(directory.path().join("zoo.cfg"), format!("dataDir={}\n{lines}", directory.path().display())).unwrap();
+    fs::write(
+        directory.path().join("zoo.cfg"),
+        format!("dataDir={}\n{lines}", directory.path().display()),
+    )
+    .unwrap();
     directory
 }
 
@@ -35,7 +39,9 @@ fn the_sample_file_starts_a_member_that_says_what_it_did() {
         port(&own)
     ));
     let mut command = command(directory.path());
-    command.env("SERVER_JVMFLAGS", "-Xmx1g -Djute.maxbuffer=4194304").args(["--label", "from-a-flag"]);
+    command
+        .env("SERVER_JVMFLAGS", "-Xmx1g -Djute.maxbuffer=4194304")
+        .args(["--label", "from-a-flag"]);
     let mut server = Server::begin_by(&mut command, directory, &own);
     server.await_ready();
     let mut client = ZooKeeperClient::connect(&clients);
@@ -44,19 +50,27 @@ fn the_sample_file_starts_a_member_that_says_what_it_did() {
     assert_eq!(four_letter_word(&clients, "ruok"), "imok");
     assert!(four_letter_word(&clients, "conf").contains("not in the whitelist"));
     server.await_log("have no effect: initLimit, syncLimit, zookeeper\n");
-    server.await_log(&format!("other machines can connect to 0.0.0.0:{} in plain text", port(&clients)));
+    server.await_log(&format!(
+        "other machines can connect to 0.0.0.0:{} in plain text",
+        port(&clients)
+    ));
     server.await_log(&format!("serving on {own} "));
     // Allowing plain text for ZooKeeper clients does not allow it on Tenure's own port for other
     // machines.
-    let (code, reason) = run_to_exit(self::command(server.directory.path()).args(["--listen", "0.0.0.0:0"]));
-    assert!(code == 64 && reason.contains("0.0.0.0:0 can be reached from other machines"), "{reason}");
+    let (code, reason) =
+        run_to_exit(self::command(server.directory.path()).args(["--listen", "0.0.0.0:0"]));
+    assert!(
+        code == 64 && reason.contains("0.0.0.0:0 can be reached from other machines"),
+        "{reason}"
+    );
 }
 
 /// Starts the members in the same way as the tests of go-zookeeper.
 #[test]
 fn three_members_share_a_machine_under_the_name_of_the_script() {
     let clients = [(); 3].map(|()| free_address());
-    let members = (1..=3).map(|id| format!("server.{id}={}:{}\n", free_address(), port(&free_address())));
+    let members =
+        (1..=3).map(|id| format!("server.{id}={}:{}\n", free_address(), port(&free_address())));
     let members: String = members.collect();
     let begin = |(clients, id): (&String, u32)| {
         let directory = directory_with(&format!(
@@ -70,8 +84,13 @@ fn three_members_share_a_machine_under_the_name_of_the_script() {
         let (code, reason) = run_to_exit(Command::new(&script).arg("start"));
         assert!(code == 64 && reason.contains("start-foreground [FILE]"), "{reason}");
         let mut command = Command::new(script);
-        command.arg("start-foreground").arg(directory.path().join("zoo.cfg")).arg(STABLE_LEADER).env_clear();
-        command.env("SERVER_JVMFLAGS", "-Dzookeeper.DigestAuthenticationProvider.superDigest=super:x");
+        command
+            .arg("start-foreground")
+            .arg(directory.path().join("zoo.cfg"))
+            .arg(STABLE_LEADER)
+            .env_clear();
+        command
+            .env("SERVER_JVMFLAGS", "-Dzookeeper.DigestAuthenticationProvider.superDigest=super:x");
         Server::begin_by(&mut command, directory, "")
     };
     let servers: Vec<Server> = clients.iter().zip(1..).map(begin).collect();
@@ -85,24 +104,43 @@ fn the_data_of_a_zookeeper_is_not_silently_left_behind() {
     let (clients, own) = (free_address(), free_address());
     let directory = directory_with(&format!("admin.serverPort={}\n", port(&own)));
     let path = &directory.path().to_owned();
-    let file =
-        format!("{}dynamicConfigFile={}/dynamic\n", fs::read_to_string(path.join("zoo.cfg")).unwrap(), path.display());
+    let file = format!(
+        "{}dynamicConfigFile={}/dynamic\n",
+        fs::read_to_string(path.join("zoo.cfg")).unwrap(),
+        path.display()
+    );
     fs::write(path.join("zoo.cfg"), file).unwrap();
     let (peer, other) = (free_address(), free_address());
-    let members = format!("server.7={peer}:3888:participant;{clients}\nserver.8={other}:3889:participant;2181\n");
+    let members = format!(
+        "server.7={peer}:3888:participant;{clients}\nserver.8={other}:3889:participant;2181\n"
+    );
     fs::write(path.join("dynamic"), members).unwrap();
     fs::write(path.join("myid"), "7").unwrap();
     fs::create_dir(path.join("version-2")).unwrap();
     fs::write(path.join("version-2/snapshot.0"), "ZKSN").unwrap();
     let (code, reason) = run_to_exit(&mut command(path));
-    let hint = format!("tenure migrate from-zookeeper HOST:PORT --data-dir {}/tenure --name n7\n", path.display());
+    let hint = format!(
+        "tenure migrate from-zookeeper HOST:PORT --data-dir {}/tenure --name n7\n",
+        path.display()
+    );
     assert!(code == 64 && reason.contains(&hint) && !path.join("tenure").exists(), "{reason}");
 
     // Another Tenure member acts as the source ZooKeeper.
     let (_source, mut client, source) = crate::znodes::start();
     assert_eq!(client.create("/moved", b""), 0);
     let data = path.join("tenure");
-    ok(&own, &["migrate", "from-zookeeper", &source, "--data-dir", data.to_str().unwrap(), "--name", "n7"]);
+    ok(
+        &own,
+        &[
+            "migrate",
+            "from-zookeeper",
+            &source,
+            "--data-dir",
+            data.to_str().unwrap(),
+            "--name",
+            "n7",
+        ],
+    );
     // A copy that has run alone may have siblings that did so too.
     let mut alone = Server::start_in(tempfile::tempdir().unwrap(), data, &["--name", "n7"]);
     alone.stop();
@@ -114,7 +152,8 @@ fn the_data_of_a_zookeeper_is_not_silently_left_behind() {
 fn copies_on_several_machines_form_one_ensemble_with_the_newest() {
     let (_source, mut client, source) = crate::znodes::start();
     let clients = [(); 3].map(|()| free_address());
-    let members: String = (1..=3).map(|id| format!("server.{id}={}:3888\n", free_address())).collect();
+    let members: String =
+        (1..=3).map(|id| format!("server.{id}={}:3888\n", free_address())).collect();
     let begin = |(clients, id): (&String, u32)| {
         let directory = directory_with(&format!("clientPort={}\n{members}", port(clients)));
         fs::write(directory.path().join("myid"), id.to_string()).unwrap();
@@ -137,7 +176,10 @@ fn copies_on_several_machines_form_one_ensemble_with_the_newest() {
 fn a_security_setting_is_never_ignored() {
     let directory = directory_with("clientPort=2181\nrequireClientAuthScheme=sasl\n");
     let (code, reason) = run_to_exit(&mut command(directory.path()));
-    assert!(code == 64 && reason.contains("zoo.cfg: requireClientAuthScheme is refused: SASL"), "{reason}");
+    assert!(
+        code == 64 && reason.contains("zoo.cfg: requireClientAuthScheme is refused: SASL"),
+        "{reason}"
+    );
 
     let directory = directory_with("clientPort=2181\n");
     let script = "# JVMFLAGS=-Dzookeeper.audit.enable=true\nCLIENT_JVMFLAGS=\"\n-Djava.security.auth.login.config=a\"\n\

@@ -10,7 +10,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use http::header::{
-    ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ORIGIN,
+    ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS,
+    ORIGIN,
 };
 use http::{HeaderMap, HeaderValue, Method, request::Parts};
 
@@ -32,7 +33,8 @@ pub(super) struct CorsEntry {
 impl CorsCache {
     pub(super) fn entry(self: &Arc<Self>, request: &Parts) -> CorsEntry {
         let is_preflight = request.method == Method::OPTIONS;
-        let origin = request.headers.get(ORIGIN).filter(|_| is_preflight || !request.method.is_safe());
+        let origin =
+            request.headers.get(ORIGIN).filter(|_| is_preflight || !request.method.is_safe());
         let key = origin.map(|origin| (origin.clone(), request.uri.path().to_owned()));
         CorsEntry { cache: self.clone(), key, is_preflight }
     }
@@ -56,7 +58,11 @@ impl CorsEntry {
         if cache.len() >= ENTRIES_MAX {
             cache.clear();
         }
-        let names = [ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_EXPOSE_HEADERS];
+        let names = [
+            ACCESS_CONTROL_ALLOW_ORIGIN,
+            ACCESS_CONTROL_ALLOW_CREDENTIALS,
+            ACCESS_CONTROL_EXPOSE_HEADERS,
+        ];
         let cors = response.iter().filter(|(name, _)| names.contains(name));
         // Only responses to the actual request list exposed headers, so a preflight must not erase
         // them.
@@ -67,7 +73,10 @@ impl CorsEntry {
     /// Adjusts the CORS headers of a replay or a refusal to the request's origin.
     pub(super) fn apply(&self, response: &mut HeaderMap) {
         let Some(key @ (origin, _)) = &self.key else { return };
-        if response.get(ACCESS_CONTROL_ALLOW_ORIGIN).is_some_and(|allowed| allowed != "*" && allowed != origin) {
+        if response
+            .get(ACCESS_CONTROL_ALLOW_ORIGIN)
+            .is_some_and(|allowed| allowed != "*" && allowed != origin)
+        {
             response.remove(ACCESS_CONTROL_ALLOW_ORIGIN);
         }
         response.extend(self.cache.lock().get(key).cloned().unwrap_or_default());

@@ -27,7 +27,8 @@ use tracing::Instrument as _;
 use crate::client::retry_until_response;
 use crate::error::Problem;
 use crate::http::{
-    StatusPolicy, Verdict, call_status, leads_to_login, stored_headers, stored_trailers, take_outcome_header, verdict,
+    StatusPolicy, Verdict, call_status, leads_to_login, stored_headers, stored_trailers,
+    take_outcome_header, verdict,
 };
 use crate::idempotent::{Attempt, BODY_BYTES_MAX, BodySink, BoxError, StoredResult};
 
@@ -70,7 +71,10 @@ impl Body for ResponseBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         self.disarm();
         Pin::new(&mut self.body).poll_frame(context)
     }
@@ -122,7 +126,10 @@ struct RecordedBody {
 
 impl Recorder {
     /// Starts to record a response. Returns it, and the sender for [`ResponseBody::new`].
-    pub(super) async fn record(self, response: Response<BoxBody>) -> (Response<BoxBody>, Option<oneshot::Sender<()>>) {
+    pub(super) async fn record(
+        self,
+        response: Response<BoxBody>,
+    ) -> (Response<BoxBody>, Option<oneshot::Sender<()>>) {
         let (mut parts, body) = response.into_parts();
         let stated = take_outcome_header(&mut parts.headers);
         let status = call_status(&parts.headers).unwrap_or(parts.status);
@@ -143,7 +150,8 @@ impl Recorder {
         let on_discard = (stated.is_none() && !head.replaceable).then_some(on_discard);
         let (to_client, frames) = mpsc::unbounded_channel();
         let remaining = body.size_hint().exact();
-        let length = remaining.or_else(|| parts.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok());
+        let length =
+            remaining.or_else(|| parts.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok());
         let recording = async move {
             let kept = async {
                 let reason = "an outer layer replaced the successful response, perhaps because its commit failed";
@@ -162,7 +170,9 @@ impl Recorder {
                 }
             };
             let last = match last {
-                Ok(frames) => frames.into_iter().map(|frame| Some(Ok(frame))).chain([None]).collect(),
+                Ok(frames) => {
+                    frames.into_iter().map(|frame| Some(Ok(frame))).chain([None]).collect()
+                }
                 Err(error) => vec![Some(Err(error))],
             };
             for frame in last {
@@ -170,7 +180,10 @@ impl Recorder {
             }
         };
         tokio::spawn(recording.in_current_span());
-        (Response::from_parts(parts, boxed(RelayedBody { frames, remaining, is_over: false })), on_discard)
+        (
+            Response::from_parts(parts, boxed(RelayedBody { frames, remaining, is_over: false })),
+            on_discard,
+        )
     }
 
     /// Ends the attempt with a complete response, and returns the frames that are still to be sent.
@@ -187,7 +200,8 @@ impl Recorder {
         }
         head.headers.extend(stored_trailers(&content.trailers));
         let StoredResult { body, not_retained, .. } = content.sink.finish();
-        let is_superseded = self.end(AttemptEnd::Stored(StoredResult { body, not_retained, ..head })).await;
+        let is_superseded =
+            self.end(AttemptEnd::Stored(StoredResult { body, not_retained, ..head })).await;
         // If this attempt was replaced, fail the response body, so that the client retries and gets
         // the stored response.
         if is_superseded { Err(SUPERSEDED.into()) } else { Ok(content.last) }
@@ -195,13 +209,19 @@ impl Recorder {
 
     /// Ends the attempt and returns true, unless a response with this status is to be stored.
     async fn end_unless_stored(&self, stated: Option<Verdict>, status: StatusCode) -> bool {
-        match stated.unwrap_or_else(|| verdict(self.status_policy, status, self.has_forgery_token)) {
+        match stated.unwrap_or_else(|| verdict(self.status_policy, status, self.has_forgery_token))
+        {
             Verdict::Store => return false,
             Verdict::Ambiguous => self.unknown(&format!("status {}", status.as_u16())).await,
             // If the service released the key with a header, it may have done part of the work. If
             // only the status released it, assume that nothing was done.
             Verdict::Release => {
-                self.end(if stated.is_some() { AttemptEnd::Released } else { AttemptEnd::NothingRan }).await;
+                self.end(if stated.is_some() {
+                    AttemptEnd::Released
+                } else {
+                    AttemptEnd::NothingRan
+                })
+                .await;
             }
         }
         true
@@ -223,7 +243,9 @@ impl Recorder {
             let ended = match ending {
                 AttemptEnd::NothingRan => retry_until_response(|| attempt.nothing_ran()).await,
                 AttemptEnd::Released => retry_until_response(|| attempt.release()).await,
-                AttemptEnd::Unknown(reason) => retry_until_response(|| attempt.abandon(&reason)).await,
+                AttemptEnd::Unknown(reason) => {
+                    retry_until_response(|| attempt.abandon(&reason)).await
+                }
                 AttemptEnd::Stored(result) => attempt.deliver(&result, false).await,
             };
             if let Err(error) = &ended {
@@ -259,7 +281,8 @@ async fn relay(
         if frame.is_trailers() || length.is_some_and(|length| size >= length) {
             content.last.push(frame);
         } else {
-            let permit = buffer.clone().acquire_many_owned(data.len().clamp(1, BODY_BYTES_MAX) as u32).await;
+            let permit =
+                buffer.clone().acquire_many_owned(data.len().clamp(1, BODY_BYTES_MAX) as u32).await;
             // If the client has disconnected, its retry gets the stored body.
             let _ = to_client.send((Some(Ok(frame)), permit.ok()));
         }
@@ -277,7 +300,10 @@ impl Body for RelayedBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if self.is_over {
             return Poll::Ready(None);
         }

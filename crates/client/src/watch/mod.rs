@@ -144,8 +144,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_watch_resumes_after_the_last_response() {
-        let client = Client::with_options(["127.0.0.1:1"], crate::ClientOptions::default()).unwrap();
-        let mut stream = ResumableStream::new(&client, v1::WatchRequest { revision: Some(3), ..Default::default() });
+        let client =
+            Client::with_options(["127.0.0.1:1"], crate::ClientOptions::default()).unwrap();
+        let mut stream = ResumableStream::new(
+            &client,
+            v1::WatchRequest { revision: Some(3), ..Default::default() },
+        );
         stream.record_message(reply(Type::Bookmark, "2-0f"));
         assert_eq!((stream.request.revision, stream.request.resume.as_str()), (None, "2-0f"));
         stream.record_message(reply(Type::Put, "4.0-0f"));

@@ -104,7 +104,8 @@ setters! { impl WatchObjects<'_>;
 impl WatchObjects<'_> {
     async fn run(self) -> Result<ObjectWatch, Error> {
         let stream = ResumableStream::new(self.client, self.request);
-        let mut watch = ObjectWatch { stream, events: VecDeque::new(), in_snapshot: false, over: false };
+        let mut watch =
+            ObjectWatch { stream, events: VecDeque::new(), in_snapshot: false, over: false };
         let first = watch.stream.start().await?;
         watch.handle_reply(first)?;
         Ok(watch)
@@ -176,8 +177,18 @@ impl ObjectWatch {
 }
 
 fn object_of(reply: v1::WatchReply) -> Object {
-    let name = if reply.name_bytes.is_empty() { reply.name.into_bytes() } else { reply.name_bytes.to_vec() };
-    Object { kind: reply.kind, name, revision: reply.revision, facts: reply.facts, prev: reply.prev_facts }
+    let name = if reply.name_bytes.is_empty() {
+        reply.name.into_bytes()
+    } else {
+        reply.name_bytes.to_vec()
+    };
+    Object {
+        kind: reply.kind,
+        name,
+        revision: reply.revision,
+        facts: reply.facts,
+        prev: reply.prev_facts,
+    }
 }
 
 #[cfg(test)]
@@ -186,8 +197,10 @@ mod tests {
     use crate::error::Code;
 
     fn watch(snapshot: bool) -> ObjectWatch {
-        let client = Client::with_options(["127.0.0.1:1"], crate::ClientOptions::default()).unwrap();
-        let request = v1::WatchRequest { kind: "lock".into(), prefix: true, snapshot, ..Default::default() };
+        let client =
+            Client::with_options(["127.0.0.1:1"], crate::ClientOptions::default()).unwrap();
+        let request =
+            v1::WatchRequest { kind: "lock".into(), prefix: true, snapshot, ..Default::default() };
         ObjectWatch {
             stream: ResumableStream::new(&client, request),
             events: VecDeque::new(),
@@ -206,7 +219,10 @@ mod tests {
         watch.handle_reply(reply(Type::Synced, "8")).unwrap();
         watch.stream.request.resume = "8".to_owned();
         watch.handle_reply(reply(Type::ResyncRequired, "")).unwrap();
-        assert!(watch.stream.request.resume.is_empty() && watch.events.back() == Some(&ObjectEvent::Resync));
+        assert!(
+            watch.stream.request.resume.is_empty()
+                && watch.events.back() == Some(&ObjectEvent::Resync)
+        );
     }
 
     #[tokio::test]

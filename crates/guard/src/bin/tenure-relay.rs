@@ -46,7 +46,13 @@ struct Args {
     #[arg(long, env = "TENURE_CERT_KEY", value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
     /// Namespace of the queues
-    #[arg(long, env = "TENURE_NAMESPACE", default_value = "", hide_default_value = true, value_name = "NAME")]
+    #[arg(
+        long,
+        env = "TENURE_NAMESPACE",
+        default_value = "",
+        hide_default_value = true,
+        value_name = "NAME"
+    )]
     namespace: String,
     /// Send to the service with this issuer id, even if the outbox belongs to another one
     #[arg(long, value_name = "ISSUER")]
@@ -64,7 +70,8 @@ async fn main() -> ExitCode {
 }
 
 async fn run(args: Args) -> sqlx::Result<Error> {
-    let Args { database, endpoints, user, password_file, cacert, cert, key, namespace, allow } = args;
+    let Args { database, endpoints, user, password_file, cacert, cert, key, namespace, allow } =
+        args;
     let mut options = ClientOptions::default().namespace(namespace);
     if let Some((user, file)) = user.zip(password_file) {
         options = options.user_with_file(user, file);
@@ -98,6 +105,10 @@ async fn run(args: Args) -> sqlx::Result<Error> {
             let pool = SqlitePoolOptions::new().max_connections(2).connect_lazy(&database)?;
             Relay::new(pool, client).allow(allow).run().await
         }
-        _ => return Err(sqlx::Error::Configuration("the URL must start with postgres:, mysql: or sqlite:".into())),
+        _ => {
+            return Err(sqlx::Error::Configuration(
+                "the URL must start with postgres:, mysql: or sqlite:".into(),
+            ));
+        }
     })
 }

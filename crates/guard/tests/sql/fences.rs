@@ -72,19 +72,23 @@ async fn the_highest_token_wins<DB: TestDialect>() {
             let done = line.try_run(&with(fence_statement, &resource, values)).await;
             assert_eq!(done.is_ok(), expected, "{values}: {done:?}\n{fence_statement}");
         }
-        let highest = format!("select cast(token as char(2)) from tenure_fence where resource = '{resource}'");
+        let highest = format!(
+            "select cast(token as char(2)) from tenure_fence where resource = '{resource}'"
+        );
         assert_eq!(line.query_column(&highest).await, ["37"]);
     }
     // A long name in the message is not truncated inside a character.
     for fence_statement in fence_statements::<DB>() {
         let resource = "ö".repeat(99);
         line.run(&with(&fence_statement, &resource, "34, null, null")).await;
-        let error = line.try_run(&with(&fence_statement, &resource, "33, null, null")).await.unwrap_err();
+        let error =
+            line.try_run(&with(&fence_statement, &resource, "33, null, null")).await.unwrap_err();
         assert!(error.contains("stale") || error.contains("more than 1 row"), "{error}");
     }
     // Check the same through `Tx`, whose error also explains what is wrong.
     let issuer = |digit: &str| Token::new(40).of_issuer(&digit.repeat(32)).unwrap();
-    let fence = async |token| Tx::begin(&home.pool).await?.fence("helper", token).await?.commit().await;
+    let fence =
+        async |token| Tx::begin(&home.pool).await?.fence("helper", token).await?.commit().await;
     fence(Token::new(34)).await.unwrap();
     fence(Token::new(34)).await.unwrap();
     let Err(Error::Fenced(error)) = fence(Token::new(33)).await else { panic!("it passed") };
@@ -92,8 +96,9 @@ async fn the_highest_token_wins<DB: TestDialect>() {
     fence(issuer("a")).await.unwrap();
     assert!(matches!(fence(issuer("b")).await, Err(Error::Fenced(_))));
     assert!(matches!(fence(Token::new(41)).await, Err(Error::Fenced(_))));
-    let operation =
-        async |number| Tx::begin(&home.pool).await?.operation("o", Token::new(1), number).await?.commit().await;
+    let operation = async |number| {
+        Tx::begin(&home.pool).await?.operation("o", Token::new(1), number).await?.commit().await
+    };
     operation(9).await.unwrap();
     assert!(matches!(operation(9).await, Err(Error::Fenced(_))));
 }
@@ -107,7 +112,11 @@ pub(crate) async fn write<DB: TestDialect>(url: &str, token: &str, pause: &str) 
     if pause == "before" {
         pause_at("paused");
     }
-    let fenced = Tx::begin(&pool).await.unwrap().fence("reports/nightly", Token::new(token.parse().unwrap())).await;
+    let fenced = Tx::begin(&pool)
+        .await
+        .unwrap()
+        .fence("reports/nightly", Token::new(token.parse().unwrap()))
+        .await;
     let mut tx = match fenced {
         Err(Error::Fenced(reason)) => return println!("refused: {reason}"),
         other => other.unwrap(),
@@ -164,7 +173,9 @@ async fn a_worker_that_is_frozen_in_its_transaction_is_named<DB: TestDialect>() 
     // This pool has the default timeouts, which must end the wait.
     let pool = sqlx::Pool::<DB>::connect(&home.url).await.unwrap();
     let began = Instant::now();
-    let raise = async || Tx::begin(&pool).await?.fence("reports/nightly", Token::new(34)).await?.commit().await;
+    let raise = async || {
+        Tx::begin(&pool).await?.fence("reports/nightly", Token::new(34)).await?.commit().await
+    };
     let Err(Error::Blocked(error)) = raise().await else { panic!("two holders") };
     if has_time_limits() {
         assert!(began.elapsed() < Duration::from_secs(9), "{:?}", began.elapsed());
@@ -258,8 +269,13 @@ async fn no_write_commits_after_a_fence_timed_out<DB: TestDialect>() {
 }
 
 async fn the_example_of_the_guide_waits_for_other_writers<DB: TestDialect>() {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guides/guards.md")).unwrap();
-    let example = page.split("```").find(|block| block.contains("insert into tenure_fence")).unwrap();
+    let page = std::fs::read_to_string(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/guides/guards.md"
+    ))
+    .unwrap();
+    let example =
+        page.split("```").find(|block| block.contains("insert into tenure_fence")).unwrap();
     let home = home::<DB>().await;
     let (mut mine, mut other) = (home.connect().await, home.connect().await);
     mine.run("create table report (day text, body text)").await;
@@ -329,13 +345,17 @@ async fn rows_have_tokens_and_versions_of_their_own<DB: TestDialect>() {
 async fn violations_are_counted_before_they_are_refused<DB: TestDialect>() {
     let home = home::<DB>().await;
     let mut line = home.connect().await;
-    let fence = async |token| Tx::begin(&home.pool).await?.fence("r", Token::new(token)).await?.commit().await;
+    let fence = async |token| {
+        Tx::begin(&home.pool).await?.fence("r", Token::new(token)).await?.commit().await
+    };
     fence(34).await.unwrap();
     line.run("update tenure_fence set observe = (1 = 1) where resource = 'r'").await;
     fence(33).await.unwrap();
     fence(32).await.unwrap();
     fence(34).await.unwrap();
-    let seen = line.query_column("select cast(violations as char(1)) from tenure_fence where token = 34").await;
+    let seen = line
+        .query_column("select cast(violations as char(1)) from tenure_fence where token = 34")
+        .await;
     assert_eq!(seen, ["2"], "and the highest token is the same");
     line.run("update tenure_fence set observe = (1 = 0) where resource = 'r'").await;
     assert!(matches!(fence(33).await, Err(Error::Fenced(_))));
@@ -360,7 +380,8 @@ async fn fences_without_a_transaction_never_go_back<DB: TestDialect>() {
         let next = Arc::new(AtomicU64::new(1));
         let mut holders = JoinSet::new();
         for _ in 0..8 {
-            let (mut line, fence_statement, next) = (home.connect().await, fence_statement.clone(), next.clone());
+            let (mut line, fence_statement, next) =
+                (home.connect().await, fence_statement.clone(), next.clone());
             holders.spawn(async move {
                 for _ in 0..200 {
                     let token = next.fetch_add(1, Ordering::Relaxed);
@@ -399,7 +420,10 @@ async fn text_is_no_higher_than_a_number<DB: TestDialect>() {
         let done = line.try_run(&fence.replace(right, wrong)).await;
         assert!(done.is_err(), "{wrong} passed");
     }
-    assert_eq!(line.query_column("select typeof(token) || token from tenure_fence").await, ["integer10"]);
+    assert_eq!(
+        line.query_column("select typeof(token) || token from tenure_fence").await,
+        ["integer10"]
+    );
     // The statement that stores the token in the guarded row must refuse a text token too.
     line.run("create table page (id int, body text, fence_token bigint)").await;
     line.run("insert into page values (1, 'old', 10)").await;
@@ -433,6 +457,9 @@ async fn a_check_that_is_switched_off_stops_stale_tokens_all_the_same<DB: TestDi
     }
     for fence_statement in fence_statements::<DB>() {
         line.run(&with(&fence_statement, "r", "34, null, null")).await;
-        assert!(line.try_run(&with(&fence_statement, "r", "33, null, null")).await.is_err(), "{fence_statement}");
+        assert!(
+            line.try_run(&with(&fence_statement, "r", "33, null, null")).await.is_err(),
+            "{fence_statement}"
+        );
     }
 }

@@ -31,7 +31,8 @@ fn on_database<DB: TestDialect>(program: &str, arguments: &[&str], url: &str) ->
         "postgres" => command.arg(url),
         "mysql" => {
             // mysql://user@host:port/database
-            let parts: Vec<&str> = url.split(['/', '@', ':']).filter(|part| !part.is_empty()).collect();
+            let parts: Vec<&str> =
+                url.split(['/', '@', ':']).filter(|part| !part.is_empty()).collect();
             command.args(["-u", parts[1], "-h", parts[2], "-P", parts[3], parts[4]])
         }
         _ => command.arg(url.trim_start_matches("sqlite:").trim_end_matches("?mode=rwc")),
@@ -99,7 +100,10 @@ async fn programs_keep_running_while_the_pack_is_upgraded<DB: TestDialect>() {
     // error.
     home.connect().await.run("alter table tenure_once rename to tenure_done").await;
     let error = Tx::begin(&home.pool).await.unwrap().once("job").await.unwrap_err();
-    assert!(matches!(error, Error::Pack(..)) && error.to_string().contains("tenure guard sql"), "{error}");
+    assert!(
+        matches!(error, Error::Pack(..)) && error.to_string().contains("tenure guard sql"),
+        "{error}"
+    );
 }
 
 /// If a table lock waits for a frozen worker, it blocks all later transactions.
@@ -140,7 +144,10 @@ async fn a_dump_of_data_is_loaded_beside_the_guards<DB: TestDialect>() {
     let fence = Tx::begin(&new.pool).await.unwrap().fence("r", Token::new(33)).await;
     assert!(matches!(fence, Err(Error::Fenced(_))), "{fence:?}");
     assert!(!Tx::begin(&new.pool).await.unwrap().once("job").await.unwrap());
-    assert_eq!(new.connect().await.query_column("select payload from tenure_outbox").await, ["to=ada"]);
+    assert_eq!(
+        new.connect().await.query_column("select payload from tenure_outbox").await,
+        ["to=ada"]
+    );
 }
 
 async fn a_role_without_functions_has_the_tables<DB: TestDialect>() {
@@ -155,13 +162,18 @@ async fn a_role_without_functions_has_the_tables<DB: TestDialect>() {
         ];
         (roles, "create function f() returns int language sql as 'select 1'")
     } else {
-        let roles = &["create user plain_NAME", "grant select, insert, update, delete, create on NAME.* to plain_NAME"];
+        let roles = &[
+            "create user plain_NAME",
+            "grant select, insert, update, delete, create on NAME.* to plain_NAME",
+        ];
         (roles, "create function f() returns int return 1")
     };
     for sql in roles {
         DB::execute(&mut admin, sql.replace("NAME", name).leak(), &[]).await.unwrap();
     }
-    let url = url.replace("postgres@", &format!("plain_{name}@")).replace("root@", &format!("plain_{name}@"));
+    let url = url
+        .replace("postgres@", &format!("plain_{name}@"))
+        .replace("root@", &format!("plain_{name}@"));
     let mut client = client::<DB>(&url);
     client.stdin.take().unwrap().write_all(DB::PACK.plain().as_bytes()).unwrap();
     let done = client.wait_with_output().unwrap();
@@ -202,7 +214,10 @@ async fn installing_again_repairs_the_functions<DB: TestDialect>() {
         line.try_run(fence).await.unwrap_err();
         line.run(DB::PACK.sql()).await;
         line.run(fence).await;
-        assert!(line.try_run(&fence.replace("34", "33")).await.is_err(), "the highest token is gone");
+        assert!(
+            line.try_run(&fence.replace("34", "33")).await.is_err(),
+            "the highest token is gone"
+        );
     }
 }
 
@@ -214,7 +229,15 @@ async fn a_role_that_may_create_nothing_installs_again<DB: TestDialect>() {
     home.connect().await.run(&role.replace("NAME", name)).await;
     let pool = pool::<DB>(&home.url.replace("postgres@", &format!("app_{name}@"))).await;
     install(&pool).await.unwrap();
-    Tx::begin(&pool).await.unwrap().fence("r", Token::new(1)).await.unwrap().commit().await.unwrap();
+    Tx::begin(&pool)
+        .await
+        .unwrap()
+        .fence("r", Token::new(1))
+        .await
+        .unwrap()
+        .commit()
+        .await
+        .unwrap();
 }
 
 /// A second copy of the guard tables would lack the stored idempotency keys, so work such as a
@@ -256,5 +279,13 @@ async fn the_installing_user_can_be_dropped<DB: TestDialect>() {
     install(&pool::<DB>(&url.replace("root@", &format!("gone_{name}@"))).await).await.unwrap();
     DB::execute(&mut admin, format!("drop user gone_{name}").leak(), &[]).await.unwrap();
     let pool = pool::<DB>(&url).await;
-    Tx::begin(&pool).await.unwrap().fence("r", Token::new(1)).await.unwrap().commit().await.unwrap();
+    Tx::begin(&pool)
+        .await
+        .unwrap()
+        .fence("r", Token::new(1))
+        .await
+        .unwrap()
+        .commit()
+        .await
+        .unwrap();
 }

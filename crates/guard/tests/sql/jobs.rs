@@ -40,7 +40,9 @@ pub(crate) async fn work<DB: TestDialect>(url: &str, endpoint: &str, pause: &str
         let is_first = tx.once(name).await.unwrap();
         reach("marked");
         if is_first {
-            DB::execute(&mut tx, format!("insert into effect values ('{name}')").leak(), &[]).await.unwrap();
+            DB::execute(&mut tx, format!("insert into effect values ('{name}')").leak(), &[])
+                .await
+                .unwrap();
         }
         reach("written");
         tx.commit().await.unwrap();
@@ -56,7 +58,12 @@ async fn a_worker_dies_at_each_point_of_a_job<DB: TestDialect>() {
     line.run("create table effect (job varchar(20))").await;
     let tenure = tenure().await;
     let names: Vec<String> = (0..20).map(|number| format!("job {number:02}")).collect();
-    tenure.client.queue("work").enqueue_all(names.iter().map(|name| NewJob::new(name.as_str()))).await.unwrap();
+    tenure
+        .client
+        .queue("work")
+        .enqueue_all(names.iter().map(|name| NewJob::new(name.as_str())))
+        .await
+        .unwrap();
     let start = |point| Worker::start(&["works", DB::KIND, &home.url, &tenure.endpoint, point]);
     for point in POINTS {
         // Dropping a worker kills it like `kill -9`.

@@ -19,23 +19,37 @@ use std::time::{Duration, Instant};
 /// The timeout of every wait. It only serves to end a hanging test.
 const LIMIT: Duration = Duration::from_secs(60);
 
-const WORKER_ENTRY: &str = "fences::a_worker_that_is_frozen_before_its_transaction_is_refused::sqlite";
+const WORKER_ENTRY: &str =
+    "fences::a_worker_that_is_frozen_before_its_transaction_is_refused::sqlite";
 
 /// The entry point of a [`worker::Worker`] process.
 async fn work(task: &[&str]) {
     match *task {
-        ["writes", "postgres", url, token, pause] => fences::write::<sqlx::Postgres>(url, token, pause).await,
-        ["writes", "mysql", url, token, pause] => fences::write::<sqlx::MySql>(url, token, pause).await,
-        ["writes", "sqlite", url, token, pause] => fences::write::<sqlx::Sqlite>(url, token, pause).await,
-        ["works", "postgres", url, endpoint, pause] => jobs::work::<sqlx::Postgres>(url, endpoint, pause).await,
-        ["works", "mysql", url, endpoint, pause] => jobs::work::<sqlx::MySql>(url, endpoint, pause).await,
-        ["works", "sqlite", url, endpoint, pause] => jobs::work::<sqlx::Sqlite>(url, endpoint, pause).await,
+        ["writes", "postgres", url, token, pause] => {
+            fences::write::<sqlx::Postgres>(url, token, pause).await
+        }
+        ["writes", "mysql", url, token, pause] => {
+            fences::write::<sqlx::MySql>(url, token, pause).await
+        }
+        ["writes", "sqlite", url, token, pause] => {
+            fences::write::<sqlx::Sqlite>(url, token, pause).await
+        }
+        ["works", "postgres", url, endpoint, pause] => {
+            jobs::work::<sqlx::Postgres>(url, endpoint, pause).await
+        }
+        ["works", "mysql", url, endpoint, pause] => {
+            jobs::work::<sqlx::MySql>(url, endpoint, pause).await
+        }
+        ["works", "sqlite", url, endpoint, pause] => {
+            jobs::work::<sqlx::Sqlite>(url, endpoint, pause).await
+        }
         _ => panic!("{task:?}"),
     }
 }
 
 fn run(test: impl Future<Output = ()>) {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     worker::divert(|task| runtime.block_on(work(task)));
     runtime.block_on(test);
 }

@@ -9,7 +9,9 @@ use tenure_client::v1;
 use tenure_guard::relay::{Error, Relay, SweepStats};
 use tenure_guard::{Dialect, Tx};
 
-use crate::servers::{SqlConnection, Tenure, TestDatabase, TestDialect, home, pool, statement, tenure};
+use crate::servers::{
+    SqlConnection, Tenure, TestDatabase, TestDialect, home, pool, statement, tenure,
+};
 use crate::{LIMIT, has_time_limits, tests, wait_for};
 
 tests! {
@@ -138,7 +140,10 @@ async fn one_message_that_cannot_be_sent_stops_no_other<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     let mut line = home.connect().await;
     let write = async |line: &mut SqlConnection<DB>, queue: &str, payload: &str| {
-        line.try_run(&format!("insert into tenure_outbox (queue, payload) values ('{queue}', '{payload}')")).await
+        line.try_run(&format!(
+            "insert into tenure_outbox (queue, payload) values ('{queue}', '{payload}')"
+        ))
+        .await
     };
     write(&mut line, "mail", &"x".repeat(256 * 1024 + 1)).await.unwrap_err();
     write(&mut line, "mail", "before").await.unwrap();
@@ -168,7 +173,8 @@ async fn bytes_instead_of_text_stop_no_other<DB: TestDialect>() {
     assert!(reason.len() == 1 && reason[0].contains("UTF-8"), "{reason:?}");
     // A blob key must be refused: the relay deletes rows by their key as text, and would not find
     // the row.
-    let row = "insert into tenure_outbox (dedup_key, queue, payload) values (x'616461', 'mail', 'eve')";
+    let row =
+        "insert into tenure_outbox (dedup_key, queue, payload) values (x'616461', 'mail', 'eve')";
     line.try_run(row).await.unwrap_err();
 }
 
@@ -176,7 +182,8 @@ async fn a_full_queue_holds_up_no_other<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     let allow = async |jobs_max: u64| {
         let settings = Some(v1::QueueSettings { jobs_max: Some(jobs_max), ..Default::default() });
-        let request = v1::QueueConfigureRequest { queue: "full".to_owned(), settings, ..Default::default() };
+        let request =
+            v1::QueueConfigureRequest { queue: "full".to_owned(), settings, ..Default::default() };
         tenure.client.change(request).await.unwrap()
     };
     allow(2).await;
@@ -197,12 +204,16 @@ async fn a_full_queue_holds_up_no_other<DB: TestDialect>() {
 async fn a_missing_namespace_refuses_no_message<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     post(&home, "one").await;
-    let arguments = ["--database", &home.url, "--endpoints", &tenure.endpoint, "--namespace", "shpo"];
+    let arguments =
+        ["--database", &home.url, "--endpoints", &tenure.endpoint, "--namespace", "shpo"];
     let program = Command::new(relay_program()).args(arguments).stderr(Stdio::piped()).spawn();
     let mut program = Program(program.unwrap());
     let mut stderr = String::new();
     BufReader::new(program.0.stderr.take().unwrap()).read_line(&mut stderr).unwrap();
-    assert!(stderr.contains("1 messages are waiting") && stderr.contains("unknown namespace `shpo`"), "{stderr}");
+    assert!(
+        stderr.contains("1 messages are waiting") && stderr.contains("unknown namespace `shpo`"),
+        "{stderr}"
+    );
     drop(program);
     assert_eq!(relay(&home, &tenure).sweep().await.unwrap().sent, 1);
 }
@@ -213,7 +224,10 @@ async fn a_relay_that_may_not_delete_sends_nothing<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     let name = home.url.rsplit_once('/').unwrap().1;
     let roles = if DB::KIND == "postgres" {
-        ["create role keeps_NAME login", "grant select, insert, update on all tables in schema public to keeps_NAME"]
+        [
+            "create role keeps_NAME login",
+            "grant select, insert, update on all tables in schema public to keeps_NAME",
+        ]
     } else {
         ["create user keeps_NAME", "grant select, insert, update on NAME.* to keeps_NAME"]
     };
@@ -234,7 +248,9 @@ async fn a_copy_of_the_database_sends_nothing<DB: TestDialect>() {
     post(&home, "one").await;
     relay(&home, &production).sweep().await.unwrap();
     post(&home, "two").await;
-    let Err(Error::OtherIssuer { met, .. }) = relay(&home, &staging).sweep().await else { panic!("it was sent") };
+    let Err(Error::OtherIssuer { met, .. }) = relay(&home, &staging).sweep().await else {
+        panic!("it was sent")
+    };
     // The relay exits, and names the flag that allows sending anyway.
     let mut program = Program::start(&home, &staging);
     let stderr = std::io::read_to_string(program.0.stderr.take().unwrap()).unwrap();
@@ -242,7 +258,10 @@ async fn a_copy_of_the_database_sends_nothing<DB: TestDialect>() {
     assert!(mail(&staging).await.is_empty());
     relay(&home, &staging).allow(Some(met)).sweep().await.unwrap();
     assert_eq!(mail(&staging).await, ["two"]);
-    assert!(relay(&home, &production).sweep().await.is_ok(), "an empty outbox does not check the issuer");
+    assert!(
+        relay(&home, &production).sweep().await.is_ok(),
+        "an empty outbox does not check the issuer"
+    );
     post(&home, "three").await;
     assert!(matches!(relay(&home, &production).sweep().await, Err(Error::OtherIssuer { .. })));
 }

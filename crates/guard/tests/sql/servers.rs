@@ -47,7 +47,9 @@ pub(crate) async fn pool<DB: Dialect>(url: &str) -> Pool<DB> {
                 Box::pin(async { DB::execute(connection, SET_BUSY_TIMEOUT, &[]).await.map(drop) })
             })
             .before_acquire(|connection, _| {
-                Box::pin(async { DB::execute(connection, SET_BUSY_TIMEOUT, &[]).await.map(|_| true) })
+                Box::pin(async {
+                    DB::execute(connection, SET_BUSY_TIMEOUT, &[]).await.map(|_| true)
+                })
             });
     }
     options.connect(url).await.unwrap()
@@ -85,7 +87,8 @@ impl<DB: TestDialect> TestDatabase<DB> {
                 return assert!(error.contains("locked"), "{error}");
             }
         };
-        wait_for("a blocked statement", async || !line.query_column(blocked).await.is_empty()).await;
+        wait_for("a blocked statement", async || !line.query_column(blocked).await.is_empty())
+            .await;
     }
 }
 
@@ -95,7 +98,9 @@ pub(crate) struct SqlConnection<DB: Dialect>(DB::Connection);
 impl<DB: Dialect> SqlConnection<DB> {
     /// Returns the number of changed rows, or the error.
     pub(crate) async fn try_run(&mut self, sql: &str) -> Result<u64, String> {
-        DB::execute(&mut self.0, sql.to_owned().leak(), &[]).await.map_err(|error| error.to_string())
+        DB::execute(&mut self.0, sql.to_owned().leak(), &[])
+            .await
+            .map_err(|error| error.to_string())
     }
 
     pub(crate) async fn run(&mut self, sql: &str) -> u64 {
@@ -105,14 +110,17 @@ impl<DB: Dialect> SqlConnection<DB> {
     /// The first column of a query, which must be text. PostgreSQL fills `char` with spaces.
     pub(crate) async fn query_column(&mut self, sql: &str) -> Vec<String> {
         let rows = DB::fetch(&mut self.0, sql.to_owned().leak(), &[]).await.unwrap();
-        rows.into_iter().map(|row| row.first().cloned().flatten().unwrap_or_default().trim_end().to_owned()).collect()
+        rows.into_iter()
+            .map(|row| row.first().cloned().flatten().unwrap_or_default().trim_end().to_owned())
+            .collect()
     }
 }
 
 /// The example statement called `name` from the header comment of a pack (the guards' SQL script).
 pub(crate) fn statement(pack: Pack, name: &str) -> String {
     let lines = pack.plain().lines().skip_while(|line| *line != format!("-- [{name}]")).skip(1);
-    let lines: Vec<&str> = lines.take_while(|line| !line.starts_with("-- [")).map(|line| &line[2..]).collect();
+    let lines: Vec<&str> =
+        lines.take_while(|line| !line.starts_with("-- [")).map(|line| &line[2..]).collect();
     assert!(!lines.is_empty(), "the pack shows no `{name}`");
     lines.join("\n")
 }
@@ -126,7 +134,17 @@ impl TestDialect for sqlx::Postgres {
         let server = SERVER.get_or_init(|| {
             let directory = directory("postgres");
             let (port, data) = (reserved_port(), directory.join("data"));
-            let initdb = ["-A", "trust", "-U", "postgres", "-E", "UTF8", "--locale=C.UTF-8", "--no-sync", "-D"];
+            let initdb = [
+                "-A",
+                "trust",
+                "-U",
+                "postgres",
+                "-E",
+                "UTF8",
+                "--locale=C.UTF-8",
+                "--no-sync",
+                "-D",
+            ];
             finish(program("initdb", "postgres").args(initdb).arg(&data));
             let mut start = program("postgres", "postgres");
             start
@@ -149,7 +167,8 @@ impl TestDialect for sqlx::MySql {
         static SERVER: OnceLock<Server> = OnceLock::new();
         let server = SERVER.get_or_init(|| {
             let directory = directory("mysql");
-            let (port, data) = (reserved_port(), format!("--datadir={}", directory.join("data").display()));
+            let (port, data) =
+                (reserved_port(), format!("--datadir={}", directory.join("data").display()));
             let install = ["--auth-root-authentication-method=normal", "--skip-test-db", &data];
             finish(program("mariadb-install-db", "mysql").args(install));
             // The defaults of the package would use a shared socket and pid file.
@@ -174,8 +193,14 @@ impl TestDialect for sqlx::Sqlite {
             let mut nothing = Command::new("sleep");
             nothing.arg("infinity");
             // In memory if possible, because some tests commit thousands of times.
-            let in_memory = tempfile::Builder::new().prefix("tenure-guard-sqlite-").tempdir_in("/dev/shm");
-            Server::start(nothing, "KILL", in_memory.map_or_else(|_| directory("sqlite"), tempfile::TempDir::keep), 0)
+            let in_memory =
+                tempfile::Builder::new().prefix("tenure-guard-sqlite-").tempdir_in("/dev/shm");
+            Server::start(
+                nothing,
+                "KILL",
+                in_memory.map_or_else(|_| directory("sqlite"), tempfile::TempDir::keep),
+                0,
+            )
         });
         format!("sqlite:{}?mode=rwc", server.directory.join(new_name()).display())
     }
@@ -184,7 +209,9 @@ impl TestDialect for sqlx::Sqlite {
 async fn new_database<DB: Dialect>(root: &str, existing: &str) -> String {
     let name = new_name();
     let pool = pool::<DB>(&format!("{root}{existing}")).await;
-    SqlConnection::<DB>(pool.acquire().await.unwrap().detach()).run(&format!("create database {name}")).await;
+    SqlConnection::<DB>(pool.acquire().await.unwrap().detach())
+        .run(&format!("create database {name}"))
+        .await;
     format!("{root}{name}")
 }
 
@@ -199,13 +226,22 @@ impl Tenure {
     /// The first 1,000 jobs in `queue` that have the state `state`.
     pub(crate) async fn jobs(&self, queue: &str, state: &str) -> Result<Vec<v1::Job>, Error> {
         let (queue, state, limit) = (queue.to_owned(), state.to_owned(), Some(1_000));
-        Ok(self.client.read(v1::JobListRequest { queue, state, limit, ..Default::default() }).await?.jobs)
+        Ok(self
+            .client
+            .read(v1::JobListRequest { queue, state, limit, ..Default::default() })
+            .await?
+            .jobs)
     }
 
     /// The certificate authority of the service (PEM).
     pub(crate) fn authority(&self) -> Vec<u8> {
         let data = self.server.directory.join("data");
-        Command::new(tenure_program()).args(["certs", "ca", "--data-dir"]).arg(data).output().unwrap().stdout
+        Command::new(tenure_program())
+            .args(["certs", "ca", "--data-dir"])
+            .arg(data)
+            .output()
+            .unwrap()
+            .stdout
     }
 }
 
@@ -213,7 +249,9 @@ pub(crate) async fn tenure() -> Tenure {
     let mut start = Command::new(tenure_program());
     let directory = directory("tenure");
     // With `--auto-tls`, the server accepts plain text too.
-    start.args(["serve", "--auto-tls", "--listen", "127.0.0.1:0", "--data-dir"]).arg(directory.join("data"));
+    start
+        .args(["serve", "--auto-tls", "--listen", "127.0.0.1:0", "--data-dir"])
+        .arg(directory.join("data"));
     let server = Server::start(start, "KILL", directory, 0);
     let address = || {
         let log = std::fs::read_to_string(server.directory.join("log")).ok()?;
@@ -232,7 +270,11 @@ pub(crate) async fn tenure() -> Tenure {
 fn tenure_program() -> PathBuf {
     let built = || std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("tenure");
     let program = std::env::var_os("TENURE").map_or_else(built, PathBuf::from);
-    assert!(program.exists(), "{} is missing: run `cargo build`, or name another in TENURE", program.display());
+    assert!(
+        program.exists(),
+        "{} is missing: run `cargo build`, or name another in TENURE",
+        program.display()
+    );
     program
 }
 
@@ -250,7 +292,10 @@ pub(crate) fn pgbouncer(url: &str) -> (Server, String) {
     std::fs::write(&file, settings).unwrap();
     let mut start = program("pgbouncer", "postgres");
     start.arg(file);
-    (Server::start(start, "KILL", directory, port), format!("postgres://postgres@127.0.0.1:{port}/{database}"))
+    (
+        Server::start(start, "KILL", directory, port),
+        format!("postgres://postgres@127.0.0.1:{port}/{database}"),
+    )
 }
 
 /// A server process that is stopped, and its directory deleted, on drop or when the test process
@@ -288,9 +333,13 @@ impl Drop for Server {
 /// Builds the command for a database server. Under root it runs as `user`, because database servers
 /// refuse to run as root.
 fn program(name: &str, user: &str) -> Command {
-    let path = ["/usr/sbin", "/usr/bin", "/usr/local/bin"].map(PathBuf::from).into_iter().chain(postgres_directories());
+    let path = ["/usr/sbin", "/usr/bin", "/usr/local/bin"]
+        .map(PathBuf::from)
+        .into_iter()
+        .chain(postgres_directories());
     let found = path.map(|directory| directory.join(name)).find(|file| file.exists());
-    let found = found.unwrap_or_else(|| panic!("`{name}` is missing: `cargo xtask test` installs it"));
+    let found =
+        found.unwrap_or_else(|| panic!("`{name}` is missing: `cargo xtask test` installs it"));
     if !rustix::process::getuid().is_root() {
         return Command::new(found);
     }
@@ -311,7 +360,8 @@ fn finish(command: &mut Command) {
 
 /// A directory in which the servers of all users may write.
 fn directory(name: &str) -> PathBuf {
-    let directory = tempfile::Builder::new().prefix(&format!("tenure-guard-{name}-")).tempdir().unwrap().keep();
+    let directory =
+        tempfile::Builder::new().prefix(&format!("tenure-guard-{name}-")).tempdir().unwrap().keep();
     let all = std::os::unix::fs::PermissionsExt::from_mode(0o777);
     std::fs::set_permissions(Path::new(&directory), all).unwrap();
     directory

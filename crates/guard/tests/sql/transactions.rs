@@ -68,16 +68,21 @@ async fn an_ignored_error_makes_the_commit_fail<DB: TestDialect>() {
 
 async fn a_cancelled_begin_leaves_a_sound_connection<DB: TestDialect>() {
     let home = stock::<DB>().await;
-    let one = sqlx::pool::PoolOptions::<DB>::new().max_connections(1).connect(&home.url).await.unwrap();
+    let one =
+        sqlx::pool::PoolOptions::<DB>::new().max_connections(1).connect(&home.url).await.unwrap();
     let mut witness = home.connect().await;
     for number in 0..40 {
         // Cancel the call at a different point each time.
         let _ = tokio::time::timeout(Duration::from_micros(number * 20), Tx::begin(&one)).await;
         let mut connection = one.acquire().await.unwrap();
-        let write = format!("insert into tenure_once (idempotency_key) values ('m{number}')").leak();
+        let write =
+            format!("insert into tenure_once (idempotency_key) values ('m{number}')").leak();
         DB::execute(&mut connection, write, &[]).await.unwrap();
-        let seen =
-            witness.query_column(&format!("select 'yes' from tenure_once where idempotency_key = 'm{number}'")).await;
+        let seen = witness
+            .query_column(&format!(
+                "select 'yes' from tenure_once where idempotency_key = 'm{number}'"
+            ))
+            .await;
         assert_eq!(seen, ["yes"], "write {number} hangs in the transaction of another");
     }
 }
@@ -87,7 +92,12 @@ async fn after_a_lock_timeout_the_write_checks_the_fence_again<DB: TestDialect>(
     let [fence, write] = ["fence", "write"].map(|name| statement(DB::PACK, name));
     let (mut old, mut new) = (home.connect().await, home.connect().await);
     old.run(&fence.replace("34", "33")).await;
-    old.run(if DB::KIND == "mysql" { "set innodb_lock_wait_timeout = 1" } else { "set lock_timeout = '1s'" }).await;
+    old.run(if DB::KIND == "mysql" {
+        "set innodb_lock_wait_timeout = 1"
+    } else {
+        "set lock_timeout = '1s'"
+    })
+    .await;
     new.run("begin").await;
     new.run(&fence).await;
     old.run("begin").await;
@@ -146,7 +156,9 @@ async fn after_the_fence_reads_see_what_the_last_holder_wrote<DB: TestDialect>()
         last.run("update stock set left_over = left_over - 1 where id = 7").await;
         last.run("commit").await;
         match next.try_run(&fence(33)).await {
-            Ok(_) => assert_ne!(next.query_column(LEFT).await, before, "{isolation}: it read old data"),
+            Ok(_) => {
+                assert_ne!(next.query_column(LEFT).await, before, "{isolation}: it read old data")
+            }
             Err(error) => {
                 assert_eq!(isolation, "repeatable read", "{error}");
                 // The error must not be TN001, which means a stale token.
@@ -170,20 +182,32 @@ async fn deadlocked_fences_report_a_retryable_error<DB: TestDialect>() {
     let one = fence(Tx::begin(&home.pool).await.unwrap(), "a").await.unwrap();
     let two = fence(Tx::begin(&home.pool).await.unwrap(), "b").await.unwrap();
     let both = tokio::join!(fence(one, "b"), fence(two, "a"));
-    assert!(matches!(both, (Ok(_), Err(Error::Retry(_))) | (Err(Error::Retry(_)), Ok(_))), "{both:?}");
+    assert!(
+        matches!(both, (Ok(_), Err(Error::Retry(_))) | (Err(Error::Retry(_)), Ok(_))),
+        "{both:?}"
+    );
 }
 
 async fn names_that_differ_in_one_byte_are_different<DB: TestDialect>() {
     let home = home::<DB>().await;
     let mut tx = Tx::begin(&home.pool).await.unwrap();
     let long = "x".repeat(1_023);
-    for name in
-        ["Order-1", "order-1", "order-1 ", "Örder-1", "O\u{308}rder-1", &format!("{long}a"), &format!("{long}b")]
-    {
+    for name in [
+        "Order-1",
+        "order-1",
+        "order-1 ",
+        "Örder-1",
+        "O\u{308}rder-1",
+        &format!("{long}a"),
+        &format!("{long}b"),
+    ] {
         assert!(tx.once(name).await.unwrap(), "{name:?} is new");
         assert!(!tx.once(name).await.unwrap());
     }
-    assert!(matches!(tx.once(&"x".repeat(1_025)).await, Err(Error::Invalid(_))), "a database may cut it off");
+    assert!(
+        matches!(tx.once(&"x".repeat(1_025)).await, Err(Error::Invalid(_))),
+        "a database may cut it off"
+    );
     tx.commit().await.unwrap();
     let mut line = home.connect().await;
     let once = statement(DB::PACK, "once");
@@ -228,7 +252,8 @@ async fn a_request_runs_once_and_its_response_is_replayed<DB: TestDialect>() {
         tx.commit().await.map(|()| stored)
     };
     // Concurrent calls: one of them does the work, and the others get its response.
-    let (a, b, c, d) = tokio::join!(ask("amount=5"), ask("amount=5"), ask("amount=5"), ask("amount=5"));
+    let (a, b, c, d) =
+        tokio::join!(ask("amount=5"), ask("amount=5"), ask("amount=5"), ask("amount=5"));
     let mut responses: Vec<_> = [a, b, c, d].into_iter().map(Result::unwrap).collect();
     responses.sort();
     let paid = || Some("paid ✓".to_owned());
@@ -273,12 +298,20 @@ async fn a_key_that_is_deleted_meanwhile_is_new<DB: TestDialect>() {
 async fn clients_share_one_connection_of_pgbouncer<DB: TestDialect>() {
     let home = home::<DB>().await;
     let (_bouncer, url) = pgbouncer(&home.url);
-    let options = || url.parse::<sqlx::postgres::PgConnectOptions>().unwrap().extra_float_digits(None);
+    let options =
+        || url.parse::<sqlx::postgres::PgConnectOptions>().unwrap().extra_float_digits(None);
     let client = async |number: i64| {
-        let pool = sqlx::pool::PoolOptions::<sqlx::Postgres>::new().max_connections(1).acquire_timeout(LIMIT);
+        let pool = sqlx::pool::PoolOptions::<sqlx::Postgres>::new()
+            .max_connections(1)
+            .acquire_timeout(LIMIT);
         let pool = pool.connect_with(options()).await.unwrap();
         for round in 0..50 {
-            let mut tx = Tx::begin(&pool).await.unwrap().fence(&format!("r{number}"), Token::new(1)).await.unwrap();
+            let mut tx = Tx::begin(&pool)
+                .await
+                .unwrap()
+                .fence(&format!("r{number}"), Token::new(1))
+                .await
+                .unwrap();
             assert!(tx.once(&format!("{number}/{round}")).await.unwrap());
             tx.outbox("mail", "to=ada").await.unwrap();
             tx.commit().await.unwrap();
@@ -321,7 +354,9 @@ async fn one_token_passes_its_fence_in_many_transactions<DB: TestDialect>() {
         if fenced {
             tx = tx.fence("r", Token::new(34)).await.unwrap();
         }
-        DB::execute(&mut tx, "update stock set left_over = left_over + 1 where id = 7", &[]).await.unwrap();
+        DB::execute(&mut tx, "update stock set left_over = left_over + 1 where id = 7", &[])
+            .await
+            .unwrap();
         tx.commit().await.unwrap();
     };
     let mut times = [Vec::new(), Vec::new()];
@@ -338,7 +373,11 @@ async fn one_token_passes_its_fence_in_many_transactions<DB: TestDialect>() {
         times[times.len() / 2]
     });
     println!("{}: a transaction takes {without:?}, with a fence {with:?}", DB::KIND);
-    let left = home.connect().await.query_column("select cast(left_over as char(3)) from stock where id = 7").await;
+    let left = home
+        .connect()
+        .await
+        .query_column("select cast(left_over as char(3)) from stock where id = 7")
+        .await;
     assert_eq!(left, [(5 + 2 * rounds).to_string()]);
     if has_time_limits() {
         assert!(with < without + Duration::from_millis(50));

@@ -50,7 +50,11 @@ pub(crate) fn is_always_written(field: &FieldDescriptor) -> bool {
 
 /// Rejects an empty string for a field that must not be empty.
 pub(crate) fn check_given(field: &FieldDescriptor, text: &str) -> Result<(), String> {
-    if text.is_empty() && descriptors::is_never_empty(field) { Err(empty_field_message(field.name())) } else { Ok(()) }
+    if text.is_empty() && descriptors::is_never_empty(field) {
+        Err(empty_field_message(field.name()))
+    } else {
+        Ok(())
+    }
 }
 
 fn empty_field_message(name: &str) -> String {
@@ -93,7 +97,10 @@ impl ValueCounter {
         if self.0.get() <= VALUES_MAX {
             return Ok(());
         }
-        Err(format!("there are too many values: at most {VALUES_MAX}, or {} objects", VALUES_MAX / 16))
+        Err(format!(
+            "there are too many values: at most {VALUES_MAX}, or {} objects",
+            VALUES_MAX / 16
+        ))
     }
 }
 
@@ -178,12 +185,14 @@ mod tests {
 
     /// A pseudo-random number below `bound`.
     fn random_below(seed: &mut u64, bound: usize) -> usize {
-        *seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        *seed =
+            seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (*seed >> 33) as usize % bound
     }
 
     fn any_value(kind: &Kind, seed: &mut u64, depth: usize) -> Value {
-        let number = [0, 1, 127, 128, u64::from(u32::MAX), 1 << 53 | 1, 1 << 63, u64::MAX][random_below(seed, 8)];
+        let number = [0, 1, 127, 128, u64::from(u32::MAX), 1 << 53 | 1, 1 << 63, u64::MAX]
+            [random_below(seed, 8)];
         let text = ["a,", "\"\\\n\u{1}é🙂", &"long ".repeat(40)][random_below(seed, 3)].to_owned();
         match kind {
             Kind::Bool => Value::Bool(number % 2 == 1),
@@ -191,7 +200,9 @@ mod tests {
             Kind::Int64 => Value::I64(number as i64),
             Kind::Uint32 => Value::U32(number as u32),
             Kind::String => Value::String(text),
-            Kind::Bytes => Value::Bytes(number.to_be_bytes()[random_below(seed, 9)..].to_vec().into()),
+            Kind::Bytes => {
+                Value::Bytes(number.to_be_bytes()[random_below(seed, 9)..].to_vec().into())
+            }
             Kind::Enum(_) => Value::EnumNumber(random_below(seed, 5) as i32),
             Kind::Message(kind) => Value::Message(any_message(kind, seed, depth + 1)),
             _ => Value::U64(number),
@@ -212,11 +223,15 @@ mod tests {
             let value = match kind.as_message().filter(|_| field.is_map()) {
                 Some(entry) => {
                     let of = entry.map_entry_value_field().kind();
-                    Value::Map(["", "k\n"].map(|key| (MapKey::String(key.into()), any_value(&of, seed, depth))).into())
+                    Value::Map(
+                        ["", "k\n"]
+                            .map(|key| (MapKey::String(key.into()), any_value(&of, seed, depth)))
+                            .into(),
+                    )
                 }
-                None if field.is_list() => {
-                    Value::List((0..random_below(seed, 3)).map(|_| any_value(&kind, seed, depth)).collect())
-                }
+                None if field.is_list() => Value::List(
+                    (0..random_below(seed, 3)).map(|_| any_value(&kind, seed, depth)).collect(),
+                ),
                 None => any_value(&kind, seed, depth),
             };
             message.set_field(&field, value);
@@ -227,27 +242,46 @@ mod tests {
     /// prost-reflect is the reference for the JSON mapping of proto3.
     #[test]
     fn every_message_converts_like_prost_reflect() {
-        let is_ours = |kind: &MessageDescriptor| !kind.full_name().starts_with("google.") && !kind.is_map_entry();
+        let is_ours = |kind: &MessageDescriptor| {
+            !kind.full_name().starts_with("google.") && !kind.is_map_entry()
+        };
         let mut seed = 1;
-        for kind in descriptors().all_messages().filter(|kind| is_ours(kind) && kind.full_name() != ERROR) {
+        for kind in
+            descriptors().all_messages().filter(|kind| is_ours(kind) && kind.full_name() != ERROR)
+        {
             let layout = MessageLayout::named(kind.full_name());
             for round in 0..8 {
                 let message = any_message(&kind, &mut seed, 0);
-                let theirs = |options| message.serialize_with_options(serde_json::value::Serializer, &options).unwrap();
+                let theirs = |options| {
+                    message.serialize_with_options(serde_json::value::Serializer, &options).unwrap()
+                };
                 let ours = to_value(layout, &message.encode_to_vec()).unwrap();
                 if !layout.is_native {
-                    assert_eq!(ours, theirs(SerializeOptions::new().use_proto_field_name(true)), "{}", layout.name);
+                    assert_eq!(
+                        ours,
+                        theirs(SerializeOptions::new().use_proto_field_name(true)),
+                        "{}",
+                        layout.name
+                    );
                     continue;
                 }
                 let same = |other: DynamicMessage| {
-                    let other = DynamicMessage::decode(kind.clone(), &other.encode_to_vec()[..]).unwrap();
+                    let other =
+                        DynamicMessage::decode(kind.clone(), &other.encode_to_vec()[..]).unwrap();
                     assert_eq!(other, message, "{}", layout.name);
                 };
                 same(DynamicMessage::deserialize(kind.clone(), ours).unwrap());
-                let options =
-                    SerializeOptions::new().use_proto_field_name(round & 1 == 0).use_enum_numbers(round & 2 == 0);
+                let options = SerializeOptions::new()
+                    .use_proto_field_name(round & 1 == 0)
+                    .use_enum_numbers(round & 2 == 0);
                 let text = theirs(options.stringify_64_bit_integers(round & 4 == 0)).to_string();
-                same(DynamicMessage::decode(kind.clone(), &read(layout, text.as_bytes()).unwrap()[..]).unwrap());
+                same(
+                    DynamicMessage::decode(
+                        kind.clone(),
+                        &read(layout, text.as_bytes()).unwrap()[..],
+                    )
+                    .unwrap(),
+                );
             }
         }
     }
@@ -265,7 +299,10 @@ mod tests {
         for wrong in ["-1", "1.5", "true", "18446744073709551616", "1e300", "\"\"", "{}"] {
             check(&format!(r#"{{"ttl_ms": {wrong}}}"#), "in `ttl_ms`");
         }
-        check(r#"{"permits": 4294967296}"#, "expected a 32-bit integer without a sign in `permits`");
+        check(
+            r#"{"permits": 4294967296}"#,
+            "expected a 32-bit integer without a sign in `permits`",
+        );
         check(r#"{"reentrant": 1}"#, "expected true or false in `reentrant`");
         check(r#"{"reentrant": "1"}"#, "expected true or false in `reentrant`");
         check(r#"{"mode": "shared"}"#, "expected one of EXCLUSIVE, SHARED, PERMITS in `mode`");
@@ -281,7 +318,10 @@ mod tests {
     #[test]
     fn fields_are_encoded_in_the_order_of_their_numbers() {
         let text = br#"{"forever": null, "wait_ms": 3e2, "session": "5", "ttl_ms": 0, "n\u0061me": "jobs"}"#;
-        assert_eq!(read(kind("LockAcquireRequest"), text).unwrap(), b"\x0a\x04jobs\x10\x05\x28\xac\x02");
+        assert_eq!(
+            read(kind("LockAcquireRequest"), text).unwrap(),
+            b"\x0a\x04jobs\x10\x05\x28\xac\x02"
+        );
     }
 
     #[test]
@@ -298,7 +338,11 @@ mod tests {
         });
         assert_eq!(written("Pool", &v1::Pool::default()), pool);
         let granted = written("IdempotencyOnceReply", &v1::IdempotencyOnceReply::default());
-        assert_eq!(granted, json!({ "already_done": false, "unconfirmed": false }), "neither header nor record is set");
+        assert_eq!(
+            granted,
+            json!({ "already_done": false, "unconfirmed": false }),
+            "neither header nor record is set"
+        );
         let cancelled = v1::lock_cancel_wait_reply::Result::Cancelled(false);
         let cancelled = v1::LockCancelWaitReply { result: Some(cancelled), header: None };
         assert_eq!(written("LockCancelWaitReply", &cancelled), json!({ "cancelled": false }));
@@ -312,18 +356,36 @@ mod tests {
         let (no, record) = (String::new, v1::Record::default);
         let check = |record: v1::Record, value: Option<&str>, bytes: Option<&str>| {
             let written = written("Record", &record);
-            assert_eq!((written["value"].as_str(), written["value_bytes"].as_str()), (value, bytes), "{written}");
+            assert_eq!(
+                (written["value"].as_str(), written["value_bytes"].as_str()),
+                (value, bytes),
+                "{written}"
+            );
         };
         check(record(), Some(""), None);
         check(v1::Record { value: "a".into(), ..record() }, Some("a"), None);
-        check(v1::Record { value: no(), value_bytes: b"\xff"[..].into(), ..record() }, None, Some("/w=="));
+        check(
+            v1::Record { value: no(), value_bytes: b"\xff"[..].into(), ..record() },
+            None,
+            Some("/w=="),
+        );
     }
 
     #[test]
     fn a_nested_error_is_written_as_problem_json() {
-        let error = v1::Error { code: "SESSION_EXPIRED".into(), message: "over".into(), ..Default::default() };
-        let renewal = written("SessionRenewal", &v1::SessionRenewal { error: Some(error), ..Default::default() });
-        assert_eq!((&renewal["error"]["status"], &renewal["error"]["detail"]), (&json!(410), &json!("over")));
+        let error = v1::Error {
+            code: "SESSION_EXPIRED".into(),
+            message: "over".into(),
+            ..Default::default()
+        };
+        let renewal = written(
+            "SessionRenewal",
+            &v1::SessionRenewal { error: Some(error), ..Default::default() },
+        );
+        assert_eq!(
+            (&renewal["error"]["status"], &renewal["error"]["detail"]),
+            (&json!(410), &json!("over"))
+        );
     }
 
     #[test]
@@ -332,15 +394,19 @@ mod tests {
         assert!(super::check(list("0", VALUES_MAX - 1).as_bytes()).is_ok());
         for many in [list("0", VALUES_MAX), list("{}", VALUES_MAX / 16)] {
             let error = super::check(many.as_bytes()).unwrap_err().to_string();
-            assert!(error.contains("too many values: at most 1048576, or 65536 objects"), "{error}");
+            assert!(
+                error.contains("too many values: at most 1048576, or 65536 objects"),
+                "{error}"
+            );
         }
     }
 
     #[test]
     fn duplicate_names_are_refused() {
         let check = |text: &str, expected: Result<(), &str>| {
-            let result =
-                read(kind("SessionCreateRequest"), text.as_bytes()).map(|_| ()).map_err(|error| error.to_string());
+            let result = read(kind("SessionCreateRequest"), text.as_bytes())
+                .map(|_| ())
+                .map_err(|error| error.to_string());
             assert_eq!(
                 result.as_ref().map_err(|error| error.split(" at ").next().unwrap()),
                 expected.as_ref().map_err(|e| *e),
@@ -354,9 +420,14 @@ mod tests {
         check(r#"{"metadata": {"a": "1", "a": "2"}}"#, Err("`a` appears twice"));
         check(r#"{"request": {"uuid": "a", "uuid": "b"}}"#, Err("`uuid` appears twice"));
         assert!(super::check(br#"[{"a": 1}, {"a": {"b": [1, null, 2.5, "c"]}}]"#).is_ok());
-        for wrong in
-            [&br#"{"a": 1, "a": 1}"#[..], br#"{"a": [{"b": 1, "\u0062": 1}]}"#, b"{", b"", b"{} {}", b"{'a': 1}"]
-        {
+        for wrong in [
+            &br#"{"a": 1, "a": 1}"#[..],
+            br#"{"a": [{"b": 1, "\u0062": 1}]}"#,
+            b"{",
+            b"",
+            b"{} {}",
+            b"{'a': 1}",
+        ] {
             assert!(super::check(wrong).is_err(), "{}", wrong.escape_ascii());
         }
     }

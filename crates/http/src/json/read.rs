@@ -7,7 +7,9 @@ use std::ops::Range;
 
 use prost::encoding::{WireType, encode_key, encode_varint};
 use serde::Deserialize;
-use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor};
+use serde::de::{
+    DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
+};
 use tenure_runtime::descriptors::{Cardinality, Field, FieldType, MessageLayout};
 
 use super::{ValueCounter, duplicate_name, empty_field_message};
@@ -25,13 +27,21 @@ pub fn read(layout: &'static MessageLayout, text: &[u8]) -> Result<Vec<u8>, serd
 
 /// Like [`read`], but follows etcd's gateway: it ignores unknown fields and unknown enum names, and
 /// accepts integers such as `"1e3"`.
-pub(crate) fn read_lenient(layout: &'static MessageLayout, text: &[u8]) -> Result<Vec<u8>, serde_json::Error> {
+pub(crate) fn read_lenient(
+    layout: &'static MessageLayout,
+    text: &[u8],
+) -> Result<Vec<u8>, serde_json::Error> {
     encode(layout, text, true)
 }
 
-fn encode(layout: &'static MessageLayout, text: &[u8], is_lenient: bool) -> Result<Vec<u8>, serde_json::Error> {
+fn encode(
+    layout: &'static MessageLayout,
+    text: &[u8],
+    is_lenient: bool,
+) -> Result<Vec<u8>, serde_json::Error> {
     let (message, given) = (Vec::with_capacity(text.len()), Vec::with_capacity(16));
-    let mut reader = MessageEncoder { message, given, values: ValueCounter::default(), depth: 0, is_lenient };
+    let mut reader =
+        MessageEncoder { message, given, values: ValueCounter::default(), depth: 0, is_lenient };
     let mut text = serde_json::Deserializer::from_slice(text);
     if is_lenient {
         // serde_json's own limit also counts lists, so it would stop before `DEPTH_MAX`.
@@ -72,7 +82,8 @@ impl MessageEncoder {
         }
         let (first, start) = (self.given.len(), self.message.len());
         while let Some(JsonKey(name)) = object.next_key()? {
-            let field = layout.fields.iter().find(|field| field.name == name || field.json_name == name);
+            let field =
+                layout.fields.iter().find(|field| field.name == name || field.json_name == name);
             if field.is_none() && self.is_lenient {
                 object.next_value::<IgnoredAny>()?;
                 continue;
@@ -91,13 +102,17 @@ impl MessageEncoder {
                 form: field.form,
             })?;
             let bytes = before..self.message.len();
-            let is_same_oneof =
-                |(other, bytes): &&(&Field, Range<usize>)| other.oneof == field.oneof && !bytes.is_empty();
+            let is_same_oneof = |(other, bytes): &&(&Field, Range<usize>)| {
+                other.oneof == field.oneof && !bytes.is_empty()
+            };
             if field.oneof.is_some()
                 && !bytes.is_empty()
                 && let Some((other, _)) = self.given[first..].iter().find(is_same_oneof)
             {
-                return Err(Error::custom(format!("use `{}` or `{}`, not both", other.name, field.name)));
+                return Err(Error::custom(format!(
+                    "use `{}` or `{}`, not both",
+                    other.name, field.name
+                )));
             }
             self.given.push((field, bytes));
         }
@@ -116,7 +131,11 @@ impl MessageEncoder {
     }
 
     /// Encodes a field with the bytes that `content` appends.
-    fn inner<E>(&mut self, number: u32, content: impl FnOnce(&mut Self) -> Result<(), E>) -> Result<(), E> {
+    fn inner<E>(
+        &mut self,
+        number: u32,
+        content: impl FnOnce(&mut Self) -> Result<(), E>,
+    ) -> Result<(), E> {
         encode_key(number, WireType::LengthDelimited, &mut self.message);
         let start = self.message.len();
         content(self)?;
@@ -227,7 +246,11 @@ impl<'de> Visitor<'de> for FieldVisitor<'_> {
 
     /// A `null` field is treated as unset. An item of a list or map cannot be `null`.
     fn visit_unit<E: Error>(self) -> Result<(), E> {
-        if self.form == self.field.form { Ok(()) } else { Err(E::invalid_type(Unexpected::Unit, &self)) }
+        if self.form == self.field.form {
+            Ok(())
+        } else {
+            Err(E::invalid_type(Unexpected::Unit, &self))
+        }
     }
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<(), E> {
@@ -252,12 +275,20 @@ impl<'de> Visitor<'de> for FieldVisitor<'_> {
         if self.reader.is_lenient && value.abs() >= EXACT_FLOAT_MAX {
             return Err(E::invalid_value(found, &self));
         }
-        if value.fract() == 0.0 { self.integer(value as i128, found) } else { Err(E::invalid_type(found, &self)) }
+        if value.fract() == 0.0 {
+            self.integer(value as i128, found)
+        } else {
+            Err(E::invalid_type(found, &self))
+        }
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
         // Do not quote long values in error messages.
-        let found = if text.len() <= 64 { Unexpected::Str(text) } else { Unexpected::Other("a long string") };
+        let found = if text.len() <= 64 {
+            Unexpected::Str(text)
+        } else {
+            Unexpected::Other("a long string")
+        };
         let number = match self.single() {
             Some(FieldType::String) if text.is_empty() && self.field.is_never_empty => {
                 return Err(E::custom(empty_field_message(&self.field.name)));
@@ -285,7 +316,11 @@ impl<'de> Visitor<'de> for FieldVisitor<'_> {
             return Err(Error::invalid_type(Unexpected::Other("a list"), &self));
         }
         while list
-            .next_element_seed(FieldVisitor { reader: self.reader, form: Cardinality::Optional, ..self })?
+            .next_element_seed(FieldVisitor {
+                reader: self.reader,
+                form: Cardinality::Optional,
+                ..self
+            })?
             .is_some()
         {}
         Ok(())
@@ -336,12 +371,19 @@ pub fn base64(text: &str) -> Result<Vec<u8>, String> {
     use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
     let alphabet = if text.contains('-') || text.contains('_') { &URL_SAFE } else { &STANDARD };
     let is_whole = text.len().is_multiple_of(4);
-    let padding = if is_whole { DecodePaddingMode::RequireCanonical } else { DecodePaddingMode::RequireNone };
-    let config = GeneralPurposeConfig::new().with_decode_padding_mode(padding).with_decode_allow_trailing_bits(true);
+    let padding =
+        if is_whole { DecodePaddingMode::RequireCanonical } else { DecodePaddingMode::RequireNone };
+    let config = GeneralPurposeConfig::new()
+        .with_decode_padding_mode(padding)
+        .with_decode_allow_trailing_bits(true);
     let engine = GeneralPurpose::new(alphabet, config);
     // Line breaks are rare, and removing them copies the text.
     let has_breaks = text.contains('\n') || text.contains('\r');
-    let decoded = if has_breaks { engine.decode(text.replace(['\r', '\n'], "")) } else { engine.decode(text) };
+    let decoded = if has_breaks {
+        engine.decode(text.replace(['\r', '\n'], ""))
+    } else {
+        engine.decode(text)
+    };
     decoded.map_err(|error| format!("not base64: {error}"))
 }
 
@@ -351,7 +393,9 @@ mod tests {
 
     #[test]
     fn integers_in_strings() {
-        let check = |text: &str, expected: Option<i128>| assert_eq!(quoted_integer(text), expected, "{text}");
+        let check = |text: &str, expected: Option<i128>| {
+            assert_eq!(quoted_integer(text), expected, "{text}")
+        };
         check("-9223372036854775808", Some(i64::MIN.into()));
         check("18446744073709551615", Some(u64::MAX.into()));
         check("1e3", Some(1000));
@@ -363,7 +407,9 @@ mod tests {
 
     #[test]
     fn both_alphabets_with_and_without_padding() {
-        let check = |text: &str, expected: Option<&[u8]>| assert_eq!(base64(text).ok().as_deref(), expected, "{text}");
+        let check = |text: &str, expected: Option<&[u8]>| {
+            assert_eq!(base64(text).ok().as_deref(), expected, "{text}")
+        };
         check("", Some(b""));
         check("YQ==", Some(b"a"));
         check("YQ", Some(b"a"));

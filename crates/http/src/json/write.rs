@@ -4,7 +4,9 @@ use base64::Engine as _;
 use prost::Message as _;
 use prost::encoding::decode_varint;
 use serde::Serialize;
-use tenure_runtime::descriptors::{Cardinality, Field, FieldType, MessageLayout, RawValue, next_field};
+use tenure_runtime::descriptors::{
+    Cardinality, Field, FieldType, MessageLayout, RawValue, next_field,
+};
 use tenure_wire::tenure::v1;
 
 use super::ERROR;
@@ -13,7 +15,8 @@ use crate::transcode::problem::problem_of;
 /// Converts an encoded message to JSON. Returns `None` if the bytes are not a valid message of that
 /// type.
 pub fn write(layout: &MessageLayout, message: &[u8]) -> Option<Vec<u8>> {
-    let mut writer = JsonWriter { text: Vec::with_capacity(256 + message.len()), found: Vec::with_capacity(24) };
+    let mut writer =
+        JsonWriter { text: Vec::with_capacity(256 + message.len()), found: Vec::with_capacity(24) };
     writer.message(layout, message)?;
     Some(writer.text)
 }
@@ -35,14 +38,19 @@ impl<'m> JsonWriter<'m> {
         message.is_empty().then_some(())?;
         self.text.push(b'{');
         for field in &layout.fields {
-            let last = |number| self.found[first..].iter().rfind(|(found, _)| *found == number).map(|(_, raw)| *raw);
-            let is_set =
-                |raw: Option<RawValue<'_>>| !matches!(raw, None | Some(RawValue::Number(0) | RawValue::Bytes([])));
+            let last = |number| {
+                self.found[first..].iter().rfind(|(found, _)| *found == number).map(|(_, raw)| *raw)
+            };
+            let is_set = |raw: Option<RawValue<'_>>| {
+                !matches!(raw, None | Some(RawValue::Number(0) | RawValue::Bytes([])))
+            };
             let raw = last(field.number);
             let is_written = match (field.form, field.twin) {
                 (Cardinality::Optional, _) => raw.is_some(),
                 (Cardinality::List | Cardinality::Map, _) => layout.is_native || raw.is_some(),
-                _ if !layout.is_native || (field.twin.is_some() && matches!(field.kind, FieldType::Bytes)) => {
+                _ if !layout.is_native
+                    || (field.twin.is_some() && matches!(field.kind, FieldType::Bytes)) =>
+                {
                     is_set(raw)
                 }
                 (Cardinality::Plain, twin) => !is_set(twin.and_then(last)),
@@ -67,16 +75,22 @@ impl<'m> JsonWriter<'m> {
     /// Writes a list or a map. The fields of the enclosing message start at index `first` of
     /// `found`.
     fn items(&mut self, field: &Field, first: usize) -> Option<()> {
-        let (open, close) = if field.form == Cardinality::Map { (b'{', b'}') } else { (b'[', b']') };
+        let (open, close) =
+            if field.form == Cardinality::Map { (b'{', b'}') } else { (b'[', b']') };
         self.text.push(open);
         for at in first..self.found.len() {
             match (self.found[at], &field.kind) {
                 ((number, _), _) if number != field.number => continue,
-                ((_, RawValue::Bytes(entry)), FieldType::Message(inner)) if field.form == Cardinality::Map => {
+                ((_, RawValue::Bytes(entry)), FieldType::Message(inner))
+                    if field.form == Cardinality::Map =>
+                {
                     self.entry(inner.layout(), entry)?;
                 }
                 ((_, RawValue::Bytes(mut packed)), kind)
-                    if !matches!(kind, FieldType::String | FieldType::Bytes | FieldType::Message(_)) =>
+                    if !matches!(
+                        kind,
+                        FieldType::String | FieldType::Bytes | FieldType::Message(_)
+                    ) =>
                 {
                     while !packed.is_empty() {
                         self.value(kind, Some(RawValue::Number(decode_varint(&mut packed).ok()?)))?;
@@ -117,7 +131,9 @@ impl<'m> JsonWriter<'m> {
             FieldType::Int64 => self.quoted(&(number? as i64)),
             FieldType::Uint64 | FieldType::Fixed64 => self.quoted(&number?),
             FieldType::String => self.plain(str::from_utf8(bytes?).ok()?),
-            FieldType::Bytes => self.plain(base64::engine::general_purpose::STANDARD.encode(bytes?).as_str()),
+            FieldType::Bytes => {
+                self.plain(base64::engine::general_purpose::STANDARD.encode(bytes?).as_str())
+            }
             FieldType::Enum(kind) => match kind.get_value(number? as i32) {
                 Some(value) => self.plain(value.name()),
                 None => self.plain(&(number? as i32)),

@@ -17,8 +17,8 @@ use h2::{Reason, RecvStream, SendStream};
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use http::{Method as Verb, Request, Response, StatusCode};
 use tenure_runtime::call::{
-    Code, Encoding, Incoming, Method, Outgoing, OutgoingReader, RequestMetadata, Status, StreamFuture, UnaryFn,
-    UnaryResponse,
+    Code, Encoding, Incoming, Method, Outgoing, OutgoingReader, RequestMetadata, Status,
+    StreamFuture, UnaryFn, UnaryResponse,
 };
 use tenure_runtime::limits::memory_budget::{self, ConnectionBudget};
 use tenure_runtime::limits::offload;
@@ -84,11 +84,15 @@ pub(super) async fn call(
     };
     let metrics = state.calls.get(path).map(|metrics| (metrics, metrics.start()));
     let message_bytes_max = state.config.message_bytes_max_of(path);
-    let call = RequestMetadata { deadline, ..RequestMetadata::from_client(peer, Encoding::Grpc, head.headers) };
+    let call = RequestMetadata {
+        deadline,
+        ..RequestMetadata::from_client(peer, Encoding::Grpc, head.headers)
+    };
     let is_unary = matches!(method, Method::Unary(_));
     let _recv_backlog = (!is_unary).then(|| RecvBacklog::add(&call.budget, &mut body));
     let timeout = state.config.request_timeout;
-    let incoming = Incoming::from_h2(body, message_bytes_max, call.budget.clone(), timeout, is_unary);
+    let incoming =
+        Incoming::from_h2(body, message_bytes_max, call.budget.clone(), timeout, is_unary);
     let code = match method {
         Method::Unary(method) => unary(state, method, call, incoming, &mut respond).await,
         Method::Stream(method) => {
@@ -106,7 +110,8 @@ pub(super) async fn call(
 
 /// Checks the headers: returns the deadline, or an error if messages would be compressed.
 fn check_headers(headers: &HeaderMap) -> Result<Option<Instant>, Status> {
-    if let Some(encoding) = headers.get("grpc-encoding").filter(|encoding| *encoding != "identity") {
+    if let Some(encoding) = headers.get("grpc-encoding").filter(|encoding| *encoding != "identity")
+    {
         let encoding = String::from_utf8_lossy(encoding.as_bytes());
         let message = format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}");
         return Err(Status::unimplemented(message));
@@ -126,7 +131,8 @@ pub(crate) fn deadline(headers: &HeaderMap) -> Result<Option<Instant>, Status> {
 
 fn parse_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
+    if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|digit| digit.is_ascii_digit())
+    {
         return None;
     }
     let amount: u64 = digits.parse().ok()?;
@@ -158,14 +164,19 @@ async fn unary(
                 let Some(permit) = incoming.close() else { return method(call, message).await };
                 let bytes = message.len();
                 // Boxed, so that the future of a small call stays small.
-                Box::pin(memory_budget::with_call_permit(permit, offload::run_call(method(call, message), bytes))).await
+                Box::pin(memory_budget::with_call_permit(
+                    permit,
+                    offload::run_call(method(call, message), bytes),
+                ))
+                .await
             }
             Some(Err(status)) => Err(status),
             None => Err(Status::internal("EOF")),
         }
     };
     let mut response = std::pin::pin!(response);
-    let mut timer: Option<Pin<Box<Sleep>>> = deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline)));
+    let mut timer: Option<Pin<Box<Sleep>>> =
+        deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline)));
     let response = std::future::poll_fn(|cx| {
         // Poll the response first: checking for a reset takes a lock, which a ready response can
         // avoid.
@@ -187,7 +198,9 @@ async fn unary(
             Code::Ok
         }
         // Boxed, so that the future of a call with a small response stays small.
-        Some(Ok(response)) => Box::pin(send_with_backpressure(state, respond, response, budget)).await,
+        Some(Ok(response)) => {
+            Box::pin(send_with_backpressure(state, respond, response, budget)).await
+        }
         Some(Err(status)) => {
             refuse(respond, &status);
             status.code
@@ -201,7 +214,9 @@ fn refuse_second(incoming: &mut Incoming) -> Result<(), Status> {
     match incoming.try_next_ready() {
         None => Ok(()),
         Some(Err(status)) => Err(status),
-        Some(Ok(_)) => Err(Status::internal("grpc: a unary call got more than one request message")),
+        Some(Ok(_)) => {
+            Err(Status::internal("grpc: a unary call got more than one request message"))
+        }
     }
 }
 
@@ -236,8 +251,11 @@ async fn send_with_backpressure(
     budget: Arc<ConnectionBudget>,
 ) -> Code {
     if response.message_len() > u32::MAX as usize {
-        let text =
-            format!("grpc: trying to send message larger than max ({} vs. {})", response.message_len(), u32::MAX);
+        let text = format!(
+            "grpc: trying to send message larger than max ({} vs. {})",
+            response.message_len(),
+            u32::MAX
+        );
         refuse(respond, &Status::new(Code::ResourceExhausted, text));
         return Code::ResourceExhausted;
     }
@@ -419,20 +437,27 @@ impl StreamPump {
         }
         // A client may wait for the headers before it sends its first message.
         let open = self.state.open().is_some();
-        if !open || self.state.poll_closed(cx).is_ready() { Poll::Ready(None) } else { Poll::Pending }
+        if !open || self.state.poll_closed(cx).is_ready() {
+            Poll::Ready(None)
+        } else {
+            Poll::Pending
+        }
     }
 
     /// Dequeues as much response data as fits into one HTTP/2 frame.
     fn poll_dequeue(&mut self, cx: &Context<'_>) -> Poll<()> {
         let first = std::task::ready!(self.reader.poll_take(cx));
-        let Some(second) = self.reader.try_take_below(GATHER_BYTES.saturating_sub(first.len())) else {
+        let Some(second) = self.reader.try_take_below(GATHER_BYTES.saturating_sub(first.len()))
+        else {
             self.unsent.push_back(first);
             return Poll::Ready(());
         };
         let mut gathered = BytesMut::with_capacity(GATHER_BYTES);
         gathered.extend_from_slice(&first);
         gathered.extend_from_slice(&second);
-        while let Some(next) = self.reader.try_take_below(GATHER_BYTES.saturating_sub(gathered.len())) {
+        while let Some(next) =
+            self.reader.try_take_below(GATHER_BYTES.saturating_sub(gathered.len()))
+        {
             gathered.extend_from_slice(&next);
         }
         self.unsent.push_back(gathered.freeze());
@@ -477,7 +502,11 @@ impl StreamPump {
                 put_status(&mut trailers, &status);
                 if !self.unsent.is_empty() || send.send_trailers(trailers).is_err() {
                     let is_stalled = status.code == Code::ResourceExhausted;
-                    send.send_reset(if is_stalled { Reason::ENHANCE_YOUR_CALM } else { Reason::CANCEL });
+                    send.send_reset(if is_stalled {
+                        Reason::ENHANCE_YOUR_CALM
+                    } else {
+                        Reason::CANCEL
+                    });
                 }
             }
             ResponseState::Closed => {}

@@ -26,7 +26,12 @@ const BUFFER_BYTES_MAX: usize = 64 << 10;
 /// How long a client may continue to send a request that was refused.
 const LINGER: Duration = Duration::from_secs(30);
 
-pub(super) async fn serve(state: Arc<ServerState>, mut socket: Socket, peer: ClientInfo, usage: Arc<ConnectionUsage>) {
+pub(super) async fn serve(
+    state: Arc<ServerState>,
+    mut socket: Socket,
+    peer: ClientInfo,
+    usage: Arc<ConnectionUsage>,
+) {
     socket.charge_headers(usage.clone());
     let (shared, address) = (state.clone(), peer.address);
     // Whether the last request had a body and was rejected, possibly before the body was fully
@@ -34,7 +39,8 @@ pub(super) async fn serve(state: Arc<ServerState>, mut socket: Socket, peer: Cli
     let refused_body = Arc::new(AtomicBool::new(false));
     let flag = refused_body.clone();
     let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
-        let (state, peer, open, refused_body) = (shared.clone(), peer.clone(), usage.call(), flag.clone());
+        let (state, peer, open, refused_body) =
+            (shared.clone(), peer.clone(), usage.call(), flag.clone());
         async move {
             let has_body = !request.body().is_end_stream();
             let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
@@ -89,7 +95,10 @@ impl http_body::Body for TrackedBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         Pin::new(&mut self.body).poll_frame(cx)
     }
 

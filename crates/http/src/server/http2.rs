@@ -22,7 +22,9 @@ use http::{Request, Response};
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use tenure_runtime::call::Status;
-use tenure_runtime::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse, SMALL};
+use tenure_runtime::limits::memory_budget::{
+    BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse, SMALL,
+};
 use tenure_runtime::listener::{ClientInfo, ConnectionUsage};
 use tenure_runtime::metrics::Counter;
 use tokio::time::{Instant, Sleep};
@@ -68,7 +70,12 @@ const HEADER_BYTES: usize = 96;
 /// The receive backlog is measured again each time this many more bytes have been read.
 const RECV_BACKLOG_STEP: u64 = 256 << 10;
 
-pub(super) async fn serve(state: Arc<ServerState>, socket: Socket, peer: ClientInfo, usage: Arc<ConnectionUsage>) {
+pub(super) async fn serve(
+    state: Arc<ServerState>,
+    socket: Socket,
+    peer: ClientInfo,
+    usage: Arc<ConnectionUsage>,
+) {
     let config = &state.config;
     let (read, read_until) = (socket.read_counter(), socket.read_until());
     let handshake = h2::server::Builder::new()
@@ -89,7 +96,12 @@ pub(super) async fn serve(state: Arc<ServerState>, socket: Socket, peer: ClientI
         calls_started: 0,
         usage,
         calls_permit: None,
-        recv_backlog: RecvBacklogCharge { read: read.clone(), read_before: 0, iterations: 0, permit: None },
+        recv_backlog: RecvBacklogCharge {
+            read: read.clone(),
+            read_before: 0,
+            iterations: 0,
+            permit: None,
+        },
         stall_timer: None,
         stopping: false,
         state: state.clone(),
@@ -162,7 +174,10 @@ impl<F: Future<Output = ()>> Http2Connection<F> {
             self.shrink_calls_permit();
         }
         let budget = &self.peer.budget;
-        if !self.stopping && budget.recv_backlog.streams() > 0 && self.recv_backlog.recount(budget).is_err() {
+        if !self.stopping
+            && budget.recv_backlog.streams() > 0
+            && self.recv_backlog.recount(budget).is_err()
+        {
             // Shut down only once: a client that reads nothing does not read the GOAWAY frame
             // either.
             self.stopping = true;
@@ -232,7 +247,8 @@ impl<F: Future<Output = ()>> Http2Connection<F> {
     fn check_stalled(&mut self, cx: &mut Context<'_>) {
         let unread = &self.peer.budget.send_backlog;
         let until = || Instant::now() + self.state.config.unread_timeout;
-        let timer = self.stall_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(until())));
+        let timer =
+            self.stall_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(until())));
         if unread.was_drained() || unread.is_blocked() {
             timer.as_mut().reset(until());
         }
@@ -337,7 +353,11 @@ impl KeepAlive {
 
     /// Ready when the client is considered dead. Any byte from it is a sign of life, not only the
     /// response to the ping.
-    fn poll(&mut self, cx: &mut Context<'_>, h2: &mut h2::server::Connection<Socket, Payload>) -> Poll<()> {
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        h2: &mut h2::server::Connection<Socket, Payload>,
+    ) -> Poll<()> {
         loop {
             ready!(self.timer.as_mut().poll(cx));
             let has_read = self.read.get() != self.read_before;
@@ -352,7 +372,11 @@ impl KeepAlive {
         }
     }
 
-    fn ping(&mut self, cx: &mut Context<'_>, h2: &mut h2::server::Connection<Socket, Payload>) -> bool {
+    fn ping(
+        &mut self,
+        cx: &mut Context<'_>,
+        h2: &mut h2::server::Connection<Socket, Payload>,
+    ) -> bool {
         if self.pings.is_none() {
             self.pings = h2.ping_pong();
         }
@@ -365,7 +389,12 @@ impl KeepAlive {
     }
 }
 
-async fn call(state: Arc<ServerState>, peer: ClientInfo, request: Request<RecvStream>, respond: SendResponse<Payload>) {
+async fn call(
+    state: Arc<ServerState>,
+    peer: ClientInfo,
+    request: Request<RecvStream>,
+    respond: SendResponse<Payload>,
+) {
     if grpc::is_grpc(&request) && !is_generated(request.uri().path()) {
         grpc::call(&state, peer, request, respond).await;
     } else {
@@ -399,7 +428,9 @@ async fn http(
     let (head, body) = response.into_parts();
     let is_empty = body.is_end_stream();
     // An error here or below means that the stream is closed, so no response is possible.
-    let Ok(mut send) = respond.send_response(Response::from_parts(head, ()), is_empty) else { return };
+    let Ok(mut send) = respond.send_response(Response::from_parts(head, ()), is_empty) else {
+        return;
+    };
     if is_empty {
         return;
     }
@@ -430,7 +461,10 @@ async fn send_body(outlet: &mut ResponseSender<'_>, mut body: Body) -> Result<()
             }
             Ok(data) => {
                 let uncounted = if is_counted { 0 } else { data.len() };
-                let _permit = outlet.budget.reserve(MemoryUse::Response, uncounted).map_err(SendError::OutOfMemory)?;
+                let _permit = outlet
+                    .budget
+                    .reserve(MemoryUse::Response, uncounted)
+                    .map_err(SendError::OutOfMemory)?;
                 outlet.send_all(data, || Ok(())).await?;
             }
             Err(frame) => {

@@ -56,7 +56,11 @@ pub trait HttpApi: Send + Sync {
         false
     }
 
-    fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>>;
+    fn serve(
+        self: Arc<Self>,
+        request: Request<Body>,
+        peer: ClientInfo,
+    ) -> BoxFuture<'static, Response<Body>>;
 }
 
 /// An HTTP server with its services, ready to serve on listeners.
@@ -134,8 +138,10 @@ impl HttpServer {
         host: &str,
         idle_timeout: Duration,
     ) -> Self {
-        let mut state = ServerState { mounted: OnceLock::from(api), is_dedicated: true, ..self.sibling(tls) };
-        state.origin_check = OriginCheck::new(&[&state.config.allowed_hosts[..], &[host.to_owned()]].concat());
+        let mut state =
+            ServerState { mounted: OnceLock::from(api), is_dedicated: true, ..self.sibling(tls) };
+        state.origin_check =
+            OriginCheck::new(&[&state.config.allowed_hosts[..], &[host.to_owned()]].concat());
         state.port.config.header_timeout = idle_timeout;
         Self { state: Arc::new(state) }
     }
@@ -180,7 +186,11 @@ impl HttpServer {
     ///
     /// The futures are boxed so that the server's code is compiled in this crate, not in the
     /// caller's.
-    pub fn serve(&self, listener: TcpListener, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, io::Result<()>> {
+    pub fn serve(
+        &self,
+        listener: TcpListener,
+        stop: BoxFuture<'static, ()>,
+    ) -> BoxFuture<'static, io::Result<()>> {
         let state = self.state.clone();
         Box::pin(async move { tenure_runtime::listener::serve(&state, listener, stop).await })
     }
@@ -237,7 +247,11 @@ pub struct MethodMetrics {
 
 impl Default for MethodMetrics {
     fn default() -> Self {
-        Self { started: Counter::default(), handled: Default::default(), times: DurationHistogram::new(CALL_BOUNDS) }
+        Self {
+            started: Counter::default(),
+            handled: Default::default(),
+            times: DurationHistogram::new(CALL_BOUNDS),
+        }
     }
 }
 
@@ -292,14 +306,26 @@ impl ServerState {
         self.calls_metrics(&mut out);
         let stats = &self.stats;
         let help = "The total number of bytes received from grpc clients.";
-        out.counter("etcd_network_client_grpc_received_bytes_total", help, &[], stats.received_bytes.get() as f64);
+        out.counter(
+            "etcd_network_client_grpc_received_bytes_total",
+            help,
+            &[],
+            stats.received_bytes.get() as f64,
+        );
         let help = "The total number of bytes sent to grpc clients.";
-        out.counter("etcd_network_client_grpc_sent_bytes_total", help, &[], stats.sent_bytes.get() as f64);
+        out.counter(
+            "etcd_network_client_grpc_sent_bytes_total",
+            help,
+            &[],
+            stats.sent_bytes.get() as f64,
+        );
         let help = "Open client connections.";
         out.gauge("tenure_client_connections", help, &[], self.connections.get() as f64);
         self.memory_budget.metrics(&mut out);
         let help = "Streams and connections ended because the caller did not read the responses.";
-        for (kind, count) in [("stream", &stats.unread_streams), ("connection", &stats.unread_connections)] {
+        for (kind, count) in
+            [("stream", &stats.unread_streams), ("connection", &stats.unread_connections)]
+        {
             out.counter("tenure_unread_ended_total", help, &[("kind", kind)], count.get() as f64);
         }
         self.health.metrics(&mut out);
@@ -321,7 +347,12 @@ impl ServerState {
         };
         for (path, stats) in &calls {
             let help = "Total number of RPCs started on the server.";
-            out.counter("grpc_server_started_total", help, &labels(path), stats.started.get() as f64);
+            out.counter(
+                "grpc_server_started_total",
+                help,
+                &labels(path),
+                stats.started.get() as f64,
+            );
         }
         for (path, stats) in &calls {
             let [method, service, kind] = labels(path);
@@ -340,7 +371,12 @@ impl ServerState {
         // A histogram takes fourteen lines, so list only the methods that have been called.
         for (path, stats) in calls.iter().filter(|(_, stats)| stats.started.get() > 0) {
             let help = "Histogram of response latency (seconds) of gRPC that had been application-level handled by the server.";
-            out.histogram("grpc_server_handling_seconds", help, &labels(path), &stats.times.snapshot());
+            out.histogram(
+                "grpc_server_handling_seconds",
+                help,
+                &labels(path),
+                &stats.times.snapshot(),
+            );
         }
     }
 }

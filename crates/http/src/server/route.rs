@@ -19,7 +19,8 @@ use crate::body::{Body, full, plain};
 use crate::origin_check::is_health;
 
 /// A generated gRPC service, called as a function.
-pub(crate) type TowerCall = Arc<dyn Fn(Request<Body>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
+pub(crate) type TowerCall =
+    Arc<dyn Fn(Request<Body>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
 
 /// Whether `path` is a method of the [`tower_services`], which are all in `grpc.*` packages.
 pub(super) fn is_generated(path: &str) -> bool {
@@ -28,7 +29,8 @@ pub(super) fn is_generated(path: &str) -> bool {
 
 /// The gRPC reflection (v1 and v1alpha) and health services. They are rarely called, so they use
 /// tonic.
-pub(super) fn tower_services() -> Result<HashMap<&'static str, TowerCall>, tonic_reflection::server::Error> {
+pub(super) fn tower_services()
+-> Result<HashMap<&'static str, TowerCall>, tonic_reflection::server::Error> {
     let builder = || {
         tonic_reflection::server::Builder::configure()
             // Register the encoded bytes, because the decoded set has lost the HTTP annotations.
@@ -52,15 +54,20 @@ pub(super) fn tower_services() -> Result<HashMap<&'static str, TowerCall>, tonic
 fn set_unknown_service_message(mut response: Response<Body>) -> Response<Body> {
     let not_found = header::HeaderValue::from_static("5");
     if response.headers().get("grpc-status") == Some(&not_found) {
-        response.headers_mut().insert("grpc-message", header::HeaderValue::from_static("unknown service"));
+        response
+            .headers_mut()
+            .insert("grpc-message", header::HeaderValue::from_static("unknown service"));
     }
     response
 }
 
 fn mount<S>(service: S) -> TowerCall
 where
-    S: tower_service::Service<Request<Body>, Response = Response<tonic::body::Body>, Error = Infallible>
-        + Clone
+    S: tower_service::Service<
+            Request<Body>,
+            Response = Response<tonic::body::Body>,
+            Error = Infallible,
+        > + Clone
         + Send
         + Sync
         + 'static,
@@ -87,16 +94,22 @@ pub(super) async fn handle_request(
     if is_head {
         *request.method_mut() = Method::GET;
     }
-    let mounted = state.mounted.get().filter(|api| state.is_dedicated || api.claims(request.headers()));
+    let mounted =
+        state.mounted.get().filter(|api| state.is_dedicated || api.claims(request.headers()));
     // The members of another cluster may check whether this member is healthy, but nothing more.
-    if request.headers().contains_key(PROBE_HEADER) && (mounted.is_some() || !is_health(request.uri().path())) {
+    if request.headers().contains_key(PROBE_HEADER)
+        && (mounted.is_some() || !is_health(request.uri().path()))
+    {
         return plain(StatusCode::FORBIDDEN, NEVER_PROBED);
     }
     let uri = mounted.is_none().then(|| request.uri().clone());
     // Both are boxed, so that a connection keeps no memory for the branch it does not take.
     let response = match mounted {
         Some(api) => {
-            match peer.rejection.map_or_else(|| state.origin_check.check(&request), |it| Err(it.status().message)) {
+            match peer
+                .rejection
+                .map_or_else(|| state.origin_check.check(&request), |it| Err(it.status().message))
+            {
                 Ok(()) => api.clone().serve(request, peer).await,
                 Err(reason) => plain(StatusCode::FORBIDDEN, reason),
             }
@@ -140,10 +153,15 @@ fn without_body(response: Response<Body>) -> Response<Body> {
     Response::from_parts(head, full(""))
 }
 
-async fn dispatch(state: &Arc<ServerState>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {
+async fn dispatch(
+    state: &Arc<ServerState>,
+    request: Request<Body>,
+    peer: ClientInfo,
+) -> Response<Body> {
     let path = request.uri().path();
-    if let Some(rejection) =
-        peer.rejection.filter(|rejection| *rejection != TlsRejection::NoCertificate || !is_health(path))
+    if let Some(rejection) = peer
+        .rejection
+        .filter(|rejection| *rejection != TlsRejection::NoCertificate || !is_health(path))
     {
         let status = rejection.status();
         return match (grpc::is_grpc(&request), crate::transcode::is_json_path(path)) {
@@ -161,7 +179,9 @@ async fn dispatch(state: &Arc<ServerState>, request: Request<Body>, peer: Client
         // Hand-written gRPC methods over HTTP/2 are handled earlier, in `http2.rs`.
         return match state.tower().get(grpc::service_of(path)) {
             Some(service) if request.version() == http::Version::HTTP_2 => service(request).await,
-            None if request.version() == http::Version::HTTP_2 => trailers_only(&state.router.unknown(path)),
+            None if request.version() == http::Version::HTTP_2 => {
+                trailers_only(&state.router.unknown(path))
+            }
             _ => plain(StatusCode::HTTP_VERSION_NOT_SUPPORTED, "gRPC requires HTTP/2\n"),
         };
     }
@@ -176,7 +196,10 @@ async fn dispatch(state: &Arc<ServerState>, request: Request<Body>, peer: Client
             .headers()
             .get(header::CONTENT_TYPE)
             .map_or("".into(), |kind| String::from_utf8_lossy(kind.as_bytes()).into_owned());
-        return plain(StatusCode::UNSUPPORTED_MEDIA_TYPE, format!("invalid gRPC request content-type {kind:?}\n"));
+        return plain(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            format!("invalid gRPC request content-type {kind:?}\n"),
+        );
     }
     if crate::transcode::is_json_path(path) {
         return crate::transcode::serve(state, request, peer).await;
@@ -188,7 +211,9 @@ async fn dispatch(state: &Arc<ServerState>, request: Request<Body>, peer: Client
 /// The response for a rejected gRPC call: headers only, without a message.
 fn trailers_only(status: &Status) -> Response<Body> {
     let response = Response::builder().header(header::CONTENT_TYPE, "application/grpc");
-    let response = response.header("grpc-status", status.code.header()).header("grpc-message", &status.message);
+    let response = response
+        .header("grpc-status", status.code.header())
+        .header("grpc-message", &status.message);
     // Neither header can be invalid: a parsed URI path is printable ASCII, and so are the
     // listener's error messages.
     response.body(full("")).unwrap_or_else(|_| plain(StatusCode::NOT_FOUND, "unknown service\n"))

@@ -86,7 +86,13 @@ pub(super) struct StallTimer {
 
 impl StallTimer {
     pub(super) fn new(timeout: Duration) -> Self {
-        Self { interval: timeout / CHECKS, timer: None, is_waiting: false, checks: 0, progress_count: 0 }
+        Self {
+            interval: timeout / CHECKS,
+            timer: None,
+            is_waiting: false,
+            checks: 0,
+            progress_count: 0,
+        }
     }
 
     /// Resets the timer, because the caller has read some data.
@@ -97,18 +103,23 @@ impl StallTimer {
 
     /// Call this while data waits for the caller to read. It is ready periodically, with `true`
     /// once the timeout has passed.
-    pub(super) fn poll_check(&mut self, budget: &ConnectionBudget, cx: &mut Context<'_>) -> Poll<bool> {
+    pub(super) fn poll_check(
+        &mut self,
+        budget: &ConnectionBudget,
+        cx: &mut Context<'_>,
+    ) -> Poll<bool> {
         let next = || Instant::now() + self.interval;
         let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(next())));
         if !self.is_waiting {
-            (self.is_waiting, self.checks, self.progress_count) = (true, 0, budget.send_backlog.chunks_accepted());
+            (self.is_waiting, self.checks, self.progress_count) =
+                (true, 0, budget.send_backlog.chunks_accepted());
             timer.as_mut().reset(next());
         }
         ready!(timer.as_mut().poll(cx));
         timer.as_mut().reset(next());
         self.checks += 1;
-        let others_read =
-            budget.send_backlog.is_blocked() || budget.send_backlog.chunks_accepted() != self.progress_count;
+        let others_read = budget.send_backlog.is_blocked()
+            || budget.send_backlog.chunks_accepted() != self.progress_count;
         Poll::Ready(self.checks >= if others_read { 4 * CHECKS } else { CHECKS })
     }
 }
@@ -123,7 +134,11 @@ pub(super) struct ResponseSender<'s> {
 }
 
 impl<'s> ResponseSender<'s> {
-    pub(super) fn new(send: &'s mut SendStream<Payload>, budget: &'s Arc<ConnectionBudget>, timeout: Duration) -> Self {
+    pub(super) fn new(
+        send: &'s mut SendStream<Payload>,
+        budget: &'s Arc<ConnectionBudget>,
+        timeout: Duration,
+    ) -> Self {
         Self { send, budget, stall_timer: StallTimer::new(timeout), has_started: false }
     }
 
@@ -135,7 +150,8 @@ impl<'s> ResponseSender<'s> {
         mut check: impl FnMut() -> Result<(), BudgetExceeded>,
     ) -> Result<(), SendError> {
         while !data.is_empty() {
-            let capacity = std::future::poll_fn(|cx| self.poll_wait(data.len(), &mut check, cx)).await?;
+            let capacity =
+                std::future::poll_fn(|cx| self.poll_wait(data.len(), &mut check, cx)).await?;
             let payload = Payload::plain(data.split_to(capacity), self.budget);
             self.send.send_data(payload, false).map_err(|_| SendError::Closed)?;
             self.has_started = true;
@@ -165,14 +181,19 @@ impl<'s> ResponseSender<'s> {
     pub(super) async fn send_message(&mut self, response: UnaryResponse) -> Result<(), SendError> {
         match response {
             UnaryResponse::Whole(message) => {
-                let _permit =
-                    self.budget.reserve(MemoryUse::Response, message.len()).map_err(SendError::OutOfMemory)?;
-                self.send_all(Bytes::copy_from_slice(&frame_head(message.len())), || Ok(())).await?;
+                let _permit = self
+                    .budget
+                    .reserve(MemoryUse::Response, message.len())
+                    .map_err(SendError::OutOfMemory)?;
+                self.send_all(Bytes::copy_from_slice(&frame_head(message.len())), || Ok(()))
+                    .await?;
                 self.send_all(message, || Ok(())).await
             }
             UnaryResponse::Chunked(mut response) => {
-                self.send_all(Bytes::copy_from_slice(&frame_head(response.message_len())), || response.recount())
-                    .await?;
+                self.send_all(Bytes::copy_from_slice(&frame_head(response.message_len())), || {
+                    response.recount()
+                })
+                .await?;
                 while let Some(chunk) = response.next_chunk() {
                     self.send_all(chunk, || response.recount()).await?;
                 }

@@ -80,10 +80,23 @@ struct DelayedAck {
 }
 
 impl Socket {
-    pub(super) fn new(stream: MaybeTlsStream, state: Arc<ServerState>, budget: Arc<ConnectionBudget>) -> Self {
+    pub(super) fn new(
+        stream: MaybeTlsStream,
+        state: Arc<ServerState>,
+        budget: Arc<ConnectionBudget>,
+    ) -> Self {
         let delayed = DelayedAck { ack: Bytes::new(), timer: None };
         let read_until = Arc::new(AtomicU64::new(u64::MAX));
-        Self { read_until, stream, sniffed: Bytes::new(), state, read: Arc::default(), delayed, budget, headers: None }
+        Self {
+            read_until,
+            stream,
+            sniffed: Bytes::new(),
+            state,
+            read: Arc::default(),
+            delayed,
+            budget,
+            headers: None,
+        }
     }
 
     /// Reads until the HTTP version is clear.
@@ -115,7 +128,9 @@ impl Socket {
 
     /// Reads and drops what the client sends, until it closes the connection or `limit` has passed.
     pub(super) async fn discard_input(mut self, limit: Duration) {
-        let _ = tokio::time::timeout(limit, tokio::io::copy(&mut self.stream, &mut tokio::io::sink())).await;
+        let _ =
+            tokio::time::timeout(limit, tokio::io::copy(&mut self.stream, &mut tokio::io::sink()))
+                .await;
     }
 
     /// The value of the read counter at which reading pauses, until it is set again.
@@ -129,7 +144,11 @@ impl Socket {
     }
 
     /// Writes a delayed acknowledgement and then `parts`. Returns how much of `parts` was written.
-    fn poll_write_all(&mut self, cx: &mut Context<'_>, parts: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_write_all(
+        &mut self,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         if self.delayed.ack.is_empty() {
             return Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
         }
@@ -138,10 +157,13 @@ impl Socket {
             slices[0] = IoSlice::new(&self.delayed.ack);
             let count = parts.len().min(SLICES - 1);
             slices[1..=count].copy_from_slice(&parts[..count]);
-            let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, &slices[..=count]))?;
+            let written =
+                ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, &slices[..=count]))?;
             let ack_bytes = written.min(self.delayed.ack.len());
             self.delayed.ack.advance(ack_bytes);
-            if written > ack_bytes || (self.delayed.ack.is_empty() && parts.iter().all(|part| part.is_empty())) {
+            if written > ack_bytes
+                || (self.delayed.ack.is_empty() && parts.iter().all(|part| part.is_empty()))
+            {
                 return Poll::Ready(Ok(written - ack_bytes));
             }
             if written == 0 {
@@ -153,12 +175,15 @@ impl Socket {
     /// Delays the write if it is only a PING acknowledgement. Returns whether it was delayed.
     fn delay_ack(&mut self, cx: &mut Context<'_>, parts: &[IoSlice<'_>]) -> bool {
         let hold = self.state.config.ping_hold;
-        let Some(ack) = lone_ping_ack(parts).filter(|_| !hold.is_zero() && self.delayed.ack.is_empty()) else {
+        let Some(ack) =
+            lone_ping_ack(parts).filter(|_| !hold.is_zero() && self.delayed.ack.is_empty())
+        else {
             return false;
         };
         self.delayed.ack = Bytes::copy_from_slice(ack);
         let until = Instant::now() + hold;
-        let timer = self.delayed.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(until)));
+        let timer =
+            self.delayed.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(until)));
         timer.as_mut().reset(until);
         // This registers the waker. The timer was just set, so it is not ready.
         let _ = timer.as_mut().poll(cx);
@@ -170,7 +195,8 @@ impl Socket {
         if self.delayed.ack.is_empty() {
             return Ok(());
         }
-        let due = self.delayed.timer.as_mut().is_none_or(|timer| timer.as_mut().poll(cx).is_ready());
+        let due =
+            self.delayed.timer.as_mut().is_none_or(|timer| timer.as_mut().poll(cx).is_ready());
         if due && let Poll::Ready(Err(error)) = self.poll_write_all(cx, &[]) {
             return Err(error);
         }
@@ -199,11 +225,16 @@ impl Socket {
 fn lone_ping_ack<'a>(parts: &'a [IoSlice<'_>]) -> Option<&'a [u8]> {
     let mut filled = parts.iter().filter(|part| !part.is_empty());
     let only: &[u8] = filled.next()?;
-    (filled.next().is_none() && only.len() == PING_ACK_BYTES && only.starts_with(&PING_ACK_HEAD)).then_some(only)
+    (filled.next().is_none() && only.len() == PING_ACK_BYTES && only.starts_with(&PING_ACK_HEAD))
+        .then_some(only)
 }
 
 impl AsyncRead for Socket {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if !this.sniffed.is_empty() {
             let count = this.sniffed.len().min(buf.remaining());
@@ -233,7 +264,11 @@ impl AsyncRead for Socket {
 }
 
 impl AsyncWrite for Socket {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(buf)])
     }
 

@@ -65,7 +65,11 @@ pub(super) fn parse(text: &[u8]) -> Result<Vec<BatchCall<'_>>, Status> {
 
 /// Runs a batch's calls, and returns the response body. Each future yields the call's response and
 /// whether the call is read-only. `cluster` is the cluster id to include in errors.
-pub(super) async fn run_all<F>(calls: Vec<F>, budget: &Arc<ConnectionBudget>, cluster: u64) -> Vec<u8>
+pub(super) async fn run_all<F>(
+    calls: Vec<F>,
+    budget: &Arc<ConnectionBudget>,
+    cluster: u64,
+) -> Vec<u8>
 where
     F: Future<Output = Result<(Response<Body>, bool), Status>>,
 {
@@ -109,21 +113,37 @@ pub(super) fn may_wait(layout: &MessageLayout, message: &[u8]) -> bool {
     match layout.number(message, "wait_ms") {
         Some(wait_ms) => wait_ms > 0,
         // A `WatchPollRequest` waits even without `wait_ms`.
-        None => layout.number(message, "forever") == Some(1) || layout.name == "tenure.v1.WatchPollRequest",
+        None => {
+            layout.number(message, "forever") == Some(1)
+                || layout.name == "tenure.v1.WatchPollRequest"
+        }
     }
 }
 
 async fn buffer_response(response: Response<Body>) -> BatchResponse {
     let status = response.status();
-    let body = response.into_body().collect().await.expect("the response to a unary call is in memory").to_bytes();
+    let body = response
+        .into_body()
+        .collect()
+        .await
+        .expect("the response to a unary call is in memory")
+        .to_bytes();
     BatchResponse { status, body, _permit: None }
 }
 
 fn join_responses(responses: &[BatchResponse]) -> Vec<u8> {
-    let mut text = Vec::with_capacity(responses.iter().map(|buffered| buffered.body.len() + 24).sum::<usize>() + 16);
+    let mut text = Vec::with_capacity(
+        responses.iter().map(|buffered| buffered.body.len() + 24).sum::<usize>() + 16,
+    );
     text.extend_from_slice(br#"{"replies":["#);
     for buffered in responses {
-        for part in [br#"{"status":"#, buffered.status.as_str().as_bytes(), br#","body":"#, &buffered.body[..], b"},"] {
+        for part in [
+            br#"{"status":"#,
+            buffered.status.as_str().as_bytes(),
+            br#","body":"#,
+            &buffered.body[..],
+            b"},",
+        ] {
             text.extend_from_slice(part);
         }
     }

@@ -13,10 +13,17 @@ use tenure_runtime::call::{ChunkedResponse, Status};
 use super::{HttpRule, to_json};
 use crate::body::{Body, BoxError};
 
-pub(super) fn response(rule: &HttpRule, chunked: Box<dyn ChunkedResponse>) -> Result<Response<Body>, Status> {
+pub(super) fn response(
+    rule: &HttpRule,
+    chunked: Box<dyn ChunkedResponse>,
+) -> Result<Response<Body>, Status> {
     let (rest, list) = chunked.without_list();
     let mut text = to_json(rule.output, &rest)?;
-    let list = rule.method.output().get_field(list).ok_or_else(|| Status::internal("the response has no such list"))?;
+    let list = rule
+        .method
+        .output()
+        .get_field(list)
+        .ok_or_else(|| Status::internal("the response has no such list"))?;
     // Remove the closing brace to append the list. The response always has a `header` field, so the
     // list always follows a comma.
     text.pop();
@@ -24,7 +31,9 @@ pub(super) fn response(rule: &HttpRule, chunked: Box<dyn ChunkedResponse>) -> Re
     let len = text.len() + chunked.json_len() + END.len();
     let body = ChunkedJsonBody { chunked, part: BodyPart::Prefix(text.into()) };
     let mut response = Response::new(body.boxed_unsync());
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response.headers_mut().insert(header::CONTENT_LENGTH, len.into());
     Ok(response)
 }
@@ -48,7 +57,10 @@ impl http_body::Body for ChunkedJsonBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         // The previous chunk has been sent by now. End the response with an error if its remainder
         // exceeds the memory budget.
         if let Err(exceeded) = self.chunked.recount() {

@@ -32,28 +32,40 @@ enum EntityTags {
 
 /// Converts a write's HTTP precondition into the request's `expect` or `expect_version` field. A
 /// read's precondition is checked later, against the response.
-pub(super) fn expect(rule: &HttpRule, message: &mut DynamicMessage, headers: &HeaderMap) -> Result<(), Status> {
+pub(super) fn expect(
+    rule: &HttpRule,
+    message: &mut DynamicMessage,
+    headers: &HeaderMap,
+) -> Result<(), Status> {
     if rule.is_read() && !headers.contains_key(header::IF_MATCH) {
         // For reads, `matches_if_none_match` checks `If-None-Match` against the response.
         return Ok(());
     }
-    let precondition = match (tags(headers, &header::IF_MATCH)?, tags(headers, &header::IF_NONE_MATCH)?) {
-        (None, None) => return Ok(()),
-        (Some(_), Some(_)) => return Err(Status::invalid_argument("use If-Match or If-None-Match, not both")),
-        (Some(EntityTags::Any), None) => Precondition::Exists,
-        (Some(EntityTags::List(tags)), None) => Precondition::OneOf(tags),
-        (None, Some(EntityTags::Any)) => Precondition::Absent,
-        // A write cannot express `If-None-Match` with a specific ETag.
-        (None, Some(_)) => return Err(Status::invalid_argument("a change only supports `If-None-Match: *`")),
-    };
+    let precondition =
+        match (tags(headers, &header::IF_MATCH)?, tags(headers, &header::IF_NONE_MATCH)?) {
+            (None, None) => return Ok(()),
+            (Some(_), Some(_)) => {
+                return Err(Status::invalid_argument("use If-Match or If-None-Match, not both"));
+            }
+            (Some(EntityTags::Any), None) => Precondition::Exists,
+            (Some(EntityTags::List(tags)), None) => Precondition::OneOf(tags),
+            (None, Some(EntityTags::Any)) => Precondition::Absent,
+            // A write cannot express `If-None-Match` with a specific ETag.
+            (None, Some(_)) => {
+                return Err(Status::invalid_argument("a change only supports `If-None-Match: *`"));
+            }
+        };
     let named = |name: &str| message.descriptor().get_field_by_name(name);
-    let of_a_key =
-        |field: &FieldDescriptor| matches!(field.kind(), Kind::Message(kind) if kind.full_name() == "tenure.v1.Expect");
+    let of_a_key = |field: &FieldDescriptor| matches!(field.kind(), Kind::Message(kind) if kind.full_name() == "tenure.v1.Expect");
     let Some(field) = named("expect").filter(of_a_key).or_else(|| named("expect_version")) else {
-        return Err(Status::invalid_argument("this call supports neither If-Match nor `If-None-Match: *`"));
+        return Err(Status::invalid_argument(
+            "this call supports neither If-Match nor `If-None-Match: *`",
+        ));
     };
     if message.has_field(&field) {
-        return Err(Status::invalid_argument("set the expectation in the body or in a header, not in both"));
+        return Err(Status::invalid_argument(
+            "set the expectation in the body or in a header, not in both",
+        ));
     }
     if of_a_key(&field) {
         if let Value::Message(expect) = message.get_field_mut(&field) {
@@ -91,7 +103,8 @@ fn set_any_revision(expect: &mut DynamicMessage, tags: Vec<u64>) {
 /// The tags in all headers with this name. Splitting at commas is safe, because Tenure's tags
 /// contain none.
 fn each_tag<'h>(headers: &'h HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'h str> {
-    let values = headers.get_all(name).into_iter().map(|value| value.to_str().unwrap_or("not text"));
+    let values =
+        headers.get_all(name).into_iter().map(|value| value.to_str().unwrap_or("not text"));
     values.flat_map(|text| text.split(',')).map(str::trim)
 }
 
@@ -101,7 +114,8 @@ fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<EntityTags>, St
         if tag == "*" {
             return Ok(Some(EntityTags::Any));
         }
-        let wrong = || format!("{name}: `{tag}` is not a tag: use a number in quotes, as in `ETag`");
+        let wrong =
+            || format!("{name}: `{tag}` is not a tag: use a number in quotes, as in `ETag`");
         tags.push(number(tag).ok_or_else(|| Status::invalid_argument(wrong()))?);
     }
     tags.dedup();
@@ -135,7 +149,8 @@ pub(super) fn header_value(tag: u64) -> HeaderValue {
 
 /// True if the caller already has the response with this tag.
 pub(super) fn matches_if_none_match(tag: u64, headers: &HeaderMap) -> bool {
-    each_tag(headers, &header::IF_NONE_MATCH).any(|known| known == "*" || number(known) == Some(tag))
+    each_tag(headers, &header::IF_NONE_MATCH)
+        .any(|known| known == "*" || number(known) == Some(tag))
 }
 
 pub(super) fn not_modified(tag: u64) -> Response<Body> {
@@ -157,7 +172,11 @@ mod tests {
                 headers.append(header::IF_NONE_MATCH, HeaderValue::from_str(tag).unwrap());
             }
             for tag in [5, 7, 9] {
-                assert_eq!(matches_if_none_match(tag, &headers), expected.contains(&tag), "{tag} among {sent:?}");
+                assert_eq!(
+                    matches_if_none_match(tag, &headers),
+                    expected.contains(&tag),
+                    "{tag} among {sent:?}"
+                );
             }
         };
         check(&["\"7\""], &[7]);
@@ -168,7 +187,8 @@ mod tests {
         check(&["\"7-gzip\"", "\"of another service\""], &[7]);
         check(&[], &[]);
         for wrong in ["7", "\"x\"", "", "w/\"7\"", "\"7\";\"9\""] {
-            let headers = HeaderMap::from_iter([(header::IF_MATCH, HeaderValue::from_str(wrong).unwrap())]);
+            let headers =
+                HeaderMap::from_iter([(header::IF_MATCH, HeaderValue::from_str(wrong).unwrap())]);
             assert!(tags(&headers, &header::IF_MATCH).is_err(), "{wrong}");
         }
     }

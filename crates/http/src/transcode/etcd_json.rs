@@ -24,7 +24,9 @@ pub(super) fn whole_message(layout: &'static MessageLayout, body: &[u8]) -> Resu
 }
 
 fn encode(layout: &'static MessageLayout, text: &[u8]) -> Result<Bytes, Status> {
-    json::read_lenient(layout, text).map(Bytes::from).map_err(|error| Status::invalid_argument(error.to_string()))
+    json::read_lenient(layout, text)
+        .map(Bytes::from)
+        .map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
 /// Decodes a body with several messages as it arrives. Each byte is scanned once, however small the
@@ -83,9 +85,13 @@ impl Scanner {
                 b'"' if self.depth > 0 => self.is_in_string = !self.is_in_string,
                 _ if self.is_in_string => {}
                 b' ' | b'\t' | b'\r' | b'\n' => {}
-                _ if self.depth == 0 && byte != b'{' => return Err(Status::invalid_argument("expected a JSON object")),
+                _ if self.depth == 0 && byte != b'{' => {
+                    return Err(Status::invalid_argument("expected a JSON object"));
+                }
                 b'{' | b'[' if self.depth == NESTED_MAX => {
-                    return Err(Status::invalid_argument(format!("the JSON is nested more than {NESTED_MAX} deep")));
+                    return Err(Status::invalid_argument(format!(
+                        "the JSON is nested more than {NESTED_MAX} deep"
+                    )));
                 }
                 b'{' | b'[' => self.depth += 1,
                 b'}' | b']' if self.depth == 1 => return Ok(Some(self.at)),
@@ -111,7 +117,8 @@ mod tests {
 
     #[test]
     fn the_input_forms_of_the_gateway_are_accepted() {
-        let expected = read("RangeRequest", r#"{"range_end":"/+8=","limit":10,"sort_order":2}"#).unwrap();
+        let expected =
+            read("RangeRequest", r#"{"range_end":"/+8=","limit":10,"sort_order":2}"#).unwrap();
         for body in [
             r#" {"sortOrder":"DESCEND","limit":"10","rangeEnd":"_-8"} trailing"#,
             r#"{"range_end":"/+8","limit":"1e1","sort_order":2,"key":null,"sort_target":"SIDEWAYS"}{"#,
@@ -120,7 +127,15 @@ mod tests {
             assert_eq!(read("RangeRequest", body).as_ref(), Some(&expected), "{body}");
         }
         assert_eq!(read("RangeRequest", " \n"), Some(Bytes::new()));
-        for wrong in ["{", "null", "[]", "{]", r#"{"new":01}"#, r#"{"limit":1,"limit":1}"#, r#"{"limit":1e17}"#] {
+        for wrong in [
+            "{",
+            "null",
+            "[]",
+            "{]",
+            r#"{"new":01}"#,
+            r#"{"limit":1,"limit":1}"#,
+            r#"{"limit":1e17}"#,
+        ] {
             assert_eq!(read("RangeRequest", wrong), None, "{wrong}");
         }
     }
@@ -133,9 +148,15 @@ mod tests {
             let (mut decoder, mut messages) = (StreamingDecoder::default(), Vec::new());
             for chunk in text.chunks(size) {
                 decoder.push(chunk);
-                messages.extend(std::iter::from_fn(|| decoder.next(layout("LeaseKeepAliveRequest")).unwrap()));
+                messages.extend(std::iter::from_fn(|| {
+                    decoder.next(layout("LeaseKeepAliveRequest")).unwrap()
+                }));
             }
-            assert_eq!((messages.concat(), decoder.len()), (vec![8, 5, 8, 6], 0), "chunks of {size}");
+            assert_eq!(
+                (messages.concat(), decoder.len()),
+                (vec![8, 5, 8, 6], 0),
+                "chunks of {size}"
+            );
         }
     }
 
@@ -143,7 +164,9 @@ mod tests {
     #[test]
     fn each_byte_is_scanned_once() {
         let layout = layout("WatchRequest");
-        for (start, chunk) in [(r#"{"a":""#, b'A'), (r#"{"a":1"#, b'7'), (" ", b' '), (r#"{"a":1 "#, b' ')] {
+        for (start, chunk) in
+            [(r#"{"a":""#, b'A'), (r#"{"a":1"#, b'7'), (" ", b' '), (r#"{"a":1 "#, b' ')]
+        {
             let mut decoder = StreamingDecoder::default();
             decoder.push(start.as_bytes());
             for _ in 0..1 << 21 {
@@ -155,10 +178,14 @@ mod tests {
 
     #[test]
     fn deep_nesting_is_refused() {
-        let ignored = |depth| read("TxnRequest", &format!(r#"{{"a":{}{}}}"#, "[".repeat(depth), "]".repeat(depth)));
+        let ignored = |depth| {
+            read("TxnRequest", &format!(r#"{{"a":{}{}}}"#, "[".repeat(depth), "]".repeat(depth)))
+        };
         assert!(ignored(NESTED_MAX - 1).is_some() && ignored(NESTED_MAX).is_none());
         let (open, close) = (r#"{"success":[{"request_txn":"#, "}]}");
-        let nested = |depth| read("TxnRequest", &format!("{}{{}}{}", open.repeat(depth), close.repeat(depth)));
+        let nested = |depth| {
+            read("TxnRequest", &format!("{}{{}}{}", open.repeat(depth), close.repeat(depth)))
+        };
         assert!(nested(49).is_some() && nested(50).is_none());
     }
 }

@@ -2,19 +2,25 @@
 
 use std::collections::BTreeSet;
 
-use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage, Value};
+use prost_reflect::{
+    DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage, Value,
+};
 use tenure_runtime::call::Status;
 
 use crate::body::percent_decode;
 use crate::json;
 
-pub(super) fn from_query(kind: MessageDescriptor, query: Option<&str>) -> Result<DynamicMessage, Status> {
+pub(super) fn from_query(
+    kind: MessageDescriptor,
+    query: Option<&str>,
+) -> Result<DynamicMessage, Status> {
     let mut message = DynamicMessage::new(kind);
     let mut seen = BTreeSet::new();
     for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let name = String::from_utf8(percent_decode(name));
-        let name = name.map_err(|_| Status::invalid_argument("the name of a parameter is not UTF-8"))?;
+        let name =
+            name.map_err(|_| Status::invalid_argument("the name of a parameter is not UTF-8"))?;
         set(&mut message, &name, &percent_decode(&value.replace('+', " ")))?;
         if single(&message.descriptor(), &name).is_some_and(|single| !seen.insert(single)) {
             return Err(Status::invalid_argument(format!("parameter `{name}` appears twice")));
@@ -25,11 +31,14 @@ pub(super) fn from_query(kind: MessageDescriptor, query: Option<&str>) -> Result
 
 /// The canonical name of a parameter that may appear only once. `None` for a repeated field.
 fn single(kind: &MessageDescriptor, name: &str) -> Option<String> {
-    let (first, rest) = name.split_once('.').map_or((name, None), |(first, rest)| (first, Some(rest)));
+    let (first, rest) =
+        name.split_once('.').map_or((name, None), |(first, rest)| (first, Some(rest)));
     let field = field(kind, first).filter(|field| !field.is_list())?;
     match rest {
         None => Some(field.name().to_owned()),
-        Some(rest) => Some(format!("{}.{}", field.name(), single(field.kind().as_message()?, rest)?)),
+        Some(rest) => {
+            Some(format!("{}.{}", field.name(), single(field.kind().as_message()?, rest)?))
+        }
     }
 }
 
@@ -51,13 +60,17 @@ pub(super) fn no_query(query: Option<&str>) -> Result<(), Status> {
 }
 
 /// Sets a field from the URL path. Fails if the body or the query has a different value for it.
-pub(super) fn set_from_path(message: &mut DynamicMessage, name: &str, value: &[u8]) -> Result<(), Status> {
+pub(super) fn set_from_path(
+    message: &mut DynamicMessage,
+    name: &str,
+    value: &[u8],
+) -> Result<(), Status> {
     let given = message.has_field_by_name(name).then(|| message.clone());
     set(message, name, value)?;
     match given {
-        Some(given) if given != *message => {
-            Err(Status::invalid_argument(format!("`{name}` in the path differs from `{name}` in the body or query")))
-        }
+        Some(given) if given != *message => Err(Status::invalid_argument(format!(
+            "`{name}` in the path differs from `{name}` in the body or query"
+        ))),
         _ => Ok(()),
     }
 }
@@ -69,15 +82,16 @@ pub(super) fn set(message: &mut DynamicMessage, name: &str, value: &[u8]) -> Res
         None => (name, None),
     };
     let field = field(&message.descriptor(), first);
-    let field = field.ok_or_else(|| Status::invalid_argument(format!("unknown parameter `{name}`")))?;
+    let field =
+        field.ok_or_else(|| Status::invalid_argument(format!("unknown parameter `{name}`")))?;
     if let Some(rest) = rest {
         return match message.get_field_mut(&field) {
             Value::Message(inner) => set(inner, rest, value),
             _ => Err(Status::invalid_argument(format!("parameter `{first}` has no fields"))),
         };
     }
-    let value =
-        scalar(&field, value).map_err(|reason| Status::invalid_argument(format!("parameter `{name}`: {reason}")))?;
+    let value = scalar(&field, value)
+        .map_err(|reason| Status::invalid_argument(format!("parameter `{name}`: {reason}")))?;
     if field.is_list() {
         if let Value::List(list) = message.get_field_mut(&field) {
             list.push(value);
@@ -85,9 +99,15 @@ pub(super) fn set(message: &mut DynamicMessage, name: &str, value: &[u8]) -> Res
         return Ok(());
     }
     let choices = field.containing_oneof();
-    let other = choices.and_then(|choices| choices.fields().find(|other| *other != field && message.has_field(other)));
+    let other = choices.and_then(|choices| {
+        choices.fields().find(|other| *other != field && message.has_field(other))
+    });
     if let Some(other) = other {
-        return Err(Status::invalid_argument(format!("use `{}` or `{}`, not both", other.name(), field.name())));
+        return Err(Status::invalid_argument(format!(
+            "use `{}` or `{}`, not both",
+            other.name(),
+            field.name()
+        )));
     }
     message.set_field(&field, value);
     Ok(())
@@ -118,6 +138,8 @@ fn scalar(field: &FieldDescriptor, raw: &[u8]) -> Result<Value, String> {
             let known = kind.get_value_by_name(text).map(|value| value.number());
             Value::EnumNumber(known.map_or_else(|| number(text), Ok)?)
         }
-        Kind::Float | Kind::Double | Kind::Message(_) => return Err("it cannot be given in a URL".to_owned()),
+        Kind::Float | Kind::Double | Kind::Message(_) => {
+            return Err("it cannot be given in a URL".to_owned());
+        }
     })
 }

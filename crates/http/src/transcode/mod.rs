@@ -21,8 +21,8 @@ use http::{Method as Verb, Request, Response, StatusCode};
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, MethodDescriptor, ReflectMessage, Value};
 use tenure_runtime::call::{
-    Code, Encoding, Method, RequestMetadata, Status, UnaryFn, UnaryResponse, reserve_for_request, response_not_sent,
-    too_slow,
+    Code, Encoding, Method, RequestMetadata, Status, UnaryFn, UnaryResponse, reserve_for_request,
+    response_not_sent, too_slow,
 };
 use tenure_runtime::limits::memory_budget::{self, ConnectionBudget, MemoryPermit};
 use tenure_runtime::limits::offload::{self, LARGE_BYTES, LARGE_REQUEST_BYTES, try_offload};
@@ -47,7 +47,8 @@ const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 /// The headers that set a field of the request.
-static FIELD_HEADERS: [HeaderName; 4] = [IDEMPOTENCY_KEY, LAST_EVENT_ID, header::IF_MATCH, header::IF_NONE_MATCH];
+static FIELD_HEADERS: [HeaderName; 4] =
+    [IDEMPOTENCY_KEY, LAST_EVENT_ID, header::IF_MATCH, header::IF_NONE_MATCH];
 
 /// The requests that assign a piece of work to one of several callers, each with the field that
 /// names the work.
@@ -105,7 +106,8 @@ enum RouteMatch<'t> {
 impl Transcoder {
     pub(crate) fn new() -> Self {
         let (pool, mut transcoder) = (json::descriptors(), Self::default());
-        let http = pool.get_extension_by_name("google.api.http").expect("the proto files import it");
+        let http =
+            pool.get_extension_by_name("google.api.http").expect("the proto files import it");
         for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
             let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
             let options = method.options();
@@ -126,12 +128,21 @@ impl Transcoder {
     }
 
     fn add(&mut self, method: &MethodDescriptor, path: &str, rule: &DynamicMessage) {
-        let verbs = [("get", Verb::GET), ("put", Verb::PUT), ("post", Verb::POST), ("delete", Verb::DELETE)];
+        let verbs = [
+            ("get", Verb::GET),
+            ("put", Verb::PUT),
+            ("post", Verb::POST),
+            ("delete", Verb::DELETE),
+        ];
         let text = |name: &str| {
-            rule.get_field_by_name(name).and_then(|value| value.as_str().map(str::to_owned)).unwrap_or_default()
+            rule.get_field_by_name(name)
+                .and_then(|value| value.as_str().map(str::to_owned))
+                .unwrap_or_default()
         };
-        let Some((verb, template)) =
-            verbs.into_iter().map(|(name, verb)| (verb, text(name))).find(|(_, template)| !template.is_empty())
+        let Some((verb, template)) = verbs
+            .into_iter()
+            .map(|(name, verb)| (verb, text(name)))
+            .find(|(_, template)| !template.is_empty())
         else {
             return;
         };
@@ -141,7 +152,11 @@ impl Transcoder {
             Some(path) => self.literal.entry(path).or_default().push(index),
             None => self.variable.push(index),
         }
-        let encoding = if template.text.starts_with("/v3/") { Encoding::EtcdJson } else { Encoding::NativeJson };
+        let encoding = if template.text.starts_with("/v3/") {
+            Encoding::EtcdJson
+        } else {
+            Encoding::NativeJson
+        };
         self.rules.push(HttpRule {
             verb,
             template,
@@ -159,7 +174,12 @@ impl Transcoder {
     }
 
     fn find(&self, verb: &Verb, path: &str) -> RouteMatch<'_> {
-        let literal = self.literal.get(path).into_iter().flatten().map(|index| (&self.rules[*index], Vec::new()));
+        let literal = self
+            .literal
+            .get(path)
+            .into_iter()
+            .flatten()
+            .map(|index| (&self.rules[*index], Vec::new()));
         let variable = self.variable.iter().filter_map(|index| {
             let rule = &self.rules[*index];
             Some((rule, rule.template.matches(path)?))
@@ -197,15 +217,19 @@ enum Segment {
 
 impl PathTemplate {
     fn parse(text: &str) -> Self {
-        let segment = |part: &str| match part.strip_prefix('{').and_then(|part| part.strip_suffix('}')) {
-            None => Segment::Literal(part.to_owned()),
-            Some(variable) => match variable.split_once('=') {
-                Some((name, "**")) => Segment::Rest(name.to_owned()),
-                Some((name, _)) => Segment::One(name.to_owned()),
-                None => Segment::One(variable.to_owned()),
-            },
-        };
-        Self { text: text.to_owned(), segments: text.trim_start_matches('/').split('/').map(segment).collect() }
+        let segment =
+            |part: &str| match part.strip_prefix('{').and_then(|part| part.strip_suffix('}')) {
+                None => Segment::Literal(part.to_owned()),
+                Some(variable) => match variable.split_once('=') {
+                    Some((name, "**")) => Segment::Rest(name.to_owned()),
+                    Some((name, _)) => Segment::One(name.to_owned()),
+                    None => Segment::One(variable.to_owned()),
+                },
+            };
+        Self {
+            text: text.to_owned(),
+            segments: text.trim_start_matches('/').split('/').map(segment).collect(),
+        }
     }
 
     fn as_literal(&self) -> Option<String> {
@@ -228,7 +252,9 @@ impl PathTemplate {
             };
             match segment {
                 Segment::Literal(text) if text == part => {}
-                Segment::One(name) if !part.is_empty() => variables.push((name.clone(), part.to_owned())),
+                Segment::One(name) if !part.is_empty() => {
+                    variables.push((name.clone(), part.to_owned()))
+                }
                 _ => return None,
             }
             rest = left;
@@ -263,7 +289,11 @@ pub(crate) fn refuse(path: &str, status: &Status) -> Response<Body> {
     error_response(encoding_of(path), status)
 }
 
-pub(crate) async fn serve(state: &Arc<ServerState>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {
+pub(crate) async fn serve(
+    state: &Arc<ServerState>,
+    request: Request<Body>,
+    peer: ClientInfo,
+) -> Response<Body> {
     let path = match request.uri().path().strip_prefix(BETA) {
         Some(rest) => Cow::Owned(format!("/v3/{rest}")),
         None => Cow::Borrowed(request.uri().path()),
@@ -279,11 +309,15 @@ pub(crate) async fn serve(state: &Arc<ServerState>, request: Request<Body>, peer
         return served.unwrap_or_else(|status| problem_response(&status, state.health.cluster()));
     }
     match state.transcoder().find(&verb, &path) {
-        RouteMatch::HttpRule(rule, variables) => match run(state, rule, variables, request, peer).await {
-            Ok(response) => response,
-            Err(status) if encoding == Encoding::NativeJson => problem_response(&status, state.health.cluster()),
-            Err(status) => error_response(encoding, &status),
-        },
+        RouteMatch::HttpRule(rule, variables) => {
+            match run(state, rule, variables, request, peer).await {
+                Ok(response) => response,
+                Err(status) if encoding == Encoding::NativeJson => {
+                    problem_response(&status, state.health.cluster())
+                }
+                Err(status) => error_response(encoding, &status),
+            }
+        }
         RouteMatch::NoMatch => error_response(encoding, &Status::not_found("Not Found")),
         RouteMatch::OtherVerbs(_) if encoding == Encoding::EtcdJson => {
             error_response(encoding, &Status::unimplemented("Method Not Allowed"))
@@ -301,13 +335,20 @@ fn may_be_json(headers: &HeaderMap) -> bool {
     kind.is_empty()
         || kind.ends_with("/json")
         || kind.ends_with("+json")
-        || matches!(kind.as_str(), "text/plain" | "application/x-www-form-urlencoded" | "application/octet-stream")
+        || matches!(
+            kind.as_str(),
+            "text/plain" | "application/x-www-form-urlencoded" | "application/octet-stream"
+        )
 }
 
 fn wrong_type() -> Response<Body> {
-    let status = Status::invalid_argument("the body must be JSON: send `content-type: application/json`");
+    let status =
+        Status::invalid_argument("the body must be JSON: send `content-type: application/json`");
     let mut response = problem_response_as(&status, 0, Some(StatusCode::UNSUPPORTED_MEDIA_TYPE));
-    response.headers_mut().insert(HeaderName::from_static("accept-post"), HeaderValue::from_static("application/json"));
+    response.headers_mut().insert(
+        HeaderName::from_static("accept-post"),
+        HeaderValue::from_static("application/json"),
+    );
     response
 }
 
@@ -329,12 +370,13 @@ async fn run(
     request: Request<Body>,
     peer: ClientInfo,
 ) -> Result<Response<Body>, Status> {
-    let Some(method) = state.router.find(&rule.grpc_path) else { return Err(state.router.unknown(&rule.grpc_path)) };
+    let Some(method) = state.router.find(&rule.grpc_path) else {
+        return Err(state.router.unknown(&rule.grpc_path));
+    };
     let (head, body) = request.into_parts();
-    let wants_events = head
-        .headers
-        .get(header::ACCEPT)
-        .is_some_and(|accept| accept.to_str().is_ok_and(|accept| accept.contains("text/event-stream")));
+    let wants_events = head.headers.get(header::ACCEPT).is_some_and(|accept| {
+        accept.to_str().is_ok_and(|accept| accept.contains("text/event-stream"))
+    });
     let call = request_metadata(rule.encoding, head.headers, peer)?;
     if let Method::Stream(method) = method
         && rule.encoding == Encoding::EtcdJson
@@ -344,22 +386,37 @@ async fn run(
     }
     let max = state.config.message_bytes_max_of(&rule.grpc_path);
     let mut permit = None;
-    let Some(body) = read_body(state, body, max * JSON_FACTOR, &call.budget, &mut permit).await? else {
+    let Some(body) = read_body(state, body, max * JSON_FACTOR, &call.budget, &mut permit).await?
+    else {
         return Ok(request_timeout(state, rule.encoding));
     };
     let read = || request_message(rule, &variables, head.uri.query(), &call.metadata, &body);
-    let message = if body.len() > LARGE_REQUEST_BYTES { offload::run_blocking_exclusive(read).await? } else { read()? };
+    let message = if body.len() > LARGE_REQUEST_BYTES {
+        offload::run_blocking_exclusive(read).await?
+    } else {
+        read()?
+    };
     drop(body);
     check_size(message.len(), max)?;
     // From here on, only the encoded message is in memory, not the JSON text.
     reserve_for_request(&mut permit, &call.budget, message.len())?;
     match method {
-        Method::Stream(method) => {
-            Ok(stream_response(state, rule, method, call, StreamRequests::one(message), wants_events).await)
-        }
+        Method::Stream(method) => Ok(stream_response(
+            state,
+            rule,
+            method,
+            call,
+            StreamRequests::one(message),
+            wants_events,
+        )
+        .await),
         Method::Unary(method) => match permit {
             Some(permit) => {
-                Box::pin(memory_budget::with_call_permit(permit, unary(state, rule, method, call, message))).await
+                Box::pin(memory_budget::with_call_permit(
+                    permit,
+                    unary(state, rule, method, call, message),
+                ))
+                .await
             }
             None => unary(state, rule, method, call, message).await,
         },
@@ -378,19 +435,29 @@ async fn run_batch(
     fields::no_query(head.uri.query())?;
     let for_one_call = [IDEMPOTENCY_KEY, header::IF_MATCH, header::IF_NONE_MATCH];
     if let Some(name) = for_one_call.iter().find(|name| head.headers.contains_key(*name)) {
-        return Err(Status::invalid_argument(format!("a batch cannot have `{name}`: set it in the body of each call")));
+        return Err(Status::invalid_argument(format!(
+            "a batch cannot have `{name}`: set it in the body of each call"
+        )));
     }
     let call = request_metadata(Encoding::NativeJson, head.headers, peer)?;
     let mut permit = None;
-    let Some(text) = read_body(state, body, batch::BODY_BYTES_MAX, &call.budget, &mut permit).await? else {
+    let Some(text) =
+        read_body(state, body, batch::BODY_BYTES_MAX, &call.budget, &mut permit).await?
+    else {
         return Ok(request_timeout(state, Encoding::NativeJson));
     };
     reserve_for_request(&mut permit, &call.budget, text.len())?;
     let parse = || batch::parse(&text);
-    let calls = if text.len() > LARGE_REQUEST_BYTES { offload::run_blocking_exclusive(parse).await? } else { parse()? };
+    let calls = if text.len() > LARGE_REQUEST_BYTES {
+        offload::run_blocking_exclusive(parse).await?
+    } else {
+        parse()?
+    };
     let calls = calls.into_iter().map(|one| run_in_batch(state, one, call.clone())).collect();
-    let responding =
-        offload::run_call(Box::pin(batch::run_all(calls, &call.budget, state.health.cluster())), text.len());
+    let responding = offload::run_call(
+        Box::pin(batch::run_all(calls, &call.budget, state.health.cluster())),
+        text.len(),
+    );
     Ok(json_response(match permit {
         Some(permit) => memory_budget::with_call_permit(permit, responding).await,
         None => responding.await,
@@ -404,28 +471,40 @@ async fn run_in_batch(
     mut call: RequestMetadata,
 ) -> Result<(Response<Body>, bool), Status> {
     let verb = one.method.as_deref().map_or(Ok(Verb::POST), str::parse);
-    let verb = verb.map_err(|_| Status::invalid_argument("`method` must be GET, POST, PUT or DELETE"))?;
-    let (path, query) = one.path.split_once('?').map_or((&*one.path, None), |(path, query)| (path, Some(query)));
+    let verb =
+        verb.map_err(|_| Status::invalid_argument("`method` must be GET, POST, PUT or DELETE"))?;
+    let (path, query) =
+        one.path.split_once('?').map_or((&*one.path, None), |(path, query)| (path, Some(query)));
     let (rule, variables) = match state.transcoder().find(&verb, path) {
-        RouteMatch::HttpRule(rule, variables) if rule.encoding == Encoding::NativeJson => (rule, variables),
+        RouteMatch::HttpRule(rule, variables) if rule.encoding == Encoding::NativeJson => {
+            (rule, variables)
+        }
         RouteMatch::OtherVerbs(verbs) => return Ok((wrong_verb(&verbs), false)),
         _ => return Err(Status::not_found("Not Found")),
     };
     if let Some(key) = &one.idempotency_key {
-        let key = HeaderValue::try_from(key).map_err(|_| Status::invalid_argument("`idempotency_key` is not text"))?;
+        let key = HeaderValue::try_from(key)
+            .map_err(|_| Status::invalid_argument("`idempotency_key` is not text"))?;
         call.metadata.insert(IDEMPOTENCY_KEY, key);
     }
     let body = one.body.map_or("", |body| body.get());
     let message = native_request(rule, &variables, query, &call.metadata, body.as_bytes())?;
     let may_wait = batch::may_wait(rule.input, &message);
-    let Some(Method::Unary(method)) = state.router.find(&rule.grpc_path).filter(|_| !may_wait) else {
-        return Err(Status::invalid_argument("a batch cannot have a stream or a call that may wait: send it alone"));
+    let Some(Method::Unary(method)) = state.router.find(&rule.grpc_path).filter(|_| !may_wait)
+    else {
+        return Err(Status::invalid_argument(
+            "a batch cannot have a stream or a call that may wait: send it alone",
+        ));
     };
     check_size(message.len(), state.config.message_bytes_max_of(&rule.grpc_path))?;
     Ok((unary(state, rule, method, call, message).await?, rule.is_read()))
 }
 
-fn request_metadata(encoding: Encoding, metadata: HeaderMap, peer: ClientInfo) -> Result<RequestMetadata, Status> {
+fn request_metadata(
+    encoding: Encoding,
+    metadata: HeaderMap,
+    peer: ClientInfo,
+) -> Result<RequestMetadata, Status> {
     let deadline = crate::server::deadline(&metadata)?;
     Ok(RequestMetadata { deadline, ..RequestMetadata::from_client(peer, encoding, metadata) })
 }
@@ -438,7 +517,9 @@ async fn read_body(
     budget: &Arc<ConnectionBudget>,
     permit: &mut Option<MemoryPermit>,
 ) -> Result<Option<Bytes>, Status> {
-    match tokio::time::timeout(state.config.request_timeout, read_whole(body, max, budget, permit)).await {
+    match tokio::time::timeout(state.config.request_timeout, read_whole(body, max, budget, permit))
+        .await
+    {
         Ok(body) => body?.map(Some).map_err(|len| too_large(len, max)),
         Err(_) => Ok(None),
     }
@@ -448,7 +529,9 @@ async fn read_body(
 fn request_timeout(state: &ServerState, encoding: Encoding) -> Response<Body> {
     let timeout = state.config.request_timeout;
     let mut response = match encoding {
-        Encoding::NativeJson => problem_response_as(&too_slow(timeout), 0, Some(StatusCode::REQUEST_TIMEOUT)),
+        Encoding::NativeJson => {
+            problem_response_as(&too_slow(timeout), 0, Some(StatusCode::REQUEST_TIMEOUT))
+        }
         _ => error_response(encoding, &too_slow(timeout)),
     };
     *response.status_mut() = StatusCode::REQUEST_TIMEOUT;
@@ -460,7 +543,10 @@ fn check_size(len: usize, max: usize) -> Result<(), Status> {
 }
 
 fn too_large(len: usize, max: usize) -> Status {
-    Status::new(Code::ResourceExhausted, format!("grpc: received message larger than max ({len} vs. {max})"))
+    Status::new(
+        Code::ResourceExhausted,
+        format!("grpc: received message larger than max ({len} vs. {max})"),
+    )
 }
 
 /// The encoded request, from the body or from path and query.
@@ -486,7 +572,11 @@ fn native_request(
 ) -> Result<Bytes, Status> {
     let mut message = if rule.has_body {
         fields::no_query(query)?;
-        let message = if is_blank(body) { Vec::new() } else { json::read(rule.input, body).map_err(invalid_body)? };
+        let message = if is_blank(body) {
+            Vec::new()
+        } else {
+            json::read(rule.input, body).map_err(invalid_body)?
+        };
         if variables.is_empty() && !headers.keys().any(|name| FIELD_HEADERS.contains(name)) {
             return Ok(message.into());
         }
@@ -494,7 +584,9 @@ fn native_request(
     } else if is_blank(body) {
         fields::from_query(rule.method.input(), query)?
     } else {
-        return Err(Status::invalid_argument("this call has no body: send its fields as query parameters"));
+        return Err(Status::invalid_argument(
+            "this call has no body: send its fields as query parameters",
+        ));
     };
     for (name, value) in variables {
         fields::set_from_path(&mut message, name, &percent_decode(value))?;
@@ -513,7 +605,9 @@ fn is_blank(body: &[u8]) -> bool {
 fn idempotency_key(message: &mut DynamicMessage, headers: &HeaderMap) -> Result<(), Status> {
     let Some(key) = headers.get(IDEMPOTENCY_KEY) else { return Ok(()) };
     let Some(field) = message.descriptor().get_field_by_name("request") else { return Ok(()) };
-    let key = unquoted(key.to_str().map_err(|_| Status::invalid_argument("Idempotency-Key is not text"))?);
+    let key = unquoted(
+        key.to_str().map_err(|_| Status::invalid_argument("Idempotency-Key is not text"))?,
+    );
     if is_work_key(message, key) {
         return Err(Status::invalid_argument(
             "Idempotency-Key must identify this call, not the work: two callers with the same key would both do the \
@@ -521,14 +615,16 @@ fn idempotency_key(message: &mut DynamicMessage, headers: &HeaderMap) -> Result<
         ));
     }
     let Value::Message(request) = message.get_field_mut(&field) else { return Ok(()) };
-    let differs = || Status::invalid_argument("Idempotency-Key differs from the request id in the body");
+    let differs =
+        || Status::invalid_argument("Idempotency-Key differs from the request id in the body");
     for other in ["uuid_bytes", "session", "series"] {
         if request.has_field_by_name(other) {
             return Err(differs());
         }
     }
     let digits = |text: &str| text.replace('-', "").to_ascii_lowercase();
-    if let Some(uuid) = request.get_field_by_name("uuid").filter(|_| request.has_field_by_name("uuid"))
+    if let Some(uuid) =
+        request.get_field_by_name("uuid").filter(|_| request.has_field_by_name("uuid"))
         && uuid.as_str().is_some_and(|uuid| digits(uuid) != digits(key))
     {
         return Err(differs());
@@ -577,10 +673,13 @@ async fn unary(
     call: RequestMetadata,
     message: Bytes,
 ) -> Result<Response<Body>, Status> {
-    let metrics = state.calls.get(rule.grpc_path.as_str()).map(|metrics| (metrics, metrics.start()));
-    let conditional = call.metadata.contains_key(header::IF_NONE_MATCH).then(|| call.metadata.clone());
+    let metrics =
+        state.calls.get(rule.grpc_path.as_str()).map(|metrics| (metrics, metrics.start()));
+    let conditional =
+        call.metadata.contains_key(header::IF_NONE_MATCH).then(|| call.metadata.clone());
     let bytes = message.len();
-    let result = with_deadline(call.deadline, offload::run_call(method(call, message), bytes)).await;
+    let result =
+        with_deadline(call.deadline, offload::run_call(method(call, message), bytes)).await;
     if let Some((metrics, started_at)) = metrics {
         metrics.end(started_at, result.as_ref().map_or_else(|status| status.code, |_| Code::Ok));
     }
@@ -592,9 +691,12 @@ async fn unary(
         to_json(rule.output, &encoded)?
     } else {
         let (layout, encoded) = (rule.output, encoded.clone());
-        Box::pin(try_offload(move || to_json(layout, &encoded))).await.ok_or_else(response_not_sent)??
+        Box::pin(try_offload(move || to_json(layout, &encoded)))
+            .await
+            .ok_or_else(response_not_sent)??
     };
-    let etag = if rule.encoding == Encoding::NativeJson { conditions::etag(rule, &encoded) } else { None };
+    let etag =
+        if rule.encoding == Encoding::NativeJson { conditions::etag(rule, &encoded) } else { None };
     if let Some(etag) = etag
         && rule.verb == Verb::GET
         && conditional.is_some_and(|headers| conditions::matches_if_none_match(etag, &headers))
@@ -606,7 +708,9 @@ async fn unary(
     if let Some(etag) = etag {
         headers.insert(header::ETAG, conditions::header_value(etag));
     }
-    if rule.encoding == Encoding::NativeJson && rule.output.number(&encoded, "header.replayed") == Some(1) {
+    if rule.encoding == Encoding::NativeJson
+        && rule.output.number(&encoded, "header.replayed") == Some(1)
+    {
         headers.insert(IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"));
     }
     Ok(response)
@@ -614,7 +718,9 @@ async fn unary(
 
 fn json_response(text: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(full(text));
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
@@ -624,14 +730,15 @@ async fn with_deadline<T>(
 ) -> Result<T, Status> {
     match deadline {
         None => call.await,
-        Some(deadline) => tokio::time::timeout_at(deadline, call)
-            .await
-            .unwrap_or_else(|_| Err(Status::new(Code::DeadlineExceeded, "context deadline exceeded"))),
+        Some(deadline) => tokio::time::timeout_at(deadline, call).await.unwrap_or_else(|_| {
+            Err(Status::new(Code::DeadlineExceeded, "context deadline exceeded"))
+        }),
     }
 }
 
 fn to_json(layout: &MessageLayout, encoded: &[u8]) -> Result<Vec<u8>, Status> {
-    json::write(layout, encoded).ok_or_else(|| Status::internal("the response cannot be written as JSON"))
+    json::write(layout, encoded)
+        .ok_or_else(|| Status::internal("the response cannot be written as JSON"))
 }
 
 fn error_response(encoding: Encoding, status: &Status) -> Response<Body> {
@@ -656,7 +763,8 @@ mod tests {
     fn templates_match_whole_paths() {
         let check = |template: &str, path: &str, expected: Option<&[(&str, &str)]>| {
             let found = PathTemplate::parse(template).matches(path);
-            let expected = expected.map(|pairs| pairs.iter().map(|(a, b)| ((*a).into(), (*b).into())).collect());
+            let expected = expected
+                .map(|pairs| pairs.iter().map(|(a, b)| ((*a).into(), (*b).into())).collect());
             assert_eq!(found, expected, "{template} against {path}");
         };
         check("/v1/locks:acquire", "/v1/locks:acquire", Some(&[]));

@@ -23,7 +23,11 @@ pub(super) fn problem_response(status: &Status, cluster: u64) -> Response<Body> 
 }
 
 /// Like [`problem_response`], but with a given HTTP status, for example for a wrong verb.
-pub(super) fn problem_response_as(status: &Status, cluster: u64, http: Option<StatusCode>) -> Response<Body> {
+pub(super) fn problem_response_as(
+    status: &Status,
+    cluster: u64,
+    http: Option<StatusCode>,
+) -> Response<Body> {
     let error = &*error_of(status);
     let http = http.unwrap_or_else(|| http_status(&error.code, status.code));
     let mut body = problem(error, http);
@@ -65,7 +69,10 @@ fn problem(error: &Error, http: StatusCode) -> Value {
     members.insert("retry_after_ms".into(), error.retry_after_ms.to_string().into());
     members.insert("facts".into(), json!(error.facts));
     if let Some(current) = &error.current {
-        let current = json::to_value(MessageLayout::named("tenure.v1.Record"), &prost::Message::encode_to_vec(current));
+        let current = json::to_value(
+            MessageLayout::named("tenure.v1.Record"),
+            &prost::Message::encode_to_vec(current),
+        );
         members.extend(current.map(|current| ("current".into(), current)));
     }
     Value::Object(members)
@@ -100,7 +107,9 @@ pub fn error_of(status: &Status) -> Cow<'_, Error> {
 fn plain_error(status: &Status) -> Error {
     let (code, retryable) = match status.code {
         Code::NotFound => ("NOT_FOUND", false),
-        Code::ResourceExhausted if status.message.contains("larger than max") => ("TOO_LARGE", false),
+        Code::ResourceExhausted if status.message.contains("larger than max") => {
+            ("TOO_LARGE", false)
+        }
         Code::ResourceExhausted => ("RATE_LIMITED", true),
         Code::Unavailable => ("NO_QUORUM", true),
         Code::Unauthenticated => ("UNAUTHENTICATED", false),
@@ -115,12 +124,20 @@ fn plain_error(status: &Status) -> Error {
     // After a timeout, cancellation or server failure, the call may have started, so its outcome is
     // unknown.
     let outcome = match status.code {
-        Code::DeadlineExceeded | Code::Cancelled | Code::Internal | Code::Unknown | Code::Unavailable => {
-            Outcome::Unknown
-        }
+        Code::DeadlineExceeded
+        | Code::Cancelled
+        | Code::Internal
+        | Code::Unknown
+        | Code::Unavailable => Outcome::Unknown,
         _ => Outcome::NotApplied,
     };
-    Error { code: code.into(), message: status.message.clone(), retryable, outcome: outcome.into(), ..Error::default() }
+    Error {
+        code: code.into(),
+        message: status.message.clone(),
+        retryable,
+        outcome: outcome.into(),
+        ..Error::default()
+    }
 }
 
 /// The HTTP status from the table in `errors.proto`. For an unknown code it follows from the gRPC
@@ -153,7 +170,8 @@ fn http_status(code: &str, grpc: Code) -> StatusCode {
 /// The value of `Retry-After`: whole seconds, rounded up. The codes in `promised` always have the
 /// header.
 fn retry_after(error: &Error) -> Option<u64> {
-    let promised = matches!(error.code.as_str(), "HELD" | "TIMEOUT_WAITING" | "IN_FLIGHT" | "NO_QUORUM");
+    let promised =
+        matches!(error.code.as_str(), "HELD" | "TIMEOUT_WAITING" | "IN_FLIGHT" | "NO_QUORUM");
     (promised || error.retry_after_ms > 0).then(|| error.retry_after_ms.div_ceil(1000).max(1))
 }
 
@@ -196,16 +214,24 @@ mod tests {
         let table = include_str!("../../../../tests/errors.txt");
         for row in table.lines().filter(|line| !line.starts_with('#')) {
             let row: Vec<_> = row.split_whitespace().collect();
-            let [code, _, http, later, kind, _, _] = row[..] else { panic!("a row of the table: {row:?}") };
+            let [code, _, http, later, kind, _, _] = row[..] else {
+                panic!("a row of the table: {row:?}")
+            };
             // The server's `refusals.rs` sets the retry delay and tests it against the table, so
             // any delay will do here.
             let retry_after_ms = if later == "yes" { 500 } else { 0 };
             let error = Error { code: code.into(), retry_after_ms, ..Error::default() };
-            let status =
-                Status { problem: Some(Box::new(error.clone())), ..Status::internal("the problem has the text") };
+            let status = Status {
+                problem: Some(Box::new(error.clone())),
+                ..Status::internal("the problem has the text")
+            };
             let response = problem_response(&status, 0);
             assert_eq!(response.status().as_str(), http, "{code}");
-            assert_eq!(response.headers().contains_key(header::RETRY_AFTER), later == "yes", "{code}");
+            assert_eq!(
+                response.headers().contains_key(header::RETRY_AFTER),
+                later == "yes",
+                "{code}"
+            );
             let body = problem(&error, response.status());
             assert_eq!((&body["type"], &body["code"]), (&kind.into(), &code.into()));
             assert_ne!(body["title"], "Refused", "{code} has a title of its own");
@@ -214,7 +240,11 @@ mod tests {
         assert_eq!(http_status("SOMETHING_NEW", Code::Unknown).as_u16(), 500);
         // These codes get `Retry-After` even if the error has no retry time.
         for code in ["HELD", "TIMEOUT_WAITING", "IN_FLIGHT", "NO_QUORUM"] {
-            assert_eq!(retry_after(&Error { code: code.into(), ..Error::default() }), Some(1), "{code}");
+            assert_eq!(
+                retry_after(&Error { code: code.into(), ..Error::default() }),
+                Some(1),
+                "{code}"
+            );
         }
     }
 }

@@ -22,8 +22,8 @@ use http_body::{Body as _, Frame};
 use http_body_util::BodyExt;
 use serde_json::json;
 use tenure_runtime::call::{
-    Code, Deframer, Encoding, Incoming, Outgoing, OutgoingReader, RequestMetadata, Status, StreamFn, StreamFuture,
-    attach_permit, reserve, reserve_for_request, too_slow,
+    Code, Deframer, Encoding, Incoming, Outgoing, OutgoingReader, RequestMetadata, Status,
+    StreamFn, StreamFuture, attach_permit, reserve, reserve_for_request, too_slow,
 };
 use tenure_runtime::limits::memory_budget::{ConnectionBudget, MemoryPermit};
 use tenure_runtime::limits::offload::offload;
@@ -73,7 +73,13 @@ pub(super) async fn stream_response(
         phase: Phase::Running,
         timer: deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline))),
         shutdown: state.stop.signal(),
-        end: CallEnd { state: state.clone(), path: rule.grpc_path.clone(), peer, code: Code::Cancelled, started_at },
+        end: CallEnd {
+            state: state.clone(),
+            path: rule.grpc_path.clone(),
+            peer,
+            code: Code::Cancelled,
+            started_at,
+        },
     };
     // Delay the HTTP status until the first message, so that a rejected call gets its error status.
     // For event streams, wait only briefly, because their clients want to know that they are
@@ -87,7 +93,9 @@ pub(super) async fn stream_response(
     };
     let (status, first) = match first {
         Ok(first) => (StatusCode::OK, first.unwrap_or_default()),
-        Err(status) if events && status.code == Code::Unavailable => (StatusCode::OK, responses.error_line(&status)),
+        Err(status) if events && status.code == Code::Unavailable => {
+            (StatusCode::OK, responses.error_line(&status))
+        }
         Err(status) if encoding == Encoding::NativeJson => {
             return problem::problem_response(&status, state.health.cluster());
         }
@@ -175,7 +183,10 @@ impl tokio_stream::Stream for JsonMessages {
                 Poll::Pending => return this.poll_incomplete(cx),
                 Poll::Ready(None) => this.ended = true,
                 Poll::Ready(Some(Err(_))) => {
-                    return Poll::Ready(Some(Err(Status::new(Code::Cancelled, "context canceled"))));
+                    return Poll::Ready(Some(Err(Status::new(
+                        Code::Cancelled,
+                        "context canceled",
+                    ))));
                 }
                 Poll::Ready(Some(Ok(frame))) => {
                     let Ok(data) = frame.into_data() else { continue };
@@ -242,10 +253,15 @@ struct RenderedJson {
 }
 
 /// Renders a large response as JSON on a worker thread.
-async fn render_large(memory: Option<MemoryPermit>, layout: &'static MessageLayout, message: Bytes) -> RenderedJson {
+async fn render_large(
+    memory: Option<MemoryPermit>,
+    layout: &'static MessageLayout,
+    message: Bytes,
+) -> RenderedJson {
     let rendered = offload(move || Ok((to_json(layout, &message)?, message))).await;
     RenderedJson {
-        result: rendered.unwrap_or_else(|| Err(Status::internal("the response cannot be written as JSON"))),
+        result: rendered
+            .unwrap_or_else(|| Err(Status::internal("the response cannot be written as JSON"))),
         memory,
     }
 }
@@ -282,9 +298,13 @@ impl JsonResponses {
             if let Poll::Ready(result) = self.service.as_mut().poll(cx) {
                 self.phase = Phase::Draining(result);
             } else if self.shutdown.is_triggered(&self.end.state.stop, cx) {
-                self.phase = Phase::Draining(Err(Status::unavailable("etcdserver: server stopped")));
+                self.phase =
+                    Phase::Draining(Err(Status::unavailable("etcdserver: server stopped")));
             } else if self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
-                self.phase = Phase::Draining(Err(Status::new(Code::DeadlineExceeded, "context deadline exceeded")));
+                self.phase = Phase::Draining(Err(Status::new(
+                    Code::DeadlineExceeded,
+                    "context deadline exceeded",
+                )));
             }
         }
         let mut chunk = BytesMut::new();
@@ -301,17 +321,22 @@ impl JsonResponses {
             }
             // Thousands of streams may share the parts of a response. Joining them makes a copy, so
             // the memory must be reserved first.
-            if let Some(len) = self.deframer.message_len()?.filter(|len| *len >= LARGE_BYTES && self.reserved.is_none())
+            if let Some(len) = self
+                .deframer
+                .message_len()?
+                .filter(|len| *len >= LARGE_BYTES && self.reserved.is_none())
             {
                 let budget = self.reader.budget().clone();
-                let reserving =
-                    self.reserving.get_or_insert_with(|| Box::pin(async move { reserve(&budget, 3 * len).await }));
+                let reserving = self.reserving.get_or_insert_with(|| {
+                    Box::pin(async move { reserve(&budget, 3 * len).await })
+                });
                 let Poll::Ready(permit) = reserving.as_mut().poll(cx) else { break };
                 (self.reserving, self.reserved) = (None, permit);
             }
             if let Some(message) = self.deframer.next_message()? {
                 if message.len() >= LARGE_BYTES {
-                    self.rendering = Some(Box::pin(render_large(self.reserved.take(), self.layout, message)));
+                    self.rendering =
+                        Some(Box::pin(render_large(self.reserved.take(), self.layout, message)));
                     continue;
                 }
                 self.line(&to_json(self.layout, &message)?, &message, &mut chunk);
@@ -387,7 +412,10 @@ impl http_body::Body for JsonBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if !self.first.is_empty() {
             return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.first)))));
         }

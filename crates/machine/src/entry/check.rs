@@ -44,7 +44,13 @@ fn required(ops: &[Op]) -> usize {
     ops.iter().filter(|op| matches!(op, Op::Require(_))).count()
 }
 
-fn check_lists(compares: &[Compare], then: &[Op], otherwise: &[Op], ops: u64, max: u64) -> Result<(), Rejection> {
+fn check_lists(
+    compares: &[Compare],
+    then: &[Op],
+    otherwise: &[Op],
+    ops: u64,
+    max: u64,
+) -> Result<(), Rejection> {
     if ops > max {
         return Err(Rejection::TooManyOps { ops, max });
     }
@@ -175,7 +181,9 @@ impl<'a> Deletes<'a> {
     }
 
     fn add_range(&mut self, mut start: &'a [u8], mut end: &'a [u8]) {
-        while let Some((&s, &e)) = self.ranges.range(..=end).next_back().filter(|(_, e)| **e >= start) {
+        while let Some((&s, &e)) =
+            self.ranges.range(..=end).next_back().filter(|(_, e)| **e >= start)
+        {
             start = start.min(s);
             end = end.max(e);
             self.ranges.remove(s);
@@ -184,7 +192,8 @@ impl<'a> Deletes<'a> {
     }
 
     fn contains(&self, key: &[u8]) -> bool {
-        self.points.contains(key) || self.ranges.range(..=key).next_back().is_some_and(|(_, end)| key < *end)
+        self.points.contains(key)
+            || self.ranges.range(..=key).next_back().is_some_and(|(_, end)| key < *end)
     }
 
     fn merge(&mut self, other: Self) {

@@ -36,7 +36,9 @@ impl fmt::Display for DecodeError {
             Self::UnknownFormat { subject, format } => {
                 write!(f, "{subject} has format version {format}, which this release does not know")
             }
-            Self::UnknownNumber { subject, number } => write!(f, "{subject} {number} is not known to this release"),
+            Self::UnknownNumber { subject, number } => {
+                write!(f, "{subject} {number} is not known to this release")
+            }
             Self::Truncated { subject } => write!(f, "the bytes end inside {subject}"),
             Self::Malformed { subject } => write!(f, "the bytes are not {subject}"),
             Self::ChecksumDiffers { subject } => write!(f, "{subject} differs from its checksum"),
@@ -236,9 +238,14 @@ impl<'a> Reader<'a> {
         Ok(items)
     }
 
-    pub(crate) fn nested<T>(&mut self, read: impl FnOnce(&mut Self) -> DecodeResult<T>) -> DecodeResult<T> {
+    pub(crate) fn nested<T>(
+        &mut self,
+        read: impl FnOnce(&mut Self) -> DecodeResult<T>,
+    ) -> DecodeResult<T> {
         if self.depth >= READ_DEPTH_MAX {
-            return Err(DecodeError::Malformed { subject: "a transaction within the nesting limit" });
+            return Err(DecodeError::Malformed {
+                subject: "a transaction within the nesting limit",
+            });
         }
         self.depth += 1;
         let value = read(self);
@@ -290,5 +297,6 @@ pub(crate) fn mix(h: u64, word: u64) -> u64 {
     let product = u128::from(h ^ word) * 0x9e37_79b9_7f4a_7c15_u128;
     // Without the addition, a product of zero (when `h` equals `word`) would erase all earlier
     // input.
-    ((product as u64) ^ ((product >> 64) as u64)).wrapping_add(word.rotate_left(32)) ^ h.rotate_left(17)
+    ((product as u64) ^ ((product >> 64) as u64)).wrapping_add(word.rotate_left(32))
+        ^ h.rotate_left(17)
 }

@@ -170,9 +170,14 @@ coded_messages!(
 /// Reads a protobuf message. If re-encoding it would be shorter than the input, the input has a
 /// field from a later release, and is refused. `number` identifies the call in that error.
 #[inline(never)]
-pub(crate) fn read_message<M: Plain>(r: &mut Reader<'_>, subject: &'static str, number: u64) -> Result<M, DecodeError> {
+pub(crate) fn read_message<M: Plain>(
+    r: &mut Reader<'_>,
+    subject: &'static str,
+    number: u64,
+) -> Result<M, DecodeError> {
     let bytes = r.bytes(subject)?;
-    let message = M::from_bytes(Bytes::copy_from_slice(bytes)).map_err(|_| DecodeError::Malformed { subject })?;
+    let message = M::from_bytes(Bytes::copy_from_slice(bytes))
+        .map_err(|_| DecodeError::Malformed { subject })?;
     if message.encoded_len() != bytes.len() {
         return Err(DecodeError::UnknownNumber { subject: "a field of call", number });
     }
@@ -252,7 +257,11 @@ impl<T: Coded> Coded for std::collections::VecDeque<T> {
 }
 
 /// Reads a value that fills all of the bytes after its format version.
-pub(crate) fn decode_all<T: Coded>(bytes: &[u8], format: u8, subject: &'static str) -> Result<T, DecodeError> {
+pub(crate) fn decode_all<T: Coded>(
+    bytes: &[u8],
+    format: u8,
+    subject: &'static str,
+) -> Result<T, DecodeError> {
     let mut r = Reader::new(bytes);
     r.format(format, subject)?;
     let value = T::read(&mut r, subject)?;

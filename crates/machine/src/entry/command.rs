@@ -60,7 +60,8 @@ impl Batch {
     /// the entry is not a batch.
     pub fn time_of(bytes: &[u8]) -> Option<WallTime> {
         let mut r = Reader::new(bytes.strip_prefix(&[BATCH_FORMAT])?);
-        let ((_version, _stamp), wall): ((u16, LogTime), WallTime) = Coded::read(&mut r, "a batch").ok()?;
+        let ((_version, _stamp), wall): ((u16, LogTime), WallTime) =
+            Coded::read(&mut r, "a batch").ok()?;
         Some(wall)
     }
 }
@@ -143,7 +144,11 @@ impl Coded for Txn {
             otherwise: Coded::read(r, subject)?,
             lookups: if flags >> 1 == 1 { Coded::read(r, subject)? } else { Vec::new() },
         };
-        if flags >> 1 == u8::from(!txn.lookups.is_empty()) { Ok(txn) } else { Err(DecodeError::Malformed { subject }) }
+        if flags >> 1 == u8::from(!txn.lookups.is_empty()) {
+            Ok(txn)
+        } else {
+            Err(DecodeError::Malformed { subject })
+        }
     }
 }
 
@@ -192,7 +197,8 @@ impl Txn {
     }
 
     fn size_hint(&self) -> usize {
-        48 + self.principal.len() + self.then.iter().chain(&self.otherwise).map(op_size_hint).sum::<usize>()
+        48 + self.principal.len()
+            + self.then.iter().chain(&self.otherwise).map(op_size_hint).sum::<usize>()
     }
 
     /// The depth of nesting; 1 without nested transactions.
@@ -640,12 +646,20 @@ impl Coded for LoggedCall {
         let call = <Call as Coded>::read(r, subject)?;
         let server_input = match (&call, r.varint(subject)?) {
             (_, 0) => ServerInput::Nothing,
-            (Call::LockAcquire(_) | Call::LockAcquireMany(_), id) => ServerInput::Session(SessionId(id)),
-            (Call::ConfigPublish(_) | Call::ConfigRollback(_) | Call::ConfigSetSchema(_), number) => {
-                ServerInput::CheckedWith(number)
+            (Call::LockAcquire(_) | Call::LockAcquireMany(_), id) => {
+                ServerInput::Session(SessionId(id))
             }
+            (
+                Call::ConfigPublish(_) | Call::ConfigRollback(_) | Call::ConfigSetSchema(_),
+                number,
+            ) => ServerInput::CheckedWith(number),
             (Call::IdempotencyOnce(_), number @ 1..=2) => ServerInput::WasDone(number == 2),
-            (_, number) => return Err(DecodeError::UnknownNumber { subject: "server input of a call", number }),
+            (_, number) => {
+                return Err(DecodeError::UnknownNumber {
+                    subject: "server input of a call",
+                    number,
+                });
+            }
         };
         Ok(Self { call, server_input })
     }
@@ -805,7 +819,8 @@ impl SessionApi {
     /// Whether this API can renew a session that `creator` created, and attach things to it. Native
     /// sessions and etcd's leases are interchangeable, because both APIs share their keys.
     pub fn can_use(self, creator: Self) -> bool {
-        self == creator || matches!((self, creator), (Self::Native, Self::Etcd) | (Self::Etcd, Self::Native))
+        self == creator
+            || matches!((self, creator), (Self::Native, Self::Etcd) | (Self::Etcd, Self::Native))
     }
 }
 

@@ -332,7 +332,15 @@ coded_struct! {
 
 impl KeyOp {
     pub fn new(verb: KeyVerb, key: &str) -> Self {
-        Self { verb, key: key.into(), value: Arc::default(), flags: 0, index: Revision(0), session: None, ttl_ms: 0 }
+        Self {
+            verb,
+            key: key.into(),
+            value: Arc::default(),
+            flags: 0,
+            index: Revision(0),
+            session: None,
+            ttl_ms: 0,
+        }
     }
 }
 
@@ -365,7 +373,8 @@ impl KeyVerb {
     }
 
     pub fn only_reads(self) -> bool {
-        !matches!(self, Self::Set | Self::SetFree | Self::Cas | Self::Lock | Self::Unlock) && !self.deletes()
+        !matches!(self, Self::Set | Self::SetFree | Self::Cas | Self::Lock | Self::Unlock)
+            && !self.deletes()
     }
 
     fn deletes(self) -> bool {
@@ -427,11 +436,16 @@ impl ConsulOp {
             }
             Self::Agent { request, .. } => matches!(
                 request,
-                AgentOp::AddService { .. } | AgentOp::AddCheck(_) | AgentOp::Maintenance { reason: Some(_), .. }
+                AgentOp::AddService { .. }
+                    | AgentOp::AddCheck(_)
+                    | AgentOp::Maintenance { reason: Some(_), .. }
             ),
             Self::Attach { agent, .. } => !agent.is_member,
             Self::SessionCreate(_) | Self::Fire(_) => true,
-            Self::SessionDestroy(_) | Self::SessionsDestroy { .. } | Self::Invalid(_) | Self::RaiseIndex(_) => false,
+            Self::SessionDestroy(_)
+            | Self::SessionsDestroy { .. }
+            | Self::Invalid(_)
+            | Self::RaiseIndex(_) => false,
         }
     }
 

@@ -41,7 +41,13 @@ impl Record {
 
     /// Builds a record in a buffer that the caller keeps, so that it takes one allocation of its
     /// exact size.
-    pub(crate) fn build(b: &mut Vec<u8>, key: &[u8], meta: Meta, tail: &[u8], value: &[u8]) -> Self {
+    pub(crate) fn build(
+        b: &mut Vec<u8>,
+        key: &[u8],
+        meta: Meta,
+        tail: &[u8],
+        value: &[u8],
+    ) -> Self {
         b.clear();
         b.reserve(4 + key.len() + 48 + tail.len() + value.len());
         b.extend_from_slice(&(key.len() as u32).to_le_bytes());
@@ -73,7 +79,10 @@ impl Record {
         for slot in &mut n {
             *slot = r.varint(SUBJECT).ok()?;
         }
-        let sound = len >= Key::PREFIX && flags <= 1 && n[1] <= u64::from(u32::MAX) && n[5] <= r.remaining() as u64;
+        let sound = len >= Key::PREFIX
+            && flags <= 1
+            && n[1] <= u64::from(u32::MAX)
+            && n[5] <= r.remaining() as u64;
         sound.then(|| Self(Arc::from(bytes)))
     }
 
@@ -179,7 +188,12 @@ mod tests {
 
     #[test]
     fn a_record_has_one_encoding() {
-        let meta = Meta { mod_revision: Revision(300), create_revision: Revision(4), version: 1, ..Meta::default() };
+        let meta = Meta {
+            mod_revision: Revision(300),
+            create_revision: Revision(4),
+            version: 1,
+            ..Meta::default()
+        };
         let key = Key::new(Space::Keys, NamespaceId::DEFAULT, b"k");
         let record = Record::new(key.as_bytes(), meta, b"t", b"value");
         let bytes = record.as_bytes();

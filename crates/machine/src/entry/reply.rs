@@ -50,7 +50,11 @@ impl Coded for Result<TxnReply, Rejection> {
     }
 
     fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
-        Ok(if r.flag(subject)? { Ok(TxnReply::read(r, subject)?) } else { Err(Rejection::read(r, subject)?) })
+        Ok(if r.flag(subject)? {
+            Ok(TxnReply::read(r, subject)?)
+        } else {
+            Err(Rejection::read(r, subject)?)
+        })
     }
 }
 
@@ -346,9 +350,10 @@ impl Rejection {
     /// The rejection without the value of a key. `None` if it has no value.
     pub(crate) fn without_value(&self) -> Option<Self> {
         match self {
-            Self::At { position, reason } => {
-                Some(Self::At { position: position.clone(), reason: Box::new(reason.without_value()?) })
-            }
+            Self::At { position, reason } => Some(Self::At {
+                position: position.clone(),
+                reason: Box::new(reason.without_value()?),
+            }),
             Self::KeyConflict { current, value_size: None } => Some(Self::KeyConflict {
                 current: Record::new(current.key(), current.meta(), current.tail(), b""),
                 value_size: Some(current.value().len() as u64),
@@ -361,7 +366,12 @@ impl Rejection {
 /// Describes the version of a key, for the error of a failed compare.
 pub(crate) fn describe_key(record: &Record) -> String {
     let meta = record.meta();
-    format!("key `{}` is at version {}, changed at {}", text(record.name()), meta.version, meta.mod_revision)
+    format!(
+        "key `{}` is at version {}, changed at {}",
+        text(record.name()),
+        meta.version,
+        meta.mod_revision
+    )
 }
 
 impl From<RuleError> for Rejection {
@@ -423,9 +433,15 @@ impl fmt::Display for Rejection {
             Self::TooManyOps { ops, max } => {
                 write!(f, "{ops} operations in one transaction, at most {max} are allowed")
             }
-            Self::KeyNotFound => write!(f, "the key does not exist, so its value or session cannot be kept"),
-            Self::Compacted { lowest } => write!(f, "this revision was compacted; the oldest available is {lowest}"),
-            Self::FutureRevision { current } => write!(f, "this revision is in the future; the newest is {current}"),
+            Self::KeyNotFound => {
+                write!(f, "the key does not exist, so its value or session cannot be kept")
+            }
+            Self::Compacted { lowest } => {
+                write!(f, "this revision was compacted; the oldest available is {lowest}")
+            }
+            Self::FutureRevision { current } => {
+                write!(f, "this revision is in the future; the newest is {current}")
+            }
             Self::SessionNotFound { session } => write!(f, "session {session} does not exist"),
             Self::SessionExists { session } => write!(f, "session {session} already exists"),
             Self::SessionExpired { session } => write!(f, "session {session} has ended"),
@@ -435,13 +451,21 @@ impl fmt::Display for Rejection {
             }
             Self::Mismatch => write!(f, "this request id was first used for a different request"),
             Self::Held { name, holder, waiters } => {
-                write!(f, "lock `{}` is held by session {} under token {}", text(name), holder.session, holder.token)?;
+                write!(
+                    f,
+                    "lock `{}` is held by session {} under token {}",
+                    text(name),
+                    holder.session,
+                    holder.token
+                )?;
                 if *waiters > 0 { write!(f, ", {waiters} waiting") } else { Ok(()) }
             }
             Self::TimeoutWaiting { name, waited_ms, .. } => {
                 write!(f, "timed out after {waited_ms} ms waiting for lock `{}`", text(name))
             }
-            Self::Cancelled { name } => write!(f, "the wait for lock `{}` was cancelled", text(name)),
+            Self::Cancelled { name } => {
+                write!(f, "the wait for lock `{}` was cancelled", text(name))
+            }
             Self::Deadlock { name, holder } => {
                 write!(
                     f,
@@ -453,13 +477,17 @@ impl fmt::Display for Rejection {
             Self::Fenced { name, presented, newest, holder } => {
                 write!(f, "token {presented} of lock `{}` is stale", text(name))?;
                 match holder {
-                    Some(h) => write!(f, ": session {} holds it under token {}", h.session, h.token),
+                    Some(h) => {
+                        write!(f, ": session {} holds it under token {}", h.session, h.token)
+                    }
                     // A free lock is not stored, so its newest token is usually unknown.
                     None if newest.0 == 0 => write!(f, ": the lock is free"),
                     None => write!(f, ": the lock is free, its newest token was {newest}"),
                 }
             }
-            Self::NotFound { subject, name } => write!(f, "{subject} `{}` does not exist", text(name)),
+            Self::NotFound { subject, name } => {
+                write!(f, "{subject} `{}` does not exist", text(name))
+            }
             Self::Invalid { reason } => f.write_str(reason),
             Self::Refused(refusal) => f.write_str(&refusal.reason),
             Self::At { reason, .. } => reason.fmt(f),
@@ -471,13 +499,25 @@ impl fmt::Display for Rejection {
                 )
             }
             Self::MemberExists { id, name, removed: true, .. } => {
-                write!(f, "id {:016x} belonged to the removed member `{name}`, and cannot be used again", id.0)
+                write!(
+                    f,
+                    "id {:016x} belonged to the removed member `{name}`, and cannot be used again",
+                    id.0
+                )
             }
             Self::MemberExists { id, name, peer, .. } => {
-                write!(f, "member `{name}` ({:016x}) at {peer} already has this id, name or address", id.0)
+                write!(
+                    f,
+                    "member `{name}` ({:016x}) at {peer} already has this id, name or address",
+                    id.0
+                )
             }
             Self::MemberRemoved { id } => {
-                write!(f, "member {:016x} was removed from the cluster: add a new one, with an empty directory", id.0)
+                write!(
+                    f,
+                    "member {:016x} was removed from the cluster: add a new one, with an empty directory",
+                    id.0
+                )
             }
             Self::OtherStorage { id } => {
                 write!(

@@ -49,13 +49,17 @@ pub fn request_id(meta: Option<&v1::RequestMeta>) -> Result<Option<RequestId>, R
         Some(Id::Uuid(text)) => uuid(text)?,
         Some(Id::UuidBytes(bytes)) => {
             let uuid = <[u8; 16]>::try_from(&bytes[..]);
-            RequestId::Uuid(uuid.map_err(|_| RuleError::invalid("request.uuid_bytes", "a uuid must have 16 bytes"))?)
+            RequestId::Uuid(uuid.map_err(|_| {
+                RuleError::invalid("request.uuid_bytes", "a uuid must have 16 bytes")
+            })?)
         }
         Some(Id::Session(at)) => {
             let session = session_id("request.session", at.session)?;
             RequestId::Session { session, seq: at.seq, acked_below: at.acked_below }
         }
-        Some(Id::Series(at)) => RequestId::Series { series: at.series, seq: at.seq, acked_below: at.acked_below },
+        Some(Id::Series(at)) => {
+            RequestId::Series { series: at.series, seq: at.seq, acked_below: at.acked_below }
+        }
     }))
 }
 
@@ -67,7 +71,9 @@ impl From<RequestId> for v1::RequestMeta {
             RequestId::Session { session, seq, acked_below } => {
                 Id::Session(v1::SessionSeq { session: session.0, seq, acked_below })
             }
-            RequestId::Series { series, seq, acked_below } => Id::Series(v1::SeriesSeq { series, seq, acked_below }),
+            RequestId::Series { series, seq, acked_below } => {
+                Id::Series(v1::SeriesSeq { series, seq, acked_below })
+            }
         };
         Self { id: Some(id) }
     }
@@ -75,8 +81,12 @@ impl From<RequestId> for v1::RequestMeta {
 
 /// Parses a uuid: 32 hexadecimal digits, with hyphens anywhere.
 pub fn uuid(text: &str) -> Result<RequestId, RuleError> {
-    let wrong =
-        || RuleError::invalid("request.uuid", format!("`{text}` is not a uuid: it needs 32 hexadecimal digits"));
+    let wrong = || {
+        RuleError::invalid(
+            "request.uuid",
+            format!("`{text}` is not a uuid: it needs 32 hexadecimal digits"),
+        )
+    };
     let mut uuid = [0u8; 16];
     let mut digits = 0;
     for byte in text.bytes().filter(|&byte| byte != b'-') {
@@ -98,7 +108,8 @@ pub fn session_id(field: &str, id: u64) -> Result<SessionId, RuleError> {
 pub fn derive_id(request: &RequestId) -> u64 {
     let parts: [u64; 2] = match request {
         RequestId::Uuid(uuid) => {
-            let number = |bytes: &[u8]| bytes.iter().fold(0u64, |n, &byte| n << 8 | u64::from(byte));
+            let number =
+                |bytes: &[u8]| bytes.iter().fold(0u64, |n, &byte| n << 8 | u64::from(byte));
             [number(&uuid[..8]), number(&uuid[8..])]
         }
         RequestId::Session { session, seq, .. } => [session.0, *seq],
@@ -122,10 +133,13 @@ mod tests {
     #[test]
     fn parses_uuids() {
         let expected = RequestId::Uuid([
-            0, 0x11, 0x22, 0x33, 0x44, 0x55, 0x66, 0x77, 0x88, 0x99, 0xaa, 0xbb, 0xcc, 0xdd, 0xee, 0xff,
+            0, 0x11, 0x22, 0x33, 0x44, 0x55, 0x66, 0x77, 0x88, 0x99, 0xaa, 0xbb, 0xcc, 0xdd, 0xee,
+            0xff,
         ]);
         assert_eq!(uuid("00112233-4455-6677-8899-AABBccddeeff"), Ok(expected));
-        for wrong in ["", "0011", "00112233445566778899aabbccddeeff0", "0011223344556677889zaabbccddeeff"] {
+        for wrong in
+            ["", "0011", "00112233445566778899aabbccddeeff0", "0011223344556677889zaabbccddeeff"]
+        {
             assert!(uuid(wrong).is_err(), "{wrong}");
         }
     }

@@ -61,7 +61,8 @@ impl RuleError {
 
     /// Whether the state as a whole has reached its memory limit, as opposed to a quota.
     pub fn is_memory_full(&self) -> bool {
-        self.code == RuleErrorCode::Quota && self.facts.iter().any(|(_, value)| &**value == Self::MEMORY_FLAG)
+        self.code == RuleErrorCode::Quota
+            && self.facts.iter().any(|(_, value)| &**value == Self::MEMORY_FLAG)
     }
 
     /// An error for an invalid field of a request.
@@ -83,7 +84,8 @@ impl RuleError {
     }
 
     pub fn not_found(subject: &str, name: &str) -> Self {
-        Self::new(RuleErrorCode::NotFound, format!("{subject} `{name}` does not exist")).fact("name", name)
+        Self::new(RuleErrorCode::NotFound, format!("{subject} `{name}` does not exist"))
+            .fact("name", name)
     }
 
     /// Adds a name-value detail to the error. `errors.proto` defines the names.
@@ -107,13 +109,24 @@ pub(crate) fn ensure(holds: bool, field: &str, reason: &str) -> Result<(), RuleE
 
 /// Refuses zero as an optional token: it is usually a variable that was never set.
 pub fn check_token(field: &str, token: Option<u64>) -> Result<(), RuleError> {
-    ensure(token != Some(0), field, "a token must be greater than zero: leave it out to accept any token")
+    ensure(
+        token != Some(0),
+        field,
+        "a token must be greater than zero: leave it out to accept any token",
+    )
 }
 
 /// The bytes of a field that is given as text or as bytes.
-pub fn text_or_bytes_field<'a>(field: &str, text: &'a str, bytes: &'a [u8]) -> Result<&'a [u8], RuleError> {
+pub fn text_or_bytes_field<'a>(
+    field: &str,
+    text: &'a str,
+    bytes: &'a [u8],
+) -> Result<&'a [u8], RuleError> {
     match (text.is_empty(), bytes.is_empty()) {
-        (false, false) => Err(RuleError::invalid(field, format!("specify `{field}` or `{field}_bytes`, not both"))),
+        (false, false) => Err(RuleError::invalid(
+            field,
+            format!("specify `{field}` or `{field}_bytes`, not both"),
+        )),
         (true, _) => Ok(bytes),
         (false, true) => Ok(text.as_bytes()),
     }

@@ -102,8 +102,12 @@ fn rewrite_results(results: &mut [OpReply], rewrite: Rewrite) {
     for result in results {
         match result {
             OpReply::Txn(inner) => rewrite_results(&mut inner.results, rewrite),
-            OpReply::Failed(failed) => rewrite_error(&mut failed.reason, &mut failed.facts, rewrite),
-            OpReply::Ticked(TickOutcome::Refused(reason)) => rewrite_error(reason, &mut [], rewrite),
+            OpReply::Failed(failed) => {
+                rewrite_error(&mut failed.reason, &mut failed.facts, rewrite)
+            }
+            OpReply::Ticked(TickOutcome::Refused(reason)) => {
+                rewrite_error(reason, &mut [], rewrite)
+            }
             _ => {}
         }
     }
@@ -140,6 +144,10 @@ mod tests {
     #[test]
     fn stored_texts_never_change() {
         let digest = format!("{:x}", Sha256::digest(FROZEN.join("\n")));
-        assert_eq!(&digest[..16], "faf53f05f8d600c2", "add a new text, and use it from a new cluster version");
+        assert_eq!(
+            &digest[..16],
+            "faf53f05f8d600c2",
+            "add a new text, and use it from a new cluster version"
+        );
     }
 }

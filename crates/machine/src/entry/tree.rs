@@ -146,14 +146,17 @@ impl TreeChange {
 impl TreeWrite {
     /// Whether the write only deletes or checks, so that full memory or a full disk allow it.
     pub fn only_finalizes(&self) -> bool {
-        self.changes.iter().all(|change| matches!(change, TreeChange::Delete { .. } | TreeChange::Check { .. }))
+        self.changes
+            .iter()
+            .all(|change| matches!(change, TreeChange::Delete { .. } | TreeChange::Check { .. }))
     }
 
     /// The approximate size of the write in the log, in bytes. The changes never count as larger
     /// than they were in the client's request, so a request within the size limit is not rejected
     /// later.
     pub fn weight(&self) -> usize {
-        let identities: usize = self.identities.iter().map(|(scheme, id)| scheme.len() + id.len()).sum();
+        let identities: usize =
+            self.identities.iter().map(|(scheme, id)| scheme.len() + id.len()).sum();
         identities + self.changes.iter().map(|change| 16 + change.bytes()).sum::<usize>()
     }
 }

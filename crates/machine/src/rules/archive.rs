@@ -38,10 +38,12 @@ use crate::entry::store::StoreLookup;
 use crate::rules::work_keys::is_work_key;
 use crate::state::Machine;
 use crate::tables::objects;
-use crate::tables::record_index::{file_bytes, file_id, file_key, fingerprint_hash, key_hash, short_hash, split_name};
+use crate::tables::record_index::{
+    file_bytes, file_id, file_key, fingerprint_hash, key_hash, short_hash, split_name,
+};
 use crate::tables::schema::{
-    ArchivedResult, DoneRecord, IdempotencyRecord, NameHash, Object, ObjectKey, RecordFile, RecordSlot, RecordState,
-    Stored as _, WorkKey,
+    ArchivedResult, DoneRecord, IdempotencyRecord, NameHash, Object, ObjectKey, RecordFile,
+    RecordSlot, RecordState, Stored as _, WorkKey,
 };
 use crate::types::*;
 
@@ -67,8 +69,11 @@ const HAS_RESULT: u8 = 4;
 impl RecordSlot {
     fn new(key: &ObjectKey, record: &IdempotencyRecord, done: &DoneRecord, algorithm: u8) -> Self {
         let result = done.stored_result();
-        let flags =
-            [(FAILED, done.failed), (REPLACEABLE, result.replaceable), (HAS_RESULT, result.not_retained.is_none())];
+        let flags = [
+            (FAILED, done.failed),
+            (REPLACEABLE, result.replaceable),
+            (HAS_RESULT, result.not_retained.is_none()),
+        ];
         Self {
             name: short_hash(key.as_bytes()),
             fingerprint: fingerprint_hash(&record.fingerprint().unwrap_or_default().digest),
@@ -80,7 +85,8 @@ impl RecordSlot {
             number: record.number,
             status: result.status,
             result_digest: result_digest(&done.result),
-            size: u16::try_from(file_bytes(key, record).div_ceil(Self::SIZE_UNIT)).unwrap_or(u16::MAX),
+            size: u16::try_from(file_bytes(key, record).div_ceil(Self::SIZE_UNIT))
+                .unwrap_or(u16::MAX),
             algorithm,
             flags: flags.iter().filter(|(_, is_set)| *is_set).map(|(bit, _)| bit).sum(),
         }
@@ -92,9 +98,15 @@ impl RecordSlot {
 
     /// The slot that a stub was made from, with the stub's retention.
     pub(super) fn of_stub(key: &ObjectKey, stub: &IdempotencyRecord) -> Option<Self> {
-        let RecordState::Done(done @ DoneRecord { archived: Some(archived), .. }) = &stub.state else { return None };
+        let RecordState::Done(done @ DoneRecord { archived: Some(archived), .. }) = &stub.state
+        else {
+            return None;
+        };
         let slot = Self::new(key, stub, done, 0);
-        let fingerprint = stub.fingerprint().and_then(|it| it.digest[..].try_into().ok()).unwrap_or(slot.fingerprint);
+        let fingerprint = stub
+            .fingerprint()
+            .and_then(|it| it.digest[..].try_into().ok())
+            .unwrap_or(slot.fingerprint);
         Some(Self {
             fingerprint,
             result_digest: archived.digest,
@@ -129,20 +141,27 @@ impl RecordSlot {
     pub(super) fn matches(&self, record: &FinishedRecord) -> bool {
         let done = record.done();
         (self.attempt, self.at) == (record.record.attempt, done.at)
-            && (self.result_digest == result_digest(&done.result) || done.stored_result().not_retained.is_some())
+            && (self.result_digest == result_digest(&done.result)
+                || done.stored_result().not_retained.is_some())
     }
 
     fn stub(&self, id: u64, algorithm: &str) -> IdempotencyRecord {
-        let fingerprint = (!algorithm.is_empty())
-            .then(|| v1::Fingerprint { algorithm: algorithm.to_owned(), digest: self.fingerprint.to_vec().into() });
+        let fingerprint = (!algorithm.is_empty()).then(|| v1::Fingerprint {
+            algorithm: algorithm.to_owned(),
+            digest: self.fingerprint.to_vec().into(),
+        });
         let result = v1::IdempotencyResult {
             status: self.status,
             replaceable: self.has(REPLACEABLE),
             not_retained: (!self.has(HAS_RESULT)).then(Default::default),
             ..Default::default()
         };
-        let archived =
-            ArchivedResult { file: id, name: self.name, digest: self.result_digest, bytes: self.disk_bytes() };
+        let archived = ArchivedResult {
+            file: id,
+            name: self.name,
+            digest: self.result_digest,
+            bytes: self.disk_bytes(),
+        };
         IdempotencyRecord {
             attempt: self.attempt,
             number: self.number,
@@ -183,14 +202,17 @@ impl DoneRecord {
         let mut result = self.stored_result();
         if let Some(archived) = &self.archived {
             let is_retained = result.not_retained.is_none();
-            result.not_retained = Some(RecordRef { file: archived.file, name: archived.name, is_retained }.encode());
+            result.not_retained =
+                Some(RecordRef { file: archived.file, name: archived.name, is_retained }.encode());
         }
         result
     }
 
     /// Whether these are the bytes of the result.
     pub(super) fn has_result(&self, encoded: &[u8]) -> bool {
-        self.archived.as_ref().map_or_else(|| *self.result == *encoded, |it| it.digest == result_digest(encoded))
+        self.archived
+            .as_ref()
+            .map_or_else(|| *self.result == *encoded, |it| it.digest == result_digest(encoded))
     }
 }
 
@@ -208,8 +230,12 @@ impl Machine {
             return Ok(Some(Cow::Borrowed(record)));
         }
         let stub = match self.objects.indexes.records.find(key) {
-            Some((id, file, slot)) => slot.as_of(self.stamp).map(|slot| slot.stub(id, file.algorithm_of(&slot))),
-            None => self.stored_slot(key, lookups)?.map(|stored| stored.slot.stub(0, &stored.algorithm)),
+            Some((id, file, slot)) => {
+                slot.as_of(self.stamp).map(|slot| slot.stub(id, file.algorithm_of(&slot)))
+            }
+            None => {
+                self.stored_slot(key, lookups)?.map(|stored| stored.slot.stub(0, &stored.algorithm))
+            }
         };
         Ok(stub.map(Cow::Owned))
     }
@@ -242,13 +268,17 @@ impl Machine {
         else {
             return false;
         };
-        let record = self.live_record(txn.namespace, &RecordName::new(scope, key), &txn.lookups).unwrap_or_default();
+        let record = self
+            .live_record(txn.namespace, &RecordName::new(scope, key), &txn.lookups)
+            .unwrap_or_default();
         record.is_some_and(|record| matches!(record.state, RecordState::Done(_)))
     }
 
     fn op_adds_record(&self, txn: &Txn, op: &Op) -> bool {
         match op {
-            Op::Txn(sub) => sub.then.iter().chain(&sub.otherwise).any(|op| self.op_adds_record(txn, op)),
+            Op::Txn(sub) => {
+                sub.then.iter().chain(&sub.otherwise).any(|op| self.op_adds_record(txn, op))
+            }
             Op::Call(logged) => match &logged.call {
                 Call::IdempotencyBegin(v1::IdempotencyBeginRequest { scope, key, .. })
                 | Call::IdempotencyOnce(v1::IdempotencyOnceRequest { scope, key, .. }) => self
@@ -260,7 +290,9 @@ impl Machine {
                     .iter()
                     .filter_map(|job| WorkKey::of_job(&it.queue, job))
                     .any(|key| self.is_new_key(txn, &key)),
-                Call::Reserve(it) => WorkKey::of_reservation(it).is_some_and(|key| self.is_new_key(txn, &key)),
+                Call::Reserve(it) => {
+                    WorkKey::of_reservation(it).is_some_and(|key| self.is_new_key(txn, &key))
+                }
                 _ => false,
             },
             _ => false,
@@ -274,16 +306,22 @@ impl Machine {
         if count == 0 {
             return false;
         }
-        let quota = Some(self.quota(namespace).bytes).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
-        let bytes = (quota.min(self.limit(Limit::MemoryBytes)) / 32).clamp(*FILE_BYTES.start(), *FILE_BYTES.end());
-        let is_full = count >= self.limit(Limit::RecordsPerFile) || index.pending_bytes.get(&namespace) >= bytes;
+        let quota =
+            Some(self.quota(namespace).bytes).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
+        let bytes = (quota.min(self.limit(Limit::MemoryBytes)) / 32)
+            .clamp(*FILE_BYTES.start(), *FILE_BYTES.end());
+        let is_full = count >= self.limit(Limit::RecordsPerFile)
+            || index.pending_bytes.get(&namespace) >= bytes;
         is_full && index.disk_bytes.get(namespace) < quota.saturating_mul(DISK_PER_QUOTA)
     }
 }
 
 impl Commit<'_> {
     /// [`Machine::record`], with the lookups of this transaction.
-    pub(super) fn record(&self, key: &ObjectKey) -> Result<Option<Cow<'_, IdempotencyRecord>>, RuleError> {
+    pub(super) fn record(
+        &self,
+        key: &ObjectKey,
+    ) -> Result<Option<Cow<'_, IdempotencyRecord>>, RuleError> {
         self.m.record(key, &self.txn.lookups)
     }
 
@@ -308,16 +346,27 @@ impl Commit<'_> {
         let Some((id, file, &old)) = self.m.objects.indexes.records.find(key) else { return };
         let new = stub.zip(old.as_of(self.m.stamp)).map(|(stub, slot)| slot.extended(stub));
         if new != Some(old) {
-            let slots = file.slots.iter().filter_map(|slot| if slot.name == old.name { new } else { Some(*slot) });
+            let slots = file
+                .slots
+                .iter()
+                .filter_map(|slot| if slot.name == old.name { new } else { Some(*slot) });
             let (slots, algorithms): (Vec<_>, _) = (slots.collect(), file.algorithms.clone());
             self.set_file(&file_key(key.namespace(), id), &slots, algorithms);
         }
     }
 
-    pub(super) fn set_file(&mut self, key: &ObjectKey, slots: &[RecordSlot], algorithms: Vec<Box<str>>) {
-        let latest = |slot: &RecordSlot| slot.at.plus(slot.retention_ms).plus(slot.retention_ms / SWEEP_DELAY_DIVISOR);
+    pub(super) fn set_file(
+        &mut self,
+        key: &ObjectKey,
+        slots: &[RecordSlot],
+        algorithms: Vec<Box<str>>,
+    ) {
+        let latest = |slot: &RecordSlot| {
+            slot.at.plus(slot.retention_ms).plus(slot.retention_ms / SWEEP_DELAY_DIVISOR)
+        };
         let sweep_at = slots.iter().map(latest).min();
-        let file = sweep_at.map(|sweep_at| RecordFile { slots: slots.into(), algorithms, sweep_at }.into_object());
+        let file = sweep_at
+            .map(|sweep_at| RecordFile { slots: slots.into(), algorithms, sweep_at }.into_object());
         self.set_object(key, file);
         self.out.changed_files.push(file_id(key));
     }
@@ -331,15 +380,33 @@ impl Commit<'_> {
 
     /// Moves the oldest finished records of a namespace into a new file. It cannot be undone.
     pub(crate) fn archive_records(&mut self, namespace: NamespaceId) {
-        let keys: Vec<_> = self.m.objects.indexes.records.pending(namespace).take(FILE_RECORDS_MAX).cloned().collect();
-        let (mut slots, mut algorithms, mut encoded) = (Vec::new(), Vec::<Box<str>>::new(), Vec::new());
+        let keys: Vec<_> = self
+            .m
+            .objects
+            .indexes
+            .records
+            .pending(namespace)
+            .take(FILE_RECORDS_MAX)
+            .cloned()
+            .collect();
+        let (mut slots, mut algorithms, mut encoded) =
+            (Vec::new(), Vec::<Box<str>>::new(), Vec::new());
         let mut bytes = 0;
         for key in keys {
-            let record = self.m.objects.shared::<IdempotencyRecord>(&key).expect("it is indexed").clone();
-            let RecordState::Done(done) = &record.state else { unreachable!("only finished records are pending") };
+            let record =
+                self.m.objects.shared::<IdempotencyRecord>(&key).expect("it is indexed").clone();
+            let RecordState::Done(done) = &record.state else {
+                unreachable!("only finished records are pending")
+            };
             let algorithm = record.fingerprint().unwrap_or_default().algorithm;
-            let position = algorithms.iter().position(|known| **known == algorithm).unwrap_or(algorithms.len());
-            let Some(number) = u8::try_from(position).ok().filter(|_| bytes < *FILE_BYTES.end()) else { break };
+            let position = algorithms
+                .iter()
+                .position(|known| **known == algorithm)
+                .unwrap_or(algorithms.len());
+            let Some(number) = u8::try_from(position).ok().filter(|_| bytes < *FILE_BYTES.end())
+            else {
+                break;
+            };
             if position == algorithms.len() {
                 algorithms.push(algorithm.into());
             }
@@ -374,22 +441,32 @@ impl FinishedRecord {
 
     /// Returns `None` for any bytes that are not a finished record.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (key, Object::IdempotencyRecord(record)) = objects::read(&mut Reader::new(bytes)).ok()? else {
+        let (key, Object::IdempotencyRecord(record)) =
+            objects::read(&mut Reader::new(bytes)).ok()?
+        else {
             return None;
         };
-        let RecordState::Done(DoneRecord { result, archived: None, .. }) = &record.state else { return None };
+        let RecordState::Done(DoneRecord { result, archived: None, .. }) = &record.state else {
+            return None;
+        };
         v1::IdempotencyResult::decode(&**result).ok()?;
         v1::Fingerprint::decode(&*record.fingerprint).ok()?;
         Some(Self { name: short_hash(key.as_bytes()), key, record })
     }
 
     fn done(&self) -> &DoneRecord {
-        let RecordState::Done(done) = &self.record.state else { unreachable!("`decode` has checked it") };
+        let RecordState::Done(done) = &self.record.state else {
+            unreachable!("`decode` has checked it")
+        };
         done
     }
 
     fn result(&self, is_retained: bool) -> v1::IdempotencyResult {
-        if is_retained { self.done().stored_result() } else { self.done().without_body().stored_result() }
+        if is_retained {
+            self.done().stored_result()
+        } else {
+            self.done().without_body().stored_result()
+        }
     }
 
     /// The time from the first attempt to the completion. A stub does not have it.
@@ -398,7 +475,11 @@ impl FinishedRecord {
     }
 
     /// The record with its current retention, or `None` if it has expired or was replaced.
-    pub(super) fn current(&self, machine: &Machine, file: &RecordFile) -> Option<IdempotencyRecord> {
+    pub(super) fn current(
+        &self,
+        machine: &Machine,
+        file: &RecordFile,
+    ) -> Option<IdempotencyRecord> {
         let slot = file.slot_of(self)?.as_of(machine.stamp)?;
         machine.objects.any(&self.key).is_none().then(|| self.with_retention_of(&slot))
     }
@@ -422,7 +503,9 @@ impl FinishedRecord {
     /// Reverses [`Self::split`].
     pub(super) fn join(record: &[u8], result: Option<&[u8]>) -> Option<Self> {
         let record = Self::decode(record)?;
-        let Some(result) = result.filter(|it| v1::IdempotencyResult::decode(*it).is_ok()) else { return Some(record) };
+        let Some(result) = result.filter(|it| v1::IdempotencyResult::decode(*it).is_ok()) else {
+            return Some(record);
+        };
         let joined = DoneRecord { result: result.into(), ..record.done().clone() };
         // The record has the digest of the body, so a damaged result counts as lost.
         Some(if joined.without_body() == *record.done() { record.with_end(joined) } else { record })
@@ -451,14 +534,17 @@ impl RecordFile {
 
     /// Whether the file still has a record that callers can list and delete.
     pub(crate) fn has_listed_records(&self, now: LogTime) -> bool {
-        self.slots.iter().any(|slot| slot.as_of(now).is_some() && !is_work_key(self.algorithm_of(slot).as_bytes()))
+        self.slots.iter().any(|slot| {
+            slot.as_of(now).is_some() && !is_work_key(self.algorithm_of(slot).as_bytes())
+        })
     }
 
     /// How many of the file's records are not among `records`, which must be distinct. With `only`,
     /// other names are ignored, and must not be among them.
     pub fn count_missing(&self, records: &[FinishedRecord], only: Option<NameHash>) -> usize {
         let wanted = only.map_or(self.slots.len(), |name| self.slot(&name).is_some().into());
-        wanted.saturating_sub(records.iter().filter(|record| self.slot_of(record).is_some()).count())
+        wanted
+            .saturating_sub(records.iter().filter(|record| self.slot_of(record).is_some()).count())
     }
 
     /// What the file must keep of a record: nothing, all of it, or all but its result.
@@ -516,7 +602,8 @@ impl RecordRef {
     fn of_call(reply: &CallReply) -> Option<Self> {
         Self::of(match reply {
             CallReply::IdempotencyBegin(v1::IdempotencyBeginReply {
-                result: Some(BeginResult::Replay(it)), ..
+                result: Some(BeginResult::Replay(it)),
+                ..
             }) => it.result.as_ref(),
             CallReply::IdempotencyOnce(it) => it.record.as_ref()?.result.as_ref(),
             _ => None,
@@ -529,8 +616,14 @@ impl RecordRef {
 
     /// Completes the message of a stub. If `records` lacks the record, the message says that the
     /// result is not retained, and has neither a fingerprint nor an effect key.
-    pub fn resolve(self, message: &mut v1::IdempotencyRecord, records: &[FinishedRecord], machine: &Machine) {
-        let Some(found @ FinishedRecord { key, record, .. }) = self.find(message.attempt, records) else {
+    pub fn resolve(
+        self,
+        message: &mut v1::IdempotencyRecord,
+        records: &[FinishedRecord],
+        machine: &Machine,
+    ) {
+        let Some(found @ FinishedRecord { key, record, .. }) = self.find(message.attempt, records)
+        else {
             message.result.get_or_insert_default().not_retained = Some(Default::default());
             (message.fingerprint, message.effect_key) = (None, String::new());
             return;
@@ -552,7 +645,8 @@ impl RecordRef {
     ) -> Result<(), RuleError> {
         let (result, failed, attempt) = match reply {
             CallReply::IdempotencyBegin(v1::IdempotencyBeginReply {
-                result: Some(BeginResult::Replay(it)), ..
+                result: Some(BeginResult::Replay(it)),
+                ..
             }) => {
                 if let Some(found) = self.find(it.attempt, records) {
                     it.result = Some(found.result(self.is_retained));
@@ -567,10 +661,19 @@ impl RecordRef {
             }
             _ => return Ok(()),
         };
-        let Some(result) = result.as_ref().filter(|result| result.not_retained.is_some()) else { return Ok(()) };
-        let lost = RuleError::new(RuleErrorCode::ResultNotRetained, "the work has run, but no member has its result");
+        let Some(result) = result.as_ref().filter(|result| result.not_retained.is_some()) else {
+            return Ok(());
+        };
+        let lost = RuleError::new(
+            RuleErrorCode::ResultNotRetained,
+            "the work has run, but no member has its result",
+        );
         let state = if failed { "failed" } else { "completed" };
-        Err(lost.fact("status", result.status).fact("failed", failed).fact("state", state).fact("attempt", attempt))
+        Err(lost
+            .fact("status", result.status)
+            .fact("failed", failed)
+            .fact("state", state)
+            .fact("attempt", attempt))
     }
 }
 
@@ -593,7 +696,11 @@ impl Reply {
 
     /// The names of the records that `records` lacks, and that only the record store can have.
     pub fn names_in_store(&self, records: &[FinishedRecord], machine: &Machine) -> Vec<NameHash> {
-        let stored = self.record_refs().into_iter().filter(|it| machine.is_in_store(it.file)).map(|it| it.name);
+        let stored = self
+            .record_refs()
+            .into_iter()
+            .filter(|it| machine.is_in_store(it.file))
+            .map(|it| it.name);
         stored.filter(|name| records.iter().all(|it| it.name != *name)).collect()
     }
 
@@ -605,7 +712,11 @@ impl Reply {
 
     /// Replaces all references. A record that is not among `records` counts as lost.
     pub fn resolve(&mut self, records: &[FinishedRecord], machine: &Machine) {
-        fn resolve(results: &mut [OpReply], records: &[FinishedRecord], machine: &Machine) -> Option<RuleError> {
+        fn resolve(
+            results: &mut [OpReply],
+            records: &[FinishedRecord],
+            machine: &Machine,
+        ) -> Option<RuleError> {
             let mut lost = None;
             for result in results {
                 if let OpReply::Txn(nested) = result {
@@ -613,7 +724,10 @@ impl Reply {
                 } else if let OpReply::Call(reply) = result
                     && let Some(reference) = RecordRef::of_call(reply)
                 {
-                    lost = reference.resolve_call(Arc::make_mut(reply), records, machine).err().or(lost);
+                    lost = reference
+                        .resolve_call(Arc::make_mut(reply), records, machine)
+                        .err()
+                        .or(lost);
                 }
             }
             lost

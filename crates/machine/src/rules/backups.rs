@@ -51,20 +51,29 @@ impl Rule for v1::BackupReportRequest {
         let (now_ms, backups) = (commit.m.wall.0, &mut commit.m.backups);
         let at = backups.partition_point(|backup| backup.name < self.name);
         if backups.get(at).is_none_or(|backup| backup.name != self.name) {
-            let reason = "a cluster can have at most 16 backups: end one with `tenure backup forget`";
+            let reason =
+                "a cluster can have at most 16 backups: end one with `tenure backup forget`";
             ensure(backups.len() < BACKUPS_MAX, "name", reason)?;
             // A new backup gets as long for its first base as it may lag later.
-            backups
-                .insert(at, v1::BackupStatus { name: self.name.clone(), stored_unix_ms: now_ms, ..Default::default() });
+            backups.insert(
+                at,
+                v1::BackupStatus {
+                    name: self.name.clone(),
+                    stored_unix_ms: now_ms,
+                    ..Default::default()
+                },
+            );
         }
         let backup = &mut backups[at];
         if let Some(lag_ms) = self.lag_ms {
             backup.stored_unix_ms = now_ms.saturating_sub(lag_ms);
         }
-        (backup.lag_ms, backup.error) = (self.lag_ms.map(|ms| ms.max(self.worst_lag_ms)), self.error.clone());
+        (backup.lag_ms, backup.error) =
+            (self.lag_ms.map(|ms| ms.max(self.worst_lag_ms)), self.error.clone());
         if let Some(error) = &self.verification_error {
             backup.verification_error.clone_from(error);
-            backup.verified_unix_ms = if error.is_empty() { now_ms } else { backup.verified_unix_ms };
+            backup.verified_unix_ms =
+                if error.is_empty() { now_ms } else { backup.verified_unix_ms };
         }
         Ok(v1::BackupReportReply::default())
     }

@@ -71,7 +71,9 @@ fn budget_class(ops: &[Op]) -> BudgetClass {
         Op::Put(_) | Op::Range(_) | Op::Txn(_) | Op::Explain | Op::Require(_) => false,
         Op::SessionCreate(_) | Op::TreeConnect { .. } => false,
         Op::Call(logged) => match &logged.call {
-            Call::ServiceHeartbeat(_) | Call::ServiceDrain(_) | Call::PoolResize(_) => return BudgetClass::Unlimited,
+            Call::ServiceHeartbeat(_) | Call::ServiceDrain(_) | Call::PoolResize(_) => {
+                return BudgetClass::Unlimited;
+            }
             call => call.only_finalizes() || matches!(call, Call::UserDelete(_)),
         },
         Op::Tree(write) => matches!(write.changes[..], [TreeChange::Delete { .. }]),
@@ -79,17 +81,28 @@ fn budget_class(ops: &[Op]) -> BudgetClass {
             // These two also scan what they do not delete: tombstones, and sessions with a TTL.
             [ConsulOp::Key(op)] if op.verb == KeyVerb::DeleteTree => return BudgetClass::Unlimited,
             [ConsulOp::SessionsDestroy { .. }] => return BudgetClass::Unlimited,
-            [ConsulOp::Key(op)] => matches!(op.verb, KeyVerb::Unlock | KeyVerb::Delete | KeyVerb::DeleteCas),
+            [ConsulOp::Key(op)] => {
+                matches!(op.verb, KeyVerb::Unlock | KeyVerb::Delete | KeyVerb::DeleteCas)
+            }
             // These rewrite all services of the node if the check is the node's own.
             [ConsulOp::Check { verb: CatalogVerb::Delete(_), .. }]
-            | [ConsulOp::Agent { request: AgentOp::RemoveCheck(_) | AgentOp::Probed { .. }, .. }] => {
+            | [
+                ConsulOp::Agent {
+                    request: AgentOp::RemoveCheck(_) | AgentOp::Probed { .. }, ..
+                },
+            ] => {
                 return BudgetClass::Unlimited;
             }
-            [ConsulOp::Node { verb, .. } | ConsulOp::Service { verb, .. }] => matches!(verb, CatalogVerb::Delete(_)),
+            [ConsulOp::Node { verb, .. } | ConsulOp::Service { verb, .. }] => {
+                matches!(verb, CatalogVerb::Delete(_))
+            }
             [ConsulOp::Agent { request, .. }] => matches!(request, AgentOp::RemoveService(_)),
             ops => matches!(ops, [ConsulOp::SessionDestroy(_)]),
         },
-        Op::Delete(_) | Op::SessionEnd { .. } | Op::SessionExpire { .. } | Op::SessionCheckpoint { .. } => true,
+        Op::Delete(_)
+        | Op::SessionEnd { .. }
+        | Op::SessionExpire { .. }
+        | Op::SessionCheckpoint { .. } => true,
         Op::Probed(_)
         | Op::Tick(_)
         | Op::Compact { .. }
@@ -129,7 +142,9 @@ impl Commit<'_> {
         let (txn, class) = (self.txn, budget_class(ops));
         self.meter.charge_reads(reads.keys);
         // The members share one debt for the results of probes, which users can cause at will.
-        if class == BudgetClass::NeverRefused || (class == BudgetClass::Limited && &*txn.principal == SYSTEM) {
+        if class == BudgetClass::NeverRefused
+            || (class == BudgetClass::Limited && &*txn.principal == SYSTEM)
+        {
             return run(self);
         }
         let (budget, debt) = (self.m.limit(Limit::TxnWork), self.work_debt());
@@ -163,10 +178,13 @@ impl Commit<'_> {
         let (budget, debt) = (self.m.limit(Limit::TxnWork), self.work_debt());
         let refusal = if debt >= budget {
             let ms = ((debt - budget).saturating_mul(REPAY_MS) / budget).saturating_add(1);
-            let reason = format!("this user has sent too many expensive requests: try again in {ms} ms");
+            let reason =
+                format!("this user has sent too many expensive requests: try again in {ms} ms");
             RuleError::new(RuleErrorCode::RateLimited, reason).retry_after(ms)
         } else {
-            let reason = format!("the request causes too much work, more than {budget} bytes of changes: split it");
+            let reason = format!(
+                "the request causes too much work, more than {budget} bytes of changes: split it"
+            );
             RuleError::new(RuleErrorCode::TooLarge, reason)
         };
         Err(refusal.fact("limit", budget).into())
@@ -212,7 +230,10 @@ impl Machine {
             return Ok(Cost::default());
         }
         if let Some(delete) = only_deletes(txn) {
-            return Ok(Cost { keys: self.keys.of(&delete.span).live_count(&delete.span), bytes: 0 });
+            return Ok(Cost {
+                keys: self.keys.of(&delete.span).live_count(&delete.span),
+                bytes: 0,
+            });
         }
         check_ops(txn, self.limit(Limit::TxnOps))?;
         let (spent, puts) = (Cost::default(), BTreeMap::new());
@@ -227,8 +248,9 @@ impl Machine {
         if bytes <= max {
             return Ok(());
         }
-        let reason =
-            format!("the response could have more than {max} bytes (--max-txn-answer-bytes): split the transaction");
+        let reason = format!(
+            "the response could have more than {max} bytes (--max-txn-answer-bytes): split the transaction"
+        );
         Err(too_large(reason, max, "--max-txn-answer-bytes"))
     }
 }
@@ -279,7 +301,12 @@ impl<'a> Budget<'a> {
         self.machine.check_reply_bytes(self.spent.bytes)
     }
 
-    fn lists(&mut self, compares: &'a [Compare], then: &'a [Op], otherwise: &'a [Op]) -> Result<(), Rejection> {
+    fn lists(
+        &mut self,
+        compares: &'a [Compare],
+        then: &'a [Op],
+        otherwise: &'a [Op],
+    ) -> Result<(), Rejection> {
         let explains = matches!(otherwise.first(), Some(Op::Explain));
         compares.iter().try_for_each(|compare| self.compare(compare, explains))?;
         then.iter().chain(otherwise).try_for_each(|op| self.op(op))
@@ -288,7 +315,9 @@ impl<'a> Budget<'a> {
     fn compare(&mut self, compare: &Compare, explains: bool) -> Result<(), Rejection> {
         let (count, largest) = match &compare.target {
             CompareTarget::Condition(_) => (1, 0),
-            _ if explains => self.machine.keys.of(&compare.span).largest(&compare.span, self.remaining_keys()),
+            _ if explains => {
+                self.machine.keys.of(&compare.span).largest(&compare.span, self.remaining_keys())
+            }
             _ => (self.machine.keys.of(&compare.span).live_count(&compare.span), 0),
         };
         let each = match &compare.target {
@@ -325,8 +354,11 @@ impl<'a> Budget<'a> {
     }
 
     fn range(&mut self, range: &Range) -> Result<(), Rejection> {
-        let mut cost =
-            self.machine.keys.of(&range.span).range_cost(range, self.machine.revision, self.remaining_keys());
+        let mut cost = self.machine.keys.of(&range.span).range_cost(
+            range,
+            self.machine.revision,
+            self.remaining_keys(),
+        );
         cost.keys += 1;
         self.spend(cost)?;
         let start = range.span.start.as_bytes();
@@ -342,7 +374,12 @@ impl<'a> Budget<'a> {
     /// The size of one key's record.
     fn single(&self, key: &[u8]) -> u64 {
         let own = self.puts.get(key).copied().unwrap_or(0);
-        own.max(self.machine.keys.get(key).map_or(0, |record| record.as_bytes().len() as u64 + RECORD_OVERHEAD))
+        own.max(
+            self.machine
+                .keys
+                .get(key)
+                .map_or(0, |record| record.as_bytes().len() as u64 + RECORD_OVERHEAD),
+        )
     }
 
     fn remaining_keys(&self) -> u64 {

@@ -171,9 +171,9 @@ impl Commit<'_> {
         logged.call.check()?;
         self.server_input = logged.server_input;
         let reply = logged.call.run(self);
-        reply
-            .map(Into::into)
-            .inspect_err(|rejection| self.m.metrics.record_rejection(logged.call.token_kind(), rejection))
+        reply.map(Into::into).inspect_err(|rejection| {
+            self.m.metrics.record_rejection(logged.call.token_kind(), rejection)
+        })
     }
 }
 
@@ -282,10 +282,19 @@ mod tests {
 
     #[test]
     fn disconnect_cancels_only_the_wait_without_a_request_id() {
-        let call = Call::LockAcquire(v1::LockAcquireRequest { name: "l".into(), session: 7, ..Default::default() });
+        let call = Call::LockAcquire(v1::LockAcquireRequest {
+            name: "l".into(),
+            session: 7,
+            ..Default::default()
+        });
         let request = call.generated_id(5);
         let acquire = request.map(v1::RequestMeta::from);
-        let cancel = v1::LockCancelWaitRequest { name: "l".into(), session: 7, acquire, ..Default::default() };
+        let cancel = v1::LockCancelWaitRequest {
+            name: "l".into(),
+            session: 7,
+            acquire,
+            ..Default::default()
+        };
         let txn = Txn { request, ..Txn::of(call.into()) };
         assert_eq!(txn.disconnect_txn().map(|leave| leave.then), Some(vec![cancel.into()]));
         // A caller that supplied a request id may retry to get the reply, so a disconnect cancels

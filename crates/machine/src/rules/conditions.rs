@@ -14,7 +14,8 @@ use std::cmp::Ordering;
 use crate::commit::{Commit, fenced};
 use crate::entry::check;
 use crate::entry::command::{
-    Compare, CompareTarget, Condition, CounterWithin, Limit, Op, Relation, RequireLock, SessionApi, Txn,
+    Compare, CompareTarget, Condition, CounterWithin, Limit, Op, Relation, RequireLock, SessionApi,
+    Txn,
 };
 use crate::entry::record::{Meta, Record};
 use crate::entry::reply::{FailedCompare, OpReply, Rejection, describe_key};
@@ -52,7 +53,8 @@ pub(crate) struct Branch<'t> {
 /// Adds the index of the refused operation to a rejection. For a nested transaction, the index is
 /// prepended to the existing path.
 pub(crate) fn add_position(rejection: Rejection, ops: &[Op], at: usize) -> Rejection {
-    let is_of_next = matches!(&ops[at], Op::Require(condition) if matches!(**condition, Condition::KeyIs(_)));
+    let is_of_next =
+        matches!(&ops[at], Op::Require(condition) if matches!(**condition, Condition::KeyIs(_)));
     if !ops[at].is_from_caller() && !is_of_next {
         return rejection;
     }
@@ -97,7 +99,11 @@ impl Machine {
         self.cost(txn)
     }
 
-    pub(crate) fn check_requirement(&self, namespace: NamespaceId, required: &RequireLock) -> Result<(), Rejection> {
+    pub(crate) fn check_requirement(
+        &self,
+        namespace: NamespaceId,
+        required: &RequireLock,
+    ) -> Result<(), Rejection> {
         let lock = self.locks.get(&lock_key(namespace, &required.name));
         let RequireLock { name, token, session } = required;
         if lock.is_some_and(|lock| lock.is_shared_under(*token)) && *session == SessionId(0) {
@@ -128,7 +134,8 @@ impl Machine {
             _ => None,
         });
         let explained = failed.filter(|_| matches!(ops.first(), Some(Op::Explain)));
-        let failed_with = explained.map(|index| Box::new(self.explain(txn, index, &compares[index])));
+        let failed_with =
+            explained.map(|index| Box::new(self.explain(txn, index, &compares[index])));
         Branch { succeeded: failed.is_none(), ops, nested: nested.collect(), failed: failed_with }
     }
 
@@ -157,22 +164,32 @@ impl Machine {
     fn check_condition(&self, txn: &Txn, condition: &Condition) -> Result<(), Rejection> {
         let namespace = txn.namespace;
         match condition {
-            Condition::SessionAlive(id) => match self.session_for(SessionApi::Native, namespace, *id) {
-                Some(_) => Ok(()),
-                None => Err(Rejection::SessionExpired { session: *id }),
-            },
+            Condition::SessionAlive(id) => {
+                match self.session_for(SessionApi::Native, namespace, *id) {
+                    Some(_) => Ok(()),
+                    None => Err(Rejection::SessionExpired { session: *id }),
+                }
+            }
             Condition::LockHeld(lock) => self.check_requirement(namespace, lock),
             Condition::NotDone(name) => self.check_not_done(txn, name),
-            Condition::AttemptValid(held) => self.check_newest_attempt(txn, &held.name, held.attempt),
+            Condition::AttemptValid(held) => {
+                self.check_newest_attempt(txn, &held.name, held.attempt)
+            }
             Condition::ReceiptValid(receipt) => self.check_receipt(namespace, receipt),
             Condition::CounterWithin(bounds) => {
                 let counter = self.object::<Counter>(namespace, &bounds.name);
                 let value = counter.map_or(0, |counter| counter.value);
-                if (bounds.min..=bounds.max).contains(&value) { Ok(()) } else { Err(out_of_bounds(bounds, value)) }
+                if (bounds.min..=bounds.max).contains(&value) {
+                    Ok(())
+                } else {
+                    Err(out_of_bounds(bounds, value))
+                }
             }
             Condition::ConfigAt(at) => Ok(self.check_config_at(namespace, at)?),
             Condition::ScheduleAt(at) => Ok(self.check_schedule_at(namespace, at)?),
-            Condition::Registered(registered) => Ok(self.check_registration(namespace, registered)?),
+            Condition::Registered(registered) => {
+                Ok(self.check_registration(namespace, registered)?)
+            }
             Condition::KeyIs(any) => {
                 let Some(first) = any.first() else {
                     return Err(Rejection::invalid("specify what the operation expects"));
@@ -183,7 +200,8 @@ impl Machine {
                 let FailedCompare { reason, facts, record, .. } = self.explain_keys(0, first);
                 Err(match record {
                     Some(current) => Rejection::KeyConflict { current, value_size: None },
-                    None => RuleError { facts, ..RuleError::new(RuleErrorCode::Conflict, reason) }.into(),
+                    None => RuleError { facts, ..RuleError::new(RuleErrorCode::Conflict, reason) }
+                        .into(),
                 })
             }
         }
@@ -200,7 +218,12 @@ impl Machine {
                 let reason = rejection.to_string().into();
                 FailedCompare { index, reason, facts: facts_of(rejection), record: None }
             }
-            Ok(()) => FailedCompare { index, reason: "the condition holds".into(), facts: Vec::new(), record: None },
+            Ok(()) => FailedCompare {
+                index,
+                reason: "the condition holds".into(),
+                facts: Vec::new(),
+                record: None,
+            },
         }
     }
 
@@ -213,9 +236,10 @@ impl Machine {
         let name = text(record.as_ref().map_or(compare.span.start.name(), Record::name));
         let (reason, facts) = match &record {
             None => (format!("key `{name}` does not exist"), vec![("name", name)]),
-            Some(record) => {
-                (describe_key(record), vec![("name", name), ("version", record.meta().version.to_string())])
-            }
+            Some(record) => (
+                describe_key(record),
+                vec![("name", name), ("version", record.meta().version.to_string())],
+            ),
         };
         let facts = facts.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
         FailedCompare { index, reason: reason.into(), facts, record }
@@ -224,7 +248,8 @@ impl Machine {
 
 fn out_of_bounds(bounds: &CounterWithin, value: i64) -> Rejection {
     let name = String::from_utf8_lossy(&bounds.name);
-    let reason = format!("counter `{name}` is {value}, not within {} and {}", bounds.min, bounds.max);
+    let reason =
+        format!("counter `{name}` is {value}, not within {} and {}", bounds.min, bounds.max);
     RuleError::new(RuleErrorCode::Conflict, reason).fact("name", name).fact("value", value).into()
 }
 

@@ -27,7 +27,9 @@ use crate::commit::Commit;
 use crate::entry::codec;
 use crate::entry::command::ServerInput;
 use crate::entry::reply::Rejection;
-use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text, text_or_bytes, text_or_bytes_field};
+use crate::entry::rule_error::{
+    RuleError, RuleErrorCode, ensure, text, text_or_bytes, text_or_bytes_field,
+};
 use crate::rules::calls::Rule;
 use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
@@ -61,13 +63,19 @@ impl Config {
     /// Returns the configuration with its version and schema numbers advanced by `gap`, so that
     /// numbers are not reused after a restore. See `restore.rs`.
     pub(crate) fn after_gap(self, gap: u64) -> Self {
-        let (passed_over, newest_schema) = (self.newest.max(self.skipped_up_to) + gap, self.newest_schema + gap);
+        let (passed_over, newest_schema) =
+            (self.newest.max(self.skipped_up_to) + gap, self.newest_schema + gap);
         Self { skipped_up_to: passed_over, newest_schema, ..self }
     }
 
     /// The version that an instance gets. Labels are written `name=value`. Without an id and labels
     /// it is the current version.
-    pub fn for_instance(&self, key: &str, instance: &str, labels: &[String]) -> Option<&ConfigVersion> {
+    pub fn for_instance(
+        &self,
+        key: &str,
+        instance: &str,
+        labels: &[String],
+    ) -> Option<&ConfigVersion> {
         let own = |name: &str| {
             let mut pairs = labels.iter().rev().filter_map(|label| label.split_once('='));
             pairs.find(|(own, _)| *own == name).map(|(_, value)| value)
@@ -75,7 +83,9 @@ impl Config {
         let is_known = !instance.is_empty() || !labels.is_empty();
         // Instances without an id cannot be distinguished, so they all fall into the last roll-out
         // bucket, and only get the candidate version at 100 percent.
-        let position = |number| if instance.is_empty() { ROLLOUT_ALL - 1 } else { bucket(key, number, instance) };
+        let position = |number| {
+            if instance.is_empty() { ROLLOUT_ALL - 1 } else { bucket(key, number, instance) }
+        };
         let staged = self.candidate.as_ref().filter(|ConfigCandidate { version, rollout }| {
             is_known
                 && rollout.labels.iter().all(|(name, value)| own(name) == Some(value))
@@ -85,12 +95,18 @@ impl Config {
     }
 
     /// The version that an instance gets, as a message.
-    pub fn message_for_instance(&self, key: &str, instance: &str, labels: &[String]) -> Option<v1::ConfigVersion> {
+    pub fn message_for_instance(
+        &self,
+        key: &str,
+        instance: &str,
+        labels: &[String],
+    ) -> Option<v1::ConfigVersion> {
         self.for_instance(key, instance, labels).map(|version| self.to_message(key, version, true))
     }
 
     fn to_message(&self, key: &str, version: &ConfigVersion, contents: bool) -> v1::ConfigVersion {
-        let (content, content_bytes) = if contents { text_or_bytes(&version.content) } else { Default::default() };
+        let (content, content_bytes) =
+            if contents { text_or_bytes(&version.content) } else { Default::default() };
         let digest: String = version.digest.iter().map(|byte| format!("{byte:02x}")).collect();
         v1::ConfigVersion {
             key: key.to_owned(),
@@ -164,8 +180,16 @@ impl ChangeInfo<'_> {
 impl Rule for v1::ConfigPublishRequest {
     fn check(&self) -> Result<(), RuleError> {
         ChangeInfo::from(self).check()?;
-        check_size("content", text_or_bytes_field("content", &self.content, &self.content_bytes)?, CONTENT_BYTES_MAX)?;
-        ensure(self.media_type.len() <= MEDIA_BYTES_MAX, "media_type", "a media type can have at most 255 bytes")?;
+        check_size(
+            "content",
+            text_or_bytes_field("content", &self.content, &self.content_bytes)?,
+            CONTENT_BYTES_MAX,
+        )?;
+        ensure(
+            self.media_type.len() <= MEDIA_BYTES_MAX,
+            "media_type",
+            "a media type can have at most 255 bytes",
+        )?;
         self.rollout.iter().try_for_each(check_rollout)
     }
 
@@ -195,7 +219,8 @@ impl Rule for v1::ConfigRollbackRequest {
         let (object_key, config) = commit.existing_config(&self.key)?;
         let version = commit.next_version(self.into(), &config)?;
         let old = commit.m.config_version(commit.txn.namespace, &self.key, self.version);
-        let old = old.filter(|old| !old.deleted).ok_or_else(|| not_kept(&self.key, self.version))?;
+        let old =
+            old.filter(|old| !old.deleted).ok_or_else(|| not_kept(&self.key, self.version))?;
         check_schema(&self.key, &config, commit.server_input)?;
         let (media, digest, content) = (old.media.clone(), old.digest, old.content.clone());
         let version = ConfigVersion { media, digest, content, copy_of: self.version, ..version };
@@ -208,8 +233,10 @@ impl Rule for v1::ConfigDeleteRequest {
 
     fn check(&self) -> Result<(), RuleError> {
         ChangeInfo::from(self).check()?;
-        let is_alone = self.expect_version.is_none() && self.author.is_empty() && self.comment.is_empty();
-        let reason = "a purge leaves no version, so it cannot have an author, a comment or `expect_version`";
+        let is_alone =
+            self.expect_version.is_none() && self.author.is_empty() && self.comment.is_empty();
+        let reason =
+            "a purge leaves no version, so it cannot have an author, a comment or `expect_version`";
         ensure(self.purge_version.is_none() || is_alone, "purge_version", reason)?;
         ensure(self.purge_version != Some(0), "purge_version", "versions begin with 1")
     }
@@ -244,13 +271,16 @@ impl Rule for v1::ConfigSetSchemaRequest {
             return Err(conflict(&self.key, reason, &config).into());
         }
         if !self.schema.is_empty() && checked != current {
-            let reason =
-                format!("`{}` was published while the schema was checked: it is at {}", self.key, config.newest);
+            let reason = format!(
+                "`{}` was published while the schema was checked: it is at {}",
+                self.key, config.newest
+            );
             return Err(conflict(&self.key, reason, &config).fact("checked", checked).into());
         }
         config.newest_schema += u64::from(!self.schema.is_empty());
         let (number, text) = (config.newest_schema, self.schema.as_bytes().into());
-        config.schema = Some(ConfigSchema { number, revision: commit.at, text }).filter(|_| !self.schema.is_empty());
+        config.schema = Some(ConfigSchema { number, revision: commit.at, text })
+            .filter(|_| !self.schema.is_empty());
         Ok(commit.put_config(&object_key, current, config))
     }
 }
@@ -264,7 +294,8 @@ impl Rule for v1::ConfigStageRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ConfigChangeReply, Rejection> {
         let (object_key, config, version) = commit.take_candidate(&self.key, self.version)?;
-        let candidate = Some(ConfigCandidate { version, rollout: self.rollout.clone().unwrap_or_default() });
+        let candidate =
+            Some(ConfigCandidate { version, rollout: self.rollout.clone().unwrap_or_default() });
         Ok(commit.put_config(&object_key, self.version, Config { candidate, ..config }))
     }
 }
@@ -276,7 +307,11 @@ impl Rule for v1::ConfigPromoteRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ConfigChangeReply, Rejection> {
         let (object_key, config, version) = commit.take_candidate(&self.key, self.version)?;
-        Ok(commit.put_config(&object_key, self.version, Config { current: Some(version), ..config }))
+        Ok(commit.put_config(
+            &object_key,
+            self.version,
+            Config { current: Some(version), ..config },
+        ))
     }
 }
 
@@ -308,7 +343,11 @@ impl Commit<'_> {
 
     /// Returns a copy of the configuration without its roll-out candidate, and the candidate
     /// itself. Fails unless the candidate's version is `number`.
-    fn take_candidate(&self, key: &str, number: u64) -> Result<(ObjectKey, Config, ConfigVersion), RuleError> {
+    fn take_candidate(
+        &self,
+        key: &str,
+        number: u64,
+    ) -> Result<(ObjectKey, Config, ConfigVersion), RuleError> {
         let (object_key, mut config) = self.existing_config(key)?;
         match config.candidate.take_if(|candidate| candidate.version.number == number) {
             Some(candidate) => Ok((object_key, config, candidate.version)),
@@ -324,7 +363,12 @@ impl Commit<'_> {
 
     /// Stores a changed configuration, and returns the reply. `version` is the version that the
     /// change concerned.
-    fn put_config(&mut self, object_key: &ObjectKey, version: u64, config: Config) -> v1::ConfigChangeReply {
+    fn put_config(
+        &mut self,
+        object_key: &ObjectKey,
+        version: u64,
+        config: Config,
+    ) -> v1::ConfigChangeReply {
         let reply = v1::ConfigChangeReply {
             version,
             current_version: config.current_number(),
@@ -337,7 +381,11 @@ impl Commit<'_> {
     }
 
     /// The next version, without its content.
-    fn next_version(&self, info: ChangeInfo<'_>, config: &Config) -> Result<ConfigVersion, RuleError> {
+    fn next_version(
+        &self,
+        info: ChangeInfo<'_>,
+        config: &Config,
+    ) -> Result<ConfigVersion, RuleError> {
         if info.expect.is_some_and(|expect| expect != config.current_number()) {
             return Err(unexpected(info.key, config));
         }
@@ -364,12 +412,21 @@ impl Commit<'_> {
         rollout: Option<v1::ConfigRollout>,
     ) -> Result<v1::ConfigChangeReply, RuleError> {
         let number = version.number;
-        assert!(number > config.newest, "version {number} of `{key}` is not newer than {}", config.newest);
-        self.put_object(&self.object_key::<ConfigVersion>(&version_name(key, number)), version.clone());
+        assert!(
+            number > config.newest,
+            "version {number} of `{key}` is not newer than {}",
+            config.newest
+        );
+        self.put_object(
+            &self.object_key::<ConfigVersion>(&version_name(key, number)),
+            version.clone(),
+        );
         config.kept.push((number, version.size()));
         config.newest = number;
         match rollout {
-            Some(rollout) if config.current.is_some() => config.candidate = Some(ConfigCandidate { version, rollout }),
+            Some(rollout) if config.current.is_some() => {
+                config.candidate = Some(ConfigCandidate { version, rollout })
+            }
             Some(_) => {
                 let reason = "the first version cannot be rolled out in steps, because it has no predecessor";
                 return Err(RuleError::invalid("rollout", reason));
@@ -385,7 +442,8 @@ impl Commit<'_> {
         let mut bytes: u64 = config.kept.iter().map(|(_, size)| size).sum();
         // Also drop old versions while memory or quota is short, so that the new version is not
         // refused. The margin is for the request id and the configuration's own object.
-        let is_short = |commit: &Self| !commit.m.has_capacity(commit.txn.namespace, Tier::Data, 1_024);
+        let is_short =
+            |commit: &Self| !commit.m.has_capacity(commit.txn.namespace, Tier::Data, 1_024);
         while config.kept.len() > VERSIONS_MAX || bytes > VERSIONS_BYTES_MAX || is_short(self) {
             let oldest = config.kept.iter().position(|(number, _)| !in_use.contains(number));
             let Some(oldest) = oldest else { return };
@@ -404,7 +462,11 @@ impl Commit<'_> {
         config: &Config,
     ) -> Result<v1::ConfigChangeReply, RuleError> {
         if config.newest != newest {
-            return Err(conflict(key, format!("the newest version of `{key}` is {}", config.newest), config));
+            return Err(conflict(
+                key,
+                format!("the newest version of `{key}` is {}", config.newest),
+                config,
+            ));
         }
         for (number, _) in &config.kept {
             self.remove_object(&self.object_key::<ConfigVersion>(&version_name(key, *number)));
@@ -422,19 +484,29 @@ fn version_name(key: &str, number: u64) -> Vec<u8> {
 
 impl Machine {
     /// A stored version.
-    pub fn config_version(&self, ns: NamespaceId, key: &str, number: u64) -> Option<&ConfigVersion> {
+    pub fn config_version(
+        &self,
+        ns: NamespaceId,
+        key: &str,
+        number: u64,
+    ) -> Option<&ConfigVersion> {
         self.object(ns, &version_name(key, number))
     }
 
     /// Refuses unless the configuration is at the expected version.
-    pub(crate) fn check_config_at(&self, namespace: NamespaceId, at: &v1::ConfigAt) -> Result<(), RuleError> {
+    pub(crate) fn check_config_at(
+        &self,
+        namespace: NamespaceId,
+        at: &v1::ConfigAt,
+    ) -> Result<(), RuleError> {
         match self.object::<Config>(namespace, at.key.as_bytes()) {
             config if config.map_or(0, Config::current_number) == at.version => Ok(()),
             Some(config) => Err(unexpected(&at.key, config)),
-            None => {
-                Err(RuleError::conflict(&at.key, format!("configuration `{}` does not exist", at.key))
-                    .fact("version", 0))
-            }
+            None => Err(RuleError::conflict(
+                &at.key,
+                format!("configuration `{}` does not exist", at.key),
+            )
+            .fact("version", 0)),
         }
     }
 }
@@ -443,7 +515,11 @@ impl Read for v1::ConfigGetRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::ConfigGetReply, RuleError> {
         check_config_key("key", &self.key)?;
         check_instance(&self.instance, &self.labels)?;
-        ensure(self.version != Some(0), "version", "versions begin with 1: leave it out for the current one")?;
+        ensure(
+            self.version != Some(0),
+            "version",
+            "versions begin with 1: leave it out for the current one",
+        )?;
         let config = existing_config(view, &self.key, self.version())?;
         let version = match self.version {
             None => {
@@ -452,7 +528,11 @@ impl Read for v1::ConfigGetRequest {
             }
             Some(number) => {
                 let version = view.machine.config_version(view.namespace, &self.key, number);
-                config.to_message(&self.key, version.ok_or_else(|| not_kept(&self.key, number))?, true)
+                config.to_message(
+                    &self.key,
+                    version.ok_or_else(|| not_kept(&self.key, number))?,
+                    true,
+                )
             }
         };
         let schema = config.schema.as_ref().filter(|_| self.schema);
@@ -473,9 +553,13 @@ impl Read for v1::ConfigHistoryRequest {
         check_config_key("key", &self.key)?;
         let config = existing_config(view, &self.key, 0)?;
         let kept = config.kept.iter().rev();
-        let kept = kept.filter_map(|(number, _)| view.machine.config_version(view.namespace, &self.key, *number));
+        let kept = kept.filter_map(|(number, _)| {
+            view.machine.config_version(view.namespace, &self.key, *number)
+        });
         Ok(v1::ConfigHistoryReply {
-            versions: kept.map(|version| config.to_message(&self.key, version, self.contents)).collect(),
+            versions: kept
+                .map(|version| config.to_message(&self.key, version, self.contents))
+                .collect(),
             current_version: config.current_number(),
             candidate_version: config.candidate_number(),
             ..Default::default()
@@ -486,7 +570,11 @@ impl Read for v1::ConfigHistoryRequest {
 impl Read for v1::ConfigListRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::ConfigListReply, RuleError> {
         let newest = |key: String, config: &Config| {
-            let deleted = || view.machine.config_version(view.namespace, &key, config.newest).filter(|_| self.deleted);
+            let deleted = || {
+                view.machine
+                    .config_version(view.namespace, &key, config.newest)
+                    .filter(|_| self.deleted)
+            };
             let version = config.current.as_ref().or_else(deleted)?;
             Some(config.to_message(&key, version, false))
         };
@@ -497,7 +585,11 @@ impl Read for v1::ConfigListRequest {
 
 /// Looks up a configuration that exists, or is only marked as deleted. `version` is the requested
 /// version, for the error.
-fn existing_config<'a>(view: &QueryContext<'a>, key: &str, version: u64) -> Result<&'a Config, RuleError> {
+fn existing_config<'a>(
+    view: &QueryContext<'a>,
+    key: &str,
+    version: u64,
+) -> Result<&'a Config, RuleError> {
     let found = view.machine.object::<Config>(view.namespace, key.as_bytes());
     found.ok_or_else(|| missing(key).fact("version", version))
 }
@@ -511,7 +603,11 @@ pub fn check_config_key(field: &str, key: &str) -> Result<(), RuleError> {
 
 /// Checks the id and the labels of an instance.
 pub fn check_instance(instance: &str, labels: &[String]) -> Result<(), RuleError> {
-    ensure(instance.len() <= INSTANCE_BYTES_MAX, "instance", "an instance id can have at most 1,024 bytes")?;
+    ensure(
+        instance.len() <= INSTANCE_BYTES_MAX,
+        "instance",
+        "an instance id can have at most 1,024 bytes",
+    )?;
     let fits = labels.iter().map(String::len).sum::<usize>() <= LABEL_BYTES_MAX;
     ensure(fits, "labels", "labels can have at most 4,096 bytes together")?;
     ensure(labels.iter().all(|label| label.contains('=')), "labels", "write labels as `name=value`")
@@ -522,7 +618,11 @@ fn check_rollout(rollout: &v1::ConfigRollout) -> Result<(), RuleError> {
     ensure(is_share, "rollout.share", "a share must be 0 to 10,000, in hundredths of a percent")?;
     let bytes: usize = rollout.labels.iter().map(|(name, value)| name.len() + value.len()).sum();
     let fits = rollout.labels.len() <= LABELS_MAX && bytes <= LABEL_BYTES_MAX;
-    ensure(fits, "rollout.labels", "a roll-out can have at most 16 labels, with 4,096 bytes together")
+    ensure(
+        fits,
+        "rollout.labels",
+        "a roll-out can have at most 16 labels, with 4,096 bytes together",
+    )
 }
 
 fn check_candidate(key: &str, version: u64) -> Result<(), RuleError> {
@@ -542,7 +642,9 @@ fn check_no_rollout(key: &str, config: &Config) -> Result<(), RuleError> {
     match config.candidate_number() {
         0 => Ok(()),
         number => {
-            let reason = format!("version {number} of `{key}` is being rolled out: promote or abort it first");
+            let reason = format!(
+                "version {number} of `{key}` is being rolled out: promote or abort it first"
+            );
             Err(conflict(key, reason, config))
         }
     }

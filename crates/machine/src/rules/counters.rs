@@ -46,9 +46,15 @@ impl Rule for v1::CounterAddRequest {
                 "counter `{}` is at {value}; adding {delta} would take it past its {side} of {bound}",
                 self.name
             );
-            return Err(RuleError::conflict(&self.name, reason).fact("value", value).fact(side, bound).into());
+            return Err(RuleError::conflict(&self.name, reason)
+                .fact("value", value)
+                .fact(side, bound)
+                .into());
         };
-        Ok(v1::CounterAddReply { counter: Some(store(commit, &self.name, &key, found, sum)), ..Default::default() })
+        Ok(v1::CounterAddReply {
+            counter: Some(store(commit, &self.name, &key, found, sum)),
+            ..Default::default()
+        })
     }
 }
 
@@ -90,13 +96,20 @@ impl Rule for v1::SequenceNextRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::SequenceNextReply, Rejection> {
         let key = commit.object_key::<Sequence>(self.name.as_bytes());
-        let next = commit.object::<Sequence>(&key).map_or(commit.m.gap + 1, |sequence| sequence.next);
+        let next =
+            commit.object::<Sequence>(&key).map_or(commit.m.gap + 1, |sequence| sequence.next);
         let first = next.max(self.at_least);
-        let Some(last) = first.checked_add(self.block.unwrap_or(1) - 1).filter(|last| *last <= SEQUENCE_MAX) else {
+        let Some(last) =
+            first.checked_add(self.block.unwrap_or(1) - 1).filter(|last| *last <= SEQUENCE_MAX)
+        else {
             let name = &self.name;
-            let reason =
-                format!("sequence `{name}` has too few numbers left: the next is {next}, the last {SEQUENCE_MAX}");
-            return Err(RuleError::conflict(name, reason).fact("next", next).fact("max", SEQUENCE_MAX).into());
+            let reason = format!(
+                "sequence `{name}` has too few numbers left: the next is {next}, the last {SEQUENCE_MAX}"
+            );
+            return Err(RuleError::conflict(name, reason)
+                .fact("next", next)
+                .fact("max", SEQUENCE_MAX)
+                .into());
         };
         commit.put_object(&key, Sequence { next: last + 1, changed: commit.at });
         Ok(v1::SequenceNextReply { first, last, ..Default::default() })
@@ -132,7 +145,13 @@ fn counter(commit: &Commit<'_>, name: &str) -> (ObjectKey, Option<Counter>) {
 
 /// Stores a value. If the value stays the same, the counter keeps its revision, and no compare
 /// fails because of it.
-fn store(commit: &mut Commit<'_>, name: &str, key: &ObjectKey, found: Option<Counter>, value: i64) -> v1::Counter {
+fn store(
+    commit: &mut Commit<'_>,
+    name: &str,
+    key: &ObjectKey,
+    found: Option<Counter>,
+    value: i64,
+) -> v1::Counter {
     let unchanged = found.filter(|counter| counter.value == value);
     let counter = unchanged.unwrap_or(Counter { value, changed: commit.at });
     if unchanged.is_none() {
@@ -143,9 +162,17 @@ fn store(commit: &mut Commit<'_>, name: &str, key: &ObjectKey, found: Option<Cou
 
 fn check_expect(expect: Option<&v1::CounterExpect>) -> Result<(), RuleError> {
     let Some(v1::CounterExpect { fact }) = expect else { return Ok(()) };
-    ensure(fact.is_some(), "expect", "specify a value, a revision or `absent`, or leave `expect` out")?;
+    ensure(
+        fact.is_some(),
+        "expect",
+        "specify a value, a revision or `absent`, or leave `expect` out",
+    )?;
     let is_absent = *fact != Some(Fact::Absent(false));
-    ensure(is_absent, "expect.absent", "to expect that it exists, specify its value or its revision")
+    ensure(
+        is_absent,
+        "expect.absent",
+        "to expect that it exists, specify its value or its revision",
+    )
 }
 
 /// Looks up a counter, and fails unless it matches the caller's expectation.
@@ -163,9 +190,14 @@ fn expected(
     };
     match found {
         _ if holds => Ok((key, found)),
-        None => Err(RuleError::conflict(name, format!("counter `{name}` is not as expected: it does not exist"))),
+        None => Err(RuleError::conflict(
+            name,
+            format!("counter `{name}` is not as expected: it does not exist"),
+        )),
         Some(Counter { value, changed }) => {
-            let reason = format!("counter `{name}` is not as expected: it is at {value} since revision {changed}");
+            let reason = format!(
+                "counter `{name}` is not as expected: it is at {value} since revision {changed}"
+            );
             Err(RuleError::conflict(name, reason).fact("value", value).fact("revision", changed))
         }
     }

@@ -78,7 +78,9 @@ use crate::entry::store::StoreLookup;
 use crate::entry::texts;
 use crate::release::NextChange;
 use crate::rules::calls::Rule;
-use crate::rules::queues::steps::{check_ordinary_scope, check_step, lacks_value, mark_missing_value, step_name};
+use crate::rules::queues::steps::{
+    check_ordinary_scope, check_step, lacks_value, mark_missing_value, step_name,
+};
 use crate::rules::reads::{QueryContext, Read};
 use crate::rules::work_keys::is_work_key;
 use crate::state::Machine;
@@ -87,8 +89,8 @@ use crate::tables::locks::OwnerKey;
 use crate::tables::memory::Tier;
 use crate::tables::record_index::{fingerprint_hash, split_name};
 use crate::tables::schema::{
-    AttemptPhase, DoneRecord, IdempotencyRecord, ObjectKey, OpenRecord, PreviousAttempt, RESULT_RESERVED_BYTES,
-    RecordState, RecordTombstone, Stored, Tracked, is_step,
+    AttemptPhase, DoneRecord, IdempotencyRecord, ObjectKey, OpenRecord, PreviousAttempt,
+    RESULT_RESERVED_BYTES, RecordState, RecordTombstone, Stored, Tracked, is_step,
 };
 use crate::tables::waits::{Waiter, WaiterNumber};
 use crate::types::*;
@@ -104,7 +106,8 @@ const NOTE_BYTES: usize = 256;
 const LEASE_MS: std::ops::RangeInclusive<u64> = 1_000..=60 * 60 * 1_000;
 const LEASE_DEFAULT_MS: u64 = 60_000;
 /// The allowed retention of a record: from a minute to a hundred years.
-pub(super) const RETENTION_MS: std::ops::RangeInclusive<u64> = 60 * 1_000..=36_525 * 24 * 60 * 60 * 1_000;
+pub(super) const RETENTION_MS: std::ops::RangeInclusive<u64> =
+    60 * 1_000..=36_525 * 24 * 60 * 60 * 1_000;
 pub(super) const RETENTION_DEFAULT_MS: u64 = 30 * 24 * 60 * 60 * 1_000;
 const REASON_BYTES: usize = 1_024;
 /// The longest wait. A caller that has waited longer has usually disconnected.
@@ -153,7 +156,11 @@ impl Rule for Begin {
         check_note(&self.note)?;
         ensure(self.wait_ms <= WAIT_MS, "wait_ms", "a wait can last at most a day")?;
         check_on_unknown(self.on_unknown)?;
-        ensure(self.waiter.len() <= 64, "waiter", "the name of a waiter can have at most 64 bytes")?;
+        ensure(
+            self.waiter.len() <= 64,
+            "waiter",
+            "the name of a waiter can have at most 64 bytes",
+        )?;
         self.fingerprint.iter().try_for_each(check_fingerprint)
     }
 
@@ -175,7 +182,12 @@ impl Rule for Begin {
             return None;
         }
         let (scope, key, waiter) = (self.scope.clone(), self.key.clone(), self.waiter.clone());
-        Some(Call::IdempotencyCancelWait(v1::IdempotencyCancelWaitRequest { scope, key, waiter, ..Default::default() }))
+        Some(Call::IdempotencyCancelWait(v1::IdempotencyCancelWaitRequest {
+            scope,
+            key,
+            waiter,
+            ..Default::default()
+        }))
     }
 
     fn timeout_reply(
@@ -188,9 +200,18 @@ impl Rule for Begin {
     }
 
     fn cost(&self, machine: &Machine, namespace: NamespaceId) -> Cost {
-        let known =
-            machine.record(&ObjectKey::of::<IdempotencyRecord>(namespace, &object_name(&self.scope, &self.key)), &[]);
-        Cost { keys: 10, bytes: if matches!(known, Ok(Some(_))) { (BODY_BYTES + HEADER_BYTES) as u64 } else { 0 } }
+        let known = machine.record(
+            &ObjectKey::of::<IdempotencyRecord>(namespace, &object_name(&self.scope, &self.key)),
+            &[],
+        );
+        Cost {
+            keys: 10,
+            bytes: if matches!(known, Ok(Some(_))) {
+                (BODY_BYTES + HEADER_BYTES) as u64
+            } else {
+                0
+            },
+        }
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyBeginReply, Rejection> {
@@ -202,10 +223,17 @@ impl Rule for Begin {
     }
 }
 
-fn run_begin(begin: &Begin, commit: &mut Commit<'_>) -> Result<v1::IdempotencyBeginReply, Rejection> {
+fn run_begin(
+    begin: &Begin,
+    commit: &mut Commit<'_>,
+) -> Result<v1::IdempotencyBeginReply, Rejection> {
     // A disconnect cancels a named wait, and a retry by id would then get the undone attempt.
     let has_one_name = commit.txn.request.is_none() || begin.waiter.is_empty() || !begin.may_wait();
-    ensure(has_one_name, "waiter", "a call that waits can have a request id or a `waiter`, not both")?;
+    ensure(
+        has_one_name,
+        "waiter",
+        "a call that waits can have a request id or a `waiter`, not both",
+    )?;
     let key = commit.idempotency_key(&begin.scope, &begin.key)?;
     let now = commit.m.stamp;
     commit.keeps_changes = commit.extend_retention(&key, begin) && commit.alone;
@@ -214,8 +242,13 @@ fn run_begin(begin: &Begin, commit: &mut Commit<'_>) -> Result<v1::IdempotencyBe
     let record = commit.record(&key)?;
     let record = record.as_deref();
     // A replay grows by this much when the member has read the record.
-    record.and_then(IdempotencyRecord::archived).iter().for_each(|it| commit.meter.charge(it.bytes as usize));
-    if let Some((record, refusal)) = record.and_then(|record| Some((record, record.fingerprint_mismatch(begin)?))) {
+    record
+        .and_then(IdempotencyRecord::archived)
+        .iter()
+        .for_each(|it| commit.meter.charge(it.bytes as usize));
+    if let Some((record, refusal)) =
+        record.and_then(|record| Some((record, record.fingerprint_mismatch(begin)?)))
+    {
         if let Some((first, done)) = record.corrected(begin, now) {
             return Ok(begin_reply(begin, replay(&begin.key, first, done, now)?));
         }
@@ -223,19 +256,28 @@ fn run_begin(begin: &Begin, commit: &mut Commit<'_>) -> Result<v1::IdempotencyBe
             return Err(refusal);
         }
         let first = Arc::new(record.clone());
-        return Ok(begin_reply(begin, BeginResult::Granted(commit.grant_correction(&key, begin, first)?)));
+        return Ok(begin_reply(
+            begin,
+            BeginResult::Granted(commit.grant_correction(&key, begin, first)?),
+        ));
     }
     let result = match record.map(|record| (record, &record.state)) {
         Some((record, RecordState::Done(done))) => replay(&begin.key, record, done, now)?,
         Some((record, RecordState::Open(open))) => match open.phase {
-            AttemptPhase::Running if !begin.job_id.is_empty() => return Err(running(&begin.key, record, now)),
-            AttemptPhase::Running if begin.wait_ms == 0 => BeginResult::InFlight(record.in_flight(now)),
+            AttemptPhase::Running if !begin.job_id.is_empty() => {
+                return Err(running(&begin.key, record, now));
+            }
+            AttemptPhase::Running if begin.wait_ms == 0 => {
+                BeginResult::InFlight(record.in_flight(now))
+            }
             AttemptPhase::Running => {
                 commit.wait_for_attempt(&key, begin)?;
                 return Ok(v1::IdempotencyBeginReply::default());
             }
             AttemptPhase::Released => BeginResult::Granted(commit.grant_attempt(&key, begin)?),
-            AttemptPhase::Abandoned if may_repeat(begin) => BeginResult::Granted(commit.grant_attempt(&key, begin)?),
+            AttemptPhase::Abandoned if may_repeat(begin) => {
+                BeginResult::Granted(commit.grant_attempt(&key, begin)?)
+            }
             AttemptPhase::Skipped if !begin.job_id.is_empty() => {
                 let step = record.clone();
                 commit.skip_step(&key, step)?
@@ -275,7 +317,10 @@ impl Rule for v1::IdempotencyOnceRequest {
         if commit.server_input == ServerInput::WasDone(!already_done) {
             // An earlier operation of the same transaction has changed the record since the
             // compares were evaluated.
-            return Err(Rejection::invalid(format!("a transaction can use the key `{}` only once", self.key)));
+            return Err(Rejection::invalid(format!(
+                "a transaction can use the key `{}` only once",
+                self.key
+            )));
         }
         if let Some(refusal) = record.and_then(|record| record.fingerprint_mismatch(&begin)) {
             return Err(refusal);
@@ -292,7 +337,8 @@ impl Rule for v1::IdempotencyOnceRequest {
             }
         } else {
             commit.grant_attempt(&key, &begin)?;
-            let record = commit.object::<IdempotencyRecord>(&key).expect("it was just granted").clone();
+            let record =
+                commit.object::<IdempotencyRecord>(&key).expect("it was just granted").clone();
             let nothing = v1::IdempotencyResult::default();
             let result = self.result.as_ref().unwrap_or(&nothing);
             let spared = commit.strip_body_if_full(&record, result, Tier::Traffic);
@@ -302,8 +348,10 @@ impl Rule for v1::IdempotencyOnceRequest {
         let record = &*commit.record(&key)?.expect("it exists or was just stored");
         // The reply grows by this much when the member has read the record.
         record.archived().iter().for_each(|archived| commit.meter.charge(archived.bytes as usize));
-        let result = if let RecordState::Done(done) = &record.state { Some(done.result()) } else { None };
-        let record = Some(v1::IdempotencyRecord { result, ..commit.m.record_message(&key, record) });
+        let result =
+            if let RecordState::Done(done) = &record.state { Some(done.result()) } else { None };
+        let record =
+            Some(v1::IdempotencyRecord { result, ..commit.m.record_message(&key, record) });
         Ok(v1::IdempotencyOnceReply { already_done, record, unconfirmed, ..Default::default() })
     }
 }
@@ -344,8 +392,13 @@ impl Rule for v1::IdempotencyDeleteRequest {
             return Err(fenced(&self.key, attempt, Some(&record), commit.m.stamp));
         }
         let (generation, now) = (record.attempt, commit.m.stamp);
-        let tombstone = RecordTombstone { generation, until: record.remembered_until(now), unused_since: Some(now) };
-        commit.set_object_silently(&key.sibling::<RecordTombstone>(), Some(tombstone.into_object()));
+        let tombstone = RecordTombstone {
+            generation,
+            until: record.remembered_until(now),
+            unused_since: Some(now),
+        };
+        commit
+            .set_object_silently(&key.sibling::<RecordTombstone>(), Some(tombstone.into_object()));
         commit.wake_job_of_step(&key);
         commit.erase_record(&key);
         commit.grant_first_attempt(&key, |_| true)?;
@@ -382,10 +435,14 @@ impl Rule for v1::IdempotencyHeartbeatRequest {
         }
         open.phase = AttemptPhase::Running;
         open.lease_ms = self.attempt_ttl_ms.unwrap_or(open.lease_ms);
-        open.on_unknown = self.on_unknown.and_then(|it| OnUnknown::try_from(it).ok()).unwrap_or(open.on_unknown);
+        open.on_unknown =
+            self.on_unknown.and_then(|it| OnUnknown::try_from(it).ok()).unwrap_or(open.on_unknown);
         open.until = commit.m.stamp.plus(open.lease_ms);
         let attempt_ttl_ms = open.lease_ms;
-        commit.put_object(&key, IdempotencyRecord { state: RecordState::Open(Box::new(open)), ..record });
+        commit.put_object(
+            &key,
+            IdempotencyRecord { state: RecordState::Open(Box::new(open)), ..record },
+        );
         Ok(v1::IdempotencyHeartbeatReply { attempt_ttl_ms, ..Default::default() })
     }
 }
@@ -410,7 +467,11 @@ impl Rule for v1::IdempotencyCompleteRequest {
         let result = self.result.as_ref().unwrap_or(&nothing);
         let (retention_remaining_ms, not_retained) =
             commit.finish_attempt(&key, &self.key, self.attempt, false, result)?;
-        Ok(v1::IdempotencyCompleteReply { retention_remaining_ms, not_retained, ..Default::default() })
+        Ok(v1::IdempotencyCompleteReply {
+            retention_remaining_ms,
+            not_retained,
+            ..Default::default()
+        })
     }
 }
 
@@ -420,8 +481,13 @@ impl Rule for v1::IdempotencyFailRequest {
     fn normalize(&mut self) -> Result<(), RuleError> {
         sort_fields(&mut self.key);
         // A refusal would leave the attempt running, so any reason is accepted.
-        self.reason = self.reason[..self.reason.floor_char_boundary(NOTE_BYTES)].replace(char::is_control, " ");
-        if let Some(How::Final(result)) = &mut self.how { normalize_result("final", result) } else { Ok(()) }
+        self.reason = self.reason[..self.reason.floor_char_boundary(NOTE_BYTES)]
+            .replace(char::is_control, " ");
+        if let Some(How::Final(result)) = &mut self.how {
+            normalize_result("final", result)
+        } else {
+            Ok(())
+        }
     }
 
     fn check(&self) -> Result<(), RuleError> {
@@ -431,12 +497,14 @@ impl Rule for v1::IdempotencyFailRequest {
         match &self.how {
             Some(How::Final(result)) => check_result("final", result),
             Some(How::Retryable(true) | How::NothingRan(true) | How::Unknown(true)) => Ok(()),
-            Some(How::Retryable(false)) => {
-                Err(RuleError::invalid("retryable", "use `final` for a failure that must not be retried"))
-            }
-            Some(How::NothingRan(false) | How::Unknown(false)) | None => {
-                Err(RuleError::invalid("how", "set `final`, `retryable`, `nothing_ran` or `unknown`"))
-            }
+            Some(How::Retryable(false)) => Err(RuleError::invalid(
+                "retryable",
+                "use `final` for a failure that must not be retried",
+            )),
+            Some(How::NothingRan(false) | How::Unknown(false)) | None => Err(RuleError::invalid(
+                "how",
+                "set `final`, `retryable`, `nothing_ran` or `unknown`",
+            )),
         }
     }
 
@@ -445,7 +513,11 @@ impl Rule for v1::IdempotencyFailRequest {
         if let Some(How::Final(result)) = &self.how {
             let (retention_remaining_ms, not_retained) =
                 commit.finish_attempt(&key, &self.key, self.attempt, true, result)?;
-            return Ok(v1::IdempotencyFailReply { retention_remaining_ms, not_retained, ..Default::default() });
+            return Ok(v1::IdempotencyFailReply {
+                retention_remaining_ms,
+                not_retained,
+                ..Default::default()
+            });
         }
         let is_retryable = matches!(self.how, Some(How::Retryable(_)));
         if let Some(record) = commit.object::<IdempotencyRecord>(&key)
@@ -458,7 +530,8 @@ impl Rule for v1::IdempotencyFailRequest {
         let (record, mut open) = commit.attempt_of(&key, &self.key, self.attempt)?;
         let fits = open.phase == AttemptPhase::Running
             || commit.m.has_capacity(key.namespace(), Tier::Request, self.reason.len() as u64);
-        let reason = if fits { self.reason.trim() } else { open.given_up.as_deref().unwrap_or_default() };
+        let reason =
+            if fits { self.reason.trim() } else { open.given_up.as_deref().unwrap_or_default() };
         open.given_up = matches!(self.how, Some(How::Unknown(_))).then(|| reason.into());
 
         match self.how {
@@ -488,7 +561,11 @@ impl Rule for v1::IdempotencyCancelWaitRequest {
 
     fn check(&self) -> Result<(), RuleError> {
         check_name(&self.scope, &self.key)?;
-        ensure((1..=64).contains(&self.waiter.len()), "waiter", "set the `waiter` of the begin (1 to 64 bytes)")
+        ensure(
+            (1..=64).contains(&self.waiter.len()),
+            "waiter",
+            "set the `waiter` of the begin (1 to 64 bytes)",
+        )
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyCancelWaitReply, Rejection> {
@@ -550,14 +627,19 @@ impl Rule for v1::IdempotencyReconcileRequest {
                     return Ok(v1::IdempotencyReconcileReply::default());
                 }
                 let reason = format!("it was already decided that `{name}` may be tried again");
-                return Err(record.add_details(RuleError::new(RuleErrorCode::Conflict, reason), name, now).into());
+                return Err(record
+                    .add_details(RuleError::new(RuleErrorCode::Conflict, reason), name, now)
+                    .into());
             }
             RecordState::Open(open) => Some((**open).clone()),
             // A job cannot continue without the value of its step, so an operator may supply it.
             RecordState::Done(done) if is_step(&key) && lacks_value(done) => None,
             RecordState::Done(_) => {
-                let reason = format!("`{name}` already has a result, so there is nothing to decide");
-                return Err(record.add_details(RuleError::new(RuleErrorCode::Conflict, reason), name, now).into());
+                let reason =
+                    format!("`{name}` already has a result, so there is nothing to decide");
+                return Err(record
+                    .add_details(RuleError::new(RuleErrorCode::Conflict, reason), name, now)
+                    .into());
             }
         };
 
@@ -570,7 +652,8 @@ impl Rule for v1::IdempotencyReconcileRequest {
             }
             (Some(Decision::Fail(result)), _) => (result, true),
             (Some(Decision::Release(_)) | None, Some(open)) => {
-                let open = OpenRecord { lease_ms: 0, waiter: Box::default(), is_settled: true, ..open };
+                let open =
+                    OpenRecord { lease_ms: 0, waiter: Box::default(), is_settled: true, ..open };
                 commit.stop_attempt(&key, record, open, AttemptPhase::Released)?;
                 return Ok(v1::IdempotencyReconcileReply::default());
             }
@@ -578,9 +661,14 @@ impl Rule for v1::IdempotencyReconcileRequest {
 
         // Unlike a worker's report, a decision can wait until its result fits.
         commit.check_result_fits(&record, result, Tier::Data)?;
-        let retention_remaining_ms = commit.store_attempt_result(&key, record, failed, result.encode_to_vec().into());
+        let retention_remaining_ms =
+            commit.store_attempt_result(&key, record, failed, result.encode_to_vec().into());
         let not_retained = result.not_retained.is_some();
-        Ok(v1::IdempotencyReconcileReply { retention_remaining_ms, not_retained, ..Default::default() })
+        Ok(v1::IdempotencyReconcileReply {
+            retention_remaining_ms,
+            not_retained,
+            ..Default::default()
+        })
     }
 }
 
@@ -600,9 +688,14 @@ impl Read for v1::IdempotencyGetRequest {
 
 impl QueryContext<'_> {
     /// A record without its result. Its ages include the time since the newest entry.
-    pub(super) fn record_message(&self, key: &ObjectKey, record: &IdempotencyRecord) -> v1::IdempotencyRecord {
+    pub(super) fn record_message(
+        &self,
+        key: &ObjectKey,
+        record: &IdempotencyRecord,
+    ) -> v1::IdempotencyRecord {
         let record = self.machine.record_message(key, record);
-        let (first_seen_ms, since_ms) = (record.first_seen_ms + self.idle_ms, record.since_ms + self.idle_ms);
+        let (first_seen_ms, since_ms) =
+            (record.first_seen_ms + self.idle_ms, record.since_ms + self.idle_ms);
         v1::IdempotencyRecord { first_seen_ms, since_ms, ..record }
     }
 }
@@ -611,7 +704,8 @@ impl QueryContext<'_> {
 
 fn check_name(scope: &str, key: &str) -> Result<(), RuleError> {
     // Most names are printable ASCII, and a loop without an early exit checks many bytes at once.
-    let is_plain = |name: &str| name.bytes().fold(true, |all, byte| all & (b' '..=b'~').contains(&byte));
+    let is_plain =
+        |name: &str| name.bytes().fold(true, |all, byte| all & (b' '..=b'~').contains(&byte));
     let is_printable = |name: &str| is_plain(name) || !name.chars().any(char::is_control);
     let is_key = (1..=1_024).contains(&key.len()) && is_printable(key);
     ensure(is_key, "key", "a key must have 1 to 1,024 bytes and no control characters")?;
@@ -635,8 +729,16 @@ fn check_retention(ms: Option<u64>) -> Result<(), RuleError> {
 
 fn check_fingerprint(print: &v1::Fingerprint) -> Result<(), RuleError> {
     let (algorithm, digest) = (print.algorithm.len(), print.digest.len());
-    ensure((1..=64).contains(&algorithm), "fingerprint.algorithm", "an algorithm must have 1 to 64 bytes")?;
-    ensure((1..=64).contains(&digest), "fingerprint.digest", "a fingerprint must have 1 to 64 bytes")
+    ensure(
+        (1..=64).contains(&algorithm),
+        "fingerprint.algorithm",
+        "an algorithm must have 1 to 64 bytes",
+    )?;
+    ensure(
+        (1..=64).contains(&digest),
+        "fingerprint.digest",
+        "a fingerprint must have 1 to 64 bytes",
+    )
 }
 
 fn check_note(note: &str) -> Result<(), RuleError> {
@@ -654,19 +756,26 @@ fn check_lease(lease_ms: Option<u64>) -> Result<(), RuleError> {
 }
 
 fn check_on_unknown(on_unknown: i32) -> Result<(), RuleError> {
-    ensure(OnUnknown::try_from(on_unknown).is_ok(), "on_unknown", "`on_unknown` must be ASK, RETRY or SKIP")
+    ensure(
+        OnUnknown::try_from(on_unknown).is_ok(),
+        "on_unknown",
+        "`on_unknown` must be ASK, RETRY or SKIP",
+    )
 }
 
 fn check_result(field: &str, result: &v1::IdempotencyResult) -> Result<(), RuleError> {
     let refuse = |part, reason: &str| Err(RuleError::invalid(&format!("{field}.{part}"), reason));
-    let headers: usize = result.headers.iter().map(|header| header.name.len() + header.value.len()).sum();
+    let headers: usize =
+        result.headers.iter().map(|header| header.name.len() + header.value.len()).sum();
     let body = result.body.len() + result.body_bytes.len();
     match &result.not_retained {
         _ if result.headers.len() > HEADERS || headers > HEADER_BYTES => {
             refuse("headers", "a result can have at most 1,000 headers, of 64 KiB together")
         }
         Some(_) if body > 0 => refuse("not_retained", "set a body or `not_retained`, not both"),
-        Some(lost) if lost.sha256.len() != 32 => refuse("not_retained.sha256", "a digest must have 32 bytes"),
+        Some(lost) if lost.sha256.len() != 32 => {
+            refuse("not_retained.sha256", "a digest must have 32 bytes")
+        }
         None if body > BODY_BYTES => refuse("body", "a stored result can have at most 256 KiB"),
         _ => Ok(()),
     }
@@ -697,11 +806,15 @@ fn body_of(result: &v1::IdempotencyResult) -> &[u8] {
 }
 
 fn body_digest(body: &[u8]) -> v1::IdempotencyBodyLost {
-    v1::IdempotencyBodyLost { size: body.len() as u64, sha256: Sha256::digest(body).to_vec().into() }
+    v1::IdempotencyBodyLost {
+        size: body.len() as u64,
+        sha256: Sha256::digest(body).to_vec().into(),
+    }
 }
 
 fn without_body(result: &v1::IdempotencyResult) -> v1::IdempotencyResult {
-    let not_retained = Some(result.not_retained.clone().unwrap_or_else(|| body_digest(body_of(result))));
+    let not_retained =
+        Some(result.not_retained.clone().unwrap_or_else(|| body_digest(body_of(result))));
     let (status, replaceable) = (result.status, result.replaceable);
     v1::IdempotencyResult { status, not_retained, replaceable, ..Default::default() }
 }
@@ -735,7 +848,11 @@ impl IdempotencyRecord {
                 AttemptPhase::Running if open.on_unknown == OnUnknown::Retry => Some("abandoned"),
                 AttemptPhase::Running if open.on_unknown == OnUnknown::Skip => Some("skipped"),
                 AttemptPhase::Running | AttemptPhase::NeedsReconcile => Some("needs-reconcile"),
-                AttemptPhase::Abandoned | AttemptPhase::Released | AttemptPhase::Skipped if is_over => None,
+                AttemptPhase::Abandoned | AttemptPhase::Released | AttemptPhase::Skipped
+                    if is_over =>
+                {
+                    None
+                }
                 AttemptPhase::Skipped => Some("skipped"),
                 AttemptPhase::Abandoned => Some("abandoned"),
                 AttemptPhase::Released => Some("released"),
@@ -747,13 +864,19 @@ impl IdempotencyRecord {
     /// earlier decisions no longer count, and neither does the error of this attempt.
     pub(crate) fn after_restore(&self) -> Option<Self> {
         let RecordState::Open(open) = &self.state else { return None };
-        let replaced = |reason: &Option<Box<str>>| reason.as_ref().map(|_| texts::ATTEMPT_RESTORED.into());
+        let replaced =
+            |reason: &Option<Box<str>>| reason.as_ref().map(|_| texts::ATTEMPT_RESTORED.into());
         let before = open.before.clone().map(|it| PreviousAttempt {
             was_settled: false,
             given_up: replaced(&it.given_up),
             ..it
         });
-        let open = OpenRecord { given_up: replaced(&open.given_up), is_settled: false, before, ..(**open).clone() };
+        let open = OpenRecord {
+            given_up: replaced(&open.given_up),
+            is_settled: false,
+            before,
+            ..(**open).clone()
+        };
         Some(Self { state: RecordState::Open(Box::new(open)), ..self.clone() })
     }
 
@@ -792,12 +915,21 @@ impl IdempotencyRecord {
     /// The effect key: the idempotency key to pass to external systems. It is the same for all
     /// attempts.
     pub(super) fn effect_key(&self, key: &ObjectKey, machine: &Machine) -> String {
-        let digest = self.fingerprint().filter(|_| self.began_with_fingerprint).unwrap_or_default().digest;
+        let digest =
+            self.fingerprint().filter(|_| self.began_with_fingerprint).unwrap_or_default().digest;
         let digest = &digest[..digest.len().min(EFFECT_DIGEST_BYTES)];
         // A namespace that is created again after a restore has the same name, but another id.
-        let (namespace, generation) = (machine.namespace_name(key.namespace()), self.generation.0.to_be_bytes());
-        let parts =
-            [&machine.issuer[..], &generation, &[digest.len() as u8], digest, namespace.as_bytes(), &[0], key.name()];
+        let (namespace, generation) =
+            (machine.namespace_name(key.namespace()), self.generation.0.to_be_bytes());
+        let parts = [
+            &machine.issuer[..],
+            &generation,
+            &[digest.len() as u8],
+            digest,
+            namespace.as_bytes(),
+            &[0],
+            key.name(),
+        ];
         machine.searchable_effect_key(&Sha256::digest(parts.concat()), split_name(key.name()).1)
     }
 
@@ -806,7 +938,8 @@ impl IdempotencyRecord {
     fn extended(&self, begin: &Begin) -> Option<Self> {
         let retention_ms = self.retention_ms.max(begin.retention_ms());
         let key_retention_ms = self.key_retention_ms.max(begin.key_retention_ms);
-        let is_longer = (retention_ms, key_retention_ms) != (self.retention_ms, self.key_retention_ms);
+        let is_longer =
+            (retention_ms, key_retention_ms) != (self.retention_ms, self.key_retention_ms);
         let is_comparable = begin.fingerprint.is_none() || !self.fingerprint.is_empty();
         if !is_longer || !is_comparable || self.fingerprint_mismatch(begin).is_some() {
             return None;
@@ -859,7 +992,9 @@ impl IdempotencyRecord {
     /// Why the outcome is unknown, if the worker has reported that itself. It is never empty.
     fn unknown_reason(&self) -> Option<&str> {
         let RecordState::Open(open) = &self.state else { return None };
-        open.given_up.as_deref().map(|reason| if reason.is_empty() { texts::NO_REASON } else { reason })
+        open.given_up
+            .as_deref()
+            .map(|reason| if reason.is_empty() { texts::NO_REASON } else { reason })
     }
 
     fn phase(&self) -> Option<AttemptPhase> {
@@ -875,7 +1010,10 @@ impl IdempotencyRecord {
         let print = begin.fingerprint.as_ref()?;
         let stored = self.fingerprint();
         let is_same = |print: &v1::Fingerprint, stored: &v1::Fingerprint| match self.archived() {
-            Some(_) => print.algorithm == stored.algorithm && fingerprint_hash(&print.digest) == *stored.digest,
+            Some(_) => {
+                print.algorithm == stored.algorithm
+                    && fingerprint_hash(&print.digest) == *stored.digest
+            }
             None => print == stored,
         };
         let (algorithm, reason) = match &stored {
@@ -884,7 +1022,10 @@ impl IdempotencyRecord {
                 (&*stored.algorithm, "for another request".to_owned())
             }
             Some(stored) => {
-                let reason = format!("with a `{}` fingerprint, which cannot be compared with yours", stored.algorithm);
+                let reason = format!(
+                    "with a `{}` fingerprint, which cannot be compared with yours",
+                    stored.algorithm
+                );
                 (&*stored.algorithm, reason)
             }
             // The record has no fingerprint yet. The next attempt will set it.
@@ -902,7 +1043,9 @@ impl IdempotencyRecord {
         let RecordState::Open(open) = &self.state else { return None };
         let first = open.corrects.as_deref().filter(|first| first.state_at(now).is_some())?;
         match &first.state {
-            RecordState::Done(done) if first.fingerprint_mismatch(begin).is_none() => Some((first, done)),
+            RecordState::Done(done) if first.fingerprint_mismatch(begin).is_none() => {
+                Some((first, done))
+            }
             _ => None,
         }
     }
@@ -920,7 +1063,8 @@ impl IdempotencyRecord {
         let running_ms = now.0.saturating_sub(began.0);
         // Suggest waiting as long as the attempt has already run, but not beyond the end of its
         // lease.
-        let retry_after_ms = running_ms.clamp(RETRY_MS.0, RETRY_MS.1).min(lease_remaining_ms.max(RETRY_MS.0));
+        let retry_after_ms =
+            running_ms.clamp(RETRY_MS.0, RETRY_MS.1).min(lease_remaining_ms.max(RETRY_MS.0));
         let (attempt, attempt_no) = (self.attempt.0, self.number);
         v1::IdempotencyInFlight {
             attempt,
@@ -935,7 +1079,9 @@ impl IdempotencyRecord {
     /// Converts the record to a message, without its result.
     fn to_message(&self, scope: &str, key: &str, now: LogTime) -> v1::IdempotencyRecord {
         let (since, on_unknown) = match &self.state {
-            RecordState::Open(open) if self.attempt_end(open) > now => (open.began, open.on_unknown),
+            RecordState::Open(open) if self.attempt_end(open) > now => {
+                (open.began, open.on_unknown)
+            }
             // `settle` relies on this age to rule out a request that is still under way, and the
             // attempt may have sent one at its last moment.
             RecordState::Open(open) => (self.attempt_end(open), open.on_unknown),
@@ -956,7 +1102,9 @@ impl IdempotencyRecord {
             note: self.note.to_string(),
             decided_by: self.decided_by.as_deref().map(str::to_owned),
             began_unix_ms: match &self.state {
-                RecordState::Open(open) if self.state_at(now) == Some("needs-reconcile") => Some(open.began_wall.0),
+                RecordState::Open(open) if self.state_at(now) == Some("needs-reconcile") => {
+                    Some(open.began_wall.0)
+                }
                 _ => None,
             },
             reason: self.unknown_reason().unwrap_or_default().to_owned(),
@@ -966,7 +1114,8 @@ impl IdempotencyRecord {
 
     /// Adds the record's name, state and attempt to an error.
     fn add_details(&self, refusal: RuleError, key: &str, now: LogTime) -> RuleError {
-        let refusal = refusal.fact("name", key).fact("state", self.state_at(now).unwrap_or("absent"));
+        let refusal =
+            refusal.fact("name", key).fact("state", self.state_at(now).unwrap_or("absent"));
         let refusal = refusal.fact("attempt", self.attempt).fact("attempt_no", self.number);
         let is_open_step = matches!(&self.state, RecordState::Open(open) if open.job.is_some());
         if is_open_step { refusal.fact("step", step_name(key)) } else { refusal }
@@ -1014,7 +1163,8 @@ impl Commit<'_> {
             // result, extend the original record.
             let RecordState::Open(open) = &record.state else { return None };
             record.fingerprint_mismatch(begin)?;
-            let corrects = Some(Arc::new(record.corrected(begin, self.m.stamp)?.0.extended(begin)?));
+            let corrects =
+                Some(Arc::new(record.corrected(begin, self.m.stamp)?.0.extended(begin)?));
             let state = RecordState::Open(Box::new(OpenRecord { corrects, ..(**open).clone() }));
             Some(IdempotencyRecord { state, ..(*record).clone() })
         });
@@ -1043,14 +1193,25 @@ impl Commit<'_> {
             return false;
         }
 
-        let open = OpenRecord { phase: AttemptPhase::NeedsReconcile, on_unknown: OnUnknown::Ask, ..(**open).clone() };
-        self.put_object(key, IdempotencyRecord { state: RecordState::Open(Box::new(open)), ..record.clone() });
+        let open = OpenRecord {
+            phase: AttemptPhase::NeedsReconcile,
+            on_unknown: OnUnknown::Ask,
+            ..(**open).clone()
+        };
+        self.put_object(
+            key,
+            IdempotencyRecord { state: RecordState::Open(Box::new(open)), ..record.clone() },
+        );
         true
     }
 
     /// Lets a handler continue without a step's value, and fences the step's worker. If that is
     /// only frozen, its late report would give the next attempt of the job another outcome.
-    fn skip_step(&mut self, key: &ObjectKey, mut step: IdempotencyRecord) -> Result<BeginResult, Rejection> {
+    fn skip_step(
+        &mut self,
+        key: &ObjectKey,
+        mut step: IdempotencyRecord,
+    ) -> Result<BeginResult, Rejection> {
         step.attempt = self.issue_token(key)?;
         let reply = step.skipped(self.m.stamp);
         self.put_object(key, step);
@@ -1060,7 +1221,11 @@ impl Commit<'_> {
     /// Extends a record's retention to the longest that any waiter requested, and returns the
     /// record. Each waiter already extended it on arrival, but the record may have been removed
     /// since.
-    fn extend_for_waiters(&mut self, key: &ObjectKey, waiters: &[(WaiterNumber, Begin)]) -> IdempotencyRecord {
+    fn extend_for_waiters(
+        &mut self,
+        key: &ObjectKey,
+        waiters: &[(WaiterNumber, Begin)],
+    ) -> IdempotencyRecord {
         for (_, begin) in waiters {
             self.extend_retention(key, begin);
         }
@@ -1086,7 +1251,11 @@ impl Commit<'_> {
     }
 
     /// Starts the next attempt.
-    fn grant_attempt(&mut self, key: &ObjectKey, begin: &Begin) -> Result<v1::IdempotencyGranted, Rejection> {
+    fn grant_attempt(
+        &mut self,
+        key: &ObjectKey,
+        begin: &Begin,
+    ) -> Result<v1::IdempotencyGranted, Rejection> {
         let corrects = match self.object::<IdempotencyRecord>(key).map(|record| &record.state) {
             Some(RecordState::Open(open)) => open.corrects.clone(),
             _ => None,
@@ -1124,14 +1293,17 @@ impl Commit<'_> {
         let before = self.object::<IdempotencyRecord>(key);
         let newest = before.map_or(Revision(0), |record| record.attempt);
         assert!(newest < attempt, "attempt {attempt} of {key:?} is not newer than {newest}");
-        let stored = before.map(|record| record.fingerprint.clone()).filter(|stored| !stored.is_empty());
+        let stored =
+            before.map(|record| record.fingerprint.clone()).filter(|stored| !stored.is_empty());
         let given = || begin.fingerprint.as_ref().map(|print| print.encode_to_vec().into());
         let lease_ms = begin.attempt_ttl_ms.unwrap_or(LEASE_DEFAULT_MS);
         let tombstone_key = key.sibling::<RecordTombstone>();
         let tombstone = self.object::<RecordTombstone>(&tombstone_key).cloned();
         let generation = before.or(corrects.as_deref()).map(|record| record.generation);
-        let generation = generation.or(tombstone.as_ref().map(|it| it.generation)).unwrap_or(Revision(0));
-        let was_settled = before.is_some_and(|it| matches!(&it.state, RecordState::Open(open) if open.is_settled));
+        let generation =
+            generation.or(tombstone.as_ref().map(|it| it.generation)).unwrap_or(Revision(0));
+        let was_settled = before
+            .is_some_and(|it| matches!(&it.state, RecordState::Open(open) if open.is_settled));
         let since_restore_ms = self.m.since_restore_ms().filter(|_| !was_settled);
         let granted = v1::IdempotencyGranted {
             may_have_run: since_restore_ms.is_some(),
@@ -1152,14 +1324,16 @@ impl Commit<'_> {
                 given_up,
             })
         });
-        let default_ms = RETENTION_DEFAULT_MS << u8::from(NextChange::Rule.is_in_force(self.m.cluster_version));
+        let default_ms =
+            RETENTION_DEFAULT_MS << u8::from(NextChange::Rule.is_in_force(self.m.cluster_version));
         let kept = before.map_or((0, 0), |record| (record.retention_ms, record.key_retention_ms));
         let record = IdempotencyRecord {
             attempt,
             number: granted.attempt_no,
             first: before.map_or(now, |record| record.first),
             generation,
-            began_with_fingerprint: before.map_or(begin.fingerprint.is_some(), |record| record.began_with_fingerprint),
+            began_with_fingerprint: before
+                .map_or(begin.fingerprint.is_some(), |record| record.began_with_fingerprint),
             retention_ms: begin.retention_ms.unwrap_or(default_ms).max(kept.0),
             key_retention_ms: begin.key_retention_ms.max(kept.1),
             note: begin.note.as_str().into(),
@@ -1233,7 +1407,11 @@ impl Commit<'_> {
         let more = result.encoded_len().saturating_sub(record.reserved_result_bytes()) as u64;
         // Unknown outcomes may be what has filled the memory, and their results must still fit.
         let tier = if result.encoded_len() <= RESULT_RESERVED_BYTES { Tier::Growth } else { tier };
-        if more == 0 || self.reclaim_for(tier, more) { Ok(()) } else { Err(self.capacity_error(tier, more)) }
+        if more == 0 || self.reclaim_for(tier, more) {
+            Ok(())
+        } else {
+            Err(self.capacity_error(tier, more))
+        }
     }
 
     /// Stores the result of an attempt. Returns how long it is kept, and whether its body is not.
@@ -1252,7 +1430,10 @@ impl Commit<'_> {
             && (record.attempt.0, done.failed) == (attempt, failed)
             && (done.has_result(&encoded) || done.has_result(&encoded_without_body(result)))
         {
-            return Ok((record.remaining_ms(self.m.stamp), done.stored_result().not_retained.is_some()));
+            return Ok((
+                record.remaining_ms(self.m.stamp),
+                done.stored_result().not_retained.is_some(),
+            ));
         }
         let (record, _) = self.attempt_of(key, name, attempt)?;
         let tier = if is_step(key) { Tier::Request } else { Tier::Data };
@@ -1274,7 +1455,10 @@ impl Commit<'_> {
         self.wake_job_of_step(key);
         let done = DoneRecord { at: now, failed, result, archived: None };
         let has_fingerprint = !record.fingerprint.is_empty();
-        self.set_record(key, Some(IdempotencyRecord { state: RecordState::Done(done.clone()), ..record }));
+        self.set_record(
+            key,
+            Some(IdempotencyRecord { state: RecordState::Done(done.clone()), ..record }),
+        );
         if !has_fingerprint {
             self.reject_mismatched_waiters(key);
         }
@@ -1286,10 +1470,16 @@ impl Commit<'_> {
 
     /// Ends waits with a stored result. They share one reply: there may be thousands of them, and
     /// the result may be large.
-    fn replay_to_waiters(&mut self, waiters: &[(WaiterNumber, Begin)], record: &IdempotencyRecord, done: &DoneRecord) {
+    fn replay_to_waiters(
+        &mut self,
+        waiters: &[(WaiterNumber, Begin)],
+        record: &IdempotencyRecord,
+        done: &DoneRecord,
+    ) {
         let Some((_, begin)) = waiters.first() else { return };
         let replay = replay(&begin.key, record, done, self.m.stamp);
-        let reply = replay.map(|it| OpReply::from(CallReply::IdempotencyBegin(begin_reply(begin, it))));
+        let reply =
+            replay.map(|it| OpReply::from(CallReply::IdempotencyBegin(begin_reply(begin, it))));
         waiters.iter().for_each(|(number, _)| self.end_wait(*number, reply.clone()));
     }
 
@@ -1347,7 +1537,8 @@ impl Commit<'_> {
         {
             phase = before.phase;
             // Without a reason, a delayed heartbeat would revive this attempt.
-            open.given_up = Some(before.given_up.clone().unwrap_or_else(|| texts::EARLIER_ATTEMPT_DIED.into()));
+            open.given_up =
+                Some(before.given_up.clone().unwrap_or_else(|| texts::EARLIER_ATTEMPT_DIED.into()));
             self.wake_job_of_step(key);
         }
         self.stop_attempt(key, record, open, phase)
@@ -1380,7 +1571,11 @@ impl Commit<'_> {
 
     /// Ends a request without a result. The key becomes free, or reverts to the result that the
     /// request was correcting. Waiters get that result, or start the next correction.
-    fn forget_attempts(&mut self, key: &ObjectKey, corrects: Option<Arc<IdempotencyRecord>>) -> Result<(), Rejection> {
+    fn forget_attempts(
+        &mut self,
+        key: &ObjectKey,
+        corrects: Option<Arc<IdempotencyRecord>>,
+    ) -> Result<(), Rejection> {
         let now = self.m.stamp;
         self.wake_job_of_step(key);
         let first = corrects.filter(|first| first.state_at(now).is_some());
@@ -1389,8 +1584,10 @@ impl Commit<'_> {
         let Some(first) = first.filter(|_| matches!(self.record(key), Ok(Some(_)))) else {
             return self.grant_first_attempt(key, |_| true).map(drop);
         };
-        let (own, others): (Vec<_>, Vec<_>) =
-            self.waiting_begins(key).into_iter().partition(|(_, begin)| first.fingerprint_mismatch(begin).is_none());
+        let (own, others): (Vec<_>, Vec<_>) = self
+            .waiting_begins(key)
+            .into_iter()
+            .partition(|(_, begin)| first.fingerprint_mismatch(begin).is_none());
         let first = Arc::new(self.extend_for_waiters(key, &own));
         if let RecordState::Done(done) = &first.state {
             self.replay_to_waiters(&own, &first, done);
@@ -1407,7 +1604,12 @@ impl Commit<'_> {
     }
 
     /// Ends an attempt whose outcome is unknown.
-    fn end_unknown(&mut self, key: &ObjectKey, record: IdempotencyRecord, open: OpenRecord) -> Result<(), Rejection> {
+    fn end_unknown(
+        &mut self,
+        key: &ObjectKey,
+        record: IdempotencyRecord,
+        open: OpenRecord,
+    ) -> Result<(), Rejection> {
         let phase = match open.on_unknown {
             OnUnknown::Ask => AttemptPhase::NeedsReconcile,
             OnUnknown::Retry => AttemptPhase::Abandoned,
@@ -1428,7 +1630,8 @@ impl Commit<'_> {
             // The key is remembered for longer than its result.
             RecordState::Done(done) if record.state_at(self.m.stamp).is_some() => {
                 let state = RecordState::Done(done.without_body());
-                let record = IdempotencyRecord { retention_ms: record.key_retention_ms, state, ..record };
+                let record =
+                    IdempotencyRecord { retention_ms: record.key_retention_ms, state, ..record };
                 self.put_object(key, record);
             }
             RecordState::Open(open) => self.forget_attempts(key, open.corrects.clone())?,
@@ -1442,7 +1645,8 @@ impl Commit<'_> {
     fn cancel_waiter(&mut self, key: &ObjectKey, waiter: &str) -> Result<bool, Rejection> {
         // Waits are indexed by owner, which here is the caller's `waiter` name, so this needs no
         // scan.
-        let of_caller = self.m.waits.of_owner_in(key, &OwnerKey::new(waiter.as_bytes(), SessionId(0)));
+        let of_caller =
+            self.m.waits.of_owner_in(key, &OwnerKey::new(waiter.as_bytes(), SessionId(0)));
         if let Some(number) = of_caller.first().copied()
             && let Some(begin) = self.m.waits.get(number).and_then(begin_of)
         {
@@ -1464,21 +1668,36 @@ impl Commit<'_> {
 
     /// The calls that wait for a record, in the order of their arrival.
     fn waiting_begins(&self, key: &ObjectKey) -> Vec<(WaiterNumber, Begin)> {
-        let begins =
-            self.meter.scan(self.m.waits.queue(key)).filter_map(|(number, waiter)| Some((number, begin_of(waiter)?)));
+        let begins = self
+            .meter
+            .scan(self.m.waits.queue(key))
+            .filter_map(|(number, waiter)| Some((number, begin_of(waiter)?)));
         begins.map(|(number, begin)| (number, begin.clone())).collect()
     }
 
-    fn end_begin(&mut self, number: WaiterNumber, begin: &Begin, result: Result<BeginResult, Rejection>) {
-        self.end_wait(number, result.map(|result| CallReply::IdempotencyBegin(begin_reply(begin, result)).into()));
+    fn end_begin(
+        &mut self,
+        number: WaiterNumber,
+        begin: &Begin,
+        result: Result<BeginResult, Rejection>,
+    ) {
+        self.end_wait(
+            number,
+            result.map(|result| CallReply::IdempotencyBegin(begin_reply(begin, result)).into()),
+        );
     }
 
     /// Grants the next attempt to the first waiter that `may` accepts. The other waiters continue
     /// to wait.
-    fn grant_first_attempt(&mut self, key: &ObjectKey, may: fn(&Begin) -> bool) -> Result<bool, Rejection> {
+    fn grant_first_attempt(
+        &mut self,
+        key: &ObjectKey,
+        may: fn(&Begin) -> bool,
+    ) -> Result<bool, Rejection> {
         let found = {
             let waiters = self.m.waits.queue(key);
-            let mut begins = waiters.filter_map(|(number, waiter)| Some((number, begin_of(waiter)?)));
+            let mut begins =
+                waiters.filter_map(|(number, waiter)| Some((number, begin_of(waiter)?)));
             begins.find(|(_, begin)| may(begin)).map(|(number, begin)| (number, begin.clone()))
         };
         let Some((number, begin)) = found else { return Ok(false) };
@@ -1487,7 +1706,9 @@ impl Commit<'_> {
             return Ok(false);
         }
 
-        let had_none = self.object::<IdempotencyRecord>(key).is_none_or(|record| record.fingerprint.is_empty());
+        let had_none = self
+            .object::<IdempotencyRecord>(key)
+            .is_none_or(|record| record.fingerprint.is_empty());
         let granted = self.grant_attempt(key, &begin)?;
         self.end_begin(number, &begin, Ok(BeginResult::Granted(granted)));
         if had_none && begin.fingerprint.is_some() {
@@ -1519,7 +1740,11 @@ impl Commit<'_> {
 
 fn begin_reply(begin: &Begin, result: BeginResult) -> v1::IdempotencyBeginReply {
     let warning = if is_predictable(&begin.key) { texts::PREDICTABLE_KEY } else { "" };
-    v1::IdempotencyBeginReply { result: Some(result), warning: warning.to_owned(), ..Default::default() }
+    v1::IdempotencyBeginReply {
+        result: Some(result),
+        warning: warning.to_owned(),
+        ..Default::default()
+    }
 }
 
 /// Whether another client may use this key by accident. Estimates the key's entropy from its length
@@ -1533,18 +1758,25 @@ fn is_predictable(key: &str) -> bool {
 
 /// Replays the stored result. If it was not retained, returns an error, because the work must not
 /// run again.
-fn replay(key: &str, record: &IdempotencyRecord, done: &DoneRecord, now: LogTime) -> Result<BeginResult, Rejection> {
+fn replay(
+    key: &str,
+    record: &IdempotencyRecord,
+    done: &DoneRecord,
+    now: LogTime,
+) -> Result<BeginResult, Rejection> {
     let mut result = done.stored_result();
     if let Some(lost) = &result.not_retained {
         let refuse = |reason: String| {
-            let refusal = RuleError::new(RuleErrorCode::ResultNotRetained, reason).fact("status", result.status);
+            let refusal = RuleError::new(RuleErrorCode::ResultNotRetained, reason)
+                .fact("status", result.status);
             record.add_details(refusal.fact("failed", done.failed), key, now)
         };
         // A stub has neither the size nor the digest.
         if done.archived.is_some() {
             return Err(refuse(format!("`{key}` has run; its result is not kept")).into());
         }
-        let refusal = refuse(format!("`{key}` has run; its result of {} bytes is not kept", lost.size));
+        let refusal =
+            refuse(format!("`{key}` has run; its result of {} bytes is not kept", lost.size));
         let sha256: String = lost.sha256.iter().map(|b| format!("{b:02x}")).collect();
         return Err(refusal.fact("size", lost.size).fact("sha256", sha256).into());
     }
@@ -1566,20 +1798,30 @@ fn running(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejection {
 }
 
 fn needs_reconcile(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejection {
-    let cause = record.unknown_reason().map_or("died or lost contact,".to_owned(), |it| format!("failed ({it}),"));
+    let cause = record
+        .unknown_reason()
+        .map_or("died or lost contact,".to_owned(), |it| format!("failed ({it}),"));
     let message = format!(
         "attempt {} of `{key}` {cause} and may have done its work: check whether it did, then decide with reconcile",
         record.number
     );
-    let mut refusal = record.add_details(RuleError::new(RuleErrorCode::NeedsReconcile, message), key, now);
+    let mut refusal =
+        record.add_details(RuleError::new(RuleErrorCode::NeedsReconcile, message), key, now);
     if let Some(reason) = record.unknown_reason() {
         refusal = refusal.fact("reason", reason);
     }
     refusal.into()
 }
 
-fn fenced(key: &str, presented: u64, record: Option<&IdempotencyRecord>, now: LogTime) -> Rejection {
-    let refuse = |reason| RuleError::new(RuleErrorCode::Fenced, reason).fact("name", key).fact("presented", presented);
+fn fenced(
+    key: &str,
+    presented: u64,
+    record: Option<&IdempotencyRecord>,
+    now: LogTime,
+) -> Rejection {
+    let refuse = |reason| {
+        RuleError::new(RuleErrorCode::Fenced, reason).fact("name", key).fact("presented", presented)
+    };
     let Some(record) = record else {
         let reason = format!("attempt {presented} of `{key}` is over: the key has no record");
         return refuse(reason).fact("newest", 0).fact("state", "absent").into();
@@ -1587,14 +1829,24 @@ fn fenced(key: &str, presented: u64, record: Option<&IdempotencyRecord>, now: Lo
     let (newest, state) = (record.attempt, record.state_at(now).unwrap_or("absent"));
     let reason = match newest.0 == presented {
         true => format!("attempt {presented} of `{key}` is over: it is {state}"),
-        false => format!("attempt {presented} of `{key}` was replaced: attempt {newest} is {state}"),
+        false => {
+            format!("attempt {presented} of `{key}` was replaced: attempt {newest} is {state}")
+        }
     };
-    refuse(reason).fact("newest", newest).fact("attempt_no", record.number).fact("state", state).into()
+    refuse(reason)
+        .fact("newest", newest)
+        .fact("attempt_no", record.number)
+        .fact("state", state)
+        .into()
 }
 
 impl Machine {
     /// A record that has not expired, unless only the record store has it.
-    pub fn idempotency_record(&self, ns: NamespaceId, name: &RecordName) -> Option<Cow<'_, IdempotencyRecord>> {
+    pub fn idempotency_record(
+        &self,
+        ns: NamespaceId,
+        name: &RecordName,
+    ) -> Option<Cow<'_, IdempotencyRecord>> {
         self.live_record(ns, name, &[]).unwrap_or_default()
     }
 
@@ -1604,8 +1856,11 @@ impl Machine {
         name: &RecordName,
         lookups: &[StoreLookup],
     ) -> Result<Option<Cow<'_, IdempotencyRecord>>, RuleError> {
-        let record = self.record(&ObjectKey::of::<IdempotencyRecord>(ns, &name.object_name()), lookups)?;
-        Ok(record.filter(|record| record.state_at(self.stamp).is_some() && !is_work_key(name.scope.as_bytes())))
+        let record =
+            self.record(&ObjectKey::of::<IdempotencyRecord>(ns, &name.object_name()), lookups)?;
+        Ok(record.filter(|record| {
+            record.state_at(self.stamp).is_some() && !is_work_key(name.scope.as_bytes())
+        }))
     }
 
     /// Refuses if the work is done, is running, or may have been done.
@@ -1614,7 +1869,9 @@ impl Machine {
         match self.live_record(txn.namespace, name, &txn.lookups)? {
             Some(record) if record.is_claimed(now) => {
                 let reason = format!("`{key}` is {}", record.state_at(now).unwrap_or_default());
-                Err(record.add_details(RuleError::new(RuleErrorCode::Conflict, reason), key, now).into())
+                Err(record
+                    .add_details(RuleError::new(RuleErrorCode::Conflict, reason), key, now)
+                    .into())
             }
             _ => Ok(()),
         }
@@ -1627,7 +1884,8 @@ impl Machine {
         let mut message = record.to_message(scope, name, self.stamp);
         if record.phase().is_some() {
             // A restore may have lost a later attempt.
-            message.since_ms = message.since_ms.min(self.stamp.0.saturating_sub(self.recovery.began.0));
+            message.since_ms =
+                message.since_ms.min(self.stamp.0.saturating_sub(self.recovery.began.0));
         }
         match record.archived() {
             Some(_) => v1::IdempotencyRecord { fingerprint: None, ..message },
@@ -1645,7 +1903,12 @@ impl Machine {
         let record = self.live_record(txn.namespace, name, &txn.lookups)?;
         let record = record.as_deref();
         match record {
-            Some(r) if r.attempt == attempt && !matches!(r.phase(), None | Some(AttemptPhase::Released)) => Ok(()),
+            Some(r)
+                if r.attempt == attempt
+                    && !matches!(r.phase(), None | Some(AttemptPhase::Released)) =>
+            {
+                Ok(())
+            }
             _ => Err(fenced(&name.key, attempt.0, record, self.stamp)),
         }
     }
@@ -1682,7 +1945,8 @@ mod tests {
     fn a_large_body_is_replaced_by_its_size_and_digest() {
         let body = "x".repeat(BODY_BYTES + 1);
         let mut as_text = v1::IdempotencyResult { body: body.clone(), ..Default::default() };
-        let mut as_bytes = v1::IdempotencyResult { body_bytes: body.clone().into(), ..Default::default() };
+        let mut as_bytes =
+            v1::IdempotencyResult { body_bytes: body.clone().into(), ..Default::default() };
         for result in [&mut as_text, &mut as_bytes] {
             normalize_result("result", result).unwrap();
             assert!(check_result("result", result).is_ok());
@@ -1690,7 +1954,10 @@ mod tests {
         assert_eq!(as_text, as_bytes);
         let lost = as_text.not_retained.unwrap();
         assert_eq!((lost.size, &lost.sha256[..]), (262_145, &Sha256::digest(body.as_bytes())[..]));
-        let mut kept = v1::IdempotencyResult { body_bytes: "x".repeat(BODY_BYTES).into(), ..Default::default() };
+        let mut kept = v1::IdempotencyResult {
+            body_bytes: "x".repeat(BODY_BYTES).into(),
+            ..Default::default()
+        };
         normalize_result("result", &mut kept).unwrap();
         assert_eq!((kept.body.len(), kept.not_retained), (BODY_BYTES, None));
     }

@@ -35,7 +35,8 @@ impl Commit<'_> {
     /// Checks the limit on the resources of a native session before a key is attached. Leases have
     /// no limit, as in etcd.
     fn check_attach(&self, owner: SessionId, key: &[u8]) -> Result<(), Rejection> {
-        let is_native = owner != SessionId(0) && self.m.sessions.get(owner).is_some_and(Session::is_native);
+        let is_native =
+            owner != SessionId(0) && self.m.sessions.get(owner).is_some_and(Session::is_native);
         if !is_native || self.m.keys.get(key).is_some_and(|r| r.meta().owner == owner) {
             return Ok(());
         }
@@ -48,11 +49,16 @@ impl Commit<'_> {
             return self.m.range_within(range, self.base, self.now());
         }
         self.m.check_range_within(range, self.base)?;
-        self.m.keys.of(&range.span).readable(range.revision, self.now()).map(|_| RangeReply::default())
+        self.m
+            .keys
+            .of(&range.span)
+            .readable(range.revision, self.now())
+            .map(|_| RangeReply::default())
     }
 
     pub(crate) fn delete(&mut self, delete: &Delete) -> OpReply {
-        let live: Vec<Record> = self.meter.scan(self.m.keys.of(&delete.span).live(&delete.span)).cloned().collect();
+        let live: Vec<Record> =
+            self.meter.scan(self.m.keys.of(&delete.span).live(&delete.span)).cloned().collect();
         for record in &live {
             if self.meter.is_exceeded() {
                 break;
@@ -60,7 +66,10 @@ impl Commit<'_> {
             self.delete_key(record.key());
         }
         let is_wanted = delete.prev && self.needs_reply;
-        OpReply::Delete { deleted: live.len() as u64, prev: if is_wanted { live } else { Vec::new() } }
+        OpReply::Delete {
+            deleted: live.len() as u64,
+            prev: if is_wanted { live } else { Vec::new() },
+        }
     }
 
     pub(crate) fn compact(&mut self, revision: i64) -> Result<OpReply, Rejection> {
@@ -88,12 +97,21 @@ impl Commit<'_> {
 impl Machine {
     /// A range inside a transaction that began at `base`. `now` is the newest revision that it
     /// sees, which includes its own changes.
-    pub(crate) fn range_within(&self, range: &Range, base: Revision, now: Revision) -> Result<RangeReply, Rejection> {
+    pub(crate) fn range_within(
+        &self,
+        range: &Range,
+        base: Revision,
+        now: Revision,
+    ) -> Result<RangeReply, Rejection> {
         self.check_range_within(range, base)?;
         self.keys.of(&range.span).range(range, now)
     }
 
-    pub(crate) fn check_range_within(&self, range: &Range, base: Revision) -> Result<(), Rejection> {
+    pub(crate) fn check_range_within(
+        &self,
+        range: &Range,
+        base: Revision,
+    ) -> Result<(), Rejection> {
         // As in etcd, a negative revision is an old revision here, although outside of transactions
         // it means "now".
         if range.revision < 0 && range.revision < self.compact_floor {

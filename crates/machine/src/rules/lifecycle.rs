@@ -9,15 +9,18 @@ use crate::entry::reply::Rejection;
 use crate::entry::rule_error::text;
 use crate::entry::tree::Znode;
 use crate::tables::schema::{
-    CheckDeadline, Hold, HoldState, IdempotencyRecord, Instance, Job, LOCKS, LockEvents, ObjectKey, Pool, Queue,
-    RecordFile, RecordTombstone, Service, Stored, StoredSum,
+    CheckDeadline, Hold, HoldState, IdempotencyRecord, Instance, Job, LOCKS, LockEvents, ObjectKey,
+    Pool, Queue, RecordFile, RecordTombstone, Service, Stored, StoredSum,
 };
 
 impl Commit<'_> {
     /// Calls `run`, and then updates each derived object that it has affected once. That keeps the
     /// work linear if `run` changes many checks of one node, or many instances of one service.
     /// After an error the derived objects are out of date, so the commit must be undone.
-    pub(crate) fn batched<T>(&mut self, run: impl FnOnce(&mut Self) -> Result<T, Rejection>) -> Result<T, Rejection> {
+    pub(crate) fn batched<T>(
+        &mut self,
+        run: impl FnOnce(&mut Self) -> Result<T, Rejection>,
+    ) -> Result<T, Rejection> {
         if self.deferred.is_some() {
             return run(self);
         }
@@ -26,7 +29,9 @@ impl Commit<'_> {
         let Deferred { services, parents, .. } = self.deferred.take().unwrap_or_default();
         if result.is_ok() {
             services.into_iter().for_each(|(key, drained)| self.instances_changed(&key, drained));
-            parents.into_iter().for_each(|(key, deleted)| self.record_child_changes(&key, 0, deleted));
+            parents
+                .into_iter()
+                .for_each(|(key, deleted)| self.record_child_changes(&key, 0, deleted));
         }
         result
     }
@@ -42,7 +47,9 @@ impl Commit<'_> {
             RecordFile::KIND => self.record_file_due(key),
             Instance::KIND => self.evict_instance(key),
             Job::KIND => self.job_due(key),
-            LockDelay::KIND | RecordTombstone::KIND | StoredSum::KIND => self.set_object_silently(key, None),
+            LockDelay::KIND | RecordTombstone::KIND | StoredSum::KIND => {
+                self.set_object_silently(key, None)
+            }
             LockEvents::KIND => self.lock_events_due(key),
             Znode::KIND => self.delete_znode(key),
             ConsulKey::KIND => self.consul_key_due(key),

@@ -93,7 +93,8 @@ impl Txn {
             },
             _ => matches!(op, Op::SessionEnd { .. }),
         };
-        let is_plain = self.compares.is_empty() && self.requires.is_empty() && !self.then.is_empty();
+        let is_plain =
+            self.compares.is_empty() && self.requires.is_empty() && !self.then.is_empty();
         is_plain && self.then.iter().all(is_harmless)
     }
 }
@@ -149,8 +150,9 @@ impl Machine {
     /// The tier of writing a value of `len` bytes over one of `old` bytes. `None` if it does not
     /// grow.
     fn tier_of_key(&self, old: Option<usize>, len: usize, owner: SessionId) -> Option<Tier> {
-        let is_lock =
-            owner != SessionId(0) && len <= SMALL_BYTES && self.sessions.key_count(owner) <= LOCKS_PER_SESSION;
+        let is_lock = owner != SessionId(0)
+            && len <= SMALL_BYTES
+            && self.sessions.key_count(owner) <= LOCKS_PER_SESSION;
         match old {
             Some(old) if len <= old => None,
             Some(old) if len <= old + JITTER_BYTES as usize => Some(Tier::Upkeep),
@@ -163,12 +165,20 @@ impl Machine {
     /// The tier of replacing `old` with `new`. `None` if the object has not grown.
     fn tier_of_object(&self, key: &ObjectKey, old: Option<&Object>, new: &Object) -> Option<Tier> {
         let bytes = objects::bytes(key, new);
-        let added = bytes.checked_sub(old.map_or(0, |old| objects::bytes(key, old))).filter(|added| *added > 0)?;
-        let is_lock = |session| bytes <= LOCK_OBJECT_BYTES && self.objects.session_count(session) <= LOCKS_PER_SESSION;
+        let added = bytes
+            .checked_sub(old.map_or(0, |old| objects::bytes(key, old)))
+            .filter(|added| *added > 0)?;
+        let is_lock = |session| {
+            bytes <= LOCK_OBJECT_BYTES && self.objects.session_count(session) <= LOCKS_PER_SESSION
+        };
         Some(match new {
-            Object::ConsulSession(_) | Object::LockEvents(_) | Object::LockDelay(_) => Tier::Coordination,
+            Object::ConsulSession(_) | Object::LockEvents(_) | Object::LockDelay(_) => {
+                Tier::Coordination
+            }
             // These small objects come with instances, and with Consul's sessions.
-            Object::Service(_) | Object::CheckDeadline(_) | Object::TableIndex(_) if old.is_none() => {
+            Object::Service(_) | Object::CheckDeadline(_) | Object::TableIndex(_)
+                if old.is_none() =>
+            {
                 Tier::Coordination
             }
             // A retry that extends a record must not be refused before its replay would be.
@@ -178,7 +188,9 @@ impl Machine {
             Object::Job(job) if matches!(old, Some(Object::Job(old)) if old.step_count() < job.step_count()) => {
                 Tier::Request
             }
-            Object::IdempotencyRecord(_) | Object::Job(_) | Object::Hold(_) | Object::Event(_) if old.is_none() => {
+            Object::IdempotencyRecord(_) | Object::Job(_) | Object::Hold(_) | Object::Event(_)
+                if old.is_none() =>
+            {
                 Tier::Traffic
             }
             Object::Job(job) if matches!(job.state, JobState::Leased(_)) => Tier::Delivery,
@@ -190,11 +202,16 @@ impl Machine {
             _ if old.is_some() && added <= JITTER_BYTES + INDEXED_BYTES => Tier::Upkeep,
             _ if new.tracked().session().is_some_and(is_lock) => Tier::Coordination,
             _ if old.is_some() && added <= SMALL_BYTES as u64 => Tier::Growth,
-            Object::Znode(it) if it.data.as_deref().is_none_or(<[u8]>::is_empty) && bytes <= LOCK_OBJECT_BYTES => {
+            Object::Znode(it)
+                if it.data.as_deref().is_none_or(<[u8]>::is_empty)
+                    && bytes <= LOCK_OBJECT_BYTES =>
+            {
                 Tier::Growth
             }
             // Consul's clients keep the holders of a semaphore in this key.
-            Object::ConsulKey(it) if it.key.ends_with("/.lock") && bytes <= LOCK_OBJECT_BYTES => Tier::Growth,
+            Object::ConsulKey(it) if it.key.ends_with("/.lock") && bytes <= LOCK_OBJECT_BYTES => {
+                Tier::Growth
+            }
             _ => Tier::Data,
         })
     }
@@ -227,7 +244,9 @@ impl Machine {
     /// refusal stays whole, and may quote a name that is as long as the request.
     pub(crate) fn has_capacity_for_reply(&self, namespace: NamespaceId, reply: &Reply) -> bool {
         let bytes = if reply.result.is_err() { outcome(reply).len() } else { 0 };
-        bytes <= REFUSAL_BYTES || (bytes <= BODY_BYTES_MAX && self.has_capacity(namespace, Tier::Traffic, bytes as u64))
+        bytes <= REFUSAL_BYTES
+            || (bytes <= BODY_BYTES_MAX
+                && self.has_capacity(namespace, Tier::Traffic, bytes as u64))
     }
 
     fn tier_of_id(&self, txn: &Txn, request: &RequestId) -> Tier {
@@ -243,7 +262,9 @@ impl Machine {
     /// reserves.
     pub(crate) fn trim_replies(&mut self, namespace: NamespaceId) {
         for _ in 0..TRIMMED_MAX {
-            if self.has_capacity(namespace, Tier::Data, 0) || self.requests.drop_body(namespace).is_none() {
+            if self.has_capacity(namespace, Tier::Data, 0)
+                || self.requests.drop_body(namespace).is_none()
+            {
                 return;
             }
         }
@@ -254,7 +275,10 @@ impl Machine {
     pub(crate) fn is_blocked_by_history(&self, txn: &Txn) -> bool {
         let Memory { used, history, hard, .. } = self.memory();
         // The leader does not compact less history than this.
-        if hard == 0 || history <= hard / 64 || txn.then.iter().chain(&txn.otherwise).all(only_finalizes) {
+        if hard == 0
+            || history <= hard / 64
+            || txn.then.iter().chain(&txn.otherwise).all(only_finalizes)
+        {
             return false;
         }
         // The changes of the newest revision cannot be compacted until another write follows.
@@ -272,7 +296,9 @@ impl Machine {
     fn puts_in(&self, ops: &[Op]) -> (Tier, u64) {
         let of_put = |put: &Put| {
             let old = self.keys.get(put.key.as_bytes()).map(|old| old.value().len());
-            let tier = self.tier_of_key(old, put.value.len(), put.session).filter(|tier| *tier == Tier::Data);
+            let tier = self
+                .tier_of_key(old, put.value.len(), put.session)
+                .filter(|tier| *tier == Tier::Data);
             (tier.unwrap_or(Tier::Release), (put.key.as_bytes().len() + put.value.len()) as u64)
         };
         let sum = |a: (Tier, u64), b: (Tier, u64)| (a.0.min(b.0), a.1 + b.1);
@@ -297,7 +323,9 @@ impl Commit<'_> {
         before.namespace.map_or(Ok(()), |usage| self.check_counts(usage))?;
         let id_bytes = if request.is_some() { REQUEST_BYTES } else { 0 };
         let now = self.m.memory().lasting();
-        if now + id_bytes <= before.bytes || self.m.has_capacity(self.txn.namespace, Tier::Traffic, id_bytes) {
+        if now + id_bytes <= before.bytes
+            || self.m.has_capacity(self.txn.namespace, Tier::Traffic, id_bytes)
+        {
             return Ok(true);
         }
         let is_unchanged = matches!(self.done(), ([], []));
@@ -305,9 +333,12 @@ impl Commit<'_> {
         let added = now.saturating_sub(before.bytes);
         if added > 0 && finalizes {
             let is_exempt = |op: &Op| {
-                is_worker_call(op) || matches!(op, Op::SessionEnd { .. } | Op::SessionExpire { .. } | Op::Store(_))
+                is_worker_call(op)
+                    || matches!(op, Op::SessionEnd { .. } | Op::SessionExpire { .. } | Op::Store(_))
             };
-            if !ops.iter().all(is_exempt) && self.tiers_of_growth().any(|tier| tier != Tier::Coordination) {
+            if !ops.iter().all(is_exempt)
+                && self.tiers_of_growth().any(|tier| tier != Tier::Coordination)
+            {
                 self.require_capacity(Tier::Release, 0)?;
             }
         } else if added > 0 {
@@ -315,7 +346,11 @@ impl Commit<'_> {
             let unexplained = (added > SMALL_BYTES as u64).then_some(Tier::Upkeep);
             if let Some(tier) = self.tiers_of_growth().min().or(unexplained) {
                 if let Err(full) = self.require_capacity(tier, id_bytes) {
-                    return if self.use_job_allowance(ops, added, id_bytes) { Ok(true) } else { Err(full) };
+                    return if self.use_job_allowance(ops, added, id_bytes) {
+                        Ok(true)
+                    } else {
+                        Err(full)
+                    };
                 }
                 if !matches!(tier, Tier::Growth | Tier::Upkeep) {
                     return Ok(true);
@@ -369,7 +404,9 @@ impl Commit<'_> {
     fn tiers_of_growth(&self) -> impl Iterator<Item = Tier> {
         let (steps, changes) = self.done();
         let steps = steps.iter().filter_map(|step| match step {
-            Undo::Object(key, old) => self.m.tier_of_object(key, old.as_ref(), self.m.objects.any(key)?),
+            Undo::Object(key, old) => {
+                self.m.tier_of_object(key, old.as_ref(), self.m.objects.any(key)?)
+            }
             Undo::Waiter(number, None) => {
                 let is_for_lock = !self.m.waits.get(*number)?.lock_items().is_empty();
                 Some(if is_for_lock { Tier::Coordination } else { Tier::Request })
@@ -382,9 +419,15 @@ impl Commit<'_> {
             Undo::Attach(..) => Some(Tier::Upkeep),
             Undo::Session(..) | Undo::Detach(..) | Undo::Waiter(..) => None,
         });
-        let is_put = |change: &&Change| change.record.key()[0] != Space::Native as u8 && !change.record.is_tombstone();
+        let is_put = |change: &&Change| {
+            change.record.key()[0] != Space::Native as u8 && !change.record.is_tombstone()
+        };
         let keys = changes.iter().filter(is_put).filter_map(|Change { record, before }| {
-            self.m.tier_of_key(before.as_ref().map(|old| old.value().len()), record.value().len(), record.meta().owner)
+            self.m.tier_of_key(
+                before.as_ref().map(|old| old.value().len()),
+                record.value().len(),
+                record.meta().owner,
+            )
         });
         steps.chain(keys)
     }
@@ -394,7 +437,8 @@ impl Commit<'_> {
     pub(crate) fn reclaim_for(&mut self, tier: Tier, more: u64) -> bool {
         let [over_quota, over_limit] = self.m.excess(self.txn.namespace, tier, more);
         let (needed, mut evictions_left) = (over_quota.max(over_limit), EVICTIONS_MAX);
-        needed == 0 || self.reclaim_memory_in(self.txn.namespace, needed, &mut evictions_left) >= needed
+        needed == 0
+            || self.reclaim_memory_in(self.txn.namespace, needed, &mut evictions_left) >= needed
     }
 
     fn require_capacity(&mut self, tier: Tier, more: u64) -> Result<(), RuleError> {

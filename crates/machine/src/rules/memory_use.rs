@@ -3,12 +3,15 @@
 use std::cmp::Reverse;
 
 use crate::entry::command::Limit;
-use crate::entry::consul::{CatalogCheck, CatalogNode, CatalogService, ConsulKey, ConsulSession, Event, LockDelay};
+use crate::entry::consul::{
+    CatalogCheck, CatalogNode, CatalogService, ConsulKey, ConsulSession, Event, LockDelay,
+};
 use crate::entry::tree::Znode;
 use crate::state::Machine;
 use crate::tables::memory::format_size;
 use crate::tables::schema::{
-    AccessMode, IdempotencyRecord, Job, LockEvents, Queue, RecordFile, RecordTombstone, RowChange, Stored,
+    AccessMode, IdempotencyRecord, Job, LockEvents, Queue, RecordFile, RecordTombstone, RowChange,
+    Stored,
 };
 
 const CONSUL_KINDS: [u8; 7] = [
@@ -30,7 +33,15 @@ impl Machine {
         let mut kinds = [
             ("keys", memory.records),
             ("history", memory.history),
-            ("records", objects(&[IdempotencyRecord::KIND, RecordFile::KIND, RecordTombstone::KIND, RowChange::KIND])),
+            (
+                "records",
+                objects(&[
+                    IdempotencyRecord::KIND,
+                    RecordFile::KIND,
+                    RecordTombstone::KIND,
+                    RowChange::KIND,
+                ]),
+            ),
             ("jobs", objects(&[Job::KIND, Queue::KIND]) + self.objects.indexes.jobs.bytes.total()),
             ("sessions", self.sessions.bytes.total()),
             ("locks", objects(&[LockEvents::KIND]) + self.locks.bytes().total()),
@@ -47,10 +58,14 @@ impl Machine {
     /// access control may hide it from the reader.
     pub fn largest_memory_use(&self) -> String {
         let kinds = largest(self.memory_by_kind().into());
-        let namespaces = self.namespaces().iter().map(|(id, (name, _))| (self.usage(*id).bytes, name));
-        let is_named = |bytes: u64| self.access_mode() == AccessMode::Off && bytes > self.memory().used / 4;
+        let namespaces =
+            self.namespaces().iter().map(|(id, (name, _))| (self.usage(*id).bytes, name));
+        let is_named =
+            |bytes: u64| self.access_mode() == AccessMode::Off && bytes > self.memory().used / 4;
         match namespaces.max().filter(|(bytes, _)| is_named(*bytes)) {
-            Some((bytes, name)) => format!("{kinds}, with {} in namespace `{name}`", format_size(bytes)),
+            Some((bytes, name)) => {
+                format!("{kinds}, with {} in namespace `{name}`", format_size(bytes))
+            }
             None => kinds,
         }
     }
@@ -58,7 +73,9 @@ impl Machine {
     /// Names the largest kinds of data, for an error. Leaves out history, which differs between
     /// members.
     pub(super) fn largest_lasting_use(&self) -> String {
-        largest(self.memory_by_kind().into_iter().filter(|(label, _)| *label != "history").collect())
+        largest(
+            self.memory_by_kind().into_iter().filter(|(label, _)| *label != "history").collect(),
+        )
     }
 
     /// The limit of remembered request ids, if it has been reached.
@@ -70,15 +87,17 @@ impl Machine {
 /// Names the largest kind, and the second largest if it has at least a tenth of that size.
 fn largest(mut kinds: Vec<(&str, u64)>) -> String {
     kinds.sort_by_key(|(_, bytes)| Reverse(*bytes));
-    let named = kinds.iter().take(2).filter(|(_, bytes)| *bytes >= kinds[0].1 / 10).map(|(label, bytes)| {
-        let name = match *label {
-            "records" => "idempotency records",
-            "requests" => "request ids and waiting calls",
-            "consul" => "Consul's keys and catalog",
-            "other" => "configurations, services and other objects",
-            label => label,
-        };
-        format!("{name} ({})", format_size(*bytes))
-    });
+    let named = kinds.iter().take(2).filter(|(_, bytes)| *bytes >= kinds[0].1 / 10).map(
+        |(label, bytes)| {
+            let name = match *label {
+                "records" => "idempotency records",
+                "requests" => "request ids and waiting calls",
+                "consul" => "Consul's keys and catalog",
+                "other" => "configurations, services and other objects",
+                label => label,
+            };
+            format!("{name} ({})", format_size(*bytes))
+        },
+    );
     named.collect::<Vec<_>>().join(" and ")
 }

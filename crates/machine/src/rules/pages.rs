@@ -20,10 +20,15 @@ pub fn page_limit(limit: Option<u32>) -> Result<usize, RuleError> {
 }
 
 /// Like [`page_limit`], for a field with a different name or default.
-pub(crate) fn limit_of(field: &str, limit: Option<u32>, default: usize) -> Result<usize, RuleError> {
+pub(crate) fn limit_of(
+    field: &str,
+    limit: Option<u32>,
+    default: usize,
+) -> Result<usize, RuleError> {
     let Some(limit) = limit else { return Ok(default) };
     let is_page = (1..=PAGE_MAX).contains(&limit);
-    ensure(is_page, field, &format!("`{field}` must be between 1 and {PAGE_MAX}")).map(|()| limit as usize)
+    ensure(is_page, field, &format!("`{field}` must be between 1 and {PAGE_MAX}"))
+        .map(|()| limit as usize)
 }
 
 /// The start bound of the page that follows this name. An empty name selects the first page.
@@ -41,7 +46,10 @@ pub(crate) fn matches_search(name: &str, lower_case_text: &str) -> bool {
 /// `found` yields each item's cursor, and its message if the item is to be listed. Because matches
 /// may be rare, the page also ends after examining [`EXAMINED_MAX`] items. So a page can be empty
 /// although there are more pages.
-pub(crate) fn page<M: Message, N: Default>(found: impl IntoIterator<Item = (N, Option<M>)>, max: usize) -> (Vec<M>, N) {
+pub(crate) fn page<M: Message, N: Default>(
+    found: impl IntoIterator<Item = (N, Option<M>)>,
+    max: usize,
+) -> (Vec<M>, N) {
     let (mut page, mut bytes, mut last) = (Vec::new(), 0, N::default());
     for (count, (cursor, listed)) in found.into_iter().enumerate() {
         let is_full = page.len() == max || bytes >= PAGE_BYTES;
@@ -66,7 +74,9 @@ mod tests {
     #[test]
     fn page_size_is_limited() {
         let all = |count: u64, name: usize| {
-            (1..=count).map(move |id| (id, Some(v1::Session { id, name: "n".repeat(name), ..Default::default() })))
+            (1..=count).map(move |id| {
+                (id, Some(v1::Session { id, name: "n".repeat(name), ..Default::default() }))
+            })
         };
         let check = |count, name, expected: (usize, u64)| {
             let (found, next) = page(all(count, name), 10);
@@ -84,7 +94,9 @@ mod tests {
     #[test]
     fn a_page_examines_a_limited_number_of_items() {
         let find = |wanted: u64, after: u64| {
-            let listed = |id: u64| id.is_multiple_of(wanted).then(|| v1::Session { id, ..Default::default() });
+            let listed = |id: u64| {
+                id.is_multiple_of(wanted).then(|| v1::Session { id, ..Default::default() })
+            };
             let (found, next) = page((after + 1..=20_000).map(|id| (id, listed(id))), 2);
             (found.into_iter().map(|it| it.id).collect::<Vec<_>>(), next)
         };

@@ -55,11 +55,20 @@ impl Machine {
     pub fn usage(&self, namespace: NamespaceId) -> Usage {
         let tables: u64 = self.sizes().iter().map(|bytes| bytes.get(namespace)).sum();
         let bytes = self.keys.bytes_in(namespace) + tables;
-        Usage { bytes, sessions: self.sessions.count_in(namespace), jobs: self.open_jobs(namespace) }
+        Usage {
+            bytes,
+            sessions: self.sessions.count_in(namespace),
+            jobs: self.open_jobs(namespace),
+        }
     }
 
     fn next_droppable(&self, namespace: NamespaceId) -> Option<Droppable> {
-        let object = |rank| self.objects.first_droppable(namespace, rank, self.stamp).cloned().map(Droppable::Object);
+        let object = |rank| {
+            self.objects
+                .first_droppable(namespace, rank, self.stamp)
+                .cloned()
+                .map(Droppable::Object)
+        };
         let queue = || self.objects.indexes.jobs.idle(namespace).cloned().map(Droppable::Queue);
         let body = || self.requests.has_bodies(namespace).then_some(Droppable::Body);
         object(DropRank::Record).or_else(queue).or_else(body).or_else(|| object(DropRank::Reply))
@@ -75,9 +84,13 @@ impl Machine {
     pub fn reclaim_due(&self) -> Option<Op> {
         let Memory { used, history, .. } = self.memory();
         let (lasting, full) = (used - history, self.memory_limits.reclaim_threshold()?);
-        let has_any =
-            || self.namespaces_by_size().into_iter().any(|namespace| self.next_droppable(namespace).is_some());
-        (lasting > full && has_any()).then(|| Op::ReclaimMemory { bytes: lasting - full + full / 32 })
+        let has_any = || {
+            self.namespaces_by_size()
+                .into_iter()
+                .any(|namespace| self.next_droppable(namespace).is_some())
+        };
+        (lasting > full && has_any())
+            .then(|| Op::ReclaimMemory { bytes: lasting - full + full / 32 })
     }
 
     /// Whether the leader should free memory at once, because writes may be refused soon.
@@ -87,12 +100,23 @@ impl Machine {
 
     /// The quota of a namespace. A field of zero means no limit.
     pub(super) fn quota(&self, namespace: NamespaceId) -> v1::NamespaceQuota {
-        self.objects.indexes.access.namespaces.get(&namespace).map(|(_, quota)| *quota).unwrap_or_default()
+        self.objects
+            .indexes
+            .access
+            .namespaces
+            .get(&namespace)
+            .map(|(_, quota)| *quota)
+            .unwrap_or_default()
     }
 
     /// What the namespace uses, if it can have a quota.
     pub(crate) fn usage_under_quota(&self, namespace: NamespaceId) -> Option<Usage> {
-        self.objects.indexes.access.namespaces.contains_key(&namespace).then(|| self.usage(namespace))
+        self.objects
+            .indexes
+            .access
+            .namespaces
+            .contains_key(&namespace)
+            .then(|| self.usage(namespace))
     }
 }
 
@@ -101,12 +125,18 @@ impl Commit<'_> {
     pub(crate) fn reclaim_memory(&mut self, bytes: u64) {
         let (mut freed, mut evictions_left) = (0, EVICTIONS_MAX);
         for namespace in self.m.namespaces_by_size() {
-            freed += self.reclaim_memory_in(namespace, bytes.saturating_sub(freed), &mut evictions_left);
+            freed +=
+                self.reclaim_memory_in(namespace, bytes.saturating_sub(freed), &mut evictions_left);
         }
     }
 
     /// Frees about `bytes` of finished work in one namespace. Returns how many bytes were freed.
-    pub(super) fn reclaim_memory_in(&mut self, namespace: NamespaceId, bytes: u64, evictions_left: &mut usize) -> u64 {
+    pub(super) fn reclaim_memory_in(
+        &mut self,
+        namespace: NamespaceId,
+        bytes: u64,
+        evictions_left: &mut usize,
+    ) -> u64 {
         let before = self.m.usage(namespace).bytes;
         let freed = |m: &Machine| before.saturating_sub(m.usage(namespace).bytes);
         while *evictions_left > 0
@@ -137,8 +167,17 @@ impl Commit<'_> {
         self.check_count("unfinished jobs", [jobs, jobs + 1], self.m.quota(self.txn.namespace).jobs)
     }
 
-    fn check_count(&self, subject: &str, [before, now]: [u64; 2], max: u64) -> Result<(), RuleError> {
-        if max == 0 || now <= max || now <= before { Ok(()) } else { Err(self.over_quota(subject, max)) }
+    fn check_count(
+        &self,
+        subject: &str,
+        [before, now]: [u64; 2],
+        max: u64,
+    ) -> Result<(), RuleError> {
+        if max == 0 || now <= max || now <= before {
+            Ok(())
+        } else {
+            Err(self.over_quota(subject, max))
+        }
     }
 
     pub(super) fn over_quota(&self, subject: &str, max: u64) -> RuleError {

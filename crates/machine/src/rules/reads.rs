@@ -80,7 +80,11 @@ impl<'a> QueryContext<'a> {
     }
 
     /// The object of this name, or NOT_FOUND.
-    pub(crate) fn get<T: Stored + 'a>(&self, subject: &str, name: &str) -> Result<&'a T, RuleError> {
+    pub(crate) fn get<T: Stored + 'a>(
+        &self,
+        subject: &str,
+        name: &str,
+    ) -> Result<&'a T, RuleError> {
         let found = self.machine.object::<T>(self.namespace, name.as_bytes());
         found.ok_or_else(|| RuleError::not_found(subject, name))
     }
@@ -97,7 +101,11 @@ impl<'a> QueryContext<'a> {
         let (objects, namespace) = (&self.machine.objects, self.namespace);
         let walk = move |from: Bound<&[u8]>| objects.list::<T>(namespace, prefix, from);
         match Kind::of_letter(T::KIND) {
-            Some(kind) => Box::new(self.caller().visible(kind, start_after(after), walk, |(key, _)| key.name())),
+            Some(kind) => {
+                Box::new(
+                    self.caller().visible(kind, start_after(after), walk, |(key, _)| key.name()),
+                )
+            }
             // Objects that belong to no namespace are not filtered: the whole list was authorized
             // earlier.
             None => Box::new(walk(start_after(after))),
@@ -144,7 +152,10 @@ macro_rules! reads_by_name {
             ) -> Result<Self::Reply, $crate::entry::rule_error::RuleError> {
                 $crate::entry::rule_error::check_name("name", &self.name)?;
                 let found = view.get::<$kind>($subject, &self.name)?;
-                Ok(Self::Reply { $one: Some(found.to_message(self.name.clone())), ..Default::default() })
+                Ok(Self::Reply {
+                    $one: Some(found.to_message(self.name.clone())),
+                    ..Default::default()
+                })
             }
         }
 
@@ -154,7 +165,8 @@ macro_rules! reads_by_name {
                 view: &$crate::rules::reads::QueryContext<'_>,
             ) -> Result<Self::Reply, $crate::entry::rule_error::RuleError> {
                 let asked = (&*self.prefix, &*self.after, self.limit);
-                let ($many, next) = view.list(asked, |name, it: &$kind| Some(it.to_message(name)))?;
+                let ($many, next) =
+                    view.list(asked, |name, it: &$kind| Some(it.to_message(name)))?;
                 Ok(Self::Reply { $many, next, ..Default::default() })
             }
         }

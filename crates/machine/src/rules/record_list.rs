@@ -10,7 +10,9 @@ use std::fmt;
 use std::ops::Bound;
 
 use prost::Message as _;
-use tenure_wire::tenure::v1::{self, IdempotencyListReply as Reply, IdempotencyListRequest as Request};
+use tenure_wire::tenure::v1::{
+    self, IdempotencyListReply as Reply, IdempotencyListRequest as Request,
+};
 
 use crate::entry::rule_error::{RuleError, ensure, text};
 use crate::rules::archive::FinishedRecord;
@@ -24,7 +26,8 @@ use crate::tables::schema::{IdempotencyRecord, Kind, ObjectKey, RecordFile, Stor
 use crate::types::LogTime;
 
 /// The names of the states that [`IdempotencyRecord::state_at`] returns.
-const STATES: [&str; 7] = ["running", "abandoned", "needs-reconcile", "skipped", "released", "completed", "failed"];
+const STATES: [&str; 7] =
+    ["running", "abandoned", "needs-reconcile", "skipped", "released", "completed", "failed"];
 
 /// A position in a list. Its text is the page token.
 #[derive(Debug, Default, PartialEq)]
@@ -44,8 +47,16 @@ struct Cursor {
 
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}:{}:{}:", self.began.0, self.first_new_file, self.file, u8::from(self.is_in_file))?;
-        let parts = [&self.after_in_memory, &self.after_in_file].map(|name| <[_; 2]>::from(split_name(name)));
+        write!(
+            f,
+            "{}:{}:{}:{}:",
+            self.began.0,
+            self.first_new_file,
+            self.file,
+            u8::from(self.is_in_file)
+        )?;
+        let parts = [&self.after_in_memory, &self.after_in_file]
+            .map(|name| <[_; 2]>::from(split_name(name)));
         parts.as_flattened().iter().try_for_each(|part| write!(f, "{}:{}", part.len(), text(part)))
     }
 }
@@ -106,16 +117,28 @@ fn capacity(list: &Request, page: &Reply) -> usize {
 
 /// The record file with which a page continues, unless the page is full or complete.
 pub fn file_of_page(list: &Request, page: &Reply) -> Option<u64> {
-    Cursor::parse(&page.next).filter(|it| it.is_in_file && capacity(list, page) > 0).map(|it| it.file)
+    Cursor::parse(&page.next)
+        .filter(|it| it.is_in_file && capacity(list, page) > 0)
+        .map(|it| it.file)
 }
 
 impl QueryContext<'_> {
     /// Fills a page as far as that needs no file. `is_walking` means that memory is not done yet.
-    fn continue_list(&self, list: &Request, mut reply: Reply, mut cursor: Cursor, is_walking: bool) -> Reply {
-        let reads_files =
-            matches!(&*list.state, "" | "completed" | "failed") && self.caller().sees_namespace(self.namespace);
+    fn continue_list(
+        &self,
+        list: &Request,
+        mut reply: Reply,
+        mut cursor: Cursor,
+        is_walking: bool,
+    ) -> Reply {
+        let reads_files = matches!(&*list.state, "" | "completed" | "failed")
+            && self.caller().sees_namespace(self.namespace);
         let from = cursor.file.to_be_bytes();
-        let mut files = self.machine.objects.list::<RecordFile>(self.namespace, &[], Bound::Included(&from[..]));
+        let mut files = self.machine.objects.list::<RecordFile>(
+            self.namespace,
+            &[],
+            Bound::Included(&from[..]),
+        );
         let stored = self.machine.is_in_store(cursor.file).then_some(cursor.file);
         let file = stored.or_else(|| files.next().map(|(key, _)| file_id(key)));
         let file = file.filter(|file| reads_files && (is_walking || *file < cursor.first_new_file));
@@ -129,7 +152,8 @@ impl QueryContext<'_> {
             let prefix = name_prefix(list);
             let found = self.visible::<IdempotencyRecord>(&prefix, &cursor.after_in_memory);
             let found = found.filter(|(key, _)| !is_work_key(key.name()));
-            let (records, last) = page(found.map(|(key, record)| self.list_item(list, &cursor, key, record)), max);
+            let (records, last) =
+                page(found.map(|(key, record)| self.list_item(list, &cursor, key, record)), max);
             reply.records.extend(records);
             cursor.after_in_memory = last;
             if cursor.after_in_memory.is_empty() {
@@ -142,17 +166,25 @@ impl QueryContext<'_> {
     /// Adds to a page the matching `records` of the file that [`file_of_page`] has named, unless
     /// that has moved to the record store.
     pub fn list_archived(&self, list: &Request, reply: Reply, records: &[FinishedRecord]) -> Reply {
-        let Some(cursor) = Cursor::parse(&reply.next).filter(|it| !self.machine.is_in_store(it.file)) else {
+        let Some(cursor) =
+            Cursor::parse(&reply.next).filter(|it| !self.machine.is_in_store(it.file))
+        else {
             return reply;
         };
         let index = self.machine.record_file(cursor.file);
-        self.list_file(list, reply, cursor, records.iter().map(|it| (&it.key, || it.current(self.machine, index?))))
+        self.list_file(
+            list,
+            reply,
+            cursor,
+            records.iter().map(|it| (&it.key, || it.current(self.machine, index?))),
+        )
     }
 
     /// What to read if the file that [`file_of_page`] has named is in the record store.
     pub fn store_query_of_page(&self, list: &Request, page: &Reply) -> Option<StoreQuery> {
         let cursor = Cursor::parse(&page.next).filter(|it| self.machine.is_in_store(it.file))?;
-        let last = if cursor.file < cursor.first_new_file { cursor.first_new_file - 1 } else { u64::MAX };
+        let last =
+            if cursor.file < cursor.first_new_file { cursor.first_new_file - 1 } else { u64::MAX };
         Some(StoreQuery::NextFile {
             namespace: self.namespace,
             scope: (!list.all_scopes).then(|| scope_hash(list.scope.as_bytes())),
@@ -161,16 +193,27 @@ impl QueryContext<'_> {
     }
 
     /// Adds to a page the matching rows of `stored`, which the store has returned for `query`.
-    pub fn list_stored(&self, list: &Request, reply: Reply, query: &StoreQuery) -> Result<Reply, RuleError> {
-        let (Some(mut cursor), StoreQuery::NextFile { files, .. }) = (Cursor::parse(&reply.next), query) else {
+    pub fn list_stored(
+        &self,
+        list: &Request,
+        reply: Reply,
+        query: &StoreQuery,
+    ) -> Result<Reply, RuleError> {
+        let (Some(mut cursor), StoreQuery::NextFile { files, .. }) =
+            (Cursor::parse(&reply.next), query)
+        else {
             return Ok(reply);
         };
-        let file = self.stored.and_then(|it| it.rows.values().next()).map_or(*files.end(), |row| row.file);
+        let file =
+            self.stored.and_then(|it| it.rows.values().next()).map_or(*files.end(), |row| row.file);
         if std::mem::replace(&mut cursor.file, file) != file {
             cursor.after_in_file.clear();
         }
         let rows = self.live_rows()?;
-        let records = rows.iter().filter_map(|it| it.1.as_ref()).map(|(key, record)| (key, || Some(record.clone())));
+        let records = rows
+            .iter()
+            .filter_map(|it| it.1.as_ref())
+            .map(|(key, record)| (key, || Some(record.clone())));
         Ok(self.list_file(list, reply, cursor, records))
     }
 
@@ -192,7 +235,9 @@ impl QueryContext<'_> {
         };
         let mut wanted: Vec<_> = records.filter(|it| is_wanted(it.0)).collect();
         wanted.sort_unstable_by_key(|it| it.0);
-        let items = wanted.into_iter().filter_map(|(key, record)| Some(self.list_item(list, &cursor, key, &record()?)));
+        let items = wanted
+            .into_iter()
+            .filter_map(|(key, record)| Some(self.list_item(list, &cursor, key, &record()?)));
         let (more, last) = page(items, capacity(list, &reply));
         reply.records.extend(more);
         let is_walking = cursor.file >= cursor.first_new_file;
@@ -208,8 +253,13 @@ impl QueryContext<'_> {
         key: &ObjectKey,
         record: &IdempotencyRecord,
     ) -> (Vec<u8>, Option<v1::IdempotencyRecord>) {
-        let has_state = record.state_at(self.machine.stamp).is_some_and(|it| list.state.is_empty() || list.state == it);
-        (key.name().to_vec(), (has_state && record.first <= cursor.began).then(|| self.record_message(key, record)))
+        let has_state = record
+            .state_at(self.machine.stamp)
+            .is_some_and(|it| list.state.is_empty() || list.state == it);
+        (
+            key.name().to_vec(),
+            (has_state && record.first <= cursor.began).then(|| self.record_message(key, record)),
+        )
     }
 }
 
@@ -220,8 +270,15 @@ mod tests {
     #[test]
     fn page_tokens_round_trip() {
         for (scope, key) in [("", "k"), ("alice 12:x", "7:k"), ("ä", "b")] {
-            let (after_in_memory, after_in_file) = (object_name(scope, key), object_name(key, scope));
-            let cursor = Cursor { file: 7, is_in_file: true, after_in_memory, after_in_file, ..Cursor::default() };
+            let (after_in_memory, after_in_file) =
+                (object_name(scope, key), object_name(key, scope));
+            let cursor = Cursor {
+                file: 7,
+                is_in_file: true,
+                after_in_memory,
+                after_in_file,
+                ..Cursor::default()
+            };
             assert_eq!(Cursor::parse(&cursor.to_string()), Some(cursor));
         }
         for wrong in ["k", "3:ab", "0:0:0:0:9:k", "0:0:0:0:1:ä0:0:0:"] {

@@ -32,7 +32,11 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
 
 impl Machine {
     pub(crate) fn begin_recovery(&mut self) {
-        self.recovery = Recovery { backup_wall: self.wall, previous_restore: self.restored_at, ..Recovery::default() };
+        self.recovery = Recovery {
+            backup_wall: self.wall,
+            previous_restore: self.restored_at,
+            ..Recovery::default()
+        };
         self.begin_settle_period();
     }
 
@@ -93,7 +97,8 @@ impl Machine {
 
     /// Ends the wait for good once the voters have started, so that they can be removed again.
     pub(crate) fn count_awaited_voters(&mut self) {
-        if !self.is_waiting_copy() || self.missing_voters() > 0 || self.is_blocked_by_old_cluster() {
+        if !self.is_waiting_copy() || self.missing_voters() > 0 || self.is_blocked_by_old_cluster()
+        {
             return;
         }
 
@@ -107,8 +112,12 @@ impl Machine {
 
     /// A voter and its replacement count as one.
     fn started_voters(&self) -> u32 {
-        let has_started = |id| self.member(id).is_some_and(|it| it.role == MemberRole::Voter && it.has_registered());
-        self.members().filter(|it| has_started(it.id) && !it.replaces.is_some_and(has_started)).count() as u32
+        let has_started = |id| {
+            self.member(id).is_some_and(|it| it.role == MemberRole::Voter && it.has_registered())
+        };
+        self.members()
+            .filter(|it| has_started(it.id) && !it.replaces.is_some_and(has_started))
+            .count() as u32
     }
 
     /// The rest of the settle period, in milliseconds of log time.
@@ -139,7 +148,8 @@ impl Rule for v1::RestoreConfigureRequest {
     fn check(&self) -> Result<(), RuleError> {
         let is_short = self.settle_remaining_ms() <= 366 * DAY_MS;
         ensure(is_short, "settle_remaining_ms", "the settle period can last at most 366 days")?;
-        let is_cluster = self.voters.is_none_or(|voters| (1..=MEMBERS_MAX).contains(&voters.into()));
+        let is_cluster =
+            self.voters.is_none_or(|voters| (1..=MEMBERS_MAX).contains(&voters.into()));
         ensure(is_cluster, "voters", "a cluster has 1 to 32 voters")
     }
 
@@ -158,14 +168,16 @@ impl Rule for v1::RestoreConfigureRequest {
 
         if let Some(ms) = self.settle_remaining_ms.filter(|_| has_period) {
             // While the cluster waits, the period has not begun.
-            let from = if machine.is_waiting_copy() { machine.recovery.began } else { machine.stamp };
+            let from =
+                if machine.is_waiting_copy() { machine.recovery.began } else { machine.stamp };
             machine.recovery.settle_until = from.plus(ms);
         }
 
         // A cluster that serves never waits again.
         if machine.is_waiting_copy() {
             machine.recovery.is_loss_accepted |= self.accept_loss;
-            machine.recovery.awaited_voters = self.voters.unwrap_or(machine.recovery.awaited_voters);
+            machine.recovery.awaited_voters =
+                self.voters.unwrap_or(machine.recovery.awaited_voters);
             machine.count_awaited_voters();
         }
 

@@ -47,7 +47,9 @@ use crate::rules::reads::{QueryContext, Read};
 use crate::rules::work_keys::{WorkEnd, check_key};
 use crate::state::Machine;
 use crate::tables::locks::OwnerKey;
-use crate::tables::schema::{Hold, HoldState, Kind, ObjectKey, Pool, Stored, WorkKey, hold_name, hold_number, pool_of};
+use crate::tables::schema::{
+    Hold, HoldState, Kind, ObjectKey, Pool, Stored, WorkKey, hold_name, hold_number, pool_of,
+};
 use crate::tables::waits::Waiter;
 use crate::types::*;
 
@@ -75,7 +77,10 @@ impl Pool {
 
     /// The pool after a hold of this size has ended, or was confirmed.
     fn without_hold(self, quantity: u64) -> Self {
-        Self { held: self.held.checked_sub(quantity).expect("a pool counts all of its holds"), ..self }
+        Self {
+            held: self.held.checked_sub(quantity).expect("a pool counts all of its holds"),
+            ..self
+        }
     }
 
     fn to_message(self, name: &str, waiter_count: u64) -> v1::Pool {
@@ -93,7 +98,8 @@ impl Pool {
 
     /// Converts the pool to a message that includes its waiter count and longest wait.
     fn to_message_with_waiters(self, view: &QueryContext<'_>, name: &str) -> v1::Pool {
-        let (waits, key) = (&view.machine.waits, ObjectKey::of::<Self>(view.namespace, name.as_bytes()));
+        let (waits, key) =
+            (&view.machine.waits, ObjectKey::of::<Self>(view.namespace, name.as_bytes()));
         let waited_ms = waits.since(&key).map_or(0, |since| view.now().0.saturating_sub(since.0));
         v1::Pool { waited_ms, ..self.to_message(name, waits.len(&key)) }
     }
@@ -104,12 +110,17 @@ impl Pool {
 
     /// An error that includes the state of the pool.
     fn refuse(&self, code: RuleErrorCode, name: &str, reason: String) -> RuleError {
-        let refusal = RuleError::new(code, reason).fact("name", name).fact("capacity", self.capacity);
-        refusal.fact("available", self.available()).fact("held", self.held).fact("confirmed", self.confirmed)
+        let refusal =
+            RuleError::new(code, reason).fact("name", name).fact("capacity", self.capacity);
+        refusal
+            .fact("available", self.available())
+            .fact("held", self.held)
+            .fact("confirmed", self.confirmed)
     }
 
     fn refuse_too_many(&self, name: &str) -> RuleError {
-        let reason = format!("`{name}` has a capacity of {}, so this can never be granted", self.capacity);
+        let reason =
+            format!("`{name}` has a capacity of {}, so this can never be granted", self.capacity);
         self.refuse(RuleErrorCode::Conflict, name, reason)
     }
 }
@@ -129,7 +140,8 @@ impl Rule for v1::PoolCreateRequest {
             return Err(pool.refuse(RuleErrorCode::Conflict, &self.name, reason).into());
         }
         let created = commit.issue_token(&key)?;
-        let pool = Pool { capacity: self.capacity, held: 0, confirmed: 0, granted: commit.m.gap, created };
+        let pool =
+            Pool { capacity: self.capacity, held: 0, confirmed: 0, granted: commit.m.gap, created };
         commit.put_object(&key, pool);
         Ok(pool.reply(&self.name))
     }
@@ -180,7 +192,8 @@ impl Rule for v1::PoolReturnRequest {
         let reserve = v1::ReserveRequest { pool: name, key: text, quantity, ..Default::default() };
         if let Some(work_key) = WorkKey::of_reservation(&reserve) {
             let end = commit.ended_work(key.namespace(), &work_key, pool.created)?;
-            let end = end.ok_or_else(|| RuleError::not_found("confirmed reservation", &self.key))?;
+            let end =
+                end.ok_or_else(|| RuleError::not_found("confirmed reservation", &self.key))?;
             if end.state == RETURNED {
                 return Ok(pool.reply(&self.name));
             }
@@ -205,8 +218,14 @@ impl Rule for v1::PoolDeleteRequest {
         let (key, pool) = commit.pool(&self.name)?;
         let waiters = commit.m.waits.len(&key);
         if pool.held > 0 || waiters > 0 {
-            let reason = format!("`{}` is in use: {} units are held, and {waiters} callers wait", self.name, pool.held);
-            return Err(pool.refuse(RuleErrorCode::Held, &self.name, reason).fact("waiters", waiters).into());
+            let reason = format!(
+                "`{}` is in use: {} units are held, and {waiters} callers wait",
+                self.name, pool.held
+            );
+            return Err(pool
+                .refuse(RuleErrorCode::Held, &self.name, reason)
+                .fact("waiters", waiters)
+                .into());
         }
         commit.remove_object(&key);
         Ok(pool.reply(&self.name))
@@ -222,11 +241,19 @@ impl Rule for v1::ReserveRequest {
         check_hold_ms(self.hold_ms)?;
         check_key(&self.key, self.key_retention_ms)?;
         session_id("session", self.session)?;
-        ensure(self.owner_id.len() <= OWNER_BYTES_MAX, "owner_id", "an owner id can have at most 1,024 bytes")?;
+        ensure(
+            self.owner_id.len() <= OWNER_BYTES_MAX,
+            "owner_id",
+            "an owner id can have at most 1,024 bytes",
+        )?;
 
         self.check_wait()?;
         let needs_hold = self.may_wait() || self.session != 0;
-        ensure(!(self.confirm && needs_hold), "confirm", "`confirm` cannot be combined with a wait or a session")?;
+        ensure(
+            !(self.confirm && needs_hold),
+            "confirm",
+            "`confirm` cannot be combined with a wait or a session",
+        )?;
         let can_end = self.session != 0 || self.waits() != Wait::Forever;
         ensure(can_end, "forever", "`forever` needs a session, whose end also ends the wait")
     }
@@ -239,10 +266,17 @@ impl Rule for v1::ReserveRequest {
         self.wait_at_most(remaining_ms);
     }
 
-    fn timeout_reply(&self, machine: &Machine, waiter: &Waiter) -> Option<Result<Self::Reply, Rejection>> {
+    fn timeout_reply(
+        &self,
+        machine: &Machine,
+        waiter: &Waiter,
+    ) -> Option<Result<Self::Reply, Rejection>> {
         let pool = machine.objects.get::<Pool>(waiter.on.first()?)?;
         let waited_ms = machine.stamp.0 - waiter.since.0;
-        let reason = format!("timed out after {waited_ms} ms waiting for {} of `{}`", self.quantity, self.pool);
+        let reason = format!(
+            "timed out after {waited_ms} ms waiting for {} of `{}`",
+            self.quantity, self.pool
+        );
         let refusal = pool.refuse(RuleErrorCode::TimeoutWaiting, &self.pool, reason);
         Some(Err(refusal.fact("waited_ms", waited_ms).into()))
     }
@@ -276,9 +310,15 @@ impl Rule for v1::ReserveRequest {
             let (left, wanted) = (pool.available(), self.quantity);
             let reason = match waiters {
                 0 => format!("`{}` has {left} units left; you asked for {wanted}", self.pool),
-                _ => format!("`{}` has {left} units left, and {waiters} callers wait before you", self.pool),
+                _ => format!(
+                    "`{}` has {left} units left, and {waiters} callers wait before you",
+                    self.pool
+                ),
             };
-            return Err(pool.refuse(RuleErrorCode::Held, &self.pool, reason).fact("waiters", waiters).into());
+            return Err(pool
+                .refuse(RuleErrorCode::Held, &self.pool, reason)
+                .fact("waiters", waiters)
+                .into());
         }
         commit.check_alone()?;
         let limit = commit.m.limit(Limit::LockWaiters);
@@ -318,8 +358,10 @@ impl Rule for v1::ReservationConfirmRequest {
             HoldState::Cancelled | HoldState::Expired => return Err(at.refuse_ended(&hold)),
             HoldState::Held => {}
         }
-        let pool = Pool { confirmed: pool.confirmed + hold.quantity, ..pool.without_hold(hold.quantity) };
-        let hold = Hold { state: HoldState::Confirmed, until: commit.m.stamp.plus(KEPT_MS), ..hold };
+        let pool =
+            Pool { confirmed: pool.confirmed + hold.quantity, ..pool.without_hold(hold.quantity) };
+        let hold =
+            Hold { state: HoldState::Confirmed, until: commit.m.stamp.plus(KEPT_MS), ..hold };
         commit.put_object(&key, hold.clone());
         commit.put_object(&pool_of(&key), pool);
         if let Some(work_key) = &hold.key {
@@ -393,10 +435,14 @@ impl Rule for v1::ReservationCancelWaitRequest {
         let key = commit.object_key::<Pool>(self.pool.as_bytes());
         let waits = &commit.m.waits;
         let mut ours = waits.of_request_in(&key, &wait_request_id(self)?);
-        ours.retain(|number| waits.get(*number).is_some_and(|waiter| waiter.principal == commit.txn.principal));
+        ours.retain(|number| {
+            waits.get(*number).is_some_and(|waiter| waiter.principal == commit.txn.principal)
+        });
         for number in &ours {
-            let refusal =
-                RuleError::new(RuleErrorCode::Cancelled, format!("the wait for `{}` was cancelled", self.pool));
+            let refusal = RuleError::new(
+                RuleErrorCode::Cancelled,
+                format!("the wait for `{}` was cancelled", self.pool),
+            );
             commit.end_wait(*number, Err(refusal.fact("name", &self.pool).into()));
         }
         if !ours.is_empty() {
@@ -409,7 +455,9 @@ impl Rule for v1::ReservationCancelWaitRequest {
 /// The request id of the wait to end.
 fn wait_request_id(request: &v1::ReservationCancelWaitRequest) -> Result<RequestId, RuleError> {
     let id = request_id(request.reserve.as_ref())?;
-    id.ok_or_else(|| RuleError::invalid("reserve", "specify the request id of the `Reserve` call to cancel"))
+    id.ok_or_else(|| {
+        RuleError::invalid("reserve", "specify the request id of the `Reserve` call to cancel")
+    })
 }
 
 impl Commit<'_> {
@@ -445,16 +493,26 @@ impl Commit<'_> {
             let reason = format!("the reservation `{}` of `{}` {cause}", reserve.key, reserve.pool);
             pool.refuse(code, &reserve.pool, reason).fact("state", state)
         };
-        let is_waiting =
-            !self.m.waits.of_owner_in(key, &OwnerKey::new(work_key.name.as_bytes(), SessionId(0))).is_empty();
+        let is_waiting = !self
+            .m
+            .waits
+            .of_owner_in(key, &OwnerKey::new(work_key.name.as_bytes(), SessionId(0)))
+            .is_empty();
         if is_waiting || self.m.open_work(key.namespace(), work_key)?.is_some() {
             let state = if is_waiting { "waiting" } else { "held" };
-            return Err(refuse(RuleErrorCode::InFlight, state, "is in progress").retry_after(REPEAT_AFTER_MS));
+            return Err(refuse(RuleErrorCode::InFlight, state, "is in progress")
+                .retry_after(REPEAT_AFTER_MS));
         }
         // The keys of a deleted pool with the same name say nothing about these units.
-        let Some(end) = self.ended_work(key.namespace(), work_key, pool.created)? else { return Ok(None) };
+        let Some(end) = self.ended_work(key.namespace(), work_key, pool.created)? else {
+            return Ok(None);
+        };
         if end.state == RETURNED {
-            return Err(refuse(RuleErrorCode::Conflict, "returned", "was given back: a new one needs a new key"));
+            return Err(refuse(
+                RuleErrorCode::Conflict,
+                "returned",
+                "was given back: a new one needs a new key",
+            ));
         }
         Ok(Some(v1::ReserveReply {
             pool: reserve.pool.clone(),
@@ -473,12 +531,19 @@ impl Commit<'_> {
         let (key, pool) = self.pool(name)?;
         let taken = pool.held + pool.confirmed;
         if capacity < taken {
-            let reason = format!("{taken} of `{name}` are taken, so its capacity cannot become {capacity}");
-            return Err(pool.refuse(RuleErrorCode::Conflict, name, reason).fact("taken", taken).into());
+            let reason =
+                format!("{taken} of `{name}` are taken, so its capacity cannot become {capacity}");
+            return Err(pool
+                .refuse(RuleErrorCode::Conflict, name, reason)
+                .fact("taken", taken)
+                .into());
         }
         let pool = Pool { capacity, ..pool };
-        let is_hopeless = |waiter: &Waiter| reserve_request(waiter).is_some_and(|reserve| reserve.quantity > capacity);
-        let waiters = self.meter.scan(self.m.waits.queue(&key)).filter(|(_, waiter)| is_hopeless(waiter));
+        let is_hopeless = |waiter: &Waiter| {
+            reserve_request(waiter).is_some_and(|reserve| reserve.quantity > capacity)
+        };
+        let waiters =
+            self.meter.scan(self.m.waits.queue(&key)).filter(|(_, waiter)| is_hopeless(waiter));
         for number in waiters.map(|(number, _)| number).collect::<Vec<_>>() {
             self.end_wait(number, Err(pool.refuse_too_many(name).into()));
         }
@@ -490,8 +555,9 @@ impl Commit<'_> {
         while let Some(number) = self.m.waits.head(key)
             && !self.meter.is_exceeded()
             && let Some(waiter) = self.m.waits.get(number)
-            && let Some(reserve) =
-                reserve_request(waiter).filter(|reserve| reserve.quantity <= pool.available()).cloned()
+            && let Some(reserve) = reserve_request(waiter)
+                .filter(|reserve| reserve.quantity <= pool.available())
+                .cloned()
         {
             let waited_ms = self.m.stamp.0 - waiter.since.0;
             let reply = self.grant_hold(key, &mut pool, &reserve, waited_ms);
@@ -504,7 +570,12 @@ impl Commit<'_> {
     }
 
     /// Confirms available units without a hold. The caller stores the pool.
-    fn take_units(&mut self, pool: &mut Pool, reserve: &v1::ReserveRequest, key: Option<&WorkKey>) -> v1::ReserveReply {
+    fn take_units(
+        &mut self,
+        pool: &mut Pool,
+        reserve: &v1::ReserveRequest,
+        key: Option<&WorkKey>,
+    ) -> v1::ReserveReply {
         pool.confirmed += reserve.quantity;
         if let Some(key) = key {
             self.confirm_key(key, self.at, reserve.quantity);
@@ -516,14 +587,17 @@ impl Commit<'_> {
             quantity: reserve.quantity,
             available: pool.available(),
             confirmed: true,
-            effect_key: key.map(|key| key.effect_key(self.m, self.txn.namespace)).unwrap_or_default(),
+            effect_key: key
+                .map(|key| key.effect_key(self.m, self.txn.namespace))
+                .unwrap_or_default(),
             ..Default::default()
         }
     }
 
     /// Remembers that a key has its units, so that a repeat takes no more.
     fn confirm_key(&mut self, key: &WorkKey, token: Revision, quantity: u64) {
-        let end = WorkEnd { revision: token, index: quantity.try_into().unwrap_or(0), state: CONFIRMED };
+        let end =
+            WorkEnd { revision: token, index: quantity.try_into().unwrap_or(0), state: CONFIRMED };
         self.end_work(self.txn.namespace, key, end, 0);
     }
 
@@ -549,8 +623,12 @@ impl Commit<'_> {
             until: self.m.stamp.plus(hold_ms),
             key: WorkKey::of_reservation(reserve).map(Box::new),
         };
-        let effect_key = hold.key.as_ref().map(|it| it.effect_key(self.m, key.namespace())).unwrap_or_default();
-        self.put_object(&ObjectKey::of::<Hold>(key.namespace(), &hold_name(&reserve.pool, pool.granted)), hold);
+        let effect_key =
+            hold.key.as_ref().map(|it| it.effect_key(self.m, key.namespace())).unwrap_or_default();
+        self.put_object(
+            &ObjectKey::of::<Hold>(key.namespace(), &hold_name(&reserve.pool, pool.granted)),
+            hold,
+        );
         v1::ReserveReply {
             header: None,
             pool: reserve.pool.clone(),
@@ -574,7 +652,8 @@ impl Commit<'_> {
             return Err(at.refuse(reason).fact("newest", 0));
         };
         if hold.token.0 != at.token {
-            let reason = format!("token {} does not belong to hold {} of `{}`", at.token, at.id, at.pool);
+            let reason =
+                format!("token {} does not belong to hold {} of `{}`", at.token, at.id, at.pool);
             return Err(at.refuse(reason).fact("newest", hold.token));
         }
         let mut hold = hold.clone();
@@ -588,7 +667,11 @@ impl Commit<'_> {
 
     /// Ends a hold that is not confirmed, and serves the next waiters with its units.
     pub(crate) fn release_hold(&mut self, key: &ObjectKey, state: HoldState) {
-        let Some(hold) = self.object::<Hold>(key).filter(|hold| hold.state == HoldState::Held).cloned() else { return };
+        let Some(hold) =
+            self.object::<Hold>(key).filter(|hold| hold.state == HoldState::Held).cloned()
+        else {
+            return;
+        };
         let quantity = hold.quantity;
         self.put_object(key, Hold { state, until: self.m.stamp.plus(KEPT_MS), ..hold });
         let pool_key = pool_of(key);
@@ -597,9 +680,20 @@ impl Commit<'_> {
     }
 
     fn hold_reply(&self, at: HoldRef<'_>, hold: &Hold, pool: Pool) -> v1::ReservationReply {
-        let remaining_ms = if hold.state == HoldState::Held { hold.until.0.saturating_sub(self.m.stamp.0) } else { 0 };
+        let remaining_ms = if hold.state == HoldState::Held {
+            hold.until.0.saturating_sub(self.m.stamp.0)
+        } else {
+            0
+        };
         let (state, available) = (hold.state.into(), pool.available());
-        v1::ReservationReply { header: None, id: at.id, state, quantity: hold.quantity, remaining_ms, available }
+        v1::ReservationReply {
+            header: None,
+            id: at.id,
+            state,
+            quantity: hold.quantity,
+            remaining_ms,
+            available,
+        }
     }
 }
 
@@ -623,7 +717,9 @@ impl<'a> HoldRef<'a> {
     }
 
     fn refuse(self, reason: String) -> RuleError {
-        let refusal = RuleError::new(RuleErrorCode::Fenced, reason).fact("name", self.pool).fact("hold", self.id);
+        let refusal = RuleError::new(RuleErrorCode::Fenced, reason)
+            .fact("name", self.pool)
+            .fact("hold", self.id);
         refusal.fact("presented", self.token)
     }
 
@@ -652,7 +748,11 @@ fn check_pool(field: &str, name: &str) -> Result<(), RuleError> {
 }
 
 fn check_quantity(quantity: u64) -> Result<(), RuleError> {
-    ensure((1..=CAPACITY_MAX).contains(&quantity), "quantity", "a quantity must be 1 to 1,000,000,000,000,000")
+    ensure(
+        (1..=CAPACITY_MAX).contains(&quantity),
+        "quantity",
+        "a quantity must be 1 to 1,000,000,000,000,000",
+    )
 }
 
 fn check_capacity(field: &str, capacity: u64) -> Result<(), RuleError> {
@@ -684,15 +784,24 @@ impl Read for v1::PoolListRequest {
         if self.waited {
             let (machine, caller) = (view.machine, view.caller());
             let (prefix, after) = (self.prefix.as_bytes(), start_after(self.after.as_bytes()));
-            let walk = |from: Bound<&[u8]>| machine.waits.waited_for(view.namespace, Pool::KIND, prefix, from);
+            let walk = |from: Bound<&[u8]>| {
+                machine.waits.waited_for(view.namespace, Pool::KIND, prefix, from)
+            };
             let found = caller.visible(Kind::Pools, after, walk, |key| key.name());
             let pools = found.filter_map(|key| {
-                Some(machine.objects.get::<Pool>(key)?.to_message_with_waiters(view, &text(key.name())))
+                Some(
+                    machine
+                        .objects
+                        .get::<Pool>(key)?
+                        .to_message_with_waiters(view, &text(key.name())),
+                )
             });
-            let (pools, next) = page(pools.map(|pool| (pool.name.clone(), Some(pool))), page_limit(self.limit)?);
+            let (pools, next) =
+                page(pools.map(|pool| (pool.name.clone(), Some(pool))), page_limit(self.limit)?);
             return Ok(v1::PoolListReply { header: None, pools, next });
         }
-        let to_message = |name: String, pool: &Pool| Some(pool.to_message_with_waiters(view, &name));
+        let to_message =
+            |name: String, pool: &Pool| Some(pool.to_message_with_waiters(view, &name));
         let (pools, next) = view.list((&self.prefix, &self.after, self.limit), to_message)?;
         Ok(v1::PoolListReply { header: None, pools, next })
     }
@@ -700,7 +809,11 @@ impl Read for v1::PoolListRequest {
 
 impl Machine {
     /// The waiters for units of a pool, in the order in which they are served.
-    pub fn pool_waiters(&self, ns: NamespaceId, pool: &str) -> impl Iterator<Item = v1::PoolWaiter> {
+    pub fn pool_waiters(
+        &self,
+        ns: NamespaceId,
+        pool: &str,
+    ) -> impl Iterator<Item = v1::PoolWaiter> {
         let asked = self.waits.queue(&ObjectKey::of::<Pool>(ns, pool.as_bytes()));
         asked.filter_map(|(_, waiter)| Some((waiter, reserve_request(waiter)?))).zip(1..).map(
             |((waiter, reserve), position)| v1::PoolWaiter {
@@ -709,26 +822,35 @@ impl Machine {
                 session: reserve.session,
                 owner_id: reserve.owner_id.clone(),
                 waited_ms: self.stamp.0 - waiter.since.0,
-                wait_remaining_ms: waiter.deadline.map_or(0, |deadline| deadline.0.saturating_sub(self.stamp.0)),
+                wait_remaining_ms: waiter
+                    .deadline
+                    .map_or(0, |deadline| deadline.0.saturating_sub(self.stamp.0)),
             },
         )
     }
 
     /// The holds of a pool after the number `after`: active holds, and ended holds that are still
     /// remembered.
-    pub fn pool_holds(&self, ns: NamespaceId, pool: &str, after: u64) -> impl Iterator<Item = v1::Hold> {
+    pub fn pool_holds(
+        &self,
+        ns: NamespaceId,
+        pool: &str,
+        after: u64,
+    ) -> impl Iterator<Item = v1::Hold> {
         let from = ObjectKey::of::<Hold>(ns, &hold_name(pool, after));
         let last = ObjectKey::of::<Hold>(ns, &hold_name(pool, u64::MAX));
         let ours = self.objects.table.range((Bound::Excluded(from), Bound::Included(last)));
-        ours.filter_map(|(key, object)| Some((hold_number(key), Hold::of(object)?))).map(|(id, hold)| v1::Hold {
-            id,
-            token: hold.token.0,
-            quantity: hold.quantity,
-            state: hold.state.into(),
-            session: hold.session.0,
-            owner_id: hold.owner.to_string(),
-            age_ms: self.stamp.0 - hold.since.0,
-            remaining_ms: hold.until.0.saturating_sub(self.stamp.0),
-        })
+        ours.filter_map(|(key, object)| Some((hold_number(key), Hold::of(object)?))).map(
+            |(id, hold)| v1::Hold {
+                id,
+                token: hold.token.0,
+                quantity: hold.quantity,
+                state: hold.state.into(),
+                session: hold.session.0,
+                owner_id: hold.owner.to_string(),
+                age_ms: self.stamp.0 - hold.since.0,
+                remaining_ms: hold.until.0.saturating_sub(self.stamp.0),
+            },
+        )
     }
 }

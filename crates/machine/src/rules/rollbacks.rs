@@ -55,7 +55,12 @@ impl Machine {
         }
 
         let index = self.position.index.0.saturating_sub(1);
-        restarts.push(v1::ClusterRestart { id, index, revision: self.revision.0, committed_index: committed.0 });
+        restarts.push(v1::ClusterRestart {
+            id,
+            index,
+            revision: self.revision.0,
+            committed_index: committed.0,
+        });
         self.sums.event([sum_event::RESTORED, id, index]);
     }
 }
@@ -78,7 +83,9 @@ impl Rollbacks {
         self.forks.push(new);
 
         // No flood of reports may displace a hold, or the decision about a rollback.
-        let is_minor = |fork: &BackupFork| fork.state != BackupForkState::HoldsWork && !self.has_restart(fork.id);
+        let is_minor = |fork: &BackupFork| {
+            fork.state != BackupForkState::HoldsWork && !self.has_restart(fork.id)
+        };
         if self.forks.iter().filter(|fork| is_minor(fork)).count() > FORKS_MAX
             && let Some(oldest) = self.forks.iter().position(is_minor)
         {
@@ -110,7 +117,8 @@ impl Rejection {
 
 impl CheckPermissions for v1::BackupReportForkRequest {
     fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
-        let may = |verb| caller.may_in(NamespaceId::DEFAULT, Kind::Backups, verb, NameSet::Prefix(b""));
+        let may =
+            |verb| caller.may_in(NamespaceId::DEFAULT, Kind::Backups, verb, NameSet::Prefix(b""));
         may(Verb::Read)?;
         if self.holds_work { may(Verb::Write) } else { Ok(()) }
     }

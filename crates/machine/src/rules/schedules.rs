@@ -81,17 +81,30 @@ impl Rule for v1::SchedulePutRequest {
         ensure(job.run_at_unix_ms == 0, "job.run_at_unix_ms", reason)?;
         let returns = job.on_duplicate == v1::OnDuplicate::ReturnExisting as i32;
         ensure(returns, "job.on_duplicate", "a schedule always uses RETURN_EXISTING")?;
-        ensure(job.key.is_empty(), "job.key", "only the first tick would run: use `no_overlap` or `merge_key`")?;
+        ensure(
+            job.key.is_empty(),
+            "job.key",
+            "only the first tick would run: use `no_overlap` or `merge_key`",
+        )?;
         let has_one = !self.no_overlap || job.merge_key.is_empty();
         ensure(has_one, "job.merge_key", "it cannot be used with `no_overlap`, which sets a key")?;
-        let is_own = [SCHEDULE_HEADER, TICK_HEADER].iter().any(|name| job.headers.contains_key(*name));
-        ensure(!is_own, "job.headers", "`tenure-schedule` and `tenure-tick-ms` are set by each tick")?;
+        let is_own =
+            [SCHEDULE_HEADER, TICK_HEADER].iter().any(|name| job.headers.contains_key(*name));
+        ensure(
+            !is_own,
+            "job.headers",
+            "`tenure-schedule` and `tenure-tick-ms` are set by each tick",
+        )?;
         check_job(&job_of(&plan_from_request(self), &self.name, Some(u64::MAX)))?;
         match self.expect.as_ref().map(|expect| expect.fact) {
-            Some(None) => Err(RuleError::invalid("expect", "specify a revision or `absent`, or leave `expect` out")),
-            Some(Some(Fact::Absent(false))) => {
-                Err(RuleError::invalid("expect.absent", "to expect that it exists, specify its revision"))
-            }
+            Some(None) => Err(RuleError::invalid(
+                "expect",
+                "specify a revision or `absent`, or leave `expect` out",
+            )),
+            Some(Some(Fact::Absent(false))) => Err(RuleError::invalid(
+                "expect.absent",
+                "to expect that it exists, specify its revision",
+            )),
             Some(Some(Fact::Revision(0))) => {
                 Err(RuleError::invalid("expect.revision", "a revision must be greater than zero"))
             }
@@ -107,14 +120,20 @@ impl Rule for v1::SchedulePutRequest {
             Some(Fact::Absent(_)) => check_expected(&self.name, 0, found.as_ref())?,
             None => {}
         }
-        let (plan, created, changed) = (Arc::new(plan_from_request(self)), found.is_none(), commit.at);
-        let reply = |revision: Revision| v1::SchedulePutReply { created, revision: revision.0, ..Default::default() };
+        let (plan, created, changed) =
+            (Arc::new(plan_from_request(self)), found.is_none(), commit.at);
+        let reply = |revision: Revision| v1::SchedulePutReply {
+            created,
+            revision: revision.0,
+            ..Default::default()
+        };
         let schedule = match found {
             Some(old) if old.plan == plan => return Ok(reply(old.changed)),
             Some(old) => {
                 // With an unchanged calendar, the next tick is kept. A different calendar starts
                 // from now.
-                let is_same = old.plan.calendar == plan.calendar && old.plan.time_zone == plan.time_zone;
+                let is_same =
+                    old.plan.calendar == plan.calendar && old.plan.time_zone == plan.time_zone;
                 let next = old.next.filter(|_| is_same);
                 Schedule { plan, changed, next, tick_failure: None, ..old }
             }
@@ -171,7 +190,11 @@ impl Rule for v1::ScheduleRunRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ScheduleRunReply, Rejection> {
         let (key, schedule) = commit.schedule(&self.name)?;
-        let job = commit.enqueue_job(&schedule.plan.queue, &job_of(&schedule.plan, &self.name, None), None)?;
+        let job = commit.enqueue_job(
+            &schedule.plan.queue,
+            &job_of(&schedule.plan, &self.name, None),
+            None,
+        )?;
         if !job.duplicate {
             commit.put_object(&key, schedule.with_job(&job, commit.m.wall));
         }
@@ -207,13 +230,26 @@ impl Commit<'_> {
         let skipped = schedule.skipped + 1;
         let moved = if tick.run {
             let job = job_of(&schedule.plan, &tick.name, Some(tick.at));
-            match self.enqueue_job(&schedule.plan.queue, &job, WorkKey::of_tick(&tick.name, tick.at)) {
-                Ok(job) if job.duplicate => Schedule { tick_failure: None, skipped, was_missed: false, ..moved },
+            match self.enqueue_job(
+                &schedule.plan.queue,
+                &job,
+                WorkKey::of_tick(&tick.name, tick.at),
+            ) {
+                Ok(job) if job.duplicate => {
+                    Schedule { tick_failure: None, skipped, was_missed: false, ..moved }
+                }
                 Ok(job) => Schedule { tick_failure: None, ..moved.with_job(&job, self.m.wall) },
                 Err(RuleError { code, reason, .. }) => {
                     // Store the failure only once, even if the tick is proposed repeatedly.
-                    if schedule.tick_failure.as_ref().is_none_or(|known| (known.at, known.code) != (tick.at, code)) {
-                        let reason = texts::padded(&reason, texts::MESSAGE_BYTES + schedule.plan.queue.len());
+                    if schedule
+                        .tick_failure
+                        .as_ref()
+                        .is_none_or(|known| (known.at, known.code) != (tick.at, code))
+                    {
+                        let reason = texts::padded(
+                            &reason,
+                            texts::MESSAGE_BYTES + schedule.plan.queue.len(),
+                        );
                         let tick_failure = Some(TickFailure { at: tick.at, code, reason });
                         self.put_object(&key, Schedule { tick_failure, ..schedule });
                     }
@@ -233,14 +269,21 @@ impl Commit<'_> {
     /// an attempt. `state` is as in [`RunOutcome`].
     pub(super) fn record_run(&mut self, queue: &ObjectKey, id: JobId, job: &Job, state: usize) {
         let mut headers = job.options.iter().flat_map(|options| &options.headers);
-        let Some((_, name)) = headers.find(|(header, _)| &**header == SCHEDULE_HEADER) else { return };
+        let Some((_, name)) = headers.find(|(header, _)| &**header == SCHEDULE_HEADER) else {
+            return;
+        };
         let key = ObjectKey::of::<Schedule>(queue.namespace(), name.as_bytes());
         let Some(schedule) = self.object::<Schedule>(&key) else { return };
         // Any producer can set the header, and a handler may copy it to the jobs that it enqueues.
         let is_own = Some(id) == schedule.job_id
-            || (Some(id) < schedule.job_id && job.work_key().is_some() && job.idempotency_key().is_none());
+            || (Some(id) < schedule.job_id
+                && job.work_key().is_some()
+                && job.idempotency_key().is_none());
         let outcome = Some(RunOutcome { job: id, state: state as u8 });
-        if is_own && schedule.outcome != outcome && schedule.outcome.is_none_or(|known| known.job <= id) {
+        if is_own
+            && schedule.outcome != outcome
+            && schedule.outcome.is_none_or(|known| known.job <= id)
+        {
             let schedule = Schedule { outcome, open_runs: 0, ..schedule.clone() };
             self.put_object(&key, schedule);
         }
@@ -273,7 +316,11 @@ fn job_of(plan: &v1::Schedule, name: &str, tick: Option<u64>) -> v1::NewJob {
 }
 
 pub(crate) fn check_name(field: &str, name: &str) -> Result<(), RuleError> {
-    ensure((1..=NAME_MAX).contains(&name.len()), field, "the name of a schedule must have 1 to 240 bytes")
+    ensure(
+        (1..=NAME_MAX).contains(&name.len()),
+        field,
+        "the name of a schedule must have 1 to 240 bytes",
+    )
 }
 
 /// Refuses unless the schedule was last changed at revision `expected`. Zero expects that the
@@ -296,7 +343,11 @@ fn check_expected(name: &str, expected: u64, found: Option<&Schedule>) -> Result
 impl Read for v1::ScheduleGetRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::ScheduleGetReply, RuleError> {
         check_name("name", &self.name)?;
-        let schedule = view.get::<Schedule>("schedule", &self.name)?.to_message(self.name.clone(), view, usize::MAX);
+        let schedule = view.get::<Schedule>("schedule", &self.name)?.to_message(
+            self.name.clone(),
+            view,
+            usize::MAX,
+        );
         Ok(v1::ScheduleGetReply { schedule: Some(schedule), ..Default::default() })
     }
 }
@@ -310,17 +361,29 @@ impl Read for v1::ScheduleListRequest {
 }
 
 impl Schedule {
-    fn to_message(&self, name: String, view: &QueryContext<'_>, payload_max: usize) -> v1::Schedule {
+    fn to_message(
+        &self,
+        name: String,
+        view: &QueryContext<'_>,
+        payload_max: usize,
+    ) -> v1::Schedule {
         let late = self.next.map_or(0, |next| view.wall.0.saturating_sub(next));
-        let (last_error, last_error_unix_ms) =
-            self.tick_failure.as_ref().map_or_else(Default::default, |it| (it.reason.trim_end().to_owned(), it.at));
+        let (last_error, last_error_unix_ms) = self
+            .tick_failure
+            .as_ref()
+            .map_or_else(Default::default, |it| (it.reason.trim_end().to_owned(), it.at));
         let mut job = self.plan.job.clone();
-        if let Some(job) = job.as_mut().filter(|job| job.payload.len() + job.payload_bytes.len() > payload_max) {
+        if let Some(job) =
+            job.as_mut().filter(|job| job.payload.len() + job.payload_bytes.len() > payload_max)
+        {
             (job.payload, job.payload_bytes) = Default::default();
         }
         let machine = view.machine;
-        let last_job = self.job_id.and_then(|id| machine.objects.get::<Job>(&id.key(view.namespace)));
-        let ended = self.outcome.filter(|it| Some(it.job) == self.job_id && usize::from(it.state) != BACKOFF);
+        let last_job =
+            self.job_id.and_then(|id| machine.objects.get::<Job>(&id.key(view.namespace)));
+        let ended = self
+            .outcome
+            .filter(|it| Some(it.job) == self.job_id && usize::from(it.state) != BACKOFF);
         let last_state = last_job.map(|job| job.state.index()).or(ended.map(|it| it.state.into()));
         let failed = self.outcome.filter(|it| matches!(usize::from(it.state), BACKOFF | DEAD));
         // Judge by the queue, because the last job of a frequent schedule is always new.
@@ -333,15 +396,31 @@ impl Schedule {
             (late > LATE_MS, "late"),
             (failed.is_some(), "failing"),
             (self.skipped > 0 && self.was_missed, "missed"),
-            (ready_since.is_some_and(|since| machine.ms_since(since) + view.idle_ms > BACKLOG_MS), "waiting"),
-            (self.open_runs >= OPEN_RUNS_MAX && view.wall.0 > self.open_since.0.saturating_add(BACKLOG_MS), "waiting"),
+            (
+                ready_since
+                    .is_some_and(|since| machine.ms_since(since) + view.idle_ms > BACKLOG_MS),
+                "waiting",
+            ),
+            (
+                self.open_runs >= OPEN_RUNS_MAX
+                    && view.wall.0 > self.open_since.0.saturating_add(BACKLOG_MS),
+                "waiting",
+            ),
             (self.skipped > 0, "overlapping"),
         ];
         v1::Schedule {
-            state: states.into_iter().find(|(applies, _)| *applies).map_or("ok", |(_, state)| state).to_owned(),
+            state: states
+                .into_iter()
+                .find(|(applies, _)| *applies)
+                .map_or("ok", |(_, state)| state)
+                .to_owned(),
             skipped: self.skipped,
             last_run_unix_ms: self.last_run.0,
-            last_run_state: last_state.and_then(|state| JOB_STATES.get(state)).copied().unwrap_or_default().to_owned(),
+            last_run_state: last_state
+                .and_then(|state| JOB_STATES.get(state))
+                .copied()
+                .unwrap_or_default()
+                .to_owned(),
             failed_job_id: failed.map(|it| it.job.to_string()).unwrap_or_default(),
             name,
             job,
@@ -384,20 +463,32 @@ pub struct DueSchedule {
 
 impl Machine {
     /// Refuses unless the schedule was last changed at the expected revision.
-    pub(crate) fn check_schedule_at(&self, namespace: NamespaceId, at: &v1::ScheduleAt) -> Result<(), RuleError> {
+    pub(crate) fn check_schedule_at(
+        &self,
+        namespace: NamespaceId,
+        at: &v1::ScheduleAt,
+    ) -> Result<(), RuleError> {
         check_expected(&at.name, at.revision, self.object(namespace, at.name.as_bytes()))
     }
 
     /// Up to `max` schedules of all namespaces that are due at this instant of the leader's clock,
     /// the longest due first. For the next page, pass the last schedule of this one.
-    pub fn due_schedules(&self, now: u64, after: Option<&DueSchedule>, max: usize) -> Vec<DueSchedule> {
+    pub fn due_schedules(
+        &self,
+        now: u64,
+        after: Option<&DueSchedule>,
+        max: usize,
+    ) -> Vec<DueSchedule> {
         let cursor = |last: &DueSchedule| {
             let key = ObjectKey::of::<Schedule>(last.namespace, last.name.as_bytes());
             Some((last.schedule.due()?, key))
         };
         let from = after.and_then(cursor).map_or(Bound::Unbounded, Bound::Excluded);
         let due = self.objects.indexes.schedules.due.range((from, Bound::Unbounded));
-        due.take_while(|(at, _)| *at <= now).filter_map(|(_, key)| self.due_schedule(key)).take(max).collect()
+        due.take_while(|(at, _)| *at <= now)
+            .filter_map(|(_, key)| self.due_schedule(key))
+            .take(max)
+            .collect()
     }
 
     fn due_schedule(&self, key: &ObjectKey) -> Option<DueSchedule> {
@@ -410,7 +501,10 @@ impl Machine {
     /// happens when a clock was ahead.
     pub fn schedules_ahead(&self, now: u64, max: usize) -> Vec<DueSchedule> {
         let last = self.objects.indexes.schedules.last.iter().rev();
-        last.take_while(|(at, _)| *at > now).filter_map(|(_, key)| self.due_schedule(key)).take(max).collect()
+        last.take_while(|(at, _)| *at > now)
+            .filter_map(|(_, key)| self.due_schedule(key))
+            .take(max)
+            .collect()
     }
 
     /// The time of the earliest tick of any schedule after `now`, by the leader's clock.
@@ -429,7 +523,8 @@ mod tests {
 
     #[test]
     fn no_overlap_deduplicates_until_the_job_is_done() {
-        let job = v1::NewJob { merge_scope: v1::MergeScope::UntilStarted.into(), ..Default::default() };
+        let job =
+            v1::NewJob { merge_scope: v1::MergeScope::UntilStarted.into(), ..Default::default() };
         let plan = v1::Schedule { job: Some(job), no_overlap: true, ..Default::default() };
         let job = job_of(&plan, "s", None);
         assert_eq!((&*job.merge_key, job.merge_scope()), ("schedule:s", v1::MergeScope::UntilDone));

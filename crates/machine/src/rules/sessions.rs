@@ -18,7 +18,10 @@ const NAME_BYTES_MAX: usize = 1 << 10;
 const METADATA_BYTES_MAX: usize = 16 << 10;
 
 /// Checks the name and the metadata of a native session.
-pub(crate) fn check_description(name: &str, metadata: &BTreeMap<String, String>) -> Result<(), RuleError> {
+pub(crate) fn check_description(
+    name: &str,
+    metadata: &BTreeMap<String, String>,
+) -> Result<(), RuleError> {
     let bytes: usize = metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
     ensure(name.len() <= 255, "name", "the name of a session can have at most 255 bytes")?;
     let fits = metadata.len() <= 16 && bytes <= 4 << 10;
@@ -36,10 +39,14 @@ impl Commit<'_> {
         let metadata: usize = create.metadata.iter().map(|(k, v)| k.len() + v.len()).sum();
         // etcd's leases have signed ids, and clients may choose negative ones.
         if create.id.0 == 0 || (create.api != SessionApi::Etcd && create.id.0 >> 63 != 0) {
-            return Err(Rejection::invalid("a session id must be greater than zero, with the top bit clear"));
+            return Err(Rejection::invalid(
+                "a session id must be greater than zero, with the top bit clear",
+            ));
         }
         if create.ttl_ms == 0 {
-            return Err(Rejection::invalid("the time to live of a session must be greater than zero"));
+            return Err(Rejection::invalid(
+                "the time to live of a session must be greater than zero",
+            ));
         }
         if create.name.len() > NAME_BYTES_MAX || metadata > METADATA_BYTES_MAX {
             return Err(Rejection::invalid("the name or the metadata of the session is too large"));
@@ -55,8 +62,13 @@ impl Commit<'_> {
 
     fn create(&mut self, create: &SessionCreate) -> SessionToken {
         let native = create.api != SessionApi::Etcd;
-        let (token, index) = if native { (self.at.0, self.next_index()) } else { (self.m.position.index.0, 0) };
-        assert!(self.m.sessions.get(create.id).is_none(), "session {} would lose what it owns", create.id);
+        let (token, index) =
+            if native { (self.at.0, self.next_index()) } else { (self.m.position.index.0, 0) };
+        assert!(
+            self.m.sessions.get(create.id).is_none(),
+            "session {} would lose what it owns",
+            create.id
+        );
         let session = Session::new(SessionAttrs {
             create: create.clone(),
             token,
@@ -70,14 +82,24 @@ impl Commit<'_> {
         }
         self.set_session(create.id, Some(session));
         self.created.push(create.id);
-        self.out.sessions.push(SessionEvent::Created { id: create.id, token, ttl_ms: create.ttl_ms });
+        self.out.sessions.push(SessionEvent::Created {
+            id: create.id,
+            token,
+            ttl_ms: create.ttl_ms,
+        });
         token
     }
 
-    pub(crate) fn session_end(&mut self, id: SessionId, token: Option<SessionToken>) -> Result<OpReply, Rejection> {
+    pub(crate) fn session_end(
+        &mut self,
+        id: SessionId,
+        token: Option<SessionToken>,
+    ) -> Result<OpReply, Rejection> {
         match (self.session(id).map(|session| session.attrs.token), token) {
             (None, None) => Err(Rejection::SessionNotFound { session: id }),
-            (live, Some(token)) if live != Some(token) => Err(Rejection::SessionExpired { session: id }),
+            (live, Some(token)) if live != Some(token) => {
+                Err(Rejection::SessionExpired { session: id })
+            }
             _ => {
                 self.end_session(id)?;
                 Ok(OpReply::SessionEnded)
@@ -119,7 +141,9 @@ impl Commit<'_> {
         // Waits end first, so that the session's locks are not granted to its own waits.
         let mut left = BTreeSet::new();
         for number in self.m.waits.of_session(id) {
-            left.extend(self.m.waits.get(number).into_iter().flat_map(|waiter| waiter.on.iter().cloned()));
+            left.extend(
+                self.m.waits.get(number).into_iter().flat_map(|waiter| waiter.on.iter().cloned()),
+            );
             self.end_wait(number, Err(Rejection::SessionExpired { session: id }));
         }
         let keys: Vec<Key> = self.m.sessions.keys(id).cloned().collect();
@@ -132,10 +156,13 @@ impl Commit<'_> {
         }
         let dropped = self.drop_holds_of(id)?;
         // The session's waits may have blocked other waiters, which are served now.
-        let (locks, others): (Vec<_>, Vec<_>) = left.into_iter().partition(|key| key.kind() == LOCKS);
+        let (locks, others): (Vec<_>, Vec<_>) =
+            left.into_iter().partition(|key| key.kind() == LOCKS);
         self.serve_lock_waiters(dropped.into_iter().chain(locks))?;
         let objects = self.m.objects.of_session(id);
-        self.batched(|commit| objects.iter().try_for_each(|object| commit.session_of_object_ended(object)))?;
+        self.batched(|commit| {
+            objects.iter().try_for_each(|object| commit.session_of_object_ended(object))
+        })?;
         for key in others {
             self.waiter_removed(&key)?;
         }
@@ -145,7 +172,10 @@ impl Commit<'_> {
             self.push_change(Change { record, before: Some(session.record()) });
         }
         let m = &self.m;
-        let left = m.sessions.key_count(id) + m.locks.lock_count(id) + m.waits.count(id) + m.objects.session_count(id);
+        let left = m.sessions.key_count(id)
+            + m.locks.lock_count(id)
+            + m.waits.count(id)
+            + m.objects.session_count(id);
         assert!(left == 0, "{left} resources outlive session {id}");
         self.set_session(id, None);
         self.ended.push(id);
@@ -157,10 +187,12 @@ impl Commit<'_> {
     /// The other sessions are left to expire, because their clients rely on the TTL for locks.
     pub(crate) fn end_sessions_of_user(&mut self, user: &str) -> Result<(), Rejection> {
         let ends = |create: &&SessionCreate| {
-            create.api == SessionApi::ZooKeeper || (create.api, create.ttl_ms) == (SessionApi::Consul, NEVER_EXPIRES_MS)
+            create.api == SessionApi::ZooKeeper
+                || (create.api, create.ttl_ms) == (SessionApi::Consul, NEVER_EXPIRES_MS)
         };
         let own = self.m.sessions.of_user(NamespaceId::DEFAULT, user, SessionId(0));
-        let ids: Vec<_> = own.map(|session| &session.attrs.create).filter(ends).map(|create| create.id).collect();
+        let ids: Vec<_> =
+            own.map(|session| &session.attrs.create).filter(ends).map(|create| create.id).collect();
         ids.into_iter().try_for_each(|id| self.end_session(id))
     }
 
@@ -197,7 +229,9 @@ impl Commit<'_> {
             return Ok(id);
         };
         if id != SessionId(0) && id != create.id {
-            return Err(Rejection::invalid("a lock call that creates a session cannot name another one"));
+            return Err(Rejection::invalid(
+                "a lock call that creates a session cannot name another one",
+            ));
         }
         self.check_create(create)?;
         Ok(create.id)

@@ -14,8 +14,8 @@ use crate::commit::Commit;
 use crate::entry::reply::{Change, OpReply, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
 use crate::entry::tree::{
-    AclEntry, Identity, NewZnode, TTL_MAX_MS, TreeChange, TreeReply, TreeResult, TreeWrite, Znode, ZnodeChangeKind,
-    ZnodeError, ZnodeLifetime, perms,
+    AclEntry, Identity, NewZnode, TTL_MAX_MS, TreeChange, TreeReply, TreeResult, TreeWrite, Znode,
+    ZnodeChangeKind, ZnodeError, ZnodeLifetime, perms,
 };
 use crate::state::Machine;
 use crate::tables::schema::{Object, ObjectKey, Stored as _};
@@ -25,7 +25,8 @@ use crate::types::*;
 /// A container znode is deleted this long after its last child was removed.
 const CONTAINER_MS: u64 = 60_000;
 /// The znodes that always exist, with the number of their children.
-pub(crate) const BUILTIN_ZNODES: [(&str, u32); 4] = [("/", 1), ("/zookeeper", 2), (CONFIG, 0), (QUOTAS, 0)];
+pub(crate) const BUILTIN_ZNODES: [(&str, u32); 4] =
+    [("/", 1), ("/zookeeper", 2), (CONFIG, 0), (QUOTAS, 0)];
 /// This znode stays empty, because the Curator client would switch to any server addresses in it.
 const CONFIG: &str = "/zookeeper/config";
 /// ZooKeeper's tools put quotas below this znode.
@@ -89,7 +90,9 @@ impl Commit<'_> {
         let session = self.tree_session(write.session)?;
         if session.connection != (write.connection, write.number) {
             let reason = "the session has a newer connection, or an earlier write of this connection was lost";
-            return Err(RuleError::new(RuleErrorCode::Fenced, reason).fact("session", write.session).into());
+            return Err(RuleError::new(RuleErrorCode::Fenced, reason)
+                .fact("session", write.session)
+                .into());
         }
         let next = Session { connection: (write.connection, write.number + 1), ..session.clone() };
         self.set_session(write.session, Some(next));
@@ -131,10 +134,12 @@ impl Commit<'_> {
                 }
                 Err(reason) => Err(reason),
             },
-            TreeChange::Delete { path, version } => self.deletable(identities, path, *version).map(|()| {
-                self.delete_znode(&self.object_key::<Znode>(path.as_bytes()));
-                TreeResult::Done
-            }),
+            TreeChange::Delete { path, version } => {
+                self.deletable(identities, path, *version).map(|()| {
+                    self.delete_znode(&self.object_key::<Znode>(path.as_bytes()));
+                    TreeResult::Done
+                })
+            }
             TreeChange::SetData { path, data, version } => {
                 let changed = self.changeable(identities, path, perms::WRITE).and_then(|node| {
                     Ok(Znode {
@@ -154,7 +159,12 @@ impl Commit<'_> {
                 let changed = acl_of(acl, identities).and_then(|acl| {
                     let node = self.changeable(identities, path, perms::ADMIN)?;
                     let acl_version = next_version(node.acl_version, *version)?;
-                    Ok(Znode { acl_version, last_change: ZnodeChangeKind::Acl, acl, ..node.clone() })
+                    Ok(Znode {
+                        acl_version,
+                        last_change: ZnodeChangeKind::Acl,
+                        acl,
+                        ..node.clone()
+                    })
                 });
                 changed.map(|node| TreeResult::Set(self.put_znode(path, Arc::new(node))))
             }
@@ -167,7 +177,11 @@ impl Commit<'_> {
 
     /// Validates a create request, with the checks in ZooKeeper's order. Returns the path of the
     /// new znode, the path of its parent, and the znode.
-    fn new_znode(&self, write: &TreeWrite, new: &NewZnode) -> Result<(Box<str>, Box<str>, Znode), ZnodeError> {
+    fn new_znode(
+        &self,
+        write: &TreeWrite,
+        new: &NewZnode,
+    ) -> Result<(Box<str>, Box<str>, Znode), ZnodeError> {
         if matches!(new.lifetime, ZnodeLifetime::Unused(ms) if !(1..=TTL_MAX_MS).contains(&ms)) {
             return Err(ZnodeError::BadArguments);
         }
@@ -216,7 +230,12 @@ impl Commit<'_> {
         Ok((path, parent_path.into(), node))
     }
 
-    fn deletable(&self, identities: &[Identity], path: &str, version: i32) -> Result<(), ZnodeError> {
+    fn deletable(
+        &self,
+        identities: &[Identity],
+        path: &str,
+        version: i32,
+    ) -> Result<(), ZnodeError> {
         if BUILTIN_ZNODES.iter().any(|(fixed, _)| *fixed == path) {
             return Err(ZnodeError::BadArguments);
         }
@@ -228,7 +247,12 @@ impl Commit<'_> {
         if node.children > 0 { Err(ZnodeError::NotEmpty) } else { Ok(()) }
     }
 
-    fn changeable(&self, identities: &[Identity], path: &str, permission: u32) -> Result<&Znode, ZnodeError> {
+    fn changeable(
+        &self,
+        identities: &[Identity],
+        path: &str,
+        permission: u32,
+    ) -> Result<&Znode, ZnodeError> {
         check_path(path)?;
         let node = self.znode(path)?;
         self.charge_acl(&node.acl, identities);
@@ -246,7 +270,10 @@ impl Commit<'_> {
     }
 
     fn put_znode(&mut self, path: &str, node: Arc<Znode>) -> Arc<Znode> {
-        self.set_object(&self.object_key::<Znode>(path.as_bytes()), Some(Object::Znode(node.clone())));
+        self.set_object(
+            &self.object_key::<Znode>(path.as_bytes()),
+            Some(Object::Znode(node.clone())),
+        );
         node
     }
 
@@ -257,7 +284,8 @@ impl Commit<'_> {
         let Ok(parent) = parent_of(&path) else { return };
         let parent = ObjectKey::of::<Znode>(key.namespace(), parent.as_bytes());
         let acl = self.object::<Znode>(&parent).map_or(&[][..], |node| &node.acl);
-        let is_large = acl.iter().map(|it| 16 + it.scheme.len() + it.id.len()).sum::<usize>() > SMALL_ACL_BYTES;
+        let is_large = acl.iter().map(|it| 16 + it.scheme.len() + it.id.len()).sum::<usize>()
+            > SMALL_ACL_BYTES;
         match &mut self.deferred {
             Some(deferred) if is_large => *deferred.parents.entry(parent).or_default() += 1,
             _ => self.record_child_changes(&parent, 0, 1),
@@ -382,7 +410,8 @@ fn acl_of(requested: &[AclEntry], identities: &[Identity]) -> Result<Vec<AclEntr
 
 /// Parses an address with an optional prefix length, such as `10.0.0.0/8`.
 fn network(text: &str) -> Option<(std::net::IpAddr, u32)> {
-    let (address, bits) = text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
+    let (address, bits) =
+        text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
     let address: std::net::IpAddr = address.parse().ok()?;
     let all = if address.is_ipv4() { 32 } else { 128 };
     let bits = bits.map_or(Some(all), |bits| bits.parse().ok())?;
@@ -394,7 +423,9 @@ fn is_in_network(address: &str, of: &str) -> bool {
         std::net::IpAddr::V4(it) => (u128::from(u32::from(it)) << 96, 32),
         std::net::IpAddr::V6(it) => (u128::from(it), 128),
     };
-    let (Some((address, _)), Some((network, len))) = (network(address), network(of)) else { return false };
+    let (Some((address, _)), Some((network, len))) = (network(address), network(of)) else {
+        return false;
+    };
     let ((address, size), (network, other)) = (bits(address), bits(network));
     size == other && (len == 0 || (address ^ network) >> (128 - len) == 0)
 }
@@ -406,9 +437,13 @@ pub const SUPER_SCHEME: &str = "super";
 pub fn acl_allows(acl: &[AclEntry], identities: &[Identity], permissions: u32) -> bool {
     let is_of = |entry: &AclEntry| match &*entry.scheme {
         "world" => true,
-        "ip" => identities.iter().any(|(scheme, id)| **scheme == *"ip" && is_in_network(id, &entry.id)),
+        "ip" => {
+            identities.iter().any(|(scheme, id)| **scheme == *"ip" && is_in_network(id, &entry.id))
+        }
         // ZooKeeper gives the SASL user `super` the rights of all other SASL users.
-        "sasl" if identities.iter().any(|(scheme, id)| **scheme == *"sasl" && **id == *"super") => true,
+        "sasl" if identities.iter().any(|(scheme, id)| **scheme == *"sasl" && **id == *"super") => {
+            true
+        }
         _ => identities.iter().any(|(scheme, id)| *scheme == entry.scheme && *id == entry.id),
     };
     acl.is_empty()
@@ -424,9 +459,16 @@ fn check_acl(node: &Znode, identities: &[Identity], permissions: u32) -> Result<
 /// Reads for the ZooKeeper API. None of them needs a log entry.
 impl Machine {
     /// Looks up a znode, and checks that a client with these identities has one of the permissions.
-    pub fn znode(&self, path: &str, identities: &[Identity], permissions: u32) -> Result<&Arc<Znode>, ZnodeError> {
+    pub fn znode(
+        &self,
+        path: &str,
+        identities: &[Identity],
+        permissions: u32,
+    ) -> Result<&Arc<Znode>, ZnodeError> {
         let key = ObjectKey::of::<Znode>(NamespaceId::DEFAULT, path.as_bytes());
-        let Some(Object::Znode(node)) = self.objects.any(&key) else { return Err(ZnodeError::NoNode) };
+        let Some(Object::Znode(node)) = self.objects.any(&key) else {
+            return Err(ZnodeError::NoNode);
+        };
         if permissions != 0 {
             check_acl(node, identities, permissions)?;
         }
@@ -444,8 +486,11 @@ impl Machine {
         let mut names = Vec::new();
         let mut from = Bound::Excluded(prefix.clone().into_bytes());
         'seek: loop {
-            let list =
-                self.objects.list::<Znode>(NamespaceId::DEFAULT, prefix.as_bytes(), from.as_ref().map(Vec::as_slice));
+            let list = self.objects.list::<Znode>(
+                NamespaceId::DEFAULT,
+                prefix.as_bytes(),
+                from.as_ref().map(Vec::as_slice),
+            );
             for (key, _) in list {
                 let name = &key.name()[prefix.len()..];
                 match name.iter().position(|byte| *byte == b'/') {
@@ -464,14 +509,20 @@ impl Machine {
     /// The znodes below a path, each with its path.
     pub fn znodes_below<'a>(&'a self, path: &str) -> impl Iterator<Item = (&'a str, &'a Znode)> {
         let prefix = if path == "/" { "/".to_owned() } else { format!("{path}/") };
-        let list = self.objects.list::<Znode>(NamespaceId::DEFAULT, b"/", Bound::Excluded(prefix.as_bytes()));
+        let list = self.objects.list::<Znode>(
+            NamespaceId::DEFAULT,
+            b"/",
+            Bound::Excluded(prefix.as_bytes()),
+        );
         let path = |key: &'a ObjectKey| std::str::from_utf8(key.name()).unwrap_or_default();
-        list.map(move |(key, node)| (path(key), node)).take_while(move |(path, _)| path.starts_with(&prefix))
+        list.map(move |(key, node)| (path(key), node))
+            .take_while(move |(path, _)| path.starts_with(&prefix))
     }
 
     /// The paths of a session's ephemeral znodes.
     pub fn ephemeral_znodes(&self, session: SessionId) -> Vec<String> {
-        let keys = self.objects.of_session(session).into_iter().filter(|key| key.kind() == Znode::KIND);
+        let keys =
+            self.objects.of_session(session).into_iter().filter(|key| key.kind() == Znode::KIND);
         keys.map(|key| String::from_utf8_lossy(key.name()).into_owned()).collect()
     }
 }
@@ -492,12 +543,20 @@ mod tests {
 
     #[test]
     fn matches_ip_networks() {
-        for (address, of) in
-            [("10.1.2.3", "10.1.2.3"), ("10.1.2.3", "10.0.0.0/8"), ("10.1.2.3", "0.0.0.0/0"), ("::1", "::/64")]
-        {
+        for (address, of) in [
+            ("10.1.2.3", "10.1.2.3"),
+            ("10.1.2.3", "10.0.0.0/8"),
+            ("10.1.2.3", "0.0.0.0/0"),
+            ("::1", "::/64"),
+        ] {
             assert!(is_in_network(address, of), "{address} {of}");
         }
-        for (address, of) in [("10.1.2.3", "10.1.2.4"), ("11.1.2.3", "10.0.0.0/8"), ("::1", "0.0.0.0/0"), ("", "::1")] {
+        for (address, of) in [
+            ("10.1.2.3", "10.1.2.4"),
+            ("11.1.2.3", "10.0.0.0/8"),
+            ("::1", "0.0.0.0/0"),
+            ("", "::1"),
+        ] {
             assert!(!is_in_network(address, of), "{address} {of}");
         }
     }

@@ -43,21 +43,35 @@ pub(super) fn is_work_key(name: &[u8]) -> bool {
 }
 
 /// It follows from names alone, so work that a restore has lost gets the same one again.
-pub(super) fn effect_key_of_work(machine: &Machine, namespace: NamespaceId, record_name: &[u8]) -> String {
-    let parts = [&b"key"[..], &machine.issuer, machine.namespace_name(namespace).as_bytes(), record_name];
+pub(super) fn effect_key_of_work(
+    machine: &Machine,
+    namespace: NamespaceId,
+    record_name: &[u8],
+) -> String {
+    let parts =
+        [&b"key"[..], &machine.issuer, machine.namespace_name(namespace).as_bytes(), record_name];
     machine.searchable_effect_key(&Sha256::digest(parts.concat()), split_name(record_name).1)
 }
 
 pub(super) fn check_key(key: &str, retention_ms: Option<u64>) -> Result<(), RuleError> {
-    ensure(key.len() <= KEY_MAX && !key.contains('\0'), "key", "a key can have at most 512 bytes, and no zero byte")?;
+    ensure(
+        key.len() <= KEY_MAX && !key.contains('\0'),
+        "key",
+        "a key can have at most 512 bytes, and no zero byte",
+    )?;
     let Some(ms) = retention_ms else { return Ok(()) };
-    ensure(RETENTION_MS.contains(&ms), "key_retention_ms", "a key can be remembered for a minute to 100 years")?;
+    ensure(
+        RETENTION_MS.contains(&ms),
+        "key_retention_ms",
+        "a key can be remembered for a minute to 100 years",
+    )?;
     ensure(!key.is_empty(), "key_retention_ms", "a retention needs a `key`")
 }
 
 impl WorkKey {
     pub(super) fn of_job(queue: &str, job: &v1::NewJob) -> Option<Self> {
-        let payload = if job.payload.is_empty() { &job.payload_bytes[..] } else { job.payload.as_bytes() };
+        let payload =
+            if job.payload.is_empty() { &job.payload_bytes[..] } else { job.payload.as_bytes() };
         Self::new('q', queue, &job.key, payload, job.key_retention_ms)
     }
 
@@ -79,7 +93,13 @@ impl WorkKey {
         Self::new('p', pool, key, b"", None)
     }
 
-    fn new(kind: char, scope: &str, key: &str, content: &[u8], retention_ms: Option<u64>) -> Option<Self> {
+    fn new(
+        kind: char,
+        scope: &str,
+        key: &str,
+        content: &[u8],
+        retention_ms: Option<u64>,
+    ) -> Option<Self> {
         (!key.is_empty()).then(|| Self {
             name: format!("{MARK}{kind}{scope}\0{key}").into(),
             fingerprint: short_hash(content),
@@ -101,8 +121,10 @@ impl WorkKey {
             return Ok(());
         }
         let content = if self.name[1..].starts_with('p') { "quantity" } else { "payload" };
-        let reason =
-            format!("the key `{}` was first used with another {content}: new work needs a new key", self.text());
+        let reason = format!(
+            "the key `{}` was first used with another {content}: new work needs a new key",
+            self.text()
+        );
         Err(RuleError::new(RuleErrorCode::Mismatch, reason).fact("name", self.text()))
     }
 }
@@ -116,7 +138,11 @@ impl Machine {
     }
 
     /// The unfinished job or the active hold that has the key. Refuses other content.
-    pub(super) fn open_work(&self, namespace: NamespaceId, key: &WorkKey) -> Result<Option<&ObjectKey>, RuleError> {
+    pub(super) fn open_work(
+        &self,
+        namespace: NamespaceId,
+        key: &WorkKey,
+    ) -> Result<Option<&ObjectKey>, RuleError> {
         let found = self.objects.indexes.open_keys.get(&key.record_key(namespace));
         let first = found.and_then(|found| open_key(self.objects.any(found)?));
         key.check_content(first.is_none_or(|first| first.fingerprint == key.fingerprint))?;
@@ -126,16 +152,25 @@ impl Machine {
 
 impl QueryContext<'_> {
     /// The job that has this key, and its state if it has ended.
-    pub(super) fn job_with_key(&self, queue: &str, key: &str) -> Result<(JobId, Option<u32>), RuleError> {
+    pub(super) fn job_with_key(
+        &self,
+        queue: &str,
+        key: &str,
+    ) -> Result<(JobId, Option<u32>), RuleError> {
         let (machine, missing) = (self.machine, || RuleError::not_found("job", key));
-        let record_key = WorkKey::in_queue(queue, key).ok_or_else(missing)?.record_key(self.namespace);
+        let record_key =
+            WorkKey::in_queue(queue, key).ok_or_else(missing)?.record_key(self.namespace);
         if let Some(job) = machine.objects.indexes.open_keys.get(&record_key) {
             return Ok((JobId::of_key(job), None));
         }
         let record = machine.record(&record_key, &self.lookups(&record_key))?;
-        let record = record.filter(|it| it.state_at(machine.stamp).is_some()).ok_or_else(missing)?;
+        let record =
+            record.filter(|it| it.state_at(machine.stamp).is_some()).ok_or_else(missing)?;
         let RecordState::Done(done) = &record.state else { return Err(missing()) };
-        Ok((JobId { revision: record.attempt.0, index: done.stored_result().status }, Some(record.number)))
+        Ok((
+            JobId { revision: record.attempt.0, index: done.stored_result().status },
+            Some(record.number),
+        ))
     }
 }
 
@@ -148,23 +183,47 @@ impl Commit<'_> {
         since: Revision,
     ) -> Result<Option<WorkEnd>, RuleError> {
         // A tick leaves no record, so schedules never need the record store.
-        let record = if key.retention_ms == 0 { None } else { self.record(&key.record_key(namespace))? };
-        let record = record.as_deref().filter(|it| it.attempt >= since && it.state_at(self.m.stamp).is_some());
-        let Some(record @ IdempotencyRecord { state: RecordState::Done(done), .. }) = record else { return Ok(None) };
-        let expected: &[u8] =
-            if record.archived().is_some() { &fingerprint_hash(&key.fingerprint) } else { &key.fingerprint };
+        let record =
+            if key.retention_ms == 0 { None } else { self.record(&key.record_key(namespace))? };
+        let record = record
+            .as_deref()
+            .filter(|it| it.attempt >= since && it.state_at(self.m.stamp).is_some());
+        let Some(record @ IdempotencyRecord { state: RecordState::Done(done), .. }) = record else {
+            return Ok(None);
+        };
+        let expected: &[u8] = if record.archived().is_some() {
+            &fingerprint_hash(&key.fingerprint)
+        } else {
+            &key.fingerprint
+        };
         key.check_content(record.fingerprint().is_some_and(|it| it.digest == expected))?;
-        Ok(Some(WorkEnd { revision: record.attempt, index: done.stored_result().status, state: record.number }))
+        Ok(Some(WorkEnd {
+            revision: record.attempt,
+            index: done.stored_result().status,
+            state: record.number,
+        }))
     }
 
     /// Remembers the end of the key's work for its retention, plus `extra_ms`. An earlier record of
     /// the key is replaced, but never by one that expires sooner. That is not checked in the record
     /// store, because work must be able to end without it.
-    pub(super) fn end_work(&mut self, namespace: NamespaceId, key: &WorkKey, end: WorkEnd, extra_ms: u64) {
+    pub(super) fn end_work(
+        &mut self,
+        namespace: NamespaceId,
+        key: &WorkKey,
+        end: WorkEnd,
+        extra_ms: u64,
+    ) {
         let (record_key, now) = (key.record_key(namespace), self.m.stamp);
-        let remaining_ms = self.record(&record_key).unwrap_or_default().map_or(0, |earlier| earlier.remaining_ms(now));
-        let fingerprint = v1::Fingerprint { algorithm: MARK.into(), digest: key.fingerprint.to_vec().into() };
-        let result = v1::IdempotencyResult { status: end.index, ..Default::default() }.encode_to_vec().into();
+        let remaining_ms = self
+            .record(&record_key)
+            .unwrap_or_default()
+            .map_or(0, |earlier| earlier.remaining_ms(now));
+        let fingerprint =
+            v1::Fingerprint { algorithm: MARK.into(), digest: key.fingerprint.to_vec().into() };
+        let result = v1::IdempotencyResult { status: end.index, ..Default::default() }
+            .encode_to_vec()
+            .into();
         let record = IdempotencyRecord {
             attempt: end.revision,
             number: end.state,

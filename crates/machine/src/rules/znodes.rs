@@ -56,7 +56,8 @@ impl Read for v1::ZnodeListRequest {
         {
             return Err(refusal);
         }
-        let (prefix, caller, wanted) = (prefix_of(&path), view.caller(), self.contains.to_ascii_lowercase());
+        let (prefix, caller, wanted) =
+            (prefix_of(&path), view.caller(), self.contains.to_ascii_lowercase());
         let found: Box<dyn Iterator<Item = _>> = match wanted.is_empty() {
             true => Box::new(children(view, &prefix, &self.after)),
             false => Box::new(descendants(view, &prefix, &self.after)),
@@ -64,10 +65,8 @@ impl Read for v1::ZnodeListRequest {
         let found = found.map(|(key, node)| {
             let path = text(key.name());
             let name = path[prefix.len()..].to_owned();
-            let listed =
-                (caller.sees(Kind::Znodes, key.name()) && matches_search(&path, &wanted)).then(|| match acl_lets_read(
-                    view, &path, node,
-                ) {
+            let listed = (caller.sees(Kind::Znodes, key.name()) && matches_search(&path, &wanted))
+                .then(|| match acl_lets_read(view, &path, node) {
                     true => to_message(path, node),
                     false => v1::Znode { path, protected: true, ..Default::default() },
                 });
@@ -83,7 +82,9 @@ impl CheckPermissions for v1::ZnodeDeleteRequest {
         let verb = if self.ignore_acl { Verb::Manage } else { Verb::Write };
         caller.may(Kind::Znodes, verb, NameSet::One(self.path.as_bytes()))?;
         match self.recursive {
-            true => caller.may(Kind::Znodes, verb, NameSet::Prefix(prefix_of(&self.path).as_bytes())),
+            true => {
+                caller.may(Kind::Znodes, verb, NameSet::Prefix(prefix_of(&self.path).as_bytes()))
+            }
             false => Ok(()),
         }
     }
@@ -94,7 +95,11 @@ impl Rule for v1::ZnodeDeleteRequest {
 
     fn check(&self) -> Result<(), RuleError> {
         ensure(check_path(&self.path).is_ok(), "path", NOT_A_PATH)?;
-        ensure(BUILTIN_ZNODES.iter().all(|(fixed, _)| *fixed != self.path), "path", "this node always exists")
+        ensure(
+            BUILTIN_ZNODES.iter().all(|(fixed, _)| *fixed != self.path),
+            "path",
+            "this node always exists",
+        )
     }
 
     fn cost(&self, _: &Machine, _: NamespaceId) -> Cost {
@@ -104,17 +109,23 @@ impl Rule for v1::ZnodeDeleteRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ZnodeDeleteReply, Rejection> {
         let key_of = |commit: &Commit<'_>, path: &str| commit.object_key::<Znode>(path.as_bytes());
         let top = key_of(commit, &self.path);
-        let Some(node) = commit.object::<Znode>(&top) else { return Ok(v1::ZnodeDeleteReply::default()) };
+        let Some(node) = commit.object::<Znode>(&top) else {
+            return Ok(v1::ZnodeDeleteReply::default());
+        };
         if node.children > 0 && !self.recursive {
-            let reason = format!("node `{}` has children: set `recursive` to delete them too", self.path);
-            return Err(RuleError::conflict(&self.path, reason).fact("children", node.children).into());
+            let reason =
+                format!("node `{}` has children: set `recursive` to delete them too", self.path);
+            return Err(RuleError::conflict(&self.path, reason)
+                .fact("children", node.children)
+                .into());
         }
         // Check the parent's ACL first, or the children would already be deleted when the last
         // batch fails.
         check_parent(self, commit, &top)?;
         // Iterate in reverse, so that children come before their parent. The range ends at `0`, the
         // ASCII character after `/`.
-        let below = key_of(commit, &prefix_of(&self.path))..key_of(commit, &format!("{}0", self.path));
+        let below =
+            key_of(commit, &prefix_of(&self.path))..key_of(commit, &format!("{}0", self.path));
         let below = commit.m.objects.table.range(below).rev().map(|(key, _)| key.clone());
         let batch: Vec<ObjectKey> = below.chain([top.clone()]).take(BATCH_ZNODES).collect();
         let (mut deleted, mut bytes) = (0, 0);
@@ -139,12 +150,16 @@ fn check_parent<'c>(
     key: &ObjectKey,
 ) -> Result<Option<&'c Znode>, RuleError> {
     let path = text(key.name());
-    let parent = parent_of(&path).ok().and_then(|parent| commit.m.object::<Znode>(key.namespace(), parent.as_bytes()));
-    if request.ignore_acl || parent.is_none_or(|parent| acl_allows(&parent.acl, &[], perms::DELETE)) {
+    let parent = parent_of(&path)
+        .ok()
+        .and_then(|parent| commit.m.object::<Znode>(key.namespace(), parent.as_bytes()));
+    if request.ignore_acl || parent.is_none_or(|parent| acl_allows(&parent.acl, &[], perms::DELETE))
+    {
         return Ok(parent);
     }
     // The error omits the path of the protected znode, whose name may be confidential too.
-    let reason = format!("an ACL protects `{}` or a node below it: `ignore_acl` overrides it", request.path);
+    let reason =
+        format!("an ACL protects `{}` or a node below it: `ignore_acl` overrides it", request.path);
     Err(RuleError::new(RuleErrorCode::Denied, reason).fact("name", &request.path))
 }
 
@@ -167,14 +182,17 @@ fn readable<'a>(view: &QueryContext<'a>, path: &str) -> Result<&'a Znode, RuleEr
     if acl_lets_read(view, path, node) {
         return Ok(node);
     }
-    let reason =
-        format!("an ACL protects `{path}`: reading it needs access control, and the right to manage this node");
+    let reason = format!(
+        "an ACL protects `{path}`: reading it needs access control, and the right to manage this node"
+    );
     Err(RuleError::new(RuleErrorCode::Denied, reason).fact("name", path))
 }
 
 pub(super) fn acl_lets_read(view: &QueryContext<'_>, path: &str, node: &Znode) -> bool {
-    let manages = || view.caller().may(Kind::Znodes, Verb::Manage, NameSet::One(path.as_bytes())).is_ok();
-    acl_allows(&node.acl, &[], perms::READ) || (view.machine.access_mode() == AccessMode::On && manages())
+    let manages =
+        || view.caller().may(Kind::Znodes, Verb::Manage, NameSet::One(path.as_bytes())).is_ok();
+    acl_allows(&node.acl, &[], perms::READ)
+        || (view.machine.access_mode() == AccessMode::On && manages())
 }
 
 /// Finds the first ancestor of a path whose ACL forbids the caller to list its children. An
@@ -186,7 +204,11 @@ pub(super) struct AncestorCheck {
 }
 
 impl AncestorCheck {
-    pub(super) fn first_protected<'p>(&mut self, view: &QueryContext<'_>, path: &'p str) -> Option<&'p str> {
+    pub(super) fn first_protected<'p>(
+        &mut self,
+        view: &QueryContext<'_>,
+        path: &'p str,
+    ) -> Option<&'p str> {
         let shared = path.bytes().zip(self.last_open.bytes()).take_while(|(a, b)| a == b).count();
         let slashes = path.match_indices('/').enumerate().skip_while(|(_, (at, _))| *at < shared);
         for (depth, (at, _)) in slashes {
@@ -194,7 +216,10 @@ impl AncestorCheck {
             let is_protected = |node| !acl_lets_read(view, ancestor, node);
             if depth == SEARCH_DEPTH_MAX
                 || at > SEARCH_PATH_BYTES_MAX
-                || view.machine.object::<Znode>(view.namespace, ancestor.as_bytes()).is_some_and(is_protected)
+                || view
+                    .machine
+                    .object::<Znode>(view.namespace, ancestor.as_bytes())
+                    .is_some_and(is_protected)
             {
                 return Some(ancestor);
             }
@@ -212,8 +237,9 @@ fn descendants<'a>(
     after: &str,
 ) -> impl Iterator<Item = (&'a ObjectKey, &'a Znode)> {
     let list = move |from: Bound<&[u8]>| {
-        let walk =
-            move |from: Bound<&[u8]>| view.machine.objects.list::<Znode>(view.namespace, prefix.as_bytes(), from);
+        let walk = move |from: Bound<&[u8]>| {
+            view.machine.objects.list::<Znode>(view.namespace, prefix.as_bytes(), from)
+        };
         view.caller().visible(Kind::Znodes, from, walk, |(key, _)| key.name())
     };
     let mut rest = list(Bound::Excluded(format!("{prefix}{after}").as_bytes()));
@@ -222,9 +248,12 @@ fn descendants<'a>(
         loop {
             let (key, node) = rest.next()?;
             let path = text(key.name());
-            let Some(protected) = ancestors.first_protected(view, &path) else { return Some((key, node)) };
+            let Some(protected) = ancestors.first_protected(view, &path) else {
+                return Some((key, node));
+            };
             // `0` is the ASCII character after `/`.
-            rest = list(Bound::Included(format!("{}0", protected.trim_end_matches('/')).as_bytes()));
+            rest =
+                list(Bound::Included(format!("{}0", protected.trim_end_matches('/')).as_bytes()));
         }
     })
 }
@@ -268,7 +297,10 @@ fn to_message(path: String, node: &Znode) -> v1::Znode {
         session: node.session().map_or(0, |session| session.0),
         container: lifetime == ZnodeLifetime::Children,
         ttl_ms: if let ZnodeLifetime::Unused(ms) = lifetime { ms } else { 0 },
-        acl: (if node.acl.is_empty() { &open[..] } else { &node.acl }).iter().map(acl_text).collect(),
+        acl: (if node.acl.is_empty() { &open[..] } else { &node.acl })
+            .iter()
+            .map(acl_text)
+            .collect(),
         ..Default::default()
     }
 }
@@ -277,7 +309,11 @@ fn to_message(path: String, node: &Znode) -> v1::Znode {
 fn acl_text(entry: &AclEntry) -> String {
     use perms::{ADMIN, CREATE, DELETE, READ, WRITE};
     let letters = [(CREATE, 'c'), (DELETE, 'd'), (READ, 'r'), (WRITE, 'w'), (ADMIN, 'a')];
-    let letters: String = letters.iter().filter(|(bit, _)| entry.perms & bit != 0).map(|(_, letter)| letter).collect();
+    let letters: String = letters
+        .iter()
+        .filter(|(bit, _)| entry.perms & bit != 0)
+        .map(|(_, letter)| letter)
+        .collect();
     match entry.id.split_once(':') {
         Some((user, _)) if &*entry.scheme == "digest" => format!("digest:{user}:x:{letters}"),
         _ => format!("{}:{}:{letters}", entry.scheme, entry.id),

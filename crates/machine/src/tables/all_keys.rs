@@ -151,7 +151,8 @@ impl AllKeys {
     /// The namespace with the largest history, and that history's size in bytes. `None` if no other
     /// namespace has any history.
     pub(crate) fn largest_history(&self) -> Option<(NamespaceId, u64)> {
-        let all = self.by_namespace.iter().map(|(namespace, keys)| (keys.memory().history, *namespace));
+        let all =
+            self.by_namespace.iter().map(|(namespace, keys)| (keys.memory().history, *namespace));
         let (history, namespace) = all.max()?;
         (history < self.sum.history).then_some((namespace, history))
     }
@@ -231,14 +232,20 @@ impl AllKeys {
 
     /// Builds the keys from the records of a snapshot. Returns `None` if a record is repeated or
     /// out of (key, revision) order.
-    pub(crate) fn load(records: &[Record], compacted: Revision, cuts: &[(NamespaceId, Revision)]) -> Option<Self> {
+    pub(crate) fn load(
+        records: &[Record],
+        compacted: Revision,
+        cuts: &[(NamespaceId, Revision)],
+    ) -> Option<Self> {
         let mut all = Self::default();
         all.compact(compacted);
         for (namespace, to) in cuts {
             all.cut(*namespace, *to);
         }
         let mut last = None;
-        for records in records.chunk_by(|a, b| Key::namespace_of(a.key()) == Key::namespace_of(b.key())) {
+        for records in
+            records.chunk_by(|a, b| Key::namespace_of(a.key()) == Key::namespace_of(b.key()))
+        {
             let namespace = Key::namespace_of(records[0].key());
             if last >= Some(namespace) {
                 return None;
@@ -284,12 +291,21 @@ mod tests {
         let each: Vec<KeysMemory> = all.by_namespace.values().map(KeyStore::memory).collect();
         let sum = |of: fn(&KeysMemory) -> u64| each.iter().map(of).sum::<u64>();
         let got = all.memory();
-        let counted = [sum(|m| m.live), sum(|m| m.versions), sum(|m| m.changes), sum(|m| m.bytes), sum(|m| m.history)];
+        let counted = [
+            sum(|m| m.live),
+            sum(|m| m.versions),
+            sum(|m| m.changes),
+            sum(|m| m.bytes),
+            sum(|m| m.history),
+        ];
         assert_eq!([got.live, got.versions, got.changes, got.bytes, got.history], counted);
         let live: u64 = (0..3).map(|n| all.bytes_in(NamespaceId(n))).sum();
         assert_eq!(live, got.bytes - got.history);
-        let behind =
-            all.by_namespace.iter().filter(|(_, keys)| keys.has_reclaimable()).map(|(namespace, _)| *namespace);
+        let behind = all
+            .by_namespace
+            .iter()
+            .filter(|(_, keys)| keys.has_reclaimable())
+            .map(|(namespace, _)| *namespace);
         assert!(behind.eq(all.reclaiming.iter().copied()));
     }
 

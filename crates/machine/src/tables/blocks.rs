@@ -59,7 +59,9 @@ impl Section {
     pub(crate) fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         r.format(BLOCK_FORMAT, "a block")?;
         let number = r.byte("a section")?;
-        let found = Self::ALL.into_iter().find(|s| *s as u8 == number && (*s != Self::NextMarks || is_next_release()));
+        let found = Self::ALL
+            .into_iter()
+            .find(|s| *s as u8 == number && (*s != Self::NextMarks || is_next_release()));
         found.ok_or(DecodeError::UnknownNumber { subject: "section", number: u64::from(number) })
     }
 

@@ -53,11 +53,18 @@ impl ChangeLog {
     pub(crate) fn iter(&self, from: usize) -> impl Iterator<Item = &Record> {
         let first = (self.popped + from) / CHUNK;
         let skipped = if first == 0 { from } else { (self.popped + from) % CHUNK };
-        self.chunks.range(first.min(self.chunks.len())..).flatten().skip(skipped).inspect(|_| visits::count(1))
+        self.chunks
+            .range(first.min(self.chunks.len())..)
+            .flatten()
+            .skip(skipped)
+            .inspect(|_| visits::count(1))
     }
 
     pub(crate) fn push(&mut self, record: Record) {
-        debug_assert!(self.last().is_none_or(|last| last.order() < record.order()), "changes come in order");
+        debug_assert!(
+            self.last().is_none_or(|last| last.order() < record.order()),
+            "changes come in order"
+        );
         if (self.popped + self.len).is_multiple_of(CHUNK) {
             self.chunks.push_back(VecDeque::with_capacity(CHUNK));
         }

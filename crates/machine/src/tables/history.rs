@@ -134,7 +134,10 @@ impl CompactionMarks {
     /// Adds a mark if enough time or revisions have passed. Called after every entry.
     pub(crate) fn record(&mut self, stamp: LogTime, revision: Revision) {
         if let Some(&(at, newest)) = self.marks.back() {
-            assert!(at <= stamp && newest <= revision, "{stamp} and {revision} come after {at} and {newest}");
+            assert!(
+                at <= stamp && newest <= revision,
+                "{stamp} and {revision} come after {at} and {newest}"
+            );
             let later = stamp.0.saturating_sub(at.0) >= MARK_EVERY_MS;
             let further = revision.0.saturating_sub(newest.0) >= MARK_EVERY_REVISIONS;
             if revision == newest || !(later || further) {
@@ -248,7 +251,10 @@ impl Checksums {
 
     /// Remembers the checksum at this index, if it has changed. Called after every entry.
     pub(crate) fn record(&mut self, at: Index) {
-        assert!(self.recent.back().is_none_or(|(last, _)| *last <= at), "entry {at} comes after a later one");
+        assert!(
+            self.recent.back().is_none_or(|(last, _)| *last <= at),
+            "entry {at} comes after a later one"
+        );
         if self.recent.back().is_none_or(|(_, sum)| *sum != self.now) {
             if self.recent.len() == SUMS_KEPT {
                 self.recent.pop_front();
@@ -281,7 +287,11 @@ mod tests {
         for revision in 1..=200 {
             ring.push(change(revision, 1 << 20), 10_000);
         }
-        assert!(ring.memory() <= RING_BYTES_MAX && ring.memory() > RING_BYTES_MAX - (2 << 20), "{}", ring.memory());
+        assert!(
+            ring.memory() <= RING_BYTES_MAX && ring.memory() > RING_BYTES_MAX - (2 << 20),
+            "{}",
+            ring.memory()
+        );
         // The ring still has every change from its `floor` revision on.
         let span = Span::one(Key::new(Space::Native, NamespaceId::DEFAULT, b"fbig"));
         let slice = ring.changes(&span, ring.floor(), usize::MAX, Revision(200)).unwrap();
@@ -301,7 +311,8 @@ mod tests {
         for (first, at) in [(3, 10_000), (4, 10_499), (6, 10_500), (9, 70_000), (10, 60_000)] {
             times.record(Revision(first), WallTime(at));
         }
-        let found = [2, 3, 5, 6, 8, 9, 10, 99].map(|revision| times.of(Revision(revision)).map_or(0, |at| at.0));
+        let found = [2, 3, 5, 6, 8, 9, 10, 99]
+            .map(|revision| times.of(Revision(revision)).map_or(0, |at| at.0));
         assert_eq!(found, [0, 10_000, 10_000, 10_500, 10_500, 70_000, 60_000, 60_000]);
     }
 

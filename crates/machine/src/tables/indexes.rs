@@ -42,7 +42,10 @@ pub(crate) struct Indexes {
 impl Indexes {
     /// Updates the indexes after a change of an object.
     pub(crate) fn update(&mut self, key: &ObjectKey, old: Option<&Object>, new: Option<&Object>) {
-        fn both<'a, T: Stored>(old: Option<&'a Object>, new: Option<&'a Object>) -> (Option<&'a T>, Option<&'a T>) {
+        fn both<'a, T: Stored>(
+            old: Option<&'a Object>,
+            new: Option<&'a Object>,
+        ) -> (Option<&'a T>, Option<&'a T>) {
             (old.and_then(T::of), new.and_then(T::of))
         }
         if let Some((node, bytes)) = old.and_then(share_of_node) {
@@ -72,7 +75,8 @@ impl Indexes {
             Job::KIND => self.jobs.update_job(key, both(old, new)),
             Queue::KIND => match both::<Queue>(old, new) {
                 (_, Some(new)) => {
-                    let (cap, is_plain) = (new.settings.tenant_in_flight(), new.settings == default_settings());
+                    let (cap, is_plain) =
+                        (new.settings.tenant_in_flight(), new.settings == default_settings());
                     self.jobs.update_queue(new.number, Some(key), cap, is_plain);
                     self.jobs.set_all_failing(new.number, new.failure_streak == FAILURE_STREAK_MAX);
                 }
@@ -86,7 +90,10 @@ impl Indexes {
                         let (old, new) = both::<Znode>(old, new);
                         self.recipe_locks.update_znode(key, (old, new));
                         self.ephemeral_znodes += u64::from(new.and_then(Znode::session).is_some());
-                        subtract(&mut self.ephemeral_znodes, u64::from(old.and_then(Znode::session).is_some()));
+                        subtract(
+                            &mut self.ephemeral_znodes,
+                            u64::from(old.and_then(Znode::session).is_some()),
+                        );
                         &mut self.znodes
                     }
                     ConsulKey::KIND => {
@@ -141,7 +148,8 @@ fn share_of_node(object: &Object) -> Option<(String, u64)> {
         _ => return None,
     };
     // Outputs change without a registration. If they counted, a restore could exceed the limit.
-    let outputs = CatalogCheck::of(object).map_or(0, |it| it.result.output.len() + it.newest_output.len());
+    let outputs =
+        CatalogCheck::of(object).map_or(0, |it| it.result.output.len() + it.newest_output.len());
     Some((node.to_ascii_lowercase(), OPERATION_BYTES + (logical_bytes(object) - outputs) as u64))
 }
 
@@ -183,7 +191,8 @@ impl CatalogIndex {
     fn update_session(&mut self, (old, new): (Option<&ConsulSession>, Option<&ConsulSession>)) {
         let Some(session) = new.or(old) else { return };
         let node: Box<str> = session.node.to_ascii_lowercase().into();
-        let (known, without_ttl) = (self.sessions.entry(node.clone()).or_default(), u64::from(session.ttl_ms == 0));
+        let (known, without_ttl) =
+            (self.sessions.entry(node.clone()).or_default(), u64::from(session.ttl_ms == 0));
         self.by_sessions_without_ttl.remove(&(known.without_ttl, node.clone()));
         let checks = session.checks.iter().map(|check| (check.clone(), session.id.session()));
         if new.is_some() {
@@ -284,7 +293,8 @@ impl InstanceIndex {
         if known.counts == HealthCounts::default() {
             self.services.remove(&service);
         }
-        let is_listed = |it: &&Instance| key.namespace() == NamespaceId::DEFAULT && !it.is_mirrored();
+        let is_listed =
+            |it: &&Instance| key.namespace() == NamespaceId::DEFAULT && !it.is_mirrored();
         let [from, to] = [old, new].map(|it| it.filter(is_listed).map(|it| host_digest(it.host())));
         if from != to {
             if let Some(host) = from {
@@ -292,7 +302,8 @@ impl InstanceIndex {
             }
             self.by_host.extend(to.map(|host| (host, key.clone())));
         }
-        let is_probed = |instance: Option<&Instance>| instance.is_some_and(|it| is_probed(&it.spec));
+        let is_probed =
+            |instance: Option<&Instance>| instance.is_some_and(|it| is_probed(&it.spec));
         self.probes_version += u64::from(is_probed(old) || is_probed(new));
         match (is_probed(old), is_probed(new)) {
             (false, true) => drop(self.probed.insert(key.clone())),
@@ -302,7 +313,8 @@ impl InstanceIndex {
     }
 
     fn update_service(&mut self, key: &ObjectKey, exists: bool) {
-        if key.namespace() != NamespaceId::DEFAULT || !key.name().iter().any(u8::is_ascii_uppercase) {
+        if key.namespace() != NamespaceId::DEFAULT || !key.name().iter().any(u8::is_ascii_uppercase)
+        {
             return;
         }
         let lower: Box<[u8]> = key.name().to_ascii_lowercase().into();
@@ -317,7 +329,10 @@ impl InstanceIndex {
     /// The instances on a host, and on any other host whose name has the same digest.
     pub(crate) fn on_host(&self, host: &str) -> impl Iterator<Item = &ObjectKey> + use<'_> {
         let host = host_digest(host);
-        self.by_host.range((host, ObjectKey::first())..).take_while(move |(of, _)| *of == host).map(|(_, key)| key)
+        self.by_host
+            .range((host, ObjectKey::first())..)
+            .take_while(move |(of, _)| *of == host)
+            .map(|(_, key)| key)
     }
 
     pub(crate) fn counts(&self, service: &ObjectKey) -> HealthCounts {
@@ -325,7 +340,9 @@ impl InstanceIndex {
     }
 
     pub(crate) fn failures_since(&self, service: &ObjectKey, from: LogTime) -> u64 {
-        self.services.get(service).map_or(0, |known| known.failures.range(from..).map(|(_, count)| count).sum())
+        self.services
+            .get(service)
+            .map_or(0, |known| known.failures.range(from..).map(|(_, count)| count).sum())
     }
 }
 
@@ -344,13 +361,16 @@ pub(crate) struct ScheduleIndex {
 
 impl ScheduleIndex {
     fn update(&mut self, key: &ObjectKey, (old, new): (Option<&Schedule>, Option<&Schedule>)) {
-        let times = |schedule: Option<&Schedule>| schedule.and_then(|schedule| Some((schedule.due()?, schedule.last)));
+        let times = |schedule: Option<&Schedule>| {
+            schedule.and_then(|schedule| Some((schedule.due()?, schedule.last)))
+        };
         let (old, new) = (times(old), times(new));
         if old == new {
             return;
         }
         if let Some((due, last)) = old {
-            let is_known = self.due.remove(&(due, key.clone())) && self.last.remove(&(last, key.clone()));
+            let is_known =
+                self.due.remove(&(due, key.clone())) && self.last.remove(&(last, key.clone()));
             assert!(is_known, "{key:?} was not in the index of schedules");
         }
         if let Some((due, last)) = new {

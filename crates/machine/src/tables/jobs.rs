@@ -195,7 +195,9 @@ impl JobIndex {
     /// calls, in ascending order.
     pub(crate) fn delivered_after(&self, call: ReceiveCall) -> impl Iterator<Item = (u64, JobId)> {
         let later = self.by_call.range((call, JobId { revision: u64::MAX, index: u32::MAX })..);
-        later.take_while(move |(it, _)| it.receiver == call.receiver).map(|(it, id)| (it.sequence, *id))
+        later
+            .take_while(move |(it, _)| it.receiver == call.receiver)
+            .map(|(it, id)| (it.sequence, *id))
     }
 
     /// Some other ready or leased jobs of the queue that have expired at the same worker as this
@@ -221,7 +223,11 @@ impl JobIndex {
     fn update_idle(&mut self, number: u64) {
         let Some(key) = self.names.get(&number) else { return };
         let entry = (key.namespace(), number);
-        if self.queues.get(&number).is_some_and(|queued| queued.has_default_settings && queued.is_empty()) {
+        if self
+            .queues
+            .get(&number)
+            .is_some_and(|queued| queued.has_default_settings && queued.is_empty())
+        {
             self.idle.insert(entry);
             self.in_use.remove(&number);
         } else {
@@ -265,7 +271,10 @@ impl JobIndex {
 
     /// A number for a new queue, above all numbers that queues or jobs still use.
     pub(crate) fn free_number(&self, least: u64) -> u64 {
-        let used = [self.names.last_key_value().map(|(n, _)| *n), self.queues.last_key_value().map(|(n, _)| *n)];
+        let used = [
+            self.names.last_key_value().map(|(n, _)| *n),
+            self.queues.last_key_value().map(|(n, _)| *n),
+        ];
         used.into_iter().flatten().map(|number| number + 1).fold(least, u64::max)
     }
 
@@ -276,12 +285,21 @@ impl JobIndex {
     /// The jobs that may hold this merge key in a queue, the newest first.
     pub(crate) fn with_key(&self, queue: u64, key: &Arc<str>) -> impl Iterator<Item = JobId> {
         let last = JobId { revision: u64::MAX, index: u32::MAX };
-        self.unique.range((queue, key.clone(), FIRST_ID)..=(queue, key.clone(), last)).rev().map(|(_, _, id)| *id)
+        self.unique
+            .range((queue, key.clone(), FIRST_ID)..=(queue, key.clone(), last))
+            .rev()
+            .map(|(_, _, id)| *id)
     }
 
     /// Updates the index after a queue was added, changed or removed (`key` is `None`). `cap` is
     /// its in-flight limit per tenant.
-    pub(crate) fn update_queue(&mut self, number: u64, key: Option<&ObjectKey>, cap: u64, has_default_settings: bool) {
+    pub(crate) fn update_queue(
+        &mut self,
+        number: u64,
+        key: Option<&ObjectKey>,
+        cap: u64,
+        has_default_settings: bool,
+    ) {
         match key {
             Some(key) => drop(self.names.insert(number, key.clone())),
             None => {
@@ -318,7 +336,9 @@ impl JobIndex {
             }
             match &old.state {
                 JobState::Ready { since, .. } => self.ready_since.remove(since, 1),
-                JobState::Leased(lease) => _ = lease.call.map(|call| self.by_call.remove(&(call, id))),
+                JobState::Leased(lease) => {
+                    _ = lease.call.map(|call| self.by_call.remove(&(call, id)))
+                }
                 _ => {}
             }
             for suspect in suspicions(id, old) {
@@ -348,7 +368,9 @@ impl JobIndex {
                 JobState::Leased(lease) => self.by_call.extend(lease.call.map(|call| (call, id))),
                 _ => {}
             }
-            self.suspects.extend(suspicions(id, new).filter(|_| matches!(new.state.index(), READY | LEASED)));
+            self.suspects.extend(
+                suspicions(id, new).filter(|_| matches!(new.state.index(), READY | LEASED)),
+            );
             self.counts[new.state.index()] += 1;
             let queued = self.queues.entry(new.queue).or_default();
             let is_first = queued.is_empty() && old.is_none_or(|old| old.queue != new.queue);
@@ -373,7 +395,10 @@ impl JobIndex {
 /// Whether both jobs have the same position in the same index.
 fn same_slot(a: &Job, b: Option<&Job>) -> bool {
     b.is_some_and(|b| {
-        a.queue == b.queue && a.rank == b.rank && a.state.index() == b.state.index() && sequence(a) == sequence(b)
+        a.queue == b.queue
+            && a.rank == b.rank
+            && a.state.index() == b.state.index()
+            && sequence(a) == sequence(b)
     })
 }
 
@@ -441,14 +466,24 @@ impl QueueJobs {
     }
 
     /// Jobs of one state after `after`, by id.
-    pub(crate) fn of_state(&self, state: usize, after: Option<JobId>) -> impl Iterator<Item = JobId> {
-        let range = self.by_state.range((state as u8, after.unwrap_or(FIRST_ID))..(state as u8 + 1, FIRST_ID));
+    pub(crate) fn of_state(
+        &self,
+        state: usize,
+        after: Option<JobId>,
+    ) -> impl Iterator<Item = JobId> {
+        let range = self
+            .by_state
+            .range((state as u8, after.unwrap_or(FIRST_ID))..(state as u8 + 1, FIRST_ID));
         range.map(|(_, id)| *id).filter(move |id| Some(*id) != after)
     }
 
     /// Jobs of several states after `after`, by id. So a list has each job once, even if it
     /// advances.
-    pub(crate) fn of_states(&self, states: Range<usize>, after: Option<JobId>) -> impl Iterator<Item = JobId> {
+    pub(crate) fn of_states(
+        &self,
+        states: Range<usize>,
+        after: Option<JobId>,
+    ) -> impl Iterator<Item = JobId> {
         let mut all: Vec<_> = states.map(|state| self.of_state(state, after).peekable()).collect();
         std::iter::from_fn(move || {
             all.iter_mut().filter_map(|it| Some((*it.peek()?, it))).min_by_key(|it| it.0)?.1.next()
@@ -478,7 +513,8 @@ impl QueueJobs {
             names.extend(of_rank.filter_map(|((_, tenant), _)| tenant.as_ref()).take(max));
         }
         let ready = |name: &Arc<str>| -> u64 {
-            let queued = (0..=LAST_RANK).filter_map(|rank| self.ready.get(&(rank, Some(name.clone()))));
+            let queued =
+                (0..=LAST_RANK).filter_map(|rank| self.ready.get(&(rank, Some(name.clone()))));
             queued.map(|pending| pending.len() as u64).sum()
         };
         let leased = |name: &Arc<str>| self.leased.get(name);
@@ -496,7 +532,10 @@ impl QueueJobs {
         subtract(&mut self.failed_once, u64::from(failures(old) > 0));
         subtract(&mut self.failed_often, u64::from(failures(old) >= MANY_FAILURES));
         if !same_slot(old, new) {
-            assert!(self.by_state.remove(&(old.state.index() as u8, id)), "job {id} is in no order of its queue");
+            assert!(
+                self.by_state.remove(&(old.state.index() as u8, id)),
+                "job {id} is in no order of its queue"
+            );
             if let Some(sequence) = sequence(old) {
                 self.take_ready(id, old, sequence);
             }
@@ -511,7 +550,9 @@ impl QueueJobs {
             match &old.state {
                 JobState::Leased(_) => subtract(&mut group.leased, 1),
                 JobState::Dead(_) => subtract(&mut group.dead, 1),
-                state if state.is_pending() => drop(group.pending.remove(&(old.position_in_group(id), id))),
+                state if state.is_pending() => {
+                    drop(group.pending.remove(&(old.position_in_group(id), id)))
+                }
                 _ => {}
             }
             if group.is_empty() {
@@ -538,7 +579,8 @@ impl QueueJobs {
         if leased && let Some(tenant) = new.tenant() {
             self.count_leased(tenant, true);
         }
-        let in_group = matches!(new.state, JobState::Leased(_) | JobState::Dead(_)) || new.state.is_pending();
+        let in_group =
+            matches!(new.state, JobState::Leased(_) | JobState::Dead(_)) || new.state.is_pending();
         if in_group && let Some(name) = new.group() {
             let group = self.groups.entry(name.clone()).or_default();
             match &new.state {
@@ -570,11 +612,18 @@ impl QueueJobs {
         self.move_head(job.rank, key.1, before, after);
     }
 
-    fn move_head(&mut self, rank: u8, tenant: Tenant, before: Option<(u64, JobId)>, after: Option<(u64, JobId)>) {
+    fn move_head(
+        &mut self,
+        rank: u8,
+        tenant: Tenant,
+        before: Option<(u64, JobId)>,
+        after: Option<(u64, JobId)>,
+    ) {
         if before == after {
             return;
         }
-        let heads = if self.is_capped(tenant.as_ref()) { &mut self.capped } else { &mut self.heads };
+        let heads =
+            if self.is_capped(tenant.as_ref()) { &mut self.capped } else { &mut self.heads };
         if let Some((sequence, id)) = before {
             heads.remove(&(rank, sequence, id, tenant.clone()));
         }
@@ -608,7 +657,8 @@ impl QueueJobs {
             false => (&mut self.heads, &mut self.capped),
         };
         for rank in 0..=LAST_RANK {
-            let Some((sequence, id)) = self.ready.get(&(rank, tenant.clone())).and_then(|pending| pending.first())
+            let Some((sequence, id)) =
+                self.ready.get(&(rank, tenant.clone())).and_then(|pending| pending.first())
             else {
                 continue;
             };
@@ -625,7 +675,8 @@ impl QueueJobs {
         self.cap = cap;
         let (heads, capped) = (std::mem::take(&mut self.heads), std::mem::take(&mut self.capped));
         for head in heads.by_sequence.iter().chain(&capped.by_sequence).cloned() {
-            let heads = if self.is_capped(head.3.as_ref()) { &mut self.capped } else { &mut self.heads };
+            let heads =
+                if self.is_capped(head.3.as_ref()) { &mut self.capped } else { &mut self.heads };
             heads.insert(head);
         }
     }

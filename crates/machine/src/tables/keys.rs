@@ -165,12 +165,15 @@ impl KeyStore {
     /// Deletes a key. Returns `None` if it does not exist.
     pub(crate) fn delete(&mut self, key: &[u8], at: Revision, index: u32) -> Option<Change> {
         let delete_hint = self.delete_hint.filter(|delete_hint| delete_hint.at == at);
-        let next = delete_hint.map(|delete_hint| delete_hint.live).filter(|next| self.live_at(*next, key).is_some());
+        let next = delete_hint
+            .map(|delete_hint| delete_hint.live)
+            .filter(|next| self.live_at(*next, key).is_some());
         let position = next.unwrap_or_else(|| self.position(key));
         self.live_at(position, key)?;
         let (before, live) = self.current.remove(position);
         self.remove_live(&before);
-        let past = self.add_past_near(before.clone(), delete_hint.map(|delete_hint| delete_hint.past));
+        let past =
+            self.add_past_near(before.clone(), delete_hint.map(|delete_hint| delete_hint.past));
         let meta = Meta { tombstone: true, mod_revision: at, index, ..Meta::default() };
         let record = self.build(key, meta, b"", b"");
         let past = self.add_past_near(record.clone(), Some(past));
@@ -247,9 +250,11 @@ impl KeyStore {
         // The hint may be stale. Use it only if inserting the record there keeps the list sorted.
         let fits = |position: &ItemPosition| {
             self.past.before(*position).is_some_and(comes_before)
-                && (*position == self.past.end() || self.past.at(*position).is_some_and(|r| !comes_before(r)))
+                && (*position == self.past.end()
+                    || self.past.at(*position).is_some_and(|r| !comes_before(r)))
         };
-        let position = hint.filter(fits).unwrap_or_else(|| self.past_position(record.key(), record.order()));
+        let position =
+            hint.filter(fits).unwrap_or_else(|| self.past_position(record.key(), record.order()));
         let at = self.past.insert_at(position, record);
         self.past.next(at)
     }
@@ -309,12 +314,14 @@ impl KeyStore {
         let after = after.map(Key::as_bytes);
         let records = if self.is_newest(at) {
             let (from, to) = self.bounds(&self.current, span);
-            let from = after.map_or(from, |key| self.current.seek(|r| r.key() <= key).clamp(from, to));
+            let from =
+                after.map_or(from, |key| self.current.seek(|r| r.key() <= key).clamp(from, to));
             self.current_records(from, to, max)
         } else {
             self.versions_at(span, at, after).take(max).cloned().collect()
         };
-        let resume = records.last().filter(|_| records.len() == max).map(|r| Key::from_bytes(r.key()));
+        let resume =
+            records.last().filter(|_| records.len() == max).map(|r| Key::from_bytes(r.key()));
         (records, resume)
     }
 
@@ -449,7 +456,8 @@ impl KeyStore {
     /// there are more than `keys_max` keys.
     pub(crate) fn largest(&self, span: &Span, keys_max: u64) -> (u64, u64) {
         let count = self.live_count(span);
-        let largest = if count > keys_max { None } else { self.live(span).map(|r| r.as_bytes().len()).max() };
+        let largest =
+            if count > keys_max { None } else { self.live(span).map(|r| r.as_bytes().len()).max() };
         (count, largest.unwrap_or(0) as u64)
     }
 
@@ -459,7 +467,8 @@ impl KeyStore {
         // An unreadable revision costs nothing, because the read itself will be refused.
         let Ok(at) = self.readable(range.revision, now) else { return Cost::default() };
         let (from, to) = self.bounds(&self.current, &range.span);
-        let (live, fetched, last) = (self.current.between(from, to) as u64, range.fetch_max(), range.last_max());
+        let (live, fetched, last) =
+            (self.current.between(from, to) as u64, range.fetch_max(), range.last_max());
         let is_old = range.revision > 0;
         let examined = if is_old && range.span.end.is_some() {
             // In the worst case the read scans every key that has existed since the last
@@ -477,14 +486,21 @@ impl KeyStore {
         }
         let (mut all, mut largest, mut whole) = (0, 0, 0);
         let mut add = |r: &Record| {
-            let bytes = if range.keys_only { r.key().len() } else { r.as_bytes().len() } as u64 + RECORD_OVERHEAD;
+            let bytes = if range.keys_only { r.key().len() } else { r.as_bytes().len() } as u64
+                + RECORD_OVERHEAD;
             all += bytes;
             whole += r.as_bytes().len() as u64 + RECORD_OVERHEAD;
             largest = bytes.max(largest);
         };
         match last {
             _ if is_old => self.versions_at(&range.span, at, None).take(fetched).for_each(&mut add),
-            Some(max) => self.current.slices(from, to).rev().flat_map(|s| s.iter().rev()).take(max).for_each(&mut add),
+            Some(max) => self
+                .current
+                .slices(from, to)
+                .rev()
+                .flat_map(|s| s.iter().rev())
+                .take(max)
+                .for_each(&mut add),
             None => self.current.iter(from, to).take(fetched).for_each(&mut add),
         }
         let sorted = if range.sort_by == SortBy::Value { whole / SORTED_BYTES } else { 0 };
@@ -510,7 +526,8 @@ impl<'a> Iterator for VersionsAt<'a> {
     fn next(&mut self) -> Option<&'a Record> {
         loop {
             let past = self.keys.past.at(self.past).filter(|_| self.past < self.past_end);
-            let current = self.keys.current.at(self.current).filter(|_| self.current < self.current_end);
+            let current =
+                self.keys.current.at(self.current).filter(|_| self.current < self.current_end);
             let order = match (past, current) {
                 (None, None) => return None,
                 (None, Some(_)) => Ordering::Greater,
@@ -559,7 +576,8 @@ impl Range {
     /// How many records to read before filtering, sorting and limiting. Reading one record beyond
     /// the limit reveals whether the result is truncated.
     pub fn fetch_max(&self) -> usize {
-        let in_key_order = self.order == Order::None || (self.order == Order::Ascending && self.sort_by == SortBy::Key);
+        let in_key_order = self.order == Order::None
+            || (self.order == Order::Ascending && self.sort_by == SortBy::Key);
         match usize::try_from(self.limit) {
             Ok(limit) if limit > 0 && in_key_order && !has_filters(self) => limit.saturating_add(1),
             _ => usize::MAX,
@@ -568,7 +586,8 @@ impl Range {
 
     /// How many records to read from the end of the span, if the range asks for its last keys.
     pub fn last_max(&self) -> Option<usize> {
-        let from_end = self.order == Order::Descending && self.sort_by == SortBy::Key && !has_filters(self);
+        let from_end =
+            self.order == Order::Descending && self.sort_by == SortBy::Key && !has_filters(self);
         usize::try_from(self.limit).ok().filter(|&limit| limit > 0 && from_end)?.checked_add(1)
     }
 
@@ -589,7 +608,12 @@ impl Range {
 }
 
 fn has_filters(range: &Range) -> bool {
-    [range.min_mod_revision, range.max_mod_revision, range.min_create_revision, range.max_create_revision] != [0; 4]
+    [
+        range.min_mod_revision,
+        range.max_mod_revision,
+        range.min_create_revision,
+        range.max_create_revision,
+    ] != [0; 4]
 }
 
 fn filter(records: &mut Vec<Record>, range: &Range) {
@@ -602,7 +626,11 @@ fn filter(records: &mut Vec<Record>, range: &Range) {
         records.retain(|r| {
             let meta = r.meta();
             within(meta.mod_revision, range.min_mod_revision, range.max_mod_revision)
-                && within(meta.create_revision, range.min_create_revision, range.max_create_revision)
+                && within(
+                    meta.create_revision,
+                    range.min_create_revision,
+                    range.max_create_revision,
+                )
         });
     }
 }
@@ -651,7 +679,8 @@ impl KeyStore {
     pub(crate) fn cut_for(&self, bytes: u64) -> Option<Revision> {
         let first = self.log.seek(|r| r.mod_revision() <= self.compacted);
         let (left, history) = (self.log.len() - first, self.memory().history);
-        let changes = (left as u128 * u128::from(bytes)).div_ceil(u128::from(history.max(1))) as usize;
+        let changes =
+            (left as u128 * u128::from(bytes)).div_ceil(u128::from(history.max(1))) as usize;
         let last = changes.clamp(1, left.max(1)) - 1;
         self.log.get(first + last).map(Record::mod_revision)
     }
@@ -680,7 +709,9 @@ impl KeyStore {
         if self.pinned.is_some() {
             return false;
         }
-        if let Some(record) = self.log.first().filter(|r| r.mod_revision() < self.compacted).cloned() {
+        if let Some(record) =
+            self.log.first().filter(|r| r.mod_revision() < self.compacted).cloned()
+        {
             let (revision, index) = record.order();
             let own = u32::from(record.is_tombstone());
             self.drop_past(record.key(), (revision, index + own));
@@ -688,7 +719,9 @@ impl KeyStore {
             self.swept = self.swept.saturating_sub(1);
             return true;
         }
-        let Some(record) = self.log.get(self.swept).filter(|r| r.mod_revision() == self.compacted).cloned() else {
+        let Some(record) =
+            self.log.get(self.swept).filter(|r| r.mod_revision() == self.compacted).cloned()
+        else {
             return false;
         };
         self.drop_past(record.key(), (record.mod_revision(), 0));
@@ -735,7 +768,12 @@ impl KeyStore {
 
     /// Adds one key's changes to the slice, without scanning the change log. If the slice fills up,
     /// returns the first revision that was left out.
-    fn changes_of_key(&self, key: &[u8], from: Revision, slice: &mut SliceBuilder) -> Option<Revision> {
+    fn changes_of_key(
+        &self,
+        key: &[u8],
+        from: Revision,
+        slice: &mut SliceBuilder,
+    ) -> Option<Revision> {
         let first = self.past_position(key, (from, 0));
         let end = self.past.seek(|r| r.key() <= key);
         let live = self.get(key).filter(|r| r.mod_revision() >= from);
@@ -748,12 +786,18 @@ impl KeyStore {
         None
     }
 
-    fn changes_of_log(&self, span: &Span, from: Revision, slice: &mut SliceBuilder) -> Option<Revision> {
+    fn changes_of_log(
+        &self,
+        span: &Span,
+        from: Revision,
+        slice: &mut SliceBuilder,
+    ) -> Option<Revision> {
         let first = self.log.seek(|r| r.mod_revision() < from);
         let mut revision = from;
         for (scanned, record) in self.log.iter(first).enumerate() {
             let next = record.mod_revision();
-            if next != revision && (scanned >= CHANGES_SCANNED_MAX || slice.is_full_before(record)) {
+            if next != revision && (scanned >= CHANGES_SCANNED_MAX || slice.is_full_before(record))
+            {
                 return Some(next);
             }
             revision = next;
@@ -768,9 +812,15 @@ impl KeyStore {
         let order = record.order();
         let before = || {
             let position = self.past_position(record.key(), order);
-            self.past.before(position).filter(|r| r.key() == record.key() && !r.is_tombstone()).cloned()
+            self.past
+                .before(position)
+                .filter(|r| r.key() == record.key() && !r.is_tombstone())
+                .cloned()
         };
-        Change { record: record.clone(), before: if order.0 > self.compacted { before() } else { None } }
+        Change {
+            record: record.clone(),
+            before: if order.0 > self.compacted { before() } else { None },
+        }
     }
 }
 
@@ -783,7 +833,8 @@ struct SliceBuilder {
 
 impl SliceBuilder {
     fn add(&mut self, change: Change) {
-        self.bytes += change.record.as_bytes().len() + change.before.as_ref().map_or(0, |r| r.as_bytes().len());
+        self.bytes += change.record.as_bytes().len()
+            + change.before.as_ref().map_or(0, |r| r.as_bytes().len());
         self.changes.push(change);
     }
 
@@ -826,11 +877,15 @@ impl KeyStore {
         let mut versions = self.versions_after(cursor.as_ref()).peekable();
         while let Some(record) = versions.next() {
             examined += 1;
-            let superseded = versions.peek().filter(|next| next.key() == record.key()).map(|next| next.mod_revision());
+            let superseded = versions
+                .peek()
+                .filter(|next| next.key() == record.key())
+                .map(|next| next.mod_revision());
             if pin.holds(record, superseded) {
                 out.bytes(record.as_bytes());
             }
-            if (out.len() >= full || examined >= VERSIONS_EXAMINED_MAX) && versions.peek().is_some() {
+            if (out.len() >= full || examined >= VERSIONS_EXAMINED_MAX) && versions.peek().is_some()
+            {
                 *cursor = Some(SnapshotCursor::of(record));
                 return true;
             }
@@ -839,10 +894,15 @@ impl KeyStore {
     }
 
     /// All stored versions after the snapshot cursor, in (key, revision) order.
-    fn versions_after<'a>(&'a self, mark: Option<&SnapshotCursor>) -> impl Iterator<Item = &'a Record> + use<'a> {
+    fn versions_after<'a>(
+        &'a self,
+        mark: Option<&SnapshotCursor>,
+    ) -> impl Iterator<Item = &'a Record> + use<'a> {
         let start = |list: &ChunkedList<Record>| match mark {
             None => list.first(),
-            Some(m) => list.seek(|r| r.key().cmp(m.key.as_bytes()).then_with(|| r.order().cmp(&m.order)).is_le()),
+            Some(m) => list.seek(|r| {
+                r.key().cmp(m.key.as_bytes()).then_with(|| r.order().cmp(&m.order)).is_le()
+            }),
         };
         let mut past = self.past.iter(start(&self.past), self.past.end()).peekable();
         let mut current = self.current.iter(start(&self.current), self.current.end()).peekable();
@@ -905,7 +965,8 @@ impl Pin {
     /// key's next version, if any.
     fn holds(&self, record: &Record, superseded: Option<Revision>) -> bool {
         let revision = record.mod_revision();
-        let readable = !record.is_tombstone() && superseded.is_none_or(|next| next > self.compacted);
+        let readable =
+            !record.is_tombstone() && superseded.is_none_or(|next| next > self.compacted);
         revision <= self.at && (readable || revision >= self.compacted)
     }
 }
@@ -993,7 +1054,8 @@ mod tests {
             if self.live(key).is_none() {
                 return false;
             }
-            let meta = Meta { tombstone: true, mod_revision: Revision(at), index, ..Meta::default() };
+            let meta =
+                Meta { tombstone: true, mod_revision: Revision(at), index, ..Meta::default() };
             self.keys.get_mut(key).unwrap().push((key.to_vec(), meta, vec![], vec![]));
             true
         }
@@ -1010,7 +1072,9 @@ mod tests {
 
         fn range(&self, r: &Range) -> Result<(Vec<Version>, u64, bool), Rejection> {
             let at = match r.revision {
-                n if n > self.now as i64 => return Err(Rejection::FutureRevision { current: Revision(self.now) }),
+                n if n > self.now as i64 => {
+                    return Err(Rejection::FutureRevision { current: Revision(self.now) });
+                }
                 n if n <= 0 => self.now,
                 n if n < self.compacted as i64 => {
                     return Err(Rejection::Compacted { lowest: Revision(self.compacted) });
@@ -1022,8 +1086,14 @@ mod tests {
             if r.count_only {
                 return Ok((vec![], count, false));
             }
-            let bounds = [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision];
-            let plain = r.order == Order::None || (r.sort_by == SortBy::Key && r.order == Order::Ascending);
+            let bounds = [
+                r.min_mod_revision,
+                r.max_mod_revision,
+                r.min_create_revision,
+                r.max_create_revision,
+            ];
+            let plain =
+                r.order == Order::None || (r.sort_by == SortBy::Key && r.order == Order::Ascending);
             if plain && bounds == [0; 4] && r.limit > 0 {
                 all.truncate(r.limit as usize + 1);
             }
@@ -1056,9 +1126,15 @@ mod tests {
         fn changes(&self, span: &Span, from: u64) -> Vec<(Version, Option<Version>)> {
             let mut all = Vec::new();
             for (_, versions) in self.keys.iter().filter(|(key, _)| span.contains(key)) {
-                for (i, version) in versions.iter().enumerate().filter(|(_, v)| v.1.mod_revision.0 >= from) {
-                    let before = i.checked_sub(1).map(|i| versions[i].clone()).filter(|s| !s.1.tombstone);
-                    all.push((version.clone(), before.filter(|_| version.1.mod_revision.0 > self.compacted)));
+                for (i, version) in
+                    versions.iter().enumerate().filter(|(_, v)| v.1.mod_revision.0 >= from)
+                {
+                    let before =
+                        i.checked_sub(1).map(|i| versions[i].clone()).filter(|s| !s.1.tombstone);
+                    all.push((
+                        version.clone(),
+                        before.filter(|_| version.1.mod_revision.0 > self.compacted),
+                    ));
                 }
             }
             all.sort_by_key(|(v, _)| (v.1.mod_revision, v.1.index));
@@ -1066,7 +1142,9 @@ mod tests {
         }
 
         fn undo(&mut self, at: u64) {
-            self.keys.values_mut().for_each(|versions| versions.retain(|s| s.1.mod_revision.0 != at));
+            self.keys
+                .values_mut()
+                .for_each(|versions| versions.retain(|s| s.1.mod_revision.0 != at));
         }
     }
 
@@ -1108,13 +1186,19 @@ mod tests {
         prop_oneof![
             (0u8..48).prop_map(|n| Span::one(key(n))),
             (0u8..48, 0u8..48).prop_map(|(a, b)| Span { start: key(a), end: Some(key(b)) }),
-            (0u8..48).prop_map(|n| Span { start: key(n), end: Some(Key::end_of(Space::Keys, NamespaceId(1))) }),
+            (0u8..48).prop_map(|n| Span {
+                start: key(n),
+                end: Some(Key::end_of(Space::Keys, NamespaceId(1)))
+            }),
             Just(everything()),
         ]
     }
 
     fn everything() -> Span {
-        Span { start: Key::new(Space::Keys, NamespaceId(0), b""), end: Some(Key::end_of(Space::Keys, NamespaceId(1))) }
+        Span {
+            start: Key::new(Space::Keys, NamespaceId(0), b""),
+            end: Some(Key::end_of(Space::Keys, NamespaceId(1))),
+        }
     }
 
     fn range() -> impl Strategy<Value = Range> {
@@ -1128,8 +1212,8 @@ mod tests {
         ];
         let bound = || prop_oneof![4 => Just(0i64), 1 => -1i64..60];
         let limit = prop_oneof![2 => Just(0i64), 1 => Just(-3), 1 => Just(i64::MAX), 4 => 1i64..20];
-        (span(), limit, order, sort_by, prop::array::uniform4(bound()), any::<(bool, bool)>()).prop_map(
-            |(span, limit, order, sort_by, bounds, (keys_only, few))| Range {
+        (span(), limit, order, sort_by, prop::array::uniform4(bound()), any::<(bool, bool)>())
+            .prop_map(|(span, limit, order, sort_by, bounds, (keys_only, few))| Range {
                 limit,
                 order,
                 sort_by,
@@ -1140,8 +1224,7 @@ mod tests {
                 min_create_revision: bounds[2],
                 max_create_revision: bounds[3],
                 ..Range::of(span)
-            },
-        )
+            })
     }
 
     fn step() -> impl Strategy<Value = Step> {
@@ -1175,7 +1258,11 @@ mod tests {
 
     impl Harness {
         fn new() -> Self {
-            Self { keys: KeyStore::default(), model: Model { now: 1, ..Model::default() }, snapshot: None }
+            Self {
+                keys: KeyStore::default(),
+                model: Model { now: 1, ..Model::default() },
+                snapshot: None,
+            }
         }
 
         /// Picks a revision between the compacted revision and the newest.
@@ -1194,8 +1281,14 @@ mod tests {
                         let tail: &[u8] = if *tail { b"tail" } else { b"" };
                         let before = self.model.live(key.as_bytes()).cloned();
                         self.model.put(key.as_bytes(), &value, tail, *owner, at, index);
-                        let change =
-                            self.keys.put(key.as_bytes(), &value, tail, SessionId(*owner), Revision(at), index);
+                        let change = self.keys.put(
+                            key.as_bytes(),
+                            &value,
+                            tail,
+                            SessionId(*owner),
+                            Revision(at),
+                            index,
+                        );
                         assert_eq!(change.before.as_ref().map(parts_of), before);
                         Some(change)
                     }
@@ -1204,12 +1297,18 @@ mod tests {
                         let before = self.model.live(key.as_bytes()).cloned();
                         let change = self.keys.delete(key.as_bytes(), Revision(at), index);
                         assert_eq!(change.is_some(), self.model.delete(key.as_bytes(), at, index));
-                        assert_eq!(change.as_ref().and_then(|c| c.before.as_ref()).map(parts_of), before);
+                        assert_eq!(
+                            change.as_ref().and_then(|c| c.before.as_ref()).map(parts_of),
+                            before
+                        );
                         change
                     }
                 };
                 if let Some(change) = change {
-                    assert_eq!(Some(&parts_of(&change.record)), self.model.keys[change.record.key()].last());
+                    assert_eq!(
+                        Some(&parts_of(&change.record)),
+                        self.model.keys[change.record.key()].last()
+                    );
                     index += 1;
                 }
             }
@@ -1241,8 +1340,11 @@ mod tests {
                 }
                 Step::Begin if self.snapshot.is_none() => {
                     self.keys.pin(Revision(self.model.now));
-                    self.snapshot =
-                        Some(SnapshotInProgress { model: self.model.clone(), cursor: None, out: Vec::new() });
+                    self.snapshot = Some(SnapshotInProgress {
+                        model: self.model.clone(),
+                        cursor: None,
+                        out: Vec::new(),
+                    });
                 }
                 Step::Begin => {}
                 Step::Slice(max) => self.slice(*max),
@@ -1264,7 +1366,8 @@ mod tests {
                     let at = self.pick(*of);
                     let (mut all, mut after) = (Vec::new(), None);
                     loop {
-                        let (page, next) = self.keys.range_slice(span, Revision(at), after.as_ref(), *max);
+                        let (page, next) =
+                            self.keys.range_slice(span, Revision(at), after.as_ref(), *max);
                         assert!(page.len() <= *max);
                         all.extend(all_parts(&page));
                         after = next;
@@ -1274,7 +1377,9 @@ mod tests {
                     }
                     assert_eq!(all, self.model.at(span, at));
                 }
-                Step::Changes(span, of, max) => check_changes(&self.keys, &self.model, span, self.pick(*of), *max),
+                Step::Changes(span, of, max) => {
+                    check_changes(&self.keys, &self.model, span, self.pick(*of), *max)
+                }
             }
             check_memory(&self.keys);
         }
@@ -1310,7 +1415,10 @@ mod tests {
             let slice = keys.changes(span, next, max, Revision(model.now)).unwrap();
             assert!(slice.next > next);
             for change in &slice.changes {
-                assert!(change.record.mod_revision() >= next && change.record.mod_revision() < slice.next);
+                assert!(
+                    change.record.mod_revision() >= next
+                        && change.record.mod_revision() < slice.next
+                );
                 all.push((parts_of(&change.record), change.before.as_ref().map(parts_of)));
             }
             next = slice.next;
@@ -1319,17 +1427,25 @@ mod tests {
         if model.compacted > 0 {
             let lowest = Revision(model.compacted);
             let below = Revision(model.compacted - 1);
-            assert_eq!(keys.changes(span, below, max, Revision(model.now)), Err(Rejection::Compacted { lowest }));
+            assert_eq!(
+                keys.changes(span, below, max, Revision(model.now)),
+                Err(Rejection::Compacted { lowest })
+            );
         }
     }
 
     fn check_memory(keys: &KeyStore) {
-        let held = |list: &ChunkedList<Record>| list.iter(list.first(), list.end()).map(held_bytes).sum::<u64>();
+        let held = |list: &ChunkedList<Record>| {
+            list.iter(list.first(), list.end()).map(held_bytes).sum::<u64>()
+        };
         let slots = keys.log.iter(0).count() as u64 * memory::LOG_SLOT;
         let got = keys.memory();
         assert_eq!(got.history, held(&keys.past) + slots);
         assert_eq!(got.bytes, held(&keys.current) + got.history);
-        assert_eq!(got.live, keys.current.iter(keys.current.first(), keys.current.end()).count() as u64);
+        assert_eq!(
+            got.live,
+            keys.current.iter(keys.current.first(), keys.current.end()).count() as u64
+        );
     }
 
     fn decode(block: &[u8]) -> Vec<Record> {
@@ -1351,11 +1467,16 @@ mod tests {
     /// Checks that a snapshot loads into a store that replies like the model did when the snapshot
     /// began, and that this store writes an identical snapshot.
     fn check_snapshot(bytes: &[u8], model: &Model) {
-        let mut keys = KeyStore::load(decode(bytes).into_iter(), Revision(model.compacted)).unwrap();
+        let mut keys =
+            KeyStore::load(decode(bytes).into_iter(), Revision(model.compacted)).unwrap();
         check_memory(&keys);
         for at in model.compacted.max(1)..=model.now {
             check_range(&keys, model, &Range { revision: at as i64, ..Range::of(everything()) });
-            check_range(&keys, model, &Range { revision: at as i64, limit: 2, ..Range::of(everything()) });
+            check_range(
+                &keys,
+                model,
+                &Range { revision: at as i64, limit: 2, ..Range::of(everything()) },
+            );
         }
         check_changes(&keys, model, &everything(), model.compacted.max(1), 100);
         assert_eq!(whole_snapshot(&mut keys, model.now), bytes);
@@ -1417,7 +1538,8 @@ mod tests {
         let bytes = record.as_bytes();
         assert_eq!(Record::from_bytes(bytes).as_ref(), Some(&record));
         // The record has no value, so every truncation of its bytes is invalid.
-        (0..bytes.len()).for_each(|n| assert_eq!(Record::from_bytes(&bytes[..n]), None, "{n} bytes"));
+        (0..bytes.len())
+            .for_each(|n| assert_eq!(Record::from_bytes(&bytes[..n]), None, "{n} bytes"));
         let flag = 4 + record.key().len();
         let mut bad = bytes.to_vec();
         bad[flag] = 2;
@@ -1435,7 +1557,8 @@ mod tests {
             keys.put(key(n).as_bytes(), b"v", b"", SessionId(0), Revision(revision), 0);
         }
         let names = |order| {
-            let range = Range { limit: 1, order, sort_by: SortBy::ModRevision, ..Range::of(everything()) };
+            let range =
+                Range { limit: 1, order, sort_by: SortBy::ModRevision, ..Range::of(everything()) };
             let reply = keys.range(&range, Revision(4)).unwrap();
             assert!(reply.more && reply.count == 3);
             reply.records.iter().map(|r| r.name().to_vec()).collect::<Vec<_>>()

@@ -113,7 +113,9 @@ pub(crate) fn write_key(b: &mut Vec<u8>, key: &ObjectKey) {
 pub(crate) fn read_key(r: &mut Reader<'_>) -> Result<ObjectKey, DecodeError> {
     const SUBJECT: &str = "a lock name";
     match r.bytes(SUBJECT)?.split_first_chunk() {
-        Some((namespace, name)) if !name.is_empty() => Ok(lock_key(NamespaceId(u32::from_be_bytes(*namespace)), name)),
+        Some((namespace, name)) if !name.is_empty() => {
+            Ok(lock_key(NamespaceId(u32::from_be_bytes(*namespace)), name))
+        }
         _ => Err(DecodeError::Malformed { subject: SUBJECT }),
     }
 }
@@ -148,7 +150,11 @@ impl OwnerKey {
 
 /// A hash that identifies a lock owner: of its owner id, or of its session if it has no owner id.
 pub(crate) fn owner_digest(namespace: NamespaceId, owner: &[u8], session: SessionId) -> u64 {
-    if owner.is_empty() { codec::mix(1, session.0) } else { codec::fold(u64::from(namespace.0), owner) }
+    if owner.is_empty() {
+        codec::mix(1, session.0)
+    } else {
+        codec::fold(u64::from(namespace.0), owner)
+    }
 }
 
 /// A lock that is held, or in a lock delay.
@@ -324,7 +330,8 @@ impl WideLock {
     /// is encoded as in `Lock::Plain`. For other modes, the record contains the number of permits,
     /// the number of holds (including ended holds in their lock delay), and the newest holder.
     pub(crate) fn record(&self, key: &ObjectKey, at: Revision, index: u32) -> Record {
-        let mut meta = Meta { mod_revision: at, index, create_revision: at, version: 1, ..Meta::default() };
+        let mut meta =
+            Meta { mod_revision: at, index, create_revision: at, version: 1, ..Meta::default() };
         let mut value = Vec::new();
         if let Some(exclusive_hold) = self.exclusive_hold() {
             meta.owner = exclusive_hold.holder.session;
@@ -359,18 +366,25 @@ impl WideLock {
     }
 
     fn under(&self, token: Revision) -> impl Iterator<Item = &LockHold> {
-        let all = self.holds.range((token, SessionId(0), 0)..=(token, SessionId(u64::MAX), u32::MAX));
+        let all =
+            self.holds.range((token, SessionId(0), 0)..=(token, SessionId(u64::MAX), u32::MAX));
         all.map(|(_, hold)| hold).filter(|hold| hold.is_live())
     }
 
     /// The holds of an owner, including ended holds that are in their delay.
-    pub(crate) fn of_owner<'a>(&'a self, owner: &'a OwnerKey) -> impl Iterator<Item = (HoldKey, &'a LockHold)> {
+    pub(crate) fn of_owner<'a>(
+        &'a self,
+        owner: &'a OwnerKey,
+    ) -> impl Iterator<Item = (HoldKey, &'a LockHold)> {
         let digest = owner.digest();
         let all = self.owners.range((digest, FIRST_HOLD)..=(digest, LAST_HOLD));
         self.found(all.map(|(_, at)| *at)).filter(|(_, hold)| owner.is(&hold.holder))
     }
 
-    pub(crate) fn of_session(&self, session: SessionId) -> impl Iterator<Item = (HoldKey, &LockHold)> {
+    pub(crate) fn of_session(
+        &self,
+        session: SessionId,
+    ) -> impl Iterator<Item = (HoldKey, &LockHold)> {
         let all = self.sessions.range((session, FIRST_HOLD)..=(session, LAST_HOLD));
         self.found(all.map(|(_, at)| *at))
     }
@@ -382,10 +396,15 @@ impl WideLock {
 
     /// The lock delay that ends last, among the lock's ended holds.
     pub(crate) fn longest_delay(&self) -> Option<HoldDelay> {
-        self.found(self.ends.iter().rev().map(|(_, at)| *at)).next().and_then(|(_, hold)| hold.delay)
+        self.found(self.ends.iter().rev().map(|(_, at)| *at))
+            .next()
+            .and_then(|(_, hold)| hold.delay)
     }
 
-    fn found(&self, keys: impl Iterator<Item = HoldKey>) -> impl Iterator<Item = (HoldKey, &LockHold)> {
+    fn found(
+        &self,
+        keys: impl Iterator<Item = HoldKey>,
+    ) -> impl Iterator<Item = (HoldKey, &LockHold)> {
         keys.filter_map(|at| Some((at, self.holds.get(&at)?)))
     }
 
@@ -460,7 +479,9 @@ impl Lock {
     pub(crate) fn newest(&self) -> Revision {
         match self {
             Self::Plain(plain) => plain.holder.token,
-            Self::Wide(wide) => wide.holds.last_key_value().map_or(Revision(0), |((token, ..), _)| *token),
+            Self::Wide(wide) => {
+                wide.holds.last_key_value().map_or(Revision(0), |((token, ..), _)| *token)
+            }
         }
     }
 
@@ -487,7 +508,12 @@ impl Lock {
     }
 
     /// The hold with this token and session, and with this owner if one is given.
-    pub(crate) fn find(&self, token: Revision, session: SessionId, owner: Option<&[u8]>) -> Option<HoldLocation> {
+    pub(crate) fn find(
+        &self,
+        token: Revision,
+        session: SessionId,
+        owner: Option<&[u8]>,
+    ) -> Option<HoldLocation> {
         let is_owner = |holder: &Holder| owner.is_none_or(|owner| *holder.owner == *owner);
         match self {
             Self::Plain(plain) => {
@@ -514,10 +540,14 @@ impl Lock {
     /// The holders that belong to one session.
     pub(crate) fn holders_of(&self, session: SessionId) -> Box<dyn Iterator<Item = &Holder> + '_> {
         match self {
-            Self::Plain(plain) => Box::new((plain.holder.session == session).then_some(&plain.holder).into_iter()),
-            Self::Wide(wide) => {
-                Box::new(wide.of_session(session).filter(|(_, hold)| hold.is_live()).map(|(_, hold)| &hold.holder))
+            Self::Plain(plain) => {
+                Box::new((plain.holder.session == session).then_some(&plain.holder).into_iter())
             }
+            Self::Wide(wide) => Box::new(
+                wide.of_session(session)
+                    .filter(|(_, hold)| hold.is_live())
+                    .map(|(_, hold)| &hold.holder),
+            ),
         }
     }
 
@@ -579,13 +609,17 @@ impl LockIndex {
     fn add_holder(&mut self, key: &ObjectKey, holder: &Holder) {
         self.by_holder.add((holder.session, key.clone()), 1);
         self.counts.add(holder.session, 1);
-        self.owners.add((owner_digest(key.namespace(), &holder.owner, holder.session), key.clone()), 1);
+        self.owners
+            .add((owner_digest(key.namespace(), &holder.owner, holder.session), key.clone()), 1);
     }
 
     fn remove_holder(&mut self, key: &ObjectKey, holder: &Holder) {
         self.by_holder.remove(&(holder.session, key.clone()), 1);
         self.counts.remove(&holder.session, 1);
-        self.owners.remove(&(owner_digest(key.namespace(), &holder.owner, holder.session), key.clone()), 1);
+        self.owners.remove(
+            &(owner_digest(key.namespace(), &holder.owner, holder.session), key.clone()),
+            1,
+        );
     }
 
     fn add_hold(&mut self, key: &ObjectKey, at: HoldKey, hold: &LockHold) {
@@ -601,7 +635,10 @@ impl LockIndex {
         match hold.due_at() {
             None => self.remove_holder(key, &hold.holder),
             Some(time) => {
-                assert!(self.deadlines.remove(&(time, key.clone(), at)), "a delay of {key:?} has no deadline");
+                assert!(
+                    self.deadlines.remove(&(time, key.clone(), at)),
+                    "a delay of {key:?} has no deadline"
+                );
             }
         }
     }
@@ -641,7 +678,9 @@ impl Locks {
 
     /// Looks up a hold of a `Lock::Wide`. The hold must exist.
     pub(crate) fn hold(&self, key: &ObjectKey, at: HoldKey) -> &LockHold {
-        self.wide(key).and_then(|wide| wide.holds.get(&at)).expect("a hold is only named after it was found")
+        self.wide(key)
+            .and_then(|wide| wide.holds.get(&at))
+            .expect("a hold is only named after it was found")
     }
 
     /// Puts, replaces or removes a lock. Returns the old one; putting it back undoes the change.
@@ -657,7 +696,11 @@ impl Locks {
 
     /// Sets the number of permits (the `LockShape`) of a `Lock::Wide`, and returns the old shape.
     /// `None` removes the lock, which must have no holds.
-    pub(crate) fn set_shape(&mut self, key: &ObjectKey, shape: Option<LockShape>) -> Option<LockShape> {
+    pub(crate) fn set_shape(
+        &mut self,
+        key: &ObjectKey,
+        shape: Option<LockShape>,
+    ) -> Option<LockShape> {
         let Some(shape) = shape else {
             let old = self.set_lock(key, None)?;
             let Lock::Wide(wide) = old else { panic!("{key:?} is held, and would be lost") };
@@ -665,7 +708,10 @@ impl Locks {
             return Some(wide.shape);
         };
         let Some(lock) = self.held.get_mut(key) else {
-            self.set_lock(key, Some(Lock::Wide(Box::new(WideLock { shape, ..WideLock::default() }))));
+            self.set_lock(
+                key,
+                Some(Lock::Wide(Box::new(WideLock { shape, ..WideLock::default() }))),
+            );
             return None;
         };
         let Lock::Wide(wide) = lock else { panic!("{key:?} is held, and would be lost") };
@@ -678,8 +724,15 @@ impl Locks {
 
     /// Puts, replaces or removes a hold of a wide lock. Returns the old one; putting it back undoes
     /// the change.
-    pub(crate) fn set_hold(&mut self, key: &ObjectKey, at: HoldKey, hold: Option<LockHold>) -> Option<LockHold> {
-        let Some(Lock::Wide(wide)) = self.held.get_mut(key) else { panic!("{key:?} is not a wide lock") };
+    pub(crate) fn set_hold(
+        &mut self,
+        key: &ObjectKey,
+        at: HoldKey,
+        hold: Option<LockHold>,
+    ) -> Option<LockHold> {
+        let Some(Lock::Wide(wide)) = self.held.get_mut(key) else {
+            panic!("{key:?} is not a wide lock")
+        };
         let index = &mut self.index;
         if let Some(old) = wide.holds.get(&at) {
             index.bytes.remove(key.namespace(), old.bytes());
@@ -698,7 +751,9 @@ impl Locks {
 
     pub(crate) fn locks_of(&self, session: SessionId) -> Vec<ObjectKey> {
         let all = self.index.by_holder.range((session, ObjectKey::first())..);
-        all.take_while(|((holder, _), _)| *holder == session).map(|((_, key), _)| key.clone()).collect()
+        all.take_while(|((holder, _), _)| *holder == session)
+            .map(|((_, key), _)| key.clone())
+            .collect()
     }
 
     pub(crate) fn lock_count(&self, session: SessionId) -> u64 {
@@ -735,7 +790,11 @@ impl Locks {
 
     /// A lock whose lock delay has a deadline at or before `now`.
     pub(crate) fn first_due(&self, now: LogTime) -> Option<ObjectKey> {
-        self.index.deadlines.first().filter(|(time, ..)| *time <= now).map(|(_, key, _)| key.clone())
+        self.index
+            .deadlines
+            .first()
+            .filter(|(time, ..)| *time <= now)
+            .map(|(_, key, _)| key.clone())
     }
 
     /// Lists a namespace's held locks whose names begin with `prefix`, in name order, starting at
@@ -746,7 +805,8 @@ impl Locks {
         prefix: &'a [u8],
         from: Bound<&[u8]>,
     ) -> impl Iterator<Item = &'a ObjectKey> + use<'a> {
-        let all = self.held.range((ObjectKey::start(LOCKS, namespace, prefix, from), Bound::Unbounded));
+        let all =
+            self.held.range((ObjectKey::start(LOCKS, namespace, prefix, from), Bound::Unbounded));
         all.map(|(key, _)| key).take_while(move |key| key.is_among(LOCKS, namespace, prefix))
     }
 }

@@ -57,8 +57,12 @@ pub(crate) struct Members {
 
 fn bytes_of(record: &MemberRecord) -> u64 {
     let clients: usize = record.clients.iter().map(|c| c.len() + 16).sum();
-    (MEMBER_BYTES + record.name.len() + record.peer.len() + record.release.len() + clients + 2 * record.ports.len())
-        as u64
+    (MEMBER_BYTES
+        + record.name.len()
+        + record.peer.len()
+        + record.release.len()
+        + clients
+        + 2 * record.ports.len()) as u64
 }
 
 impl Members {
@@ -81,7 +85,11 @@ impl Members {
     }
 
     /// Applies a membership operation. `cluster_version` is the cluster's current version.
-    pub(crate) fn change(&mut self, op: &Op, cluster_version: u16) -> Result<MemberRecord, Rejection> {
+    pub(crate) fn change(
+        &mut self,
+        op: &Op,
+        cluster_version: u16,
+    ) -> Result<MemberRecord, Rejection> {
         let record = match op {
             Op::MemberAdd { id, name, peer, role, replaces, join } => self.added(MemberRecord {
                 id: *id,
@@ -104,7 +112,16 @@ impl Members {
             Op::MemberRemove { id, by, remaining } => self.removed(*id, *by, remaining)?,
             Op::MemberUpdate { id, peer } => self.updated(*id, peer)?,
             Op::MemberInvite { id, join } => self.invited(*id, *join)?,
-            Op::MemberRegister { id, storage, boots, peer, clients, ports, cluster_version: supported, release } => {
+            Op::MemberRegister {
+                id,
+                storage,
+                boots,
+                peer,
+                clients,
+                ports,
+                cluster_version: supported,
+                release,
+            } => {
                 let before = self.live(*id)?;
                 let new = MemberRecord {
                     storage: *storage,
@@ -142,7 +159,9 @@ impl Members {
 
     fn added(&self, new: MemberRecord) -> Result<MemberRecord, Rejection> {
         if new.id == MemberId(0) || new.role == MemberRole::Removed {
-            return Err(Rejection::invalid("a new member needs an id, and must be a learner or a voter"));
+            return Err(Rejection::invalid(
+                "a new member needs an id, and must be a learner or a voter",
+            ));
         }
         check_text("the name of a member", &new.name, 1)?;
         check_text("the peer address of a member", &new.peer, 1)?;
@@ -186,13 +205,23 @@ impl Members {
     }
 
     /// Turns a member's record into a tombstone, dropping its URLs.
-    fn removed(&self, id: MemberId, by: Remover, remaining: &[MemberId]) -> Result<MemberRecord, Rejection> {
+    fn removed(
+        &self,
+        id: MemberId,
+        by: Remover,
+        remaining: &[MemberId],
+    ) -> Result<MemberRecord, Rejection> {
         let record = self.live(id)?;
         self.check_not_last(record, "removed")?;
         for voter in remaining {
             self.live(*voter)?;
         }
-        Ok(MemberRecord { role: MemberRole::Removed, removed_by: Some(by), clients: Vec::new(), ..record.clone() })
+        Ok(MemberRecord {
+            role: MemberRole::Removed,
+            removed_by: Some(by),
+            clients: Vec::new(),
+            ..record.clone()
+        })
     }
 
     fn updated(&self, id: MemberId, peer: &str) -> Result<MemberRecord, Rejection> {
@@ -205,7 +234,10 @@ impl Members {
     fn invited(&self, id: MemberId, join: [u8; 32]) -> Result<MemberRecord, Rejection> {
         let record = self.live(id)?;
         if record.has_registered() {
-            return Err(Rejection::invalid(format!("member {} has already started: it needs no token", label(record))));
+            return Err(Rejection::invalid(format!(
+                "member {} has already started: it needs no token",
+                label(record)
+            )));
         }
         Ok(MemberRecord { join, ..record.clone() })
     }
@@ -220,10 +252,14 @@ impl Members {
         check_text("the release of a member", &new.release, 0)?;
         new.clients.iter().try_for_each(|url| check_text("a URL of a member", url, 1))?;
         if new.clients.len() > CLIENTS_MAX {
-            return Err(Rejection::invalid(format!("a member can have at most {CLIENTS_MAX} client URLs")));
+            return Err(Rejection::invalid(format!(
+                "a member can have at most {CLIENTS_MAX} client URLs"
+            )));
         }
         if new.ports.len() > PORTS_MAX {
-            return Err(Rejection::invalid(format!("a member can listen on at most {PORTS_MAX} ports")));
+            return Err(Rejection::invalid(format!(
+                "a member can listen on at most {PORTS_MAX} ports"
+            )));
         }
         if !new.has_registered() {
             return Err(Rejection::invalid("the data directory of the member has no storage id"));
@@ -232,7 +268,11 @@ impl Members {
             return Err(Rejection::OtherStorage { id: new.id });
         }
         if new.boots < before.boots {
-            return Err(Rejection::RolledBack { id: new.id, boots: new.boots, recorded: before.boots });
+            return Err(Rejection::RolledBack {
+                id: new.id,
+                boots: new.boots,
+                recorded: before.boots,
+            });
         }
         if new.cluster_version < cluster_version {
             return Err(Rejection::invalid(format!(
@@ -250,16 +290,26 @@ impl Members {
     /// cluster alive, so it does not count if `record` has started.
     fn check_not_last(&self, record: &MemberRecord, how: &str) -> Result<(), Rejection> {
         let others = || self.all().filter(|m| m.role == MemberRole::Voter && m.id != record.id);
-        if record.role != MemberRole::Voter || others().any(|m| m.has_registered() || !record.has_registered()) {
+        if record.role != MemberRole::Voter
+            || others().any(|m| m.has_registered() || !record.has_registered())
+        {
             return Ok(());
         }
-        let role = if others().next().is_none() { "the only voter" } else { "the only voter that has started" };
-        Err(Rejection::invalid(format!("member {} is {role}, so it cannot be {how}: add another first", label(record))))
+        let role = if others().next().is_none() {
+            "the only voter"
+        } else {
+            "the only voter that has started"
+        };
+        Err(Rejection::invalid(format!(
+            "member {} is {role}, so it cannot be {how}: add another first",
+            label(record)
+        )))
     }
 
     /// Fails unless every live member that has started supports cluster version `to`.
     pub(crate) fn check_version(&self, to: u16) -> Result<(), Rejection> {
-        let unable = self.all().find(|m| m.is_live() && m.has_registered() && m.cluster_version < to);
+        let unable =
+            self.all().find(|m| m.is_live() && m.has_registered() && m.cluster_version < to);
         let Some(member) = unable else { return Ok(()) };
         Err(Rejection::invalid(format!(
             "member {} supports cluster versions only up to {}, so the cluster cannot be raised to {to}",
@@ -301,7 +351,8 @@ impl Members {
         let (id, seen) = (record.id, record.seen);
         let before = self.records.insert(id, record);
         subtract(&mut self.bytes, before.as_ref().map_or(0, bytes_of));
-        let same = before.is_some_and(|before| self.records.get(&id) == Some(&MemberRecord { seen, ..before }));
+        let same = before
+            .is_some_and(|before| self.records.get(&id) == Some(&MemberRecord { seen, ..before }));
         self.version += u64::from(!same);
     }
 

@@ -10,7 +10,8 @@ use crate::entry::record::{Meta, Record};
 use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::indexes::Indexes;
 use crate::tables::schema::{
-    DropRank, INDEXED_BYTES, LockEvent, LockEvents, OBJECT_BYTES, Object, ObjectKey, Stored, is_signal,
+    DropRank, INDEXED_BYTES, LockEvent, LockEvents, OBJECT_BYTES, Object, ObjectKey, Stored,
+    is_signal,
 };
 use crate::tables::snapmap::SnapMap;
 use crate::tables::visits::Set;
@@ -79,7 +80,9 @@ impl Objects {
     /// Puts, replaces or removes an object. Returns the old one; putting it back undoes the change.
     pub(crate) fn set(&mut self, key: &ObjectKey, new: Option<Object>) -> Option<Object> {
         let namespace = key.namespace();
-        let drop_order = |object: &Object| object.tracked().droppable().map(|(rank, since)| (namespace, rank, since));
+        let drop_order = |object: &Object| {
+            object.tracked().droppable().map(|(rank, since)| (namespace, rank, since))
+        };
         if let Some(new) = &new {
             self.account(key, bytes(key, new), 0);
             // Reuse the table's copy of the key, so that the indexes share its allocation.
@@ -94,9 +97,24 @@ impl Objects {
         if let Some(old) = &old {
             self.account(key, 0, bytes(key, old));
             let (tracked, new) = (old.tracked(), new.as_ref());
-            forget(&mut self.deadlines, key, tracked.deadline(), new.and_then(|new| new.tracked().deadline()));
-            forget(&mut self.ages, key, tracked.due_age(), new.and_then(|new| new.tracked().due_age()));
-            forget(&mut self.times, key, tracked.due_time(), new.and_then(|new| new.tracked().due_time()));
+            forget(
+                &mut self.deadlines,
+                key,
+                tracked.deadline(),
+                new.and_then(|new| new.tracked().deadline()),
+            );
+            forget(
+                &mut self.ages,
+                key,
+                tracked.due_age(),
+                new.and_then(|new| new.tracked().due_age()),
+            );
+            forget(
+                &mut self.times,
+                key,
+                tracked.due_time(),
+                new.and_then(|new| new.tracked().due_time()),
+            );
             forget(&mut self.droppable, key, drop_order(old), new.and_then(drop_order));
         }
         self.index_session(key, old.as_ref(), new.as_ref());
@@ -111,7 +129,9 @@ impl Objects {
         key: &ObjectKey,
         event: LockEvent,
     ) -> Result<Option<LockEvent>, LockEvent> {
-        let Some(events) = self.table.get_mut(key).and_then(lock_events_mut) else { return Err(event) };
+        let Some(events) = self.table.get_mut(key).and_then(lock_events_mut) else {
+            return Err(event);
+        };
         let (removed, more, less) = events.push(event);
         self.account_lock_events(key, more, less);
         Ok(removed)
@@ -149,7 +169,10 @@ impl Objects {
             return;
         }
         if let Some(session) = old {
-            assert!(self.by_session.remove(&(session, key.clone())), "{key:?} did not belong to session {session}");
+            assert!(
+                self.by_session.remove(&(session, key.clone())),
+                "{key:?} did not belong to session {session}"
+            );
             self.session_counts.remove(&session, 1);
         }
         if let Some(session) = new {
@@ -160,7 +183,11 @@ impl Objects {
 
     pub(crate) fn of_session(&self, session: SessionId) -> Vec<ObjectKey> {
         let from = (session, ObjectKey::first());
-        self.by_session.range(from..).take_while(|(s, _)| *s == session).map(|(_, key)| key.clone()).collect()
+        self.by_session
+            .range(from..)
+            .take_while(|(s, _)| *s == session)
+            .map(|(_, key)| key.clone())
+            .collect()
     }
 
     /// The number of objects that count towards a session's limit.
@@ -184,7 +211,9 @@ impl Objects {
         fn first<T: Copy + Ord>(times: &Set<(T, ObjectKey)>, now: T) -> Option<ObjectKey> {
             times.first().filter(|(at, _)| *at <= now).map(|(_, key)| key.clone())
         }
-        first(&self.deadlines, now).or_else(|| first(&self.ages, age)).or_else(|| first(&self.times, wall))
+        first(&self.deadlines, now)
+            .or_else(|| first(&self.ages, age))
+            .or_else(|| first(&self.times, wall))
     }
 
     /// Lists the objects of one kind whose names begin with `prefix`, in name order, starting at
@@ -205,14 +234,21 @@ impl Objects {
         prefix: &'p [u8],
         from: Bound<&[u8]>,
     ) -> impl Iterator<Item = (&'a ObjectKey, &'a Arc<T>)> + use<'a, 'p, T> {
-        let all = self.table.range((ObjectKey::start(T::KIND, namespace, prefix, from), Bound::Unbounded));
+        let all = self
+            .table
+            .range((ObjectKey::start(T::KIND, namespace, prefix, from), Bound::Unbounded));
         let ours = all.take_while(move |(key, _)| key.is_among(T::KIND, namespace, prefix));
         ours.filter_map(|(key, object)| Some((key, T::shared(object)?)))
     }
 
     /// The namespace's first object of this `DropRank` (eviction class) that can be evicted, at
     /// least in part, to free memory.
-    pub(crate) fn first_droppable(&self, namespace: NamespaceId, rank: DropRank, now: LogTime) -> Option<&ObjectKey> {
+    pub(crate) fn first_droppable(
+        &self,
+        namespace: NamespaceId,
+        rank: DropRank,
+        now: LogTime,
+    ) -> Option<&ObjectKey> {
         let first = (namespace, rank, LogTime(0));
         let from = (first, ObjectKey::first());
         let found = self.droppable.range(from..).next()?;
@@ -221,7 +257,12 @@ impl Objects {
 }
 
 /// Removes an object's old entry from a time index, if the indexed time has changed.
-fn forget<T: Ord>(times: &mut Set<(T, ObjectKey)>, key: &ObjectKey, old: Option<T>, new: Option<T>) {
+fn forget<T: Ord>(
+    times: &mut Set<(T, ObjectKey)>,
+    key: &ObjectKey,
+    old: Option<T>,
+    new: Option<T>,
+) {
     if let Some(old) = old.filter(|old| new.as_ref() != Some(old)) {
         assert!(times.remove(&(old, key.clone())), "{key:?} was not in an index");
     }
@@ -237,7 +278,12 @@ fn lock_events_mut(object: &mut Object) -> Option<&mut LockEvents> {
 /// The accounted memory of an object.
 pub(crate) fn bytes(key: &ObjectKey, object: &Object) -> u64 {
     let it = object.tracked();
-    let times = [it.deadline().is_some(), it.due_age().is_some(), it.due_time().is_some(), it.droppable().is_some()];
+    let times = [
+        it.deadline().is_some(),
+        it.due_age().is_some(),
+        it.due_time().is_some(),
+        it.droppable().is_some(),
+    ];
     let indexed = times.map(u64::from).iter().sum::<u64>() + u64::from(it.session().is_some());
     OBJECT_BYTES + key.as_bytes().len() as u64 + it.bytes() + indexed * INDEXED_BYTES
 }
@@ -247,7 +293,8 @@ pub(crate) fn checksum_parts(key: &ObjectKey, object: Option<&Object>) -> [u64; 
     let digest = |object: &Object| {
         // Skip the encoding's first byte, the kind number, because the key already contains the
         // kind.
-        let digest = object.tracked().digest().unwrap_or_else(|| codec::fold(0, &encoded(object)[1..]));
+        let digest =
+            object.tracked().digest().unwrap_or_else(|| codec::fold(0, &encoded(object)[1..]));
         digest.max(1)
     };
     [codec::fold(0, key.as_bytes()), object.map_or(0, digest)]

@@ -72,7 +72,9 @@ impl<T> ChunkedList<T> {
     pub(crate) fn next(&self, position: ItemPosition) -> ItemPosition {
         visits::count(1);
         match self.chunks.get(position.chunk) {
-            Some(c) if position.slot + 1 < c.len() => ItemPosition { slot: position.slot + 1, ..position },
+            Some(c) if position.slot + 1 < c.len() => {
+                ItemPosition { slot: position.slot + 1, ..position }
+            }
             _ => ItemPosition { chunk: position.chunk + 1, slot: 0 },
         }
     }
@@ -87,7 +89,11 @@ impl<T> ChunkedList<T> {
     }
 
     /// The items in `from..to`, as one slice per chunk.
-    pub(crate) fn slices(&self, from: ItemPosition, to: ItemPosition) -> impl DoubleEndedIterator<Item = &[T]> {
+    pub(crate) fn slices(
+        &self,
+        from: ItemPosition,
+        to: ItemPosition,
+    ) -> impl DoubleEndedIterator<Item = &[T]> {
         self.parts(from, to).inspect(|slice| visits::count(slice.len()))
     }
 
@@ -154,7 +160,14 @@ impl<T> ChunkedList<T> {
         let item = self.chunks[position.chunk].remove(position.slot);
         let ItemPosition { chunk, slot } = self.rebalance(position);
         let at_end = self.chunks.get(chunk).is_some_and(|c| slot == c.len());
-        (item, if at_end { ItemPosition { chunk: chunk + 1, slot: 0 } } else { ItemPosition { chunk, slot } })
+        (
+            item,
+            if at_end {
+                ItemPosition { chunk: chunk + 1, slot: 0 }
+            } else {
+                ItemPosition { chunk, slot }
+            },
+        )
     }
 
     /// Removes an empty chunk, or merges a sparse one with a neighbour, so that deletions free

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use tenure_wire::tenure::v1;
 
 use crate::entry::command::LoginProof;
-use crate::tables::schema::{Access, AccessMode, Kind, Logouts, Namespace, ObjectKey, Permission, ROOT, Role, User};
+use crate::tables::schema::{
+    Access, AccessMode, Kind, Logouts, Namespace, ObjectKey, Permission, ROOT, Role, User,
+};
 use crate::types::*;
 
 /// What a caller wants to do with a key or an object.
@@ -80,7 +82,8 @@ impl UserAuth {
 impl AccessIndex {
     pub(crate) fn update_settings(&mut self, new: Option<&Access>) {
         let before = self.mode;
-        (self.mode, self.revision) = new.map_or_else(Default::default, |new| (new.mode, new.revision));
+        (self.mode, self.revision) =
+            new.map_or_else(Default::default, |new| (new.mode, new.revision));
         self.token_key = new.map(|new| new.token_key.clone()).unwrap_or_default();
         self.changed.mode |= self.mode != before;
     }
@@ -90,7 +93,11 @@ impl AccessIndex {
         self.changed.users.insert(name.into());
         match new {
             Some(User { since, roles, .. }) => {
-                let auth = UserAuth { since: *since, permissions: self.permissions_of(roles), roles: roles.clone() };
+                let auth = UserAuth {
+                    since: *since,
+                    permissions: self.permissions_of(roles),
+                    roles: roles.clone(),
+                };
                 self.users.insert(name.into(), auth);
             }
             None => drop(self.users.remove(name)),
@@ -103,7 +110,8 @@ impl AccessIndex {
             Some(role) => drop(self.roles.insert(name.into(), role.permissions.clone())),
             None => drop(self.roles.remove(name)),
         }
-        let have_it = self.users.iter().filter(|(_, user)| user.roles.iter().any(|role| **role == *name));
+        let have_it =
+            self.users.iter().filter(|(_, user)| user.roles.iter().any(|role| **role == *name));
         let again: Vec<(Box<str>, Arc<PermissionSet>)> =
             have_it.map(|(user, auth)| (user.clone(), self.permissions_of(&auth.roles))).collect();
         for (user, permissions) in again {
@@ -114,7 +122,11 @@ impl AccessIndex {
         }
     }
 
-    pub(crate) fn update_logouts(&mut self, key: &ObjectKey, (old, new): (Option<&Logouts>, Option<&Logouts>)) {
+    pub(crate) fn update_logouts(
+        &mut self,
+        key: &ObjectKey,
+        (old, new): (Option<&Logouts>, Option<&Logouts>),
+    ) {
         self.changed.users.extend(std::str::from_utf8(key.name()).ok().map(Box::from));
         let ended = Arc::make_mut(&mut self.ended);
         for (login, _) in old.into_iter().flat_map(|old| &old.ended) {
@@ -123,7 +135,11 @@ impl AccessIndex {
         ended.extend(new.into_iter().flat_map(|new| &new.ended).map(|(login, _)| *login));
     }
 
-    pub(crate) fn update_namespace(&mut self, key: &ObjectKey, (old, new): (Option<&Namespace>, Option<&Namespace>)) {
+    pub(crate) fn update_namespace(
+        &mut self,
+        key: &ObjectKey,
+        (old, new): (Option<&Namespace>, Option<&Namespace>),
+    ) {
         if let Some(old) = old {
             self.namespaces.remove(&old.id);
         }
@@ -157,7 +173,8 @@ impl PermissionSet {
         for permission in permissions {
             for verb in Verb::ALL.into_iter().filter(|verb| permission.verbs & *verb as u8 != 0) {
                 // Clients write a key of one zero byte to mean "from the first key on".
-                let start: Box<[u8]> = if *permission.key == [0] { [].into() } else { permission.key.clone() };
+                let start: Box<[u8]> =
+                    if *permission.key == [0] { [].into() } else { permission.key.clone() };
                 let end = match &*permission.range_end {
                     // The permission covers a single name, so its range ends at that name plus a
                     // zero byte.
@@ -165,7 +182,10 @@ impl PermissionSet {
                     [0] => None,
                     end => Some(end.into()),
                 };
-                ranges.entry((permission.namespace, permission.kind, verb)).or_default().push((start, end));
+                ranges
+                    .entry((permission.namespace, permission.kind, verb))
+                    .or_default()
+                    .push((start, end));
             }
         }
         ranges.values_mut().for_each(merge);
@@ -173,7 +193,12 @@ impl PermissionSet {
     }
 
     /// Whether the permissions cover all names in `start..end`. An `end` of `None` means unbounded.
-    pub(crate) fn covers(&self, of: (NamespaceId, Kind, Verb), start: &[u8], end: Option<&[u8]>) -> bool {
+    pub(crate) fn covers(
+        &self,
+        of: (NamespaceId, Kind, Verb),
+        start: &[u8],
+        end: Option<&[u8]>,
+    ) -> bool {
         if self.is_root {
             return true;
         }
@@ -212,7 +237,11 @@ impl PermissionSet {
     /// Whether the user has any permission in a namespace.
     pub fn any_in(&self, namespace: NamespaceId) -> bool {
         self.is_root
-            || self.ranges.range((namespace, Kind::Keys, Verb::Read)..).next().is_some_and(|(of, _)| of.0 == namespace)
+            || self
+                .ranges
+                .range((namespace, Kind::Keys, Verb::Read)..)
+                .next()
+                .is_some_and(|(of, _)| of.0 == namespace)
     }
 }
 
@@ -224,7 +253,9 @@ fn merge(ranges: &mut Ranges) {
     for (start, end) in ranges.drain(..) {
         match merged.last_mut() {
             Some((_, last)) if last.as_ref().is_none_or(|last| *last >= start) => {
-                if last.is_some() && end.as_ref().is_none_or(|end| last.as_ref().is_some_and(|last| end > last)) {
+                if last.is_some()
+                    && end.as_ref().is_none_or(|end| last.as_ref().is_some_and(|last| end > last))
+                {
                     *last = end;
                 }
             }
@@ -246,16 +277,29 @@ mod tests {
     /// etcd merges the permissions of several roles in the same way.
     #[test]
     fn adjacent_ranges_are_merged() {
-        let all = [permission("a", "c", 1), permission("c", "e", 1), permission("k", "", 1), permission("x", "\0", 2)];
+        let all = [
+            permission("a", "c", 1),
+            permission("c", "e", 1),
+            permission("k", "", 1),
+            permission("x", "\0", 2),
+        ];
         let permissions = PermissionSet::of(false, all.iter());
         let reads = |start: &str, end: Option<&str>| {
-            permissions.covers((NamespaceId::DEFAULT, Kind::Keys, Verb::Read), start.as_bytes(), end.map(str::as_bytes))
+            permissions.covers(
+                (NamespaceId::DEFAULT, Kind::Keys, Verb::Read),
+                start.as_bytes(),
+                end.map(str::as_bytes),
+            )
         };
         assert!(reads("a", Some("e")) && reads("b", Some("d")) && reads("k", Some("k\0")));
-        assert!(!reads("a", Some("e\0")) && !reads("k", Some("k\0\0")) && !reads("k0", Some("k0\0")));
+        assert!(
+            !reads("a", Some("e\0")) && !reads("k", Some("k\0\0")) && !reads("k0", Some("k0\0"))
+        );
         assert!(!reads("x", None) && !reads("", Some("b")));
         let write = (NamespaceId::DEFAULT, Kind::Keys, Verb::Write);
-        assert!(permissions.covers(write, b"y", None) && !permissions.covers(write, b"a", Some(b"b")));
+        assert!(
+            permissions.covers(write, b"y", None) && !permissions.covers(write, b"a", Some(b"b"))
+        );
         assert!(!permissions.covers((NamespaceId(1), Kind::Keys, Verb::Read), b"a", Some(b"b")));
         assert!(!permissions.any_in(NamespaceId(1)) && permissions.any_in(NamespaceId::DEFAULT));
     }

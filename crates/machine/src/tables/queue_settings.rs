@@ -50,7 +50,11 @@ numbers! {
     rate_period_ms = 1_000, 100..=DAY_MS;
 }
 
-fn within(field: &str, value: impl Into<u64>, bounds: RangeInclusive<u64>) -> Result<(), RuleError> {
+fn within(
+    field: &str,
+    value: impl Into<u64>,
+    bounds: RangeInclusive<u64>,
+) -> Result<(), RuleError> {
     let reason = || format!("`{field}` must be between {} and {}", bounds.start(), bounds.end());
     if bounds.contains(&value.into()) { Ok(()) } else { Err(RuleError::invalid(field, reason())) }
 }
@@ -58,7 +62,11 @@ fn within(field: &str, value: impl Into<u64>, bounds: RangeInclusive<u64>) -> Re
 pub(crate) fn check_settings(settings: &v1::QueueSettings) -> Result<(), RuleError> {
     check_numbers(settings)?;
     within("backoff_first_ms", settings.backoff_first_ms(), 0..=settings.backoff_max_ms())?;
-    ensure(settings.weights.len() <= WEIGHTS_MAX, "weights", "a queue can have weights for at most 1,000 tenants")?;
+    ensure(
+        settings.weights.len() <= WEIGHTS_MAX,
+        "weights",
+        "a queue can have weights for at most 1,000 tenants",
+    )?;
     for (tenant, weight) in &settings.weights {
         let is_weight = (1..=KEY_MAX).contains(&tenant.len()) && (1..=WEIGHT_MAX).contains(weight);
         ensure(is_weight, "weights", "a tenant needs a name and a weight of 1 to 1,000")?;

@@ -103,7 +103,12 @@ impl RecipeLocks {
         (self.locks.len() as u64, self.waiters as u64)
     }
 
-    pub(crate) fn get(&self, protocol: LockProtocol, namespace: NamespaceId, prefix: &[u8]) -> Option<&RecipeLock> {
+    pub(crate) fn get(
+        &self,
+        protocol: LockProtocol,
+        namespace: NamespaceId,
+        prefix: &[u8],
+    ) -> Option<&RecipeLock> {
         self.locks.get(&(protocol, namespace, prefix.into()))
     }
 
@@ -118,31 +123,69 @@ impl RecipeLocks {
             Bound::Included(name) | Bound::Excluded(name) if name >= start => from,
             _ => Bound::Included(start),
         };
-        let all = self.locks.range((from.map(|name| (protocol, namespace, Arc::from(name))), Bound::Unbounded));
-        all.take_while(move |(key, _)| (key.0, key.1) == (protocol, namespace) && key.2.starts_with(start))
-            .map(|(key, lock)| (&*key.2, lock))
+        let all = self
+            .locks
+            .range((from.map(|name| (protocol, namespace, Arc::from(name))), Bound::Unbounded));
+        all.take_while(move |(key, _)| {
+            (key.0, key.1) == (protocol, namespace) && key.2.starts_with(start)
+        })
+        .map(|(key, lock)| (&*key.2, lock))
     }
 
     /// Call when a stored key is attached to a session, or detached from it.
-    pub(crate) fn update_key(&mut self, key: &[u8], session: SessionId, created: Revision, is_attached: bool) {
+    pub(crate) fn update_key(
+        &mut self,
+        key: &[u8],
+        session: SessionId,
+        created: Revision,
+        is_attached: bool,
+    ) {
         let Some(name) = short_text(&key[Key::PREFIX..]) else { return };
         let Some((lock, suffix)) = name.rsplit_once('/') else { return };
         if key[0] == Space::Keys as u8 && u64::from_str_radix(suffix, 16) == Ok(session.0) {
-            let contender = Contender { sequence: 0, created, suffix: suffix.into(), session, is_shared: false };
+            let contender = Contender {
+                sequence: 0,
+                created,
+                suffix: suffix.into(),
+                session,
+                is_shared: false,
+            };
             let prefix = name.as_bytes()[..=lock.len()].into();
-            self.update((LockProtocol::Etcd, Key::namespace_of(key), prefix), contender, is_attached);
+            self.update(
+                (LockProtocol::Etcd, Key::namespace_of(key), prefix),
+                contender,
+                is_attached,
+            );
         }
     }
 
-    pub(crate) fn update_znode(&mut self, key: &ObjectKey, (old, new): (Option<&Znode>, Option<&Znode>)) {
+    pub(crate) fn update_znode(
+        &mut self,
+        key: &ObjectKey,
+        (old, new): (Option<&Znode>, Option<&Znode>),
+    ) {
         for (node, is_added) in [(old, false), (new, true)] {
-            let Some((node, session)) = node.and_then(|node| Some((node, node.session()?))) else { continue };
-            let Some((lock, suffix)) = short_text(key.name()).and_then(|path| path.rsplit_once('/')) else { return };
+            let Some((node, session)) = node.and_then(|node| Some((node, node.session()?))) else {
+                continue;
+            };
+            let Some((lock, suffix)) =
+                short_text(key.name()).and_then(|path| path.rsplit_once('/'))
+            else {
+                return;
+            };
             let stem = suffix.trim_end_matches(|c: char| c.is_ascii_digit());
-            let known = STEMS.iter().find(|(known, _)| stem.ends_with(known) && suffix.len() == stem.len() + 10);
+            let known = STEMS
+                .iter()
+                .find(|(known, _)| stem.ends_with(known) && suffix.len() == stem.len() + 10);
             let Some(&(_, is_shared)) = known else { return };
             let sequence = suffix[stem.len()..].parse().unwrap_or(0);
-            let contender = Contender { sequence, created: node.created, suffix: suffix.into(), session, is_shared };
+            let contender = Contender {
+                sequence,
+                created: node.created,
+                suffix: suffix.into(),
+                session,
+                is_shared,
+            };
             self.update(
                 (LockProtocol::Zookeeper, key.namespace(), key.name()[..=lock.len()].into()),
                 contender,
@@ -151,9 +194,15 @@ impl RecipeLocks {
         }
     }
 
-    pub(crate) fn update_consul_key(&mut self, key: &ObjectKey, (old, new): (Option<&ConsulKey>, Option<&ConsulKey>)) {
+    pub(crate) fn update_consul_key(
+        &mut self,
+        key: &ObjectKey,
+        (old, new): (Option<&ConsulKey>, Option<&ConsulKey>),
+    ) {
         for (pair, is_added) in [(old, false), (new, true)] {
-            let Some(holder) = pair.and_then(|pair| pair.holder).filter(|_| key.name().len() <= NAME_MAX) else {
+            let Some(holder) =
+                pair.and_then(|pair| pair.holder).filter(|_| key.name().len() <= NAME_MAX)
+            else {
                 continue;
             };
             let contender = Contender {
@@ -163,7 +212,11 @@ impl RecipeLocks {
                 session: holder.session(),
                 is_shared: false,
             };
-            self.update((LockProtocol::Consul, key.namespace(), key.name().into()), contender, is_added);
+            self.update(
+                (LockProtocol::Consul, key.namespace(), key.name().into()),
+                contender,
+                is_added,
+            );
         }
     }
 

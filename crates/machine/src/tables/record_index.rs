@@ -10,8 +10,8 @@ use sha2::{Digest as _, Sha256};
 use crate::entry::codec;
 use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::schema::{
-    Hold, IdempotencyRecord, Job, NameHash, Object, ObjectKey, RecordFile, RecordSlot, RecordState, RowChange,
-    StoreState, Stored as _, StoredSum, is_step,
+    Hold, IdempotencyRecord, Job, NameHash, Object, ObjectKey, RecordFile, RecordSlot, RecordState,
+    RowChange, StoreState, Stored as _, StoredSum, is_step,
 };
 use crate::tables::visits::{Map, Set};
 use crate::types::*;
@@ -110,7 +110,8 @@ impl StoreItem {
 pub(crate) fn file_bytes(key: &ObjectKey, record: &IdempotencyRecord) -> u64 {
     const FIXED_BYTES: usize = 64;
     let result = if let RecordState::Done(done) = &record.state { done.result.len() } else { 0 };
-    (FIXED_BYTES + key.as_bytes().len() + record.note.len() + record.fingerprint.len() + result) as u64
+    (FIXED_BYTES + key.as_bytes().len() + record.note.len() + record.fingerprint.len() + result)
+        as u64
 }
 
 #[derive(Default)]
@@ -141,8 +142,12 @@ impl RecordIndex {
     /// The id and the index of the file that has a slot for this record, and the slot.
     pub(crate) fn find(&self, key: &ObjectKey) -> Option<(u64, &RecordFile, &RecordSlot)> {
         // Most keys are new, and the cheap hash shows that.
-        let (names, key_hash) = (self.names.get(&key.namespace())?, key_hash(split_name(key.name()).1));
-        names.range((position(key_hash, 0), 0)..).next().filter(|it| it.0 <= position(key_hash, u32::MAX))?;
+        let (names, key_hash) =
+            (self.names.get(&key.namespace())?, key_hash(split_name(key.name()).1));
+        names
+            .range((position(key_hash, 0), 0)..)
+            .next()
+            .filter(|it| it.0 <= position(key_hash, u32::MAX))?;
         let name = short_hash(key.as_bytes());
         let at = position(key_hash, name_prefix(&name));
         self.files_at(key.namespace(), at).find_map(|id| {
@@ -184,15 +189,24 @@ impl RecordIndex {
         }
     }
 
-    pub(crate) fn items_after(&self, revision: Revision) -> impl Iterator<Item = &(Revision, StoreItem)> {
-        self.items.range((Revision(revision.0.saturating_add(1)), StoreItem::RowChange(NameHash::default()))..)
+    pub(crate) fn items_after(
+        &self,
+        revision: Revision,
+    ) -> impl Iterator<Item = &(Revision, StoreItem)> {
+        self.items.range(
+            (Revision(revision.0.saturating_add(1)), StoreItem::RowChange(NameHash::default()))..,
+        )
     }
 
     pub(crate) fn row_changes(&self) -> u64 {
         (self.items.len() - self.files.len()) as u64
     }
 
-    pub(super) fn update_row_change(&mut self, key: &ObjectKey, (old, new): (Option<&RowChange>, Option<&RowChange>)) {
+    pub(super) fn update_row_change(
+        &mut self,
+        key: &ObjectKey,
+        (old, new): (Option<&RowChange>, Option<&RowChange>),
+    ) {
         let item = StoreItem::RowChange(key.name().try_into().unwrap_or_default());
         if let Some(old) = old {
             self.items.remove(&(old.at, item));
@@ -200,7 +214,11 @@ impl RecordIndex {
         self.items.extend(new.map(|new| (new.at, item)));
     }
 
-    pub(super) fn update_sum(&mut self, key: &ObjectKey, (old, new): (Option<&StoredSum>, Option<&StoredSum>)) {
+    pub(super) fn update_sum(
+        &mut self,
+        key: &ObjectKey,
+        (old, new): (Option<&StoredSum>, Option<&StoredSum>),
+    ) {
         if let Some(old) = old {
             self.sums.remove(key);
             subtract(&mut self.stored.0, old.records);
@@ -232,7 +250,10 @@ impl RecordIndex {
         self.disk_bytes.add(key.namespace(), new.iter().map(RecordSlot::disk_bytes).sum());
         self.disk_bytes.remove(key.namespace(), old.iter().map(RecordSlot::disk_bytes).sum());
         if let Some(loaded) = &mut self.loaded {
-            loaded.entry(key.namespace()).or_default().extend(new.iter().map(|slot| (position_of_slot(slot), id)));
+            loaded
+                .entry(key.namespace())
+                .or_default()
+                .extend(new.iter().map(|slot| (position_of_slot(slot), id)));
             return;
         }
         let names = self.names.entry(key.namespace()).or_default();
@@ -248,7 +269,11 @@ impl RecordIndex {
     /// Notes an object of any kind that was added or removed. The key of an object never changes.
     pub(super) fn update_keyed(&mut self, key: &ObjectKey, object: &Object, is_added: bool) {
         let Some(record) = record_key_of(key, object) else { return };
-        let entry = (key.namespace(), position_of_key(&record, &short_hash(record.as_bytes())), key.clone());
+        let entry = (
+            key.namespace(),
+            position_of_key(&record, &short_hash(record.as_bytes())),
+            key.clone(),
+        );
         if is_added {
             self.keyed.insert(entry);
         } else {
@@ -269,8 +294,9 @@ impl RecordIndex {
         let mut found = Vec::new();
         for start in key_hashes.iter().map(|hash| position(*hash, 0)) {
             let mut from = Some(from.max(start));
-            while let Some(at) =
-                from.and_then(|from| self.first_position(namespace, from)).filter(|at| at >> 32 == start >> 32)
+            while let Some(at) = from
+                .and_then(|from| self.first_position(namespace, from))
+                .filter(|at| at >> 32 == start >> 32)
             {
                 if end.is_some_and(|end| at >= end) {
                     return (found, end);
@@ -279,12 +305,19 @@ impl RecordIndex {
                 }
                 // Each kind has its own limit, so that holds and jobs cannot hide their record.
                 for kind in [IdempotencyRecord::KIND, Job::KIND, Hold::KIND] {
-                    let [first, end] =
-                        [kind, kind + 1].map(|kind| (namespace, at, ObjectKey::new(kind, namespace, b"")));
-                    found.extend(self.keyed.range(first..end).rev().take(max).map(|it| Candidate::InMemory(&it.2)));
+                    let [first, end] = [kind, kind + 1]
+                        .map(|kind| (namespace, at, ObjectKey::new(kind, namespace, b"")));
+                    found.extend(
+                        self.keyed
+                            .range(first..end)
+                            .rev()
+                            .take(max)
+                            .map(|it| Candidate::InMemory(&it.2)),
+                    );
                 }
                 for id in self.files_at(namespace, at) {
-                    let slots = self.files.get(&id).into_iter().flat_map(|file| slots_at(&file.slots, at));
+                    let slots =
+                        self.files.get(&id).into_iter().flat_map(|file| slots_at(&file.slots, at));
                     found.extend(slots.map(|slot| Candidate::Archived(id, slot.name)));
                 }
                 from = at.checked_add(1);
@@ -294,7 +327,11 @@ impl RecordIndex {
     }
 
     fn first_position(&self, namespace: NamespaceId, from: u64) -> Option<u64> {
-        let in_memory = self.keyed.range((namespace, from, ObjectKey::first())..).next().filter(|it| it.0 == namespace);
+        let in_memory = self
+            .keyed
+            .range((namespace, from, ObjectKey::first())..)
+            .next()
+            .filter(|it| it.0 == namespace);
         let archived = self.names.get(&namespace).and_then(|names| names.range((from, 0)..).next());
         in_memory.map(|it| it.1).into_iter().chain(archived.map(|it| it.0)).min()
     }

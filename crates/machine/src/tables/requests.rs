@@ -241,7 +241,8 @@ impl Requests {
     }
 
     fn first_body(&self, namespace: NamespaceId) -> Option<&(NamespaceId, u64, RequestKey)> {
-        let first = self.bodies.range((namespace, 0, RequestKey::OneShot(OneShotId::default()))..).next();
+        let first =
+            self.bodies.range((namespace, 0, RequestKey::OneShot(OneShotId::default()))..).next();
         first.filter(|(of, ..)| *of == namespace)
     }
 
@@ -284,7 +285,8 @@ impl Requests {
     /// Drops the least recently used series if it has expired, and returns how many requests were
     /// dropped with it. A series with a waiting request is kept for another period.
     fn drop_unused(&mut self, now: LogTime) -> Option<usize> {
-        let (used, id) = self.by_use.first().filter(|(used, _)| used.plus(KEPT_MS + USED_AGAIN_MS) <= now)?;
+        let (used, id) =
+            self.by_use.first().filter(|(used, _)| used.plus(KEPT_MS + USED_AGAIN_MS) <= now)?;
         let (used, id) = (*used, id.clone());
         let series = self.series.get(&id).cloned().expect("a series is used until it is dropped");
         let range = (series.number, 0)..=(series.number, u64::MAX);
@@ -303,7 +305,9 @@ impl Requests {
 
     /// Drops the oldest reply if it has expired.
     fn drop_oldest(&mut self, now: LogTime) -> bool {
-        let Some(id) = self.oldest().filter(|(_, at)| at.plus(KEPT_MS) <= now).map(|(id, _)| id.clone()) else {
+        let Some(id) =
+            self.oldest().filter(|(_, at)| at.plus(KEPT_MS) <= now).map(|(id, _)| id.clone())
+        else {
             return false;
         };
         self.drop_order.pop_front();
@@ -317,7 +321,9 @@ impl Requests {
     fn oldest(&mut self) -> Option<(&OneShotId, LogTime)> {
         while let Some((order, id)) = self.drop_order.front() {
             match self.one_shot.get(id).and_then(RememberedRequest::replied_at) {
-                Some((at, kept)) if kept == *order => return self.drop_order.front().map(|(_, id)| (id, at)),
+                Some((at, kept)) if kept == *order => {
+                    return self.drop_order.front().map(|(_, id)| (id, at));
+                }
                 _ => drop(self.drop_order.pop_front()),
             }
         }
@@ -345,7 +351,9 @@ impl Requests {
                     Some(_) => self.set(key, None),
                     None => {}
                 }
-                return self.reserve_slot(principal, now, max_kept).map_or_else(Lookup::Refused, |()| Lookup::New);
+                return self
+                    .reserve_slot(principal, now, max_kept)
+                    .map_or_else(Lookup::Refused, |()| Lookup::New);
             }
             RequestId::Session { session, seq, acked_below } => {
                 let before = self.acked.get(&session).copied().unwrap_or(0);
@@ -380,9 +388,10 @@ impl Requests {
             // The client has acknowledged the reply, so this is a delayed duplicate. It must not
             // run a second time.
             None if is_acked => Lookup::Refused(acknowledged(request)),
-            None if open >= max_open => {
-                Lookup::Refused(Rejection::RateLimited { subject: name::SESSION_REQUESTS, limit: max_open })
-            }
+            None if open >= max_open => Lookup::Refused(Rejection::RateLimited {
+                subject: name::SESSION_REQUESTS,
+                limit: max_open,
+            }),
             None => Lookup::New,
         }
     }
@@ -438,13 +447,22 @@ impl Requests {
         }
         if let Some(series) = self.series.get_mut(id) {
             series.used = now;
-            assert!(self.by_use.remove(&(used, id.clone())), "series {id:?} would never be dropped");
+            assert!(
+                self.by_use.remove(&(used, id.clone())),
+                "series {id:?} would never be dropped"
+            );
             self.by_use.insert((now, id.clone()));
         }
     }
 
     /// Creates the request's series, if this is the first request to be remembered in it.
-    pub(crate) fn ensure_series(&mut self, principal: &str, request: &RequestId, namespace: NamespaceId, now: LogTime) {
+    pub(crate) fn ensure_series(
+        &mut self,
+        principal: &str,
+        request: &RequestId,
+        namespace: NamespaceId,
+        now: LogTime,
+    ) {
         let RequestId::Series { series, acked_below, .. } = *request else { return };
         let id: SeriesId = (series, principal.into());
         if self.series.get(&id).is_none() {
@@ -468,9 +486,17 @@ impl Requests {
 
     /// The remembered reply of a request, without running or forgetting anything. `None` if the
     /// request is unknown.
-    pub(crate) fn find(&self, principal: &str, request: &RequestId, digest: [u8; 16], now: LogTime) -> Option<Lookup> {
+    pub(crate) fn find(
+        &self,
+        principal: &str,
+        request: &RequestId,
+        digest: [u8; 16],
+        now: LogTime,
+    ) -> Option<Lookup> {
         let is_one_shot = matches!(request, RequestId::Uuid(_));
-        self.known(principal, request).filter(|r| !is_one_shot || !r.is_expired(now)).map(|r| r.lookup(digest))
+        self.known(principal, request)
+            .filter(|r| !is_one_shot || !r.is_expired(now))
+            .map(|r| r.lookup(digest))
     }
 
     /// Whether remembering the request would take a new slot: it is one-shot, or begins a series.
@@ -563,7 +589,8 @@ fn acknowledged(request: &RequestId) -> Rejection {
         RequestId::Series { series, seq, .. } => (seq, format!("series {series:x}")),
         RequestId::Uuid(_) => unreachable!("a one-shot request is not acknowledged"),
     };
-    let reason = format!("request {seq} of {of} was already acknowledged, so its response is forgotten");
+    let reason =
+        format!("request {seq} of {of} was already acknowledged, so its response is forgotten");
     forgotten(RuleErrorCode::Invalid, reason).into()
 }
 
@@ -574,7 +601,8 @@ fn forgotten(code: RuleErrorCode, reason: String) -> RuleError {
 
 /// The error for a request under a session that has ended.
 pub fn forgotten_with_session(session: SessionId) -> Rejection {
-    let reason = format!("session {session} has ended, so the responses to its requests are forgotten");
+    let reason =
+        format!("session {session} has ended, so the responses to its requests are forgotten");
     forgotten(RuleErrorCode::SessionExpired, reason).fact("session", session).into()
 }
 
@@ -609,7 +637,9 @@ impl RememberedRequest {
     /// The stored reply's sequence number, if the reply has a body that can be dropped.
     fn body(&self) -> Option<u64> {
         match &self.state {
-            RequestState::Replied { order, reply, .. } if reply.len() > BODY_BYTES_MIN && has_body(reply) => {
+            RequestState::Replied { order, reply, .. }
+                if reply.len() > BODY_BYTES_MIN && has_body(reply) =>
+            {
                 Some(*order)
             }
             _ => None,
@@ -678,7 +708,9 @@ fn retained(reply: &Reply) -> Option<Box<[u8]>> {
 /// conflicting key.
 pub(crate) fn outcome(reply: &Reply) -> Box<[u8]> {
     let result = match &reply.result {
-        Ok(whole) => Ok(TxnReply { succeeded: whole.succeeded, results: vec![OpReply::ResultNotRetained] }),
+        Ok(whole) => {
+            Ok(TxnReply { succeeded: whole.succeeded, results: vec![OpReply::ResultNotRetained] })
+        }
         Err(refused) => Err(refused.without_value().unwrap_or_else(|| refused.clone())),
     };
     let mut bytes = Vec::new();
@@ -691,7 +723,8 @@ fn decoded(reply: &[u8]) -> Reply {
 }
 
 fn has_body(reply: &[u8]) -> bool {
-    let has_value = |reply: Reply| reply.result.is_err_and(|refused| refused.without_value().is_some());
+    let has_value =
+        |reply: Reply| reply.result.is_err_and(|refused| refused.without_value().is_some());
     is_done(reply) || Reply::decode(reply).is_ok_and(has_value)
 }
 
@@ -706,7 +739,8 @@ fn is_done(reply: &[u8]) -> bool {
 
 /// The bytes of all records in a reply.
 fn record_bytes(results: &[OpReply]) -> usize {
-    let all = |records: &[Record]| records.iter().map(|record| record.as_bytes().len()).sum::<usize>();
+    let all =
+        |records: &[Record]| records.iter().map(|record| record.as_bytes().len()).sum::<usize>();
     let of_one = |result: &OpReply| match result {
         OpReply::Range(range) => all(&range.records),
         OpReply::Delete { prev, .. } => all(prev),
@@ -742,7 +776,8 @@ mod tests {
     /// A reply with this message in each position where a reply can have one.
     fn replies(message: &str) -> [Reply; 6] {
         let refused = RuleError::conflict("k", message);
-        let failed = FailedCompare { index: 0, reason: message.into(), facts: Vec::new(), record: None };
+        let failed =
+            FailedCompare { index: 0, reason: message.into(), facts: Vec::new(), record: None };
         let with = |result| TxnReply { succeeded: false, results: vec![result] };
         let results = [
             Err(Rejection::invalid(message)),
@@ -762,7 +797,9 @@ mod tests {
             table.remember_reply("", &id, (NamespaceId::DEFAULT, [0; 16]), reply, LogTime(0));
             (table.bytes.total(), table.find("", &id, [0; 16], LogTime(0)))
         };
-        for (short, long) in replies("no").into_iter().zip(replies(&"\u{20ac}".repeat(BODY_BYTES_MAX))) {
+        for (short, long) in
+            replies("no").into_iter().zip(replies(&"\u{20ac}".repeat(BODY_BYTES_MAX)))
+        {
             assert_eq!(remember(&short), (remember(&long).0, Some(Lookup::Replied(short.clone()))));
         }
     }

@@ -22,7 +22,8 @@ use crate::entry::codec::{self, DecodeError, Reader};
 use crate::entry::coded::{Coded, coded_enum, coded_struct, encoded};
 use crate::entry::command::JobId;
 use crate::entry::consul::{
-    CatalogCheck, CatalogNode, CatalogService, ConsulKey, ConsulSession, Event, LockDelay, TableIndex,
+    CatalogCheck, CatalogNode, CatalogService, ConsulKey, ConsulSession, Event, LockDelay,
+    TableIndex,
 };
 use crate::entry::reply::Holder;
 use crate::entry::rule_error::RuleErrorCode;
@@ -324,10 +325,19 @@ impl ObjectKey {
     }
 
     /// The start bound for listing the names that begin with `prefix`, continuing from `from`.
-    pub(crate) fn start(kind: u8, namespace: NamespaceId, prefix: &[u8], from: Bound<&[u8]>) -> Bound<Self> {
+    pub(crate) fn start(
+        kind: u8,
+        namespace: NamespaceId,
+        prefix: &[u8],
+        from: Bound<&[u8]>,
+    ) -> Bound<Self> {
         match from {
-            Bound::Excluded(name) if name >= prefix => Bound::Excluded(Self::new(kind, namespace, name)),
-            Bound::Included(name) if name > prefix => Bound::Included(Self::new(kind, namespace, name)),
+            Bound::Excluded(name) if name >= prefix => {
+                Bound::Excluded(Self::new(kind, namespace, name))
+            }
+            Bound::Included(name) if name > prefix => {
+                Bound::Included(Self::new(kind, namespace, name))
+            }
             _ => Bound::Included(Self::new(kind, namespace, prefix)),
         }
     }
@@ -465,7 +475,9 @@ pub(crate) fn hold_path(hold: &ObjectKey) -> Vec<u8> {
 
 impl Tracked for Hold {
     fn bytes(&self) -> u64 {
-        HOLD_BYTES + self.owner.len() as u64 + self.key.as_ref().map_or(0, |key| key.bytes(self.open_key().is_some()))
+        HOLD_BYTES
+            + self.owner.len() as u64
+            + self.key.as_ref().map_or(0, |key| key.bytes(self.open_key().is_some()))
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -739,7 +751,8 @@ coded_struct! {
 
 impl DoneRecord {
     pub(crate) fn stored_result(&self) -> v1::IdempotencyResult {
-        v1::IdempotencyResult::decode(&*self.result).expect("it was encoded by `finish_attempt` or `reconcile`")
+        v1::IdempotencyResult::decode(&*self.result)
+            .expect("it was encoded by `finish_attempt` or `reconcile`")
     }
 }
 
@@ -822,7 +835,8 @@ impl RecordFile {
 
 impl Tracked for RecordFile {
     fn bytes(&self) -> u64 {
-        (RecordSlot::BYTES * self.slots.len() + self.algorithms.iter().map(|it| 32 + it.len()).sum::<usize>()) as u64
+        (RecordSlot::BYTES * self.slots.len()
+            + self.algorithms.iter().map(|it| 32 + it.len()).sum::<usize>()) as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -870,8 +884,12 @@ impl Tracked for IdempotencyRecord {
     fn bytes(&self) -> u64 {
         let held = match &self.state {
             RecordState::Open(open) => {
-                let corrected = open.corrects.as_ref().map_or(0, |first| (RECORD_BYTES + first.bytes()) as usize);
-                let reasons = open.given_up.iter().chain(open.before.iter().flat_map(|it| &it.given_up));
+                let corrected = open
+                    .corrects
+                    .as_ref()
+                    .map_or(0, |first| (RECORD_BYTES + first.bytes()) as usize);
+                let reasons =
+                    open.given_up.iter().chain(open.before.iter().flat_map(|it| &it.given_up));
                 let rest = match open.phase {
                     AttemptPhase::Running => RESULT_RESERVED_BYTES + END_RESERVED_BYTES,
                     _ => reasons.map(|reason| reason.len()).sum(),
@@ -880,7 +898,10 @@ impl Tracked for IdempotencyRecord {
             }
             RecordState::Done(done) => DONE_BYTES + done.result.len(),
         };
-        (held + self.fingerprint.len() + self.note.len() + self.decided_by.as_deref().map_or(0, str::len)) as u64
+        (held
+            + self.fingerprint.len()
+            + self.note.len()
+            + self.decided_by.as_deref().map_or(0, str::len)) as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -904,7 +925,8 @@ impl Tracked for IdempotencyRecord {
                 codec::fold(self.retention_ms, &b)
             }
             RecordState::Done(done) => {
-                let kept = self.retention_ms.rotate_left(17) ^ self.key_retention_ms.rotate_left(40);
+                let kept =
+                    self.retention_ms.rotate_left(17) ^ self.key_retention_ms.rotate_left(40);
                 let seed = self.attempt.0 ^ done.at.0.rotate_left(32) ^ kept;
                 codec::fold(seed ^ u64::from(done.failed), &done.result)
             }
@@ -991,7 +1013,9 @@ coded_struct! {
 
 impl Tracked for RowChange {
     fn bytes(&self) -> u64 {
-        INDEXED_BYTES + self.slot.as_ref().map_or(0, |it| 144 + it.algorithm.len() + it.namespace.len()) as u64
+        INDEXED_BYTES
+            + self.slot.as_ref().map_or(0, |it| 144 + it.algorithm.len() + it.namespace.len())
+                as u64
     }
 }
 
@@ -1089,7 +1113,11 @@ pub(crate) fn service_key(instance: &ObjectKey) -> ObjectKey {
 
 impl Instance {
     pub fn health(&self) -> Health {
-        if self.draining && self.checked != Health::Critical { Health::Draining } else { self.checked }
+        if self.draining && self.checked != Health::Critical {
+            Health::Draining
+        } else {
+            self.checked
+        }
     }
 
     /// Whether the instance mirrors a service in Consul's catalog. Every other instance has a
@@ -1121,7 +1149,11 @@ impl Tracked for Instance {
     fn bytes(&self) -> u64 {
         let spec = &self.spec;
         let parts = 32 * (spec.tags.len() + spec.meta.len());
-        (INSTANCE_SLOT + spec.encoded_len() + parts + self.reason.len().max(STATUS_TEXT_BYTES) + self.user.len()) as u64
+        (INSTANCE_SLOT
+            + spec.encoded_len()
+            + parts
+            + self.reason.len().max(STATUS_TEXT_BYTES)
+            + self.user.len()) as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -1231,12 +1263,14 @@ impl Schedule {
 
 impl Tracked for Schedule {
     fn bytes(&self) -> u64 {
-        plan_bytes(&self.plan) + self.tick_failure.as_ref().map_or(0, |tick_failure| tick_failure.reason.len() as u64)
+        plan_bytes(&self.plan)
+            + self.tick_failure.as_ref().map_or(0, |tick_failure| tick_failure.reason.len() as u64)
     }
 
     /// Leaves out the error message, which another build may word differently.
     fn digest(&self) -> Option<u64> {
-        let tick_failure = Some(TickFailure { reason: Box::default(), ..self.tick_failure.clone()? });
+        let tick_failure =
+            Some(TickFailure { reason: Box::default(), ..self.tick_failure.clone()? });
         Some(codec::fold(0, &encoded(&Self { tick_failure, ..self.clone() })))
     }
 }
@@ -1474,7 +1508,8 @@ coded_enum! {
 }
 
 /// The names of the states, in the order of their numbers.
-pub const JOB_STATES: [&str; 8] = ["scheduled", "backoff", "held", "ready", "leased", "done", "dead", "cancelled"];
+pub const JOB_STATES: [&str; 8] =
+    ["scheduled", "backoff", "held", "ready", "leased", "done", "dead", "cancelled"];
 /// Indexes into `JOB_STATES`.
 pub(crate) const BACKOFF: usize = 1;
 pub(crate) const READY: usize = 3;
@@ -1662,7 +1697,10 @@ impl Job {
 
     /// The deliveries that have expired, the newest first.
     pub(crate) fn expiries(&self) -> impl Iterator<Item = &PastDelivery> {
-        self.past.iter().flat_map(|past| past.iter().rev()).filter(|past| past.outcome == DeliveryOutcome::Expired)
+        self.past
+            .iter()
+            .flat_map(|past| past.iter().rev())
+            .filter(|past| past.outcome == DeliveryOutcome::Expired)
     }
 
     /// The last delivery that has ended, if it expired. Its worker has probably died.
@@ -1680,7 +1718,11 @@ impl Job {
         match &self.state {
             JobState::Leased(lease) => lease.since,
             JobState::Done(end) | JobState::Dead(end) | JobState::Cancelled(end) => end.at,
-            _ => self.past.as_ref().and_then(|past| past.last()).map_or(self.enqueued, |past| past.ended),
+            _ => self
+                .past
+                .as_ref()
+                .and_then(|past| past.last())
+                .map_or(self.enqueued, |past| past.ended),
         }
     }
 }
@@ -1702,9 +1744,13 @@ const PAYLOAD_BYTES: usize = 112;
 
 impl JobOptions {
     fn bytes(&self) -> usize {
-        let one = |name: &Option<Arc<str>>| name.as_ref().map_or(0, |name| name.len() + INDEX_ENTRY_BYTES);
-        let merge = self.merge.as_ref().map_or(0, |merge| 2 * (merge.key.len() + INDEX_ENTRY_BYTES));
-        let headers: usize = self.headers.iter().map(|(k, v)| k.len() + v.len() + INDEX_ENTRY_BYTES).sum();
+        let one = |name: &Option<Arc<str>>| {
+            name.as_ref().map_or(0, |name| name.len() + INDEX_ENTRY_BYTES)
+        };
+        let merge =
+            self.merge.as_ref().map_or(0, |merge| 2 * (merge.key.len() + INDEX_ENTRY_BYTES));
+        let headers: usize =
+            self.headers.iter().map(|(k, v)| k.len() + v.len() + INDEX_ENTRY_BYTES).sum();
         let trace = self.traceparent.len() + self.tracestate.len();
         let texts = self.steps.iter().flat_map(|steps| steps.names.iter().chain([&steps.scope]));
         let steps: usize = texts.map(|text| text.len() + STEP_SUMMARY_BYTES).sum();
@@ -1715,11 +1761,19 @@ impl JobOptions {
 impl Tracked for Job {
     fn bytes(&self) -> u64 {
         let options = self.options.as_ref().map_or(0, |options| options.bytes());
-        let past: usize =
-            self.past.iter().flat_map(|past| past.iter()).map(|it| PAST_BYTES + it.worker.len() + it.error.len()).sum();
+        let past: usize = self
+            .past
+            .iter()
+            .flat_map(|past| past.iter())
+            .map(|it| PAST_BYTES + it.worker.len() + it.error.len())
+            .sum();
         let state = match &self.state {
             JobState::Leased(lease) => {
-                let result = if let Some(LateReport::Succeeded(Some(result))) = &lease.late { result.len() } else { 0 };
+                let result = if let Some(LateReport::Succeeded(Some(result))) = &lease.late {
+                    result.len()
+                } else {
+                    0
+                };
                 DELIVERY_BYTES
                     + lease.worker.len()
                     + lease.progress.len()
@@ -1762,9 +1816,8 @@ impl Tracked for Job {
     /// copied from the log entry, so they cannot diverge between members.
     fn digest(&self) -> Option<u64> {
         let state = match &self.state {
-            JobState::Scheduled(DueTime::After(Age(at)) | DueTime::At(WallTime(at))) | JobState::Backoff(Age(at)) => {
-                *at
-            }
+            JobState::Scheduled(DueTime::After(Age(at)) | DueTime::At(WallTime(at)))
+            | JobState::Backoff(Age(at)) => *at,
             JobState::Held => 0,
             JobState::Ready { sequence, .. } => *sequence,
             JobState::Leased(lease) => {
@@ -1781,7 +1834,11 @@ impl Tracked for Job {
 
 /// An upper bound on the bytes that a new job adds to the state.
 fn job_growth(new: &v1::NewJob) -> u64 {
-    (1024 + 320 + prost::Message::encoded_len(new) + new.merge_key.len() + INDEX_ENTRY_BYTES * new.headers.len()) as u64
+    (1024
+        + 320
+        + prost::Message::encoded_len(new)
+        + new.merge_key.len()
+        + INDEX_ENTRY_BYTES * new.headers.len()) as u64
 }
 
 // ---- The events of locks ----
@@ -1865,11 +1922,24 @@ impl LockEvent {
     pub(crate) fn of(kind: LockEventKind, holder: &Holder, at: LogTime) -> Self {
         let (owner, after_ms) = (holder.owner.clone(), at.0.saturating_sub(holder.since.0));
         let (token, session) = (holder.token, holder.session);
-        Self { kind, at, token, session, owner, after_ms, detail: "".into(), wall: WallTime(0), actor: None }
+        Self {
+            kind,
+            at,
+            token,
+            session,
+            owner,
+            after_ms,
+            detail: "".into(),
+            wall: WallTime(0),
+            actor: None,
+        }
     }
 
     fn bytes(&self) -> u64 {
-        let actor = self.actor.as_ref().map_or(0, |it| ACTOR_BYTES + it.host.len() + it.command.len() + it.user.len());
+        let actor = self
+            .actor
+            .as_ref()
+            .map_or(0, |it| ACTOR_BYTES + it.host.len() + it.command.len() + it.user.len());
         (EVENT_BYTES + self.owner.len() + self.detail.len() + actor) as u64
     }
 }
@@ -1891,7 +1961,8 @@ impl LockEvents {
 
     /// Adds an event. Returns the event that it replaced, and the bytes added and removed.
     pub(crate) fn push(&mut self, event: LockEvent) -> (Option<LockEvent>, u64, u64) {
-        let removed = if self.events.len() < LOCK_EVENTS_MAX { None } else { self.events.pop_front() };
+        let removed =
+            if self.events.len() < LOCK_EVENTS_MAX { None } else { self.events.pop_front() };
         let bytes = (event.bytes(), removed.as_ref().map_or(0, LockEvent::bytes));
         self.events.push_back(event);
         (removed, bytes.0, bytes.1)
@@ -1899,7 +1970,10 @@ impl LockEvents {
 
     /// Undoes [`Self::push`]. Returns the bytes added and removed.
     pub(crate) fn pop(&mut self, removed: Option<LockEvent>) -> (u64, u64) {
-        let bytes = (removed.as_ref().map_or(0, LockEvent::bytes), self.events.back().map_or(0, LockEvent::bytes));
+        let bytes = (
+            removed.as_ref().map_or(0, LockEvent::bytes),
+            self.events.back().map_or(0, LockEvent::bytes),
+        );
         self.events.pop_back();
         if let Some(removed) = removed {
             self.events.push_front(removed);
@@ -1930,7 +2004,11 @@ impl Tracked for LockEvents {
 
 impl Tracked for Znode {
     fn bytes(&self) -> u64 {
-        let acl: u64 = self.acl.iter().map(|it| ACL_ENTRY_BYTES + (it.scheme.len() + it.id.len()) as u64).sum();
+        let acl: u64 = self
+            .acl
+            .iter()
+            .map(|it| ACL_ENTRY_BYTES + (it.scheme.len() + it.id.len()) as u64)
+            .sum();
         ZNODE_BYTES + acl + self.data.as_ref().map_or(0, |data| 16 + data.len()) as u64
     }
 
@@ -1946,8 +2024,16 @@ impl Tracked for Znode {
     /// copied from the log entry, so they cannot diverge between members.
     fn digest(&self) -> Option<u64> {
         let data = self.data.as_ref().map_or(0, |data| 1 + data.len() as u64);
-        let counts = [self.version, self.acl_version, self.creations].map(|count| count as u32 as u64);
-        let words = [self.created.0, self.changed.0, self.children_changed.0, self.owner, self.until.0, data];
+        let counts =
+            [self.version, self.acl_version, self.creations].map(|count| count as u32 as u64);
+        let words = [
+            self.created.0,
+            self.changed.0,
+            self.children_changed.0,
+            self.owner,
+            self.until.0,
+            data,
+        ];
         let children = u64::from(self.children);
         Some(words.into_iter().chain(counts).fold(children, codec::mix))
     }
@@ -1962,10 +2048,14 @@ fn bytes_of_texts<T: Coded>(object: &T) -> u64 {
 
 impl Tracked for ConsulKey {
     fn bytes(&self) -> u64 {
-        let lock_delay = self.holder.map_or(0, |_| OBJECT_BYTES + INDEXED_BYTES + 16 + self.key.len() as u64);
+        let lock_delay =
+            self.holder.map_or(0, |_| OBJECT_BYTES + INDEXED_BYTES + 16 + self.key.len() as u64);
         // A tombstone is in two indexes.
-        let tombstone =
-            if self.is_deleted || (self.holder.is_none() && self.until.is_none()) { 0 } else { INDEXED_BYTES };
+        let tombstone = if self.is_deleted || (self.holder.is_none() && self.until.is_none()) {
+            0
+        } else {
+            INDEXED_BYTES
+        };
         CONSUL_KEY_BYTES + (16 + self.key.len() + self.value.len()) as u64 + lock_delay + tombstone
     }
 
@@ -1983,7 +2073,8 @@ impl Tracked for ConsulKey {
 
     /// The value is copied from the log entry, so only its length is hashed.
     fn digest(&self) -> Option<u64> {
-        let (holder, until) = (self.session().map_or(0, |id| id.0), self.until.map_or(0, |age| age.0));
+        let (holder, until) =
+            (self.session().map_or(0, |id| id.0), self.until.map_or(0, |age| age.0));
         let words = [self.flags, self.lock_index, holder, self.created.0, self.modified.0, until];
         Some(words.into_iter().fold(self.value.len() as u64, codec::mix))
     }
@@ -2029,8 +2120,14 @@ impl Tracked for CatalogCheck {
     fn bytes(&self) -> u64 {
         // An expired TTL puts a sentence before the newest output, and stores the result twice.
         let (published, newest) = (self.result.output.len(), self.newest_output.len());
-        let expired = if self.heartbeat_deadline.is_some() { newest + STATUS_TEXT_BYTES } else { STATUS_TEXT_BYTES };
-        CATALOG_CHECK_BYTES + bytes_of_texts(self) + 2 * (2 * expired).saturating_sub(published + newest) as u64
+        let expired = if self.heartbeat_deadline.is_some() {
+            newest + STATUS_TEXT_BYTES
+        } else {
+            STATUS_TEXT_BYTES
+        };
+        CATALOG_CHECK_BYTES
+            + bytes_of_texts(self)
+            + 2 * (2 * expired).saturating_sub(published + newest) as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -2217,7 +2314,8 @@ impl Tracked for Access {
 impl Tracked for User {
     fn bytes(&self) -> u64 {
         // The user's data is counted twice, because the access index has a copy.
-        2 * (self.password.len() + self.roles.iter().map(|role| role.len() + 32).sum::<usize>()) as u64
+        2 * (self.password.len() + self.roles.iter().map(|role| role.len() + 32).sum::<usize>())
+            as u64
     }
 }
 

@@ -161,8 +161,10 @@ impl Session {
     fn bytes(&self) -> u64 {
         let create = &self.attrs.create;
         let metadata: usize = create.metadata.iter().map(|(k, v)| k.len() + v.len() + 64).sum();
-        let released: usize = self.released.iter().map(|(lock, _)| lock.as_bytes().len() + 46).sum();
-        (SESSION_BYTES + create.name.len() + self.attrs.principal.len() + metadata + released) as u64
+        let released: usize =
+            self.released.iter().map(|(lock, _)| lock.as_bytes().len() + 46).sum();
+        (SESSION_BYTES + create.name.len() + self.attrs.principal.len() + metadata + released)
+            as u64
     }
 }
 
@@ -215,7 +217,10 @@ impl Sessions {
             if let Some(old) = attrs {
                 self.counts.remove(old.namespace, 1);
                 self.by_user.remove(&(old.namespace, old.principal.clone(), id));
-                assert!(self.by_namespace.remove(&(old.namespace, id)), "session {id} had no namespace");
+                assert!(
+                    self.by_namespace.remove(&(old.namespace, id)),
+                    "session {id} had no namespace"
+                );
             }
             if let Some(new) = new {
                 self.counts.add(new.namespace, 1);
@@ -264,9 +269,14 @@ impl Sessions {
     }
 
     /// Live sessions of a namespace with ids above `after`, in id order.
-    pub(crate) fn of_namespace(&self, namespace: NamespaceId, after: SessionId) -> impl Iterator<Item = &Session> {
+    pub(crate) fn of_namespace(
+        &self,
+        namespace: NamespaceId,
+        after: SessionId,
+    ) -> impl Iterator<Item = &Session> {
         let last = (namespace, SessionId(u64::MAX));
-        let ids = self.by_namespace.range((Bound::Excluded((namespace, after)), Bound::Included(last)));
+        let ids =
+            self.by_namespace.range((Bound::Excluded((namespace, after)), Bound::Included(last)));
         ids.filter_map(|(_, id)| self.get(*id))
     }
 
@@ -278,7 +288,9 @@ impl Sessions {
         after: SessionId,
     ) -> impl Iterator<Item = &Session> {
         let at = |id| (namespace, Box::<str>::from(user), id);
-        let ids = self.by_user.range((Bound::Excluded(at(after)), Bound::Included(at(SessionId(u64::MAX)))));
+        let ids = self
+            .by_user
+            .range((Bound::Excluded(at(after)), Bound::Included(at(SessionId(u64::MAX)))));
         ids.filter_map(|(.., id)| self.get(*id))
     }
 }
@@ -313,6 +325,7 @@ pub(crate) fn read(r: &mut Reader<'_>) -> Result<Session, DecodeError> {
     let attrs = Arc::<SessionAttrs>::read(r, SUBJECT)?;
     let remaining_ms = Coded::read(r, SUBJECT)?;
     let released = r.list(SUBJECT, |r| Ok((read_key(r)?, Revision::read(r, SUBJECT)?)))?;
-    let connection = if format == TREE_FORMAT { Coded::read(r, SUBJECT)? } else { first_connection(&attrs) };
+    let connection =
+        if format == TREE_FORMAT { Coded::read(r, SUBJECT)? } else { first_connection(&attrs) };
     Ok(Session { attrs, remaining_ms, released, connection })
 }

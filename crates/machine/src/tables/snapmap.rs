@@ -68,7 +68,10 @@ impl<K: Ord + Clone, V: Clone> SnapMap<K, V> {
         self.map.iter()
     }
 
-    pub(crate) fn range<R: RangeBounds<K>>(&self, range: R) -> impl DoubleEndedIterator<Item = (&K, &V)> {
+    pub(crate) fn range<R: RangeBounds<K>>(
+        &self,
+        range: R,
+    ) -> impl DoubleEndedIterator<Item = (&K, &V)> {
         self.map.range(range)
     }
 
@@ -106,7 +109,9 @@ impl<K: Ord + Clone, V: Clone> SnapMap<K, V> {
                     self.snapshot = None;
                     return None;
                 }
-                (Some((n, v)), old) if old.is_none_or(|(o, _)| n < o) => (n.clone(), Some(v.clone())),
+                (Some((n, v)), old) if old.is_none_or(|(o, _)| n < o) => {
+                    (n.clone(), Some(v.clone()))
+                }
                 (_, Some((o, v))) => (o.clone(), v.clone()),
                 (Some((n, v)), None) => (n.clone(), Some(v.clone())),
             };

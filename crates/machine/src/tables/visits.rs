@@ -59,7 +59,10 @@ impl<K: Ord, V> Map<K, V> {
         CountingIter(self.0.values_mut())
     }
 
-    pub(crate) fn range<Q: Ord + ?Sized>(&self, range: impl RangeBounds<Q>) -> CountingIter<btree_map::Range<'_, K, V>>
+    pub(crate) fn range<Q: Ord + ?Sized>(
+        &self,
+        range: impl RangeBounds<Q>,
+    ) -> CountingIter<btree_map::Range<'_, K, V>>
     where
         K: Borrow<Q>,
     {
@@ -78,7 +81,10 @@ impl<T: Ord> Set<T> {
         CountingIter(self.0.iter())
     }
 
-    pub(crate) fn range(&self, range: impl RangeBounds<T>) -> CountingIter<btree_set::Range<'_, T>> {
+    pub(crate) fn range(
+        &self,
+        range: impl RangeBounds<T>,
+    ) -> CountingIter<btree_set::Range<'_, T>> {
         CountingIter(self.0.range(range))
     }
 

@@ -212,7 +212,8 @@ impl Waiter {
 
     /// For a receive that no retry can resume: its entry in `Waits::receives`.
     fn receive_entry(&self, number: WaiterNumber) -> Option<(MemberId, u64, WaiterNumber)> {
-        let is_bound = matches!(self.target, WaitTarget::Receive(_)) && self.request.is_none_or(|id| id.is_generated());
+        let is_bound = matches!(self.target, WaitTarget::Receive(_))
+            && self.request.is_none_or(|id| id.is_generated());
         self.callers.first().filter(|_| is_bound).map(|caller| (caller.member, caller.boot, number))
     }
 
@@ -255,7 +256,9 @@ struct WaitQueue {
 /// The request id with `acked_below` set to zero, because that field does not identify the request.
 fn without_ack(request: RequestId) -> RequestId {
     match request {
-        RequestId::Session { session, seq, .. } => RequestId::Session { session, seq, acked_below: 0 },
+        RequestId::Session { session, seq, .. } => {
+            RequestId::Session { session, seq, acked_below: 0 }
+        }
         RequestId::Series { series, seq, .. } => RequestId::Series { series, seq, acked_below: 0 },
         RequestId::Uuid(_) => request,
     }
@@ -375,11 +378,17 @@ impl Waits {
         }
         old.on.iter().filter_map(queue_of_group).for_each(|queue| self.of_groups.remove(&queue, 1));
         if let Some(deadline) = old.deadline {
-            assert!(self.deadlines.remove(&(deadline, number)), "waiter {number} would never time out");
+            assert!(
+                self.deadlines.remove(&(deadline, number)),
+                "waiter {number} would never time out"
+            );
         }
         for key in &old.on {
             let queue = self.queues.get_mut(key).expect("a waiter is in all its queues");
-            assert!(queue.order.remove(&(old.rank, number)), "waiter {number} is not in the queue of {key:?}");
+            assert!(
+                queue.order.remove(&(old.rank, number)),
+                "waiter {number} is not in the queue of {key:?}"
+            );
             queue.owners.remove(&(owner.clone(), number));
             queue.sessions.remove(&(old.session, number));
             if let Some(request) = old.request {
@@ -429,8 +438,14 @@ impl Waits {
         self.counts.add(new.session, new.on.len() as u64);
     }
 
-    pub(crate) fn receives_at(&self, member: MemberId, boot: u64) -> impl Iterator<Item = WaiterNumber> {
-        self.receives.range((member, boot, 0)..=(member, boot, WaiterNumber::MAX)).map(|(.., number)| *number)
+    pub(crate) fn receives_at(
+        &self,
+        member: MemberId,
+        boot: u64,
+    ) -> impl Iterator<Item = WaiterNumber> {
+        self.receives
+            .range((member, boot, 0)..=(member, boot, WaiterNumber::MAX))
+            .map(|(.., number)| *number)
     }
 
     pub(crate) fn members_with_receives(&self) -> impl Iterator<Item = (MemberId, u64)> {
@@ -442,19 +457,25 @@ impl Waits {
 
     /// The term of the receives without a request id. They all end with it, so there is only one.
     pub(crate) fn term_of_receives(&self) -> Option<Term> {
-        let WaitTarget::Receive(waiting) = &self.get(self.receives.first()?.2)?.target else { return None };
+        let WaitTarget::Receive(waiting) = &self.get(self.receives.first()?.2)?.target else {
+            return None;
+        };
         Some(waiting.term)
     }
 
     /// The waits of a user, and of any other user whose name has the same digest.
     pub(crate) fn of_user(&self, user: &str) -> impl Iterator<Item = WaiterNumber> {
-        let all = user_digest(user).map(|user| self.by_user.range((user, 0)..=(user, WaiterNumber::MAX)));
+        let all =
+            user_digest(user).map(|user| self.by_user.range((user, 0)..=(user, WaiterNumber::MAX)));
         all.into_iter().flatten().map(|(_, number)| *number)
     }
 
     fn waits_of<'a>(&'a self, owner: &'a OwnerKey) -> impl Iterator<Item = WaiterNumber> + 'a {
         let from = (owner.digest(), owner.clone(), 0);
-        self.by_owner.range(from..).take_while(move |(_, of, _)| of == owner).map(|(_, _, number)| *number)
+        self.by_owner
+            .range(from..)
+            .take_while(move |(_, of, _)| of == owner)
+            .map(|(_, _, number)| *number)
     }
 
     fn waits_elsewhere(&self, owner: &OwnerKey, number: WaiterNumber) -> bool {
@@ -490,7 +511,8 @@ impl Waits {
     pub(crate) fn since(&self, key: &ObjectKey) -> Option<LogTime> {
         let order = &self.queues.get(key)?.order;
         // Within each rank the first waiter is the oldest, so only the first waiters are compared.
-        let next_rank = |&(rank, _): &WaiterPosition| order.range((rank, WaiterNumber::MAX)..).next().copied();
+        let next_rank =
+            |&(rank, _): &WaiterPosition| order.range((rank, WaiterNumber::MAX)..).next().copied();
         let firsts = std::iter::successors(order.first().copied(), next_rank);
         Some(self.table.get(&firsts.map(|(_, number)| number).min()?)?.since)
     }
@@ -504,7 +526,8 @@ impl Waits {
         prefix: &'a [u8],
         from: Bound<&[u8]>,
     ) -> impl Iterator<Item = &'a ObjectKey> + use<'a> {
-        let all = self.queues.range((ObjectKey::start(kind, namespace, prefix, from), Bound::Unbounded));
+        let all =
+            self.queues.range((ObjectKey::start(kind, namespace, prefix, from), Bound::Unbounded));
         all.map(|(key, _)| key).take_while(move |key| key.is_among(kind, namespace, prefix))
     }
 
@@ -516,14 +539,17 @@ impl Waits {
     /// The wait queues for the FIFO groups of this job queue (its name, a zero byte, the group), in
     /// the order in which their first waiters are served.
     pub(crate) fn queues_below(&self, key: &ObjectKey) -> Vec<ObjectKey> {
-        let mut queues: Vec<_> = self.below(key).map(|(key, queue)| (queue.order.first(), key)).collect();
+        let mut queues: Vec<_> =
+            self.below(key).map(|(key, queue)| (queue.order.first(), key)).collect();
         queues.sort_unstable();
         queues.into_iter().map(|(_, key)| key.clone()).collect()
     }
 
     fn below(&self, key: &ObjectKey) -> impl Iterator<Item = (&ObjectKey, &WaitQueue)> {
         let from = ObjectKey::new(key.kind(), key.namespace(), &[key.name(), b"\0"].concat());
-        self.queues.range(from.clone()..).take_while(move |(key, _)| key.as_bytes().starts_with(from.as_bytes()))
+        self.queues
+            .range(from.clone()..)
+            .take_while(move |(key, _)| key.as_bytes().starts_with(from.as_bytes()))
     }
 
     /// The next waiter to be served.
@@ -568,12 +594,17 @@ impl Waits {
             // owner.
             positions.extend(all.range(from..to).take(if *group == BUSY { max } else { 2 }));
         }
-        let own = queue.owners.range((target.clone(), 0)..).take_while(|(owner, _)| owner == target);
-        let own = own.take(max).filter_map(|(_, number)| Some((self.table.get(number)?.rank, *number)));
+        let own =
+            queue.owners.range((target.clone(), 0)..).take_while(|(owner, _)| owner == target);
+        let own =
+            own.take(max).filter_map(|(_, number)| Some((self.table.get(number)?.rank, *number)));
         positions.extend(own.filter(|position| (from..to).contains(position)));
         positions.sort_unstable();
         positions.dedup();
-        positions.into_iter().filter_map(|(_, number)| Some((number, self.table.get(&number)?))).collect()
+        positions
+            .into_iter()
+            .filter_map(|(_, number)| Some((number, self.table.get(&number)?)))
+            .collect()
     }
 
     /// Whether an owner might be waiting for anything. Owners are indexed by hash, so false
@@ -603,7 +634,11 @@ impl Waits {
     /// The waits of a session in one queue.
     pub(crate) fn of_session_in(&self, key: &ObjectKey, session: SessionId) -> Vec<WaiterNumber> {
         let Some(queue) = self.queues.get(key) else { return Vec::new() };
-        queue.sessions.range((session, 0)..=(session, WaiterNumber::MAX)).map(|(_, number)| *number).collect()
+        queue
+            .sessions
+            .range((session, 0)..=(session, WaiterNumber::MAX))
+            .map(|(_, number)| *number)
+            .collect()
     }
 
     /// The waits of one request in one queue. This works even if the client has acknowledged the
@@ -611,7 +646,11 @@ impl Waits {
     pub(crate) fn of_request_in(&self, key: &ObjectKey, request: &RequestId) -> Vec<WaiterNumber> {
         let Some(queue) = self.queues.get(key) else { return Vec::new() };
         let request = without_ack(*request);
-        queue.requests.range((request, 0)..=(request, WaiterNumber::MAX)).map(|(_, number)| *number).collect()
+        queue
+            .requests
+            .range((request, 0)..=(request, WaiterNumber::MAX))
+            .map(|(_, number)| *number)
+            .collect()
     }
 
     /// The waits of an owner in one queue.
@@ -622,7 +661,10 @@ impl Waits {
     }
 
     pub(crate) fn of_session(&self, session: SessionId) -> Vec<WaiterNumber> {
-        self.by_session.range((session, 0)..=(session, WaiterNumber::MAX)).map(|(_, number)| *number).collect()
+        self.by_session
+            .range((session, 0)..=(session, WaiterNumber::MAX))
+            .map(|(_, number)| *number)
+            .collect()
     }
 
     /// Everything that an owner waits for in a namespace. The same name in another namespace is a

@@ -25,10 +25,17 @@ impl Log {
         self.index += 1;
         let txns = txns.into_iter().map(|txn| Txn { principal: user.into(), ..txn }).collect();
         let origin = Origin { first: self.index * 100, ..Origin::default() };
-        let batch =
-            Batch { cluster_version: CLUSTER_VERSION, stamp: LogTime(self.index), txns, origin, ..Batch::default() };
+        let batch = Batch {
+            cluster_version: CLUSTER_VERSION,
+            stamp: LogTime(self.index),
+            txns,
+            origin,
+            ..Batch::default()
+        };
         let mut out = ApplyOutput::default();
-        self.machine.apply(Position { index: Index(self.index), term: Term(1) }, batch, &mut out).unwrap();
+        self.machine
+            .apply(Position { index: Index(self.index), term: Term(1) }, batch, &mut out)
+            .unwrap();
         out.replies
     }
 
@@ -38,13 +45,24 @@ impl Log {
 
     fn add_user(&mut self, name: &str, role: &str) {
         let roles = if role.is_empty() { Vec::new() } else { vec![role.to_owned()] };
-        let add = v1::UserAddRequest { name: name.into(), no_password: true, roles, ..Default::default() };
+        let add = v1::UserAddRequest {
+            name: name.into(),
+            no_password: true,
+            roles,
+            ..Default::default()
+        };
         self.call("root", add).unwrap();
     }
 
     /// Acquires a lock under the namespace's test session, whose id is 7 plus the namespace id.
     /// Returns no reply if the acquire has to wait.
-    fn lock(&mut self, user: &str, namespace: NamespaceId, name: &str, owner: &str) -> Vec<(Ticket, Reply)> {
+    fn lock(
+        &mut self,
+        user: &str,
+        namespace: NamespaceId,
+        name: &str,
+        owner: &str,
+    ) -> Vec<(Ticket, Reply)> {
         let ask = v1::LockAcquireRequest {
             name: name.into(),
             session: 7 + u64::from(namespace.0),
@@ -56,7 +74,11 @@ impl Log {
     }
 
     fn add_role(&mut self, name: &str, permissions: Vec<v1::Permission>) {
-        self.call("root", v1::RoleAddRequest { name: name.into(), permissions, ..Default::default() }).unwrap();
+        self.call(
+            "root",
+            v1::RoleAddRequest { name: name.into(), permissions, ..Default::default() },
+        )
+        .unwrap();
     }
 }
 
@@ -75,7 +97,14 @@ fn session() -> Op {
 
 fn may(kind: &str, prefix: &str, verbs: &str) -> v1::Permission {
     let [read, write, manage] = ["read", "write", "manage"].map(|verb| verbs.contains(verb));
-    v1::Permission { kind: kind.into(), prefix: prefix.into(), read, write, manage, ..Default::default() }
+    v1::Permission {
+        kind: kind.into(),
+        prefix: prefix.into(),
+        read,
+        write,
+        manage,
+        ..Default::default()
+    }
 }
 
 fn key(name: &str) -> Key {
@@ -88,7 +117,12 @@ fn put(name: &str) -> Put {
 }
 
 fn range(start: &str, end: &str) -> Op {
-    Op::Range(Range::of(Span::etcd(Space::Keys, NamespaceId::DEFAULT, start.as_bytes(), end.as_bytes())))
+    Op::Range(Range::of(Span::etcd(
+        Space::Keys,
+        NamespaceId::DEFAULT,
+        start.as_bytes(),
+        end.as_bytes(),
+    )))
 }
 
 fn code(result: Result<TxnReply, Rejection>) -> Option<RuleErrorCode> {
@@ -114,7 +148,8 @@ fn a_user_without_permissions_can_call_nothing() {
     let name_several = name_several.map(|name| format!("Queues/{name}"));
     for &(path, number) in Call::PATHS {
         let (call, _) = Call::read(number, Default::default()).unwrap();
-        let may_ask = path.ends_with("/AcquireMany") || name_several.iter().any(|name| path.ends_with(name));
+        let may_ask =
+            path.ends_with("/AcquireMany") || name_several.iter().any(|name| path.ends_with(name));
         assert!(is_denied(log.call("", call.clone())), "{path} without a login");
         assert!(may_ask || is_denied(log.call("eve", call.clone())), "{path}");
         assert!(!is_denied(log.call("root", call)), "{path} by root");
@@ -136,7 +171,11 @@ fn a_user_without_permissions_can_call_nothing() {
         .into(),
         v1::RedriveRequest { queue: text(), ..Default::default() }.into(),
         v1::SchedulePutRequest { name: text(), queue: text(), ..Default::default() }.into(),
-        Op::Txn(Box::new(SubTxn { compares: Vec::new(), then: vec![], otherwise: vec![Op::Put(put("x"))] })),
+        Op::Txn(Box::new(SubTxn {
+            compares: Vec::new(),
+            then: vec![],
+            otherwise: vec![Op::Put(put("x"))],
+        })),
     ];
     for op in several {
         assert!(is_denied(log.call("eve", op.clone())), "{op:?}");
@@ -149,12 +188,17 @@ fn each_operation_needs_its_permission() {
     let mut log = Log::with_users();
     log.add_role(
         "app",
-        vec![may("keys", "app/", "read write"), may("keys", "log/", "write"), may("keys", "cfg/", "read")],
+        vec![
+            may("keys", "app/", "read write"),
+            may("keys", "log/", "write"),
+            may("keys", "cfg/", "read"),
+        ],
     );
     log.add_user("bob", "app");
     let mut check = |op: Op, expected: bool| {
         assert_eq!(!is_denied(log.call("bob", op.clone())), expected, "{op:?}");
-        let sub = |then, otherwise| Op::Txn(Box::new(SubTxn { compares: Vec::new(), then, otherwise }));
+        let sub =
+            |then, otherwise| Op::Txn(Box::new(SubTxn { compares: Vec::new(), then, otherwise }));
         for nested in [sub(vec![op.clone()], vec![]), sub(vec![], vec![op.clone()])] {
             assert_eq!(!is_denied(log.call("bob", nested)), expected, "nested {op:?}");
         }
@@ -180,7 +224,11 @@ fn each_operation_needs_its_permission() {
         let txn = Txn { compares: vec![compare(name)], ..Txn::default() };
         assert_eq!(!is_denied(log.apply("bob", txn)), expected, "{name}");
     }
-    let requires = vec![RequireLock { name: b"l".as_slice().into(), token: Revision(1), session: SessionId(0) }];
+    let requires = vec![RequireLock {
+        name: b"l".as_slice().into(),
+        token: Revision(1),
+        session: SessionId(0),
+    }];
     assert!(is_denied(log.apply("bob", Txn { requires, ..Txn::of(Op::Put(put("app/a"))) })));
 }
 
@@ -197,7 +245,15 @@ fn using_a_lease_needs_write_permission_on_all_its_keys() {
         let (name, ttl_ms) = (Box::default(), 5_000);
         let (metadata, secret) = (Vec::new(), None);
         let on_expire = OnExpire::Delete;
-        Op::SessionCreate(SessionCreate { id: SessionId(id), api: face, ttl_ms, on_expire, name, metadata, secret })
+        Op::SessionCreate(SessionCreate {
+            id: SessionId(id),
+            api: face,
+            ttl_ms,
+            on_expire,
+            name,
+            metadata,
+            secret,
+        })
     };
     let on = |name: &str, id| Op::Put(Put { session: SessionId(id), ..put(name) });
     let end = |id| Op::SessionEnd { session: SessionId(id), token: None };
@@ -211,8 +267,9 @@ fn using_a_lease_needs_write_permission_on_all_its_keys() {
     let acquire = v1::LockAcquireRequest { name: "l".into(), session: 8, ..Default::default() };
     assert!(is_denied(log.call("bob", acquire)));
     assert!(is_denied(log.call("bob", end(8))));
-    let may_use =
-        |log: &Log, user, id| log.machine.may_use(PrincipalRef::User(user), NamespaceId::DEFAULT, SessionId(id));
+    let may_use = |log: &Log, user, id| {
+        log.machine.may_use(PrincipalRef::User(user), NamespaceId::DEFAULT, SessionId(id))
+    };
     assert!(may_use(&log, "bob", 8).is_err());
     // A lease belongs to the users who may write its keys.
     assert!(may_use(&log, "bob", 7).is_err());
@@ -246,9 +303,16 @@ fn deleting_a_user_ends_its_zookeeper_sessions_and_those_that_never_expire() {
     assert!(is_denied(log.call("bob", connect())), "the secret is not enough");
     log.call("ann", connect()).unwrap();
     let (acl, lifetime) = (vec![AclEntry::anyone(perms::ALL)], ZnodeLifetime::Session);
-    let lock = TreeChange::Create(NewZnode { path: "/lock".into(), data: None, acl, lifetime, is_sequential: false });
+    let lock = TreeChange::Create(NewZnode {
+        path: "/lock".into(),
+        data: None,
+        acl,
+        lifetime,
+        is_sequential: false,
+    });
     let (session, connection) = (SessionId(1), log.machine.revision());
-    let write = TreeWrite { session, connection, number: 0, identities: Vec::new(), changes: vec![lock] };
+    let write =
+        TreeWrite { session, connection, number: 0, identities: Vec::new(), changes: vec![lock] };
     log.call("ann", Op::Tree(Box::new(write))).unwrap();
     assert!(log.machine.znode("/lock", &[], 0).is_ok());
 
@@ -256,10 +320,13 @@ fn deleting_a_user_ends_its_zookeeper_sessions_and_those_that_never_expire() {
     log.call("root", v1::AccessDisableRequest::default()).unwrap();
     log.call("", session_of(SessionApi::ZooKeeper, 9, 5_000)).unwrap();
     log.call("", v1::AccessEnableRequest::default()).unwrap();
-    log.call("ann", Op::TreeConnect { session: SessionId(9), secret: [7; 16], seen: Revision(0) }).unwrap();
+    log.call("ann", Op::TreeConnect { session: SessionId(9), secret: [7; 16], seen: Revision(0) })
+        .unwrap();
 
     log.call("root", v1::UserDeleteRequest { name: "ann".into(), ..Default::default() }).unwrap();
-    assert!(log.machine.znode("/lock", &[], 0).is_err() && log.machine.session(SessionId(9)).is_none());
+    assert!(
+        log.machine.znode("/lock", &[], 0).is_err() && log.machine.session(SessionId(9)).is_none()
+    );
     for (id, (user, api, _, lives)) in (1..).zip(sessions) {
         assert_eq!(log.machine.session(SessionId(id)).is_some(), lives, "{user} {api:?}");
     }
@@ -287,7 +354,9 @@ fn nothing_of_another_api_is_attached_to_a_session_of_zookeeper_or_consul() {
         let request = Some(RequestId::Session { session, seq: 1, acked_below: 0 });
         let uses = [
             Txn::of(Op::Put(Put { session, ..put("a") })),
-            Txn::of(v1::LockAcquireRequest { name: text(), session: 7, ..Default::default() }.into()),
+            Txn::of(
+                v1::LockAcquireRequest { name: text(), session: 7, ..Default::default() }.into(),
+            ),
             Txn::of(instance.into()),
             Txn::of(Op::Require(Box::new(Condition::SessionAlive(session)))),
             Txn { request, ..Txn::of(Op::Put(put("b"))) },
@@ -297,7 +366,8 @@ fn nothing_of_another_api_is_attached_to_a_session_of_zookeeper_or_consul() {
         }
         let connect = Op::TreeConnect { session, secret: [7; 16], seen: Revision(0) };
         assert_eq!(log.call("root", connect).is_ok(), api == SessionApi::ZooKeeper, "{api:?}");
-        log.call("root", Op::SessionEnd { session, token: None }).expect("operators can end every session");
+        log.call("root", Op::SessionEnd { session, token: None })
+            .expect("operators can end every session");
     }
 }
 
@@ -309,15 +379,21 @@ fn a_permission_for_a_node_does_not_cover_the_services_on_it() {
         log.add_role(user, vec![may("services", prefix, "read,write")]);
         log.add_user(user, user);
     }
-    let spec =
-        |name: &str, address: &str| NodeSpec { name: name.into(), address: address.into(), ..Default::default() };
+    let spec = |name: &str, address: &str| NodeSpec {
+        name: name.into(),
+        address: address.into(),
+        ..Default::default()
+    };
     let node = |verb, name, address| ConsulOp::Node { verb, spec: spec(name, address) };
     let mut write = |user, op| log.call(user, Op::Consul(ConsulWrite::of(op)));
     let (set, delete) = (CatalogVerb::Set(None), CatalogVerb::Delete(None));
     write("ops", node(set, "host-1", "10.0.0.1")).unwrap();
     for verb in [CatalogVerb::Get, CatalogVerb::Ensure, set, delete] {
         assert!(is_denied(write("vault", node(verb, "host-1", "10.0.0.1"))), "{verb:?}");
-        assert!(is_denied(write("upper", node(verb, "HOST-1", "10.0.0.1"))), "{verb:?} in another spelling");
+        assert!(
+            is_denied(write("upper", node(verb, "HOST-1", "10.0.0.1"))),
+            "{verb:?} in another spelling"
+        );
     }
     let vault = ServiceSpec { id: "v".into(), name: "vault".into(), ..Default::default() };
     let register = ConsulOp::Service { verb: set, node: "host-1".into(), spec: vault };
@@ -325,7 +401,12 @@ fn a_permission_for_a_node_does_not_cover_the_services_on_it() {
     write("all", register.clone()).unwrap();
     write("vault", register).unwrap();
 
-    let agent = Agent { session: Uuid { bytes: [1; 16] }, is_member: false, remove_after_ms: 0, listeners: Vec::new() };
+    let agent = Agent {
+        session: Uuid { bytes: [1; 16] },
+        is_member: false,
+        remove_after_ms: 0,
+        listeners: Vec::new(),
+    };
     let attach = ConsulOp::Attach { spec: spec("host-1", "10.0.0.1"), agent, port: 0 };
     for op in [node(delete, "host-1", ""), node(set, "host-1", "10.6.6.6"), attach] {
         let refused = write("ops", op.clone());
@@ -362,7 +443,10 @@ fn an_ended_login_is_refused_when_the_log_is_applied() {
     let end = |login| Txn::of_member(Op::EndLogin { user: "ann".into(), login, for_ms: 60_000 });
     assert_eq!(log.all("\0", vec![end(1)]).len(), 2, "the wait ends with its login");
     let again = Txn { proof: Some(login(&log, Some(4))), ..waiting };
-    assert!(log.all("ann", vec![again]).is_empty(), "after a new login it waits again, under the same id");
+    assert!(
+        log.all("ann", vec![again]).is_empty(),
+        "after a new login it waits again, under the same id"
+    );
     assert_eq!(log.all("\0", vec![end(4)]).len(), 2);
     let refused = log.apply("ann", with(first, Op::Put(put("b")))).unwrap_err();
     assert!(refused.to_string().contains("log in again"), "{refused}");
@@ -412,7 +496,8 @@ fn a_wait_ends_when_its_permission_is_revoked() {
     };
     log.call("ann", asked(21)).unwrap();
     assert!(log.all("bob", vec![Txn::of(asked(22))]).is_empty(), "it waits");
-    let revoke = v1::UserRevokeRequest { name: "bob".into(), role: "locks".into(), ..Default::default() };
+    let revoke =
+        v1::UserRevokeRequest { name: "bob".into(), role: "locks".into(), ..Default::default() };
     let replies = log.all("root", vec![Txn::of(revoke.into())]);
     assert_eq!(replies.len(), 2);
     assert!(replies.into_iter().any(|(_, reply)| is_denied(reply.result)));
@@ -429,7 +514,9 @@ fn a_revoked_wait_unblocks_later_waiters() {
     log.call("ann", session()).unwrap();
     assert_eq!(log.lock("ann", NamespaceId::DEFAULT, "a", "one").len(), 1);
     let both = v1::LockAcquireManyRequest {
-        locks: ["a", "b"].map(|name| v1::LockItem { name: name.into(), ..Default::default() }).into(),
+        locks: ["a", "b"]
+            .map(|name| v1::LockItem { name: name.into(), ..Default::default() })
+            .into(),
         ttl_ms: 5_000,
         wait: Some(v1::lock_acquire_many_request::Wait::Forever(true)),
         ..Default::default()
@@ -440,7 +527,8 @@ fn a_revoked_wait_unblocks_later_waiters() {
     }));
     assert!(log.all("bob", vec![Txn::of(both)]).is_empty(), "`a` is held");
     assert!(log.lock("ann", NamespaceId::DEFAULT, "b", "two").is_empty(), "bob is first");
-    let revoke = v1::UserRevokeRequest { name: "bob".into(), role: "locks".into(), ..Default::default() };
+    let revoke =
+        v1::UserRevokeRequest { name: "bob".into(), role: "locks".into(), ..Default::default() };
     assert_eq!(log.all("root", vec![Txn::of(revoke.into())]).len(), 3);
     assert!(log.machine.is_held(NamespaceId::DEFAULT, b"b"));
 }
@@ -456,7 +544,11 @@ fn a_denied_request_can_be_retried() {
     assert!(is_denied(log.apply("bob", txn.clone())));
     let role = |name: &str| (name.to_owned(), "app".to_owned());
     let (name, role) = role("bob");
-    log.call("root", v1::UserGrantRequest { name: name.clone(), role: role.clone(), ..Default::default() }).unwrap();
+    log.call(
+        "root",
+        v1::UserGrantRequest { name: name.clone(), role: role.clone(), ..Default::default() },
+    )
+    .unwrap();
     log.apply("bob", txn.clone()).unwrap();
     log.call("root", v1::UserRevokeRequest { name, role, ..Default::default() }).unwrap();
     log.apply("bob", txn).unwrap();
@@ -495,7 +587,8 @@ fn a_generated_request_id_is_not_remembered() {
     log.call("root", session()).unwrap();
     for n in 0..3 {
         let name = format!("l{n}");
-        let call = Call::LockAcquire(v1::LockAcquireRequest { name, session: 7, ..Default::default() });
+        let call =
+            Call::LockAcquire(v1::LockAcquireRequest { name, session: 7, ..Default::default() });
         let request = call.generated_id(n);
         assert!(request.is_some());
         log.apply("root", Txn { request, ..Txn::of(call.into()) }).unwrap();
@@ -514,9 +607,15 @@ fn a_token_cannot_release_another_users_hold() {
         log.add_user(user, role);
     }
     log.call("ann", session()).unwrap();
-    log.call("ann", v1::LockAcquireRequest { name: "l".into(), session: 7, ..Default::default() }).unwrap();
+    log.call("ann", v1::LockAcquireRequest { name: "l".into(), session: 7, ..Default::default() })
+        .unwrap();
     let lock = log.machine.lock(NamespaceId::DEFAULT, b"l").unwrap().newest.0;
-    let release = || v1::LockReleaseRequest { name: "l".into(), session: 7, token: lock, ..Default::default() };
+    let release = || v1::LockReleaseRequest {
+        name: "l".into(),
+        session: 7,
+        token: lock,
+        ..Default::default()
+    };
     let publish = || {
         let (name, value) = ("l".into(), "me".into());
         v1::LockPublishRequest { name, session: 7, token: lock, value, ..Default::default() }
@@ -526,10 +625,16 @@ fn a_token_cannot_release_another_users_hold() {
     assert!(refused.contains("another user") && !refused.contains("build-host"), "{refused}");
     assert!(is_denied(log.call("bob", release())));
     assert!(is_denied(log.call("bob", publish())));
-    log.call("ann", v1::PoolCreateRequest { name: "p".into(), capacity: 1, ..Default::default() }).unwrap();
-    log.call("ann", v1::ReserveRequest { pool: "p".into(), quantity: 1, session: 7, ..Default::default() }).unwrap();
+    log.call("ann", v1::PoolCreateRequest { name: "p".into(), capacity: 1, ..Default::default() })
+        .unwrap();
+    log.call(
+        "ann",
+        v1::ReserveRequest { pool: "p".into(), quantity: 1, session: 7, ..Default::default() },
+    )
+    .unwrap();
     let token = log.machine.revision().0;
-    let cancel = || v1::ReservationCancelRequest { pool: "p".into(), id: 1, token, ..Default::default() };
+    let cancel =
+        || v1::ReservationCancelRequest { pool: "p".into(), id: 1, token, ..Default::default() };
     assert!(is_denied(log.call("bob", cancel())));
     log.call("ann", cancel()).unwrap();
     log.call("ann", publish()).unwrap();
@@ -571,12 +676,23 @@ fn a_grant_takes_nothing_away() {
             },
         )
     };
-    let verbs =
-        |log: &Log| log.machine.role("app").unwrap().permissions.iter().map(|right| right.verbs).collect::<Vec<_>>();
+    let verbs = |log: &Log| {
+        log.machine
+            .role("app")
+            .unwrap()
+            .permissions
+            .iter()
+            .map(|right| right.verbs)
+            .collect::<Vec<_>>()
+    };
     change(&mut log, may("keys", "a/", "read"), false).unwrap();
     change(&mut log, may("keys", "a/", "manage"), false).unwrap();
     assert_eq!(verbs(&log), [5]);
-    let of_etcd = |verbs| v1::Permission { key: "a/".into(), range_end: "a0".into(), ..may("keys", "", verbs) };
+    let of_etcd = |verbs| v1::Permission {
+        key: "a/".into(),
+        range_end: "a0".into(),
+        ..may("keys", "", verbs)
+    };
     change(&mut log, of_etcd("write"), false).unwrap();
     assert_eq!(verbs(&log), [6]);
     change(&mut log, of_etcd("read write"), true).unwrap();
@@ -601,14 +717,18 @@ fn root_cannot_be_removed_while_access_control_is_on() {
     }
     log.call("root", v1::AccessDisableRequest::default()).unwrap();
     log.call("", v1::UserDeleteRequest { name: root(), ..Default::default() }).unwrap();
-    assert_eq!(code(log.call("", v1::AccessEnableRequest::default())), Some(RuleErrorCode::Conflict));
+    assert_eq!(
+        code(log.call("", v1::AccessEnableRequest::default())),
+        Some(RuleErrorCode::Conflict)
+    );
 }
 
 /// Permissions belong to a namespace, and objects in one namespace cannot be reached from another.
 #[test]
 fn permissions_are_per_namespace() {
     let mut log = Log::with_users();
-    let create = |name: &str| v1::NamespaceCreateRequest { name: name.into(), ..Default::default() };
+    let create =
+        |name: &str| v1::NamespaceCreateRequest { name: name.into(), ..Default::default() };
     log.call("root", create("a")).unwrap();
     log.call("root", create("b")).unwrap();
     let in_a = v1::Permission { namespace: "a".into(), ..may("all", "", "read write") };
@@ -625,7 +745,9 @@ fn permissions_are_per_namespace() {
             principal: PrincipalRef::User(user),
             ..QueryContext::new(&log.machine, NamespaceId::DEFAULT)
         };
-        let QueryReply::NamespaceList(found) = Query::NamespaceList(Default::default()).run(&context).unwrap() else {
+        let QueryReply::NamespaceList(found) =
+            Query::NamespaceList(Default::default()).run(&context).unwrap()
+        else {
             panic!()
         };
         found.namespaces.into_iter().map(|it| it.name).collect::<Vec<_>>()
@@ -633,7 +755,8 @@ fn permissions_are_per_namespace() {
     assert_eq!(list(&log, "ann"), ["a"]);
     assert_eq!(list(&log, "root"), ["a", "b", "default"]);
     // A namespace that is not empty cannot be deleted. The id of a deleted namespace is not reused.
-    let delete = |name: &str| v1::NamespaceDeleteRequest { name: name.into(), ..Default::default() };
+    let delete =
+        |name: &str| v1::NamespaceDeleteRequest { name: name.into(), ..Default::default() };
     assert_eq!(code(log.call("root", delete("a"))), Some(RuleErrorCode::Conflict));
     log.call("root", delete("b")).unwrap();
     log.call("root", create("b")).unwrap();
@@ -647,8 +770,12 @@ fn permissions_are_per_namespace() {
 fn sessions_of_another_namespace_are_not_reached() {
     let mut log = Log::with_users();
     for name in ["a", "b"] {
-        log.call("root", v1::NamespaceCreateRequest { name: name.into(), ..Default::default() }).unwrap();
-        log.add_role(name, vec![v1::Permission { namespace: name.into(), ..may("all", "", "read write manage") }]);
+        log.call("root", v1::NamespaceCreateRequest { name: name.into(), ..Default::default() })
+            .unwrap();
+        log.add_role(
+            name,
+            vec![v1::Permission { namespace: name.into(), ..may("all", "", "read write manage") }],
+        );
     }
     log.add_user("ann", "a");
     log.add_user("bob", "b");
@@ -669,7 +796,8 @@ fn sessions_of_another_namespace_are_not_reached() {
 fn owners_of_another_namespace_make_no_deadlock() {
     let mut log = Log::with_users();
     for name in ["a", "b"] {
-        log.call("root", v1::NamespaceCreateRequest { name: name.into(), ..Default::default() }).unwrap();
+        log.call("root", v1::NamespaceCreateRequest { name: name.into(), ..Default::default() })
+            .unwrap();
     }
     let [a, b] = ["a", "b"].map(|name| log.machine.namespace(name).unwrap());
     for namespace in [a, b] {
@@ -694,19 +822,25 @@ fn a_deadlock_names_no_lock_that_may_not_be_read() {
     log.add_user("bob", "few");
     log.call("root", session()).unwrap();
     let here = NamespaceId::DEFAULT;
-    for (user, name, owner) in [("bob", "both/s", "bob"), ("root", "both/t", "joe"), ("root", "hidden", "ann")] {
+    for (user, name, owner) in
+        [("bob", "both/s", "bob"), ("root", "both/t", "joe"), ("root", "hidden", "ann")]
+    {
         assert_eq!(log.lock(user, here, name, owner).len(), 1);
     }
     assert!(log.lock("root", here, "both/s", "ann").is_empty());
     assert!(log.lock("root", here, "hidden", "joe").is_empty());
     let refused = log.lock("bob", here, "both/t", "bob").pop().unwrap().1.result.unwrap_err();
     let refused = format!("{refused:?}");
-    assert!(refused.contains("and 1 more") && refused.contains("both/s") && !refused.contains("hidden"), "{refused}");
+    assert!(
+        refused.contains("and 1 more") && refused.contains("both/s") && !refused.contains("hidden"),
+        "{refused}"
+    );
 }
 
 /// Creates a namespace with this quota.
 fn team(log: &mut Log, quota: v1::NamespaceQuota) -> NamespaceId {
-    let create = v1::NamespaceCreateRequest { name: "a".into(), quota: Some(quota), ..Default::default() };
+    let create =
+        v1::NamespaceCreateRequest { name: "a".into(), quota: Some(quota), ..Default::default() };
     log.call("root", create).unwrap();
     log.machine.namespace("a").unwrap()
 }
@@ -724,7 +858,10 @@ fn enqueue(queue: &str, jobs: usize) -> Op {
 #[test]
 fn a_namespace_enforces_its_quota() {
     let mut log = Log::with_users();
-    let namespace = team(&mut log, v1::NamespaceQuota { bytes: 20_000, sessions: 1, jobs: 2, ..Default::default() });
+    let namespace = team(
+        &mut log,
+        v1::NamespaceQuota { bytes: 20_000, sessions: 1, jobs: 2, ..Default::default() },
+    );
     let in_a = |op: Op| Txn { namespace, ..Txn::of(op) };
     let is_over = |result| code(result) == Some(RuleErrorCode::Quota);
     assert!(is_over(log.apply("root", put_in(namespace, "k", 30_000))));
@@ -744,7 +881,11 @@ fn a_namespace_enforces_its_quota() {
     assert!(is_over(log.apply("root", in_a(other))));
     // Ending sessions and deleting data work even above the quota.
     let quota = v1::NamespaceQuota { bytes: 1, sessions: 1, jobs: 1, ..Default::default() };
-    let configure = v1::NamespaceConfigureRequest { name: "a".into(), quota: Some(quota), ..Default::default() };
+    let configure = v1::NamespaceConfigureRequest {
+        name: "a".into(),
+        quota: Some(quota),
+        ..Default::default()
+    };
     log.call("root", configure).unwrap();
     assert!(is_over(log.apply("root", put_in(namespace, "k2", 0))));
     log.apply("root", in_a(Op::SessionEnd { session: SessionId(7), token: None })).unwrap();
@@ -766,8 +907,9 @@ fn workers_wait_in_a_full_namespace() {
     };
     let replies = log.all("root", vec![Txn { namespace, ..Txn::of(receive("q", 0).into()) }]);
     assert!(replies[0].1.result.is_ok(), "{replies:?}");
-    let waits =
-        |log: &mut Log, n| log.all("root", vec![Txn { namespace, ..Txn::of(receive("other", n).into()) }]).is_empty();
+    let waits = |log: &mut Log, n| {
+        log.all("root", vec![Txn { namespace, ..Txn::of(receive("other", n).into()) }]).is_empty()
+    };
     assert!(waits(&mut log, 1));
     assert!((2..100).any(|n| !waits(&mut log, n)), "there is a limit of these, too");
 }
@@ -814,7 +956,12 @@ fn all_stored_data_counts_towards_its_namespace() {
         wait: Wait::Forever.into(),
         ..Default::default()
     };
-    let job = v1::NewJob { payload: "p".into(), group: "g".into(), tenant: "t".into(), ..Default::default() };
+    let job = v1::NewJob {
+        payload: "p".into(),
+        group: "g".into(),
+        tenant: "t".into(),
+        ..Default::default()
+    };
     let receive = |queue: &str| v1::ReceiveRequest {
         queues: vec![queue.into()],
         wait_ms: 5_000,
@@ -822,13 +969,21 @@ fn all_stored_data_counts_towards_its_namespace() {
         ..Default::default()
     };
     let key = Key::new(Space::Keys, namespace, b"k");
-    let own = Op::Put(Put { key: key.clone(), session: SessionId(7), value: vec![0; 2_000].into(), ..put("") });
+    let own = Op::Put(Put {
+        key: key.clone(),
+        session: SessionId(7),
+        value: vec![0; 2_000].into(),
+        ..put("")
+    });
     let steps: [(&str, Op); 9] = [
         ("a session", session()),
         ("a key of it", own),
         ("a held lock with its events", acquire("one").into()),
         ("a wait for a lock", acquire("two").into()),
-        ("a job of a group", v1::EnqueueRequest { queue: "q".into(), jobs: vec![job], ..Default::default() }.into()),
+        (
+            "a job of a group",
+            v1::EnqueueRequest { queue: "q".into(), jobs: vec![job], ..Default::default() }.into(),
+        ),
         ("a delivery", receive("q").into()),
         ("a wait for a job", receive("q").into()),
         ("a remembered response", Op::Range(Range::of(Span::one(key)))),
@@ -838,7 +993,9 @@ fn all_stored_data_counts_towards_its_namespace() {
     for (number, (label, op)) in (1..).zip(steps) {
         let request = match label {
             "a remembered response" => Some(RequestId::Uuid([number; 16])),
-            "a request of a series" => Some(RequestId::Series { series: 3, seq: 1, acked_below: 0 }),
+            "a request of a series" => {
+                Some(RequestId::Series { series: 3, seq: 1, acked_below: 0 })
+            }
             _ => None,
         };
         let replies = log.all("root", vec![Txn { namespace, request, ..Txn::of(op) }]);
@@ -848,7 +1005,11 @@ fn all_stored_data_counts_towards_its_namespace() {
         before = now;
         assert_eq!(others.map(|id| log.machine.usage(id).bytes), used, "{label}");
         let memory = log.machine.memory();
-        assert_eq!(memory.used - memory.history, now + used[0] + used[1], "{label} is counted nowhere");
+        assert_eq!(
+            memory.used - memory.history,
+            now + used[0] + used[1],
+            "{label} is counted nowhere"
+        );
     }
 }
 
@@ -865,10 +1026,16 @@ fn the_value_in_a_conflict_is_protected_and_not_remembered() {
     let txn = Txn { namespace, request: Some(RequestId::Uuid([1; 16])), ..Txn::of(require) };
     log.add_user("bob", "");
     let denied = log.apply("bob", txn.clone()).unwrap_err();
-    assert!(matches!(&denied, Rejection::Refused(error) if error.code == RuleErrorCode::Denied), "{denied}");
+    assert!(
+        matches!(&denied, Rejection::Refused(error) if error.code == RuleErrorCode::Denied),
+        "{denied}"
+    );
     let before = log.machine.usage(namespace).bytes;
     for expected in [(100_000, None), (0, Some(100_000))] {
-        let Err(Rejection::KeyConflict { current, value_size }) = log.apply("root", txn.clone()) else { panic!() };
+        let Err(Rejection::KeyConflict { current, value_size }) = log.apply("root", txn.clone())
+        else {
+            panic!()
+        };
         assert_eq!((current.value().len(), value_size), expected);
     }
     assert!(log.machine.usage(namespace).bytes < before + 1_000);
@@ -890,7 +1057,10 @@ fn remembered_replies_stay_within_the_namespace_quota() {
     while log.apply("root", Txn { request: id(taken), ..read.clone() }).is_ok() {
         taken += 1;
     }
-    assert!((100..1_000).contains(&taken) && log.machine.usage(namespace).bytes <= 100_000, "{taken}");
+    assert!(
+        (100..1_000).contains(&taken) && log.machine.usage(namespace).bytes <= 100_000,
+        "{taken}"
+    );
     let again = log.apply("root", Txn { request: id(0), ..read.clone() }).unwrap();
     assert_eq!(again.results[0], OpReply::ResultNotRetained);
     // A refused request does not add to the namespace's usage either.
@@ -941,19 +1111,30 @@ fn a_busy_namespace_loses_only_its_own_history() {
 #[test]
 fn a_receiver_outlives_an_empty_queue() {
     let mut log = Log::with_users();
-    let receive =
-        |wait_ms| v1::ReceiveRequest { queues: vec!["q".into()], receiver: "r".into(), wait_ms, ..Default::default() };
+    let receive = |wait_ms| v1::ReceiveRequest {
+        queues: vec!["q".into()],
+        receiver: "r".into(),
+        wait_ms,
+        ..Default::default()
+    };
     log.call("root", enqueue("q", 1)).unwrap();
     let reply = log.call("root", receive(0)).unwrap();
     let OpReply::Call(call_reply) = &reply.results[0] else { panic!("{reply:?}") };
     let CallReply::JobReceive(received) = &**call_reply else { panic!("{call_reply:?}") };
-    let receipt =
-        v1::JobReceipt { id: received.jobs[0].id.clone(), token: received.jobs[0].token, ..Default::default() };
+    let receipt = v1::JobReceipt {
+        id: received.jobs[0].id.clone(),
+        token: received.jobs[0].token,
+        ..Default::default()
+    };
     log.call("root", v1::AckRequest { receipts: vec![receipt], ..Default::default() }).unwrap();
     assert!(log.all("root", vec![Txn::of(receive(5_000).into())]).is_empty());
     log.apply(SYSTEM, Txn::of(Op::ReclaimMemory { bytes: 1 << 20 })).unwrap();
     assert!(log.machine.object::<Queue>(NamespaceId::DEFAULT, b"q").is_none());
-    assert_eq!(log.all("root", vec![Txn::of(enqueue("q", 1))]).len(), 2, "the receiver is answered, too");
+    assert_eq!(
+        log.all("root", vec![Txn::of(enqueue("q", 1))]).len(),
+        2,
+        "the receiver is answered, too"
+    );
 }
 
 /// Users cannot store anything in a namespace where they have no permission.
@@ -961,7 +1142,10 @@ fn a_receiver_outlives_an_empty_queue() {
 fn sessions_and_series_need_a_permission_in_their_namespace() {
     let mut log = Log::with_users();
     let namespace = team(&mut log, v1::NamespaceQuota::default());
-    log.add_role("team-a", vec![v1::Permission { namespace: "a".into(), ..may("all", "", "read write") }]);
+    log.add_role(
+        "team-a",
+        vec![v1::Permission { namespace: "a".into(), ..may("all", "", "read write") }],
+    );
     log.add_user("ann", "team-a");
     let used = log.machine.usage(NamespaceId::DEFAULT);
     assert!(is_denied(log.apply("ann", Txn::of(session()))));
@@ -974,7 +1158,8 @@ fn sessions_and_series_need_a_permission_in_their_namespace() {
     // As in etcd, users without any permissions may create leases.
     log.add_user("eve", "");
     let Op::SessionCreate(session) = session() else { unreachable!() };
-    let lease = Op::SessionCreate(SessionCreate { id: SessionId(8), api: SessionApi::Etcd, ..session });
+    let lease =
+        Op::SessionCreate(SessionCreate { id: SessionId(8), api: SessionApi::Etcd, ..session });
     assert!(is_denied(log.call("ann", lease.clone())));
     log.call("eve", lease).unwrap();
 }
@@ -984,7 +1169,11 @@ fn sessions_and_series_need_a_permission_in_their_namespace() {
 fn a_request_over_quota_can_be_retried() {
     let mut log = Log::with_users();
     let settings = v1::QueueSettings { jobs_max: Some(1), ..Default::default() };
-    let configure = v1::QueueConfigureRequest { queue: "q".into(), settings: Some(settings), ..Default::default() };
+    let configure = v1::QueueConfigureRequest {
+        queue: "q".into(),
+        settings: Some(settings),
+        ..Default::default()
+    };
     log.call("root", configure).unwrap();
     let job = v1::NewJob { payload: "p".into(), ..Default::default() };
     let enqueue = v1::EnqueueRequest { queue: "q".into(), jobs: vec![job], ..Default::default() };
@@ -992,7 +1181,11 @@ fn a_request_over_quota_can_be_retried() {
     let again = Txn { request: Some(RequestId::Uuid([7; 16])), ..Txn::of(enqueue.into()) };
     let refused = log.apply("root", again.clone()).unwrap_err();
     assert!(matches!(refused, Rejection::Refused(error) if error.code == RuleErrorCode::Quota));
-    log.call("root", v1::PurgeRequest { queue: "q".into(), confirm: "q".into(), ..Default::default() }).unwrap();
+    log.call(
+        "root",
+        v1::PurgeRequest { queue: "q".into(), confirm: "q".into(), ..Default::default() },
+    )
+    .unwrap();
     let added = log.apply("root", again.clone()).unwrap();
     // After the request has succeeded, a retry returns the same reply without running again.
     assert_eq!(log.apply("root", again).unwrap(), added);
@@ -1004,7 +1197,8 @@ fn a_request_over_quota_can_be_retried() {
 #[test]
 fn history_does_not_prevent_deleting_a_namespace() {
     let mut log = Log::with_users();
-    log.call("root", v1::NamespaceCreateRequest { name: "a".into(), ..Default::default() }).unwrap();
+    log.call("root", v1::NamespaceCreateRequest { name: "a".into(), ..Default::default() })
+        .unwrap();
     let namespace = log.machine.namespace("a").unwrap();
     let delete = || v1::NamespaceDeleteRequest { name: "a".into(), ..Default::default() };
     let ops: [Op; 4] = [
@@ -1034,7 +1228,11 @@ fn lists_contain_only_readable_objects() {
     log.all("root", (0..6_000).map(|n| Txn::of(add(format!("other/{n}")).into())).collect());
     log.call("root", add("shared/c".into())).unwrap();
     for name in ["app/a", "app/b", "other", "z"] {
-        log.call("root", v1::CounterAddRequest { name: name.into(), delta: Some(1), ..Default::default() }).unwrap();
+        log.call(
+            "root",
+            v1::CounterAddRequest { name: name.into(), delta: Some(1), ..Default::default() },
+        )
+        .unwrap();
     }
     let list = |user, limit| {
         let context = QueryContext {
@@ -1042,11 +1240,15 @@ fn lists_contain_only_readable_objects() {
             ..QueryContext::new(&log.machine, NamespaceId::DEFAULT)
         };
         let QueryReply::CounterList(found) =
-            Query::CounterList(v1::CounterListRequest { limit, ..Default::default() }).run(&context)?
+            Query::CounterList(v1::CounterListRequest { limit, ..Default::default() })
+                .run(&context)?
         else {
             panic!()
         };
-        Ok::<_, RuleError>((found.counters.into_iter().map(|it| it.name).collect::<Vec<_>>(), found.next))
+        Ok::<_, RuleError>((
+            found.counters.into_iter().map(|it| it.name).collect::<Vec<_>>(),
+            found.next,
+        ))
     };
     let seen = ["app/a", "app/b", "shared/c"].map(str::to_owned);
     assert_eq!(list("bob", None).unwrap(), (seen.to_vec(), String::new()));
@@ -1058,8 +1260,13 @@ fn lists_contain_only_readable_objects() {
     log.call("bob", session()).unwrap();
     for (user, seen) in [("bob", vec![7]), ("eve", vec![]), ("root", vec![7])] {
         let to_message = |info: &SessionInfo| v1::Session { id: info.id.0, ..Default::default() };
-        let (found, next) =
-            log.machine.visible_sessions(PrincipalRef::User(user), NamespaceId::DEFAULT, SessionId(0), 10, to_message);
+        let (found, next) = log.machine.visible_sessions(
+            PrincipalRef::User(user),
+            NamespaceId::DEFAULT,
+            SessionId(0),
+            10,
+            to_message,
+        );
         assert_eq!((found.iter().map(|it| it.id).collect::<Vec<_>>(), next), (seen, 0), "{user}");
     }
 }
@@ -1071,10 +1278,17 @@ fn the_page_cursor_reveals_no_hidden_name() {
     let mut log = Log::with_users();
     // The second permission's range starts among the idempotency records of scope `a`, but does not
     // cover that scope.
-    log.add_role("app", vec![may("idempotency", "app", "read"), may("idempotency", "a\0b", "read")]);
+    log.add_role(
+        "app",
+        vec![may("idempotency", "app", "read"), may("idempotency", "a\0b", "read")],
+    );
     log.add_user("bob", "app");
     for scope in ["a", "app", "other"] {
-        let begin = v1::IdempotencyBeginRequest { scope: scope.into(), key: "order-1".into(), ..Default::default() };
+        let begin = v1::IdempotencyBeginRequest {
+            scope: scope.into(),
+            key: "order-1".into(),
+            ..Default::default()
+        };
         log.call("root", begin).unwrap();
     }
     let next = |user| {
@@ -1082,9 +1296,20 @@ fn the_page_cursor_reveals_no_hidden_name() {
             principal: PrincipalRef::User(user),
             ..QueryContext::new(&log.machine, NamespaceId::DEFAULT)
         };
-        let after = if user == "root" { "99999999:1:1:0:1:a7:order-10:0:".to_owned() } else { String::new() };
-        let request = v1::IdempotencyListRequest { all_scopes: true, limit: Some(1), after, ..Default::default() };
-        let QueryReply::IdempotencyList(found) = Query::IdempotencyList(request).run(&context).unwrap() else {
+        let after = if user == "root" {
+            "99999999:1:1:0:1:a7:order-10:0:".to_owned()
+        } else {
+            String::new()
+        };
+        let request = v1::IdempotencyListRequest {
+            all_scopes: true,
+            limit: Some(1),
+            after,
+            ..Default::default()
+        };
+        let QueryReply::IdempotencyList(found) =
+            Query::IdempotencyList(request).run(&context).unwrap()
+        else {
             panic!()
         };
         assert_eq!(found.records[0].scope, "app");
@@ -1097,7 +1322,10 @@ fn the_page_cursor_reveals_no_hidden_name() {
 fn a_search_finds_only_what_its_caller_may_read() {
     use crate::work::m;
     let mut log = Log::with_users();
-    log.add_role("app", ["idempotency", "queues", "pools"].map(|kind| may(kind, "app", "read")).into());
+    log.add_role(
+        "app",
+        ["idempotency", "queues", "pools"].map(|kind| may(kind, "app", "read")).into(),
+    );
     log.add_user("bob", "app");
     for name in ["app", "other"] {
         log.call("root", m!(IdempotencyBeginRequest, scope: name, key: "k")).unwrap();
@@ -1110,7 +1338,10 @@ fn a_search_finds_only_what_its_caller_may_read() {
             principal: PrincipalRef::User(user),
             ..QueryContext::new(&log.machine, NamespaceId::DEFAULT)
         };
-        let Ok(QueryReply::Search(found)) = Query::Search(m!(SearchRequest, key: key)).run(&view) else { panic!() };
+        let Ok(QueryReply::Search(found)) = Query::Search(m!(SearchRequest, key: key)).run(&view)
+        else {
+            panic!()
+        };
         [found.records.len(), found.jobs.len(), found.reservations.len()]
     };
     assert_eq!([counts("root", "k"), counts("bob", "k")], [[2; 3], [1; 3]]);
@@ -1161,7 +1392,8 @@ fn users_survive_a_snapshot() {
 /// A user as encoded in older data directories still loads, so no field may be added or removed.
 #[test]
 fn users_of_older_directories_load() {
-    let user = User { password: "$2a$".into(), no_password: false, roles: vec!["app".into()], since: 3 };
+    let user =
+        User { password: "$2a$".into(), no_password: false, roles: vec!["app".into()], since: 3 };
     let stored = Object::from_record(b"\x01\x16\x04$2a$\x00\x01\x03app\x03").unwrap();
     assert_eq!(User::of(&stored), Some(&user));
 }
@@ -1177,27 +1409,41 @@ fn a_denial_names_only_what_the_caller_has_sent_or_may_read() {
     // They register the service `Web`, with the id `w` and the check `c`, on the node `n`.
     let catalog = crate::consul::ops();
     let leased = Op::Put(Put { session: SessionId(8), ..put("Web") });
-    for op in catalog[..3].iter().cloned().map(consul).chain([session_of(SessionApi::Etcd, 8, 5_000), leased]) {
+    for op in catalog[..3]
+        .iter()
+        .cloned()
+        .map(consul)
+        .chain([session_of(SessionApi::Etcd, 8, 5_000), leased])
+    {
         log.call("root", op).unwrap();
     }
     let spec = ServiceSpec { id: "w".into(), name: "own".into(), ..Default::default() };
     let service = |verb| consul(ConsulOp::Service { verb, node: "n".into(), spec: spec.clone() });
     let agent = |request| consul(ConsulOp::Agent { node: "n".into(), request });
-    let ConsulOp::Agent { request: AgentOp::AddService { checks, .. }, .. } = &catalog[1] else { unreachable!() };
+    let ConsulOp::Agent { request: AgentOp::AddService { checks, .. }, .. } = &catalog[1] else {
+        unreachable!()
+    };
     let writes = [
         service(CatalogVerb::Set(None)),
         service(CatalogVerb::Delete(None)),
         agent(AgentOp::RemoveService("w".into())),
         agent(AgentOp::RemoveCheck("c".into())),
-        agent(AgentOp::AddCheck((CheckSpec { id: "new".into(), ..checks[0].0.clone() }, checks[0].1.clone()))),
+        agent(AgentOp::AddCheck((
+            CheckSpec { id: "new".into(), ..checks[0].0.clone() },
+            checks[0].1.clone(),
+        ))),
         Op::SessionEnd { session: SessionId(8), token: None },
     ];
-    for op in writes.iter().cloned().chain([service(CatalogVerb::Get), consul(catalog[3].clone())]) {
+    for op in writes.iter().cloned().chain([service(CatalogVerb::Get), consul(catalog[3].clone())])
+    {
         let refused = log.call("stranger", op.clone());
         assert!(!format!("{refused:?}").contains("Web") && is_denied(refused), "{op:?}");
     }
     for op in writes {
-        assert!(format!("{:?}", log.call("reader", op.clone()).unwrap_err()).contains("Web"), "{op:?}");
+        assert!(
+            format!("{:?}", log.call("reader", op.clone()).unwrap_err()).contains("Web"),
+            "{op:?}"
+        );
     }
 }
 
@@ -1206,11 +1452,18 @@ fn the_effect_key_depends_on_the_name_of_a_namespace_and_not_on_its_id() {
     let effect_keys = |names: [&str; 2]| {
         let mut log = Log::with_users();
         names.map(|name| {
-            log.call("root", v1::NamespaceCreateRequest { name: name.into(), ..Default::default() }).unwrap();
+            log.call(
+                "root",
+                v1::NamespaceCreateRequest { name: name.into(), ..Default::default() },
+            )
+            .unwrap();
             let namespace = log.machine.namespace(name).unwrap();
             let begin = v1::IdempotencyBeginRequest { key: "k".into(), ..Default::default() };
             log.apply("root", Txn { namespace, ..Txn::of(begin.into()) }).unwrap();
-            let get = Query::IdempotencyGet(v1::IdempotencyGetRequest { key: "k".into(), ..Default::default() });
+            let get = Query::IdempotencyGet(v1::IdempotencyGetRequest {
+                key: "k".into(),
+                ..Default::default()
+            });
             let found = get.run(&QueryContext::new(&log.machine, namespace));
             let Ok(QueryReply::IdempotencyGet(found)) = found else { panic!("no record") };
             found.record.unwrap().effect_key

@@ -42,19 +42,26 @@ impl Member {
             txns,
             ..Batch::default()
         };
-        let at = Position { index: Index(self.machine.position().index.0 + 1), term: Term(self.term) };
+        let at =
+            Position { index: Index(self.machine.position().index.0 + 1), term: Term(self.term) };
         let mut out = ApplyOutput::default();
         self.machine.apply(at, batch, &mut out).unwrap();
         for (file, encoded) in out.archived {
-            self.files.insert(file, encoded.iter().map(|it| FinishedRecord::decode(it).unwrap()).collect());
+            self.files.insert(
+                file,
+                encoded.iter().map(|it| FinishedRecord::decode(it).unwrap()).collect(),
+            );
         }
         let mut replies: Vec<Reply> = out.replies.into_iter().map(|(_, reply)| reply).collect();
         for reply in &mut replies {
-            let records: Vec<_> = reply.record_refs().iter().flat_map(|it| self.files[&it.file].clone()).collect();
+            let records: Vec<_> =
+                reply.record_refs().iter().flat_map(|it| self.files[&it.file].clone()).collect();
             reply.resolve(&records, &self.machine);
         }
         for file in out.changed_files {
-            let live = self.files[&file].iter().filter_map(|it| self.machine.record_file(file)?.live_part(it));
+            let live = self.files[&file]
+                .iter()
+                .filter_map(|it| self.machine.record_file(file)?.live_part(it));
             self.files.insert(file, live.collect());
         }
         replies
@@ -62,7 +69,9 @@ impl Member {
 
     fn page(&self, request: &v1::IdempotencyListRequest) -> v1::IdempotencyListReply {
         let view = QueryContext::new(&self.machine, NS);
-        let Ok(QueryReply::IdempotencyList(mut page)) = Query::IdempotencyList(request.clone()).run(&view) else {
+        let Ok(QueryReply::IdempotencyList(mut page)) =
+            Query::IdempotencyList(request.clone()).run(&view)
+        else {
             panic!("{request:?} fails")
         };
         while let Some(file) = file_of_page(request, &page) {
@@ -74,10 +83,15 @@ impl Member {
 
     /// One page of a search, and the number of records that it has read from files.
     fn search(&self, key: &str, after: &str) -> (v1::SearchReply, usize) {
-        let (view, request) = (QueryContext::new(&self.machine, NS), m!(SearchRequest, key: key, after: after));
-        let Ok(QueryReply::Search(mut page)) = Query::Search(request.clone()).run(&view) else { panic!() };
-        let read = |at: RecordRef| self.files[&at.file].iter().find(|it| it.name == at.name).cloned();
-        let records: Vec<_> = page.records.iter().filter_map(|it| read(RecordRef::of(it.result.as_ref())?)).collect();
+        let (view, request) =
+            (QueryContext::new(&self.machine, NS), m!(SearchRequest, key: key, after: after));
+        let Ok(QueryReply::Search(mut page)) = Query::Search(request.clone()).run(&view) else {
+            panic!()
+        };
+        let read =
+            |at: RecordRef| self.files[&at.file].iter().find(|it| it.name == at.name).cloned();
+        let records: Vec<_> =
+            page.records.iter().filter_map(|it| read(RecordRef::of(it.result.as_ref())?)).collect();
         view.finish_search(&request, &mut page, &records).unwrap();
         (page, records.len())
     }
@@ -91,7 +105,10 @@ impl Member {
             if request.after.is_empty() {
                 all.sort_by(|a, b| a.key.cmp(&b.key));
                 for record in &all {
-                    assert_eq!(self.search(&record.effect_key, "").0.records, std::slice::from_ref(record));
+                    assert_eq!(
+                        self.search(&record.effect_key, "").0.records,
+                        std::slice::from_ref(record)
+                    );
                 }
                 return all;
             }
@@ -99,8 +116,15 @@ impl Member {
     }
 
     fn get(&self, key: &str) -> Option<v1::IdempotencyRecord> {
-        let get = Query::IdempotencyGet(v1::IdempotencyGetRequest { key: key.into(), ..Default::default() });
-        let QueryReply::IdempotencyGet(found) = get.run(&QueryContext::new(&self.machine, NS)).ok()? else { panic!() };
+        let get = Query::IdempotencyGet(v1::IdempotencyGetRequest {
+            key: key.into(),
+            ..Default::default()
+        });
+        let QueryReply::IdempotencyGet(found) =
+            get.run(&QueryContext::new(&self.machine, NS)).ok()?
+        else {
+            panic!()
+        };
         let mut record = found.record?;
         if let Some(reference) = RecordRef::of(record.result.as_ref()) {
             reference.resolve(&mut record, &self.files[&reference.file], &self.machine);
@@ -116,7 +140,11 @@ impl Member {
     fn describe_record(&mut self, record: v1::IdempotencyRecord) -> String {
         format!(
             "{:?}",
-            v1::IdempotencyRecord { attempt: 0, effect_key: self.effect_number(&record.effect_key), ..record }
+            v1::IdempotencyRecord {
+                attempt: 0,
+                effect_key: self.effect_number(&record.effect_key),
+                ..record
+            }
         )
     }
 
@@ -125,9 +153,9 @@ impl Member {
         let call = match reply.result.map(|mut it| it.results.pop()) {
             Ok(Some(OpReply::Call(call))) => CallReply::clone(&call),
             Err(Rejection::Refused(mut error)) => {
-                error
-                    .facts
-                    .retain(|(name, _)| ["state", "status", "failed", "algorithm", "attempt_no"].contains(&&**name));
+                error.facts.retain(|(name, _)| {
+                    ["state", "status", "failed", "algorithm", "attempt_no"].contains(&&**name)
+                });
                 return format!("{:?} {:?}", error.code, error.facts);
             }
             Err(Rejection::At { position, .. }) => return format!("undone at {position}"),
@@ -135,9 +163,15 @@ impl Member {
         };
         match call {
             CallReply::IdempotencyBegin(begun) => match begun.result.unwrap() {
-                BeginResult::Granted(it) => format!("granted {} {}", it.attempt_no, self.effect_number(&it.effect_key)),
-                BeginResult::InFlight(it) => format!("{:?}", v1::IdempotencyInFlight { attempt: 0, ..it }),
-                BeginResult::Replay(it) => format!("{:?}", v1::IdempotencyReplay { attempt: 0, ..it }),
+                BeginResult::Granted(it) => {
+                    format!("granted {} {}", it.attempt_no, self.effect_number(&it.effect_key))
+                }
+                BeginResult::InFlight(it) => {
+                    format!("{:?}", v1::IdempotencyInFlight { attempt: 0, ..it })
+                }
+                BeginResult::Replay(it) => {
+                    format!("{:?}", v1::IdempotencyReplay { attempt: 0, ..it })
+                }
             },
             CallReply::IdempotencyOnce(it) => {
                 format!("{} {}", it.already_done, self.describe_record(it.record.unwrap()))
@@ -147,14 +181,25 @@ impl Member {
     }
 
     /// Does one step, and describes its replies and all records afterwards.
-    fn step(&mut self, [action, key, print, minutes, choice]: [u8; 5], is_wild: bool) -> Vec<String> {
+    fn step(
+        &mut self,
+        [action, key, print, minutes, choice]: [u8; 5],
+        is_wild: bool,
+    ) -> Vec<String> {
         // A result that expires during its correction is gone from a file, but not from memory.
         let (replaceable, outlives) = (is_wild || key % 4 < 2, is_wild || key % 4 == 2);
         let (key, note) = (format!("key/{}", key % 4), format!("note {choice}"));
-        let attempt = self.machine.idempotency_record(NS, &RecordName::new("", &key)).map_or(1, |it| it.attempt.0);
-        let fingerprint = [None, Some(("a", "1")), Some(("a", "1")), Some(("a", "2")), Some(("b", "1"))]
-            [usize::from(print % 5)]
-        .map(|(algorithm, digest)| v1::Fingerprint { algorithm: algorithm.into(), digest: digest.into() });
+        let attempt = self
+            .machine
+            .idempotency_record(NS, &RecordName::new("", &key))
+            .map_or(1, |it| it.attempt.0);
+        let fingerprint =
+            [None, Some(("a", "1")), Some(("a", "1")), Some(("a", "2")), Some(("b", "1"))]
+                [usize::from(print % 5)]
+            .map(|(algorithm, digest)| v1::Fingerprint {
+                algorithm: algorithm.into(),
+                digest: digest.into(),
+            });
         let result = v1::IdempotencyResult {
             status: 7,
             body: format!("body {}", choice % 2),
@@ -162,7 +207,8 @@ impl Member {
             ..Default::default()
         };
         let retention_ms = Some(MINUTE * u64::from(1 + minutes % 3));
-        let delete = Op::from(v1::IdempotencyDeleteRequest { key: key.clone(), ..Default::default() });
+        let delete =
+            Op::from(v1::IdempotencyDeleteRequest { key: key.clone(), ..Default::default() });
         let name = key.clone();
         let replies = match action % 16 {
             0..5 => self.run(v1::IdempotencyBeginRequest {
@@ -175,11 +221,19 @@ impl Member {
                 note,
                 ..Default::default()
             }),
-            5..8 => {
-                self.run(v1::IdempotencyCompleteRequest { key, attempt, result: Some(result), ..Default::default() })
-            }
+            5..8 => self.run(v1::IdempotencyCompleteRequest {
+                key,
+                attempt,
+                result: Some(result),
+                ..Default::default()
+            }),
             8..10 => {
-                let how = [How::Final(result), How::NothingRan(true), How::Retryable(true), How::Unknown(true)];
+                let how = [
+                    How::Final(result),
+                    How::NothingRan(true),
+                    How::Retryable(true),
+                    How::Unknown(true),
+                ];
                 let how = Some(how[usize::from(minutes % 4)].clone());
                 self.run(v1::IdempotencyFailRequest { key, attempt, how, ..Default::default() })
             }
@@ -206,7 +260,10 @@ impl Member {
             }
         };
         let mut seen: Vec<String> = replies.into_iter().map(|reply| self.describe(reply)).collect();
-        let list = v1::IdempotencyListRequest { limit: Some(1 + u32::from(choice % 3)), ..Default::default() };
+        let list = v1::IdempotencyListRequest {
+            limit: Some(1 + u32::from(choice % 3)),
+            ..Default::default()
+        };
         for record in self.list(list).into_iter().chain(self.get(&name)) {
             seen.push(self.describe_record(record));
         }
@@ -230,7 +287,16 @@ proptest! {
 fn once(n: usize, bytes: usize) -> Txn {
     let result = Some(v1::IdempotencyResult { body: "x".repeat(bytes), ..Default::default() });
     let (scope, key) = (format!("scope-{}", n % 2), n.to_string());
-    Txn::of(v1::IdempotencyOnceRequest { scope, key, result, retention_ms: Some(MINUTE), ..Default::default() }.into())
+    Txn::of(
+        v1::IdempotencyOnceRequest {
+            scope,
+            key,
+            result,
+            retention_ms: Some(MINUTE),
+            ..Default::default()
+        }
+        .into(),
+    )
 }
 
 #[test]
@@ -238,7 +304,10 @@ fn a_record_takes_little_memory_and_none_after_its_retention() {
     let mut member = Member::new(Limit::RecordsPerFile.default_value());
     let empty = member.machine.memory().used;
     member.apply((0..4_096).map(|n| once(n, 1_024)).collect());
-    assert_eq!((member.machine.archived_records(), (member.machine.memory().used - empty) / 4_096), (4_096, 106));
+    assert_eq!(
+        (member.machine.archived_records(), (member.machine.memory().used - empty) / 4_096),
+        (4_096, 106)
+    );
     member.clock = member.machine.next_deadline(0).unwrap().0;
     for files in (0..4).rev() {
         member.apply(Vec::new());
@@ -256,8 +325,12 @@ fn a_lost_result_never_runs_again_and_hides_no_change() {
         panic!("not refused")
     };
     assert_eq!(error.code, RuleErrorCode::ResultNotRetained);
-    let with_another = Txn { then: [once(1, 10).then, once(2, 10).then].concat(), ..Txn::default() };
-    assert_eq!(member.apply(vec![with_another]).remove(0).result.unwrap().results, [OpReply::ResultNotRetained]);
+    let with_another =
+        Txn { then: [once(1, 10).then, once(2, 10).then].concat(), ..Txn::default() };
+    assert_eq!(
+        member.apply(vec![with_another]).remove(0).result.unwrap().results,
+        [OpReply::ResultNotRetained]
+    );
 }
 
 #[test]
@@ -273,7 +346,9 @@ fn the_file_of_another_cluster_does_not_count() {
 
 impl Member {
     fn call(&mut self, op: impl Into<Op>) -> CallReply {
-        let OpReply::Call(reply) = self.run(op).remove(0).result.unwrap().results.remove(0) else { panic!() };
+        let OpReply::Call(reply) = self.run(op).remove(0).result.unwrap().results.remove(0) else {
+            panic!()
+        };
         (*reply).clone()
     }
 
@@ -282,9 +357,15 @@ impl Member {
     fn do_keyed_work(&mut self) -> Vec<String> {
         let name = || "q".to_owned();
         self.call(v1::PoolCreateRequest { name: name(), capacity: 1, ..Default::default() });
-        let reserve = v1::ReserveRequest { pool: name(), quantity: 1, key: "7".into(), ..Default::default() };
+        let reserve =
+            v1::ReserveRequest { pool: name(), quantity: 1, key: "7".into(), ..Default::default() };
         let CallReply::Reserve(hold) = self.call(reserve) else { panic!() };
-        self.call(v1::ReservationConfirmRequest { pool: name(), id: hold.id, token: hold.token, ..Default::default() });
+        self.call(v1::ReservationConfirmRequest {
+            pool: name(),
+            id: hold.id,
+            token: hold.token,
+            ..Default::default()
+        });
         let jobs = vec![v1::NewJob { key: "7".into(), ..Default::default() }];
         self.call(v1::EnqueueRequest { queue: name(), jobs, ..Default::default() });
         self.call(v1::SchedulePutRequest {
@@ -293,16 +374,28 @@ impl Member {
             calendar: "@daily".into(),
             ..Default::default()
         });
-        let tick =
-            ScheduleTick { name: "q".into(), changed: self.machine.revision(), seen: 0, at: 7, run: true, next: 8 };
+        let tick = ScheduleTick {
+            name: "q".into(),
+            changed: self.machine.revision(),
+            seen: 0,
+            at: 7,
+            run: true,
+            next: 8,
+        };
         self.run(Op::Tick(Box::new(tick)));
         self.call(v1::ScheduleRunRequest { name: name(), ..Default::default() });
-        let receive = v1::ReceiveRequest { queues: vec![name()], max: Some(3), ..Default::default() };
+        let receive =
+            v1::ReceiveRequest { queues: vec![name()], max: Some(3), ..Default::default() };
         let CallReply::JobReceive(received) = self.call(receive) else { panic!() };
-        let receipts =
-            received.jobs.iter().map(|it| v1::JobReceipt { id: it.id.clone(), token: it.token, ..Default::default() });
+        let receipts = received.jobs.iter().map(|it| v1::JobReceipt {
+            id: it.id.clone(),
+            token: it.token,
+            ..Default::default()
+        });
         self.call(v1::AckRequest { receipts: receipts.collect(), ..Default::default() });
-        std::iter::once(hold.effect_key).chain(received.jobs.into_iter().map(|job| job.effect_key)).collect()
+        std::iter::once(hold.effect_key)
+            .chain(received.jobs.into_iter().map(|job| job.effect_key))
+            .collect()
     }
 }
 
@@ -313,7 +406,11 @@ fn the_keys_of_jobs_and_reservations_move_to_files_and_are_not_listed() {
         member.do_keyed_work();
         assert_eq!(member.machine.archived_records(), archived);
         assert_eq!(
-            member.list(v1::IdempotencyListRequest { all_scopes: true, limit: Some(9), ..Default::default() }),
+            member.list(v1::IdempotencyListRequest {
+                all_scopes: true,
+                limit: Some(9),
+                ..Default::default()
+            }),
             []
         );
         assert!(member.machine.idempotency_record(NS, &RecordName::new("\x01qq", "7")).is_none());
@@ -327,8 +424,12 @@ fn keyed_work_that_a_restore_has_lost_gets_its_effect_key_again_but_not_in_a_clo
     for (clone, expected) in [(None, [true, true, true, false]), (Some((4, [8; 16])), [false; 4])] {
         let mut restored = Member::new(100);
         restored.machine.restore(Revision(1 << 30), clone).unwrap();
-        let is_same: Vec<_> =
-            restored.do_keyed_work().iter().zip(&first).map(|(again, first)| again == first).collect();
+        let is_same: Vec<_> = restored
+            .do_keyed_work()
+            .iter()
+            .zip(&first)
+            .map(|(again, first)| again == first)
+            .collect();
         assert_eq!(is_same, expected);
     }
 }
@@ -338,11 +439,14 @@ fn the_key_of_a_deleted_pool_does_not_keep_its_namespace() {
     for records_per_file in [1, 100] {
         let (mut member, name) = (Member::new(records_per_file), || "a".to_owned());
         member.call(v1::NamespaceCreateRequest { name: name(), ..Default::default() });
-        let (namespace, token) = (member.machine.namespace("a").unwrap(), member.machine.revision().0 + 2);
+        let (namespace, token) =
+            (member.machine.namespace("a").unwrap(), member.machine.revision().0 + 2);
         let ops: [Op; 4] = [
             v1::PoolCreateRequest { name: name(), capacity: 1, ..Default::default() }.into(),
-            v1::ReserveRequest { pool: name(), quantity: 1, key: name(), ..Default::default() }.into(),
-            v1::ReservationConfirmRequest { pool: name(), id: 1, token, ..Default::default() }.into(),
+            v1::ReserveRequest { pool: name(), quantity: 1, key: name(), ..Default::default() }
+                .into(),
+            v1::ReservationConfirmRequest { pool: name(), id: 1, token, ..Default::default() }
+                .into(),
             v1::PoolDeleteRequest { name: name(), ..Default::default() }.into(),
         ];
         let replies = member.apply(ops.map(|op| Txn { namespace, ..Txn::of(op) }).into());
@@ -361,13 +465,16 @@ fn lists_and_searches_have_each_record_once_while_records_move_to_files() {
         }
         let (mut scopes, mut after) = (Vec::new(), String::new());
         while scopes.is_empty() || !after.is_empty() {
-            open.drain(open.len().saturating_sub(13)..).for_each(|complete| drop(member.call(complete)));
+            open.drain(open.len().saturating_sub(13)..)
+                .for_each(|complete| drop(member.call(complete)));
             let records;
             (records, after) = if is_search {
                 let (page, _) = member.search("k", &after);
                 (page.records, page.next)
             } else {
-                let page = member.page(&m!(IdempotencyListRequest, all_scopes: true, limit: limit, after: after));
+                let page = member.page(
+                    &m!(IdempotencyListRequest, all_scopes: true, limit: limit, after: after),
+                );
                 (page.records, page.next)
             };
             scopes.extend(records.into_iter().map(|it| it.scope.parse::<u32>().unwrap()));
@@ -383,15 +490,24 @@ fn lists_and_searches_have_each_record_once_while_records_move_to_files() {
 fn a_search_reads_only_the_work_that_has_its_key() {
     let mut member = Member::new(1);
     let effect_keys = member.do_keyed_work();
-    (0..100).for_each(|n| drop(member.call(m!(IdempotencyOnceRequest, scope: format!("s{n}"), key: n.to_string()))));
+    (0..100).for_each(|n| {
+        drop(member.call(m!(IdempotencyOnceRequest, scope: format!("s{n}"), key: n.to_string())))
+    });
     for details_expired in [false, true] {
         let (found, reads) = member.search("7", "");
-        let ([record], [job], [hold]) = (&*found.records, &*found.jobs, &*found.reservations) else {
+        let ([record], [job], [hold]) = (&*found.records, &*found.jobs, &*found.reservations)
+        else {
             panic!("{found:?}")
         };
-        assert_eq!((&*record.scope, &*job.state, &*hold.state, reads), ("s7", "done", "confirmed", 3));
+        assert_eq!(
+            (&*record.scope, &*job.state, &*hold.state, reads),
+            ("s7", "done", "confirmed", 3)
+        );
         assert_eq!((job.details_expired, hold.quantity), (details_expired, 1));
-        assert_eq!(member.search(&effect_keys[0], "").0, m!(SearchReply, reservations: found.reservations));
+        assert_eq!(
+            member.search(&effect_keys[0], "").0,
+            m!(SearchReply, reservations: found.reservations)
+        );
         assert_eq!(member.search(&effect_keys[1], "").0, m!(SearchReply, jobs: found.jobs));
         member.clock += 2 * 1_440 * MINUTE;
         member.apply(Vec::new());
@@ -415,15 +531,21 @@ fn unknown_outcomes_are_small_and_can_be_decided_when_they_have_filled_the_memor
         (member.clock, count) = (member.clock + MINUTE, count + 1);
     }
     assert!(member.machine.memory().used / count < 500, "{count}");
-    let decision =
-        v1::idempotency_reconcile_request::Decision::Complete(m!(IdempotencyResult, body: "x".repeat(200_000)));
+    let decision = v1::idempotency_reconcile_request::Decision::Complete(
+        m!(IdempotencyResult, body: "x".repeat(200_000)),
+    );
     assert!(
-        member.run(m!(IdempotencyReconcileRequest, scope: scope, key: key(0), decision: decision))[0].result.is_err()
+        member.run(m!(IdempotencyReconcileRequest, scope: scope, key: key(0), decision: decision))
+            [0]
+        .result
+        .is_err()
     );
     for n in 0..count {
-        let decision =
-            v1::idempotency_reconcile_request::Decision::Complete(m!(IdempotencyResult, body: "x".repeat(1_200)));
-        let reply = member.call(m!(IdempotencyReconcileRequest, scope: scope, key: key(n), decision: decision));
+        let decision = v1::idempotency_reconcile_request::Decision::Complete(
+            m!(IdempotencyResult, body: "x".repeat(1_200)),
+        );
+        let reply = member
+            .call(m!(IdempotencyReconcileRequest, scope: scope, key: key(n), decision: decision));
         assert!(matches!(reply, CallReply::IdempotencyReconcile(it) if !it.not_retained), "{n}");
     }
 }
@@ -437,18 +559,26 @@ fn the_stored_bytes_of_rows_and_marks_never_change() {
     let mut plan = member.machine.plan_copy(&Marks::new()).unwrap().unwrap();
     plan.add_file(&member.files[&plan.next_file().unwrap()]);
     let mut batch = plan.into_batch();
-    let Some((name, RowWrite::Put(slot, row))) = batch.rows.pop_first() else { panic!("{batch:?}") };
+    let Some((name, RowWrite::Put(slot, row))) = batch.rows.pop_first() else {
+        panic!("{batch:?}")
+    };
     let marks = batch.marks.into_iter().map(|(bucket, (_, new))| (bucket, new)).collect();
     let (claim, _) = member.machine.plan_claim(&marks, 301, false).unwrap();
     let lines = [
         ("name", hex(&name)),
-        ("bucket, position and scope", format!("{} {} {}", bucket_of(&name), row.position, row.scope.unwrap())),
+        (
+            "bucket, position and scope",
+            format!("{} {} {}", bucket_of(&name), row.position, row.scope.unwrap()),
+        ),
         ("slot", hex(&slot.encoded)),
         ("record", hex(&row.record.unwrap())),
         ("result", hex(&row.result.unwrap())),
         ("mark", hex(&claim.marks[&0].1.encode())),
     ];
-    crate::golden::compare_with_file("store.golden", &lines.map(|(name, value)| (name.to_owned(), value)));
+    crate::golden::compare_with_file(
+        "store.golden",
+        &lines.map(|(name, value)| (name.to_owned(), value)),
+    );
 }
 
 #[test]
@@ -469,6 +599,9 @@ fn marks_that_have_forgotten_a_state_do_not_vouch_for_it() {
         member.term = term;
         copy_a_key(&mut member, &mut marks, term);
     }
-    assert_eq!(image.machine.plan_claim(&marks, 100, false).err(), Some(StoreProblem::Unverifiable));
+    assert_eq!(
+        image.machine.plan_claim(&marks, 100, false).err(),
+        Some(StoreProblem::Unverifiable)
+    );
     assert!(image.machine.plan_claim(&marks, 100, true).is_ok());
 }

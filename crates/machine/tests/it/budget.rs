@@ -1,6 +1,10 @@
 //! The cost of transactions of all shapes: see `src/rules/budget.rs`.
 
-#![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "a test may look at the clock")]
+#![allow(
+    clippy::disallowed_types,
+    clippy::disallowed_methods,
+    reason = "a test may look at the clock"
+)]
 
 use proptest::prelude::*;
 use std::time::{Duration, Instant};
@@ -52,9 +56,13 @@ struct Log {
 impl Log {
     fn filled(keys: usize, value: usize) -> Self {
         let mut log = Self::default();
-        log.apply(&Txn::of(Op::Genesis { cluster: 1, issuer: [1; 16], cluster_version: CLUSTER_VERSION }))
-            .result
-            .unwrap();
+        log.apply(&Txn::of(Op::Genesis {
+            cluster: 1,
+            issuer: [1; 16],
+            cluster_version: CLUSTER_VERSION,
+        }))
+        .result
+        .unwrap();
         let names: Vec<String> = (0..keys).map(|n| format!("k{n:06}")).collect();
         for names in names.chunks(100) {
             log.apply(&txn(names.iter().map(|name| put(name, value)).collect())).result.unwrap();
@@ -71,8 +79,15 @@ impl Log {
     fn apply_for(&mut self, txn: &Txn, out: &mut ApplyOutput) {
         self.index += 1;
         let txns = vec![txn.clone()];
-        let batch = Batch { cluster_version: CLUSTER_VERSION, stamp: LogTime(self.index), txns, ..Batch::default() };
-        self.machine.apply(Position { index: Index(self.index), term: Term(1) }, batch, out).unwrap();
+        let batch = Batch {
+            cluster_version: CLUSTER_VERSION,
+            stamp: LogTime(self.index),
+            txns,
+            ..Batch::default()
+        };
+        self.machine
+            .apply(Position { index: Index(self.index), term: Term(1) }, batch, out)
+            .unwrap();
     }
 }
 
@@ -162,8 +177,8 @@ fn some_span() -> impl Strategy<Value = Span> {
 fn some_range() -> impl Strategy<Value = Range> {
     let order = prop_oneof![Just(Order::None), Just(Order::Ascending), Just(Order::Descending)];
     let sort = prop_oneof![Just(SortBy::Key), Just(SortBy::Value), Just(SortBy::ModRevision)];
-    (some_span(), 0..5i64, prop_oneof![Just(0), 1..8i64], order, sort, any::<(bool, bool)>()).prop_map(
-        |(span, limit, revision, order, sort_by, (keys_only, count_only))| Range {
+    (some_span(), 0..5i64, prop_oneof![Just(0), 1..8i64], order, sort, any::<(bool, bool)>())
+        .prop_map(|(span, limit, revision, order, sort_by, (keys_only, count_only))| Range {
             limit,
             revision,
             order,
@@ -171,8 +186,7 @@ fn some_range() -> impl Strategy<Value = Range> {
             keys_only,
             count_only,
             ..Range::of(span)
-        },
-    )
+        })
 }
 
 fn some_op() -> impl Strategy<Value = Op> {
@@ -183,8 +197,9 @@ fn some_op() -> impl Strategy<Value = Op> {
     ];
     leaf.prop_recursive(3, 40, 6, |inner| {
         let ops = || prop::collection::vec(inner.clone(), 0..6);
-        (ops(), ops(), some_compares())
-            .prop_map(|(then, otherwise, compares)| Op::Txn(Box::new(SubTxn { compares, then, otherwise })))
+        (ops(), ops(), some_compares()).prop_map(|(then, otherwise, compares)| {
+            Op::Txn(Box::new(SubTxn { compares, then, otherwise }))
+        })
     })
 }
 
@@ -244,7 +259,8 @@ proptest! {
 /// Operations that are small in a request but expensive.
 fn expensive_ops() -> Vec<Op> {
     let by_value = Range { sort_by: SortBy::Value, order: Order::Descending, ..Range::of(all()) };
-    let compares = |target: CompareTarget| vec![Compare { span: all(), relation: Relation::NotEqual, target }];
+    let compares =
+        |target: CompareTarget| vec![Compare { span: all(), relation: Relation::NotEqual, target }];
     let compared = |compares: Vec<Compare>| {
         let explained = vec![Op::Explain];
         Op::Txn(Box::new(SubTxn { compares, then: Vec::new(), otherwise: explained }))
@@ -288,7 +304,8 @@ fn the_visits_and_the_reply_of_every_request_are_bounded() {
     const LONG: Duration = Duration::from_millis(if cfg!(debug_assertions) { 3_000 } else { 300 });
     let mut log = Log::filled(50_000, 100);
     for op in expensive_ops() {
-        let shapes: [&[usize]; 6] = [&[128], &[64, 64], &[45, 45, 38], &[16; 8], &[2; 20], &[100_000]];
+        let shapes: [&[usize]; 6] =
+            [&[128], &[64, 64], &[45, 45, 38], &[16; 8], &[2; 20], &[100_000]];
         for widths in shapes {
             let txn = grown(op.clone(), widths);
             #[cfg(debug_assertions)]

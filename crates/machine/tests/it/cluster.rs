@@ -19,7 +19,11 @@ impl Log {
         Ok(self.entry(self.machine.cluster_version(), vec![Txn::of(op)])?.pop().unwrap().1.result)
     }
 
-    fn entry(&mut self, cluster_version: u16, txns: Vec<Txn>) -> Result<Vec<(Ticket, Reply)>, Fault> {
+    fn entry(
+        &mut self,
+        cluster_version: u16,
+        txns: Vec<Txn>,
+    ) -> Result<Vec<(Ticket, Reply)>, Fault> {
         self.stamp += 1;
         let Position { index, term } = self.machine.position();
         let batch = Batch { cluster_version, stamp: LogTime(self.stamp), txns, ..Batch::default() };
@@ -58,7 +62,14 @@ fn register(id: u64, cluster_version: u16) -> Op {
 fn put(value: usize) -> Op {
     let key = Key::new(Space::Keys, NamespaceId::DEFAULT, b"a");
     let value = vec![0; value].into();
-    Op::Put(Put { key, value, session: SessionId(0), prev: false, keep_value: false, keep_session: false })
+    Op::Put(Put {
+        key,
+        value,
+        session: SessionId(0),
+        prev: false,
+        keep_value: false,
+        keep_session: false,
+    })
 }
 
 fn acquire(name: &str, session: u64) -> Op {
@@ -103,7 +114,10 @@ fn a_replaced_member_stays_until_its_replacement_votes() {
     log.apply(Op::MemberAdd { id: MemberId(4), name, peer, role, replaces, join: [0; 32] });
     let check = |log: &Log, voters: &[u64], expected: [MemberRole; 5]| {
         let votes = |id: MemberId| voters.contains(&id.0);
-        assert_eq!([1, 2, 3, 4, 5].map(|id| log.machine.desired_role(MemberId(id), votes)), expected);
+        assert_eq!(
+            [1, 2, 3, 4, 5].map(|id| log.machine.desired_role(MemberId(id), votes)),
+            expected
+        );
     };
     use MemberRole::*;
     check(&log, &[1, 2], [Voter, Voter, Learner, Voter, Removed]);
@@ -119,7 +133,8 @@ fn a_replaced_member_stays_until_its_replacement_votes() {
 #[test]
 fn an_older_release_is_waited_for() {
     let ops = || {
-        let members = [add(1, MemberRole::Voter), add(2, MemberRole::Voter), register(1, 2), register(2, 1)];
+        let members =
+            [add(1, MemberRole::Voter), add(2, MemberRole::Voter), register(1, 2), register(2, 1)];
         members.into_iter().chain([Op::RaiseVersion { to: 2 }])
     };
     let (mut new, mut old) = (Log::new(), Log::new());
@@ -127,7 +142,10 @@ fn an_older_release_is_waited_for() {
     for op in ops() {
         assert_eq!(new.try_apply(op.clone()), old.try_apply(op));
     }
-    assert_eq!((new.machine.cluster_version(), new.machine.checksum()), (0, old.machine.checksum()));
+    assert_eq!(
+        (new.machine.cluster_version(), new.machine.checksum()),
+        (0, old.machine.checksum())
+    );
     // A removed member does not prevent raising the cluster version. If it still receives that
     // entry, it stops.
     for log in [&mut new, &mut old] {
@@ -216,7 +234,11 @@ fn one_backup_restored_twice_gives_no_token_twice() {
     let leases = clusters.iter().flat_map(|log| log.machine.sessions(SessionId(4_999), 1_000));
     let leases: Vec<_> = leases.map(|s| s.token).collect();
     assert_eq!(leases.len(), 800);
-    assert_eq!(leases.iter().collect::<BTreeSet<_>>().len(), 800, "no two incarnations have one token");
+    assert_eq!(
+        leases.iter().collect::<BTreeSet<_>>().len(),
+        800,
+        "no two incarnations have one token"
+    );
     let identities = clusters.map(|log| (log.machine.cluster(), log.machine.issuer()[0]));
     assert_eq!(identities, [(4, 7), (4, 7), (4, 7), (5, 8)]);
 }
@@ -233,7 +255,9 @@ fn an_expired_reply_is_not_returned() {
     let remembered = |log: &Log| {
         let remembered = (0..600).filter(|n| {
             let txn = txn(*n);
-            log.machine.remembered_reply(&txn.principal, &txn.request.unwrap(), txn.digest()).is_some()
+            log.machine
+                .remembered_reply(&txn.principal, &txn.request.unwrap(), txn.digest())
+                .is_some()
         });
         remembered.count()
     };
@@ -256,7 +280,9 @@ fn a_refused_restore_changes_nothing() {
         log.apply(put(1));
     }
     let before = snapshot(&mut log.machine, 500);
-    for (revision, identity) in [(6, None), (1 << 53, None), (100, Some((4, [8; 16]))), (100, Some((0, [8; 16])))] {
+    for (revision, identity) in
+        [(6, None), (1 << 53, None), (100, Some((4, [8; 16]))), (100, Some((0, [8; 16])))]
+    {
         assert!(log.machine.restore(Revision(revision), identity).is_err());
         assert_eq!(snapshot(&mut log.machine, 500), before);
     }
@@ -272,7 +298,9 @@ fn a_restored_copy_waits_for_started_voters_and_only_once() {
     log.apply(Op::Genesis { cluster: 1, issuer: [1; 16], cluster_version: CLUSTER_VERSION });
     log.machine.restore(Revision(1 << 20), None).unwrap();
     log.machine.await_voters(4);
-    let expect = |voters| Op::from(v1::RestoreConfigureRequest { voters: Some(voters), ..Default::default() });
+    let expect = |voters| {
+        Op::from(v1::RestoreConfigureRequest { voters: Some(voters), ..Default::default() })
+    };
     for (op, missing, of_its_backup) in [
         (add(1, MemberRole::Voter), 3, 4),
         (register(1, CLUSTER_VERSION), 3, 4),
@@ -287,7 +315,10 @@ fn a_restored_copy_waits_for_started_voters_and_only_once() {
     ] {
         log.apply(op);
         log = log.reloaded();
-        assert_eq!((log.machine.missing_voters(), log.machine.voters_to_restore()), (missing, of_its_backup));
+        assert_eq!(
+            (log.machine.missing_voters(), log.machine.voters_to_restore()),
+            (missing, of_its_backup)
+        );
     }
 }
 
@@ -308,7 +339,11 @@ fn a_complete_copy_waits_for_an_operator_if_the_old_cluster_has_served() {
         log.apply(register(id, CLUSTER_VERSION));
     }
 
-    let expect = |accept_loss| v1::RestoreConfigureRequest { voters: Some(1), accept_loss, ..Default::default() };
+    let expect = |accept_loss| v1::RestoreConfigureRequest {
+        voters: Some(1),
+        accept_loss,
+        ..Default::default()
+    };
     log = log.reloaded();
     assert!(log.try_apply(expect(false).into()).unwrap().is_err());
     assert!(log.machine.is_waiting_copy());
@@ -324,12 +359,18 @@ fn of_two_members_that_count_on_each_other_only_one_leaves() {
     for id in 1..=4 {
         log.apply(add(id, MemberRole::Voter));
     }
-    let leave =
-        |id, other| Op::MemberRemove { id: MemberId(id), by: Remover::Itself, remaining: vec![MemberId(other)] };
+    let leave = |id, other| Op::MemberRemove {
+        id: MemberId(id),
+        by: Remover::Itself,
+        remaining: vec![MemberId(other)],
+    };
 
     log.apply(leave(1, 2));
     assert!(log.try_apply(leave(2, 1)).unwrap().is_err());
-    assert_eq!(log.reloaded().machine.member(MemberId(1)).unwrap().removed_by, Some(Remover::Itself));
+    assert_eq!(
+        log.reloaded().machine.member(MemberId(1)).unwrap().removed_by,
+        Some(Remover::Itself)
+    );
 }
 
 fn report_fork(id: u64, holds_work: bool) -> Op {
@@ -358,7 +399,10 @@ fn a_fork_at_an_own_restart_holds_new_attempts_until_its_loss_is_accepted() {
     }
     log = log.reloaded();
     assert!(!log.begins("new"), "no other report ends the hold");
-    log.apply(v1::IdempotencyCompleteRequest { key: "running".into(), attempt, ..Default::default() }.into());
+    log.apply(
+        v1::IdempotencyCompleteRequest { key: "running".into(), attempt, ..Default::default() }
+            .into(),
+    );
     assert!(log.begins("running"), "results are still replayed");
 
     log.apply(v1::BackupAcceptLossRequest::default().into());

@@ -52,7 +52,8 @@ fn every_command_is_metered_and_rolled_back_above_the_budget() {
         let _ = ran.submit(txn.clone());
         idle.apply(0, Vec::new());
         let (work, before) = (ran.out.work, contents(&mut idle));
-        let events: usize = ran.out.changes.iter().map(|change| change.record.as_bytes().len()).sum();
+        let events: usize =
+            ran.out.changes.iter().map(|change| change.record.as_bytes().len()).sum();
         let written = contents(&mut ran).len().saturating_sub(before.len()).max(events);
         if work < written.max(1) as u64 {
             return Err(format!("is charged {work} for writing {written} bytes"));
@@ -65,9 +66,13 @@ fn every_command_is_metered_and_rolled_back_above_the_budget() {
             let mut idle = limited.fork();
             idle.apply(0, Vec::new());
             let result = limited.submit(txn.clone());
-            let is_refused = result.as_ref().is_err_and(|it| code_of(it) == Some(RuleErrorCode::TooLarge));
+            let is_refused =
+                result.as_ref().is_err_and(|it| code_of(it) == Some(RuleErrorCode::TooLarge));
             if is_refused == is_exempt {
-                return Err(format!("has work {work}, and with a budget of {budget} returns {:.200}", debug(&result)));
+                return Err(format!(
+                    "has work {work}, and with a budget of {budget} returns {:.200}",
+                    debug(&result)
+                ));
             }
             if is_refused && traces(&mut limited) != traces(&mut idle) {
                 return Err(format!("leaves a trace when it is refused at a budget of {budget}"));
@@ -85,11 +90,14 @@ fn no_command_grows_the_state_beyond_the_memory_limit() {
         for request in [None, Some(RequestId::Uuid([0xfe; 16]))] {
             let mut full = log.fork();
             let limit = full.machine.memory().lasting();
-            full.submit(Txn::of_member(Op::SetLimit { limit: Limit::MemoryBytes, value: limit })).unwrap();
+            full.submit(Txn::of_member(Op::SetLimit { limit: Limit::MemoryBytes, value: limit }))
+                .unwrap();
             let _ = full.submit(Txn { request, ..txn.clone() });
             let excess = full.machine.memory().lasting().saturating_sub(limit);
             if excess > if must_work { 1 << 10 } else { 0 } {
-                return Err(format!("passes the memory limit by {excess} bytes, with the request id {request:?}"));
+                return Err(format!(
+                    "passes the memory limit by {excess} bytes, with the request id {request:?}"
+                ));
             }
         }
         Ok(())
@@ -111,7 +119,10 @@ fn the_accounted_size_of_a_command_never_changes() {
         LINES.lock().unwrap().entry(name.to_owned()).or_insert(format!("{added:?}"));
         Ok(())
     });
-    crate::golden::compare_with_file("accounting.golden", &Vec::from_iter(LINES.lock().unwrap().clone()));
+    crate::golden::compare_with_file(
+        "accounting.golden",
+        &Vec::from_iter(LINES.lock().unwrap().clone()),
+    );
 }
 
 #[test]
@@ -150,7 +161,11 @@ fn contents(log: &mut Log) -> Vec<u8> {
 /// Everything that the last entry could have changed or sent.
 fn traces(log: &mut Log) -> impl PartialEq + use<> {
     let (machine, out) = (&log.machine, &log.out);
-    let of_others = out.replies.iter().filter(|(ticket, _)| ticket.number != machine.position().index.0 << 16).count();
+    let of_others = out
+        .replies
+        .iter()
+        .filter(|(ticket, _)| ticket.number != machine.position().index.0 << 16)
+        .count();
     let sent = (out.changes.clone(), out.sessions.clone(), of_others);
     (machine.revision(), machine.checksum(), machine.memory().used, sent, contents(log))
 }
@@ -168,7 +183,8 @@ fn all_commands() -> BTreeSet<String> {
         "Agent" => below("Consul/Agent", AgentOp::VARIANTS),
         op => below("Consul", &[op]),
     };
-    let call = |(_, number): &(&str, u64)| variant(&Call::read(*number, Default::default()).unwrap().0);
+    let call =
+        |(_, number): &(&str, u64)| variant(&Call::read(*number, Default::default()).unwrap().0);
     let of_op = |op: &&str| match *op {
         "Call" => Call::PATHS.iter().map(call).collect(),
         "Tree" => below("Tree", TreeChange::VARIANTS),
@@ -184,7 +200,9 @@ fn name_of(op: &Op) -> String {
         Op::Tree(write) => format!("Tree/{}", variant(&write.changes[0])),
         Op::Consul(write) => match &write.ops[0] {
             ConsulOp::Key(op) => format!("Consul/Key/{}", variant(&op.verb)),
-            op @ (ConsulOp::Node { verb, .. } | ConsulOp::Service { verb, .. } | ConsulOp::Check { verb, .. }) => {
+            op @ (ConsulOp::Node { verb, .. }
+            | ConsulOp::Service { verb, .. }
+            | ConsulOp::Check { verb, .. }) => {
                 format!("Consul/{}/{}", variant(op), variant(verb))
             }
             ConsulOp::Agent { request, .. } => format!("Consul/Agent/{}", variant(request)),
@@ -216,14 +234,19 @@ pub(crate) fn log() -> Vec<Step> {
 fn walk(check: Check) -> Vec<Step> {
     let all = all_commands();
     let listed = [OF_MEMBERS, UNLIMITED, FOR_ANY_USER].into_iter().flat_map(str::split_whitespace);
-    let failures = listed.filter(|name| !all.contains(*name)).map(|name| format!("{name} is not a command")).collect();
+    let failures = listed
+        .filter(|name| !all.contains(*name))
+        .map(|name| format!("{name} is not a command"))
+        .collect();
     let log = Log { steps: Some(Vec::new()), ..Log::default() };
     let w = &mut Walk { log, check, missing: all, failures };
     w.log.run(m!(RoleAddRequest, name: ROOT));
     w.log.run(m!(UserAddRequest, name: ROOT, no_password: true, roles: [ROOT.to_owned()]));
     w.log.run(m!(UserAddRequest, name: GUEST, no_password: true));
     w.run(m!(AccessEnableRequest));
-    for part in [members, keys, counters_and_pools, idempotency, queues, services, configs, locks, tree] {
+    for part in
+        [members, keys, counters_and_pools, idempotency, queues, services, configs, locks, tree]
+    {
         part(w);
     }
     for part in [consul_catalog, consul_agent, consul_keys, access] {
@@ -241,7 +264,9 @@ impl Walk {
         self.missing.remove(name);
         // Time passes, so that the work debt of earlier commands is repaid.
         self.log.apply(4, Vec::new());
-        self.failures.extend((self.check)(&mut self.log, name, &txn).err().map(|wrong| format!("{name} {wrong}")));
+        self.failures.extend(
+            (self.check)(&mut self.log, name, &txn).err().map(|wrong| format!("{name} {wrong}")),
+        );
         self.log.submit(txn)
     }
 
@@ -250,8 +275,12 @@ impl Walk {
         let op = op.into();
         let name = name_of(&op);
         match self.submit(&name, Txn::of(op)) {
-            Ok(OpReply::Tree(TreeReply::Failed { reason, .. })) => self.failures.push(format!("{name}: {reason:?}")),
-            Ok(OpReply::Consul(ConsulReply::PreconditionFailed)) => self.failures.push(format!("{name} has failed")),
+            Ok(OpReply::Tree(TreeReply::Failed { reason, .. })) => {
+                self.failures.push(format!("{name}: {reason:?}"))
+            }
+            Ok(OpReply::Consul(ConsulReply::PreconditionFailed)) => {
+                self.failures.push(format!("{name} has failed"))
+            }
             Ok(reply) => return reply,
             Err(rejection) => self.failures.push(format!("{name} has failed: {rejection}")),
         }
@@ -261,7 +290,9 @@ impl Walk {
     /// Starts a wait, and returns the request id by which it can be cancelled.
     fn start_wait(&mut self, op: impl Into<Op>) -> v1::RequestMeta {
         let id = RequestId::Uuid([self.log.machine.position().index.0 as u8 | 1; 16]);
-        self.log.submit(Txn { principal: ROOT.into(), request: Some(id), ..Txn::of(op.into()) }).unwrap();
+        self.log
+            .submit(Txn { principal: ROOT.into(), request: Some(id), ..Txn::of(op.into()) })
+            .unwrap();
         meta(id)
     }
 
@@ -328,8 +359,16 @@ fn keys(w: &mut Walk) {
     w.run(Op::Range(Range::of(span.clone())));
     let then = vec![Op::Put(put("b", VALUE_BYTES as u64))];
     w.run(Op::Txn(Box::new(SubTxn { compares: Vec::new(), then, otherwise: Vec::new() })));
-    w.run(Op::Require(Box::new(Condition::CounterWithin(CounterWithin { name: (*b"c").into(), min: 0, max: 0 }))));
-    let compares = vec![Compare { span: span.clone(), relation: Relation::Equal, target: CompareTarget::Version(9) }];
+    w.run(Op::Require(Box::new(Condition::CounterWithin(CounterWithin {
+        name: (*b"c").into(),
+        min: 0,
+        max: 0,
+    }))));
+    let compares = vec![Compare {
+        span: span.clone(),
+        relation: Relation::Equal,
+        target: CompareTarget::Version(9),
+    }];
     w.submit("Explain", Txn { compares, otherwise: vec![Op::Explain], ..Txn::default() }).unwrap();
     w.run(Op::Delete(Delete { span, prev: true }));
     w.run(Op::CutHistory { namespace: NS, revision: Revision(2) });
@@ -425,7 +464,8 @@ fn queues(w: &mut Walk) {
 fn services(w: &mut Walk) {
     use v1::service_check::Kind;
     let register = |instance: &str, kind: Kind| {
-        let (check, tags) = (m!(ServiceCheck, kind: kind), Vec::from_iter((0..8).map(|n| format!("{n:0250}"))));
+        let (check, tags) =
+            (m!(ServiceCheck, kind: kind), Vec::from_iter((0..8).map(|n| format!("{n:0250}"))));
         m!(ServiceRegisterRequest, service: "s", instance: instance, address: "h", port: 80u32, check: check, tags: tags)
     };
     w.run(m!(ServiceGuardRequest, service: "s", percent: 50u32));
@@ -435,14 +475,23 @@ fn services(w: &mut Walk) {
     w.run(m!(ServiceDeregisterRequest, service: "s", instance: "beats"));
     w.run(register("probed", Kind::Tcp(m!(TcpProbe))));
     let (service, instance, token) = ("s".into(), "probed".into(), w.log.machine.revision());
-    let result = ProbeResult { service, instance, token, term: 1, health: Health::Passing, reason: "up".into() };
+    let result = ProbeResult {
+        service,
+        instance,
+        token,
+        term: 1,
+        health: Health::Passing,
+        reason: "up".into(),
+    };
     w.run(Op::Probed(Box::new(result)));
 }
 
 fn configs(w: &mut Walk) {
     let publish = |letter| m!(ConfigPublishRequest, key: "c", content: value(letter));
-    let candidate =
-        |letter| v1::ConfigPublishRequest { rollout: Some(m!(ConfigRollout, share: 1u32)), ..publish(letter) };
+    let candidate = |letter| v1::ConfigPublishRequest {
+        rollout: Some(m!(ConfigRollout, share: 1u32)),
+        ..publish(letter)
+    };
     w.run(publish('1'));
     w.run(candidate('2'));
     w.run(m!(ConfigStageRequest, key: "c", version: 2u64, rollout: m!(ConfigRollout, share: 2u32)));
@@ -451,7 +500,9 @@ fn configs(w: &mut Walk) {
     w.run(m!(ConfigPromoteRequest, key: "c", version: 3u64));
     w.run(m!(ConfigRollbackRequest, key: "c", version: 1u64));
     // The server has checked version 4 against the schema.
-    let call = m!(ConfigSetSchemaRequest, key: "c", schema: format!(r#"{{"title":"{}"}}"#, value('s'))).into_call();
+    let call =
+        m!(ConfigSetSchemaRequest, key: "c", schema: format!(r#"{{"title":"{}"}}"#, value('s')))
+            .into_call();
     w.run(Op::Call(Box::new(LoggedCall { call, server_input: ServerInput::check(4) })));
     w.run(m!(ConfigDeleteRequest, key: "c"));
 }
@@ -460,13 +511,16 @@ fn locks(w: &mut Walk) {
     let acquire = |owner: &str| m!(LockAcquireRequest, name: "l", owner_id: owner, session: OWN, wait: Wait::Forever, value: value('a'));
     w.run(acquire("first"));
     let token = w.token();
-    w.run(m!(LockPublishRequest, name: "l", session: OWN, token: token, value: value('p').repeat(2)));
+    w.run(
+        m!(LockPublishRequest, name: "l", session: OWN, token: token, value: value('p').repeat(2)),
+    );
     let waiting = w.start_wait(acquire("second"));
     w.run(m!(LockCancelWaitRequest, name: "l", session: OWN, acquire: waiting));
     w.run(acquire("third"));
     w.run(m!(LockReleaseRequest, name: "l", session: OWN, token: token, owner_id: "first"));
     w.run(m!(LockForceReleaseRequest, name: "l", expected_token: w.token(), reason: "test"));
-    let permits = m!(LockItem, name: "permits", mode: v1::LockMode::Permits, permits: 1_000u32, of: 1_000u32);
+    let permits =
+        m!(LockItem, name: "permits", mode: v1::LockMode::Permits, permits: 1_000u32, of: 1_000u32);
     w.run(m!(LockAcquireManyRequest, locks: [m!(LockItem, name: "l"), permits], session: OWN, owner_id: "all"));
     w.run(m!(LockResizeRequest, name: "permits", of: 2_000u32));
 }
@@ -476,30 +530,51 @@ fn tree(w: &mut Walk) {
     w.run(session(id));
     w.run(Op::TreeConnect { session: id, secret: [7; 16], seen: Revision(0) });
     let connection = w.log.machine.revision();
-    let (acl, data) = (vec![AclEntry::anyone(perms::ALL)], |text: String| Some(text.as_bytes().into()));
+    let (acl, data) =
+        (vec![AclEntry::anyone(perms::ALL)], |text: String| Some(text.as_bytes().into()));
     let create = |path: &str| {
         let lifetime = ZnodeLifetime::UntilDeleted;
         let (path, data, acl) = (path.into(), data(value('c')), acl.clone());
         TreeChange::Create(NewZnode { path, data, acl, lifetime, is_sequential: false })
     };
-    let user = AclEntry { perms: perms::ALL, scheme: "digest".into(), id: format!("{}:x", value('u')).into() };
+    let user = AclEntry {
+        perms: perms::ALL,
+        scheme: "digest".into(),
+        id: format!("{}:x", value('u')).into(),
+    };
     let changes = [
         create("/a"),
         create("/b"),
         TreeChange::SetData { path: "/a".into(), data: data(value('s').repeat(2)), version: -1 },
-        TreeChange::SetAcl { path: "/a".into(), acl: [acl.clone(), vec![user]].concat(), version: -1 },
+        TreeChange::SetAcl {
+            path: "/a".into(),
+            acl: [acl.clone(), vec![user]].concat(),
+            version: -1,
+        },
         TreeChange::Check { path: "/a".into(), version: -1 },
         TreeChange::Delete { path: "/a".into(), version: -1 },
     ];
     for (number, change) in (0..).zip(changes) {
-        let write = TreeWrite { session: id, connection, number, identities: Vec::new(), changes: vec![change] };
+        let write = TreeWrite {
+            session: id,
+            connection,
+            number,
+            identities: Vec::new(),
+            changes: vec![change],
+        };
         w.run(Op::Tree(Box::new(write)));
     }
     w.run(m!(ZnodeDeleteRequest, path: "/b"));
 }
 
 fn check_spec(id: &str, service: &str, runner: CheckRunner) -> CheckSpec {
-    CheckSpec { id: id.into(), service: service.into(), runner, notes: value('n').into(), ..CheckSpec::default() }
+    CheckSpec {
+        id: id.into(),
+        service: service.into(),
+        runner,
+        notes: value('n').into(),
+        ..CheckSpec::default()
+    }
 }
 
 fn passing(output: &str) -> CheckResult {
@@ -507,13 +582,16 @@ fn passing(output: &str) -> CheckResult {
 }
 
 fn consul_catalog(w: &mut Walk) {
-    let service = |verb, id: &str| ConsulOp::Service { verb, node: "n".into(), spec: service_spec(id, 40) };
+    let service =
+        |verb, id: &str| ConsulOp::Service { verb, node: "n".into(), spec: service_spec(id, 40) };
     let check = |verb, id: &str| {
         let spec = check_spec(id, "", CheckRunner::External);
         ConsulOp::Check { verb, node: "n".into(), spec, result: passing("") }
     };
     w.consul(node(CatalogVerb::Ensure));
-    for (verb, id) in [(CatalogVerb::Set(None), "a"), (CatalogVerb::Get, "a"), (CatalogVerb::Ensure, "b")] {
+    for (verb, id) in
+        [(CatalogVerb::Set(None), "a"), (CatalogVerb::Get, "a"), (CatalogVerb::Ensure, "b")]
+    {
         [node(verb), service(verb, id), check(verb, id)].into_iter().for_each(|op| w.consul(op));
     }
     let verb = CatalogVerb::Delete(None);
@@ -524,8 +602,12 @@ fn consul_catalog(w: &mut Walk) {
 
 fn consul_agent(w: &mut Walk) {
     let spec = NodeSpec { name: "n".into(), details: value('d').into(), ..NodeSpec::default() };
-    let agent =
-        Agent { session: Uuid { bytes: [9; 16] }, is_member: false, remove_after_ms: HOUR_MS, listeners: Vec::new() };
+    let agent = Agent {
+        session: Uuid { bytes: [9; 16] },
+        is_member: false,
+        remove_after_ms: HOUR_MS,
+        listeners: Vec::new(),
+    };
     w.consul(ConsulOp::Attach { spec, agent, port: 0 });
     let run = |w: &mut Walk, request| w.consul(ConsulOp::Agent { node: "n".into(), request });
     let checks = vec![(check_spec("beats", "a", CheckRunner::Ttl(HOUR_MS)), passing(""))];
@@ -545,23 +627,58 @@ fn consul_keys(w: &mut Walk) {
     for id in ids {
         let (name, node, checks, details) = ("".into(), "n".into(), Vec::new(), value('d').into());
         let (lock_delay_ns, deletes, ttl_ms, created) = (0, false, 0, Revision(0));
-        let session = ConsulSession { id, name, node, lock_delay_ns, deletes, ttl_ms, checks, details, created };
+        let session = ConsulSession {
+            id,
+            name,
+            node,
+            lock_delay_ns,
+            deletes,
+            ttl_ms,
+            checks,
+            details,
+            created,
+        };
         w.consul(ConsulOp::SessionCreate(session));
     }
     use KeyVerb::*;
-    let of_a = [CheckNotExists, Cas, Get, GetOrEmpty, GetTree, CheckIndex, Lock, CheckSession, Unlock, Delete];
+    let of_a = [
+        CheckNotExists,
+        Cas,
+        Get,
+        GetOrEmpty,
+        GetTree,
+        CheckIndex,
+        Lock,
+        CheckSession,
+        Unlock,
+        Delete,
+    ];
     let others = [Set, DeleteCas, Lock, DeleteTree, SetFree, DeleteFree];
     for (n, verb) in of_a.into_iter().chain(others).enumerate() {
         let live = w.log.machine.consul_key("a").filter(|pair| !pair.is_deleted);
         // Each value is larger than the last, so that each write grows the state.
-        let (index, value) = (live.map_or(Revision(0), |pair| pair.modified), vec![1; n * VALUE_BYTES / 4].into());
-        w.consul(ConsulOp::Key(KeyOp { index, value, session: Some(ids[0]), ..KeyOp::new(verb, "a") }));
+        let (index, value) =
+            (live.map_or(Revision(0), |pair| pair.modified), vec![1; n * VALUE_BYTES / 4].into());
+        w.consul(ConsulOp::Key(KeyOp {
+            index,
+            value,
+            session: Some(ids[0]),
+            ..KeyOp::new(verb, "a")
+        }));
     }
     w.consul(ConsulOp::SessionDestroy(ids[0]));
     w.consul(ConsulOp::SessionsDestroy { node: "n".into() });
     let [name, node_filter, service_filter, tag_filter] = ["e", "", "", ""].map(Box::from);
     let (id, payload, fired) = (ids[0], value('e').as_bytes().into(), Revision(0));
-    w.consul(ConsulOp::Fire(Event { id, name, payload, node_filter, service_filter, tag_filter, fired }));
+    w.consul(ConsulOp::Fire(Event {
+        id,
+        name,
+        payload,
+        node_filter,
+        service_filter,
+        tag_filter,
+        fired,
+    }));
 }
 
 fn access(w: &mut Walk) {

@@ -4,8 +4,8 @@
 use crate::script::{load, snapshot};
 use tenure_machine::consul::{self, *};
 use tenure_machine::{
-    ApplyOutput, Batch, CLUSTER_VERSION, Health, Index, LogTime, Machine, NamespaceId, OpReply, Position, Rejection,
-    Revision, Term, Txn, v1,
+    ApplyOutput, Batch, CLUSTER_VERSION, Health, Index, LogTime, Machine, NamespaceId, OpReply,
+    Position, Rejection, Revision, Term, Txn, v1,
 };
 
 const MINUTE: u64 = 60_000;
@@ -22,9 +22,15 @@ impl Store {
     }
 
     fn apply(&mut self, op: Option<tenure_machine::Op>) -> Option<Result<OpReply, Rejection>> {
-        let at = Position { index: Index(self.machine.position().index.0 + 1), term: Term(self.term) };
+        let at =
+            Position { index: Index(self.machine.position().index.0 + 1), term: Term(self.term) };
         let txns = op.into_iter().map(Txn::of).collect();
-        let batch = Batch { cluster_version: CLUSTER_VERSION, stamp: LogTime(self.stamp), txns, ..Batch::default() };
+        let batch = Batch {
+            cluster_version: CLUSTER_VERSION,
+            stamp: LogTime(self.stamp),
+            txns,
+            ..Batch::default()
+        };
         let mut applied = ApplyOutput::default();
         self.machine.apply(at, batch, &mut applied).unwrap();
         applied.replies.pop().map(|(_, reply)| reply.result.map(|mut txn| txn.results.remove(0)))
@@ -58,7 +64,12 @@ pub(crate) fn id(number: u8) -> Uuid {
 }
 
 pub(crate) fn key(verb: KeyVerb, name: &str, session: u8) -> ConsulOp {
-    ConsulOp::Key(KeyOp { value: [7].into(), flags: 3, session: Some(id(session)), ..KeyOp::new(verb, name) })
+    ConsulOp::Key(KeyOp {
+        value: [7].into(),
+        flags: 3,
+        session: Some(id(session)),
+        ..KeyOp::new(verb, name)
+    })
 }
 
 pub(crate) fn session(number: u8, checks: &[&str]) -> ConsulOp {
@@ -97,14 +108,30 @@ pub(crate) fn attach() -> ConsulOp {
 /// Operations for a store in which session 1 holds the key `held` and depends on the check `c`, and
 /// session 2 has just lost the key `delayed`.
 pub(crate) fn ops() -> Vec<ConsulOp> {
-    let spec = ServiceSpec { id: "w".into(), name: "Web".into(), port: 80, weights: (1, 1), ..ServiceSpec::default() };
+    let spec = ServiceSpec {
+        id: "w".into(),
+        name: "Web".into(),
+        port: 80,
+        weights: (1, 1),
+        ..ServiceSpec::default()
+    };
     let (runner, deregister_after_ms) = (CheckRunner::Ttl(10 * MINUTE), 5 * MINUTE);
-    let check = CheckSpec { id: "c".into(), service: "w".into(), runner, deregister_after_ms, ..CheckSpec::default() };
+    let check = CheckSpec {
+        id: "c".into(),
+        service: "w".into(),
+        runner,
+        deregister_after_ms,
+        ..CheckSpec::default()
+    };
     let none = Box::<str>::default;
     let (name, payload, fired) = ("e".into(), [1].into(), Revision(0));
     vec![
         attach(),
-        agent(AgentOp::AddService { spec, checks: vec![(check, result(Health::Critical, ""))], replaces: false }),
+        agent(AgentOp::AddService {
+            spec,
+            checks: vec![(check, result(Health::Critical, ""))],
+            replaces: false,
+        }),
         beat("first"),
         session(1, &[SERF_CHECK, "c"]),
         session(2, &[]),
@@ -148,7 +175,10 @@ fn a_restore_ends_the_sessions_of_agents_and_clients() {
     store.machine.restore(Revision(1 << 20), None).unwrap();
     store.machine = load(&snapshot(&mut store.machine, 10));
     let held = store.machine.consul_key("held").unwrap();
-    assert_eq!((store.machine.counts().sessions, held.holder, held.modified), (0, None, Revision(1 << 20)));
+    assert_eq!(
+        (store.machine.counts().sessions, held.holder, held.modified),
+        (0, None, Revision(1 << 20))
+    );
     assert!(store.write(attach()) && store.write(session(4, &[SERF_CHECK, "c"])));
     assert!(!store.write(key(KeyVerb::Lock, "held", 4)), "the lock delay applies");
     store.pass(15_000);
@@ -160,14 +190,19 @@ fn numbers_grow_if_an_older_backup_is_restored_before_a_newer_one() {
     let lock_index_after = |saved_ms: u64, restored_ms: u64| {
         let mut store = Store::populated();
         let at = Position { index: Index(100), term: Term(1) };
-        let batch =
-            Batch { cluster_version: CLUSTER_VERSION, wall: tenure_machine::WallTime(saved_ms), ..Batch::default() };
+        let batch = Batch {
+            cluster_version: CLUSTER_VERSION,
+            wall: tenure_machine::WallTime(saved_ms),
+            ..Batch::default()
+        };
         store.machine.apply(at, batch, &mut ApplyOutput::default()).unwrap();
         store.machine.restore(tenure_machine::revision_at(restored_ms), None).unwrap();
         store.machine.consul_key("held").unwrap().lock_index
     };
     let now = 1_800_000_000_000;
-    assert!(lock_index_after(now - 60 * MINUTE, now) < lock_index_after(now - MINUTE, now + MINUTE));
+    assert!(
+        lock_index_after(now - 60 * MINUTE, now) < lock_index_after(now - MINUTE, now + MINUTE)
+    );
 }
 
 /// `PUT /v1/snapshot` must not write the name of an earlier leader into the key of the current one.
@@ -176,7 +211,10 @@ fn restoring_a_key_leaves_a_locked_one_alone_and_keeps_the_lock_index() {
     let mut store = Store::populated();
     let before = store.machine.consul_key("held").cloned();
     for name in ["held", "delayed"] {
-        assert!(store.write(ConsulOp::Key(KeyOp { value: [1].into(), ..KeyOp::new(KeyVerb::SetFree, name) })));
+        assert!(store.write(ConsulOp::Key(KeyOp {
+            value: [1].into(),
+            ..KeyOp::new(KeyVerb::SetFree, name)
+        })));
     }
     assert_eq!(store.machine.consul_key("held").cloned(), before);
     let free = store.machine.consul_key("delayed").unwrap();
@@ -187,8 +225,14 @@ fn restoring_a_key_leaves_a_locked_one_alone_and_keeps_the_lock_index() {
 fn a_missed_heartbeat_ends_sessions_and_later_the_service() {
     let mut store = Store::populated();
     store.pass(10 * MINUTE);
-    assert_eq!((store.status(), store.machine.consul_key("held").unwrap().holder), (Some(Health::Critical), None));
-    assert!(store.machine.consul_session(id(1)).is_none() && store.machine.consul_session(id(3)).is_some());
+    assert_eq!(
+        (store.status(), store.machine.consul_key("held").unwrap().holder),
+        (Some(Health::Critical), None)
+    );
+    assert!(
+        store.machine.consul_session(id(1)).is_none()
+            && store.machine.consul_session(id(3)).is_some()
+    );
     store.pass(5 * MINUTE);
     assert_eq!((store.status(), store.machine.service_entries("Web").count()), (None, 0));
 }
@@ -221,10 +265,19 @@ fn an_output_change_alone_takes_a_revision_every_five_minutes() {
 fn a_node_whose_agent_is_gone_fails_at_once_and_leaves_later() {
     let mut store = Store::populated();
     store.apply(Some(tenure_machine::Op::SessionEnd { session: id(9).session(), token: None }));
-    assert_eq!(store.machine.instance(NamespaceId::DEFAULT, "Web", "w").unwrap().health(), Health::Critical);
-    assert!(store.machine.consul_session(id(1)).is_none() && store.machine.consul_session(id(3)).is_some());
+    assert_eq!(
+        store.machine.instance(NamespaceId::DEFAULT, "Web", "w").unwrap().health(),
+        Health::Critical
+    );
+    assert!(
+        store.machine.consul_session(id(1)).is_none()
+            && store.machine.consul_session(id(3)).is_some()
+    );
     store.pass(60 * MINUTE);
-    assert!(store.machine.node_entries(None).next().is_none() && store.machine.consul_session(id(3)).is_none());
+    assert!(
+        store.machine.node_entries(None).next().is_none()
+            && store.machine.consul_session(id(3)).is_none()
+    );
 }
 
 #[test]
@@ -235,7 +288,10 @@ fn an_agent_that_is_gone_has_no_ports_and_its_probes_do_not_pass() {
     let add = agent(AgentOp::AddCheck((check, result(Health::Passing, ""))));
     store.write(add.clone());
     let ports = |store: &Store, only| store.machine.agent_listeners(only).count();
-    assert_eq!([None, Some("10.0.0.1"), Some("10.0.0.0")].map(|only| ports(&store, only)), [1, 1, 0]);
+    assert_eq!(
+        [None, Some("10.0.0.1"), Some("10.0.0.0")].map(|only| ports(&store, only)),
+        [1, 1, 0]
+    );
     store.apply(Some(tenure_machine::Op::SessionEnd { session: id(9).session(), token: None }));
     assert_eq!((store.status(), ports(&store, None)), (Some(Health::Warning), 0));
     store.write(agent(AgentOp::RemoveCheck("c".into())));
@@ -261,21 +317,38 @@ fn an_expired_tombstone_is_recorded_without_a_revision() {
 fn a_refused_transaction_restores_the_sessions_that_it_ended() {
     let mut store = Store::populated();
     let before = (store.machine.revision(), store.machine.memory().used, store.machine.checksum());
-    let remove =
-        ConsulOp::Node { verb: CatalogVerb::Delete(None), spec: NodeSpec { name: "N".into(), ..NodeSpec::default() } };
+    let remove = ConsulOp::Node {
+        verb: CatalogVerb::Delete(None),
+        spec: NodeSpec { name: "N".into(), ..NodeSpec::default() },
+    };
     let ops = vec![remove, key(KeyVerb::Get, "gone", 0), key(KeyVerb::CheckSession, "held", 1)];
-    let refused = store.apply(Some(tenure_machine::Op::Consul(ConsulWrite { ops, is_txn: true }))).unwrap();
+    let refused =
+        store.apply(Some(tenure_machine::Op::Consul(ConsulWrite { ops, is_txn: true }))).unwrap();
     let Err(Rejection::Refused(refusal)) = refused else { panic!("{refused:?}") };
     assert_eq!(refusal.facts.iter().map(|(index, _)| &**index).collect::<Vec<_>>(), ["1", "2"]);
-    assert_eq!((store.machine.revision(), store.machine.memory().used, store.machine.checksum()), before);
+    assert_eq!(
+        (store.machine.revision(), store.machine.memory().used, store.machine.checksum()),
+        before
+    );
     assert_eq!(store.machine.sessions_of_node("n").count(), 2);
 }
 
 #[test]
 fn the_registry_cannot_change_its_copy_of_a_service() {
     let mut store = Store::populated();
-    let deregister = v1::ServiceDeregisterRequest { service: "Web".into(), instance: "w".into(), ..Default::default() };
-    assert!(store.apply(Some(deregister.into())).unwrap().unwrap_err().to_string().contains("Consul's API"));
+    let deregister = v1::ServiceDeregisterRequest {
+        service: "Web".into(),
+        instance: "w".into(),
+        ..Default::default()
+    };
+    assert!(
+        store
+            .apply(Some(deregister.into()))
+            .unwrap()
+            .unwrap_err()
+            .to_string()
+            .contains("Consul's API")
+    );
     assert_eq!(store.machine.service_entries("Web").count(), 1);
 }
 
@@ -286,8 +359,9 @@ fn keys_that_fill_the_memory_leave_enough_for_a_lock() {
     store.apply(Some(Op::SetLimit { limit: Limit::MemoryBytes, value: 100_000 }));
     assert!(store.write(attach()));
     let set = |name: &str| ConsulOp::Key(KeyOp::new(KeyVerb::Set, name));
-    let is_refused =
-        (0..1_000).any(|n| store.apply(Some(Op::Consul(ConsulWrite::of(set(&n.to_string()))))).unwrap().is_err());
+    let is_refused = (0..1_000).any(|n| {
+        store.apply(Some(Op::Consul(ConsulWrite::of(set(&n.to_string()))))).unwrap().is_err()
+    });
     assert!(is_refused && store.machine.memory().lasting() <= 88_000);
     for op in [session(1, &[]), key(KeyVerb::Lock, "leader", 1), set("0")] {
         assert!(store.write(op));
@@ -299,11 +373,16 @@ fn expiry_keeps_a_full_state_within_the_memory_limit() {
     use tenure_machine::{Limit, Op};
     const LIMIT: u64 = 400_000;
     fn check(id: &str, runner: CheckRunner, output: &str) -> (CheckSpec, CheckResult) {
-        (CheckSpec { id: id.into(), runner, ..CheckSpec::default() }, result(Health::Passing, output))
+        (
+            CheckSpec { id: id.into(), runner, ..CheckSpec::default() },
+            result(Health::Passing, output),
+        )
     }
     fn service(n: u32, check: Option<(CheckSpec, CheckResult)>) -> ConsulOp {
-        let spec = ServiceSpec { id: n.to_string().into(), name: "w".into(), ..ServiceSpec::default() };
-        let checks = check.map(|(check, result)| (CheckSpec { service: spec.id.clone(), ..check }, result));
+        let spec =
+            ServiceSpec { id: n.to_string().into(), name: "w".into(), ..ServiceSpec::default() };
+        let checks =
+            check.map(|(check, result)| (CheckSpec { service: spec.id.clone(), ..check }, result));
         agent(AgentOp::AddService { spec, checks: Vec::from_iter(checks), replaces: false })
     }
     let fillers: [fn(u32) -> ConsulOp; 6] = [
@@ -317,14 +396,24 @@ fn expiry_keeps_a_full_state_within_the_memory_limit() {
     for (number, filler) in fillers.into_iter().enumerate() {
         let mut store = Store::new();
         store.apply(Some(Op::SetLimit { limit: Limit::MemoryBytes, value: LIMIT }));
-        let of_node = agent(AgentOp::AddCheck(check(&"c".repeat(500), CheckRunner::Ttl(MINUTE), "")));
-        assert!([attach(), of_node, session(1, &[SERF_CHECK])].into_iter().all(|op| store.write(op)));
-        assert!((0..10_000).any(|n| store.apply(Some(Op::Consul(ConsulWrite::of(filler(n))))).unwrap().is_err()));
+        let of_node =
+            agent(AgentOp::AddCheck(check(&"c".repeat(500), CheckRunner::Ttl(MINUTE), "")));
+        assert!(
+            [attach(), of_node, session(1, &[SERF_CHECK])].into_iter().all(|op| store.write(op))
+        );
+        assert!(
+            (0..10_000).any(|n| store
+                .apply(Some(Op::Consul(ConsulWrite::of(filler(n)))))
+                .unwrap()
+                .is_err())
+        );
         let full = store.machine.memory().lasting();
         assert!(full > LIMIT * 85 / 100, "{number}: {full}");
         for ends_agent in [false, true] {
             store.stamp += MINUTE;
-            store.apply(ends_agent.then(|| Op::SessionEnd { session: id(9).session(), token: None }));
+            store.apply(
+                ends_agent.then(|| Op::SessionEnd { session: id(9).session(), token: None }),
+            );
             let now = store.machine.memory().lasting();
             assert!(now <= full + LIMIT / 50, "{number}: {full} bytes have grown to {now}");
         }
@@ -334,17 +423,29 @@ fn expiry_keeps_a_full_state_within_the_memory_limit() {
 #[test]
 fn checks_leave_the_last_memory_to_locks() {
     let mut store = Store::populated();
-    assert!(store.write(ConsulOp::Key(KeyOp { value: vec![0; 100_000].into(), ..KeyOp::new(KeyVerb::Set, "large") })));
+    assert!(store.write(ConsulOp::Key(KeyOp {
+        value: vec![0; 100_000].into(),
+        ..KeyOp::new(KeyVerb::Set, "large")
+    })));
     let used = store.machine.memory().lasting();
     store.apply(Some(tenure_machine::Op::SetLimit {
         limit: tenure_machine::Limit::MemoryBytes,
         value: used * 100 / 90,
     }));
     let text = "x".repeat(2_000);
-    assert!(store.write(agent(AgentOp::Heartbeat { check: "c".into(), result: result(Health::Warning, &text) })));
+    assert!(store.write(agent(AgentOp::Heartbeat {
+        check: "c".into(),
+        result: result(Health::Warning, &text)
+    })));
     assert_eq!(store.status(), Some(Health::Warning));
-    let maintenance = agent(AgentOp::Maintenance { service: "w".into(), reason: Some(text.into()) });
-    assert!(store.apply(Some(tenure_machine::Op::Consul(ConsulWrite::of(maintenance)))).unwrap().is_err());
+    let maintenance =
+        agent(AgentOp::Maintenance { service: "w".into(), reason: Some(text.into()) });
+    assert!(
+        store
+            .apply(Some(tenure_machine::Op::Consul(ConsulWrite::of(maintenance))))
+            .unwrap()
+            .is_err()
+    );
     assert!(store.write(session(4, &[])));
     assert!(store.write(ConsulOp::Key(KeyOp::new(KeyVerb::Set, "semaphore/.lock"))));
 }

@@ -38,7 +38,10 @@ impl World {
     }
 
     fn below(&mut self, n: u64) -> u64 {
-        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.random = self
+            .random
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (self.random >> 33) % n
     }
 
@@ -53,7 +56,9 @@ impl World {
             ..Batch::default()
         };
         let mut out = ApplyOutput::default();
-        self.machine.apply(Position { index: Index(self.index), term: Term(1) }, batch, &mut out).unwrap();
+        self.machine
+            .apply(Position { index: Index(self.index), term: Term(1) }, batch, &mut out)
+            .unwrap();
         let own = out.replies.into_iter().find(|(ticket, _)| ticket.number == self.index);
         own.map(|(_, reply)| reply.result)
     }
@@ -75,14 +80,21 @@ impl World {
     }
 
     fn step(&mut self) {
-        let (owner, name) = (format!("o{}", self.below(OWNERS)).into_bytes(), format!("l{}", self.below(LOCKS)));
+        let (owner, name) =
+            (format!("o{}", self.below(OWNERS)).into_bytes(), format!("l{}", self.below(LOCKS)));
         let lock = self.machine.lock(NamespaceId::DEFAULT, name.as_bytes());
         if self.below(4) == 0 {
             let Some(hold) = lock.and_then(|lock| lock.holds.first().cloned()) else { return };
             let Holder { token, owner, .. } = hold.holder;
             let owner_id = String::from_utf8(owner.into()).unwrap();
             let (session, token) = (SESSION.0, token.0);
-            self.run(v1::LockReleaseRequest { name, session, token, owner_id, ..Default::default() });
+            self.run(v1::LockReleaseRequest {
+                name,
+                session,
+                token,
+                owner_id,
+                ..Default::default()
+            });
             return;
         }
         let mode = if self.below(3) == 0 { HoldMode::Shared } else { HoldMode::Exclusive };
@@ -102,7 +114,9 @@ impl World {
         };
         match self.run(ask) {
             None => assert!(!closes, "a circle stands: {graph:?}"),
-            Some(Err(error)) if error.to_string().contains("would never end") => assert!(closes, "{error}: {graph:?}"),
+            Some(Err(error)) if error.to_string().contains("would never end") => {
+                assert!(closes, "{error}: {graph:?}")
+            }
             Some(_) => {}
         }
     }

@@ -38,7 +38,10 @@ fn frozen(name: &str, of_this_release: fn() -> String) -> Vec<(PathBuf, String)>
         GzDecoder::new(std::fs::File::open(&file).unwrap()).read_to_string(&mut text).unwrap();
         (file, text)
     };
-    std::fs::read_dir(releases).unwrap().map(|release| read(release.unwrap().path().join(name))).collect()
+    std::fs::read_dir(releases)
+        .unwrap()
+        .map(|release| read(release.unwrap().path().join(name)))
+        .collect()
 }
 
 // ---- Rules and formats ----
@@ -54,8 +57,17 @@ fn frozen_logs_lead_to_the_same_states_and_replies() {
                 ["snapshot", ref blocks @ ..] => check_snapshot(&mut machine, blocks, name),
                 ref words => {
                     let (found, file) = (replay(&mut machine, words), file.display());
-                    let entry = || format!("{:.500}", format!("{:?}", Batch::decode(&unhex(words[words.len() - 1]))));
-                    assert!(found == expected, "{file}, `{name}`: {}\nwas {expected}\n is {found}", entry());
+                    let entry = || {
+                        format!(
+                            "{:.500}",
+                            format!("{:?}", Batch::decode(&unhex(words[words.len() - 1])))
+                        )
+                    };
+                    assert!(
+                        found == expected,
+                        "{file}, `{name}`: {}\nwas {expected}\n is {found}",
+                        entry()
+                    );
                 }
             }
         }
@@ -65,17 +77,29 @@ fn frozen_logs_lead_to_the_same_states_and_replies() {
 fn record_logs() -> String {
     let mut lines = Vec::new();
     let commands = [("every_command".to_owned(), crate::commands::log())];
-    for (name, steps) in commands.into_iter().chain(crate::frozen_logs::logs()).chain(crate::script::logs()) {
+    for (name, steps) in
+        commands.into_iter().chain(crate::frozen_logs::logs()).chain(crate::script::logs())
+    {
         let mut machine = Machine::default();
         lines.push(format!("log {name}"));
         for step in steps {
             let input = match step {
-                Step::Entry(at, bytes) => format!("entry {} {} {}", at.index.0, at.term.0, hex(&bytes)),
-                Step::Restore(revision, clone) => format!("restore {} {:016x}", revision.0, clone.unwrap_or(0)),
+                Step::Entry(at, bytes) => {
+                    format!("entry {} {} {}", at.index.0, at.term.0, hex(&bytes))
+                }
+                Step::Restore(revision, clone) => {
+                    format!("restore {} {:016x}", revision.0, clone.unwrap_or(0))
+                }
             };
-            lines.push(format!("{input} => {}", replay(&mut machine, &Vec::from_iter(input.split(' ')))));
+            lines.push(format!(
+                "{input} => {}",
+                replay(&mut machine, &Vec::from_iter(input.split(' ')))
+            ));
         }
-        lines.push(format!("snapshot {}", Vec::from_iter(blocks_of(&mut machine).iter().map(|it| hex(it))).join(" ")));
+        lines.push(format!(
+            "snapshot {}",
+            Vec::from_iter(blocks_of(&mut machine).iter().map(|it| hex(it))).join(" ")
+        ));
     }
     lines.join("\n")
 }
@@ -87,7 +111,8 @@ fn replay(machine: &mut Machine, words: &[&str]) -> String {
         let at = Position { index: Index(number(1)), term: Term(number(2)) };
         machine.apply_encoded(at, &unhex(words[3]), &mut out).unwrap();
     } else {
-        let clone = Some(u64::from_str_radix(words[2], 16).unwrap()).filter(|cluster| *cluster != 0);
+        let clone =
+            Some(u64::from_str_radix(words[2], 16).unwrap()).filter(|cluster| *cluster != 0);
         machine.restore(Revision(number(1)), clone.map(|cluster| (cluster, [8; 16]))).unwrap();
         *machine = load(&blocks_of(machine));
     }
@@ -96,17 +121,29 @@ fn replay(machine: &mut Machine, words: &[&str]) -> String {
         replies.extend(ticket.number.to_be_bytes());
         reply.without_messages().encode(&mut replies);
     }
-    let changes: Vec<u8> = out.changes.iter().flat_map(|change| change.record.as_bytes()).copied().collect();
-    let archived: Vec<u8> = out.archived.into_iter().flat_map(|(_, records)| records.concat()).collect();
-    let [replies, changes, archived] = [replies, changes, archived].map(|bytes| hex(&Sha256::digest(bytes)[..4]));
-    format!("{} work={} replies={replies} changes={changes} archived={archived}", summary(machine), out.work)
+    let changes: Vec<u8> =
+        out.changes.iter().flat_map(|change| change.record.as_bytes()).copied().collect();
+    let archived: Vec<u8> =
+        out.archived.into_iter().flat_map(|(_, records)| records.concat()).collect();
+    let [replies, changes, archived] =
+        [replies, changes, archived].map(|bytes| hex(&Sha256::digest(bytes)[..4]));
+    format!(
+        "{} work={} replies={replies} changes={changes} archived={archived}",
+        summary(machine),
+        out.work
+    )
 }
 
 /// What members must agree on, because it decides which later writes fit.
 fn summary(machine: &Machine) -> String {
     let namespaces = [NamespaceId::DEFAULT].into_iter().chain(machine.namespaces().keys().copied());
-    let usage: Vec<_> = namespaces.map(|id| machine.usage(id)).map(|it| (it.bytes, it.sessions, it.jobs)).collect();
-    format!("checksum={:016x} memory={} usage={usage:?}", machine.checksum(), machine.memory().lasting())
+    let usage: Vec<_> =
+        namespaces.map(|id| machine.usage(id)).map(|it| (it.bytes, it.sessions, it.jobs)).collect();
+    format!(
+        "checksum={:016x} memory={} usage={usage:?}",
+        machine.checksum(),
+        machine.memory().lasting()
+    )
 }
 
 fn blocks_of(machine: &mut Machine) -> Vec<Vec<u8>> {
@@ -118,14 +155,29 @@ fn blocks_of(machine: &mut Machine) -> Vec<Vec<u8>> {
 /// old release can read it. The replayed state may only differ in the wording of stored messages.
 fn check_snapshot(replayed: &mut Machine, blocks: &[&str], name: &str) {
     let blocks: Vec<_> = blocks.iter().map(|block| unhex(block)).collect();
-    let (mut loaded, sizes) = (load(&blocks), |blocks: &[Vec<u8>]| Vec::from_iter(blocks.iter().map(Vec::len)));
-    assert_eq!(sizes(&blocks_of(replayed)), sizes(&blocks), "`{name}`: the snapshot's blocks have other sizes");
-    assert_eq!(summary(&loaded), summary(replayed), "`{name}`: the frozen snapshot loads as another state");
-    assert!(blocks_of(&mut loaded) == blocks, "`{name}`: the frozen snapshot is written with other bytes");
+    let (mut loaded, sizes) =
+        (load(&blocks), |blocks: &[Vec<u8>]| Vec::from_iter(blocks.iter().map(Vec::len)));
+    assert_eq!(
+        sizes(&blocks_of(replayed)),
+        sizes(&blocks),
+        "`{name}`: the snapshot's blocks have other sizes"
+    );
+    assert_eq!(
+        summary(&loaded),
+        summary(replayed),
+        "`{name}`: the frozen snapshot loads as another state"
+    );
+    assert!(
+        blocks_of(&mut loaded) == blocks,
+        "`{name}`: the frozen snapshot is written with other bytes"
+    );
 }
 
 fn unhex(text: &str) -> Vec<u8> {
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
+    (0..text.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap())
+        .collect()
 }
 
 // ---- The API ----
@@ -138,10 +190,14 @@ fn the_frozen_api_only_grows_and_logged_messages_wait_for_a_new_cluster_version(
     let now: BTreeSet<&str> = now.lines().collect();
     for (file, text) in frozen("api.gz", describe_api) {
         let (file, then) = (file.display(), BTreeSet::from_iter(text.lines()));
-        let (version, removed): (Vec<&str>, Vec<_>) = then.difference(&now).partition(|it| it.starts_with("version "));
+        let (version, removed): (Vec<&str>, Vec<_>) =
+            then.difference(&now).partition(|it| it.starts_with("version "));
         assert!(removed.is_empty(), "{file} has what is now changed or removed: {removed:#?}");
         let added = Vec::from_iter(now.difference(&then).filter(|it| it.starts_with("logged ")));
-        assert!(added.is_empty() || !version.is_empty(), "these need a new cluster version: {added:#?}");
+        assert!(
+            added.is_empty() || !version.is_empty(),
+            "these need a new cluster version: {added:#?}"
+        );
     }
 }
 
@@ -153,14 +209,23 @@ fn describe_api() -> String {
     let mut lines = BTreeSet::from([format!("version {CLUSTER_VERSION}")]);
     for service in pool.services().filter(|service| service.package_name() == "tenure.v1") {
         for method in service.methods() {
-            let (path, input, output) =
-                (format!("/{}/{}", service.full_name(), method.name()), method.input(), method.output());
+            let (path, input, output) = (
+                format!("/{}/{}", service.full_name(), method.name()),
+                method.input(),
+                method.output(),
+            );
             let streams = [method.is_client_streaming(), method.is_server_streaming()];
-            lines.insert(format!("method {path} {} {} streams={streams:?}", input.name(), output.name()));
+            lines.insert(format!(
+                "method {path} {} {} streams={streams:?}",
+                input.name(),
+                output.name()
+            ));
             describe_routes(&path, &method.options().get_extension(&http), &mut lines);
             let is_logged = Call::PATHS.iter().any(|(logged, _)| *logged == path);
             for prefix in &["field", "logged"][..1 + usize::from(is_logged)] {
-                [&input, &output].into_iter().for_each(|message| describe_message(prefix, message, &mut lines));
+                [&input, &output]
+                    .into_iter()
+                    .for_each(|message| describe_message(prefix, message, &mut lines));
             }
         }
     }
@@ -172,25 +237,38 @@ fn describe_routes(method: &str, rule: &Value, lines: &mut BTreeSet<String>) {
     for (field, value) in rule.as_message().unwrap().fields() {
         match value {
             Value::List(more) => more.iter().for_each(|rule| describe_routes(method, rule, lines)),
-            _ => _ = lines.insert(format!("route {method} {} {}", field.name(), value.as_str().unwrap())),
+            _ => {
+                _ = lines.insert(format!(
+                    "route {method} {} {}",
+                    field.name(),
+                    value.as_str().unwrap()
+                ))
+            }
         }
     }
 }
 
 fn describe_message(prefix: &str, message: &MessageDescriptor, lines: &mut BTreeSet<String>) {
     for field in message.fields() {
-        let (kind, oneof) = (field.kind(), field.containing_oneof().map(|it| it.name().to_owned()).unwrap_or_default());
+        let (kind, oneof) = (
+            field.kind(),
+            field.containing_oneof().map(|it| it.name().to_owned()).unwrap_or_default(),
+        );
         let list = if field.is_list() { "repeated " } else { "" };
-        if !lines.insert(format!("{prefix} {} = {}: {list}{kind:?} {oneof}", field.full_name(), field.number())) {
+        if !lines.insert(format!(
+            "{prefix} {} = {}: {list}{kind:?} {oneof}",
+            field.full_name(),
+            field.number()
+        )) {
             continue;
         }
         match kind {
             // The member adds the header after it has applied the entry.
             Kind::Message(inner) if prefix == "logged" && inner.name() == "Header" => {}
             Kind::Message(inner) => describe_message(prefix, &inner, lines),
-            Kind::Enum(all) => {
-                lines.extend(all.values().map(|it| format!("{prefix} {} = {}", it.full_name(), it.number())))
-            }
+            Kind::Enum(all) => lines.extend(
+                all.values().map(|it| format!("{prefix} {} = {}", it.full_name(), it.number())),
+            ),
             _ => {}
         }
     }

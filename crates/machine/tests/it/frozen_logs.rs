@@ -10,7 +10,8 @@ use crate::frozen::Step;
 use crate::work::{Log, m};
 
 pub(crate) fn logs() -> [(String, Vec<Step>); 2] {
-    [("effect_keys", effect_keys()), ("record_store", record_store())].map(|it| (it.0.into(), it.1.steps.unwrap()))
+    [("effect_keys", effect_keys()), ("record_store", record_store())]
+        .map(|it| (it.0.into(), it.1.steps.unwrap()))
 }
 
 #[test]
@@ -20,7 +21,11 @@ fn these_logs_can_still_be_recorded() {
 
 fn new_cluster() -> Log {
     let mut log = Log { steps: Some(Vec::new()), ..Log::default() };
-    log.run(Op::Genesis { cluster: 1, issuer: *b"a frozen issuer.", cluster_version: CLUSTER_VERSION });
+    log.run(Op::Genesis {
+        cluster: 1,
+        issuer: *b"a frozen issuer.",
+        cluster_version: CLUSTER_VERSION,
+    });
     log
 }
 
@@ -36,20 +41,28 @@ fn effect_keys() -> Log {
     log.run(m!(NamespaceCreateRequest, name: "shop"));
     for namespace in [NamespaceId::DEFAULT, log.machine.namespace("shop").unwrap()] {
         let call = |log: &mut Log, op: Op| reply_to(log, Txn { namespace, ..Txn::of(op) });
-        let begin = |log: &mut Log, request: v1::IdempotencyBeginRequest| match call(log, request.into()) {
-            CallReply::IdempotencyBegin(v1::IdempotencyBeginReply {
-                result: Some(BeginResult::Granted(it)), ..
-            }) => it,
-            other => panic!("{other:?}"),
-        };
-        let (log, fingerprint) = (&mut log, m!(Fingerprint, algorithm: "sha256-1", digest: Vec::from_iter(0..32)));
+        let begin =
+            |log: &mut Log, request: v1::IdempotencyBeginRequest| match call(log, request.into()) {
+                CallReply::IdempotencyBegin(v1::IdempotencyBeginReply {
+                    result: Some(BeginResult::Granted(it)),
+                    ..
+                }) => it,
+                other => panic!("{other:?}"),
+            };
+        let (log, fingerprint) =
+            (&mut log, m!(Fingerprint, algorithm: "sha256-1", digest: Vec::from_iter(0..32)));
         for request in [
             m!(IdempotencyBeginRequest, key: "order-7"),
             m!(IdempotencyBeginRequest, key: "user=7,type=welcome"),
             m!(IdempotencyBeginRequest, scope: "shop zoë POST /pay", key: "order-7", fingerprint: fingerprint),
         ] {
-            let (first, v1::IdempotencyBeginRequest { scope, key, .. }) = (begin(log, request.clone()), &request);
-            call(log, m!(IdempotencyCompleteRequest, scope: scope, key: key, attempt: first.attempt).into());
+            let (first, v1::IdempotencyBeginRequest { scope, key, .. }) =
+                (begin(log, request.clone()), &request);
+            call(
+                log,
+                m!(IdempotencyCompleteRequest, scope: scope, key: key, attempt: first.attempt)
+                    .into(),
+            );
             call(log, m!(IdempotencyDeleteRequest, scope: scope, key: key).into());
             keys.extend([first.effect_key, begin(log, request).effect_key]);
         }
@@ -60,10 +73,18 @@ fn effect_keys() -> Log {
         keys.insert(hold.effect_key);
 
         // A job with a key and one without, a tick, and a manual run. Each has a step.
-        call(log, m!(EnqueueRequest, queue: "orders", jobs: [m!(NewJob, key: "order-7"), m!(NewJob)]).into());
-        call(log, m!(SchedulePutRequest, name: "daily", queue: "orders", calendar: "@daily").into());
+        call(
+            log,
+            m!(EnqueueRequest, queue: "orders", jobs: [m!(NewJob, key: "order-7"), m!(NewJob)])
+                .into(),
+        );
+        call(
+            log,
+            m!(SchedulePutRequest, name: "daily", queue: "orders", calendar: "@daily").into(),
+        );
         let (name, changed) = ("daily".into(), log.machine.revision());
-        let tick = Op::Tick(Box::new(ScheduleTick { name, changed, seen: 0, at: 7, run: true, next: 8 }));
+        let tick =
+            Op::Tick(Box::new(ScheduleTick { name, changed, seen: 0, at: 7, run: true, next: 8 }));
         log.submit(Txn { namespace, ..Txn::of(tick) }).unwrap();
         call(log, m!(ScheduleRunRequest, name: "daily").into());
         let receive = m!(ReceiveRequest, queues: ["orders".to_owned()], max: 4);
@@ -90,13 +111,21 @@ fn record_store() -> Log {
     let mut batch = plan.into_batch();
     let Some((name, RowWrite::Put(slot, _))) = batch.rows.pop_first() else { panic!("{batch:?}") };
     let marks = batch.marks.into_iter().map(|(bucket, (_, new))| (bucket, new)).collect();
-    let store = StoreRows { marks, rows: [(name, StoredRow { slot: slot.encoded, ..StoredRow::default() })].into() };
+    let store = StoreRows {
+        marks,
+        rows: [(name, StoredRow { slot: slot.encoded, ..StoredRow::default() })].into(),
+    };
     log.run(Op::Store(log.machine.plan_drop(&store.marks, 0).unwrap()));
 
     let begin = m!(IdempotencyBeginRequest, key: "k");
     assert!(log.submit(Txn::of(begin.clone().into())).unwrap_err().needs_lookup());
     let extend = m!(IdempotencyBeginRequest, key: "k", retention_ms: 1 << 32);
-    for op in [begin.clone().into(), extend.into(), m!(IdempotencyDeleteRequest, key: "k").into(), begin.into()] {
+    for op in [
+        begin.clone().into(),
+        extend.into(),
+        m!(IdempotencyDeleteRequest, key: "k").into(),
+        begin.into(),
+    ] {
         reply_to(&mut log, Txn { lookups: store.lookups(&[name]), ..Txn::of(op) });
     }
     log.run(Op::Store(log.machine.plan_claim(&store.marks, 301, false).unwrap().1));

@@ -59,10 +59,28 @@ fn ops() -> Vec<(&'static str, Op)> {
         otherwise: vec![Op::Put(put(""))],
     };
     let (service, instance, token) = ("web".into(), "a".into(), Revision(7));
-    let probed = ProbeResult { service, instance, token, term: 3, health: Health::Critical, reason: "x".into() };
-    let tick = ScheduleTick { name: "s".into(), changed: Revision(7), seen: 1, at: 2, run: true, next: 3 };
-    let acquire = v1::LockAcquireRequest { name: "l".into(), session: 7, owner_id: "o".into(), ..Default::default() };
-    let with_session = v1::LockAcquireRequest { session: 0, ttl_ms: 9, wait: Wait::Ms(500).into(), ..acquire.clone() };
+    let probed = ProbeResult {
+        service,
+        instance,
+        token,
+        term: 3,
+        health: Health::Critical,
+        reason: "x".into(),
+    };
+    let tick =
+        ScheduleTick { name: "s".into(), changed: Revision(7), seen: 1, at: 2, run: true, next: 3 };
+    let acquire = v1::LockAcquireRequest {
+        name: "l".into(),
+        session: 7,
+        owner_id: "o".into(),
+        ..Default::default()
+    };
+    let with_session = v1::LockAcquireRequest {
+        session: 0,
+        ttl_ms: 9,
+        wait: Wait::Ms(500).into(),
+        ..acquire.clone()
+    };
     vec![
         ("put", Op::Put(put("v"))),
         ("delete", Op::Delete(Delete { span: Span::one(key("k")), prev: true })),
@@ -73,8 +91,14 @@ fn ops() -> Vec<(&'static str, Op)> {
         ("session create, native", Op::SessionCreate(session(SessionApi::Native))),
         ("session end", Op::SessionEnd { session: SessionId(7), token: Some(4) }),
         ("session expire", Op::SessionExpire { session: SessionId(7), token: 4, term: Term(3) }),
-        ("session checkpoint", Op::SessionCheckpoint { session: SessionId(7), token: 4, remaining_ms: Some(200) }),
-        ("tree connect", Op::TreeConnect { session: SessionId(7), secret: [6; 16], seen: Revision(9) }),
+        (
+            "session checkpoint",
+            Op::SessionCheckpoint { session: SessionId(7), token: 4, remaining_ms: Some(200) },
+        ),
+        (
+            "tree connect",
+            Op::TreeConnect { session: SessionId(7), secret: [6; 16], seen: Revision(9) },
+        ),
         ("tree", tree()),
         ("consul", Op::Consul(consul::ConsulWrite { ops: crate::consul::ops(), is_txn: true })),
         ("probed", Op::Probed(Box::new(probed))),
@@ -89,7 +113,8 @@ fn ops() -> Vec<(&'static str, Op)> {
         ),
         (
             "lock release",
-            v1::LockReleaseRequest { name: "l".into(), session: 7, token: 4, ..Default::default() }.into(),
+            v1::LockReleaseRequest { name: "l".into(), session: 7, token: 4, ..Default::default() }
+                .into(),
         ),
         ("genesis", Op::Genesis { cluster: 42, issuer: [3; 16], cluster_version: 1 }),
         ("raise version", Op::RaiseVersion { to: 1 }),
@@ -108,7 +133,14 @@ fn ops() -> Vec<(&'static str, Op)> {
         ("member add, learner", member_add(2, MemberRole::Learner, None)),
         ("member add, voter that replaces", member_add(3, MemberRole::Voter, Some(MemberId(2)))),
         ("member promote", Op::MemberPromote { id: MemberId(300) }),
-        ("member remove", Op::MemberRemove { id: MemberId(300), by: Remover::Itself, remaining: vec![MemberId(301)] }),
+        (
+            "member remove",
+            Op::MemberRemove {
+                id: MemberId(300),
+                by: Remover::Itself,
+                remaining: vec![MemberId(301)],
+            },
+        ),
         ("majority restarted", Op::MajorityRestarted { id: 300, committed: Index(301) }),
         ("old cluster served", Op::OldClusterServed),
         ("member invite", Op::MemberInvite { id: MemberId(300), join: [8; 32] }),
@@ -119,7 +151,10 @@ fn ops() -> Vec<(&'static str, Op)> {
         ("store writer", Op::Store(StoreOp::BeginWriter { writer: 300, in_use: vec![301] })),
         ("store reached", Op::Store(StoreOp::Reached { member: MemberId(300) })),
         ("store drop", Op::Store(StoreOp::Drop { writer: 300, revision: Revision(301) })),
-        ("store claim", Op::Store(StoreOp::Claim { epoch: 300, mark: Revision(301), was_empty: true })),
+        (
+            "store claim",
+            Op::Store(StoreOp::Claim { epoch: 300, mark: Revision(301), was_empty: true }),
+        ),
         ("store detach", Op::Store(StoreOp::Detach { accept_loss: true })),
         ("member fork", Op::MemberFork { id: MemberId(300), fork: ForkState::Open }),
     ]
@@ -129,7 +164,13 @@ fn tree() -> Op {
     let acl = || vec![AclEntry { perms: perms::ALL, scheme: "world".into(), id: "anyone".into() }];
     let (path, data, version) = (|| "/a".into(), || Some([1, 2][..].into()), -1);
     let new = |lasts| {
-        TreeChange::Create(NewZnode { path: path(), data: data(), acl: acl(), lifetime: lasts, is_sequential: true })
+        TreeChange::Create(NewZnode {
+            path: path(),
+            data: data(),
+            acl: acl(),
+            lifetime: lasts,
+            is_sequential: true,
+        })
     };
     let changes = vec![
         new(ZnodeLifetime::Session),
@@ -140,7 +181,13 @@ fn tree() -> Op {
         TreeChange::Check { path: path(), version },
     ];
     let identities = vec![("ip".into(), "::1".into())];
-    Op::Tree(Box::new(TreeWrite { session: SessionId(7), connection: Revision(300), number: 1, identities, changes }))
+    Op::Tree(Box::new(TreeWrite {
+        session: SessionId(7),
+        connection: Revision(300),
+        number: 1,
+        identities,
+        changes,
+    }))
 }
 
 fn member_add(id: u64, role: MemberRole, replaces: Option<MemberId>) -> Op {
@@ -199,21 +246,47 @@ fn record() -> Record {
 }
 
 fn replies() -> Vec<(&'static str, Reply)> {
-    let holder = Holder { token: Revision(4), session: SessionId(7), owner: Box::from(*b"o"), since: LogTime(9) };
+    let holder = Holder {
+        token: Revision(4),
+        session: SessionId(7),
+        owner: Box::from(*b"o"),
+        since: LogTime(9),
+    };
     let name = || -> Box<[u8]> { Box::from(*b"l") };
     let range = RangeReply { records: vec![record()], count: 2, more: true, keys_only: true };
-    let grant = v1::LockAcquireReply { token: 4, session: 7, session_token: 2, ttl_ms: 1000, ..Default::default() };
+    let grant = v1::LockAcquireReply {
+        token: 4,
+        session: 7,
+        session_token: 2,
+        ttl_ms: 1000,
+        ..Default::default()
+    };
     let held = || Some(holder.clone());
     let ok = |results| Ok(TxnReply { succeeded: true, results });
     let results = vec![
         ("put", ok(vec![OpReply::Put { prev: Some(record()) }, OpReply::Put { prev: None }])),
         ("delete", ok(vec![OpReply::Delete { deleted: 1, prev: vec![record()] }])),
         ("range", ok(vec![OpReply::Range(range)])),
-        ("txn", ok(vec![OpReply::Txn(TxnReply { succeeded: false, results: vec![OpReply::Compacted] })])),
-        ("session", ok(vec![OpReply::SessionCreated { id: SessionId(7), token: 2, ttl_ms: 9 }, OpReply::SessionEnded])),
+        (
+            "txn",
+            ok(vec![OpReply::Txn(TxnReply {
+                succeeded: false,
+                results: vec![OpReply::Compacted],
+            })]),
+        ),
+        (
+            "session",
+            ok(vec![
+                OpReply::SessionCreated { id: SessionId(7), token: 2, ttl_ms: 9 },
+                OpReply::SessionEnded,
+            ]),
+        ),
         ("lock", ok(vec![CallReply::LockAcquire(grant).into()])),
         ("tree", ok(vec![OpReply::Tree(TreeReply::Failed { at: 1, reason: ZnodeError::NoNode })])),
-        ("consul", ok(vec![OpReply::Consul(consul::ConsulReply::Done(vec![consul::Row::Count(300)]))])),
+        (
+            "consul",
+            ok(vec![OpReply::Consul(consul::ConsulReply::Done(vec![consul::Row::Count(300)]))]),
+        ),
         ("done", ok(vec![OpReply::Done, OpReply::ResultNotRetained])),
         ("empty key", Err(Rejection::EmptyKey)),
         ("duplicate key", Err(Rejection::DuplicateKey)),
@@ -229,16 +302,30 @@ fn replies() -> Vec<(&'static str, Reply)> {
             "quota, session resources",
             Err(Rejection::Quota { subject: "keys, locks and waits of one session", limit: 9 }),
         ),
-        ("rate limited, session", Err(Rejection::RateLimited { subject: "open requests of one session", limit: 9 })),
-        ("rate limited, one-shot", Err(Rejection::RateLimited { subject: "remembered requests", limit: 9 })),
+        (
+            "rate limited, session",
+            Err(Rejection::RateLimited { subject: "open requests of one session", limit: 9 }),
+        ),
+        (
+            "rate limited, one-shot",
+            Err(Rejection::RateLimited { subject: "remembered requests", limit: 9 }),
+        ),
         ("mismatch", Err(Rejection::Mismatch)),
         ("held", Err(Rejection::Held { name: name(), holder: holder.clone(), waiters: 1 })),
-        ("timeout waiting", Err(Rejection::TimeoutWaiting { name: name(), waited_ms: 5, holder: held() })),
+        (
+            "timeout waiting",
+            Err(Rejection::TimeoutWaiting { name: name(), waited_ms: 5, holder: held() }),
+        ),
         ("cancelled", Err(Rejection::Cancelled { name: name() })),
         ("deadlock", Err(Rejection::Deadlock { name: name(), holder: holder.clone() })),
         (
             "fenced",
-            Err(Rejection::Fenced { name: name(), presented: Revision(3), newest: Revision(4), holder: held() }),
+            Err(Rejection::Fenced {
+                name: name(),
+                presented: Revision(3),
+                newest: Revision(4),
+                holder: held(),
+            }),
         ),
         ("not found, session", Err(Rejection::NotFound { subject: "session", name: name() })),
         ("not found, lock", Err(Rejection::NotFound { subject: "lock", name: name() })),
@@ -252,12 +339,20 @@ fn replies() -> Vec<(&'static str, Reply)> {
         ("quota, members", Err(Rejection::Quota { subject: "members", limit: 9 })),
         (
             "member exists",
-            Err(Rejection::MemberExists { id: MemberId(300), name: "n".into(), peer: "h:1".into(), removed: true }),
+            Err(Rejection::MemberExists {
+                id: MemberId(300),
+                name: "n".into(),
+                peer: "h:1".into(),
+                removed: true,
+            }),
         ),
         ("member removed", Err(Rejection::MemberRemoved { id: MemberId(300) })),
         ("other storage", Err(Rejection::OtherStorage { id: MemberId(300) })),
         ("rolled back", Err(Rejection::RolledBack { id: MemberId(300), boots: 2, recorded: 3 })),
-        ("at its position", Err(Rejection::At { position: "1.0".into(), reason: Box::new(Rejection::Mismatch) })),
+        (
+            "at its position",
+            Err(Rejection::At { position: "1.0".into(), reason: Box::new(Rejection::Mismatch) }),
+        ),
         ("key conflict", Err(Rejection::KeyConflict { current: record(), value_size: Some(300) })),
     ];
     results
@@ -267,7 +362,8 @@ fn replies() -> Vec<(&'static str, Reply)> {
 }
 
 fn txns() -> Vec<(&'static str, Txn)> {
-    let requires = vec![RequireLock { name: Box::from(*b"l"), token: Revision(4), session: SessionId(7) }];
+    let requires =
+        vec![RequireLock { name: Box::from(*b"l"), token: Revision(4), session: SessionId(7) }];
     let whole = Txn {
         principal: "alice".into(),
         proof: Some(LoginProof { since: 5, login: Some(300) }),
@@ -279,7 +375,8 @@ fn txns() -> Vec<(&'static str, Txn)> {
         otherwise: vec![Op::Delete(Delete { span: Span::one(key("k")), prev: false })],
         lookups: Vec::new(),
     };
-    let lookup = StoreLookup { name: [7; 16], writer: 300, mark: Revision(301), slot: Some([1, 2].into()) };
+    let lookup =
+        StoreLookup { name: [7; 16], writer: 300, mark: Revision(301), slot: Some([1, 2].into()) };
     let numbered = RequestId::Session { session: SessionId(7), seq: 300, acked_below: 2 };
     let in_series = RequestId::Series { series: 0x0102_0304_0506_0708, seq: 300, acked_below: 2 };
     vec![
@@ -311,9 +408,13 @@ fn everything() -> Machine {
     steps.push(of(put("v1"), numbered(1)));
     steps.push(of(put("v2"), numbered(2)));
     steps.push(of(acquire("m", "", Wait::None), None));
-    let release = v1::LockReleaseRequest { name: "m".into(), session: 300, token: 6, ..Default::default() };
+    let release =
+        v1::LockReleaseRequest { name: "m".into(), session: 300, token: 6, ..Default::default() };
     steps.push(of(release.into(), None));
-    steps.push(of(Op::SessionCheckpoint { session: SessionId(300), token: 2, remaining_ms: Some(100) }, None));
+    steps.push(of(
+        Op::SessionCheckpoint { session: SessionId(300), token: 2, remaining_ms: Some(100) },
+        None,
+    ));
     steps.push(of(Op::Compact { revision: 4 }, None));
     steps.push(of(Op::Delete(Delete { span: Span::one(key("k")), prev: false }), None));
     let at = Position { index: Index(1), term: Term(1) };
@@ -399,12 +500,18 @@ fn golden_bytes() {
 pub(crate) fn compare_with_file(name: &str, lines: &[(String, String)]) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it").join(name);
     let mut text = std::fs::read_to_string(&file).unwrap_or_default();
-    let known: BTreeMap<String, String> =
-        text.lines().filter_map(|l| l.split_once(": ")).map(|(a, b)| (a.to_string(), b.to_string())).collect();
+    let known: BTreeMap<String, String> = text
+        .lines()
+        .filter_map(|l| l.split_once(": "))
+        .map(|(a, b)| (a.to_string(), b.to_string()))
+        .collect();
     for (label, bytes) in lines {
         match known.get(label) {
             Some(before) => {
-                assert_eq!(bytes, before, "the stored bytes of `{label}` have changed: old logs cannot be read")
+                assert_eq!(
+                    bytes, before,
+                    "the stored bytes of `{label}` have changed: old logs cannot be read"
+                )
             }
             None if std::env::var_os("UPDATE").is_some() => text += &format!("{label}: {bytes}\n"),
             None => panic!("`{label}` has no golden bytes yet: {bytes}"),
@@ -465,7 +572,10 @@ fn unknown_numbers_are_named() {
     let offset = bytes.len() - 3;
     assert_eq!(bytes[offset], 5, "the number of the operation");
     bytes[offset] = 99;
-    check(&bytes, "entry 8 has operation 99, which this release does not know: run a newer release");
+    check(
+        &bytes,
+        "entry 8 has operation 99, which this release does not know: run a newer release",
+    );
     bytes[0] = 2;
     check(&bytes, "entry 8 has a batch 2, which this release does not know: run a newer release");
     check(&[], "entry 8 cannot be read: the bytes end inside a batch");
@@ -480,7 +590,11 @@ fn unknown_numbers_are_named() {
 fn deep_nesting_is_refused_before_it_is_proposed() {
     let nest = |depth| {
         (1..depth).fold(Op::Compact { revision: 1 }, |op, _| {
-            Op::Txn(Box::new(SubTxn { compares: Vec::new(), then: vec![op], otherwise: Vec::new() }))
+            Op::Txn(Box::new(SubTxn {
+                compares: Vec::new(),
+                then: vec![op],
+                otherwise: Vec::new(),
+            }))
         })
     };
     let machine = Machine::new();
@@ -500,7 +614,8 @@ fn a_false_length_allocates_no_memory() {
 }
 
 fn samples() -> Vec<Vec<u8>> {
-    let mut all: Vec<Vec<u8>> = ops().into_iter().map(|(_, op)| batch(vec![Txn::of(op)]).encode()).collect();
+    let mut all: Vec<Vec<u8>> =
+        ops().into_iter().map(|(_, op)| batch(vec![Txn::of(op)]).encode()).collect();
     all.extend(txns().into_iter().map(|(_, txn)| batch(vec![txn.clone(), txn]).encode()));
     all.extend(replies().into_iter().map(|(_, reply)| {
         let mut bytes = Vec::new();

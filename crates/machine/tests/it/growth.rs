@@ -39,9 +39,17 @@ impl World {
         let origin = Origin { member: MemberId(1), boot: 1, first: self.ticket };
         self.ticket += txns.len() as u64;
         let stamp = LogTime(self.clock);
-        let batch = Batch { cluster_version: self.machine.cluster_version(), stamp, origin, txns, ..Batch::default() };
+        let batch = Batch {
+            cluster_version: self.machine.cluster_version(),
+            stamp,
+            origin,
+            txns,
+            ..Batch::default()
+        };
         let mut out = ApplyOutput::default();
-        self.machine.apply(Position { index: Index(self.index), term: Term(1) }, batch, &mut out).unwrap();
+        self.machine
+            .apply(Position { index: Index(self.index), term: Term(1) }, batch, &mut out)
+            .unwrap();
         out.replies
     }
 
@@ -91,8 +99,18 @@ fn take(name: &str, owner: &str, mode: HoldMode, wait: Wait, min_hold_ms: u64) -
     };
     let (name, owner_id, session) = (name.into(), owner.into(), SESSION.0);
     let (mode, wait) = (mode.into(), wait.into());
-    v1::LockAcquireRequest { name, owner_id, session, mode, permits, of, wait, min_hold_ms, ..Default::default() }
-        .into()
+    v1::LockAcquireRequest {
+        name,
+        owner_id,
+        session,
+        mode,
+        permits,
+        of,
+        wait,
+        min_hold_ms,
+        ..Default::default()
+    }
+    .into()
 }
 
 fn release(name: &str, owner: &str, token: Revision) -> Op {
@@ -115,7 +133,8 @@ pub(crate) fn checks_time_limits() -> bool {
 fn cpu() -> u64 {
     // The kernel updates the thread's CPU time when it switches to another thread.
     std::thread::yield_now();
-    let stats = std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux reports the CPU time of threads");
+    let stats = std::fs::read_to_string("/proc/thread-self/schedstat")
+        .expect("Linux reports the CPU time of threads");
     stats.split(' ').next().unwrap().parse().unwrap()
 }
 
@@ -143,15 +162,23 @@ fn check_except(
     };
     #[cfg(debug_assertions)]
     {
-        let [small, large] = [SMALL, LARGE].map(|size| cost(size, || visit_count() as u64).saturating_sub(known(size)));
-        assert!(large <= small * factor * 2, "{label}: {SMALL} took {small} visits, {LARGE} took {large}");
+        let [small, large] = [SMALL, LARGE]
+            .map(|size| cost(size, || visit_count() as u64).saturating_sub(known(size)));
+        assert!(
+            large <= small * factor * 2,
+            "{label}: {SMALL} took {small} visits, {LARGE} took {large}"
+        );
     }
     // Only builds with debug assertions count visits.
     if checks_time_limits() || !cfg!(debug_assertions) {
-        let [small, large] = [SMALL, LARGE].map(|size| (0..3).map(|_| cost(size, cpu)).min().unwrap());
+        let [small, large] =
+            [SMALL, LARGE].map(|size| (0..3).map(|_| cost(size, cpu)).min().unwrap());
         // Use at least 0.1 ms as the baseline, because shorter times are dominated by clock noise.
         let small = small.max(100_000);
-        assert!(large <= small * factor * ALLOWANCE, "{label}: {SMALL} cost {small} ns, {LARGE} cost {large} ns");
+        assert!(
+            large <= small * factor * ALLOWANCE,
+            "{label}: {SMALL} cost {small} ns, {LARGE} cost {large} ns"
+        );
     }
 }
 
@@ -182,10 +209,14 @@ fn deadlock_search_skips_owners_with_a_single_wait() {
                 world.clock += 1;
                 world.entry(Vec::new());
             }
-            assert_eq!((world.waiters(), world.machine.lock_counts().searches_given_up), (n + 1, 0));
+            assert_eq!(
+                (world.waiters(), world.machine.lock_counts().searches_given_up),
+                (n + 1, 0)
+            );
             // Deadlock detection must still find a real deadlock.
             world.run(acquire("x", "boss", Wait::Forever));
-            let refused = world.run(acquire("same", "t", Wait::Forever)).unwrap().result.unwrap_err();
+            let refused =
+                world.run(acquire("same", "t", Wait::Forever)).unwrap().result.unwrap_err();
             assert!(refused.to_string().contains("would never end"), "{refused}");
         })
     });
@@ -196,7 +227,9 @@ fn waits_are_cancelled_one_by_one_or_end_with_their_session() {
     let wait = |world: &mut World, n| {
         world.session(8);
         world.run(acquire("same", "boss", Wait::None));
-        (0..n).for_each(|i| world.run_as_request(i, acquire("same", &format!("w{i}"), Wait::Forever)));
+        (0..n).for_each(|i| {
+            world.run_as_request(i, acquire("same", &format!("w{i}"), Wait::Forever))
+        });
         assert_eq!(world.waiters(), n);
     };
     check("cancelled waits", 10, |world, n| {
@@ -235,7 +268,9 @@ fn a_wait_is_found_by_a_request_that_was_acknowledged() {
 #[test]
 fn readers_come_and_go() {
     check("readers", 10, |world, n| {
-        (0..n).for_each(|i| drop(world.run(acquire(&format!("own{i}"), &format!("r{i}"), Wait::None))));
+        (0..n).for_each(|i| {
+            drop(world.run(acquire(&format!("own{i}"), &format!("r{i}"), Wait::None)))
+        });
         Box::new(move |world| {
             let mut tokens = Vec::new();
             for i in 0..n {
@@ -278,7 +313,8 @@ fn queues_are_made_by_the_thousand() {
             for page in 0..n / 50 {
                 let enqueue = |i: u64| {
                     let queue = format!("q{}", page * 50 + i);
-                    v1::EnqueueRequest { queue, jobs: vec![job.clone()], ..Default::default() }.into()
+                    v1::EnqueueRequest { queue, jobs: vec![job.clone()], ..Default::default() }
+                        .into()
                 };
                 let then = (0..50).map(enqueue).collect();
                 world.entry(vec![Txn { then, ..Txn::default() }]);
@@ -295,7 +331,9 @@ fn queues_are_made_by_the_thousand() {
         for i in 0..n {
             world.run(v1::QueueConfigureRequest { queue: format!("q{i}"), ..Default::default() });
         }
-        Box::new(|world| assert!((0..1_000).all(|_| world.machine.job_counts() == JobCounts::default())))
+        Box::new(|world| {
+            assert!((0..1_000).all(|_| world.machine.job_counts() == JobCounts::default()))
+        })
     });
 }
 
@@ -317,7 +355,11 @@ fn callers_of_an_attempt_and_of_a_pool_give_up() {
         assert_eq!(world.waiters(), n);
         Box::new(move |world| {
             for i in (1..=n).rev() {
-                world.run(v1::IdempotencyCancelWaitRequest { key: key(), waiter: waiter(i), ..Default::default() });
+                world.run(v1::IdempotencyCancelWaitRequest {
+                    key: key(),
+                    waiter: waiter(i),
+                    ..Default::default()
+                });
             }
             assert_eq!(world.waiters(), 0);
         })
@@ -326,14 +368,19 @@ fn callers_of_an_attempt_and_of_a_pool_give_up() {
         world.run(v1::PoolCreateRequest { name: "p".into(), capacity: 1, ..Default::default() });
         for i in 0..=n {
             let wait = Some(v1::reserve_request::Wait::WaitMs(60_000));
-            let reserve = v1::ReserveRequest { pool: "p".into(), quantity: 1, wait, ..Default::default() };
+            let reserve =
+                v1::ReserveRequest { pool: "p".into(), quantity: 1, wait, ..Default::default() };
             world.run_as_request(i, reserve);
         }
         assert_eq!(world.waiters(), n);
         Box::new(move |world| {
             for i in (1..=n).rev() {
                 let reserve = Some(crate::script::meta(request(i)));
-                world.run(v1::ReservationCancelWaitRequest { pool: "p".into(), reserve, ..Default::default() });
+                world.run(v1::ReservationCancelWaitRequest {
+                    pool: "p".into(),
+                    reserve,
+                    ..Default::default()
+                });
             }
             assert_eq!(world.waiters(), 0);
         })
@@ -350,12 +397,22 @@ fn instances_of_a_guarded_service_lose_their_sessions() {
         10,
         |n| n * (n + 1) / 2,
         |world, n| {
-            world.run(v1::ServiceGuardRequest { service: "web".into(), percent: 50, ..Default::default() });
+            world.run(v1::ServiceGuardRequest {
+                service: "web".into(),
+                percent: 50,
+                ..Default::default()
+            });
             for i in 0..n {
                 world.session(1_000 + i);
                 let (service, instance, address) = ("web".into(), format!("i{i}"), "h".into());
                 let session = 1_000 + i;
-                world.run(v1::ServiceRegisterRequest { service, instance, address, session, ..Default::default() });
+                world.run(v1::ServiceRegisterRequest {
+                    service,
+                    instance,
+                    address,
+                    session,
+                    ..Default::default()
+                });
             }
             Box::new(move |world| {
                 for i in 0..n {

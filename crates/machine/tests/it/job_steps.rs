@@ -33,7 +33,9 @@ fn receive(log: &mut Log, queue: &str) -> Vec<v1::DeliveredJob> {
 
 fn started(max_attempts: u32) -> (Log, v1::DeliveredJob) {
     let mut log = Log::default();
-    log.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: "k", max_attempts: max_attempts)]));
+    log.run(
+        m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: "k", max_attempts: max_attempts)]),
+    );
     let job = receive(&mut log, "q").remove(0);
     (log, job)
 }
@@ -42,7 +44,12 @@ fn begin(log: &mut Log, job: &v1::DeliveredJob, name: &str) -> Result<Begun, Str
     begin_with(log, job, name, OnUnknown::Ask)
 }
 
-fn begin_with(log: &mut Log, job: &v1::DeliveredJob, name: &str, policy: OnUnknown) -> Result<Begun, String> {
+fn begin_with(
+    log: &mut Log,
+    job: &v1::DeliveredJob,
+    name: &str,
+    policy: OnUnknown,
+) -> Result<Begun, String> {
     let begin = of_step!(IdempotencyBeginRequest, job, name, job_id: &job.id, job_token: job.token, on_unknown: policy);
     match call(log, begin)? {
         CallReply::IdempotencyBegin(reply) => Ok(reply.result.unwrap()),
@@ -102,7 +109,9 @@ fn no_end_of_a_job_hides_an_unknown_outcome() {
         m!(PurgeRequest, queue: "q", confirm: "q", states: ["leased".to_owned()]).into(),
         m!(NackRequest, id: &job.id, token: job.token, dead: true).into(),
     ];
-    for (mut before, is_unknown) in [(timed_out, true), (running, true), (then_refused, true), (only_refused, false)] {
+    for (mut before, is_unknown) in
+        [(timed_out, true), (running, true), (then_refused, true), (only_refused, false)]
+    {
         for end in &ends {
             let mut log = before.fork();
             log.run(end.clone());
@@ -131,10 +140,16 @@ fn a_step_repeats_only_if_its_last_attempt_and_the_running_code_say_retry() {
     use OnUnknown::{Ask, Retry, Skip};
     for (old_policy, new_policy) in [(Retry, Ask), (Retry, Skip), (Ask, Retry)] {
         let (mut log, job) = started(3);
-        let Ok(Begun::Granted(first)) = begin_with(&mut log, &job, "charge", old_policy) else { panic!() };
+        let Ok(Begun::Granted(first)) = begin_with(&mut log, &job, "charge", old_policy) else {
+            panic!()
+        };
         log.run(of_step!(IdempotencyFailRequest, job, "charge", attempt: first.attempt, how: How::Unknown(true)));
 
-        assert!(begin_with(&mut log, &job, "charge", new_policy).unwrap_err().contains("NeedsReconcile"));
+        assert!(
+            begin_with(&mut log, &job, "charge", new_policy)
+                .unwrap_err()
+                .contains("NeedsReconcile")
+        );
         assert_eq!(read_charge(&log, &job).unwrap().state, "needs-reconcile");
         log.run(m!(JobReleaseRequest, id: &job.id, token: job.token, awaits_decision: true));
 
@@ -142,7 +157,9 @@ fn a_step_repeats_only_if_its_last_attempt_and_the_running_code_say_retry() {
         log.run(of_step!(IdempotencyReconcileRequest, job, "charge", decision: Decision::Fail(Default::default())));
         log.apply(1, Vec::new());
         let job = receive(&mut log, "q").remove(0);
-        assert!(matches!(begin(&mut log, &job, "charge"), Ok(Begun::Replay(replay)) if replay.failed));
+        assert!(
+            matches!(begin(&mut log, &job, "charge"), Ok(Begun::Replay(replay)) if replay.failed)
+        );
     }
 }
 
@@ -161,7 +178,9 @@ fn a_step_is_skipped_only_by_code_that_says_skip() {
 #[test]
 fn a_late_report_cannot_change_a_skip_that_a_handler_has_seen() {
     let (mut unseen, job) = started(3);
-    let Ok(Begun::Granted(frozen)) = begin_with(&mut unseen, &job, "mail", OnUnknown::Skip) else { panic!() };
+    let Ok(Begun::Granted(frozen)) = begin_with(&mut unseen, &job, "mail", OnUnknown::Skip) else {
+        panic!()
+    };
     unseen.apply(61_000, Vec::new());
     let mut seen = unseen.fork();
     let job = receive(&mut seen, "q").remove(0);
@@ -186,7 +205,9 @@ fn the_age_of_an_unknown_outcome_counts_from_the_end_of_its_attempt() {
 
     let mut expired = failed.fork();
     expired.apply(40_000, Vec::new());
-    failed.run(of_step!(IdempotencyFailRequest, job, "charge", attempt: attempt, how: How::Unknown(true)));
+    failed.run(
+        of_step!(IdempotencyFailRequest, job, "charge", attempt: attempt, how: How::Unknown(true)),
+    );
 
     for mut log in [failed, expired] {
         log.apply(3_000, Vec::new());
@@ -217,7 +238,10 @@ fn a_step_lasts_as_long_as_its_job_can_run() {
     let again = receive(&mut done, "other").remove(0);
     assert!(matches!(begin(&mut done, &again, "charge"), Ok(Begun::Replay(_))));
     done.run(m!(AckRequest, receipts: [m!(JobReceipt, id: &again.id, token: again.token)]));
-    assert_eq!([&log, &expired, &purged, &cancelled, &done].map(has_step), [true, false, false, false, false]);
+    assert_eq!(
+        [&log, &expired, &purged, &cancelled, &done].map(has_step),
+        [true, false, false, false, false]
+    );
 }
 
 #[test]
@@ -239,7 +263,9 @@ fn a_stale_delivery_begins_no_step_but_can_finish_one() {
 fn a_job_waits_for_the_decision_about_its_step_even_after_its_last_attempt() {
     let (mut log, job) = started(1);
     let attempt = granted(&mut log, &job, "charge");
-    log.run(of_step!(IdempotencyFailRequest, job, "charge", attempt: attempt, how: How::Unknown(true)));
+    log.run(
+        of_step!(IdempotencyFailRequest, job, "charge", attempt: attempt, how: How::Unknown(true)),
+    );
     log.run(m!(NackRequest, id: &job.id, token: job.token));
     for _ in 0..40 {
         log.apply(DAY_MS, Vec::new());
@@ -250,13 +276,22 @@ fn a_job_waits_for_the_decision_about_its_step_even_after_its_last_attempt() {
     log = log.fork();
     log.apply(120_000, Vec::new());
     let waiting = read(&log).unwrap();
-    assert_eq!((&*waiting.state, waiting.attempt, &*waiting.steps[0].state), ("backoff", 1, "needs-reconcile"));
-    log.run(of_step!(IdempotencyReconcileRequest, job, "charge", decision: Decision::Release(true)));
+    assert_eq!(
+        (&*waiting.state, waiting.attempt, &*waiting.steps[0].state),
+        ("backoff", 1, "needs-reconcile")
+    );
+    log.run(
+        of_step!(IdempotencyReconcileRequest, job, "charge", decision: Decision::Release(true)),
+    );
     log.apply(1, Vec::new());
     let job = receive(&mut log, "q").remove(0);
     granted(&mut log, &job, "charge");
     log.run(m!(NackRequest, id: &job.id, token: job.token));
-    assert_eq!(read(&log).unwrap().state, "dead", "a step that always fails must not keep it alive");
+    assert_eq!(
+        read(&log).unwrap().state,
+        "dead",
+        "a step that always fails must not keep it alive"
+    );
 }
 
 #[test]
@@ -276,10 +311,16 @@ fn a_worker_needs_no_further_permission_and_reaches_only_its_own_steps() {
     let own = of_step!(IdempotencyBeginRequest, job, "a", job_id: &job.id, job_token: job.token);
     let elsewhere = v1::IdempotencyBeginRequest { scope: "job-steps/other".into(), ..own.clone() };
     let without_job = of_step!(IdempotencyBeginRequest, job, "a");
-    for (user, request, is_allowed) in
-        [("other", own.clone(), false), ("other", elsewhere, false), ("q", without_job, false), ("q", own, true)]
-    {
-        assert_eq!(log.submit(Txn { principal: user.into(), ..Txn::of(request.into()) }).is_ok(), is_allowed);
+    for (user, request, is_allowed) in [
+        ("other", own.clone(), false),
+        ("other", elsewhere, false),
+        ("q", without_job, false),
+        ("q", own, true),
+    ] {
+        assert_eq!(
+            log.submit(Txn { principal: user.into(), ..Txn::of(request.into()) }).is_ok(),
+            is_allowed
+        );
     }
 }
 
@@ -317,7 +358,10 @@ fn no_period_has_more_deliveries_than_the_rate_limit() {
             }
             log.apply(round % 21, Vec::new());
         }
-        assert!(times.windows(limit as usize + 1).all(|it| it[limit as usize] - it[0] >= 1_075), "{times:?}");
+        assert!(
+            times.windows(limit as usize + 1).all(|it| it[limit as usize] - it[0] >= 1_075),
+            "{times:?}"
+        );
         assert!(times.len() as u64 >= 9 * limit, "{} in ten seconds", times.len());
     }
 }
@@ -348,7 +392,11 @@ fn a_parallel_step_ends_no_snooze_and_its_lost_value_can_be_supplied() {
     log.apply(1, Vec::new());
     let job = receive(&mut log, "q").remove(0);
     assert!(begin(&mut log, &job, "a").unwrap_err().contains("ResultNotRetained"));
-    call(&mut log, of_step!(IdempotencyReconcileRequest, job, "a", decision: Decision::Release(true))).unwrap_err();
+    call(
+        &mut log,
+        of_step!(IdempotencyReconcileRequest, job, "a", decision: Decision::Release(true)),
+    )
+    .unwrap_err();
     log.run(of_step!(IdempotencyReconcileRequest, job, "a", decision: Decision::Complete(Default::default())));
     assert!(matches!(begin(&mut log, &job, "a"), Ok(Begun::Replay(_))));
 }
@@ -357,8 +405,14 @@ fn a_parallel_step_ends_no_snooze_and_its_lost_value_can_be_supplied() {
 fn jobs_that_have_filled_the_memory_can_run_their_steps() {
     let (mut log, job) = started(3);
     log.submit(Txn::of_member(Op::SetLimit { limit: Limit::MemoryBytes, value: 1 << 20 })).unwrap();
-    while call(&mut log, m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, payload: "x".repeat(500))])).is_ok() {}
-    let (attempt, value) = (granted(&mut log, &job, "a"), m!(IdempotencyResult, body: "x".repeat(40_000)));
+    while call(
+        &mut log,
+        m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, payload: "x".repeat(500))]),
+    )
+    .is_ok()
+    {}
+    let (attempt, value) =
+        (granted(&mut log, &job, "a"), m!(IdempotencyResult, body: "x".repeat(40_000)));
     log.run(of_step!(IdempotencyCompleteRequest, job, "a", attempt: attempt, result: value));
     assert!(matches!(begin(&mut log, &job, "a"), Ok(Begun::Replay(_))));
 }
@@ -366,8 +420,13 @@ fn jobs_that_have_filled_the_memory_can_run_their_steps() {
 /// Fills the memory with orders in the queue `q`, and returns their number.
 fn fill_with_orders(log: &mut Log, payload_bytes: usize) -> usize {
     log.submit(Txn::of_member(Op::SetLimit { limit: Limit::MemoryBytes, value: 1 << 20 })).unwrap();
-    let order = |number| m!(NewJob, key: format!("order-{number}"), payload: "x".repeat(payload_bytes));
-    (0..).take_while(|number| call(log, m!(EnqueueRequest, queue: "q", jobs: [order(*number)])).is_ok()).count()
+    let order =
+        |number| m!(NewJob, key: format!("order-{number}"), payload: "x".repeat(payload_bytes));
+    (0..)
+        .take_while(|number| {
+            call(log, m!(EnqueueRequest, queue: "q", jobs: [order(*number)])).is_ok()
+        })
+        .count()
 }
 
 fn receive_one(log: &mut Log, queue: &str) -> v1::DeliveredJob {
@@ -391,8 +450,7 @@ fn a_backlog_of_checkouts_that_has_filled_the_memory_drains() {
         for done in 0..orders {
             let job = receive_one(&mut log, "q");
             let attempt = granted(&mut log, &job, "stock");
-            let take =
-                m!(ReserveRequest, pool: "lamps", quantity: 1u64, key: job.key(), confirm: true, parent_job: &job.id);
+            let take = m!(ReserveRequest, pool: "lamps", quantity: 1u64, key: job.key(), confirm: true, parent_job: &job.id);
             let receipt = m!(EnqueueRequest, queue: "mails", jobs: [m!(NewJob, key: job.key())], parent_job: &job.id);
             let outcome = call(&mut log, take).and(call(&mut log, receipt));
             assert!(outcome.is_ok(), "after {done} of {orders}: {outcome:?}");
@@ -465,7 +523,9 @@ fn snoozed_jobs_let_the_others_run() {
                     healthy += 1;
                     ack(&mut log, &job);
                 } else {
-                    log.run(m!(JobReleaseRequest, id: &job.id, token: job.token, delay_ms: delay_ms));
+                    log.run(
+                        m!(JobReleaseRequest, id: &job.id, token: job.token, delay_ms: delay_ms),
+                    );
                 }
                 log.apply(10, Vec::new());
             }
@@ -499,7 +559,10 @@ fn a_done_job_still_shows_its_payload_and_its_steps() {
     log.run(of_step!(IdempotencyCompleteRequest, job, "charge", attempt: attempt));
     log.run(m!(AckRequest, receipts: [m!(JobReceipt, id: &job.id, token: job.token)]));
     let done = read(&log.fork()).unwrap();
-    assert_eq!((done.payload_size, done.payload_start.len(), &*done.payload, done.run_ms), (201, 119, "", Some(210)));
+    assert_eq!(
+        (done.payload_size, done.payload_start.len(), &*done.payload, done.run_ms),
+        (201, 119, "", Some(210))
+    );
     let step = m!(JobStep, name: "charge", state: "completed", began_ms: 200u64, ended_ms: 0u64, attempts: 1u32);
     assert_eq!(done.steps, [step]);
 }
@@ -514,9 +577,16 @@ fn failing_jobs_are_counted_and_can_be_retried_at_once() {
         let mut jobs = receive(&mut log, "q");
         let last = jobs.pop_if(|_| round > 0);
         assert_eq!(jobs.len(), 12 - round);
-        jobs.iter().for_each(|it| _ = log.run(m!(NackRequest, id: &it.id, token: it.token, delay_ms: DAY_MS)));
-        last.iter().for_each(|it| _ = log.run(m!(AckRequest, receipts: [m!(JobReceipt, id: &it.id, token: it.token)])));
-        assert_eq!([log.fork().machine.job_counts().failing, log.machine.job_counts().failing], [failing; 2]);
+        jobs.iter().for_each(|it| {
+            _ = log.run(m!(NackRequest, id: &it.id, token: it.token, delay_ms: DAY_MS))
+        });
+        last.iter().for_each(|it| {
+            _ = log.run(m!(AckRequest, receipts: [m!(JobReceipt, id: &it.id, token: it.token)]))
+        });
+        assert_eq!(
+            [log.fork().machine.job_counts().failing, log.machine.job_counts().failing],
+            [failing; 2]
+        );
         log.run(m!(RedriveRequest, queue: "q", backoff: true));
         log.apply(1, Vec::new());
     }
@@ -530,8 +600,7 @@ fn a_list_has_each_job_once_while_they_advance() {
     log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob); 30]));
     let revision = log.machine.revision();
     for _ in 0..10 {
-        let list =
-            m!(JobListRequest, queue: "q", state: "all", limit: 3u32, after: ids.last().cloned().unwrap_or_default());
+        let list = m!(JobListRequest, queue: "q", state: "all", limit: 3u32, after: ids.last().cloned().unwrap_or_default());
         let page = Query::JobList(list).run(&QueryContext::new(&log.machine, NamespaceId::DEFAULT));
         let Ok(QueryReply::JobList(page)) = page else { panic!() };
         ids.extend(page.jobs.into_iter().map(|it| it.id));

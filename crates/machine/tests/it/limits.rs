@@ -29,7 +29,12 @@ impl Log {
 
     fn apply_txn(&mut self, txn: Txn) -> Reply {
         self.index += 1;
-        let batch = Batch { cluster_version: 1, stamp: LogTime(self.index), txns: vec![txn], ..Batch::default() };
+        let batch = Batch {
+            cluster_version: 1,
+            stamp: LogTime(self.index),
+            txns: vec![txn],
+            ..Batch::default()
+        };
         let mut out = ApplyOutput::default();
         let at = Position { index: Index(self.index), term: Term(1) };
         self.machine.apply(at, batch, &mut out).unwrap();
@@ -85,11 +90,16 @@ fn a_full_member_takes_large_writes_again_after_everything_is_deleted() {
 fn finished_work_is_dropped_when_memory_is_short() {
     let job = || v1::NewJob { payload: "x".repeat(2_000), ..Default::default() };
     let name = |n: u64| format!("{n:0>200}");
-    let enqueue = |n| v1::EnqueueRequest { queue: name(n), jobs: vec![job()], ..Default::default() }.into();
+    let enqueue =
+        |n| v1::EnqueueRequest { queue: name(n), jobs: vec![job()], ..Default::default() }.into();
     let receive = |n| v1::ReceiveRequest { queues: vec![name(n)], ..Default::default() }.into();
-    let session = v1::LockAcquireRequest { name: "held".into(), ttl_ms: 5_000, ..Default::default() };
-    let acquire = |n| v1::LockAcquireRequest { name: name(n), session: 9, ..Default::default() }.into();
-    let release = |n, token| v1::LockReleaseRequest { name: name(n), session: 9, token, ..Default::default() }.into();
+    let session =
+        v1::LockAcquireRequest { name: "held".into(), ttl_ms: 5_000, ..Default::default() };
+    let acquire =
+        |n| v1::LockAcquireRequest { name: name(n), session: 9, ..Default::default() }.into();
+    let release = |n, token| {
+        v1::LockReleaseRequest { name: name(n), session: 9, token, ..Default::default() }.into()
+    };
     let mut log = Log::new();
     log.apply(Op::Call(Box::new(LoggedCall {
         call: Call::LockAcquire(session),
@@ -116,15 +126,20 @@ fn finished_work_is_dropped_when_memory_is_short() {
     for n in 1..1_000 {
         let [enqueue, receive, acquire]: [Op; 3] = [enqueue(n), receive(n), acquire(n)];
         ask(Txn::of(enqueue)).unwrap();
-        let CallReply::JobReceive(received) = call_reply(&ask(Txn::of(receive))) else { panic!("no job") };
+        let CallReply::JobReceive(received) = call_reply(&ask(Txn::of(receive))) else {
+            panic!("no job")
+        };
         let receipts = received.jobs.iter().map(|job| v1::JobReceipt {
             id: job.id.clone(),
             token: job.token,
             result: "r".repeat(1_000),
             ..Default::default()
         });
-        ask(Txn::of(v1::AckRequest { receipts: receipts.collect(), ..Default::default() }.into())).unwrap();
-        let CallReply::LockAcquire(held) = call_reply(&ask(Txn::of(acquire))) else { panic!("no lock") };
+        ask(Txn::of(v1::AckRequest { receipts: receipts.collect(), ..Default::default() }.into()))
+            .unwrap();
+        let CallReply::LockAcquire(held) = call_reply(&ask(Txn::of(acquire))) else {
+            panic!("no lock")
+        };
         ask(Txn::of(release(n, held.token))).unwrap();
         // The outcomes of requests and of finished work must stay, or the work would be done again.
         if n > 200 {
@@ -133,11 +148,18 @@ fn finished_work_is_dropped_when_memory_is_short() {
         let request = Some(RequestId::Uuid([n as u8; 16]));
         ask(Txn { request, ..Txn::of(read.clone()) }).unwrap();
         let begin = v1::IdempotencyBeginRequest { key: name(n), ..Default::default() };
-        let CallReply::IdempotencyBegin(begun) = call_reply(&ask(Txn::of(begin.into()))) else { panic!("not begun") };
-        let Some(v1::idempotency_begin_reply::Result::Granted(granted)) = begun.result else { panic!("not granted") };
+        let CallReply::IdempotencyBegin(begun) = call_reply(&ask(Txn::of(begin.into()))) else {
+            panic!("not begun")
+        };
+        let Some(v1::idempotency_begin_reply::Result::Granted(granted)) = begun.result else {
+            panic!("not granted")
+        };
         let (key, attempt) = (name(n), granted.attempt);
         let result = Some(v1::IdempotencyResult { body: "a".repeat(5_000), ..Default::default() });
-        ask(Txn::of(v1::IdempotencyCompleteRequest { key, attempt, result, ..Default::default() }.into())).unwrap();
+        ask(Txn::of(
+            v1::IdempotencyCompleteRequest { key, attempt, result, ..Default::default() }.into(),
+        ))
+        .unwrap();
     }
     assert_eq!(log.machine.lock_events(NamespaceId::DEFAULT, b"held").len(), 1, "this one is held");
 }
@@ -209,8 +231,10 @@ fn native_changes_come_in_slices() {
         .result
         .unwrap();
     }
-    let all =
-        Span { start: Key::from_bytes(&[Space::Native as u8]), end: Some(Key::from_bytes(&[Space::Native as u8 + 1])) };
+    let all = Span {
+        start: Key::from_bytes(&[Space::Native as u8]),
+        end: Some(Key::from_bytes(&[Space::Native as u8 + 1])),
+    };
     let (mut from, mut seen, mut slices) = (Revision(0), 0, 0);
     while from <= log.machine.revision() {
         let slice = log.machine.changes(&all, from, 500).unwrap();
@@ -269,7 +293,9 @@ fn leases_are_in_no_page_of_the_native_space() {
 
 /// The reply to the only call of a transaction.
 fn call_reply(result: &Result<TxnReply, Rejection>) -> CallReply {
-    let OpReply::Call(reply) = result.clone().unwrap().results.remove(0) else { panic!("no reply to a call") };
+    let OpReply::Call(reply) = result.clone().unwrap().results.remove(0) else {
+        panic!("no reply to a call")
+    };
     CallReply::clone(&reply)
 }
 
@@ -282,8 +308,12 @@ fn an_expired_delivery_is_stale_before_it_is_handled() {
     let mut index = 0;
     let mut apply = |stamp: u64, txns: Vec<Txn>| {
         index += 1;
-        let batch =
-            Batch { cluster_version: machine.cluster_version(), stamp: LogTime(stamp), txns, ..Batch::default() };
+        let batch = Batch {
+            cluster_version: machine.cluster_version(),
+            stamp: LogTime(stamp),
+            txns,
+            ..Batch::default()
+        };
         let mut out = ApplyOutput::default();
         machine.apply(Position { index: Index(index), term: Term(1) }, batch, &mut out).unwrap();
         out.replies.into_iter().map(|(_, reply)| reply.result).collect::<Vec<_>>()
@@ -292,17 +322,25 @@ fn an_expired_delivery_is_stale_before_it_is_handled() {
     let jobs = vec![v1::NewJob::default(); 100];
     let enqueue = v1::EnqueueRequest { queue: "q".to_owned(), jobs, ..Default::default() };
     let (queues, visibility_ms) = (vec!["q".to_owned()], Some(LONG_MS));
-    let receive = v1::ReceiveRequest { queues, max: Some(100), visibility_ms, ..Default::default() };
+    let receive =
+        v1::ReceiveRequest { queues, max: Some(100), visibility_ms, ..Default::default() };
     let mut last = None;
     for _ in 0..11 {
-        let replies = apply(0, vec![Txn::of(enqueue.clone().into()), Txn::of(receive.clone().into())]);
+        let replies =
+            apply(0, vec![Txn::of(enqueue.clone().into()), Txn::of(receive.clone().into())]);
         let CallReply::JobReceive(received) = call_reply(&replies[1]) else { panic!("no jobs") };
         last = received.jobs.last().map(|job| (job.id.clone(), job.token));
     }
     let (id, token) = last.unwrap();
-    let beat = v1::JobHeartbeatRequest { id: id.clone(), token, extend_ms: Some(LONG_MS), ..Default::default() };
+    let beat = v1::JobHeartbeatRequest {
+        id: id.clone(),
+        token,
+        extend_ms: Some(LONG_MS),
+        ..Default::default()
+    };
     let beat = Txn::of(beat.into());
-    let CallReply::JobHeartbeat(extended) = call_reply(&apply(LONG_MS - 1, vec![beat.clone()])[0]) else {
+    let CallReply::JobHeartbeat(extended) = call_reply(&apply(LONG_MS - 1, vec![beat.clone()])[0])
+    else {
         panic!("no beat")
     };
     assert_eq!(extended.remaining_ms, 1);

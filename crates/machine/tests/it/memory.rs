@@ -28,7 +28,8 @@ impl Log {
     fn both() -> [Self; 2] {
         let mut log = Self::new();
         let quota = Some(v1::NamespaceQuota { bytes: LIMIT, ..Default::default() });
-        log.run(v1::NamespaceCreateRequest { name: "a".into(), quota, ..Default::default() }).unwrap();
+        log.run(v1::NamespaceCreateRequest { name: "a".into(), quota, ..Default::default() })
+            .unwrap();
         log.namespace = log.machine.namespace("a").unwrap();
         [Self::with_limit(), log]
     }
@@ -36,14 +37,20 @@ impl Log {
     /// Applies a transaction. Returns the reply to its last operation, or `Done` if it waits.
     fn apply(&mut self, txn: Txn) -> Result<OpReply, Rejection> {
         self.index += 1;
-        let (txns, origin) =
-            (vec![Txn { namespace: self.namespace, ..txn }], Origin { first: self.index, ..Origin::default() });
+        let (txns, origin) = (
+            vec![Txn { namespace: self.namespace, ..txn }],
+            Origin { first: self.index, ..Origin::default() },
+        );
         let batch = Batch { cluster_version: CLUSTER_VERSION, txns, origin, ..Batch::default() };
         let mut out = ApplyOutput::default();
-        self.machine.apply(Position { index: Index(self.index), term: Term(1) }, batch, &mut out).unwrap();
+        self.machine
+            .apply(Position { index: Index(self.index), term: Term(1) }, batch, &mut out)
+            .unwrap();
         assert!(self.used() <= LIMIT, "{:?}", self.machine.memory_by_kind());
         let own = out.replies.into_iter().find(|(ticket, _)| ticket.number == self.index);
-        own.map_or(Ok(OpReply::Done), |(_, reply)| reply.result.map(|mut reply| reply.results.pop().unwrap()))
+        own.map_or(Ok(OpReply::Done), |(_, reply)| {
+            reply.result.map(|mut reply| reply.results.pop().unwrap())
+        })
     }
 
     fn run(&mut self, op: impl Into<Op>) -> Result<OpReply, Rejection> {
@@ -63,7 +70,9 @@ impl Log {
     /// Repeats a step until it is refused for lack of memory, and returns the error.
     fn fill(&mut self, step: impl Fn(&mut Self, u64) -> Result<OpReply, Rejection>) -> RuleError {
         match (0..10_000).find_map(|_| step(self, self.index + 1_000).err()) {
-            Some(Rejection::Refused(error)) if error.code == RuleErrorCode::Quota => (*error).clone(),
+            Some(Rejection::Refused(error)) if error.code == RuleErrorCode::Quota => {
+                (*error).clone()
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -94,16 +103,26 @@ impl Log {
     }
 
     fn begin(&mut self, key: &str) -> u64 {
-        let CallReply::IdempotencyBegin(begun) = call_reply(self.run(begin(key))) else { panic!("not begun") };
-        let Some(v1::idempotency_begin_reply::Result::Granted(granted)) = begun.result else { panic!("{begun:?}") };
+        let CallReply::IdempotencyBegin(begun) = call_reply(self.run(begin(key))) else {
+            panic!("not begun")
+        };
+        let Some(v1::idempotency_begin_reply::Result::Granted(granted)) = begun.result else {
+            panic!("{begun:?}")
+        };
         granted.attempt
     }
 
     /// Completes an attempt, and returns whether its result was stored.
     fn complete(&mut self, key: &str, attempt: u64, result: v1::IdempotencyResult) -> bool {
-        let complete =
-            v1::IdempotencyCompleteRequest { key: key.into(), attempt, result: Some(result), ..Default::default() };
-        let CallReply::IdempotencyComplete(reply) = call_reply(self.run_with_id(complete)) else { panic!("no reply") };
+        let complete = v1::IdempotencyCompleteRequest {
+            key: key.into(),
+            attempt,
+            result: Some(result),
+            ..Default::default()
+        };
+        let CallReply::IdempotencyComplete(reply) = call_reply(self.run_with_id(complete)) else {
+            panic!("no reply")
+        };
         !reply.not_retained
     }
 
@@ -114,13 +133,19 @@ impl Log {
             worker: "w".repeat(200),
             ..Default::default()
         };
-        let CallReply::JobReceive(received) = call_reply(self.run_with_id(receive)) else { panic!("no reply") };
+        let CallReply::JobReceive(received) = call_reply(self.run_with_id(receive)) else {
+            panic!("no reply")
+        };
         received.jobs
     }
 
     fn ack(&mut self, job: &v1::DeliveredJob, bytes: usize) {
-        let receipt =
-            v1::JobReceipt { id: job.id.clone(), token: job.token, result: "r".repeat(bytes), ..Default::default() };
+        let receipt = v1::JobReceipt {
+            id: job.id.clone(),
+            token: job.token,
+            result: "r".repeat(bytes),
+            ..Default::default()
+        };
         self.run_with_id(v1::AckRequest { receipts: vec![receipt], ..Default::default() }).unwrap();
     }
 }
@@ -151,7 +176,8 @@ fn begin(key: &str) -> Op {
 }
 
 fn once(n: u64) -> Op {
-    v1::IdempotencyOnceRequest { key: n.to_string(), result: Some(body(700)), ..Default::default() }.into()
+    v1::IdempotencyOnceRequest { key: n.to_string(), result: Some(body(700)), ..Default::default() }
+        .into()
 }
 
 fn enqueue(merge_key: &str) -> Op {
@@ -170,7 +196,10 @@ fn traffic_leaves_memory_for_keys_sessions_and_locks() {
         for mut log in Log::both() {
             log.put("lease", 500, 0).unwrap();
             let refused = log.fill(|log, n| log.run(kind(n)));
-            assert!(refused.reason.contains("new records and jobs are refused at 85%"), "{refused:?}");
+            assert!(
+                refused.reason.contains("new records and jobs are refused at 85%"),
+                "{refused:?}"
+            );
             assert!(log.used() > LIMIT * 84 / 100);
             log.put("new", 5_000, 0).unwrap();
             log.fill(|log, n| log.put(&format!("k{n}"), 0, 0));
@@ -191,7 +220,11 @@ fn request_ids_leave_memory_for_sessions_and_locks() {
     for mut log in Log::both() {
         log.put("k", 1, 0).unwrap();
         log.fill(|log, _| {
-            log.run_with_id(v1::CounterAddRequest { name: "c".into(), delta: Some(1), ..Default::default() })
+            log.run_with_id(v1::CounterAddRequest {
+                name: "c".into(),
+                delta: Some(1),
+                ..Default::default()
+            })
         });
         log.run_with_id(log.put_op("k", 1, 0)).unwrap();
         log.fill(|log, _| log.run_with_id(log.put_op("k", 1, 0)));
@@ -222,7 +255,12 @@ fn overwrites_deletes_and_replays_work_below_any_limit() {
     }
     let job = log.receive(10).remove(0);
     log.ack(&job, 10);
-    let release = v1::LockReleaseRequest { name: "l".into(), session: 7, token: held.token, ..Default::default() };
+    let release = v1::LockReleaseRequest {
+        name: "l".into(),
+        session: 7,
+        token: held.token,
+        ..Default::default()
+    };
     log.run_with_id(release).unwrap();
     log.run_with_id(log.delete_op("k")).unwrap();
     log.run_with_id(Op::SessionEnd { session: SessionId(7), token: None }).unwrap();
@@ -239,7 +277,11 @@ fn granted_attempts_complete_within_the_limit() {
             let result = [body(1_000), body(200_000), headers.clone()][n % 3].clone();
             let is_stored = log.complete(&n.to_string(), attempt, result.clone());
             assert!(if n % 3 == 0 { is_stored } else { n > 20 || !is_stored }, "{n}");
-            assert_eq!(log.complete(&n.to_string(), attempt, result), is_stored, "a retry succeeds too");
+            assert_eq!(
+                log.complete(&n.to_string(), attempt, result),
+                is_stored,
+                "a retry succeeds too"
+            );
         }
     }
 }
@@ -257,7 +299,13 @@ fn queues_that_fill_the_memory_drain_within_the_limit() {
         while !jobs.is_empty() {
             for job in &jobs {
                 let (id, token, progress) = (job.id.clone(), job.token, "p".repeat(16_000));
-                log.run_with_id(v1::JobHeartbeatRequest { id, token, progress, ..Default::default() }).unwrap();
+                log.run_with_id(v1::JobHeartbeatRequest {
+                    id,
+                    token,
+                    progress,
+                    ..Default::default()
+                })
+                .unwrap();
             }
             jobs.iter().for_each(|job| log.ack(job, 16_000));
             jobs = log.receive(100);
@@ -272,7 +320,8 @@ fn failing_jobs_leave_memory_for_sessions() {
         log.fill(|log, _| log.run(enqueue("")));
         while let Some(job) = log.receive(1).pop() {
             let (id, token, reason) = (job.id, job.token, "e".repeat(1_000));
-            log.run(v1::NackRequest { id, token, reason, dead: true, ..Default::default() }).unwrap();
+            log.run(v1::NackRequest { id, token, reason, dead: true, ..Default::default() })
+                .unwrap();
         }
         assert_eq!(log.machine.open_jobs(log.namespace), 0);
         log.run(session(7)).unwrap();
@@ -291,11 +340,21 @@ fn workers_finish_when_the_table_of_request_ids_is_full() {
     log.run_with_id(log.put_op("k", 1, 0)).unwrap();
     assert_eq!(log.machine.request_ids_full(), Some(1));
     assert!(matches!(log.run_with_id(log.put_op("k", 1, 0)), Err(Rejection::RateLimited { .. })));
-    log.run_with_id(v1::IdempotencyHeartbeatRequest { key: "k".into(), attempt, ..Default::default() }).unwrap();
+    log.run_with_id(v1::IdempotencyHeartbeatRequest {
+        key: "k".into(),
+        attempt,
+        ..Default::default()
+    })
+    .unwrap();
     assert!(log.complete("k", attempt, body(10)));
     let job = log.receive(1).remove(0);
     log.ack(&job, 10);
-    let release = v1::LockReleaseRequest { name: "l".into(), session: 7, token: held.token, ..Default::default() };
+    let release = v1::LockReleaseRequest {
+        name: "l".into(),
+        session: 7,
+        token: held.token,
+        ..Default::default()
+    };
     log.run_with_id(release).unwrap();
     log.run_with_id(Op::SessionEnd { session: SessionId(7), token: None }).unwrap();
     assert_eq!(log.machine.counts().requests, 1);
@@ -333,7 +392,9 @@ fn history_blocks_new_keys_before_overwrites_and_sessions() {
         log.put("k", 1_000, 0).unwrap();
     }
     assert_eq!(log.machine.memory().level(), MemoryLevel::Full);
-    assert!(is_admitted(&log, log.delete_op("k")) && is_admitted(&log, Op::Compact { revision: 9 }));
+    assert!(
+        is_admitted(&log, log.delete_op("k")) && is_admitted(&log, Op::Compact { revision: 9 })
+    );
 }
 
 #[test]
@@ -346,12 +407,18 @@ fn the_level_rises_before_anything_is_refused() {
     levels.dedup();
     // In between, the level can fall briefly, when records move to a file.
     assert!(
-        matches!(levels[..], [MemoryLevel::Normal, MemoryLevel::Filling, .., MemoryLevel::DataRefused]),
+        matches!(
+            levels[..],
+            [MemoryLevel::Normal, MemoryLevel::Filling, .., MemoryLevel::DataRefused]
+        ),
         "{levels:?}"
     );
     assert!(log.machine.largest_memory_use().starts_with("idempotency records (33"));
     let refused = log.fill(|log, n| log.run(session(n)));
-    assert!(refused.is_memory_full() && refused.reason.contains("mostly used by idempotency records"), "{refused:?}");
+    assert!(
+        refused.is_memory_full() && refused.reason.contains("mostly used by idempotency records"),
+        "{refused:?}"
+    );
     assert_eq!(log.machine.memory().level(), MemoryLevel::Full);
 }
 
@@ -380,7 +447,11 @@ fn growing_values_and_the_keys_of_one_lease_leave_memory_for_locks() {
         let first = log.index + 1_000;
         log.fill(|log, n| match is_leased {
             true => log.put(&format!("seen{n}"), 1, 9),
-            false => log.put(&format!("list{}", (n - first) % 200), 100 * (1 + (n - first) as usize / 200), 0),
+            false => log.put(
+                &format!("list{}", (n - first) % 200),
+                100 * (1 + (n - first) as usize / 200),
+                0,
+            ),
         });
         log.run(session(7)).unwrap();
         log.run(acquire("l")).unwrap();
@@ -391,15 +462,23 @@ fn growing_values_and_the_keys_of_one_lease_leave_memory_for_locks() {
 fn the_end_of_a_session_with_many_locks_stays_within_the_limit() {
     for mut log in Log::both() {
         let Op::SessionCreate(plain) = session(7) else { unreachable!() };
-        log.run(Op::SessionCreate(SessionCreate { name: "n".repeat(128).into(), ..plain })).unwrap();
+        log.run(Op::SessionCreate(SessionCreate { name: "n".repeat(128).into(), ..plain }))
+            .unwrap();
         log.fill(|log, n| {
             let lock_delay_ms = 60_000;
-            log.run(v1::LockAcquireRequest { name: n.to_string(), session: 7, lock_delay_ms, ..Default::default() })
+            log.run(v1::LockAcquireRequest {
+                name: n.to_string(),
+                session: 7,
+                lock_delay_ms,
+                ..Default::default()
+            })
         });
         log.run(Op::SessionEnd { session: SessionId(7), token: None }).unwrap();
         log.run(Op::Compact { revision: log.machine.revision().0 as i64 }).unwrap();
         while log.machine.maintain(100) {}
-        log.machine.admit(&Txn::of(log.put_op("k", 1, 0))).expect("only a write can free the rest of the history");
+        log.machine
+            .admit(&Txn::of(log.put_op("k", 1, 0)))
+            .expect("only a write can free the rest of the history");
     }
 }
 
@@ -420,7 +499,11 @@ fn refusals_that_quote_long_names_leave_memory_for_sessions() {
     for mut log in Log::both() {
         for bytes in [500_000, 7_000] {
             for _ in 0..50 {
-                log.run_with_id(v1::RoleDeleteRequest { name: "r".repeat(bytes), ..Default::default() }).unwrap_err();
+                log.run_with_id(v1::RoleDeleteRequest {
+                    name: "r".repeat(bytes),
+                    ..Default::default()
+                })
+                .unwrap_err();
             }
         }
         log.run(session(1)).unwrap();
@@ -431,18 +514,22 @@ fn refusals_that_quote_long_names_leave_memory_for_sessions() {
 fn the_end_of_keyed_work_needs_no_memory() {
     let (mut log, key) = (Log::new(), "k".repeat(512));
     let job = v1::NewJob { key: key.clone(), ..Default::default() };
-    log.run(v1::EnqueueRequest { queue: "q".into(), jobs: vec![job], ..Default::default() }).unwrap();
+    log.run(v1::EnqueueRequest { queue: "q".into(), jobs: vec![job], ..Default::default() })
+        .unwrap();
     let job = log.receive(1).remove(0);
-    log.run(v1::JobReleaseRequest { id: job.id.clone(), token: job.token, ..Default::default() }).unwrap();
+    log.run(v1::JobReleaseRequest { id: job.id.clone(), token: job.token, ..Default::default() })
+        .unwrap();
     log.run(v1::PoolCreateRequest { name: "p".into(), capacity: 1, ..Default::default() }).unwrap();
-    log.run(v1::ReserveRequest { pool: "p".into(), quantity: 1, key, ..Default::default() }).unwrap();
+    log.run(v1::ReserveRequest { pool: "p".into(), quantity: 1, key, ..Default::default() })
+        .unwrap();
     let confirm = v1::ReservationConfirmRequest {
         pool: "p".into(),
         id: 1,
         token: log.machine.revision().0,
         ..Default::default()
     };
-    for end in [Op::from(confirm), v1::JobCancelRequest { id: job.id, ..Default::default() }.into()] {
+    for end in [Op::from(confirm), v1::JobCancelRequest { id: job.id, ..Default::default() }.into()]
+    {
         let before = log.used();
         log.run(end).unwrap();
         assert!(log.used() <= before, "{before} became {}", log.used());

@@ -45,7 +45,10 @@ impl<'a> ScriptLine<'a> {
     }
 
     /// The value of a numeric option, or `None` if the option is missing.
-    pub(crate) fn optional<N: std::str::FromStr<Err: std::fmt::Debug>>(&self, name: &str) -> Option<N> {
+    pub(crate) fn optional<N: std::str::FromStr<Err: std::fmt::Debug>>(
+        &self,
+        name: &str,
+    ) -> Option<N> {
         self.option(name).map(|n| n.parse().unwrap())
     }
 
@@ -76,11 +79,18 @@ pub(crate) fn op(line: &ScriptLine<'_>) -> Option<Op> {
 pub(crate) fn format_reply(reply: &CallReply) -> String {
     let text = queues::format_reply(reply).or_else(|| locks::format_reply(reply));
     text.unwrap_or_else(|| {
-        format!("{reply:?}").replace("header: None, ", "").replace(", may_have_run: false, since_restore_ms: 0", "")
+        format!("{reply:?}")
+            .replace("header: None, ", "")
+            .replace(", may_have_run: false, since_restore_ms: 0", "")
     })
 }
 
-pub(crate) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
+pub(crate) fn show(
+    machine: &Machine,
+    namespace: NamespaceId,
+    topic: &str,
+    rest: &[&str],
+) -> Option<String> {
     None.or_else(|| configs::show(machine, namespace, topic, rest))
         .or_else(|| counters::show(machine, namespace, topic, rest))
         .or_else(|| idempotency::show(machine, namespace, topic, rest))

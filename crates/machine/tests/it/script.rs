@@ -35,7 +35,9 @@ fn native_scripts() {
 /// The name and the log of each script, except those about later cluster versions.
 pub(crate) fn logs() -> Vec<(String, Vec<Step>)> {
     let mut logs = Vec::new();
-    for (directory, begin) in [("scripts", Script::default as fn() -> Script), ("scripts/native", Script::native)] {
+    for (directory, begin) in
+        [("scripts", Script::default as fn() -> Script), ("scripts/native", Script::native)]
+    {
         for file in scripts_in(directory) {
             let (text, mut script) = (std::fs::read_to_string(&file).unwrap(), begin());
             if !["\nknow ", "\nversion ", "\nFAULT "].iter().any(|word| text.contains(word)) {
@@ -49,7 +51,8 @@ pub(crate) fn logs() -> Vec<(String, Vec<Step>)> {
 
 fn scripts_in(directory: &str) -> Vec<std::path::PathBuf> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);
-    let mut files: Vec<_> = std::fs::read_dir(&directory).unwrap().map(|f| f.unwrap().path()).collect();
+    let mut files: Vec<_> =
+        std::fs::read_dir(&directory).unwrap().map(|f| f.unwrap().path()).collect();
     files.retain(|file| file.extension().is_some_and(|e| e == "txt"));
     files.sort();
     assert!(!files.is_empty(), "the scripts are there");
@@ -125,7 +128,9 @@ impl Script {
                     (self.clock, self.wall) = (self.clock + passed, self.wall + passed);
                 }
             },
-            ["away", ms] => (self.away, self.wall) = (self.away + millis(ms), self.wall + millis(ms)),
+            ["away", ms] => {
+                (self.away, self.wall) = (self.away + millis(ms), self.wall + millis(ms))
+            }
             ["wall", at] => self.wall = millis(at),
             ["term", term] => self.term = term.parse().unwrap(),
             ["know", version] => self.machine.set_supported_version(version.parse().unwrap()),
@@ -139,8 +144,17 @@ impl Script {
             ["restore", revision, rest @ ..] => self.restore(revision, rest.first().copied()),
             ["remembered", ..] => {
                 let txn = self.txn(line.strip_prefix("remembered").unwrap());
-                let reply = self.machine.remembered_reply(&txn.principal, &txn.request.unwrap(), txn.digest());
-                writeln!(self.out, "remembered: {}", reply.map_or("nothing".into(), |r| show_reply(&r))).unwrap();
+                let reply = self.machine.remembered_reply(
+                    &txn.principal,
+                    &txn.request.unwrap(),
+                    txn.digest(),
+                );
+                writeln!(
+                    self.out,
+                    "remembered: {}",
+                    reply.map_or("nothing".into(), |r| show_reply(&r))
+                )
+                .unwrap();
             }
             ["tick"] => self.apply(Vec::new()),
             ["reload"] => self.reload(),
@@ -185,7 +199,8 @@ impl Script {
             }
         }
         for (ticket, reply) in &out.replies {
-            let earlier = if ticket.number < first { format!("[{}] ", ticket.number) } else { String::new() };
+            let earlier =
+                if ticket.number < first { format!("[{}] ", ticket.number) } else { String::new() };
             writeln!(self.out, "{earlier}{}", show_reply(reply)).unwrap();
         }
         for number in first..=self.tickets {
@@ -210,7 +225,8 @@ impl Script {
     }
 
     fn restore(&mut self, revision: &str, cluster: Option<&str>) {
-        let identity = cluster.map(|c| (c.strip_prefix("clone=").unwrap().parse().unwrap(), [8; 16]));
+        let identity =
+            cluster.map(|c| (c.strip_prefix("clone=").unwrap().parse().unwrap(), [8; 16]));
         let revision = Revision(revision.parse().unwrap());
         match self.machine.restore(revision, identity) {
             Ok(at) => {
@@ -228,11 +244,19 @@ impl Script {
     fn reload(&mut self) {
         let blocks = snapshot(&mut self.machine, 200);
         let mut loaded = load(&blocks);
-        assert_eq!(snapshot(&mut loaded, 200), blocks, "a loaded machine writes the snapshot that it came from");
+        assert_eq!(
+            snapshot(&mut loaded, 200),
+            blocks,
+            "a loaded machine writes the snapshot that it came from"
+        );
         assert_eq!(loaded.memory(), self.machine.memory());
         let named = self.machine.namespaces().keys().copied();
         for namespace in named.chain([NamespaceId::DEFAULT, NamespaceId(u32::MAX)]) {
-            assert_eq!(loaded.usage(namespace), self.machine.usage(namespace), "a recount of {namespace:?}");
+            assert_eq!(
+                loaded.usage(namespace),
+                self.machine.usage(namespace),
+                "a recount of {namespace:?}"
+            );
         }
         assert_eq!(loaded.counts().sessions, self.machine.counts().sessions);
         self.machine = loaded;
@@ -245,16 +269,28 @@ impl Script {
                 None => format!("no session {id}"),
                 Some(s) => format!(
                     "session {} token={} {:?} ttl={}ms {:?} `{}` created={} remaining={:?} keys={} locks={}",
-                    s.id, s.token, s.api, s.ttl_ms, s.on_expire, s.name, s.created, s.remaining_ms, s.keys, s.locks
+                    s.id,
+                    s.token,
+                    s.api,
+                    s.ttl_ms,
+                    s.on_expire,
+                    s.name,
+                    s.created,
+                    s.remaining_ms,
+                    s.keys,
+                    s.locks
                 ),
             },
             ("keys", [id]) => {
-                let keys = m.session_keys(SessionId(id.parse().unwrap())).cloned().collect::<Vec<_>>();
-                let names: Vec<_> = keys.iter().map(|k| k.name().escape_ascii().to_string()).collect();
+                let keys =
+                    m.session_keys(SessionId(id.parse().unwrap())).cloned().collect::<Vec<_>>();
+                let names: Vec<_> =
+                    keys.iter().map(|k| k.name().escape_ascii().to_string()).collect();
                 format!("session {id} owns [{}]", names.join(" "))
             }
             ("sessions", []) => {
-                let ids: Vec<_> = m.sessions(SessionId(0), 100).iter().map(|s| s.id.to_string()).collect();
+                let ids: Vec<_> =
+                    m.sessions(SessionId(0), 100).iter().map(|s| s.id.to_string()).collect();
                 format!("sessions [{}]", ids.join(" "))
             }
             ("lock", [name]) => match m.lock(NamespaceId(self.namespace), name.as_bytes()) {
@@ -265,11 +301,13 @@ impl Script {
                 let prefix = rest.first().copied().unwrap_or_default().as_bytes();
                 let after = rest.get(1).map(|a| a.as_bytes());
                 let names = m.locks(NamespaceId(self.namespace), prefix, after, 100);
-                let names: Vec<_> = names.iter().map(|l| l.name.escape_ascii().to_string()).collect();
+                let names: Vec<_> =
+                    names.iter().map(|l| l.name.escape_ascii().to_string()).collect();
                 format!("locks [{}]", names.join(" "))
             }
             ("members", []) => {
-                let members: Vec<_> = m.members().map(|m| format!("\n  {}", show_member(m))).collect();
+                let members: Vec<_> =
+                    m.members().map(|m| format!("\n  {}", show_member(m))).collect();
                 format!("members, version {}{}", m.members_version(), members.concat())
             }
             ("cluster", []) => format!("cluster {} issuer {}...", m.cluster(), m.issuer()[0]),
@@ -278,15 +316,21 @@ impl Script {
                 let grant = grant.map(|grant| show_op(&CallReply::LockAcquire(grant).into()));
                 format!("granted: {}", grant.unwrap_or("nothing".into()))
             }
-            ("waiting", []) => format!("waiting {:?}", m.waiting_tickets().map(|t| t.number).collect::<Vec<_>>()),
+            ("waiting", []) => {
+                format!("waiting {:?}", m.waiting_tickets().map(|t| t.number).collect::<Vec<_>>())
+            }
             ("counts", []) => format!("{:?}", m.counts()),
             ("revision", []) => format!("revision {} compacted {}", m.revision(), m.compacted()),
-            ("deadline", []) => format!("next deadline {:?}", m.next_deadline(m.wall().1).map(|d| d.0)),
+            ("deadline", []) => {
+                format!("next deadline {:?}", m.next_deadline(m.wall().1).map(|d| d.0))
+            }
             ("limit", [name]) => format!("limit {name} = {}", m.limit(limit(name))),
             ("changes", [space, from]) => {
                 let space = if *space == "native" { Space::Native } else { Space::Keys };
-                let span =
-                    Span { start: Key::from_bytes(&[space as u8]), end: Some(Key::from_bytes(&[space as u8 + 1])) };
+                let span = Span {
+                    start: Key::from_bytes(&[space as u8]),
+                    end: Some(Key::from_bytes(&[space as u8 + 1])),
+                };
                 match m.changes(&span, Revision(from.parse().unwrap()), 1 << 20) {
                     Err(rejection) => format!("rejected: {rejection}"),
                     Ok(slice) => {
@@ -313,8 +357,11 @@ impl Script {
     fn txn(&self, line: &str) -> Txn {
         let spaced = line.replace(';', " ; ");
         let mut words: Vec<&str> = Vec::new();
-        let mut txn =
-            Txn { principal: self.principal.as_str().into(), namespace: NamespaceId(self.namespace), ..Txn::default() };
+        let mut txn = Txn {
+            principal: self.principal.as_str().into(),
+            namespace: NamespaceId(self.namespace),
+            ..Txn::default()
+        };
         for word in spaced.split_whitespace() {
             if let Some(id) = word.strip_prefix("id=") {
                 txn.request = Some(request(id));
@@ -401,7 +448,8 @@ impl Script {
         let verb = words[0];
         let plain: Vec<&str> = words[1..].iter().copied().filter(|w| !w.contains('=')).collect();
         let has = |flag: &str| plain.contains(&flag);
-        let option = |name: &str| words[1..].iter().find_map(|w| w.strip_prefix(name)?.strip_prefix('='));
+        let option =
+            |name: &str| words[1..].iter().find_map(|w| w.strip_prefix(name)?.strip_prefix('='));
         let number = |name: &str| option(name).map_or(0, |n| n.parse::<u64>().unwrap());
         let session = SessionId(number("session"));
         let name = || plain[0].trim_matches('\'').to_owned();
@@ -412,7 +460,8 @@ impl Script {
                     Some(n) => vec![b'0'; n.parse().unwrap()].into(),
                     None => value.as_bytes().into(),
                 };
-                let (prev, keep_value, keep_session) = (has("prev"), has("keep-value"), has("keep-session"));
+                let (prev, keep_value, keep_session) =
+                    (has("prev"), has("keep-value"), has("keep-session"));
                 Op::Put(Put { key: self.key(key), value, session, prev, keep_value, keep_session })
             }
             "delete" => {
@@ -428,7 +477,10 @@ impl Script {
             }
             "compact" => Op::Compact { revision: plain[0].parse().unwrap() },
             "session" => Op::SessionCreate(create(plain[0], &option, &plain)),
-            "end" => Op::SessionEnd { session: id(plain[0]), token: option("token").map(|t| t.parse().unwrap()) },
+            "end" => Op::SessionEnd {
+                session: id(plain[0]),
+                token: option("token").map(|t| t.parse().unwrap()),
+            },
             "expire" => Op::SessionExpire {
                 session: id(plain[0]),
                 token: number("token"),
@@ -454,7 +506,8 @@ impl Script {
                     .into(),
                     ..Default::default()
                 };
-                let added = create.map_or(ServerInput::Nothing, |create| ServerInput::Session(create.id));
+                let added =
+                    create.map_or(ServerInput::Nothing, |create| ServerInput::Session(create.id));
                 Op::Call(Box::new(LoggedCall { call: Call::LockAcquire(ask), server_input: added }))
             }
             "release" => {
@@ -463,7 +516,13 @@ impl Script {
             }
             "lock-cancel-wait" => {
                 let acquire = option("request").map(|id| request(id).into());
-                v1::LockCancelWaitRequest { name: name(), session: session.0, acquire, ..Default::default() }.into()
+                v1::LockCancelWaitRequest {
+                    name: name(),
+                    session: session.0,
+                    acquire,
+                    ..Default::default()
+                }
+                .into()
             }
             "genesis" => Op::Genesis {
                 cluster: number("cluster"),
@@ -497,7 +556,8 @@ impl Script {
                         peer,
                         clients: option("url").map(Into::into).into_iter().collect(),
                         ports: Vec::new(),
-                        cluster_version: option("version").map_or(CLUSTER_VERSION, |n| n.parse().unwrap()),
+                        cluster_version: option("version")
+                            .map_or(CLUSTER_VERSION, |n| n.parse().unwrap()),
                         release: text("release"),
                     },
                 }
@@ -514,7 +574,11 @@ fn id(word: &str) -> SessionId {
     SessionId(word.parse().unwrap())
 }
 
-fn create<'a>(word: &str, option: &impl Fn(&str) -> Option<&'a str>, plain: &[&str]) -> SessionCreate {
+fn create<'a>(
+    word: &str,
+    option: &impl Fn(&str) -> Option<&'a str>,
+    plain: &[&str],
+) -> SessionCreate {
     SessionCreate {
         id: id(word),
         api: if plain.contains(&"etcd") { SessionApi::Etcd } else { SessionApi::Native },
@@ -552,7 +616,9 @@ pub(crate) fn meta(request: RequestId) -> v1::RequestMeta {
         RequestId::Session { session, seq, acked_below } => {
             Id::Session(v1::SessionSeq { session: session.0, seq, acked_below })
         }
-        RequestId::Series { series, seq, acked_below } => Id::Series(v1::SeriesSeq { series, seq, acked_below }),
+        RequestId::Series { series, seq, acked_below } => {
+            Id::Series(v1::SeriesSeq { series, seq, acked_below })
+        }
     };
     v1::RequestMeta { id: Some(id) }
 }
@@ -627,16 +693,25 @@ fn show_record(record: &Record) -> String {
     };
     let owner = if meta.owner.0 == 0 { String::new() } else { format!(" session={}", meta.owner) };
     let name = record.name().escape_ascii();
-    format!("{name}={value} create={} mod={} version={}{owner}", meta.create_revision, meta.mod_revision, meta.version)
+    format!(
+        "{name}={value} create={} mod={} version={}{owner}",
+        meta.create_revision, meta.mod_revision, meta.version
+    )
 }
 
 fn show_change(change: &Change) -> String {
     let meta = change.record.meta();
     let space = if change.record.key()[0] == Space::Native as u8 { "native " } else { "" };
     let position = format!("{}.{}", meta.mod_revision, meta.index);
-    let before = change.before.as_ref().map_or(String::new(), |b| format!(" (was mod={})", b.meta().mod_revision));
+    let before = change
+        .before
+        .as_ref()
+        .map_or(String::new(), |b| format!(" (was mod={})", b.meta().mod_revision));
     if meta.tombstone {
-        return format!("{position} {space}{} deleted{before}", change.record.name().escape_ascii());
+        return format!(
+            "{position} {space}{} deleted{before}",
+            change.record.name().escape_ascii()
+        );
     }
     format!("{position} {space}{}{before}", show_record(&change.record))
 }
@@ -669,10 +744,17 @@ fn show_op(reply: &OpReply) -> String {
         }
         OpReply::Range(range) => {
             let records: Vec<_> = range.records.iter().map(show_record).collect();
-            format!("[{}] count={}{}", records.join(", "), range.count, if range.more { " more" } else { "" })
+            format!(
+                "[{}] count={}{}",
+                records.join(", "),
+                range.count,
+                if range.more { " more" } else { "" }
+            )
         }
         OpReply::Txn(txn) => format!("({})", show_txn(txn)),
-        OpReply::SessionCreated { id, token, ttl_ms } => format!("session {id} token={token} ttl={ttl_ms}ms"),
+        OpReply::SessionCreated { id, token, ttl_ms } => {
+            format!("session {id} token={token} ttl={ttl_ms}ms")
+        }
         OpReply::Compacted => "compacted".into(),
         OpReply::SessionEnded => "session ended".into(),
         OpReply::Member(member) => show_member(member),
@@ -686,18 +768,28 @@ fn show_member(m: &MemberRecord) -> String {
     let come = match m.storage[0] {
         0 if m.join[0] != 0 => format!(" join={}", m.join[0]),
         0 => String::new(),
-        storage => format!(" storage={storage} boots={} version={} release={}", m.boots, m.cluster_version, m.release),
+        storage => format!(
+            " storage={storage} boots={} version={} release={}",
+            m.boots, m.cluster_version, m.release
+        ),
     };
-    format!("member {} {} at {} {}{replaces} {:?} seen={}{come}", m.id, m.name, m.peer, m.role, m.clients, m.seen)
+    format!(
+        "member {} {} at {} {}{replaces} {:?} seen={}{come}",
+        m.id, m.name, m.peer, m.role, m.clients, m.seen
+    )
 }
 
 fn show_lock(info: &LockInfo) -> String {
     let waiters: Vec<_> = info
         .waiters
         .iter()
-        .map(|w| format!("{}{} until {:?}", w.session, show_owner(&w.owner), w.deadline.map(|d| d.0)))
+        .map(|w| {
+            format!("{}{} until {:?}", w.session, show_owner(&w.owner), w.deadline.map(|d| d.0))
+        })
         .collect();
-    let Some(holder) = info.holder.as_ref() else { return format!("lock {} is free", info.name.escape_ascii()) };
+    let Some(holder) = info.holder.as_ref() else {
+        return format!("lock {} is free", info.name.escape_ascii());
+    };
     assert_eq!(holder.token, info.newest);
     format!(
         "lock {} held by {}{} token={} since={} waiters [{}]",

@@ -12,7 +12,13 @@ struct Tree {
 
 fn create(path: &str, lasts: ZnodeLifetime) -> TreeChange {
     let acl = vec![AclEntry::anyone(perms::ALL)];
-    TreeChange::Create(NewZnode { path: path.into(), data: None, acl, lifetime: lasts, is_sequential: false })
+    TreeChange::Create(NewZnode {
+        path: path.into(),
+        data: None,
+        acl,
+        lifetime: lasts,
+        is_sequential: false,
+    })
 }
 
 impl Tree {
@@ -23,11 +29,15 @@ impl Tree {
     fn apply(&mut self, txns: Vec<Txn>) -> Vec<Result<OpReply, Rejection>> {
         self.index += 1;
         self.stamp += 1;
-        let (at, stamp) = (Position { index: Index(self.index), term: Term(1) }, LogTime(self.stamp));
+        let (at, stamp) =
+            (Position { index: Index(self.index), term: Term(1) }, LogTime(self.stamp));
         let batch = Batch { cluster_version: CLUSTER_VERSION, stamp, txns, ..Batch::default() };
         self.machine.apply(at, batch, &mut self.applied).unwrap();
         let replies = std::mem::take(&mut self.applied.replies);
-        replies.into_iter().map(|(_, reply)| reply.result.map(|mut txn| txn.results.pop().unwrap())).collect()
+        replies
+            .into_iter()
+            .map(|(_, reply)| reply.result.map(|mut txn| txn.results.pop().unwrap()))
+            .collect()
     }
 
     /// Connects, and returns the token of the connection.
@@ -51,7 +61,13 @@ impl Tree {
     }
 
     fn write(session: u64, connection: Revision, number: u64, changes: Vec<TreeChange>) -> Txn {
-        let write = TreeWrite { session: SessionId(session), connection, number, identities: Vec::new(), changes };
+        let write = TreeWrite {
+            session: SessionId(session),
+            connection,
+            number,
+            identities: Vec::new(),
+            changes,
+        };
         Txn::of(Op::Tree(Box::new(write)))
     }
 
@@ -76,11 +92,18 @@ fn writes_of_a_connection_keep_their_order() {
         Tree::write(5, first, 2, node("/c")),
     ]);
     let failed = OpReply::Tree(TreeReply::Failed { at: 0, reason: ZnodeError::NodeExists });
-    assert!(done[0].is_ok() && done[1] == Ok(failed) && done[2].is_err() && done[3].is_ok(), "{done:?}");
+    assert!(
+        done[0].is_ok() && done[1] == Ok(failed) && done[2].is_err() && done[3].is_ok(),
+        "{done:?}"
+    );
     let second = tree.connect(5, false);
-    let done = tree.apply(vec![Tree::write(5, first, 3, node("/d")), Tree::write(5, second, 0, node("/e"))]);
+    let done = tree
+        .apply(vec![Tree::write(5, first, 3, node("/d")), Tree::write(5, second, 0, node("/e"))]);
     assert!(done[0].is_err() && done[1].is_ok(), "{done:?}");
-    assert_eq!(["/a", "/b", "/c", "/d", "/e"].map(|path| tree.has(path)), [true, false, true, false, true]);
+    assert_eq!(
+        ["/a", "/b", "/c", "/d", "/e"].map(|path| tree.has(path)),
+        [true, false, true, false, true]
+    );
 }
 
 /// A connect request stalls at one member, and the client reconnects through another. The late
@@ -98,7 +121,10 @@ fn a_late_connect_does_not_take_the_session_back() {
     };
     let (second, late) = (connect(first), connect(first));
     assert!(second > first && late == Revision(0), "{second} {late}");
-    assert!(tree.apply(vec![Tree::write(5, second, 0, vec![create("/a", ZnodeLifetime::Session)])])[0].is_ok());
+    assert!(
+        tree.apply(vec![Tree::write(5, second, 0, vec![create("/a", ZnodeLifetime::Session)])])[0]
+            .is_ok()
+    );
 }
 
 #[test]
@@ -107,11 +133,18 @@ fn the_configuration_cannot_be_written_and_an_acl_has_a_limit() {
     let connection = tree.connect(5, true);
     let set = TreeChange::SetData { path: "/zookeeper/config".into(), data: None, version: -1 };
     let acl = |count: u32| {
-        let entry = |n| AclEntry { perms: perms::ALL, scheme: "ip".into(), id: format!("::{n:x}").into() };
-        vec![TreeChange::SetAcl { path: "/".into(), acl: (0..count).map(entry).collect(), version: -1 }]
+        let entry =
+            |n| AclEntry { perms: perms::ALL, scheme: "ip".into(), id: format!("::{n:x}").into() };
+        vec![TreeChange::SetAcl {
+            path: "/".into(),
+            acl: (0..count).map(entry).collect(),
+            version: -1,
+        }]
     };
     let writes = [vec![set], acl(60_000), acl(200)].into_iter().zip(0..);
-    let done = tree.apply(writes.map(|(changes, number)| Tree::write(5, connection, number, changes)).collect());
+    let done = tree.apply(
+        writes.map(|(changes, number)| Tree::write(5, connection, number, changes)).collect(),
+    );
     let failed = |reason| Ok(OpReply::Tree(TreeReply::Failed { at: 0, reason }));
     assert_eq!(done[..2], [failed(ZnodeError::NoAuth), failed(ZnodeError::InvalidAcl)]);
     assert_eq!(tree.machine.znode("/", &[], 0).unwrap().acl.len(), 200);
@@ -123,7 +156,11 @@ fn after_a_restore_only_containers_that_had_children_are_deleted() {
     let mut tree = Tree::new();
     let connection = tree.connect(5, true);
     let container = |path| create(path, ZnodeLifetime::Children);
-    let changes = vec![container("/unused"), container("/used"), create("/used/lock", ZnodeLifetime::Session)];
+    let changes = vec![
+        container("/unused"),
+        container("/used"),
+        create("/used/lock", ZnodeLifetime::Session),
+    ];
     tree.apply(vec![Tree::write(5, connection, 0, changes)]);
     tree.index = tree.machine.restore(Revision(1 << 20), None).unwrap().index.0;
     assert!(tree.has("/used") && !tree.has("/used/lock"));
@@ -140,11 +177,21 @@ fn after_a_restore_only_containers_that_had_children_are_deleted() {
 fn a_version_from_the_period_that_a_restore_lost_matches_nothing() {
     let mut tree = Tree::new();
     let connection = tree.connect(5, true);
-    tree.apply(vec![Tree::write(5, connection, 0, vec![create("/a", ZnodeLifetime::UntilDeleted)])]);
+    tree.apply(vec![Tree::write(
+        5,
+        connection,
+        0,
+        vec![create("/a", ZnodeLifetime::UntilDeleted)],
+    )]);
     tree.index = tree.machine.restore(Revision(1 << 20), None).unwrap().index.0;
     let connection = tree.connect(6, true);
     let set = |number, version| {
-        Tree::write(6, connection, number, vec![TreeChange::SetData { path: "/a".into(), data: None, version }])
+        Tree::write(
+            6,
+            connection,
+            number,
+            vec![TreeChange::SetData { path: "/a".into(), data: None, version }],
+        )
     };
     let stale = Ok(OpReply::Tree(TreeReply::Failed { at: 0, reason: ZnodeError::BadVersion }));
     assert_eq!(tree.apply(vec![set(0, -1), set(1, 1)])[1], stale);
@@ -156,12 +203,21 @@ fn a_failed_write_changes_nothing() {
     let connection = tree.connect(5, true);
     let before = (tree.machine.revision(), (**tree.machine.znode("/", &[], 0).unwrap()).clone());
     let missing = TreeChange::Check { path: "/missing".into(), version: -1 };
-    let changes = vec![create("/a", ZnodeLifetime::Session), create("/b", ZnodeLifetime::UntilDeleted), missing];
+    let changes = vec![
+        create("/a", ZnodeLifetime::Session),
+        create("/b", ZnodeLifetime::UntilDeleted),
+        missing,
+    ];
     let done = tree.apply(vec![Tree::write(5, connection, 0, changes)]);
     assert_eq!(done, [Ok(OpReply::Tree(TreeReply::Failed { at: 2, reason: ZnodeError::NoNode }))]);
-    assert_eq!((tree.machine.revision(), (**tree.machine.znode("/", &[], 0).unwrap()).clone()), before);
+    assert_eq!(
+        (tree.machine.revision(), (**tree.machine.znode("/", &[], 0).unwrap()).clone()),
+        before
+    );
     assert_eq!(tree.machine.znode_count(), 4);
-    assert!(tree.applied.changes.is_empty() && tree.machine.ephemeral_znodes(SessionId(5)).is_empty());
+    assert!(
+        tree.applied.changes.is_empty() && tree.machine.ephemeral_znodes(SessionId(5)).is_empty()
+    );
 }
 
 #[test]
@@ -186,7 +242,10 @@ fn quotas_are_refused() {
     let connection = tree.connect(1, true);
     let quota = create("/zookeeper/quota/app", ZnodeLifetime::UntilDeleted);
     let done = tree.apply(vec![Tree::write(1, connection, 0, vec![quota])]);
-    assert_eq!(done, [Ok(OpReply::Tree(TreeReply::Failed { at: 0, reason: ZnodeError::Unimplemented }))]);
+    assert_eq!(
+        done,
+        [Ok(OpReply::Tree(TreeReply::Failed { at: 0, reason: ZnodeError::Unimplemented }))]
+    );
 }
 
 #[test]
@@ -202,7 +261,10 @@ fn ephemeral_znodes_end_with_their_session_in_one_commit() {
     tree.apply(vec![Txn::of(Op::SessionEnd { session: SessionId(5), token: None })]);
     assert_eq!(tree.machine.revision(), before.next());
     let root = tree.machine.znode("/", &[], 0).unwrap();
-    assert_eq!((tree.machine.znode_children("/"), root.children, root.creations), (vec!["other", "zookeeper"], 2, 51));
+    assert_eq!(
+        (tree.machine.znode_children("/"), root.children, root.creations),
+        (vec!["other", "zookeeper"], 2, 51)
+    );
 }
 
 #[test]
@@ -261,9 +323,16 @@ fn the_tree_is_in_snapshots() {
     }
     let (checksum, wanted) = (tree.machine.checksum(), tree.machine.znode("/a", &[], 0).cloned());
     tree.machine = loader.finish().unwrap();
-    assert_eq!((tree.machine.checksum(), tree.machine.znode("/a", &[], 0).cloned()), (checksum, wanted));
+    assert_eq!(
+        (tree.machine.checksum(), tree.machine.znode("/a", &[], 0).cloned()),
+        (checksum, wanted)
+    );
     // The connection's writes continue with the next sequence number.
-    assert!(tree.apply(vec![Tree::write(5, connection, 1, vec![create("/c", ZnodeLifetime::Session)])])[0].is_ok());
+    assert!(
+        tree.apply(vec![Tree::write(5, connection, 1, vec![create("/c", ZnodeLifetime::Session)])])
+            [0]
+        .is_ok()
+    );
     assert_eq!(tree.machine.ephemeral_znodes(SessionId(5)), ["/a", "/c"]);
 }
 

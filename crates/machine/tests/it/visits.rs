@@ -61,7 +61,8 @@ macro_rules! m {
 #[test]
 fn no_call_takes_more_visits_because_more_objects_exist() {
     #[allow(clippy::disallowed_methods, reason = "this is the test, not the machine")]
-    let objects = std::env::var("TENURE_OBJECTS").map_or(OBJECTS, |objects| objects.parse().unwrap());
+    let objects =
+        std::env::var("TENURE_OBJECTS").map_or(OBJECTS, |objects| objects.parse().unwrap());
     let w = &mut World::new(objects);
     reads(w);
     status_and_metrics(w);
@@ -77,8 +78,14 @@ fn no_call_takes_more_visits_because_more_objects_exist() {
     access(w);
 
     let calls = Call::PATHS.iter().map(|(path, _)| path).chain(Query::PATHS);
-    w.failures.extend(calls.filter(|path| !w.covered.contains(*path)).map(|path| format!("{path} has no case")));
-    assert!(w.failures.is_empty(), "with {objects} objects of each kind:\n{}", w.failures.join("\n"));
+    w.failures.extend(
+        calls.filter(|path| !w.covered.contains(*path)).map(|path| format!("{path} has no case")),
+    );
+    assert!(
+        w.failures.is_empty(),
+        "with {objects} objects of each kind:\n{}",
+        w.failures.join("\n")
+    );
 }
 
 struct World {
@@ -97,8 +104,14 @@ struct World {
 impl World {
     fn new(objects: u64) -> Self {
         let (machine, connection) = (Machine::new(), (Revision(0), 0));
-        let mut w =
-            Self { machine, user: WORKER, connection, covered: BTreeSet::new(), metered: (0, 0), failures: Vec::new() };
+        let mut w = Self {
+            machine,
+            user: WORKER,
+            connection,
+            covered: BTreeSet::new(),
+            metered: (0, 0),
+            failures: Vec::new(),
+        };
         w.run(Op::RaiseVersion { to: CLUSTER_VERSION });
         w.run(m!(NamespaceCreateRequest, name: "team"));
         let all = m!(Permission, kind: "all", read: true, write: true, manage: true);
@@ -121,7 +134,16 @@ impl World {
 
         let Counts { keys, sessions, locks_held, waiters, requests, .. } = w.machine.counts();
         let jobs = w.machine.job_counts().states;
-        let counts = [keys, sessions, locks_held, waiters, requests, w.machine.znode_count(), jobs[3], jobs[6]];
+        let counts = [
+            keys,
+            sessions,
+            locks_held,
+            waiters,
+            requests,
+            w.machine.znode_count(),
+            jobs[3],
+            jobs[6],
+        ];
         assert!(counts.iter().all(|count| *count >= objects), "{counts:?}");
         w
     }
@@ -130,7 +152,9 @@ impl World {
     fn add_objects(&mut self, i: u64) {
         let (name, id) = (&*nth(i), session_of(i));
         self.run(session(id));
-        self.apply(Txn { request: Some(self.request()), ..Txn::of(put(name, id)) }).unwrap().unwrap();
+        self.apply(Txn { request: Some(self.request()), ..Txn::of(put(name, id)) })
+            .unwrap()
+            .unwrap();
         self.run(m!(CounterAddRequest, name: name, delta: 1i64));
         self.run(m!(SequenceNextRequest, name: name));
         self.run(m!(IdempotencyOnceRequest, key: name, retention_ms: HOUR_MS, result: m!(IdempotencyResult)));
@@ -157,7 +181,10 @@ impl World {
         // instances.
         if i < CROWD_MAX - 10 {
             self.run(acquire("wanted", &format!("w{i}"), id));
-            self.run(v1::LockAcquireRequest { mode: v1::LockMode::Shared.into(), ..acquire("shared", name, id) });
+            self.run(v1::LockAcquireRequest {
+                mode: v1::LockMode::Shared.into(),
+                ..acquire("shared", name, id)
+            });
             self.run(register("web", name, id));
         }
 
@@ -173,9 +200,16 @@ impl World {
         let index = self.machine.position().index.0 + 1;
         let origin = Origin { member: MemberId(1), boot: 1, first: index };
         let txns = vec![Txn { principal: self.user.into(), ..txn }];
-        let batch = Batch { cluster_version: self.machine.cluster_version(), origin, txns, ..Batch::default() };
+        let batch = Batch {
+            cluster_version: self.machine.cluster_version(),
+            origin,
+            txns,
+            ..Batch::default()
+        };
         let (mut out, before) = (ApplyOutput::default(), visit_count());
-        self.machine.apply(Position { index: Index(index), term: Term(1) }, batch, &mut out).unwrap();
+        self.machine
+            .apply(Position { index: Index(index), term: Term(1) }, batch, &mut out)
+            .unwrap();
         self.metered = (visit_count() - before, out.work);
         let (_, reply) = out.replies.into_iter().find(|(ticket, _)| ticket.number == index)?;
         Some(reply.result.map(|mut txn| txn.results.remove(0)))
@@ -189,12 +223,18 @@ impl World {
 
     /// The id of the next request.
     fn request(&self) -> RequestId {
-        RequestId::Uuid((u128::from(self.machine.position().index.0) << 64 | 0x0101_0101_0101_0101).to_be_bytes())
+        RequestId::Uuid(
+            (u128::from(self.machine.position().index.0) << 64 | 0x0101_0101_0101_0101)
+                .to_be_bytes(),
+        )
     }
 
     /// Receives a job, and returns its id and token.
     fn deliver(&mut self, queue: &str) -> (String, u64) {
-        let Some(OpReply::Call(reply)) = self.run(m!(ReceiveRequest, queues: [queue.to_owned()])) else { panic!() };
+        let Some(OpReply::Call(reply)) = self.run(m!(ReceiveRequest, queues: [queue.to_owned()]))
+        else {
+            panic!()
+        };
         let CallReply::JobReceive(received) = &*reply else { panic!("{reply:?}") };
         (received.jobs[0].id.clone(), received.jobs[0].token)
     }
@@ -242,11 +282,14 @@ impl World {
         })?;
         let (visits, work) = self.metered;
         let is_unpaid = visits > FEW + work as usize / 32;
-        self.failures.extend(is_unpaid.then(|| format!("{label} takes {visits} visits, but is charged only {work}")));
+        self.failures.extend(
+            is_unpaid.then(|| format!("{label} takes {visits} visits, but is charged only {work}")),
+        );
         let has_failed = matches!(
             result,
             Err(_)
-                | Ok(OpReply::Tree(TreeReply::Failed { .. }) | OpReply::Consul(consul::ConsulReply::PreconditionFailed))
+                | Ok(OpReply::Tree(TreeReply::Failed { .. })
+                    | OpReply::Consul(consul::ConsulReply::PreconditionFailed))
         );
         self.failures.extend(has_failed.then(|| format!("{label} has failed: {result:?}")));
         result.ok()
@@ -254,9 +297,15 @@ impl World {
 
     /// Checks how many table entries a mutating API call visits, and marks its method as tested.
     #[track_caller]
-    fn call<M: Method + CallMessage>(&mut self, bound: usize, message: M) -> Option<Arc<CallReply>> {
+    fn call<M: Method + CallMessage>(
+        &mut self,
+        bound: usize,
+        message: M,
+    ) -> Option<Arc<CallReply>> {
         self.covered.insert(M::PATH);
-        let OpReply::Call(reply) = self.change(bound, M::PATH, message.into())? else { return None };
+        let OpReply::Call(reply) = self.change(bound, M::PATH, message.into())? else {
+            return None;
+        };
         Some(reply)
     }
 
@@ -266,7 +315,9 @@ impl World {
     fn read<M: Method + prost::Message + Debug>(&mut self, bound: usize, message: M) {
         self.covered.insert(M::PATH);
         let query = Query::read(M::PATH, message.encode_to_vec().into()).unwrap();
-        for (user, namespace, bound) in [(ROOT, DEFAULT, bound), (GUEST, DEFAULT, bound), (ROOT, TEAM, FEW)] {
+        for (user, namespace, bound) in
+            [(ROOT, DEFAULT, bound), (GUEST, DEFAULT, bound), (ROOT, TEAM, FEW)]
+        {
             let label = format!("{} as {user} in namespace {}", M::PATH, namespace.0);
             let refusal = self.count(bound, &label, |w| {
                 query
@@ -277,7 +328,8 @@ impl World {
                     .err()
             });
             let refusal = refusal.filter(|_| (user, namespace) == (ROOT, DEFAULT));
-            self.failures.extend(refusal.map(|refusal| format!("{message:?} has failed: {refusal:?}")));
+            self.failures
+                .extend(refusal.map(|refusal| format!("{message:?} has failed: {refusal:?}")));
         }
     }
 }
@@ -306,7 +358,9 @@ fn reads(w: &mut World) {
     w.read(PAGE, m!(ServiceListRequest));
     w.read(PAGE, m!(IdempotencyListRequest, all_scopes: true));
     w.read(EXAMINED, m!(IdempotencyListRequest, all_scopes: true, state: "failed"));
-    for (queue, state) in [("tenants", "ready"), ("tenants", "dead"), ("failing", "dead"), ("failing", "done")] {
+    for (queue, state) in
+        [("tenants", "ready"), ("tenants", "dead"), ("failing", "dead"), ("failing", "done")]
+    {
         w.read(PAGE, m!(JobListRequest, queue: queue, state: state));
     }
     w.read(FEW, m!(ZnodeListRequest, path: "/"));
@@ -341,16 +395,29 @@ fn reads(w: &mut World) {
 
 /// Checks the queries that the server makes periodically, and for its status and metrics.
 fn status_and_metrics(w: &mut World) {
-    w.query(FEW, "counts", |m| (m.counts(), m.job_counts(), m.lock_counts(), m.znode_count(), m.checksum()));
-    w.query(FEW, "memory", |m| (m.memory(), m.usage(DEFAULT), m.open_jobs(DEFAULT), m.dropped_bytes()));
+    w.query(FEW, "counts", |m| {
+        (m.counts(), m.job_counts(), m.lock_counts(), m.znode_count(), m.checksum())
+    });
+    w.query(FEW, "memory", |m| {
+        (m.memory(), m.usage(DEFAULT), m.open_jobs(DEFAULT), m.dropped_bytes())
+    });
     w.query(FEW, "endless sessions", |m| m.most_sessions_without_ttl().is_some());
     w.query(FEW, "deadlines", |m| {
-        (m.next_deadline(0), m.next_wall_deadline(), m.next_schedule(0), m.checksum_at(m.position().index))
+        (
+            m.next_deadline(0),
+            m.next_wall_deadline(),
+            m.next_schedule(0),
+            m.checksum_at(m.position().index),
+        )
     });
-    w.query(PAGE, "schedules", |m| (m.due_schedules(u64::MAX, None, 100), m.schedules_ahead(0, 100)));
+    w.query(PAGE, "schedules", |m| {
+        (m.due_schedules(u64::MAX, None, 100), m.schedules_ahead(0, 100))
+    });
     w.query(PAGE, "probes", |m| m.probed_instances(None, 100));
     w.machine.set_memory_limits(MemoryLimits { soft: 1, hard: 1 });
-    w.query(FEW, "short of memory", |m| (m.is_low_on_memory(), m.reclaim_due(), m.autocompact(0, 0, 10)));
+    w.query(FEW, "short of memory", |m| {
+        (m.is_low_on_memory(), m.reclaim_due(), m.autocompact(0, 0, 10))
+    });
     w.machine.set_memory_limits(MemoryLimits::default());
     for kind in [Counter::KIND, LOCKS, SESSIONS] {
         let span = Span::etcd(Space::Native, DEFAULT, &[kind], &[kind + 1]);
@@ -359,7 +426,8 @@ fn status_and_metrics(w: &mut World) {
 }
 
 fn keys_and_sessions(w: &mut World) {
-    let span = |from: &str, to: &str| Span::etcd(Space::Keys, DEFAULT, from.as_bytes(), to.as_bytes());
+    let span =
+        |from: &str, to: &str| Span::etcd(Space::Keys, DEFAULT, from.as_bytes(), to.as_bytes());
     let (one, none, all) = (span(&nth(7), ""), span("x", "y"), span("a", "z"));
     let before = w.machine.revision();
     w.change(FEW, "put", put(&nth(7), OWN));
@@ -377,9 +445,14 @@ fn keys_and_sessions(w: &mut World) {
     w.query(PAGE, "keys for a watch", |m| m.range_slice(&all, before, None, 100));
     w.query(FEW, "changes for a watch", |m| m.changes(&one, before, 1 << 20).unwrap());
 
-    for (user, namespace, bound) in [(WORKER, DEFAULT, PAGE), (GUEST, DEFAULT, EXAMINED), (ROOT, TEAM, FEW)] {
-        let list =
-            |m: &Machine| m.visible_sessions(PrincipalRef::User(user), namespace, SessionId(0), 100, |_| m!(Session));
+    for (user, namespace, bound) in
+        [(WORKER, DEFAULT, PAGE), (GUEST, DEFAULT, EXAMINED), (ROOT, TEAM, FEW)]
+    {
+        let list = |m: &Machine| {
+            m.visible_sessions(PrincipalRef::User(user), namespace, SessionId(0), 100, |_| {
+                m!(Session)
+            })
+        };
         w.query(bound, "a page of sessions", list);
     }
     let id = SessionId(session_of(20));
@@ -388,9 +461,17 @@ fn keys_and_sessions(w: &mut World) {
         (m.session(id), m.session_keys(id).count(), m.session_resources(id), m.locks_to_yield(id))
     });
     w.change(FEW, "create a session", session(3));
-    w.change(FEW, "end a session", Op::SessionEnd { session: SessionId(session_of(21)), token: None });
+    w.change(
+        FEW,
+        "end a session",
+        Op::SessionEnd { session: SessionId(session_of(21)), token: None },
+    );
     w.user = SYSTEM;
-    w.change(FEW, "checkpoint", Op::SessionCheckpoint { session: id, token, remaining_ms: Some(1) });
+    w.change(
+        FEW,
+        "checkpoint",
+        Op::SessionCheckpoint { session: id, token, remaining_ms: Some(1) },
+    );
     w.change(FEW, "expire a session", Op::SessionExpire { session: id, token, term: Term(1) });
     w.change(FEW, "compact", Op::Compact { revision: before.0 as i64 });
     w.count(PAGE, "free history", |w| w.machine.maintain(100));
@@ -414,7 +495,10 @@ fn counters_and_pools(w: &mut World) {
         other => panic!("{other:?}"),
     });
     w.call(FEW, m!(ReservationCancelRequest, pool: "stock", id: other.0, token: other.1));
-    w.call(FEW, m!(ReservationExtendRequest, pool: "stock", id: id, token: token, hold_ms: HOUR_MS));
+    w.call(
+        FEW,
+        m!(ReservationExtendRequest, pool: "stock", id: id, token: token, hold_ms: HOUR_MS),
+    );
     w.call(FEW, m!(ReservationConfirmRequest, pool: "stock", id: id, token: token));
     w.call(FEW, m!(PoolReturnRequest, name: "stock", quantity: 1u64));
     // The reservation on the first pool has to wait; the one on the second pool is granted at once.
@@ -435,13 +519,19 @@ fn idempotency(w: &mut World) {
     w.run(v1::IdempotencyBeginRequest { wait_ms: 1_000, waiter: "other".into(), ..begin("a") });
     w.call(FEW, m!(IdempotencyCancelWaitRequest, key: "a", waiter: "other"));
     w.call(FEW, m!(IdempotencyHeartbeatRequest, key: "a", attempt: attempt));
-    w.call(FEW, m!(IdempotencyCompleteRequest, key: "a", attempt: attempt, result: m!(IdempotencyResult)));
+    w.call(
+        FEW,
+        m!(IdempotencyCompleteRequest, key: "a", attempt: attempt, result: m!(IdempotencyResult)),
+    );
     w.call(FEW, m!(IdempotencyDeleteRequest, key: "a", reason: "test"));
     w.call(FEW, begin("b"));
     let attempt = w.token();
     w.call(FEW, m!(IdempotencyFailRequest, key: "b", attempt: attempt, how: How::Unknown(true)));
     w.call(FEW, m!(IdempotencyReconcileRequest, key: "b", decision: Decision::Release(true)));
-    w.call(FEW, m!(IdempotencyOnceRequest, key: "c", retention_ms: HOUR_MS, result: m!(IdempotencyResult)));
+    w.call(
+        FEW,
+        m!(IdempotencyOnceRequest, key: "c", retention_ms: HOUR_MS, result: m!(IdempotencyResult)),
+    );
 }
 
 fn queues(w: &mut World) {
@@ -467,7 +557,10 @@ fn queues(w: &mut World) {
 
     w.run(enqueue("idle", m!(NewJob, group: "new")));
     for (queue, paused) in [(queue, true), (queue, false), ("idle", true), ("idle", false)] {
-        w.call(FEW, m!(QueueConfigureRequest, queue: queue, settings: m!(QueueSettings, paused: paused)));
+        w.call(
+            FEW,
+            m!(QueueConfigureRequest, queue: queue, settings: m!(QueueSettings, paused: paused)),
+        );
     }
     w.call(CROWD, m!(RedriveRequest, queue: "failing", contains: "nothing"));
     w.call(BATCH, m!(RedriveRequest, queue: "failing"));
@@ -477,15 +570,25 @@ fn queues(w: &mut World) {
 fn services_and_schedules(w: &mut World) {
     w.call(FEW, m!(ServiceGuardRequest, service: "web", percent: 50u32));
     let check = m!(ServiceCheck, kind: v1::service_check::Kind::TtlMs(10_000));
-    w.call(FEW, m!(ServiceRegisterRequest, service: "web", instance: "new", address: "h", check: check));
-    w.call(FEW, m!(ServiceHeartbeatRequest, service: "web", instance: "new", health: Health::Critical));
+    w.call(
+        FEW,
+        m!(ServiceRegisterRequest, service: "web", instance: "new", address: "h", check: check),
+    );
+    w.call(
+        FEW,
+        m!(ServiceHeartbeatRequest, service: "web", instance: "new", health: Health::Critical),
+    );
     w.call(FEW, m!(ServiceDrainRequest, service: "web", instance: "new"));
     w.call(FEW, m!(ServiceDeregisterRequest, service: "web", instance: "new"));
 
     w.call(FEW, schedule("new"));
     let (name, changed) = ("new".into(), w.machine.revision());
     w.user = SYSTEM;
-    w.change(FEW, "tick", Op::Tick(Box::new(ScheduleTick { name, changed, seen: 0, at: 1, run: true, next: 2 })));
+    w.change(
+        FEW,
+        "tick",
+        Op::Tick(Box::new(ScheduleTick { name, changed, seen: 0, at: 1, run: true, next: 2 })),
+    );
     w.user = WORKER;
     w.call(FEW, m!(ScheduleRunRequest, name: "new"));
     w.call(FEW, m!(SchedulePauseRequest, name: "new"));
@@ -497,7 +600,10 @@ fn configs(w: &mut World) {
     let key = &*nth(7);
     let candidate = || m!(ConfigPublishRequest, key: key, content: "2", rollout: m!(ConfigRollout, share: 1u32));
     w.call(FEW, candidate());
-    w.call(FEW, m!(ConfigStageRequest, key: key, version: 2u64, rollout: m!(ConfigRollout, share: 2u32)));
+    w.call(
+        FEW,
+        m!(ConfigStageRequest, key: key, version: 2u64, rollout: m!(ConfigRollout, share: 2u32)),
+    );
     w.call(FEW, m!(ConfigAbortRequest, key: key, version: 2u64));
     w.call(FEW, candidate());
     w.call(FEW, m!(ConfigPromoteRequest, key: key, version: 3u64));
@@ -506,7 +612,11 @@ fn configs(w: &mut World) {
     // The server has checked version 1 against the schema.
     let call = m!(ConfigSetSchemaRequest, key: nth(8), schema: "{}").into_call();
     w.covered.insert(v1::ConfigSetSchemaRequest::PATH);
-    w.change(FEW, "set a schema", Op::Call(Box::new(LoggedCall { call, server_input: ServerInput::check(1) })));
+    w.change(
+        FEW,
+        "set a schema",
+        Op::Call(Box::new(LoggedCall { call, server_input: ServerInput::check(1) })),
+    );
 }
 
 fn locks(w: &mut World) {
@@ -521,15 +631,21 @@ fn locks(w: &mut World) {
     let token = w.machine.lock_with_max_waiters(DEFAULT, b"wanted", 0).unwrap().newest.0;
     w.call(FEW, m!(LockForceReleaseRequest, name: "wanted", expected_token: token, reason: "test"));
 
-    let items = [m!(LockItem, name: "new"), m!(LockItem, name: "shared", mode: v1::LockMode::Shared)];
+    let items =
+        [m!(LockItem, name: "new"), m!(LockItem, name: "shared", mode: v1::LockMode::Shared)];
     w.call(FEW, m!(LockAcquireManyRequest, locks: items, session: OWN, owner_id: "me"));
     let token = w.token();
-    w.query(FEW, "the own hold", |m| m.lock_held_by(DEFAULT, "shared", SessionId(OWN), "me").unwrap());
+    w.query(FEW, "the own hold", |m| {
+        m.lock_held_by(DEFAULT, "shared", SessionId(OWN), "me").unwrap()
+    });
     w.call(FEW, m!(LockReleaseRequest, name: "shared", session: OWN, token: token, owner_id: "me"));
     w.call(FEW, acquire("shared", "writer", OWN));
 
     let mode = v1::LockMode::Permits;
-    w.call(FEW, m!(LockAcquireRequest, name: "permits", session: OWN, mode: mode, permits: 1u32, of: 2u32));
+    w.call(
+        FEW,
+        m!(LockAcquireRequest, name: "permits", session: OWN, mode: mode, permits: 1u32, of: 2u32),
+    );
     w.call(FEW, m!(LockResizeRequest, name: "permits", of: 3u32));
 }
 
@@ -541,7 +657,9 @@ fn tree(w: &mut World) {
         w.change(FEW, "a write to the tree", write);
     }
     w.change(FEW, "connect to the tree", connect());
-    w.query(FEW, "the children of the root", |m| (m.znode_children("/").len(), m.ephemeral_znodes(OF_TREE)));
+    w.query(FEW, "the children of the root", |m| {
+        (m.znode_children("/").len(), m.ephemeral_znodes(OF_TREE))
+    });
     w.call(BATCH, m!(ZnodeDeleteRequest, path: "/many", recursive: true));
 }
 
@@ -549,13 +667,28 @@ fn consul(w: &mut World) {
     use consul::{CatalogVerb, KeyVerb};
     let name = &*nth(7);
     w.query(FEW, "keys of Consul", |m| {
-        (m.consul_key(name).is_some(), m.consul_keys(name).count(), m.consul_keys("nothing").count())
+        (
+            m.consul_key(name).is_some(),
+            m.consul_keys(name).count(),
+            m.consul_keys("nothing").count(),
+        )
     });
-    w.query(FEW, "a service of Consul", |m| (m.services_ignoring_case(name), m.service_entries(name).count()));
-    w.query(FEW, "a node of Consul", |m| (m.node_entries(Some(name)).count(), m.sessions_of_node(name).count()));
-    let spec = consul::ServiceSpec { id: "new".into(), name: "web".into(), weights: (1, 1), ..Default::default() };
-    let service = consul::ConsulOp::Service { verb: CatalogVerb::Set(None), node: name.into(), spec };
-    let lock = consul::KeyOp { session: Some(consul_id(4)), ..consul::KeyOp::new(KeyVerb::Lock, name) };
+    w.query(FEW, "a service of Consul", |m| {
+        (m.services_ignoring_case(name), m.service_entries(name).count())
+    });
+    w.query(FEW, "a node of Consul", |m| {
+        (m.node_entries(Some(name)).count(), m.sessions_of_node(name).count())
+    });
+    let spec = consul::ServiceSpec {
+        id: "new".into(),
+        name: "web".into(),
+        weights: (1, 1),
+        ..Default::default()
+    };
+    let service =
+        consul::ConsulOp::Service { verb: CatalogVerb::Set(None), node: name.into(), spec };
+    let lock =
+        consul::KeyOp { session: Some(consul_id(4)), ..consul::KeyOp::new(KeyVerb::Lock, name) };
     for op in [
         consul_key(KeyVerb::Set, "new"),
         consul_key(KeyVerb::DeleteTree, "new"),
@@ -590,7 +723,10 @@ fn access(w: &mut World) {
     w.call(FEW, m!(RoleDeleteRequest, name: "new"));
     w.call(FEW, m!(UserDeleteRequest, name: "new"));
     w.call(FEW, m!(NamespaceCreateRequest, name: "new"));
-    w.call(FEW, m!(NamespaceConfigureRequest, name: "new", quota: m!(NamespaceQuota, bytes: 1u64 << 20)));
+    w.call(
+        FEW,
+        m!(NamespaceConfigureRequest, name: "new", quota: m!(NamespaceQuota, bytes: 1u64 << 20)),
+    );
     w.call(FEW, m!(NamespaceDeleteRequest, name: "new"));
     w.call(FEW, m!(AccessDisableRequest));
     // Use `observe`, because enforcing access control affects all users and must check every wait
@@ -624,7 +760,14 @@ fn session(id: u64) -> Op {
 
 fn put(key: &str, session: u64) -> Op {
     let (key, session) = (Key::new(Space::Keys, DEFAULT, key.as_bytes()), SessionId(session));
-    Op::Put(Put { key, value: [1].into(), session, prev: false, keep_value: false, keep_session: false })
+    Op::Put(Put {
+        key,
+        value: [1].into(),
+        session,
+        prev: false,
+        keep_value: false,
+        keep_session: false,
+    })
 }
 
 fn acquire(name: &str, owner: &str, session: u64) -> v1::LockAcquireRequest {
@@ -645,7 +788,8 @@ fn schedule(name: &str) -> v1::SchedulePutRequest {
 
 fn register(service: &str, instance: &str, session: u64) -> v1::ServiceRegisterRequest {
     let check = m!(ServiceCheck, kind: v1::service_check::Kind::Tcp(m!(TcpProbe)));
-    let request = m!(ServiceRegisterRequest, service: service, instance: instance, address: "h", port: 80u32);
+    let request =
+        m!(ServiceRegisterRequest, service: service, instance: instance, address: "h", port: 80u32);
     v1::ServiceRegisterRequest { session, check: Some(check), ..request }
 }
 
@@ -655,7 +799,13 @@ fn connect() -> Op {
 
 fn create(path: &str) -> TreeChange {
     let (acl, lasts) = (vec![AclEntry::anyone(perms::ALL)], ZnodeLifetime::UntilDeleted);
-    TreeChange::Create(NewZnode { path: path.into(), data: None, acl, lifetime: lasts, is_sequential: false })
+    TreeChange::Create(NewZnode {
+        path: path.into(),
+        data: None,
+        acl,
+        lifetime: lasts,
+        is_sequential: false,
+    })
 }
 
 fn of_consul(op: consul::ConsulOp) -> Op {
@@ -667,7 +817,8 @@ fn consul_key(verb: consul::KeyVerb, key: &str) -> consul::ConsulOp {
 }
 
 fn consul_node(verb: consul::CatalogVerb, name: &str) -> consul::ConsulOp {
-    let spec = consul::NodeSpec { name: name.into(), address: "10.0.0.1".into(), ..Default::default() };
+    let spec =
+        consul::NodeSpec { name: name.into(), address: "10.0.0.1".into(), ..Default::default() };
     consul::ConsulOp::Node { verb, spec }
 }
 

@@ -36,9 +36,11 @@ pub(crate) struct Log {
 impl Log {
     /// Applies an entry `after_ms` later than the previous one.
     pub(crate) fn apply(&mut self, after_ms: u64, txns: Vec<Txn>) {
-        let (index, stamp) = (self.machine.position().index.0 + 1, self.machine.stamp().plus(after_ms));
+        let (index, stamp) =
+            (self.machine.position().index.0 + 1, self.machine.stamp().plus(after_ms));
         let origin = Origin { member: MemberId(1), boot: 1, first: index << 16 };
-        let batch = Batch { cluster_version: CLUSTER_VERSION, stamp, origin, txns, ..Batch::default() };
+        let batch =
+            Batch { cluster_version: CLUSTER_VERSION, stamp, origin, txns, ..Batch::default() };
         let at = Position { index: Index(index), term: Term(1) };
         self.steps.iter_mut().for_each(|steps| steps.push(Step::Entry(at, batch.encode())));
         self.machine.apply(at, batch, &mut self.out).unwrap();
@@ -47,8 +49,14 @@ impl Log {
     /// Applies one transaction. Returns its first result, or `Done` if it waits.
     pub(crate) fn submit(&mut self, txn: Txn) -> Result<OpReply, Rejection> {
         self.apply(0, vec![txn]);
-        let own = self.out.replies.iter().find(|(ticket, _)| ticket.number == self.machine.position().index.0 << 16);
-        own.map_or(Ok(OpReply::Done), |(_, reply)| reply.result.clone().map(|mut txn| txn.results.remove(0)))
+        let own = self
+            .out
+            .replies
+            .iter()
+            .find(|(ticket, _)| ticket.number == self.machine.position().index.0 << 16);
+        own.map_or(Ok(OpReply::Done), |(_, reply)| {
+            reply.result.clone().map(|mut txn| txn.results.remove(0))
+        })
     }
 
     /// Applies an operation that must succeed, and returns its work.
@@ -106,16 +114,29 @@ pub(crate) fn of_consul(ops: Vec<ConsulOp>) -> Op {
 }
 
 pub(crate) fn node(verb: CatalogVerb) -> ConsulOp {
-    ConsulOp::Node { verb, spec: NodeSpec { name: "n".into(), address: "10.0.0.1".into(), ..NodeSpec::default() } }
+    ConsulOp::Node {
+        verb,
+        spec: NodeSpec { name: "n".into(), address: "10.0.0.1".into(), ..NodeSpec::default() },
+    }
 }
 
 pub(crate) fn service_spec(id: &str, tags: usize) -> ServiceSpec {
     let tags = vec!["t".repeat(250).into(); tags];
-    ServiceSpec { id: id.into(), name: "web".into(), tags, weights: (1, 1), ..ServiceSpec::default() }
+    ServiceSpec {
+        id: id.into(),
+        name: "web".into(),
+        tags,
+        weights: (1, 1),
+        ..ServiceSpec::default()
+    }
 }
 
 fn service(id: &str, tags: usize) -> ConsulOp {
-    ConsulOp::Service { verb: CatalogVerb::Set(None), node: "n".into(), spec: service_spec(id, tags) }
+    ConsulOp::Service {
+        verb: CatalogVerb::Set(None),
+        node: "n".into(),
+        spec: service_spec(id, tags),
+    }
 }
 
 fn check(spec: CheckSpec, status: Health) -> ConsulOp {
@@ -125,7 +146,11 @@ fn check(spec: CheckSpec, status: Health) -> ConsulOp {
 
 fn flapping(service: &str, times: usize) -> Op {
     let spec = CheckSpec { id: "c".into(), service: service.into(), ..CheckSpec::default() };
-    of_consul((0..times).map(|n| check(spec.clone(), [Health::Passing, Health::Warning][n % 2])).collect())
+    of_consul(
+        (0..times)
+            .map(|n| check(spec.clone(), [Health::Passing, Health::Warning][n % 2]))
+            .collect(),
+    )
 }
 
 pub(crate) fn code_of(rejection: &Rejection) -> Option<RuleErrorCode> {
@@ -160,10 +185,14 @@ fn a_registration_stops_as_soon_as_it_exceeds_the_budget() {
 fn a_node_has_a_size_limit_and_can_always_shrink() {
     let mut log = Log::with_services(0);
     log.set_budget(MIB);
-    let refused = (0..100).find_map(|n| log.submit(Txn::of(of_consul(vec![service(&format!("web{n}"), 40)]))).err());
+    let refused = (0..100)
+        .find_map(|n| log.submit(Txn::of(of_consul(vec![service(&format!("web{n}"), 40)]))).err());
     assert!(refused.unwrap().to_string().contains("use more nodes"));
     log = log.fork();
-    assert_eq!(refusal(log.submit(Txn::of(of_consul(vec![service("new", 40)])))), RuleErrorCode::TooLarge);
+    assert_eq!(
+        refusal(log.submit(Txn::of(of_consul(vec![service("new", 40)])))),
+        RuleErrorCode::TooLarge
+    );
     log.run(of_consul(vec![service("web0", 0), service("web1", 0), service("new", 40)]));
     log.set_budget(1);
     log.run(of_consul(vec![node(CatalogVerb::Delete(None))]));
@@ -173,11 +202,14 @@ fn a_node_has_a_size_limit_and_can_always_shrink() {
 #[test]
 fn the_reply_of_a_consul_transaction_is_limited() {
     let mut log = Log::default();
-    let set = |key| ConsulOp::Key(KeyOp { value: vec![1; 100_000].into(), ..KeyOp::new(KeyVerb::Set, key) });
+    let set = |key| {
+        ConsulOp::Key(KeyOp { value: vec![1; 100_000].into(), ..KeyOp::new(KeyVerb::Set, key) })
+    };
     log.run(of_consul(vec![set("a")]));
     log.run(Op::SetLimit { limit: Limit::TxnReplyBytes, value: MIB });
     let reading = |times| {
-        let ops = [vec![set("b")], vec![ConsulOp::Key(KeyOp::new(KeyVerb::GetTree, "a")); times]].concat();
+        let ops = [vec![set("b")], vec![ConsulOp::Key(KeyOp::new(KeyVerb::GetTree, "a")); times]]
+            .concat();
         Txn::of(Op::Consul(ConsulWrite { ops, is_txn: true }))
     };
     assert!(log.submit(reading(11)).unwrap_err().to_string().contains("--max-txn-answer-bytes"));
@@ -188,7 +220,11 @@ fn the_reply_of_a_consul_transaction_is_limited() {
 #[test]
 fn expensive_expiry_is_split_over_several_entries() {
     let mut log = Log::with_services(5);
-    let ttl = |n| CheckSpec { id: format!("c{n}").into(), runner: CheckRunner::Ttl(1_000), ..CheckSpec::default() };
+    let ttl = |n| CheckSpec {
+        id: format!("c{n}").into(),
+        runner: CheckRunner::Ttl(1_000),
+        ..CheckSpec::default()
+    };
     log.run(of_consul((0..50).map(|n| check(ttl(n), Health::Passing)).collect()));
     log.set_budget(MIB);
     let mut entries = 0;
@@ -198,7 +234,11 @@ fn expensive_expiry_is_split_over_several_entries() {
         entries += 1;
     }
     assert!(entries > 1);
-    assert!(log.machine.on_node::<CatalogCheck>("n").all(|check| check.result.status == Health::Critical));
+    assert!(
+        log.machine
+            .on_node::<CatalogCheck>("n")
+            .all(|check| check.result.status == Health::Critical)
+    );
 }
 
 /// Creates the znode `/p` with an ACL of about 10 KB. Returns a write that creates children of it.
@@ -206,16 +246,37 @@ fn children_of_large_parent(log: &mut Log, count: usize) -> Op {
     log.run(Op::TreeConnect { session: SESSION, secret: [7; 16], seen: Revision(0) });
     let connection = log.machine.revision();
     let write = |number, changes| {
-        Op::Tree(Box::new(TreeWrite { session: SESSION, connection, number, identities: Vec::new(), changes }))
+        Op::Tree(Box::new(TreeWrite {
+            session: SESSION,
+            connection,
+            number,
+            identities: Vec::new(),
+            changes,
+        }))
     };
     let create = |path: String, acl, lifetime| {
-        TreeChange::Create(NewZnode { path: path.into(), data: None, acl, lifetime, is_sequential: false })
+        TreeChange::Create(NewZnode {
+            path: path.into(),
+            data: None,
+            acl,
+            lifetime,
+            is_sequential: false,
+        })
     };
     let open = vec![AclEntry::anyone(perms::ALL)];
-    let user = |n| AclEntry { perms: perms::ALL, scheme: "digest".into(), id: format!("{n:100}:x").into() };
+    let user = |n| AclEntry {
+        perms: perms::ALL,
+        scheme: "digest".into(),
+        id: format!("{n:100}:x").into(),
+    };
     let acl = open.iter().cloned().chain((0..100).map(user)).collect();
     log.run(write(0, vec![create("/p".into(), acl, ZnodeLifetime::UntilDeleted)]));
-    write(1, (0..count).map(|n| create(format!("/p/{n}"), open.clone(), ZnodeLifetime::Session)).collect())
+    write(
+        1,
+        (0..count)
+            .map(|n| create(format!("/p/{n}"), open.clone(), ZnodeLifetime::Session))
+            .collect(),
+    )
 }
 
 #[test]
@@ -262,15 +323,24 @@ fn waiters_share_the_result_that_a_failed_correction_restores() {
     let begin = |digest| m!(IdempotencyBeginRequest, key: "k", fingerprint: print(digest));
     log.run(begin(1));
     let result = m!(IdempotencyResult, body: "x".repeat(100_000), replaceable: true);
-    log.run(m!(IdempotencyCompleteRequest, key: "k", attempt: log.machine.revision().0, result: result));
+    log.run(
+        m!(IdempotencyCompleteRequest, key: "k", attempt: log.machine.revision().0, result: result),
+    );
     log.run(begin(2));
     let attempt = log.machine.revision().0;
     for _ in 0..2 {
         log.run(m!(IdempotencyBeginRequest, key: "k", wait_ms: 1_000u64));
     }
     log.run(m!(IdempotencyFailRequest, key: "k", attempt: attempt, how: How::NothingRan(true)));
-    let results: Vec<_> = log.out.replies.iter().map(|(_, reply)| &reply.result.as_ref().unwrap().results[0]).collect();
-    let [OpReply::Call(first), OpReply::Call(second), _] = results[..] else { panic!("{}", results.len()) };
+    let results: Vec<_> = log
+        .out
+        .replies
+        .iter()
+        .map(|(_, reply)| &reply.result.as_ref().unwrap().results[0])
+        .collect();
+    let [OpReply::Call(first), OpReply::Call(second), _] = results[..] else {
+        panic!("{}", results.len())
+    };
     assert!(Arc::ptr_eq(first, second));
 }
 
@@ -299,12 +369,18 @@ fn a_user_in_debt_is_slowed_down_and_others_are_not() {
     let of = |user: &str, op| Txn { principal: user.into(), ..Txn::of(op) };
     let copy = |user| of(user, Op::Put(Put { keep_value: true, ..put("large", 0) }));
     log.apply(0, vec![copy("greedy"); 10]);
-    let codes = log.out.replies.iter().map(|(_, reply)| reply.result.as_ref().err().and_then(code_of));
-    assert_eq!(Vec::from_iter(codes), [&[None; 3][..], &[Some(RuleErrorCode::RateLimited); 7]].concat());
+    let codes =
+        log.out.replies.iter().map(|(_, reply)| reply.result.as_ref().err().and_then(code_of));
+    assert_eq!(
+        Vec::from_iter(codes),
+        [&[None; 3][..], &[Some(RuleErrorCode::RateLimited); 7]].concat()
+    );
     // The debt is part of the state, and the refusal is not remembered.
     log = log.fork();
     let retried = Txn { request: Some(RequestId::Uuid([1; 16])), ..copy("greedy") };
-    let Err(Rejection::Refused(limited)) = log.submit(retried.clone()) else { panic!("the debt was lost") };
+    let Err(Rejection::Refused(limited)) = log.submit(retried.clone()) else {
+        panic!("the debt was lost")
+    };
     log.submit(copy("modest")).unwrap();
     log.submit(of("greedy", Op::Put(put("paid for", 100 * KIB)))).unwrap();
     log.apply(limited.retry_after_ms, Vec::new());
@@ -315,8 +391,7 @@ fn a_user_in_debt_is_slowed_down_and_others_are_not() {
 #[test]
 fn repeated_draining_in_a_large_service_is_slowed_down() {
     let mut log = Log::with_session();
-    let register =
-        |id: &str, session: u64| m!(ServiceRegisterRequest, service: "s", instance: id, address: "h", session: session);
+    let register = |id: &str, session: u64| m!(ServiceRegisterRequest, service: "s", instance: id, address: "h", session: session);
     log.run(session(SessionId(2)));
     log.run(register("stays", 2));
     for id in (0..200).map(|n| format!("{n:0250}")) {
@@ -325,7 +400,9 @@ fn repeated_draining_in_a_large_service_is_slowed_down() {
     }
     log.run(Op::SessionEnd { session: SESSION, token: None });
     log.set_budget(MIB);
-    let drain = |n: u32| Txn::of(m!(ServiceDrainRequest, service: "s", instance: "stays", undo: n % 2 == 1).into());
+    let drain = |n: u32| {
+        Txn::of(m!(ServiceDrainRequest, service: "s", instance: "stays", undo: n % 2 == 1).into())
+    };
     let refused = (0..100).find_map(|n| log.submit(drain(n)).err());
     assert_eq!(refused.as_ref().and_then(code_of), Some(RuleErrorCode::RateLimited));
 }
@@ -352,9 +429,14 @@ fn all_members_count_the_same_work() {
 fn deletes_and_probes_of_the_checks_of_a_large_node_are_slowed_down() {
     for is_probe in [false, true] {
         let mut log = Log::with_services(20);
-        let spec = |n: u32| CheckSpec { id: n.to_string().into(), runner: CheckRunner::Leader, ..CheckSpec::default() };
+        let spec = |n: u32| CheckSpec {
+            id: n.to_string().into(),
+            runner: CheckRunner::Leader,
+            ..CheckSpec::default()
+        };
         log.run(of_consul((0..100).map(|n| check(spec(n), Health::Passing)).collect()));
-        let (token, result) = (log.machine.revision(), CheckResult { status: Health::Warning, output: "".into() });
+        let (token, result) =
+            (log.machine.revision(), CheckResult { status: Health::Warning, output: "".into() });
         let txn = |n: u32| match is_probe {
             true => {
                 let request = AgentOp::Probed { check: spec(n).id, token, result: result.clone() };
@@ -399,7 +481,17 @@ fn a_failing_check_costs_nothing_for_the_sessions_of_other_checks() {
         let (id, checks) = (Uuid { bytes: [n; 16] }, vec!["other".into(); 64]);
         let (name, details, created) = (Box::default(), Box::default(), Revision(0));
         let (node, lock_delay_ns, deletes, ttl_ms) = ("n".into(), 0, false, 0);
-        let session = ConsulSession { id, name, node, lock_delay_ns, deletes, ttl_ms, checks, details, created };
+        let session = ConsulSession {
+            id,
+            name,
+            node,
+            lock_delay_ns,
+            deletes,
+            ttl_ms,
+            checks,
+            details,
+            created,
+        };
         log.run(of_consul(vec![ConsulOp::SessionCreate(session)]));
     }
     assert!(fail(&mut log) < alone + KIB);
@@ -413,6 +505,11 @@ fn the_outputs_of_checks_do_not_count_for_the_size_of_a_node() {
         let spec = CheckSpec { id: n.to_string().into(), ..CheckSpec::default() };
         let result = CheckResult { status: Health::Passing, output: "o".repeat(4_000).into() };
         log.apply(60_000, Vec::new());
-        log.run(of_consul(vec![ConsulOp::Check { verb: CatalogVerb::Set(None), node: "n".into(), spec, result }]));
+        log.run(of_consul(vec![ConsulOp::Check {
+            verb: CatalogVerb::Set(None),
+            node: "n".into(),
+            spec,
+            result,
+        }]));
     }
 }

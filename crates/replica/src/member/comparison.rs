@@ -100,7 +100,8 @@ impl Comparison {
     /// Returns whether there is a new round to report.
     pub(super) fn join_rounds(&mut self, view: ClusterView<'_>, begins: bool) -> bool {
         let leader = view.raft().leader().and_then(|id| view.links().stats(id));
-        let of_leader = leader.into_iter().flat_map(|stats| &stats.checksums).map(|(index, _)| *index);
+        let of_leader =
+            leader.into_iter().flat_map(|stats| &stats.checksums).map(|(index, _)| *index);
         let mut has_joined = false;
         for index in of_leader.chain(begins.then_some(view.machine().position().index.0)) {
             if index > self.rounds.back().map_or(0, |round| round.index)
@@ -126,12 +127,15 @@ impl Comparison {
     /// Compares the newest checksum of a peer that can be compared with this member's.
     fn compare_with(&mut self, view: ClusterView<'_>, peer: MemberId) {
         let Some(stats) = view.links().stats(peer) else { return };
-        let compare =
-            |(index, checksum): &(u64, u64)| Some((*index, view.machine().checksum_at(Index(*index))? == *checksum));
+        let compare = |(index, checksum): &(u64, u64)| {
+            Some((*index, view.machine().checksum_at(Index(*index))? == *checksum))
+        };
         match stats.checksums.iter().rev().find_map(compare) {
             Some((index, false)) => drop(self.differing.entry(peer).or_insert(index)),
             // A restart repairs a state that was wrong only in memory.
-            Some((index, true)) if self.differing.get(&peer).is_some_and(|since| *since <= index) => {
+            Some((index, true))
+                if self.differing.get(&peer).is_some_and(|since| *since <= index) =>
+            {
                 self.differing.remove(&peer);
             }
             _ => {}
@@ -140,8 +144,14 @@ impl Comparison {
 
     /// Ends the newest round that can be judged, if `is_due` or something has changed. `snapshot`
     /// is the log index of this member's newest snapshot.
-    pub(super) fn end_round(&mut self, view: ClusterView<'_>, is_due: bool, snapshot: u64) -> Option<Verdict> {
-        if !(std::mem::take(&mut self.has_news) || is_due) || !view.raft().is_configured(view.own()) {
+    pub(super) fn end_round(
+        &mut self,
+        view: ClusterView<'_>,
+        is_due: bool,
+        snapshot: u64,
+    ) -> Option<Verdict> {
+        if !(std::mem::take(&mut self.has_news) || is_due) || !view.raft().is_configured(view.own())
+        {
             return None;
         }
         view.links().ids().for_each(|peer| self.compare_with(view, peer));
@@ -153,8 +163,10 @@ impl Comparison {
         let (round, votes, winner) = open.copied().find_map(|round| {
             let votes = votes(view, round);
             let winner = majority(view.raft().conf(), &votes);
-            let is_complete = view.links().ids().all(|peer| votes.contains_key(&peer) || !view.is_voter(peer));
-            let is_over = winner.is_some() || is_complete || view.now() >= round.began_at + ROUND_MS;
+            let is_complete =
+                view.links().ids().all(|peer| votes.contains_key(&peer) || !view.is_voter(peer));
+            let is_over =
+                winner.is_some() || is_complete || view.now() >= round.began_at + ROUND_MS;
             is_over.then_some((round, votes, winner))
         })?;
         self.ended = round.index;
@@ -187,7 +199,8 @@ impl Comparison {
         let mut peers = view.links().iter().filter(|(id, _)| view.raft().is_configured(*id));
         peers.find_map(|(_, link)| {
             let stats = link.stats()?;
-            let &(index, winner) = stats.checksums.iter().find(|(index, _)| *index == stats.confirmed)?;
+            let &(index, winner) =
+                stats.checksums.iter().find(|(index, _)| *index == stats.confirmed)?;
             let round = *self.rounds.iter().find(|round| round.index == index)?;
             (round.checksum != winner).then(|| loss(view, round, &votes(view, round), winner))
         })
@@ -196,8 +209,10 @@ impl Comparison {
     /// Whether writes must be refused. A member that has just started takes the word of its peers.
     pub(super) fn is_in_stalemate(&self, view: ClusterView<'_>) -> bool {
         let voters = view.links().iter().filter(|(id, _)| view.is_voter(*id));
-        let mut alarms = voters.filter_map(|(_, link)| link.stats()).flat_map(|stats| &stats.alarms);
-        self.stalemate.is_some() || self.confirmed == 0 && alarms.any(|(kind, _)| *kind == ProblemKind::StatesDiffer)
+        let mut alarms =
+            voters.filter_map(|(_, link)| link.stats()).flat_map(|stats| &stats.alarms);
+        self.stalemate.is_some()
+            || self.confirmed == 0 && alarms.any(|(kind, _)| *kind == ProblemKind::StatesDiffer)
     }
 
     /// The checksum of a voter, while no majority has the same one.
@@ -208,19 +223,22 @@ impl Comparison {
     /// Whether the snapshot of this log index may be sent. It need not be confirmed by a majority,
     /// because there may be none until the receiver has caught up.
     pub(super) fn may_send_snapshot(&self, view: ClusterView<'_>, index: u64) -> bool {
-        let is_disputed = self.differing.keys().any(|id| view.links().contains(*id) && view.is_voter(*id));
+        let is_disputed =
+            self.differing.keys().any(|id| view.links().contains(*id) && view.is_voter(*id));
         index <= self.confirmed || (index <= self.ended && !is_disputed)
     }
 
     /// An alarm for a stalemate, and one for each peer that a majority has outvoted.
     pub(super) fn alarms(&self, view: ClusterView<'_>) -> impl Iterator<Item = Alarm> {
         let stalemate = self.stalemate.as_ref().map(|votes| {
-            let groups: BTreeSet<_> = votes.values().map(|checksum| names_with(view, votes, *checksum)).collect();
+            let groups: BTreeSet<_> =
+                votes.values().map(|checksum| names_with(view, votes, *checksum)).collect();
             Alarm::StatesDiffer { groups: groups.into_iter().collect() }
         });
         let outvoted = self.differing.iter().filter(|(_, since)| **since <= self.confirmed);
         stalemate.into_iter().chain(outvoted.map(move |(id, _)| {
-            let (own, theirs) = (&view.config().release, view.machine().member(*id).map(|it| &*it.release));
+            let (own, theirs) =
+                (&view.config().release, view.machine().member(*id).map(|it| &*it.release));
             let releases = theirs
                 .filter(|it| !it.is_empty() && without_build(it) != without_build(own))
                 .map(|it| (it.to_owned(), own.clone()));
@@ -231,14 +249,16 @@ impl Comparison {
 
 fn votes(view: ClusterView<'_>, round: Round) -> Votes {
     let reported = view.links().iter().filter_map(|(id, link)| {
-        let (_, checksum) = link.stats()?.checksums.iter().find(|(index, _)| *index == round.index)?;
+        let (_, checksum) =
+            link.stats()?.checksums.iter().find(|(index, _)| *index == round.index)?;
         Some((id, *checksum))
     });
     reported.chain([(view.own(), round.checksum)]).filter(|(id, _)| view.is_voter(*id)).collect()
 }
 
 fn loss(view: ClusterView<'_>, round: Round, votes: &Votes, winner: u64) -> Verdict {
-    let (Round { index, checksum, .. }, name, own) = (round, &view.config().name, &view.config().release);
+    let (Round { index, checksum, .. }, name, own) =
+        (round, &view.config().name, &view.config().release);
     let difference = format!(
         "the state of member `{name}` differs from that of the majority ({}): after entry {index} its checksum is \
          {checksum:016x}, and theirs is {winner:016x}",
@@ -257,8 +277,14 @@ fn loss(view: ClusterView<'_>, round: Round, votes: &Votes, winner: u64) -> Verd
         "{difference}. It runs release {own}, and they run {release}. Its log is intact: start it with release \
          {release}, and report the bug"
     );
-    let at = Position { index: Index(index), term: Term(view.raft().store().term_of(index).unwrap_or(0)) };
-    Verdict::OutvotedByRelease(reason, Checkpoint { at, checksum: winner, release, is_of_majority: true })
+    let at = Position {
+        index: Index(index),
+        term: Term(view.raft().store().term_of(index).unwrap_or(0)),
+    };
+    Verdict::OutvotedByRelease(
+        reason,
+        Checkpoint { at, checksum: winner, release, is_of_majority: true },
+    )
 }
 
 /// The sorted names of the voters that have reported this checksum.
@@ -286,10 +312,14 @@ pub(super) fn allowed_in_stalemate(txn: &Txn) -> bool {
 /// majorities, so that the winners are always a quorum.
 fn majority(conf: &ConfState, votes: &Votes) -> Option<u64> {
     let wins = |checksum: &u64, voters: &[u64]| {
-        voters.iter().filter(|id| votes.get(&MemberId(**id)) == Some(checksum)).count() > voters.len() / 2
+        voters.iter().filter(|id| votes.get(&MemberId(**id)) == Some(checksum)).count()
+            > voters.len() / 2
     };
     let outgoing = &conf.voters_outgoing;
-    votes.values().copied().find(|it| wins(it, &conf.voters) && (outgoing.is_empty() || wins(it, outgoing)))
+    votes
+        .values()
+        .copied()
+        .find(|it| wins(it, &conf.voters) && (outgoing.is_empty() || wins(it, outgoing)))
 }
 
 /// The voters to remove, in this order and one at a time, to end a stalemate in favour of the state
@@ -320,13 +350,20 @@ mod tests {
 
     /// Voters with ids from 1. A letter is a checksum, and `-` an absent voter.
     fn voters(states: &str) -> Vec<(MemberId, Option<u64>)> {
-        (1..).zip(states.bytes()).map(|(id, state)| (MemberId(id), (state != b'-').then_some(state.into()))).collect()
+        (1..)
+            .zip(states.bytes())
+            .map(|(id, state)| (MemberId(id), (state != b'-').then_some(state.into())))
+            .collect()
     }
 
     fn winner(voters: &[(MemberId, Option<u64>)], outgoing: &[u64]) -> Option<u64> {
         let ids = voters.iter().map(|(id, _)| id.0).collect();
-        let conf = ConfState { voters: ids, voters_outgoing: outgoing.to_vec(), ..ConfState::default() };
-        majority(&conf, &voters.iter().filter_map(|(id, checksum)| Some((*id, (*checksum)?))).collect())
+        let conf =
+            ConfState { voters: ids, voters_outgoing: outgoing.to_vec(), ..ConfState::default() };
+        majority(
+            &conf,
+            &voters.iter().filter_map(|(id, checksum)| Some((*id, (*checksum)?))).collect(),
+        )
     }
 
     #[test]
@@ -339,7 +376,11 @@ mod tests {
             assert_eq!(winner(&voters(states), &[]), None, "{states}");
         }
         assert_eq!(winner(&voters("aab"), &[1, 2, 9]), a);
-        assert_eq!(winner(&voters("aab"), &[1, 3, 9]), None, "the outgoing voters have no majority");
+        assert_eq!(
+            winner(&voters("aab"), &[1, 3, 9]),
+            None,
+            "the outgoing voters have no majority"
+        );
     }
 
     #[test]
@@ -348,7 +389,9 @@ mod tests {
         let has_quorum = |voters: &[(MemberId, Option<u64>)]| {
             voters.iter().filter(|(_, checksum)| checksum.is_some()).count() > voters.len() / 2
         };
-        for (others, number) in (1..7).flat_map(|others| (0..4_usize.pow(others)).map(move |n| (others, n))) {
+        for (others, number) in
+            (1..7).flat_map(|others| (0..4_usize.pow(others)).map(move |n| (others, n)))
+        {
             let rest = (0..others).map(|at| ['a', 'b', 'c', '-'][(number >> (2 * at)) & 3]);
             let states: String = std::iter::once('a').chain(rest).collect();
             let mut left = voters(&states);

@@ -20,7 +20,10 @@ use crate::fault::{Fault, OpenError};
 use crate::store::{Store, all_members};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType, Message};
-use raft::{GetEntriesContext, LightReady, Progress, ProgressState, Raft, RawNode, Ready, SnapshotStatus, StateRole};
+use raft::{
+    GetEntriesContext, LightReady, Progress, ProgressState, Raft, RawNode, Ready, SnapshotStatus,
+    StateRole,
+};
 use raft_proto::ConfChangeI;
 use tenure_machine::MemberId;
 
@@ -50,8 +53,8 @@ impl Consensus {
             ..raft::Config::default()
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let node =
-            RawNode::new(&options, store, &logger).map_err(|e| OpenError::Consensus { reason: e.to_string() })?;
+        let node = RawNode::new(&options, store, &logger)
+            .map_err(|e| OpenError::Consensus { reason: e.to_string() })?;
         let (own, seed, election_ticks) = (config.member, config.seed, config.election_ticks);
         let mut consensus = Self { node, own, seed, election_ticks, led_term: None };
         // Replace the random election timeout that the library drew in its constructor.
@@ -143,7 +146,8 @@ impl Consensus {
     /// The members that were offered a snapshot and have not installed it yet, each with the
     /// snapshot's index.
     pub(super) fn offered_snapshots(&self) -> Vec<(MemberId, u64)> {
-        let offered = self.node.raft.prs().iter().filter(|(_, p)| p.state == ProgressState::Snapshot);
+        let offered =
+            self.node.raft.prs().iter().filter(|(_, p)| p.state == ProgressState::Snapshot);
         offered.map(|(id, p)| (MemberId(*id), p.pending_snapshot)).collect()
     }
 
@@ -214,8 +218,9 @@ impl Consensus {
     /// Applies a committed configuration change. Returns `None` if the change is invalid. Such a
     /// change has no effect on any member, because all had the same configuration before it.
     pub(super) fn apply_change(&mut self, entry: &Entry) -> Result<Option<ConfState>, Fault> {
-        let unreadable =
-            |_| Fault::Consensus { reason: format!("entry {} is not a change of the members", entry.index) };
+        let unreadable = |_| Fault::Consensus {
+            reason: format!("entry {} is not a change of the members", entry.index),
+        };
         let change = if entry.entry_type == EntryType::EntryConfChange {
             let mut change = ConfChange::default();
             change.merge_from_bytes(&entry.data).map_err(unreadable)?;
@@ -228,7 +233,12 @@ impl Consensus {
         let Ok(mut conf) = self.node.apply_conf_change(&change) else { return Ok(None) };
         self.set_jitter();
         // Sort the ids, because the iteration order of the library's sets depends on their history.
-        for ids in [&mut conf.voters, &mut conf.learners, &mut conf.voters_outgoing, &mut conf.learners_next] {
+        for ids in [
+            &mut conf.voters,
+            &mut conf.learners,
+            &mut conf.voters_outgoing,
+            &mut conf.learners_next,
+        ] {
             ids.sort_unstable();
         }
         Ok(Some(conf))
@@ -237,7 +247,13 @@ impl Consensus {
     /// Overwrites the library's random election timeout. Only ticks read the timeout, so doing this
     /// after each call is enough.
     fn set_jitter(&mut self) {
-        let jitter = jitter(self.seed, self.own.0, &self.conf().voters, self.term(), self.election_ticks as u64);
+        let jitter = jitter(
+            self.seed,
+            self.own.0,
+            &self.conf().voters,
+            self.term(),
+            self.election_ticks as u64,
+        );
         self.node.raft.set_randomized_election_timeout(self.election_ticks + jitter);
     }
 
@@ -325,11 +341,18 @@ mod tests {
     fn no_two_voters_campaign_at_once() {
         for voters in [&[1, 2][..], &[3, 70, 200], &[1, 2, 3, 4, 5], &[7]] {
             for term in 0..100 {
-                let mut draws: Vec<_> = voters.iter().map(|own| jitter(9, *own, voters, term, 10)).collect();
+                let mut draws: Vec<_> =
+                    voters.iter().map(|own| jitter(9, *own, voters, term, 10)).collect();
                 draws.sort_unstable();
                 let least = if voters.len() < 5 { 2 } else { 1 };
-                assert!(draws.windows(2).all(|pair| pair[1] - pair[0] >= least), "{voters:?}, term {term}: {draws:?}");
-                assert!(draws.iter().all(|draw| (2..10).contains(draw)), "the library takes no more: {draws:?}");
+                assert!(
+                    draws.windows(2).all(|pair| pair[1] - pair[0] >= least),
+                    "{voters:?}, term {term}: {draws:?}"
+                );
+                assert!(
+                    draws.iter().all(|draw| (2..10).contains(draw)),
+                    "the library takes no more: {draws:?}"
+                );
             }
         }
         // Edge cases: the shortest possible timeout, and members that are not voters.

@@ -23,7 +23,9 @@ use crate::fault::{IoContext, OpenError};
 use crate::history::History;
 use crate::identity::{self, Identity};
 use crate::job::PREPARE_TEMPORARY;
-use crate::log::{self, LOSS_ACCEPTED_FILE, Log, RecoveredLog, SegmentSizes, TORN_LOG_FILE, log_bytes};
+use crate::log::{
+    self, LOSS_ACCEPTED_FILE, Log, RecoveredLog, SegmentSizes, TORN_LOG_FILE, log_bytes,
+};
 use crate::peer::RejoinRequest;
 use crate::record_file;
 use crate::skipped_entries::{self, ApplyObserver, SkippedEntries};
@@ -66,7 +68,10 @@ pub(super) struct DataDirectory {
 impl DataDirectory {
     /// Opens the directory, or creates it.
     pub(super) fn open<D: Disk>(disk: &mut D, config: &Config) -> Result<Self, OpenError> {
-        let sizes = SegmentSizes { first_segment: config.first_segment_bytes, segment: config.segment_bytes };
+        let sizes = SegmentSizes {
+            first_segment: config.first_segment_bytes,
+            segment: config.segment_bytes,
+        };
         let names = disk.list().during("list", ".")?;
         let is_new = !names.iter().any(|n| n == identity::FILE);
         if is_new {
@@ -87,7 +92,11 @@ impl DataDirectory {
             || recovered.hard_state.term > newest.meta.term
             || !recovered.entries.is_empty();
         let (index, conf) = (newest.meta.index, ConfState::from((config.voters(), Vec::new())));
-        if !is_shared || has_run || machine.cluster() == 0 || raft_proto::conf_state_eq(&conf, &recovered.conf.1) {
+        if !is_shared
+            || has_run
+            || machine.cluster() == 0
+            || raft_proto::conf_state_eq(&conf, &recovered.conf.1)
+        {
             return Ok(());
         }
         newest.meta.conf = (index, conf.clone());
@@ -97,7 +106,8 @@ impl DataDirectory {
         machine.await_voters(if machine.restored_at().0 > 0 { majority } else { 0 });
         // The others get their configuration from the snapshot. After a crash, so does this member.
         write_snapshot(disk, machine, newest.meta.clone())?;
-        newest.bytes = disk.len(&snapshot::file(index)).during("measure", &snapshot::file(index))?;
+        newest.bytes =
+            disk.len(&snapshot::file(index)).during("measure", &snapshot::file(index))?;
         self.snapshots = Snapshots::new(vec![(index, newest.bytes)], 0);
         self.log.conf_state(index, &conf);
         recovered.conf = (index, conf);
@@ -110,7 +120,8 @@ impl DataDirectory {
     pub(super) fn replay(&mut self, observer: &dyn ApplyObserver) -> Result<History, OpenError> {
         let Self { machine, recovered, skipped_entries, records, newest, snapshots, .. } = self;
         let mut history = newest.as_ref().map(|it| it.meta.history.clone()).unwrap_or_default();
-        let commit = recovered.hard_state.commit.max(machine.position().index.0).max(recovered.conf.0);
+        let commit =
+            recovered.hard_state.commit.max(machine.position().index.0).max(recovered.conf.0);
         recovered.hard_state.commit = commit;
         // No caller is waiting for the replies to replayed entries.
         let mut applied = ApplyOutput { callers: Some((MemberId(0), 0)), ..ApplyOutput::default() };
@@ -157,7 +168,8 @@ fn read_directory<D: Disk>(
     identity::check_not_stopped(disk)?;
     let records = find_record_files(disk, names)?;
     let fetched = finish_fetched_rename(disk, &identity, names)?;
-    let mut indexes: Vec<u64> = names.iter().filter_map(|n| snapshot::index_of(n)).chain(fetched).collect();
+    let mut indexes: Vec<u64> =
+        names.iter().filter_map(|n| snapshot::index_of(n)).chain(fetched).collect();
     indexes.sort_unstable();
     let skipped_entries = SkippedEntries::read(disk)?;
     if let Some(checkpoint) = Checkpoint::due(disk, &config.release) {
@@ -169,8 +181,8 @@ fn read_directory<D: Disk>(
     let no_snapshot = newest.is_none();
     let covered = machine.position().index.0;
     let opened = Log::open(disk, &identity, sizes, (covered, machine.position().term.0));
-    let (mut log, mut recovered) =
-        opened.map_err(|error| if no_snapshot { blame_snapshot(&damaged, error) } else { error })?;
+    let (mut log, mut recovered) = opened
+        .map_err(|error| if no_snapshot { blame_snapshot(&damaged, error) } else { error })?;
     // A follower records a change of the members only with its next write to the log.
     if let Some((index, conf)) = newest.as_ref().map(|it| &it.meta.conf)
         && *index >= recovered.conf.0
@@ -182,7 +194,17 @@ fn read_directory<D: Disk>(
     remove_temporary(disk, names)?;
     let since_snapshot = recovered.entries.iter().filter(|entry| entry.index > covered);
     let snapshots = Snapshots::new(snapshots, since_snapshot.map(log_bytes).sum());
-    Ok(DataDirectory { identity, skipped_entries, records, log, recovered, machine, snapshots, newest, damaged })
+    Ok(DataDirectory {
+        identity,
+        skipped_entries,
+        records,
+        log,
+        recovered,
+        machine,
+        snapshots,
+        newest,
+        damaged,
+    })
 }
 
 /// The state and the log with which another release is checked. A snapshot at a stop leaves almost
@@ -228,7 +250,8 @@ impl Loaded {
             if loaded.newest.is_none() {
                 match snapshot::load(disk, &name) {
                     Ok((meta, machine)) => {
-                        (loaded.machine, loaded.newest) = (machine, Some(SnapshotOffer { meta, bytes }))
+                        (loaded.machine, loaded.newest) =
+                            (machine, Some(SnapshotOffer { meta, bytes }))
                     }
                     Err(error) => {
                         loaded.damaged.insert(name.clone(), damaged_snapshot(&name, error)?);
@@ -286,7 +309,9 @@ fn blame_snapshot(damaged: &BTreeMap<String, Alarm>, error: OpenError) -> OpenEr
             Some(Alarm::FileDamaged { file, offset, reason }),
             OpenError::Damaged { file: log, reason: log_reason, .. },
         ) => {
-            let reason = format!("{reason}; no older snapshot is whole, and {log} cannot replace it ({log_reason})");
+            let reason = format!(
+                "{reason}; no older snapshot is whole, and {log} cannot replace it ({log_reason})"
+            );
             OpenError::Damaged { file: file.clone(), offset: *offset, reason }
         }
         (_, error) => error,
@@ -316,7 +341,9 @@ fn make_directory<D: Disk>(
 ) -> Result<DataDirectory, OpenError> {
     // A member that rejoins keeps its record files, and any files that an operator has put there.
     let must_be_gone = |name: &str| is_member_file(name) && record_file::id_of(name).is_none();
-    for name in names.iter().filter(|name| !RejoinRequest::is_new_id(config.member) || must_be_gone(name)) {
+    for name in
+        names.iter().filter(|name| !RejoinRequest::is_new_id(config.member) || must_be_gone(name))
+    {
         check_leftover(disk, name)?;
     }
     let records = find_record_files(disk, names)?;
@@ -349,17 +376,21 @@ fn make_directory<D: Disk>(
 /// Whether this directory has no member, and at most the record files of a former one.
 pub fn is_unused<D: Disk>(disk: &mut D) -> bool {
     disk.list().is_ok_and(|names| {
-        names.iter().all(|name| record_file::id_of(name).is_some() || check_leftover(disk, name).is_ok())
+        names
+            .iter()
+            .all(|name| record_file::id_of(name).is_some() || check_leftover(disk, name).is_ok())
     })
 }
 
 /// Checks that a file in a directory without an identity file is only a leftover from an
 /// interrupted first start. A file that contains a log entry is never deleted.
 fn check_leftover<D: Disk>(disk: &mut D, name: &str) -> Result<(), OpenError> {
-    let foreign = |reason: &str| Err(OpenError::Foreign { file: name.to_owned(), reason: reason.to_owned() });
+    let foreign =
+        |reason: &str| Err(OpenError::Foreign { file: name.to_owned(), reason: reason.to_owned() });
     // These files contain no data that could be lost.
     let is_harmless =
-        ["lock", "admin.token", "lost+found", replay_check::FILE, identity::OLD_CLUSTER_FILE].contains(&name);
+        ["lock", "admin.token", "lost+found", replay_check::FILE, identity::OLD_CLUSTER_FILE]
+            .contains(&name);
     if is_temporary(name) || is_harmless || name.starts_with('.') {
         return Ok(());
     }
@@ -379,12 +410,14 @@ fn check_leftover<D: Disk>(disk: &mut D, name: &str) -> Result<(), OpenError> {
 
 /// Whether a member creates files with this name.
 pub fn is_member_file(name: &str) -> bool {
-    let has_data = log::is_log_file(name) || snapshot::index_of(name).or(record_file::id_of(name)).is_some();
+    let has_data =
+        log::is_log_file(name) || snapshot::index_of(name).or(record_file::id_of(name)).is_some();
     has_data || is_temporary(name) || SMALL_FILES.contains(&name)
 }
 
 fn is_temporary(name: &str) -> bool {
-    [identity::TEMPORARY, snapshot::TEMPORARY, INCOMING, PREPARE_TEMPORARY, record_file::TEMPORARY].contains(&name)
+    [identity::TEMPORARY, snapshot::TEMPORARY, INCOMING, PREPARE_TEMPORARY, record_file::TEMPORARY]
+        .contains(&name)
         || fetched_index(name).is_some()
 }
 

@@ -94,19 +94,26 @@ impl<D: Disk> Member<D> {
     pub fn copy_revision(&self) -> Option<u64> {
         let (store, at) = (self.raft.store(), self.machine.position());
         // Each leader's first entry has a new term, and only a copy has a state but no entry.
-        let is_untouched = store.first_index() > store.last_index() && self.raft.term() == at.term.0;
-        let is_copy = is_untouched && self.machine.cluster() != 0 && self.machine.members().next().is_none();
+        let is_untouched =
+            store.first_index() > store.last_index() && self.raft.term() == at.term.0;
+        let is_copy =
+            is_untouched && self.machine.cluster() != 0 && self.machine.members().next().is_none();
         (is_copy && self.raft.conf().voters.len() > 1).then(|| self.machine.revision().0)
     }
 
     /// If this member has a copy, refuses a peer that has data too. Their logs are unrelated.
     pub(super) fn compare_copies(&mut self, hello: &Hello) -> Result<(), PeerRefusal> {
         // Even under etcd's rule, empty members must not begin without data that they know of.
-        if hello.copy_revision.is_some() && self.config.peers.iter().any(|(_, name, _)| *name == hello.name) {
+        if hello.copy_revision.is_some()
+            && self.config.peers.iter().any(|(_, name, _)| *name == hello.name)
+        {
             self.config.bootstrap_with_majority = false;
         }
-        let is_founder = hello.cluster_token == self.config.cluster_token && self.raft.is_configured(hello.member);
-        let Some(own) = self.copy_revision().filter(|_| is_founder && hello.last_index > 0) else { return Ok(()) };
+        let is_founder = hello.cluster_token == self.config.cluster_token
+            && self.raft.is_configured(hello.member);
+        let Some(own) = self.copy_revision().filter(|_| is_founder && hello.last_index > 0) else {
+            return Ok(());
+        };
         self.sightings.record_other_data(self.clock.elapsed);
 
         let (name, own_name) = (&hello.name, &self.config.name);
@@ -116,13 +123,17 @@ impl<D: Disk> Member<D> {
             ),
             Some(theirs) => {
                 // The revision of a restored copy only shows when the restore ran.
-                if (hello.applied_wall_ms, theirs, hello.member) > (self.machine.wall().0.0, own, self.config.member) {
+                if (hello.applied_wall_ms, theirs, hello.member)
+                    > (self.machine.wall().0.0, own, self.config.member)
+                {
                     self.registration.supersede(match hello.restored_at {
                         0 => format!("member `{name}` has a copy up to revision {theirs}, and this member up to {own}"),
                         _ => format!("member `{name}` was restored from a backup that is at least as new"),
                     });
                 }
-                format!("`{own_name}` and `{name}` both have a copy of the data, and the older copy will be set aside")
+                format!(
+                    "`{own_name}` and `{name}` both have a copy of the data, and the older copy will be set aside"
+                )
             }
         };
         Err(PeerRefusal { kind: RefusalKind::Temporary, reason })
@@ -139,21 +150,25 @@ impl<D: Disk> Member<D> {
 
     /// Whether this single member must not found a cluster yet.
     pub(super) fn listens_for_cluster(&self) -> bool {
-        let listens = self.config.listens_alone && self.is_empty() && self.clock.elapsed < LISTEN_MS;
+        let listens =
+            self.config.listens_alone && self.is_empty() && self.clock.elapsed < LISTEN_MS;
         (listens || self.founding_obstacle().is_some()) && self.raft.is_alone()
     }
 
     /// Refuses a member of another cluster that dials this single member by its name.
     pub(super) fn check_caller(&mut self, hello: &Hello) -> Result<(), PeerRefusal> {
         let (name, own_name) = (&hello.name, &self.config.name);
-        let is_call = (&hello.dialled_name, &hello.cluster_token) == (own_name, &self.config.cluster_token)
+        let is_call = (&hello.dialled_name, &hello.cluster_token)
+            == (own_name, &self.config.cluster_token)
             && ![0, self.machine.cluster()].contains(&hello.cluster);
         if !(is_call && self.config.listens_alone && self.raft.is_alone()) {
             return Ok(());
         }
         let reason = if self.is_empty() {
             self.links.remember_addresses(hello, None);
-            self.registration.expel(format!("it is empty, and member `{name}` of an existing cluster expects it"));
+            self.registration.expel(format!(
+                "it is empty, and member `{name}` of an existing cluster expects it"
+            ));
             format!("`{own_name}` has lost its data, and will rejoin")
         } else {
             self.registration.record_call(name, self.clock.elapsed, &mut self.disk);
@@ -166,13 +181,20 @@ impl<D: Disk> Member<D> {
 
     /// The initial members that have not accepted this one.
     fn absent_founders(&self) -> impl Iterator<Item = MemberId> {
-        let others = self.raft.conf().voters.iter().map(|id| MemberId(*id)).filter(|id| *id != self.config.member);
+        let others = self
+            .raft
+            .conf()
+            .voters
+            .iter()
+            .map(|id| MemberId(*id))
+            .filter(|id| *id != self.config.member);
         others.filter(|id| !self.links.get(*id).is_some_and(has_accepted))
     }
 
     /// Whether this member, or a connected one, has a restored copy that waits for its members.
     fn knows_restored_copy(&self) -> bool {
-        self.machine.is_waiting_copy() || self.links.iter().any(|(_, link)| link.hello().is_waiting_copy)
+        self.machine.is_waiting_copy()
+            || self.links.iter().any(|(_, link)| link.hello().is_waiting_copy)
     }
 
     /// Whether enough initial members have accepted this one for an election.
@@ -193,17 +215,24 @@ impl<D: Disk> Member<D> {
             return true;
         }
         let is_complete = self.has_enough_founders();
-        let may_elect = |end| is_complete && self.links.iter().all(|(_, link)| link.log_end() <= end);
+        let may_elect =
+            |end| is_complete && self.links.iter().all(|(_, link)| link.log_end() <= end);
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => {
                 may_elect((message.log_term, message.index))
             }
             // These two are the only ways to become a candidate.
-            MessageType::MsgRequestPreVoteResponse | MessageType::MsgTimeoutNow => message.reject || may_elect((0, 0)),
+            MessageType::MsgRequestPreVoteResponse | MessageType::MsgTimeoutNow => {
+                message.reject || may_elect((0, 0))
+            }
             _ => {
                 // An initial member may have rejoined under another id.
                 let has_data = |name: &String| {
-                    let ids = self.links.reported_addresses().iter().filter(|(_, reported)| reported.0 == *name);
+                    let ids = self
+                        .links
+                        .reported_addresses()
+                        .iter()
+                        .filter(|(_, reported)| reported.0 == *name);
                     ids.filter_map(|(id, _)| self.links.stats(*id)).any(|it| it.last_index > 0)
                 };
                 let with_data = self.config.peers.iter().filter(|(_, name, _)| has_data(name));
@@ -217,7 +246,9 @@ impl<D: Disk> Member<D> {
             return None;
         }
         let are_all_empty = || self.links.iter().all(|(_, link)| link.log_end() == (0, 0));
-        if let Some(reason) = self.founding_obstacle().filter(|_| are_all_empty() && !self.config.had_copy) {
+        if let Some(reason) =
+            self.founding_obstacle().filter(|_| are_all_empty() && !self.config.had_copy)
+        {
             return Some(Alarm::NotFounded { reason: reason.clone() });
         }
         if !self.is_first_start() {

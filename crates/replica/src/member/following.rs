@@ -46,7 +46,8 @@ impl LeaderTracker {
 
     /// Records the current leader and term, and returns whether either has changed.
     pub(super) fn follow(&mut self, leader: Option<MemberId>, term: u64, now: u64) -> bool {
-        self.leaderless_since = if leader.is_none() { self.leaderless_since.or(Some(now)) } else { None };
+        self.leaderless_since =
+            if leader.is_none() { self.leaderless_since.or(Some(now)) } else { None };
         if self.followed == (leader, term) {
             return false;
         }
@@ -88,7 +89,8 @@ impl LeaderTracker {
 
     /// Whether the leader sent a message within `timeout`, and has not refused a read in that time.
     pub(super) fn has_contact(&self, now: u64, timeout: u64) -> bool {
-        now < self.last_message_at + timeout && self.leader_refused_at.is_none_or(|at| now >= at + timeout)
+        now < self.last_message_at + timeout
+            && self.leader_refused_at.is_none_or(|at| now >= at + timeout)
     }
 
     /// Whether the last contact with a leader was at least [`LEADER_LOST_TIMEOUTS`] election

@@ -67,13 +67,17 @@ impl Forks {
     }
 
     fn names(&self, now: u64) -> impl Iterator<Item = &str> {
-        self.peers.iter().filter(move |(_, at)| now < **at + FORKED_MS).map(|(name, _)| name.as_str())
+        self.peers
+            .iter()
+            .filter(move |(_, at)| now < **at + FORKED_MS)
+            .map(|(name, _)| name.as_str())
     }
 
     /// Whether the directory of this member may have the only copy of some writes.
     pub(super) fn is_open(&self, view: ClusterView<'_>, record: &MemberRecord) -> bool {
         record.fork == ForkState::Open
-            || (record.fork == ForkState::None && self.names(view.now()).any(|name| *name == *record.name))
+            || (record.fork == ForkState::None
+                && self.names(view.now()).any(|name| *name == *record.name))
     }
 
     /// Gives up the writes that only these voters may have.
@@ -84,24 +88,39 @@ impl Forks {
     /// What the membership table does not record yet. It goes by names, because the forked member
     /// may have an id that this history has never seen.
     pub(super) fn changes_due(&mut self, view: ClusterView<'_>) -> Vec<Op> {
-        let absent = || view.machine().members().filter(|it| it.is_live() && !view.is_connected(it.id));
-        self.accepted.retain(|id| absent().any(|it| it.id == *id && it.fork != ForkState::Accepted));
+        let absent =
+            || view.machine().members().filter(|it| it.is_live() && !view.is_connected(it.id));
+        self.accepted
+            .retain(|id| absent().any(|it| it.id == *id && it.fork != ForkState::Accepted));
         let accepted = self.accepted.iter().map(|id| (*id, ForkState::Accepted));
         let open = absent().filter(|it| it.fork == ForkState::None && self.is_open(view, it));
-        accepted.chain(open.map(|it| (it.id, ForkState::Open))).map(|(id, fork)| Op::MemberFork { id, fork }).collect()
+        accepted
+            .chain(open.map(|it| (it.id, ForkState::Open)))
+            .map(|(id, fork)| Op::MemberFork { id, fork })
+            .collect()
     }
 
     /// The forked peers, if this member seems to be on the side without a majority.
     fn opponents(&self, view: ClusterView<'_>, has_majority: bool) -> Vec<String> {
         let is_recorded = |name: &&str| open_in_table(view).any(|open| open == *name);
-        self.names(view.now()).filter(|name| !has_majority && !is_recorded(name)).map(str::to_owned).collect()
+        self.names(view.now())
+            .filter(|name| !has_majority && !is_recorded(name))
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Maintains the file with which an operator accepts the loss of this member's writes. Returns
     /// whether that has happened. After an error, the next call tries again.
-    pub(super) fn poll_decision(&mut self, view: ClusterView<'_>, has_majority: bool, disk: &mut dyn Disk) -> bool {
+    pub(super) fn poll_decision(
+        &mut self,
+        view: ClusterView<'_>,
+        has_majority: bool,
+        disk: &mut dyn Disk,
+    ) -> bool {
         if has_majority && self.is_marked {
-            self.is_marked = [FORKED_FILE, FORK_ACCEPTED_FILE].iter().any(|it| remove_if_exists(disk, it).is_err());
+            self.is_marked = [FORKED_FILE, FORK_ACCEPTED_FILE]
+                .iter()
+                .any(|it| remove_if_exists(disk, it).is_err());
         }
         if self.opponents(view, has_majority).is_empty() {
             return false;
@@ -115,16 +134,22 @@ impl Forks {
         if !others.is_empty() {
             return vec![Alarm::OwnFork { others, data_dir: view.config().data_dir.clone() }];
         }
-        let is_replaced =
-            |name: &&str| view.machine().members().filter(|it| it.is_live() && *it.name == **name).count() > 1;
-        let names: BTreeSet<&str> =
-            open_in_table(view).filter(|it| !is_replaced(it)).chain(self.names(view.now())).collect();
+        let is_replaced = |name: &&str| {
+            view.machine().members().filter(|it| it.is_live() && *it.name == **name).count() > 1
+        };
+        let names: BTreeSet<&str> = open_in_table(view)
+            .filter(|it| !is_replaced(it))
+            .chain(self.names(view.now()))
+            .collect();
         names.into_iter().map(|name| Alarm::Fork { member: name.to_owned() }).collect()
     }
 }
 
 fn open_in_table(view: ClusterView<'_>) -> impl Iterator<Item = &str> {
-    view.machine().members().filter(|it| it.is_live() && it.fork == ForkState::Open).map(|it| &*it.name)
+    view.machine()
+        .members()
+        .filter(|it| it.is_live() && it.fork == ForkState::Open)
+        .map(|it| &*it.name)
 }
 
 /// Whether a message may reach the Raft library. This member helps to elect no log that lacks an
@@ -132,13 +157,16 @@ fn open_in_table(view: ClusterView<'_>) -> impl Iterator<Item = &str> {
 /// entry, so this prevents a fork when all members return at once.
 pub(super) fn admit(view: ClusterView<'_>, message: &Message) -> bool {
     let end = match message.get_msg_type() {
-        MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => (message.log_term, message.index),
+        MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => {
+            (message.log_term, message.index)
+        }
         MessageType::MsgRequestPreVoteResponse if !message.reject => {
             let (index, term) = view.raft().store().last();
             (term, index)
         }
         _ => return true,
     };
-    let mut voters = view.links().iter().filter(|(id, _)| view.is_voter(*id) && view.is_connected(*id));
+    let mut voters =
+        view.links().iter().filter(|(id, _)| view.is_voter(*id) && view.is_connected(*id));
     voters.all(|(_, link)| link.hello().applied <= end)
 }

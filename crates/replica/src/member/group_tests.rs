@@ -44,7 +44,8 @@ impl Group {
     }
 
     fn with(size: u64, change: impl Fn(&mut Config)) -> Self {
-        let peers: Vec<_> = (1..=size).map(|i| (MemberId(i), format!("n{i}"), format!("host{i}:1"))).collect();
+        let peers: Vec<_> =
+            (1..=size).map(|i| (MemberId(i), format!("n{i}"), format!("host{i}:1"))).collect();
         let mut group = Self {
             nodes: Vec::new(),
             cut: BTreeSet::new(),
@@ -93,7 +94,8 @@ impl Group {
         self.boot += 1;
         let node = &mut self.nodes[at];
         node.config.boot = self.boot;
-        node.member = Some(Member::open(node.disk.clone(), node.config.clone(), Millis(now)).unwrap());
+        node.member =
+            Some(Member::open(node.disk.clone(), node.config.clone(), Millis(now)).unwrap());
         node.jobs.clear();
         node.fault = None;
     }
@@ -128,17 +130,27 @@ impl Group {
         for a in 0..self.nodes.len() {
             for b in 0..self.nodes.len() {
                 let (from, to) = (self.nodes[a].id, self.nodes[b].id);
-                if a == b || self.cut.contains(&from.0) || self.cut.contains(&to.0) || self.nodes[b].member.is_none() {
+                if a == b
+                    || self.cut.contains(&from.0)
+                    || self.cut.contains(&to.0)
+                    || self.nodes[b].member.is_none()
+                {
                     continue;
                 }
                 let Some(dialler) = &self.nodes[a].member else { continue };
                 let at = &self.nodes[b].at;
-                if !dialler.peers().iter().any(|(id, _, addresses)| *id == to && addresses.contains(at)) {
+                if !dialler
+                    .peers()
+                    .iter()
+                    .any(|(id, _, addresses)| *id == to && addresses.contains(at))
+                {
                     continue;
                 }
                 self.routes.insert((from, to));
                 let known = self.nodes[b].member.as_ref().is_some_and(|m| {
-                    m.links.get(from).is_some_and(|l| l.hello().boot == self.nodes[a].config.boot && l.found_at() == at)
+                    m.links.get(from).is_some_and(|l| {
+                        l.hello().boot == self.nodes[a].config.boot && l.found_at() == at
+                    })
                 });
                 if known {
                     continue;
@@ -168,7 +180,9 @@ impl Group {
                 let Some(member) = &mut node.member else { continue };
                 let mut out = Effects::default();
                 let id = node.id;
-                let polled = member.poll(Millis(self.now), &mut out, &mut |to, _, bytes| mail.push((id, to, bytes)));
+                let polled = member.poll(Millis(self.now), &mut out, &mut |to, _, bytes| {
+                    mail.push((id, to, bytes))
+                });
                 if let Err(fault) = polled {
                     node.fault = Some(fault.to_string());
                     node.member = None;
@@ -184,9 +198,13 @@ impl Group {
             }
             mail.retain(|(from, to, _)| !self.lost.contains(&(from.0, to.0)));
             for (from, to, bytes) in mail {
-                let is_cut =
-                    self.cut.contains(&from.0) || self.cut.contains(&to.0) || !self.routes.contains(&(from, to));
-                let Some(node) = self.nodes.iter_mut().find(|n| n.id == to).filter(|_| !is_cut) else { continue };
+                let is_cut = self.cut.contains(&from.0)
+                    || self.cut.contains(&to.0)
+                    || !self.routes.contains(&(from, to));
+                let Some(node) = self.nodes.iter_mut().find(|n| n.id == to).filter(|_| !is_cut)
+                else {
+                    continue;
+                };
                 if let Some(member) = &mut node.member {
                     member.receive(from, &bytes);
                 }
@@ -217,7 +235,9 @@ impl Group {
     fn leader(&mut self) -> u64 {
         for _ in 0..1_000 {
             let cut = &self.cut;
-            let leads = |n: &&Node| !cut.contains(&n.id.0) && n.member.as_ref().is_some_and(|m| m.is_leader());
+            let leads = |n: &&Node| {
+                !cut.contains(&n.id.0) && n.member.as_ref().is_some_and(|m| m.is_leader())
+            };
             if let Some(node) = self.nodes.iter().find(leads) {
                 return node.id.0;
             }
@@ -284,7 +304,8 @@ fn small_files(config: &mut Config) {
 }
 
 fn join(id: u64, secret: u8, peers: &[u64]) -> Config {
-    let peers = peers.iter().map(|i| (MemberId(*i), format!("n{i}"), format!("host{i}:1"))).collect();
+    let peers =
+        peers.iter().map(|i| (MemberId(*i), format!("n{i}"), format!("host{i}:1"))).collect();
     Config {
         member: MemberId(id),
         name: format!("n{id}"),
@@ -322,9 +343,13 @@ fn any_member_takes_requests() {
     let waits = group.member(follower).submit(acquire(2, Wait::Forever)).unwrap();
     group.pass(8_000);
     assert!(!group.completions.contains_key(&waits), "a wait that is in the log is never given up");
-    let release = v1::LockReleaseRequest { name: "l".into(), session: 1, token, ..Default::default() }.into();
+    let release =
+        v1::LockReleaseRequest { name: "l".into(), session: 1, token, ..Default::default() }.into();
     group.done(first, Txn::of(release));
-    assert!(matches!(group.wait_for_completion(waits), Completion::Done(Reply { result: Ok(_), .. })));
+    assert!(matches!(
+        group.wait_for_completion(waits),
+        Completion::Done(Reply { result: Ok(_), .. })
+    ));
     // Renewals at a follower keep a session alive.
     group.done(first, Txn::of(Op::SessionCreate(session(9, 2_000))));
     for _ in 0..10 {
@@ -335,13 +360,18 @@ fn any_member_takes_requests() {
     // A TTL query, which only the leader can serve, does not keep the session alive.
     for _ in 0..2 {
         let ticket = group.member(follower).renew(SessionId(9), TTL_QUERY);
-        let Completion::Renewed(Ok(renewal)) = group.wait_for_completion(ticket) else { panic!("it lives") };
+        let Completion::Renewed(Ok(renewal)) = group.wait_for_completion(ticket) else {
+            panic!("it lives")
+        };
         assert!((500..1_600).contains(&renewal.ttl_ms), "{renewal:?}");
         group.pass(300);
     }
     group.pass(2_400);
     let ticket = group.member(follower).renew(SessionId(9), 0);
-    assert!(matches!(group.wait_for_completion(ticket), Completion::Renewed(Err(Rejection::SessionExpired { .. }))));
+    assert!(matches!(
+        group.wait_for_completion(ticket),
+        Completion::Renewed(Err(Rejection::SessionExpired { .. }))
+    ));
     group.agree();
 }
 
@@ -362,9 +392,19 @@ fn without_a_majority_requests_fail_within_an_election_timeout() {
     }
     group.pass(1_110);
     for (at, write, read, renewal) in asked {
-        assert_eq!(group.completions.remove(&write), Some(Completion::Unknown), "it was in progress at {at}");
-        assert_eq!(group.completions.remove(&read), Some(Completion::Refused(AdmissionError::NoQuorum)));
-        assert_eq!(group.completions.remove(&renewal), Some(Completion::Refused(AdmissionError::NoQuorum)));
+        assert_eq!(
+            group.completions.remove(&write),
+            Some(Completion::Unknown),
+            "it was in progress at {at}"
+        );
+        assert_eq!(
+            group.completions.remove(&read),
+            Some(Completion::Refused(AdmissionError::NoQuorum))
+        );
+        assert_eq!(
+            group.completions.remove(&renewal),
+            Some(Completion::Refused(AdmissionError::NoQuorum))
+        );
     }
     group.pass(2_500);
     for at in [first, follower] {
@@ -443,8 +483,14 @@ fn a_follower_of_a_leader_without_a_majority_replies_in_time() {
     let read = group.member(follower).read().unwrap();
     let renewal = group.member(follower).renew(SessionId(1), 0);
     group.pass(1_300);
-    assert_eq!(group.completions.remove(&read), Some(Completion::Refused(AdmissionError::NoQuorum)));
-    assert_eq!(group.completions.remove(&renewal), Some(Completion::Refused(AdmissionError::NoQuorum)));
+    assert_eq!(
+        group.completions.remove(&read),
+        Some(Completion::Refused(AdmissionError::NoQuorum))
+    );
+    assert_eq!(
+        group.completions.remove(&renewal),
+        Some(Completion::Refused(AdmissionError::NoQuorum))
+    );
 }
 
 #[test]
@@ -513,7 +559,11 @@ fn the_receives_of_a_lost_member_get_no_jobs() {
         let others = group.others(leader);
         let (lost, healthy) = (if loses_leader { leader } else { others[0] }, others[1]);
         for (at, queue) in [(lost, "q"), (healthy, "other")] {
-            let receive = v1::ReceiveRequest { queues: vec![queue.into()], wait_ms: 20_000, ..Default::default() };
+            let receive = v1::ReceiveRequest {
+                queues: vec![queue.into()],
+                wait_ms: 20_000,
+                ..Default::default()
+            };
             group.member(at).submit(Txn::of(Op::from(receive))).unwrap();
         }
         group.pass(6_000);
@@ -524,7 +574,11 @@ fn the_receives_of_a_lost_member_get_no_jobs() {
             group.crash(lost);
         }
         group.pass(if is_frozen { 5_500 } else { 200 });
-        let enqueue = v1::EnqueueRequest { queue: "q".into(), jobs: vec![v1::NewJob::default()], ..Default::default() };
+        let enqueue = v1::EnqueueRequest {
+            queue: "q".into(),
+            jobs: vec![v1::NewJob::default()],
+            ..Default::default()
+        };
         group.done(healthy, Txn::of(Op::from(enqueue)));
         let machine = group.member(healthy).machine();
         assert_eq!(machine.job_counts().states, [0, 0, 0, 1, 0, 0, 0, 0], "the job is still ready");
@@ -680,7 +734,9 @@ fn members_that_moved_are_followed() {
         }
     }
     [2, 3].into_iter().for_each(|id| group.start(id));
-    group.until("the table has the new addresses", |g| peer_of(g, 2) == "host3:1" && peer_of(g, 3) == "host2:1");
+    group.until("the table has the new addresses", |g| {
+        peer_of(g, 2) == "host3:1" && peer_of(g, 3) == "host2:1"
+    });
     let leader = group.leader();
     group.done(leader, put("k", b"v"));
     group.agree();
@@ -759,10 +815,17 @@ fn a_new_leader_with_a_full_disk_refuses_requests_it_queued_as_a_follower() {
     let dead = group.leader();
     group.crash(dead);
     let others = group.others(dead);
-    let tickets: Vec<_> = others.iter().map(|id| group.member(*id).submit(put("k", b"v")).unwrap()).collect();
-    group.until("both have completed", |g| tickets.iter().all(|ticket| g.completions.contains_key(ticket)));
+    let tickets: Vec<_> =
+        others.iter().map(|id| group.member(*id).submit(put("k", b"v")).unwrap()).collect();
+    group.until("both have completed", |g| {
+        tickets.iter().all(|ticket| g.completions.contains_key(ticket))
+    });
     for ticket in &tickets {
-        assert!(matches!(group.completions[ticket], Completion::Refused(_)), "{:?}", group.completions[ticket]);
+        assert!(
+            matches!(group.completions[ticket], Completion::Refused(_)),
+            "{:?}",
+            group.completions[ticket]
+        );
     }
 }
 
@@ -772,7 +835,10 @@ fn a_new_leader_with_a_full_disk_refuses_requests_the_old_leader_returns() {
     let old = group.leader();
     let (new, now, mut late) = (group.others(old)[0], Millis(group.now), Vec::new());
     let ticket = group.member(new).submit(put("k", b"v")).unwrap();
-    group.member(new).poll(now, &mut Effects::default(), &mut |_, _, bytes| late.push(bytes)).unwrap();
+    group
+        .member(new)
+        .poll(now, &mut Effects::default(), &mut |_, _, bytes| late.push(bytes))
+        .unwrap();
     group.member(old).transfer_leadership(Some(MemberId(new))).unwrap();
     group.until("the other leads", |g| g.member(new).is_leader());
     late.iter().for_each(|bytes| group.member(old).receive(MemberId(new), bytes));
@@ -857,7 +923,9 @@ fn the_snapshot_that_the_log_continues_from_is_found_among_others() {
     disk.create(&snapshot::fetched_file(1), 8).unwrap();
     group.start(late);
     group.agree();
-    assert!(!group.nodes[at].disk.names().iter().any(|name| snapshot::fetched_index(name).is_some()));
+    assert!(
+        !group.nodes[at].disk.names().iter().any(|name| snapshot::fetched_index(name).is_some())
+    );
 }
 
 #[test]
@@ -903,7 +971,10 @@ fn a_deposed_leader_neither_renews_nor_expires() {
     group.cut.insert(first);
     let at_deposed = group.member(first).renew(SessionId(5), 0);
     group.pass(3_000);
-    assert_eq!(group.completions.remove(&at_deposed), Some(Completion::Refused(AdmissionError::NoQuorum)));
+    assert_eq!(
+        group.completions.remove(&at_deposed),
+        Some(Completion::Refused(AdmissionError::NoQuorum))
+    );
     let second = group.leader();
     for _ in 0..8 {
         let ticket = group.member(second).renew(SessionId(5), 0);
@@ -922,8 +993,9 @@ fn a_deposed_leader_neither_renews_nor_expires() {
 
 #[test]
 fn the_oldest_release_decides_the_cluster_version() {
-    let mut group =
-        Group::with(3, |c| c.cluster_version = if c.member.0 == 3 { 0 } else { tenure_machine::CLUSTER_VERSION });
+    let mut group = Group::with(3, |c| {
+        c.cluster_version = if c.member.0 == 3 { 0 } else { tenure_machine::CLUSTER_VERSION }
+    });
     let leader = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
     group.pass(3_000);
@@ -932,7 +1004,10 @@ fn the_oldest_release_decides_the_cluster_version() {
     // stop the member that runs that release.
     let add = v1::CounterAddRequest { name: "c".into(), delta: Some(1), ..Default::default() };
     let native = Txn::of(add.into());
-    assert_eq!(group.member(leader).submit(native), Err(AdmissionError::NotYet { cluster_version: 1 }));
+    assert_eq!(
+        group.member(leader).submit(native),
+        Err(AdmissionError::NotYet { cluster_version: 1 })
+    );
     group.crash(3);
     let at = group.at(3);
     group.nodes[at].config.cluster_version = tenure_machine::CLUSTER_VERSION;
@@ -1052,7 +1127,9 @@ fn a_directory_rolled_back_by_one_start_is_refused() {
     group.start(3);
     let hello = group.member(3).hello(0);
     group.until("this start is registered everywhere", |g| {
-        (1..=3).all(|id| g.member(id).machine().member(MemberId(3)).is_some_and(|r| r.boots == hello.boots))
+        (1..=3).all(|id| {
+            g.member(id).machine().member(MemberId(3)).is_some_and(|r| r.boots == hello.boots)
+        })
     });
     // Crash all members at once, so that none can record how far another's log reached.
     for id in [1, 2, 3] {
@@ -1081,7 +1158,8 @@ fn the_commit_index_is_written_with_each_entry() {
     let follower = group.others(leader)[0];
     let status = group.member(follower).status();
     let entry = |index| Entry { index, term: status.term, ..Entry::default() };
-    let mut message = Message { from: leader, to: follower, term: status.term, ..Message::default() };
+    let mut message =
+        Message { from: leader, to: follower, term: status.term, ..Message::default() };
     message.set_msg_type(MessageType::MsgAppend);
     (message.index, message.log_term) = (status.last_index, status.term);
     message.entries = vec![entry(status.last_index + 1), entry(status.last_index + 2)];
@@ -1183,7 +1261,8 @@ fn no_message_crashes_a_member() {
     let never = Batch { cluster_version: 1, stamp: LogTime(u64::MAX), ..Batch::default() };
     let never = Entry { data: never.encode().into(), ..entry(last + 1, term) };
     let snapshot = |voters: &[u64], index, term| {
-        let mut snapshot = raft::eraftpb::Snapshot { data: vec![1; 8].into(), ..Default::default() };
+        let mut snapshot =
+            raft::eraftpb::Snapshot { data: vec![1; 8].into(), ..Default::default() };
         (snapshot.metadata.index, snapshot.metadata.term) = (index, term);
         snapshot.metadata.conf_state.voters = voters.to_vec();
         snapshot
@@ -1220,11 +1299,19 @@ fn no_message_crashes_a_member() {
     for (from, message) in to_follower {
         let before = group.member(follower).status();
         let text = format!("{message:?}");
-        deliver(&mut group, from, follower, &[message]).unwrap_or_else(|fault| panic!("{text}: {fault}"));
+        deliver(&mut group, from, follower, &[message])
+            .unwrap_or_else(|fault| panic!("{text}: {fault}"));
         let after = group.member(follower).status();
         assert_eq!(after.refused_messages, before.refused_messages + 1, "{text}");
-        assert_eq!((after.term, after.last_index, after.committed), (term, last, committed), "{text}");
-        assert_eq!(group.member(follower).take_invalid_senders().into_keys().collect::<Vec<_>>(), [MemberId(from)]);
+        assert_eq!(
+            (after.term, after.last_index, after.committed),
+            (term, last, committed),
+            "{text}"
+        );
+        assert_eq!(
+            group.member(follower).take_invalid_senders().into_keys().collect::<Vec<_>>(),
+            [MemberId(from)]
+        );
     }
     let to_leader: Vec<Message> = vec![
         with(MsgAppendResponse, &|m| m.index = last + 1),
@@ -1239,7 +1326,8 @@ fn no_message_crashes_a_member() {
     for message in to_leader {
         let before = group.member(leader).status();
         let text = format!("{message:?}");
-        deliver(&mut group, follower, leader, &[message]).unwrap_or_else(|fault| panic!("{text}: {fault}"));
+        deliver(&mut group, follower, leader, &[message])
+            .unwrap_or_else(|fault| panic!("{text}: {fault}"));
         let after = group.member(leader).status();
         assert_eq!(after.refused_messages, before.refused_messages + 1, "{text}");
         assert!(group.member(leader).is_leader() && after.term == term, "{text}");
@@ -1253,7 +1341,13 @@ fn no_message_crashes_a_member() {
     ];
     deliver(&mut group, leader, follower, &batch).unwrap();
     // A peer can raise the term, but cannot exhaust the range of terms.
-    deliver(&mut group, other, follower, &[with(MsgHeartbeat, &|m| (m.term, m.commit) = (1 << 39, 0))]).unwrap();
+    deliver(
+        &mut group,
+        other,
+        follower,
+        &[with(MsgHeartbeat, &|m| (m.term, m.commit) = (1 << 39, 0))],
+    )
+    .unwrap();
     assert_eq!(group.member(follower).status().term, 1 << 39);
     group.until("they continue", |g| {
         let leader = g.leader();
@@ -1281,10 +1375,12 @@ fn leader_only_operations_are_not_accepted_from_peers() {
         release: "".into(),
     };
     // A forged cluster version would stop every member at each start.
-    let ops = [Op::ReclaimMemory { bytes: u64::MAX }, Op::RaiseVersion { to: u16::MAX }, of_another];
+    let ops =
+        [Op::ReclaimMemory { bytes: u64::MAX }, Op::RaiseVersion { to: u16::MAX }, of_another];
     for (count, op) in (1..).zip(ops) {
         let origin = Origin { member: from, boot, first: 1 << 40 };
-        let batch = Batch { cluster_version: 1, origin, txns: vec![Txn::of(op)], ..Batch::default() };
+        let batch =
+            Batch { cluster_version: 1, origin, txns: vec![Txn::of(op)], ..Batch::default() };
         let bytes = PeerMessage::Forward { to_boot, batch: &batch.encode() }.encode();
         group.member(leader).receive(from, &bytes);
         assert_eq!(group.member(leader).status().refused_messages, count);
@@ -1299,7 +1395,8 @@ fn a_refusal_does_not_stop_a_member_that_has_a_leader() {
     let leader = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
     group.agree();
-    let refusal = PeerRefusal { kind: RefusalKind::Fatal, reason: "refused by the test".to_owned() };
+    let refusal =
+        PeerRefusal { kind: RefusalKind::Fatal, reason: "refused by the test".to_owned() };
     for to in [1, 2, 3] {
         for by in [1, 2, 3, 666] {
             group.member(to).handle_refusal(MemberId(by), &refusal);
@@ -1331,8 +1428,13 @@ fn an_unknown_peer_is_accepted_only_while_no_leader_is_known() {
     let leader = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
     let own = group.member(leader).hello(0);
-    let stranger =
-        |id| Hello { member: MemberId(id), boot: 1, last_index: u64::MAX, last_term: u64::MAX, ..own.clone() };
+    let stranger = |id| Hello {
+        member: MemberId(id),
+        boot: 1,
+        last_index: u64::MAX,
+        last_term: u64::MAX,
+        ..own.clone()
+    };
     for id in [0, 666] {
         for to in [1, 2, 3] {
             assert!(group.member(to).handle_hello(&stranger(id), 0).is_err(), "{id} at {to}");
@@ -1345,11 +1447,17 @@ fn an_unknown_peer_is_accepted_only_while_no_leader_is_known() {
     group.pass(4_000);
     assert!(group.member(alone).handle_hello(&stranger(0), 0).is_err());
     group.member(alone).config.peers_authenticated = false;
-    assert!(group.member(alone).handle_hello(&stranger(600), 0).is_err(), "without TLS, any process could claim that");
+    assert!(
+        group.member(alone).handle_hello(&stranger(600), 0).is_err(),
+        "without TLS, any process could claim that"
+    );
     group.member(alone).config.peers_authenticated = true;
-    let taken = (600..700).filter(|id| group.member(alone).handle_hello(&stranger(*id), 0).is_ok()).count();
+    let taken =
+        (600..700).filter(|id| group.member(alone).handle_hello(&stranger(*id), 0).is_ok()).count();
     assert_eq!(taken, handshake::UNKNOWN_MAX);
-    group.member(alone).receive(MemberId(600), &PeerMessage::GetPiece { index: 1, offset: 0, len: 9 }.encode());
+    group
+        .member(alone)
+        .receive(MemberId(600), &PeerMessage::GetPiece { index: 1, offset: 0, len: 9 }.encode());
     group.member(alone).outbox.send(&mut |_, _, _| panic!("only members may fetch the state"));
 }
 
@@ -1359,13 +1467,20 @@ impl Group {
         let mut group = Self::with(size, change);
         group.until("all are registered", |g| g.is_registered(size as usize));
         group.agree();
-        group.until("all are healthy", |g| (1..=size).all(|id| g.member(id).health().problems.is_empty()));
+        group.until("all are healthy", |g| {
+            (1..=size).all(|id| g.member(id).health().problems.is_empty())
+        });
         let leader = group.leader();
         (group, leader)
     }
 
     fn problems(&mut self, at: u64) -> Vec<(&'static str, String)> {
-        self.member(at).health().problems.into_iter().map(|problem| (problem.kind.name(), problem.member)).collect()
+        self.member(at)
+            .health()
+            .problems
+            .into_iter()
+            .map(|problem| (problem.kind.name(), problem.member))
+            .collect()
     }
 }
 
@@ -1381,7 +1496,11 @@ fn a_voter_that_responds_but_stores_no_entries_does_not_count_at_any_member() {
     group.done(leader, put("larger", &vec![0; 1 << 20]));
     group.pass(6_000);
     for id in 1..=3 {
-        assert!(group.problems(id).contains(&("BEHIND", format!("n{stuck}"))), "{:?}", group.problems(id));
+        assert!(
+            group.problems(id).contains(&("BEHIND", format!("n{stuck}"))),
+            "{:?}",
+            group.problems(id)
+        );
         assert_eq!(group.member(id).health().tolerated_failures, 0);
     }
     group.nodes[at].disk.set_capacity(u64::MAX);
@@ -1411,7 +1530,10 @@ fn writes_and_a_new_leader_raise_no_false_alarm() {
         group.step();
         for id in 1..=3 {
             let problems = group.problems(id);
-            assert!(problems.first().is_none_or(|(kind, _)| *kind == "NO_MAJORITY"), "step {step}: {problems:?}");
+            assert!(
+                problems.first().is_none_or(|(kind, _)| *kind == "NO_MAJORITY"),
+                "step {step}: {problems:?}"
+            );
         }
     }
     assert_ne!(group.leader(), leader);
@@ -1432,7 +1554,11 @@ fn an_alarm_of_one_member_is_a_problem_at_every_member() {
 #[test]
 fn the_alarm_about_a_refused_stranger_ends_after_its_last_attempt() {
     let (mut group, leader) = Group::healthy(1, |_| {});
-    let stranger = Hello { member: MemberId(9), cluster_token: "other".to_owned(), ..group.member(leader).hello(0) };
+    let stranger = Hello {
+        member: MemberId(9),
+        cluster_token: "other".to_owned(),
+        ..group.member(leader).hello(0)
+    };
     assert!(group.member(leader).handle_hello(&stranger, 0).is_err());
     group.pass(50_000);
     assert_eq!(group.problems(leader)[0].0, "PEER");
@@ -1464,7 +1590,11 @@ impl Group {
     }
 
     fn refuses_writes(&mut self, id: u64) -> bool {
-        self.member(id).status().alarms.iter().any(|alarm| matches!(alarm, Alarm::StatesDiffer { .. }))
+        self.member(id)
+            .status()
+            .alarms
+            .iter()
+            .any(|alarm| matches!(alarm, Alarm::StatesDiffer { .. }))
     }
 }
 
@@ -1477,8 +1607,13 @@ fn a_member_that_catches_up_does_not_collect_all_changes() {
     }
     group.done(leader, put("last", b"1"));
     group.start(followers[0]);
-    group.until("it has caught up", |g| g.member(followers[0]).machine().get(&key("last")).is_some());
-    assert!(group.nodes[group.at(followers[0])].restored > 0 && group.nodes[group.at(leader)].restored == 0);
+    group.until("it has caught up", |g| {
+        g.member(followers[0]).machine().get(&key("last")).is_some()
+    });
+    assert!(
+        group.nodes[group.at(followers[0])].restored > 0
+            && group.nodes[group.at(leader)].restored == 0
+    );
     assert_eq!(group.member(followers[0]).status().snapshot_index, 0);
 }
 
@@ -1494,7 +1629,9 @@ fn only_the_member_whose_state_differs_stops() {
         group.crash(wrong);
         let others = group.others(wrong);
         let alarm = Alarm::Diverged { member: format!("n{wrong}"), releases: None };
-        group.until("both report it", |g| others.iter().all(|id| g.member(*id).status().alarms.contains(&alarm)));
+        group.until("both report it", |g| {
+            others.iter().all(|id| g.member(*id).status().alarms.contains(&alarm))
+        });
         for id in &others {
             group.crash(*id);
             group.start(*id);
@@ -1503,7 +1640,8 @@ fn only_the_member_whose_state_differs_stops() {
         group.done(leader, put("b", b"2"));
         assert!(group.value(leader, "a") && !group.value(leader, "wrong"));
         let node = &group.nodes[group.at(wrong)];
-        let refusal = Member::open(node.disk.clone(), node.config.clone(), Millis(0)).err().unwrap();
+        let refusal =
+            Member::open(node.disk.clone(), node.config.clone(), Millis(0)).err().unwrap();
         assert!(refusal.to_string().contains(&advice), "{refusal}");
     }
 }
@@ -1561,7 +1699,9 @@ fn a_disputed_state_wins_no_vote_by_a_snapshot() {
     }
     group.corrupt(leader);
     let index = group.member(leader).request_snapshot();
-    group.until("the wrong state is in a snapshot", |g| g.member(leader).status().snapshot_index >= index);
+    group.until("the wrong state is in a snapshot", |g| {
+        g.member(leader).status().snapshot_index >= index
+    });
     group.start(behind);
     group.pass(15_000);
     assert!(group.member(behind).status().snapshot_progress.is_some(), "it needs the snapshot");
@@ -1611,7 +1751,9 @@ fn a_stalemate_outlasts_the_restart_of_a_voter() {
     let (mut group, leader, followers) = Group::settled(3, |_| {});
     group.crash(followers[1]);
     group.corrupt(leader);
-    group.until("both refuse writes", |g| g.refuses_writes(leader) && g.refuses_writes(followers[0]));
+    group.until("both refuse writes", |g| {
+        g.refuses_writes(leader) && g.refuses_writes(followers[0])
+    });
     group.crash(followers[0]);
     for step in 0..500 {
         if step == 50 {
@@ -1626,8 +1768,13 @@ fn a_stalemate_outlasts_the_restart_of_a_voter() {
 #[test]
 fn a_leader_that_has_left_the_configuration_but_not_the_table_transfers_leadership() {
     let (mut group, old, followers) = Group::settled(3, |_| {});
-    let changes = vec![raft_proto::new_conf_change_single(old, raft::eraftpb::ConfChangeType::RemoveNode)];
-    group.member(old).raft.propose_change(raft::eraftpb::ConfChangeV2 { changes, ..Default::default() }).unwrap();
+    let changes =
+        vec![raft_proto::new_conf_change_single(old, raft::eraftpb::ConfChangeType::RemoveNode)];
+    group
+        .member(old)
+        .raft
+        .propose_change(raft::eraftpb::ConfChangeV2 { changes, ..Default::default() })
+        .unwrap();
     group.until("another leads", |g| followers.iter().any(|id| g.member(*id).is_leader()));
     group.until("it votes again", |g| g.member(old).raft.conf().voters.len() == 3);
     group.done(old, put("k", b"v"));
@@ -1636,21 +1783,28 @@ fn a_leader_that_has_left_the_configuration_but_not_the_table_transfers_leadersh
 // Record files.
 
 fn once(n: u64) -> Txn {
-    let result = Some(v1::IdempotencyResult { body: format!("result {n:05000}"), ..Default::default() });
+    let result =
+        Some(v1::IdempotencyResult { body: format!("result {n:05000}"), ..Default::default() });
     Txn::of(v1::IdempotencyOnceRequest { key: n.to_string(), result, ..Default::default() }.into())
 }
 
 impl Group {
     /// Stores the records `0..count`, four in each file.
     fn store_records(&mut self, at: u64, count: u64) {
-        self.done(at, Txn::of(Op::SetLimit { limit: tenure_machine::Limit::RecordsPerFile, value: 4 }));
+        self.done(
+            at,
+            Txn::of(Op::SetLimit { limit: tenure_machine::Limit::RecordsPerFile, value: 4 }),
+        );
         (0..count).for_each(|n| drop(self.done(at, once(n))));
         self.pass(200);
     }
 
     fn replays(&mut self, at: u64, n: u64) -> bool {
         let reply = format!("{:?}", self.done(at, once(n)));
-        assert!(reply.contains("already_done: true") || reply.contains("ResultNotRetained"), "{reply}");
+        assert!(
+            reply.contains("already_done: true") || reply.contains("ResultNotRetained"),
+            "{reply}"
+        );
         reply.contains(&format!("result {n:05000}"))
     }
 
@@ -1665,7 +1819,10 @@ impl Group {
         let (disk, text) = (&self.nodes[self.at(id)].disk, format!("result {n:05000}"));
         for name in disk.names().iter().filter(|name| name.starts_with("records-")) {
             disk.edit(name, |bytes| {
-                bytes.windows(text.len()).position(|it| it == text.as_bytes()).map(|at| bytes[at] ^= 1)
+                bytes
+                    .windows(text.len())
+                    .position(|it| it == text.as_bytes())
+                    .map(|at| bytes[at] ^= 1)
             });
         }
     }
@@ -1712,7 +1869,12 @@ fn deleted_records_free_their_space_unless_a_backup_runs() {
     group.store_records(leader, 8);
     let (before, pin) = (group.record_files(leader), group.member(leader).pin_record_files());
     for n in 0..7 {
-        group.done(leader, Txn::of(v1::IdempotencyDeleteRequest { key: n.to_string(), ..Default::default() }.into()));
+        group.done(
+            leader,
+            Txn::of(
+                v1::IdempotencyDeleteRequest { key: n.to_string(), ..Default::default() }.into(),
+            ),
+        );
     }
     assert_eq!(group.record_files(leader), before);
     drop(pin);
@@ -1728,7 +1890,13 @@ fn a_full_disk_refuses_new_records_first() {
     group.pass(2 * REFRESH_MS);
     assert_eq!(group.member(leader).submit(once(9)), Err(AdmissionError::DiskFullForRecords));
     assert!(group.replays(leader, 0) && group.done(leader, put("a", b"1")).result.is_ok());
-    assert!(group.member(leader).health().summary.starts_with("DEGRADED: no disk space for new records"));
+    assert!(
+        group
+            .member(leader)
+            .health()
+            .summary
+            .starts_with("DEGRADED: no disk space for new records")
+    );
 }
 
 impl Group {
@@ -1744,7 +1912,8 @@ impl Group {
 
 #[test]
 fn new_records_need_space_on_a_majority_and_take_none_from_a_short_disk() {
-    let (mut group, short, others) = Group::settled(3, |config| config.disk_reserve_bytes = 64 << 20);
+    let (mut group, short, others) =
+        Group::settled(3, |config| config.disk_reserve_bytes = 64 << 20);
     group.store_records(short, 4);
     group.set_capacity(short, 100 << 20);
     assert_ne!(group.leader(), short);
@@ -1769,7 +1938,8 @@ const HOLD_AND_MORE_MS: u64 = 7_000;
 
 #[test]
 fn a_short_disk_keeps_a_record_file_that_no_majority_has() {
-    let (mut group, leader, followers) = Group::settled(3, |config| config.disk_reserve_bytes = 64 << 20);
+    let (mut group, leader, followers) =
+        Group::settled(3, |config| config.disk_reserve_bytes = 64 << 20);
     group.store_records(leader, 4);
     group.set_capacity(followers[0], 100 << 20);
     (4..7).for_each(|n| drop(group.done(leader, once(n))));
@@ -1797,17 +1967,31 @@ fn a_deleted_result_is_in_no_new_backup_and_leaves_every_file_within_four_interv
     });
     let private = v1::IdempotencyResult { body: "IBAN-OF-ADA".into(), ..Default::default() };
     group.store_records(leader, 3);
-    let request = v1::IdempotencyOnceRequest { key: "ada".into(), result: Some(private), ..Default::default() };
+    let request = v1::IdempotencyOnceRequest {
+        key: "ada".into(),
+        result: Some(private),
+        ..Default::default()
+    };
     group.done(leader, Txn::of(request.into()));
     group.pass(100);
     let disk = group.nodes[0].disk.clone();
     let has_text = |bytes: &mut Vec<u8>| bytes.windows(11).any(|it| it == b"IBAN-OF-ADA");
-    let files = || disk.names().into_iter().filter(|name| disk.edit(name, has_text).unwrap()).collect::<Vec<_>>();
+    let files = || {
+        disk.names()
+            .into_iter()
+            .filter(|name| disk.edit(name, has_text).unwrap())
+            .collect::<Vec<_>>()
+    };
     let name = files().into_iter().find(|name| name.starts_with("records-")).unwrap();
-    group.done(leader, Txn::of(v1::IdempotencyDeleteRequest { key: "ada".into(), ..Default::default() }.into()));
+    group.done(
+        leader,
+        Txn::of(v1::IdempotencyDeleteRequest { key: "ada".into(), ..Default::default() }.into()),
+    );
 
-    let (id, records) =
-        (crate::record_file::id_of(&name).unwrap(), disk.edit(&name, |it| crate::record_file::decode(it)));
+    let (id, records) = (
+        crate::record_file::id_of(&name).unwrap(),
+        disk.edit(&name, |it| crate::record_file::decode(it)),
+    );
     assert_eq!(group.member(leader).pin_record_files().live_records(id, records.unwrap()).len(), 3);
     for round in 0..20 {
         group.done(leader, put("a", &[0; 9_000]));
@@ -1838,7 +2022,9 @@ fn a_member_that_rejoins_keeps_its_intact_record_files_and_replaces_the_others()
     group.start(new);
     // No peer can supply the intact file.
     let intact = kept.names().into_iter().rfind(|name| name.starts_with("records-"));
-    [leader, followers[1]].into_iter().for_each(|id| group.nodes[group.at(id)].disk.fail_reads(intact.clone()));
+    [leader, followers[1]]
+        .into_iter()
+        .for_each(|id| group.nodes[group.at(id)].disk.fail_reads(intact.clone()));
     group.until("it has the state", |g| g.member(new).status().snapshot_index > 0);
     assert_eq!(group.member(new).status().alarms, []);
     group.await_voters(&[leader, followers[1], new]);
@@ -1872,7 +2058,10 @@ fn a_follower_catches_up_although_the_leader_cannot_read_a_record_file() {
     group.start(followers[0]);
     group.until("it has the snapshot", |g| g.member(followers[0]).status().snapshot_index > 0);
     group.pass(500);
-    assert_eq!(group.run(followers[0], once(0)), Completion::Refused(AdmissionError::ResultUnavailable));
+    assert_eq!(
+        group.run(followers[0], once(0)),
+        Completion::Refused(AdmissionError::ResultUnavailable)
+    );
     assert!(format!("{:?}", group.member(leader).status().alarms).contains("a bad sector"));
     group.start(followers[1]);
     group.until("it has the file", |g| g.member(followers[0]).status().alarms.is_empty());
@@ -1885,8 +2074,15 @@ impl Group {
     /// Flips a bit of `text` in the newest file with this prefix that contains it.
     fn flip(&self, id: u64, prefix: &str, text: &[u8]) {
         let disk = &self.nodes[self.at(id)].disk;
-        let flip = |bytes: &mut Vec<u8>| bytes.windows(text.len()).position(|it| it == text).map(|at| bytes[at] ^= 1);
-        disk.names().iter().rev().filter(|it| it.starts_with(prefix)).find_map(|it| disk.edit(it, flip)?).unwrap();
+        let flip = |bytes: &mut Vec<u8>| {
+            bytes.windows(text.len()).position(|it| it == text).map(|at| bytes[at] ^= 1)
+        };
+        disk.names()
+            .iter()
+            .rev()
+            .filter(|it| it.starts_with(prefix))
+            .find_map(|it| disk.edit(it, flip)?)
+            .unwrap();
     }
 
     fn await_repairs(&mut self, id: u64, count: u64) {
@@ -1914,7 +2110,9 @@ fn an_idle_single_member_repairs_any_damage_to_any_of_its_files() {
     let damages: [fn(&mut MemoryDisk, &str); 4] = [
         |disk, name| disk.edit(name, |bytes| bytes[40] ^= 1).unwrap(),
         |disk, name| {
-            disk.edit(name, |bytes| bytes.iter_mut().take(4_100).next_back().map(|it| *it ^= 1)).unwrap().unwrap()
+            disk.edit(name, |bytes| bytes.iter_mut().take(4_100).next_back().map(|it| *it ^= 1))
+                .unwrap()
+                .unwrap()
         },
         |disk, name| disk.edit(name, |bytes| bytes.truncate(bytes.len() - 2)).unwrap(),
         |disk, name| disk.remove(name).unwrap(),
@@ -1976,7 +2174,8 @@ fn a_follower_catches_up_although_the_snapshot_that_it_needs_is_damaged() {
 
 #[test]
 fn a_leader_whose_log_is_damaged_catches_up_the_follower_that_it_needs_for_a_quorum() {
-    let (mut group, leader, followers) = Group::settled(3, |config| config.scrub_pause_ms = 3_600_000);
+    let (mut group, leader, followers) =
+        Group::settled(3, |config| config.scrub_pause_ms = 3_600_000);
     group.crash(followers[0]);
     group.done(leader, put("paid", b"order-4711"));
     let applied = group.member(leader).status().applied;
@@ -1998,11 +2197,23 @@ fn a_slow_leader_transfers_leadership_only_to_a_clearly_faster_voter() {
         group.pass(ms);
         group.leader()
     };
-    assert_eq!(leader_after(&mut group, [Some(400), None, None], 5_000), slow, "it may be a short pause");
-    assert_eq!(leader_after(&mut group, [Some(400), Some(100), Some(100)], 30_000), slow, "all are slow");
+    assert_eq!(
+        leader_after(&mut group, [Some(400), None, None], 5_000),
+        slow,
+        "it may be a short pause"
+    );
+    assert_eq!(
+        leader_after(&mut group, [Some(400), Some(100), Some(100)], 30_000),
+        slow,
+        "all are slow"
+    );
     assert_eq!(leader_after(&mut group, [Some(400), Some(100), None], 12_000), followers[1]);
     assert_eq!(leader_after(&mut group, [None, Some(100), Some(400)], 12_000), slow);
-    assert_eq!(leader_after(&mut group, [Some(400), None, Some(400)], 30_000), slow, "once a minute");
+    assert_eq!(
+        leader_after(&mut group, [Some(400), None, Some(400)], 30_000),
+        slow,
+        "once a minute"
+    );
     assert_eq!(leader_after(&mut group, [Some(400), None, Some(400)], 20_000), followers[0]);
 }
 
@@ -2010,7 +2221,8 @@ fn a_slow_leader_transfers_leadership_only_to_a_clearly_faster_voter() {
 /// it is damaged at the second.
 fn paid_at_one_member(is_leader_damaged: bool) -> (Group, [u64; 3]) {
     let (mut group, leader, followers) = Group::settled(3, |_| {});
-    let [intact, damaged] = if is_leader_damaged { [followers[0], leader] } else { [leader, followers[0]] };
+    let [intact, damaged] =
+        if is_leader_damaged { [followers[0], leader] } else { [leader, followers[0]] };
     group.crash(followers[1]);
     group.pass(100);
     group.done(leader, put("paid", b"order-4711"));
@@ -2031,7 +2243,10 @@ fn a_damaged_last_record_makes_the_majority_wait_for_the_other_copy() {
             group.pass(8_000);
             let health = group.member(behind).health();
             assert!(health.summary.contains(&format!("they wait for n{intact}")), "{health:?}");
-            assert!(health.problems.iter().any(|it| it.text.contains("tenure log accept-loss")), "{health:?}");
+            assert!(
+                health.problems.iter().any(|it| it.text.contains("tenure log accept-loss")),
+                "{health:?}"
+            );
         }
         group.start(intact);
         assert_eq!(group.leader(), intact);
@@ -2079,7 +2294,9 @@ fn after_an_accepted_loss_the_member_that_has_applied_the_write_is_refused() {
     assert!(!group.value(leader, "paid"));
     group.pass(500);
     group.start(intact);
-    group.until("it stops", |g| g.nodes[g.at(intact)].fault.as_ref().is_some_and(|it| it.contains("has lost")));
+    group.until("it stops", |g| {
+        g.nodes[g.at(intact)].fault.as_ref().is_some_and(|it| it.contains("has lost"))
+    });
     let granted = group.grant(intact, 9);
     group.start_rejoined(intact, 9, granted);
     group.await_voters(&[damaged, behind, 9]);
@@ -2142,7 +2359,9 @@ impl Group {
             if self.now >= end
                 || matches!(
                     response,
-                    RejoinResponse::Granted(_) | RejoinResponse::Refused(_) | RejoinResponse::Removed(_)
+                    RejoinResponse::Granted(_)
+                        | RejoinResponse::Refused(_)
+                        | RejoinResponse::Removed(_)
                 )
             {
                 return response;
@@ -2196,11 +2415,15 @@ fn a_first_start_waits_for_all_members_and_names_them() {
 fn a_backup_keeps_members_from_founding_but_not_from_following_or_restarting() {
     for (size, with_majority) in [(1, false), (3, false), (3, true)] {
         let mut group = Group::with(size, |config| {
-            (config.founding_obstacle, config.bootstrap_with_majority) = (Some("it may".to_owned()), with_majority);
+            (config.founding_obstacle, config.bootstrap_with_majority) =
+                (Some("it may".to_owned()), with_majority);
         });
         group.pass(10_000);
         for id in 1..=size {
-            assert!(group.member(id).status().term == 0 && group.has_problem(id, ProblemKind::NotFounded));
+            assert!(
+                group.member(id).status().term == 0
+                    && group.has_problem(id, ProblemKind::NotFounded)
+            );
         }
         (1..=size.min(2)).for_each(|id| group.member(id).set_founding_obstacle(None));
         group.until("all are registered", |g| g.is_registered(size as _));
@@ -2213,9 +2436,11 @@ fn a_backup_keeps_members_from_founding_but_not_from_following_or_restarting() {
 
 #[test]
 fn another_build_rejoins_after_damage_but_not_after_a_different_replay() {
-    let (mut group, _, followers) = Group::settled(3, |config| config.release = "1 (build a)".to_owned());
+    let (mut group, _, followers) =
+        Group::settled(3, |config| config.release = "1 (build a)".to_owned());
     group.crash(followers[0]);
-    let damaged = RejoinRequest { release: "1 (build b)".to_owned(), ..rejoin_request(followers[0], 9) };
+    let damaged =
+        RejoinRequest { release: "1 (build b)".to_owned(), ..rejoin_request(followers[0], 9) };
     let differs = RejoinRequest { loss: DataLoss::OtherRelease, ..damaged.clone() };
     assert!(matches!(group.request_rejoin(&differs), RejoinResponse::Refused(_)));
     assert!(matches!(group.request_rejoin(&damaged), RejoinResponse::Granted(_)));
@@ -2284,7 +2509,10 @@ fn a_removed_member_returns_only_if_it_asks_for_that() {
     group.crash(followers[0]);
     group.done(leader, Txn::of(Op::remove_member(MemberId(followers[0]))));
     group.await_voters(&[leader, followers[1], followers[2]]);
-    assert!(matches!(group.request_rejoin(&rejoin_request(followers[0], 9)), RejoinResponse::Removed(_)));
+    assert!(matches!(
+        group.request_rejoin(&rejoin_request(followers[0], 9)),
+        RejoinResponse::Removed(_)
+    ));
     let returning = RejoinRequest { loss: DataLoss::Removed, ..rejoin_request(followers[0], 9) };
     assert!(matches!(group.request_rejoin(&returning), RejoinResponse::Granted(_)));
     assert_eq!(group.member(leader).status().voters.len(), 3, "it has not caught up");
@@ -2300,7 +2528,10 @@ fn a_rejoin_that_would_not_help_raises_an_alarm() {
     for (request, words) in [(&other_release, "release 9.9.9"), (&again, "damaged again")] {
         assert!(matches!(group.request_rejoin(request), RejoinResponse::Refused(_)));
         let status = group.member(leader).status();
-        assert!(status.members.len() == 3 && status.alarms.iter().any(|it| it.to_string().contains(words)));
+        assert!(
+            status.members.len() == 3
+                && status.alarms.iter().any(|it| it.to_string().contains(words))
+        );
     }
     // The release cannot be the cause of an empty directory.
     let wiped = RejoinRequest { loss: DataLoss::Empty, ..other_release };
@@ -2322,7 +2553,8 @@ fn a_frozen_member_is_replaced_although_its_connections_are_open() {
 #[test]
 fn a_full_leader_never_chooses_a_frozen_successor() {
     for frozen in [0, 1] {
-        let (mut group, full, followers) = Group::settled(3, |config| config.disk_reserve_bytes = 64 << 20);
+        let (mut group, full, followers) =
+            Group::settled(3, |config| config.disk_reserve_bytes = 64 << 20);
         let at = group.at(followers[frozen]);
         group.nodes[at].member = None;
         group.pass(2_000);
@@ -2361,7 +2593,8 @@ fn a_clone_is_refused_and_reported_but_a_restart_is_not() {
     let original = group.member(followers[0]).hello(0);
     let later = Hello { boot: 1, boots: original.boots + (1 << 16), ..original.clone() };
     let member = group.member(leader);
-    let accepted = [&later, &later, &original, &later, &original].map(|hello| member.handle_hello(hello, 0).is_ok());
+    let accepted = [&later, &later, &original, &later, &original]
+        .map(|hello| member.handle_hello(hello, 0).is_ok());
     assert_eq!(accepted, [true, true, true, false, true]);
     assert!(group.has_problem(leader, ProblemKind::Duplicate));
     group.pass(6_000);
@@ -2372,9 +2605,18 @@ fn a_clone_is_refused_and_reported_but_a_restart_is_not() {
 fn a_single_member_refuses_requests_while_another_cluster_calls_it() {
     let (mut group, alone, _) = Group::settled(1, |config| config.listens_alone = true);
     let own = group.member(alone).hello(0);
-    let other = Hello { member: MemberId(2), name: "n2".to_owned(), cluster: own.cluster + 2, boot: 1, ..own };
+    let other = Hello {
+        member: MemberId(2),
+        name: "n2".to_owned(),
+        cluster: own.cluster + 2,
+        boot: 1,
+        ..own
+    };
     let call = |group: &mut Group, name: &str| {
-        group.member(alone).handle_hello(&Hello { dialled_name: name.to_owned(), ..other.clone() }, 0).unwrap_err();
+        group
+            .member(alone)
+            .handle_hello(&Hello { dialled_name: name.to_owned(), ..other.clone() }, 0)
+            .unwrap_err();
     };
     call(&mut group, "n3");
     assert!(group.done(alone, put("a", b"1")).result.is_ok(), "the call was for another member");
@@ -2383,7 +2625,9 @@ fn a_single_member_refuses_requests_while_another_cluster_calls_it() {
     group.start(alone);
     group.leader();
     assert_eq!(group.member(alone).submit(put("a", b"2")), Err(AdmissionError::NoQuorum));
-    assert!(group.has_problem(alone, ProblemKind::SecondCluster) && !group.member(alone).can_read_now());
+    assert!(
+        group.has_problem(alone, ProblemKind::SecondCluster) && !group.member(alone).can_read_now()
+    );
     group.pass(6_000);
     assert!(group.value(alone, "a"));
 }
@@ -2403,13 +2647,17 @@ impl Group {
 fn only_an_unreadable_message_of_a_known_type_raises_an_alarm() {
     let (mut group, leader, followers) = Group::settled(3, |_| {});
     let from = MemberId(followers[0]);
-    let stats = PeerMessage::Stats { stats: crate::PeerStats { memory: 77, ..Default::default() } }.encode();
+    let stats = PeerMessage::Stats { stats: crate::PeerStats { memory: 77, ..Default::default() } }
+        .encode();
     group.member(leader).receive(from, &[&stats[..], b"later"].concat());
     group.member(leader).receive(from, b"\xc8later");
     assert_eq!(group.member(leader).links.stats(from).unwrap().memory, 77);
     assert_eq!(group.member(leader).status().alarms, []);
     group.member(leader).receive(from, &stats[..3]);
-    assert!(matches!(group.member(leader).status().alarms[..], [Alarm::UnreadableMessage { message: "Stats", .. }]));
+    assert!(matches!(
+        group.member(leader).status().alarms[..],
+        [Alarm::UnreadableMessage { message: "Stats", .. }]
+    ));
 }
 
 #[test]
@@ -2445,7 +2693,8 @@ fn a_snapshot_at_a_stop_hides_nothing_from_the_check_of_another_release() {
 #[test]
 fn a_state_that_another_release_has_outvoted_never_runs_again() {
     for has_snapshot in [false, true] {
-        let (mut group, _, followers) = Group::settled(3, |config| config.release = format!("r{}", config.member.0));
+        let (mut group, _, followers) =
+            Group::settled(3, |config| config.release = format!("r{}", config.member.0));
         let wrong = followers[0];
         group.member(wrong).corrupt(&put("wrong", b"1"));
         if has_snapshot {
@@ -2454,8 +2703,11 @@ fn a_state_that_another_release_has_outvoted_never_runs_again() {
         group.done(wrong, put("a", b"1"));
         group.until("it stops", |g| g.fault(wrong).is_some());
         assert!(group.fault(wrong).unwrap().contains("Its log is intact"));
-        let names_release = |alarm: &Alarm| matches!(alarm, Alarm::Diverged { releases: Some(_), .. });
-        group.until("the others report it", |g| g.member(followers[1]).status().alarms.iter().any(names_release));
+        let names_release =
+            |alarm: &Alarm| matches!(alarm, Alarm::Diverged { releases: Some(_), .. });
+        group.until("the others report it", |g| {
+            g.member(followers[1]).status().alarms.iter().any(names_release)
+        });
         for release in ["r1", "r2", "r3"] {
             assert_eq!(group.open_as(wrong, release).is_err(), has_snapshot, "{release}");
         }
@@ -2479,7 +2731,8 @@ fn an_upgrade_does_not_finish_by_itself() {
 
 #[test]
 fn only_a_trusted_member_of_a_later_restore_retires_a_member() {
-    let (mut group, leader, followers) = Group::settled(3, |config| config.peers_authenticated = true);
+    let (mut group, leader, followers) =
+        Group::settled(3, |config| config.peers_authenticated = true);
     let restored = Hello { restored_at: 1 << 40, ..group.member(followers[0]).hello(0) };
     let harmless = [
         Hello { cluster: 77, ..restored.clone() },
@@ -2495,7 +2748,10 @@ fn only_a_trusted_member_of_a_later_restore_retires_a_member() {
         group.member(leader).config.peers_authenticated = is_authenticated;
         group.member(leader).handle_hello(&restored, 0).unwrap_err();
         group.step();
-        assert_eq!(group.fault(leader).is_some_and(|fault| fault.contains("retired")), is_authenticated);
+        assert_eq!(
+            group.fault(leader).is_some_and(|fault| fault.contains("retired")),
+            is_authenticated
+        );
     }
     let error = group.open_as(leader, "any").unwrap_err();
     assert!(matches!(error, OpenError::Retired { .. }) && !error.is_data_loss());
@@ -2543,7 +2799,8 @@ fn only_the_start_of_a_majority_is_recorded_as_a_restart() {
     (1..=3).for_each(|id| group.crash(id));
     (1..=3).for_each(|id| group.start(id));
     group.pass(5_000);
-    let indexes: Vec<u64> = group.member(1).machine().restarts().iter().map(|restart| restart.index).collect();
+    let indexes: Vec<u64> =
+        group.member(1).machine().restarts().iter().map(|restart| restart.index).collect();
     assert_eq!(indexes, [last_index + 1]);
 }
 
@@ -2552,7 +2809,9 @@ fn a_newcomer_takes_the_place_of_a_silent_voter_that_could_rejoin() {
     for (is_silent, could_rejoin, voters) in [(true, true, 3), (true, false, 4), (false, true, 4)] {
         let (mut group, leader, followers) = Group::settled(3, |_| {});
         if could_rejoin {
-            group.member(leader).set_replaceable_members(["n1", "n2", "n3"].map(String::from).into());
+            group
+                .member(leader)
+                .set_replaceable_members(["n1", "n2", "n3"].map(String::from).into());
         }
         if is_silent {
             group.cut.insert(followers[0]);

@@ -126,7 +126,8 @@ impl Inbox {
     /// Decodes a Raft message, checks its sender and receiver, and queues it.
     pub(super) fn put(&mut self, from: MemberId, to: MemberId, bytes: &[u8]) {
         let mut message = Message::default();
-        if message.merge_from_bytes(bytes).is_err() || message.from != from.0 || message.to != to.0 {
+        if message.merge_from_bytes(bytes).is_err() || message.from != from.0 || message.to != to.0
+        {
             self.refuse(from, "it is not a message from that member to this one");
         } else if self.messages.len() < INBOX_MAX && self.bytes < INBOX_BYTES_MAX {
             self.bytes += bytes.len();
@@ -192,7 +193,10 @@ impl<'a> MessageChecker<'a> {
         }
         let kind = m.get_msg_type();
         let of_this_term = m.term == raft.term;
-        if matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot) {
+        if matches!(
+            kind,
+            MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
+        ) {
             if m.term < raft.term {
                 // The message is from an old term, so the library only responds with the current
                 // term.
@@ -206,8 +210,12 @@ impl<'a> MessageChecker<'a> {
         match kind {
             MessageType::MsgAppend => self.append(m),
             MessageType::MsgSnapshot => self.snapshot(m),
-            MessageType::MsgHeartbeat if m.commit > last => invalid("its commit is out of range of the log"),
-            MessageType::MsgAppendResponse if leads && (m.index > last || (m.reject && m.reject_hint > m.index)) => {
+            MessageType::MsgHeartbeat if m.commit > last => {
+                invalid("its commit is out of range of the log")
+            }
+            MessageType::MsgAppendResponse
+                if leads && (m.index > last || (m.reject && m.reject_hint > m.index)) =>
+            {
                 invalid("it names entries that were not sent to it")
             }
             // A member campaigns only when its whole log is on disk, so a vote received now is
@@ -217,7 +225,9 @@ impl<'a> MessageChecker<'a> {
             {
                 Err(DiscardReason::Stale)
             }
-            MessageType::MsgTimeoutNow if !of_this_term || raft.leader_id != m.from => Err(DiscardReason::Stale),
+            MessageType::MsgTimeoutNow if !of_this_term || raft.leader_id != m.from => {
+                Err(DiscardReason::Stale)
+            }
             MessageType::MsgHeartbeat
             | MessageType::MsgHeartbeatResponse
             | MessageType::MsgAppendResponse
@@ -243,11 +253,14 @@ impl<'a> MessageChecker<'a> {
         }
         let log = &self.raft.raft().raft_log;
         let committed = log.term(log.committed).unwrap_or(0);
-        if m.index > log.committed && m.log_term < committed || m.index == log.committed && m.log_term != committed {
+        if m.index > log.committed && m.log_term < committed
+            || m.index == log.committed && m.log_term != committed
+        {
             return invalid("it contradicts what is committed");
         }
         // The library would acknowledge these entries without comparing them.
-        let differs = |entry: &Entry| log.term(entry.index).is_ok_and(|term| term != 0 && term != entry.term);
+        let differs =
+            |entry: &Entry| log.term(entry.index).is_ok_and(|term| term != 0 && term != entry.term);
         if m.entries.iter().take_while(|entry| entry.index <= log.committed).any(differs) {
             return invalid("it contradicts what is committed");
         }
@@ -257,7 +270,11 @@ impl<'a> MessageChecker<'a> {
     fn snapshot(&self, m: &Message) -> CheckResult {
         let snapshot = m.get_snapshot();
         let meta = snapshot.get_metadata();
-        if meta.index == 0 || meta.index > INDEX_MAX || meta.term == 0 || meta.term > m.term || snapshot.data.len() != 8
+        if meta.index == 0
+            || meta.index > INDEX_MAX
+            || meta.term == 0
+            || meta.term > m.term
+            || snapshot.data.len() != 8
         {
             return invalid("its snapshot is not valid");
         }
@@ -279,22 +296,36 @@ impl<'a> MessageChecker<'a> {
         cluster_version: u16,
     ) -> CheckResult<Option<Batch>> {
         let is_change = match entry.entry_type {
-            EntryType::EntryNormal if entry.data.is_empty() || skipped_entries.contains(entry.index, entry.term) => {
+            EntryType::EntryNormal
+                if entry.data.is_empty() || skipped_entries.contains(entry.index, entry.term) =>
+            {
                 return Ok(None);
             }
             EntryType::EntryNormal => {
-                let Ok(batch) = Batch::decode(&entry.data) else { return invalid("its entries cannot be read") };
+                let Ok(batch) = Batch::decode(&entry.data) else {
+                    return invalid("its entries cannot be read");
+                };
                 if batch.cluster_version > cluster_version {
-                    return invalid("its entries follow rules of a newer release: run that here too");
+                    return invalid(
+                        "its entries follow rules of a newer release: run that here too",
+                    );
                 }
                 let is_possible = self.is_possible_time(batch.stamp.0)
                     && batch.wall.0 <= WALL_MAX_MS
                     && batch.leaderless_ms <= WALL_MAX_MS
                     && batch.origin.first < READ_NUMBERS;
-                return if is_possible { Ok(Some(batch)) } else { invalid("the time of its entries is not possible") };
+                return if is_possible {
+                    Ok(Some(batch))
+                } else {
+                    invalid("the time of its entries is not possible")
+                };
             }
-            EntryType::EntryConfChange => ConfChange::default().merge_from_bytes(&entry.data).is_ok(),
-            EntryType::EntryConfChangeV2 => ConfChangeV2::default().merge_from_bytes(&entry.data).is_ok(),
+            EntryType::EntryConfChange => {
+                ConfChange::default().merge_from_bytes(&entry.data).is_ok()
+            }
+            EntryType::EntryConfChangeV2 => {
+                ConfChangeV2::default().merge_from_bytes(&entry.data).is_ok()
+            }
         };
         if is_change { Ok(None) } else { invalid("its entries cannot be read") }
     }
@@ -324,25 +355,34 @@ impl DecodedEntries {
         cluster_version: u16,
     ) -> CheckResult<Vec<DecodedEntry>> {
         let raft = checker.raft.raft();
-        let accepts_appends = m.term > raft.term || (m.term == raft.term && raft.state != StateRole::Leader);
+        let accepts_appends =
+            m.term > raft.term || (m.term == raft.term && raft.state != StateRole::Leader);
         let log = &raft.raft_log;
         if !accepts_appends || m.index < log.committed || !log.match_term(m.index, m.log_term) {
             return Ok(Vec::new());
         }
         let is_known = |entry: &&Entry| log.match_term(entry.index, entry.term);
         let new: Vec<&Entry> = m.entries.iter().skip_while(is_known).collect();
-        let is_before =
-            |read: &&DecodedEntry, first: &Entry| read.at.0 < first.index && log.match_term(read.at.0, read.at.1);
-        let before = new.first().and_then(|first| self.0.iter().rev().find(|read| is_before(read, first)));
+        let is_before = |read: &&DecodedEntry, first: &Entry| {
+            read.at.0 < first.index && log.match_term(read.at.0, read.at.1)
+        };
+        let before =
+            new.first().and_then(|first| self.0.iter().rev().find(|read| is_before(read, first)));
         let mut stamp = before.map_or(LogTime(0), |read| read.batch.stamp).max(machine.stamp());
         let mut entries = Vec::with_capacity(new.len());
         for entry in new {
-            let Some(batch) = checker.entry(entry, skipped_entries, cluster_version)? else { continue };
+            let Some(batch) = checker.entry(entry, skipped_entries, cluster_version)? else {
+                continue;
+            };
             if batch.stamp < stamp {
                 return invalid("its time goes back");
             }
             stamp = batch.stamp;
-            entries.push(DecodedEntry { at: (entry.index, entry.term), bytes: entry.data.len(), batch });
+            entries.push(DecodedEntry {
+                at: (entry.index, entry.term),
+                bytes: entry.data.len(),
+                batch,
+            });
         }
         Ok(entries)
     }
@@ -356,7 +396,10 @@ impl DecodedEntries {
         let mut bytes: usize = self.0.iter().map(|read| read.bytes).sum();
         for read in entries {
             bytes += read.bytes;
-            if self.0.len() < READ_MAX && bytes <= READ_BYTES_MAX && log.match_term(read.at.0, read.at.1) {
+            if self.0.len() < READ_MAX
+                && bytes <= READ_BYTES_MAX
+                && log.match_term(read.at.0, read.at.1)
+            {
                 self.0.push_back(read);
             }
         }

@@ -77,7 +77,12 @@ impl<D: Disk> Member<D> {
             dialled_name: String::new(),
             history: self.forks.history().epochs().to_vec(),
             copy_revision: self.copy_revision(),
-            skipped_entries: self.skipped_entries.0.iter().map(|(index, term)| (*index, *term)).collect(),
+            skipped_entries: self
+                .skipped_entries
+                .0
+                .iter()
+                .map(|(index, term)| (*index, *term))
+                .collect(),
             applied: (self.machine.position().term.0, self.machine.position().index.0),
             torn_term: self.torn_log.as_ref().map(TornLog::term),
             restored_at: self.machine.restored_at().0,
@@ -122,13 +127,19 @@ impl<D: Disk> Member<D> {
         }
         if self.links.refuses_clone(hello, self.clock.elapsed) {
             let name = &hello.name;
-            return refusal(format!("another process runs as member `{name}`, with a copy of this data directory"));
+            return refusal(format!(
+                "another process runs as member `{name}`, with a copy of this data directory"
+            ));
         }
         // If the address cache is full, a known member may evict an unknown peer's entry. Unknown
         // peers evict nothing.
         let may_replace = self.links.is_full() && view!(self).is_known(hello.member);
-        let unknown_peer =
-            self.links.reported_addresses().keys().copied().find(|id| may_replace && !view!(self).is_known(*id));
+        let unknown_peer = self
+            .links
+            .reported_addresses()
+            .keys()
+            .copied()
+            .find(|id| may_replace && !view!(self).is_known(*id));
         self.links.remember_addresses(hello, unknown_peer);
         self.links.connect(hello, self.clock.elapsed, wall_ms);
         if Some(hello.member) == self.raft.leader() {
@@ -144,7 +155,8 @@ impl<D: Disk> Member<D> {
         }
         if self.lead.is_some() {
             let index = Index(self.raft.matched(peer).min(self.raft.committed()));
-            let has_advanced = self.machine.member(peer).is_some_and(|r| r.is_live() && r.seen < index);
+            let has_advanced =
+                self.machine.member(peer).is_some_and(|r| r.is_live() && r.seen < index);
             self.raft.unreachable(peer);
             if !self.stopping {
                 self.end_lost_receives();
@@ -189,10 +201,17 @@ impl<D: Disk> Member<D> {
                 self.clock.elapsed,
             );
         }
-        self.links.record_problem(by, format!("refuses this member: {}", refusal.reason), true, self.clock.elapsed);
+        self.links.record_problem(
+            by,
+            format!("refuses this member: {}", refusal.reason),
+            true,
+            self.clock.elapsed,
+        );
         match refusal.kind {
             RefusalKind::Temporary => {}
-            RefusalKind::Fatal => self.registration.record_refusal(by, &refusal.reason, self.clock.elapsed),
+            RefusalKind::Fatal => {
+                self.registration.record_refusal(by, &refusal.reason, self.clock.elapsed)
+            }
             RefusalKind::Retired => self.registration.retire(refusal.reason.clone()),
         }
     }
@@ -203,8 +222,12 @@ impl<D: Disk> Member<D> {
     /// that make a peer rejoin, because they assume that this member's history is the right one.
     fn check_history(&mut self, hello: &Hello) -> Result<(), PeerRefusal> {
         let (name, view) = (&hello.name, view!(self));
-        let is_peer = (hello.cluster, &hello.cluster_token) == (self.machine.cluster(), &self.config.cluster_token);
-        if !is_peer || hello.copy_revision.is_some() || !self.forks.has_forked(view, &hello.history, hello.applied.1) {
+        let is_peer = (hello.cluster, &hello.cluster_token)
+            == (self.machine.cluster(), &self.config.cluster_token);
+        if !is_peer
+            || hello.copy_revision.is_some()
+            || !self.forks.has_forked(view, &hello.history, hello.applied.1)
+        {
             return Ok(());
         }
         let record = self.machine.member(hello.member);
@@ -228,7 +251,8 @@ impl<D: Disk> Member<D> {
         self.handle_disconnect(hello.member, hello.boot);
         // The connection to the peer may be older than the fork, so the peer would see no new
         // `Hello`. This makes it close that connection.
-        let (applied, history) = (self.machine.position().index.0, self.forks.history().epochs().to_vec());
+        let (applied, history) =
+            (self.machine.position().index.0, self.forks.history().epochs().to_vec());
         let stats = PeerStats { applied, history, ..PeerStats::default() };
         self.outbox.enqueue(hello.member, Lane::Messages, &PeerMessage::Stats { stats });
         refused
@@ -243,7 +267,9 @@ impl<D: Disk> Member<D> {
             ));
         }
         if hello.member == self.config.member {
-            return refusal(format!("`{name}` has this member's own name and id: give each member its own --name"));
+            return refusal(format!(
+                "`{name}` has this member's own name and id: give each member its own --name"
+            ));
         }
         if hello.member.0 == raft::INVALID_ID {
             return refusal(format!("`{name}` has the id 0, which no member may have"));
@@ -257,7 +283,8 @@ impl<D: Disk> Member<D> {
             ));
         }
         let own = self.machine.cluster();
-        let expected = if own == 0 { self.config.join.as_ref().map_or(0, |join| join.cluster) } else { own };
+        let expected =
+            if own == 0 { self.config.join.as_ref().map_or(0, |join| join.cluster) } else { own };
         if expected != 0 && hello.cluster != 0 && expected != hello.cluster {
             return refusal(format!(
                 "member `{name}` holds the data of cluster {:016x}, this one of {expected:016x}: they were started separately; check which of them has your data, move the directory of the other away, and add that member with `tenure member add`",
@@ -275,7 +302,9 @@ impl<D: Disk> Member<D> {
                 "`{name}` was started to found a cluster with this member, which has one already: add `{name}` with \
                  `tenure member add`, and start it as that says"
             )),
-            None => refusal(format!("`{name}` is not a member of this cluster: add it with `tenure member add`")),
+            None => refusal(format!(
+                "`{name}` is not a member of this cluster: add it with `tenure member add`"
+            )),
         }
     }
 
@@ -290,7 +319,10 @@ impl<D: Disk> Member<D> {
         // Without TLS any process could claim to be a new member, so a known member must have
         // listed it.
         let is_trusted = self.config.peers_authenticated || self.raft.conf().voters.is_empty();
-        is_trusted && self.may_not_know_leader() && is_one_of_few && (own == 0 || (hello.cluster == own && knows_more))
+        is_trusted
+            && self.may_not_know_leader()
+            && is_one_of_few
+            && (own == 0 || (hello.cluster == own && knows_more))
     }
 
     fn check_record(&self, hello: &Hello, record: &MemberRecord) -> Result<(), PeerRefusal> {
@@ -298,8 +330,10 @@ impl<D: Disk> Member<D> {
         // A removed member is accepted until it leaves the Raft configuration, because that change
         // may need its vote.
         if !record.is_live() && !self.raft.is_configured(record.id) {
-            let has_rejoined =
-                self.machine.members().any(|next| next.is_live() && next.name == *name && next.join == [0; 32]);
+            let has_rejoined = self
+                .machine
+                .members()
+                .any(|next| next.is_live() && next.name == *name && next.join == [0; 32]);
             return fatal(if has_rejoined {
                 format!("member `{name}` has a newer id than this directory")
             } else {
@@ -307,16 +341,28 @@ impl<D: Disk> Member<D> {
             });
         }
         if *hello.name != **name {
-            return refusal(format!("member {} is called `{name}`, not `{}`: check --name", record.id, hello.name));
+            return refusal(format!(
+                "member {} is called `{name}`, not `{}`: check --name",
+                record.id, hello.name
+            ));
         }
         let registered = self.known_directory(record.id);
-        if registered.storage.is_none() && record.join != [0; 32] && record.join != join_digest(&hello.join) {
-            return fatal(format!("the join token of member `{name}` is wrong or outdated: use the newest one"));
+        if registered.storage.is_none()
+            && record.join != [0; 32]
+            && record.join != join_digest(&hello.join)
+        {
+            return fatal(format!(
+                "the join token of member `{name}` is wrong or outdated: use the newest one"
+            ));
         }
         self.check_directory(hello, registered)
     }
 
-    fn check_directory(&self, hello: &Hello, registered: RegisteredDirectory) -> Result<(), PeerRefusal> {
+    fn check_directory(
+        &self,
+        hello: &Hello,
+        registered: RegisteredDirectory,
+    ) -> Result<(), PeerRefusal> {
         let name = &hello.name;
         if has_bug!(self.config, ForgetStorage) {
             return Ok(());
@@ -327,7 +373,8 @@ impl<D: Disk> Member<D> {
             ));
         }
         // A torn log is repaired by the leader. But it never explains a forgotten term.
-        let is_torn = hello.torn_term.is_some() && hello.torn_term >= self.raft.store().term_of(registered.end);
+        let is_torn = hello.torn_term.is_some()
+            && hello.torn_term >= self.raft.store().term_of(registered.end);
         if hello.boots < registered.boots
             || is_conflicting_start(hello.boots, registered.boots)
             || (hello.last_index < registered.end && !is_torn)
@@ -352,7 +399,9 @@ impl<D: Disk> Member<D> {
         if self.lead.is_some() {
             known.end = known.end.max(self.raft.matched(id).min(self.raft.committed()));
         }
-        for op in self.unapplied_batches().flatten().flat_map(|batch| batch.txns).flat_map(|txn| txn.then) {
+        for op in
+            self.unapplied_batches().flatten().flat_map(|batch| batch.txns).flat_map(|txn| txn.then)
+        {
             match op {
                 // Ignore a registration of a different data directory than the member's first,
                 // because the state machine will reject that registration.
@@ -407,6 +456,8 @@ impl<D: Disk> Member<D> {
     pub(super) fn may_not_know_leader(&self) -> bool {
         self.raft.conf().voters.is_empty()
             || (self.lead.is_none()
-                && self.leader_tracker.has_lost_leader(self.clock.elapsed, self.config.election_ms()))
+                && self
+                    .leader_tracker
+                    .has_lost_leader(self.clock.elapsed, self.config.election_ms()))
     }
 }

@@ -69,7 +69,13 @@ pub(super) struct LeaderState {
 }
 
 impl LeaderState {
-    pub(super) fn new(term: u64, base: LogTime, away_ms: u64, first_number: u64, clock: &Clock) -> Self {
+    pub(super) fn new(
+        term: u64,
+        base: LogTime,
+        away_ms: u64,
+        first_number: u64,
+        clock: &Clock,
+    ) -> Self {
         Self {
             term,
             base,
@@ -114,7 +120,12 @@ impl LeaderState {
     /// The log time of an entry that is proposed now.
     pub(super) fn stamp(&mut self, clock: &Clock) -> LogTime {
         let stamp = self.time(clock);
-        assert!(stamp >= self.stamped, "log time goes back from {} to {stamp} in term {}", self.stamped, self.term);
+        assert!(
+            stamp >= self.stamped,
+            "log time goes back from {} to {stamp} in term {}",
+            self.stamped,
+            self.term
+        );
         self.stamped = stamp;
         stamp
     }
@@ -131,7 +142,8 @@ impl LeaderState {
         let near = deadline.is_some_and(|d| d.0 <= self.stamped.0.saturating_add(NEAR_MS));
         let regular = self.stamped.plus(if near { STAMP_NEAR_MS } else { STAMP_FAR_MS });
         // A deadline needs no new timestamp if an entry in flight already has a later one.
-        let stamp = deadline.filter(|d| *d > self.stamped || is_idle).map_or(regular, |d| d.min(regular));
+        let stamp =
+            deadline.filter(|d| *d > self.stamped || is_idle).map_or(regular, |d| d.min(regular));
         self.since.saturating_add(stamp.0.saturating_sub(self.base.0))
     }
 
@@ -175,14 +187,17 @@ impl<D: Disk> Member<D> {
         let applied = self.machine.position().index.0;
         let batches = self.unapplied_batches().collect::<Result<Vec<_>, _>>()?;
         // Continue from the newest unapplied timestamp, so that log time never runs backwards.
-        let stamp = batches.iter().map(|batch| batch.stamp).fold(self.machine.stamp(), LogTime::max);
-        let (wall, mut away_ms) = batches.last().map_or(self.machine.wall(), |batch| (batch.wall, batch.leaderless_ms));
+        let stamp =
+            batches.iter().map(|batch| batch.stamp).fold(self.machine.stamp(), LogTime::max);
+        let (wall, mut away_ms) =
+            batches.last().map_or(self.machine.wall(), |batch| (batch.wall, batch.leaderless_ms));
         // The time without a leader is measured by the wall clock. If that clock has jumped
         // backwards, the time is taken as zero.
         if wall.0 > 0 {
             away_ms = away_ms.saturating_add(self.clock.wall.0.saturating_sub(wall.0));
         }
-        let mut lead = LeaderState::new(term, stamp, away_ms, self.requests.next_origin().first, &self.clock);
+        let mut lead =
+            LeaderState::new(term, stamp, away_ms, self.requests.next_origin().first, &self.clock);
         batches.iter().for_each(|batch| lead.record_registrations(batch));
         self.lead = Some(lead);
         self.raft.record_leadership();
@@ -190,7 +205,9 @@ impl<D: Disk> Member<D> {
         // that member reconnects with a shorter log, its data directory was rolled back.
         let (old, index) = self.leader_tracker.leader_end();
         let last = self.raft.store().last_index();
-        if index <= last && self.machine.member(old).is_some_and(|r| r.is_live() && r.seen.0 < index) {
+        if index <= last
+            && self.machine.member(old).is_some_and(|r| r.is_live() && r.seen.0 < index)
+        {
             self.propose_soon(Op::MemberSeen { id: old, index: Index(index) });
         }
         if applied == 0 && last == 0 { self.genesis() } else { self.record_restart() }
@@ -227,8 +244,9 @@ impl<D: Disk> Member<D> {
                 && !self.skipped_entries.contains(e.index, e.term)
         };
         self.raft.store().after(self.machine.position().index.0).filter(is_applicable).map(|e| {
-            Batch::decode(&e.data)
-                .map_err(|error| Fault::Machine(tenure_machine::Fault::unreadable(Index(e.index), error)))
+            Batch::decode(&e.data).map_err(|error| {
+                Fault::Machine(tenure_machine::Fault::unreadable(Index(e.index), error))
+            })
         })
     }
 
@@ -251,8 +269,11 @@ impl<D: Disk> Member<D> {
         let origin = Origin { member: self.config.member, boot: self.config.boot, first: 0 };
         // Use the newest cluster version that all connected members support. A member that
         // connects later with an older release is refused, with the advice to upgrade.
-        let cluster_version =
-            self.links.iter().map(|(_, link)| link.hello().cluster_version).fold(self.config.cluster_version, u16::min);
+        let cluster_version = self
+            .links
+            .iter()
+            .map(|(_, link)| link.hello().cluster_version)
+            .fold(self.config.cluster_version, u16::min);
         let genesis = Op::Genesis { cluster, issuer, cluster_version };
         self.propose_batch(origin, vec![Txn::of(genesis)], self.clock.elapsed).map(|_| ())
     }
@@ -316,16 +337,25 @@ impl<D: Disk> Member<D> {
     }
 
     /// Proposes one entry, and returns whether the Raft library accepted it.
-    pub(super) fn propose_batch(&mut self, origin: Origin, txns: Vec<Txn>, arrived: u64) -> Result<bool, Fault> {
+    pub(super) fn propose_batch(
+        &mut self,
+        origin: Origin,
+        txns: Vec<Txn>,
+        arrived: u64,
+    ) -> Result<bool, Fault> {
         let Some(lead) = &mut self.lead else { return Ok(false) };
         let (stamp, away_ms) = (lead.stamp(&self.clock), lead.away_ms(&self.clock));
         let (cluster_version, wall) = (self.machine.cluster_version(), self.clock.wall);
         let batch = Batch { cluster_version, stamp, wall, leaderless_ms: away_ms, origin, txns };
         let Some(position) = self.raft.propose(batch.encode())? else { return Ok(false) };
-        assert_eq!(position.1, lead.term, "an entry was proposed in a term that this member does not lead");
+        assert_eq!(
+            position.1, lead.term,
+            "an entry was proposed in a term that this member does not lead"
+        );
         lead.record_registrations(&batch);
-        if batch.txns.iter().any(|txn| matches!(txn.then.first(), Some(Op::MemberAdd { .. } | Op::MemberRemove { .. })))
-        {
+        if batch.txns.iter().any(|txn| {
+            matches!(txn.then.first(), Some(Op::MemberAdd { .. } | Op::MemberRemove { .. }))
+        }) {
             lead.member_change = position.0;
         }
         self.requests.record_proposed(position, arrived, batch);
@@ -343,14 +373,17 @@ impl<D: Disk> Member<D> {
         // Ignore wall-clock deadlines while an entry is in flight, because its timestamp may
         // already be past them.
         let wall_deadline = self.machine.next_wall_deadline().filter(|_| is_idle);
-        let wall_deadline = wall_deadline.map(|at| self.clock.elapsed + at.0.saturating_sub(self.clock.wall.0));
+        let wall_deadline =
+            wall_deadline.map(|at| self.clock.elapsed + at.0.saturating_sub(self.clock.wall.0));
         Some(wall_deadline.map_or(stamp, |at| at.min(stamp)))
     }
 
     fn stamp_is_due(&self) -> bool {
         // Another entry in the same millisecond would not advance log time.
         let advances = self.lead.as_ref().is_some_and(|lead| lead.stamped < lead.time(&self.clock));
-        advances && !self.stopping && self.next_stamp_at().is_some_and(|at| at <= self.clock.elapsed)
+        advances
+            && !self.stopping
+            && self.next_stamp_at().is_some_and(|at| at <= self.clock.elapsed)
     }
 
     /// When a serving leader next has to propose a time-based operation.
@@ -369,12 +402,17 @@ impl<D: Disk> Member<D> {
         }
         let now = self.clock.elapsed;
         let mut due = self.deadlines.due(now, Term(self.raft.term()), DUE_MAX);
-        let is_short = self.machine.is_low_on_memory() && self.timers.is_due(Timer::ReclaimMemory, now);
+        let is_short =
+            self.machine.is_low_on_memory() && self.timers.is_due(Timer::ReclaimMemory, now);
         if is_short || self.timers.is_due(Timer::CompactHistory, now) {
             self.timers.reset(Timer::CompactHistory, now);
             self.timers.reset(Timer::ReclaimMemory, now);
             due.extend(self.config.autocompact.and_then(|keep| {
-                self.machine.autocompact(keep.keep_ms, keep.keep_revisions, keep.history_share_percent)
+                self.machine.autocompact(
+                    keep.keep_ms,
+                    keep.keep_revisions,
+                    keep.history_share_percent,
+                )
             }));
             due.extend(self.machine.reclaim_due());
             due.extend(self.machine.memory_limit_due());

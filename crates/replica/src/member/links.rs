@@ -106,7 +106,8 @@ impl Link {
 
     /// Whether a second process with this member's identity has tried to connect recently.
     pub(super) fn has_clone(&self, now: u64) -> bool {
-        self.replaced.is_some_and(|(_, refused_at)| refused_at.is_some_and(|at| now < at + SILENT_MS))
+        self.replaced
+            .is_some_and(|(_, refused_at)| refused_at.is_some_and(|at| now < at + SILENT_MS))
     }
 
     pub(super) fn is_active(&self, now: u64) -> bool {
@@ -156,8 +157,11 @@ impl Links {
     pub(super) fn connect(&mut self, hello: &Hello, now: u64, wall_ms: u64) {
         self.problems.remove(&hello.member);
         self.refused_rejoins.remove(&hello.member);
-        let skew_ms = i64::try_from(hello.wall_ms).unwrap_or(i64::MAX).saturating_sub_unsigned(wall_ms);
-        if let Some(known) = self.connected.get_mut(&hello.member).filter(|known| known.hello.boot == hello.boot) {
+        let skew_ms =
+            i64::try_from(hello.wall_ms).unwrap_or(i64::MAX).saturating_sub_unsigned(wall_ms);
+        if let Some(known) =
+            self.connected.get_mut(&hello.member).filter(|known| known.hello.boot == hello.boot)
+        {
             known.skew_ms = skew_ms;
             if !hello.found_at.is_empty() {
                 known.found_at.clone_from(&hello.found_at);
@@ -180,7 +184,10 @@ impl Links {
 
     /// Whether a `Hello` must be refused, because an earlier start of its directory still runs.
     pub(super) fn refuses_clone(&mut self, hello: &Hello, now: u64) -> bool {
-        let Some(link) = self.connected.get_mut(&hello.member).filter(|link| link.is_active(now)) else { return false };
+        let Some(link) = self.connected.get_mut(&hello.member).filter(|link| link.is_active(now))
+        else {
+            return false;
+        };
         let is_later = (hello.boots, hello.boot) > (link.hello.boots, link.hello.boot);
         let clone = link.replaced.as_mut().filter(|(boot, _)| *boot == hello.boot && is_later);
         clone.map(|(_, refused_at)| *refused_at = Some(now)).is_some()
@@ -188,7 +195,8 @@ impl Links {
 
     /// Forgets this incarnation of the peer. Returns whether it was connected.
     pub(super) fn disconnect(&mut self, peer: MemberId, boot: u64) -> bool {
-        self.get(peer).is_some_and(|link| link.hello.boot == boot) && self.connected.remove(&peer).is_some()
+        self.get(peer).is_some_and(|link| link.hello.boot == boot)
+            && self.connected.remove(&peer).is_some()
     }
 
     /// Records that a message has arrived. Returns the peer's boot id, if it is connected.
@@ -216,18 +224,33 @@ impl Links {
 
     /// The latest time since which a majority of voters has sent a message. A joint configuration
     /// needs both of its majorities.
-    pub(super) fn quorum_contact_at(&self, conf: &ConfState, own: MemberId, now: u64) -> Option<u64> {
+    pub(super) fn quorum_contact_at(
+        &self,
+        conf: &ConfState,
+        own: MemberId,
+        now: u64,
+    ) -> Option<u64> {
         let last_message = |id: &u64| {
-            if *id == own.0 { now } else { self.connected.get(&MemberId(*id)).map_or(0, |l| l.last_message_at) }
+            if *id == own.0 {
+                now
+            } else {
+                self.connected.get(&MemberId(*id)).map_or(0, |l| l.last_message_at)
+            }
         };
         // This runs for every request. With a handful of voters, a quadratic scan without
         // allocation is cheapest.
         let of = |voters: &[u64]| {
-            let by_majority = |at: &u64| voters.iter().filter(|id| last_message(id) >= *at).count() > voters.len() / 2;
+            let by_majority = |at: &u64| {
+                voters.iter().filter(|id| last_message(id) >= *at).count() > voters.len() / 2
+            };
             voters.iter().map(last_message).filter(by_majority).max()
         };
         let incoming = of(&conf.voters);
-        if conf.voters_outgoing.is_empty() { incoming } else { incoming.min(of(&conf.voters_outgoing)) }
+        if conf.voters_outgoing.is_empty() {
+            incoming
+        } else {
+            incoming.min(of(&conf.voters_outgoing))
+        }
     }
 
     // Addresses.
@@ -253,7 +276,10 @@ impl Links {
     /// Caches the addresses that a peer reports for itself, for dialling that peer later. If the
     /// cache is full, `unknown_peer` is evicted.
     pub(super) fn remember_addresses(&mut self, hello: &Hello, unknown_peer: Option<MemberId>) {
-        let reported = (hello.name.clone(), hello.addresses.iter().take(ADDRESSES_MAX).cloned().collect::<Vec<_>>());
+        let reported = (
+            hello.name.clone(),
+            hello.addresses.iter().take(ADDRESSES_MAX).cloned().collect::<Vec<_>>(),
+        );
         let known = self.reported_addresses.get(&hello.member);
         if reported.1.is_empty() || known == Some(&reported) {
             return;
@@ -268,7 +294,13 @@ impl Links {
 
     // Problems with peers that are reported to the operator.
 
-    pub(super) fn record_problem(&mut self, peer: MemberId, problem: String, is_known: bool, now: u64) {
+    pub(super) fn record_problem(
+        &mut self,
+        peer: MemberId,
+        problem: String,
+        is_known: bool,
+        now: u64,
+    ) {
         let max = if is_known { PROBLEMS_MAX } else { PROBLEMS_MAX / 4 };
         let has_space = self.problems.len() < max;
         match self.problems.get_mut(&peer) {
@@ -286,7 +318,8 @@ impl Links {
 
     /// Forgets the problems with these unknown peers, if they have stopped trying to connect.
     pub(super) fn expire_problems(&mut self, strangers: &[MemberId], now: u64) {
-        self.problems.retain(|id, (_, at)| !strangers.contains(id) || now < *at + STRANGER_ALARM_MS);
+        self.problems
+            .retain(|id, (_, at)| !strangers.contains(id) || now < *at + STRANGER_ALARM_MS);
     }
 
     pub(super) fn record_refused_rejoin(&mut self, member: MemberId, reason: String) {

@@ -67,17 +67,21 @@ impl<D: Disk> Member<D> {
         let configured = self.config.address();
         if !self.machine.members().any(|other| other.is_live() && other.id != record.id) {
             let is_new_start = record.boots != self.registration.boots();
-            return configured.filter(|configured| is_new_start && **configured != *record.peer).map(Into::into);
+            return configured
+                .filter(|configured| is_new_start && **configured != *record.peer)
+                .map(Into::into);
         }
         let members = self.links.iter().filter(|(id, _)| self.raft.is_configured(*id));
-        let found: BTreeSet<&str> = members.map(|(_, link)| link.found_at()).filter(|at| !at.is_empty()).collect();
+        let found: BTreeSet<&str> =
+            members.map(|(_, link)| link.found_at()).filter(|at| !at.is_empty()).collect();
         self.registration.corrected_address(&record.peer, configured, &found, self.clock.elapsed)
     }
 
     /// The client URLs that this member publishes. Loopback URLs are omitted if any member runs on
     /// another machine, where they would be useless.
     fn client_urls(&self) -> Vec<Box<str>> {
-        let is_elsewhere = |other: &MemberRecord| other.id != self.config.member && !is_loopback(&other.peer);
+        let is_elsewhere =
+            |other: &MemberRecord| other.id != self.config.member && !is_loopback(&other.peer);
         let spread = self.machine.members().any(|other| other.is_live() && is_elsewhere(other));
         let urls = self.config.clients.iter().filter(|url| !(spread && is_loopback(url)));
         urls.map(|url| url.as_str().into()).collect()
@@ -94,7 +98,10 @@ impl<D: Disk> Member<D> {
         if !self.timers.is_due(Timer::Register, now) || self.stopping || !can_propose {
             return;
         }
-        let Some(record) = self.machine.member(self.config.member).filter(|r| r.is_live()).cloned() else { return };
+        let Some(record) = self.machine.member(self.config.member).filter(|r| r.is_live()).cloned()
+        else {
+            return;
+        };
         let (boots, clients) = (self.registration.boots(), self.client_urls());
         let peer = self.corrected_address(&record);
         let same = record.storage == self.identity.storage
@@ -128,7 +135,8 @@ impl<D: Disk> Member<D> {
     pub(super) fn handle_forks(&mut self) {
         let (now, has_majority) = (self.clock.elapsed, self.has_majority());
         if self.forks.poll_decision(view!(self), has_majority, &mut self.disk) {
-            self.registration.expel("an operator has given up the writes that only this member has".to_owned());
+            self.registration
+                .expel("an operator has given up the writes that only this member has".to_owned());
         }
         if has_majority && !self.stopping && self.timers.is_due(Timer::RecordForks, now) {
             for op in self.forks.changes_due(view!(self)) {
@@ -144,7 +152,8 @@ impl<D: Disk> Member<D> {
         let (own, conf) = (self.config.member, self.raft.conf());
         if !self.raft.is_configured(own)
             && let Some(record) = self.machine.member(own)
-            && self.machine.desired_role(own, |id| conf.voters.contains(&id.0)) == MemberRole::Removed
+            && self.machine.desired_role(own, |id| conf.voters.contains(&id.0))
+                == MemberRole::Removed
         {
             self.registration.expel(removed(&record.name));
         }
@@ -211,7 +220,8 @@ impl<D: Disk> Member<D> {
             return;
         }
         let eligible = all_members(self.raft.conf()).map(MemberId).filter_map(|id| {
-            let registered = self.machine.member(id).filter(|r| r.has_registered()).map(|r| r.cluster_version);
+            let registered =
+                self.machine.member(id).filter(|r| r.has_registered()).map(|r| r.cluster_version);
             registered.or_else(|| self.links.get(id).map(|link| link.hello().cluster_version))
         });
         let to = eligible.fold(self.config.cluster_version, u16::min);
@@ -230,12 +240,17 @@ impl<D: Disk> Member<D> {
         self.remove_replaced();
 
         let own = self.config.member;
-        let is_removed = |id| self.machine.desired_role(id, |id| conf.voters.contains(&id.0)) == MemberRole::Removed;
-        let single = |id: MemberId, kind| Some(conf_change(vec![new_conf_change_single(id.0, kind)]));
+        let is_removed = |id| {
+            self.machine.desired_role(id, |id| conf.voters.contains(&id.0)) == MemberRole::Removed
+        };
+        let single =
+            |id: MemberId, kind| Some(conf_change(vec![new_conf_change_single(id.0, kind)]));
         let ids = || self.machine.members().map(|record| record.id);
 
         // Removals go first, because a dead voter makes the quorum larger.
-        if let Some(id) = ids().find(|id| *id != own && self.raft.is_configured(*id) && is_removed(*id)) {
+        if let Some(id) =
+            ids().find(|id| *id != own && self.raft.is_configured(*id) && is_removed(*id))
+        {
             return single(id, ConfChangeType::RemoveNode);
         }
         if let Some(id) = ids().find(|id| !self.raft.is_configured(*id) && !is_removed(*id)) {
@@ -243,7 +258,9 @@ impl<D: Disk> Member<D> {
         }
 
         let is_ready = |record: &&MemberRecord| {
-            record.role == MemberRole::Voter && conf.learners.contains(&record.id.0) && self.has_caught_up(record.id)
+            record.role == MemberRole::Voter
+                && conf.learners.contains(&record.id.0)
+                && self.has_caught_up(record.id)
         };
         let newcomer = self.machine.members().find(is_ready).cloned();
         if let Some(newcomer) = newcomer {
@@ -263,7 +280,11 @@ impl<D: Disk> Member<D> {
             let id = new.replaces.filter(|_| self.raft.conf().voters.contains(&new.id.0))?;
             let has_rejoined = new.join == [0; 32];
             let by = if has_rejoined { Remover::Leader } else { Remover::Operator };
-            self.machine.member(id)?.is_live().then(|| Op::MemberRemove { id, by, remaining: Vec::new() })
+            self.machine.member(id)?.is_live().then(|| Op::MemberRemove {
+                id,
+                by,
+                remaining: Vec::new(),
+            })
         });
         if let Some(removal) = removal {
             self.propose_soon(removal);
@@ -289,7 +310,11 @@ impl<D: Disk> Member<D> {
                     view!(self).name_of(id),
                     newcomer.name
                 ));
-                self.propose_soon(Op::MemberRemove { id, by: Remover::Leader, remaining: vec![newcomer.id] });
+                self.propose_soon(Op::MemberRemove {
+                    id,
+                    by: Remover::Leader,
+                    remaining: vec![newcomer.id],
+                });
             }
         }
         None
@@ -306,7 +331,8 @@ impl<D: Disk> Member<D> {
         let registered = self.machine.member(id).is_some_and(MemberRecord::has_registered);
         let last_response_at = self.links.get(id).and_then(Link::last_response_at);
         registered
-            && last_response_at.is_some_and(|at| self.clock.elapsed < at + self.config.election_ms())
+            && last_response_at
+                .is_some_and(|at| self.clock.elapsed < at + self.config.election_ms())
             && self.raft.progress(id).is_some_and(|p| {
                 p.state == ProgressState::Replicate
                     && p.matched + CAUGHT_UP_LAG_MAX >= self.raft.committed()
@@ -326,7 +352,8 @@ impl<D: Disk> Member<D> {
             Some(storage) => storage == link.hello().storage,
             None => {
                 let voters = &self.raft.conf().voters;
-                let others = voters.iter().filter(|id| registered(MemberId(**id)).is_some()).count();
+                let others =
+                    voters.iter().filter(|id| registered(MemberId(**id)).is_some()).count();
                 !voters.contains(&from.0) || others <= voters.len() / 2
             }
         }
@@ -335,22 +362,36 @@ impl<D: Disk> Member<D> {
     // Leadership transfer.
 
     /// Transfers leadership to `to`, or to the best voter. Returns the chosen member.
-    pub fn transfer_leadership(&mut self, to: Option<MemberId>) -> Result<MemberId, AdmissionError> {
-        let best = self.lead.as_ref().and_then(|_| successor::choose(view!(self), TransferReason::Requested(to)));
+    pub fn transfer_leadership(
+        &mut self,
+        to: Option<MemberId>,
+    ) -> Result<MemberId, AdmissionError> {
+        let best = self
+            .lead
+            .as_ref()
+            .and_then(|_| successor::choose(view!(self), TransferReason::Requested(to)));
         best.inspect(|id| self.raft.transfer_to(*id)).ok_or(AdmissionError::NoQuorum)
     }
 
     /// Like [`Self::transfer_leadership`], but works on any member: a follower forwards the request
     /// to the leader. If `to` is `None`, the leader chooses, and may choose this member.
-    pub fn request_leadership_transfer(&mut self, to: Option<MemberId>) -> Result<(), AdmissionError> {
-        let Some((leader, _)) = self.connected_leader() else { return self.transfer_leadership(to).map(drop) };
+    pub fn request_leadership_transfer(
+        &mut self,
+        to: Option<MemberId>,
+    ) -> Result<(), AdmissionError> {
+        let Some((leader, _)) = self.connected_leader() else {
+            return self.transfer_leadership(to).map(drop);
+        };
         // The leader does not reply, so refuse here what it could not do.
         let is_reachable = |id| id == self.config.member || self.links.contains(id);
         let mut voters = self.raft.conf().voters.iter().map(|id| MemberId(*id));
         if !voters.any(|id| id != leader && to.is_none_or(|to| to == id) && is_reachable(id)) {
             return Err(AdmissionError::NoQuorum);
         }
-        let message = PeerMessage::TransferLeadership { term: self.raft.term(), to: to.unwrap_or(ANY_MEMBER) };
+        let message = PeerMessage::TransferLeadership {
+            term: self.raft.term(),
+            to: to.unwrap_or(ANY_MEMBER),
+        };
         self.outbox.enqueue(leader, Lane::Messages, &message);
         Ok(())
     }
@@ -362,7 +403,8 @@ impl<D: Disk> Member<D> {
     /// Transfers leadership to a voter that has more disk space, if the leader is short of it.
     pub(super) fn transfer_leadership_if_disk_full(&mut self) {
         if self.lead.is_some()
-            && let Some(to) = successor::choose(view!(self), TransferReason::DiskSpace(self.space_level()))
+            && let Some(to) =
+                successor::choose(view!(self), TransferReason::DiskSpace(self.space_level()))
             && self.timers.fire_if_due(Timer::TransferOnFullDisk, self.clock.elapsed)
         {
             self.raft.transfer_to(to);
@@ -371,9 +413,12 @@ impl<D: Disk> Member<D> {
 
     pub(super) fn transfer_leadership_if_disk_slow(&mut self) {
         let own_ms = self.lead.as_ref().and_then(|_| self.disk.slow_sync_ms());
-        let Some(to) = self.slow_leader.successor(view!(self), own_ms, self.clock.last.0) else { return };
+        let Some(to) = self.slow_leader.successor(view!(self), own_ms, self.clock.last.0) else {
+            return;
+        };
         self.raft.transfer_to(to);
-        let [own_ms, ms] = [own_ms, self.links.stats(to).and_then(|it| it.sync_ms)].map(Option::unwrap_or_default);
+        let [own_ms, ms] =
+            [own_ms, self.links.stats(to).and_then(|it| it.sync_ms)].map(Option::unwrap_or_default);
         let name = view!(self).name_of(to);
         self.notices.push(format!(
             "the disk of this member is slow, so it hands the leadership to member {name}: a sync takes {own_ms} ms \

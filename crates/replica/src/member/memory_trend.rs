@@ -29,10 +29,15 @@ impl MemoryTrend {
     /// See `Status::memory_full_in_s`. The growth of history only counts if nothing compacts it.
     pub(super) fn full_in_s(&self, now: u64, memory: &Memory, compacts: bool) -> Option<u64> {
         let [since, _] = self.0?;
-        let next = if memory.level() < MemoryLevel::DataRefused { MemoryLevel::DataRefused } else { MemoryLevel::Full };
+        let next = if memory.level() < MemoryLevel::DataRefused {
+            MemoryLevel::DataRefused
+        } else {
+            MemoryLevel::Full
+        };
         let [lasting_left, used_left] = memory.bytes_until(next)?;
         let seconds = |left: u64, grown: u64| {
-            let ms = (u128::from(left) * u128::from(now - since.at)).checked_div(u128::from(grown))?;
+            let ms =
+                (u128::from(left) * u128::from(now - since.at)).checked_div(u128::from(grown))?;
             u64::try_from(ms / 1_000).ok()
         };
         let lasting = seconds(lasting_left, memory.lasting().saturating_sub(since.lasting));
@@ -57,7 +62,11 @@ mod tests {
         assert_eq!(trend.full_in_s(340_000, &memory(1_340_000, 0), true), Some(4_000));
         trend.record(340_000, &memory(1_340_000, 0));
         trend.record(700_000, &memory(1_340_000, 0));
-        assert_eq!(trend.full_in_s(700_000, &memory(1_340_000, 0), true), None, "the growth has stopped");
+        assert_eq!(
+            trend.full_in_s(700_000, &memory(1_340_000, 0), true),
+            None,
+            "the growth has stopped"
+        );
     }
 
     #[test]

@@ -100,8 +100,8 @@ use snapshots::Snapshots;
 use successor::SlowLeader;
 use synced::SyncedMembers;
 use tenure_machine::{
-    ApplyOutput, Batch, Index, Machine, MemberId, NameHash, Origin, Position, Rejection, SessionId, SessionToken, Term,
-    Ticket, Txn, WallTime,
+    ApplyOutput, Batch, Index, Machine, MemberId, NameHash, Origin, Position, Rejection, SessionId,
+    SessionToken, Term, Ticket, Txn, WallTime,
 };
 use timers::{Timer, Timers};
 use torn_log::TornLog;
@@ -274,8 +274,10 @@ impl<D: Disk> Member<D> {
             newest,
             damaged,
         } = directory;
-        let (last_index, is_sole_voter) = (log_end_at_start, recovered.conf.1.voters == [config.member.0]);
-        let torn_tail = |(file, offset)| Alarm::TornTail { file, offset, last_index, is_sole_voter };
+        let (last_index, is_sole_voter) =
+            (log_end_at_start, recovered.conf.1.voters == [config.member.0]);
+        let torn_tail =
+            |(file, offset)| Alarm::TornTail { file, offset, last_index, is_sole_voter };
         let alarms = Vec::from_iter(recovered.torn.clone().map(torn_tail));
         machine.set_memory_limits(config.memory);
         let mut store = Store::new(recovered, newest);
@@ -295,7 +297,10 @@ impl<D: Disk> Member<D> {
             forks: Forks::new(history, &mut disk),
             sightings: Sightings::read(&mut disk)?,
             checkpoint: CheckpointFile::open(&mut disk, &machine, &config.release),
-            applied: ApplyOutput { callers: Some((config.member, config.boot)), ..ApplyOutput::default() },
+            applied: ApplyOutput {
+                callers: Some((config.member, config.boot)),
+                ..ApplyOutput::default()
+            },
             requests: Requests::new(config.member, config.boot),
             outbox: Outbox::new(config.member, config.boot),
             reads: Reads::new(config.max_queued),
@@ -368,7 +373,8 @@ impl<D: Disk> Member<D> {
     /// Completes a retry of an already applied request with its original reply, even if memory or
     /// the disk is now full.
     fn reply_if_remembered(&mut self, txn: &Txn) -> Option<Ticket> {
-        let reply = self.machine.remembered_reply(&txn.principal, txn.request.as_ref()?, txn.digest())?;
+        let reply =
+            self.machine.remembered_reply(&txn.principal, txn.request.as_ref()?, txn.digest())?;
         let number = self.requests.next_number();
         self.outbox.complete(number, Completion::Done(reply));
         Some(self.outbox.ticket(number))
@@ -383,7 +389,10 @@ impl<D: Disk> Member<D> {
             return Err(AdmissionError::AwaitingMembers);
         }
         if size > self.config.max_request_bytes {
-            return Err(AdmissionError::TooLarge { bytes: size, max: self.config.max_request_bytes });
+            return Err(AdmissionError::TooLarge {
+                bytes: size,
+                max: self.config.max_request_bytes,
+            });
         }
         let cluster_version = txn.version_needed();
         if cluster_version > self.machine.cluster_version() {
@@ -427,7 +436,9 @@ impl<D: Disk> Member<D> {
         }
         let (now, timeout) = (self.clock.elapsed, self.config.election_ms());
         let can_decide = match self.lead {
-            _ if self.raft.is_alone() => self.lead.is_some() && self.registration.caller().is_none(),
+            _ if self.raft.is_alone() => {
+                self.lead.is_some() && self.registration.caller().is_none()
+            }
             Some(_) => self.quorum_contact_at().is_none_or(|at| now < at + timeout),
             // A follower that cannot store another entry would never learn the outcome of a
             // request, so the caller should try another member.
@@ -447,7 +458,10 @@ impl<D: Disk> Member<D> {
     /// Whether `machine` can be queried linearizably right now, without `read`. This holds for the
     /// leader of a single-member cluster, which has applied every write that it acknowledged.
     pub fn can_read_now(&self) -> bool {
-        !self.faulty && self.raft.is_alone() && self.is_leader() && self.registration.caller().is_none()
+        !self.faulty
+            && self.raft.is_alone()
+            && self.is_leader()
+            && self.registration.caller().is_none()
     }
 
     /// Renews a session. `token` selects the session's incarnation; 0 matches any. The reply
@@ -488,7 +502,9 @@ impl<D: Disk> Member<D> {
     pub fn receive(&mut self, from: MemberId, message: &[u8]) {
         let (own, now) = (self.config.boot, self.clock.elapsed);
         let Some(message) = PeerMessage::decode(message).filter(|_| !self.faulty) else {
-            return PeerMessage::type_name(message).into_iter().for_each(|it| self.links.record_unreadable(from, it));
+            return PeerMessage::type_name(message)
+                .into_iter()
+                .for_each(|it| self.links.record_unreadable(from, it));
         };
         let Some(boot) = self.links.record_message(from, now) else { return };
         let is_leader = self.raft.leader() == Some(from);
@@ -522,11 +538,17 @@ impl<D: Disk> Member<D> {
             PeerMessage::Renewed { to_boot, replies } if to_boot == own && is_leader => {
                 self.reads.on_renewals(replies, &mut self.outbox);
             }
-            PeerMessage::GetPiece { index, offset, len } => self.send_piece(from, index, offset, len),
-            PeerMessage::Piece { index, offset, bytes } => self.fetch.piece(from, index, offset, bytes, now),
+            PeerMessage::GetPiece { index, offset, len } => {
+                self.send_piece(from, index, offset, len)
+            }
+            PeerMessage::Piece { index, offset, bytes } => {
+                self.fetch.piece(from, index, offset, bytes, now)
+            }
             PeerMessage::NoPiece { index } => self.fetch.no_piece(from, index, &mut self.outbox),
             PeerMessage::GetRecordFile { file } => self.records.send_file(view!(self), from, file),
-            PeerMessage::RecordFile { file, bytes } => self.records.merge_file(view!(self), from, file, bytes),
+            PeerMessage::RecordFile { file, bytes } => {
+                self.records.merge_file(view!(self), from, file, bytes)
+            }
             PeerMessage::RecordFileUnreadable { file } => self.records.set_unreadable(file, from),
             PeerMessage::CannotFetch { index } => {
                 if index == self.snapshots.newest().0 {
@@ -535,9 +557,13 @@ impl<D: Disk> Member<D> {
                 self.raft.report_snapshot(from, raft::SnapshotStatus::Failure);
             }
             PeerMessage::GetLogReport { end } => self.send_log_report(from, boot, end),
-            PeerMessage::LogReport { to_boot, report } if to_boot == own => self.links.set_log_report(from, report),
+            PeerMessage::LogReport { to_boot, report } if to_boot == own => {
+                self.links.set_log_report(from, report)
+            }
             // Its checksums would outvote a state that is not wrong. The next `Hello` reports why.
-            PeerMessage::Stats { stats } if self.forks.has_forked(view!(self), &stats.history, stats.applied) => {
+            PeerMessage::Stats { stats }
+                if self.forks.has_forked(view!(self), &stats.history, stats.applied) =>
+            {
                 self.inbox.refuse(from, "it has applied other entries");
                 self.handle_disconnect(from, boot);
             }
@@ -570,7 +596,8 @@ impl<D: Disk> Member<D> {
         let Ok(batch) = Batch::decode(batch) else {
             return self.inbox.refuse(from, "what it forwards cannot be read");
         };
-        let (Origin { member, boot, first }, supported) = (batch.origin, self.config.cluster_version);
+        let (Origin { member, boot, first }, supported) =
+            (batch.origin, self.config.cluster_version);
         if to_boot != self.config.boot || !view!(self).is_known(from) {
             return;
         }
@@ -600,7 +627,9 @@ impl<D: Disk> Member<D> {
                 Err(AdmissionError::Stopping) => ForwardRefusal::Stopping,
                 // `NotYet` means that this leader has applied fewer entries than the forwarding
                 // member, which is only temporary.
-                Err(AdmissionError::NoQuorum | AdmissionError::NotYet { .. }) => ForwardRefusal::NotLeader,
+                Err(AdmissionError::NoQuorum | AdmissionError::NotYet { .. }) => {
+                    ForwardRefusal::NotLeader
+                }
                 Err(
                     AdmissionError::Overloaded
                     | AdmissionError::AwaitingMembers
@@ -617,9 +646,11 @@ impl<D: Disk> Member<D> {
         let machine = &self.machine;
         let refusal = |txn: &Txn| match reason {
             ForwardRefusal::NotLeader | ForwardRefusal::Stopping => None,
-            ForwardRefusal::Memory => {
-                Some(machine.admit(txn).map_or_else(AdmissionError::Memory, |()| AdmissionError::Overloaded))
-            }
+            ForwardRefusal::Memory => Some(
+                machine
+                    .admit(txn)
+                    .map_or_else(AdmissionError::Memory, |()| AdmissionError::Overloaded),
+            ),
             ForwardRefusal::TooExpensive => {
                 Some(machine.cost(txn).map_or_else(too_expensive, |_| AdmissionError::Overloaded))
             }
@@ -634,7 +665,10 @@ impl<D: Disk> Member<D> {
     /// Responds to a peer whose log was cut, and now ends at (`term`, `index`).
     fn send_log_report(&mut self, to: MemberId, to_boot: u64, (term, index): (u64, u64)) {
         let matched = self.raft.matched(to);
-        if self.lead.is_some() && matched > 0 && (index < matched || self.raft.store().term_of(index) != Some(term)) {
+        if self.lead.is_some()
+            && matched > 0
+            && (index < matched || self.raft.store().term_of(index) != Some(term))
+        {
             self.raft.forget_acknowledgements(to);
         }
         let report = torn_log::own_report(view!(self));
@@ -686,7 +720,9 @@ impl<D: Disk> Member<D> {
             }
             Job::FinishSnapshot { number, offset, bytes, .. } => {
                 let len = offset + bytes.len() as u64;
-                if let Some(offer) = self.snapshots.finished(number, len, is_done, &mut self.machine) {
+                if let Some(offer) =
+                    self.snapshots.finished(number, len, is_done, &mut self.machine)
+                {
                     self.scrubber.snapshot_stored(offer.meta.index);
                     self.raft.mut_store().newest = Some(offer);
                     // A peer may be waiting for this snapshot, which is sent only after a round.
@@ -695,9 +731,13 @@ impl<D: Disk> Member<D> {
                 SNAPSHOT_JOB
             }
             Job::LoadSnapshot { number, .. } => {
-                let loaded = if let Ok(JobOutput::Loaded(loaded)) = result { Some(loaded) } else { None };
+                let loaded =
+                    if let Ok(JobOutput::Loaded(loaded)) = result { Some(loaded) } else { None };
                 self.fetch.loaded(number, loaded, self.machine.cluster(), &mut self.outbox);
-                self.fetch.loaded_state().iter().for_each(|state| self.records.fetch_missing(state));
+                self.fetch
+                    .loaded_state()
+                    .iter()
+                    .for_each(|state| self.records.fetch_missing(state));
                 FETCH_JOB
             }
             Job::ReadSnapshot { to, index, offset, .. } => {
@@ -713,7 +753,9 @@ impl<D: Disk> Member<D> {
                 "removing an old file"
             }
             Job::Scrub(job) => {
-                let Ok(JobOutput::Scrubbed(result)) = result else { unreachable!("a scrub returns its errors") };
+                let Ok(JobOutput::Scrubbed(result)) = result else {
+                    unreachable!("a scrub returns its errors")
+                };
                 return self.scrub_done(job, result);
             }
             Job::Records { file, job } => {
@@ -722,7 +764,10 @@ impl<D: Disk> Member<D> {
                     _ => unreachable!("a job on a record file returns records"),
                 });
                 let name = self.records.job_done(view!(self), file, job, result, &mut self.outbox);
-                self.records.take_repaired().iter().for_each(|text| self.scrubber.report_repair(text));
+                self.records
+                    .take_repaired()
+                    .iter()
+                    .for_each(|text| self.scrubber.report_repair(text));
                 let Some(name) = name else { return };
                 name
             }
@@ -732,7 +777,9 @@ impl<D: Disk> Member<D> {
 
     /// Clears the alarm for this kind of job, and raises a new one if the job failed.
     fn record_job_result(&mut self, job_name: &'static str, failure: Option<String>) {
-        self.alarms.retain(|alarm| !matches!(alarm, Alarm::JobFailed { job: failed, .. } if *failed == job_name));
+        self.alarms.retain(
+            |alarm| !matches!(alarm, Alarm::JobFailed { job: failed, .. } if *failed == job_name),
+        );
         if let Some(reason) = failure {
             self.timers.reset(Timer::RetryJobs, self.clock.elapsed);
             self.alarms.push(Alarm::JobFailed { job: job_name, reason });
@@ -760,7 +807,12 @@ impl<D: Disk> Member<D> {
     // One poll.
 
     /// Does everything that can be done now: `handle_messages`, then `propose_and_apply`.
-    pub fn poll(&mut self, now: Millis, out: &mut Effects, send: &mut SendFn<'_>) -> Result<(), Fault> {
+    pub fn poll(
+        &mut self,
+        now: Millis,
+        out: &mut Effects,
+        send: &mut SendFn<'_>,
+    ) -> Result<(), Fault> {
         let token = self.handle_messages(now, out, send)?;
         self.propose_and_apply(token, out, send)
     }
@@ -796,7 +848,12 @@ impl<D: Disk> Member<D> {
 
     /// Stops accepting requests, finishes what it can in a last poll, and appends a sync marker, so
     /// that the next start can verify that the log is complete.
-    pub fn stop(&mut self, now: Millis, out: &mut Effects, send: &mut SendFn<'_>) -> Result<(), Fault> {
+    pub fn stop(
+        &mut self,
+        now: Millis,
+        out: &mut Effects,
+        send: &mut SendFn<'_>,
+    ) -> Result<(), Fault> {
         self.stopping = true;
         self.poll(now, out, send)?;
         self.mark_synced()
@@ -822,7 +879,8 @@ impl<D: Disk> Member<D> {
             self.registration.expire_call(self.clock.elapsed, &mut self.disk);
         }
         if !self.has_majority() {
-            self.registration.count_refusals(view!(self), self.leader_tracker.contact_at().is_some());
+            self.registration
+                .count_refusals(view!(self), self.leader_tracker.contact_at().is_some());
         }
         self.registration.check(&mut self.disk)?;
         if let Some(torn) = &mut self.torn_log
@@ -873,8 +931,8 @@ impl<D: Disk> Member<D> {
             self.report_snapshot_offers();
         }
         self.transfer_leadership_if_disk_slow();
-        let has_news =
-            self.lead.is_some() && self.synced.track(&self.config, &self.raft, &self.links, self.clock.elapsed);
+        let has_news = self.lead.is_some()
+            && self.synced.track(&self.config, &self.raft, &self.links, self.clock.elapsed);
         if has_news || token.ticks > 0 || self.timers.is_urgent(Timer::SendStats) {
             self.send_stats();
         }
@@ -894,19 +952,25 @@ impl<D: Disk> Member<D> {
 
     /// Takes part in the comparison of states. Fails if this member is outvoted.
     fn compare_states(&mut self, is_due: bool, send: &mut SendFn<'_>) -> Result<(), Fault> {
-        let begins = self.lead.is_some() && self.timers.fire_if_due(Timer::CompareStates, self.clock.elapsed);
+        let begins = self.lead.is_some()
+            && self.timers.fire_if_due(Timer::CompareStates, self.clock.elapsed);
         if self.comparison.join_rounds(view!(self), begins) {
             self.timers.make_urgent(Timer::SendStats);
         }
         // If a file cannot be written, the first round after a restart has the same result.
-        let fault = match self.comparison.end_round(view!(self), is_due, self.snapshots.newest().0) {
+        let fault = match self.comparison.end_round(view!(self), is_due, self.snapshots.newest().0)
+        {
             Some(Verdict::NeedsSnapshot) if !self.snapshots.is_writing() => {
                 self.snapshots.request();
                 return Ok(());
             }
             Some(Verdict::NeedsSnapshot) | None => return Ok(()),
             Some(Verdict::Outvoted(reason)) => {
-                let _ = identity::write_atomically(&mut self.disk, identity::DIVERGED_FILE, reason.as_bytes());
+                let _ = identity::write_atomically(
+                    &mut self.disk,
+                    identity::DIVERGED_FILE,
+                    reason.as_bytes(),
+                );
                 Fault::Diverged { reason }
             }
             Some(Verdict::OutvotedByRelease(reason, majority)) => {
@@ -949,7 +1013,10 @@ impl<D: Disk> Member<D> {
     /// message's decoded entries.
     fn check_message(&self, message: &Message) -> Result<Vec<guard::DecodedEntry>, DiscardReason> {
         let from = MemberId(message.from);
-        if !view!(self).is_known(from) && Some(from) != self.raft.leader() && !self.may_not_know_leader() {
+        if !view!(self).is_known(from)
+            && Some(from) != self.raft.leader()
+            && !self.may_not_know_leader()
+        {
             return Err(DiscardReason::Stale);
         }
         let checker = MessageChecker::new(&self.raft, self.clock.wall);
@@ -957,7 +1024,13 @@ impl<D: Disk> Member<D> {
         if message.get_msg_type() != MessageType::MsgAppend {
             return Ok(Vec::new());
         }
-        self.decoded.read(message, &checker, &self.machine, &self.skipped_entries, self.config.cluster_version)
+        self.decoded.read(
+            message,
+            &checker,
+            &self.machine,
+            &self.skipped_entries,
+            self.config.cluster_version,
+        )
     }
 
     fn deliver(&mut self, from: MemberId, mut message: Message, entries: Vec<guard::DecodedEntry>) {
@@ -973,7 +1046,10 @@ impl<D: Disk> Member<D> {
                     return self.raft.advance_probe(from, message.index);
                 }
                 let store = self.raft.store();
-                if message.reject && message.log_term > 0 && message.reject_hint <= store.last_index() {
+                if message.reject
+                    && message.log_term > 0
+                    && message.reject_hint <= store.last_index()
+                {
                     message.reject_hint = store.last_of(message.reject_hint, message.log_term);
                 }
             }
@@ -1036,7 +1112,8 @@ impl<D: Disk> Member<D> {
             self.raft.campaign()?;
         }
         let (raft, links) = (&self.raft, &self.links);
-        let is_leader_gone = || !raft.leads() && raft.leader().is_none_or(|leader| !links.contains(leader));
+        let is_leader_gone =
+            || !raft.leads() && raft.leader().is_none_or(|leader| !links.contains(leader));
         if self.early_vote.is_due(self.clock.elapsed, is_leader_gone) {
             self.raft.campaign()?;
         }
@@ -1056,14 +1133,22 @@ impl<D: Disk> Member<D> {
 
     /// Processes one `Ready` from the Raft library, in the order that makes it safe: write, sync,
     /// send, apply.
-    fn handle_ready(&mut self, mut ready: Ready, out: &mut Effects, send: &mut SendFn<'_>) -> Result<(), Fault> {
+    fn handle_ready(
+        &mut self,
+        mut ready: Ready,
+        out: &mut Effects,
+        send: &mut SendFn<'_>,
+    ) -> Result<(), Fault> {
         let installed = match ready.snapshot() {
             snapshot if snapshot.is_empty() => None,
             snapshot => Some(self.install(snapshot.get_metadata())?),
         };
         for state in ready.take_read_states() {
             let (index, committed) = (state.index, self.raft.committed());
-            assert!(index <= committed, "reads would wait for entry {index}, only {committed} is committed");
+            assert!(
+                index <= committed,
+                "reads would wait for entry {index}, only {committed} is committed"
+            );
             if let Ok(number) = state.request_ctx.as_slice().try_into() {
                 self.reads.confirm(state.index, u64::from_le_bytes(number));
             }
@@ -1076,7 +1161,8 @@ impl<D: Disk> Member<D> {
         let mut messages = ready.take_messages();
         let sabotaged = has_bug!(self.config, SendBeforeSync);
         // So must a change of the members: see `apply_conf_change`.
-        let changes_members = ready.committed_entries().iter().any(|e| e.entry_type != EntryType::EntryNormal);
+        let changes_members =
+            ready.committed_entries().iter().any(|e| e.entry_type != EntryType::EntryNormal);
         if !(is_vote || changes_members) || sabotaged {
             self.outbox.enqueue_raft(std::mem::take(&mut messages))?;
             if has_bug!(self.config, AckBeforeSync) || sabotaged {
@@ -1130,14 +1216,20 @@ impl<D: Disk> Member<D> {
     fn write_hard_state(&mut self, new: &HardState) -> bool {
         let old = std::mem::replace(&mut self.raft.mut_store().hard_state, new.clone());
         assert!(
-            new.term > old.term || (new.term == old.term && (old.vote == new.vote || old.vote == raft::INVALID_ID)),
+            new.term > old.term
+                || (new.term == old.term && (old.vote == new.vote || old.vote == raft::INVALID_ID)),
             "a term has one vote: {} in term {}, then {} in term {}",
             old.vote,
             old.term,
             new.vote,
             new.term
         );
-        assert!(new.commit >= old.commit, "the commit went back from {} to {}", old.commit, new.commit);
+        assert!(
+            new.commit >= old.commit,
+            "the commit went back from {} to {}",
+            old.commit,
+            new.commit
+        );
         let is_vote = (old.term, old.vote) != (new.term, new.vote);
         if is_vote && !has_bug!(self.config, ForgetVote) {
             self.log.hard_state(new);
@@ -1155,7 +1247,11 @@ impl<D: Disk> Member<D> {
         let accepts = |m: &Message| m.get_msg_type() == MessageType::MsgAppendResponse && !m.reject;
         messages.retain(|m| !accepts(m) || m.term >= term);
         for m in messages.iter().filter(|m| accepts(m)) {
-            assert!(m.index <= synced, "entry {} would be acknowledged, the log is synced to {synced}", m.index);
+            assert!(
+                m.index <= synced,
+                "entry {} would be acknowledged, the log is synced to {synced}",
+                m.index
+            );
         }
         self.outbox.enqueue_raft(messages)
     }
@@ -1188,18 +1284,29 @@ impl<D: Disk> Member<D> {
             let max = MESSAGE_BYTES as usize;
             let applied = self.machine.position().index.0;
             let (file, offset, reason) =
-                match self.log.read(&mut self.disk, wanted.low, wanted.high, max, |i| store.term_of(i)) {
+                match self
+                    .log
+                    .read(&mut self.disk, wanted.low, wanted.high, max, |i| store.term_of(i))
+                {
                     Ok(entries) if entries.is_empty() => {
                         let reason = format!("entry {} cannot be read back", wanted.low);
-                        return Err(Fault::Damaged { file: "the log".to_owned(), offset: 0, reason });
+                        return Err(Fault::Damaged {
+                            file: "the log".to_owned(),
+                            offset: 0,
+                            reason,
+                        });
                     }
                     Ok(entries) => {
                         self.raft.entries_fetched(entries, wanted.context);
                         continue;
                     }
                     // A snapshot can replace only entries that are applied.
-                    Err(Fault::Damaged { file, offset, reason }) if wanted.low <= applied => (file, offset, reason),
-                    Err(Fault::Disk { file, error, .. }) if wanted.low <= applied => (file, 0, error.to_string()),
+                    Err(Fault::Damaged { file, offset, reason }) if wanted.low <= applied => {
+                        (file, offset, reason)
+                    }
+                    Err(Fault::Disk { file, error, .. }) if wanted.low <= applied => {
+                        (file, 0, error.to_string())
+                    }
                     Err(fault) => return Err(fault),
                 };
             self.report_damage(file, offset, reason);
@@ -1220,7 +1327,11 @@ impl<D: Disk> Member<D> {
             return Err(broken("the library installs a different snapshot than was fetched"));
         }
         let applied = self.machine.position().index.0;
-        assert!(meta.index > applied, "a snapshot of entry {} would undo entry {applied}", meta.index);
+        assert!(
+            meta.index > applied,
+            "a snapshot of entry {} would undo entry {applied}",
+            meta.index
+        );
         self.snapshots.abort(&mut self.machine);
         self.decoded.clear();
         self.comparison = Comparison::default();
@@ -1255,11 +1366,20 @@ impl<D: Disk> Member<D> {
 
     fn apply(&mut self, entries: Vec<Entry>, out: &mut Effects) -> Result<(), Fault> {
         let observer = self.config.apply_observer.clone();
-        let tried_before = entries.first().is_some_and(|entry| entry.index <= self.log_end_at_start);
+        let tried_before =
+            entries.first().is_some_and(|entry| entry.index <= self.log_end_at_start);
         let result = entries.iter().try_for_each(|entry| {
             // Report a skipped entry to the observer as empty, because it is not executed.
-            let data = if self.skipped_entries.contains(entry.index, entry.term) { &[][..] } else { &entry.data[..] };
-            observer.on_start(entry.index, entry.index <= self.log_end_at_start && !data.is_empty(), data);
+            let data = if self.skipped_entries.contains(entry.index, entry.term) {
+                &[][..]
+            } else {
+                &entry.data[..]
+            };
+            observer.on_start(
+                entry.index,
+                entry.index <= self.log_end_at_start && !data.is_empty(),
+                data,
+            );
             let result = self.apply_entry(entry, out);
             observer.on_finish(entry.index);
             result
@@ -1298,15 +1418,22 @@ impl<D: Disk> Member<D> {
 
     fn apply_batch(&mut self, at: Position, entry: &Entry, out: &mut Effects) -> Result<(), Fault> {
         let mut applied = std::mem::take(&mut self.applied);
-        let known = self.requests.take_proposed(at, &mut self.outbox).or_else(|| self.decoded.take(at));
+        let known =
+            self.requests.take_proposed(at, &mut self.outbox).or_else(|| self.decoded.take(at));
         let batch = match known {
             Some(batch) => batch,
-            None => Batch::decode(&entry.data)
-                .map_err(|error| Fault::Machine(tenure_machine::Fault::unreadable(at.index, error)))?,
+            None => Batch::decode(&entry.data).map_err(|error| {
+                Fault::Machine(tenure_machine::Fault::unreadable(at.index, error))
+            })?,
         };
         if batch.cluster_version > self.config.cluster_version {
-            let (index, cluster_version, known) = (at.index, batch.cluster_version, self.config.cluster_version);
-            return Err(Fault::Machine(tenure_machine::Fault::UnknownVersion { index, cluster_version, known }));
+            let (index, cluster_version, known) =
+                (at.index, batch.cluster_version, self.config.cluster_version);
+            return Err(Fault::Machine(tenure_machine::Fault::UnknownVersion {
+                index,
+                cluster_version,
+                known,
+            }));
         }
         let (origin, count) = (batch.origin, batch.txns.len() as u64);
         #[cfg(debug_assertions)]
@@ -1334,7 +1461,9 @@ impl<D: Disk> Member<D> {
         self.snapshots.record_work(applied.work);
         let (leads, now) = (self.is_leader(), self.clock.elapsed);
         let events = applied.sessions.drain(..).filter(|_| leads);
-        for (ticket, session, reply) in events.flat_map(|event| self.deadlines.handle_event(now, &event)) {
+        for (ticket, session, reply) in
+            events.flat_map(|event| self.deadlines.handle_event(now, &event))
+        {
             self.outbox.complete_renewal(ticket, session, reply);
         }
         for (ticket, reply) in applied.replies.drain(..) {
@@ -1413,15 +1542,24 @@ impl<D: Disk> Member<D> {
 
     /// Renews a session after leadership was confirmed. Returns `None` if the reply has to wait for
     /// a log entry.
-    fn renew_confirmed(&mut self, session: SessionId, token: SessionToken, ticket: Ticket) -> Option<RenewalReply> {
+    fn renew_confirmed(
+        &mut self,
+        session: SessionId,
+        token: SessionToken,
+        ticket: Ticket,
+    ) -> Option<RenewalReply> {
         let now = self.clock.elapsed;
         if token == TTL_QUERY {
             let remaining_ms = self.deadlines.remaining_ms(now, session);
-            return Some(remaining_ms.map_or(RenewalReply::Ended, |ttl_ms| RenewalReply::Renewed { token, ttl_ms }));
+            return Some(
+                remaining_ms
+                    .map_or(RenewalReply::Ended, |ttl_ms| RenewalReply::Renewed { token, ttl_ms }),
+            );
         }
         // Check the token, so that the owner of an ended session cannot renew a new session with
         // the same id.
-        let lives = self.machine.session(session).is_some_and(|live| token == 0 || live.token == token);
+        let lives =
+            self.machine.session(session).is_some_and(|live| token == 0 || live.token == token);
         if lives { self.deadlines.renew(now, session, ticket) } else { Some(RenewalReply::Ended) }
     }
 
@@ -1470,7 +1608,8 @@ impl<D: Disk> Member<D> {
         let (now, timeout) = (self.clock.elapsed, self.config.election_ms());
         let has_quorum_contact = self.has_quorum_contact();
         let late = |arrived: u64, is_with_leader: bool| {
-            let timeouts = if has_quorum_contact && is_with_leader { SLOW_LEADER_TIMEOUTS } else { 1 };
+            let timeouts =
+                if has_quorum_contact && is_with_leader { SLOW_LEADER_TIMEOUTS } else { 1 };
             now >= arrived + timeouts * timeout
         };
         let (leads, is_transferring) = (self.lead.is_some(), self.is_transferring_leadership());
@@ -1488,8 +1627,14 @@ impl<D: Disk> Member<D> {
         let jobs_before = out.jobs.len();
         let may_write = self.timers.is_due(Timer::RetryJobs, now);
         let (space, fetched) = (self.space_level(), self.fetch.loaded_state());
-        let is_cleaning =
-            self.records.maintain(view!(self), may_write, space, fetched, &mut out.jobs, &mut self.outbox);
+        let is_cleaning = self.records.maintain(
+            view!(self),
+            may_write,
+            space,
+            fetched,
+            &mut out.jobs,
+            &mut self.outbox,
+        );
         if may_write {
             self.erase();
             out.jobs.extend(self.log.remove_retired_spares());
@@ -1498,7 +1643,9 @@ impl<D: Disk> Member<D> {
             self.start_snapshot();
         }
         self.scrub(&mut out.jobs);
-        if let Err(reason) = self.snapshots.write(&mut self.machine, self.records.unsynced_from(), &mut out.jobs) {
+        if let Err(reason) =
+            self.snapshots.write(&mut self.machine, self.records.unsynced_from(), &mut out.jobs)
+        {
             self.record_job_result(SNAPSHOT_JOB, Some(reason));
         }
         self.remove_old(out);
@@ -1513,18 +1660,25 @@ impl<D: Disk> Member<D> {
             }
             self.mark_synced()?;
         }
-        let deadlines_are_due = self.is_leader() && self.deadlines.next().is_some_and(|at| at <= now);
+        let deadlines_are_due =
+            self.is_leader() && self.deadlines.next().is_some_and(|at| at <= now);
         // Without leadership, or during a leadership transfer, polling again would not drain the
         // queue.
         let can_propose = self.lead.is_some() && !self.raft.is_transferring_leadership();
-        Ok(compacting || is_cleaning || (can_propose && self.requests.queued() > 0) || deadlines_are_due)
+        Ok(compacting
+            || is_cleaning
+            || (can_propose && self.requests.queued() > 0)
+            || deadlines_are_due)
     }
 
     /// Regularly replaces the files that may contain deleted or expired data. The log reaches back
     /// to the older of two snapshots, so such data is gone after at most four intervals.
     fn erase(&mut self) {
-        let has_space = self.space.free() > self.config.disk_reserve_bytes.saturating_add(self.config.segment_bytes);
-        if has_space && self.records.begin_erasure(self.machine.stamp(), self.config.erase_interval_ms) {
+        let has_space = self.space.free()
+            > self.config.disk_reserve_bytes.saturating_add(self.config.segment_bytes);
+        if has_space
+            && self.records.begin_erasure(self.machine.stamp(), self.config.erase_interval_ms)
+        {
             self.log.retire_files();
             self.snapshots.request();
         }
@@ -1536,16 +1690,26 @@ impl<D: Disk> Member<D> {
             self.snapshots.request();
         }
         let (configured, free) = (self.config.snapshot_log_bytes, self.space.free());
-        let (interval, more_bytes) = self.snapshots.interval(configured, self.machine.memory().used, free);
-        let is_due = self.log.segments() > SEGMENTS_MAX + (more_bytes / self.config.segment_bytes) as usize
+        let (interval, more_bytes) =
+            self.snapshots.interval(configured, self.machine.memory().used, free);
+        let is_due = self.log.segments()
+            > SEGMENTS_MAX + (more_bytes / self.config.segment_bytes) as usize
             || self.snapshots.is_replay_slow(configured, self.machine.has_store());
-        self.snapshots.start_if_due(&mut self.machine, self.raft.conf(), self.forks.history(), is_due, interval, free);
+        self.snapshots.start_if_due(
+            &mut self.machine,
+            self.raft.conf(),
+            self.forks.history(),
+            is_due,
+            interval,
+            free,
+        );
     }
 
     /// Removes the snapshots and log segments that are no longer needed.
     fn remove_old(&mut self, out: &mut Effects) {
         let now = self.clock.elapsed;
-        let older = self.snapshots.remove_old(|index| self.sender.is_fetched(index, now), &mut out.jobs);
+        let older =
+            self.snapshots.remove_old(|index| self.sender.is_fetched(index, now), &mut out.jobs);
         if let Some(older) = older.filter(|older| *older >= self.raft.store().first_index()) {
             self.compact_log(older, out);
         }
@@ -1554,7 +1718,10 @@ impl<D: Disk> Member<D> {
     /// Drops the entries up to `index`, which a snapshot covers.
     fn compact_log(&mut self, index: u64, out: &mut Effects) {
         let (store, applied) = (self.raft.mut_store(), self.machine.position().index.0);
-        assert!(index <= applied, "the log would be cut at {index}, entries are applied to {applied}");
+        assert!(
+            index <= applied,
+            "the log would be cut at {index}, entries are applied to {applied}"
+        );
         if let Some(term) = store.term_of(index).filter(|_| index >= store.first_index()) {
             store.compact(index);
             self.log.compact(index, term);
@@ -1569,7 +1736,8 @@ impl<D: Disk> Member<D> {
         }
         let offered = self.raft.offered_snapshots();
         let links = &self.links;
-        let has = |peer: MemberId, index: u64| links.stats(peer).is_some_and(|f| f.last_index >= index);
+        let has =
+            |peer: MemberId, index: u64| links.stats(peer).is_some_and(|f| f.last_index >= index);
         for (peer, status) in self.sender.check_offers(&offered, self.clock.elapsed, has) {
             self.raft.report_snapshot(peer, status);
         }
@@ -1579,7 +1747,11 @@ impl<D: Disk> Member<D> {
         let now = self.clock.elapsed;
         // A single-member cluster sends no heartbeats, but must still poll well within the election
         // timeout, or the clock would treat the interval as a suspension.
-        let tick = if self.raft.is_alone() { (self.config.election_ms() / 2).min(500) } else { self.config.tick_ms };
+        let tick = if self.raft.is_alone() {
+            (self.config.election_ms() / 2).min(500)
+        } else {
+            self.config.tick_ms
+        };
         let deadlines = [
             Some(now + tick.max(1)),
             self.next_due_at(),

@@ -44,7 +44,12 @@ impl Newcomers {
     pub(super) fn next_step(&mut self, view: ClusterView<'_>, newcomer: MemberId) -> PromotionStep {
         let term = view.raft().term();
         self.pending.take_if(|pending| pending.newcomer != newcomer || pending.term != term);
-        let pending = self.pending.get_or_insert(Promotion { newcomer, term, since: view.now(), replaces: None });
+        let pending = self.pending.get_or_insert(Promotion {
+            newcomer,
+            term,
+            since: view.now(),
+            replaces: None,
+        });
         if pending.replaces.is_some() {
             return PromotionStep::Promote;
         }
@@ -56,7 +61,8 @@ impl Newcomers {
                 && can_be_replaced(view, record)
                 && responded_at < Some(pending.since)
         };
-        let silent: Vec<MemberId> = view.machine().members().filter(is_silent).map(|record| record.id).collect();
+        let silent: Vec<MemberId> =
+            view.machine().members().filter(is_silent).map(|record| record.id).collect();
 
         let is_overdue = view.now() >= pending.since + RESPONSE_MS;
         pending.replaces = silent.iter().copied().find(|id| is_overdue || !view.is_connected(*id));
@@ -71,6 +77,7 @@ impl Newcomers {
 /// Whether this is another voter that has no writes of its own, and no successor yet.
 fn can_be_replaced(view: ClusterView<'_>, record: &MemberRecord) -> bool {
     let is_other_voter = record.id != view.own() && record.is_live() && view.is_voter(record.id);
-    let has_successor = view.machine().members().any(|next| next.is_live() && next.replaces == Some(record.id));
+    let has_successor =
+        view.machine().members().any(|next| next.is_live() && next.replaces == Some(record.id));
     is_other_voter && record.fork == ForkState::None && !has_successor
 }

@@ -27,7 +27,12 @@ pub(super) struct Outbox {
 
 impl Outbox {
     pub(super) fn new(member: MemberId, boot: u64) -> Self {
-        Self { own: (member, boot), messages: Vec::new(), renewals: BTreeMap::new(), completions: Vec::new() }
+        Self {
+            own: (member, boot),
+            messages: Vec::new(),
+            renewals: BTreeMap::new(),
+            completions: Vec::new(),
+        }
     }
 
     pub(super) fn ticket(&self, number: u64) -> Ticket {
@@ -48,15 +53,30 @@ impl Outbox {
     /// Queues messages from the Raft library.
     pub(super) fn enqueue_raft(&mut self, messages: Vec<Message>) -> Result<(), Fault> {
         for message in messages {
-            let bytes = message.write_to_bytes().map_err(|e| Fault::Consensus { reason: e.to_string() })?;
-            self.enqueue(MemberId(message.to), Lane::Messages, &PeerMessage::Raft { bytes: &bytes });
+            let bytes =
+                message.write_to_bytes().map_err(|e| Fault::Consensus { reason: e.to_string() })?;
+            self.enqueue(
+                MemberId(message.to),
+                Lane::Messages,
+                &PeerMessage::Raft { bytes: &bytes },
+            );
         }
         Ok(())
     }
 
     /// Notifies a follower that its forwarded request was refused, and will never take effect here.
-    pub(super) fn refuse_forwarded(&mut self, member: MemberId, to_boot: u64, number: u64, reason: ForwardRefusal) {
-        self.enqueue(member, Lane::Messages, &PeerMessage::ForwardRefusal { to_boot, number, reason });
+    pub(super) fn refuse_forwarded(
+        &mut self,
+        member: MemberId,
+        to_boot: u64,
+        number: u64,
+        reason: ForwardRefusal,
+    ) {
+        self.enqueue(
+            member,
+            Lane::Messages,
+            &PeerMessage::ForwardRefusal { to_boot, number, reason },
+        );
     }
 
     /// Sends all queued messages. Call this only when everything that they depend on is on disk.
@@ -87,19 +107,37 @@ impl Outbox {
     pub(super) fn complete_read(&mut self, ticket: Ticket, index: Option<u64>) {
         if !self.is_own(ticket) {
             let Ticket { member, boot: to_boot, number } = ticket;
-            return self.enqueue(member, Lane::Messages, &PeerMessage::ReadIndex { to_boot, number, index });
+            return self.enqueue(
+                member,
+                Lane::Messages,
+                &PeerMessage::ReadIndex { to_boot, number, index },
+            );
         }
-        let completion =
-            if index.is_some() { Completion::ReadReady } else { Completion::Refused(AdmissionError::NoQuorum) };
+        let completion = if index.is_some() {
+            Completion::ReadReady
+        } else {
+            Completion::Refused(AdmissionError::NoQuorum)
+        };
         self.completions.push((ticket, completion));
     }
 
-    pub(super) fn complete_renewal(&mut self, ticket: Ticket, session: SessionId, reply: RenewalReply) {
+    pub(super) fn complete_renewal(
+        &mut self,
+        ticket: Ticket,
+        session: SessionId,
+        reply: RenewalReply,
+    ) {
         if !self.is_own(ticket) {
-            return self.renewals.entry((ticket.member, ticket.boot)).or_default().push((ticket.number, reply));
+            return self
+                .renewals
+                .entry((ticket.member, ticket.boot))
+                .or_default()
+                .push((ticket.number, reply));
         }
         let completion = match reply {
-            RenewalReply::Renewed { token, ttl_ms } => Completion::Renewed(Ok(Renewal { session, token, ttl_ms })),
+            RenewalReply::Renewed { token, ttl_ms } => {
+                Completion::Renewed(Ok(Renewal { session, token, ttl_ms }))
+            }
             RenewalReply::Ended => Completion::Renewed(Err(Rejection::SessionExpired { session })),
             RenewalReply::Refused => Completion::Refused(AdmissionError::NoQuorum),
         };
@@ -107,11 +145,16 @@ impl Outbox {
     }
 
     /// Takes back the replies that are not ready to leave, with their ticket numbers.
-    pub(super) fn take_replies_if(&mut self, is_held: impl Fn(&Reply) -> bool) -> Vec<(u64, Reply)> {
-        let held = self.completions.extract_if(.., |(_, it)| matches!(it, Completion::Done(reply) if is_held(reply)));
-        held.filter_map(
-            |(ticket, it)| if let Completion::Done(reply) = it { Some((ticket.number, reply)) } else { None },
-        )
+    pub(super) fn take_replies_if(
+        &mut self,
+        is_held: impl Fn(&Reply) -> bool,
+    ) -> Vec<(u64, Reply)> {
+        let held = self
+            .completions
+            .extract_if(.., |(_, it)| matches!(it, Completion::Done(reply) if is_held(reply)));
+        held.filter_map(|(ticket, it)| {
+            if let Completion::Done(reply) = it { Some((ticket.number, reply)) } else { None }
+        })
         .collect()
     }
 

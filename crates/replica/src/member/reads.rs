@@ -61,7 +61,11 @@ impl ReadRound {
     }
 
     /// Serves the reads at the confirmed `index`, and returns the renewals.
-    pub(super) fn complete(self, index: u64, outbox: &mut Outbox) -> Vec<(SessionId, SessionToken, Ticket)> {
+    pub(super) fn complete(
+        self,
+        index: u64,
+        outbox: &mut Outbox,
+    ) -> Vec<(SessionId, SessionToken, Ticket)> {
         self.reads.into_iter().for_each(|ticket| outbox.complete_read(ticket, Some(index)));
         self.renewals
     }
@@ -140,7 +144,13 @@ impl Reads {
     }
 
     /// Queues a renewal, and returns false if the queue is full.
-    pub(super) fn renew(&mut self, now: u64, session: SessionId, token: SessionToken, ticket: Ticket) -> bool {
+    pub(super) fn renew(
+        &mut self,
+        now: u64,
+        session: SessionId,
+        token: SessionToken,
+        ticket: Ticket,
+    ) -> bool {
         let has_capacity = self.pending.renewals.len() < RENEWALS_PER_READ * self.max;
         if has_capacity {
             self.pending.record_arrival(now);
@@ -177,7 +187,9 @@ impl Reads {
         if self.confirmed.iter().all(|(index, _)| *index > applied) {
             return Vec::new();
         }
-        let (ready, waits) = std::mem::take(&mut self.confirmed).into_iter().partition(|(index, _)| *index <= applied);
+        let (ready, waits) = std::mem::take(&mut self.confirmed)
+            .into_iter()
+            .partition(|(index, _)| *index <= applied);
         self.confirmed = waits;
         ready
     }
@@ -185,28 +197,52 @@ impl Reads {
     // The follower's side of confirming reads and renewals.
 
     /// Sends the pending reads and renewals to the given incarnation of the leader.
-    pub(super) fn send_to_leader(&mut self, (to, to_boot): (MemberId, u64), now: u64, outbox: &mut Outbox) {
+    pub(super) fn send_to_leader(
+        &mut self,
+        (to, to_boot): (MemberId, u64),
+        now: u64,
+        outbox: &mut Outbox,
+    ) {
         let pending = std::mem::take(&mut self.pending);
-        assert!(pending.reads.iter().all(|ticket| outbox.is_own(*ticket)), "other members ask the leader themselves");
+        assert!(
+            pending.reads.iter().all(|ticket| outbox.is_own(*ticket)),
+            "other members ask the leader themselves"
+        );
         if !pending.reads.is_empty() {
             let number = self.next_number();
             outbox.enqueue(to, Lane::Messages, &PeerMessage::GetReadIndex { to_boot, number });
-            let round =
-                ReadRound { reads: pending.reads, since: pending.since, requested_at: now, ..ReadRound::default() };
+            let round = ReadRound {
+                reads: pending.reads,
+                since: pending.since,
+                requested_at: now,
+                ..ReadRound::default()
+            };
             self.rounds.insert(number, round);
         }
         for renewals in pending.renewals.chunks(RENEWALS_MAX) {
             let renewals = renewals.iter().map(|&(session, token, ticket)| {
-                self.sent_renewals.insert(ticket.number, SentRenewal { session, token, at: pending.since });
+                self.sent_renewals
+                    .insert(ticket.number, SentRenewal { session, token, at: pending.since });
                 (ticket.number, session, token)
             });
-            outbox.enqueue(to, Lane::Messages, &PeerMessage::Renew { to_boot, renewals: renewals.collect() });
+            outbox.enqueue(
+                to,
+                Lane::Messages,
+                &PeerMessage::Renew { to_boot, renewals: renewals.collect() },
+            );
         }
     }
 
     /// Resends read index requests that got no response in time.
-    pub(super) fn resend_overdue(&mut self, (to, to_boot): (MemberId, u64), now: u64, outbox: &mut Outbox) {
-        for (&number, round) in self.rounds.iter_mut().filter(|(_, round)| now >= round.requested_at + RETRY_MS) {
+    pub(super) fn resend_overdue(
+        &mut self,
+        (to, to_boot): (MemberId, u64),
+        now: u64,
+        outbox: &mut Outbox,
+    ) {
+        for (&number, round) in
+            self.rounds.iter_mut().filter(|(_, round)| now >= round.requested_at + RETRY_MS)
+        {
             round.requested_at = now;
             outbox.enqueue(to, Lane::Messages, &PeerMessage::GetReadIndex { to_boot, number });
         }
@@ -225,7 +261,10 @@ impl Reads {
     /// Handles the leader's responses to forwarded renewals.
     pub(super) fn on_renewals(&mut self, replies: Vec<(u64, RenewalReply)>, outbox: &mut Outbox) {
         for (number, reply) in replies {
-            let Some(SentRenewal { session, token, at }) = self.sent_renewals.remove(&number) else { continue };
+            let Some(SentRenewal { session, token, at }) = self.sent_renewals.remove(&number)
+            else {
+                continue;
+            };
             let ticket = outbox.ticket(number);
             if reply == RenewalReply::Refused {
                 self.pending.record_arrival(at);
@@ -246,15 +285,18 @@ impl Reads {
         let rounds = std::mem::take(&mut self.rounds).into_values();
         let confirmed = std::mem::take(&mut self.confirmed).into_iter().map(|(_, round)| round);
         rounds.chain(confirmed).for_each(|round| again.merge(round));
-        for (number, SentRenewal { session, token, at }) in std::mem::take(&mut self.sent_renewals) {
+        for (number, SentRenewal { session, token, at }) in std::mem::take(&mut self.sent_renewals)
+        {
             again.record_arrival(at);
             again.renewals.push((session, token, outbox.ticket(number)));
         }
         if !leads {
             // Refuse calls that other members forwarded; those members retry with the new leader
             // themselves.
-            let (own_reads, reads) = again.reads.into_iter().partition(|ticket| outbox.is_own(*ticket));
-            let (own, renewals) = again.renewals.into_iter().partition(|(.., ticket)| outbox.is_own(*ticket));
+            let (own_reads, reads) =
+                again.reads.into_iter().partition(|ticket| outbox.is_own(*ticket));
+            let (own, renewals) =
+                again.renewals.into_iter().partition(|(.., ticket)| outbox.is_own(*ticket));
             ReadRound { reads, renewals, ..ReadRound::default() }.refuse(outbox);
             (again.reads, again.renewals) = (own_reads, own);
         }
@@ -267,8 +309,12 @@ impl Reads {
         if !self.pending.is_empty() && late(self.pending.since) {
             overdue.push(std::mem::take(&mut self.pending));
         }
-        overdue.extend(self.rounds.extract_if(.., |_, round| late(round.since)).map(|(_, round)| round));
-        overdue.extend(self.confirmed.extract_if(.., |(_, round)| late(round.since)).map(|(_, round)| round));
+        overdue.extend(
+            self.rounds.extract_if(.., |_, round| late(round.since)).map(|(_, round)| round),
+        );
+        overdue.extend(
+            self.confirmed.extract_if(.., |(_, round)| late(round.since)).map(|(_, round)| round),
+        );
         overdue.into_iter().for_each(|round| round.refuse(outbox));
         for (number, _) in self.sent_renewals.extract_if(.., |_, renewal| late(renewal.at)) {
             outbox.refuse(number, AdmissionError::NoQuorum);

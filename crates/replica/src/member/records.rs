@@ -40,7 +40,8 @@ use crate::record_file::{FILE_BYTES_MAX, RecordJob, RecordJobOutput};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use tenure_machine::{
-    ApplyOutput, FinishedRecord, LogTime, Machine, MemberId, NameHash, RecordFile, Reply, Revision, Txn,
+    ApplyOutput, FinishedRecord, LogTime, Machine, MemberId, NameHash, RecordFile, Reply, Revision,
+    Txn,
 };
 
 /// How many files are fetched at a time, and how long a peer may take for one.
@@ -195,7 +196,8 @@ impl RecordFiles {
     pub(super) fn applied(&mut self, output: &mut ApplyOutput) {
         // The creation of a file is its first change.
         let mut created: BTreeSet<u64> = output.archived.iter().map(|(file, _)| *file).collect();
-        self.unwritten.extend(output.archived.drain(..).map(|(file, encoded)| (file, encoded.into())));
+        self.unwritten
+            .extend(output.archived.drain(..).map(|(file, encoded)| (file, encoded.into())));
         for file in output.changed_files.drain(..) {
             if !created.remove(&file) {
                 self.dirty.insert(file);
@@ -239,7 +241,12 @@ impl RecordFiles {
 
     pub(super) fn pin(&self, machine: &Machine) -> RecordPin {
         let indexes = machine.record_files().map(|(file, index)| (file, index.clone())).collect();
-        RecordPin { _guard: self.pin.clone(), indexes, revision: machine.revision(), stamp: machine.stamp() }
+        RecordPin {
+            _guard: self.pin.clone(),
+            indexes,
+            revision: machine.revision(),
+            stamp: machine.stamp(),
+        }
     }
 
     /// Starts to fetch the files that a state refers to and that this member lacks, and to verify
@@ -291,7 +298,9 @@ impl RecordFiles {
     /// leave it to the others.
     pub(super) fn has_all_of(&self, view: ClusterView<'_>, peer: MemberId) -> bool {
         let is_done = |(file, it): (&u64, &Repair)| {
-            it.merged.contains(&peer) || it.unreadable_at.contains(&peer) || self.may_skip(view, *file)
+            it.merged.contains(&peer)
+                || it.unreadable_at.contains(&peer)
+                || self.may_skip(view, *file)
         };
         self.unwritten.is_empty() && self.repairs.iter().all(is_done)
     }
@@ -304,8 +313,11 @@ impl RecordFiles {
 
     /// Whether this member has no space for a file that a majority has without it.
     fn may_skip(&self, view: ClusterView<'_>, file: u64) -> bool {
-        let has_file = |stats: &PeerStats| stats.record_files.0 < file && file <= stats.record_files.1;
-        self.space < SpaceLevel::Enough && !self.stored.contains_key(&file) && is_majority_of_others(view, has_file)
+        let has_file =
+            |stats: &PeerStats| stats.record_files.0 < file && file <= stats.record_files.1;
+        self.space < SpaceLevel::Enough
+            && !self.stored.contains_key(&file)
+            && is_majority_of_others(view, has_file)
     }
 
     /// Whether the disk has space for a file that is being repaired. The last space is for copies
@@ -314,7 +326,8 @@ impl RecordFiles {
         match self.space {
             SpaceLevel::Enough => true,
             SpaceLevel::NoRecords => {
-                self.stored.contains_key(&file) || (self.is_installing && !self.may_skip(view, file))
+                self.stored.contains_key(&file)
+                    || (self.is_installing && !self.may_skip(view, file))
             }
             SpaceLevel::Full => false,
         }
@@ -334,7 +347,10 @@ impl RecordFiles {
         for file in waiting.filter(|file| self.may_skip(view, *file)).collect::<Vec<_>>() {
             self.unwritten.remove(&file);
             self.held_since = None;
-            view.machine().record_file(file).into_iter().for_each(|index| self.add_repair(file, index));
+            view.machine()
+                .record_file(file)
+                .into_iter()
+                .for_each(|index| self.add_repair(file, index));
             self.repairs.entry(file).and_modify(|repair| repair.is_skipped = true);
         }
         view.now() < *self.held_since.get_or_insert(view.now()) + HOLD_MS
@@ -365,7 +381,10 @@ impl RecordFiles {
     fn write(&mut self, syncs: bool) {
         for (&file, encoded) in &self.unwritten {
             if self.writing.insert(file) {
-                self.jobs.push(Job::Records { file, job: RecordJob::Write { encoded: encoded.clone(), syncs } });
+                self.jobs.push(Job::Records {
+                    file,
+                    job: RecordJob::Write { encoded: encoded.clone(), syncs },
+                });
             }
         }
     }
@@ -410,7 +429,12 @@ impl RecordFiles {
         true
     }
 
-    fn compaction_done(&mut self, file: u64, index: &Arc<RecordFile>, output: Option<RecordJobOutput>) {
+    fn compaction_done(
+        &mut self,
+        file: u64,
+        index: &Arc<RecordFile>,
+        output: Option<RecordJobOutput>,
+    ) {
         self.cleanups -= 1;
         let Some(stored) = self.stored.get_mut(&file) else { return };
         match &output {
@@ -468,18 +492,35 @@ impl RecordFiles {
         wanted: Vec<(u64, Option<NameHash>)>,
         outbox: &mut Outbox,
     ) {
-        let bytes =
-            wanted.iter().filter_map(|&(file, only)| Some(view.machine().record_file(file)?.bytes_of(&only?))).sum();
-        if self.reading.len() + self.blocked.len() >= view.config().max_queued || self.read_bytes > READ_BYTES_MAX {
+        let bytes = wanted
+            .iter()
+            .filter_map(|&(file, only)| Some(view.machine().record_file(file)?.bytes_of(&only?)))
+            .sum();
+        if self.reading.len() + self.blocked.len() >= view.config().max_queued
+            || self.read_bytes > READ_BYTES_MAX
+        {
             return outbox.complete(number, refusal(reply.as_ref(), AdmissionError::Overloaded));
         }
         self.read_bytes += bytes;
-        self.continue_read(view, number, PendingRead { reply, wanted, bytes, ..PendingRead::default() }, outbox);
+        self.continue_read(
+            view,
+            number,
+            PendingRead { reply, wanted, bytes, ..PendingRead::default() },
+            outbox,
+        );
     }
 
-    fn continue_read(&mut self, view: ClusterView<'_>, ticket: u64, mut read: PendingRead, outbox: &mut Outbox) {
+    fn continue_read(
+        &mut self,
+        view: ClusterView<'_>,
+        ticket: u64,
+        mut read: PendingRead,
+        outbox: &mut Outbox,
+    ) {
         read.wanted.retain(|(file, only)| only.is_none() || !view.machine().is_in_store(*file));
-        let Some(&(file, only)) = read.wanted.last() else { return self.finish_read(view, ticket, read, outbox) };
+        let Some(&(file, only)) = read.wanted.last() else {
+            return self.finish_read(view, ticket, read, outbox);
+        };
         let unwritten = self.unwritten.get(&file).cloned();
         read.merges = self.merges;
         self.reading.insert(ticket, read);
@@ -498,7 +539,8 @@ impl RecordFiles {
         let &(file, only) = read.wanted.last().expect("the job was for it");
         let is_readable = result.is_some();
         read.partial = result.unwrap_or_default();
-        let lacking = view.machine().record_file(file).filter(|it| it.count_missing(&read.partial, only) > 0);
+        let lacking =
+            view.machine().record_file(file).filter(|it| it.count_missing(&read.partial, only) > 0);
         if let Some(index) = lacking {
             // The file may be a copy from another cluster.
             read.partial.retain(|record| index.live_part(record).is_some());
@@ -525,12 +567,20 @@ impl RecordFiles {
         self.continue_read(view, ticket, read, outbox);
     }
 
-    fn finish_read(&mut self, view: ClusterView<'_>, number: u64, read: PendingRead, outbox: &mut Outbox) {
+    fn finish_read(
+        &mut self,
+        view: ClusterView<'_>,
+        number: u64,
+        read: PendingRead,
+        outbox: &mut Outbox,
+    ) {
         self.read_bytes -= read.bytes;
         let is_final = read.wanted.is_empty();
         let completion = match read.reply {
             None => Completion::Records { records: [read.found, read.partial].concat(), is_final },
-            Some(reply) if is_final && !reply.names_in_store(&read.found, view.machine()).is_empty() => {
+            Some(reply)
+                if is_final && !reply.names_in_store(&read.found, view.machine()).is_empty() =>
+            {
                 Completion::NeedsStore { reply, records: read.found }
             }
             Some(mut reply) if is_final => {
@@ -547,7 +597,8 @@ impl RecordFiles {
     /// The next peer to ask for a file. The leader comes first, because others may be behind.
     fn source_of(&self, view: ClusterView<'_>, file: u64) -> Option<MemberId> {
         let repair = self.repairs.get(&file)?;
-        let is_useful = |peer: &MemberId| may_supply_records(view, *peer) && !repair.merged.contains(peer);
+        let is_useful =
+            |peer: &MemberId| may_supply_records(view, *peer) && !repair.merged.contains(peer);
         let mut peers: Vec<MemberId> = view.links().ids().filter(is_useful).collect();
         peers.sort_by_key(|peer| view.raft().leader() != Some(*peer));
         peers.get(repair.failures.checked_rem(peers.len())?).copied()
@@ -569,7 +620,10 @@ impl RecordFiles {
         if self.queue.is_empty() && now >= self.retry_at {
             self.retry_at = now + RETRY_MS;
             self.queue.extend(self.repairs.keys());
-            self.repairs.values_mut().filter(|it| now >= it.merged_at + ASK_AGAIN_MS).for_each(|it| it.merged.clear());
+            self.repairs
+                .values_mut()
+                .filter(|it| now >= it.merged_at + ASK_AGAIN_MS)
+                .for_each(|it| it.merged.clear());
         }
         while self.fetches.len() < FETCHES_MAX
             && let Some(file) = self.queue.pop_front()
@@ -581,7 +635,9 @@ impl RecordFiles {
             if self.unverified.contains(&file) {
                 self.merge_file(view, own, file, &[]);
             } else if let Some(peer) = self.source_of(view, file) {
-                if self.may_store(view, file) || self.blocked.values().any(|read| read.waits_for(file)) {
+                if self.may_store(view, file)
+                    || self.blocked.values().any(|read| read.waits_for(file))
+                {
                     self.fetches.insert(file, Fetch::Requested { at: now });
                     outbox.enqueue(peer, Lane::Messages, &PeerMessage::GetRecordFile { file });
                 }
@@ -605,14 +661,27 @@ impl RecordFiles {
     }
 
     /// Handles a peer's response, even a late one.
-    pub(super) fn merge_file(&mut self, view: ClusterView<'_>, from: MemberId, file: u64, bytes: &[u8]) {
+    pub(super) fn merge_file(
+        &mut self,
+        view: ClusterView<'_>,
+        from: MemberId,
+        file: u64,
+        bytes: &[u8],
+    ) {
         let is_own = from == view.own();
         let is_valid = (is_own || may_supply_records(view, from)) && bytes.len() <= FILE_BYTES_MAX;
-        let stores = if is_own { !self.unverified.contains(&file) } else { self.may_store(view, file) };
-        if let Some(repair) = self.repairs.get(&file).filter(|_| is_valid && self.fetches.len() < SENDS_MAX)
+        let stores =
+            if is_own { !self.unverified.contains(&file) } else { self.may_store(view, file) };
+        if let Some(repair) =
+            self.repairs.get(&file).filter(|_| is_valid && self.fetches.len() < SENDS_MAX)
             && self.fetches.insert(file, Fetch::Merging) != Some(Fetch::Merging)
         {
-            let job = RecordJob::Merge { stores, from, bytes: bytes.to_vec(), index: repair.index.clone() };
+            let job = RecordJob::Merge {
+                stores,
+                from,
+                bytes: bytes.to_vec(),
+                index: repair.index.clone(),
+            };
             self.jobs.push(Job::Records { file, job });
         }
     }
@@ -633,18 +702,28 @@ impl RecordFiles {
         if let Some(repair) = self.repairs.get_mut(&file) {
             repair.merged.insert(from);
             repair.merged_at = view.now();
-            if view.machine().record_file(file).unwrap_or(&repair.index).count_missing(&merged.records, None) == 0 {
+            if view
+                .machine()
+                .record_file(file)
+                .unwrap_or(&repair.index)
+                .count_missing(&merged.records, None)
+                == 0
+            {
                 let is_skipped = self.repairs.remove(&file).is_some_and(|repair| repair.is_skipped);
                 // Later files are not damaged: they belong to a snapshot that is being fetched.
                 if from != view.own() && !is_skipped && file <= view.machine().revision().0 {
                     let (file, peer) = (crate::record_file::name(file), view.name_of(from));
-                    self.repaired.push(format!("{file} was damaged or missing, and is repaired from member {peer}"));
+                    self.repaired.push(format!(
+                        "{file} was damaged or missing, and is repaired from member {peer}"
+                    ));
                 }
             } else {
                 self.hurry(file);
             }
         }
-        for (ticket, read) in self.blocked.extract_if(.., |_, read| read.waits_for(file)).collect::<Vec<_>>() {
+        for (ticket, read) in
+            self.blocked.extract_if(.., |_, read| read.waits_for(file)).collect::<Vec<_>>()
+        {
             self.continue_read(view, ticket, read, outbox);
         }
     }
@@ -659,11 +738,27 @@ impl RecordFiles {
     }
 
     /// Serves the callers that wait for a file from a peer's copy, for which the disk has no space.
-    fn serve_copy(&mut self, view: ClusterView<'_>, file: u64, records: &[FinishedRecord], outbox: &mut Outbox) {
-        for (ticket, mut read) in self.blocked.extract_if(.., |_, read| read.waits_for(file)).collect::<Vec<_>>() {
+    fn serve_copy(
+        &mut self,
+        view: ClusterView<'_>,
+        file: u64,
+        records: &[FinishedRecord],
+        outbox: &mut Outbox,
+    ) {
+        for (ticket, mut read) in
+            self.blocked.extract_if(.., |_, read| read.waits_for(file)).collect::<Vec<_>>()
+        {
             let only = read.wanted.last().and_then(|(_, only)| *only);
-            let found: Vec<_> = records.iter().filter(|it| only.is_none_or(|name| name == it.name)).cloned().collect();
-            if view.machine().record_file(file).is_some_and(|index| index.count_missing(&found, only) > 0) {
+            let found: Vec<_> = records
+                .iter()
+                .filter(|it| only.is_none_or(|name| name == it.name))
+                .cloned()
+                .collect();
+            if view
+                .machine()
+                .record_file(file)
+                .is_some_and(|index| index.count_missing(&found, only) > 0)
+            {
                 self.repairs.entry(file).and_modify(|repair| repair.failures += 1);
                 self.hurry(file);
                 self.blocked.insert(ticket, read);
@@ -739,9 +834,17 @@ impl RecordFiles {
             RecordJob::Send { to } => {
                 self.sends -= 1;
                 match output {
-                    Some(it) => outbox.enqueue(to, Lane::Bulk, &PeerMessage::RecordFile { file, bytes: &it.bytes }),
+                    Some(it) => outbox.enqueue(
+                        to,
+                        Lane::Bulk,
+                        &PeerMessage::RecordFile { file, bytes: &it.bytes },
+                    ),
                     None => {
-                        outbox.enqueue(to, Lane::Messages, &PeerMessage::RecordFileUnreadable { file });
+                        outbox.enqueue(
+                            to,
+                            Lane::Messages,
+                            &PeerMessage::RecordFileUnreadable { file },
+                        );
                         self.add_repair(file, view.machine().record_file(file)?);
                     }
                 }
@@ -780,15 +883,22 @@ impl RecordFiles {
 
     /// Refuses a new record if its result might not reach the disks of a majority. `space` is that
     /// of this member.
-    pub(super) fn admit(&self, view: ClusterView<'_>, txn: &Txn, space: SpaceLevel) -> Result<(), AdmissionError> {
+    pub(super) fn admit(
+        &self,
+        view: ClusterView<'_>,
+        txn: &Txn,
+        space: SpaceLevel,
+    ) -> Result<(), AdmissionError> {
         let voters = &view.raft().conf().voters;
-        let levels = voters.iter().copied().map(MemberId).filter(|id| view.is_connected(*id)).map(|id| {
-            match view.links().stats(id) {
-                _ if id == view.own() => space,
-                stats => stats.map_or(SpaceLevel::Enough, PeerStats::space),
-            }
-        });
-        let (up, with_space) = levels.fold((0, 0), |(up, n), it| (up + 1, n + usize::from(it == SpaceLevel::Enough)));
+        let levels =
+            voters.iter().copied().map(MemberId).filter(|id| view.is_connected(*id)).map(|id| {
+                match view.links().stats(id) {
+                    _ if id == view.own() => space,
+                    stats => stats.map_or(SpaceLevel::Enough, PeerStats::space),
+                }
+            });
+        let (up, with_space) =
+            levels.fold((0, 0), |(up, n), it| (up + 1, n + usize::from(it == SpaceLevel::Enough)));
         let refusal = if with_space < up && with_space <= voters.len() / 2 && reserve(view) > 0 {
             AdmissionError::DiskFullForRecords
         } else if self.has_backlog() {
@@ -803,8 +913,10 @@ impl RecordFiles {
         // Later files belong to a snapshot that is being fetched.
         let files = self.repairs.range(..=machine.revision().0);
         // The alarm about the disk explains the files that were left to the others.
-        let is_waiting = |file: &u64| self.space < SpaceLevel::Enough && !self.stored.contains_key(file);
-        let mut files = files.filter(|(file, it)| !it.merged.is_empty() || !(it.is_skipped || is_waiting(file)));
+        let is_waiting =
+            |file: &u64| self.space < SpaceLevel::Enough && !self.stored.contains_key(file);
+        let mut files = files
+            .filter(|(file, it)| !it.merged.is_empty() || !(it.is_skipped || is_waiting(file)));
         let (first, repair) = files.next()?;
         Some(Alarm::ResultsMissing {
             file: crate::record_file::name(*first),
@@ -826,8 +938,10 @@ pub(super) fn reserve(view: ClusterView<'_>) -> u64 {
 /// Whether this member is a voter, and the other voters whose stats fit are a majority without it.
 fn is_majority_of_others(view: ClusterView<'_>, fits: impl Fn(&PeerStats) -> bool) -> bool {
     let voters = &view.raft().conf().voters;
-    let is_fit = |id: &MemberId| view.is_connected(*id) && view.links().stats(*id).is_some_and(&fits);
-    voters.contains(&view.own().0) && voters.iter().copied().map(MemberId).filter(is_fit).count() > voters.len() / 2
+    let is_fit =
+        |id: &MemberId| view.is_connected(*id) && view.links().stats(*id).is_some_and(&fits);
+    voters.contains(&view.own().0)
+        && voters.iter().copied().map(MemberId).filter(is_fit).count() > voters.len() / 2
 }
 
 fn may_supply_records(view: ClusterView<'_>, peer: MemberId) -> bool {
@@ -837,5 +951,9 @@ fn may_supply_records(view: ClusterView<'_>, peer: MemberId) -> bool {
 
 /// Ends a read without its records. A transaction with several operations may have made changes.
 fn refusal(reply: Option<&Reply>, error: AdmissionError) -> Completion {
-    if reply.is_none_or(Reply::is_of_single_call) { Completion::Refused(error) } else { Completion::Unknown }
+    if reply.is_none_or(Reply::is_of_single_call) {
+        Completion::Refused(error)
+    } else {
+        Completion::Unknown
+    }
 }

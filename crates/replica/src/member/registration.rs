@@ -118,7 +118,8 @@ impl Registration {
     pub(super) fn count_refusals(&mut self, view: ClusterView<'_>, had_contact: bool) {
         self.refusals.retain(|_, (at, _)| view.now() < *at + REFUSED_MS);
         let Some((_, reason)) = self.refusals.values().next() else { return };
-        let others: BTreeSet<u64> = all_members(view.raft().conf()).filter(|id| *id != view.own().0).collect();
+        let others: BTreeSet<u64> =
+            all_members(view.raft().conf()).filter(|id| *id != view.own().0).collect();
         let is_other = |id: &&MemberId| others.is_empty() || others.contains(&id.0);
         if !had_contact || 2 * self.refusals.keys().filter(is_other).count() > others.len() {
             self.expelled = Some(reason.clone());
@@ -169,7 +170,12 @@ impl Registration {
     }
 
     /// Handles the result of an applied request, if it is this member's own registration.
-    pub(super) fn applied(&mut self, number: u64, result: &Result<TxnReply, Rejection>, disk: &mut dyn Disk) {
+    pub(super) fn applied(
+        &mut self,
+        number: u64,
+        result: &Result<TxnReply, Rejection>,
+        disk: &mut dyn Disk,
+    ) {
         if self.registering != Some(number) {
             return;
         }
@@ -181,7 +187,9 @@ impl Registration {
         }
         // A removed member stops only when the configuration no longer contains it: until then its
         // vote may be needed.
-        if let Err(rejection @ (Rejection::OtherStorage { .. } | Rejection::RolledBack { .. })) = result {
+        if let Err(rejection @ (Rejection::OtherStorage { .. } | Rejection::RolledBack { .. })) =
+            result
+        {
             self.expelled = Some(rejection.to_string());
         }
     }

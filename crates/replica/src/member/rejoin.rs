@@ -43,7 +43,11 @@ impl<D: Disk> Member<D> {
             return RejoinResponse::Wait(fault.to_string());
         }
         self.lead.iter_mut().for_each(|lead| lead.record_rejoin(self.clock.elapsed));
-        let cause = if request.loss == DataLoss::Removed { "is back after its removal" } else { "has lost its data" };
+        let cause = if request.loss == DataLoss::Removed {
+            "is back after its removal"
+        } else {
+            "has lost its data"
+        };
         self.notices.push(format!("member `{}` {cause}, and rejoins under a new id", request.name));
         RejoinResponse::Wait("the leader has proposed it".to_owned())
     }
@@ -51,7 +55,8 @@ impl<D: Disk> Member<D> {
     /// The changes of the membership table that let a process rejoin, or else the response.
     fn plan_rejoin(&mut self, request: &RejoinRequest) -> Result<Vec<Op>, RejoinResponse> {
         let cluster = self.machine.cluster();
-        let is_ours = request.cluster_token == self.config.cluster_token && [0, cluster].contains(&request.cluster);
+        let is_ours = request.cluster_token == self.config.cluster_token
+            && [0, cluster].contains(&request.cluster);
         if self.faulty || cluster == 0 || !is_ours {
             return Err(RejoinResponse::Unknown);
         }
@@ -59,24 +64,34 @@ impl<D: Disk> Member<D> {
             if record.removed_by == Some(Remover::Operator) {
                 return Err(RejoinResponse::Removed(removed(&record.name)));
             }
-            let is_granted = record.is_live() && *record.name == *request.name && !record.has_registered();
-            let refused = || RejoinResponse::Refused("the cluster has withdrawn its consent".to_owned());
-            return Err(if is_granted { RejoinResponse::Granted(self.join_of(record)) } else { refused() });
+            let is_granted =
+                record.is_live() && *record.name == *request.name && !record.has_registered();
+            let refused =
+                || RejoinResponse::Refused("the cluster has withdrawn its consent".to_owned());
+            return Err(if is_granted {
+                RejoinResponse::Granted(self.join_of(record))
+            } else {
+                refused()
+            });
         }
         let old = match self.find_rejoining(request) {
-            Err(RejoinResponse::Removed(_)) if request.loss == DataLoss::Removed => return self.plan_return(request),
+            Err(RejoinResponse::Removed(_)) if request.loss == DataLoss::Removed => {
+                return self.plan_return(request);
+            }
             found => found?.clone(),
         };
         // If an earlier replacement has not become a voter yet, this one takes over its task.
         let predecessor = old.replaces.filter(|id| !view!(self).is_removed(*id));
-        let is_connected = [old.id].into_iter().chain(predecessor).any(|id| self.is_connected_to_any(id));
+        let is_connected =
+            [old.id].into_iter().chain(predecessor).any(|id| self.is_connected_to_any(id));
         if is_connected && !has_bug!(self.config, ReplaceConnected) {
             return Err(RejoinResponse::Connected);
         }
         if let Some(reason) = self.obstacle(request, &old) {
             self.links.record_refused_rejoin(old.id, reason.clone());
             // A follower may be behind. But one of two voters never has a leader.
-            let decides = self.is_leader() || (self.raft.leader().is_none() && self.raft.conf().voters.len() <= 2);
+            let decides = self.is_leader()
+                || (self.raft.leader().is_none() && self.raft.conf().voters.len() <= 2);
             return if decides { Err(RejoinResponse::Refused(reason)) } else { wait(&reason) };
         }
         self.check_ready_for_rejoin()?;
@@ -85,7 +100,9 @@ impl<D: Disk> Member<D> {
         match view!(self).is_voter(old.id) {
             true if predecessor.is_some() => wait("its last replacement is not complete"),
             true => Ok(vec![add(MemberRole::Voter, Some(old.id))]),
-            false if predecessor != old.replaces => Err(RejoinResponse::Refused(removed(&old.name))),
+            false if predecessor != old.replaces => {
+                Err(RejoinResponse::Refused(removed(&old.name)))
+            }
             false => Ok(vec![
                 Op::MemberRemove { id: old.id, by: Remover::Leader, remaining: Vec::new() },
                 add(old.role, predecessor),
@@ -95,7 +112,9 @@ impl<D: Disk> Member<D> {
 
     /// Adds a removed member again. It is one more voter once it has caught up.
     fn plan_return(&self, request: &RejoinRequest) -> Result<Vec<Op>, RejoinResponse> {
-        if let Some(other) = self.machine.members().find(|it| it.is_live() && *it.peer == *request.peer) {
+        if let Some(other) =
+            self.machine.members().find(|it| it.is_live() && *it.peer == *request.peer)
+        {
             return Err(RejoinResponse::Refused(format!(
                 "{} is the peer address of member `{}`",
                 other.peer, other.name
@@ -108,8 +127,16 @@ impl<D: Disk> Member<D> {
             )));
         }
         self.check_ready_for_rejoin()?;
-        let (id, name, peer) = (request.id, request.name.as_str().into(), request.peer.as_str().into());
-        Ok(vec![Op::MemberAdd { id, name, peer, role: MemberRole::Voter, replaces: None, join: [0; 32] }])
+        let (id, name, peer) =
+            (request.id, request.name.as_str().into(), request.peer.as_str().into());
+        Ok(vec![Op::MemberAdd {
+            id,
+            name,
+            peer,
+            role: MemberRole::Voter,
+            replaces: None,
+            join: [0; 32],
+        }])
     }
 
     /// The newest live record with the name of the process. Only the leader refuses, because the
@@ -118,13 +145,25 @@ impl<D: Disk> Member<D> {
         let name = &request.name;
         let named = || self.machine.members().filter(|record| *record.name == **name);
         let leads = self.is_leader() && self.has_majority();
-        let refuse = |reason| if leads { Err(RejoinResponse::Refused(reason)) } else { wait("it does not lead") };
-        let report_removal =
-            || if leads { Err(RejoinResponse::Removed(removed(name))) } else { wait("it does not lead") };
-        let never_started = || Err(if leads { RejoinResponse::NeverStarted } else { RejoinResponse::Unknown });
-        let Some(record) = named().find(|record| record.is_live() && self.successor_of(record.id).is_none()) else {
+        let refuse = |reason| {
+            if leads { Err(RejoinResponse::Refused(reason)) } else { wait("it does not lead") }
+        };
+        let report_removal = || {
+            if leads {
+                Err(RejoinResponse::Removed(removed(name)))
+            } else {
+                wait("it does not lead")
+            }
+        };
+        let never_started =
+            || Err(if leads { RejoinResponse::NeverStarted } else { RejoinResponse::Unknown });
+        let Some(record) =
+            named().find(|record| record.is_live() && self.successor_of(record.id).is_none())
+        else {
             return match named().filter(|it| it.is_live()).find_map(|it| self.successor_of(it.id)) {
-                Some(next) => refuse(format!("an operator is replacing member `{name}` by `{}`", next.name)),
+                Some(next) => {
+                    refuse(format!("an operator is replacing member `{name}` by `{}`", next.name))
+                }
                 None if named().next().is_some() => report_removal(),
                 None => never_started(),
             };
@@ -140,9 +179,13 @@ impl<D: Disk> Member<D> {
         if was_here && request.loss != DataLoss::Removed && named().any(|it| it.join != [0; 32]) {
             return report_removal();
         }
-        let is_other = |it: &&MemberRecord| it.is_live() && it.id != record.id && Some(it.id) != record.replaces;
+        let is_other = |it: &&MemberRecord| {
+            it.is_live() && it.id != record.id && Some(it.id) != record.replaces
+        };
         match self.machine.members().filter(is_other).find(|it| is_here(it)) {
-            Some(other) => refuse(format!("{} is the peer address of member `{}`", other.peer, other.name)),
+            Some(other) => {
+                refuse(format!("{} is the peer address of member `{}`", other.peer, other.name))
+            }
             None => Ok(record),
         }
     }
@@ -154,17 +197,21 @@ impl<D: Disk> Member<D> {
     /// Whether this member gets messages from a member, or a peer does. A frozen process keeps its
     /// connections open, perhaps for good.
     fn is_connected_to_any(&self, id: MemberId) -> bool {
-        let peers =
-            self.links.iter().filter(|(peer, _)| view!(self).is_synced(*peer) && view!(self).is_connected(*peer));
+        let peers = self
+            .links
+            .iter()
+            .filter(|(peer, _)| view!(self).is_synced(*peer) && view!(self).is_connected(*peer));
         let mut stats = peers.filter_map(|(_, link)| link.stats());
         view!(self).is_connected(id)
-            || (self.raft.conf().voters.contains(&id.0) && stats.any(|it| !it.unheard.contains(&id.0)))
+            || (self.raft.conf().voters.contains(&id.0)
+                && stats.any(|it| !it.unheard.contains(&id.0)))
     }
 
     /// Why a rejoin would not help, so that a person is needed.
     fn obstacle(&self, request: &RejoinRequest, old: &MemberRecord) -> Option<String> {
         let voters = &self.raft.conf().voters;
-        let others = || self.machine.members().filter(|it| it.name != old.name && voters.contains(&it.id.0));
+        let others =
+            || self.machine.members().filter(|it| it.name != old.name && voters.contains(&it.id.0));
         // Its own vote does not count, or a faulty release would spread by rejoins.
         let with_release = others().filter(|it| *it.release == *request.release).count();
         if request.loss == DataLoss::OtherRelease && with_release <= voters.len() / 2 {
@@ -176,18 +223,27 @@ impl<D: Disk> Member<D> {
         if voters.len() <= 2 && voters.contains(&old.id.0) {
             return Some("the other voters are not a majority without it: restore the cluster from the state of one of them (`tenure backup save --stale`, `tenure restore`)".to_owned());
         }
-        let has_files = matches!(request.loss, DataLoss::Damaged | DataLoss::DamagedAgain | DataLoss::OtherRelease);
+        let has_files = matches!(
+            request.loss,
+            DataLoss::Damaged | DataLoss::DamagedAgain | DataLoss::OtherRelease
+        );
         if has_files && self.forks.is_open(view!(self), old) {
             return Some("it has applied writes that the others lack: save what you need from its directory. To give them up, empty the directory and start it".to_owned());
         }
         let version = without_build(&request.release);
-        let differing: Vec<_> =
-            others().filter(|it| it.has_registered() && without_build(&it.release) != version).collect();
+        let differing: Vec<_> = others()
+            .filter(|it| it.has_registered() && without_build(&it.release) != version)
+            .collect();
         // A release that misreads or misapplies the log would do so again.
         let is_suspect = request.loss != DataLoss::Empty && differing.len() > voters.len() / 2;
         if is_suspect || request.cluster_version < self.machine.cluster_version() {
-            let (own, theirs) = (&request.release, differing.first().map_or(&*self.config.release, |it| &it.release));
-            return Some(format!("it runs release {own}, but the majority runs {theirs}: start it with {theirs}"));
+            let (own, theirs) = (
+                &request.release,
+                differing.first().map_or(&*self.config.release, |it| &it.release),
+            );
+            return Some(format!(
+                "it runs release {own}, but the majority runs {theirs}: start it with {theirs}"
+            ));
         }
         (request.loss == DataLoss::DamagedAgain).then(|| {
             "its data is damaged again after a rejoin: check its disk and its memory. To let it rejoin once more, \
@@ -201,7 +257,9 @@ impl<D: Disk> Member<D> {
         let now = self.clock.elapsed;
         let lead = match &self.lead {
             _ if !self.has_majority() => return wait("it has no majority"),
-            _ if self.comparison.is_in_stalemate(view!(self)) => return wait("the members have different states"),
+            _ if self.comparison.is_in_stalemate(view!(self)) => {
+                return wait("the members have different states");
+            }
             Some(lead) if lead.is_serving() && !self.stopping => lead,
             _ => return wait("it does not lead"),
         };
@@ -211,7 +269,9 @@ impl<D: Disk> Member<D> {
         let is_joining = |it: &&MemberRecord| {
             let is_replacing = it.replaces.is_some_and(|old| !view!(self).is_removed(old));
             let is_expected = now < lead.rejoined_at() + CONNECT_MS;
-            it.is_live() && (is_replacing || !it.has_registered()) && (is_expected || view!(self).is_connected(it.id))
+            it.is_live()
+                && (is_replacing || !it.has_registered())
+                && (is_expected || view!(self).is_connected(it.id))
         };
         match self.machine.members().find(is_joining) {
             Some(other) => wait(&format!("member `{}` joins first", other.name)),
@@ -229,28 +289,46 @@ impl<D: Disk> Member<D> {
     /// promotion can come between the decision and the entry.
     fn propose_member_changes(&mut self, changes: Vec<Op>) -> Result<(), Fault> {
         // No caller waits for the replies, and none ever gets such a high number.
-        let origin = Origin { member: self.config.member, boot: self.config.boot, first: READ_NUMBERS / 2 };
-        self.propose_batch(origin, changes.into_iter().map(Txn::of_member).collect(), self.clock.elapsed).map(drop)
+        let origin =
+            Origin { member: self.config.member, boot: self.config.boot, first: READ_NUMBERS / 2 };
+        self.propose_batch(
+            origin,
+            changes.into_iter().map(Txn::of_member).collect(),
+            self.clock.elapsed,
+        )
+        .map(drop)
     }
 
     /// Removes a rejoining learner if its old id has connected after all, or an operator has
     /// removed that id. Returns whether there was one.
     pub(super) fn cancel_obsolete_rejoin(&mut self) -> Result<bool, Fault> {
         let is_obsolete = |new: &&MemberRecord| {
-            let Some(old) = new.replaces.and_then(|id| self.machine.member(id)) else { return false };
+            let Some(old) = new.replaces.and_then(|id| self.machine.member(id)) else {
+                return false;
+            };
             let is_rejoining = new.is_live() && new.name == old.name && new.join == [0; 32];
-            let is_back =
-                old.id == self.config.member || view!(self).is_synced(old.id) && view!(self).is_connected(old.id);
+            let is_back = old.id == self.config.member
+                || view!(self).is_synced(old.id) && view!(self).is_connected(old.id);
             is_rejoining && !view!(self).is_voter(new.id) && (is_back || !old.is_live())
         };
-        let Some(id) = self.machine.members().find(is_obsolete).map(|new| new.id) else { return Ok(false) };
-        self.propose_member_changes(vec![Op::MemberRemove { id, by: Remover::Leader, remaining: Vec::new() }])
-            .map(|()| true)
+        let Some(id) = self.machine.members().find(is_obsolete).map(|new| new.id) else {
+            return Ok(false);
+        };
+        self.propose_member_changes(vec![Op::MemberRemove {
+            id,
+            by: Remover::Leader,
+            remaining: Vec::new(),
+        }])
+        .map(|()| true)
     }
 
     pub(super) fn rejoin_alarms(&self) -> impl Iterator<Item = Alarm> {
         let refused = self.links.refused_rejoins();
-        let open = refused.filter(|(id, _)| !view!(self).is_removed(*id) && self.successor_of(*id).is_none());
-        open.map(|(id, reason)| Alarm::RejoinRefused { member: view!(self).name_of(id), reason: reason.to_owned() })
+        let open = refused
+            .filter(|(id, _)| !view!(self).is_removed(*id) && self.successor_of(*id).is_none());
+        open.map(|(id, reason)| Alarm::RejoinRefused {
+            member: view!(self).name_of(id),
+            reason: reason.to_owned(),
+        })
     }
 }

@@ -78,7 +78,9 @@ impl Scrubber {
     }
 
     fn is_pass_due(&self, now: u64, pause_ms: u64) -> bool {
-        !self.is_reading && self.queue.is_empty() && now >= self.next_at + pause_ms.max(PAUSE_FACTOR * self.pass_ms)
+        !self.is_reading
+            && self.queue.is_empty()
+            && now >= self.next_at + pause_ms.max(PAUSE_FACTOR * self.pass_ms)
     }
 
     fn begin_pass(&mut self, jobs: VecDeque<ScrubJob>) {
@@ -99,7 +101,12 @@ impl Scrubber {
     }
 
     /// Returns the offset and the reason if the job has found damage.
-    fn job_done(&mut self, job: &ScrubJob, result: Result<ScrubOutput, LoadError>, now: u64) -> Option<(u64, String)> {
+    fn job_done(
+        &mut self,
+        job: &ScrubJob,
+        result: Result<ScrubOutput, LoadError>,
+        now: u64,
+    ) -> Option<(u64, String)> {
         let bytes = result.as_ref().map_or(0, |it| it.bytes);
         let ms = bytes.max(READ_BYTES_MIN).div_ceil(BYTES_PER_MS);
         (self.is_reading, self.next_at) = (false, now + ms);
@@ -154,14 +161,19 @@ impl Scrubber {
     /// Handles an attempt to remove or overwrite a file, which ends its repair if it was damaged.
     pub(super) fn file_replaced(&mut self, file: &str, is_done: bool) {
         self.removing.remove(file);
-        if is_done && let Some(Alarm::FileDamaged { offset, reason, .. }) = self.damaged.remove(file) {
-            self.report_repair(&format!("{file} was damaged at byte {offset} ({reason}), and is repaired from memory"));
+        if is_done
+            && let Some(Alarm::FileDamaged { offset, reason, .. }) = self.damaged.remove(file)
+        {
+            self.report_repair(&format!(
+                "{file} was damaged at byte {offset} ({reason}), and is repaired from memory"
+            ));
         }
     }
 
     pub(super) fn report_repair(&mut self, text: &str) {
         self.repaired_files += 1;
-        let advice = "Nothing was lost; unless another program has changed the file, check the disk";
+        let advice =
+            "Nothing was lost; unless another program has changed the file, check the disk";
         self.notices.push(format!("{text}. {advice}"));
     }
 
@@ -190,12 +202,20 @@ impl<D: Disk> Member<D> {
             self.report_damage(file, 0, error.to_string());
         }
         if self.scrubber.is_pass_due(now, self.config.scrub_pause_ms) {
-            let texts = [Some(identity::FILE), (!self.skipped_entries.0.is_empty()).then_some(skipped_entries::FILE)];
-            let texts = texts.into_iter().flatten().map(|file| ScrubJob::new(file.to_owned(), Contents::Text));
+            let texts = [
+                Some(identity::FILE),
+                (!self.skipped_entries.0.is_empty()).then_some(skipped_entries::FILE),
+            ];
+            let texts = texts
+                .into_iter()
+                .flatten()
+                .map(|file| ScrubJob::new(file.to_owned(), Contents::Text));
             let snapshots = self.snapshots.indexes().rev().map(snapshot_job);
             let records = self.records.stored_files().map(record_file::name);
             let records = records.map(|file| ScrubJob::new(file, Contents::Records(None)));
-            self.scrubber.begin_pass(texts.chain(snapshots).chain(self.log.scrub_jobs()).chain(records).collect());
+            self.scrubber.begin_pass(
+                texts.chain(snapshots).chain(self.log.scrub_jobs()).chain(records).collect(),
+            );
         }
         while let Some(mut job) = self.scrubber.due_job(now) {
             if self.should_be_intact(&job) {
@@ -213,11 +233,14 @@ impl<D: Disk> Member<D> {
     fn should_be_intact(&self, job: &ScrubJob) -> bool {
         let is_needed = match job.contents {
             Contents::Segment { id, .. } => self.log.has_segment(id),
-            Contents::Snapshot(_) => self.snapshots.indexes().any(|index| snapshot::file(index) == job.file),
+            Contents::Snapshot(_) => {
+                self.snapshots.indexes().any(|index| snapshot::file(index) == job.file)
+            }
             // While a snapshot is being installed, the files follow its state.
             Contents::Records(_) if self.fetch.loaded_state().is_some() => false,
-            Contents::Records(_) => record_file::id_of(&job.file)
-                .is_some_and(|file| self.machine.record_file(file).is_some() && !self.records.is_repairing(file)),
+            Contents::Records(_) => record_file::id_of(&job.file).is_some_and(|file| {
+                self.machine.record_file(file).is_some() && !self.records.is_repairing(file)
+            }),
             Contents::Text => true,
         };
         is_needed && !self.scrubber.is_damaged(&job.file)
@@ -239,7 +262,11 @@ impl<D: Disk> Member<D> {
     /// Begins the repair of a file.
     pub(super) fn report_damage(&mut self, file: String, offset: u64, reason: String) {
         if let Some(id) = record_file::id_of(&file) {
-            return self.machine.record_file(id).into_iter().for_each(|index| self.records.add_repair(id, index));
+            return self
+                .machine
+                .record_file(id)
+                .into_iter()
+                .for_each(|index| self.records.add_repair(id, index));
         }
         self.log.set_damaged(&file);
         self.raft.mut_store().newest.take_if(|offer| snapshot::file(offer.meta.index) == file);
@@ -252,16 +279,30 @@ impl<D: Disk> Member<D> {
         if !self.is_repairing() || self.snapshots.is_writing() {
             return;
         }
-        let text = [identity::FILE, skipped_entries::FILE].into_iter().find(|it| self.scrubber.is_damaged(it));
+        let text = [identity::FILE, skipped_entries::FILE]
+            .into_iter()
+            .find(|it| self.scrubber.is_damaged(it));
         if let Some(file) = text {
-            let bytes = if file == identity::FILE { self.identity.encode() } else { self.skipped_entries.encode() };
-            let written = identity::write_atomically(&mut self.disk, file, &bytes).map_err(crate::Fault::from);
+            let bytes = if file == identity::FILE {
+                self.identity.encode()
+            } else {
+                self.skipped_entries.encode()
+            };
+            let written = identity::write_atomically(&mut self.disk, file, &bytes)
+                .map_err(crate::Fault::from);
             self.scrubber.file_replaced(file, written.is_ok());
-            return self.record_job_result("rewriting a damaged file", written.err().map(|it| it.to_string()));
+            return self.record_job_result(
+                "rewriting a damaged file",
+                written.err().map(|it| it.to_string()),
+            );
         }
-        let Some(end) = self.log.end_of_damage().filter(|end| *end <= self.machine.position().index.0) else {
+        let Some(end) =
+            self.log.end_of_damage().filter(|end| *end <= self.machine.position().index.0)
+        else {
             // Those entries may be committed only after a follower has received a snapshot.
-            return self.snapshots.set_repair_due(self.raft.store().newest.is_none() && self.snapshots.is_requested());
+            return self.snapshots.set_repair_due(
+                self.raft.store().newest.is_none() && self.snapshots.is_requested(),
+            );
         };
         if !self.scrubber.has_replacement(end) {
             return self.snapshots.set_repair_due(true);

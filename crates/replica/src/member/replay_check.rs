@@ -63,10 +63,12 @@ impl Checkpoint {
             match entry.entry_type {
                 _ if entry.index != machine.position().index.0 + 1 => {}
                 EntryType::EntryNormal if entry.data.is_empty() => machine.skip(at),
-                EntryType::EntryNormal if skipped.contains(entry.index, entry.term) => machine.skip_by_operator(at),
-                EntryType::EntryNormal => {
-                    machine.apply_encoded(at, &entry.data, &mut output).map_err(OpenError::Machine)?
+                EntryType::EntryNormal if skipped.contains(entry.index, entry.term) => {
+                    machine.skip_by_operator(at)
                 }
+                EntryType::EntryNormal => machine
+                    .apply_encoded(at, &entry.data, &mut output)
+                    .map_err(OpenError::Machine)?,
                 _ => machine.skip(at),
             }
         }
@@ -89,15 +91,21 @@ impl Checkpoint {
     fn encode(&self) -> Vec<u8> {
         let Self { at: Position { index, term }, checksum, release, is_of_majority } = self;
         let source = if *is_of_majority { "majority" } else { "member" };
-        with_checksum(format!("index {index}\nterm {term}\nchecksum {checksum:016x}\nrelease {release}\nof {source}\n"))
+        with_checksum(format!(
+            "index {index}\nterm {term}\nchecksum {checksum:016x}\nrelease {release}\nof {source}\n"
+        ))
     }
 
     /// Ignores unknown lines, so that a later release can add some.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let text = without_checksum(str::from_utf8(bytes).ok()?)?;
-        let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        let field =
+            |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         Some(Self {
-            at: Position { index: Index(field("index")?.parse().ok()?), term: Term(field("term")?.parse().ok()?) },
+            at: Position {
+                index: Index(field("index")?.parse().ok()?),
+                term: Term(field("term")?.parse().ok()?),
+            },
             checksum: u64::from_str_radix(field("checksum")?, 16).ok()?,
             release: field("release")?.to_owned(),
             is_of_majority: field("of")? == "majority",
@@ -134,7 +142,10 @@ impl CheckpointFile {
     pub(super) fn record(&mut self, disk: &mut dyn Disk, machine: &Machine, release: &str) {
         let (at, checksum) = (machine.position(), machine.checksum());
         if Some(at) != self.written {
-            self.write(disk, &Checkpoint { at, checksum, release: release.to_owned(), is_of_majority: false });
+            self.write(
+                disk,
+                &Checkpoint { at, checksum, release: release.to_owned(), is_of_majority: false },
+            );
         }
     }
 
@@ -159,7 +170,8 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let at = Position { index: Index(7), term: Term(2) };
-        let checkpoint = Checkpoint { at, checksum: 255, release: "0.1.0".to_owned(), is_of_majority: false };
+        let checkpoint =
+            Checkpoint { at, checksum: 255, release: "0.1.0".to_owned(), is_of_majority: false };
         let lines = "index 7\nterm 2\nchecksum 00000000000000ff\nrelease 0.1.0\nof member\n";
         assert_eq!(checkpoint.encode(), with_checksum(lines.to_owned()));
         let later = [with_checksum(format!("{lines}new field\n")), b"\n\n".to_vec()].concat();

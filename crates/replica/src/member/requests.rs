@@ -32,8 +32,8 @@ use crate::effects::{AdmissionError, Completion};
 use crate::peer::{ForwardRefusal, Lane, PeerMessage};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tenure_machine::{
-    Batch, Call, Machine, MemberId, NamespaceId, Op, Origin, Position, Reply, RequestId, SessionId, Ticket, Txn,
-    TxnReply, v1,
+    Batch, Call, Machine, MemberId, NamespaceId, Op, Origin, Position, Reply, RequestId, SessionId,
+    Ticket, Txn, TxnReply, v1,
 };
 
 /// How long a lock acquire that will only join the lock's wait queue may be delayed, to share a
@@ -188,7 +188,14 @@ impl Requests {
     /// Queues a transaction that another member forwarded, under that member's ticket number.
     pub(super) fn push_forwarded(&mut self, ticket: Ticket, txn: Txn, size: usize, now: u64) {
         let requester = Requester::Peer(ticket.member, ticket.boot);
-        self.put(QueuedTxn { number: ticket.number, txn, size, arrived: now, requester, tried: Vec::new() });
+        self.put(QueuedTxn {
+            number: ticket.number,
+            txn,
+            size,
+            arrived: now,
+            requester,
+            tried: Vec::new(),
+        });
     }
 
     fn put(&mut self, queued: QueuedTxn) {
@@ -240,7 +247,12 @@ impl Requests {
 
     /// Inserts a proposed entry in log index order. Unresolved proposals from this member's earlier
     /// terms as leader may have higher indexes.
-    pub(super) fn record_proposed(&mut self, (index, term): (u64, u64), arrived: u64, batch: Batch) {
+    pub(super) fn record_proposed(
+        &mut self,
+        (index, term): (u64, u64),
+        arrived: u64,
+        batch: Batch,
+    ) {
         let position = self.proposed.partition_point(|p| p.index <= index);
         let before = position.checked_sub(1).and_then(|before| self.proposed.get(before));
         assert!(
@@ -256,7 +268,12 @@ impl Requests {
             if origin.member == self.own.0 {
                 self.refuse(number, AdmissionError::Overloaded, outbox);
             } else {
-                outbox.refuse_forwarded(origin.member, origin.boot, number, ForwardRefusal::Overloaded);
+                outbox.refuse_forwarded(
+                    origin.member,
+                    origin.boot,
+                    number,
+                    ForwardRefusal::Overloaded,
+                );
             }
         }
     }
@@ -278,7 +295,10 @@ impl Requests {
         selected.sort_unstable_by_key(|q| q.number);
         let mut selected = VecDeque::from(selected);
         // If a newer request has already gone to this leader, it would silently drop these.
-        let newest = self.forwarded.filter(|(leader, _)| *leader == (to, to_boot)).map_or(0, |(_, number)| number);
+        let newest = self
+            .forwarded
+            .filter(|(leader, _)| *leader == (to, to_boot))
+            .map_or(0, |(_, number)| number);
         while let Some(overtaken) = selected.pop_front_if(|q| q.number < newest) {
             self.refuse(overtaken.number, AdmissionError::NoQuorum, outbox);
         }
@@ -290,7 +310,11 @@ impl Requests {
             outbox.enqueue(to, Lane::Messages, &PeerMessage::Forward { to_boot, batch: &encoded });
             for queued in batch {
                 let is_own = matches!(queued.requester, Requester::Caller | Requester::Member);
-                assert!(is_own, "only a leader may propose request {} that was forwarded", queued.number);
+                assert!(
+                    is_own,
+                    "only a leader may propose request {} that was forwarded",
+                    queued.number
+                );
                 self.sent_bytes += queued.size;
                 self.sent.insert(queued.number, ForwardedTxn { queued, to, term });
             }
@@ -337,7 +361,8 @@ impl Requests {
             } else if p.batch.origin.member == self.own.0 {
                 // Another leader's entry was committed at this index, so the proposed entry will
                 // never be applied.
-                p.numbers().for_each(|number| self.refuse(number, AdmissionError::NoQuorum, outbox));
+                p.numbers()
+                    .for_each(|number| self.refuse(number, AdmissionError::NoQuorum, outbox));
             }
         }
         found
@@ -367,7 +392,8 @@ impl Requests {
     /// or time out in `fail_overdue`. Everything else that this member queued as leader is dropped.
     pub(super) fn step_down(&mut self, outbox: &mut Outbox) {
         self.held_back_since = None;
-        for q in self.take_queued(|q| !matches!(q.requester, Requester::Caller | Requester::Member)) {
+        for q in self.take_queued(|q| !matches!(q.requester, Requester::Caller | Requester::Member))
+        {
             if let Requester::Peer(member, boot) = q.requester {
                 outbox.refuse_forwarded(member, boot, q.number, ForwardRefusal::NotLeader);
             }
@@ -378,7 +404,8 @@ impl Requests {
     /// below `checked_from`. The error is `NoQuorum`, not `DiskFull`, so that the caller retries: a
     /// request that repeats an applied one then gets its original reply.
     pub(super) fn refuse_unchecked_growth(&mut self, checked_from: u64, outbox: &mut Outbox) {
-        let is_unchecked = |q: &QueuedTxn| q.requester == Requester::Caller && q.number < checked_from;
+        let is_unchecked =
+            |q: &QueuedTxn| q.requester == Requester::Caller && q.number < checked_from;
         for q in self.take_queued(|q| is_unchecked(q) && !allowed_on_full_disk(&q.txn)) {
             self.refuse(q.number, AdmissionError::NoQuorum, outbox);
         }
@@ -388,7 +415,8 @@ impl Requests {
         if !self.queue.iter().any(&selected) {
             return Vec::new();
         }
-        let (removed, stays): (Vec<_>, Vec<_>) = std::mem::take(&mut self.queue).into_iter().partition(selected);
+        let (removed, stays): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.queue).into_iter().partition(selected);
         self.queue = stays.into();
         self.queue_bytes -= removed.iter().map(|q| q.size).sum::<usize>();
         removed
@@ -413,10 +441,16 @@ impl Requests {
                 Requester::Leader | Requester::Member => {}
             }
         }
-        let is_late = |sent: &ForwardedTxn| late(sent.queued.arrived, (Some(sent.to), sent.term) == followed);
+        let is_late =
+            |sent: &ForwardedTxn| late(sent.queued.arrived, (Some(sent.to), sent.term) == followed);
         let sent = self.sent.iter().filter(|(_, sent)| is_late(sent)).map(|(number, _)| *number);
-        let proposed = self.proposed.iter().filter(|p| p.batch.origin.member == self.own.0 && late(p.arrived, leads));
-        let proposed = proposed.flat_map(ProposedEntry::numbers).filter(|number| self.waiting.contains_key(number));
+        let proposed = self
+            .proposed
+            .iter()
+            .filter(|p| p.batch.origin.member == self.own.0 && late(p.arrived, leads));
+        let proposed = proposed
+            .flat_map(ProposedEntry::numbers)
+            .filter(|number| self.waiting.contains_key(number));
         for number in sent.chain(proposed).collect::<Vec<_>>() {
             self.take_sent(number);
             if self.take_caller(number) {
@@ -431,12 +465,14 @@ impl Requests {
     pub(super) fn after_restore(&mut self, machine: &Machine, outbox: &mut Outbox) {
         let waits: BTreeSet<Ticket> = machine.waiting_tickets().collect();
         let index = machine.position().index.0;
-        let queued = self.queue.iter().filter(|q| q.requester == Requester::Caller).map(|q| q.number);
+        let queued =
+            self.queue.iter().filter(|q| q.requester == Requester::Caller).map(|q| q.number);
         let queued: BTreeSet<u64> = queued.collect();
         self.proposed.retain(|p| p.index > index);
         self.sent.clear();
         self.sent_bytes = 0;
-        let is_skipped = |number: &u64| !queued.contains(number) && !waits.contains(&outbox.ticket(*number));
+        let is_skipped =
+            |number: &u64| !queued.contains(number) && !waits.contains(&outbox.ticket(*number));
         let skipped: Vec<_> = self.waiting.extract_if(.., |number, _| is_skipped(number)).collect();
         for (number, remembered) in skipped {
             let reply = remembered.and_then(|remembered| remembered.reply(machine));
@@ -453,7 +489,8 @@ fn take_batch(
     max_bytes: usize,
 ) -> Option<(Origin, Vec<QueuedTxn>)> {
     let origin_of = |q: &QueuedTxn| {
-        let (member, boot) = if let Requester::Peer(member, boot) = q.requester { (member, boot) } else { own };
+        let (member, boot) =
+            if let Requester::Peer(member, boot) = q.requester { (member, boot) } else { own };
         Origin { member, boot, first: q.number }
     };
     let origin = origin_of(queue.front()?);
@@ -481,7 +518,9 @@ impl ReplyLookup {
         let acquire = match txn.then.as_slice() {
             // Without an owner id, a grant held by the session could belong to another call.
             [Op::Call(logged)] => match &logged.call {
-                Call::LockAcquire(it) if it.session != 0 && !it.owner_id.is_empty() && is_granted_once(it) => {
+                Call::LockAcquire(it)
+                    if it.session != 0 && !it.owner_id.is_empty() && is_granted_once(it) =>
+                {
                     Some((txn.namespace, it.clone()))
                 }
                 _ => None,
@@ -504,7 +543,10 @@ impl ReplyLookup {
         let (namespace, acquire) = self.acquire.as_ref()?;
         let session = SessionId(acquire.session);
         let grant = machine.lock_held_by(*namespace, &acquire.name, session, &acquire.owner_id)?;
-        let result = TxnReply { succeeded: true, results: vec![tenure_machine::CallReply::LockAcquire(grant).into()] };
+        let result = TxnReply {
+            succeeded: true,
+            results: vec![tenure_machine::CallReply::LockAcquire(grant).into()],
+        };
         Some(Reply { revision: machine.revision(), replayed: true, result: Ok(result) })
     }
 }
@@ -531,8 +573,13 @@ fn only_enqueues_waiter(txn: &Txn, machine: &Machine) -> bool {
 /// The approximate size of a transaction within a log entry, in bytes.
 pub(super) fn weight(txn: &Txn) -> usize {
     let compares: usize = txn.compares.iter().map(|c| 64 + c.span.start.as_bytes().len()).sum();
-    let lookups: usize = txn.lookups.iter().map(|it| 40 + it.slot.as_deref().map_or(0, <[u8]>::len)).sum();
-    64 + txn.principal.len() + lookups + compares + ops_weight(&txn.then) + ops_weight(&txn.otherwise)
+    let lookups: usize =
+        txn.lookups.iter().map(|it| 40 + it.slot.as_deref().map_or(0, <[u8]>::len)).sum();
+    64 + txn.principal.len()
+        + lookups
+        + compares
+        + ops_weight(&txn.then)
+        + ops_weight(&txn.otherwise)
 }
 
 fn ops_weight(ops: &[Op]) -> usize {
@@ -541,8 +588,12 @@ fn ops_weight(ops: &[Op]) -> usize {
             Op::Put(put) => put.key.as_bytes().len() + put.value.len(),
             Op::Delete(delete) => delete.span.start.as_bytes().len(),
             Op::Range(range) => range.span.start.as_bytes().len(),
-            Op::Txn(sub) => 64 * sub.compares.len() + ops_weight(&sub.then) + ops_weight(&sub.otherwise),
-            Op::SessionCreate(create) => create.metadata.iter().map(|(k, v)| k.len() + v.len()).sum(),
+            Op::Txn(sub) => {
+                64 * sub.compares.len() + ops_weight(&sub.then) + ops_weight(&sub.otherwise)
+            }
+            Op::SessionCreate(create) => {
+                create.metadata.iter().map(|(k, v)| k.len() + v.len()).sum()
+            }
             Op::Call(logged) => logged.call.encoded_len(),
             Op::Tree(write) => write.weight(),
             Op::Consul(write) => write.weight(),
@@ -585,7 +636,8 @@ pub(super) fn allowed_on_full_disk(txn: &Txn) -> bool {
 
 /// Whether a transaction does nothing but replay the results of finished idempotency records.
 pub(super) fn only_replays(txn: &Txn, machine: &Machine) -> bool {
-    let is_harmless = |op: &Op| matches!(op, Op::Explain | Op::Require(_)) || machine.is_replay(txn, op);
+    let is_harmless =
+        |op: &Op| matches!(op, Op::Explain | Op::Require(_)) || machine.is_replay(txn, op);
     txn.then.iter().chain(&txn.otherwise).all(is_harmless)
 }
 
@@ -597,10 +649,21 @@ mod tests {
     /// call.
     #[test]
     fn only_the_callers_own_grant_is_found_in_the_state() {
-        let plain = v1::LockAcquireRequest { name: "l".into(), session: 7, owner_id: "o".into(), ..Default::default() };
-        let permits = v1::LockAcquireRequest { mode: v1::LockMode::Permits.into(), permits: 1, of: 2, ..plain.clone() };
+        let plain = v1::LockAcquireRequest {
+            name: "l".into(),
+            session: 7,
+            owner_id: "o".into(),
+            ..Default::default()
+        };
+        let permits = v1::LockAcquireRequest {
+            mode: v1::LockMode::Permits.into(),
+            permits: 1,
+            of: 2,
+            ..plain.clone()
+        };
         let again = v1::LockAcquireRequest { reentrant: true, ..plain.clone() };
-        let is_found = |acquire: v1::LockAcquireRequest| ReplyLookup::of(&Txn::of(acquire.into())).is_some();
+        let is_found =
+            |acquire: v1::LockAcquireRequest| ReplyLookup::of(&Txn::of(acquire.into())).is_some();
         assert_eq!([plain, permits, again].map(is_found), [true, false, false]);
     }
 
@@ -608,8 +671,10 @@ mod tests {
     /// out-of-order ticket numbers, so otherwise its caller would get no reply from that leader.
     #[test]
     fn a_refused_request_goes_to_the_next_leader_before_newer_ones() {
-        let (mut requests, mut outbox) = (Requests::new(MemberId(1), 1), Outbox::new(MemberId(1), 1));
-        let txn = || Txn::of(v1::LockAcquireRequest { name: "l".into(), ..Default::default() }.into());
+        let (mut requests, mut outbox) =
+            (Requests::new(MemberId(1), 1), Outbox::new(MemberId(1), 1));
+        let txn =
+            || Txn::of(v1::LockAcquireRequest { name: "l".into(), ..Default::default() }.into());
         let refused = requests.push_caller(txn(), 64, 0, false);
         requests.forward((MemberId(2), 1), 1, (1, 1 << 20), &mut outbox);
         requests.push_caller(txn(), 64, 0, false);
@@ -619,7 +684,9 @@ mod tests {
         let mut messages = Vec::new();
         outbox.send(&mut |_, _, message| messages.push(message));
         let [message] = &messages[..] else { panic!("their numbers have no gap: one batch") };
-        let Some(PeerMessage::Forward { batch, .. }) = PeerMessage::decode(message) else { panic!() };
+        let Some(PeerMessage::Forward { batch, .. }) = PeerMessage::decode(message) else {
+            panic!()
+        };
         assert_eq!(Batch::decode(batch).unwrap().origin.first, refused);
     }
 }

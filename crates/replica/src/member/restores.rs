@@ -64,9 +64,11 @@ impl Sightings {
 
     /// Brings the file up to date. After an error, the next call tries again.
     fn store(&mut self, copy: &Machine, disk: &mut dyn Disk) {
-        let blocking = self.peers.iter().filter(|(_, peer)| copy.is_waiting_copy() && peer.blocks(copy));
-        let text: String =
-            blocking.map(|(address, peer)| format!("{} {} {address}\n", peer.cluster, peer.restored_at)).collect();
+        let blocking =
+            self.peers.iter().filter(|(_, peer)| copy.is_waiting_copy() && peer.blocks(copy));
+        let text: String = blocking
+            .map(|(address, peer)| format!("{} {} {address}\n", peer.cluster, peer.restored_at))
+            .collect();
         if text == self.stored {
             return;
         }
@@ -88,9 +90,11 @@ impl Sightings {
             return;
         }
 
-        let had_majority = hello.has_majority || earlier.is_some_and(|peer| peer.served_ms.is_none());
+        let had_majority =
+            hello.has_majority || earlier.is_some_and(|peer| peer.served_ms.is_none());
         let served_ms = if had_majority { None } else { Some(hello.applied_wall_ms) };
-        let sighting = Sighting { cluster: hello.cluster, restored_at: hello.restored_at, served_ms };
+        let sighting =
+            Sighting { cluster: hello.cluster, restored_at: hello.restored_at, served_ms };
         self.peers.insert(address.clone(), sighting);
     }
 
@@ -127,7 +131,9 @@ fn is_newer(copy: &Hello, cluster: &Hello) -> bool {
 /// Explains why a copy that has started late is refused.
 fn late_copy(name: &str, is_newer: bool) -> PeerRefusal {
     PeerRefusal::temporary(match is_newer {
-        false => format!("the restored cluster has begun without `{name}`, whose copy will be set aside"),
+        false => {
+            format!("the restored cluster has begun without `{name}`, whose copy will be set aside")
+        }
         true => format!(
             "`{name}` was restored from a newer backup than the members that have begun without it, so it keeps its \
              files. Work that only it knows can run again. To give up its writes, start `{name}` with an empty \
@@ -147,10 +153,18 @@ impl<D: Disk> Member<D> {
 
         let own = self.machine.restored_at().0;
         let is_copy = hello.copy_revision.or(self.copy_revision()).is_some();
-        if hello.cluster == 0 || hello.cluster != self.machine.cluster() || hello.restored_at == own || is_copy {
+        if hello.cluster == 0
+            || hello.cluster != self.machine.cluster()
+            || hello.restored_at == own
+            || is_copy
+        {
             return Ok(());
         }
-        Err(if hello.restored_at < own { self.refuse_older(hello) } else { self.refuse_newer(hello) })
+        Err(if hello.restored_at < own {
+            self.refuse_older(hello)
+        } else {
+            self.refuse_newer(hello)
+        })
     }
 
     /// Refuses a member of the cluster that this one replaces.
@@ -163,7 +177,9 @@ impl<D: Disk> Member<D> {
         }
 
         if !self.links.contains(hello.member) {
-            let problem = format!("`{name}` belongs to the cluster before the restore, so it has been retired");
+            let problem = format!(
+                "`{name}` belongs to the cluster before the restore, so it has been retired"
+            );
             self.links.record_problem(hello.member, problem, false, self.clock.elapsed);
         }
         let reason = retirement_reason(&self.config.name, self.machine.restored_at().0);
@@ -180,7 +196,10 @@ impl<D: Disk> Member<D> {
         if self.config.peers_authenticated {
             self.registration.retire(retirement_reason(&hello.name, hello.restored_at));
         }
-        PeerRefusal::temporary(format!("`{}` belongs to the cluster before the restore", self.config.name))
+        PeerRefusal::temporary(format!(
+            "`{}` belongs to the cluster before the restore",
+            self.config.name
+        ))
     }
 
     /// Proposes that this copy wait for an operator, if its old cluster has served again.
@@ -191,8 +210,12 @@ impl<D: Disk> Member<D> {
         self.sightings.store(&self.machine, &mut self.disk);
 
         let now = self.clock.elapsed;
-        let is_news = self.machine.watches_old_cluster() && self.sightings.has_old_cluster_served(&self.machine);
-        if is_news && self.raft.leader().is_some() && self.timers.fire_if_due(Timer::RecordOldCluster, now) {
+        let is_news = self.machine.watches_old_cluster()
+            && self.sightings.has_old_cluster_served(&self.machine);
+        if is_news
+            && self.raft.leader().is_some()
+            && self.timers.fire_if_due(Timer::RecordOldCluster, now)
+        {
             self.requests.push(Txn::of_member(Op::OldClusterServed), 256, now, Requester::Member);
         }
     }
@@ -204,7 +227,9 @@ impl<D: Disk> Member<D> {
         if self.machine.restored_at().0 == 0 {
             return Vec::new();
         }
-        let is_late = |record: &&MemberRecord| record.is_live() && !record.has_registered() && record.join == [0; 32];
+        let is_late = |record: &&MemberRecord| {
+            record.is_live() && !record.has_registered() && record.join == [0; 32]
+        };
         self.machine.members().filter(is_late).map(|record| record.id.0).collect()
     }
 
@@ -218,7 +243,8 @@ impl<D: Disk> Member<D> {
     /// Both sides reach the same result, and the copy is set aside unless it is newer.
     pub(super) fn compare_late_copy(&mut self, hello: &Hello) -> Result<(), PeerRefusal> {
         if self.copy_revision().is_none() {
-            let has_joined = self.machine.member(hello.member).is_some_and(MemberRecord::has_registered);
+            let has_joined =
+                self.machine.member(hello.member).is_some_and(MemberRecord::has_registered);
             if self.has_other_copy(hello) && self.raft.is_configured(hello.member) && !has_joined {
                 return Err(late_copy(&hello.name, is_newer(hello, &self.hello(0))));
             }
@@ -234,7 +260,8 @@ impl<D: Disk> Member<D> {
 
         let is_newer = is_newer(&self.hello(0), hello);
         if !is_newer {
-            let reason = format!("member `{}` has begun with a backup that is at least as new", hello.name);
+            let reason =
+                format!("member `{}` has begun with a backup that is at least as new", hello.name);
             self.registration.supersede(reason);
         }
         self.sightings.record_other_data(self.clock.elapsed);
@@ -245,7 +272,8 @@ impl<D: Disk> Member<D> {
     /// must not reach it.
     pub(super) fn disconnect_other_copies(&mut self) {
         let others = self.links.iter().filter(|(_, link)| self.has_other_copy(link.hello()));
-        let others: Vec<(MemberId, u64)> = others.map(|(id, link)| (id, link.hello().boot)).collect();
+        let others: Vec<(MemberId, u64)> =
+            others.map(|(id, link)| (id, link.hello().boot)).collect();
         for (id, boot) in others {
             self.inbox.refuse(id, "it has another restored copy");
             self.handle_disconnect(id, boot);

@@ -31,10 +31,13 @@ impl ScriptRunner {
 
     fn line(&mut self, line: &str) {
         let words: Vec<&str> = line.split(' ').collect();
-        let number = |i: usize| words.get(i).and_then(|w| w.parse::<u64>().ok()).unwrap_or_default();
+        let number =
+            |i: usize| words.get(i).and_then(|w| w.parse::<u64>().ok()).unwrap_or_default();
         match words[0] {
             "put" => self.submit(line, put(words[1], words[2].as_bytes())),
-            "session" => self.submit(line, Txn::of(Op::SessionCreate(session(number(1), number(2))))),
+            "session" => {
+                self.submit(line, Txn::of(Op::SessionCreate(session(number(1), number(2)))))
+            }
             "lock" if words.len() > 2 => self.submit(line, acquire(number(1), Wait::Ms(number(2)))),
             "lock" => self.submit(line, acquire(number(1), Wait::None)),
             "renew" => {
@@ -42,7 +45,8 @@ impl ScriptRunner {
                 self.commands.insert(ticket, line.to_owned());
             }
             "get" => {
-                let value = self.rig.value(words[1]).map(|v| String::from_utf8_lossy(&v).into_owned());
+                let value =
+                    self.rig.value(words[1]).map(|v| String::from_utf8_lossy(&v).into_owned());
                 self.print(&format!("{line}: {}", value.as_deref().unwrap_or("-")));
             }
             "left" => {
@@ -61,9 +65,13 @@ impl ScriptRunner {
             }
             "state" => {
                 let machine = self.rig.member.machine();
-                let sessions: Vec<u64> = machine.sessions(SessionId(0), 100).iter().map(|s| s.id.0).collect();
-                let text =
-                    format!("log time {} ms, sessions {sessions:?}, revision {}", machine.stamp(), machine.revision());
+                let sessions: Vec<u64> =
+                    machine.sessions(SessionId(0), 100).iter().map(|s| s.id.0).collect();
+                let text = format!(
+                    "log time {} ms, sessions {sessions:?}, revision {}",
+                    machine.stamp(),
+                    machine.revision()
+                );
                 self.print(&text);
             }
             other => panic!("no command {other}"),
@@ -108,7 +116,8 @@ impl ScriptRunner {
 #[test]
 fn scripts() {
     let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts");
-    let mut names: Vec<_> = std::fs::read_dir(directory).unwrap().map(|f| f.unwrap().path()).collect();
+    let mut names: Vec<_> =
+        std::fs::read_dir(directory).unwrap().map(|f| f.unwrap().path()).collect();
     names.sort();
     assert!(!names.is_empty());
     for path in names {

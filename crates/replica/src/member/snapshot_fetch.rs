@@ -88,11 +88,19 @@ impl SnapshotFetch {
     pub(super) fn handle_offer(&mut self, from: MemberId, message: Message, now: u64) {
         let meta = message.get_snapshot().get_metadata();
         let (index, term) = (meta.index, meta.term);
-        let Ok(bytes) = message.get_snapshot().data.as_ref().try_into().map(u64::from_le_bytes) else { return };
-        if self.incoming.as_ref().is_some_and(|i| i.index != index && i.from == from && i.is_progressing(now)) {
+        let Ok(bytes) = message.get_snapshot().data.as_ref().try_into().map(u64::from_le_bytes)
+        else {
+            return;
+        };
+        if self
+            .incoming
+            .as_ref()
+            .is_some_and(|i| i.index != index && i.from == from && i.is_progressing(now))
+        {
             return;
         }
-        if let Some(incoming) = self.incoming.as_mut().filter(|i| i.index == index && i.bytes == bytes)
+        if let Some(incoming) =
+            self.incoming.as_mut().filter(|i| i.index == index && i.bytes == bytes)
             && incoming.message.get_snapshot().get_metadata().term == term
         {
             // The same snapshot is offered again, possibly by another leader, so keep the bytes
@@ -119,7 +127,13 @@ impl SnapshotFetch {
 
     /// Requests missing snapshot chunks, and loads the file once it is complete. Needs enough free
     /// disk space for the rest of the file plus the reserve.
-    pub(super) fn advance(&mut self, now: u64, (free, reserve): (u64, u64), outbox: &mut Outbox, jobs: &mut Vec<Job>) {
+    pub(super) fn advance(
+        &mut self,
+        now: u64,
+        (free, reserve): (u64, u64),
+        outbox: &mut Outbox,
+        jobs: &mut Vec<Job>,
+    ) {
         // These come first: the file of an abandoned fetch must be removed before the file of a new
         // one is renamed.
         jobs.append(&mut self.writes);
@@ -140,9 +154,19 @@ impl SnapshotFetch {
 
     // Responses and job results.
 
-    pub(super) fn piece(&mut self, from: MemberId, index: u64, offset: u64, bytes: &[u8], now: u64) {
-        let Some(i) = self.incoming.as_mut().filter(|i| i.index == index && i.from == from) else { return };
-        let is_awaited = i.is_fetching() && offset == i.received && i.jobs < WRITES_MAX + PIECES_AHEAD as usize;
+    pub(super) fn piece(
+        &mut self,
+        from: MemberId,
+        index: u64,
+        offset: u64,
+        bytes: &[u8],
+        now: u64,
+    ) {
+        let Some(i) = self.incoming.as_mut().filter(|i| i.index == index && i.from == from) else {
+            return;
+        };
+        let is_awaited =
+            i.is_fetching() && offset == i.received && i.jobs < WRITES_MAX + PIECES_AHEAD as usize;
         if !is_awaited || bytes.is_empty() || bytes.len() as u64 > i.bytes - i.received {
             return;
         }
@@ -151,12 +175,21 @@ impl SnapshotFetch {
         i.requested_at = now;
         i.last_piece_at = now;
         i.jobs += 1;
-        self.writes.push(Job::WritePiece { number: i.number, file: INCOMING, offset, bytes: bytes.to_vec() });
+        self.writes.push(Job::WritePiece {
+            number: i.number,
+            file: INCOMING,
+            offset,
+            bytes: bytes.to_vec(),
+        });
     }
 
     /// Aborts the fetch, because the sender no longer has the snapshot.
     pub(super) fn no_piece(&mut self, from: MemberId, index: u64, outbox: &mut Outbox) {
-        if self.incoming.as_ref().is_some_and(|i| i.from == from && i.index == index && i.is_fetching()) {
+        if self
+            .incoming
+            .as_ref()
+            .is_some_and(|i| i.from == from && i.index == index && i.is_fetching())
+        {
             self.abort(outbox);
         }
     }
@@ -172,7 +205,13 @@ impl SnapshotFetch {
 
     /// Handles the result of verifying and loading the fetched file. The state must belong to
     /// `cluster`; zero accepts any cluster.
-    pub(super) fn loaded(&mut self, number: u64, loaded: Option<LoadedSnapshot>, cluster: u64, outbox: &mut Outbox) {
+    pub(super) fn loaded(
+        &mut self,
+        number: u64,
+        loaded: Option<LoadedSnapshot>,
+        cluster: u64,
+        outbox: &mut Outbox,
+    ) {
         let Some(i) = self.incoming.as_mut().filter(|i| i.number == number) else {
             // Another leader has offered another snapshot meanwhile.
             let cleanup = loaded.map(|loaded| Job::Remove { name: fetched_file(loaded.0.index) });
@@ -197,7 +236,11 @@ impl SnapshotFetch {
     }
 
     pub(super) fn loaded_state(&self) -> Option<&Machine> {
-        if let FetchState::Loaded(loaded) = &self.incoming.as_ref()?.state { Some(&loaded.1) } else { None }
+        if let FetchState::Loaded(loaded) = &self.incoming.as_ref()?.state {
+            Some(&loaded.1)
+        } else {
+            None
+        }
     }
 
     // Passing the snapshot to the Raft library.
@@ -211,14 +254,17 @@ impl SnapshotFetch {
     /// Once the fetched state is loaded, returns the leader's held-back snapshot message, and its
     /// sender.
     pub(super) fn offer(&self) -> Option<(MemberId, Message)> {
-        let incoming = self.incoming.as_ref().filter(|i| matches!(i.state, FetchState::Loaded(_)))?;
+        let incoming =
+            self.incoming.as_ref().filter(|i| matches!(i.state, FetchState::Loaded(_)))?;
         Some((incoming.from, incoming.message.clone()))
     }
 
     /// Takes the loaded state for installation, together with the length of its file.
     pub(super) fn take(&mut self) -> Option<(LoadedSnapshot, u64)> {
         match self.incoming.take()? {
-            IncomingSnapshot { state: FetchState::Loaded(loaded), bytes, .. } => Some((loaded, bytes)),
+            IncomingSnapshot { state: FetchState::Loaded(loaded), bytes, .. } => {
+                Some((loaded, bytes))
+            }
             _ => None,
         }
     }
@@ -240,7 +286,11 @@ impl IncomingSnapshot {
         let to = (self.received + PIECES_AHEAD * PIECE_BYTES).min(self.bytes);
         while self.requested < to {
             let (offset, len) = (self.requested, PIECE_BYTES.min(self.bytes - self.requested));
-            outbox.enqueue(self.from, Lane::Messages, &PeerMessage::GetPiece { index, offset, len });
+            outbox.enqueue(
+                self.from,
+                Lane::Messages,
+                &PeerMessage::GetPiece { index, offset, len },
+            );
             self.requested += len;
             self.requested_at = now;
         }

@@ -57,7 +57,14 @@ impl SnapshotSender {
     }
 
     /// Queues a member's request for a piece of a local snapshot.
-    pub(super) fn request_piece(&mut self, to: MemberId, index: u64, offset: u64, len: u64, now: u64) {
+    pub(super) fn request_piece(
+        &mut self,
+        to: MemberId,
+        index: u64,
+        offset: u64,
+        len: u64,
+        now: u64,
+    ) {
         self.fetched.retain(|_, at| now < *at + FETCH_MS);
         self.fetched.insert(index, now);
         self.offers.insert(to, now);

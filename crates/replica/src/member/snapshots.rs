@@ -64,7 +64,15 @@ pub(super) struct SnapshotWrite {
 
 impl Snapshots {
     pub(super) fn new(files: Vec<(u64, u64)>, log_bytes: u64) -> Self {
-        Self { files, writing: None, wanted: false, is_repair_due: false, number: 0, log_bytes, work: 0 }
+        Self {
+            files,
+            writing: None,
+            wanted: false,
+            is_repair_due: false,
+            number: 0,
+            log_bytes,
+            work: 0,
+        }
     }
 
     /// The log index and file size of the newest snapshot; zeros if there is none.
@@ -97,7 +105,10 @@ impl Snapshots {
     /// Forgets the files that are damaged or end before `index`. Returns the names of the latter.
     pub(super) fn discard(&mut self, is_damaged: impl Fn(&str) -> bool, index: u64) -> Vec<String> {
         self.files.retain(|(index, _)| !is_damaged(&snapshot::file(*index)));
-        self.files.extract_if(.., |it| it.0 < index).map(|(index, _)| snapshot::file(index)).collect()
+        self.files
+            .extract_if(.., |it| it.0 < index)
+            .map(|(index, _)| snapshot::file(index))
+            .collect()
     }
 
     pub(super) fn record_log_bytes(&mut self, bytes: u64) {
@@ -112,9 +123,17 @@ impl Snapshots {
         let (_, last) = self.newest();
         // Results pass through the log, so it would fill a disk that leaves their files to others.
         let is_short = free / 4 < configured;
-        let configured = if is_short { (free / 16).max(last).max(SPARE_BYTES).min(configured) } else { configured };
+        let configured = if is_short {
+            (free / 16).max(last).max(SPARE_BYTES).min(configured)
+        } else {
+            configured
+        };
         // The log reaches back two intervals, and grows while a snapshot is written.
-        if last > LARGE_BYTES && free / 2 > state_bytes { (configured.max(last), 3 * last) } else { (configured, 0) }
+        if last > LARGE_BYTES && free / 2 > state_bytes {
+            (configured.max(last), 3 * last)
+        } else {
+            (configured, 0)
+        }
     }
 
     /// Counts an expensive entry as a longer one, so that the replay after a restart stays short.
@@ -128,12 +147,14 @@ impl Snapshots {
     /// the state, and so the cost of writing it more often.
     pub(super) fn is_replay_slow(&self, configured: u64, has_store: bool) -> bool {
         let (least, loading) = (REPLAY_WORK.max(configured), self.newest().1);
-        self.work >= if has_store { (least / 2).max(loading * 3 / 2) } else { least.max(4 * loading) }
+        self.work
+            >= if has_store { (least / 2).max(loading * 3 / 2) } else { least.max(4 * loading) }
     }
 
     /// Whether a new snapshot would make the next start noticeably faster.
     pub(super) fn is_worth_writing(&self) -> bool {
-        self.work + self.writing.as_ref().map_or(0, |it| it.work) >= SHORT_REPLAY_WORK.max(self.newest().1 / 4)
+        self.work + self.writing.as_ref().map_or(0, |it| it.work)
+            >= SHORT_REPLAY_WORK.max(self.newest().1 / 4)
     }
 
     /// Starts a snapshot if one was requested, if `is_due` is set, or if the log has grown by
@@ -148,7 +169,8 @@ impl Snapshots {
         free: u64,
     ) {
         let applied = machine.position().index.0;
-        let is_due = (self.wanted || is_due || self.log_bytes >= log_bytes_max) && applied > self.newest().0
+        let is_due = (self.wanted || is_due || self.log_bytes >= log_bytes_max)
+            && applied > self.newest().0
             || self.is_repair_due && applied > 0;
         // A snapshot is most useful when the disk is full, because it allows the log to be
         // compacted. But the snapshot itself must fit on the disk.
@@ -160,7 +182,8 @@ impl Snapshots {
         let position = machine.snapshot_begin();
         let (index, term) = (position.index.0, position.term.0);
         let (history, conf) = (history.clone(), (index, conf.clone()));
-        let meta = snapshot::SnapshotMeta { cluster: machine.cluster(), index, term, history, conf };
+        let meta =
+            snapshot::SnapshotMeta { cluster: machine.cluster(), index, term, history, conf };
         self.number += 1;
         self.writing = Some(SnapshotWrite {
             number: self.number,
@@ -196,18 +219,28 @@ impl Snapshots {
                 Ok(piece) => piece,
                 Err(len) => {
                     self.abort(machine);
-                    return Err(format!("the state has a part of {len} bytes, more than a snapshot holds"));
+                    return Err(format!(
+                        "the state has a part of {len} bytes, more than a snapshot holds"
+                    ));
                 }
             };
             writing.jobs += 1;
             blocks += 1;
             jobs.push(Job::WritePiece { number, file: snapshot::TEMPORARY, offset, bytes });
         }
-        if writing.complete && writing.jobs == 0 && unsynced_from.is_none_or(|from| from > writing.revision) {
+        if writing.complete
+            && writing.jobs == 0
+            && unsynced_from.is_none_or(|from| from > writing.revision)
+        {
             let (offset, bytes) = writing.writer.trailer();
             // Set the job count to the maximum, so that `FinishSnapshot` is issued only once.
             writing.jobs = JOBS_MAX;
-            jobs.push(Job::FinishSnapshot { number, index: writing.writer.meta.index, offset, bytes });
+            jobs.push(Job::FinishSnapshot {
+                number,
+                index: writing.writer.meta.index,
+                offset,
+                bytes,
+            });
         }
         Ok(())
     }
@@ -223,7 +256,10 @@ impl Snapshots {
     /// Handles the result of a job that wrote one snapshot chunk.
     pub(super) fn written(&mut self, number: u64, done: bool, machine: &mut Machine) {
         let Some(writing) = self.writing.as_mut().filter(|w| w.number == number) else { return };
-        assert!(writing.jobs > 0, "a piece of snapshot {number} was written that was not requested");
+        assert!(
+            writing.jobs > 0,
+            "a piece of snapshot {number} was written that was not requested"
+        );
         writing.jobs -= 1;
         if !done {
             self.abort(machine);
@@ -258,13 +294,21 @@ impl Snapshots {
     }
 
     fn push(&mut self, index: u64, bytes: u64) {
-        assert!(index > self.newest().0, "snapshot {index} is not newer than snapshot {}", self.newest().0);
+        assert!(
+            index > self.newest().0,
+            "snapshot {index} is not newer than snapshot {}",
+            self.newest().0
+        );
         self.files.push((index, bytes));
     }
 
     /// Removes old snapshots. Returns the index of the oldest remaining snapshot; the log after it
     /// must be kept.
-    pub(super) fn remove_old(&mut self, is_fetched: impl Fn(u64) -> bool, jobs: &mut Vec<Job>) -> Option<u64> {
+    pub(super) fn remove_old(
+        &mut self,
+        is_fetched: impl Fn(u64) -> bool,
+        jobs: &mut Vec<Job>,
+    ) -> Option<u64> {
         if self.files.len() < KEPT {
             return None;
         }
@@ -292,17 +336,24 @@ mod tests {
         assert_eq!(verdict(60, 300), (true, true));
         let mut snapshots = Snapshots::new(vec![(1, 110 << 20)], 0);
         snapshots.record_work(170 << 20);
-        assert_eq!([true, false].map(|has_store| snapshots.is_replay_slow(256 << 20, has_store)), [true, false]);
+        assert_eq!(
+            [true, false].map(|has_store| snapshots.is_replay_slow(256 << 20, has_store)),
+            [true, false]
+        );
     }
 
     #[test]
     fn the_interval_grows_with_the_state_while_the_disk_has_space() {
         let interval = |mib: u64, free_mib: u64| {
             let snapshots = Snapshots::new(vec![(1, mib << 20)], 0);
-            <[u64; 2]>::from(snapshots.interval(256 << 20, mib << 20, free_mib << 20)).map(|bytes| bytes >> 20)
+            <[u64; 2]>::from(snapshots.interval(256 << 20, mib << 20, free_mib << 20))
+                .map(|bytes| bytes >> 20)
         };
         assert_eq!([interval(1, 9_000), interval(1_000, 1_900)], [[256, 0]; 2]);
         assert_eq!([interval(200, 9_000), interval(1_000, 9_000)], [[256, 600], [1_000, 3_000]]);
-        assert_eq!([interval(1, 128), interval(1, 0), interval(30, 128)], [[8, 0], [4, 0], [30, 0]]);
+        assert_eq!(
+            [interval(1, 128), interval(1, 0), interval(30, 128)],
+            [[8, 0], [4, 0], [30, 0]]
+        );
     }
 }

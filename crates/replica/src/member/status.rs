@@ -13,7 +13,9 @@ use crate::store::all_members;
 use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType};
 use std::collections::{BTreeMap, BTreeSet};
-use tenure_machine::{BackupForkState, Index, Machine, MemberId, MemoryLevel, SessionId, WallTime, v1, without_build};
+use tenure_machine::{
+    BackupForkState, Index, Machine, MemberId, MemoryLevel, SessionId, WallTime, v1, without_build,
+};
 
 /// How long after a start a torn log is an alarm. Nothing needs repair, so the alarm must end by
 /// itself, or the cluster would never be healthy again.
@@ -40,16 +42,25 @@ impl<D: Disk> Member<D> {
         if index == end || !(store.first_index()..end).contains(&index) {
             return (index == end).then(Vec::new);
         }
-        let read = self.log.read(&mut self.disk.clone(), index, end, MESSAGE_BYTES as usize, |it| store.term_of(it));
+        let read =
+            self.log.read(&mut self.disk.clone(), index, end, MESSAGE_BYTES as usize, |it| {
+                store.term_of(it)
+            });
         let to_message = |entry: Entry| v1::LogEntry {
             index: entry.index,
             term: entry.term,
             skipped: self.skipped_entries.contains(entry.index, entry.term),
             checksum: self.machine.checksum_at(Index(entry.index)),
-            data: if entry.entry_type == EntryType::EntryNormal { entry.data } else { Default::default() },
+            data: if entry.entry_type == EntryType::EntryNormal {
+                entry.data
+            } else {
+                Default::default()
+            },
         };
         // The scrubber finds and repairs any damage. Until then, other members have the entry.
-        read.ok().filter(|entries| !entries.is_empty()).map(|entries| entries.into_iter().map(to_message).collect())
+        read.ok()
+            .filter(|entries| !entries.is_empty())
+            .map(|entries| entries.into_iter().map(to_message).collect())
     }
 
     /// How much time a session has left, if this member leads.
@@ -111,7 +122,9 @@ impl<D: Disk> Member<D> {
 
     fn all_alarms(&self) -> Vec<Alarm> {
         let mut alarms = [&self.alarms[..], &self.server_alarms, &self.peer_alarms()].concat();
-        alarms.retain(|alarm| !matches!(alarm, Alarm::TornTail { .. }) || self.clock.elapsed < TORN_TAIL_ALARM_MS);
+        alarms.retain(|alarm| {
+            !matches!(alarm, Alarm::TornTail { .. }) || self.clock.elapsed < TORN_TAIL_ALARM_MS
+        });
         let (free, reserve) = (self.space.free(), self.config.disk_reserve_bytes);
         let record_reserve = records::reserve(view!(self));
         if self.disk_full() {
@@ -120,19 +133,29 @@ impl<D: Disk> Member<D> {
             alarms.push(Alarm::DiskFullForRecords { free, reserve: record_reserve });
         } else if free / 2 < record_reserve {
             alarms.push(Alarm::DiskLow { free, reserve: record_reserve });
-        } else if free.saturating_sub(self.snapshots.newest().1) < reserve.saturating_mul(DISK_LOW_RESERVES) {
+        } else if free.saturating_sub(self.snapshots.newest().1)
+            < reserve.saturating_mul(DISK_LOW_RESERVES)
+        {
             alarms.push(Alarm::DiskLow { free, reserve });
         }
         let memory = self.machine.memory();
         let level = memory.level();
         if level > MemoryLevel::Normal {
             let (largest, full_in_s) = (self.machine.largest_memory_use(), self.memory_full_in_s());
-            alarms.push(Alarm::Memory { level, used: memory.used, limit: memory.hard, largest, full_in_s });
+            alarms.push(Alarm::Memory {
+                level,
+                used: memory.used,
+                limit: memory.hard,
+                largest,
+                full_in_s,
+            });
         }
         alarms.extend(self.machine.request_ids_full().map(|limit| Alarm::RequestIdsFull { limit }));
         alarms.extend(self.comparison.alarms(view!(self)));
         alarms.extend(self.forks.alarms(view!(self), self.has_majority()));
-        alarms.extend(self.registration.caller().map(|name| Alarm::SecondCluster { caller: name.to_owned() }));
+        alarms.extend(
+            self.registration.caller().map(|name| Alarm::SecondCluster { caller: name.to_owned() }),
+        );
         alarms.extend(self.torn_log.as_ref().and_then(|torn| torn.alarm(view!(self))));
         alarms.extend(self.restore_alarm());
         alarms.extend(self.fork_alarm());
@@ -145,7 +168,8 @@ impl<D: Disk> Member<D> {
 
     fn restore_alarm(&self) -> Option<Alarm> {
         let machine = &self.machine;
-        let will_be_blocked = self.copy_revision().is_some() && self.sightings.has_old_cluster_served(machine);
+        let will_be_blocked =
+            self.copy_revision().is_some() && self.sightings.has_old_cluster_served(machine);
         if machine.is_blocked_by_old_cluster() || will_be_blocked {
             let voters = machine.voters_to_restore();
             return Some(Alarm::OldCluster { voters });
@@ -172,17 +196,28 @@ impl<D: Disk> Member<D> {
 
     fn backup_alarms(&self) -> impl Iterator<Item = Alarm> {
         self.machine.backups().iter().flat_map(|backup| {
-            let (name, age_ms) = (&backup.name, self.clock.wall.0.saturating_sub(backup.stored_unix_ms));
+            let (name, age_ms) =
+                (&backup.name, self.clock.wall.0.saturating_sub(backup.stored_unix_ms));
             let stale = || Alarm::BackupStale { name: name.clone(), error: backup.error.clone() };
-            let failed = || Alarm::BackupFailed { name: name.clone(), error: backup.verification_error.clone() };
-            [(age_ms > BACKUP_STALE_MS).then(stale), (!backup.verification_error.is_empty()).then(failed)]
-                .into_iter()
-                .flatten()
+            let failed = || Alarm::BackupFailed {
+                name: name.clone(),
+                error: backup.verification_error.clone(),
+            };
+            [
+                (age_ms > BACKUP_STALE_MS).then(stale),
+                (!backup.verification_error.is_empty()).then(failed),
+            ]
+            .into_iter()
+            .flatten()
         })
     }
 
     fn memory_full_in_s(&self) -> Option<u64> {
-        self.memory_trend.full_in_s(self.clock.elapsed, &self.machine.memory(), self.config.autocompact.is_some())
+        self.memory_trend.full_in_s(
+            self.clock.elapsed,
+            &self.machine.memory(),
+            self.config.autocompact.is_some(),
+        )
     }
 
     pub fn status(&self) -> Status {
@@ -235,7 +270,8 @@ impl<D: Disk> Member<D> {
     /// Judges the health of the cluster from what this member knows. Sends no message.
     pub fn health(&self) -> Health {
         let (own, conf) = (self.config.member, self.raft.conf());
-        let live = self.machine.members().filter(|record| record.is_live()).map(|record| record.id.0);
+        let live =
+            self.machine.members().filter(|record| record.is_live()).map(|record| record.id.0);
         let ids: BTreeSet<u64> = conf.voters.iter().copied().chain(live).chain([own.0]).collect();
         let view = |id: MemberId| {
             let is_connected = view!(self).is_connected(id);
@@ -245,7 +281,15 @@ impl<D: Disk> Member<D> {
                 _ => Default::default(),
             };
             let (name, is_voter) = (view!(self).name_of(id), conf.voters.contains(&id.0));
-            MemberView { id, name, is_voter, is_connected, is_synced: view!(self).is_synced(id), unheard, alarms }
+            MemberView {
+                id,
+                name,
+                is_voter,
+                is_connected,
+                is_synced: view!(self).is_synced(id),
+                unheard,
+                alarms,
+            }
         };
         // A member that joins knows the leader before it knows any voter.
         let leader = self.raft.leader().filter(|_| self.has_majority() && !conf.voters.is_empty());
@@ -258,7 +302,10 @@ impl<D: Disk> Member<D> {
         alarms.sort_by_key(|alarm| std::cmp::Reverse(alarm.kind().level()));
         let text = |alarm: &Alarm| {
             let text = alarm.to_string();
-            text.char_indices().take_while(|(at, c)| at + c.len_utf8() <= TEXT_MAX).map(|(_, c)| c).collect()
+            text.char_indices()
+                .take_while(|(at, c)| at + c.len_utf8() <= TEXT_MAX)
+                .map(|(_, c)| c)
+                .collect()
         };
         alarms.iter().take(ALARMS_MAX).map(|alarm| (alarm.kind(), text(alarm))).collect()
     }
@@ -268,15 +315,21 @@ impl<D: Disk> Member<D> {
         let now = self.clock.elapsed;
         let synced = self.synced.ids().filter(|_| self.lead.is_some());
         let space = self.space_level();
-        let lists = [synced.map(|id| id.0).take(MEMBERS_MAX).collect(), view!(self).unheard_voters()];
-        if !self.timers.fire_if_due(Timer::SendStats, now) && (&lists, space) == (&self.sent_stats.0, self.sent_stats.1)
+        let lists =
+            [synced.map(|id| id.0).take(MEMBERS_MAX).collect(), view!(self).unheard_voters()];
+        if !self.timers.fire_if_due(Timer::SendStats, now)
+            && (&lists, space) == (&self.sent_stats.0, self.sent_stats.1)
         {
             return;
         }
         self.sent_stats = (lists.clone(), space);
         let [synced, unheard] = lists;
-        let strangers: Vec<_> =
-            self.links.problems().map(|(id, _)| id).filter(|id| !view!(self).is_known(*id)).collect();
+        let strangers: Vec<_> = self
+            .links
+            .problems()
+            .map(|(id, _)| id)
+            .filter(|id| !view!(self).is_known(*id))
+            .collect();
         self.links.expire_problems(&strangers, now);
         let live = self.machine.members().filter(|r| r.is_live()).map(|r| r.id.0);
         let members: BTreeSet<u64> = all_members(self.raft.conf()).chain(live).collect();
@@ -305,14 +358,22 @@ impl<D: Disk> Member<D> {
     fn peer_alarms(&self) -> Vec<Alarm> {
         let view = view!(self);
         let skewed = self.links.iter().filter(|(_, link)| link.is_skewed());
-        let skewed = skewed.map(|(id, link)| Alarm::ClockSkew { member: view.name_of(id), ms: link.skew_ms() });
+        let skewed = skewed
+            .map(|(id, link)| Alarm::ClockSkew { member: view.name_of(id), ms: link.skew_ms() });
         let problems = self.links.problems().filter(|(id, _)| !view.is_removed(*id));
-        let problems = problems.map(|(id, reason)| Alarm::Peer { member: view.name_of(id), reason: reason.to_owned() });
+        let problems = problems.map(|(id, reason)| Alarm::Peer {
+            member: view.name_of(id),
+            reason: reason.to_owned(),
+        });
         let cloned = self.links.iter().filter(|(_, link)| link.has_clone(view.now()));
         let cloned = cloned.map(|(id, _)| Alarm::Duplicate { member: view.name_of(id) });
         let unreadable = self.links.iter().filter_map(|(id, link)| {
             let message = link.unreadable()?;
-            Some(Alarm::UnreadableMessage { member: view.name_of(id), release: link.hello().release.clone(), message })
+            Some(Alarm::UnreadableMessage {
+                member: view.name_of(id),
+                release: link.hello().release.clone(),
+                message,
+            })
         });
         skewed.chain(problems).chain(cloned).chain(unreadable).collect()
     }
@@ -323,14 +384,18 @@ impl<D: Disk> Member<D> {
         let conf = self.raft.conf();
         self.machine
             .members()
-            .filter(|r| r.is_live() || conf.voters.contains(&r.id.0) || conf.learners.contains(&r.id.0))
+            .filter(|r| {
+                r.is_live() || conf.voters.contains(&r.id.0) || conf.learners.contains(&r.id.0)
+            })
             .map(|r| {
                 let link = self.links.get(r.id);
                 let last_contact_ms = link.map(|l| now.saturating_sub(l.last_message_at()));
                 let mut record = r.clone();
                 // The table learns of another release a moment after the member has connected.
-                let own = (r.id == self.config.member).then_some((&self.config.release, self.config.cluster_version));
-                let running = own.or(link.map(|it| (&it.hello().release, it.hello().cluster_version)));
+                let own = (r.id == self.config.member)
+                    .then_some((&self.config.release, self.config.cluster_version));
+                let running =
+                    own.or(link.map(|it| (&it.hello().release, it.hello().cluster_version)));
                 if let Some((release, version)) = running.filter(|_| r.has_registered()) {
                     // A newer version counts only once it is registered.
                     (record.release, record.cluster_version) =
@@ -342,7 +407,11 @@ impl<D: Disk> Member<D> {
                     is_connected: view!(self).is_connected(r.id),
                     is_synced: view!(self).is_synced(r.id),
                     last_contact_ms,
-                    matched: self.lead.as_ref().and_then(|_| self.raft.progress(r.id)).map(|p| p.matched),
+                    matched: self
+                        .lead
+                        .as_ref()
+                        .and_then(|_| self.raft.progress(r.id))
+                        .map(|p| p.matched),
                     stats: link.and_then(Link::stats).cloned(),
                     skew_ms: link.map_or(0, Link::skew_ms),
                     checksum: self.comparison.disputed_checksum(r.id),

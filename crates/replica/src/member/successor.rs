@@ -48,11 +48,18 @@ pub(super) fn choose(view: ClusterView<'_>, reason: TransferReason) -> Option<Me
             TransferReason::Requested(to) => to.is_none_or(|to| to == id),
             TransferReason::DiskSpace(own) => responds && link.stats()?.space() > own,
             TransferReason::SlowDisk(own_ms) => {
-                let accepts_writes = space == SpaceLevel::Enough && !link.stats()?.has_alarm(ProblemKind::MemoryFull);
+                let accepts_writes = space == SpaceLevel::Enough
+                    && !link.stats()?.has_alarm(ProblemKind::MemoryFull);
                 responds && accepts_writes && link.stats()?.sync_ms? <= own_ms / SPEEDUP_MIN
             }
         };
-        is_fit.then_some((responds, space, view.raft().progress(id)?.matched, link.last_response_at(), id))
+        is_fit.then_some((
+            responds,
+            space,
+            view.raft().progress(id)?.matched,
+            link.last_response_at(),
+            id,
+        ))
     });
     ranked.max().map(|(.., id)| id)
 }
@@ -71,7 +78,12 @@ pub(super) struct SlowLeader {
 impl SlowLeader {
     /// Returns the successor if this member should hand over now. `own_ms` is the duration of its
     /// syncs, if it leads and they are slow.
-    pub(super) fn successor(&mut self, view: ClusterView<'_>, own_ms: Option<u64>, now: u64) -> Option<MemberId> {
+    pub(super) fn successor(
+        &mut self,
+        view: ClusterView<'_>,
+        own_ms: Option<u64>,
+        now: u64,
+    ) -> Option<MemberId> {
         let (step, term) = ((now - self.checked_at).min(STEP_MAX_MS), view.raft().term());
         if step < view.config().tick_ms.min(STEP_MAX_MS) {
             return None;

@@ -51,7 +51,13 @@ impl SyncedMembers {
     }
 
     /// Updates the list on the leader. Returns whether it has changed.
-    pub(super) fn track(&mut self, config: &Config, raft: &Consensus, links: &Links, now: u64) -> bool {
+    pub(super) fn track(
+        &mut self,
+        config: &Config,
+        raft: &Consensus,
+        links: &Links,
+        now: u64,
+    ) -> bool {
         let (last_index, window_ms) = (raft.store().last_index(), config.synced_window_ms());
         let own = Follower { id: config.member, matched: last_index, last_response_at: now };
         let mut has_changed = self.record(&own, last_index, now, window_ms);
@@ -110,13 +116,22 @@ mod tests {
 
     #[test]
     fn a_follower_under_load_is_synced_although_it_always_lacks_entries() {
-        assert!(!synced_over_time(|now| (now * 100 + 1, now.saturating_sub(1_000) * 100, now)).contains(&false));
+        assert!(
+            !synced_over_time(|now| (now * 100 + 1, now.saturating_sub(1_000) * 100, now))
+                .contains(&false)
+        );
     }
 
     #[test]
     fn a_follower_that_is_stuck_or_frozen_or_far_behind_is_not_synced() {
-        assert!(!synced_over_time(|now| (7 + u64::from(now > 0), 7, now)).contains(&true), "it lacks one entry");
+        assert!(
+            !synced_over_time(|now| (7 + u64::from(now > 0), 7, now)).contains(&true),
+            "it lacks one entry"
+        );
         assert!(!synced_over_time(|_| (7, 7, 0)).contains(&true), "it is frozen");
-        assert!(!synced_over_time(|now| (now + 6_000, now, now)).contains(&true), "it is 6 s behind");
+        assert!(
+            !synced_over_time(|now| (now + 6_000, now, now)).contains(&true),
+            "it is 6 s behind"
+        );
     }
 }

@@ -6,8 +6,8 @@ use crate::free_space::REFRESH_MS;
 use crate::job::{Job, run_job};
 use std::collections::VecDeque;
 use tenure_machine::{
-    Key, LogTime, NamespaceId, OnExpire, Op, OpReply, Put, Reply, RequestId, SessionApi, SessionCreate, SessionId,
-    Space, Span, Wait, v1,
+    Key, LogTime, NamespaceId, OnExpire, Op, OpReply, Put, Reply, RequestId, SessionApi,
+    SessionCreate, SessionId, Space, Span, Wait, v1,
 };
 
 /// A member, its directory, its clock, and a worker for its jobs.
@@ -27,7 +27,12 @@ pub(super) fn config(boot: u64) -> Config {
 
 /// A configuration with small log files, so that tests fill several of them quickly.
 pub(super) fn small(boot: u64) -> Config {
-    Config { first_segment_bytes: 64 << 10, segment_bytes: 64 << 10, snapshot_log_bytes: 64 << 10, ..config(boot) }
+    Config {
+        first_segment_bytes: 64 << 10,
+        segment_bytes: 64 << 10,
+        snapshot_log_bytes: 64 << 10,
+        ..config(boot)
+    }
 }
 
 pub(super) fn key(name: &str) -> Key {
@@ -58,7 +63,15 @@ pub(super) fn session(id: u64, ttl_ms: u64) -> SessionCreate {
 }
 
 pub(super) fn acquire(session: u64, wait: Wait) -> Txn {
-    Txn::of(v1::LockAcquireRequest { name: "l".into(), session, wait: wait.into(), ..Default::default() }.into())
+    Txn::of(
+        v1::LockAcquireRequest {
+            name: "l".into(),
+            session,
+            wait: wait.into(),
+            ..Default::default()
+        }
+        .into(),
+    )
 }
 
 /// The token of a lock that was granted.
@@ -166,16 +179,25 @@ fn a_single_member_completes_a_write_with_one_poll_and_one_sync() {
     assert_ne!(rig.member.machine().cluster(), 0);
     assert_eq!(rig.member.machine().issuer(), [9; 16]);
     let before = rig.disk.counts();
-    let tickets: Vec<Ticket> = (0..64).map(|i| rig.member.submit(put(&format!("k{i}"), b"v")).unwrap()).collect();
+    let tickets: Vec<Ticket> =
+        (0..64).map(|i| rig.member.submit(put(&format!("k{i}"), b"v")).unwrap()).collect();
     rig.member.poll(Millis(0), &mut rig.out, &mut no_messages).unwrap();
     assert_eq!(rig.out.changes.len(), 64);
     let completed: Vec<Ticket> = rig.out.completions.drain(..).map(|(t, _)| t).collect();
     assert_eq!(completed, tickets);
-    assert_eq!(rig.disk.counts(), (before.0 + 2, before.1 + 1), "the log, and the unsynced checksum");
+    assert_eq!(
+        rig.disk.counts(),
+        (before.0 + 2, before.1 + 1),
+        "the log, and the unsynced checksum"
+    );
     let applied = rig.member.status().applied;
     assert_eq!(applied, 3, "the election's entry, the genesis, one batch");
     rig.poll();
-    assert_eq!(rig.disk.counts(), (before.0 + 2, before.1 + 1), "reads and idle rounds write nothing");
+    assert_eq!(
+        rig.disk.counts(),
+        (before.0 + 2, before.1 + 1),
+        "reads and idle rounds write nothing"
+    );
 }
 
 #[test]
@@ -224,10 +246,12 @@ fn reads_and_renewals_do_not_wait_for_the_changes_that_come_with_them() {
     let synced = rig.disk.counts();
     let change = rig.member.submit(put("k", b"v")).unwrap();
     let (renewal, read) = (rig.member.renew(SessionId(5), 0), rig.member.read().unwrap());
-    let token = rig.member.handle_messages(Millis(rig.now), &mut rig.out, &mut no_messages).unwrap();
+    let token =
+        rig.member.handle_messages(Millis(rig.now), &mut rig.out, &mut no_messages).unwrap();
     let replies = std::mem::take(&mut rig.out.completions);
     assert!(
-        replies.contains(&(read, Completion::ReadReady)) && renewed(&replies, renewal) == Some(true),
+        replies.contains(&(read, Completion::ReadReady))
+            && renewed(&replies, renewal) == Some(true),
         "{replies:?}"
     );
     assert_eq!(rig.disk.counts(), synced, "nothing has been written yet");
@@ -295,7 +319,8 @@ fn a_flip_in_synced_data_is_reported_with_its_offset() {
                 Err(OpenError::Damaged { file, offset, .. }) => {
                     assert_eq!(file, name);
                     assert!(
-                        offset as usize <= byte && byte < offset as usize + 4096 + crate::record::RECORD_HEADER,
+                        offset as usize <= byte
+                            && byte < offset as usize + 4096 + crate::record::RECORD_HEADER,
                         "flip at {byte}, reported at {offset}"
                     );
                 }
@@ -325,7 +350,10 @@ fn once_the_log_was_quiet_a_flip_in_the_last_batch_is_damage_too() {
     };
     let name = rig.newest_segment();
     let torn = flipped(&rig.disk, &name).unwrap();
-    assert!(matches!(torn.alarms[..], [Alarm::TornTail { .. }]), "before the mark it looks torn, and is reported");
+    assert!(
+        matches!(torn.alarms[..], [Alarm::TornTail { .. }]),
+        "before the mark it looks torn, and is reported"
+    );
     rig.pass(QUIET_MS + 1);
     assert!(matches!(flipped(&rig.disk, &name), Err(OpenError::Damaged { .. })));
     let syncs = rig.disk.counts();
@@ -417,7 +445,13 @@ fn a_damaged_snapshot_is_reported_and_the_older_one_is_used() {
     let revision = rig.member.machine().revision();
     let rig = Rig::on(rig.crash(), small(2));
     assert_eq!(rig.member.machine().revision(), revision);
-    assert!(rig.member.status().alarms.iter().any(|a| matches!(a, Alarm::FileDamaged { file, .. } if *file == newest)));
+    assert!(
+        rig.member
+            .status()
+            .alarms
+            .iter()
+            .any(|a| matches!(a, Alarm::FileDamaged { file, .. } if *file == newest))
+    );
     // Both snapshots are damaged and the log does not go back far enough, so the member must not
     // serve.
     let disk = rig.crash();
@@ -425,11 +459,18 @@ fn a_damaged_snapshot_is_reported_and_the_older_one_is_used() {
         disk.edit(&name, |d| d.truncate(100));
     }
     let error = Member::open(disk, small(3), Millis(0)).err().unwrap();
-    assert!(matches!(&error, OpenError::Damaged { file, offset: 55.., .. } if *file == newest), "{error}");
+    assert!(
+        matches!(&error, OpenError::Damaged { file, offset: 55.., .. } if *file == newest),
+        "{error}"
+    );
     let text = error.to_string();
-    for part in
-        [&newest, "no older snapshot is whole", "log-", "the log begins at entry", "the directory was not changed"]
-    {
+    for part in [
+        &newest,
+        "no older snapshot is whole",
+        "log-",
+        "the log begins at entry",
+        "the directory was not changed",
+    ] {
         assert!(text.contains(part), "{part}: {text}");
     }
 }
@@ -439,7 +480,8 @@ fn a_log_without_any_header_is_named_precisely() {
     let mut rig = Rig::new(config(1));
     rig.ok(put("k", b"v"));
     let segment = rig.newest_segment();
-    let refused = |disk: MemoryDisk| Member::open(disk, config(2), Millis(0)).err().unwrap().to_string();
+    let refused =
+        |disk: MemoryDisk| Member::open(disk, config(2), Millis(0)).err().unwrap().to_string();
     let disk = rig.crash();
     disk.edit(&segment, |b| b[..4096].fill(0));
     let text = refused(disk);
@@ -457,7 +499,8 @@ fn a_missing_segment_is_damage() {
         rig.ok(put(&format!("k{i}"), &[1; 1000]));
         rig.run_jobs();
     }
-    let logs: Vec<String> = rig.disk.names().into_iter().filter(|n| n.starts_with("log-")).collect();
+    let logs: Vec<String> =
+        rig.disk.names().into_iter().filter(|n| n.starts_with("log-")).collect();
     assert!(logs.len() > 3);
     for gone in &logs[..3] {
         let mut disk = rig.disk.copy();
@@ -474,14 +517,23 @@ fn directories_of_others_are_refused_by_name() {
     let rig = Rig::new(config(1));
     let open = |config| Member::open(rig.disk.copy(), config, Millis(0)).err().unwrap().to_string();
     let other = open(Config { cluster_token: "blue".to_owned(), ..config(2) });
-    assert_eq!(other, "the data directory belongs to the cluster `tenure`, this member was started for `blue`");
+    assert_eq!(
+        other,
+        "the data directory belongs to the cluster `tenure`, this member was started for `blue`"
+    );
     let other = open(Config { member: MemberId(4), ..config(2) });
-    assert_eq!(other, "the data directory belongs to member `n0` (1), this one was started as `n0` (4)");
+    assert_eq!(
+        other,
+        "the data directory belongs to member `n0` (1), this one was started as `n0` (4)"
+    );
 
     let mut strange = MemoryDisk::new();
     strange.create("db", 10).unwrap();
     let error = Member::open(strange, config(1), Millis(0)).err().unwrap().to_string();
-    assert_eq!(error, "the data directory cannot be used: db: the identity file is missing; choose an empty directory");
+    assert_eq!(
+        error,
+        "the data directory cannot be used: db: the identity file is missing; choose an empty directory"
+    );
 
     let mut lost = rig.disk.copy();
     lost.remove("identity").unwrap();
@@ -537,7 +589,8 @@ fn a_full_disk_refuses_growth_before_the_log_fails_and_recovers_by_itself() {
     assert_eq!(rig.member.submit(put("l", b"v")), Err(AdmissionError::DiskFull));
     assert!(rig.run(done).replayed, "a completed request gets its first response");
     // Requests that finish work in progress, such as releases, are still accepted on a full disk.
-    let release = v1::LockReleaseRequest { name: "l".into(), session: 1, token: 1, ..Default::default() };
+    let release =
+        v1::LockReleaseRequest { name: "l".into(), session: 1, token: 1, ..Default::default() };
     assert!(allowed_on_full_disk(&Txn::of(v1::JobReleaseRequest::default().into())));
     assert!(allowed_on_full_disk(&Txn::of(release.into())));
     let add = v1::CounterAddRequest { name: "c".into(), delta: Some(1), ..Default::default() };
@@ -554,8 +607,9 @@ fn a_full_disk_refuses_growth_before_the_log_fails_and_recovers_by_itself() {
 fn overrun(rig: &mut Rig, at_once: usize) -> usize {
     let mut acknowledged = 0;
     for i in 0.. {
-        let tickets: Vec<_> =
-            (0..at_once).map(|j| rig.member.submit(put(&format!("k{i}-{j}"), &[1; 256 << 10]))).collect();
+        let tickets: Vec<_> = (0..at_once)
+            .map(|j| rig.member.submit(put(&format!("k{i}-{j}"), &[1; 256 << 10])))
+            .collect();
         let replies = rig.poll();
         acknowledged += replies.iter().filter(|(_, a)| matches!(a, Completion::Done(_))).count();
         if let Some(refusal) = tickets.into_iter().find_map(Result::err) {
@@ -570,7 +624,11 @@ fn overrun(rig: &mut Rig, at_once: usize) -> usize {
 fn a_fast_disk_does_not_fill_up_between_free_space_queries() {
     for at_once in [1, 100] {
         for with_jobs in [false, true] {
-            let mut rig = Rig::new(Config { disk_reserve_bytes: 1 << 20, snapshot_log_bytes: 1 << 20, ..small(1) });
+            let mut rig = Rig::new(Config {
+                disk_reserve_bytes: 1 << 20,
+                snapshot_log_bytes: 1 << 20,
+                ..small(1)
+            });
             rig.disk.set_capacity(16 << 20);
             rig.pass(REFRESH_MS);
             let mut acknowledged = 0;
@@ -721,7 +779,11 @@ fn a_new_leader_grants_the_full_ttl_or_the_checkpointed_time() {
     assert_eq!(rig.member.remaining_ms(SessionId(5), Millis(0)), Some(700_000));
     rig.pass(300_000);
     let rig = Rig::on(rig.crash(), config(3));
-    assert_eq!(rig.member.remaining_ms(SessionId(5), Millis(0)), Some(400_000), "from the checkpoint");
+    assert_eq!(
+        rig.member.remaining_ms(SessionId(5), Millis(0)),
+        Some(400_000),
+        "from the checkpoint"
+    );
     let mut rig = rig;
     let ticket = rig.member.renew(SessionId(5), 0);
     let replies = rig.pass(1);
@@ -769,11 +831,18 @@ fn a_wait_expires_through_a_timestamp_entry() {
     assert_eq!(rig.pass(HOLD_BACK_MS), []);
     let index = rig.member.status().applied;
     assert_eq!(rig.pass(6_999), []);
-    assert_eq!(rig.member.status().applied, index + 1, "stamped once in between, after five seconds");
+    assert_eq!(
+        rig.member.status().applied,
+        index + 1,
+        "stamped once in between, after five seconds"
+    );
     let replies = rig.pass(1);
     let [(ticket, Completion::Done(reply))] = &replies[..] else { panic!("{replies:?}") };
     assert_eq!(*ticket, waiting);
-    assert!(matches!(reply.result, Err(Rejection::TimeoutWaiting { waited_ms: 7_000, .. })), "{reply:?}");
+    assert!(
+        matches!(reply.result, Err(Rejection::TimeoutWaiting { waited_ms: 7_000, .. })),
+        "{reply:?}"
+    );
 }
 
 #[test]
@@ -861,7 +930,11 @@ fn an_idle_member_hardly_writes() {
 
 #[test]
 fn history_is_compacted_by_age() {
-    let keep = crate::config::AutoCompact { keep_ms: 60_000, keep_revisions: 5, history_share_percent: 25 };
+    let keep = crate::config::AutoCompact {
+        keep_ms: 60_000,
+        keep_revisions: 5,
+        history_share_percent: 25,
+    };
     let mut rig = Rig::new(Config { autocompact: Some(keep), ..config(1) });
     for i in 0..50u8 {
         rig.ok(put("k", &[i]));
@@ -902,15 +975,23 @@ fn tickets_from_before_a_restart_never_reach_new_callers() {
     }
     assert!(other.iter().any(|t| t.number == waiting.number));
     assert_eq!(rig.poll().len(), 8);
-    let end = rig.member.submit(Txn::of(Op::SessionEnd { session: SessionId(5), token: None })).unwrap();
+    let end =
+        rig.member.submit(Txn::of(Op::SessionEnd { session: SessionId(5), token: None })).unwrap();
     let replies = rig.poll();
-    assert_eq!(replies.iter().map(|(t, _)| *t).collect::<Vec<_>>(), [end], "no caller gets the grant");
+    assert_eq!(
+        replies.iter().map(|(t, _)| *t).collect::<Vec<_>>(),
+        [end],
+        "no caller gets the grant"
+    );
 }
 
 #[test]
 fn limits_refuse_and_large_batches_are_cut_in_one_sync() {
     let mut rig = Rig::new(Config { max_queued: 100, max_batch_bytes: 10_000, ..config(1) });
-    assert!(matches!(rig.member.submit(put("k", &vec![0; 2 << 20])), Err(AdmissionError::TooLarge { .. })));
+    assert!(matches!(
+        rig.member.submit(put("k", &vec![0; 2 << 20])),
+        Err(AdmissionError::TooLarge { .. })
+    ));
     for i in 0..100 {
         rig.member.submit(put(&format!("k{i}"), &[1; 1000])).unwrap();
     }
@@ -931,7 +1012,10 @@ fn a_stopped_member_refuses_and_leaves_a_marked_log() {
     assert!(matches!(rig.member.read(), Err(AdmissionError::Stopping)));
     let at = end_of_log(&rig) - 8;
     rig.disk.edit(&rig.newest_segment(), |d| d[at - 64] ^= 1);
-    assert!(matches!(Member::open(rig.disk.copy(), config(2), Millis(0)), Err(OpenError::Damaged { .. })));
+    assert!(matches!(
+        Member::open(rig.disk.copy(), config(2), Millis(0)),
+        Err(OpenError::Damaged { .. })
+    ));
 }
 
 #[test]
@@ -968,7 +1052,10 @@ fn an_acquire_that_must_wait_shares_the_next_sync() {
     let replies = rig.pass(200);
     let timed_out = replies.iter().find(|(ticket, _)| *ticket == alone).map(|(_, reply)| reply);
     assert!(
-        matches!(timed_out, Some(Completion::Done(Reply { result: Err(Rejection::TimeoutWaiting { .. }), .. }))),
+        matches!(
+            timed_out,
+            Some(Completion::Done(Reply { result: Err(Rejection::TimeoutWaiting { .. }), .. }))
+        ),
         "its deadline is kept: {timed_out:?}"
     );
 }

@@ -43,8 +43,8 @@ pub(super) struct TornLog {
 impl TornLog {
     /// Returns `None` unless this start has cut the log, or an earlier one without recovering.
     pub(super) fn read(disk: &mut dyn Disk, store: &Store) -> Result<Option<Self>, DiskError> {
-        let is_torn =
-            read_if_exists(disk, TORN_LOG_FILE)?.is_some() || read_if_exists(disk, LOSS_ACCEPTED_FILE)?.is_some();
+        let is_torn = read_if_exists(disk, TORN_LOG_FILE)?.is_some()
+            || read_if_exists(disk, LOSS_ACCEPTED_FILE)?.is_some();
         let term = store.hard_state.term;
         Ok(is_torn.then_some(Self { term, safe_end: (term + 1, 0), is_loss_accepted: false }))
     }
@@ -126,14 +126,17 @@ impl TornLog {
 /// The best log among the voters that have reported and this member, and the voters of that log
 /// that have not reported. This member's own list of voters may be outdated.
 fn best_log(view: ClusterView<'_>) -> (LogReport, Vec<MemberId>) {
-    let has_reported =
-        |id: &MemberId| *id == view.own() || view.links().get(*id).is_some_and(|link| link.log_report().is_some());
+    let has_reported = |id: &MemberId| {
+        *id == view.own() || view.links().get(*id).is_some_and(|link| link.log_report().is_some())
+    };
     let reports = reports(view).filter(|report| report.is_voter).cloned().chain([own_report(view)]);
     let with_absent = reports.map(|report| {
-        let absent: Vec<_> = report.voters.iter().copied().map(MemberId).filter(|id| !has_reported(id)).collect();
+        let absent: Vec<_> =
+            report.voters.iter().copied().map(MemberId).filter(|id| !has_reported(id)).collect();
         (report, absent)
     });
-    let best = with_absent.max_by_key(|(report, absent)| (report.end, std::cmp::Reverse(absent.len())));
+    let best =
+        with_absent.max_by_key(|(report, absent)| (report.end, std::cmp::Reverse(absent.len())));
     best.expect("this member has a log")
 }
 
@@ -149,11 +152,15 @@ fn log_end(view: ClusterView<'_>) -> (u64, u64) {
 /// What a peer whose log was cut needs to know about this member's log.
 pub(super) fn own_report(view: ClusterView<'_>) -> LogReport {
     let (raft, conf) = (view.raft(), view.raft().conf());
-    let mut voters: BTreeSet<u64> = conf.voters.iter().chain(&conf.voters_outgoing).copied().collect();
+    let mut voters: BTreeSet<u64> =
+        conf.voters.iter().chain(&conf.voters_outgoing).copied().collect();
     for entry in raft.store().after(view.machine().position().index.0) {
         let mut change = ConfChangeV2::default();
-        if entry.entry_type == EntryType::EntryConfChangeV2 && change.merge_from_bytes(&entry.data).is_ok() {
-            let promotions = change.changes.iter().filter(|it| it.change_type == ConfChangeType::AddNode);
+        if entry.entry_type == EntryType::EntryConfChangeV2
+            && change.merge_from_bytes(&entry.data).is_ok()
+        {
+            let promotions =
+                change.changes.iter().filter(|it| it.change_type == ConfChangeType::AddNode);
             voters.extend(promotions.map(|it| it.node_id));
         }
     }

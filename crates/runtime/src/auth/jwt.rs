@@ -50,7 +50,11 @@ const CHECKED_MAX: usize = 10_000;
 /// How tokens are signed.
 #[derive(Clone, Copy)]
 enum SignMethod {
-    KeyPair { scheme: SignatureScheme, verification: &'static dyn sig::VerificationAlgorithm, kind: KeyKind },
+    KeyPair {
+        scheme: SignatureScheme,
+        verification: &'static dyn sig::VerificationAlgorithm,
+        kind: KeyKind,
+    },
     Hmac(hmac::Algorithm),
 }
 
@@ -181,18 +185,27 @@ impl Jwt {
         match parts.next() {
             Some("simple") if flag == "simple" => return Ok(None),
             Some("jwt") => {}
-            _ => return Err(format!("`{flag}` is neither `simple` nor `jwt,pub-key=FILE,sign-method=RS256`")),
+            _ => {
+                return Err(format!(
+                    "`{flag}` is neither `simple` nor `jwt,pub-key=FILE,sign-method=RS256`"
+                ));
+            }
         }
         let (mut name, mut ttl, mut public, mut private) = (None, None, None, None);
         for part in parts {
-            let (option, value) =
-                part.split_once('=').ok_or_else(|| format!("`{part}` has no value: use {part}=..."))?;
+            let (option, value) = part
+                .split_once('=')
+                .ok_or_else(|| format!("`{part}` has no value: use {part}=..."))?;
             let slot = match option {
                 "sign-method" => &mut name,
                 "ttl" => &mut ttl,
                 "pub-key" => &mut public,
                 "priv-key" => &mut private,
-                _ => return Err(format!("unknown option `{option}`: use pub-key, priv-key, sign-method or ttl")),
+                _ => {
+                    return Err(format!(
+                        "unknown option `{option}`: use pub-key, priv-key, sign-method or ttl"
+                    ));
+                }
             };
             if slot.replace(value.to_owned()).is_some() {
                 return Err(format!("{option} is given twice"));
@@ -201,9 +214,13 @@ impl Jwt {
         let name = name.unwrap_or_default();
         let method = SignMethod::of(&name)?;
         let ttl = ttl.map_or(Ok(TTL), |ttl| {
-            let read = ttl.parse::<jiff::SignedDuration>().ok().and_then(|ttl| Duration::try_from(ttl).ok());
-            read.filter(|ttl| ttl.as_secs() > 0)
-                .ok_or_else(|| format!("ttl={ttl} is not a duration of a second or more, such as 10m"))
+            let read = ttl
+                .parse::<jiff::SignedDuration>()
+                .ok()
+                .and_then(|ttl| Duration::try_from(ttl).ok());
+            read.filter(|ttl| ttl.as_secs() > 0).ok_or_else(|| {
+                format!("ttl={ttl} is not a duration of a second or more, such as 10m")
+            })
         })?;
         let (public, private) = (public.map(PathBuf::from), private.map(PathBuf::from));
         let stamps = [stamp(public.as_deref()), stamp(private.as_deref())];
@@ -224,7 +241,9 @@ impl Jwt {
                         tracing::info!("--auth-token: the keys have changed");
                         loaded.keys = Arc::new(keys);
                     }
-                    Err(reason) => tracing::warn!("--auth-token: {reason}; the old keys stay in use"),
+                    Err(reason) => {
+                        tracing::warn!("--auth-token: {reason}; the old keys stay in use")
+                    }
                 }
             }
         }
@@ -232,11 +251,19 @@ impl Jwt {
     }
 
     /// Issues a token for a user. Returns `None` if only a public key is configured.
-    pub(super) fn issue(&self, user: &str, revision: u64, login: u64, ttl: Duration) -> Option<String> {
+    pub(super) fn issue(
+        &self,
+        user: &str,
+        revision: u64,
+        login: u64,
+        ttl: Duration,
+    ) -> Option<String> {
         let keys = self.keys();
         let expires_at = unix_ms() / 1000 + ttl.as_secs().max(1);
         let header = json!({ "alg": self.name, "typ": "JWT" }).to_string();
-        let claims = json!({ "username": user, "revision": revision, "exp": expires_at, LOGIN: login }).to_string();
+        let claims =
+            json!({ "username": user, "revision": revision, "exp": expires_at, LOGIN: login })
+                .to_string();
         let payload = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
         let signature = keys.key.sign(payload.as_bytes())?;
         Some(format!("{payload}.{}", BASE64.encode(signature)))
@@ -259,7 +286,11 @@ impl Jwt {
         };
         let remaining_ms = ((claims.expires_at - now()) * 1000.0) as u64;
         let login = Login::new(claims.login, remaining_ms);
-        (remaining_ms > 0).then_some(LoginToken { name: claims.user, since: claims.revision, login })
+        (remaining_ms > 0).then_some(LoginToken {
+            name: claims.user,
+            since: claims.revision,
+            login,
+        })
     }
 
     /// The claims of a token, if its signature is valid.
@@ -276,7 +307,10 @@ impl Jwt {
             return None;
         }
         let claims = object(claims)?;
-        if claims.get("nbf").is_some_and(|from| from.as_f64().is_none_or(|from| now() + LEEWAY < from)) {
+        if claims
+            .get("nbf")
+            .is_some_and(|from| from.as_f64().is_none_or(|from| now() + LEEWAY < from))
+        {
             return None;
         }
         // Each externally issued token counts as a separate login. The login id is derived from the
@@ -285,8 +319,14 @@ impl Jwt {
             let digest = Sha256::digest(payload);
             digest.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
         });
-        let (revision, expires_at) = (claims.get("revision")?.as_f64()? as u64, claims.get("exp")?.as_f64()?);
-        Some(Claims { user: claims.get("username")?.as_str()?.to_owned(), revision, expires_at, login })
+        let (revision, expires_at) =
+            (claims.get("revision")?.as_f64()? as u64, claims.get("exp")?.as_f64()?);
+        Some(Claims {
+            user: claims.get("username")?.as_str()?.to_owned(),
+            revision,
+            expires_at,
+            login,
+        })
     }
 }
 
@@ -299,7 +339,11 @@ fn stamp(path: Option<&Path>) -> FileStamp {
     Some((found.mtime(), found.mtime_nsec(), found.ino(), found.len()))
 }
 
-fn read_keys(method: SignMethod, public: Option<&Path>, private: Option<&Path>) -> Result<JwtKeys, String> {
+fn read_keys(
+    method: SignMethod,
+    public: Option<&Path>,
+    private: Option<&Path>,
+) -> Result<JwtKeys, String> {
     let key = match method {
         SignMethod::Hmac(algorithm) => {
             let path = private.ok_or("HS methods need priv-key=FILE with the secret")?;
@@ -310,8 +354,12 @@ fn read_keys(method: SignMethod, public: Option<&Path>, private: Option<&Path>) 
             let signer = private.map(|path| read_private(scheme, kind, path)).transpose()?;
             let (own, signer) = signer.unzip();
             let from_file = public.map(|path| read_public(kind, path)).transpose()?;
-            if from_file.as_ref().zip(own.as_ref()).is_some_and(|(from_file, own)| from_file != own) {
-                return Err("pub-key and priv-key do not belong together: use the files of one pair".to_owned());
+            if from_file.as_ref().zip(own.as_ref()).is_some_and(|(from_file, own)| from_file != own)
+            {
+                return Err(
+                    "pub-key and priv-key do not belong together: use the files of one pair"
+                        .to_owned(),
+                );
             }
             let reason = "a key is missing: use pub-key=FILE to check tokens, or priv-key=FILE to issue them";
             JwtKey::Pair { verification, public: from_file.or(own).ok_or(reason)?, signer }
@@ -327,16 +375,19 @@ fn read(path: &Path) -> Result<Vec<u8>, String> {
 
 fn read_public(kind: KeyKind, path: &Path) -> Result<Vec<u8>, String> {
     let bytes = read(path)?;
-    let found = <(SectionKind, Vec<u8>)>::pem_slice_iter(&bytes).flatten().find_map(|(section, der)| match section {
-        SectionKind::PublicKey => Some(der),
-        // Like etcd, also accept a certificate and use its public key.
-        SectionKind::Certificate => {
-            let der = CertificateDer::from(der);
-            let certificate = webpki::EndEntityCert::try_from(&der).ok()?;
-            Some(certificate.subject_public_key_info().to_vec())
-        }
-        _ => None,
-    });
+    let found =
+        <(SectionKind, Vec<u8>)>::pem_slice_iter(&bytes).flatten().find_map(|(section, der)| {
+            match section {
+                SectionKind::PublicKey => Some(der),
+                // Like etcd, also accept a certificate and use its public key.
+                SectionKind::Certificate => {
+                    let der = CertificateDer::from(der);
+                    let certificate = webpki::EndEntityCert::try_from(&der).ok()?;
+                    Some(certificate.subject_public_key_info().to_vec())
+                }
+                _ => None,
+            }
+        });
     let file = path.display();
     let found = found.ok_or_else(|| {
         format!("{file} has no public key in PEM: `openssl pkey -in PRIVATE -pubout -out {file}` writes one")
@@ -345,8 +396,13 @@ fn read_public(kind: KeyKind, path: &Path) -> Result<Vec<u8>, String> {
 }
 
 /// Reads a private key file, and returns the public key and a signer.
-fn read_private(scheme: SignatureScheme, kind: KeyKind, path: &Path) -> Result<(Vec<u8>, Box<dyn Signer>), String> {
-    let key = any_supported_type(&tenure_certs::key(path, &read(path)?)?).map_err(|_| wrong_key_type(path, kind))?;
+fn read_private(
+    scheme: SignatureScheme,
+    kind: KeyKind,
+    path: &Path,
+) -> Result<(Vec<u8>, Box<dyn Signer>), String> {
+    let key = any_supported_type(&tenure_certs::key(path, &read(path)?)?)
+        .map_err(|_| wrong_key_type(path, kind))?;
     let public = key.public_key().and_then(|info| public_key(&info, kind));
     public.zip(key.choose_scheme(&[scheme])).ok_or_else(|| wrong_key_type(path, kind))
 }
@@ -379,7 +435,8 @@ mod tests {
             std::fs::copy(key.path(), &copy).unwrap();
             std::fs::set_permissions(copy, std::fs::Permissions::from_mode(0o600)).unwrap();
         }
-        Jwt::of(&format!("jwt,{}", options.replace('@', &format!("{}/", copies.path().display())))).map(Option::unwrap)
+        Jwt::of(&format!("jwt,{}", options.replace('@', &format!("{}/", copies.path().display()))))
+            .map(Option::unwrap)
     }
 
     #[test]
@@ -396,7 +453,11 @@ mod tests {
                 let jwt = jwt(&format!("{keys},sign-method={method}")).unwrap();
                 let token = jwt.issue("bob", 7, 5, TTL).unwrap();
                 let read = jwt.read(&token).unwrap();
-                assert_eq!((read.name.as_str(), read.since, read.login.id), ("bob", 7, 5), "{method}");
+                assert_eq!(
+                    (read.name.as_str(), read.since, read.login.id),
+                    ("bob", 7, 5),
+                    "{method}"
+                );
                 let (payload, mark) = token.rsplit_once('.').unwrap();
                 for wrong in [
                     payload,
@@ -444,7 +505,11 @@ mod tests {
             assert!(jwt.read(&token(header, &claims(&more))).is_none(), "{header} {more}");
         }
         // The public key is not secret, so it must not be accepted as an HMAC secret.
-        let payload = format!("{}.{}", BASE64.encode(r#"{"alg":"HS256"}"#), BASE64.encode(claims(&expires_at)));
+        let payload = format!(
+            "{}.{}",
+            BASE64.encode(r#"{"alg":"HS256"}"#),
+            BASE64.encode(claims(&expires_at))
+        );
         let JwtKey::Pair { public, .. } = &keys.key else { panic!("a key pair") };
         let mark = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, public), payload.as_bytes());
         assert!(jwt.read(&format!("{payload}.{}", BASE64.encode(mark))).is_none());
@@ -477,16 +542,25 @@ mod tests {
     fn changed_keys_are_reloaded_unless_invalid() {
         let directory = tempfile::tempdir().unwrap();
         let key = directory.path().join("key.pem");
-        let put = |name: &str| std::fs::write(&key, std::fs::read(format!("{KEYS}/{name}")).unwrap()).unwrap();
+        let put = |name: &str| {
+            std::fs::write(&key, std::fs::read(format!("{KEYS}/{name}")).unwrap()).unwrap()
+        };
         put("ed-public.pem");
         let checks = jwt(&format!("pub-key={},sign-method=EdDSA", key.display())).unwrap();
-        let token = jwt("priv-key=@ed.pem,sign-method=EdDSA").unwrap().issue("bob", 1, 5, TTL).unwrap();
+        let token =
+            jwt("priv-key=@ed.pem,sign-method=EdDSA").unwrap().issue("bob", 1, 5, TTL).unwrap();
         let mut modified = std::time::UNIX_EPOCH;
         let mut accepts_token = || {
             // Set the modification time explicitly, because two quick writes may get the same time.
             modified += Duration::from_secs(1);
-            std::fs::File::options().write(true).open(&key).unwrap().set_modified(modified).unwrap();
-            checks.loaded.lock().unwrap().checked_at = Instant::now().checked_sub(2 * RELOAD_INTERVAL).unwrap();
+            std::fs::File::options()
+                .write(true)
+                .open(&key)
+                .unwrap()
+                .set_modified(modified)
+                .unwrap();
+            checks.loaded.lock().unwrap().checked_at =
+                Instant::now().checked_sub(2 * RELOAD_INTERVAL).unwrap();
             checks.read(&token).is_some()
         };
         assert!(accepts_token());

@@ -29,7 +29,9 @@ use std::time::{Duration, Instant};
 
 use http::header::{AUTHORIZATION, HeaderValue};
 use ring::hmac;
-use tenure_machine::{AccessMode, Call, Kind, LoginProof, NamespaceId, Op, Query, QueueStats, RuleError, Txn};
+use tenure_machine::{
+    AccessMode, Call, Kind, LoginProof, NamespaceId, Op, Query, QueueStats, RuleError, Txn,
+};
 
 use crate::call::RequestMetadata;
 use crate::driver::handle::{Consistency, RequestError, View};
@@ -71,10 +73,14 @@ impl Logins {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-        let ip = if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
+        let mut file =
+            std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+        let ip =
+            if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
         let scheme = if crate::config::is_tls_only(config, address) { "https://" } else { "" };
-        file.write_all(format!("{token}\n{scheme}{}\n", SocketAddr::new(ip, address.port())).as_bytes())?;
+        file.write_all(
+            format!("{token}\n{scheme}{}\n", SocketAddr::new(ip, address.port())).as_bytes(),
+        )?;
         let passwords = Passwords::new(config.bcrypt_cost);
         let admin = passwords.digest("", &token);
         // The startup checks have already rejected invalid keys.
@@ -174,7 +180,11 @@ impl Context {
 
     /// Authenticates and authorizes the caller of a call, and returns this context with the caller
     /// as the principal.
-    pub async fn admit(mut self, call: &RequestMetadata, path: &'static str) -> Result<Self, AuthError> {
+    pub async fn admit(
+        mut self,
+        call: &RequestMetadata,
+        path: &'static str,
+    ) -> Result<Self, AuthError> {
         // The page marks its requests, so that its charts show only the load of real clients.
         if !call.metadata.contains_key(&FROM_PAGE) {
             self.metrics.client_requests.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -190,7 +200,10 @@ impl Context {
         }
         // A member without a state does not know yet whether access control is on.
         if self.identity.cluster() == 0
-            && matches!(required_access(path), Some(RequiredAccess::Read(_) | RequiredAccess::Manage(_)))
+            && matches!(
+                required_access(path),
+                Some(RequiredAccess::Read(_) | RequiredAccess::Manage(_))
+            )
         {
             self.query(Consistency::Linearizable, |_| ()).await.map_err(AuthError::Failed)?;
         }
@@ -202,7 +215,10 @@ impl Context {
                 return Err(AuthError::RemoteCaller);
             }
             if let Some(entry) = &self.audit_entry {
-                entry.set_identity(call.client_cn.as_deref().map(|name| (Some(name), CERTIFICATE)), true);
+                entry.set_identity(
+                    call.client_cn.as_deref().map(|name| (Some(name), CERTIFICATE)),
+                    true,
+                );
             }
             // Its streams, waits and sessions must stay its own if access control is enabled later.
             if let (Some(name), None) = (&call.client_cn, credentials(call)) {
@@ -212,13 +228,16 @@ impl Context {
         }
         // A login request may still carry an old token. Observe mode refuses only the callers that
         // would be refused both with and without access control.
-        let is_login = ["/etcdserverpb.Auth/Authenticate", "/tenure.v1.Access/Login"].contains(&path);
+        let is_login =
+            ["/etcdserverpb.Auth/Authenticate", "/tenure.v1.Access/Login"].contains(&path);
         let is_lenient = is_login || (mode == AccessMode::Observe && !needs_user);
         self.handle.principal = match self.identify(call).await {
             Err(_) if is_lenient => Principal::Anonymous,
             identified => identified?,
         };
-        if mode == AccessMode::Observe && !is_lenient && !self.access.borrow().users.contains_key(self.principal.name())
+        if mode == AccessMode::Observe
+            && !is_lenient
+            && !self.access.borrow().users.contains_key(self.principal.name())
         {
             return Err(AuthError::RemoteCaller);
         }
@@ -245,16 +264,22 @@ impl Context {
             Some(RequiredAccess::Nothing) => Ok(()),
             Some(RequiredAccess::Login) => view.machine.require_login(view.principal),
             Some(RequiredAccess::Manage(kind)) => view.machine.may_manage(view.principal, kind),
-            Some(RequiredAccess::Read(kind)) => {
-                view.machine.may_read(view.principal, NamespaceId::DEFAULT, kind, tenure_machine::NameSet::Prefix(b""))
-            }
+            Some(RequiredAccess::Read(kind)) => view.machine.may_read(
+                view.principal,
+                NamespaceId::DEFAULT,
+                kind,
+                tenure_machine::NameSet::Prefix(b""),
+            ),
             None => view.machine.require_root(view.principal),
         };
         // Calls that bypass the log are authorized only here, so the check needs the newest state.
         // But status and backup calls must also work without a majority.
         let authorized = match required {
             Some(RequiredAccess::Login) => self.query(Consistency::Stale, authorize).await,
-            Some(RequiredAccess::Read(_)) => match self.query(Consistency::Linearizable, authorize).await {
+            Some(RequiredAccess::Read(_)) => match self
+                .query(Consistency::Linearizable, authorize)
+                .await
+            {
                 Err(RequestError::Refused(_)) => self.query(Consistency::Stale, authorize).await,
                 authorized => authorized,
             },
@@ -265,7 +290,10 @@ impl Context {
 
     /// The namespaces whose metrics a caller may see; `None` if it may see the metrics of the whole
     /// cluster. Without namespaces, all metrics are public, as in etcd.
-    pub async fn visible_namespaces(&self, call: &RequestMetadata) -> Result<Option<Vec<Box<str>>>, AuthError> {
+    pub async fn visible_namespaces(
+        &self,
+        call: &RequestMetadata,
+    ) -> Result<Option<Vec<Box<str>>>, AuthError> {
         let access = self.access.borrow().clone();
         if access.namespaces.is_empty() {
             return Ok(None);
@@ -284,10 +312,13 @@ impl Context {
                 tenure_machine::NameSet::Prefix(b""),
             )
         };
-        let Err(refusal) = caller.query(Consistency::Stale, may_see_all).await.map_err(AuthError::Failed)? else {
+        let Err(refusal) =
+            caller.query(Consistency::Stale, may_see_all).await.map_err(AuthError::Failed)?
+        else {
             return Ok(None);
         };
-        let visible = access.namespaces.iter().filter(|(_, id)| access.can_access(&caller.principal, **id));
+        let visible =
+            access.namespaces.iter().filter(|(_, id)| access.can_access(&caller.principal, **id));
         let visible: Vec<_> = visible.map(|(name, _)| name.clone()).collect();
         if visible.is_empty() { Err(AuthError::Refused(refusal)) } else { Ok(Some(visible)) }
     }
@@ -303,8 +334,9 @@ impl Context {
         let Ok(principal) = caller.identify(call).await else { return Arc::default() };
         caller.handle.principal = principal;
         let visible = move |view: &View<'_>| {
-            let may_read =
-                |it: &&QueueStats| view.machine.can_read_queue_metrics(view.principal, it.namespace, &it.name);
+            let may_read = |it: &&QueueStats| {
+                view.machine.can_read_queue_metrics(view.principal, it.namespace, &it.name)
+            };
             queues.iter().filter(may_read).cloned().collect()
         };
         caller.query(Consistency::Stale, visible).await.unwrap_or_default()
@@ -313,7 +345,10 @@ impl Context {
     /// Identifies the caller of a call.
     async fn identify(&self, call: &RequestMetadata) -> Result<Principal, AuthError> {
         let Some(sent) = credentials(call) else {
-            return Ok(call.client_cn.as_deref().map_or(Principal::Anonymous, Principal::certified));
+            return Ok(call
+                .client_cn
+                .as_deref()
+                .map_or(Principal::Anonymous, Principal::certified));
         };
         let sent = sent.to_str().map_err(|_| AuthError::Token)?;
         let (scheme, rest) = sent.split_once(' ').unwrap_or(("", sent));
@@ -323,7 +358,9 @@ impl Context {
                 entry.set_claimed_name(&name);
             }
             let known = self.settings.logins.passwords.verified(&name, &password);
-            let is_current = |since: &u64| self.access.borrow().users.get(&*name).is_some_and(|it| it.since == *since);
+            let is_current = |since: &u64| {
+                self.access.borrow().users.get(&*name).is_some_and(|it| it.since == *since)
+            };
             let known = known.filter(is_current);
             let since = match known {
                 Some(since) => since,
@@ -346,11 +383,16 @@ impl Context {
     fn logged_in(&self, token: &str) -> Option<Principal> {
         let access = self.access.borrow().clone();
         let is_accepted = |token: &LoginToken| {
-            access.users.get(&*token.name).is_some_and(|known| known.accepts(&token.proof(), &access.ended_logins))
+            access
+                .users
+                .get(&*token.name)
+                .is_some_and(|known| known.accepts(&token.proof(), &access.ended_logins))
         };
-        let token = self.settings.logins.tokens.read(token, &self.token_keys(&access), is_accepted)?;
+        let token =
+            self.settings.logins.tokens.read(token, &self.token_keys(&access), is_accepted)?;
         let (proof, login) = (Some(token.proof()), Some(token.login));
-        let user = AuthenticatedUser { name: token.name.into(), proof, login, auth_method: "token" };
+        let user =
+            AuthenticatedUser { name: token.name.into(), proof, login, auth_method: "token" };
         Some(Principal::User(Arc::new(user)))
     }
 
@@ -367,16 +409,22 @@ impl Context {
     pub async fn check_password(&self, name: &str, password: &str) -> Result<u64, AuthError> {
         let claim = LoginAttempt { peer: self.peer, name };
         let user_name = name.to_owned();
-        let found =
-            self.query(Consistency::Linearizable, move |view: &View<'_>| view.machine.user(&user_name).cloned());
+        let found = self.query(Consistency::Linearizable, move |view: &View<'_>| {
+            view.machine.user(&user_name).cloned()
+        });
         let user = found.await.map_err(AuthError::Failed)?;
         self.settings.logins.passwords.check(claim, user, password).await
     }
 
     /// Hashes a new password, if the caller may change users. Hashing takes as long as a login.
-    pub async fn hash_password(&self, password: String, seed: [u8; 16]) -> Result<String, AuthError> {
-        let authorized =
-            self.query(Consistency::Linearizable, |view: &View<'_>| view.machine.require_root(view.principal));
+    pub async fn hash_password(
+        &self,
+        password: String,
+        seed: [u8; 16],
+    ) -> Result<String, AuthError> {
+        let authorized = self.query(Consistency::Linearizable, |view: &View<'_>| {
+            view.machine.require_root(view.principal)
+        });
         authorized.await.map_err(AuthError::Failed)?.map_err(AuthError::Refused)?;
         self.settings.logins.passwords.hash(password, seed).await
     }
@@ -400,7 +448,10 @@ impl Context {
             let mut key = vec![0; 32];
             getrandom::fill(&mut key).map_err(|_| AuthError::Busy)?;
             let member = self.clone().into_member();
-            member.write(Txn::of(Op::SetTokenKey { key: key.into() })).await.map_err(AuthError::Failed)?;
+            member
+                .write(Txn::of(Op::SetTokenKey { key: key.into() }))
+                .await
+                .map_err(AuthError::Failed)?;
             // Wait for a linearizable read: by the time it completes, the new token signing key is
             // visible here.
             self.catch_up().await?;

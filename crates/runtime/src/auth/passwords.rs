@@ -85,7 +85,9 @@ impl Passwords {
     }
 
     pub(super) fn digest(&self, name: &str, password: &str) -> Vec<u8> {
-        hmac::sign(&self.key, format!("{}.{name}{password}", name.len()).as_bytes()).as_ref().to_vec()
+        hmac::sign(&self.key, format!("{}.{name}{password}", name.len()).as_bytes())
+            .as_ref()
+            .to_vec()
     }
 
     /// The revision that set this password, if the password is in the cache of verified ones.
@@ -146,8 +148,12 @@ impl Passwords {
     /// request is identical to the original.
     pub(crate) async fn hash(&self, password: String, seed: [u8; 16]) -> Result<String, AuthError> {
         let cost = self.cost;
-        let hashed = self.run(LoginAttempt::default(), move || bcrypt::hash_with_salt(&password, cost, seed)).await?;
-        hashed.map(|parts| parts.format_for_version(bcrypt::Version::TwoA)).map_err(|_| AuthError::Password)
+        let hashed = self
+            .run(LoginAttempt::default(), move || bcrypt::hash_with_salt(&password, cost, seed))
+            .await?;
+        hashed
+            .map(|parts| parts.format_for_version(bcrypt::Version::TwoA))
+            .map_err(|_| AuthError::Password)
     }
 
     /// Queues `work` for the password thread, and waits for its result.
@@ -164,7 +170,10 @@ impl Passwords {
             }
         };
         lock(&self.waiting).add(attempt, Box::new(work));
-        self.thread.get_or_init(|| start(self.waiting.clone())).send(()).map_err(|_| AuthError::Busy)?;
+        self.thread
+            .get_or_init(|| start(self.waiting.clone()))
+            .send(())
+            .map_err(|_| AuthError::Busy)?;
         // If the work was removed from the queue, the sender is dropped.
         is_done.await.map_err(|_| AuthError::Busy)
     }
@@ -216,7 +225,10 @@ impl PasswordQueue {
     }
 
     fn failure_keys(&self, attempt: LoginAttempt<'_>) -> [u64; 2] {
-        [self.hasher.hash_one(attempt.peer.map(|peer| network(peer.ip()))), self.hasher.hash_one(attempt.name)]
+        [
+            self.hasher.hash_one(attempt.peer.map(|peer| network(peer.ip()))),
+            self.hasher.hash_one(attempt.name),
+        ]
     }
 
     fn record_failure(&mut self, attempt: LoginAttempt<'_>) {
@@ -247,7 +259,10 @@ mod tests {
 
     #[test]
     fn wrong_passwords_do_not_block_valid_logins() {
-        let attempt = |port: u16, name| LoginAttempt { peer: Some(SocketAddr::from(([10, 0, 0, 1], port))), name };
+        let attempt = |port: u16, name| LoginAttempt {
+            peer: Some(SocketAddr::from(([10, 0, 0, 1], port))),
+            name,
+        };
         let served = Arc::new(Mutex::new(Vec::new()));
         let mut waiting = PasswordQueue::default();
         let enqueue = |waiting: &mut PasswordQueue, attempt: LoginAttempt<'_>| {
@@ -278,7 +293,14 @@ mod tests {
         let hash = passwords.hash("secret".to_owned(), [7; 16]).await.unwrap();
         assert!(hash.starts_with("$2a$04$") && hash.len() == 60, "{hash}");
         assert_eq!(passwords.hash("secret".to_owned(), [7; 16]).await.unwrap(), hash);
-        let user = |since| Some(User { password: hash.as_str().into(), no_password: false, roles: Vec::new(), since });
+        let user = |since| {
+            Some(User {
+                password: hash.as_str().into(),
+                no_password: false,
+                roles: Vec::new(),
+                since,
+            })
+        };
         assert!(matches!(passwords.check(bob, user(3), "wrong").await, Err(AuthError::Password)));
         assert_eq!(passwords.verified("bob", "secret"), None);
         assert_eq!(passwords.check(bob, user(3), "secret").await.unwrap(), 3);

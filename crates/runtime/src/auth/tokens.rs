@@ -66,10 +66,14 @@ pub(super) fn keys(state_key: &[u8], tls: Option<&PeerTls>) -> Vec<hmac::Key> {
         return Vec::new();
     }
     let key = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
-    let Some((tls, secrets)) = tls.and_then(|tls| Some((tls, tls.secrets()?))) else { return vec![key(state_key)] };
+    let Some((tls, secrets)) = tls.and_then(|tls| Some((tls, tls.secrets()?))) else {
+        return vec![key(state_key)];
+    };
     // While a cluster switches to TLS, some members have no secret yet.
     let shared = tls.accepts_plain_text().then(|| key(state_key));
-    let own = secrets.all().map(|secret| key(&secret.derive(&[&b"tenure logins\0"[..], state_key].concat())));
+    let own = secrets
+        .all()
+        .map(|secret| key(&secret.derive(&[&b"tenure logins\0"[..], state_key].concat())));
     shared.into_iter().chain(own).collect()
 }
 
@@ -117,8 +121,20 @@ impl Tokens {
         login.remaining_ms.max(longest).saturating_add(TTL_MAX.as_millis() as u64)
     }
 
-    pub(crate) fn issue(&self, name: &str, since: u64, login: u64, ttl: Duration, key: &hmac::Key) -> String {
-        let payload = format!("{}.{since:x}.{:x}.{:x}.{login:x}", BASE64.encode(name), unix_ms(), ttl.as_millis());
+    pub(crate) fn issue(
+        &self,
+        name: &str,
+        since: u64,
+        login: u64,
+        ttl: Duration,
+        key: &hmac::Key,
+    ) -> String {
+        let payload = format!(
+            "{}.{since:x}.{:x}.{:x}.{login:x}",
+            BASE64.encode(name),
+            unix_ms(),
+            ttl.as_millis()
+        );
         let signature = hmac::sign(key, payload.as_bytes());
         format!("{payload}.{}", BASE64.encode(signature))
     }
@@ -184,8 +200,12 @@ mod tests {
             PeerTls::of_secret(file.clone(), MemberId(1), CERT_LIFETIME).unwrap()
         };
         let tokens = Tokens::new(Duration::from_secs(3600), None);
-        let issue = |tls: Option<&PeerTls>| tokens.issue("root", 7, 5, tokens.ttl(None), &keys(b"drawn", tls)[0]);
-        let read = |token: &str, tls: &PeerTls| tokens.read(token, &keys(b"drawn", Some(tls)), |_| true).is_some();
+        let issue = |tls: Option<&PeerTls>| {
+            tokens.issue("root", 7, 5, tokens.ttl(None), &keys(b"drawn", tls)[0])
+        };
+        let read = |token: &str, tls: &PeerTls| {
+            tokens.read(token, &keys(b"drawn", Some(tls)), |_| true).is_some()
+        };
         let tls = tls_with(&old);
         assert!(!read(&issue(None), &tls));
         let token = issue(Some(&tls));
@@ -221,7 +241,9 @@ mod tests {
         assert_eq!(read(&token, &keys[..1], true), None);
         assert_eq!(read(&token, &[], true), None);
         let (payload, signature) = token.rsplit_once('.').unwrap();
-        for wrong in ["", ".", "x.y", &format!("{payload}0.{signature}"), payload, &token[..token.len() - 1]] {
+        for wrong in
+            ["", ".", "x.y", &format!("{payload}0.{signature}"), payload, &token[..token.len() - 1]]
+        {
             assert_eq!(read(wrong, &keys, true), None, "{wrong}");
         }
         // Build a token that was issued in 1970 and has been in use ever since.
@@ -229,8 +251,12 @@ mod tests {
         let signature = hmac::sign(&keys[1], payload.as_bytes());
         let token = format!("{payload}.{}", BASE64.encode(signature));
         assert_eq!(read(&token, &keys, true), None, "no use is known yet");
-        tokens.record_use(signature.as_ref().to_vec(), TokenUse { at: Instant::now(), issued_at: 0, ttl: tokens.ttl });
-        let pass_time = || lock(&tokens.uses).values_mut().for_each(|last| last.at -= Duration::from_secs(400));
+        tokens.record_use(
+            signature.as_ref().to_vec(),
+            TokenUse { at: Instant::now(), issued_at: 0, ttl: tokens.ttl },
+        );
+        let pass_time =
+            || lock(&tokens.uses).values_mut().for_each(|last| last.at -= Duration::from_secs(400));
         for _ in 0..4 {
             pass_time();
             assert!(read(&token, &keys, true).is_some(), "it is used regularly");

@@ -51,8 +51,16 @@ pub struct CrashRecord {
 
 impl CrashRecord {
     fn encode(&self) -> Vec<u8> {
-        let reason = self.panic_message.as_deref().map_or_else(String::new, |reason| format!(" {}", one_line(reason)));
-        let mut line = format!("entry {} ended {} {}{reason}", self.index, self.crashes, env!("CARGO_PKG_VERSION"));
+        let reason = self
+            .panic_message
+            .as_deref()
+            .map_or_else(String::new, |reason| format!(" {}", one_line(reason)));
+        let mut line = format!(
+            "entry {} ended {} {}{reason}",
+            self.index,
+            self.crashes,
+            env!("CARGO_PKG_VERSION")
+        );
         line.truncate(line.floor_char_boundary(FILE_BYTES - 1));
         let mut bytes = line.into_bytes();
         bytes.resize(FILE_BYTES - 1, b' ');
@@ -80,7 +88,10 @@ impl CrashRecord {
     fn reason(&self) -> String {
         match &self.panic_message {
             Some(reason) => reason.clone(),
-            None => format!("{} starts in a row died while applying it, perhaps because memory ran out", self.crashes),
+            None => format!(
+                "{} starts in a row died while applying it, perhaps because memory ran out",
+                self.crashes
+            ),
         }
     }
 }
@@ -134,7 +145,8 @@ impl CrashLoopGuard {
     pub fn open(disk: &FsDisk, directory: &Path) -> Result<Arc<Self>, CrashLoopError> {
         let mut before = read(disk).unwrap_or_default();
         before.crashes += u64::from(before.index > 0);
-        let is_skipped = || tenure_replica::is_skipped(&mut disk.clone(), before.index).unwrap_or(false);
+        let is_skipped =
+            || tenure_replica::is_skipped(&mut disk.clone(), before.index).unwrap_or(false);
         if before.index > 0 && before.is_crash_loop() && !is_skipped() {
             let directory = directory.display().to_string();
             return Err(CrashLoopError { index: before.index, reason: before.reason(), directory });
@@ -185,28 +197,43 @@ impl CrashLoopGuard {
 
 impl ApplyObserver for CrashLoopGuard {
     fn on_start(&self, index: u64, again: bool, data: &[u8]) {
-        CURRENT.set(Some(CurrentEntry { index, started: Instant::now(), file: self.file.get().cloned() }));
+        CURRENT.set(Some(CurrentEntry {
+            index,
+            started: Instant::now(),
+            file: self.file.get().cloned(),
+        }));
         if again && self.before.index == 0 {
             // Recording each entry would double the startup time, so record only that a log replay
             // is running.
             if !self.has_record.load(Ordering::Relaxed) {
-                self.write_record(&CrashRecord { index: UNKNOWN_ENTRY, crashes: 0, panic_message: None });
+                self.write_record(&CrashRecord {
+                    index: UNKNOWN_ENTRY,
+                    crashes: 0,
+                    panic_message: None,
+                });
             }
         } else if again {
             let crashes = if self.before.index == index { self.before.crashes } else { 0 };
             self.write_record(&CrashRecord { index, crashes, panic_message: None });
         }
         if let Some(poison) = &self.poison {
-            assert!(!data.windows(poison.len()).any(|bytes| bytes == poison), "a test has poisoned entry {index}");
+            assert!(
+                !data.windows(poison.len()).any(|bytes| bytes == poison),
+                "a test has poisoned entry {index}"
+            );
         }
     }
 
     fn on_finish(&self, index: u64) {
         let took = CURRENT.take().map_or(Duration::ZERO, |current| current.started.elapsed());
         self.times.record(took);
-        self.longest.fetch_max(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.longest
+            .fetch_max(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
         if took > SLOW_APPLY {
-            tracing::warn!("entry {index} of the log kept all others waiting for {:.1} s", took.as_secs_f64());
+            tracing::warn!(
+                "entry {index} of the log kept all others waiting for {:.1} s",
+                took.as_secs_f64()
+            );
         }
     }
 
@@ -232,9 +259,12 @@ fn install_panic_hook() {
     ONCE.call_once(|| {
         let before = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            if let Ok(Some(CurrentEntry { index, file: Some(file), .. })) = CURRENT.try_with(RefCell::take) {
+            if let Ok(Some(CurrentEntry { index, file: Some(file), .. })) =
+                CURRENT.try_with(RefCell::take)
+            {
                 let _ = file.write_all_at(
-                    &CrashRecord { index, crashes: 0, panic_message: Some(panic.to_string()) }.encode(),
+                    &CrashRecord { index, crashes: 0, panic_message: Some(panic.to_string()) }
+                        .encode(),
                     0,
                 );
             }
@@ -283,7 +313,8 @@ impl StoppedLog {
 
     /// The entry at which the last process crashed, if any.
     pub fn crash_record(&self) -> Option<CrashRecord> {
-        read(&self.disk).filter(|crash_record| crash_record.index > 0 && crash_record.index != UNKNOWN_ENTRY)
+        read(&self.disk)
+            .filter(|crash_record| crash_record.index > 0 && crash_record.index != UNKNOWN_ENTRY)
     }
 
     /// Returns why a log entry cannot be skipped, or `None` if it can.
@@ -299,9 +330,13 @@ impl StoppedLog {
 
     /// Clears the crash record, so that the next start tries the entry again.
     pub fn retry(&mut self) -> Result<(), LogError> {
-        let file =
-            self.disk.open_server_file(FILE).and_then(|file| file.write_all_at(&CrashRecord::default().encode(), 0));
-        file.map_err(|error| OpenError::Io { operation: "write", file: FILE.to_owned(), error }.into())
+        let file = self
+            .disk
+            .open_server_file(FILE)
+            .and_then(|file| file.write_all_at(&CrashRecord::default().encode(), 0));
+        file.map_err(|error| {
+            OpenError::Io { operation: "write", file: FILE.to_owned(), error }.into()
+        })
     }
 }
 

@@ -17,7 +17,9 @@
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{
+    DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
+};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -26,16 +28,18 @@ use rustix::fs::{Access, AtFlags, FallocateFlags, FileType, Mode, OFlags};
 use tenure_replica::{Disk, record_file};
 
 use crate::config::{
-    AWAITED_FILE, Config, KEYRING_FILE, LAN_SERVERS_FILE, PEERS_FILE, RESTORED_FILE, REVOKED_FILE, SECOND_CLUSTER_FILE,
-    SET_ASIDE_PREFIX, SOURCE_MEMBERS_FILE, TLS_ONLY_FILE,
+    AWAITED_FILE, Config, KEYRING_FILE, LAN_SERVERS_FILE, PEERS_FILE, RESTORED_FILE, REVOKED_FILE,
+    SECOND_CLUSTER_FILE, SET_ASIDE_PREFIX, SOURCE_MEMBERS_FILE, TLS_ONLY_FILE,
 };
 use crate::driver::slow_syncs::RecentSyncs;
 use crate::lock;
 use crate::metrics::DurationHistogram;
 
 /// The histogram buckets for sync durations, as in etcd: they start at one millisecond and double.
-const SYNC_BOUNDS: &[f64] =
-    &[0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192];
+const SYNC_BOUNDS: &[f64] = &[
+    0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096,
+    8.192,
+];
 
 /// The file that reserves disk space for this member.
 pub const RESERVE_FILE: &str = "room";
@@ -74,7 +78,8 @@ pub fn replace_file(config: &Config, name: &str, content: &[u8]) -> io::Result<(
     }
     // The replica ignores files that begin with a dot.
     let temporary = config.data_dir.join(format!(".{name}.tmp"));
-    let file = File::options().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
+    let file =
+        File::options().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
     file.write_all_at(content, 0)?;
     if config.fsync {
         file.sync_all()?;
@@ -131,11 +136,14 @@ impl FsDisk {
         let directory = File::open(path).map_err(access)?;
         match rustix::fs::flock(&directory, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {}
-            Err(rustix::io::Errno::WOULDBLOCK) => return Err(DirectoryError::Locked(path.to_owned())),
+            Err(rustix::io::Errno::WOULDBLOCK) => {
+                return Err(DirectoryError::Locked(path.to_owned()));
+            }
             Err(error) => return Err(access(error.into())),
         }
         let permissions = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
-        rustix::fs::accessat(&directory, ".", permissions, AtFlags::empty()).map_err(|error| access(error.into()))?;
+        rustix::fs::accessat(&directory, ".", permissions, AtFlags::empty())
+            .map_err(|error| access(error.into()))?;
         let mut disk = Self {
             uses_reserve: true,
             shared: Arc::new(DiskShared {
@@ -170,7 +178,9 @@ impl FsDisk {
         match tightened {
             Ok(None) => {}
             Ok(Some(mode)) => {
-                tracing::warn!("others could read the data directory {path} (mode {mode:o}); now only its owner can");
+                tracing::warn!(
+                    "others could read the data directory {path} (mode {mode:o}); now only its owner can"
+                );
             }
             Err(reason) => tracing::warn!(
                 "other users may be able to read the data directory {path}: {reason}; use a directory that only this user can read (chmod 700)"
@@ -184,16 +194,24 @@ impl FsDisk {
         const OTHERS: u32 = 0o077;
         let directory = &self.shared.path;
         let entries = std::fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
-        let is_file = |entry: &std::fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_file());
+        let is_file =
+            |entry: &std::fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_file());
         let is_expected = |name: &str| name == "lost+found" || name.starts_with(SET_ASIDE_PREFIX);
-        if let Some(other) = entries.iter().find(|it| !is_file(it) && !is_expected(&it.file_name().to_string_lossy())) {
+        if let Some(other) = entries
+            .iter()
+            .find(|it| !is_file(it) && !is_expected(&it.file_name().to_string_lossy()))
+        {
             // The operator may have named a system directory by mistake, so leave its permissions
             // alone.
-            let reason = format!("it contains `{}`, which does not belong to the member", other.file_name().display());
+            let reason = format!(
+                "it contains `{}`, which does not belong to the member",
+                other.file_name().display()
+            );
             return Err(io::Error::other(reason));
         }
         let mut had = None;
-        let files = entries.iter().filter(|entry| is_file(entry)).map(|entry| (entry.path(), 0o600));
+        let files =
+            entries.iter().filter(|entry| is_file(entry)).map(|entry| (entry.path(), 0o600));
         for (path, permissions) in files.chain([(directory.clone(), 0o700)]) {
             let mode = std::fs::metadata(&path)?.permissions().mode();
             if mode & OTHERS != 0 {
@@ -245,9 +263,14 @@ impl FsDisk {
 
     /// Checks whether the path still refers to this directory.
     fn check_path(&self) {
-        let is_other = |there: io::Result<std::fs::Metadata>| match (there, self.shared.directory.metadata()) {
+        let is_other = |there: io::Result<std::fs::Metadata>| match (
+            there,
+            self.shared.directory.metadata(),
+        ) {
             (Ok(there), Ok(own)) => (there.dev(), there.ino()) != (own.dev(), own.ino()),
-            (Err(error), _) => matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
+            (Err(error), _) => {
+                matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+            }
             _ => false,
         };
         if is_other(std::fs::metadata(&self.shared.path)) {
@@ -264,12 +287,14 @@ impl FsDisk {
     /// written.
     fn fill_reserve(&self, make: OFlags) {
         let mut reserve = self.reserve();
-        if *reserve >= RESERVE_BYTES || free_bytes(&self.shared.directory).is_ok_and(|free| free < 2 * RESERVE_BYTES) {
+        if *reserve >= RESERVE_BYTES
+            || free_bytes(&self.shared.directory).is_ok_and(|free| free < 2 * RESERVE_BYTES)
+        {
             return;
         }
-        let kept = self
-            .open_file(RESERVE_FILE, OFlags::RDWR | make)
-            .and_then(|file| Ok(rustix::fs::fallocate(file, FallocateFlags::empty(), 0, RESERVE_BYTES)?));
+        let kept = self.open_file(RESERVE_FILE, OFlags::RDWR | make).and_then(|file| {
+            Ok(rustix::fs::fallocate(file, FallocateFlags::empty(), 0, RESERVE_BYTES)?)
+        });
         // Some file systems do not support `fallocate`. On those, the member has no reserved space.
         if kept.is_ok() {
             *reserve = RESERVE_BYTES;
@@ -280,15 +305,22 @@ impl FsDisk {
     fn release_reserve(&self, bytes: u64) -> bool {
         let mut reserve = self.reserve();
         let left = reserve.saturating_sub(bytes.max(RESERVE_STEP_BYTES));
-        let released =
-            *reserve > 0 && self.open_file(RESERVE_FILE, OFlags::RDWR).and_then(|file| file.set_len(left)).is_ok();
+        let released = *reserve > 0
+            && self
+                .open_file(RESERVE_FILE, OFlags::RDWR)
+                .and_then(|file| file.set_len(left))
+                .is_ok();
         *reserve = if released { left } else { 0 };
         released
     }
 
     /// Runs an operation that needs disk space. If the disk is full, releases reserved space and
     /// retries the whole operation.
-    fn with_reserve<T>(&self, bytes: u64, mut work: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    fn with_reserve<T>(
+        &self,
+        bytes: u64,
+        mut work: impl FnMut() -> io::Result<T>,
+    ) -> io::Result<T> {
         loop {
             match work() {
                 Err(error)
@@ -331,7 +363,11 @@ impl Disk for FsDisk {
             let Ok(name) = entry.file_name().to_str() else { continue };
             let kind = match entry.file_type() {
                 FileType::Unknown => {
-                    let found = rustix::fs::statat(&self.shared.directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
+                    let found = rustix::fs::statat(
+                        &self.shared.directory,
+                        name,
+                        AtFlags::SYMLINK_NOFOLLOW,
+                    )?;
                     FileType::from_raw_mode(found.st_mode)
                 }
                 kind => kind,
@@ -357,7 +393,9 @@ impl Disk for FsDisk {
         let problem = match rustix::fs::statat(&self.shared.directory, name, AtFlags::empty()) {
             Err(rustix::io::Errno::NOENT) => "the file was deleted",
             Err(error) => return Err(error.into()),
-            Ok(named) if named.st_ino != self.file(name)?.metadata()?.ino() => "another program has replaced the file",
+            Ok(named) if named.st_ino != self.file(name)?.metadata()?.ino() => {
+                "another program has replaced the file"
+            }
             Ok(named) if (named.st_size as u64) < len => "the file was cut short",
             Ok(_) => return Ok(()),
         };
@@ -366,7 +404,8 @@ impl Disk for FsDisk {
 
     fn evict(&mut self, name: &str, end: Option<u64>) -> io::Result<()> {
         let file = self.file(name)?;
-        tenure_platform::PLATFORM.evict_from_cache(&file, end.map_or(0, |end| end.next_multiple_of(STEP_BYTES as u64)));
+        tenure_platform::PLATFORM
+            .evict_from_cache(&file, end.map_or(0, |end| end.next_multiple_of(STEP_BYTES as u64)));
         Ok(())
     }
 
@@ -500,8 +539,11 @@ mod tests {
     #[test]
     fn only_the_owner_can_access_the_directory() {
         let directory = tempfile::tempdir().unwrap();
-        let permissions = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
-        let set = |path: &Path, mode| std::fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+        let permissions =
+            |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
+        let set = |path: &Path, mode| {
+            std::fs::set_permissions(path, Permissions::from_mode(mode)).unwrap()
+        };
         let path = directory.path().join("new/data");
         let mut disk = FsDisk::open(&path, true).unwrap();
         disk.create("a", 8).unwrap();
@@ -552,7 +594,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut disk = FsDisk::open(directory.path(), true).unwrap();
         disk.make_private();
-        assert_eq!(*disk.reserve(), RESERVE_BYTES, "set TMPDIR to a file system with free space and fallocate");
+        assert_eq!(
+            *disk.reserve(),
+            RESERVE_BYTES,
+            "set TMPDIR to a file system with free space and fallocate"
+        );
         assert_eq!(disk.list().unwrap(), [""; 0], "the member does not know the file");
         let full = || io::Error::from(io::ErrorKind::StorageFull);
         let mut tries = 0;

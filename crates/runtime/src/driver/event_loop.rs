@@ -26,21 +26,24 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tenure_machine::{
-    AccessMode, FinishedRecord, MemberId, NameHash, OpReply, Rejection, Remover, Reply, Revision, RuleError, Ticket,
-    Txn,
+    AccessMode, FinishedRecord, MemberId, NameHash, OpReply, Rejection, Remover, Reply, Revision,
+    RuleError, Ticket, Txn,
 };
 use tenure_replica::{
-    Alarm, Completion, DataLoss, Effects, Fault, Job, JobResult, Lane, Member, Millis, TTL_QUERY, run_job,
+    Alarm, Completion, DataLoss, Effects, Fault, Job, JobResult, Lane, Member, Millis, TTL_QUERY,
+    run_job,
 };
 use tokio::sync::oneshot;
 
 use crate::clock::{WallClock, now, unix_ms};
 use crate::driver::disk_fs::FsDisk;
-use crate::driver::executor::{self, EventLoop, EventQueue, IterationResult, LoopSender, NextIteration};
+use crate::driver::executor::{
+    self, EventLoop, EventQueue, IterationResult, LoopSender, NextIteration,
+};
 use crate::driver::expensive_requests::{EXPENSIVE_KEYS_MIN, ExpensiveWrites};
 use crate::driver::handle::{
-    Consistency, DriverReply, DriverShared, Handle, MemberStats, QueryFn, RenewReply, Renewals, RenewedSession,
-    Request, RequestError, SessionRef, SliceRequest, View, WriteResult,
+    Consistency, DriverReply, DriverShared, Handle, MemberStats, QueryFn, RenewReply, Renewals,
+    RenewedSession, Request, RequestError, SessionRef, SliceRequest, View, WriteResult,
 };
 use crate::driver::identity::Identity;
 use crate::driver::peer_rtt::PeerRtt;
@@ -273,7 +276,9 @@ impl Driver {
         let (events, queue) = executor::event_queue(QUEUE_MAX);
         let handle = Handle::new(DriverShared {
             events: events.clone(),
-            access: Arc::new(tokio::sync::watch::Sender::new(Arc::new(AccessView::of(member.machine())))),
+            access: Arc::new(tokio::sync::watch::Sender::new(Arc::new(AccessView::of(
+                member.machine(),
+            )))),
             identity: Arc::new(Identity::new(member.status().member.0)),
             metrics: Arc::default(),
             published: Arc::default(),
@@ -288,9 +293,12 @@ impl Driver {
         });
         let mut threads = Vec::new();
         let mut start_worker = |name: &str| {
-            let ((jobs, queue), disk, events) = (std::sync::mpsc::channel(), disk.clone().for_jobs(), events.clone());
+            let ((jobs, queue), disk, events) =
+                (std::sync::mpsc::channel(), disk.clone().for_jobs(), events.clone());
             threads.push(
-                std::thread::Builder::new().name(name.to_owned()).spawn(move || run_worker(disk, &queue, &events))?,
+                std::thread::Builder::new()
+                    .name(name.to_owned())
+                    .spawn(move || run_worker(disk, &queue, &events))?,
             );
             std::io::Result::Ok(jobs)
         };
@@ -301,11 +309,20 @@ impl Driver {
         let own = handle.clone();
         let thread = std::thread::Builder::new().name("driver".to_owned()).spawn(move || {
             let ending = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-                let (ended, queue) =
-                    queue.run(DriverLoop::new(member, clock, &own, jobs, batch_sender, transport, ready));
+                let (ended, queue) = queue.run(DriverLoop::new(
+                    member,
+                    clock,
+                    &own,
+                    jobs,
+                    batch_sender,
+                    transport,
+                    ready,
+                ));
                 ended.end(&queue)
             }))
-            .unwrap_or_else(|_| DriverExit::Fault("the driver panicked; see the message above".to_owned()));
+            .unwrap_or_else(|_| {
+                DriverExit::Fault("the driver panicked; see the message above".to_owned())
+            });
             own.stopping.store(true, Ordering::Release);
             // The response queues will receive nothing more, so end their streams.
             own.end_streams();
@@ -328,7 +345,9 @@ impl Driver {
     /// waits for the transfer. Requests are still served meanwhile.
     pub async fn begin_stop(&self) {
         let _ = tokio::time::timeout(REPAIR_TIMEOUT, async {
-            while self.handle.query(Consistency::Stale, |view| view.member.is_repairing()).await == Ok(true) {
+            while self.handle.query(Consistency::Stale, |view| view.member.is_repairing()).await
+                == Ok(true)
+            {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         })
@@ -338,7 +357,9 @@ impl Driver {
         if !self.handle.resign().await {
             return;
         }
-        while tokio::time::Instant::now() < limit && self.handle.query(Consistency::Stale, leads).await == Ok(true) {
+        while tokio::time::Instant::now() < limit
+            && self.handle.query(Consistency::Stale, leads).await == Ok(true)
+        {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
@@ -346,9 +367,18 @@ impl Driver {
     /// Writes a snapshot if that makes the next start faster, and time allows.
     pub async fn save_state(&self) {
         let save = async {
-            if self.handle.query(Consistency::Stale, |view| view.member.wants_snapshot_at_stop()).await? {
+            if self
+                .handle
+                .query(Consistency::Stale, |view| view.member.wants_snapshot_at_stop())
+                .await?
+            {
                 let index = self.handle.request_snapshot().await?;
-                while self.handle.query(Consistency::Stale, |view| view.member.status().snapshot_index).await? < index {
+                while self
+                    .handle
+                    .query(Consistency::Stale, |view| view.member.status().snapshot_index)
+                    .await?
+                    < index
+                {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
             }
@@ -396,12 +426,20 @@ async fn deliver_responses(mut responses: tokio::sync::mpsc::UnboundedReceiver<R
 /// space.
 fn is_same(one: &Alarm, other: &Alarm) -> bool {
     match (one, other) {
-        (Alarm::DiskFull { .. } | Alarm::DiskLow { .. } | Alarm::SlowDisk { .. } | Alarm::Memory { .. }, _) => {
+        (
+            Alarm::DiskFull { .. }
+            | Alarm::DiskLow { .. }
+            | Alarm::SlowDisk { .. }
+            | Alarm::Memory { .. },
+            _,
+        ) => one.kind() == other.kind(),
+        (Alarm::DiskFullForRecords { .. } | Alarm::ResultsMissing { .. }, _) => {
             one.kind() == other.kind()
         }
-        (Alarm::DiskFullForRecords { .. } | Alarm::ResultsMissing { .. }, _) => one.kind() == other.kind(),
         (Alarm::SecondCluster { .. }, _) => one.kind() == other.kind(),
-        (Alarm::ClockSkew { member: one, .. }, Alarm::ClockSkew { member: other, .. }) => one == other,
+        (Alarm::ClockSkew { member: one, .. }, Alarm::ClockSkew { member: other, .. }) => {
+            one == other
+        }
         _ => one == other,
     }
 }
@@ -559,13 +597,15 @@ impl DriverLoop {
         // Messages are sent as soon as the member produces them, so a leader replicates entries
         // before its own sync.
         let Self { member, transport, .. } = self;
-        let handled =
-            member.handle_messages(time, &mut effects, &mut |to, lane, bytes| transport.send(to, lane, bytes));
+        let handled = member.handle_messages(time, &mut effects, &mut |to, lane, bytes| {
+            transport.send(to, lane, bytes)
+        });
         let handled = handled?;
         self.publish_and_reply(&mut effects);
         let Self { member, transport, .. } = self;
-        let done =
-            member.propose_and_apply(handled, &mut effects, &mut |to, lane, bytes| transport.send(to, lane, bytes));
+        let done = member.propose_and_apply(handled, &mut effects, &mut |to, lane, bytes| {
+            transport.send(to, lane, bytes)
+        });
         done?;
         self.publish_and_reply(&mut effects);
         self.update_peer_list();
@@ -576,7 +616,11 @@ impl DriverLoop {
         self.log_leader();
         for job in effects.jobs.drain(..) {
             // The send cannot fail, because the worker thread outlives the driver.
-            let _ = if job.is_urgent() { self.jobs.urgent.send(job) } else { self.jobs.ordered.send(job) };
+            let _ = if job.is_urgent() {
+                self.jobs.urgent.send(job)
+            } else {
+                self.jobs.ordered.send(job)
+            };
         }
         let wake_at = effects.wake_at;
         self.effects = effects;
@@ -588,7 +632,8 @@ impl DriverLoop {
             return Ok(Duration::ZERO);
         }
         let until = wake_at.map_or(IDLE_MS, |at| at.0.saturating_sub(now().0)).min(IDLE_MS);
-        let until = self.reads.next_release().map_or(until, |time| until.min(time.as_millis() as u64 + 1));
+        let until =
+            self.reads.next_release().map_or(until, |time| until.min(time.as_millis() as u64 + 1));
         Ok(Duration::from_millis(until))
     }
 
@@ -607,9 +652,12 @@ impl DriverLoop {
     fn mark_visible_writes(&mut self, effects: &Effects) {
         for (ticket, completion) in &effects.completions {
             if let Completion::Done(reply) = completion
-                && let Some(TicketWaiter::Write(ReplyTo::Audited(audited))) = self.waiters.get_mut(&ticket.number)
+                && let Some(TicketWaiter::Write(ReplyTo::Audited(audited))) =
+                    self.waiters.get_mut(&ticket.number)
             {
-                let found = effects.changes.binary_search_by_key(&reply.revision, |it| it.record.mod_revision());
+                let found = effects
+                    .changes
+                    .binary_search_by_key(&reply.revision, |it| it.record.mod_revision());
                 audited.0.is_visible = found.is_ok();
             }
         }
@@ -618,7 +666,12 @@ impl DriverLoop {
     fn publish(&mut self, effects: &mut Effects) {
         self.mark_visible_writes(effects);
         let revision = self.member.machine().revision();
-        debug_assert!(revision >= self.published, "the revision went back from {} to {}", self.published.0, revision.0);
+        debug_assert!(
+            revision >= self.published,
+            "the revision went back from {} to {}",
+            self.published.0,
+            revision.0
+        );
         debug_assert!(
             effects.changes.is_sorted_by_key(|change| change.record.mod_revision()),
             "changes must reach the dispatcher in revision order"
@@ -628,10 +681,18 @@ impl DriverLoop {
             // A snapshot has replaced the state, leaving a gap in the change history. Find the last
             // revision before that gap; this iteration may have applied changes before it installed
             // the snapshot.
-            let last = effects.changes.last().map_or(self.published, |change| change.record.mod_revision());
+            let last = effects
+                .changes
+                .last()
+                .map_or(self.published, |change| change.record.mod_revision());
             replaced = Some(self.published.max(last));
         }
-        self.dispatcher.publish(&effects.changes, replaced, self.member.machine(), &mut self.responses);
+        self.dispatcher.publish(
+            &effects.changes,
+            replaced,
+            self.member.machine(),
+            &mut self.responses,
+        );
         self.published = revision;
         effects.changes.clear();
     }
@@ -671,7 +732,8 @@ impl DriverLoop {
             PeerEvent::Greeting { hello, lane, reply } => {
                 let wall = unix_ms();
                 tracing::debug!(member = hello.name, ?lane, "a member says hello");
-                let checked = self.member.handle_hello(&hello, wall).map(|()| self.member.hello(wall));
+                let checked =
+                    self.member.handle_hello(&hello, wall).map(|()| self.member.hello(wall));
                 if let Err(refusal) = &checked {
                     // An alarm reports the refusal once. The peer retries constantly, so a warning
                     // would flood the log.
@@ -748,7 +810,12 @@ impl DriverLoop {
         self.dispatcher.tick(time.0, self.published, &mut self.responses);
         let mut is_busy = self.dispatcher.slices(self.member.machine(), &mut self.responses);
         let Self { member, handle, responses, reads, dispatcher, .. } = self;
-        is_busy |= reads.slices(&mut ReadContext { member, identity: &handle.identity, responses, dispatcher });
+        is_busy |= reads.slices(&mut ReadContext {
+            member,
+            identity: &handle.identity,
+            responses,
+            dispatcher,
+        });
         if time.0 >= self.stats_due_at {
             self.stats_due_at = time.0 + 1000;
             self.publish_stats(time);
@@ -760,14 +827,22 @@ impl DriverLoop {
     fn log_alarms(&mut self, mut alarms: Vec<Alarm>) {
         // The audit log reports its own trouble. It may be blocked on the stream of this log.
         alarms.retain(|alarm| !matches!(alarm, Alarm::AuditLog { .. }));
-        for alarm in alarms.iter().filter(|alarm| !self.logged_alarms.iter().any(|known| is_same(known, alarm))) {
+        for alarm in alarms
+            .iter()
+            .filter(|alarm| !self.logged_alarms.iter().any(|known| is_same(known, alarm)))
+        {
             tracing::warn!("{alarm}");
         }
         // Trouble with the record store is not over when only its cause changes.
         let continues = |known: &Alarm, alarm: &Alarm| {
-            is_same(known, alarm) || matches!((known, alarm), (Alarm::RecordStore { .. }, Alarm::RecordStore { .. }))
+            is_same(known, alarm)
+                || matches!((known, alarm), (Alarm::RecordStore { .. }, Alarm::RecordStore { .. }))
         };
-        for known in self.logged_alarms.iter().filter(|known| !alarms.iter().any(|alarm| continues(known, alarm))) {
+        for known in self
+            .logged_alarms
+            .iter()
+            .filter(|known| !alarms.iter().any(|alarm| continues(known, alarm)))
+        {
             tracing::info!("resolved: {known}");
         }
         self.logged_alarms = alarms;
@@ -778,7 +853,8 @@ impl DriverLoop {
         self.log_alarms(status.alarms.clone());
         let machine = self.member.machine();
         let namespaces = machine.namespaces().iter();
-        let namespaces = namespaces.map(|(id, (name, _))| (name.clone(), machine.usage(*id), machine.open_jobs(*id)));
+        let namespaces = namespaces
+            .map(|(id, (name, _))| (name.clone(), machine.usage(*id), machine.open_jobs(*id)));
         let (queues, queues_left_out) = machine.queue_stats();
         let stats = MemberStats {
             status: Some(status),
@@ -807,14 +883,20 @@ impl DriverLoop {
 
     fn handle_event(&mut self, event: DriverEvent) {
         match event {
-            DriverEvent::Request { request, principal, caller } => self.request(request, &principal, caller),
+            DriverEvent::Request { request, principal, caller } => {
+                self.request(request, &principal, caller)
+            }
             DriverEvent::Requests { principal, requests } => {
                 for (request, caller) in requests {
                     self.request(request, &principal, caller);
                 }
             }
             DriverEvent::Query { query, is_expensive, consistency, principal } => {
-                let reader = if is_expensive { ReadTask::ExpensiveQuery(query) } else { ReadTask::Query(query) };
+                let reader = if is_expensive {
+                    ReadTask::ExpensiveQuery(query)
+                } else {
+                    ReadTask::Query(query)
+                };
                 self.read(reader, consistency, principal);
             }
             DriverEvent::Slices { request, consistency, principal } => {
@@ -825,11 +907,15 @@ impl DriverLoop {
                     self.dispatcher.watch(watch, self.member.machine(), &mut self.responses);
                 }
             }
-            DriverEvent::Unwatch { response_queue, tag, at } => self.dispatcher.unwatch(&response_queue, tag, at),
+            DriverEvent::Unwatch { response_queue, tag, at } => {
+                self.dispatcher.unwatch(&response_queue, tag, at)
+            }
             DriverEvent::JobDone(done) => self.member.job_done(done),
             DriverEvent::Peer(event) => self.peer_event(event),
             DriverEvent::TransferLeadership { to, reply } => {
-                let _ = reply.send(self.member.request_leadership_transfer(to).map_err(RequestError::Refused));
+                let _ = reply.send(
+                    self.member.request_leadership_transfer(to).map_err(RequestError::Refused),
+                );
             }
             DriverEvent::Resign { reply } => {
                 let _ = reply.send(self.member.transfer_leadership(None).is_ok());
@@ -856,7 +942,9 @@ impl DriverLoop {
     fn request(&mut self, request: Request, principal: &Principal, caller: ReplyTo) {
         match request {
             Request::Write(txn) => self.write(txn, caller, 0),
-            Request::Read(read, consistency) => self.read(ReadTask::Read(read, caller), consistency, principal.clone()),
+            Request::Read(read, consistency) => {
+                self.read(ReadTask::Read(read, caller), consistency, principal.clone())
+            }
             Request::Renew(renewals) => self.renew(renewals, principal, caller),
         }
     }
@@ -864,7 +952,8 @@ impl DriverLoop {
     /// Serves a stale read at once. A linearizable read waits for the read barrier.
     fn read(&mut self, reader: ReadTask, consistency: Consistency, principal: Principal) {
         // To clients that know a rejoining member, its empty state would look like a deletion.
-        let lacks_data = matches!(reader, ReadTask::Read(..)) && self.member.machine().cluster() == 0;
+        let lacks_data =
+            matches!(reader, ReadTask::Read(..)) && self.member.machine().cluster() == 0;
         match consistency {
             Consistency::Stale if !lacks_data => self.serve(PendingRead::Read(reader), principal),
             _ => self.waiting.push((PendingRead::Read(reader), principal)),
@@ -880,9 +969,11 @@ impl DriverLoop {
         } else {
             self.member.machine().names_to_look_up(&txn, tries > 0)
         };
-        let write = PendingWrite { txn, caller, tries: names.is_some().then_some(tries), error: None };
+        let write =
+            PendingWrite { txn, caller, tries: names.is_some().then_some(tries), error: None };
         let names = names.unwrap_or_default();
-        let keeps_order = !self.lookups.is_empty() && !self.lookups.is_full() && write.is_cancellation();
+        let keeps_order =
+            !self.lookups.is_empty() && !self.lookups.is_full() && write.is_cancellation();
         if names.is_empty() && !keeps_order {
             self.schedule_write(write);
         } else if self.lookups.is_full() {
@@ -907,11 +998,16 @@ impl DriverLoop {
                 Err(cause) => write.error = Some(RuleError::store_unavailable(cause)),
             }
             let (machine, store) = (self.member.machine(), &self.handle.store);
-            let admission = store.needs_admission(machine, &write.txn).then(|| store.admit(machine, response));
+            let admission =
+                store.needs_admission(machine, &write.txn).then(|| store.admit(machine, response));
             if write.is_abandoned() || matches!(admission, Some(Admission::Retry)) {
                 self.responses.reply(write.caller, Err(RequestError::Overloaded));
             } else if let Some(Admission::Refuse(error)) = admission {
-                let reply = Reply { revision: machine.revision(), replayed: false, result: Err(error.into()) };
+                let reply = Reply {
+                    revision: machine.revision(),
+                    replayed: false,
+                    result: Err(error.into()),
+                };
                 self.complete_write(write.caller, Completion::Done(reply));
             } else {
                 self.schedule_write(write);
@@ -927,7 +1023,11 @@ impl DriverLoop {
         }
     }
 
-    fn resolve_reply(&mut self, pending: PendingReply, found: Result<Vec<FinishedRecord>, RuleError>) {
+    fn resolve_reply(
+        &mut self,
+        pending: PendingReply,
+        found: Result<Vec<FinishedRecord>, RuleError>,
+    ) {
         let PendingReply { mut reply, records, caller } = pending;
         match found {
             Ok(found) => reply.resolve(&[records, found].concat(), self.member.machine()),
@@ -954,7 +1054,10 @@ impl DriverLoop {
         }
     }
 
-    fn submit_write(&mut self, PendingWrite { txn, caller, tries, error }: PendingWrite) -> Option<Ticket> {
+    fn submit_write(
+        &mut self,
+        PendingWrite { txn, caller, tries, error }: PendingWrite,
+    ) -> Option<Ticket> {
         if let [tenure_machine::Op::Compact { .. }] = txn.then[..] {
             self.dispatcher.report_progress(self.published, &mut self.responses);
         }
@@ -985,7 +1088,9 @@ impl DriverLoop {
     /// could affect the result, the renewals wait at the read barrier.
     fn renew(&mut self, renewals: Renewals, principal: &Principal, caller: ReplyTo) {
         let machine = self.member.machine();
-        let is_known = |(session, _): &SessionRef| machine.session_exists(renewals.api, renewals.namespace, *session);
+        let is_known = |(session, _): &SessionRef| {
+            machine.session_exists(renewals.api, renewals.namespace, *session)
+        };
         let can_authorize = machine.access_mode() == AccessMode::Off || self.member.is_leader();
         if can_authorize && renewals.sessions.iter().all(is_known) {
             self.renew_now(&renewals, principal, caller);
@@ -994,7 +1099,12 @@ impl DriverLoop {
         }
     }
 
-    fn renew_now(&mut self, Renewals { api, namespace, sessions }: &Renewals, principal: &Principal, caller: ReplyTo) {
+    fn renew_now(
+        &mut self,
+        Renewals { api, namespace, sessions }: &Renewals,
+        principal: &Principal,
+        caller: ReplyTo,
+    ) {
         self.next_renewal += 1;
         let number = self.next_renewal;
         let (left, revision) = (sessions.len(), self.member.machine().revision());
@@ -1008,8 +1118,12 @@ impl DriverLoop {
             let checked = match token {
                 // Querying the remaining time of a session needs no permission.
                 TTL_QUERY => Ok(()),
-                _ if !machine.session_exists(*api, *namespace, session) => Err(Rejection::SessionExpired { session }),
-                _ => machine.may_use(principal.principal_ref_in(machine), *namespace, session).map_err(Rejection::from),
+                _ if !machine.session_exists(*api, *namespace, session) => {
+                    Err(Rejection::SessionExpired { session })
+                }
+                _ => machine
+                    .may_use(principal.principal_ref_in(machine), *namespace, session)
+                    .map_err(Rejection::from),
             };
             if let Err(refusal) = checked {
                 self.complete_renewal(number, index, Completion::Renewed(Err(refusal)));
@@ -1026,7 +1140,10 @@ impl DriverLoop {
         assert!(is_complete, "a batch of renewals finished without a reply for each session");
         let outcome = match batch.failed {
             Some(failure) => Err(failure),
-            None => Ok(DriverReply::Renewed(batch.replies.into_iter().flatten().collect(), batch.revision)),
+            None => Ok(DriverReply::Renewed(
+                batch.replies.into_iter().flatten().collect(),
+                batch.revision,
+            )),
         };
         self.responses.reply(batch.caller, outcome);
     }
@@ -1076,17 +1193,25 @@ impl DriverLoop {
         let retry = self.retries.remove(&ticket.number);
         // A write has no waiter after `fail_pending_writes`.
         let Some(waiter) = self.waiters.remove(&ticket.number) else { return };
-        debug_assert!(waiter.expects(&completion), "ticket {} completed as another kind of request", ticket.number);
+        debug_assert!(
+            waiter.expects(&completion),
+            "ticket {} completed as another kind of request",
+            ticket.number
+        );
         match waiter {
             TicketWaiter::Write(caller) => match (completion, retry) {
-                (Completion::Done(reply), Some(retry)) if reply.result.as_ref().is_err_and(Rejection::needs_lookup) => {
+                (Completion::Done(reply), Some(retry))
+                    if reply.result.as_ref().is_err_and(Rejection::needs_lookup) =>
+                {
                     self.repeat_write(caller, reply, retry);
                 }
                 (completion, _) => self.complete_write(caller, completion),
             },
             TicketWaiter::Renew { batch, index } => self.complete_renewal(batch, index, completion),
             TicketWaiter::Barrier(waiting) => match completion {
-                Completion::ReadReady => waiting.into_iter().for_each(|(read, principal)| self.serve(read, principal)),
+                Completion::ReadReady => {
+                    waiting.into_iter().for_each(|(read, principal)| self.serve(read, principal))
+                }
                 Completion::Refused(refusal) => self.fail(waiting, &RequestError::Refused(refusal)),
                 _ => self.fail(waiting, &RequestError::Unknown),
             },
@@ -1100,10 +1225,17 @@ impl DriverLoop {
     }
 
     /// Looks the keys of a refused transaction up again, unless that cannot help.
-    fn repeat_write(&mut self, caller: ReplyTo, mut reply: Reply, retry: Result<(Txn, u8), RuleError>) {
+    fn repeat_write(
+        &mut self,
+        caller: ReplyTo,
+        mut reply: Reply,
+        retry: Result<(Txn, u8), RuleError>,
+    ) {
         match (retry, self.handle.store.problem()) {
             (Err(error), _) | (_, Some(error)) => reply.result = Err(error.into()),
-            (Ok((txn, tries)), None) if tries < TRIES_MAX && !self.stopping => return self.write(txn, caller, tries),
+            (Ok((txn, tries)), None) if tries < TRIES_MAX && !self.stopping => {
+                return self.write(txn, caller, tries);
+            }
             (Ok(_), None) => {}
         }
         self.complete_write(caller, Completion::Done(reply));
@@ -1114,10 +1246,15 @@ impl DriverLoop {
             let outcome = self.write_result(completion).map(DriverReply::Write);
             return self.responses.reply(caller, outcome);
         };
-        let (names, pending) =
-            (reply.names_in_store(&records, self.member.machine()), PendingReply { reply, records, caller });
+        let (names, pending) = (
+            reply.names_in_store(&records, self.member.machine()),
+            PendingReply { reply, records, caller },
+        );
         if self.results.is_full() {
-            self.resolve_reply(pending, Err(RuleError::store_unavailable("too many calls wait for it")));
+            self.resolve_reply(
+                pending,
+                Err(RuleError::store_unavailable("too many calls wait for it")),
+            );
         } else {
             self.results.push(pending, names);
         }
@@ -1129,12 +1266,14 @@ impl DriverLoop {
                 if let Ok(result) = &mut reply.result {
                     self.fill_in_times(&mut result.results);
                 }
-                let created_session = reply.result.as_ref().ok().and_then(|result| match result.results.first() {
-                    Some(OpReply::SessionCreated { id, .. }) => Some(*id),
-                    _ => None,
-                });
-                let remaining_ms =
-                    created_session.and_then(|session| self.member.remaining_ms(session, now())).unwrap_or(0);
+                let created_session =
+                    reply.result.as_ref().ok().and_then(|result| match result.results.first() {
+                        Some(OpReply::SessionCreated { id, .. }) => Some(*id),
+                        _ => None,
+                    });
+                let remaining_ms = created_session
+                    .and_then(|session| self.member.remaining_ms(session, now()))
+                    .unwrap_or(0);
                 Ok(WriteResult { reply, remaining_ms })
             }
             Completion::Refused(refusal) => Err(RequestError::Refused(refusal)),
@@ -1159,13 +1298,20 @@ impl DriverLoop {
     }
 
     fn complete_renewal(&mut self, number: u64, index: usize, completion: Completion) {
-        let batch = self.renewals.get_mut(&number).expect("a batch stays until its last renewal has completed");
-        assert!(batch.replies[index].is_none(), "renewal {index} of batch {number} completed twice");
+        let batch = self
+            .renewals
+            .get_mut(&number)
+            .expect("a batch stays until its last renewal has completed");
+        assert!(
+            batch.replies[index].is_none(),
+            "renewal {index} of batch {number} completed twice"
+        );
         match completion {
             Completion::Renewed(renewal) => {
                 let machine = self.member.machine();
                 let yields = |session| machine.locks_to_yield(session);
-                let renewed = renewal.map(|renewal| RenewedSession { yields: yields(renewal.session), renewal });
+                let renewed = renewal
+                    .map(|renewal| RenewedSession { yields: yields(renewal.session), renewal });
                 batch.replies[index] = Some(renewed);
             }
             Completion::Refused(refusal) => batch.failed = Some(RequestError::Refused(refusal)),
@@ -1199,7 +1345,9 @@ impl DriverLoop {
     fn stop(mut self) -> DriverExit {
         let mut effects = std::mem::take(&mut self.effects);
         let transport = &self.transport;
-        let stopped = self.member.stop(now(), &mut effects, &mut |to, lane, bytes| transport.send(to, lane, bytes));
+        let stopped = self
+            .member
+            .stop(now(), &mut effects, &mut |to, lane, bytes| transport.send(to, lane, bytes));
         self.publish(&mut effects);
         for (ticket, completion) in effects.completions {
             self.handle_completion(ticket, completion);
@@ -1214,7 +1362,8 @@ impl DriverLoop {
     /// Fails pending writes with an unknown outcome. Without a majority they stay in the log, and
     /// may still be committed without this member noticing.
     fn fail_pending_writes(&mut self) {
-        let is_change = |_: &u64, waiter: &mut TicketWaiter| matches!(waiter, TicketWaiter::Write(_));
+        let is_change =
+            |_: &u64, waiter: &mut TicketWaiter| matches!(waiter, TicketWaiter::Write(_));
         for (_, waiter) in self.waiters.extract_if(is_change) {
             if let TicketWaiter::Write(caller) = waiter {
                 self.responses.reply(caller, Err(RequestError::Unknown));
@@ -1226,8 +1375,12 @@ impl DriverLoop {
     fn fail_all_pending(&mut self) {
         for waiter in std::mem::take(&mut self.waiters).into_values() {
             match waiter {
-                TicketWaiter::Write(caller) => self.responses.reply(caller, Err(RequestError::Unknown)),
-                TicketWaiter::Renew { batch, index } => self.complete_renewal(batch, index, Completion::Unknown),
+                TicketWaiter::Write(caller) => {
+                    self.responses.reply(caller, Err(RequestError::Unknown))
+                }
+                TicketWaiter::Renew { batch, index } => {
+                    self.complete_renewal(batch, index, Completion::Unknown)
+                }
                 TicketWaiter::Barrier(waiting) => self.fail(waiting, &RequestError::Stopping),
                 // Dropping the sender wakes the task that waits for it.
                 TicketWaiter::Ready(_) | TicketWaiter::Records(_) => {}
@@ -1239,7 +1392,9 @@ impl DriverLoop {
         for write in self.expensive.take_all().chain(self.lookups.take_all()) {
             self.responses.reply(write.caller, Err(RequestError::Stopping));
         }
-        self.results.take_all().for_each(|pending| self.responses.reply(pending.caller, Err(RequestError::Unknown)));
+        self.results
+            .take_all()
+            .for_each(|pending| self.responses.reply(pending.caller, Err(RequestError::Unknown)));
         self.flush_responses();
     }
 
@@ -1247,7 +1402,9 @@ impl DriverLoop {
     fn refuse_queue(&mut self, queue: &EventQueue<Self>) {
         for event in queue.ready() {
             match event {
-                DriverEvent::Request { caller, .. } => self.responses.reply(caller, Err(RequestError::Stopping)),
+                DriverEvent::Request { caller, .. } => {
+                    self.responses.reply(caller, Err(RequestError::Stopping))
+                }
                 DriverEvent::Requests { requests, .. } => {
                     for (_, caller) in requests {
                         self.responses.reply(caller, Err(RequestError::Stopping));
@@ -1281,9 +1438,11 @@ mod tests {
     #[test]
     fn a_member_becomes_ready_after_a_refused_read() {
         let directory = tempfile::tempdir().unwrap();
-        let config = crate::Config { data_dir: directory.path().to_owned(), ..crate::Config::default() };
+        let config =
+            crate::Config { data_dir: directory.path().to_owned(), ..crate::Config::default() };
         let mut disk = FsDisk::open(&config.data_dir, config.fsync).unwrap();
-        let own = tenure_replica::Config::alone(tenure_machine::MemberId(1), &config.name, 1, [1; 32]);
+        let own =
+            tenure_replica::Config::alone(tenure_machine::MemberId(1), &config.name, 1, [1; 32]);
         let member = Member::open(disk.clone(), own, now()).unwrap();
         let (handle, _) = Handle::without_driver(8);
         let (urgent, job_queue) = std::sync::mpsc::channel();
@@ -1295,7 +1454,8 @@ mod tests {
             peer_rtt: Arc::default(),
             wanted: tokio::sync::watch::Sender::new(Vec::new()),
         };
-        let mut driver = DriverLoop::new(member, unix_ms, &handle, jobs, batch_sender, transport, ready);
+        let mut driver =
+            DriverLoop::new(member, unix_ms, &handle, jobs, batch_sender, transport, ready);
         let until = now().0 + 10_000;
         let mut iterate = |driver: &mut DriverLoop| {
             assert!(now().0 < until, "the member did not become ready");
@@ -1311,7 +1471,10 @@ mod tests {
         }
         let number = *driver.waiters.keys().next().unwrap();
         let ticket = Ticket { number, member: driver.member.status().member, boot: 0 };
-        driver.handle_completion(ticket, Completion::Refused(tenure_replica::AdmissionError::NoQuorum));
+        driver.handle_completion(
+            ticket,
+            Completion::Refused(tenure_replica::AdmissionError::NoQuorum),
+        );
         while let Err(error) = is_ready.try_recv() {
             assert_eq!(error, oneshot::error::TryRecvError::Empty, "the sender was dropped");
             iterate(&mut driver);

@@ -173,7 +173,10 @@ impl<C: EventLoop> LoopSender<C> {
 
     /// Like `request`, but the returned future starts the iteration, after the tasks of this thread
     /// have queued their other requests.
-    pub(crate) fn gather(&self, event: C::Event) -> Result<impl Future<Output = ()>, EnqueueError<C::Event>> {
+    pub(crate) fn gather(
+        &self,
+        event: C::Event,
+    ) -> Result<impl Future<Output = ()>, EnqueueError<C::Event>> {
         self.queue(event)?;
         let task = tokio::task::try_id();
         if std::mem::replace(&mut *lock(&self.shared.gatherer), task) == task && task.is_some() {
@@ -198,14 +201,19 @@ impl<C: EventLoop> LoopSender<C> {
 
     /// True if the queue is over half full, so low-priority senders should wait.
     pub(crate) fn is_half_full(&self) -> bool {
-        self.shared.waiting.load(Ordering::Relaxed) > self.max / 2 && !self.shared.closed.load(Ordering::Relaxed)
+        self.shared.waiting.load(Ordering::Relaxed) > self.max / 2
+            && !self.shared.closed.load(Ordering::Relaxed)
     }
 
     fn queue(&self, event: C::Event) -> Result<(), EnqueueError<C::Event>> {
         if self.shared.waiting.fetch_add(1, Ordering::AcqRel) >= self.max {
             self.shared.waiting.fetch_sub(1, Ordering::AcqRel);
             let is_closed = self.shared.closed.load(Ordering::Acquire);
-            return Err(if is_closed { EnqueueError::Disconnected } else { EnqueueError::Full(Box::new(event)) });
+            return Err(if is_closed {
+                EnqueueError::Disconnected
+            } else {
+                EnqueueError::Full(Box::new(event))
+            });
         }
         self.sender.send(event).map_err(|_| EnqueueError::Disconnected)
     }
@@ -289,7 +297,13 @@ impl<C: EventLoop> EventQueue<C> {
         let _ = shared.thread.set(std::thread::current());
         let mut guard = lock(&shared.state);
         let soon = NextIteration::Within(Duration::ZERO);
-        *guard = Some(LoopState { event_loop, queue: self, next: soon, singles: 0, due: Instant::now() });
+        *guard = Some(LoopState {
+            event_loop,
+            queue: self,
+            next: soon,
+            singles: 0,
+            due: Instant::now(),
+        });
         drop(guard);
         loop {
             let sleep = {
@@ -341,7 +355,8 @@ impl<C: EventLoop> LoopState<C> {
         let result = self.iterate();
         if result.requests > 0 {
             self.singles = if result.requests == 1 { self.singles.saturating_add(1) } else { 0 };
-            let inline_left = if result.allows_inline && self.singles >= INLINE_AFTER { INLINE_MAX } else { 0 };
+            let inline_left =
+                if result.allows_inline && self.singles >= INLINE_AFTER { INLINE_MAX } else { 0 };
             shared.inline_left.store(inline_left, Ordering::Relaxed);
         }
         if let NextIteration::Within(sleep) = result.next {
@@ -362,7 +377,10 @@ impl<C: EventLoop> LoopState<C> {
         // Another thread may have used up the allowance of inline iterations since this caller
         // checked it.
         let left = shared.inline_left.load(Ordering::Relaxed).saturating_sub(1);
-        shared.inline_left.store(if self.singles == 0 || !result.allows_inline { 0 } else { left }, Ordering::Relaxed);
+        shared.inline_left.store(
+            if self.singles == 0 || !result.allows_inline { 0 } else { left },
+            Ordering::Relaxed,
+        );
         match result.next {
             NextIteration::Within(sleep) if ended + sleep >= self.due && !shared.has_events() => {}
             _ => shared.force_iteration(),
@@ -414,12 +432,17 @@ mod tests {
                 *self.iterations.lock().unwrap().entry(me).or_default() += 1;
                 std::thread::sleep(self.slow);
             }
-            let next = if self.ended { NextIteration::End } else { NextIteration::Within(Duration::from_secs(3600)) };
+            let next = if self.ended {
+                NextIteration::End
+            } else {
+                NextIteration::Within(Duration::from_secs(3600))
+            };
             IterationResult { requests, allows_inline: true, next }
         }
     }
 
-    type Running = (LoopSender<Echo>, std::thread::JoinHandle<()>, Arc<Mutex<HashMap<ThreadId, u32>>>);
+    type Running =
+        (LoopSender<Echo>, std::thread::JoinHandle<()>, Arc<Mutex<HashMap<ThreadId, u32>>>);
 
     fn start(slow: Duration) -> Running {
         let (events, queue) = event_queue(1_000);
@@ -483,7 +506,9 @@ mod tests {
         let caller = tokio::spawn(async move {
             let request = async || {
                 let (reply, receiver) = channel();
-                let Ok(iteration) = events.gather(TestEvent::Request(reply)) else { panic!("the queue has capacity") };
+                let Ok(iteration) = events.gather(TestEvent::Request(reply)) else {
+                    panic!("the queue has capacity")
+                };
                 iteration.await;
                 receiver.recv_timeout(TIMEOUT).expect("every request gets a reply")
             };
@@ -530,7 +555,8 @@ mod tests {
         let (_, queue) = event_queue::<Echo>(1_000);
         let shared = queue.shared.clone();
         let event_loop = Echo { slow: Duration::ZERO, ended: false, iterations: Arc::default() };
-        let (next, singles, due) = (NextIteration::Within(Duration::ZERO), INLINE_AFTER, Instant::now());
+        let (next, singles, due) =
+            (NextIteration::Within(Duration::ZERO), INLINE_AFTER, Instant::now());
         LoopState { event_loop, queue, next, singles, due }.run_inline(&shared);
         assert_eq!(shared.inline_left.load(Ordering::Relaxed), 0);
     }
@@ -543,7 +569,10 @@ mod tests {
         assert!(events.request(TestEvent::End).is_ok());
         own.join().unwrap();
         let (reply, receiver) = channel();
-        assert!(matches!(events.request(TestEvent::Request(reply)), Err(EnqueueError::Disconnected)));
+        assert!(matches!(
+            events.request(TestEvent::Request(reply)),
+            Err(EnqueueError::Disconnected)
+        ));
         assert!(receiver.recv().is_err());
     }
 
@@ -553,9 +582,14 @@ mod tests {
         let me = std::thread::current().id();
         request_until(&events, me);
         // Either thread may handle the event that panics.
-        let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| events.request(TestEvent::Panic).is_ok()));
+        let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            events.request(TestEvent::Panic).is_ok()
+        }));
         assert!(own.join().is_err());
         let (reply, _receiver) = channel();
-        assert!(matches!(events.request(TestEvent::Request(reply)), Err(EnqueueError::Disconnected)));
+        assert!(matches!(
+            events.request(TestEvent::Request(reply)),
+            Err(EnqueueError::Disconnected)
+        ));
     }
 }

@@ -79,7 +79,8 @@ impl<R> ExpensiveReads<R> {
         if time < SLOW_READ {
             return;
         }
-        let debt = self.debts.entry(user.into()).or_insert(ReadDebt { repaid_at: started, held: None });
+        let debt =
+            self.debts.entry(user.into()).or_insert(ReadDebt { repaid_at: started, held: None });
         // Nothing is repaid while the read runs.
         debt.repaid_at = now + debt.repaid_at.saturating_duration_since(started) + time;
         if debt.repaid_at > now + DEBT_ALLOWED {
@@ -92,7 +93,9 @@ impl<R> ExpensiveReads<R> {
     pub(crate) fn next_iteration(&mut self, now: Instant) {
         self.scanned = 0;
         self.debts.retain(|user, debt| {
-            for read in debt.held.take_if(|_| debt.repaid_at <= now + DEBT_ALLOWED).into_iter().flatten() {
+            for read in
+                debt.held.take_if(|_| debt.repaid_at <= now + DEBT_ALLOWED).into_iter().flatten()
+            {
                 self.waiting.add(user.clone(), 0, read, usize::MAX);
             }
             debt.repaid_at > now
@@ -101,7 +104,12 @@ impl<R> ExpensiveReads<R> {
 
     /// The time until the next user has waited long enough.
     pub(crate) fn next_release(&self) -> Option<Duration> {
-        let repaid_at = self.debts.values().filter(|debt| debt.held.is_some()).map(|debt| debt.repaid_at).min()?;
+        let repaid_at = self
+            .debts
+            .values()
+            .filter(|debt| debt.held.is_some())
+            .map(|debt| debt.repaid_at)
+            .min()?;
         Some(repaid_at.saturating_duration_since(Instant::now() + DEBT_ALLOWED))
     }
 
@@ -137,7 +145,12 @@ pub(crate) struct ExpensiveWrites<W> {
 
 impl<W> Default for ExpensiveWrites<W> {
     fn default() -> Self {
-        Self { waiting: FairQueue::default(), in_flight: HashMap::new(), in_flight_keys: 0, started_at: 0 }
+        Self {
+            waiting: FairQueue::default(),
+            in_flight: HashMap::new(),
+            in_flight_keys: 0,
+            started_at: 0,
+        }
     }
 }
 

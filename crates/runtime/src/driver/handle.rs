@@ -9,11 +9,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tenure_machine::{
-    Counts, FinishedRecord, JobCounts, Key, LockCounts, Machine, MachineMetrics, MemberId, Memory, NameHash,
-    NamespaceId, PrincipalRef, QueueStats, Range, RangeReply, Record, Rejection, Reply, Revision, SessionApi,
-    SessionId, SessionToken, Span, Txn, TxnReply, Usage,
+    Counts, FinishedRecord, JobCounts, Key, LockCounts, Machine, MachineMetrics, MemberId, Memory,
+    NameHash, NamespaceId, PrincipalRef, QueueStats, Range, RangeReply, Record, Rejection, Reply,
+    Revision, SessionApi, SessionId, SessionToken, Span, Txn, TxnReply, Usage,
 };
-use tenure_replica::{AdmissionError, Alarm, Completion, Health, Member, Millis, Renewal, Status, TTL_QUERY};
+use tenure_replica::{
+    AdmissionError, Alarm, Completion, Health, Member, Millis, Renewal, Status, TTL_QUERY,
+};
 use tokio::sync::oneshot;
 
 use crate::audit::AuditEntry;
@@ -60,11 +62,15 @@ impl std::fmt::Display for RequestError {
             Self::Overloaded | Self::Refused(AdmissionError::Overloaded) => {
                 f.write_str("this member has too many waiting requests: try again later")
             }
-            Self::Stopping | Self::Refused(AdmissionError::Stopping) => f.write_str("this member is stopping"),
-            Self::Unknown => f.write_str("the response was lost: the call may or may not have taken effect"),
-            Self::Refused(AdmissionError::NoQuorum) => {
-                f.write_str("no leader: an election is under way, or this member cannot reach a majority")
+            Self::Stopping | Self::Refused(AdmissionError::Stopping) => {
+                f.write_str("this member is stopping")
             }
+            Self::Unknown => {
+                f.write_str("the response was lost: the call may or may not have taken effect")
+            }
+            Self::Refused(AdmissionError::NoQuorum) => f.write_str(
+                "no leader: an election is under way, or this member cannot reach a majority",
+            ),
             Self::Refused(AdmissionError::Memory(overload)) => {
                 write!(
                     f,
@@ -121,7 +127,9 @@ impl Request {
     /// The destination of the reply. For a write, that includes the audit log.
     fn reply_to(&self, caller: ReplyTo, entry: Option<&Arc<AuditEntry>>) -> ReplyTo {
         match (self, entry) {
-            (Self::Write(txn), Some(entry)) => ReplyTo::Audited(Box::new((entry.begin_write(txn.may_wait()), caller))),
+            (Self::Write(txn), Some(entry)) => {
+                ReplyTo::Audited(Box::new((entry.begin_write(txn.may_wait()), caller)))
+            }
             _ => caller,
         }
     }
@@ -438,7 +446,10 @@ impl Handle {
         let lost = if is_write { RequestError::Unknown } else { RequestError::Stopping };
         let (reply, receiver) = oneshot::channel();
         let entry = self.audit_entry.as_ref().filter(|_| is_write);
-        let caller = request.reply_to(ReplyTo::Call { sender: reply, _memory: memory_budget::call_permit() }, entry);
+        let caller = request.reply_to(
+            ReplyTo::Call { sender: reply, _memory: memory_budget::call_permit() },
+            entry,
+        );
         let event = DriverEvent::Request {
             request: request.with_principal(&self.principal),
             principal: self.principal.clone(),
@@ -478,7 +489,13 @@ impl Handle {
             let request = Request::Write(txn).with_principal(&handle.principal);
             let caller = ReplyTo::Call { sender: oneshot::channel().0, _memory: None };
             let caller = request.reply_to(caller, entry.as_ref());
-            handle.send_waiting(DriverEvent::Request { request, principal: handle.principal.clone(), caller }).await
+            handle
+                .send_waiting(DriverEvent::Request {
+                    request,
+                    principal: handle.principal.clone(),
+                    caller,
+                })
+                .await
         });
     }
 
@@ -491,7 +508,9 @@ impl Handle {
 
     pub async fn range(&self, range: Range, consistency: Consistency) -> ReadReply<RangeReply> {
         match self.read(Read::Range(Box::new(range)), consistency).await? {
-            (Ok(ReadResult::Range(RangeResult { reply, unfinished: None })), revision) => Ok((Ok(reply), revision)),
+            (Ok(ReadResult::Range(RangeResult { reply, unfinished: None })), revision) => {
+                Ok((Ok(reply), revision))
+            }
             (Ok(ReadResult::Range(ranged)), revision) => {
                 // Sorting very many records would block this thread for its other callers.
                 let reply = offload(move || ranged.finish()).await.ok_or(RequestError::Stopping)?;
@@ -512,7 +531,10 @@ impl Handle {
 
     /// Renews sessions. Returns one reply per session, in order, and the newest revision when the
     /// request arrived.
-    pub async fn renew(&self, renewals: Renewals) -> Result<(Vec<RenewReply>, Revision), RequestError> {
+    pub async fn renew(
+        &self,
+        renewals: Renewals,
+    ) -> Result<(Vec<RenewReply>, Revision), RequestError> {
         match self.request(Request::Renew(renewals)).await? {
             DriverReply::Renewed(replies, revision) => Ok((replies, revision)),
             _ => unreachable!("a renewal got the reply of another kind of request"),
@@ -555,7 +577,11 @@ impl Handle {
         let requests: Vec<_> = requests.into_iter().map(prepare).collect();
         self.metrics.requests.fetch_add(requests.len() as u64, Ordering::Relaxed);
         self.metrics.client_requests.fetch_add(requests.len() as u64, Ordering::Relaxed);
-        self.send_low_priority(DriverEvent::Requests { principal: self.principal.clone(), requests }).await
+        self.send_low_priority(DriverEvent::Requests {
+            principal: self.principal.clone(),
+            requests,
+        })
+        .await
     }
 
     /// Starts watches, or requests their next slices of history.
@@ -564,8 +590,14 @@ impl Handle {
     }
 
     /// Cancels a live watch. Its response queue stays open.
-    pub async fn unwatch(&self, queue: &Arc<ResponseQueue>, tag: Tag, at: WatcherId) -> Result<(), RequestError> {
-        self.send_low_priority(DriverEvent::Unwatch { response_queue: queue.clone(), tag, at }).await
+    pub async fn unwatch(
+        &self,
+        queue: &Arc<ResponseQueue>,
+        tag: Tag,
+        at: WatcherId,
+    ) -> Result<(), RequestError> {
+        self.send_low_priority(DriverEvent::Unwatch { response_queue: queue.clone(), tag, at })
+            .await
     }
 
     /// Runs `query` on the driver's thread, after a read barrier if it is linearizable.
@@ -600,12 +632,22 @@ impl Handle {
                 let _ = reply.send(view.map(query));
             }
         });
-        self.send(DriverEvent::Query { query, is_expensive, consistency, principal: self.principal.clone() })?;
+        self.send(DriverEvent::Query {
+            query,
+            is_expensive,
+            consistency,
+            principal: self.principal.clone(),
+        })?;
         receiver.await.unwrap_or(Err(RequestError::Stopping))
     }
 
     /// Starts a long (streamed) range read, and returns the receiver for its chunks.
-    pub fn slices(&self, span: Span, revision: i64, consistency: Consistency) -> Result<Slices, RequestError> {
+    pub fn slices(
+        &self,
+        span: Span,
+        revision: i64,
+        consistency: Consistency,
+    ) -> Result<Slices, RequestError> {
         let (pieces, receiver) = tokio::sync::mpsc::channel(4);
         let request = SliceRequest { span, revision, pieces };
         self.send(DriverEvent::Slices { request, consistency, principal: self.principal.clone() })?;
@@ -646,13 +688,18 @@ impl Handle {
         only: Option<NameHash>,
         consistency: Consistency,
     ) -> Result<Vec<FinishedRecord>, RequestError> {
-        let guard = if only.is_none() { Some(self.file_scan.clone().lock_owned().await) } else { None };
+        let guard =
+            if only.is_none() { Some(self.file_scan.clone().lock_owned().await) } else { None };
         let (reply, receiver) = oneshot::channel();
         self.send(DriverEvent::ReadRecords { file, only, reply })?;
         // The read continues if the caller disconnects, so it keeps the lock.
         let read = tokio::spawn(async move { (receiver.await, guard).0 });
         match read.await {
-            Ok(Ok(Completion::Records { records, is_final })) if is_final || consistency.is_stale() => Ok(records),
+            Ok(Ok(Completion::Records { records, is_final }))
+                if is_final || consistency.is_stale() =>
+            {
+                Ok(records)
+            }
             Ok(Ok(Completion::Refused(error))) => Err(RequestError::Refused(error)),
             Ok(Ok(_)) => Err(RequestError::Refused(AdmissionError::ResultUnavailable)),
             _ => Err(RequestError::Stopping),
@@ -705,11 +752,23 @@ impl Handle {
 }
 
 /// Calls `read` with a query context: this member's state and the current times.
-pub fn with_query_context<T>(view: &View<'_>, namespace: NamespaceId, read: impl FnOnce(&QueryContext<'_>) -> T) -> T {
+pub fn with_query_context<T>(
+    view: &View<'_>,
+    namespace: NamespaceId,
+    read: impl FnOnce(&QueryContext<'_>) -> T,
+) -> T {
     let remaining_ms = |session| view.member.remaining_ms(session, view.now).unwrap_or(0);
     let (machine, wall, principal) = (view.machine, view.member.wall(), view.principal);
     let idle_ms = view.member.idle_ms(view.now);
-    read(&QueryContext { machine, namespace, wall, idle_ms, remaining_ms: &remaining_ms, principal, stored: None })
+    read(&QueryContext {
+        machine,
+        namespace,
+        wall,
+        idle_ms,
+        remaining_ms: &remaining_ms,
+        principal,
+        stored: None,
+    })
 }
 
 #[cfg(test)]

@@ -16,8 +16,8 @@ use crate::metrics::{DurationHistogram, HistogramSnapshot};
 
 /// The same histogram buckets as in etcd: each bound is twice the previous one.
 const BOUNDS: &[f64] = &[
-    0.0001, 0.0002, 0.0004, 0.0008, 0.0016, 0.0032, 0.0064, 0.0128, 0.0256, 0.0512, 0.1024, 0.2048, 0.4096, 0.8192,
-    1.6384, 3.2768,
+    0.0001, 0.0002, 0.0004, 0.0008, 0.0016, 0.0032, 0.0064, 0.0128, 0.0256, 0.0512, 0.1024, 0.2048,
+    0.4096, 0.8192, 1.6384, 3.2768,
 ];
 /// A heartbeat without a reply after this time counts as lost.
 const LOST_AFTER: Duration = Duration::from_secs(5);

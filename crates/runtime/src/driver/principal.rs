@@ -36,7 +36,12 @@ impl Principal {
     /// the password.
     pub(crate) fn with_password(name: &str, since: u64) -> Self {
         let proof = Some(LoginProof { since, login: None });
-        Self::User(Arc::new(AuthenticatedUser { name: name.into(), proof, login: None, auth_method: "password" }))
+        Self::User(Arc::new(AuthenticatedUser {
+            name: name.into(),
+            proof,
+            login: None,
+            auth_method: "password",
+        }))
     }
 
     pub(crate) fn certified(name: &str) -> Self {
@@ -131,7 +136,9 @@ impl AccessView {
     /// True if a principal's credentials are still valid, or if no caller is refused.
     pub(crate) fn is_valid(&self, principal: &Principal) -> bool {
         let Principal::User(user) = principal else { return true };
-        let is_still = |known: &UserAuth| user.proof.is_none_or(|proof| known.accepts(&proof, &self.ended_logins));
+        let is_still = |known: &UserAuth| {
+            user.proof.is_none_or(|proof| known.accepts(&proof, &self.ended_logins))
+        };
         self.mode != AccessMode::On || self.users.get(&user.name).is_some_and(is_still)
     }
 
@@ -174,6 +181,9 @@ mod tests {
         let users = BTreeMap::from([("bob".into(), known)]);
         let access = AccessView { mode: AccessMode::On, users, ..AccessView::default() };
         assert!(!access.is_valid(&Principal::with_password("bob", 0)));
-        assert!(access.is_valid(&Principal::with_password("bob", 9)) && access.is_valid(&Principal::certified("bob")));
+        assert!(
+            access.is_valid(&Principal::with_password("bob", 9))
+                && access.is_valid(&Principal::certified("bob"))
+        );
     }
 }

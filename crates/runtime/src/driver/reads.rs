@@ -124,19 +124,32 @@ pub(crate) struct ReadScheduler {
 
 impl ReadScheduler {
     /// Serves a read. A read that scans many keys may be deferred to a later iteration.
-    pub(crate) fn serve(&mut self, task: ReadTask, principal: Principal, state: &mut ReadContext<'_>) {
+    pub(crate) fn serve(
+        &mut self,
+        task: ReadTask,
+        principal: Principal,
+        state: &mut ReadContext<'_>,
+    ) {
         let keys = task.keys(state.member.machine());
         if keys < EXPENSIVE_KEYS_MIN && !task.is_uncounted() {
             return self.serve_now(task, &principal, state);
         }
         let owner = principal.clone();
-        if let Some((task, principal)) = self.expensive.add(task.account(&owner), (task, principal), keys) {
+        if let Some((task, principal)) =
+            self.expensive.add(task.account(&owner), (task, principal), keys)
+        {
             self.serve_expensive(task, &principal, state);
         }
     }
 
-    fn serve_expensive(&mut self, task: ReadTask, principal: &Principal, state: &mut ReadContext<'_>) {
-        let (started, is_uncounted, account) = (Instant::now(), task.is_uncounted(), task.account(principal));
+    fn serve_expensive(
+        &mut self,
+        task: ReadTask,
+        principal: &Principal,
+        state: &mut ReadContext<'_>,
+    ) {
+        let (started, is_uncounted, account) =
+            (Instant::now(), task.is_uncounted(), task.account(principal));
         self.serve_now(task, principal, state);
         let now = Instant::now();
         if is_uncounted {
@@ -168,7 +181,9 @@ impl ReadScheduler {
 
     /// Fails all pending reads, because the driver is ending.
     pub(crate) fn end(&mut self, responses: &mut ResponseBatch) {
-        self.expensive.take_all().for_each(|(task, _)| task.fail(&RequestError::Stopping, responses));
+        self.expensive
+            .take_all()
+            .for_each(|(task, _)| task.fail(&RequestError::Stopping, responses));
         for long in self.long_ranges.drain(..).chain(self.next_ranges.drain(..)) {
             responses.reply(long.caller, Err(RequestError::Stopping));
         }
@@ -180,20 +195,27 @@ impl ReadScheduler {
         let (member, identity) = (state.member, state.identity);
         let machine = member.machine();
         let (revision, principal_ref) = (machine.revision(), principal.principal_ref_in(machine));
-        let authorize = |span: &Span| machine.may_read_span(principal_ref, span).map_err(Rejection::from);
+        let authorize =
+            |span: &Span| machine.may_read_span(principal_ref, span).map_err(Rejection::from);
         let view = || View { machine, member, identity, now: now(), principal: principal_ref };
         match task {
             ReadTask::Read(read, caller) => {
                 if let Some(Err(denied)) = read.span().map(|span| authorize(&span)) {
-                    return state.responses.reply(caller, Ok(DriverReply::Read(Err(denied), revision)));
+                    return state
+                        .responses
+                        .reply(caller, Ok(DriverReply::Read(Err(denied), revision)));
                 }
                 let found = match read {
-                    Read::Range(range) if is_long(&range) => return self.start_long_range(range, caller, state),
+                    Read::Range(range) if is_long(&range) => {
+                        return self.start_long_range(range, caller, state);
+                    }
                     Read::Range(range) => machine.range(&range).map(finished_range),
                     Read::Get(key) => Ok(ReadResult::Record(machine.get(&key).cloned())),
                     Read::Txn(txn) => machine.read_txn(&txn).map(ReadResult::Txn),
                     Read::Custom(mut read) => {
-                        let ReplyTo::Stream(queue, _) = &caller else { panic!("a custom read needs a response queue") };
+                        let ReplyTo::Stream(queue, _) = &caller else {
+                            panic!("a custom read needs a response queue")
+                        };
                         read.run(&view(), state.dispatcher.znode_watcher(queue, principal));
                         Ok(ReadResult::Custom(read))
                     }
@@ -211,16 +233,26 @@ impl ReadScheduler {
 
     /// Starts a range read that may return very many records. They are collected incrementally, at
     /// one revision.
-    fn start_long_range(&mut self, range: Box<Range>, caller: ReplyTo, state: &mut ReadContext<'_>) {
+    fn start_long_range(
+        &mut self,
+        range: Box<Range>,
+        caller: ReplyTo,
+        state: &mut ReadContext<'_>,
+    ) {
         let machine = state.member.machine();
         let current = machine.revision();
         match pin(machine, &range.span, range.revision) {
             Ok(at) => {
                 let (after, records) = (None, Vec::new());
                 // Most ranges turn out to be short, so the first slice is read at once.
-                self.gather(LongRange { range, caller, at, current, after, records, restarts: 0 }, state);
+                self.gather(
+                    LongRange { range, caller, at, current, after, records, restarts: 0 },
+                    state,
+                );
             }
-            Err(rejection) => state.responses.reply(caller, Ok(DriverReply::Read(Err(rejection), current))),
+            Err(rejection) => {
+                state.responses.reply(caller, Ok(DriverReply::Read(Err(rejection), current)))
+            }
         }
     }
 
@@ -252,14 +284,18 @@ impl ReadScheduler {
                 // Fall back to reading the range in a single pass, which compaction cannot
                 // interrupt. If the caller requested a fixed revision, the read reports that it was
                 // compacted.
-                let reply = DriverReply::Read(machine.range(&long.range).map(finished_range), machine.revision());
+                let reply = DriverReply::Read(
+                    machine.range(&long.range).map(finished_range),
+                    machine.revision(),
+                );
                 return state.responses.reply(long.caller, Ok(reply));
             }
             (long.at, long.current) = (machine.revision(), machine.revision());
             (long.after, long.restarts) = (None, long.restarts + 1);
             long.records.clear();
         }
-        let (mut records, resume) = machine.range_slice(&long.range.span, long.at, long.after.as_ref(), SLICE_RECORDS);
+        let (mut records, resume) =
+            machine.range_slice(&long.range.span, long.at, long.after.as_ref(), SLICE_RECORDS);
         if long.records.is_empty() {
             long.records = records;
         } else {
@@ -281,7 +317,8 @@ impl ReadScheduler {
         let count = match resume {
             None => Ok(long.records.len() as u64),
             Some(_) => {
-                let all = Range { revision: long.at.0 as i64, count_only: true, ..(*long.range).clone() };
+                let all =
+                    Range { revision: long.at.0 as i64, count_only: true, ..(*long.range).clone() };
                 machine.range(&all).map(|all| all.count)
             }
         };
@@ -299,7 +336,13 @@ impl ReadScheduler {
     fn start_long_read(&mut self, request: SliceRequest, machine: &Machine) {
         let current = machine.revision();
         match pin(machine, &request.span, request.revision) {
-            Ok(at) => self.long_reads.push_back(LongRead { request, at, current, after: None, waiting: None }),
+            Ok(at) => self.long_reads.push_back(LongRead {
+                request,
+                at,
+                current,
+                after: None,
+                waiting: None,
+            }),
             Err(rejection) => {
                 // The channel is new, so it has capacity.
                 let _ = request.pieces.try_send(Err(rejection));
@@ -328,8 +371,12 @@ impl ReadScheduler {
             Some(piece) => piece,
             None if long.at < lowest => Err(Rejection::Compacted { lowest }),
             None => {
-                let (records, resume) =
-                    machine.range_slice(&long.request.span, long.at, long.after.as_ref(), SLICE_RECORDS);
+                let (records, resume) = machine.range_slice(
+                    &long.request.span,
+                    long.at,
+                    long.after.as_ref(),
+                    SLICE_RECORDS,
+                );
                 let is_last = resume.is_none();
                 long.after = resume;
                 Ok(Slice { records, current: long.current, is_last })

@@ -71,18 +71,24 @@ fn audited_outcome(outcome: &Outcome) -> Result<u64, Code> {
         Ok(DriverReply::Write(written)) => &written.reply,
         Ok(_) | Err(RequestError::Unknown) => return Err(Code::Unknown),
         Err(RequestError::Denied(_)) => return Err(Code::PermissionDenied),
-        Err(RequestError::Refused(AdmissionError::DiskFull)) => return Err(Code::ResourceExhausted),
+        Err(RequestError::Refused(AdmissionError::DiskFull)) => {
+            return Err(Code::ResourceExhausted);
+        }
         Err(_) => return Err(Code::Unavailable),
     };
     Err(match reply.result.as_ref().map(|done| done.results.first()).map_err(Rejection::cause) {
-        Ok(Some(OpReply::Tree(TreeReply::Failed { reason: ZnodeError::NoAuth, .. }))) => Code::PermissionDenied,
+        Ok(Some(OpReply::Tree(TreeReply::Failed { reason: ZnodeError::NoAuth, .. }))) => {
+            Code::PermissionDenied
+        }
         Ok(Some(OpReply::Tree(TreeReply::Failed { .. }))) => Code::FailedPrecondition,
         Ok(_) => return Ok(reply.revision.0),
         Err(Rejection::Cancelled { .. }) => Code::Cancelled,
         Err(Rejection::Refused(refusal)) => match refusal.code {
             RuleErrorCode::Denied => Code::PermissionDenied,
             RuleErrorCode::Unauthenticated => Code::Unauthenticated,
-            RuleErrorCode::Quota | RuleErrorCode::TooLarge | RuleErrorCode::RateLimited => Code::ResourceExhausted,
+            RuleErrorCode::Quota | RuleErrorCode::TooLarge | RuleErrorCode::RateLimited => {
+                Code::ResourceExhausted
+            }
             RuleErrorCode::Cancelled => Code::Cancelled,
             _ => Code::FailedPrecondition,
         },
@@ -140,11 +146,15 @@ impl ResponseQueue {
     }
 
     fn has_capacity(&self, state: &mut QueueState, bytes: usize) -> bool {
-        if bytes <= UNCHARGED_BYTES || state.memory.as_ref().is_some_and(|memory| bytes <= memory.bytes()) {
+        if bytes <= UNCHARGED_BYTES
+            || state.memory.as_ref().is_some_and(|memory| bytes <= memory.bytes())
+        {
             return true;
         }
         // Once half of the memory budget is used, the rest is reserved for other callers.
-        let Some(budget) = self.budget.as_ref().filter(|budget| bytes <= BYTES_MAX && !budget.is_scarce()) else {
+        let Some(budget) =
+            self.budget.as_ref().filter(|budget| bytes <= BYTES_MAX && !budget.is_scarce())
+        else {
             return false;
         };
         let wanted = (bytes * 4).min(BYTES_MAX);
@@ -160,7 +170,9 @@ impl ResponseQueue {
 
 /// The memory that a change takes.
 pub fn change_bytes(change: &Change) -> usize {
-    CHANGE_BYTES + change.record.as_bytes().len() + change.before.as_ref().map_or(0, |before| before.as_bytes().len())
+    CHANGE_BYTES
+        + change.record.as_bytes().len()
+        + change.before.as_ref().map_or(0, |before| before.as_bytes().len())
 }
 
 /// True if both are the same change. Comparing record addresses is enough: two live records cannot
@@ -172,7 +184,9 @@ pub fn is_same(one: &Change, other: &Change) -> bool {
 /// The memory used by the changes in an item.
 fn item_bytes(item: &StreamItem) -> usize {
     match item {
-        StreamItem::Change(change, others) => change_bytes(change) + others.len() * size_of::<Tag>(),
+        StreamItem::Change(change, others) => {
+            change_bytes(change) + others.len() * size_of::<Tag>()
+        }
         _ => 0,
     }
 }
@@ -206,7 +220,13 @@ impl ResponseBatch {
         self.push(queue, &mut state, tag, item);
     }
 
-    fn push(&mut self, queue: &Arc<ResponseQueue>, state: &mut QueueState, tag: Tag, item: StreamItem) {
+    fn push(
+        &mut self,
+        queue: &Arc<ResponseQueue>,
+        state: &mut QueueState,
+        tag: Tag,
+        item: StreamItem,
+    ) {
         if state.pending.is_empty() {
             self.queues.push(queue.clone());
             // Most iterations add one item to a queue, and there may be ten thousand queues.
@@ -217,7 +237,12 @@ impl ResponseBatch {
 
     /// Queues a change for a watch. Returns false if the queue is full; the watch must then catch
     /// up from history.
-    pub(crate) fn add_change(&mut self, queue: &Arc<ResponseQueue>, tag: Tag, change: &Change) -> bool {
+    pub(crate) fn add_change(
+        &mut self,
+        queue: &Arc<ResponseQueue>,
+        tag: Tag,
+        change: &Change,
+    ) -> bool {
         let mut state = queue.lock();
         // A queue may have thousands of watches on one key, which share the change.
         let is_last = matches!(state.pending.last(), Some((_, StreamItem::Change(last, _))) if is_same(last, change));
@@ -259,7 +284,13 @@ impl ResponseBatch {
     /// Makes a watch read a revision, and everything after it, from history. `has_part` is true if
     /// the queue already holds changes of this revision for the watch. The queue is searched for
     /// them only in that case, because it may have thousands of watches.
-    pub(crate) fn fall_behind(&mut self, queue: &Arc<ResponseQueue>, tag: Tag, revision: Revision, has_part: bool) {
+    pub(crate) fn fall_behind(
+        &mut self,
+        queue: &Arc<ResponseQueue>,
+        tag: Tag,
+        revision: Revision,
+        has_part: bool,
+    ) {
         if has_part {
             // Update the items and their byte count under one lock: the receiver may take other
             // items at any time, and recompute the count.
@@ -312,7 +343,9 @@ impl ResponseBatch {
         for (caller, outcome) in self.replies {
             // The caller may have stopped waiting. Freeing many records is slow, so do it in the
             // background.
-            if let Err(Ok(DriverReply::Read(Ok(ReadResult::Range(unwanted)), _))) = caller.send(outcome) {
+            if let Err(Ok(DriverReply::Read(Ok(ReadResult::Range(unwanted)), _))) =
+                caller.send(outcome)
+            {
                 drop_in_background(unwanted);
             }
         }
@@ -361,7 +394,10 @@ impl ResponseReceiver {
 
     /// The next item, if it has already been taken from the queue and passes `is_wanted`. The
     /// changes of one revision are always taken together.
-    pub fn try_next_if(&mut self, is_wanted: impl Fn(&StreamItem) -> bool) -> Option<(Tag, StreamItem)> {
+    pub fn try_next_if(
+        &mut self,
+        is_wanted: impl Fn(&StreamItem) -> bool,
+    ) -> Option<(Tag, StreamItem)> {
         self.buffered.pop_front_if(|(_, item)| is_wanted(item))
     }
 
@@ -377,8 +413,10 @@ impl Drop for ResponseReceiver {
     fn drop(&mut self) {
         // The driver removes the watches when it next finds the queue closed. Unread items are
         // freed outside the lock.
-        let unread =
-            std::mem::replace(&mut *self.queue.lock(), QueueState { is_closed: true, ..QueueState::default() });
+        let unread = std::mem::replace(
+            &mut *self.queue.lock(),
+            QueueState { is_closed: true, ..QueueState::default() },
+        );
         drop(unread);
     }
 }

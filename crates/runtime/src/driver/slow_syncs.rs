@@ -30,7 +30,8 @@ impl RecentSyncs {
 
     /// The median duration of the latest syncs, if the disk is slow.
     pub(crate) fn slow_median(&self) -> Option<Duration> {
-        let mut slow: Vec<Duration> = self.0.iter().map(|(_, took)| *took).filter(|took| *took >= SLOW).collect();
+        let mut slow: Vec<Duration> =
+            self.0.iter().map(|(_, took)| *took).filter(|took| *took >= SLOW).collect();
         slow.sort_unstable();
         slow.iter().rev().nth(SAMPLES / 2).copied()
     }
@@ -47,7 +48,8 @@ impl RecentSyncs {
     pub(crate) fn wants_sample(&self) -> bool {
         self.0.back().is_some_and(|(ended, took)| {
             let may_be_slow = *took >= SLOW || self.slow_median().is_some();
-            ended.elapsed() >= if may_be_slow { PAUSE_MIN.max(*took * PAUSE_FACTOR) } else { PAUSE_IF_FAST }
+            ended.elapsed()
+                >= if may_be_slow { PAUSE_MIN.max(*took * PAUSE_FACTOR) } else { PAUSE_IF_FAST }
         })
     }
 }
@@ -86,11 +88,15 @@ mod tests {
 
     #[test]
     fn an_idle_disk_is_measured_until_it_is_known_to_be_fast() {
-        let (mut syncs, earlier) = (RecentSyncs::default(), Instant::now().checked_sub(PAUSE_MIN).unwrap());
+        let (mut syncs, earlier) =
+            (RecentSyncs::default(), Instant::now().checked_sub(PAUSE_MIN).unwrap());
         let after = |ms| {
             syncs.record(earlier, Duration::from_millis(ms));
             syncs.wants_sample()
         };
-        assert_eq!([1, 200, 200, 200, 1, 1, 1].map(after), [false, true, true, true, true, true, false]);
+        assert_eq!(
+            [1, 200, 200, 200, 1, 1, 1].map(after),
+            [false, true, true, true, true, true, false]
+        );
     }
 }

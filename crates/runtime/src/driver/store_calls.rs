@@ -7,7 +7,9 @@
 
 use std::collections::VecDeque;
 
-use tenure_machine::{Call, FinishedRecord, NameHash, Op, Reply, RuleError, StoreQuery, StoreRows, Txn};
+use tenure_machine::{
+    Call, FinishedRecord, NameHash, Op, Reply, RuleError, StoreQuery, StoreRows, Txn,
+};
 
 use crate::driver::event_loop::DriverEvent;
 use crate::driver::handle::Handle;
@@ -40,7 +42,8 @@ impl PendingWrite {
 
     /// Whether it would grant an attempt or a hold to a caller that has left.
     pub(super) fn is_abandoned(&self) -> bool {
-        matches!(self.call(), Some(Call::IdempotencyBegin(_) | Call::Reserve(_))) && self.caller.is_closed()
+        matches!(self.call(), Some(Call::IdempotencyBegin(_) | Call::Reserve(_)))
+            && self.caller.is_closed()
     }
 }
 
@@ -74,7 +77,12 @@ impl<T> StoreQueue<T> {
     }
 
     pub(super) fn of_results() -> Self {
-        Self { names_max: 32, query: StoreQuery::Records, event: DriverEvent::ResultsRead, ..Self::of_lookups() }
+        Self {
+            names_max: 32,
+            query: StoreQuery::Records,
+            event: DriverEvent::ResultsRead,
+            ..Self::of_lookups()
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -103,12 +111,16 @@ impl<T> StoreQueue<T> {
             }
         };
         let mut names = Vec::new();
-        while let Some((_, more)) = self.waiting.get(self.running).filter(|_| names.len() < self.names_max) {
+        while let Some((_, more)) =
+            self.waiting.get(self.running).filter(|_| names.len() < self.names_max)
+        {
             names.extend(more);
             self.running += 1;
         }
         let (handle, query, event) = (handle.clone(), (self.query)(names), self.event);
-        runtime.spawn(async move { handle.send_waiting(event(handle.store.look_up(&query).await)).await });
+        runtime.spawn(async move {
+            handle.send_waiting(event(handle.store.look_up(&query).await)).await
+        });
         None
     }
 

@@ -26,7 +26,12 @@ pub(crate) struct FairQueue<K, T> {
 
 impl<K, T> Default for FairQueue<K, T> {
     fn default() -> Self {
-        Self { waiting: BTreeMap::new(), arrivals: 0, virtual_time: 0, next_start_tags: HashMap::new() }
+        Self {
+            waiting: BTreeMap::new(),
+            arrivals: 0,
+            virtual_time: 0,
+            next_start_tags: HashMap::new(),
+        }
     }
 }
 
@@ -34,8 +39,10 @@ impl<K: Clone + Eq + Hash, T> FairQueue<K, T> {
     /// Adds a caller's request. If the queue then holds more than `max` requests, removes and
     /// returns the request that would be served last.
     pub(crate) fn add(&mut self, caller: K, rank: u32, request: T, max: usize) -> Option<T> {
-        let start_tag =
-            self.next_start_tags.get(&caller).map_or(self.virtual_time, |next| self.virtual_time.max(*next));
+        let start_tag = self
+            .next_start_tags
+            .get(&caller)
+            .map_or(self.virtual_time, |next| self.virtual_time.max(*next));
         self.arrivals += 1;
         self.next_start_tags.insert(caller.clone(), start_tag + 1);
         self.waiting.insert((start_tag, rank, self.arrivals), (caller, request));

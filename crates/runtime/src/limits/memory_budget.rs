@@ -93,7 +93,8 @@ impl MemoryBudget {
     }
 
     pub fn metrics(&self, out: &mut Exposition) {
-        let help = "Limit of the memory used for clients besides the state (--memory-buffer-limit).";
+        let help =
+            "Limit of the memory used for clients besides the state (--memory-buffer-limit).";
         out.gauge("tenure_buffer_limit_bytes", help, &[], self.limit as f64);
         for (usage, name) in MemoryUse::ALL {
             let help = "Memory used for clients besides the state: requests, responses, and backlogs of watchers.";
@@ -119,7 +120,11 @@ impl ConnectionBudget {
         self.global.used() > self.global.limit / 2
     }
 
-    pub fn reserve(self: &Arc<Self>, usage: MemoryUse, bytes: usize) -> Result<MemoryPermit, BudgetExceeded> {
+    pub fn reserve(
+        self: &Arc<Self>,
+        usage: MemoryUse,
+        bytes: usize,
+    ) -> Result<MemoryPermit, BudgetExceeded> {
         let mut permit = MemoryPermit { budget: self.clone(), usage, bytes: 0 };
         permit.resize(bytes)?;
         Ok(permit)
@@ -128,7 +133,10 @@ impl ConnectionBudget {
     /// Reserves `bytes` for watch events, but only if three times as much is available, because
     /// sending the events needs additional memory. Without this headroom, streams could deadlock
     /// waiting for each other's memory.
-    pub(crate) fn reserve_with_headroom(self: &Arc<Self>, bytes: usize) -> Result<MemoryPermit, BudgetExceeded> {
+    pub(crate) fn reserve_with_headroom(
+        self: &Arc<Self>,
+        bytes: usize,
+    ) -> Result<MemoryPermit, BudgetExceeded> {
         let mut permit = self.reserve(MemoryUse::Watch, 3 * bytes)?;
         permit.resize(bytes)?;
         Ok(permit)
@@ -149,7 +157,10 @@ impl ConnectionBudget {
         let headroom = if usage == MemoryUse::Watch { global.limit / 32 } else { 0 };
         if more > 0 && !self.has_capacity(more.saturating_add(headroom)) {
             global.refused[usage as usize].add(1);
-            return Err(BudgetExceeded { by_connection: self.used.load(Ordering::Relaxed), limit: global.limit });
+            return Err(BudgetExceeded {
+                by_connection: self.used.load(Ordering::Relaxed),
+                limit: global.limit,
+            });
         }
         self.used.fetch_add(more, Ordering::Relaxed);
         global.used[usage as usize].fetch_add(more, Ordering::Relaxed);
@@ -159,7 +170,10 @@ impl ConnectionBudget {
     pub(crate) fn release(&self, usage: MemoryUse, bytes: usize) {
         let own = self.used.fetch_sub(bytes, Ordering::Relaxed);
         let all = self.global.used[usage as usize].fetch_sub(bytes, Ordering::Relaxed);
-        debug_assert!(bytes <= own.min(all), "{bytes} bytes for {usage:?} were released, but never charged");
+        debug_assert!(
+            bytes <= own.min(all),
+            "{bytes} bytes for {usage:?} were released, but never charged"
+        );
     }
 }
 
@@ -202,7 +216,10 @@ tokio::task_local! {
 
 /// Runs a call with the memory permit for its request message. Code that hands the message off must
 /// keep the permit (`call_permit`) with it, because the message may outlive a cancelled call.
-pub fn with_call_permit<F: Future>(permit: MemoryPermit, call: F) -> impl Future<Output = F::Output> {
+pub fn with_call_permit<F: Future>(
+    permit: MemoryPermit,
+    call: F,
+) -> impl Future<Output = F::Output> {
     CALL_PERMIT.scope(Arc::new(permit), call)
 }
 

@@ -35,7 +35,9 @@ impl Drop for WaitingSlot {
 
 /// Builds a large response on a blocking thread, one at a time. Returns `None` if too many are
 /// queued.
-pub async fn try_offload<T: Send + 'static>(build: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+pub async fn try_offload<T: Send + 'static>(
+    build: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
     let before = WAITING.fetch_add(1, Ordering::Relaxed);
     let _slot = WaitingSlot;
     if before >= WAITING_MAX {
@@ -98,7 +100,8 @@ pub async fn run_blocking_exclusive<T>(work: impl FnOnce() -> T) -> T {
 pub async fn run_call<F: Future + ?Sized>(mut call: Pin<Box<F>>, bytes: usize) -> F::Output {
     if bytes > LARGE_REQUEST_BYTES {
         let permit = DECODE_PERMIT.acquire().await;
-        let first_poll = std::future::poll_fn(|cx| Poll::Ready(run_blocking(|| call.as_mut().poll(cx)))).await;
+        let first_poll =
+            std::future::poll_fn(|cx| Poll::Ready(run_blocking(|| call.as_mut().poll(cx)))).await;
         drop(permit);
         if let Poll::Ready(output) = first_poll {
             return output;

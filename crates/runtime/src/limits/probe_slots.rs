@@ -118,7 +118,8 @@ mod tests {
     fn greedy_users_leave_slots_for_others_and_a_free_slot_goes_to_the_smallest_share() {
         let slots = ProbeSlots::new(8);
         let [eve, bob, ann, joe, kim] = ["eve", "bob", "ann", "joe", "kim"].map(Arc::<str>::from);
-        let all = |user| std::iter::from_fn(|| slots.acquire(user).now_or_never()).collect::<Vec<_>>();
+        let all =
+            |user| std::iter::from_fn(|| slots.acquire(user).now_or_never()).collect::<Vec<_>>();
         let mut held = [&eve, &bob, &ann, &joe].map(all);
         assert_eq!(held.each_ref().map(Vec::len), [4, 2, 1, 1]);
         let (mut earlier, mut later) = (slots.acquire(&eve).boxed(), slots.acquire(&kim).boxed());

@@ -91,7 +91,12 @@ impl ProbePolicy {
 
     /// Resolves and checks the address to probe. `is_multi_host` means that members run on several
     /// machines, so loopback is a different machine for each.
-    pub(crate) async fn find(&self, address: &str, is_multi_host: bool, user: &Arc<str>) -> Result<IpAddr, String> {
+    pub(crate) async fn find(
+        &self,
+        address: &str,
+        is_multi_host: bool,
+        user: &Arc<str>,
+    ) -> Result<IpAddr, String> {
         let found = match literal(address) {
             Some(target) if target.is_loopback() && is_multi_host && !self.allows(target) => {
                 return Err(
@@ -100,8 +105,11 @@ impl ProbePolicy {
             }
             Some(target) => target,
             None => {
-                let found = lookup_host(address, user).await.map_err(|_| "unknown host name".to_owned())?;
-                let allowed = found.into_iter().find(|target| self.allows(*target) && !is_never_probed(*target));
+                let found =
+                    lookup_host(address, user).await.map_err(|_| "unknown host name".to_owned())?;
+                let allowed = found
+                    .into_iter()
+                    .find(|target| self.allows(*target) && !is_never_probed(*target));
                 allowed.ok_or("the name has no address in --check-networks")?
             }
         };
@@ -125,13 +133,17 @@ impl ProbePolicy {
         };
         found.retain(|target| !is_never_probed(*target) && self.permits(*target, caller));
         if found.is_empty() {
-            return Err("it is neither the address that registered the check, nor in --check-networks".to_owned());
+            return Err(
+                "it is neither the address that registered the check, nor in --check-networks"
+                    .to_owned(),
+            );
         }
         Ok(found)
     }
 
     fn permits(&self, target: IpAddr, caller: Option<IpAddr>) -> bool {
-        self.allows(target) || caller.is_some_and(|caller| caller == target || is_local(caller) && is_local(target))
+        self.allows(target)
+            || caller.is_some_and(|caller| caller == target || is_local(caller) && is_local(target))
     }
 
     fn allows(&self, target: IpAddr) -> bool {
@@ -167,14 +179,22 @@ pub fn cluster_ports(machine: &Machine, agents_at: Option<&str>) -> Vec<HostPort
     let mut all: Vec<HostPort> = machine.agent_listeners(agents_at).cloned().collect();
     for member in machine.members().filter(|member| member.is_live()) {
         let urls = member.clients.iter().chain([&member.peer]);
-        let mut advertised: Vec<_> = urls.map(|url| strip_scheme(url).trim_end_matches('/')).collect();
+        let mut advertised: Vec<_> =
+            urls.map(|url| strip_scheme(url).trim_end_matches('/')).collect();
         // On another machine, the same loopback address belongs to an unrelated program.
         if advertised.iter().any(|address| !is_loopback_host(host_of(address))) {
             advertised.retain(|address| !is_loopback_host(host_of(address)));
         }
         for address in advertised {
             let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-            all.extend(member.ports.iter().copied().chain(port).map(|port| (host_of(address).into(), port)));
+            all.extend(
+                member
+                    .ports
+                    .iter()
+                    .copied()
+                    .chain(port)
+                    .map(|port| (host_of(address).into(), port)),
+            );
         }
     }
     all
@@ -199,7 +219,8 @@ impl ClusterPorts {
                 None => hosts.names.insert(host.clone()),
             };
         }
-        *lock(&self.known) = (listed, by_port.into_iter().map(|(port, hosts)| (port, hosts.into())).collect());
+        *lock(&self.known) =
+            (listed, by_port.into_iter().map(|(port, hosts)| (port, hosts.into())).collect());
     }
 
     /// Adds the port to the resolved addresses of a probe.
@@ -228,13 +249,17 @@ impl ClusterPorts {
         // A process on this machine may listen on all of its addresses.
         let is_here = may_be_local(target);
         let has_local = || hosts.addresses.iter().any(|address| may_be_local(*address));
-        if hosts.addresses.contains(&target) || (is_here && *hosts.has_local.get_or_init(has_local)) {
+        if hosts.addresses.contains(&target) || (is_here && *hosts.has_local.get_or_init(has_local))
+        {
             return true;
         }
         for name in &hosts.names {
             // The name of a member that is down may have no address.
             let addresses = lookup_host(name, user).await.unwrap_or_default();
-            if addresses.into_iter().any(|address| address == target || (is_here && may_be_local(address))) {
+            if addresses
+                .into_iter()
+                .any(|address| address == target || (is_here && may_be_local(address)))
+            {
                 return true;
             }
         }
@@ -244,10 +269,13 @@ impl ClusterPorts {
 
 impl Network {
     fn read(text: &str) -> Option<Self> {
-        let (address, bits) = text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
+        let (address, bits) =
+            text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
         let address: IpAddr = address.trim().parse().ok()?;
         let most = if address.is_ipv4() { 32 } else { 128 };
-        let bits = bits.map_or(Some(most), |bits| bits.trim().parse().ok()).filter(|bits| *bits <= most)?;
+        let bits = bits
+            .map_or(Some(most), |bits| bits.trim().parse().ok())
+            .filter(|bits| *bits <= most)?;
         Some(Self { first: as_v6(address), bits: 128 - most + bits })
     }
 
@@ -282,7 +310,9 @@ fn is_never_probed(target: IpAddr) -> bool {
         || target.is_unspecified()
         || target.is_multicast()
         || match target {
-            IpAddr::V4(target) => target.is_link_local() || target.is_broadcast() || target.octets()[0] == 0,
+            IpAddr::V4(target) => {
+                target.is_link_local() || target.is_broadcast() || target.octets()[0] == 0
+            }
             IpAddr::V6(target) => target.is_unicast_link_local(),
         }
 }
@@ -302,7 +332,9 @@ fn may_be_local(address: IpAddr) -> bool {
 async fn lookup_host(name: &str, user: &Arc<str>) -> io::Result<Vec<IpAddr>> {
     let (name, permit) = (name.to_owned(), LOOKUPS.acquire(user).await);
     let lookup = tokio::task::spawn_blocking(move || {
-        let found = (name.as_str(), 0).to_socket_addrs().map(|all| all.map(|one| one.ip().to_canonical()).collect());
+        let found = (name.as_str(), 0)
+            .to_socket_addrs()
+            .map(|all| all.map(|one| one.ip().to_canonical()).collect());
         // Hold the permit until the lookup ends, even if the caller has stopped waiting.
         drop(permit);
         found
@@ -323,7 +355,11 @@ mod tests {
     fn callers_may_register_their_own_address() {
         let check = |networks: &[&str], address: &str, caller: &str, expected: bool| {
             let admitted = targets(networks).admit(address, caller.parse().ok());
-            assert_eq!(admitted.is_ok(), expected, "{address} by {caller} in {networks:?}: {admitted:?}");
+            assert_eq!(
+                admitted.is_ok(),
+                expected,
+                "{address} by {caller} in {networks:?}: {admitted:?}"
+            );
         };
         check(&[], "127.0.0.1", "127.0.0.1", true);
         check(&[], "localhost", "::1", true);
@@ -340,9 +376,15 @@ mod tests {
         check(&["0.0.0.0/0"], "2001:db8::1", "127.0.0.1", false);
         check(&[], "web.example", "127.0.0.1", false);
         check(&["10.0.0.0/8"], "web.example", "127.0.0.1", true);
-        for never in
-            ["169.254.169.254", "::ffff:169.254.169.254", "fe80::1", "0.0.0.0", "[::]", "224.0.0.1", "fd00:ec2::254"]
-        {
+        for never in [
+            "169.254.169.254",
+            "::ffff:169.254.169.254",
+            "fe80::1",
+            "0.0.0.0",
+            "[::]",
+            "224.0.0.1",
+            "fd00:ec2::254",
+        ] {
             check(&["0.0.0.0/0", "::/0"], never, never, false);
         }
         for wrong in ["10.0.0.0/33", "web", "10.0.0.0/x", ""] {
@@ -354,7 +396,10 @@ mod tests {
     async fn probes_only_connect_to_allowed_addresses() {
         let (all, user) = (targets(&["0.0.0.0/0"]), &Arc::from("ann"));
         assert!(targets(&[]).find("127.0.0.1", false, user).await.is_ok());
-        assert!(targets(&[]).find("127.0.0.1", true, user).await.is_err(), "loopback is different for each member");
+        assert!(
+            targets(&[]).find("127.0.0.1", true, user).await.is_err(),
+            "loopback is different for each member"
+        );
         assert!(all.find("127.0.0.1", true, user).await.is_ok());
         assert!(all.find("169.254.169.254", false, user).await.is_err());
     }
@@ -364,12 +409,18 @@ mod tests {
         let (policy, user) = (targets(&["0.0.0.0/0", "::/0"]), &Arc::from("ann"));
         let ports = ClusterPorts::new(vec![2379]);
         // `127.1` needs the resolver, like a host name.
-        ports.update(vec![("203.0.113.7".into(), 8500), ("127.0.0.1".into(), 8600), ("127.1".into(), 2181)]);
-        let is_probed = async |host: &str, port: u16| match policy.find_for(host, None, user).await {
+        ports.update(vec![
+            ("203.0.113.7".into(), 8500),
+            ("127.0.0.1".into(), 8600),
+            ("127.1".into(), 2181),
+        ]);
+        let is_probed = async |host: &str, port: u16| match policy.find_for(host, None, user).await
+        {
             Ok(targets) => ports.check(&targets, port, user).await.is_ok(),
             Err(_) => false,
         };
-        for host in ["127.0.0.1", "127.0.0.2", "::1", "::ffff:127.0.0.1", "localhost", "2130706433"] {
+        for host in ["127.0.0.1", "127.0.0.2", "::1", "::ffff:127.0.0.1", "localhost", "2130706433"]
+        {
             for port in [2379, 8600, 2181] {
                 assert!(!is_probed(host, port).await, "{host} {port}");
             }

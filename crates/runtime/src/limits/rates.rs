@@ -20,7 +20,12 @@ pub(crate) struct RateLimiter(Mutex<HashMap<NamespaceId, Instant>>);
 
 impl RateLimiter {
     /// Counts a request. If it exceeds the rate, the error is how long to wait.
-    pub(crate) fn take(&self, namespace: NamespaceId, per_second: u64, now: Instant) -> Result<(), Duration> {
+    pub(crate) fn take(
+        &self,
+        namespace: NamespaceId,
+        per_second: u64,
+        now: Instant,
+    ) -> Result<(), Duration> {
         let mut used = lock(&self.0);
         if used.len() > TRACKED_MAX {
             used.retain(|_, until| *until > now);

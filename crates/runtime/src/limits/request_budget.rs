@@ -21,7 +21,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 use crate::Context;
-use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse, SMALL};
+use crate::limits::memory_budget::{
+    BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse, SMALL,
+};
 use crate::limits::offload::LARGE_BYTES;
 
 /// The time limit on the driver's thread, where all other requests wait.
@@ -44,7 +46,9 @@ static BULK_LANE: Lane = Lane::new(Duration::from_secs(120));
 pub enum LimitExceeded {
     #[error(transparent)]
     Memory(#[from] BudgetExceeded),
-    #[error("the request needs more than {0:?} of CPU time: request less at a time, or use a simpler filter")]
+    #[error(
+        "the request needs more than {0:?} of CPU time: request less at a time, or use a simpler filter"
+    )]
     Time(Duration),
     #[error("too many slow requests are waiting at this member: try again later")]
     Busy,
@@ -96,7 +100,10 @@ impl RequestBudget {
             let wanted = total.saturating_add(SMALL);
             let reserved = match &mut self.permit {
                 Some(permit) => permit.resize(wanted),
-                None => self.connection.reserve(MemoryUse::Response, wanted).map(|permit| self.permit = Some(permit)),
+                None => self
+                    .connection
+                    .reserve(MemoryUse::Response, wanted)
+                    .map(|permit| self.permit = Some(permit)),
             };
             reserved.map_err(|exceeded| self.fail(exceeded.into()))?;
         }
@@ -127,7 +134,10 @@ impl RequestBudget {
         }
         let now = thread_cpu_time();
         let used = now.saturating_sub(*self.cpu_start.get_or_insert(now));
-        let left = self.time_max.checked_sub(used).ok_or_else(|| self.fail(LimitExceeded::Time(self.time_max)))?;
+        let left = self
+            .time_max
+            .checked_sub(used)
+            .ok_or_else(|| self.fail(LimitExceeded::Time(self.time_max)))?;
         self.next_check = elapsed + left;
         Ok(())
     }
@@ -135,7 +145,11 @@ impl RequestBudget {
     /// Announces a step that may take milliseconds. Fails on a network thread, so that
     /// [`Context::compute`] starts the work again on another thread.
     pub fn leave_network_thread(&mut self) -> Result<(), LimitExceeded> {
-        if self.time_max == INLINE_TIME { Err(self.fail(LimitExceeded::Time(INLINE_TIME))) } else { Ok(()) }
+        if self.time_max == INLINE_TIME {
+            Err(self.fail(LimitExceeded::Time(INLINE_TIME)))
+        } else {
+            Ok(())
+        }
     }
 
     /// The reservation for the bytes that are still charged. Keep it as long as the work's result.
@@ -185,7 +199,8 @@ impl Context {
     /// The caller's queue in a lane. For a caller without a user, it depends on the network.
     fn queue(&self) -> usize {
         let (user, mut hasher) = (self.principal.name(), DefaultHasher::new());
-        (user, self.peer.filter(|_| user.is_empty()).map(|peer| super::network(peer.ip()))).hash(&mut hasher);
+        (user, self.peer.filter(|_| user.is_empty()).map(|peer| super::network(peer.ip())))
+            .hash(&mut hasher);
         hasher.finish() as usize % QUEUES
     }
 }
@@ -219,7 +234,11 @@ struct Lane {
 
 impl Lane {
     const fn new(time_max: Duration) -> Self {
-        Self { time_max, thread: Semaphore::const_new(1), queues: [const { Semaphore::const_new(1) }; QUEUES] }
+        Self {
+            time_max,
+            thread: Semaphore::const_new(1),
+            queues: [const { Semaphore::const_new(1) }; QUEUES],
+        }
     }
 
     /// Also returns the work if it ran out of time. Otherwise the lane's thread drops it, because
@@ -235,7 +254,8 @@ impl Lane {
     {
         // The semaphores are never closed.
         let permits = async { (self.queues[queue].acquire().await, self.thread.acquire().await) };
-        let permits = tokio::time::timeout(QUEUE_TIMEOUT, permits).await.map_err(|_| LimitExceeded::Busy)?;
+        let permits =
+            tokio::time::timeout(QUEUE_TIMEOUT, permits).await.map_err(|_| LimitExceeded::Busy)?;
         let connection = connection.clone();
         // The thread continues even if its caller is cancelled, so it must own the permits.
         let running = tokio::task::spawn_blocking(move || {
@@ -300,7 +320,9 @@ mod tests {
     async fn only_cheap_work_finishes_on_the_callers_thread() {
         let (connection, here) = (ConnectionBudget::unlimited(), std::thread::current().id());
         let thread_of = async |bytes: usize| {
-            let work = move |budget: &mut RequestBudget| budget.charge(bytes).map(|()| std::thread::current().id());
+            let work = move |budget: &mut RequestBudget| {
+                budget.charge(bytes).map(|()| std::thread::current().id())
+            };
             compute(&connection, || 0, work).await.unwrap().unwrap().0
         };
         assert_eq!(thread_of(100).await, here);
@@ -318,9 +340,13 @@ mod tests {
             started.take().unwrap().send(()).unwrap();
             Ok::<u8, LimitExceeded>(may_finish.recv().unwrap())
         };
-        let slow = tokio::spawn(async { compute(&ConnectionBudget::unlimited(), || 0, slow).await });
+        let slow =
+            tokio::spawn(async { compute(&ConnectionBudget::unlimited(), || 0, slow).await });
         has_started.await.unwrap();
-        compute(&ConnectionBudget::unlimited(), || 0, RequestBudget::leave_network_thread).await.unwrap().unwrap();
+        compute(&ConnectionBudget::unlimited(), || 0, RequestBudget::leave_network_thread)
+            .await
+            .unwrap()
+            .unwrap();
         finish.send(7).unwrap();
         assert_eq!(slow.await.unwrap().unwrap().unwrap().0, 7);
     }

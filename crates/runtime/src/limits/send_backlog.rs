@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use tokio::sync::Semaphore;
 
-use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse, SMALL};
+use crate::limits::memory_budget::{
+    BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse, SMALL,
+};
 use crate::lock;
 
 /// The maximum number of bytes that `h2` may buffer for one connection.
@@ -117,7 +119,8 @@ impl SendBacklog {
         let mut waiting = lock(&self.waiting);
         // A stream that was woken for another reason adds a duplicate waker. If there are too many
         // wakers, all streams are woken and register again.
-        let before = if waiting.len() < WAITING_MAX { Vec::new() } else { std::mem::take(&mut *waiting) };
+        let before =
+            if waiting.len() < WAITING_MAX { Vec::new() } else { std::mem::take(&mut *waiting) };
         waiting.push(cx.waker().clone());
         drop(waiting);
         self.is_awaited.store(true, Ordering::Relaxed);
@@ -154,7 +157,9 @@ impl Drop for BufferedBytes {
         backlog.made_progress.store(true, Ordering::Relaxed);
         if left == 0 {
             backlog.was_drained.store(true, Ordering::Relaxed);
-            if backlog.is_charged.load(Ordering::Relaxed) && backlog.is_charged.swap(false, Ordering::Relaxed) {
+            if backlog.is_charged.load(Ordering::Relaxed)
+                && backlog.is_charged.swap(false, Ordering::Relaxed)
+            {
                 self.budget.release(MemoryUse::Response, BUFFERED_MAX);
             }
         }
@@ -168,7 +173,9 @@ impl ConnectionBudget {
     /// True if `h2` may buffer a whole response, without waiting for flow control capacity.
     pub fn can_buffer_whole(&self, len: usize) -> bool {
         let buffered = self.send_backlog.buffered.load(Ordering::Relaxed) + len + STREAM_BYTES;
-        len <= SMALL && (buffered <= BUFFERED_UNCHARGED || (buffered <= BUFFERED_MAX && self.try_charge_buffer()))
+        len <= SMALL
+            && (buffered <= BUFFERED_UNCHARGED
+                || (buffered <= BUFFERED_MAX && self.try_charge_buffer()))
     }
 
     fn try_charge_buffer(&self) -> bool {
@@ -190,7 +197,10 @@ impl ConnectionBudget {
         self.send_backlog.permits.try_acquire_many(units).ok()?.forget();
         // Dropping `units` returns the semaphore permits.
         let units = PermitUnits { budget: self.clone(), units };
-        Some(ResponsePermit { memory: self.reserve(MemoryUse::Response, bytes).ok()?, _units: units })
+        Some(ResponsePermit {
+            memory: self.reserve(MemoryUse::Response, bytes).ok()?,
+            _units: units,
+        })
     }
 
     /// Waits for the permit for a large response, and for its memory. The responses of one
@@ -211,7 +221,9 @@ impl ConnectionBudget {
             }
             Ok(ResponsePermit { memory: self.reserve(MemoryUse::Response, bytes)?, _units: units })
         };
-        tokio::time::timeout(PERMIT_TIMEOUT, acquire).await.unwrap_or(Err(ResponsePermitError::Timeout))
+        tokio::time::timeout(PERMIT_TIMEOUT, acquire)
+            .await
+            .unwrap_or(Err(ResponsePermitError::Timeout))
     }
 }
 
@@ -224,7 +236,9 @@ fn units(bytes: usize) -> u32 {
 /// A large response was rejected because too many others are still unread.
 #[derive(Debug, thiserror::Error)]
 pub enum ResponsePermitError {
-    #[error("too many long responses were not read, on this connection or by others: read them, or try again")]
+    #[error(
+        "too many long responses were not read, on this connection or by others: read them, or try again"
+    )]
     Timeout,
     #[error(transparent)]
     Memory(#[from] BudgetExceeded),
@@ -272,7 +286,10 @@ mod tests {
         assert_eq!(account.used(), BUFFERED_MAX);
         let big = BufferedBytes::new(budget.clone(), BUFFERED_MAX);
         let cx = Context::from_waker(Waker::noop());
-        assert!(budget.send_backlog.poll_capacity(&cx).is_pending() && !budget.send_backlog.was_drained());
+        assert!(
+            budget.send_backlog.poll_capacity(&cx).is_pending()
+                && !budget.send_backlog.was_drained()
+        );
         drop((big, buffered));
         assert!(budget.send_backlog.poll_capacity(&cx).is_ready());
         assert!(budget.send_backlog.was_drained() && !budget.send_backlog.has_buffered());

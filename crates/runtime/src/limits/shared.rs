@@ -26,14 +26,22 @@ struct SharedValue {
 
 impl SharedValues {
     /// The value of a record, without a copy. It is charged to the first caller's connection.
-    pub fn bytes(self: &Arc<Self>, record: &Record, budget: &Arc<ConnectionBudget>) -> Result<Bytes, BudgetExceeded> {
+    pub fn bytes(
+        self: &Arc<Self>,
+        record: &Record,
+        budget: &Arc<ConnectionBudget>,
+    ) -> Result<Bytes, BudgetExceeded> {
         let address = record.value().as_ptr() as usize;
         let mut values = lock(&self.0);
         let value = match values.get(&address).and_then(Weak::upgrade) {
             Some(value) => value,
             None => {
                 let memory = budget.reserve(MemoryUse::Watch, record.value().len())?;
-                let value = Arc::new(SharedValue { record: record.clone(), _memory: memory, values: self.clone() });
+                let value = Arc::new(SharedValue {
+                    record: record.clone(),
+                    _memory: memory,
+                    values: self.clone(),
+                });
                 values.insert(address, Arc::downgrade(&value));
                 value
             }

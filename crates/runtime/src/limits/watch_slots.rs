@@ -54,7 +54,10 @@ impl WatchSlots {
         lock(&self.in_use).all
     }
 
-    pub(crate) fn acquire(self: &Arc<Self>, owner: SlotOwner) -> Result<WatchSlot, WatchLimitExceeded> {
+    pub(crate) fn acquire(
+        self: &Arc<Self>,
+        owner: SlotOwner,
+    ) -> Result<WatchSlot, WatchLimitExceeded> {
         let mut in_use = lock(&self.in_use);
         let own = in_use.by_owner.get(&owner).copied().unwrap_or(0);
         if own >= self.limit.saturating_sub(in_use.all) {
@@ -91,7 +94,10 @@ mod tests {
         let all = |name| std::iter::from_fn(|| slots.acquire(user(name)).ok()).collect::<Vec<_>>();
         let (greedy, modest) = (all("greedy"), all("modest"));
         assert_eq!((greedy.len(), modest.len()), (5, 3));
-        assert_eq!(slots.acquire(user("greedy")).unwrap_err(), WatchLimitExceeded { limit: 10, own: 5 });
+        assert_eq!(
+            slots.acquire(user("greedy")).unwrap_err(),
+            WatchLimitExceeded { limit: 10, own: 5 }
+        );
         let _last = [slots.acquire(user("a")).unwrap(), slots.acquire(user("b")).unwrap()];
         assert_eq!(slots.acquire(user("c")).unwrap_err(), WatchLimitExceeded { limit: 10, own: 0 });
         drop(greedy);

@@ -111,8 +111,10 @@ impl ConnectionSlots {
 
     pub(super) fn acquire(&mut self, usage: Arc<ConnectionUsage>, task: AbortHandle) {
         self.all.taken.fetch_add(1, Ordering::Relaxed);
-        self.open
-            .insert(task.id(), ConnectionSlot { usage, task, calls: (0, 0), since: Instant::now(), is_closing: false });
+        self.open.insert(
+            task.id(),
+            ConnectionSlot { usage, task, calls: (0, 0), since: Instant::now(), is_closing: false },
+        );
     }
 
     pub(super) fn release(&mut self, task: Id) {
@@ -132,8 +134,9 @@ impl ConnectionSlots {
 
     /// Closes every open connection that the current TLS configuration would reject.
     pub(super) fn close_rejected(&self, tls: &ListenerTls) {
-        let must_close =
-            |slot: &&ConnectionSlot| slot.usage.identity.get().is_some_and(|identity| tls.must_close(identity));
+        let must_close = |slot: &&ConnectionSlot| {
+            slot.usage.identity.get().is_some_and(|identity| tls.must_close(identity))
+        };
         self.open.values().filter(must_close).for_each(|slot| slot.task.abort());
     }
 
@@ -156,7 +159,8 @@ impl ConnectionSlots {
         }
         idle.sort_unstable_by_key(|(since, _)| *since);
         idle.truncate(self.max.div_ceil(32));
-        if self.is_full() && self.warned_at.is_none_or(|warned_at| now - warned_at >= WARN_INTERVAL) {
+        if self.is_full() && self.warned_at.is_none_or(|warned_at| now - warned_at >= WARN_INTERVAL)
+        {
             self.warned_at = Some(now);
             let max = self.open.len();
             tracing::warn!(
@@ -213,11 +217,19 @@ mod tests {
             tokio::task::yield_now().await;
             [&busy_task, &used_task, &unused_task].map(AbortHandle::is_finished)
         };
-        assert_eq!(evicted(&mut slots, Duration::ZERO).await, [false; 3], "none was idle for long enough");
+        assert_eq!(
+            evicted(&mut slots, Duration::ZERO).await,
+            [false; 3],
+            "none was idle for long enough"
+        );
         assert_eq!(evicted(&mut slots, UNUSED_TIMEOUT).await, [false, false, true]);
         assert_eq!(evicted(&mut slots, UNUSED_TIMEOUT + IDLE_TIMEOUT).await, [false, true, true]);
         drop(call);
-        assert_eq!(evicted(&mut slots, 3 * IDLE_TIMEOUT).await, [false, true, true], "it has only just become idle");
+        assert_eq!(
+            evicted(&mut slots, 3 * IDLE_TIMEOUT).await,
+            [false, true, true],
+            "it has only just become idle"
+        );
         slots.release(unused_task.id());
         assert!(!slots.is_full());
     }

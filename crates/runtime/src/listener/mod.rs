@@ -71,7 +71,14 @@ pub struct Port {
 impl Port {
     pub fn new(config: HttpConfig, tls: Option<Arc<ListenerTls>>) -> Self {
         let (memory_budget, slots) = (MemoryBudget::new(config.buffer_bytes_max), Arc::default());
-        Self { config, tls, memory_budget, connections: Counter::default(), stop: Shutdown::default(), slots }
+        Self {
+            config,
+            tls,
+            memory_budget,
+            connections: Counter::default(),
+            stop: Shutdown::default(),
+            slots,
+        }
     }
 
     /// Creates another port that shares this port's limits, connection slots and memory budget.
@@ -130,7 +137,8 @@ pub async fn serve<P: Protocol>(
             && let Some((stream, address)) = waiting.take()
         {
             let usage = Arc::new(ConnectionUsage::default());
-            let task = connections.spawn(connection(protocol.clone(), stream, address, usage.clone()));
+            let task =
+                connections.spawn(connection(protocol.clone(), stream, address, usage.clone()));
             slots.acquire(usage, task);
         }
         if waiting.is_some() {
@@ -171,10 +179,17 @@ pub async fn serve<P: Protocol>(
     // Idle connections are asked to close, but wait only briefly for them: some clients never
     // close, and some have never sent a request.
     let all = Instant::now() + port.config.stop_grace;
-    let _ = tokio::time::timeout_at(all.min(Instant::now() + IDLE_CLOSE_TIMEOUT), drain(&mut connections)).await;
+    let _ = tokio::time::timeout_at(
+        all.min(Instant::now() + IDLE_CLOSE_TIMEOUT),
+        drain(&mut connections),
+    )
+    .await;
     slots.close_idle();
     if tokio::time::timeout_at(all, drain(&mut connections)).await.is_err() {
-        tracing::info!(connections = connections.len(), "closing connections that are still in use");
+        tracing::info!(
+            connections = connections.len(),
+            "closing connections that are still in use"
+        );
     }
     connections.shutdown().await;
     Ok(())
@@ -260,7 +275,10 @@ pub fn configure_socket(stream: &TcpStream, unread_timeout: Duration) {
     const PROBES: u32 = 5;
     // These options count whole seconds.
     let idle = (unread_timeout / 2).max(Duration::from_secs(PROBES.into()));
-    let keepalive = socket2::TcpKeepalive::new().with_time(idle).with_interval(idle / PROBES).with_retries(PROBES);
+    let keepalive = socket2::TcpKeepalive::new()
+        .with_time(idle)
+        .with_interval(idle / PROBES)
+        .with_retries(PROBES);
     let socket = socket2::SockRef::from(stream);
     // These calls fail only if the socket is closed already.
     let _ = stream.set_nodelay(true);
@@ -316,7 +334,10 @@ impl ShutdownSignal {
 
     /// Waits until shutdown has begun, in the task that also calls [`Self::is_triggered`].
     pub async fn wait(&mut self, stop: &Shutdown) {
-        std::future::poll_fn(|cx| if self.is_triggered(stop, cx) { Poll::Ready(()) } else { Poll::Pending }).await;
+        std::future::poll_fn(|cx| {
+            if self.is_triggered(stop, cx) { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
     }
 }
 
@@ -331,6 +352,9 @@ mod tests {
         let timeout = crate::Config::default().http.unread_timeout;
         configure_socket(&stream, timeout);
         let socket = socket2::SockRef::from(&stream);
-        assert!(socket.tcp_keepalive_time().unwrap() + 3 * socket.tcp_keepalive_interval().unwrap() < timeout);
+        assert!(
+            socket.tcp_keepalive_time().unwrap() + 3 * socket.tcp_keepalive_interval().unwrap()
+                < timeout
+        );
     }
 }

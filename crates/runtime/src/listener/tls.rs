@@ -31,8 +31,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use tokio_rustls::rustls::{
-    AlertDescription as Alert, CertificateError, Error, InconsistentKeys, PeerIncompatible, RootCertStore,
-    ServerConfig, SupportedCipherSuite, SupportedProtocolVersion, version,
+    AlertDescription as Alert, CertificateError, Error, InconsistentKeys, PeerIncompatible,
+    RootCertStore, ServerConfig, SupportedCipherSuite, SupportedProtocolVersion, version,
 };
 use tokio_rustls::server::TlsStream;
 
@@ -60,18 +60,25 @@ impl TlsSettings {
         }
         let name = |suite: &SupportedCipherSuite| format!("{:?}", suite.suite());
         let is_1_3 = |suite: &SupportedCipherSuite| suite.tls13().is_some();
-        let known: Vec<String> = provider.cipher_suites.iter().filter(|one| !is_1_3(one)).map(name).collect();
+        let known: Vec<String> =
+            provider.cipher_suites.iter().filter(|one| !is_1_3(one)).map(name).collect();
         // Go has two names for each suite with ChaCha20.
-        let complete = |it: &String| format!("{}{}", it.trim(), if it.ends_with("_POLY1305") { "_SHA256" } else { "" });
+        let complete = |it: &String| {
+            format!("{}{}", it.trim(), if it.ends_with("_POLY1305") { "_SHA256" } else { "" })
+        };
         let wanted: Vec<String> = self.cipher_suites.iter().map(complete).collect();
-        let is_usable =
-            |it: &String| provider.cipher_suites.iter().any(|suite| name(suite).replace("TLS13", "TLS") == *it);
+        let is_usable = |it: &String| {
+            provider.cipher_suites.iter().any(|suite| name(suite).replace("TLS13", "TLS") == *it)
+        };
         // Published lists also have weak suites. Leaving those out admits no more clients.
         let is_weak = |it: &String| {
-            it.starts_with("TLS_RSA_WITH_") || ["_CBC_SHA", "_RC4_128_SHA"].iter().any(|part| it.contains(part))
+            it.starts_with("TLS_RSA_WITH_")
+                || ["_CBC_SHA", "_RC4_128_SHA"].iter().any(|part| it.contains(part))
         };
         let has_usable = wanted.iter().any(is_usable);
-        if let Some(other) = wanted.iter().find(|it| !(is_usable(it) || (has_usable && is_weak(it)))) {
+        if let Some(other) =
+            wanted.iter().find(|it| !(is_usable(it) || (has_usable && is_weak(it))))
+        {
             return Err(format!("--cipher-suites: `{other}` is not one of {}", known.join(", ")));
         }
         provider.cipher_suites.retain(|suite| is_1_3(suite) || wanted.contains(&name(suite)));
@@ -81,10 +88,16 @@ impl TlsSettings {
     fn versions(&self) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
         let all = [(TlsVersion::Tls12, &version::TLS12), (TlsVersion::Tls13, &version::TLS13)];
         let is_wanted = |version: TlsVersion| {
-            self.min_version.is_none_or(|min| version >= min) && self.max_version.is_none_or(|max| version <= max)
+            self.min_version.is_none_or(|min| version >= min)
+                && self.max_version.is_none_or(|max| version <= max)
         };
-        let wanted: Vec<_> = all.into_iter().filter(|(version, _)| is_wanted(*version)).map(|(_, it)| it).collect();
-        if wanted.is_empty() { Err("--tls-max-version is below --tls-min-version".to_owned()) } else { Ok(wanted) }
+        let wanted: Vec<_> =
+            all.into_iter().filter(|(version, _)| is_wanted(*version)).map(|(_, it)| it).collect();
+        if wanted.is_empty() {
+            Err("--tls-max-version is below --tls-min-version".to_owned())
+        } else {
+            Ok(wanted)
+        }
     }
 }
 
@@ -190,7 +203,11 @@ pub enum MaybeTlsStream {
 }
 
 impl AsyncRead for MaybeTlsStream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
             Self::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
@@ -199,7 +216,11 @@ impl AsyncRead for MaybeTlsStream {
 }
 
 impl AsyncWrite for MaybeTlsStream {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(buf)])
     }
 
@@ -242,7 +263,8 @@ impl ListenerTls {
         secrets: SecretsFn,
         is_joining: bool,
     ) -> Result<Arc<Self>, String> {
-        let current = TlsState { inputs: TlsInputs::default(), active: None, accepts_plain_text: false };
+        let current =
+            TlsState { inputs: TlsInputs::default(), active: None, accepts_plain_text: false };
         let (changes, _) = watch::channel(0);
         let tls = Self {
             settings,
@@ -259,18 +281,27 @@ impl ListenerTls {
             Err(_) if is_joining && inputs.secrets.is_none() => None,
             Err(reason) => return Err(reason),
         };
-        *lock(&tls.current) = TlsState { inputs, active, accepts_plain_text: tls.accepts_plain_text() };
+        *lock(&tls.current) =
+            TlsState { inputs, active, accepts_plain_text: tls.accepts_plain_text() };
         Ok(Arc::new(tls))
     }
 
     /// TLS for the LAN port of `consul agent`. Its API refuses plain text itself, with advice.
     pub fn of_lan(lan: &tenure_certs::lan::LanTls) -> Arc<Self> {
-        let active = Some(ActiveTls { config: lan.server.clone(), verifier: None, issued_at: Duration::ZERO });
+        let active = Some(ActiveTls {
+            config: lan.server.clone(),
+            verifier: None,
+            issued_at: Duration::ZERO,
+        });
         Arc::new(Self {
             settings: TlsSettings::default(),
             secrets: Box::new(|| None),
             hosts: Vec::new(),
-            current: Mutex::new(TlsState { inputs: TlsInputs::default(), active, accepts_plain_text: true }),
+            current: Mutex::new(TlsState {
+                inputs: TlsInputs::default(),
+                active,
+                accepts_plain_text: true,
+            }),
             changes: watch::Sender::new(0),
             logged: Mutex::default(),
             is_of_lan: true,
@@ -297,7 +328,8 @@ impl ListenerTls {
             let is_old = current.active.as_ref().is_none_or(|active| {
                 // Use the absolute difference, so that setting the clock far back also renews the
                 // certificate.
-                self.settings.pair.is_none() && since_1970().abs_diff(active.issued_at) >= CERT_LIFETIME / 3
+                self.settings.pair.is_none()
+                    && since_1970().abs_diff(active.issued_at) >= CERT_LIFETIME / 3
             });
             (inputs != current.inputs, is_old, current.accepts_plain_text && !accepts_plain_text)
         };
@@ -312,7 +344,9 @@ impl ListenerTls {
             Some(Ok(active)) => {
                 current.active = Some(active);
                 if has_changed {
-                    tracing::info!("the certificates of the client port have changed and are in use");
+                    tracing::info!(
+                        "the certificates of the client port have changed and are in use"
+                    );
                 }
             }
             // Invalid TLS files are retried only after they change again.
@@ -339,8 +373,9 @@ impl ListenerTls {
     }
 
     fn is_tls_only(&self, local: SocketAddr) -> bool {
-        let has_accepted =
-            |it: &SocketAddr| it.port() == local.port() && (it.ip().is_unspecified() || it.ip() == local.ip());
+        let has_accepted = |it: &SocketAddr| {
+            it.port() == local.port() && (it.ip().is_unspecified() || it.ip() == local.ip())
+        };
         self.settings.tls_only_listeners.iter().any(has_accepted)
     }
 
@@ -364,11 +399,13 @@ impl ListenerTls {
         let authorities = inputs.secrets.iter().flat_map(Secrets::all).map(ClientPortAuthority::of);
         let authorities: Vec<ClientPortAuthority> = authorities.collect::<Result<_, _>>()?;
         let (chain, key) = match (&settings.pair, authorities.first()) {
-            (Some((cert, key)), _) => {
-                (tenure_certs::server_chain(cert, inputs.file(cert)?)?, tenure_certs::key(key, inputs.file(key)?)?)
-            }
+            (Some((cert, key)), _) => (
+                tenure_certs::server_chain(cert, inputs.file(cert)?)?,
+                tenure_certs::key(key, inputs.file(key)?)?,
+            ),
             (None, Some(authority)) => {
-                let (certificate, key) = authority.server_certificate(&self.hosts, now, CERT_LIFETIME)?;
+                let (certificate, key) =
+                    authority.server_certificate(&self.hosts, now, CERT_LIFETIME)?;
                 (vec![certificate], key)
             }
             (None, None) => {
@@ -389,9 +426,13 @@ impl ListenerTls {
         for file in settings.crl.iter().chain(own) {
             revoked.add(file, inputs.file(file)?)?;
         }
-        let pinned =
-            settings.trusted_ca.as_ref().map(|file| tenure_certs::chain(file, inputs.file(file)?)).transpose()?;
-        let (config, verifier) = self.config(chain, key, roots, pinned.unwrap_or_default(), revoked)?;
+        let pinned = settings
+            .trusted_ca
+            .as_ref()
+            .map(|file| tenure_certs::chain(file, inputs.file(file)?))
+            .transpose()?;
+        let (config, verifier) =
+            self.config(chain, key, roots, pinned.unwrap_or_default(), revoked)?;
         Ok(ActiveTls { config: Arc::new(config), verifier, issued_at: now })
     }
 
@@ -413,16 +454,19 @@ impl ListenerTls {
             false => {
                 // The handshake accepts clients without a certificate, because health probes have
                 // none. Their requests are checked individually.
-                let inner = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone())
-                    .allow_unauthenticated()
-                    .build()
-                    .map_err(|error| unusable(&error))?;
+                let inner =
+                    WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone())
+                        .allow_unauthenticated()
+                        .build()
+                        .map_err(|error| unusable(&error))?;
                 Some(Arc::new(ClientVerifier { inner, pinned, revoked }))
             }
         };
         let builder = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&self.settings.versions()?)
-            .map_err(|error| format!("{error}: --cipher-suites has no suite for the allowed versions of TLS"))?;
+            .map_err(|error| {
+                format!("{error}: --cipher-suites has no suite for the allowed versions of TLS")
+            })?;
         let builder = match &verifier {
             Some(verifier) => builder.with_client_cert_verifier(verifier.clone()),
             None => builder.with_no_client_auth(),
@@ -431,9 +475,15 @@ impl ListenerTls {
             let (cert, key) = self.settings.pair.clone().unwrap_or_default();
             match error {
                 Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
-                    format!("{} is not the key of the certificate in {}", key.display(), cert.display())
+                    format!(
+                        "{} is not the key of the certificate in {}",
+                        key.display(),
+                        cert.display()
+                    )
                 }
-                error => format!("{} and {} cannot be used: {error}", cert.display(), key.display()),
+                error => {
+                    format!("{} and {} cannot be used: {error}", cert.display(), key.display())
+                }
             }
         })?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
@@ -459,7 +509,10 @@ impl ListenerTls {
         }
         let active = lock(&self.current).active.clone();
         let Some(active) = active else {
-            self.log(from, "this member has no certificate until it has joined the cluster".to_owned());
+            self.log(
+                from,
+                "this member has no certificate until it has joined the cluster".to_owned(),
+            );
             return Err(io::ErrorKind::NotConnected.into());
         };
         let stream = match TlsAcceptor::from(active.config).accept(stream).into_fallible().await {
@@ -474,7 +527,9 @@ impl ListenerTls {
             }
         };
         let identity = match stream.get_ref().1.peer_certificates() {
-            Some(chain) => ClientIdentity::Certificate { chain: chain.to_vec(), when: UnixTime::now() },
+            Some(chain) => {
+                ClientIdentity::Certificate { chain: chain.to_vec(), when: UnixTime::now() }
+            }
             None => ClientIdentity::NoCertificate,
         };
         Ok((MaybeTlsStream::Tls(Box::new(stream)), identity))
@@ -483,7 +538,9 @@ impl ListenerTls {
     /// Returns the reason for refusing this client's calls, or `None` if they are allowed.
     pub(super) fn check_client(&self, identity: &ClientIdentity) -> Option<TlsRejection> {
         match identity {
-            ClientIdentity::PlainText(local) if !lock(&self.current).accepts_plain_text || self.is_tls_only(*local) => {
+            ClientIdentity::PlainText(local)
+                if !lock(&self.current).accepts_plain_text || self.is_tls_only(*local) =>
+            {
                 Some(TlsRejection::PlainText)
             }
             ClientIdentity::PlainText(_) | ClientIdentity::NoCertificate => {
@@ -496,12 +553,17 @@ impl ListenerTls {
     /// True if an open connection must be closed after a configuration change.
     pub(super) fn must_close(&self, identity: &ClientIdentity) -> bool {
         match identity {
-            ClientIdentity::PlainText(_) => self.check_client(identity) == Some(TlsRejection::PlainText),
+            ClientIdentity::PlainText(_) => {
+                self.check_client(identity) == Some(TlsRejection::PlainText)
+            }
             ClientIdentity::NoCertificate => false,
             ClientIdentity::Certificate { chain, when } => {
                 let Some((own, others)) = chain.split_first() else { return false };
-                let verifier = lock(&self.current).active.as_ref().and_then(|active| active.verifier.clone());
-                let is_good = verifier.is_some_and(|verifier| verifier.verify_client_cert(own, others, *when).is_ok());
+                let verifier =
+                    lock(&self.current).active.as_ref().and_then(|active| active.verifier.clone());
+                let is_good = verifier.is_some_and(|verifier| {
+                    verifier.verify_client_cert(own, others, *when).is_ok()
+                });
                 if !is_good {
                     let owner = tenure_certs::owner(own).unwrap_or_default();
                     tracing::warn!(%owner, "a connection is closed: its certificate is no longer accepted");

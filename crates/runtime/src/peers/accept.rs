@@ -19,8 +19,8 @@ use super::dial::{Link, classify_io_error};
 use super::frame::{self, FrameError};
 use super::tls::{PLAIN_TEXT_ALERT, PeerIdentity};
 use super::{
-    BoxStream, ConnectionGuard, Credit, DisconnectReason, PeerEvent, PeersShared, configure_socket, correct_addresses,
-    invite, join, lock,
+    BoxStream, ConnectionGuard, Credit, DisconnectReason, PeerEvent, PeersShared, configure_socket,
+    correct_addresses, invite, join, lock,
 };
 
 /// The pause after an `accept` error, such as too many open files.
@@ -82,7 +82,9 @@ const IDENTIFIED: u8 = 2;
 /// unidentified connections arrive faster than that, new connections have to wait.
 async fn evict_unidentified(shared: &PeersShared, pending: &mut Vec<PendingConnection>) {
     loop {
-        pending.retain(|one| !one.task.is_finished() && one.progress.load(Ordering::Relaxed) != IDENTIFIED);
+        pending.retain(|one| {
+            !one.task.is_finished() && one.progress.load(Ordering::Relaxed) != IDENTIFIED
+        });
         if pending.len() < shared.limits.unidentified_max {
             return;
         }
@@ -98,15 +100,25 @@ async fn evict_unidentified(shared: &PeersShared, pending: &mut Vec<PendingConne
             let one = pending.remove(index);
             one.task.abort();
             shared.inbound_excess.fetch_add(1, Ordering::Relaxed);
-            return log(shared, one.from, "it was evicted by newer connections before it identified itself".to_owned());
+            return log(
+                shared,
+                one.from,
+                "it was evicted by newer connections before it identified itself".to_owned(),
+            );
         }
         tokio::time::sleep(left).await;
     }
 }
 
-async fn connection(shared: Arc<PeersShared>, stream: TcpStream, from: SocketAddr, progress: Arc<AtomicU8>) {
+async fn connection(
+    shared: Arc<PeersShared>,
+    stream: TcpStream,
+    from: SocketAddr,
+    progress: Arc<AtomicU8>,
+) {
     let handshake = shared.limits.handshake;
-    let greeted = tokio::time::timeout(handshake, handshake_inbound(&shared, stream, from, &progress)).await;
+    let greeted =
+        tokio::time::timeout(handshake, handshake_inbound(&shared, stream, from, &progress)).await;
     let end = match greeted.unwrap_or(Err(DisconnectReason::Handshake(handshake))) {
         Ok(inbound) => {
             progress.store(IDENTIFIED, Ordering::Relaxed);
@@ -115,7 +127,10 @@ async fn connection(shared: Arc<PeersShared>, stream: TcpStream, from: SocketAdd
         Err(end) => end,
     };
     match end {
-        DisconnectReason::Closed | DisconnectReason::Idle | DisconnectReason::Replaced | DisconnectReason::Stopping => {
+        DisconnectReason::Closed
+        | DisconnectReason::Idle
+        | DisconnectReason::Replaced
+        | DisconnectReason::Stopping => {
             tracing::debug!(%from, %end, "a member's connection ended")
         }
         end => log(&shared, from.ip(), end.to_string()),
@@ -127,8 +142,8 @@ fn log(shared: &PeersShared, from: IpAddr, reason: String) {
     logged.retain(|_, when| when.elapsed() < LOG_INTERVAL);
     let key = (from, reason);
     // Limit the messages per address, so that a peer cannot flood the log with distinct errors.
-    let is_over_limit =
-        logged.len() >= LOGGED_MAX || logged.keys().filter(|(address, _)| *address == from).count() >= LOGGED_MAX_EACH;
+    let is_over_limit = logged.len() >= LOGGED_MAX
+        || logged.keys().filter(|(address, _)| *address == from).count() >= LOGGED_MAX_EACH;
     if is_over_limit || logged.contains_key(&key) {
         return;
     }
@@ -200,12 +215,19 @@ async fn greet(
         .await?
         .ok_or(DisconnectReason::Closed)?;
     let response = match kind {
-        frame::kind::JOIN => Some((frame::kind::JOINED, join::admit(shared, identity, &body).await?.into_bytes())),
-        frame::kind::INVITE => {
-            Some((frame::kind::INVITED, invite::respond(shared, identity, &body).await?.into_bytes()))
+        frame::kind::JOIN => {
+            Some((frame::kind::JOINED, join::admit(shared, identity, &body).await?.into_bytes()))
         }
-        frame::kind::REJOIN => Some((frame::kind::REJOINED, invite::respond_to_rejoin(shared, identity, &body).await?)),
-        frame::kind::RESTRICTIONS => Some((kind, invite::respond_with_restrictions(shared, identity, &body)?)),
+        frame::kind::INVITE => Some((
+            frame::kind::INVITED,
+            invite::respond(shared, identity, &body).await?.into_bytes(),
+        )),
+        frame::kind::REJOIN => {
+            Some((frame::kind::REJOINED, invite::respond_to_rejoin(shared, identity, &body).await?))
+        }
+        frame::kind::RESTRICTIONS => {
+            Some((kind, invite::respond_with_restrictions(shared, identity, &body)?))
+        }
         _ => None,
     };
     if let Some((kind, body)) = response {
@@ -214,8 +236,9 @@ async fn greet(
         return Err(DisconnectReason::Closed);
     }
     let hello = if kind == frame::kind::HELLO { Hello::decode(&body) } else { None };
-    let mut hello =
-        hello.ok_or_else(|| refused("its hello cannot be read: run the same release on both members".to_owned()))?;
+    let mut hello = hello.ok_or_else(|| {
+        refused("its hello cannot be read: run the same release on both members".to_owned())
+    })?;
     identity.check(hello.member).map_err(|reason| refused(reason.to_owned()))?;
     correct_addresses(&mut hello, from);
     let (member, boot, dialled) = (hello.member, hello.boot, hello.dialled);
@@ -223,13 +246,19 @@ async fn greet(
     if dialled != own.member && dialled != MemberId::default() {
         // The dialler wants another member at this address, such as this member's predecessor.
         // It will hang up, so its working connection must stay.
-        stream.write_all(&frame::of(frame::kind::WELCOME, &own.encode())).await.map_err(classify_io_error)?;
+        stream
+            .write_all(&frame::of(frame::kind::WELCOME, &own.encode()))
+            .await
+            .map_err(classify_io_error)?;
         return Err(DisconnectReason::Closed);
     }
     // Replacing the sender closes the peer's older connection on the same lane (message or bulk).
     let (close_sender, ended) = oneshot::channel();
     lock(&shared.accepted).insert((member, lane), close_sender);
-    stream.write_all(&frame::of(frame::kind::WELCOME, &own.encode())).await.map_err(classify_io_error)?;
+    stream
+        .write_all(&frame::of(frame::kind::WELCOME, &own.encode()))
+        .await
+        .map_err(classify_io_error)?;
     stream.flush().await.map_err(classify_io_error)?;
     if let Some(link) = lock(&shared.links).get(&member) {
         link.messages.is_up.notify_waiters();
@@ -290,7 +319,11 @@ fn final_frame(end: &DisconnectReason) -> Vec<u8> {
 
 /// Writes a last message, and reads until the other side has closed the connection. If this side
 /// closed it with unread data, the message would be lost. Returns why the connection ends.
-async fn send_and_close(mut stream: BoxStream, message: &[u8], end: DisconnectReason) -> DisconnectReason {
+async fn send_and_close(
+    mut stream: BoxStream,
+    message: &[u8],
+    end: DisconnectReason,
+) -> DisconnectReason {
     let send = async {
         stream.write_all(message).await?;
         stream.shutdown().await?;
@@ -332,7 +365,13 @@ async fn read(
                 reason = &mut inbound.ended => return replaced(reason.ok()),
             };
             let (from, boot, lane) = (inbound.member, inbound.boot, inbound.lane);
-            shared.send_event(PeerEvent::Frames { from, boot, lane, frames, credit: Credit { _permit: permit } });
+            shared.send_event(PeerEvent::Frames {
+                from,
+                boot,
+                lane,
+                frames,
+                credit: Credit { _permit: permit },
+            });
         }
         // One buffer serves many short reads.
         if inbound.buffer.capacity() - inbound.buffer.len() < frame::READ_LEN_MIN {
@@ -364,12 +403,17 @@ fn frames(
         match kind {
             frame::kind::MESSAGE => frames.push(body),
             frame::kind::REFUSED => {
-                let refusal =
-                    PeerRefusal::decode(&body).ok_or_else(|| DisconnectReason::Protocol("it refused".to_owned()))?;
-                shared.send_event(PeerEvent::Refused { by: inbound.member, refusal: refusal.clone() });
+                let refusal = PeerRefusal::decode(&body)
+                    .ok_or_else(|| DisconnectReason::Protocol("it refused".to_owned()))?;
+                shared.send_event(PeerEvent::Refused {
+                    by: inbound.member,
+                    refusal: refusal.clone(),
+                });
                 return Err(DisconnectReason::RefusedByPeer(refusal));
             }
-            kind => return Err(DisconnectReason::Protocol(format!("it sent a frame of kind {kind}"))),
+            kind => {
+                return Err(DisconnectReason::Protocol(format!("it sent a frame of kind {kind}")));
+            }
         }
     }
     if let Some(link) = link {

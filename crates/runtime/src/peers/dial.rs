@@ -16,8 +16,8 @@ use tokio_rustls::TlsConnector;
 use super::queue::FrameQueue;
 use super::tls::{PeerIdentity, is_refusal_of_tls};
 use super::{
-    BoxStream, ConnectionGuard, DisconnectReason, LaneStats, PeerEvent, PeersShared, configure_socket,
-    correct_addresses, frame, lock,
+    BoxStream, ConnectionGuard, DisconnectReason, LaneStats, PeerEvent, PeersShared,
+    configure_socket, correct_addresses, frame, lock,
 };
 
 /// Frame bodies of at least this length are written directly; shorter ones are buffered first.
@@ -114,7 +114,9 @@ pub(super) async fn run(link: Arc<Link>) {
         link.queue.close();
         // After a connect timeout, the attempt itself has already taken long. Retry soon, to
         // reconnect quickly after a network failure.
-        if connected_at.is_some_and(|at| at.elapsed() >= STABLE_AFTER) || matches!(end, DisconnectReason::Connect(_)) {
+        if connected_at.is_some_and(|at| at.elapsed() >= STABLE_AFTER)
+            || matches!(end, DisconnectReason::Connect(_))
+        {
             backoff = BACKOFF_MIN;
         }
         log(&link, &end);
@@ -143,7 +145,9 @@ fn log(link: &Link, end: &DisconnectReason) {
     }
     let address = state.addresses.join(", ");
     match end {
-        DisconnectReason::Stopping => tracing::debug!(peer, address, reason, "a connection to a member ended"),
+        DisconnectReason::Stopping => {
+            tracing::debug!(peer, address, reason, "a connection to a member ended")
+        }
         _ => tracing::warn!(peer, address, lane = ?link.lane, reason, "no connection to a member"),
     }
     state.last_error = reason;
@@ -175,7 +179,9 @@ async fn connection(link: &Link) -> DisconnectReason {
 
 /// Tries the addresses until the right member responds. A different member may respond at some of
 /// them: machines swap their addresses when they restart, and operators mistype them.
-async fn connect_to_member(link: &Link) -> Result<(BoxStream, ConnectionGuard, String), DisconnectReason> {
+async fn connect_to_member(
+    link: &Link,
+) -> Result<(BoxStream, ConnectionGuard, String), DisconnectReason> {
     let limits = &link.shared.limits;
     let mut left = lock(&link.state).addresses.clone();
     let mut before = None;
@@ -198,14 +204,17 @@ async fn connect_to_member(link: &Link) -> Result<(BoxStream, ConnectionGuard, S
             Lane::Bulk => BULK_UNACKNOWLEDGED,
         };
         configure_socket(&stream, Some(unacknowledged));
-        let end = match tokio::time::timeout(limits.handshake, handshake(link, stream, &address)).await {
-            Ok(Ok((stream, guard))) => return Ok((stream, guard, address)),
-            Ok(Err(
-                end @ (DisconnectReason::Refused(_) | DisconnectReason::RefusedByPeer(_) | DisconnectReason::Stopping),
-            )) => return Err(end),
-            Ok(Err(end)) => end,
-            Err(_) => DisconnectReason::Handshake(limits.handshake),
-        };
+        let end =
+            match tokio::time::timeout(limits.handshake, handshake(link, stream, &address)).await {
+                Ok(Ok((stream, guard))) => return Ok((stream, guard, address)),
+                Ok(Err(
+                    end @ (DisconnectReason::Refused(_)
+                    | DisconnectReason::RefusedByPeer(_)
+                    | DisconnectReason::Stopping),
+                )) => return Err(end),
+                Ok(Err(end)) => end,
+                Err(_) => DisconnectReason::Handshake(limits.handshake),
+            };
         left.retain(|other| *other != address);
         if left.is_empty() {
             return Err(before.unwrap_or(end));
@@ -222,7 +231,8 @@ pub(super) async fn connect(addresses: &[String]) -> Result<(String, TcpStream),
         attempts.spawn(async move {
             tokio::time::sleep(HEAD_START * index).await;
             // `connect` resolves the host name again for each attempt.
-            let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await;
+            let connected =
+                tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await;
             (address, connected)
         });
     }
@@ -241,9 +251,17 @@ pub(super) async fn connect(addresses: &[String]) -> Result<(String, TcpStream),
     }
     let reason = match &*errors {
         [(_, reason)] => reason.clone(),
-        all => all.iter().map(|(address, reason)| format!("{address}: {reason}")).collect::<Vec<_>>().join("; "),
+        all => all
+            .iter()
+            .map(|(address, reason)| format!("{address}: {reason}"))
+            .collect::<Vec<_>>()
+            .join("; "),
     };
-    Err(if is_late { DisconnectReason::Connect(reason) } else { DisconnectReason::Unreachable(reason) })
+    Err(if is_late {
+        DisconnectReason::Connect(reason)
+    } else {
+        DisconnectReason::Unreachable(reason)
+    })
 }
 
 /// Describes common connection errors in plain words.
@@ -280,22 +298,28 @@ async fn handshake(
     stream.flush().await.map_err(broken)?;
     let mut buffer = BytesMut::with_capacity(frame::HELLO_MAX);
     let response = frame::first(&mut stream, &mut buffer, frame::HELLO_MAX, broken).await?;
-    let response =
-        response.ok_or_else(|| DisconnectReason::Protocol("it closed the connection without a greeting".to_owned()))?;
+    let response = response.ok_or_else(|| {
+        DisconnectReason::Protocol("it closed the connection without a greeting".to_owned())
+    })?;
     let mut hello = match response {
-        (frame::kind::WELCOME, body) => {
-            Hello::decode(&body).ok_or_else(|| DisconnectReason::Protocol("its hello cannot be read".to_owned()))?
-        }
+        (frame::kind::WELCOME, body) => Hello::decode(&body)
+            .ok_or_else(|| DisconnectReason::Protocol("its hello cannot be read".to_owned()))?,
         (frame::kind::REFUSED, body) => {
-            let refusal =
-                PeerRefusal::decode(&body).ok_or_else(|| DisconnectReason::Protocol("it refused".to_owned()))?;
+            let refusal = PeerRefusal::decode(&body)
+                .ok_or_else(|| DisconnectReason::Protocol("it refused".to_owned()))?;
             shared.send_event(PeerEvent::Refused { by: link.member, refusal: refusal.clone() });
             return Err(DisconnectReason::RefusedByPeer(refusal));
         }
-        (kind, _) => return Err(DisconnectReason::Protocol(format!("it responded with a frame of kind {kind}"))),
+        (kind, _) => {
+            return Err(DisconnectReason::Protocol(format!(
+                "it responded with a frame of kind {kind}"
+            )));
+        }
     };
     if hello.member != link.member && hello.name == link.name {
-        return Err(DisconnectReason::Protocol("it has another id, which is normal during a rejoin".to_owned()));
+        return Err(DisconnectReason::Protocol(
+            "it has another id, which is normal during a rejoin".to_owned(),
+        ));
     }
     if hello.member != link.member {
         // The wrong member responded. That is not its fault, so close without sending it a refusal.
@@ -317,18 +341,25 @@ async fn handshake(
     }
 }
 
-async fn secure(link: &Link, stream: TcpStream, address: &str) -> Result<(BoxStream, PeerIdentity), DisconnectReason> {
-    let Some(tls) = &link.shared.tls else { return Ok((Box::new(stream), PeerIdentity::Unchecked)) };
+async fn secure(
+    link: &Link,
+    stream: TcpStream,
+    address: &str,
+) -> Result<(BoxStream, PeerIdentity), DisconnectReason> {
+    let Some(tls) = &link.shared.tls else {
+        return Ok((Box::new(stream), PeerIdentity::Unchecked));
+    };
     // Use plain text for this connection only: the peer may have enabled TLS by the next attempt.
     if link.is_without_tls.swap(false, Ordering::Relaxed) && tls.accepts_plain_text() {
         return Ok((Box::new(stream), PeerIdentity::Unchecked));
     }
-    let name = tls
-        .name_at(address)
-        .ok_or_else(|| DisconnectReason::Protocol(format!("`{address}` has no host that a certificate can name")))?;
+    let name = tls.name_at(address).ok_or_else(|| {
+        DisconnectReason::Protocol(format!("`{address}` has no host that a certificate can name"))
+    })?;
     let stream = TlsConnector::from(tls.configs().dial).connect(name, stream).await;
     let stream = stream.map_err(|error| {
-        link.is_without_tls.store(is_refusal_of_tls(&error) && tls.accepts_plain_text(), Ordering::Relaxed);
+        link.is_without_tls
+            .store(is_refusal_of_tls(&error) && tls.accepts_plain_text(), Ordering::Relaxed);
         DisconnectReason::Tls(tls.explain(&error))
     })?;
     let identity = tls.identity(stream.get_ref().1.peer_certificates());
@@ -389,7 +420,9 @@ async fn write(link: &Link, stream: &mut BoxStream) -> Result<Never, DisconnectR
 pub(super) fn classify_io_error(error: std::io::Error) -> DisconnectReason {
     use std::io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
     match error.kind() {
-        BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof => DisconnectReason::Closed,
+        BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof => {
+            DisconnectReason::Closed
+        }
         _ => DisconnectReason::Io(error),
     }
 }

@@ -60,7 +60,9 @@ pub(super) mod kind {
 pub(super) enum FrameError {
     #[error("the connection does not begin like one of a Tenure member")]
     Magic,
-    #[error("it speaks version {0} of the transport, but this member speaks version {TRANSPORT_VERSION}")]
+    #[error(
+        "it speaks version {0} of the transport, but this member speaks version {TRANSPORT_VERSION}"
+    )]
     Version(u16),
     #[error("unknown lane {0}")]
     Lane(u8),
@@ -85,7 +87,10 @@ pub(super) fn read_preamble(bytes: [u8; PREAMBLE_LEN]) -> Result<Lane, FrameErro
     if version != TRANSPORT_VERSION {
         return Err(FrameError::Version(version));
     }
-    [Lane::Messages, Lane::Bulk].into_iter().find(|known| lane_number(*known) == lane).ok_or(FrameError::Lane(lane))
+    [Lane::Messages, Lane::Bulk]
+        .into_iter()
+        .find(|known| lane_number(*known) == lane)
+        .ok_or(FrameError::Lane(lane))
 }
 
 fn lane_number(lane: Lane) -> u8 {
@@ -213,7 +218,11 @@ mod tests {
         for bit in 32..good.len() * 8 {
             let mut bad = good.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(take(&mut BytesMut::from(&bad[..]), BODY_MAX), Err(FrameError::Checksum), "bit {bit}");
+            assert_eq!(
+                take(&mut BytesMut::from(&bad[..]), BODY_MAX),
+                Err(FrameError::Checksum),
+                "bit {bit}"
+            );
         }
         let long = FrameError::TooLong { len: 3, max: 2 };
         assert_eq!(take(&mut BytesMut::from(&good[..4]), 2), Err(long));

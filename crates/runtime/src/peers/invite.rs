@@ -50,7 +50,8 @@ const NO_MEMBER: tenure_machine::MemberId = tenure_machine::MemberId(0);
 /// The join token of the member that is expected at a peer address. The error is a message for the
 /// new member's operator.
 pub(crate) fn expected_at(member: &Member<FsDisk>, address: &str) -> Result<JoinToken, String> {
-    let live: Vec<&MemberRecord> = member.machine().members().filter(|record| record.is_live()).collect();
+    let live: Vec<&MemberRecord> =
+        member.machine().members().filter(|record| record.is_live()).collect();
     let Some(record) = live.iter().find(|record| *record.peer == *address) else {
         return Err(format!(
             "no member is expected at {address}: add it first, with `etcdctl member add NAME --peer-urls=URL` and the URL of its --initial-advertise-peer-urls"
@@ -62,7 +63,9 @@ pub(crate) fn expected_at(member: &Member<FsDisk>, address: &str) -> Result<Join
         ));
     }
     if record.join != [0; 32] {
-        return Err(format!("the member at {address} has a join token: start it with `tenure serve --join TOKEN`"));
+        return Err(format!(
+            "the member at {address} has a join token: start it with `tenure serve --join TOKEN`"
+        ));
     }
     let others = live.iter().filter(|other| other.id != record.id && other.has_registered());
     Ok(JoinToken {
@@ -72,14 +75,19 @@ pub(crate) fn expected_at(member: &Member<FsDisk>, address: &str) -> Result<Join
         peer: record.peer.to_string(),
         cluster: member.machine().cluster(),
         secret: Join::NO_SECRET,
-        others: others.map(|other| (other.id, other.name.to_string(), other.peer.to_string())).collect(),
+        others: others
+            .map(|other| (other.id, other.name.to_string(), other.peer.to_string()))
+            .collect(),
         tls: false,
         authority: None,
     })
 }
 
 fn refuse<T>(reason: &str) -> Result<T, DisconnectReason> {
-    Err(DisconnectReason::Refused(PeerRefusal { kind: RefusalKind::Temporary, reason: reason.to_owned() }))
+    Err(DisconnectReason::Refused(PeerRefusal {
+        kind: RefusalKind::Temporary,
+        reason: reason.to_owned(),
+    }))
 }
 
 const UNREADABLE: &str = "its request cannot be read: run the same release on both members";
@@ -90,15 +98,21 @@ fn authenticate<'a>(
     identity: PeerIdentity,
     request: &'a [u8],
 ) -> Result<&'a [u8], DisconnectReason> {
-    let Some((proof, request)) = request.split_first_chunk::<PROOF_LEN>() else { return refuse(UNREADABLE) };
+    let Some((proof, request)) = request.split_first_chunk::<PROOF_LEN>() else {
+        return refuse(UNREADABLE);
+    };
     let is_proven = match shared.tls.as_ref().and_then(|tls| tls.secrets()) {
         Some(secrets) => {
             // Try all cluster secrets: during a rotation, the caller may have them in a different
             // order.
-            let is_known = secrets.all().any(|one| one.invitation(NO_MEMBER, join_token::expiry_of(proof)) == *proof);
+            let is_known = secrets
+                .all()
+                .any(|one| one.invitation(NO_MEMBER, join_token::expiry_of(proof)) == *proof);
             let until = u32::from_be_bytes(join_token::expiry_of(proof));
             // Accept a day of clock difference: inside TLS, a long-lived proof is safe.
-            is_known && u32::from_be_bytes(join_token::expiry_from_now(unix_ms())).abs_diff(until) <= 24 * 60
+            is_known
+                && u32::from_be_bytes(join_token::expiry_from_now(unix_ms())).abs_diff(until)
+                    <= 24 * 60
         }
         None => identity == PeerIdentity::Unchecked,
     };
@@ -151,31 +165,41 @@ pub(super) fn respond_with_restrictions(
     request: &[u8],
 ) -> Result<Vec<u8>, DisconnectReason> {
     authenticate(shared, identity, request)?;
-    shared.tls.as_ref().and_then(|tls| tls.data_dir.as_deref()).map_or(Ok(Vec::new()), ClientRestrictions::encode)
+    shared
+        .tls
+        .as_ref()
+        .and_then(|tls| tls.data_dir.as_deref())
+        .map_or(Ok(Vec::new()), ClientRestrictions::encode)
 }
 
 /// Gives a new member the [`ClientRestrictions`] of the first member in its join token that
 /// responds. Does nothing while it lacks the cluster secret.
 pub async fn inherit_restrictions(config: &Config) {
-    let token = config.join.as_deref().filter(|_| config.client_tls.is_some()).map(JoinToken::decode);
+    let token =
+        config.join.as_deref().filter(|_| config.client_tls.is_some()).map(JoinToken::decode);
     let credentials = PeerCredentials::of(config).ok().filter(PeerCredentials::is_secure);
     let (Some(Ok(token)), Some(credentials)) = (token, credentials) else { return };
     for (.., address) in token.others.iter().cycle().take(3 * token.others.len()) {
-        let response = credentials.exchange(address, frame::kind::RESTRICTIONS, &[], frame::kind::RESTRICTIONS).await;
+        let response = credentials
+            .exchange(address, frame::kind::RESTRICTIONS, &[], frame::kind::RESTRICTIONS)
+            .await;
         if response.is_ok_and(|body| ClientRestrictions::decode(&body).inherit(config).is_ok()) {
             return;
         }
         // A single member opens its peer port only when the second one is added.
         tokio::time::sleep(PAUSE).await;
     }
-    tracing::warn!("no member has sent its revoked certificates: if they have {REVOKED_FILE}, copy it to this one");
+    tracing::warn!(
+        "no member has sent its revoked certificates: if they have {REVOKED_FILE}, copy it to this one"
+    );
 }
 
 /// Asks the other members in `config.cluster` which member this one is.
 pub async fn request_token(config: &Config) -> Result<String, StartError> {
     let own = crate::advertise::peer_address(config)?;
     let others = config.cluster.iter().filter_map(|entry| entry.split_once('='));
-    let others: Vec<&str> = others.map(|(_, url)| strip_scheme(url)).filter(|address| *address != own).collect();
+    let others: Vec<&str> =
+        others.map(|(_, url)| strip_scheme(url)).filter(|address| *address != own).collect();
     if others.is_empty() {
         let reason = "--initial-cluster names only this member: add the existing members";
         return Err(StartError::Join(reason.to_owned()));
@@ -185,7 +209,10 @@ pub async fn request_token(config: &Config) -> Result<String, StartError> {
     loop {
         let mut errors = Vec::new();
         for address in &others {
-            match credentials.exchange(address, frame::kind::INVITE, own.as_bytes(), frame::kind::INVITED).await {
+            match credentials
+                .exchange(address, frame::kind::INVITE, own.as_bytes(), frame::kind::INVITED)
+                .await
+            {
                 Ok(token) => return Ok(String::from_utf8_lossy(&token).into_owned()),
                 Err(end) => errors.push(format!("{address}: {end}")),
             }
@@ -261,7 +288,9 @@ impl PeerCredentials {
             None => return Ok(Self { tls: None, secrets: None }),
         };
         let secrets = secrets.map_err(StartError::Secret)?;
-        let tls = secrets.keys().and_then(|keys| tls::join_config(&keys).map_err(|error| error.to_string()));
+        let tls = secrets
+            .keys()
+            .and_then(|keys| tls::join_config(&keys).map_err(|error| error.to_string()));
         Ok(Self { tls: Some(tls.map_err(StartError::Secret)?), secrets: Some(secrets) })
     }
 
@@ -276,10 +305,13 @@ impl PeerCredentials {
         address: &str,
         request: &RejoinRequest,
     ) -> Result<(RejoinResponse, ClientRestrictions), RejoinError> {
-        let body = self.exchange(address, frame::kind::REJOIN, &request.encode(), frame::kind::REJOINED).await;
+        let body = self
+            .exchange(address, frame::kind::REJOIN, &request.encode(), frame::kind::REJOINED)
+            .await;
         let decoded = body.and_then(|body| {
             let rest = &mut &body[..];
-            let unreadable = || DisconnectReason::Protocol("its response cannot be read".to_owned());
+            let unreadable =
+                || DisconnectReason::Protocol("its response cannot be read".to_owned());
             let response = RejoinResponse::decode(rest).ok_or_else(unreadable)?;
             Ok((response, ClientRestrictions::decode(rest)))
         });
@@ -297,9 +329,13 @@ impl PeerCredentials {
         request: &[u8],
         response_kind: u8,
     ) -> Result<Bytes, DisconnectReason> {
-        let prove = |secrets: &Secrets| secrets.first().invitation(NO_MEMBER, join_token::expiry_from_now(unix_ms()));
+        let prove = |secrets: &Secrets| {
+            secrets.first().invitation(NO_MEMBER, join_token::expiry_from_now(unix_ms()))
+        };
         let request = [&self.secrets.as_ref().map_or([0; PROOF_LEN], prove)[..], request].concat();
-        let attempt = async { join::exchange(&mut self.connect(address).await?, kind, &request, response_kind).await };
+        let attempt = async {
+            join::exchange(&mut self.connect(address).await?, kind, &request, response_kind).await
+        };
         tokio::time::timeout(ATTEMPT_TIMEOUT, attempt)
             .await
             .unwrap_or(Err(DisconnectReason::Handshake(ATTEMPT_TIMEOUT)))
@@ -310,17 +346,21 @@ impl PeerCredentials {
         let Some(config) = &self.tls else { return Ok(Box::new(stream)) };
         let (name, untrusted) = match self.secrets {
             Some(_) => (MEMBER_NAME, "it has another secret: check --cluster-secret-file"),
-            None => (server_name_of(address), "its certificate is from another CA: check --peer-ca"),
+            None => {
+                (server_name_of(address), "its certificate is from another CA: check --peer-ca")
+            }
         };
-        let name =
-            ServerName::try_from(name.to_owned()).map_err(|error| DisconnectReason::Protocol(error.to_string()))?;
+        let name = ServerName::try_from(name.to_owned())
+            .map_err(|error| DisconnectReason::Protocol(error.to_string()))?;
         match TlsConnector::from(config.clone()).connect(name, stream).await {
             Ok(stream) => Ok(Box::new(stream)),
             Err(error) => Err(match error.get_ref().and_then(|error| error.downcast_ref()) {
-                Some(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)) => {
-                    DisconnectReason::Untrusted(untrusted)
+                Some(Error::InvalidCertificate(
+                    CertificateError::UnknownIssuer | CertificateError::BadSignature,
+                )) => DisconnectReason::Untrusted(untrusted),
+                _ if tls::is_refusal_of_tls(&error) => {
+                    DisconnectReason::Tls("it speaks plain text".to_owned())
                 }
-                _ if tls::is_refusal_of_tls(&error) => DisconnectReason::Tls("it speaks plain text".to_owned()),
                 _ => DisconnectReason::Tls(error.to_string()),
             }),
         }

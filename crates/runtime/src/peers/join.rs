@@ -34,8 +34,13 @@ pub(super) async fn admit(
     identity: PeerIdentity,
     request: &[u8],
 ) -> Result<String, DisconnectReason> {
-    let refuse = |kind, reason: String| Err(DisconnectReason::Refused(PeerRefusal { kind, reason }));
-    let secrets = shared.tls.as_ref().filter(|_| identity == PeerIdentity::NoCertificate).and_then(|tls| tls.secrets());
+    let refuse =
+        |kind, reason: String| Err(DisconnectReason::Refused(PeerRefusal { kind, reason }));
+    let secrets = shared
+        .tls
+        .as_ref()
+        .filter(|_| identity == PeerIdentity::NoCertificate)
+        .and_then(|tls| tls.secrets());
     let Some(secrets) = secrets else {
         return refuse(
             RefusalKind::Temporary,
@@ -82,10 +87,14 @@ fn check_token<'a>(
         false => record.join,
     };
     if join_digest(&secret) != expected {
-        return refuse(format!("the join token of member `{name}` is wrong or outdated: use the newest one"));
+        return refuse(format!(
+            "the join token of member `{name}` is wrong or outdated: use the newest one"
+        ));
     }
     if !record.is_live() {
-        return refuse(format!("member `{name}` was removed from the cluster: add it again with `tenure member add`"));
+        return refuse(format!(
+            "member `{name}` was removed from the cluster: add it again with `tenure member add`"
+        ));
     }
     if record.has_registered() {
         return refuse(format!(
@@ -110,9 +119,16 @@ fn read_request(bytes: &[u8]) -> Option<(MemberId, [u8; 16])> {
 
 /// Asks the members that the token names, until one of them sends the secrets. Returns `None` if
 /// this member cannot join, after sending the reason as an event.
-pub(crate) async fn fetch_secrets(token: &JoinToken, send_event: &(impl Fn(PeerEvent) + Sync)) -> Option<Secrets> {
-    let refused =
-        |by, reason| send_event(PeerEvent::Refused { by, refusal: PeerRefusal { kind: RefusalKind::Fatal, reason } });
+pub(crate) async fn fetch_secrets(
+    token: &JoinToken,
+    send_event: &(impl Fn(PeerEvent) + Sync),
+) -> Option<Secrets> {
+    let refused = |by, reason| {
+        send_event(PeerEvent::Refused {
+            by,
+            refusal: PeerRefusal { kind: RefusalKind::Fatal, reason },
+        })
+    };
     let config = match token.authority.map(|key| tls::join_config(&[key])) {
         Some(Ok(config)) => config,
         _ => {
@@ -125,10 +141,14 @@ pub(crate) async fn fetch_secrets(token: &JoinToken, send_event: &(impl Fn(PeerE
         let started = Instant::now();
         let mut errors = Vec::new();
         for (member, name, address) in &token.others {
-            let result = tokio::time::timeout(ATTEMPT_TIMEOUT, request_secrets(&config, address, token)).await;
+            let result =
+                tokio::time::timeout(ATTEMPT_TIMEOUT, request_secrets(&config, address, token))
+                    .await;
             match result.unwrap_or(Err(DisconnectReason::Handshake(ATTEMPT_TIMEOUT))) {
                 Ok(secrets) => return Some(secrets),
-                Err(DisconnectReason::RefusedByPeer(refusal)) if refusal.kind == RefusalKind::Fatal => {
+                Err(DisconnectReason::RefusedByPeer(refusal))
+                    if refusal.kind == RefusalKind::Fatal =>
+                {
                     refused(*member, refusal.reason);
                     return None;
                 }
@@ -137,7 +157,9 @@ pub(crate) async fn fetch_secrets(token: &JoinToken, send_event: &(impl Fn(PeerE
         }
         let summary = errors.join("; ");
         if summary != logged {
-            tracing::warn!("no member of the join token has accepted this member yet; it keeps trying. {summary}");
+            tracing::warn!(
+                "no member of the join token has accepted this member yet; it keeps trying. {summary}"
+            );
             logged = summary;
         }
         // Subtract the time already spent on unresponsive members from the retry delay.
@@ -152,7 +174,9 @@ async fn request_secrets(
     token: &JoinToken,
 ) -> Result<Secrets, DisconnectReason> {
     let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
-    let stream = stream.map_err(|_| DisconnectReason::Connect(format!("no response within {CONNECT_TIMEOUT:?}")))??;
+    let stream = stream.map_err(|_| {
+        DisconnectReason::Connect(format!("no response within {CONNECT_TIMEOUT:?}"))
+    })??;
     let protocol = |reason: &str| DisconnectReason::Protocol(reason.to_owned());
     let name = MEMBER_NAME.try_into().map_err(|_| protocol("no name to ask for"))?;
     let connected = TlsConnector::from(config.clone()).connect(name, stream).await;
@@ -165,7 +189,8 @@ async fn request_secrets(
         }
         _ => DisconnectReason::Tls(error.to_string()),
     })?;
-    let body = exchange(&mut stream, frame::kind::JOIN, &request(token), frame::kind::JOINED).await?;
+    let body =
+        exchange(&mut stream, frame::kind::JOIN, &request(token), frame::kind::JOINED).await?;
     let text = std::str::from_utf8(&body).map_err(|_| protocol("its secret cannot be read"))?;
     Secrets::parse(text).map_err(DisconnectReason::Protocol)
 }
@@ -183,14 +208,19 @@ pub(super) async fn exchange(
     stream.flush().await?;
     let mut buffer = BytesMut::with_capacity(frame::HELLO_MAX);
     // Only an authenticated member sends this kind, which may contain a long revocation list.
-    let has_revocations = matches!(response_kind, frame::kind::REJOINED | frame::kind::RESTRICTIONS);
+    let has_revocations =
+        matches!(response_kind, frame::kind::REJOINED | frame::kind::RESTRICTIONS);
     let max = if has_revocations { frame::BODY_MAX } else { frame::HELLO_MAX };
     let first = frame::first(stream, &mut buffer, max, DisconnectReason::Io).await?;
     let (kind, body) = first.ok_or(DisconnectReason::Closed)?;
     let refused = || DisconnectReason::Protocol("it refused".to_owned());
     match kind {
         kind if kind == response_kind => Ok(body),
-        frame::kind::REFUSED => Err(PeerRefusal::decode(&body).map_or_else(refused, DisconnectReason::RefusedByPeer)),
-        kind => Err(DisconnectReason::Protocol(format!("it responded with a frame of kind {kind}"))),
+        frame::kind::REFUSED => {
+            Err(PeerRefusal::decode(&body).map_or_else(refused, DisconnectReason::RefusedByPeer))
+        }
+        kind => {
+            Err(DisconnectReason::Protocol(format!("it responded with a frame of kind {kind}")))
+        }
     }
 }

@@ -131,17 +131,22 @@ impl JoinToken {
 
     /// Returns the token, or an error message for the user.
     pub fn decode(text: &str) -> Result<Self, String> {
-        let damaged = || "the join token is damaged: copy the whole line again, and nothing else".to_owned();
+        let damaged =
+            || "the join token is damaged: copy the whole line again, and nothing else".to_owned();
         let text = text.trim();
         let Some(rest) = text.strip_prefix(PREFIX).filter(|_| text.len() <= TEXT_MAX) else {
             let is_later = text
                 .strip_prefix("tenure")
                 .and_then(|rest| rest.split_once('-'))
-                .is_some_and(|(version, _)| version.bytes().all(|b| b.is_ascii_digit()) && !version.is_empty());
+                .is_some_and(|(version, _)| {
+                    version.bytes().all(|b| b.is_ascii_digit()) && !version.is_empty()
+                });
             return Err(if is_later {
                 "the join token was made by another release: run the same release as the other members".to_owned()
             } else {
-                format!("this is not a join token: those of `tenure member add` begin with `{PREFIX}`")
+                format!(
+                    "this is not a join token: those of `tenure member add` begin with `{PREFIX}`"
+                )
             });
         };
         let bytes = URL_SAFE_NO_PAD.decode(rest).map_err(|_| damaged())?;
@@ -151,7 +156,11 @@ impl JoinToken {
         }
         let wire = TokenMessage::decode(message).map_err(|_| damaged())?;
         let secret = <[u8; 16]>::try_from(wire.secret.as_slice()).map_err(|_| damaged())?;
-        if wire.member == 0 || wire.name.is_empty() || wire.peer.is_empty() || wire.others.is_empty() {
+        if wire.member == 0
+            || wire.name.is_empty()
+            || wire.peer.is_empty()
+            || wire.others.is_empty()
+        {
             return Err(damaged());
         }
         let authority = match &*wire.authority {
@@ -199,7 +208,10 @@ mod tests {
     #[test]
     fn a_token_round_trips() {
         let text = token().encode();
-        assert!(text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_'), "{text}");
+        assert!(
+            text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_'),
+            "{text}"
+        );
         let read = JoinToken::decode(&format!(" {text}\n")).unwrap();
         assert_eq!(read, token());
         assert_eq!(read.encode(), text);

@@ -46,7 +46,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tenure_machine::{MemberId, MemberRecord};
 use tenure_platform::PLATFORM;
-use tenure_replica::{Hello, Lane, PeerRefusal, RejoinRequest, RejoinResponse, is_loopback, is_unspecified};
+use tenure_replica::{
+    Hello, Lane, PeerRefusal, RejoinRequest, RejoinResponse, is_loopback, is_unspecified,
+};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
@@ -175,14 +177,20 @@ impl Peers {
         if *shared.is_stopping.borrow() {
             return;
         }
-        let removed: Vec<MemberId> =
-            links.keys().copied().filter(|member| !peers.iter().any(|(id, _, _)| id == member)).collect();
+        let removed: Vec<MemberId> = links
+            .keys()
+            .copied()
+            .filter(|member| !peers.iter().any(|(id, _, _)| id == member))
+            .collect();
         for member in removed {
             links.remove(&member);
             lock(&shared.accepted).retain(|(id, _), _| *id != member);
         }
         for (member, name, addresses) in peers {
-            if links.get(&member).is_some_and(|link| link.name == name && link.update_addresses(&addresses)) {
+            if links
+                .get(&member)
+                .is_some_and(|link| link.name == name && link.update_addresses(&addresses))
+            {
                 continue;
             }
             // Dropping the old link aborts its tasks.
@@ -198,7 +206,8 @@ impl Peers {
         drop(accepted);
         for (_, close_sender) in removed {
             // Ignore send errors: they mean that the connection has already closed.
-            let _ = close_sender.send(format!("member {member} sent an impossible message: {reason}"));
+            let _ =
+                close_sender.send(format!("member {member} sent an impossible message: {reason}"));
         }
     }
 
@@ -255,8 +264,15 @@ struct PeerLink {
 }
 
 impl PeerLink {
-    fn start(shared: &Arc<PeersShared>, member: MemberId, name: String, addresses: Vec<String>) -> Self {
-        let link = |lane| Arc::new(Link::new(shared.clone(), lane, member, name.clone(), addresses.clone()));
+    fn start(
+        shared: &Arc<PeersShared>,
+        member: MemberId,
+        name: String,
+        addresses: Vec<String>,
+    ) -> Self {
+        let link = |lane| {
+            Arc::new(Link::new(shared.clone(), lane, member, name.clone(), addresses.clone()))
+        };
         let (messages, bulk) = (link(Lane::Messages), link(Lane::Bulk));
         let mut tasks = JoinSet::new();
         for link in [&messages, &bulk] {
@@ -274,7 +290,9 @@ impl PeerLink {
                 return true;
             }
             let best = addresses.first();
-            if state.connected_at.is_some() && state.addresses.first() != best && best != Some(&state.connected_address)
+            if state.connected_at.is_some()
+                && state.addresses.first() != best
+                && best != Some(&state.connected_address)
             {
                 return false;
             }
@@ -305,7 +323,11 @@ impl PeerLink {
         LinkStats {
             member,
             name: self.name.clone(),
-            address: if is_connected { state.connected_address.clone() } else { state.addresses.join(", ") },
+            address: if is_connected {
+                state.connected_address.clone()
+            } else {
+                state.addresses.join(", ")
+            },
             is_connected,
             connected_for: state.connected_at.map_or(Duration::ZERO, |at| at.elapsed()),
             last_error: state.last_error.clone(),
@@ -400,10 +422,17 @@ impl PeersShared {
 
     /// Asks the driver to validate a peer's hello. The connection counts as open from before the
     /// request until the returned guard is dropped.
-    async fn greet(self: &Arc<Self>, hello: Hello, lane: Lane) -> Result<(ConnectionGuard, Hello), DisconnectReason> {
+    async fn greet(
+        self: &Arc<Self>,
+        hello: Hello,
+        lane: Lane,
+    ) -> Result<(ConnectionGuard, Hello), DisconnectReason> {
         let mut guard = ConnectionGuard::new(self.clone(), hello.member, hello.boot);
         guard.state = GuardState::Greeted;
-        match self.request(|reply| PeerEvent::Greeting { hello: Box::new(hello), lane, reply }).await? {
+        match self
+            .request(|reply| PeerEvent::Greeting { hello: Box::new(hello), lane, reply })
+            .await?
+        {
             Ok(own) => {
                 if lane == Lane::Messages {
                     guard.state = GuardState::Open;

@@ -124,7 +124,10 @@ mod tests {
         assert_eq!((taken, queue.dropped_full.load(Ordering::Relaxed)), (7, 3));
         assert!(queue.push(vec![100; 100]), "a heartbeat still goes");
         let frames = queue.take();
-        assert_eq!(frames.iter().map(|frame| frame[0]).collect::<Vec<_>>(), [0, 1, 2, 3, 4, 5, 6, 100]);
+        assert_eq!(
+            frames.iter().map(|frame| frame[0]).collect::<Vec<_>>(),
+            [0, 1, 2, 3, 4, 5, 6, 100]
+        );
         assert!(!queue.push(vec![8; 1000]), "what is being written counts until it is written");
         queue.written(&frames);
         assert_eq!(queue.bytes(), 0);

@@ -16,7 +16,13 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// Peer limits with timeouts long enough never to fire on a busy machine.
 fn generous_limits() -> PeerLimits {
-    PeerLimits { silence: HOUR, handshake: HOUR, unacknowledged: HOUR, flush_timeout: HOUR, ..PeerLimits::default() }
+    PeerLimits {
+        silence: HOUR,
+        handshake: HOUR,
+        unacknowledged: HOUR,
+        flush_timeout: HOUR,
+        ..PeerLimits::default()
+    }
 }
 
 /// Whether tests assert latency limits. Only `cargo xtask proof latency` enables this, on an idle
@@ -68,14 +74,20 @@ impl FakeDriver {
                 let _ = reply.send(checked);
                 RecordedEvent::Greeted { member: hello.member.0, boot: hello.boot, lane }
             }
-            PeerEvent::Closed { member, boot, left } => RecordedEvent::Closed { member: member.0, boot, left },
-            PeerEvent::Refused { by, refusal } => RecordedEvent::Refused { by: by.0, reason: refusal.reason },
+            PeerEvent::Closed { member, boot, left } => {
+                RecordedEvent::Closed { member: member.0, boot, left }
+            }
+            PeerEvent::Refused { by, refusal } => {
+                RecordedEvent::Refused { by: by.0, reason: refusal.reason }
+            }
             PeerEvent::Joining { member, reply } => {
                 let record = lock(&self.records).iter().find(|record| record.id == member).cloned();
                 return drop(reply.send(record));
             }
             PeerEvent::Rejoin { reply, .. } => return drop(reply.send(RejoinResponse::Unknown)),
-            PeerEvent::Invite { reply, .. } => return drop(reply.send(Err("no member is expected".to_owned()))),
+            PeerEvent::Invite { reply, .. } => {
+                return drop(reply.send(Err("no member is expected".to_owned())));
+            }
             PeerEvent::Frames { from, boot: _, lane, frames, credit } => {
                 lock(&self.received).extend(frames.into_iter().map(|frame| (from.0, lane, frame)));
                 let holds = match lane {
@@ -93,7 +105,11 @@ impl FakeDriver {
 
     fn received(&self, from: u64, lane: Lane) -> Vec<Bytes> {
         let received = lock(&self.received);
-        received.iter().filter(|(f, l, _)| (*f, *l) == (from, lane)).map(|(_, _, frame)| frame.clone()).collect()
+        received
+            .iter()
+            .filter(|(f, l, _)| (*f, *l) == (from, lane))
+            .map(|(_, _, frame)| frame.clone())
+            .collect()
     }
 
     fn count(&self, lane: Lane) -> usize {
@@ -117,19 +133,26 @@ impl TestMember {
         Self::start_with(id, "127.0.0.1:0", None, generous_limits()).await
     }
 
-    async fn start_with(id: u64, listen: &str, tls: Option<Arc<PeerTls>>, limits: PeerLimits) -> Self {
+    async fn start_with(
+        id: u64,
+        listen: &str,
+        tls: Option<Arc<PeerTls>>,
+        limits: PeerLimits,
+    ) -> Self {
         let listener = TcpListener::bind(listen).await.unwrap();
         let address = listener.local_addr().unwrap();
         let driver = Arc::new(FakeDriver::default());
         *lock(&driver.hello) = hello(id, 100 + id);
         let events_to = driver.clone();
-        let peers = Peers::start(vec![listener], tls, limits, move |event| events_to.on_event(event));
+        let peers =
+            Peers::start(vec![listener], tls, limits, move |event| events_to.on_event(event));
         Self { id, address, driver, peers }
     }
 
     fn set_peers(&self, others: &[&TestMember]) {
-        let others =
-            others.iter().map(|node| (MemberId(node.id), format!("n{}", node.id), vec![node.address.to_string()]));
+        let others = others.iter().map(|node| {
+            (MemberId(node.id), format!("n{}", node.id), vec![node.address.to_string()])
+        });
         self.peers.set_peers(others.collect());
     }
 
@@ -201,14 +224,17 @@ impl RawConnection {
     async fn until_closed(mut self) -> Vec<u8> {
         let mut received = Vec::new();
         // Ignore read errors: a connection reset also counts as closed.
-        let _ = tokio::time::timeout(TIMEOUT, self.0.read_to_end(&mut received)).await.expect("it was not closed");
+        let _ = tokio::time::timeout(TIMEOUT, self.0.read_to_end(&mut received))
+            .await
+            .expect("it was not closed");
         received
     }
 }
 
 #[tokio::test]
 async fn three_members_exchange_frames_in_order_on_both_lanes() {
-    let nodes = [TestMember::start(1).await, TestMember::start(2).await, TestMember::start(3).await];
+    let nodes =
+        [TestMember::start(1).await, TestMember::start(2).await, TestMember::start(3).await];
     let [a, b, c] = &nodes;
     a.set_peers(&[b, c]);
     b.set_peers(&[a, c]);
@@ -226,7 +252,11 @@ async fn three_members_exchange_frames_in_order_on_both_lanes() {
         }
     }
     for to in &nodes {
-        until(|| to.driver.count(Lane::Messages) == 2000 && to.driver.count(Lane::Bulk) == 2000, "all frames").await;
+        until(
+            || to.driver.count(Lane::Messages) == 2000 && to.driver.count(Lane::Bulk) == 2000,
+            "all frames",
+        )
+        .await;
         for from in nodes.iter().filter(|from| from.id != to.id) {
             for lane in [Lane::Messages, Lane::Bulk] {
                 for (n, frame) in to.driver.received(from.id, lane).iter().enumerate() {
@@ -237,7 +267,11 @@ async fn three_members_exchange_frames_in_order_on_both_lanes() {
             }
         }
         // Frames are counted after the write has returned.
-        until(|| to.peers.stats().links.iter().all(|link| link.messages.sent_frames == 1000), "the counts").await;
+        until(
+            || to.peers.stats().links.iter().all(|link| link.messages.sent_frames == 1000),
+            "the counts",
+        )
+        .await;
         for link in to.peers.stats().links {
             assert_eq!((link.messages.received_frames, link.bulk.received_frames), (1000, 1000));
             assert_eq!((link.messages.dropped_full, link.messages.dropped_down), (0, 0));
@@ -266,7 +300,9 @@ async fn data_from_unidentified_connections_is_not_delivered() {
         node.peers.stop().await;
     }
     let node = TestMember::start(1).await;
-    for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], b"TNRX\x01\0\0\0\0\0", b"TNRP\x01\0\x07\0", &[0; 100]] {
+    for garbage in
+        [&b"GET / HTTP/1.1\r\n\r\n"[..], b"TNRX\x01\0\0\0\0\0", b"TNRP\x01\0\x07\0", &[0; 100]]
+    {
         let mut stranger = RawConnection::connect(&node).await;
         stranger.write(garbage).await;
         assert_eq!(stranger.until_closed().await, b"", "{garbage:?}");
@@ -284,10 +320,14 @@ async fn data_from_unidentified_connections_is_not_delivered() {
     }
     let mut none = frame::preamble(Lane::Messages).to_vec();
     frame::put(&mut none, frame::kind::HELLO, b"\0");
-    for (bytes, reason) in [(&none[..], "cannot be read"), (b"TNRP\x02\0\0\0 a later version's hello", "version 1")] {
+    for (bytes, reason) in
+        [(&none[..], "cannot be read"), (b"TNRP\x02\0\0\0 a later version's hello", "version 1")]
+    {
         let mut stranger = RawConnection::connect(&node).await;
         stranger.write(bytes).await;
-        let received = frame::take(&mut stranger.until_closed().await[..].into(), frame::HELLO_MAX).unwrap().unwrap();
+        let received = frame::take(&mut stranger.until_closed().await[..].into(), frame::HELLO_MAX)
+            .unwrap()
+            .unwrap();
         let refusal = PeerRefusal::decode(&received.1).unwrap();
         assert!(
             received.0 == frame::kind::REFUSED
@@ -388,19 +428,30 @@ async fn a_newer_connection_replaces_a_hanging_one() {
 #[tokio::test]
 async fn acceptor_and_dialler_send_the_reason_for_a_refusal() {
     let (a, b) = (TestMember::start(1).await, TestMember::start(2).await);
-    let refusal = PeerRefusal { kind: RefusalKind::Fatal, reason: "it belongs to another cluster".to_owned() };
+    let refusal = PeerRefusal {
+        kind: RefusalKind::Fatal,
+        reason: "it belongs to another cluster".to_owned(),
+    };
     *lock(&b.driver.refuses) = Some(refusal.clone());
     a.set_peers(&[&b]);
     let refused = RecordedEvent::Refused { by: 2, reason: refusal.reason.clone() };
     until(|| a.driver.has(|note| *note == refused), "the acceptor's refusal").await;
-    until(|| a.link(2).last_error.contains("refused by it: it belongs to another cluster"), "the trouble").await;
+    until(
+        || a.link(2).last_error.contains("refused by it: it belongs to another cluster"),
+        "the trouble",
+    )
+    .await;
     assert!(!b.driver.has(|note| matches!(note, RecordedEvent::Closed { .. })), "nothing was open");
     // This time the dialling member refuses the connection.
     a.set_peers(&[]);
     lock(&a.driver.events).clear();
     b.set_peers(&[&a]);
     until(|| a.driver.has(|note| *note == refused), "the dialler's refusal").await;
-    until(|| a.driver.has(|note| matches!(note, RecordedEvent::Closed { member: 2, left: 0, .. })), "the end").await;
+    until(
+        || a.driver.has(|note| matches!(note, RecordedEvent::Closed { member: 2, left: 0, .. })),
+        "the end",
+    )
+    .await;
     assert!(!b.link(1).is_connected);
     // Once `b` stops refusing, the members connect without a restart.
     *lock(&b.driver.refuses) = None;
@@ -426,13 +477,19 @@ async fn the_wrong_member_at_an_address_gets_no_messages() {
 
 #[tokio::test]
 async fn a_slow_receiver_fills_a_bounded_queue_and_sends_never_block() {
-    let limits =
-        PeerLimits { queue_bytes: 4 << 20, bulk_window: 1 << 20, messages_window: 1 << 20, ..generous_limits() };
+    let limits = PeerLimits {
+        queue_bytes: 4 << 20,
+        bulk_window: 1 << 20,
+        messages_window: 1 << 20,
+        ..generous_limits()
+    };
     let a = TestMember::start_with(1, "127.0.0.1:0", None, limits.clone()).await;
     let b = TestMember::start_with(2, "127.0.0.1:0", None, limits).await;
     a.set_peers(&[&b]);
     a.connected(2).await;
-    for (lane, holds) in [(Lane::Messages, &b.driver.holds_messages), (Lane::Bulk, &b.driver.holds_bulk)] {
+    for (lane, holds) in
+        [(Lane::Messages, &b.driver.holds_messages), (Lane::Bulk, &b.driver.holds_bulk)]
+    {
         holds.store(true, Ordering::Relaxed);
         let mut sent = Vec::new();
         let stats = || {
@@ -463,8 +520,11 @@ async fn a_slow_receiver_fills_a_bounded_queue_and_sends_never_block() {
         holds.store(false, Ordering::Relaxed);
         lock(&b.driver.held).clear();
         until(|| b.driver.count(lane) == sent.len(), "the rest").await;
-        let numbers =
-            b.driver.received(1, lane).into_iter().map(|frame| u32::from_le_bytes(*frame.first_chunk().unwrap()));
+        let numbers = b
+            .driver
+            .received(1, lane)
+            .into_iter()
+            .map(|frame| u32::from_le_bytes(*frame.first_chunk().unwrap()));
         assert_eq!(numbers.collect::<Vec<_>>(), sent);
     }
     a.peers.stop().await;
@@ -497,7 +557,11 @@ async fn messages_overtake_a_full_bulk_queue() {
     println!("a message beside bulk: median {:?}, slowest {slowest:?}", delays[delays.len() / 2]);
     // Messages must stay fast although 32 MiB are queued on the bulk connection.
     if checks_time_limits() {
-        assert!(delays[delays.len() / 2] < Duration::from_millis(50) && slowest < Duration::from_secs(1), "{delays:?}");
+        assert!(
+            delays[delays.len() / 2] < Duration::from_millis(50)
+                && slowest < Duration::from_secs(1),
+            "{delays:?}"
+        );
     }
     a.peers.stop().await;
     b.peers.stop().await;
@@ -511,7 +575,11 @@ struct Process {
 
 impl Process {
     async fn start(id: u64, boot: u64, listen: String) -> Self {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
         let starting = async move {
             let node = TestMember::start_with(id, &listen, None, generous_limits()).await;
             lock(&node.driver.hello).boot = boot;
@@ -543,15 +611,21 @@ async fn a_process_exit_is_reported_and_its_restart_is_noticed() {
             // The restarted peer is redialled, although nothing announced its restart.
             println!("back after {:?}", begun.elapsed());
         }
-        until(|| a.send(&b.node, Lane::Messages, b"hello") && b.node.driver.count(Lane::Messages) > 0, "a message")
-            .await;
+        until(
+            || a.send(&b.node, Lane::Messages, b"hello") && b.node.driver.count(Lane::Messages) > 0,
+            "a message",
+        )
+        .await;
         lock(&a.driver.events).clear();
         let begun = Instant::now();
         b.kill().await;
         let last = RecordedEvent::Closed { member: 2, boot, left: 0 };
         until(|| a.driver.has(|note| *note == last), "the end").await;
         let events = lock(&a.driver.events);
-        let ends: Vec<_> = events.iter().filter(|(note, _)| matches!(note, RecordedEvent::Closed { .. })).collect();
+        let ends: Vec<_> = events
+            .iter()
+            .filter(|(note, _)| matches!(note, RecordedEvent::Closed { .. }))
+            .collect();
         assert_eq!(ends[0].0, RecordedEvent::Closed { member: 2, boot, left: 1 });
         assert_eq!(ends[1].0, last);
         delays.push(ends[1].1 - begun);
@@ -579,7 +653,10 @@ async fn an_idle_bulk_connection_is_closed_and_made_again() {
         until(|| b.peers.stats().inbound == 1, "the idle connection to be closed").await;
         assert_eq!(a.link(2).bulk.connects, round as u64);
     }
-    assert!(!b.driver.has(|note| matches!(note, RecordedEvent::Closed { .. })), "the peer is still there");
+    assert!(
+        !b.driver.has(|note| matches!(note, RecordedEvent::Closed { .. })),
+        "the peer is still there"
+    );
     a.peers.stop().await;
     b.peers.stop().await;
 }
@@ -600,7 +677,10 @@ async fn removed_members_are_disconnected() {
 #[tokio::test]
 async fn queued_messages_are_sent_before_a_stop() {
     let (listen, _reserved) = reserve();
-    let (a, b) = (TestMember::start(1).await, TestMember::start_with(2, &listen, None, generous_limits()).await);
+    let (a, b) = (
+        TestMember::start(1).await,
+        TestMember::start_with(2, &listen, None, generous_limits()).await,
+    );
     a.set_peers(&[&b]);
     a.connected(2).await;
     for n in 0..1000u32 {
@@ -669,8 +749,18 @@ mod tls {
             a.send(&b, Lane::Messages, &n.to_le_bytes());
             a.send(&b, Lane::Bulk, &vec![n as u8; 200_000]);
         }
-        until(|| b.driver.count(Lane::Messages) == 100 && b.driver.count(Lane::Bulk) == 100, "all frames").await;
-        assert!(b.driver.received(1, Lane::Bulk).iter().enumerate().all(|(n, frame)| frame[199_999] == n as u8));
+        until(
+            || b.driver.count(Lane::Messages) == 100 && b.driver.count(Lane::Bulk) == 100,
+            "all frames",
+        )
+        .await;
+        assert!(
+            b.driver
+                .received(1, Lane::Bulk)
+                .iter()
+                .enumerate()
+                .all(|(n, frame)| frame[199_999] == n as u8)
+        );
         // An orderly TLS shutdown is reported as a close, too.
         b.peers.stop().await;
         let last = RecordedEvent::Closed { member: 2, boot: 102, left: 0 };
@@ -683,7 +773,10 @@ mod tls {
         a.set_peers(&[&b]);
         until(|| a.link(2).last_error.contains(words), words).await;
         assert!(lock(&b.driver.events).is_empty(), "{:?}", lock(&b.driver.events));
-        assert!(!a.driver.has(|note| matches!(note, RecordedEvent::Greeted { .. } | RecordedEvent::Closed { .. })));
+        assert!(!a.driver.has(|note| matches!(
+            note,
+            RecordedEvent::Greeted { .. } | RecordedEvent::Closed { .. }
+        )));
         a.peers.stop().await;
         b.peers.stop().await;
     }
@@ -698,11 +791,20 @@ mod tls {
         )
         .await;
         let elsewhere = ours.node(2, "elsewhere.example").await;
-        assert_cannot_connect(ours.node(1, "127.0.0.1").await, elsewhere, "not valid for name").await;
-        assert_cannot_connect(TestMember::start(1).await, ours.node(2, "127.0.0.1").await, "members speak TLS here")
+        assert_cannot_connect(ours.node(1, "127.0.0.1").await, elsewhere, "not valid for name")
             .await;
-        assert_cannot_connect(ours.node(1, "127.0.0.1").await, TestMember::start(2).await, "it speaks plain text")
-            .await;
+        assert_cannot_connect(
+            TestMember::start(1).await,
+            ours.node(2, "127.0.0.1").await,
+            "members speak TLS here",
+        )
+        .await;
+        assert_cannot_connect(
+            ours.node(1, "127.0.0.1").await,
+            TestMember::start(2).await,
+            "it speaks plain text",
+        )
+        .await;
     }
 
     #[tokio::test]
@@ -725,8 +827,10 @@ mod tls {
         let first = tls.configs();
         assert!(Arc::ptr_eq(&first.dial, &tls.configs().dial), "nothing has changed");
         let touch = |seconds| {
-            let file = std::fs::File::options().write(true).open(directory.path().join("cert")).unwrap();
-            file.set_modified(std::time::SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)).unwrap();
+            let file =
+                std::fs::File::options().write(true).open(directory.path().join("cert")).unwrap();
+            file.set_modified(std::time::SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))
+                .unwrap();
         };
         authority.files(directory.path(), "127.0.0.1");
         touch(1);
@@ -734,8 +838,12 @@ mod tls {
         assert!(!Arc::ptr_eq(&first.dial, &second.dial));
         std::fs::write(directory.path().join("cert"), "nothing").unwrap();
         touch(2);
-        assert!(Arc::ptr_eq(&second.dial, &tls.configs().dial), "files that cannot be used are ignored");
-        let missing = TlsFiles { cert: "/nonexistent".into(), ..authority.files(directory.path(), "h") };
+        assert!(
+            Arc::ptr_eq(&second.dial, &tls.configs().dial),
+            "files that cannot be used are ignored"
+        );
+        let missing =
+            TlsFiles { cert: "/nonexistent".into(), ..authority.files(directory.path(), "h") };
         assert!(PeerTls::load(missing).err().unwrap().contains("/nonexistent"));
     }
 }
@@ -756,7 +864,10 @@ mod secret {
         let file = directory.path().join("secret");
         std::fs::write(&file, secrets.to_text()).unwrap();
         let tls = PeerTls::of_secret(file, MemberId(id), life).unwrap();
-        (TestMember::start_with(id, "127.0.0.1:0", Some(tls.into()), generous_limits()).await, directory)
+        (
+            TestMember::start_with(id, "127.0.0.1:0", Some(tls.into()), generous_limits()).await,
+            directory,
+        )
     }
 
     async fn wait_for_error(node: &TestMember, with: u64, words: &str) {
@@ -802,7 +913,8 @@ mod secret {
             lock(&node.peers.shared.logged).keys().any(|(_, reason)| reason.contains(words))
         };
         until(|| was_logged(&a, "it has another secret"), "a log line of the acceptor").await;
-        until(|| was_logged(&a, "this connection is plain text"), "a log line about plain text").await;
+        until(|| was_logged(&a, "this connection is plain text"), "a log line about plain text")
+            .await;
         until(|| was_logged(&plain, "it speaks TLS"), "a log line about TLS").await;
         for node in [a, b, plain] {
             assert!(!node.driver.has(|note| matches!(note, RecordedEvent::Greeted { .. })));
@@ -822,8 +934,11 @@ mod secret {
         let moving = TestMember::start_with(1, "127.0.0.1:0", Some(tls), generous_limits()).await;
         let (with, _with) = node(2, &secrets, HOUR).await;
         let without = TestMember::start(3).await;
-        for (node, others) in [(&moving, [&with, &without]), (&with, [&moving, &without]), (&without, [&moving, &with])]
-        {
+        for (node, others) in [
+            (&moving, [&with, &without]),
+            (&with, [&moving, &without]),
+            (&without, [&moving, &with]),
+        ] {
             node.set_peers(&others);
         }
         moving.connected(2).await;
@@ -858,12 +973,15 @@ mod secret {
         // The old certificate has expired, and both sides get the reason.
         let stream = TcpStream::connect(b.address).await.unwrap();
         let name = authority::MEMBER_NAME.try_into().unwrap();
-        let mut stream = tokio_rustls::TlsConnector::from(old.dial).connect(name, stream).await.unwrap();
+        let mut stream =
+            tokio_rustls::TlsConnector::from(old.dial).connect(name, stream).await.unwrap();
         let refused = stream.read(&mut [0; 1]).await.unwrap_err();
         let tls = a.peers.shared.tls.as_ref().unwrap();
         assert!(tls.explain(&refused).contains("is not valid by its clock"), "{refused}");
         let was_logged = || {
-            lock(&b.peers.shared.logged).keys().any(|(_, reason)| reason.contains("not valid by this member's clock"))
+            lock(&b.peers.shared.logged)
+                .keys()
+                .any(|(_, reason)| reason.contains("not valid by this member's clock"))
         };
         until(was_logged, "a log line of the acceptor").await;
         a.set_peers(&[]);
@@ -884,7 +1002,8 @@ mod secret {
             let file = directory.path().join("secret");
             std::fs::write(&file, text).unwrap();
             let file = std::fs::File::options().write(true).open(file).unwrap();
-            file.set_modified(std::time::SystemTime::UNIX_EPOCH + Duration::from_secs(second)).unwrap();
+            file.set_modified(std::time::SystemTime::UNIX_EPOCH + Duration::from_secs(second))
+                .unwrap();
         };
         for (second, order) in [(1, [&old, &new]), (2, [&new, &old]), (3, [&new, &new])] {
             for directory in [&in_a, &in_b] {
@@ -924,7 +1043,12 @@ mod secret {
     }
 
     /// Joins through the member `at`, or returns the reason for the refusal.
-    async fn join(at: &TestMember, secrets: &Secrets, member: u64, secret: [u8; 16]) -> Result<Secrets, String> {
+    async fn join(
+        at: &TestMember,
+        secrets: &Secrets,
+        member: u64,
+        secret: [u8; 16],
+    ) -> Result<Secrets, String> {
         let token = JoinToken {
             cluster_token: "t".to_owned(),
             member: MemberId(member),
@@ -942,7 +1066,9 @@ mod secret {
                 *lock(&reason) = refusal.reason;
             }
         };
-        let joined = tokio::time::timeout(TIMEOUT, fetch_secrets(&token, &send_event)).await.expect("no response");
+        let joined = tokio::time::timeout(TIMEOUT, fetch_secrets(&token, &send_event))
+            .await
+            .expect("no response");
         joined.ok_or_else(|| lock(&reason).clone())
     }
 
@@ -955,14 +1081,24 @@ mod secret {
             secret[..4].copy_from_slice(&until);
             secret
         };
-        let (good, old) = (secret_of(join_token::expiry_from_now(unix_ms())), secret_of([0, 0, 0, 9]));
+        let (good, old) =
+            (secret_of(join_token::expiry_from_now(unix_ms())), secret_of([0, 0, 0, 9]));
         let invited = secrets.first().invitation(MemberId(5), join_token::expiry_of(&good));
         let come = MemberRecord { storage: [1; 16], ..record(4, join_digest(&good)) };
         let gone = MemberRecord { role: MemberRole::Removed, ..record(6, join_digest(&good)) };
-        *lock(&a.driver.records) =
-            vec![record(2, join_digest(&good)), record(3, join_digest(&old)), come, record(5, [0; 32]), gone];
+        *lock(&a.driver.records) = vec![
+            record(2, join_digest(&good)),
+            record(3, join_digest(&old)),
+            come,
+            record(5, [0; 32]),
+            gone,
+        ];
         assert_eq!(join(&a, &secrets, 2, good).await.unwrap(), secrets);
-        assert_eq!(join(&a, &secrets, 5, invited).await.unwrap(), secrets, "added through the etcd API");
+        assert_eq!(
+            join(&a, &secrets, 5, invited).await.unwrap(),
+            secrets,
+            "added through the etcd API"
+        );
         for (member, secret, reason) in [
             (2, old, "is wrong or outdated"),
             (3, old, "has expired"),
@@ -977,14 +1113,19 @@ mod secret {
         // A connection without a client certificate can only request to join.
         let stream = TcpStream::connect(a.address).await.unwrap();
         let name = authority::MEMBER_NAME.try_into().unwrap();
-        let config = crate::peers::tls::join_config(&[Authority::of(secrets.first()).unwrap().key]).unwrap();
-        let mut stream = tokio_rustls::TlsConnector::from(config).connect(name, stream).await.unwrap();
+        let config =
+            crate::peers::tls::join_config(&[Authority::of(secrets.first()).unwrap().key]).unwrap();
+        let mut stream =
+            tokio_rustls::TlsConnector::from(config).connect(name, stream).await.unwrap();
         let mut bytes = frame::preamble(Lane::Messages).to_vec();
         frame::put(&mut bytes, frame::kind::HELLO, &hello(2, 5).encode());
         stream.write_all(&bytes).await.unwrap();
         let mut received = Vec::new();
         let _ = stream.read_to_end(&mut received).await;
-        assert!(String::from_utf8_lossy(&received).contains("it shows no certificate"), "{received:?}");
+        assert!(
+            String::from_utf8_lossy(&received).contains("it shows no certificate"),
+            "{received:?}"
+        );
         assert!(!a.driver.has(|note| matches!(note, RecordedEvent::Greeted { .. })));
         a.peers.stop().await;
     }

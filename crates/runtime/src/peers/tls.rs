@@ -119,7 +119,11 @@ impl PeerTls {
     }
 
     /// Uses the secrets in `file`.
-    pub(crate) fn of_secret(file: PathBuf, member: MemberId, lifetime: Duration) -> Result<Self, String> {
+    pub(crate) fn of_secret(
+        file: PathBuf,
+        member: MemberId,
+        lifetime: Duration,
+    ) -> Result<Self, String> {
         Self::new(CertSource::Secret { file, member, lifetime })
     }
 
@@ -146,7 +150,9 @@ impl PeerTls {
 
     /// True if members may also speak plain text.
     pub(crate) fn accepts_plain_text(&self) -> bool {
-        self.migration.as_ref().is_some_and(|(start_file, end_file)| start_file.exists() && !end_file.exists())
+        self.migration
+            .as_ref()
+            .is_some_and(|(start_file, end_file)| start_file.exists() && !end_file.exists())
     }
 
     /// The settings for a new connection. Reloads changed files, and renews an old certificate.
@@ -177,7 +183,9 @@ impl PeerTls {
             Err(reason) => failure = Some(reason),
         }
         match failure {
-            Some(reason) => tracing::error!(reason, "the changed TLS files for members cannot be used"),
+            Some(reason) => {
+                tracing::error!(reason, "the changed TLS files for members cannot be used")
+            }
             None if has_changed => tracing::info!("the changed TLS files for members are in use"),
             None => tracing::debug!("this member has a new certificate"),
         }
@@ -200,20 +208,23 @@ impl PeerTls {
         ServerName::try_from(host.to_owned()).ok()
     }
 
-    pub(super) fn identity(&self, certificates: Option<&[CertificateDer<'static>]>) -> PeerIdentity {
+    pub(super) fn identity(
+        &self,
+        certificates: Option<&[CertificateDer<'static>]>,
+    ) -> PeerIdentity {
         match (&self.source, certificates.and_then(<[_]>::first)) {
             (_, None) => PeerIdentity::NoCertificate,
             (CertSource::Files(_), _) => PeerIdentity::Unchecked,
-            (CertSource::Secret { .. }, Some(certificate)) => {
-                authority::member_of(certificate).map_or(PeerIdentity::NotAMember, PeerIdentity::Member)
-            }
+            (CertSource::Secret { .. }, Some(certificate)) => authority::member_of(certificate)
+                .map_or(PeerIdentity::NotAMember, PeerIdentity::Member),
         }
     }
 
     /// Explains in plain words why a connection failed, and what to do.
     pub(super) fn explain(&self, error: &io::Error) -> String {
         let is_own = matches!(self.source, CertSource::Secret { .. });
-        let clocks = "the clocks of the two machines differ too much, or the certificate has expired";
+        let clocks =
+            "the clocks of the two machines differ too much, or the certificate has expired";
         match error.get_ref().and_then(|error| error.downcast_ref::<Error>()) {
             Some(
                 // `BadSignature` and `DecryptError` occur if two different CAs have the same name.
@@ -254,9 +265,11 @@ impl CertSource {
     fn stamps(&self) -> Vec<Option<SystemTime>> {
         let stamp = |file: &PathBuf| fs::metadata(file).and_then(|found| found.modified()).ok();
         match self {
-            Self::Files(files) => {
-                [&files.cert, &files.key, &files.ca].into_iter().chain(&files.revoked).map(stamp).collect()
-            }
+            Self::Files(files) => [&files.cert, &files.key, &files.ca]
+                .into_iter()
+                .chain(&files.revoked)
+                .map(stamp)
+                .collect(),
             Self::Secret { file, .. } => vec![stamp(file)],
         }
     }
@@ -269,11 +282,14 @@ impl CertSource {
     fn configs(&self, secrets: Option<&Secrets>, now: Duration) -> Result<TlsConfigs, String> {
         match (self, secrets) {
             (Self::Files(files), _) => {
-                let chain = tenure_certs::own_chain(&files.cert, &tenure_certs::read(&files.cert)?)?;
+                let chain =
+                    tenure_certs::own_chain(&files.cert, &tenure_certs::read(&files.cert)?)?;
                 let key = tenure_certs::key(&files.key, &tenure_certs::read(&files.key)?)?;
                 let trusted = tenure_certs::read(&files.ca)?;
-                let (roots, pinned) =
-                    (tenure_certs::roots(&files.ca, &trusted)?, tenure_certs::chain(&files.ca, &trusted)?);
+                let (roots, pinned) = (
+                    tenure_certs::roots(&files.ca, &trusted)?,
+                    tenure_certs::chain(&files.ca, &trusted)?,
+                );
                 let mut revoked = RevocationList::default();
                 if let Some(file) = &files.revoked {
                     revoked.add(file, &tenure_certs::read(file)?)?;
@@ -282,9 +298,12 @@ impl CertSource {
                     .map_err(|error| format!("{} cannot be used: {error}", files.cert.display()))
             }
             (Self::Secret { member, lifetime, .. }, Some(secrets)) => {
-                let unusable = |error: &dyn std::fmt::Display| format!("no certificate can be made: {error}");
+                let unusable =
+                    |error: &dyn std::fmt::Display| format!("no certificate can be made: {error}");
                 let authority = Authority::of(secrets.first())?;
-                let (chain, key) = authority.certificate(*member, now, *lifetime).map_err(|error| unusable(&error))?;
+                let (chain, key) = authority
+                    .certificate(*member, now, *lifetime)
+                    .map_err(|error| unusable(&error))?;
                 configs(
                     authority::roots(&secrets.keys()?),
                     Vec::new(),
@@ -302,7 +321,8 @@ impl CertSource {
 
 /// Reads the cluster secrets from a file. The error is a message for the operator.
 pub(super) fn read_secrets(file: &Path) -> Result<Secrets, String> {
-    let text = fs::read_to_string(file).map_err(|error| format!("{} cannot be read: {error}", file.display()))?;
+    let text = fs::read_to_string(file)
+        .map_err(|error| format!("{} cannot be read: {error}", file.display()))?;
     Secrets::parse(&text).map_err(|reason| format!("{}: {reason}", file.display()))
 }
 
@@ -329,10 +349,13 @@ fn configs(
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
     let verifier = if allows_anonymous { verifier.allow_unauthenticated() } else { verifier };
     let verifier = ClientVerifier { inner: verifier.build()?, pinned: pinned.clone(), revoked };
-    let of_servers =
-        ServerVerifier { inner: WebPkiServerVerifier::builder_with_provider(roots, provider.clone()).build()?, pinned };
+    let of_servers = ServerVerifier {
+        inner: WebPkiServerVerifier::builder_with_provider(roots, provider.clone()).build()?,
+        pinned,
+    };
     if let Some((own, others)) = chain.split_first()
-        && let Err(Error::InvalidCertificate(reason)) = verifier.verify_client_cert(own, others, UnixTime::now())
+        && let Err(Error::InvalidCertificate(reason)) =
+            verifier.verify_client_cert(own, others, UnixTime::now())
         && tenure_certs::is_unsupported_algorithm(&reason)
     {
         return Err(format!("it {}", tenure_certs::UNSUPPORTED_ALGORITHM).into());

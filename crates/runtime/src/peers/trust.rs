@@ -62,21 +62,25 @@ impl TrustSource {
     pub fn of(config: &Config) -> Result<Self, StartError> {
         match (&config.peer_tls, &config.cluster_secret) {
             (Some(_), Some(_)) => {
-                let reason =
-                    "members identify each other by the cluster secret or by --peer-cert: use only one of them";
+                let reason = "members identify each other by the cluster secret or by --peer-cert: use only one of them";
                 return Err(StartError::Setting(reason.to_owned()));
             }
             (Some(files), None) => return Ok(Self::Files(files.clone())),
-            (None, Some(text)) => return Secrets::parse(text).map(Self::Configured).map_err(StartError::Secret),
+            (None, Some(text)) => {
+                return Secrets::parse(text).map(Self::Configured).map_err(StartError::Secret);
+            }
             (None, None) => {}
         }
         if path(config).exists() {
             return Ok(Self::Stored);
         }
-        let token = config.join.as_deref().map(JoinToken::decode).transpose().map_err(StartError::Join)?;
+        let token =
+            config.join.as_deref().map(JoinToken::decode).transpose().map_err(StartError::Join)?;
         Ok(match token {
             Some(token) if token.authority.is_some() => Self::Join(Box::new(token)),
-            _ if std::fs::metadata(config.data_dir.join(PEERS_FILE)).is_ok_and(|file| file.len() > 0) => {
+            _ if std::fs::metadata(config.data_dir.join(PEERS_FILE))
+                .is_ok_and(|file| file.len() > 0) =>
+            {
                 return Err(StartError::Secret(format!(
                     "{} is missing, but this member has used TLS with the others: copy the file from one of them, or use --cluster-secret-file or --peer-cert",
                     path(config).display()
@@ -94,7 +98,11 @@ impl TrustSource {
     pub fn is_migrating(&self, config: &Config, is_new: bool) -> bool {
         match self {
             // A member that has only lost its copy of the secret must not accept plain text.
-            Self::Configured(_) if !path(config).exists() && !config.data_dir.join(PEERS_FILE).exists() => !is_new,
+            Self::Configured(_)
+                if !path(config).exists() && !config.data_dir.join(PEERS_FILE).exists() =>
+            {
+                !is_new
+            }
             Self::Configured(_) | Self::Stored => config.data_dir.join(MIGRATION_FILE).exists(),
             _ => false,
         }
@@ -123,13 +131,16 @@ impl TrustSource {
             Self::Join(token) => return Ok(PeerSecurity::Join(token)),
             Self::Configured(secrets) => Some(secrets),
             Self::Stored => None,
-            Self::Nothing if is_alone && config.as_etcd.as_ref().is_none_or(|etcd| !etcd.plain_peers) => {
+            Self::Nothing
+                if is_alone && config.as_etcd.as_ref().is_none_or(|etcd| !etcd.plain_peers) =>
+            {
                 Some(Secrets::generate().map_err(StartError::Random)?)
             }
             Self::Nothing => return Ok(PeerSecurity::Plain),
         };
         if let Some(secrets) = secrets {
-            store(config, &secrets).map_err(|error| StartError::Secret(cannot_store(config, &error)))?;
+            store(config, &secrets)
+                .map_err(|error| StartError::Secret(cannot_store(config, &error)))?;
         }
         tls(config, member).map(PeerSecurity::Tls).map_err(|reason| {
             // Suggest deleting the secret file only if this is the only member and the file is
@@ -175,8 +186,14 @@ pub(super) fn path(config: &Config) -> PathBuf {
 }
 
 fn tls(config: &Config, member: MemberId) -> Result<Arc<PeerTls>, String> {
-    let tls = PeerTls::of_secret(path(config), member, CERT_LIFETIME)?.with_data_dir(config.data_dir.clone());
-    Ok(Arc::new(tls.with_migration(config.data_dir.join(MIGRATION_FILE), config.data_dir.join(TLS_ONLY_FILE))))
+    let tls = PeerTls::of_secret(path(config), member, CERT_LIFETIME)?
+        .with_data_dir(config.data_dir.clone());
+    Ok(Arc::new(
+        tls.with_migration(
+            config.data_dir.join(MIGRATION_FILE),
+            config.data_dir.join(TLS_ONLY_FILE),
+        ),
+    ))
 }
 
 fn cannot_store(config: &Config, error: &io::Error) -> String {
@@ -205,8 +222,10 @@ mod tests {
     #[test]
     fn only_a_single_member_is_advised_to_make_a_new_secret() {
         let directory = tempfile::tempdir().unwrap();
-        let config = Config { data_dir: directory.path().to_owned(), fsync: false, ..Config::default() };
-        let resolve = |trust: TrustSource, is_alone| trust.resolve(&config, MemberId(1), is_alone, false);
+        let config =
+            Config { data_dir: directory.path().to_owned(), fsync: false, ..Config::default() };
+        let resolve =
+            |trust: TrustSource, is_alone| trust.resolve(&config, MemberId(1), is_alone, false);
         for damaged in ["", "tenure-secret1-AAAA"] {
             std::fs::write(path(&config), damaged).unwrap();
             for is_alone in [true, false] {
@@ -217,6 +236,9 @@ mod tests {
         std::fs::remove_file(path(&config)).unwrap();
         let reason = resolve(TrustSource::Stored, true).err().unwrap().to_string();
         assert!(!reason.contains("delete the file"), "{reason}");
-        assert!(matches!(resolve(TrustSource::Nothing, true), Ok(PeerSecurity::Tls(_))), "the advice helps");
+        assert!(
+            matches!(resolve(TrustSource::Nothing, true), Ok(PeerSecurity::Tls(_))),
+            "the advice helps"
+        );
     }
 }

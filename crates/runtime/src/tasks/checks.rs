@@ -23,8 +23,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tenure_machine::consul::{AgentOp, CatalogCheck, CheckResult, CheckRunner, ConsulOp, ConsulWrite, TableIndex};
-use tenure_machine::{Health, Machine, NamespaceId, Op, ProbeResult, ProbedInstance, Revision, Txn};
+use tenure_machine::consul::{
+    AgentOp, CatalogCheck, CheckResult, CheckRunner, ConsulOp, ConsulWrite, TableIndex,
+};
+use tenure_machine::{
+    Health, Machine, NamespaceId, Op, ProbeResult, ProbedInstance, Revision, Txn,
+};
 use tenure_replica::is_loopback;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -53,7 +57,10 @@ const PAGE: usize = 1_000;
 /// member's TCP ports. Unless `is_active`, no probe runs, and so no probed check stays passing.
 pub async fn run(context: Context, own_ports: Vec<u16>, is_active: bool) {
     let ports = ClusterPorts::new(own_ports);
-    tokio::join!(run_instance_checks(&context, &ports, is_active), run_consul_checks(&context, &ports, is_active));
+    tokio::join!(
+        run_instance_checks(&context, &ports, is_active),
+        run_consul_checks(&context, &ports, is_active)
+    );
 }
 
 /// True if the members run on several machines, so that a loopback address means a different
@@ -92,7 +99,12 @@ pub trait Check: Send + Sync + 'static {
 
     /// Returns the result to report, if any. `streak` is the number of consecutive successes or
     /// failures, including this outcome.
-    fn evaluate(probe: &Probe, outcome: ProbeOutcome, streak: u16, stored: &CheckResult) -> Option<CheckResult>;
+    fn evaluate(
+        probe: &Probe,
+        outcome: ProbeOutcome,
+        streak: u16,
+        stored: &CheckResult,
+    ) -> Option<CheckResult>;
 }
 
 /// A callback that reports a check's new result. A failed report is retried after the next probe.
@@ -117,9 +129,17 @@ struct Prober<C> {
 }
 
 impl<C: Check> Scheduler<C> {
-    fn new(policy: ProbePolicy, ports: Arc<ClusterPorts>, is_active: bool, report: Reporter<C>) -> Self {
+    fn new(
+        policy: ProbePolicy,
+        ports: Arc<ClusterPorts>,
+        is_active: bool,
+        report: Reporter<C>,
+    ) -> Self {
         let slots = is_active.then(|| ProbeSlots::new(PROBES_MAX));
-        Self { prober: Arc::new(Prober { policy, ports, slots, report, is_of_agent: false }), tasks: HashMap::new() }
+        Self {
+            prober: Arc::new(Prober { policy, ports, slots, report, is_of_agent: false }),
+            tasks: HashMap::new(),
+        }
     }
 
     /// Replaces the set of running health checks with the given one.
@@ -150,15 +170,22 @@ impl<C: Check> Scheduler<C> {
 impl<C: Check> Prober<C> {
     async fn probe_regularly(&self, check: C, stored: watch::Receiver<CheckResult>) {
         let Some(probe) = check.probe() else { return };
-        let user: Arc<str> = if probe.user.is_empty() { check.service() } else { &probe.user }.into();
+        let user: Arc<str> =
+            if probe.user.is_empty() { check.service() } else { &probe.user }.into();
         let can_wait = stored.borrow().status == Health::Passing && !self.is_of_agent;
-        sleep(random_part(if can_wait { probe.interval } else { probe.interval.min(FIRST_PROBE_WITHIN) })).await;
+        sleep(random_part(if can_wait {
+            probe.interval
+        } else {
+            probe.interval.min(FIRST_PROBE_WITHIN)
+        }))
+        .await;
         let (mut streak, mut reported) = (Streak::default(), None::<CheckResult>);
         loop {
             let slot = self.wait_for_slot(&check, &probe, &user, &stored).await;
             let mut has_target = false;
             let probing = async {
-                let (ips, mut next) = (check.resolve(&probe, &self.policy, &user).await?, probe.clone());
+                let (ips, mut next) =
+                    (check.resolve(&probe, &self.policy, &user).await?, probe.clone());
                 for _ in 0..=REDIRECTS_MAX {
                     let targets = self.ports.check(&ips, next.port, &user).await?;
                     has_target = true;
@@ -180,7 +207,8 @@ impl<C: Check> Prober<C> {
             let newest = reported.clone().filter(is_newer).unwrap_or_else(|| known.clone());
             let result = C::evaluate(&probe, outcome.clone(), length, &newest);
             // An agent also responds from the results that it could not report.
-            let has_reverted = reported.as_ref().filter(|it| self.is_of_agent && it.status != known.status);
+            let has_reverted =
+                reported.as_ref().filter(|it| self.is_of_agent && it.status != known.status);
             let result = result.or_else(|| C::evaluate(&probe, outcome, length, has_reverted?));
             let result = result.or_else(|| not_run_result(&not_run?, &known));
             reported = result.clone().or(reported);
@@ -245,7 +273,8 @@ struct Streak {
 
 impl Streak {
     fn count(&mut self, outcome: &ProbeOutcome) -> u16 {
-        self.length = if self.is_success == outcome.is_ok() { self.length.saturating_add(1) } else { 1 };
+        self.length =
+            if self.is_success == outcome.is_ok() { self.length.saturating_add(1) } else { 1 };
         self.is_success = outcome.is_ok();
         self.length
     }
@@ -307,11 +336,21 @@ impl Check for InstanceCheck {
         &self.key.service
     }
 
-    async fn resolve(&self, probe: &Probe, policy: &ProbePolicy, user: &Arc<str>) -> Result<Vec<IpAddr>, String> {
+    async fn resolve(
+        &self,
+        probe: &Probe,
+        policy: &ProbePolicy,
+        user: &Arc<str>,
+    ) -> Result<Vec<IpAddr>, String> {
         Ok(vec![policy.find(&probe.host, self.key.is_multi_host, user).await?])
     }
 
-    fn evaluate(probe: &Probe, outcome: ProbeOutcome, streak: u16, stored: &CheckResult) -> Option<CheckResult> {
+    fn evaluate(
+        probe: &Probe,
+        outcome: ProbeOutcome,
+        streak: u16,
+        stored: &CheckResult,
+    ) -> Option<CheckResult> {
         let is_critical = stored.status == Health::Critical;
         let (status, reason) = match outcome {
             Ok(_) if is_critical && streak < probe.successes => return None,
@@ -331,22 +370,30 @@ impl Check for InstanceCheck {
 /// checks keep running: the state machine rejects results from an old term anyway.
 async fn run_instance_checks(context: &Context, ports: &Arc<ClusterPorts>, is_active: bool) {
     let writer = context.clone();
-    let report: Reporter<InstanceCheck> = Box::new(move |check, CheckResult { status: health, output: reason }| {
-        let InstanceKey { namespace, service, instance, token, term, .. } = check.key();
-        tracing::debug!(%service, %instance, ?health, %reason, "a probe changes the health of an instance");
-        let probed = ProbeResult { service, instance, token, term, health, reason };
-        propose(&writer, Txn { namespace, ..Txn::of(Op::Probed(Box::new(probed))) })
-    });
-    let (mut scheduler, mut seen) =
-        (Scheduler::new(context.settings.probe_targets.clone(), ports.clone(), is_active, report), None);
+    let report: Reporter<InstanceCheck> = Box::new(
+        move |check, CheckResult { status: health, output: reason }| {
+            let InstanceKey { namespace, service, instance, token, term, .. } = check.key();
+            tracing::debug!(%service, %instance, ?health, %reason, "a probe changes the health of an instance");
+            let probed = ProbeResult { service, instance, token, term, health, reason };
+            propose(&writer, Txn { namespace, ..Txn::of(Op::Probed(Box::new(probed))) })
+        },
+    );
+    let (mut scheduler, mut seen) = (
+        Scheduler::new(context.settings.probe_targets.clone(), ports.clone(), is_active, report),
+        None,
+    );
     while !context.is_stopping() {
         let query = |View { machine, member, .. }: &View<'_>| {
-            member.is_leader().then(|| (member.leader().1, is_multi_host(machine), machine.probes_version()))
+            member
+                .is_leader()
+                .then(|| (member.leader().1, is_multi_host(machine), machine.probes_version()))
         };
         let now = context.query(Consistency::Stale, query).await.unwrap_or(seen);
         if now != seen {
             let checks = match now {
-                Some((term, is_multi_host, _)) => read_instances(context, term, is_multi_host).await,
+                Some((term, is_multi_host, _)) => {
+                    read_instances(context, term, is_multi_host).await
+                }
                 None => Some(Vec::new()),
             };
             if let Some(checks) = checks
@@ -361,17 +408,30 @@ async fn run_instance_checks(context: &Context, ports: &Arc<ClusterPorts>, is_ac
 }
 
 /// Reads all instances to be probed. Returns `None` if a query was refused.
-async fn read_instances(context: &Context, term: u64, is_multi_host: bool) -> Option<Vec<InstanceCheck>> {
+async fn read_instances(
+    context: &Context,
+    term: u64,
+    is_multi_host: bool,
+) -> Option<Vec<InstanceCheck>> {
     let (mut checks, mut after) = (Vec::new(), None);
     loop {
         let query = move |view: &View<'_>| view.machine.probed_instances(after.as_ref(), PAGE);
         let page = context.query(Consistency::Stale, query).await.ok()?;
         after = page.get(PAGE - 1).cloned();
-        checks.extend(page.into_iter().map(|ProbedInstance { namespace, service, id, instance }| InstanceCheck {
-            key: InstanceKey { namespace, service, instance: id, token: instance.token, term, is_multi_host },
-            probe: Probe::of_instance(&instance.spec, &instance.user).map(Arc::new),
-            stored: CheckResult { status: instance.checked, output: instance.reason },
-        }));
+        checks.extend(page.into_iter().map(
+            |ProbedInstance { namespace, service, id, instance }| InstanceCheck {
+                key: InstanceKey {
+                    namespace,
+                    service,
+                    instance: id,
+                    token: instance.token,
+                    term,
+                    is_multi_host,
+                },
+                probe: Probe::of_instance(&instance.spec, &instance.user).map(Arc::new),
+                stored: CheckResult { status: instance.checked, output: instance.reason },
+            },
+        ));
         if after.is_none() {
             return Some(checks);
         }
@@ -411,22 +471,38 @@ impl Check for ConsulCheck {
         &self.service
     }
 
-    async fn resolve(&self, probe: &Probe, policy: &ProbePolicy, user: &Arc<str>) -> Result<Vec<IpAddr>, String> {
+    async fn resolve(
+        &self,
+        probe: &Probe,
+        policy: &ProbePolicy,
+        user: &Arc<str>,
+    ) -> Result<Vec<IpAddr>, String> {
         // The checks in a member's own files come from its operator.
-        let policy =
-            if *probe.user == *tenure_machine::SYSTEM && probe.caller.is_none() { &everywhere() } else { policy };
+        let policy = if *probe.user == *tenure_machine::SYSTEM && probe.caller.is_none() {
+            &everywhere()
+        } else {
+            policy
+        };
         policy.find_for(&probe.host, probe.caller, user).await
     }
 
-    fn evaluate(probe: &Probe, outcome: ProbeOutcome, streak: u16, stored: &CheckResult) -> Option<CheckResult> {
+    fn evaluate(
+        probe: &Probe,
+        outcome: ProbeOutcome,
+        streak: u16,
+        stored: &CheckResult,
+    ) -> Option<CheckResult> {
         let (status, detail) = match outcome {
-            Ok(Health::Warning) if streak >= probe.successes => (Health::Warning, "HTTP status 429".to_owned()),
+            Ok(Health::Warning) if streak >= probe.successes => {
+                (Health::Warning, "HTTP status 429".to_owned())
+            }
             Ok(status) if streak >= probe.successes => (status, "success".to_owned()),
             Err(reason) if streak >= probe.failures.1 => (Health::Critical, reason),
             Err(reason) if streak >= probe.failures.0 => (Health::Warning, reason),
             _ => return None,
         };
-        let output = format!("{} {}:{}: {detail}", probe.protocol.name(), probe.host, probe.port).into();
+        let output =
+            format!("{} {}:{}: {detail}", probe.protocol.name(), probe.host, probe.port).into();
         Some(CheckResult { status, output }).filter(|result| result != stored)
     }
 }
@@ -435,8 +511,13 @@ impl Scheduler<ConsulCheck> {
     /// Creates the scheduler for an agent. Only local programs can register checks there, so they
     /// may name any target except `ports`.
     pub fn of_agent(ports: Arc<ClusterPorts>, report: Reporter<ConsulCheck>) -> Self {
-        let prober =
-            Prober { policy: everywhere(), ports, slots: Some(ProbeSlots::new(PROBES_MAX)), report, is_of_agent: true };
+        let prober = Prober {
+            policy: everywhere(),
+            ports,
+            slots: Some(ProbeSlots::new(PROBES_MAX)),
+            report,
+            is_of_agent: true,
+        };
         Self { prober: Arc::new(prober), tasks: HashMap::new() }
     }
 }
@@ -450,11 +531,20 @@ fn everywhere() -> ProbePolicy {
 async fn run_consul_checks(context: &Context, ports: &Arc<ClusterPorts>, is_active: bool) {
     let writer = context.clone();
     let report: Reporter<ConsulCheck> = Box::new(move |check, result| {
-        let request = AgentOp::Probed { check: check.id.clone(), token: Revision(check.token), result };
-        propose(&writer, Txn::of(Op::Consul(ConsulWrite::of(ConsulOp::Agent { node: check.node.clone(), request }))))
+        let request =
+            AgentOp::Probed { check: check.id.clone(), token: Revision(check.token), result };
+        propose(
+            &writer,
+            Txn::of(Op::Consul(ConsulWrite::of(ConsulOp::Agent {
+                node: check.node.clone(),
+                request,
+            }))),
+        )
     });
-    let (mut scheduler, mut seen) =
-        (Scheduler::new(context.settings.probe_targets.clone(), ports.clone(), is_active, report), (false, 0));
+    let (mut scheduler, mut seen) = (
+        Scheduler::new(context.settings.probe_targets.clone(), ports.clone(), is_active, report),
+        (false, 0),
+    );
     while !context.is_stopping() {
         let settings = context.settings.clone();
         let query = move |View { machine, member, .. }: &View<'_>| {
@@ -464,7 +554,9 @@ async fn run_consul_checks(context: &Context, ports: &Arc<ClusterPorts>, is_acti
                 CheckRunner::Agent => check.node.eq_ignore_ascii_case(&settings.name),
                 CheckRunner::External | CheckRunner::Ttl(_) => false,
             };
-            (now != seen).then(|| (now, machine.consul_objects().filter(is_ours).cloned().collect::<Vec<_>>()))
+            (now != seen).then(|| {
+                (now, machine.consul_objects().filter(is_ours).cloned().collect::<Vec<_>>())
+            })
         };
         let changed = context.expensive_query(Consistency::Stale, query).await;
         if update_ports(context, ports).await
@@ -472,7 +564,8 @@ async fn run_consul_checks(context: &Context, ports: &Arc<ClusterPorts>, is_acti
         {
             seen = now;
             let probed = |it: &Arc<CatalogCheck>| {
-                let (id, service, details) = (it.spec.id.clone(), it.service_name.clone(), it.spec.details.clone());
+                let (id, service, details) =
+                    (it.spec.id.clone(), it.service_name.clone(), it.spec.details.clone());
                 ConsulCheck {
                     node: it.node.clone(),
                     id,
@@ -502,11 +595,17 @@ mod tests {
             success_before_passing: Some(2),
             ..Default::default()
         };
-        let probe = Probe::of_instance(&v1::ServiceInstance { check: Some(check), ..Default::default() }, "").unwrap();
+        let probe = Probe::of_instance(
+            &v1::ServiceInstance { check: Some(check), ..Default::default() },
+            "",
+        )
+        .unwrap();
         let mut streak = Streak::default();
         move |outcome, &(status, reason)| {
-            let (length, stored) = (streak.count(&outcome), CheckResult { status, output: reason.into() });
-            InstanceCheck::evaluate(&probe, outcome, length, &stored).map(|it| (it.status, it.output.into()))
+            let (length, stored) =
+                (streak.count(&outcome), CheckResult { status, output: reason.into() });
+            InstanceCheck::evaluate(&probe, outcome, length, &stored)
+                .map(|it| (it.status, it.output.into()))
         }
     }
 

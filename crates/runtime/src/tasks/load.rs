@@ -36,7 +36,9 @@ struct QueueHistory {
 impl QueueHistory {
     fn growth(&self, now: &QueueStats) -> [u32; 2] {
         // The counters restart if the queue is created again.
-        let growth = |(now, before): (u64, u64)| now.checked_sub(before).unwrap_or(now).try_into().unwrap_or(u32::MAX);
+        let growth = |(now, before): (u64, u64)| {
+            now.checked_sub(before).unwrap_or(now).try_into().unwrap_or(u32::MAX)
+        };
         [(now.succeeded, self.totals[0]), (now.failed, self.totals[1])].map(growth)
     }
 }
@@ -50,9 +52,15 @@ impl LoadHistory {
     /// The samples of a queue, oldest first.
     pub fn of_queue(&self, namespace: NamespaceId, name: &str) -> Vec<v1::QueueSample> {
         let samples = lock(&self.0);
-        let Some(queue) = samples.queues.get(&(namespace, name.to_owned())) else { return Vec::new() };
-        let times = samples.load.iter().skip(samples.load.len() - queue.steps.len()).map(|it| it.unix_ms);
-        times.zip(&queue.steps).map(|(unix_ms, &[done, failed])| v1::QueueSample { unix_ms, done, failed }).collect()
+        let Some(queue) = samples.queues.get(&(namespace, name.to_owned())) else {
+            return Vec::new();
+        };
+        let times =
+            samples.load.iter().skip(samples.load.len() - queue.steps.len()).map(|it| it.unix_ms);
+        times
+            .zip(&queue.steps)
+            .map(|(unix_ms, &[done, failed])| v1::QueueSample { unix_ms, done, failed })
+            .collect()
     }
 
     /// Fills in how many attempts ended in the last minute. `now` has the current counters.
@@ -63,7 +71,9 @@ impl LoadHistory {
         for queue in queues {
             let Some(stats) = own.get(&queue.name) else { continue };
             let history = samples.queues.get(&(namespace, queue.name.clone())).unwrap_or(&empty);
-            for [done, failed] in history.steps.iter().rev().take(PER_MINUTE - 1).chain([&history.growth(stats)]) {
+            for [done, failed] in
+                history.steps.iter().rev().take(PER_MINUTE - 1).chain([&history.growth(stats)])
+            {
                 queue.done_last_minute += u64::from(*done);
                 queue.failed_last_minute += u64::from(*failed);
             }
@@ -80,7 +90,9 @@ impl LoadHistory {
             let mut history = before.remove(&name).unwrap_or_default();
             let step = load.map(|_| history.growth(stats));
             push(&mut history.steps, step);
-            samples.queues.insert(name, QueueHistory { totals: [stats.succeeded, stats.failed], ..history });
+            samples
+                .queues
+                .insert(name, QueueHistory { totals: [stats.succeeded, stats.failed], ..history });
         }
     }
 }
@@ -98,15 +110,20 @@ pub async fn record(context: Context) {
     loop {
         let (stats, syncs, now) = (context.stats(), context.syncs.snapshot(), Instant::now());
         // The replay of the log after a start is not load.
-        if last.is_none() && !stats.status.is_some_and(|it| it.leader.is_some() && it.applied >= it.committed) {
+        if last.is_none()
+            && !stats.status.is_some_and(|it| it.leader.is_some() && it.applied >= it.committed)
+        {
             tokio::time::sleep(Duration::from_millis(250)).await;
             continue;
         }
         let requests = context.metrics.client_requests.load(Ordering::Relaxed);
-        let totals = [requests, stats.revision, syncs.counts.iter().sum(), (syncs.sum * 1e6) as u64];
+        let totals =
+            [requests, stats.revision, syncs.counts.iter().sum(), (syncs.sum * 1e6) as u64];
         let sample = last.replace((now, totals)).map(|(then, before)| {
-            let [requests, changes, syncs, sync_us] = std::array::from_fn(|at| totals[at].saturating_sub(before[at]));
-            let (unix_ms, duration_ms) = ((context.settings.clock)(), (now - then).as_millis() as u64);
+            let [requests, changes, syncs, sync_us] =
+                std::array::from_fn(|at| totals[at].saturating_sub(before[at]));
+            let (unix_ms, duration_ms) =
+                ((context.settings.clock)(), (now - then).as_millis() as u64);
             v1::LoadSample { unix_ms, duration_ms, requests, changes, syncs, sync_us }
         });
         context.settings.load.add(sample, &stats.queues);
@@ -132,11 +149,15 @@ mod tests {
         };
         let history = LoadHistory::default();
         for at in 1..=1_000 {
-            history.add(Some(v1::LoadSample { unix_ms: at, ..Default::default() }), &[stats(10 * at)]);
+            history
+                .add(Some(v1::LoadSample { unix_ms: at, ..Default::default() }), &[stats(10 * at)]);
         }
         assert_eq!([0, 990].map(|after| history.after(after).len()), [720, 10]);
         let samples = history.of_queue(NamespaceId::DEFAULT, "mails");
-        assert_eq!((samples.len(), samples[719]), (720, v1::QueueSample { unix_ms: 1_000, done: 10, failed: 0 }));
+        assert_eq!(
+            (samples.len(), samples[719]),
+            (720, v1::QueueSample { unix_ms: 1_000, done: 10, failed: 0 })
+        );
         for (namespace, succeeded, expected) in [(0, 10_010, 120), (0, 7, 117), (1, 10_010, 0)] {
             let mut queues = [v1::Queue { name: "mails".to_owned(), ..Default::default() }];
             history.fill_rates(&[stats(succeeded)], NamespaceId(namespace), &mut queues);

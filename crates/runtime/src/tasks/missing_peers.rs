@@ -24,13 +24,16 @@ pub async fn watch(handle: Handle, peers: Arc<OnceLock<Peers>>) {
     let mut next_warning: Option<(tokio::time::Instant, Duration)> = None;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let Ok(status) = handle.query(Consistency::Stale, |view| view.member.status()).await else { return };
+        let Ok(status) = handle.query(Consistency::Stale, |view| view.member.status()).await else {
+            return;
+        };
         if has_majority(&status) {
             next_warning = None;
             continue;
         }
         let now = tokio::time::Instant::now();
-        let (at, pause) = next_warning.get_or_insert((now + FIRST_WARNING_AFTER, FIRST_WARNING_AFTER * 5));
+        let (at, pause) =
+            next_warning.get_or_insert((now + FIRST_WARNING_AFTER, FIRST_WARNING_AFTER * 5));
         if now >= *at {
             let links = peers.get().map_or_else(Vec::new, |peers| peers.stats().links);
             tracing::warn!("{}", describe_missing(&status, &links));
@@ -52,8 +55,11 @@ fn describe_missing(status: &Status, links: &[LinkStats]) -> String {
     };
     let mut missing: Vec<String> = missing.iter().map(describe).collect();
     missing.sort();
-    let missing =
-        if missing.is_empty() { String::new() } else { format!("; no connection with {}", missing.join(", ")) };
+    let missing = if missing.is_empty() {
+        String::new()
+    } else {
+        format!("; no connection with {}", missing.join(", "))
+    };
     if joins {
         return format!("waiting for the cluster to accept this member{missing}");
     }
@@ -63,12 +69,17 @@ fn describe_missing(status: &Status, links: &[LinkStats]) -> String {
                 return format!("{alarm}{missing}");
             }
             Alarm::FirstStart { absent, .. } => (absent, "a first start needs all listed members"),
-            Alarm::LogIncomplete { absent, .. } if !absent.is_empty() => (absent, "this member's log was cut"),
+            Alarm::LogIncomplete { absent, .. } if !absent.is_empty() => {
+                (absent, "this member's log was cut")
+            }
             _ => continue,
         };
         return format!("waiting for {}, because {reason}{missing}", absent.join(" and "));
     }
     let own = usize::from(status.voters.contains(&status.member));
     let (needed, all) = (status.voters.len() / 2 + 1, status.voters.len());
-    format!("waiting for a majority: {} of {all} members are here, {needed} are needed{missing}", connected.len() + own)
+    format!(
+        "waiting for a majority: {} of {all} members are here, {needed} are needed{missing}",
+        connected.len() + own
+    )
 }

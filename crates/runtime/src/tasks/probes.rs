@@ -24,11 +24,15 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, 
 use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
 use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
-use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use tokio_rustls::rustls::{
+    self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+};
 use tonic_health::pb;
 use url::{Position, Url};
 
@@ -77,13 +81,17 @@ impl CheckTls {
                 tenure_certs::key(&key, &tenure_certs::read(&key)?)?,
                 &default_provider(),
             );
-            pair.map(|it| Arc::new(it.into())).map_err(|error| format!("{} cannot be used: {error}", key.display()))
+            pair.map(|it| Arc::new(it.into()))
+                .map_err(|error| format!("{} cannot be used: {error}", key.display()))
         });
         let mut roots = RootCertStore::empty();
         for file in authorities {
             roots.extend(tenure_certs::roots(file, &tenure_certs::read(file)?)?.roots);
         }
-        Ok(Self { identity: identity.transpose()?, roots: (!roots.is_empty()).then(|| roots.into()) })
+        Ok(Self {
+            identity: identity.transpose()?,
+            roots: (!roots.is_empty()).then(|| roots.into()),
+        })
     }
 
     /// Makes all later probes of Consul's checks use these.
@@ -139,8 +147,10 @@ impl Probe {
     /// The probe of an instance in the native registry. `None` if the instance is not probed.
     pub(super) fn of_instance(spec: &v1::ServiceInstance, user: &str) -> Option<Self> {
         let check = spec.check.as_ref()?;
-        let (host, port) =
-            (spec.address.trim_matches(['[', ']']), u16::try_from(check.port.unwrap_or(spec.port)).ok()?);
+        let (host, port) = (
+            spec.address.trim_matches(['[', ']']),
+            u16::try_from(check.port.unwrap_or(spec.port)).ok()?,
+        );
         let tls = check.tls.clone().unwrap_or_default();
         let failures = u16::try_from(check.failures_before_critical()).ok()?;
         Some(Self {
@@ -215,7 +225,9 @@ impl Probe {
     /// they may be probed, so the host name is not resolved again. The caller also sets the
     /// timeout.
     pub(super) async fn run(&self, addresses: &[SocketAddr]) -> Result<ProbeStep, String> {
-        let stream = TcpStream::connect(addresses).await.map_err(|error| format!("TCP: {}", describe_error(&error)))?;
+        let stream = TcpStream::connect(addresses)
+            .await
+            .map_err(|error| format!("TCP: {}", describe_error(&error)))?;
         let stream = if self.uses_tls { self.start_tls(stream).await? } else { Box::new(stream) };
         match &self.protocol {
             ProbeProtocol::Http(request) => {
@@ -229,7 +241,9 @@ impl Probe {
             ProbeProtocol::Grpc(service) => {
                 let has_name = self.uses_tls && !self.server_name.is_empty();
                 let authority = if has_name { self.server_name.clone() } else { self.authority() };
-                grpc(stream, &format!("{}://{authority}", self.scheme()), service).await.map(ProbeStep::Done)
+                grpc(stream, &format!("{}://{authority}", self.scheme()), service)
+                    .await
+                    .map(ProbeStep::Done)
             }
         }
     }
@@ -259,8 +273,8 @@ impl Probe {
         let to = from.join(&location).ok().filter(|to| ["http", "https"].contains(&to.scheme()))?;
         // With a `Host` header of its own, the check knows the same server under two names.
         if to.origin() != from.origin() {
-            let is_same =
-                to.host() == from.host() || to.host_str()?.trim_matches(['[', ']']).eq_ignore_ascii_case(&self.host);
+            let is_same = to.host() == from.host()
+                || to.host_str()?.trim_matches(['[', ']']).eq_ignore_ascii_case(&self.host);
             next.uses_tls = to.scheme() == "https";
             next.port = to.port_or_known_default().filter(|_| is_same)?;
         }
@@ -269,15 +283,19 @@ impl Probe {
         }
         request.target = to[Position::BeforePath..Position::AfterQuery].to_owned();
         request.headers.retain(|(name, _)| name != "host");
-        request.headers.insert(0, ("host".to_owned(), to[Position::BeforeHost..Position::AfterPort].to_owned()));
+        request.headers.insert(
+            0,
+            ("host".to_owned(), to[Position::BeforeHost..Position::AfterPort].to_owned()),
+        );
         Some(Self { protocol: ProbeProtocol::Http(request), ..next })
     }
 
     async fn start_tls(&self, stream: TcpStream) -> Result<Box<dyn ProbeStream>, &'static str> {
         let name = if self.server_name.is_empty() { &self.host } else { &self.server_name };
-        let name = ServerName::try_from(name.clone()).map_err(|_| "TLS: the server name is not valid")?;
-        let builder =
-            ClientConfig::builder_with_provider(default_provider().into()).with_safe_default_protocol_versions();
+        let name =
+            ServerName::try_from(name.clone()).map_err(|_| "TLS: the server name is not valid")?;
+        let builder = ClientConfig::builder_with_provider(default_provider().into())
+            .with_safe_default_protocol_versions();
         let builder = builder.expect("ring has these versions");
         let own = if self.is_of_consul { lock(&CHECK_TLS).clone() } else { CheckTls::default() };
         let builder = if self.skips_verify {
@@ -285,15 +303,21 @@ impl Probe {
         } else if let Some(roots) = own.roots {
             builder.with_root_certificates(roots)
         } else {
-            builder.with_root_certificates(system_roots().await.ok_or("TLS: cannot read the trusted authorities")?)
+            builder.with_root_certificates(
+                system_roots().await.ok_or("TLS: cannot read the trusted authorities")?,
+            )
         };
         let mut config = match own.identity {
             Some(identity) => builder.with_client_cert_resolver(identity),
             None => builder.with_no_client_auth(),
         };
-        config.alpn_protocols.extend(matches!(self.protocol, ProbeProtocol::Grpc(_)).then(|| b"h2".to_vec()));
+        config
+            .alpn_protocols
+            .extend(matches!(self.protocol, ProbeProtocol::Grpc(_)).then(|| b"h2".to_vec()));
         let secured = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
-        Ok(Box::new(secured.map_err(|_| "TLS: the handshake failed, or the certificate is not trusted")?))
+        Ok(Box::new(
+            secured.map_err(|_| "TLS: the handshake failed, or the certificate is not trusted")?,
+        ))
     }
 }
 
@@ -320,16 +344,26 @@ impl HttpRequest {
     fn of_json(it: &Value) -> Option<Self> {
         let text = |name: &str| it[name].as_str().map(str::to_owned);
         let headers = serde_json::from_value(it["headers"].clone()).ok()?;
-        Some(Self { method: text("method")?, target: text("target")?, headers, body: text("body")? })
+        Some(Self {
+            method: text("method")?,
+            target: text("target")?,
+            headers,
+            body: text("body")?,
+        })
     }
 
     fn build(&self) -> http::Result<http::Request<Full<Bytes>>> {
         let Self { method, target, headers, body } = self;
         let target = PathAndQuery::try_from(escape_url(target))?;
         // The mark is the first header, so that no other part of the request can hide it.
-        let request = http::Request::builder().method(method.as_str()).uri(target).header(PROBE_HEADER, 1);
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(name, value));
-        request.header(CONTENT_LENGTH, body.len()).header(CONNECTION, "close").body(body.clone().into())
+        let request =
+            http::Request::builder().method(method.as_str()).uri(target).header(PROBE_HEADER, 1);
+        let request =
+            headers.iter().fold(request, |request, (name, value)| request.header(name, value));
+        request
+            .header(CONTENT_LENGTH, body.len())
+            .header(CONNECTION, "close")
+            .body(body.clone().into())
     }
 }
 
@@ -355,7 +389,10 @@ fn describe_error(error: &std::io::Error) -> &'static str {
 }
 
 /// Returns the status and the headers of the final response, without waiting for its body.
-async fn http(stream: Box<dyn ProbeStream>, request: &HttpRequest) -> Result<http::Response<()>, &'static str> {
+async fn http(
+    stream: Box<dyn ProbeStream>,
+    request: &HttpRequest,
+) -> Result<http::Response<()>, &'static str> {
     let failed = |error: hyper::Error| {
         if error.is_parse() {
             "HTTP: the response is not valid"
@@ -363,7 +400,8 @@ async fn http(stream: Box<dyn ProbeStream>, request: &HttpRequest) -> Result<htt
             "HTTP: the response is incomplete or too long"
         }
     };
-    let request = request.build().map_err(|_| "HTTP: the path or a header of the check is not valid")?;
+    let request =
+        request.build().map_err(|_| "HTTP: the path or a header of the check is not valid")?;
     // A service as simple as `nc -l` responds before it has read the request, which hyper would
     // refuse. The pipe holds the response back until hyper has written, and limits its size.
     let (near, far) = tokio::io::duplex(4 << 10);
@@ -377,7 +415,11 @@ async fn http(stream: Box<dyn ProbeStream>, request: &HttpRequest) -> Result<htt
         let (reader, writer) = tokio::io::split(stream);
         let mut far = BufReader::new(far);
         far.fill_buf().await?;
-        tokio::io::copy_bidirectional(&mut tokio::io::join(reader.take(HEAD_BYTES_MAX), writer), &mut far).await
+        tokio::io::copy_bidirectional(
+            &mut tokio::io::join(reader.take(HEAD_BYTES_MAX), writer),
+            &mut far,
+        )
+        .await
     };
     let drive = async {
         // If either fails, so does the request.
@@ -445,7 +487,9 @@ async fn read_response(response: http::Response<h2::RecvStream>) -> ProbeOutcome
         bytes.put_slice(&data);
     }
     let trailers = body.trailers().await.map_err(failed)?.unwrap_or_default();
-    let header = |name| trailers.get(name).or_else(|| head.headers.get(name)).and_then(|value| value.to_str().ok());
+    let header = |name| {
+        trailers.get(name).or_else(|| head.headers.get(name)).and_then(|value| value.to_str().ok())
+    };
     match header("grpc-status") {
         Some("0") => serving(&bytes.freeze()),
         Some("5") => Err("gRPC: unknown service".to_owned()),
@@ -460,8 +504,8 @@ async fn read_response(response: http::Response<h2::RecvStream>) -> ProbeOutcome
 fn serving(framed: &Bytes) -> ProbeOutcome {
     use pb::health_check_response::ServingStatus;
     let message = framed.get(FRAME_HEAD..).unwrap_or_default();
-    let response =
-        pb::HealthCheckResponse::decode(message).map_err(|_| "gRPC: the response is not a health response")?;
+    let response = pb::HealthCheckResponse::decode(message)
+        .map_err(|_| "gRPC: the response is not a health response")?;
     match ServingStatus::try_from(response.status) {
         Ok(ServingStatus::Serving) => Ok(Health::Passing),
         Ok(status) => Err(format!("gRPC: {}", status.as_str_name())),
@@ -479,7 +523,11 @@ async fn system_roots() -> Option<Arc<RootCertStore>> {
     });
     // Other probes wait here, so that they do not each occupy a thread.
     static LOADED: OnceCell<Arc<RootCertStore>> = OnceCell::const_new();
-    LOADED.get_or_try_init(|| tokio::task::spawn_blocking(|| Arc::clone(&ROOTS))).await.ok().cloned()
+    LOADED
+        .get_or_try_init(|| tokio::task::spawn_blocking(|| Arc::clone(&ROOTS)))
+        .await
+        .ok()
+        .cloned()
 }
 
 /// Accepts every server, for checks that skip verification.
@@ -500,11 +548,21 @@ impl ServerCertVerifier for NoServerVerification {
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(&self, _: &[u8], _: &CertificateDer<'_>, _: &DigitallySignedStruct) -> SignatureResult {
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> SignatureResult {
         Ok(HandshakeSignatureValid::assertion())
     }
 
-    fn verify_tls13_signature(&self, _: &[u8], _: &CertificateDer<'_>, _: &DigitallySignedStruct) -> SignatureResult {
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> SignatureResult {
         Ok(HandshakeSignatureValid::assertion())
     }
 
@@ -530,7 +588,9 @@ mod tests {
                 while let Some(Ok((request, mut respond))) = connection.accept().await {
                     assert_eq!(request.uri().scheme_str(), Some("https"));
                     let response = http::Response::builder().header("x", "x".repeat(header_bytes));
-                    respond.send_response(response.header("grpc-status", "5").body(()).unwrap(), true).unwrap();
+                    respond
+                        .send_response(response.header("grpc-status", "5").body(()).unwrap(), true)
+                        .unwrap();
                 }
                 std::future::pending::<()>().await;
             };
@@ -545,9 +605,14 @@ mod tests {
 
     #[test]
     fn redirects_stay_on_the_host() {
-        let check = v1::ServiceCheck { kind: Some(Kind::Tcp(v1::TcpProbe {})), ..Default::default() };
-        let spec =
-            v1::ServiceInstance { address: "10.0.0.1".into(), port: 81, check: Some(check), ..Default::default() };
+        let check =
+            v1::ServiceCheck { kind: Some(Kind::Tcp(v1::TcpProbe {})), ..Default::default() };
+        let spec = v1::ServiceInstance {
+            address: "10.0.0.1".into(),
+            port: 81,
+            check: Some(check),
+            ..Default::default()
+        };
         let probe = Probe { follows_redirects: true, ..Probe::of_instance(&spec, "").unwrap() };
         for (status, location, expected) in [
             (301, "c?d#e", Some("GET http://10.0.0.1:81/a/c?d ")),
@@ -562,12 +627,21 @@ mod tests {
             (302, "ftp://app/", None),
             (200, "/", None),
         ] {
-            let head = http::Response::builder().status(status).header(LOCATION, location).body(()).unwrap();
+            let head = http::Response::builder()
+                .status(status)
+                .header(LOCATION, location)
+                .body(())
+                .unwrap();
             let request = json!({"method": "POST", "target": "/a/b", "headers": [["host", "app"]], "body": "hi"});
-            let next = probe.redirected(&HttpRequest::of_json(&request).unwrap(), &head).map(|next| {
-                let ProbeProtocol::Http(HttpRequest { method, target, body, .. }) = &next.protocol else { panic!() };
-                format!("{method} {}://{}{target} {body}", next.scheme(), next.authority())
-            });
+            let next =
+                probe.redirected(&HttpRequest::of_json(&request).unwrap(), &head).map(|next| {
+                    let ProbeProtocol::Http(HttpRequest { method, target, body, .. }) =
+                        &next.protocol
+                    else {
+                        panic!()
+                    };
+                    format!("{method} {}://{}{target} {body}", next.scheme(), next.authority())
+                });
             assert_eq!(next.as_deref(), expected);
         }
     }
@@ -576,13 +650,18 @@ mod tests {
     #[tokio::test]
     async fn the_final_status_decides_and_no_text_of_the_response_is_reported() {
         let hints = "HTTP/1.1 103 Early Hints\r\nlink: </a.css>\r\n\r\n";
-        let (invalid, incomplete) =
-            (Err("HTTP: the response is not valid"), Err("HTTP: the response is incomplete or too long"));
+        let (invalid, incomplete) = (
+            Err("HTTP: the response is not valid"),
+            Err("HTTP: the response is incomplete or too long"),
+        );
         for (response, expected) in [
             ("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n", Ok(Health::Passing)),
             ("HTTP/1.0 204\nnot a header\n\n", Ok(Health::Passing)),
             (&format!("{hints}{hints}HTTP/1.1 200 OK\r\n\r\n"), Ok(Health::Passing)),
-            (&format!("HTTP/1.1 200 OK\r\n{}\r\n", "set-cookie: a=b\r\n".repeat(400)), Ok(Health::Passing)),
+            (
+                &format!("HTTP/1.1 200 OK\r\n{}\r\n", "set-cookie: a=b\r\n".repeat(400)),
+                Ok(Health::Passing),
+            ),
             ("HTTP/1.1 429 Too Many Requests\r\n\r\n", Ok(Health::Warning)),
             ("HTTP/1.1 302 Found\r\n\r\n", Err("HTTP status 302")),
             (&format!("{hints}HTTP/1.1 500 token=42\r\n\r\n"), Err("HTTP status 500")),
@@ -599,7 +678,10 @@ mod tests {
             assert_eq!(outcome, expected.map_err(str::to_owned), "{response:.80}");
             let mut request = String::new();
             service.read_to_string(&mut request).await.unwrap();
-            assert!(request.starts_with(&format!("GET /a?b=%22c%22 HTTP/1.1\r\n{PROBE_HEADER}: 1\r\n")), "{request}");
+            assert!(
+                request.starts_with(&format!("GET /a?b=%22c%22 HTTP/1.1\r\n{PROBE_HEADER}: 1\r\n")),
+                "{request}"
+            );
         }
     }
 }

@@ -78,11 +78,14 @@ pub async fn watch_leader(context: Context) {
         tokio::time::sleep(Duration::from_millis(context.settings.election_ms)).await;
         let contact = context.identity.contact();
         missed = if context.has_leader() { 0 } else { missed + 1 };
-        let now =
-            if missed >= MISSED_CHECKS_MAX { ServiceState::WithoutMajority(contact) } else { ServiceState::Normal };
-        let has_changed = context
-            .service
-            .send_if_modified(|service| *service != ServiceState::Ending && std::mem::replace(service, now) != now);
+        let now = if missed >= MISSED_CHECKS_MAX {
+            ServiceState::WithoutMajority(contact)
+        } else {
+            ServiceState::Normal
+        };
+        let has_changed = context.service.send_if_modified(|service| {
+            *service != ServiceState::Ending && std::mem::replace(service, now) != now
+        });
         if has_changed && now != ServiceState::Normal {
             tracing::warn!(
                 "this member has lost the majority: its open watches and waits end, and clients must use another member"

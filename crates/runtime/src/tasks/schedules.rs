@@ -16,7 +16,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tenure_cron::Calendar;
-use tenure_machine::{DueSchedule, NamespaceId, Op, OpReply, Revision, Schedule, ScheduleTick, TickOutcome, Txn};
+use tenure_machine::{
+    DueSchedule, NamespaceId, Op, OpReply, Revision, Schedule, ScheduleTick, TickOutcome, Txn,
+};
 use tokio::time::Instant;
 
 use crate::Context;
@@ -43,7 +45,8 @@ struct TickBackoff {
 
 /// Proposes ticks while this member is the leader, until the server stops.
 pub async fn run(context: Context) {
-    let mut runner = ScheduleRunner { context, backoff: HashMap::new(), check_ahead_at: Instant::now() };
+    let mut runner =
+        ScheduleRunner { context, backoff: HashMap::new(), check_ahead_at: Instant::now() };
     while !runner.context.is_stopping() {
         let next = runner.propose_due().await;
         tokio::time::sleep(next.clamp(CHECK_PAUSE, CHECK_EVERY)).await;
@@ -67,11 +70,14 @@ impl ScheduleRunner {
             let checks_ahead = started >= self.check_ahead_at;
             let query = move |view: &View<'_>| {
                 let (machine, now) = (view.machine, view.member.wall().0);
-                let ahead = if checks_ahead { machine.schedules_ahead(now, PAGE) } else { Vec::new() };
+                let ahead =
+                    if checks_ahead { machine.schedules_ahead(now, PAGE) } else { Vec::new() };
                 let due = || machine.due_schedules(now, after.as_ref(), PAGE);
                 view.member.is_leader().then(|| (due(), machine.next_schedule(now), ahead, now))
             };
-            let Ok(Some((page, next, ahead, now))) = self.context.query(Consistency::Stale, query).await else {
+            let Ok(Some((page, next, ahead, now))) =
+                self.context.query(Consistency::Stale, query).await
+            else {
                 self.backoff.clear();
                 return CHECK_EVERY;
             };
@@ -101,7 +107,9 @@ impl ScheduleRunner {
         let this = &*self;
         let is_ready = |due: &DueSchedule| {
             let waiting = this.backoff.get(&(due.namespace, due.name.clone()));
-            waiting.is_none_or(|waiting| waiting.retry_at <= at || waiting.changed != due.schedule.changed)
+            waiting.is_none_or(|waiting| {
+                waiting.retry_at <= at || waiting.changed != due.schedule.changed
+            })
         };
         let ticks = page.into_iter().filter(is_ready).map(|due| async move {
             let outcome = this.tick(&due, now).await;
@@ -150,9 +158,14 @@ impl ScheduleRunner {
             Err(reason) => {
                 metrics.refused.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!(schedule = %key.1, tick_ms = schedule.next, reason, "a tick was refused, and will be tried again");
-                let before = self.backoff.get(&key).filter(|waiting| waiting.changed == schedule.changed);
+                let before =
+                    self.backoff.get(&key).filter(|waiting| waiting.changed == schedule.changed);
                 let pause = before.map_or(RETRY_MIN, |waiting| (waiting.pause * 2).min(RETRY_MAX));
-                let waiting = TickBackoff { changed: schedule.changed, retry_at: Instant::now() + pause, pause };
+                let waiting = TickBackoff {
+                    changed: schedule.changed,
+                    retry_at: Instant::now() + pause,
+                    pause,
+                };
                 self.backoff.insert(key, waiting);
             }
         }
@@ -193,7 +206,13 @@ mod tests {
 
     fn due(calendar: &str, grace_ms: u64, last: u64, next: Option<u64>) -> DueSchedule {
         let plan = v1::Schedule { calendar: calendar.into(), grace_ms, ..Default::default() };
-        let schedule = Schedule { plan: Arc::new(plan), changed: Revision(2), last, next, ..Schedule::default() };
+        let schedule = Schedule {
+            plan: Arc::new(plan),
+            changed: Revision(2),
+            last,
+            next,
+            ..Schedule::default()
+        };
         DueSchedule { namespace: NamespaceId::DEFAULT, name: "s".into(), schedule }
     }
 

@@ -31,7 +31,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tenure_machine::{
-    Change, Kind, Machine, NameSet, NamespaceId, PrincipalRef, Rejection, Revision, Space, Span, is_busy, kind_of,
+    Change, Kind, Machine, NameSet, NamespaceId, PrincipalRef, Rejection, Revision, Space, Span,
+    is_busy, kind_of,
 };
 
 use crate::driver::principal::Principal;
@@ -132,7 +133,12 @@ impl Dispatcher {
     }
 
     /// Replies to a watch request at once if it needs no history. Otherwise queues the request.
-    pub(crate) fn watch(&mut self, mut watch: WatchRequest, machine: &Machine, responses: &mut ResponseBatch) {
+    pub(crate) fn watch(
+        &mut self,
+        mut watch: WatchRequest,
+        machine: &Machine,
+        responses: &mut ResponseBatch,
+    ) {
         let now = machine.revision();
         if watch.from == Revision(0) {
             watch.from = now.next();
@@ -140,8 +146,9 @@ impl Dispatcher {
         if watch.reads_history && watch.from <= now {
             return self.waiting.push_back(watch);
         }
-        let reply =
-            authorize(machine, watch.principal.as_principal_ref(), &watch.span).map_err(WatchError::Denied).map(|()| {
+        let reply = authorize(machine, watch.principal.as_principal_ref(), &watch.span)
+            .map_err(WatchError::Denied)
+            .map(|()| {
                 let live = (watch.from > now).then(|| self.go_live(&watch, watch.from));
                 HistorySlice { changes: Vec::new(), next: watch.from, now, live, memory: None }
             });
@@ -152,7 +159,11 @@ impl Dispatcher {
     ///
     /// A pending read can run after its queue has lost its watches. The queue then gets a new
     /// watcher id, because the old id's entries remain until a sweep, and already count as wasted.
-    pub(crate) fn znode_watcher(&mut self, queue: &Arc<ResponseQueue>, principal: &Principal) -> ZnodeWatcher<'_> {
+    pub(crate) fn znode_watcher(
+        &mut self,
+        queue: &Arc<ResponseQueue>,
+        principal: &Principal,
+    ) -> ZnodeWatcher<'_> {
         let mut id = queue.znode_watcher.load(Ordering::Relaxed);
         if !self.znode_queues.contains_key(&id) {
             self.last_znode_watcher += 1;
@@ -190,8 +201,13 @@ impl Dispatcher {
         !self.waiting.is_empty()
     }
 
-    fn slice(&mut self, machine: &Machine, watch: &WatchRequest) -> Result<HistorySlice, WatchError> {
-        authorize(machine, watch.principal.as_principal_ref(), &watch.span).map_err(WatchError::Denied)?;
+    fn slice(
+        &mut self,
+        machine: &Machine,
+        watch: &WatchRequest,
+    ) -> Result<HistorySlice, WatchError> {
+        authorize(machine, watch.principal.as_principal_ref(), &watch.span)
+            .map_err(WatchError::Denied)?;
         let now = machine.revision();
         // If a full slice exceeds the memory budget, a single revision may still fit.
         for max in [SLICE_BYTES, 1] {
@@ -201,15 +217,24 @@ impl Dispatcher {
                 Err(_) => return Err(WatchError::Compacted(now.next())),
             };
             if is_of_all_kinds(&watch.span) {
-                slice
-                    .changes
-                    .retain(|change| machine.can_read_record(watch.principal.as_principal_ref(), change.record.key()));
+                slice.changes.retain(|change| {
+                    machine.can_read_record(watch.principal.as_principal_ref(), change.record.key())
+                });
             }
             let size: usize = slice.changes.iter().map(change_bytes).sum();
             let budget = watch.budget.as_ref().filter(|_| size >= SMALL);
-            let Ok(memory) = budget.map(|budget| budget.reserve_with_headroom(size)).transpose() else { continue };
+            let Ok(memory) = budget.map(|budget| budget.reserve_with_headroom(size)).transpose()
+            else {
+                continue;
+            };
             let live = (slice.next > now).then(|| self.go_live(watch, slice.next));
-            return Ok(HistorySlice { changes: slice.changes, next: slice.next, now, live, memory });
+            return Ok(HistorySlice {
+                changes: slice.changes,
+                next: slice.next,
+                now,
+                live,
+                memory,
+            });
         }
         Ok(HistorySlice { changes: Vec::new(), next: watch.from, now, live: None, memory: None })
     }
@@ -220,10 +245,19 @@ impl Dispatcher {
             (self.live.len() - 1) as WatcherId
         });
         let position = self.index.insert(&watch.span, at);
-        let (queue, span, principal) = (watch.queue.clone(), watch.span.clone(), watch.principal.clone());
+        let (queue, span, principal) =
+            (watch.queue.clone(), watch.span.clone(), watch.principal.clone());
         let (tag, wants_progress, last_sent) = (watch.tag, watch.wants_progress, Revision(0));
-        self.live[at as usize] =
-            Some(LiveWatch { queue, tag, span, principal, from, wants_progress, last_sent, position });
+        self.live[at as usize] = Some(LiveWatch {
+            queue,
+            tag,
+            span,
+            principal,
+            from,
+            wants_progress,
+            last_sent,
+            position,
+        });
         at
     }
 
@@ -251,8 +285,13 @@ impl Dispatcher {
     pub(crate) fn recheck_access(&mut self, machine: &Machine, responses: &mut ResponseBatch) {
         for at in 0..self.live.len() as WatcherId {
             let Some(live) = &self.live[at as usize] else { continue };
-            if let Err(refusal) = authorize(machine, live.principal.as_principal_ref(), &live.span) {
-                responses.add(&live.queue, live.tag, StreamItem::History(Err(WatchError::Denied(refusal))));
+            if let Err(refusal) = authorize(machine, live.principal.as_principal_ref(), &live.span)
+            {
+                responses.add(
+                    &live.queue,
+                    live.tag,
+                    StreamItem::History(Err(WatchError::Denied(refusal))),
+                );
                 self.remove(at);
             }
         }
@@ -276,14 +315,23 @@ impl Dispatcher {
                 dispatched += found.len();
                 let revision = change.record.mod_revision();
                 for &at in &found {
-                    self.dispatch(at, change, revision, dispatched <= DISPATCH_MAX, machine, responses);
+                    self.dispatch(
+                        at,
+                        change,
+                        revision,
+                        dispatched <= DISPATCH_MAX,
+                        machine,
+                        responses,
+                    );
                 }
             }
             self.found = found;
         }
         if self.znodes.len() > 0 {
             let mut visits_left = ZNODE_VISITS_MAX;
-            changes.iter().for_each(|change| self.fire(change, &mut visits_left, machine, responses));
+            changes
+                .iter()
+                .for_each(|change| self.fire(change, &mut visits_left, machine, responses));
         }
         if let Some(published) = replaced {
             for (id, (queue, _)) in self.znode_queues.drain() {
@@ -292,12 +340,18 @@ impl Dispatcher {
             }
             for at in 0..self.live.len() as WatcherId {
                 let Some(live) = &self.live[at as usize] else { continue };
-                responses.fall_behind(&live.queue, live.tag, published.next().max(live.from), false);
+                responses.fall_behind(
+                    &live.queue,
+                    live.tag,
+                    published.next().max(live.from),
+                    false,
+                );
                 self.remove(at);
             }
         }
         let now = machine.revision();
-        let has_compacted = machine.compacted_anywhere().max(machine.native_floor()) > self.progress_revision;
+        let has_compacted =
+            machine.compacted_anywhere().max(machine.native_floor()) > self.progress_revision;
         if has_compacted || now.0 - self.progress_revision.0.min(now.0) >= PROGRESS_REVISIONS {
             self.report_progress(now, responses);
         }
@@ -305,7 +359,13 @@ impl Dispatcher {
 
     /// Sends a znode change to its watchers. A response queue that is full loses all its znode
     /// watches. So does a queue with a persistent watch, when no visits are left.
-    fn fire(&mut self, change: &Change, visits_left: &mut usize, machine: &Machine, responses: &mut ResponseBatch) {
+    fn fire(
+        &mut self,
+        change: &Change,
+        visits_left: &mut usize,
+        machine: &Machine,
+        responses: &mut ResponseBatch,
+    ) {
         let Some((event, watchers)) = self.znodes.fire(change, visits_left) else { return };
         let name = || NameSet::One(event.path.as_bytes());
         for (id, is_persistent) in watchers {
@@ -313,9 +373,12 @@ impl Dispatcher {
             // A one-shot watch's event is not charged, because it takes less memory than the watch
             // that it removes.
             let bytes = if is_persistent { size_of::<usize>() + event.path.len() } else { 0 };
-            let may_read =
-                machine.may_read(principal.as_principal_ref(), NamespaceId::DEFAULT, Kind::Znodes, name()).is_ok();
-            if (is_persistent && *visits_left == 0) || (may_read && !responses.add_znode_event(queue, &event, bytes)) {
+            let may_read = machine
+                .may_read(principal.as_principal_ref(), NamespaceId::DEFAULT, Kind::Znodes, name())
+                .is_ok();
+            if (is_persistent && *visits_left == 0)
+                || (may_read && !responses.add_znode_event(queue, &event, bytes))
+            {
                 responses.add(queue, 0, StreamItem::Behind(event.revision));
                 self.znode_queues.remove(&id);
                 self.znodes.remove_watcher(id);
@@ -343,14 +406,20 @@ impl Dispatcher {
             live.last_sent = revision;
             return;
         }
-        responses.fall_behind(&live.queue, live.tag, revision.max(live.from), live.last_sent == revision);
+        responses.fall_behind(
+            &live.queue,
+            live.tag,
+            revision.max(live.from),
+            live.last_sent == revision,
+        );
         self.remove(at);
     }
 
     /// Sends a progress notification for revision `now` to the watches that want one.
     pub(crate) fn report_progress(&mut self, now: Revision, responses: &mut ResponseBatch) {
-        self.is_progress_due =
-            self.last_progress.is_some_and(|last_progress| last_progress.elapsed() < PROGRESS_INTERVAL);
+        self.is_progress_due = self
+            .last_progress
+            .is_some_and(|last_progress| last_progress.elapsed() < PROGRESS_INTERVAL);
         if self.is_progress_due {
             return;
         }
@@ -359,7 +428,11 @@ impl Dispatcher {
         for live in self.live.iter().flatten().filter(|live| live.wants_progress) {
             // If the watch starts at a future revision, report at least the revision just before
             // that start.
-            responses.add(&live.queue, live.tag, StreamItem::Progress(now.max(Revision(live.from.0 - 1))));
+            responses.add(
+                &live.queue,
+                live.tag,
+                StreamItem::Progress(now.max(Revision(live.from.0 - 1))),
+            );
         }
     }
 
@@ -391,7 +464,8 @@ impl LiveWatch {
         let is_native = key.first() == Some(&(Space::Native as u8));
         !is_native
             || !is_of_all_kinds(&self.span)
-            || (!kind_of(key).is_some_and(is_busy) && machine.can_read_record(self.principal.as_principal_ref(), key))
+            || (!kind_of(key).is_some_and(is_busy)
+                && machine.can_read_record(self.principal.as_principal_ref(), key))
     }
 }
 
@@ -417,7 +491,8 @@ pub fn authorize(
 #[cfg(test)]
 mod tests {
     use tenure_machine::{
-        ApplyOutput, Batch, Index, Key, LogTime, NamespaceId, Op, Position, Put, SessionId, Term, Txn,
+        ApplyOutput, Batch, Index, Key, LogTime, NamespaceId, Op, Position, Put, SessionId, Term,
+        Txn,
     };
 
     use super::*;
@@ -508,10 +583,15 @@ mod tests {
             while let Some((tag, item)) = reader.receiver.try_next() {
                 assert_eq!(tag, 7);
                 match item {
-                    StreamItem::Change(change, _) => reader.received.push(change.record.mod_revision().0),
-                    StreamItem::Behind(revision) => (reader.next, reader.has_asked) = (revision, false),
+                    StreamItem::Change(change, _) => {
+                        reader.received.push(change.record.mod_revision().0)
+                    }
+                    StreamItem::Behind(revision) => {
+                        (reader.next, reader.has_asked) = (revision, false)
+                    }
                     StreamItem::History(Ok(history)) => {
-                        let revisions = history.changes.iter().map(|change| change.record.mod_revision().0);
+                        let revisions =
+                            history.changes.iter().map(|change| change.record.mod_revision().0);
                         reader.received.extend(revisions);
                         reader.next = history.next;
                         reader.has_asked = history.live.is_some();
@@ -535,7 +615,13 @@ mod tests {
             .map(|_| {
                 let budget = account.connection_budget();
                 let receiver = ResponseReceiver::new(Some(budget.clone()));
-                TestWatcher { receiver, budget, next: Revision(2), has_asked: false, received: Vec::new() }
+                TestWatcher {
+                    receiver,
+                    budget,
+                    next: Revision(2),
+                    has_asked: false,
+                    received: Vec::new(),
+                }
             })
             .collect();
         let mut newest = 1;
@@ -570,7 +656,8 @@ mod tests {
     fn watches_of_the_future_leave_the_index_when_an_iteration_has_too_many_changes() {
         let (mut server, budget) = (Harness::new(), ConnectionBudget::unlimited());
         let (receiver, next) = (ResponseReceiver::new(None), Revision(1 << 40));
-        let mut reader = TestWatcher { receiver, budget, next, has_asked: false, received: Vec::new() };
+        let mut reader =
+            TestWatcher { receiver, budget, next, has_asked: false, received: Vec::new() };
         (0..1_000).for_each(|_| server.request_history(&mut reader));
         server.iterate(&[1; DISPATCH_MAX / 1_000 + 2]);
         assert!(server.dispatcher.index.is_empty());
@@ -607,7 +694,13 @@ mod tests {
         let mut server = Harness::new();
         let [mut gone, mut next] = [(); 2].map(|()| {
             let (receiver, budget) = (ResponseReceiver::new(None), ConnectionBudget::unlimited());
-            TestWatcher { receiver, budget, next: Revision(2), has_asked: false, received: Vec::new() }
+            TestWatcher {
+                receiver,
+                budget,
+                next: Revision(2),
+                has_asked: false,
+                received: Vec::new(),
+            }
         });
         server.request_history(&mut gone);
         let (queue, pending) = (gone.receiver.queue().clone(), gone.request());

@@ -45,8 +45,10 @@ impl SpanIndex {
         self.len -= 1;
         match &span.end {
             None => {
-                let group =
-                    self.exact.get_mut(span.start.as_bytes()).expect("a watcher is removed from where it was inserted");
+                let group = self
+                    .exact
+                    .get_mut(span.start.as_bytes())
+                    .expect("a watcher is removed from where it was inserted");
                 group.swap_remove(position);
                 let moved = group.get(position).copied();
                 if group.is_empty() {
@@ -278,7 +280,9 @@ mod tests {
         let mut positions: Vec<Option<(Span, usize)>> = Vec::new();
         let mut seed = 7u64;
         let mut draw = |below: u64| {
-            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            seed = seed
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             (seed >> 33) % below
         };
         for step in 0..4000 {
@@ -293,7 +297,8 @@ mod tests {
                 let position = index.insert(&span, positions.len() as u32);
                 positions.push(Some((span, position)));
             } else {
-                let live: Vec<usize> = (0..positions.len()).filter(|&at| positions[at].is_some()).collect();
+                let live: Vec<usize> =
+                    (0..positions.len()).filter(|&at| positions[at].is_some()).collect();
                 let at = live[draw(live.len() as u64) as usize];
                 let (span, position) = positions[at].take().unwrap();
                 if let Some(moved) = index.remove(&span, position) {
@@ -301,14 +306,19 @@ mod tests {
                 }
             }
             if step % 7 == 0 {
-                let key =
-                    tenure_machine::Key::new(Space::Keys, NamespaceId::DEFAULT, format!("k{:02}", draw(60)).as_bytes());
+                let key = tenure_machine::Key::new(
+                    Space::Keys,
+                    NamespaceId::DEFAULT,
+                    format!("k{:02}", draw(60)).as_bytes(),
+                );
                 let mut found = Vec::new();
                 index.find(key.as_bytes(), &mut found);
                 found.sort_unstable();
                 let expected: Vec<u32> = (0..positions.len() as u32)
                     .filter(|&at| {
-                        positions[at as usize].as_ref().is_some_and(|(span, _)| span.contains(key.as_bytes()))
+                        positions[at as usize]
+                            .as_ref()
+                            .is_some_and(|(span, _)| span.contains(key.as_bytes()))
                     })
                     .collect();
                 assert_eq!(found, expected, "{key:?}");

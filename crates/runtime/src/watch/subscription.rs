@@ -212,7 +212,9 @@ impl Subscription {
                 StreamItem::Change(first, _) => {
                     let mut changes = vec![first];
                     let is_change = |item: &StreamItem| matches!(item, StreamItem::Change(..));
-                    while let Some((_, StreamItem::Change(change, _))) = self.receiver.try_next_if(is_change) {
+                    while let Some((_, StreamItem::Change(change, _))) =
+                        self.receiver.try_next_if(is_change)
+                    {
                         changes.push(change);
                     }
                     return Ok(self.received(changes));
@@ -223,7 +225,13 @@ impl Subscription {
                     self.next = self.next.max(revision.next());
                     return Ok(Some(SubscriptionEvent::Progress(revision)));
                 }
-                StreamItem::History(Ok(HistorySlice { changes, next, live, memory: permit, .. })) => {
+                StreamItem::History(Ok(HistorySlice {
+                    changes,
+                    next,
+                    live,
+                    memory: permit,
+                    ..
+                })) => {
                     self.is_history_requested = false;
                     self.must_pause = live.is_none() && next == self.next;
                     (self.next, self.is_live, self.memory) = (next, live.is_some(), permit);
@@ -235,7 +243,9 @@ impl Subscription {
                     self.is_history_requested = false;
                     return Ok(Some(SubscriptionEvent::Compacted(lowest)));
                 }
-                StreamItem::History(Err(WatchError::Denied(refusal))) => return Err(RequestError::Denied(refusal)),
+                StreamItem::History(Err(WatchError::Denied(refusal))) => {
+                    return Err(RequestError::Denied(refusal));
+                }
                 // A subscription sends no requests and has no znode watches.
                 StreamItem::Reply(_) | StreamItem::Znodes(_) => {}
             }

@@ -12,7 +12,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use tenure_machine::{AclEntry, Change, Object, Revision, Stored as _, WatchedValue, Znode, ZnodeChangeKind, kind_of};
+use tenure_machine::{
+    AclEntry, Change, Object, Revision, Stored as _, WatchedValue, Znode, ZnodeChangeKind, kind_of,
+};
 
 /// Kinds of watches, as bits.
 pub type WatchKinds = u8;
@@ -99,7 +101,9 @@ struct Cost {
 
 impl Costs {
     fn add(&mut self, watcher: u64, entries: isize, bytes: isize) {
-        let sum = |count: usize, more| count.checked_add_signed(more).expect("only what was added is removed");
+        let sum = |count: usize, more| {
+            count.checked_add_signed(more).expect("only what was added is removed")
+        };
         let Some(cost) = self.by_watcher.get_mut(&watcher) else {
             self.wasted = sum(self.wasted, bytes);
             return;
@@ -137,7 +141,11 @@ impl ZnodeWatches {
     /// Returns a change's znode event and its watchers, if there are any, and removes their
     /// one-shot watches. The list may include watchers that have been removed. The entries that
     /// were visited are subtracted from `visits_left`.
-    pub(crate) fn fire(&mut self, change: &Change, visits_left: &mut usize) -> Option<(Arc<ZnodeEvent>, Watchers)> {
+    pub(crate) fn fire(
+        &mut self,
+        change: &Change,
+        visits_left: &mut usize,
+    ) -> Option<(Arc<ZnodeEvent>, Watchers)> {
         if kind_of(change.record.key()) != Some(Znode::KIND) {
             return None;
         }
@@ -171,7 +179,11 @@ impl ZnodeWatches {
                 ancestors.clone().for_each(|ancestor| self.retain(ancestor, WatchEntry::kinds));
             }
             let entries = ancestors.filter_map(|ancestor| self.lists.get(ancestor)).flatten();
-            found.extend(entries.filter(|entry| entry.kinds() & RECURSIVE != 0).map(|entry| (entry.watcher(), true)));
+            found.extend(
+                entries
+                    .filter(|entry| entry.kinds() & RECURSIVE != 0)
+                    .map(|entry| (entry.watcher(), true)),
+            );
         }
         *visits_left = visits_left.saturating_sub(found.len());
         if self.has_recursive {
@@ -185,10 +197,13 @@ impl ZnodeWatches {
     /// more work remains.
     pub(crate) fn sweep(&mut self) -> bool {
         let is_due = self.costs.wasted > self.costs.used.bytes / 3;
-        let Some(mut from) = self.sweep_from.take().or_else(|| is_due.then(Box::default)) else { return false };
+        let Some(mut from) = self.sweep_from.take().or_else(|| is_due.then(Box::default)) else {
+            return false;
+        };
         let mut scanned = 0;
         while scanned < SWEEP_ENTRIES {
-            let Some((path, list)) = self.lists.range::<str, _>((Bound::Included(&*from), Bound::Unbounded)).next()
+            let Some((path, list)) =
+                self.lists.range::<str, _>((Bound::Included(&*from), Bound::Unbounded)).next()
             else {
                 return false;
             };
@@ -221,7 +236,11 @@ impl ZnodeWatches {
 
     /// Edits a path's watch list, if it exists, and charges the list's overhead to whichever
     /// watcher is now first.
-    fn edit<T>(&mut self, path: &str, edit: impl FnOnce(&mut Vec<WatchEntry>, &mut Costs) -> T) -> Option<T> {
+    fn edit<T>(
+        &mut self,
+        path: &str,
+        edit: impl FnOnce(&mut Vec<WatchEntry>, &mut Costs) -> T,
+    ) -> Option<T> {
         let list = self.lists.get_mut(path)?;
         let first = |list: &[WatchEntry]| list.first().map(|entry| entry.watcher());
         let before = first(list);
@@ -265,7 +284,11 @@ impl ZnodeWatcher<'_> {
 
     /// Updates this watcher's kinds on a path. Returns the previous kinds, or `None` if the path
     /// has no list.
-    fn change(&mut self, path: &str, change: impl FnOnce(WatchKinds) -> WatchKinds) -> Option<WatchKinds> {
+    fn change(
+        &mut self,
+        path: &str,
+        change: impl FnOnce(WatchKinds) -> WatchKinds,
+    ) -> Option<WatchKinds> {
         let id = self.id;
         self.all.edit(path, |list, costs| {
             let position = list.binary_search_by_key(&id, |entry| entry.watcher());
@@ -316,9 +339,15 @@ mod tests {
             all.watchers_of("/a/b", EventKind::DataChanged, &mut { usize::MAX }),
             [(1, false), (2, true), (3, true)]
         );
-        assert_eq!(all.watchers_of("/a/b", EventKind::DataChanged, &mut { usize::MAX }), [(2, true), (3, true)]);
+        assert_eq!(
+            all.watchers_of("/a/b", EventKind::DataChanged, &mut { usize::MAX }),
+            [(2, true), (3, true)]
+        );
         assert_eq!(all.of(2).remove("/a/b", 0), 0, "its one-shot watch has fired, too");
-        assert_eq!(all.watchers_of("/a/b", EventKind::ChildrenChanged, &mut { usize::MAX }), [(1, false), (3, true)]);
+        assert_eq!(
+            all.watchers_of("/a/b", EventKind::ChildrenChanged, &mut { usize::MAX }),
+            [(1, false), (3, true)]
+        );
         assert_eq!(all.watchers_of("/a/b/c", EventKind::Created, &mut { usize::MAX }), [(2, true)]);
         assert_eq!((all.len(), all.of(1).bytes()), (4, 0));
     }
@@ -348,12 +377,16 @@ mod tests {
         let (mut watches, mut visits_left) = (ZnodeWatches::default(), 5);
         ["/", "/a", "/a/b"].iter().for_each(|path| watches.of(1).add(path, RECURSIVE));
         for left in [2, 0] {
-            assert_eq!(watches.watchers_of("/a/b/c", EventKind::Created, &mut visits_left), [(1, true)]);
+            assert_eq!(
+                watches.watchers_of("/a/b/c", EventKind::Created, &mut visits_left),
+                [(1, true)]
+            );
             assert_eq!(visits_left, left);
         }
         watches.remove_watcher(1);
         assert!(
-            watches.watchers_of("/a/b/c", EventKind::Created, &mut visits_left).is_empty() && watches.lists.is_empty()
+            watches.watchers_of("/a/b/c", EventKind::Created, &mut visits_left).is_empty()
+                && watches.lists.is_empty()
         );
     }
 }

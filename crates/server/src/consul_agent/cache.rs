@@ -21,26 +21,37 @@ pub(super) struct Cache {
 
 /// The names of a request's parameters, each with its whole text.
 pub(super) fn parameters<B>(request: &Request<B>) -> impl Iterator<Item = (&str, &str)> {
-    request.uri().query().unwrap_or_default().split('&').map(|pair| (pair.split('=').next().unwrap_or(pair), pair))
+    request
+        .uri()
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .map(|pair| (pair.split('=').next().unwrap_or(pair), pair))
 }
 
 /// The key of a request's response, if it may be cached. Callers with other tokens do not share it.
 pub(super) fn key_of<B>(request: &Request<B>) -> Option<Vec<u8>> {
-    let path = request.uri().path().strip_prefix("/v1/").filter(|_| request.method() == Method::GET)?;
+    let path =
+        request.uri().path().strip_prefix("/v1/").filter(|_| request.method() == Method::GET)?;
     let has = |wanted| parameters(request).any(|(name, _)| name == wanted);
-    let is_cached =
-        path == "agent/members" || (tenure_api_consul::is_cacheable(path) && has("cached") && !has("consistent"));
+    let is_cached = path == "agent/members"
+        || (tenure_api_consul::is_cacheable(path) && has("cached") && !has("consistent"));
     let tokens = ["x-consul-token", AUTHORIZATION.as_str()]
         .map(|name| request.headers().get(name).map_or(&[][..], HeaderValue::as_bytes));
-    let query =
-        parameters(request).filter(|(name, _)| !["index", "wait"].contains(name)).map(|(_, pair)| pair.as_bytes());
-    is_cached.then(|| tokens.into_iter().chain([path.as_bytes()]).chain(query).collect::<Vec<_>>().join(&b'\n'))
+    let query = parameters(request)
+        .filter(|(name, _)| !["index", "wait"].contains(name))
+        .map(|(_, pair)| pair.as_bytes());
+    is_cached.then(|| {
+        tokens.into_iter().chain([path.as_bytes()]).chain(query).collect::<Vec<_>>().join(&b'\n')
+    })
 }
 
 impl Cache {
     pub(super) fn insert(&mut self, key: Vec<u8>, response: &Response<Bytes>) {
         self.generations[1].remove(&key);
-        self.bytes -= self.generations[0].remove(&key).map_or(0, |(_, body, _)| ENTRY_BYTES + key.len() + body.len());
+        self.bytes -= self.generations[0]
+            .remove(&key)
+            .map_or(0, |(_, body, _)| ENTRY_BYTES + key.len() + body.len());
         let bytes = ENTRY_BYTES + key.len() + response.body().len();
         if !response.status().is_success() || bytes > BYTES_MAX {
             return;
@@ -50,8 +61,10 @@ impl Cache {
         }
         self.bytes += bytes;
         // The original stays charged to its connection.
-        self.generations[0]
-            .insert(key, (response.headers().clone(), Bytes::copy_from_slice(response.body()), Instant::now()));
+        self.generations[0].insert(
+            key,
+            (response.headers().clone(), Bytes::copy_from_slice(response.body()), Instant::now()),
+        );
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<Response<Body>> {

@@ -48,9 +48,15 @@ impl LocalState {
 
     /// The response to a read about this agent. `None` for other requests, and for unknown
     /// services.
-    pub(super) fn respond(&self, uri: &Uri, budget: &mut RequestBudget) -> Option<(StatusCode, Value)> {
-        let mut services =
-            self.services.iter().filter_map(|it| Some((it["Service"]["ID"].as_str()?, it["Service"].clone())));
+    pub(super) fn respond(
+        &self,
+        uri: &Uri,
+        budget: &mut RequestBudget,
+    ) -> Option<(StatusCode, Value)> {
+        let mut services = self
+            .services
+            .iter()
+            .filter_map(|it| Some((it["Service"]["ID"].as_str()?, it["Service"].clone())));
         let query = uri.query().unwrap_or_default();
         let body = match uri.path().strip_prefix("/v1/agent/").filter(|_| self.agent.is_object())? {
             "self" => {
@@ -74,13 +80,17 @@ impl LocalState {
 
     fn health(&self, uri: &Uri) -> Option<(StatusCode, Value)> {
         let (by, name) = uri.path().strip_prefix("/v1/agent/health/service/")?.split_once('/')?;
-        let field = [("id", "ID"), ("name", "Service")].into_iter().find(|(known, _)| *known == by)?.1;
+        let field =
+            [("id", "ID"), ("name", "Service")].into_iter().find(|(known, _)| *known == by)?.1;
         let name = String::from_utf8(percent_decode(name)).ok()?;
         let wanted = self.services.iter().filter(|entry| entry["Service"][field] == name);
         let mut entries: Vec<_> = wanted.map(|entry| self.updated(entry.clone())).collect();
-        let is_reported = |(status, _): &(&str, _)| entries.iter().any(|entry| entry["AggregatedStatus"] == *status);
+        let is_reported = |(status, _): &(&str, _)| {
+            entries.iter().any(|entry| entry["AggregatedStatus"] == *status)
+        };
         let (worst, status) = STATUSES.into_iter().find(is_reported)?;
-        let is_text = uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "format=text"));
+        let is_text =
+            uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "format=text"));
         Some((
             status,
             if is_text {
@@ -94,15 +104,22 @@ impl LocalState {
     }
 
     fn add_probe(&self, check: &mut Value) {
-        if let Some((status, output)) = check["CheckID"].as_str().and_then(|id| self.probed.get(id)) {
+        if let Some((status, output)) = check["CheckID"].as_str().and_then(|id| self.probed.get(id))
+        {
             (check["Status"], check["Output"]) = ((*status).into(), output.as_str().into());
         }
     }
 
     fn updated(&self, mut entry: Value) -> Value {
-        entry["Checks"].as_array_mut().into_iter().flatten().for_each(|check| self.add_probe(check));
+        entry["Checks"]
+            .as_array_mut()
+            .into_iter()
+            .flatten()
+            .for_each(|check| self.add_probe(check));
         if entry["AggregatedStatus"] != "maintenance" {
-            let worst = STATUSES.iter().find(|(status, _)| checks_of(&entry).any(|check| check["Status"] == *status));
+            let worst = STATUSES
+                .iter()
+                .find(|(status, _)| checks_of(&entry).any(|check| check["Status"] == *status));
             entry["AggregatedStatus"] = worst.map_or("passing", |(status, _)| status).into();
         }
         entry
@@ -126,14 +143,22 @@ mod tests {
             json!({"AggregatedStatus": status, "Service": {"ID": id, "Service": "web"}, "Checks": checks})
         };
         let mut health = LocalState::default();
-        health.update([json!([entry("a b", "passing"), entry("c", "maintenance")]), json!({}), json!({})]);
+        health.update([
+            json!([entry("a b", "passing"), entry("c", "maintenance")]),
+            json!({}),
+            json!({}),
+        ]);
         let ask = |health: &LocalState, path: &str| {
-            let response = health.health(&format!("/v1/agent/health/service/{path}?format=text").parse().unwrap());
+            let response = health
+                .health(&format!("/v1/agent/health/service/{path}?format=text").parse().unwrap());
             response.map(|(status, text)| format!("{} {}", status.as_u16(), text.as_str().unwrap()))
         };
         assert_eq!(ask(&health, "id/a%20b").unwrap(), "200 passing");
         assert_eq!(ask(&health, "name/web").unwrap(), "503 maintenance");
         health.record_probe("service:a b", "critical", "refused");
-        assert_eq!((ask(&health, "id/a%20b").unwrap(), ask(&health, "id/web")), ("503 critical".to_owned(), None));
+        assert_eq!(
+            (ask(&health, "id/a%20b").unwrap(), ask(&health, "id/web")),
+            ("503 critical".to_owned(), None)
+        );
     }
 }

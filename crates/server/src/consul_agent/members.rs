@@ -62,8 +62,10 @@ impl MemberPool {
             let value = HeaderValue::try_from(text).ok().filter(|_| text.is_ascii());
             value.ok_or_else(|| format!("{label} can only have printable ASCII characters"))
         };
-        let token = credentials.token.as_ref().map(|token| header(token, "the login")).transpose()?;
-        let members = Self { credentials, token, headers: Mutex::default(), known: Mutex::default() };
+        let token =
+            credentials.token.as_ref().map(|token| header(token, "the login")).transpose()?;
+        let members =
+            Self { credentials, token, headers: Mutex::default(), known: Mutex::default() };
         members.set_header(AGENT_HEADER, header(node, "--name")?);
         addresses.iter().try_for_each(|address| members.add(address))?;
         Ok(members)
@@ -81,10 +83,13 @@ impl MemberPool {
                 .keep_alive_timeout(PING_INTERVAL)
                 .tcp_nodelay(true)
         };
-        let remote =
-            Remote::new(address, self.credentials.tls.as_ref()).map_err(|error| error.to_string())?.with(configure);
+        let remote = Remote::new(address, self.credentials.tls.as_ref())
+            .map_err(|error| error.to_string())?
+            .with(configure);
         let mut known = lock(&self.known);
-        if known.len() < KNOWN_MAX && known.iter().all(|(other, _)| other.authority() != remote.authority()) {
+        if known.len() < KNOWN_MAX
+            && known.iter().all(|(other, _)| other.authority() != remote.authority())
+        {
             let channel = match self.credentials.lan_tls.clone() {
                 Some(tls) => {
                     let endpoint = Endpoint::from_shared(format!("http://{}", remote.authority()));
@@ -114,13 +119,19 @@ impl MemberPool {
         let has_token = [TOKEN_HEADER, AUTHORIZATION.as_str()]
             .iter()
             .any(|name| headers.get(*name).is_some_and(|it| !it.is_empty()));
-        if let Some(token) = self.token.as_ref().filter(|_| !has_token && !path.contains("token=")) {
+        if let Some(token) = self.token.as_ref().filter(|_| !has_token && !path.contains("token="))
+        {
             headers.insert(TOKEN_HEADER, token.clone());
         }
-        let may_repeat = method.is_safe() || path.starts_with("/v1/session/renew/") || path.starts_with("/v1/tenure/");
+        let may_repeat = method.is_safe()
+            || path.starts_with("/v1/session/renew/")
+            || path.starts_with("/v1/tenure/");
         let (known, mut reason) = (lock(&self.known).clone(), Vec::new());
         for (remote, channel) in known {
-            let request = Request::builder().method(method).uri(path).body(Body::new(Full::new(body.clone())));
+            let request = Request::builder()
+                .method(method)
+                .uri(path)
+                .body(Body::new(Full::new(body.clone())));
             let mut request = request.map_err(|error| error.to_string())?;
             *request.headers_mut() = headers.clone();
             match exchange(channel, request).await {
@@ -131,7 +142,9 @@ impl MemberPool {
                         remote.authority()
                     ));
                 }
-                Err((failed, _)) => reason.push(format!("{}: {}", remote.authority(), remote.explain(failed))),
+                Err((failed, _)) => {
+                    reason.push(format!("{}: {}", remote.authority(), remote.explain(failed)))
+                }
             }
             // Move the failed member to the end of the list.
             lock(&self.known).sort_by_key(|(other, _)| other.authority() == remote.authority());
@@ -143,10 +156,20 @@ impl MemberPool {
     }
 
     /// Sends a request and returns the response body. Any status other than 200 is an error.
-    pub async fn call(&self, method: Method, path: &str, body: impl Into<Bytes>) -> Result<Bytes, String> {
-        let (head, body) = self.send((&method, path), HeaderMap::new(), body.into()).await?.into_parts();
+    pub async fn call(
+        &self,
+        method: Method,
+        path: &str,
+        body: impl Into<Bytes>,
+    ) -> Result<Bytes, String> {
+        let (head, body) =
+            self.send((&method, path), HeaderMap::new(), body.into()).await?.into_parts();
         let body = body.collect().await.map_err(|error| error.message().to_owned())?.to_bytes();
-        if head.status == StatusCode::OK { Ok(body) } else { Err(String::from_utf8_lossy(&body).into_owned()) }
+        if head.status == StatusCode::OK {
+            Ok(body)
+        } else {
+            Err(String::from_utf8_lossy(&body).into_owned())
+        }
     }
 
     pub async fn json(&self, method: Method, path: &str, body: &Value) -> Result<Value, String> {
@@ -175,9 +198,13 @@ impl tonic::codegen::Service<Uri> for LanConnector {
         let tls = self.0.clone();
         Box::pin(async move {
             let tls = &tls;
-            let connect = |address| async move { handshake(tls, TcpStream::connect(address).await?).await }.boxed();
-            let attempts: Vec<_> =
-                lookup_host(uri.authority().map_or("", |it| it.as_str())).await?.map(connect).collect();
+            let connect = |address| {
+                async move { handshake(tls, TcpStream::connect(address).await?).await }.boxed()
+            };
+            let attempts: Vec<_> = lookup_host(uri.authority().map_or("", |it| it.as_str()))
+                .await?
+                .map(connect)
+                .collect();
             if attempts.is_empty() {
                 return Err(io::ErrorKind::NotFound.into());
             }
@@ -188,13 +215,20 @@ impl tonic::codegen::Service<Uri> for LanConnector {
 
 /// Sends a request to one member. The flag in the error is true if the request may have taken
 /// effect.
-async fn exchange(mut channel: Channel, request: Request<Body>) -> Result<Response<Body>, (String, bool)> {
+async fn exchange(
+    mut channel: Channel,
+    request: Request<Body>,
+) -> Result<Response<Body>, (String, bool)> {
     let failed = |error: tonic::transport::Error| {
-        let causes = || std::iter::successors(Some(&error as &dyn std::error::Error), |cause| cause.source());
+        let causes = || {
+            std::iter::successors(Some(&error as &dyn std::error::Error), |cause| cause.source())
+        };
         let reason = causes().last().map(ToString::to_string).unwrap_or_default();
         (reason, !causes().any(|cause| cause.is::<tonic::ConnectError>()))
     };
-    std::future::poll_fn(|cx| channel.poll_ready(cx)).await.map_err(|error| (failed(error).0, false))?;
+    std::future::poll_fn(|cx| channel.poll_ready(cx))
+        .await
+        .map_err(|error| (failed(error).0, false))?;
     let response = channel.call(request).await.map_err(failed)?;
     if ![StatusCode::INTERNAL_SERVER_ERROR, NOT_ADMITTED].contains(&response.status()) {
         return Ok(response);
@@ -202,7 +236,9 @@ async fn exchange(mut channel: Channel, request: Request<Body>) -> Result<Respon
     let (head, body) = response.into_parts();
     let text = body.collect().await.map_err(|error| (error.message().to_owned(), true))?.to_bytes();
     match text.starts_with(NO_LEADER.as_bytes()) {
-        _ if head.status == NOT_ADMITTED => Err((format!("{REFUSES}: {}", String::from_utf8_lossy(&text)), false)),
+        _ if head.status == NOT_ADMITTED => {
+            Err((format!("{REFUSES}: {}", String::from_utf8_lossy(&text)), false))
+        }
         true => Err(("it has no majority".to_owned(), false)),
         false => Ok(Response::from_parts(head, Body::new(Full::new(text)))),
     }
@@ -210,7 +246,12 @@ async fn exchange(mut channel: Channel, request: Request<Body>) -> Result<Respon
 
 /// Percent-encodes a name for use as a segment of a URL path.
 pub fn percent_encode(name: &str) -> String {
-    let encode =
-        |byte: u8| if byte.is_ascii_alphanumeric() { char::from(byte).to_string() } else { format!("%{byte:02X}") };
+    let encode = |byte: u8| {
+        if byte.is_ascii_alphanumeric() {
+            char::from(byte).to_string()
+        } else {
+            format!("%{byte:02X}")
+        }
+    };
     name.bytes().map(encode).collect()
 }

@@ -30,7 +30,9 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
 use tenure_api_consul::dns::{DnsListener, Transport};
-use tenure_api_consul::{BODY_MAX, CLUSTER_HEADER, LAN_HEADER, RESTORE_HEADER, SNAPSHOT_MAX, datacenter_digest};
+use tenure_api_consul::{
+    BODY_MAX, CLUSTER_HEADER, LAN_HEADER, RESTORE_HEADER, SNAPSHOT_MAX, datacenter_digest,
+};
 use tenure_http::body::{Body, full, plain, read_whole};
 use tenure_http::origin_check::OriginCheck;
 use tenure_machine::consul::CheckResult;
@@ -111,7 +113,9 @@ pub struct AgentLan {
 impl AgentConfig {
     /// A file in the data directory, or null.
     fn load(&self, file: &str) -> Value {
-        let Some(Ok(bytes)) = self.data_dir.as_ref().map(|it| std::fs::read(it.join(file))) else { return Value::Null };
+        let Some(Ok(bytes)) = self.data_dir.as_ref().map(|it| std::fs::read(it.join(file))) else {
+            return Value::Null;
+        };
         serde_json::from_slice(&bytes)
             .inspect_err(|error| (self.log)(&format!("warning: {file} is ignored: {error}")))
             .unwrap_or_default()
@@ -121,7 +125,10 @@ impl AgentConfig {
         if let Some(directory) = &self.data_dir
             && let Err(error) = write_private(directory, file, &content.to_string())
         {
-            (self.log)(&format!("warning: cannot write {}: {error}", directory.join(file).display()));
+            (self.log)(&format!(
+                "warning: cannot write {}: {error}",
+                directory.join(file).display()
+            ));
         }
     }
 }
@@ -178,28 +185,45 @@ impl Agent {
     /// Opens the ports. Fails if one is not available, or a setting is malformed.
     pub async fn start(config: AgentConfig) -> Result<Arc<Self>, StartError> {
         let name = &config.name;
-        let members = MemberPool::new(config.credentials.clone(), &config.join, name).map_err(StartError::Setting)?;
+        let members = MemberPool::new(config.credentials.clone(), &config.join, name)
+            .map_err(StartError::Setting)?;
         if let Some(lan) = &config.lan {
-            members.set_header(LAN_HEADER, datacenter_digest(&lan.datacenter).try_into().expect("it has only digits"));
+            members.set_header(
+                LAN_HEADER,
+                datacenter_digest(&lan.datacenter).try_into().expect("it has only digits"),
+            );
         }
-        let listeners =
-            config.http.iter().map(|address| listen(*address, "--consul")).collect::<Result<Vec<_>, _>>()?;
+        let listeners = config
+            .http
+            .iter()
+            .map(|address| listen(*address, "--consul"))
+            .collect::<Result<Vec<_>, _>>()?;
         let mut dns = Vec::new();
         for address in &config.dns {
             dns.push(DnsListener::bind(address).await?);
         }
         let http: Vec<_> = listeners.iter().flat_map(TcpListener::local_addr).collect();
         let dns_addresses: Vec<_> = dns.iter().map(|dns| dns.address).collect();
-        let list = |all: &[SocketAddr]| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
-        let and_dns =
-            if dns.is_empty() { String::new() } else { format!(", and DNS is served on {}", list(&dns_addresses)) };
-        (config.log)(&format!("node {name}: clients of Consul connect to {}{and_dns}", list(&http)));
+        let list = |all: &[SocketAddr]| {
+            all.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ")
+        };
+        let and_dns = if dns.is_empty() {
+            String::new()
+        } else {
+            format!(", and DNS is served on {}", list(&dns_addresses))
+        };
+        (config.log)(&format!(
+            "node {name}: clients of Consul connect to {}{and_dns}",
+            list(&http)
+        ));
         let copy = config.load(COPY_FILE);
         let memory = MemoryBudget::new(config.memory_buffer_limit as usize);
         let agent = Arc::new(Self {
             members,
             own_ports: [&http, &dns_addresses].map(|all| all.first().map_or(0, SocketAddr::port)),
-            cluster_ports: ClusterPorts::new(http.iter().chain(&dns_addresses).map(SocketAddr::port).collect()),
+            cluster_ports: ClusterPorts::new(
+                http.iter().chain(&dns_addresses).map(SocketAddr::port).collect(),
+            ),
             attached: watch::Sender::new(Err("it has just started".to_owned())),
             node: Mutex::new(NodeState { address: config.advertise, copy, ..NodeState::default() }),
             config,
@@ -215,8 +239,13 @@ impl Agent {
             tokio::spawn(agent.clone().accept(listener, memory.clone()));
         }
         // DNS leaves most file descriptors to the HTTP API and the health checks.
-        let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
-        let limits = HttpConfig { connections_max: (descriptors / 4).min(8_192) as usize, ..HttpConfig::default() };
+        let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile)
+            .current
+            .unwrap_or(u64::MAX);
+        let limits = HttpConfig {
+            connections_max: (descriptors / 4).min(8_192) as usize,
+            ..HttpConfig::default()
+        };
         let mut dns_port = Port::new(limits, None);
         dns_port.memory_budget = memory.clone();
         for dns in dns {
@@ -224,12 +253,18 @@ impl Agent {
             tokio::spawn(dns.serve(
                 dns_port.sibling(None),
                 Arc::new(move |question, transport| {
-                    let (agent, number) =
-                        (resolver.clone(), Transport::ALL.iter().position(|it| *it == transport).unwrap_or(0));
+                    let (agent, number) = (
+                        resolver.clone(),
+                        Transport::ALL.iter().position(|it| *it == transport).unwrap_or(0),
+                    );
                     Box::pin(async move {
                         agent
                             .members
-                            .call(Method::PUT, &format!("/v1/tenure/dns?transport={number}"), question)
+                            .call(
+                                Method::PUT,
+                                &format!("/v1/tenure/dns?transport={number}"),
+                                question,
+                            )
                             .await
                             .ok()
                     })
@@ -265,12 +300,14 @@ impl Agent {
                         (self.config.log)(&format!("node {name} is registered"));
                         on_registered();
                     }
-                    Err(reason) => {
-                        (self.config.log)(&format!("warning: node {name} cannot be registered, still trying: {reason}"))
-                    }
+                    Err(reason) => (self.config.log)(&format!(
+                        "warning: node {name} cannot be registered, still trying: {reason}"
+                    )),
                 }
             }
-            self.attached.send_if_modified(|known| known.is_err() && std::mem::replace(known, result) != *known);
+            self.attached.send_if_modified(|known| {
+                known.is_err() && std::mem::replace(known, result) != *known
+            });
             sleep(RETRY).await;
             let _ = timeout(pause - RETRY, self.changed.notified()).await;
         }
@@ -285,10 +322,17 @@ impl Agent {
         let (created, mut result) = (&current["Created"], Ok(()));
         // Each attempt writes to the log, so do not repeat a hopeless one at every renewal.
         let may_try = node.problem.as_ref().is_none_or(|(_, at)| at.elapsed() >= 5 * RENEW_EVERY);
-        let files = self.config.files.as_ref().map(|files| (created.clone(), files.definitions.borrow().clone()));
+        let files = self
+            .config
+            .files
+            .as_ref()
+            .map(|files| (created.clone(), files.definitions.borrow().clone()));
         if let Some(files) = files.filter(|files| may_try && *files != node.applied_files) {
-            result =
-                self.members.json(Method::PUT, "/v1/tenure/files", &files.1).await.map(|_| node.applied_files = files);
+            result = self
+                .members
+                .json(Method::PUT, "/v1/tenure/files", &files.1)
+                .await
+                .map(|_| node.applied_files = files);
         }
         if node.copy["Created"].is_null() || node.copy["Created"] == *created {
             self.keep_copy(node, current);
@@ -301,8 +345,10 @@ impl Agent {
             }
         }
         if may_try {
-            if let Some(reason) =
-                result.as_ref().err().filter(|new| node.problem.as_ref().is_none_or(|old| old.0 != **new))
+            if let Some(reason) = result
+                .as_ref()
+                .err()
+                .filter(|new| node.problem.as_ref().is_none_or(|old| old.0 != **new))
             {
                 (self.config.log)(&format!(
                     "warning: not all services and checks are registered, still trying: {reason}"
@@ -316,9 +362,13 @@ impl Agent {
     /// Registers the definitions of the copy. Fails if another attempt may do better.
     async fn restore(&self, definitions: &Value) -> Result<(), String> {
         let request = (&Method::PUT, "/v1/tenure/restore");
-        let (head, body) =
-            self.members.send(request, Default::default(), definitions.to_string().into()).await?.into_parts();
-        let reason = String::from_utf8_lossy(&body.collect().await.unwrap_or_default().to_bytes()).into_owned();
+        let (head, body) = self
+            .members
+            .send(request, Default::default(), definitions.to_string().into())
+            .await?
+            .into_parts();
+        let reason = String::from_utf8_lossy(&body.collect().await.unwrap_or_default().to_bytes())
+            .into_owned();
         match head.status.as_u16() {
             200 => (self.config.log)(&format!(
                 "node {} had been removed; its services and checks are registered again",
@@ -338,7 +388,9 @@ impl Agent {
         }
         self.health_changed.notify_one();
         let old = std::mem::replace(&mut node.copy, current);
-        if old["Definitions"] != node.copy["Definitions"] || old["Version"][0] != node.copy["Created"] {
+        if old["Definitions"] != node.copy["Definitions"]
+            || old["Version"][0] != node.copy["Created"]
+        {
             self.config.store(COPY_FILE, &node.copy);
         }
     }
@@ -350,8 +402,13 @@ impl Agent {
             self.synchronize(&mut node).await?;
             self.members.call(Method::PUT, "/v1/agent/leave", "").await
         };
-        if let Err(reason) = timeout(LEAVE_TIME, leave).await.unwrap_or(Err("no response".to_owned())) {
-            (self.config.log)(&format!("warning: node {} has not left: {reason}", self.config.name));
+        if let Err(reason) =
+            timeout(LEAVE_TIME, leave).await.unwrap_or(Err("no response".to_owned()))
+        {
+            (self.config.log)(&format!(
+                "warning: node {} has not left: {reason}",
+                self.config.name
+            ));
         }
     }
 
@@ -359,11 +416,12 @@ impl Agent {
     fn set_cluster(&self, node: &mut NodeState, cluster: Value) {
         if let Some(id) = cluster["ID"].as_u64() {
             self.members.set_header(CLUSTER_HEADER, id.into());
-            self.members.set_header(RESTORE_HEADER, cluster["RestoredAt"].as_u64().unwrap_or(0).into());
+            self.members
+                .set_header(RESTORE_HEADER, cluster["RestoredAt"].as_u64().unwrap_or(0).into());
         }
         let kept = || texts(&cluster["Addresses"]).chain(self.config.join.iter().map(|it| &**it));
-        let gone =
-            texts(&node.cluster["Addresses"]).filter(|old| kept().all(|it| strip_scheme(it) != strip_scheme(old)));
+        let gone = texts(&node.cluster["Addresses"])
+            .filter(|old| kept().all(|it| strip_scheme(it) != strip_scheme(old)));
         gone.for_each(|address| self.members.remove(address));
         kept().for_each(|address| drop(self.members.add(address)));
         node.cluster = cluster;
@@ -373,11 +431,18 @@ impl Agent {
     async fn attach(&self, state: &mut NodeState) -> Result<Value, String> {
         let (config, name, address, version) =
             (&self.config, &self.config.name, &mut state.address, &state.copy["Version"]);
-        let members: Vec<&str> =
-            config.join.iter().map(String::as_str).chain(texts(&state.cluster["Addresses"])).collect();
+        let members: Vec<&str> = config
+            .join
+            .iter()
+            .map(String::as_str)
+            .chain(texts(&state.cluster["Addresses"]))
+            .collect();
         for member in members {
             if address.is_none() {
-                let found = tokio::net::lookup_host(strip_scheme(member)).await.ok().and_then(|mut all| all.next());
+                let found = tokio::net::lookup_host(strip_scheme(member))
+                    .await
+                    .ok()
+                    .and_then(|mut all| all.next());
                 *address = found.and_then(|member| source_for(member.ip()).ok());
             }
         }
@@ -387,12 +452,18 @@ impl Agent {
             "ConsulPort": self.own_ports[0], "DnsPort": self.own_ports[1], "Version": version,
         });
         let mut cluster = self.members.json(Method::PUT, "/v1/tenure/attach", &node).await?;
-        self.cluster_ports.update(serde_json::from_value(cluster["Ports"].take()).map_err(|error| error.to_string())?);
+        self.cluster_ports.update(
+            serde_json::from_value(cluster["Ports"].take()).map_err(|error| error.to_string())?,
+        );
         // Skip the loopback addresses of remote members: here they would reach some other local
         // program.
-        let is_reachable = |url: &String| address.is_loopback() || !tenure_replica::is_loopback(strip_scheme(url));
-        let urls = texts(&cluster["Members"]).filter(|_| config.credentials.lan_tls.is_none()).map(str::to_owned);
-        let on_lan = texts(&cluster["Servers"]).filter_map(|it| Some(with_default_port(it, config.lan.as_ref()?.port)));
+        let is_reachable =
+            |url: &String| address.is_loopback() || !tenure_replica::is_loopback(strip_scheme(url));
+        let urls = texts(&cluster["Members"])
+            .filter(|_| config.credentials.lan_tls.is_none())
+            .map(str::to_owned);
+        let on_lan = texts(&cluster["Servers"])
+            .filter_map(|it| Some(with_default_port(it, config.lan.as_ref()?.port)));
         let addresses = Value::from_iter(urls.chain(on_lan).filter(is_reachable));
         let known = json!({"ID": cluster["Cluster"], "RestoredAt": cluster["RestoredAt"], "Addresses": addresses});
         if known != state.cluster {
@@ -408,12 +479,17 @@ impl Agent {
         loop {
             sleep(GREET_EVERY).await;
             let cluster = self.node.lock().await.cluster.clone();
-            let Some((restored_at, address)) = self.find_newest_restore(&cluster).await else { continue };
+            let Some((restored_at, address)) = self.find_newest_restore(&cluster).await else {
+                continue;
+            };
 
             let mut node = self.node.lock().await;
             if restored_at > node.cluster["RestoredAt"].as_u64().unwrap_or(0) {
-                (self.config.log)(&format!("the cluster was restored, so this agent moves to the server at {address}"));
-                let known = json!({"ID": cluster["ID"], "RestoredAt": restored_at, "Addresses": [address]});
+                (self.config.log)(&format!(
+                    "the cluster was restored, so this agent moves to the server at {address}"
+                ));
+                let known =
+                    json!({"ID": cluster["ID"], "RestoredAt": restored_at, "Addresses": [address]});
                 self.config.store(CLUSTER_FILE, &known);
                 self.set_cluster(&mut node, known);
                 self.changed.notify_one();
@@ -427,7 +503,8 @@ impl Agent {
         let tls = self.config.credentials.lan_tls.as_ref()?;
         let digest = &datacenter_digest(&self.config.lan.as_ref()?.datacenter);
         let names = texts(&cluster["Addresses"]).chain(self.config.join.iter().map(String::as_str));
-        let addresses = resolve_all(names.map(|name| strip_scheme(name).to_owned()).collect()).await;
+        let addresses =
+            resolve_all(names.map(|name| strip_scheme(name).to_owned()).collect()).await;
 
         let greet = |address| async move {
             let greeting = call_with_key(Some(tls), digest, address, HELLO, None, Value::Null);
@@ -435,7 +512,11 @@ impl Agent {
             let serves = reply["Cluster"] == cluster["ID"] && reply["Serving"] == true;
             serves.then_some((reply["RestoredAt"].as_u64()?, address))
         };
-        futures_util::future::join_all(addresses.into_iter().map(greet)).await.into_iter().flatten().max()
+        futures_util::future::join_all(addresses.into_iter().map(greet))
+            .await
+            .into_iter()
+            .flatten()
+            .max()
     }
 
     /// Keeps the members' description of this node up to date.
@@ -480,13 +561,20 @@ impl Agent {
         let mut scheduler = Scheduler::of_agent(
             self.cluster_ports.clone(),
             Box::new(move |ConsulCheck { id, token, .. }, result| {
-                let (agent, path) = (reporter.clone(), format!("/v1/tenure/probed/{}", percent_encode(id)));
-                lock(&agent.health).record_probe(id, tenure_api_consul::status_text(result.status), &result.output);
+                let (agent, path) =
+                    (reporter.clone(), format!("/v1/tenure/probed/{}", percent_encode(id)));
+                lock(&agent.health).record_probe(
+                    id,
+                    tenure_api_consul::status_text(result.status),
+                    &result.output,
+                );
                 let report = json!({"Token": token, "Status": result.status as i32, "Output": result.output});
                 // During an outage, the next probe must not wait for this report.
-                Box::pin(
-                    async move { drop(timeout(RENEW_EVERY, agent.members.json(Method::PUT, &path, &report)).await) },
-                )
+                Box::pin(async move {
+                    drop(
+                        timeout(RENEW_EVERY, agent.members.json(Method::PUT, &path, &report)).await,
+                    )
+                })
             }),
         );
         let mut index = String::new();
@@ -504,9 +592,14 @@ impl Agent {
     /// Waits until the checks differ from those at `index`.
     async fn checks(&self, node: &str, index: &mut String) -> Option<Vec<ConsulCheck>> {
         let path = format!("/v1/tenure/probes?index={index}");
-        let (head, body) =
-            self.members.send((&Method::GET, &path), Default::default(), Default::default()).await.ok()?.into_parts();
-        let checks: Vec<Value> = serde_json::from_slice(&body.collect().await.ok()?.to_bytes()).ok()?;
+        let (head, body) = self
+            .members
+            .send((&Method::GET, &path), Default::default(), Default::default())
+            .await
+            .ok()?
+            .into_parts();
+        let checks: Vec<Value> =
+            serde_json::from_slice(&body.collect().await.ok()?.to_bytes()).ok()?;
         head.headers.get("x-consul-index")?.to_str().ok()?.clone_into(index);
         let read = |check: &Value| {
             let text = |name: &str| check[name].as_str().map(Box::from);
@@ -544,13 +637,17 @@ impl Agent {
                 let (agent, budget) = (agent.clone(), budget.clone());
                 async move {
                     let response = agent.respond(request, caller.ip(), &budget).await;
-                    Ok::<_, Infallible>(response.unwrap_or_else(|(status, reason)| plain(status, reason)))
+                    Ok::<_, Infallible>(
+                        response.unwrap_or_else(|(status, reason)| plain(status, reason)),
+                    )
                 }
             });
             let mut http = hyper::server::conn::http1::Builder::new();
             http.title_case_headers(true).max_buf_size(CONNECTION_BYTES);
-            let connection =
-                http.timer(TokioTimer::new()).header_read_timeout(IDLE).serve_connection(TokioIo::new(stream), service);
+            let connection = http
+                .timer(TokioTimer::new())
+                .header_read_timeout(IDLE)
+                .serve_connection(TokioIo::new(stream), service);
             tokio::spawn(async move { drop((connection.await, permit)) });
         }
     }
@@ -562,7 +659,9 @@ impl Agent {
         budget: &Arc<ConnectionBudget>,
     ) -> Result<Response<Body>, (StatusCode, String)> {
         let hosts = [if self.config.is_open { "*" } else { ".consul" }.to_owned()];
-        OriginCheck::new(&hosts).check(&request).map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
+        OriginCheck::new(&hosts)
+            .check(&request)
+            .map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
         if request.headers().contains_key(PROBE_HEADER) {
             return Err((StatusCode::FORBIDDEN, NEVER_PROBED.to_owned()));
         }
@@ -578,7 +677,9 @@ impl Agent {
                 return Err((StatusCode::FORBIDDEN, tenure_api_consul::JOIN_LOCALLY.to_owned()));
             }
             let added = self.members.add(&with_default_port(server, *port));
-            return added.map(|()| plain(StatusCode::OK, "")).map_err(|reason| (StatusCode::BAD_REQUEST, reason));
+            return added
+                .map(|()| plain(StatusCode::OK, ""))
+                .map_err(|reason| (StatusCode::BAD_REQUEST, reason));
         }
         let cache_key = cache::key_of(&request);
         let waits = cache::parameters(&request).any(|(name, _)| name == "index" || name == "hash");
@@ -586,12 +687,14 @@ impl Agent {
             Some(key) => lock(&self.cache).get(key),
             None => self.local_response(Some(&uri).filter(|_| method.is_safe())?, budget),
         };
-        let patience = if uri.path().starts_with("/v1/agent/health/") { HEALTH_WAIT } else { RENEW_EVERY };
+        let patience =
+            if uri.path().starts_with("/v1/agent/health/") { HEALTH_WAIT } else { RENEW_EVERY };
         let forwarded = tokio::select! {
             forwarded = self.forward(request, budget) => forwarded,
             Some(response) = async { sleep(patience).await; fallback() }, if !waits => return Ok(response),
         };
-        if forwarded.as_ref().map_or_else(|(status, _)| *status, Response::status) == StatusCode::INTERNAL_SERVER_ERROR
+        if forwarded.as_ref().map_or_else(|(status, _)| *status, Response::status)
+            == StatusCode::INTERNAL_SERVER_ERROR
         {
             if let Some(response) = fallback() {
                 // A watcher would otherwise ask again without a pause.
@@ -604,8 +707,13 @@ impl Agent {
         Ok(forwarded?.map(full))
     }
 
-    fn local_response(&self, uri: &http::Uri, budget: &Arc<ConnectionBudget>) -> Option<Response<Body>> {
-        let (status, body) = lock(&self.health).respond(uri, &mut RequestBudget::new(budget, RETRY))?;
+    fn local_response(
+        &self,
+        uri: &http::Uri,
+        budget: &Arc<ConnectionBudget>,
+    ) -> Option<Response<Body>> {
+        let (status, body) =
+            lock(&self.health).respond(uri, &mut RequestBudget::new(budget, RETRY))?;
         match body {
             Value::String(text) => Some(plain(status, text)),
             _ => Response::builder()
@@ -625,24 +733,40 @@ impl Agent {
         let (head, body) = request.into_parts();
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
         if path.starts_with("/v1/tenure/") {
-            return Err((StatusCode::NOT_FOUND, "Invalid URL path: it is for the agent itself".to_owned()));
+            return Err((
+                StatusCode::NOT_FOUND,
+                "Invalid URL path: it is for the agent itself".to_owned(),
+            ));
         }
         let max = if head.uri.path() == "/v1/snapshot" { SNAPSHOT_MAX } else { BODY_MAX };
-        let body = timeout(BODY_TIME, buffer(body.map_err(Into::into).boxed_unsync(), max, budget)).await;
-        let body = body.map_err(|_| (StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time".to_owned()))??;
+        let body =
+            timeout(BODY_TIME, buffer(body.map_err(Into::into).boxed_unsync(), max, budget)).await;
+        let body = body.map_err(|_| {
+            (StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time".to_owned())
+        })??;
         let mut attached = self.attached.subscribe();
         let _ = timeout(RENEW_EVERY, async { drop(attached.wait_for(Result::is_ok).await) }).await;
-        attached.borrow().clone().map_err(|reason| failed(format!("this agent has not joined yet: {reason}")))?;
+        attached
+            .borrow()
+            .clone()
+            .map_err(|reason| failed(format!("this agent has not joined yet: {reason}")))?;
         let names = [HeaderName::from_static("x-consul-token"), AUTHORIZATION];
-        let headers =
-            names.into_iter().filter_map(|name| Some((name.clone(), head.headers.get(name)?.clone()))).collect();
-        let action = head.uri.path().strip_prefix("/v1/agent/").filter(|_| head.method == Method::PUT);
+        let headers = names
+            .into_iter()
+            .filter_map(|name| Some((name.clone(), head.headers.get(name)?.clone())))
+            .collect();
+        let action =
+            head.uri.path().strip_prefix("/v1/agent/").filter(|_| head.method == Method::PUT);
         let mut leaving = if action == Some("leave") { Some(self.node.lock().await) } else { None };
         if let Some(node) = &mut leaving {
             self.synchronize(node).await.map_err(failed)?;
         }
-        let (response, body) =
-            self.members.send((&head.method, path), headers, body).await.map_err(failed)?.into_parts();
+        let (response, body) = self
+            .members
+            .send((&head.method, path), headers, body)
+            .await
+            .map_err(failed)?
+            .into_parts();
         match (action.filter(|_| response.status == StatusCode::OK), leaving) {
             (Some(_), Some(mut node)) => {
                 node.has_left = true;
@@ -667,9 +791,11 @@ impl Agent {
             _ => {}
         }
         let body = buffer(body.map_err(Into::into).boxed_unsync(), usize::MAX, budget).await;
-        let outcome = if head.method.is_safe() { "" } else { "the request may have taken effect, but " };
-        let body =
-            body.map_err(|(_, reason)| failed(format!("{outcome}the agent cannot pass on the response: {reason}")))?;
+        let outcome =
+            if head.method.is_safe() { "" } else { "the request may have taken effect, but " };
+        let body = body.map_err(|(_, reason)| {
+            failed(format!("{outcome}the agent cannot pass on the response: {reason}"))
+        })?;
         Ok(Response::from_parts(response, body))
     }
 }
@@ -679,12 +805,17 @@ fn texts(list: &Value) -> impl Iterator<Item = &str> {
 }
 
 /// Reads a body of at most `max` bytes. It stays charged to `budget` until it is dropped.
-async fn buffer(body: Body, max: usize, budget: &Arc<ConnectionBudget>) -> Result<Bytes, (StatusCode, String)> {
+async fn buffer(
+    body: Body,
+    max: usize,
+    budget: &Arc<ConnectionBudget>,
+) -> Result<Bytes, (StatusCode, String)> {
     let mut permit = None;
     let read = read_whole(body, max, budget, &mut permit).await;
     let read = read.map_err(|status| (StatusCode::INTERNAL_SERVER_ERROR, status.message))?;
-    let read =
-        read.map_err(|_| (StatusCode::PAYLOAD_TOO_LARGE, format!("Request body too large, max size: {max} bytes")))?;
+    let read = read.map_err(|_| {
+        (StatusCode::PAYLOAD_TOO_LARGE, format!("Request body too large, max size: {max} bytes"))
+    })?;
     Ok(match permit {
         Some(permit) => permit.attach(read),
         None => read,

@@ -38,7 +38,9 @@ async fn with_users() -> (Fixture, String, String, String) {
     with_users_and(|_| {}).await
 }
 
-pub(crate) async fn with_users_and(change: impl FnOnce(&mut Config)) -> (Fixture, String, String, String) {
+pub(crate) async fn with_users_and(
+    change: impl FnOnce(&mut Config),
+) -> (Fixture, String, String, String) {
     let fixture = Fixture::start_with(|config| {
         config.bcrypt_cost = 4;
         change(config);
@@ -53,10 +55,17 @@ pub(crate) async fn with_users_and(change: impl FnOnce(&mut Config)) -> (Fixture
         ..Default::default()
     };
     let permissions = vec![may("keys", "app/"), may("locks", ""), may("services", "")];
-    all.call(v1::RoleAddRequest { name: text("app"), permissions, ..Default::default() }).await.unwrap();
+    all.call(v1::RoleAddRequest { name: text("app"), permissions, ..Default::default() })
+        .await
+        .unwrap();
     for (name, role) in [("root", Some("root")), ("bob", Some("app")), ("eve", None)] {
         let roles = role.into_iter().map(text).collect();
-        let add = v1::UserAddRequest { name: text(name), password: format!("{name}!"), roles, ..Default::default() };
+        let add = v1::UserAddRequest {
+            name: text(name),
+            password: format!("{name}!"),
+            roles,
+            ..Default::default()
+        };
         all.call(add).await.unwrap();
     }
     assert_eq!(login(&fixture, "bob", "bob!").await.unwrap_err().code(), Code::FailedPrecondition);
@@ -70,8 +79,11 @@ pub(crate) async fn with_users_and(change: impl FnOnce(&mut Config)) -> (Fixture
 }
 
 /// Calls that need no login.
-const OPEN: [&str; 3] =
-    ["/etcdserverpb.Auth/Authenticate", "/etcdserverpb.Auth/AuthStatus", "/tenure.v1.Access/Status"];
+const OPEN: [&str; 3] = [
+    "/etcdserverpb.Auth/Authenticate",
+    "/etcdserverpb.Auth/AuthStatus",
+    "/tenure.v1.Access/Status",
+];
 
 /// Calls that a user without permissions may make: they affect only the user's own objects, or list
 /// only what the user may see.
@@ -125,22 +137,31 @@ async fn no_call_is_open_by_mistake() {
             // Skip two calls. A watch ignores an empty request, and another test covers it. Root's
             // lock call would block, because root's earlier election campaign holds the lock with
             // the empty name.
-            if path == "/etcdserverpb.Watch/Watch" || (path == "/v3lockpb.Lock/Lock" && token == Some(&root)) {
+            if path == "/etcdserverpb.Watch/Watch"
+                || (path == "/v3lockpb.Lock/Lock" && token == Some(&root))
+            {
                 continue;
             }
             let once = tokio_stream::once(());
-            let request = token.map_or_else(|| Request::new(()), |token| by(token, ())).map(|()| once);
+            let request =
+                token.map_or_else(|| Request::new(()), |token| by(token, ())).map(|()| once);
             client.ready().await.unwrap();
             let target = PathAndQuery::try_from(path.as_str()).unwrap();
             let response = async {
-                let mut stream = client.streaming(request, target, ProstCodec::<(), ()>::default()).await?.into_inner();
+                let mut stream = client
+                    .streaming(request, target, ProstCodec::<(), ()>::default())
+                    .await?
+                    .into_inner();
                 stream.next().await.unwrap_or(Ok(()))
             };
-            let response = tokio::time::timeout(TIMEOUT, response).await.unwrap_or_else(|_| panic!("{path} hangs"));
+            let response = tokio::time::timeout(TIMEOUT, response)
+                .await
+                .unwrap_or_else(|_| panic!("{path} hangs"));
             let is_denied = response.as_ref().is_err_and(is_denial);
             // As in etcd, invalid requests are refused before permissions are checked.
             let is_wrong = response.as_ref().is_err_and(|status| {
-                let is_empty_name = status.message().contains("name is empty") && path.contains("Auth/");
+                let is_empty_name =
+                    status.message().contains("name is empty") && path.contains("Auth/");
                 matches!(status.code(), Code::InvalidArgument | Code::Unimplemented | Code::Unknown)
                     && (!is_denial(status) || is_empty_name)
             });
@@ -155,7 +176,8 @@ async fn no_call_is_open_by_mistake() {
                 Some(_) => true,
             };
             if !is_wrong && is_denied == may {
-                let user_name = token.map_or("no user", |token| if *token == eve { "eve" } else { "root" });
+                let user_name =
+                    token.map_or("no user", |token| if *token == eve { "eve" } else { "root" });
                 wrong.push(format!("{path} by {user_name}: {response:?}"));
             }
             tried += usize::from(!is_wrong);
@@ -181,19 +203,25 @@ async fn key_permissions_apply_in_every_api() {
         let key_bytes = bytes::Bytes::copy_from_slice(key.as_bytes());
         let check = |description: &str, result: Result<(), Status>| match result {
             Ok(()) => assert!(expected, "{description} {key}"),
-            Err(status) => assert!(!expected && is_denial(&status), "{description} {key}: {status}"),
+            Err(status) => {
+                assert!(!expected && is_denial(&status), "{description} {key}: {status}")
+            }
         };
         let put = v1::PutRequest { key: text(key), value: text("v"), ..Default::default() };
         check("put", all.call_as(token, put.clone()).await.map(drop));
         let get = v1::GetRequest { key: text(key), ..Default::default() };
         check("get", all.call_as(token, get).await.map(drop));
-        let range = v1::RangeRequest { key: text(key), end: format!("{key}0"), ..Default::default() };
+        let range =
+            v1::RangeRequest { key: text(key), end: format!("{key}0"), ..Default::default() };
         check("range", all.call_as(token, range).await.map(drop));
         let put = pb::PutRequest { key: key_bytes.clone(), ..Default::default() };
         check("etcd put", all.call_as(token, put).await.map(drop));
         let range = pb::RangeRequest { key: key_bytes.clone(), ..Default::default() };
         check("etcd range", all.call_as(token, range.clone()).await.map(drop));
-        check("serializable", all.call_as(token, pb::RangeRequest { serializable: true, ..range }).await.map(drop));
+        check(
+            "serializable",
+            all.call_as(token, pb::RangeRequest { serializable: true, ..range }).await.map(drop),
+        );
         let watch = v1::WatchRequest { key: text(key), snapshot: true, ..Default::default() };
         let watched = match all.stream(watch).await {
             Ok(mut stream) => stream.get_mut().message().await.map(drop),
@@ -210,11 +238,17 @@ async fn key_permissions_apply_in_every_api() {
 async fn a_failed_check_does_not_leak_the_content() {
     let (fixture, root, bob, _) = with_users().await;
     let mut all = Caller::new(fixture.channel().await);
-    let publish =
-        v1::ConfigPublishRequest { key: text("db"), content: text(r#"{"a":"secret"}"#), ..Default::default() };
+    let publish = v1::ConfigPublishRequest {
+        key: text("db"),
+        content: text(r#"{"a":"secret"}"#),
+        ..Default::default()
+    };
     all.call_as(&root, publish).await.unwrap();
-    let set =
-        v1::ConfigSetSchemaRequest { key: text("db"), schema: text(r#"{"type":"string"}"#), ..Default::default() };
+    let set = v1::ConfigSetSchemaRequest {
+        key: text("db"),
+        schema: text(r#"{"type":"string"}"#),
+        ..Default::default()
+    };
     let by_bob = all.call_as(&bob, set.clone()).await.unwrap_err();
     assert_eq!(by_bob.code(), Code::PermissionDenied, "{by_bob:?}");
     let anonymous = all.call(set).await.unwrap_err();
@@ -228,13 +262,21 @@ async fn a_failed_check_does_not_leak_the_content() {
 async fn a_session_lists_only_names_that_the_caller_may_read() {
     let (fixture, root, _, eve) = with_users().await;
     let mut all = Caller::new(fixture.channel().await);
-    let right = |kind: &str, read, write| v1::Permission { kind: text(kind), read, write, ..Default::default() };
+    let right = |kind: &str, read, write| v1::Permission {
+        kind: text(kind),
+        read,
+        write,
+        ..Default::default()
+    };
     let permissions = vec![right("sessions", true, false), right("locks", false, true)];
-    all.call_as(&root, v1::RoleAddRequest { name: text("r"), permissions, ..Default::default() }).await.unwrap();
+    all.call_as(&root, v1::RoleAddRequest { name: text("r"), permissions, ..Default::default() })
+        .await
+        .unwrap();
     let grant = v1::UserGrantRequest { name: text("eve"), role: text("r"), ..Default::default() };
     all.call_as(&root, grant).await.unwrap();
     for (owner, lock, visible) in [(&root, "hidden", 0), (&eve, "own", 1)] {
-        let session = all.call_as(owner, v1::SessionCreateRequest::default()).await.unwrap().into_inner().id;
+        let session =
+            all.call_as(owner, v1::SessionCreateRequest::default()).await.unwrap().into_inner().id;
         let acquire = v1::LockAcquireRequest { name: text(lock), session, ..Default::default() };
         all.call_as(owner, acquire).await.unwrap();
         let get = v1::SessionGetRequest { id: session, owned: true, ..Default::default() };
@@ -249,9 +291,14 @@ async fn a_session_lists_only_names_that_the_caller_may_read() {
 async fn open_watches_end_when_the_permission_is_revoked() {
     let (fixture, root, bob, _) = with_users().await;
     let mut all = Caller::new(fixture.channel().await);
-    let create = pb::WatchCreateRequest { key: "app/".into(), range_end: "app0".into(), ..Default::default() };
-    let watch =
-        |create| pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
+    let create = pb::WatchCreateRequest {
+        key: "app/".into(),
+        range_end: "app0".into(),
+        ..Default::default()
+    };
+    let watch = |create| pb::WatchRequest {
+        request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
+    };
     let open = tokio_stream::once(watch(create.clone())).chain(tokio_stream::pending());
     let mut watching = all.exchange(by(&bob, ()).map(|()| open)).await.unwrap().into_inner();
     assert!(watching.message().await.unwrap().unwrap().created);
@@ -264,7 +311,12 @@ async fn open_watches_end_when_the_permission_is_revoked() {
 
     let poll = |token: &str, service: &str| {
         let (mut poller, token) = (all.clone(), text(token));
-        let get = v1::ServiceGetRequest { service: text(service), all: true, wait_ms: 20_000, ..Default::default() };
+        let get = v1::ServiceGetRequest {
+            service: text(service),
+            all: true,
+            wait_ms: 20_000,
+            ..Default::default()
+        };
         tokio::spawn(async move { poller.call_as(&token, get).await })
     };
     // The stream whose watch was refused stays open, so it is counted too.
@@ -275,21 +327,30 @@ async fn open_watches_end_when_the_permission_is_revoked() {
     fixture.until_metric("tenure_watch_streams", |open| open == 3.0).await;
     let polling = poll(&bob, "web");
     fixture.until_metric("tenure_watch_streams", |open| open == 4.0).await;
-    let revoke = v1::UserRevokeRequest { name: text("bob"), role: text("app"), ..Default::default() };
+    let revoke =
+        v1::UserRevokeRequest { name: text("bob"), role: text("app"), ..Default::default() };
     all.call_as(&root, revoke).await.unwrap();
     let cancelled = watching.message().await.unwrap().unwrap();
     assert!(cancelled.canceled && cancelled.cancel_reason == DENIED, "{cancelled:?}");
     assert_eq!(polling.await.unwrap().unwrap_err().code(), Code::PermissionDenied);
-    let check = Some(v1::ServiceCheck { kind: Some(v1::service_check::Kind::TtlMs(HOUR_MS)), ..Default::default() });
+    let check = Some(v1::ServiceCheck {
+        kind: Some(v1::service_check::Kind::TtlMs(HOUR_MS)),
+        ..Default::default()
+    });
     let (service, instance, address) = (text("canary"), text("a"), text("h"));
-    let register = v1::ServiceRegisterRequest { service, instance, address, check, ..Default::default() };
+    let register =
+        v1::ServiceRegisterRequest { service, instance, address, check, ..Default::default() };
     all.call_as(&root, register).await.unwrap();
     let instances = canary.await.unwrap().unwrap().into_inner().instances;
     assert_eq!(instances.len(), 1, "the poll has waited until its end");
 
     // Changing another user's password does not affect `bob`. Changing his own invalidates his
     // tokens and ends his streams.
-    let set = |name: &str| v1::UserSetPasswordRequest { name: text(name), password: text("new"), ..Default::default() };
+    let set = |name: &str| v1::UserSetPasswordRequest {
+        name: text(name),
+        password: text("new"),
+        ..Default::default()
+    };
     all.call_as(&root, set("eve")).await.unwrap();
     all.call_as(&bob, v1::CounterListRequest::default()).await.unwrap();
     all.call_as(&root, set("bob")).await.unwrap();
@@ -305,7 +366,8 @@ async fn a_logout_ends_every_token_of_its_login() {
     let keys = private_keys();
     let jwt = format!("jwt,sign-method=EdDSA,priv-key={}/ed.pem", keys.path().display());
     for auth_token in ["simple", &jwt] {
-        let (fixture, _, bob, _) = with_users_and(|config| config.auth_token = text(auth_token)).await;
+        let (fixture, _, bob, _) =
+            with_users_and(|config| config.auth_token = text(auth_token)).await;
         let mut all = Caller::new(fixture.channel().await);
         let other = login(&fixture, "bob", "bob!").await.unwrap();
         let next = all.call_as(&bob, v1::LoginRequest::default()).await.unwrap().into_inner().token;
@@ -332,7 +394,11 @@ async fn a_token_survives_a_restart_and_a_lost_password_causes_no_lockout() {
     }
     let admin = std::fs::read_to_string(fixture.directory.path().join("admin.token")).unwrap();
     let admin = admin.lines().next().unwrap();
-    let set = v1::UserSetPasswordRequest { name: text("root"), password: text("found"), ..Default::default() };
+    let set = v1::UserSetPasswordRequest {
+        name: text("root"),
+        password: text("found"),
+        ..Default::default()
+    };
     all.call_as(admin, set).await.unwrap();
     login(&fixture, "root", "found").await.unwrap();
     assert!(login(&fixture, "root", "root!").await.is_err());
@@ -347,24 +413,46 @@ async fn etcds_auth_service() {
     let status = all.call(pb::AuthEnableRequest {}).await.unwrap_err();
     assert_eq!(status.message(), "etcdserver: root user does not exist");
     for name in ["root", "bob"] {
-        let add = pb::AuthUserAddRequest { name: text(name), password: text("pw"), ..Default::default() };
+        let add =
+            pb::AuthUserAddRequest { name: text(name), password: text("pw"), ..Default::default() };
         all.call(add.clone()).await.unwrap();
-        assert_eq!(all.call(add).await.unwrap_err().message(), "etcdserver: user name already exists");
+        assert_eq!(
+            all.call(add).await.unwrap_err().message(),
+            "etcdserver: user name already exists"
+        );
     }
     let status = all.call(pb::AuthEnableRequest {}).await.unwrap_err();
     assert_eq!(status.message(), "etcdserver: root user does not have root role");
-    all.call(pb::AuthUserGrantRoleRequest { user: text("root"), role: text("root") }).await.unwrap();
+    all.call(pb::AuthUserGrantRoleRequest { user: text("root"), role: text("root") })
+        .await
+        .unwrap();
     all.call(pb::AuthRoleAddRequest { name: text("r") }).await.unwrap();
-    let perm = tenure_wire::etcd::authpb::Permission { perm_type: 2, key: "a".into(), range_end: "b".into() };
-    all.call(pb::AuthRoleGrantPermissionRequest { name: text("r"), perm: Some(perm.clone()) }).await.unwrap();
+    let perm = tenure_wire::etcd::authpb::Permission {
+        perm_type: 2,
+        key: "a".into(),
+        range_end: "b".into(),
+    };
+    all.call(pb::AuthRoleGrantPermissionRequest { name: text("r"), perm: Some(perm.clone()) })
+        .await
+        .unwrap();
     all.call(pb::AuthUserGrantRoleRequest { user: text("bob"), role: text("r") }).await.unwrap();
     all.call(pb::AuthEnableRequest {}).await.unwrap();
-    let token = all.call(pb::AuthenticateRequest { name: text("bob"), password: text("pw") }).await.unwrap();
+    let token = all
+        .call(pb::AuthenticateRequest { name: text("bob"), password: text("pw") })
+        .await
+        .unwrap();
     let token = token.into_inner().token;
     all.call_as(&token, pb::PutRequest { key: "a1".into(), ..Default::default() }).await.unwrap();
-    let denied = all.call_as(&token, pb::PutRequest { key: "c".into(), ..Default::default() }).await.unwrap_err();
+    let denied = all
+        .call_as(&token, pb::PutRequest { key: "c".into(), ..Default::default() })
+        .await
+        .unwrap_err();
     assert_eq!(denied.message(), "etcdserver: permission denied");
-    let refused = all.call(pb::PutRequest { key: "a1".into(), ..Default::default() }).await.unwrap_err();
-    assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, "etcdserver: user name is empty"));
+    let refused =
+        all.call(pb::PutRequest { key: "a1".into(), ..Default::default() }).await.unwrap_err();
+    assert_eq!(
+        (refused.code(), refused.message()),
+        (Code::InvalidArgument, "etcdserver: user name is empty")
+    );
     fixture.server.stop().await;
 }

@@ -67,7 +67,13 @@ impl Caller {
         request: Q,
     ) -> Result<Response<Streaming<A>>, Status> {
         self.0.ready().await.unwrap();
-        self.0.server_streaming(Request::new(request), PathAndQuery::from_static(path), ProstCodec::default()).await
+        self.0
+            .server_streaming(
+                Request::new(request),
+                PathAndQuery::from_static(path),
+                ProstCodec::default(),
+            )
+            .await
     }
 
     /// Makes a bidirectional streaming call.

@@ -24,8 +24,11 @@ use self::script::{Effect, Script, Step, Target};
 use crate::until;
 
 /// The scripts, each with a way to send its requests.
-const WALKS: [(Script, Transport); 3] =
-    [(Script::Http, Transport::Direct), (Script::Http, Transport::Pipeline), (Script::ZooKeeper, Transport::Direct)];
+const WALKS: [(Script, Transport); 3] = [
+    (Script::Http, Transport::Direct),
+    (Script::Http, Transport::Pipeline),
+    (Script::ZooKeeper, Transport::Direct),
+];
 
 /// The scripts put this word into the names and values that only root may read.
 const SECRET: &[u8] = b"secret";
@@ -52,10 +55,13 @@ impl Faults {
 
 #[test]
 fn every_request_has_an_example() {
-    let methods = client::descriptors().services().flat_map(|service| service.methods().collect::<Vec<_>>());
-    let mut missing: BTreeSet<String> =
-        methods.map(|method| format!("/{}/{}", method.parent_service().full_name(), method.name())).collect();
-    missing.extend(tenure_api_consul::routes().map(|(method, path)| format!("{method}:/v1/{path}")));
+    let methods =
+        client::descriptors().services().flat_map(|service| service.methods().collect::<Vec<_>>());
+    let mut missing: BTreeSet<String> = methods
+        .map(|method| format!("/{}/{}", method.parent_service().full_name(), method.name()))
+        .collect();
+    missing
+        .extend(tenure_api_consul::routes().map(|(method, path)| format!("{method}:/v1/{path}")));
     missing.extend(OPCODES.iter().map(|(name, _)| format!("zookeeper:{name}")));
     missing.extend(WORDS.iter().map(|word| format!("word:{word}")));
     let steps = [Script::Http, Script::ZooKeeper].into_iter().flat_map(Script::steps);
@@ -63,15 +69,23 @@ fn every_request_has_an_example() {
         let name = match &step.target {
             Target::Consul(method, url) => {
                 let url = url.split('?').next().unwrap().strip_prefix("/v1/").unwrap();
-                let matches = |path: &str| url == path || (path.ends_with('/') && url.starts_with(path));
-                let route = tenure_api_consul::routes().find(|(known, path)| *known == method && matches(path));
-                format!("{method}:/v1/{}", route.unwrap_or_else(|| panic!("{step}: unknown endpoint")).1)
+                let matches =
+                    |path: &str| url == path || (path.ends_with('/') && url.starts_with(path));
+                let route = tenure_api_consul::routes()
+                    .find(|(known, path)| *known == method && matches(path));
+                format!(
+                    "{method}:/v1/{}",
+                    route.unwrap_or_else(|| panic!("{step}: unknown endpoint")).1
+                )
             }
             _ => step.name.clone(),
         };
         missing.remove(&name);
     }
-    assert!(missing.is_empty(), "add these requests to a script in tests/it/coverage: {missing:#?}");
+    assert!(
+        missing.is_empty(),
+        "add these requests to a script in tests/it/coverage: {missing:#?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -80,15 +94,29 @@ async fn every_request_checks_the_caller() {
     for (script, transport) in WALKS {
         let mut member = Member::start(script, transport).await;
         for step in script.steps() {
-            for user in [User::Stranger, User::Eve].into_iter().filter(|_| step.effect != Effect::Setup) {
+            for user in
+                [User::Stranger, User::Eve].into_iter().filter(|_| step.effect != Effect::Setup)
+            {
                 let (response, has_changed) = member.send(&step, user).await;
                 let is_open = step.has("public") || (user == User::Eve && step.has("any user"));
                 let is_hidden = step.has("hidden") && response.outcome == Outcome::Failed;
                 let is_denied = response.outcome == Outcome::Denied || is_hidden;
-                faults.check(is_open || is_denied, &step, format!("{user:?} was not refused: {response}"));
-                faults.check(!is_open || !is_denied, &step, format!("{user:?} was refused, so it is not open"));
+                faults.check(
+                    is_open || is_denied,
+                    &step,
+                    format!("{user:?} was not refused: {response}"),
+                );
+                faults.check(
+                    !is_open || !is_denied,
+                    &step,
+                    format!("{user:?} was refused, so it is not open"),
+                );
                 let may_change = is_open && step.is_change();
-                faults.check(may_change || !has_changed, &step, format!("{user:?} has changed the state"));
+                faults.check(
+                    may_change || !has_changed,
+                    &step,
+                    format!("{user:?} has changed the state"),
+                );
                 // An error may repeat the names of its request.
                 let leaks = response.outcome == Outcome::Done && response.contains(SECRET);
                 faults.check(!leaks, &step, format!("{user:?} has read a secret: {response}"));
@@ -114,11 +142,21 @@ async fn every_change_has_its_line_in_the_audit_log() {
         }
         let lines = member.stop().await;
         for (step, address) in sent.iter().filter(|(step, _)| step.effect != Effect::Setup) {
-            let is_own = |line: &&Value| line["address"] == address.as_str() && line["call"] != "/zookeeper/Connect";
+            let is_own = |line: &&Value| {
+                line["address"] == address.as_str() && line["call"] != "/zookeeper/Connect"
+            };
             let own: Vec<_> = lines.iter().filter(is_own).collect();
             let expected = usize::from(step.is_change() || step.has("logged"));
-            faults.check(own.len() == expected, step, format!("expected {expected} lines, found {own:?}"));
-            faults.check(own.iter().all(|line| line["user"] == "root"), step, format!("wrong user: {own:?}"));
+            faults.check(
+                own.len() == expected,
+                step,
+                format!("expected {expected} lines, found {own:?}"),
+            );
+            faults.check(
+                own.iter().all(|line| line["user"] == "root"),
+                step,
+                format!("wrong user: {own:?}"),
+            );
         }
     }
     faults.assert_none();
@@ -149,10 +187,15 @@ async fn every_change_has_its_line_even_if_the_caller_hangs_up() {
             }
             revisions.push((before + 1..=member.revision().await, step));
         }
-        let logged: BTreeSet<_> = member.stop().await.iter().filter_map(|line| line["revision"].as_u64()).collect();
+        let logged: BTreeSet<_> =
+            member.stop().await.iter().filter_map(|line| line["revision"].as_u64()).collect();
         for (taken, step) in revisions.into_iter().filter(|(_, step)| !step.has("background")) {
             let missing: Vec<_> = taken.filter(|revision| !logged.contains(revision)).collect();
-            faults.check(missing.is_empty(), &step, format!("the revisions {missing:?} have no line"));
+            faults.check(
+                missing.is_empty(),
+                &step,
+                format!("the revisions {missing:?} have no line"),
+            );
         }
     }
     faults.assert_none();
@@ -172,7 +215,11 @@ async fn a_required_audit_log_stops_every_change() {
             let (response, has_changed) = member.send(&step, User::Root).await;
             // ZooKeeper has no error code for this, so the connection is closed.
             let is_refused = response.contains(b"audit log") || response.body == "closed";
-            faults.check(is_refused && !has_changed, &step, format!("it was not refused: {response}"));
+            faults.check(
+                is_refused && !has_changed,
+                &step,
+                format!("it was not refused: {response}"),
+            );
         }
         member.stop().await;
     }
@@ -197,11 +244,23 @@ async fn no_request_grows_a_full_state() {
                 let (response, _) = member.send(&step, User::Root).await;
                 let is_done = response.outcome == Outcome::Done;
                 if !step.has("reserved") {
-                    faults.check(!is_done || step.effect != Effect::Grows, &step, "it was not refused");
+                    faults.check(
+                        !is_done || step.effect != Effect::Grows,
+                        &step,
+                        "it was not refused",
+                    );
                     let added = member.lasting_bytes().await.saturating_sub(before);
-                    faults.check(added <= BOOKKEEPING_BYTES, &step, format!("it has added {added} bytes"));
+                    faults.check(
+                        added <= BOOKKEEPING_BYTES,
+                        &step,
+                        format!("it has added {added} bytes"),
+                    );
                 }
-                faults.check(is_done || step.is_change(), &step, format!("a renewal must still work: {response}"));
+                faults.check(
+                    is_done || step.is_change(),
+                    &step,
+                    format!("a renewal must still work: {response}"),
+                );
                 if is_done {
                     continue;
                 }
@@ -225,9 +284,15 @@ async fn every_large_response_is_charged_to_the_memory_budget() {
             if step.effect != Effect::Reads || response.body.len() < LARGE_BYTES {
                 continue;
             }
-            until("the end of earlier responses", async || member.charged_bytes().await < LARGE_BYTES).await;
+            until("the end of earlier responses", async || {
+                member.charged_bytes().await < LARGE_BYTES
+            })
+            .await;
             let _unread = member.send_and_stall(&step).await;
-            until(&format!("a charge for {step}"), async || member.charged_bytes().await >= LARGE_BYTES).await;
+            until(&format!("a charge for {step}"), async || {
+                member.charged_bytes().await >= LARGE_BYTES
+            })
+            .await;
             tried += 1;
         }
         assert!(tried > 0, "{script:?} has no large response");

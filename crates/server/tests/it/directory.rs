@@ -43,8 +43,16 @@ async fn startup_errors_are_readable() {
         async move { Server::start(config).await.err().expect("refused").to_string() }
     };
     assert!(refused(|_| {}).await.contains("is in use"));
-    assert!(refused(|config| config.ports[0].address = "0.0.0.0:0".to_owned()).await.contains("--auto-tls"));
-    assert!(refused(|config| config.ports[0].address = "nonsense".to_owned()).await.contains("not an address"));
+    assert!(
+        refused(|config| config.ports[0].address = "0.0.0.0:0".to_owned())
+            .await
+            .contains("--auto-tls")
+    );
+    assert!(
+        refused(|config| config.ports[0].address = "nonsense".to_owned())
+            .await
+            .contains("not an address")
+    );
     let file = refused(|config| {
         config.ports[0].address = "127.0.0.1:0".to_owned();
         config.data_dir = "/proc/version/directory".into();

@@ -16,10 +16,14 @@ async fn thousands_of_waiters_on_one_lock_end_with_their_session() {
     let fixture = Fixture::start().await;
     let channel = fixture.channel().await;
     let mut sessions = Caller::new(channel.clone());
-    sessions.call(v1::SessionCreateRequest { id: Some(7), ttl_ms: Some(600_000), ..Default::default() }).await.unwrap();
+    sessions
+        .call(v1::SessionCreateRequest { id: Some(7), ttl_ms: Some(600_000), ..Default::default() })
+        .await
+        .unwrap();
     let acquire = |name: String, owner_id: String, wait| {
         let mut locks = Caller::new(channel.clone());
-        let request = v1::LockAcquireRequest { name, session: 7, owner_id, wait, ..Default::default() };
+        let request =
+            v1::LockAcquireRequest { name, session: 7, owner_id, wait, ..Default::default() };
         async move { locks.call(request).await.map(|_| ()) }
     };
     acquire("same".into(), "boss".into(), None).await.unwrap();

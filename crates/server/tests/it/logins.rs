@@ -18,7 +18,10 @@ fn put(key: &str) -> v1::PutRequest {
 async fn a_signed_token_ends_with_its_own_user_only() {
     let keys = private_keys();
     let jwt = |options: &str| {
-        format!("jwt,sign-method=RS256,{}", options.replace('@', &format!("{}/", keys.path().display())))
+        format!(
+            "jwt,sign-method=RS256,{}",
+            options.replace('@', &format!("{}/", keys.path().display()))
+        )
     };
     let signs = jwt("pub-key=@rsa-public.pem,priv-key=@rsa.pem");
     let (fixture, root, bob, eve) = with_users_and(|config| config.auth_token = signs).await;
@@ -28,30 +31,51 @@ async fn a_signed_token_ends_with_its_own_user_only() {
     // Changes to other users do not invalidate the token.
     let add = v1::UserAddRequest { name: text("new"), password: text("x"), ..Default::default() };
     all.call_as(&root, add).await.unwrap();
-    let set = |name: &str| v1::UserSetPasswordRequest { name: text(name), password: text("new"), ..Default::default() };
+    let set = |name: &str| v1::UserSetPasswordRequest {
+        name: text(name),
+        password: text("new"),
+        ..Default::default()
+    };
     all.call_as(&root, set("eve")).await.unwrap();
     all.call_as(&bob, put("app/a")).await.unwrap();
     all.call_as(&bob, pb::PutRequest { key: "app/a".into(), ..Default::default() }).await.unwrap();
-    assert_eq!(all.call_as(&eve, v1::SessionCreateRequest::default()).await.unwrap_err().code(), Code::Unauthenticated);
+    assert_eq!(
+        all.call_as(&eve, v1::SessionCreateRequest::default()).await.unwrap_err().code(),
+        Code::Unauthenticated
+    );
 
     // With only the public key, the member accepts tokens but does not issue them.
-    let fixture = fixture.restart_with(|config| config.auth_token = jwt("pub-key=@rsa-public.pem")).await;
+    let fixture =
+        fixture.restart_with(|config| config.auth_token = jwt("pub-key=@rsa-public.pem")).await;
     let mut all = Caller::new(fixture.channel().await);
     all.call_as(&bob, put("app/a")).await.unwrap();
     let refused = login(&fixture, "bob", "bob!").await.unwrap_err();
     assert!(refused.message().contains("can only check tokens"), "{refused}");
-    let refused = all.call(pb::AuthenticateRequest { name: text("bob"), password: text("bob!") }).await.unwrap_err();
+    let refused = all
+        .call(pb::AuthenticateRequest { name: text("bob"), password: text("bob!") })
+        .await
+        .unwrap_err();
     assert_eq!(refused.code(), Code::Unknown);
     // The member itself needs no token to end a lease.
     until("a key with a short lease", async || {
-        let lease = all.call_as(&bob, pb::LeaseGrantRequest { ttl: 2, id: 0 }).await.unwrap().into_inner().id;
-        let put = all.call_as(&bob, pb::PutRequest { key: "app/l".into(), lease, ..Default::default() }).await;
+        let lease = all
+            .call_as(&bob, pb::LeaseGrantRequest { ttl: 2, id: 0 })
+            .await
+            .unwrap()
+            .into_inner()
+            .id;
+        let put = all
+            .call_as(&bob, pb::PutRequest { key: "app/l".into(), lease, ..Default::default() })
+            .await;
         // The lease may end before the put arrives.
         put.inspect_err(|status| assert_eq!(status.code(), Code::NotFound, "{status}")).is_ok()
     })
     .await;
     let get = pb::RangeRequest { key: "app/l".into(), ..Default::default() };
-    until("the end of the lease", async || all.call_as(&bob, get.clone()).await.unwrap().into_inner().count == 0).await;
+    until("the end of the lease", async || {
+        all.call_as(&bob, get.clone()).await.unwrap().into_inner().count == 0
+    })
+    .await;
     all.call_as(&root, set("bob")).await.unwrap();
     assert_eq!(all.call_as(&bob, put("app/a")).await.unwrap_err().code(), Code::Unauthenticated);
     fixture.server.stop().await;
@@ -66,7 +90,11 @@ async fn an_empty_password_disables_login() {
     all.call_as(&root, change).await.unwrap();
     for password in ["", "bob!"] {
         let login = pb::AuthenticateRequest { name: text("bob"), password: text(password) };
-        assert_eq!(all.call(login).await.unwrap_err().code(), Code::InvalidArgument, "`{password}`");
+        assert_eq!(
+            all.call(login).await.unwrap_err().code(),
+            Code::InvalidArgument,
+            "`{password}`"
+        );
     }
     fixture.server.stop().await;
 }
@@ -91,7 +119,12 @@ async fn a_flood_of_logins_is_refused_and_renewals_succeed() {
     let fixture = Fixture::start().await;
     let mut all = Caller::new(fixture.channel().await);
     let roles = vec![text("root")];
-    let add = v1::UserAddRequest { name: text("root"), password: text("root!"), roles, ..Default::default() };
+    let add = v1::UserAddRequest {
+        name: text("root"),
+        password: text("root!"),
+        roles,
+        ..Default::default()
+    };
     all.call(add).await.unwrap();
     all.call(v1::AccessEnableRequest::default()).await.unwrap();
     let root = login(&fixture, "root", "root!").await.unwrap();
@@ -107,13 +140,16 @@ async fn a_flood_of_logins_is_refused_and_renewals_succeed() {
         .map(|_| {
             let mut one = Caller::new(channel.clone());
             // Wrong passwords are not cached, so each is hashed.
-            let login = v1::LoginRequest { user: text("root"), password: text("wrong"), ttl_ms: None };
+            let login =
+                v1::LoginRequest { user: text("root"), password: text("wrong"), ttl_ms: None };
             async move { one.call(login).await.unwrap_err().code() }
         })
         .collect();
     // When too many logins are queued, further ones are refused at once, while the queued ones keep
     // waiting.
-    while logins.join_next().await.expect("more wait than should").unwrap() != Code::ResourceExhausted {}
+    while logins.join_next().await.expect("more wait than should").unwrap()
+        != Code::ResourceExhausted
+    {}
     let beside = renewals(&mut all, &root, &renew).await;
     println!("median, 99 % and longest renewal: {alone:?} alone, {beside:?} beside 500 logins");
     if checks_time_limits() {
@@ -139,19 +175,28 @@ async fn a_namespace_has_its_rate_and_releases_are_free() {
     let create = v1::NamespaceCreateRequest { name: text("team"), quota, ..Default::default() };
     all.call(create).await.unwrap();
     let namespace = text("team");
-    let create = v1::SessionCreateRequest { namespace: namespace.clone(), ttl_ms: Some(HOUR_MS), ..Default::default() };
+    let create = v1::SessionCreateRequest {
+        namespace: namespace.clone(),
+        ttl_ms: Some(HOUR_MS),
+        ..Default::default()
+    };
     let session = all.call(create).await.unwrap().into_inner();
     let put = v1::PutRequest { namespace: namespace.clone(), ..put("k") };
     let refused = first_refusal(&mut all, &put).await;
     assert_eq!(refused.code(), Code::ResourceExhausted);
     let error = crate::native::error(&refused);
-    assert_eq!((error.code.as_str(), error.facts["limit"].as_str()), ("RATE_LIMITED", "5"), "{error:?}");
+    assert_eq!(
+        (error.code.as_str(), error.facts["limit"].as_str()),
+        ("RATE_LIMITED", "5"),
+        "{error:?}"
+    );
     assert!((1..=201).contains(&error.retry_after_ms), "{error:?}");
     // Reads and pipelined requests also count against the rate limit. Other namespaces are not
     // affected.
     let mut many = Vec::new();
     for id in 1..=20 {
-        let get = v1::GetRequest { key: text("k"), namespace: namespace.clone(), ..Default::default() };
+        let get =
+            v1::GetRequest { key: text("k"), namespace: namespace.clone(), ..Default::default() };
         many.push(piped(id, &get));
     }
     let begun = Instant::now();
@@ -168,7 +213,9 @@ async fn a_namespace_has_its_rate_and_releases_are_free() {
     for _ in 0..50 {
         all.call(v1::PutRequest { namespace: text(""), ..put.clone() }).await.unwrap();
         let at = v1::SessionRef { id: session.id, token: Some(session.token) };
-        all.call(v1::SessionRenewRequest { sessions: vec![at], namespace: namespace.clone() }).await.unwrap();
+        all.call(v1::SessionRenewRequest { sessions: vec![at], namespace: namespace.clone() })
+            .await
+            .unwrap();
     }
     let end = v1::SessionEndRequest { id: session.id, namespace, ..Default::default() };
     all.call(end).await.unwrap();

@@ -53,7 +53,8 @@ impl Fixture {
     /// Waits until the member is ready, which for a new cluster includes choosing its cluster
     /// version (the version of the state machine's rules).
     async fn ready(&self) {
-        until("a ready member", async || self.page("/readyz").await.starts_with("HTTP/1.1 200")).await;
+        until("a ready member", async || self.page("/readyz").await.starts_with("HTTP/1.1 200"))
+            .await;
     }
 
     /// The value of a metric. `name` includes the labels.
@@ -125,8 +126,9 @@ fn unix_ms() -> u64 {
 /// Private copies of the test keys, because the server refuses a key that others can read.
 fn private_keys() -> tempfile::TempDir {
     let copies = tempfile::tempdir().unwrap();
-    for key in
-        std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../runtime/tests/keys")).unwrap().map(Result::unwrap)
+    for key in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../runtime/tests/keys"))
+        .unwrap()
+        .map(Result::unwrap)
     {
         let copy = copies.path().join(key.file_name());
         std::fs::copy(key.path(), &copy).unwrap();

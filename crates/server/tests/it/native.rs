@@ -65,15 +65,31 @@ async fn a_conflict_in_a_transaction_returns_the_current_key() {
     for (id, key, expected) in
         [(1, "short", Some(("1", None))), (2, "long", Some(("", Some(100_000)))), (3, "no", None)]
     {
-        let delete = v1::DeleteRequest { key: key.to_owned(), expect: expect.clone(), ..Default::default() };
-        let nested = v1::TxnBody { then: vec![v1::TxnOp { op: Some(Op::Delete(delete)) }], ..Default::default() };
-        let then = [Op::Put(put("other", "1")), Op::Txn(nested)].map(|op| v1::TxnOp { op: Some(op) }).into();
+        let delete =
+            v1::DeleteRequest { key: key.to_owned(), expect: expect.clone(), ..Default::default() };
+        let nested = v1::TxnBody {
+            then: vec![v1::TxnOp { op: Some(Op::Delete(delete)) }],
+            ..Default::default()
+        };
+        let then = [Op::Put(put("other", "1")), Op::Txn(nested)]
+            .map(|op| v1::TxnOp { op: Some(op) })
+            .into();
         let txn = v1::TxnRunRequest { then, request: uuid(id), ..Default::default() };
         let first = error(&caller.call(txn.clone()).await.unwrap_err());
-        assert_eq!((first.code.as_str(), &*first.facts["name"], &*first.facts["op"]), ("CONFLICT", key, "1.0"));
-        assert_eq!(first.current.as_ref().map(|current| (current.value.as_str(), current.size)), expected);
+        assert_eq!(
+            (first.code.as_str(), &*first.facts["name"], &*first.facts["op"]),
+            ("CONFLICT", key, "1.0")
+        );
+        assert_eq!(
+            first.current.as_ref().map(|current| (current.value.as_str(), current.size)),
+            expected
+        );
         caller.call(put(key, "changed")).await.unwrap();
-        assert_eq!(error(&caller.call(txn).await.unwrap_err()), first, "a retry gets the same error");
+        assert_eq!(
+            error(&caller.call(txn).await.unwrap_err()),
+            first,
+            "a retry gets the same error"
+        );
     }
 }
 
@@ -83,12 +99,20 @@ async fn the_retry_of_a_conflict_with_a_large_key_is_a_conflict() {
     let fixture = Fixture::start().await;
     let mut kv = Caller::new(fixture.channel().await);
     kv.call(put("long", &"x".repeat(100_000))).await.unwrap();
-    for (id, fact) in [(1, Fact::Absent(true)), (2, Fact::AnyRevision(v1::Revisions { revisions: vec![77, 78] }))] {
-        let put =
-            v1::PutRequest { expect: Some(v1::Expect { fact: Some(fact) }), request: uuid(id), ..put("long", "") };
+    for (id, fact) in
+        [(1, Fact::Absent(true)), (2, Fact::AnyRevision(v1::Revisions { revisions: vec![77, 78] }))]
+    {
+        let put = v1::PutRequest {
+            expect: Some(v1::Expect { fact: Some(fact) }),
+            request: uuid(id),
+            ..put("long", "")
+        };
         for _ in 0..2 {
             let conflict = error(&kv.call(put.clone()).await.unwrap_err());
-            assert_eq!((conflict.code.as_str(), conflict.outcome()), ("CONFLICT", v1::Outcome::NotApplied));
+            assert_eq!(
+                (conflict.code.as_str(), conflict.outcome()),
+                ("CONFLICT", v1::Outcome::NotApplied)
+            );
         }
     }
 }
@@ -100,14 +124,18 @@ async fn keys() {
     let first = kv.call(put("a", "1")).await.unwrap().into_inner().header.unwrap();
     assert!(first.revision == 2 && first.cluster_id != 0 && first.member_id != 0);
     let expect = |fact| Some(v1::Expect { fact: Some(fact) });
-    let status =
-        kv.call(v1::PutRequest { expect: expect(v1::expect::Fact::Absent(true)), ..put("a", "2") }).await.unwrap_err();
+    let status = kv
+        .call(v1::PutRequest { expect: expect(v1::expect::Fact::Absent(true)), ..put("a", "2") })
+        .await
+        .unwrap_err();
     let conflict = error(&status);
     assert_eq!((status.code(), conflict.code.as_str()), (Code::FailedPrecondition, "CONFLICT"));
     assert_eq!(conflict.outcome(), v1::Outcome::NotApplied);
     let current = conflict.current.unwrap();
     assert_eq!((current.value.as_str(), current.version), ("1", 1));
-    kv.call(v1::PutRequest { expect: expect(v1::expect::Fact::Version(1)), ..put("a", "2") }).await.unwrap();
+    kv.call(v1::PutRequest { expect: expect(v1::expect::Fact::Version(1)), ..put("a", "2") })
+        .await
+        .unwrap();
     let got = kv
         .call(v1::GetRequest { key: "a".to_owned(), ..Default::default() })
         .await
@@ -118,7 +146,8 @@ async fn keys() {
     assert_eq!((got.value.as_str(), got.version, got.mod_revision), ("2", 2, 3));
     let old = v1::GetRequest { key: "a".to_owned(), revision: Some(2), ..Default::default() };
     assert_eq!(kv.call(old).await.unwrap().into_inner().record.unwrap().value, "1");
-    let status = kv.call(v1::GetRequest { key: "none".to_owned(), ..Default::default() }).await.unwrap_err();
+    let status =
+        kv.call(v1::GetRequest { key: "none".to_owned(), ..Default::default() }).await.unwrap_err();
     assert_eq!((status.code(), error(&status).facts["revision"].as_str()), (Code::NotFound, "3"));
 
     // A retry with the same request id gets the same response. A different request is refused.
@@ -128,7 +157,10 @@ async fn keys() {
     assert!(!first.replayed && again.replayed && first.revision == again.revision);
     let status = kv.call(v1::PutRequest { request: uuid(1), ..put("b", "y") }).await.unwrap_err();
     assert_eq!(error(&status).code, "MISMATCH");
-    let status = kv.call(v1::PutRequest { namespace: "elsewhere".to_owned(), ..put("b", "y") }).await.unwrap_err();
+    let status = kv
+        .call(v1::PutRequest { namespace: "elsewhere".to_owned(), ..put("b", "y") })
+        .await
+        .unwrap_err();
     assert_eq!(error(&status).code, "NOT_FOUND");
     fixture.server.stop().await;
 }
@@ -142,7 +174,8 @@ async fn a_session_lists_each_of_its_grants() {
     let mut tokens = Vec::new();
     for owner in ["a", "b"] {
         let mode = v1::LockMode::Shared.into();
-        let shared = v1::LockAcquireRequest { mode, owner_id: owner.to_owned(), ..acquire("readers", id) };
+        let shared =
+            v1::LockAcquireRequest { mode, owner_id: owner.to_owned(), ..acquire("readers", id) };
         tokens.push(caller.call(shared).await.unwrap().into_inner().token);
     }
     let get = v1::SessionGetRequest { id, owned: true, ..Default::default() };
@@ -160,8 +193,13 @@ async fn pages() {
         kv.call(put(&format!("p/{n:02}"), "v")).await.unwrap();
     }
     for descending in [false, true] {
-        let mut request =
-            v1::RangeRequest { key: "p/".to_owned(), prefix: true, limit: Some(10), descending, ..Default::default() };
+        let mut request = v1::RangeRequest {
+            key: "p/".to_owned(),
+            prefix: true,
+            limit: Some(10),
+            descending,
+            ..Default::default()
+        };
         let mut keys = Vec::new();
         loop {
             let page = kv.call(request.clone()).await.unwrap().into_inner();
@@ -190,18 +228,32 @@ async fn locks_are_fair_and_fenced() {
         (Caller::new(channel.clone()), Caller::new(channel.clone()), Caller::new(channel));
     let (one, two) = (session(&mut sessions).await, session(&mut sessions).await);
     let held = locks.call(acquire("jobs", one)).await.unwrap().into_inner();
-    assert!(held.token > 0 && held.session == one && held.remaining_ms > 0 && held.remaining_ms <= HOUR_MS);
+    assert!(
+        held.token > 0
+            && held.session == one
+            && held.remaining_ms > 0
+            && held.remaining_ms <= HOUR_MS
+    );
 
     let status = locks.call(acquire("jobs", two)).await.unwrap_err();
     let refused = error(&status);
-    assert_eq!((status.code(), refused.code.as_str(), refused.retryable), (Code::Aborted, "HELD", true));
+    assert_eq!(
+        (status.code(), refused.code.as_str(), refused.retryable),
+        (Code::Aborted, "HELD", true)
+    );
     assert_eq!(refused.facts["token"], held.token.to_string());
     assert_eq!(refused.facts["holder_session"], one.to_string());
 
     let waiting = tokio::spawn({
         let mut locks = locks.clone();
         let wait = Some(v1::lock_acquire_request::Wait::WaitMs(HOUR_MS));
-        async move { locks.call(v1::LockAcquireRequest { wait, ..acquire("jobs", two) }).await.unwrap().into_inner() }
+        async move {
+            locks
+                .call(v1::LockAcquireRequest { wait, ..acquire("jobs", two) })
+                .await
+                .unwrap()
+                .into_inner()
+        }
     });
     let get = || v1::LockGetRequest { name: "jobs".to_owned(), ..Default::default() };
     loop {
@@ -217,8 +269,12 @@ async fn locks_are_fair_and_fenced() {
         ..put("report", "fresh")
     };
     kv.call(guarded(held.token)).await.unwrap();
-    let release =
-        |session, token| v1::LockReleaseRequest { name: "jobs".to_owned(), session, token, ..Default::default() };
+    let release = |session, token| v1::LockReleaseRequest {
+        name: "jobs".to_owned(),
+        session,
+        token,
+        ..Default::default()
+    };
     locks.call(release(one, held.token)).await.unwrap();
     let next = waiting.await.unwrap();
     assert!(next.token > held.token && next.session == two);
@@ -261,7 +317,8 @@ async fn waits_end_with_their_callers() {
     let get = v1::LockGetRequest { name: "w".to_owned(), ..Default::default() };
     for request in [forever, under] {
         let mut caller = locks.clone();
-        let mut waiters = async || locks.call(get.clone()).await.unwrap().into_inner().lock.unwrap().waiter_count;
+        let mut waiters =
+            async || locks.call(get.clone()).await.unwrap().into_inner().lock.unwrap().waiter_count;
         // Dropping the call is like a client that disconnects.
         tokio::select! {
             result = caller.call(request) => panic!("the lock stays held: {result:?}"),
@@ -270,7 +327,8 @@ async fn waits_end_with_their_callers() {
         until("the end of the wait", async || waiters().await == 0).await;
     }
     until("the end of the sessions that were made for these calls", async || {
-        sessions.call(v1::SessionListRequest::default()).await.unwrap().into_inner().sessions.len() == 2
+        sessions.call(v1::SessionListRequest::default()).await.unwrap().into_inner().sessions.len()
+            == 2
     })
     .await;
     fixture.server.stop().await;
@@ -296,16 +354,25 @@ async fn sessions_renew_and_report_their_state() {
         "one and a half election timeouts at least"
     );
     let again = sessions.call(request).await.unwrap().into_inner();
-    assert!(again.header.unwrap().replayed && again.id == created.id, "a retry finds the same session");
+    assert!(
+        again.header.unwrap().replayed && again.id == created.id,
+        "a retry finds the same session"
+    );
     let refs = vec![
         v1::SessionRef { id: created.id, token: Some(created.token) },
         v1::SessionRef { id: created.id, token: Some(created.token + 1) },
         v1::SessionRef { id: 12345, token: None },
     ];
-    let renewed =
-        sessions.call(v1::SessionRenewRequest { sessions: refs, ..Default::default() }).await.unwrap().into_inner();
-    let codes: Vec<_> =
-        renewed.renewals.iter().map(|one| one.error.as_ref().map_or("", |error| error.code.as_str())).collect();
+    let renewed = sessions
+        .call(v1::SessionRenewRequest { sessions: refs, ..Default::default() })
+        .await
+        .unwrap()
+        .into_inner();
+    let codes: Vec<_> = renewed
+        .renewals
+        .iter()
+        .map(|one| one.error.as_ref().map_or("", |error| error.code.as_str()))
+        .collect();
     assert_eq!(codes, ["", "SESSION_EXPIRED", "SESSION_EXPIRED"]);
     let found = sessions
         .call(v1::SessionGetRequest { id: created.id, ..Default::default() })
@@ -314,7 +381,10 @@ async fn sessions_renew_and_report_their_state() {
         .into_inner()
         .session
         .unwrap();
-    assert_eq!((found.name.as_str(), found.metadata["host"].as_str(), found.lease), ("w", "h1", false));
+    assert_eq!(
+        (found.name.as_str(), found.metadata["host"].as_str(), found.lease),
+        ("w", "h1", false)
+    );
     assert!(found.remaining_ms > 0);
     fixture.server.stop().await;
 }
@@ -367,7 +437,10 @@ async fn a_write_with_an_option_of_a_newer_client_is_refused() {
     let newer = || tonic::Request::new(NewerRequest { name: "k".to_owned(), is_safe: true });
     for path in ["/tenure.v1.Kv/Put", "/tenure.v1.Counters/Add", "/tenure.v1.Members/Add"] {
         let refusal = error(&caller.call_at::<_, ()>(path, newer()).await.unwrap_err());
-        assert!(refusal.code == "INVALID" && refusal.message.contains("field 99 of tenure.v1."), "{refusal:?}");
+        assert!(
+            refusal.code == "INVALID" && refusal.message.contains("field 99 of tenure.v1."),
+            "{refusal:?}"
+        );
     }
     let read = caller.call_at::<_, ()>("/tenure.v1.Kv/Get", newer()).await;
     assert_eq!(error(&read.unwrap_err()).code, "NOT_FOUND", "a read changes nothing, so it runs");
@@ -375,7 +448,8 @@ async fn a_write_with_an_option_of_a_newer_client_is_refused() {
     // Field 2 has the jobs, and this one has the unknown field 99.
     let mut nested = piped(1, &v1::EnqueueRequest { queue: "q".to_owned(), ..Default::default() });
     nested.body = [&nested.body[..], b"\x12\x03\x98\x06\x01"].concat().into();
-    let begin = v1::IdempotencyBeginRequest { key: "k".to_owned(), on_unknown: 77, ..Default::default() };
+    let begin =
+        v1::IdempotencyBeginRequest { key: "k".to_owned(), on_unknown: 77, ..Default::default() };
     let requests = tokio_stream::iter([v1::Requests { requests: vec![nested, piped(2, &begin)] }]);
     let mut responses = caller.exchange(requests).await.unwrap().into_inner();
     let replies = responses.message().await.unwrap().unwrap().replies;
@@ -392,7 +466,8 @@ async fn waits_use_no_pipeline_slot() {
     let (holder, waiter) = (session(&mut sessions).await, session(&mut sessions).await);
     Caller::new(channel.clone()).call(acquire("held", holder)).await.unwrap();
     let (requests, receiver) = mpsc::channel(64);
-    let mut responses = Caller::new(channel).exchange(ReceiverStream::new(receiver)).await.unwrap().into_inner();
+    let mut responses =
+        Caller::new(channel).exchange(ReceiverStream::new(receiver)).await.unwrap().into_inner();
     // Pipeline more blocking lock requests than the limit for pending non-blocking requests.
     let wait = |id: u64| {
         let many = v1::LockAcquireManyRequest {
@@ -410,9 +485,13 @@ async fn waits_use_no_pipeline_slot() {
     }
     let put = piped(9_999, &put("k", "v"));
     requests.send(v1::Requests { requests: vec![put] }).await.unwrap();
-    let received = tokio::time::timeout(TIMEOUT, responses.message()).await.expect("the put goes by");
+    let received =
+        tokio::time::timeout(TIMEOUT, responses.message()).await.expect("the put goes by");
     let reply = received.unwrap().unwrap().replies.remove(0);
-    assert!(reply.id == 9_999 && matches!(reply.result, Some(v1::reply::Result::Message(_))), "{reply:?}");
+    assert!(
+        reply.id == 9_999 && matches!(reply.result, Some(v1::reply::Result::Message(_))),
+        "{reply:?}"
+    );
     fixture.server.stop().await;
 }
 
@@ -436,23 +515,34 @@ async fn metrics_cover_the_primitives() {
     while locks.call(get()).await.unwrap().into_inner().lock.unwrap().waiter_count == 0 {
         tokio::task::yield_now().await;
     }
-    let release = |token| v1::LockReleaseRequest { name: "l".to_owned(), session: one, token, ..Default::default() };
+    let release = |token| v1::LockReleaseRequest {
+        name: "l".to_owned(),
+        session: one,
+        token,
+        ..Default::default()
+    };
     locks.call(release(held)).await.unwrap();
     waited.await.unwrap();
     locks.call(release(1)).await.unwrap_err();
 
-    let begin = |key: &str| v1::IdempotencyBeginRequest { key: key.to_owned(), ..Default::default() };
+    let begin =
+        |key: &str| v1::IdempotencyBeginRequest { key: key.to_owned(), ..Default::default() };
     keys.call(begin("k")).await.unwrap();
     keys.call(begin("k")).await.unwrap();
-    let stale = v1::IdempotencyHeartbeatRequest { key: "k".to_owned(), attempt: 1, ..Default::default() };
+    let stale =
+        v1::IdempotencyHeartbeatRequest { key: "k".to_owned(), attempt: 1, ..Default::default() };
     keys.call(stale).await.unwrap_err();
 
-    let jobs = ["a", "b"].map(|payload| v1::NewJob { payload: payload.to_owned(), ..Default::default() });
-    let enqueue = v1::EnqueueRequest { queue: "q".to_owned(), jobs: jobs.to_vec(), ..Default::default() };
+    let jobs =
+        ["a", "b"].map(|payload| v1::NewJob { payload: payload.to_owned(), ..Default::default() });
+    let enqueue =
+        v1::EnqueueRequest { queue: "q".to_owned(), jobs: jobs.to_vec(), ..Default::default() };
     queues.call(enqueue).await.unwrap();
-    let receive = || v1::ReceiveRequest { queues: vec!["q".to_owned()], max: Some(1), ..Default::default() };
+    let receive =
+        || v1::ReceiveRequest { queues: vec!["q".to_owned()], max: Some(1), ..Default::default() };
     let job = queues.call(receive()).await.unwrap().into_inner().jobs.remove(0);
-    let nack = v1::NackRequest { id: job.id, token: job.token, delay_ms: Some(0), ..Default::default() };
+    let nack =
+        v1::NackRequest { id: job.id, token: job.token, delay_ms: Some(0), ..Default::default() };
     queues.call(nack.clone()).await.unwrap();
     queues.call(nack).await.unwrap_err();
     // Receive the two remaining jobs, including the job that was returned to the queue.
@@ -480,7 +570,8 @@ async fn metrics_cover_the_primitives() {
         "tenure_lock_deadlocks_total 0",
     ];
     for line in expected {
-        until(line, async || fixture.page("/metrics").await.lines().any(|found| found == line)).await;
+        until(line, async || fixture.page("/metrics").await.lines().any(|found| found == line))
+            .await;
     }
     fixture.server.stop().await;
 }
@@ -492,7 +583,8 @@ async fn the_pipeline_responds_by_id() {
     let mut sessions = Caller::new(channel.clone());
     let holder = session(&mut sessions).await;
     let (requests, receiver) = mpsc::channel(64);
-    let mut responses = Caller::new(channel).exchange(ReceiverStream::new(receiver)).await.unwrap().into_inner();
+    let mut responses =
+        Caller::new(channel).exchange(ReceiverStream::new(receiver)).await.unwrap().into_inner();
     for message in 0..10u64 {
         let puts = (0..50).map(|n| {
             let id = message * 50 + n;
@@ -507,7 +599,9 @@ async fn the_pipeline_responds_by_id() {
         messages += 1;
         for reply in replies.replies {
             assert!(open.remove(&reply.id));
-            let Some(v1::reply::Result::Message(message)) = reply.result else { panic!("{reply:?}") };
+            let Some(v1::reply::Result::Message(message)) = reply.result else {
+                panic!("{reply:?}")
+            };
             let header = v1::PutReply::decode(message).unwrap().header.unwrap();
             assert!(header.revision > 0 && header.member_id != 0);
         }
@@ -519,7 +613,12 @@ async fn the_pipeline_responds_by_id() {
         let (key, content) = (key.to_owned(), content.to_owned());
         v1::ConfigPublishRequest { key, content, ..Default::default() }
     };
-    let range = v1::RangeRequest { key: "k4".to_owned(), prefix: true, count_only: true, ..Default::default() };
+    let range = v1::RangeRequest {
+        key: "k4".to_owned(),
+        prefix: true,
+        count_only: true,
+        ..Default::default()
+    };
     let mixed = vec![
         piped(1, &get("k7")),
         piped(2, &get("missing")),
@@ -541,7 +640,10 @@ async fn the_pipeline_responds_by_id() {
                 v1::reply::Result::Message(message) => match reply.id {
                     1 => v1::GetReply::decode(message).unwrap().record.unwrap().value,
                     3 => {
-                        format!("held by {}", v1::LockAcquireReply::decode(message).unwrap().session == holder)
+                        format!(
+                            "held by {}",
+                            v1::LockAcquireReply::decode(message).unwrap().session == holder
+                        )
                     }
                     5 => v1::RangeReply::decode(message).unwrap().count.to_string(),
                     _ => v1::ConfigChangeReply::decode(message).unwrap().version.to_string(),
@@ -551,7 +653,10 @@ async fn the_pipeline_responds_by_id() {
         }
     }
     let summary: Vec<_> = seen.values().map(String::as_str).collect();
-    assert_eq!(summary, ["7", "NOT_FOUND", "held by true", "INVALID", "111", "INVALID", "1", "INVALID"]);
+    assert_eq!(
+        summary,
+        ["7", "NOT_FOUND", "held by true", "INVALID", "111", "INVALID", "1", "INVALID"]
+    );
     drop(requests);
     assert!(responses.message().await.unwrap().is_none(), "an end from the client ends the stream");
     fixture.server.stop().await;
@@ -562,7 +667,8 @@ async fn a_closed_pipeline_responds_to_pending_requests() {
     let fixture = Fixture::start().await;
     // With a small flow control window, most responses are still unsent when the request stream
     // ends.
-    let endpoint = tonic::transport::Endpoint::new(format!("http://{}", fixture.server.address())).unwrap();
+    let endpoint =
+        tonic::transport::Endpoint::new(format!("http://{}", fixture.server.address())).unwrap();
     let channel = endpoint.initial_stream_window_size(64 << 10).connect().await.unwrap();
     Caller::new(channel.clone()).call(put("large", &"v".repeat(100_000))).await.unwrap();
     let get = |id| piped(id, &v1::GetRequest { key: "large".to_owned(), ..Default::default() });
@@ -591,7 +697,8 @@ async fn a_request_on_the_pipeline_is_as_large_as_alone() {
         v1::Requests { requests: vec![call(1, &large)] },
         v1::Requests { requests: vec![call(2, &half), call(3, &half)] },
     ];
-    let mut responses = Caller::new(channel).exchange(tokio_stream::iter(messages)).await.unwrap().into_inner();
+    let mut responses =
+        Caller::new(channel).exchange(tokio_stream::iter(messages)).await.unwrap().into_inner();
     let mut refused = BTreeMap::new();
     while let Some(replies) = responses.message().await.unwrap() {
         for reply in replies.replies {
@@ -636,7 +743,9 @@ async fn growth_is_refused_when_memory_is_full() {
     let quota = error(&status);
     assert_eq!((status.code(), quota.code.as_str()), (Code::ResourceExhausted, "QUOTA"));
     assert_eq!(quota.outcome(), v1::Outcome::NotApplied);
-    kv.call(v1::DeleteRequest { key: "k".to_owned(), prefix: true, ..Default::default() }).await.unwrap();
+    kv.call(v1::DeleteRequest { key: "k".to_owned(), prefix: true, ..Default::default() })
+        .await
+        .unwrap();
     fixture.server.stop().await;
 }
 
@@ -653,9 +762,17 @@ async fn results_that_exceed_the_memory_are_all_kept() {
         let key = format!("k{n}");
         let begin = v1::IdempotencyBeginRequest { key: key.clone(), ..Default::default() };
         let begun = keys.call(begin).await.unwrap().into_inner().result;
-        let Some(v1::idempotency_begin_reply::Result::Granted(granted)) = begun else { panic!("{begun:?}") };
-        let result = Some(v1::IdempotencyResult { body: "x".repeat(100 << 10), ..Default::default() });
-        let complete = v1::IdempotencyCompleteRequest { key, attempt: granted.attempt, result, ..Default::default() };
+        let Some(v1::idempotency_begin_reply::Result::Granted(granted)) = begun else {
+            panic!("{begun:?}")
+        };
+        let result =
+            Some(v1::IdempotencyResult { body: "x".repeat(100 << 10), ..Default::default() });
+        let complete = v1::IdempotencyCompleteRequest {
+            key,
+            attempt: granted.attempt,
+            result,
+            ..Default::default()
+        };
         kept.push(!keys.call(complete).await.unwrap().into_inner().not_retained);
     }
     assert!(kept.iter().all(|is_kept| *is_kept), "{kept:?}");
@@ -683,7 +800,9 @@ async fn a_cancel_returns_only_its_owners_grant() {
     };
     assert_eq!(error(&locks.call(cancel("b")).await.unwrap_err()).code, "NOT_FOUND");
     let result = locks.call(cancel("a")).await.unwrap().into_inner().result;
-    let Some(v1::lock_cancel_wait_reply::Result::Granted(grant)) = result else { panic!("{result:?}") };
+    let Some(v1::lock_cancel_wait_reply::Result::Granted(grant)) = result else {
+        panic!("{result:?}")
+    };
     assert_eq!(grant.token, held.token);
 }
 
@@ -697,22 +816,46 @@ async fn an_invalid_acquire_gets_a_specific_error() {
     let wrong = [
         ("mode", v1::LockAcquireRequest { mode: 9, ..acquire("l", session) }),
         ("of", v1::LockAcquireRequest { mode: permits, permits: 1, ..acquire("l", session) }),
-        ("of", v1::LockAcquireRequest { mode: permits, permits: 1, of: 10_001, ..acquire("l", session) }),
+        (
+            "of",
+            v1::LockAcquireRequest {
+                mode: permits,
+                permits: 1,
+                of: 10_001,
+                ..acquire("l", session)
+            },
+        ),
         ("permits", v1::LockAcquireRequest { mode: permits, of: 2, ..acquire("l", session) }),
-        ("permits", v1::LockAcquireRequest { mode: permits, permits: 3, of: 2, ..acquire("l", session) }),
+        (
+            "permits",
+            v1::LockAcquireRequest { mode: permits, permits: 3, of: 2, ..acquire("l", session) },
+        ),
         ("permits", v1::LockAcquireRequest { permits: 3, of: 5, ..acquire("l", session) }),
-        ("lock_delay_ms", v1::LockAcquireRequest { lock_delay_ms: 60_001, ..acquire("l", session) }),
-        ("min_hold_ms", v1::LockAcquireRequest { min_hold_ms: 86_400_001, ..acquire("l", session) }),
+        (
+            "lock_delay_ms",
+            v1::LockAcquireRequest { lock_delay_ms: 60_001, ..acquire("l", session) },
+        ),
+        (
+            "min_hold_ms",
+            v1::LockAcquireRequest { min_hold_ms: 86_400_001, ..acquire("l", session) },
+        ),
         ("on_deadlock", v1::LockAcquireRequest { on_deadlock: 7, ..acquire("l", session) }),
         ("session", acquire("l", 0)),
     ];
     for (field, request) in wrong {
         let status = locks.call(request.clone()).await.unwrap_err();
         let refused = error(&status);
-        assert_eq!((&refused.code[..], &refused.facts["field"][..]), ("INVALID", field), "{request:?}");
+        assert_eq!(
+            (&refused.code[..], &refused.facts["field"][..]),
+            ("INVALID", field),
+            "{request:?}"
+        );
     }
     let many = |names: &[&str]| v1::LockAcquireManyRequest {
-        locks: names.iter().map(|name| v1::LockItem { name: (*name).to_owned(), ..Default::default() }).collect(),
+        locks: names
+            .iter()
+            .map(|name| v1::LockItem { name: (*name).to_owned(), ..Default::default() })
+            .collect(),
         session,
         ..Default::default()
     };
@@ -732,7 +875,8 @@ async fn an_invalid_acquire_gets_a_specific_error() {
     assert_eq!(error(&locks.call(force(both.token, "")).await.unwrap_err()).code, "INVALID");
     assert_eq!(error(&locks.call(force(both.token + 1, "r")).await.unwrap_err()).code, "FENCED");
     assert_eq!(locks.call(force(both.token, "r")).await.unwrap().into_inner().taken, 1);
-    let resize = |name: &str, of| v1::LockResizeRequest { name: name.to_owned(), of, ..Default::default() };
+    let resize =
+        |name: &str, of| v1::LockResizeRequest { name: name.to_owned(), of, ..Default::default() };
     assert_eq!(error(&locks.call(resize("b", 0)).await.unwrap_err()).code, "INVALID");
     assert_eq!(error(&locks.call(resize("b", 3)).await.unwrap_err()).code, "MISMATCH");
     assert_eq!(error(&locks.call(resize("never", 3)).await.unwrap_err()).code, "NOT_FOUND");

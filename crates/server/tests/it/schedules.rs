@@ -25,14 +25,20 @@ pub(crate) async fn get(schedules: &mut Caller, name: &str) -> v1::Schedule {
 
 /// Receives and acknowledges all jobs of a queue, and returns their ticks.
 pub(crate) async fn ticks(queues: &mut Caller, queue: &str) -> Vec<u64> {
-    let receive = v1::ReceiveRequest { queues: vec![queue.to_owned()], max: Some(100), ..Default::default() };
+    let receive =
+        v1::ReceiveRequest { queues: vec![queue.to_owned()], max: Some(100), ..Default::default() };
     let jobs = queues.call(receive).await.unwrap().into_inner().jobs;
     for job in &jobs {
         assert_eq!(job.headers["tenure-schedule"], queue);
         let receipt = v1::JobReceipt { id: job.id.clone(), token: job.token, ..Default::default() };
-        queues.call(v1::AckRequest { receipts: vec![receipt], ..Default::default() }).await.unwrap();
+        queues
+            .call(v1::AckRequest { receipts: vec![receipt], ..Default::default() })
+            .await
+            .unwrap();
     }
-    jobs.iter().filter_map(|job| Some(job.headers.get("tenure-tick-ms")?.parse().unwrap())).collect()
+    jobs.iter()
+        .filter_map(|job| Some(job.headers.get("tenure-tick-ms")?.parse().unwrap()))
+        .collect()
 }
 
 #[tokio::test]
@@ -52,14 +58,23 @@ async fn ticks_come_once_and_not_during_a_pause() {
         seen.len() >= 4 && seen.windows(3).any(|three| three[2] == three[0] + 2_000)
     })
     .await;
-    assert!(seen.windows(2).all(|two| two[1] > two[0] && (two[1] - two[0]) % 1_000 == 0), "{seen:?}");
+    assert!(
+        seen.windows(2).all(|two| two[1] > two[0] && (two[1] - two[0]) % 1_000 == 0),
+        "{seen:?}"
+    );
     // A tick may only be skipped if the member stalled for a second. The scheduler shares its
     // threads with this test's polls, so many polls during a skipped second prove that there was no
     // stall.
     for skipped in seen.windows(2).flat_map(|two| (two[0] + 1_000..two[1]).step_by(1_000)) {
         let second = skipped..skipped + 1_000;
-        let served = polls.iter().filter(|(at, last)| second.contains(at) && last + 1_000 >= skipped).count();
-        assert!(served < 20 && !checks_time_limits(), "{seen:?} lacks {skipped}, in spite of {served} polls");
+        let served = polls
+            .iter()
+            .filter(|(at, last)| second.contains(at) && last + 1_000 >= skipped)
+            .count();
+        assert!(
+            served < 20 && !checks_time_limits(),
+            "{seen:?} lacks {skipped}, in spite of {served} polls"
+        );
     }
     until("a schedule that is on time", async || {
         let begun = get(&mut schedules, "s").await;
@@ -68,23 +83,29 @@ async fn ticks_come_once_and_not_during_a_pause() {
     })
     .await;
     let (name, namespace, request) = ("s".to_owned(), String::new(), None);
-    let pause = v1::SchedulePauseRequest { name: name.clone(), namespace: namespace.clone(), request };
+    let pause =
+        v1::SchedulePauseRequest { name: name.clone(), namespace: namespace.clone(), request };
     schedules.call(pause).await.unwrap();
     ticks(&mut queues, "s").await;
     // Wait for a tick of a second schedule, to prove that a second has passed since the first
     // schedule was paused.
     schedules.call(put("canary", "@every 1s")).await.unwrap();
-    until("a tick of another schedule", async || get(&mut schedules, "canary").await.enqueued > 0).await;
+    until("a tick of another schedule", async || get(&mut schedules, "canary").await.enqueued > 0)
+        .await;
     assert_eq!(ticks(&mut queues, "s").await, [] as [u64; 0]);
     let paused = get(&mut schedules, "s").await;
     assert!(paused.paused && paused.next_unix_ms.is_empty() && paused.late_ms == 0, "{paused:?}");
     // A manual run is not a tick.
-    let run = v1::ScheduleRunRequest { name: name.clone(), namespace: namespace.clone(), request: None };
+    let run =
+        v1::ScheduleRunRequest { name: name.clone(), namespace: namespace.clone(), request: None };
     let job = schedules.call(run).await.unwrap().into_inner().job.unwrap();
     assert_eq!(get(&mut schedules, "s").await.job_id, job.id);
     assert_eq!(ticks(&mut queues, "s").await, [] as [u64; 0]);
     let resumed = unix_ms();
-    schedules.call(v1::ScheduleResumeRequest { name: name.clone(), namespace, request: None }).await.unwrap();
+    schedules
+        .call(v1::ScheduleResumeRequest { name: name.clone(), namespace, request: None })
+        .await
+        .unwrap();
     let mut more = Vec::new();
     until("ticks after the pause", async || {
         more.extend(ticks(&mut queues, "s").await);
@@ -106,22 +127,27 @@ async fn missed_ticks_run_once_late_or_are_skipped() {
         schedules.call(request).await.unwrap();
     }
     for name in ["skip", "once"] {
-        until("the start of a schedule", async || get(&mut schedules, name).await.last_unix_ms > 0).await;
+        until("the start of a schedule", async || get(&mut schedules, name).await.last_unix_ms > 0)
+            .await;
     }
     let begun = [get(&mut schedules, "skip").await, get(&mut schedules, "once").await];
     // Restart with the clock two hours ahead, so that two ticks were missed. The second tick's
     // grace period is over, and the third tick is not due yet.
-    let fixture = fixture.restart_with(|config| config.clock = || unix_ms() + 2 * HOUR_MS + 10_000).await;
+    let fixture =
+        fixture.restart_with(|config| config.clock = || unix_ms() + 2 * HOUR_MS + 10_000).await;
     fixture.ready().await;
     let mut schedules = Caller::new(fixture.channel().await);
     let mut queues = Caller::new(fixture.channel().await);
     for (before, expected) in begun.iter().zip([None, Some(2 * HOUR_MS)]) {
-        until("the missed ticks", async || get(&mut schedules, &before.name).await.last_unix_ms != before.last_unix_ms)
-            .await;
+        until("the missed ticks", async || {
+            get(&mut schedules, &before.name).await.last_unix_ms != before.last_unix_ms
+        })
+        .await;
         let now = get(&mut schedules, &before.name).await;
         assert_eq!(now.last_unix_ms, before.last_unix_ms + 2 * HOUR_MS, "{now:?}");
         assert_eq!(now.state == "missed", expected.is_none(), "{now:?}");
-        let expected: Vec<u64> = expected.into_iter().map(|late| before.last_unix_ms + late).collect();
+        let expected: Vec<u64> =
+            expected.into_iter().map(|late| before.last_unix_ms + late).collect();
         assert_eq!(ticks(&mut queues, &before.name).await, expected, "{now:?}");
     }
 }
@@ -141,7 +167,10 @@ async fn a_tick_that_the_queue_refuses_is_reported() {
     })
     .await;
     let full = get(&mut schedules, "s").await;
-    assert_eq!((full.enqueued, full.last_error.as_str()), (1, "queue `s` is full: its `jobs_max` is 1"));
+    assert_eq!(
+        (full.enqueued, full.last_error.as_str()),
+        (1, "queue `s` is full: its `jobs_max` is 1")
+    );
     assert!(full.last_error_unix_ms > full.last_unix_ms && full.late_ms > 1_000, "{full:?}");
     let run = v1::ScheduleRunRequest { name: "s".to_owned(), ..Default::default() };
     assert_eq!(error(&schedules.call(run).await.unwrap_err()).code, "QUOTA");
@@ -164,7 +193,11 @@ async fn bad_schedules_are_refused_with_the_field() {
     let refused = async |schedules: &mut Caller, request: v1::SchedulePutRequest, field: &str| {
         let status = schedules.call(request.clone()).await.unwrap_err();
         let error = error(&status);
-        assert_eq!((status.code(), error.code.as_str()), (Code::InvalidArgument, "INVALID"), "{request:?} {error:?}");
+        assert_eq!(
+            (status.code(), error.code.as_str()),
+            (Code::InvalidArgument, "INVALID"),
+            "{request:?} {error:?}"
+        );
         assert_eq!(error.facts["field"], field, "{request:?} {error:?}");
         error.message
     };
@@ -177,16 +210,20 @@ async fn bad_schedules_are_refused_with_the_field() {
     refused(s, put("s", "@every 1ms"), "calendar").await;
     refused(s, put("", "@daily"), "name").await;
     refused(s, put(&"n".repeat(241), "@daily"), "name").await;
-    refused(s, v1::SchedulePutRequest { time_zone: "Mars".into(), ..good.clone() }, "time_zone").await;
+    refused(s, v1::SchedulePutRequest { time_zone: "Mars".into(), ..good.clone() }, "time_zone")
+        .await;
     refused(s, v1::SchedulePutRequest { queue: String::new(), ..good.clone() }, "queue").await;
-    refused(s, v1::SchedulePutRequest { grace_ms: Some(86_400_001), ..good.clone() }, "grace_ms").await;
+    refused(s, v1::SchedulePutRequest { grace_ms: Some(86_400_001), ..good.clone() }, "grace_ms")
+        .await;
     let job = |job| v1::SchedulePutRequest { job: Some(job), ..good.clone() };
-    refused(s, job(v1::NewJob { run_at_unix_ms: 1, ..Default::default() }), "job.run_at_unix_ms").await;
+    refused(s, job(v1::NewJob { run_at_unix_ms: 1, ..Default::default() }), "job.run_at_unix_ms")
+        .await;
     refused(s, job(v1::NewJob { on_duplicate: 2, ..Default::default() }), "job.on_duplicate").await;
     refused(s, job(v1::NewJob { priority: 8, ..Default::default() }), "priority").await;
     let keyed = job(v1::NewJob { merge_key: "k".into(), ..Default::default() });
     refused(s, v1::SchedulePutRequest { no_overlap: true, ..keyed }, "job.merge_key").await;
-    let expect = |fact| v1::SchedulePutRequest { expect: Some(v1::ScheduleExpect { fact }), ..good.clone() };
+    let expect =
+        |fact| v1::SchedulePutRequest { expect: Some(v1::ScheduleExpect { fact }), ..good.clone() };
     refused(s, expect(None), "expect").await;
     refused(s, expect(Some(v1::schedule_expect::Fact::Absent(false))), "expect.absent").await;
     refused(s, expect(Some(v1::schedule_expect::Fact::Revision(0))), "expect.revision").await;
@@ -194,7 +231,8 @@ async fn bad_schedules_are_refused_with_the_field() {
     let conflict = error(&status);
     assert_eq!(conflict.facts["revision"], stored.revision.to_string(), "{conflict:?}");
     assert_eq!((status.code(), conflict.code.as_str()), (Code::FailedPrecondition, "CONFLICT"));
-    let missing = |name: &str| v1::SchedulePauseRequest { name: name.to_owned(), ..Default::default() };
+    let missing =
+        |name: &str| v1::SchedulePauseRequest { name: name.to_owned(), ..Default::default() };
     assert_eq!(error(&s.call(missing("none")).await.unwrap_err()).code, "NOT_FOUND");
     assert_eq!(error(&s.call(missing("")).await.unwrap_err()).code, "INVALID");
     let elsewhere = v1::SchedulePutRequest { namespace: "other".into(), ..good.clone() };

@@ -61,7 +61,13 @@ async fn worst_put(fixture: &Fixture, over: &Arc<AtomicBool>) -> Duration {
         let mut worst = Duration::ZERO;
         while !over.load(Ordering::Relaxed) {
             let begun = Instant::now();
-            kv.call(pb::PutRequest { key: "other".into(), value: "v".into(), ..Default::default() }).await.unwrap();
+            kv.call(pb::PutRequest {
+                key: "other".into(),
+                value: "v".into(),
+                ..Default::default()
+            })
+            .await
+            .unwrap();
             worst = worst.max(begun.elapsed());
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -132,7 +138,8 @@ async fn a_large_range_arrives_whole_while_others_write() {
         assert_eq!(names, [name(keys - 1), name(keys - 2), name(keys - 3)]);
         assert_eq!((response.count, response.more), (keys as i64, true));
 
-        let (head, body) = http1(&fixture, "/v3/kv/range", r#"{"key":"aw==","range_end":"bA=="}"#).await;
+        let (head, body) =
+            http1(&fixture, "/v3/kv/range", r#"{"key":"aw==","range_end":"bA=="}"#).await;
         let length = format!("content-length: {}", body.len());
         assert!(head.contains(" 200 ") && head.contains(&length), "{head}");
         let response: serde_json::Value = serde_json::from_str(&body).unwrap();
@@ -142,9 +149,14 @@ async fn a_large_range_arrives_whole_while_others_write() {
         for (number, found) in found.iter().enumerate() {
             let decoded = |field: &str| {
                 use base64::Engine as _;
-                base64::engine::general_purpose::STANDARD.decode(found[field].as_str().unwrap()).unwrap()
+                base64::engine::general_purpose::STANDARD
+                    .decode(found[field].as_str().unwrap())
+                    .unwrap()
             };
-            assert!(decoded("key") == name(number).as_bytes() && decoded("value") == value(number, len), "{number}");
+            assert!(
+                decoded("key") == name(number).as_bytes() && decoded("value") == value(number, len),
+                "{number}"
+            );
         }
 
         let (mut resume, mut count) = (String::new(), 0);
@@ -175,7 +187,8 @@ async fn a_large_range_arrives_whole_while_others_write() {
 async fn http1(fixture: &Fixture, path: &str, body: &str) -> (String, String) {
     let mut stream = TcpStream::connect(fixture.server.address()).await.unwrap();
     // HTTP/1.0 has no chunks, so the body ends with the connection.
-    let request = format!("POST {path} HTTP/1.0\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    let request =
+        format!("POST {path} HTTP/1.0\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
@@ -246,7 +259,10 @@ async fn a_client_that_reads_nothing_is_disconnected() {
     // Store more data than the client's and the server's socket buffers can hold together.
     fill(&fixture, 400, 100_000).await;
     let body = r#"{"key":"aw==","range_end":"bA=="}"#;
-    let request = format!("POST /v3/kv/range HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    let request = format!(
+        "POST /v3/kv/range HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    );
     let mut streams = Vec::new();
     for _ in 0..2 {
         let mut stream = TcpStream::connect(fixture.server.address()).await.unwrap();
@@ -282,7 +298,10 @@ async fn the_keys_of_a_lease_are_charged_before_they_are_copied() {
     let mut caller = Caller::new(fixture.channel().await);
     caller.call(pb::LeaseGrantRequest { id: 7, ttl: 3_600 }).await.unwrap();
     for number in 0..8 {
-        caller.call(pb::PutRequest { key: value(number, 1 << 20), lease: 7, ..Default::default() }).await.unwrap();
+        caller
+            .call(pb::PutRequest { key: value(number, 1 << 20), lease: 7, ..Default::default() })
+            .await
+            .unwrap();
     }
     let refused = caller.call(pb::LeaseTimeToLiveRequest { id: 7, keys: true }).await.unwrap_err();
     assert!(refused.message().contains("no memory"), "{refused}");

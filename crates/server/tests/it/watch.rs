@@ -31,7 +31,10 @@ impl Stream {
     }
 
     async fn create(&self, key: &str, change: impl FnOnce(&mut pb::WatchCreateRequest)) {
-        let mut create = pb::WatchCreateRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..Default::default() };
+        let mut create = pb::WatchCreateRequest {
+            key: Bytes::copy_from_slice(key.as_bytes()),
+            ..Default::default()
+        };
         change(&mut create);
         self.send(pb::watch_request::RequestUnion::CreateRequest(create)).await;
     }
@@ -46,10 +49,9 @@ fn render(response: &pb::WatchResponse) -> Vec<String> {
     let one = |event: &tenure_wire::etcd::mvccpb::Event| {
         let kv = event.kv.as_ref().unwrap();
         let key = String::from_utf8_lossy(&kv.key).into_owned();
-        let prev = event
-            .prev_kv
-            .as_ref()
-            .map_or_else(String::new, |prev| format!(" was {}", String::from_utf8_lossy(&prev.value)));
+        let prev = event.prev_kv.as_ref().map_or_else(String::new, |prev| {
+            format!(" was {}", String::from_utf8_lossy(&prev.value))
+        });
         match event.r#type {
             0 => format!("{key}={}@{}{prev}", String::from_utf8_lossy(&kv.value), kv.mod_revision),
             _ => format!("{key} gone@{}{prev}", kv.mod_revision),
@@ -73,8 +75,13 @@ async fn events_in_order() {
     put(&mut kv, "other", "x").await;
     put(&mut kv, "k", "2").await;
     let second = stream.next().await;
-    assert_eq!((render(&second), second.header.unwrap().revision), (vec!["k=2@4 was 1".to_owned()], 4));
-    kv.call(pb::DeleteRangeRequest { key: Bytes::from_static(b"k"), ..Default::default() }).await.unwrap();
+    assert_eq!(
+        (render(&second), second.header.unwrap().revision),
+        (vec!["k=2@4 was 1".to_owned()], 4)
+    );
+    kv.call(pb::DeleteRangeRequest { key: Bytes::from_static(b"k"), ..Default::default() })
+        .await
+        .unwrap();
     assert_eq!(render(&stream.next().await), ["k gone@5 was 2"]);
     fixture.server.stop().await;
 }
@@ -110,7 +117,11 @@ async fn history_comes_before_live_events() {
     let (mut near, mut far) = (Vec::new(), Vec::new());
     while near.len() < 3 || far.is_empty() {
         let response = stream.next().await;
-        if response.watch_id == 0 { near.extend(render(&response)) } else { far.extend(render(&response)) }
+        if response.watch_id == 0 {
+            near.extend(render(&response))
+        } else {
+            far.extend(render(&response))
+        }
     }
     assert_eq!(near, ["p/9=a@7", "p/9=b@8", "p/9=c@9"]);
     assert_eq!(far, ["p/9=c@9"]);
@@ -133,9 +144,18 @@ async fn refusals_and_ids() {
     check(stream.next().await, "etcdserver: mvcc: required revision has been compacted");
     stream.create("b", |create| create.range_end = Bytes::from_static(b"a")).await;
     check(stream.next().await, "mvcc: watcher range is empty");
-    stream.send(pb::watch_request::RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 5 })).await;
+    stream
+        .send(pb::watch_request::RequestUnion::CancelRequest(pb::WatchCancelRequest {
+            watch_id: 5,
+        }))
+        .await;
     let cancelled = stream.next().await;
-    assert!(cancelled.canceled && !cancelled.created && cancelled.watch_id == 5 && cancelled.cancel_reason.is_empty());
+    assert!(
+        cancelled.canceled
+            && !cancelled.created
+            && cancelled.watch_id == 5
+            && cancelled.cancel_reason.is_empty()
+    );
     fixture.server.stop().await;
 }
 
@@ -161,19 +181,30 @@ async fn a_compacted_start_returns_the_revision_to_resume_from() {
 
 #[tokio::test]
 async fn filters_and_progress() {
-    let fixture = Fixture::start_with(|config| config.watch_progress_interval = Duration::from_millis(200)).await;
+    let fixture =
+        Fixture::start_with(|config| config.watch_progress_interval = Duration::from_millis(200))
+            .await;
     let mut kv = Caller::new(fixture.channel().await);
     let mut stream = Stream::open(&fixture).await;
     let progress = || pb::watch_request::RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
     // The stream has no watcher yet, so this progress request gets no response.
     stream.send(progress()).await;
-    stream.create("k", |create| create.filters = vec![pb::watch_create_request::FilterType::Noput.into()]).await;
+    stream
+        .create("k", |create| {
+            create.filters = vec![pb::watch_create_request::FilterType::Noput.into()]
+        })
+        .await;
     assert!(stream.next().await.created);
     put(&mut kv, "k", "1").await;
     stream.send(progress()).await;
     let response = stream.next().await;
-    assert_eq!((response.watch_id, response.events.len(), response.header.unwrap().revision), (-1, 0, 2));
-    kv.call(pb::DeleteRangeRequest { key: Bytes::from_static(b"k"), ..Default::default() }).await.unwrap();
+    assert_eq!(
+        (response.watch_id, response.events.len(), response.header.unwrap().revision),
+        (-1, 0, 2)
+    );
+    kv.call(pb::DeleteRangeRequest { key: Bytes::from_static(b"k"), ..Default::default() })
+        .await
+        .unwrap();
     assert_eq!(render(&stream.next().await), ["k gone@3"]);
     stream.create("quiet", |create| create.progress_notify = true).await;
     assert!(stream.next().await.created);

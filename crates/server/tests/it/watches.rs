@@ -72,10 +72,16 @@ fn render(reply: &v1::WatchReply) -> String {
     };
     match &reply.record {
         Some(record) => {
-            let prev = reply.prev.as_ref().map_or_else(String::new, |prev| format!(" was {}", prev.value));
-            format!("{}={}{summary} @{}.{}{prev}", record.key, record.value, reply.revision, reply.index)
+            let prev =
+                reply.prev.as_ref().map_or_else(String::new, |prev| format!(" was {}", prev.value));
+            format!(
+                "{}={}{summary} @{}.{}{prev}",
+                record.key, record.value, reply.revision, reply.index
+            )
         }
-        None => format!("{} {}{summary} @{} {:?}", reply.kind, reply.name, reply.revision, reply.facts),
+        None => {
+            format!("{} {}{summary} @{} {:?}", reply.kind, reply.name, reply.revision, reply.facts)
+        }
     }
 }
 
@@ -93,7 +99,8 @@ fn of_kind(kind: &str) -> v1::WatchRequest {
 }
 
 async fn put(kv: &mut Kv, key: &str, value: &str) -> u64 {
-    let request = v1::PutRequest { key: key.to_owned(), value: value.to_owned(), ..Default::default() };
+    let request =
+        v1::PutRequest { key: key.to_owned(), value: value.to_owned(), ..Default::default() };
     kv.call(request).await.unwrap().into_inner().header.unwrap().revision
 }
 
@@ -148,7 +155,8 @@ async fn every_position_resumes_with_the_next_change() {
     }
     for cut in 0..16 {
         let resume = all[cut].resume.clone();
-        let mut stream = Stream::open(&fixture, v1::WatchRequest { resume: resume.clone(), ..keys("a/") }).await;
+        let mut stream =
+            Stream::open(&fixture, v1::WatchRequest { resume: resume.clone(), ..keys("a/") }).await;
         for expected in &all[cut + 1..] {
             assert_eq!(&stream.change().await, expected, "behind {resume}");
         }
@@ -159,7 +167,9 @@ async fn every_position_resumes_with_the_next_change() {
     }
     // A watch may start at the next revision.
     let revision = put(&mut kv, "a/1", "now").await;
-    let mut stream = Stream::open(&fixture, v1::WatchRequest { revision: Some(revision + 1), ..keys("a/") }).await;
+    let mut stream =
+        Stream::open(&fixture, v1::WatchRequest { revision: Some(revision + 1), ..keys("a/") })
+            .await;
     stream.next().await;
     put(&mut kv, "a/1", "next").await;
     assert_eq!(stream.render_next(1).await, [format!("a/1=next @{}.0", revision + 1)]);
@@ -182,22 +192,32 @@ async fn a_position_from_another_cluster_is_refused() {
         (v1::WatchRequest { revision: Some(revision + 2), ..keys("a/") }, "revision"),
     ] {
         let error = crate::native::error(&Stream::refused(&fixture, request.clone()).await);
-        assert_eq!((error.code.as_str(), error.facts["field"].as_str()), ("INVALID", field), "{request:?}");
-        let revision = request.revision.map_or_else(String::new, |revision| format!("&revision={revision}"));
+        assert_eq!(
+            (error.code.as_str(), error.facts["field"].as_str()),
+            ("INVALID", field),
+            "{request:?}"
+        );
+        let revision =
+            request.revision.map_or_else(String::new, |revision| format!("&revision={revision}"));
         let path = format!("/v1/watch:poll?key=a&resume={}{revision}", request.resume);
         let (status, response) = Lines::get(&fixture, &path, "").await;
         assert_eq!((status, response.json().await["code"].as_str()), (400, Some("INVALID")));
     }
     // With `snapshot`, the client gets a new snapshot instead of an error.
     for request in [keys("a/"), of_kind("any")] {
-        let mut stream =
-            Stream::open(&fixture, v1::WatchRequest { resume: foreign.clone(), snapshot: true, ..request }).await;
+        let mut stream = Stream::open(
+            &fixture,
+            v1::WatchRequest { resume: foreign.clone(), snapshot: true, ..request },
+        )
+        .await;
         assert_eq!(stream.next().await.r#type(), Type::ResyncRequired);
         while stream.next().await.r#type() != Type::Synced {}
     }
-    let (status, mut events) = Lines::get(&fixture, &format!("/v1/configs:watch?key=app&resume={foreign}"), "").await;
+    let (status, mut events) =
+        Lines::get(&fixture, &format!("/v1/configs:watch?key=app&resume={foreign}"), "").await;
     assert!(status == 200 && events.next().await.contains("RESET"));
-    let (status, response) = Lines::get(&fixture, "/v1/services/web?wait_ms=1000&after=900", "").await;
+    let (status, response) =
+        Lines::get(&fixture, "/v1/services/web?wait_ms=1000&after=900", "").await;
     assert_eq!((status, response.json().await["code"].as_str()), (400, Some("INVALID")));
     fixture.server.stop().await;
     other.server.stop().await;
@@ -208,23 +228,34 @@ async fn a_position_from_another_cluster_is_refused() {
 async fn a_service_watch_reports_each_change_at_once() {
     let fixture = Fixture::start().await;
     let services = Caller::new(fixture.channel().await);
-    let request = v1::ServiceWatchRequest { service: "web".into(), all: true, ..Default::default() };
+    let request =
+        v1::ServiceWatchRequest { service: "web".into(), all: true, ..Default::default() };
     let mut stream = services.clone().stream(request).await.unwrap().into_inner();
     stream.message().await.unwrap();
     for round in 0..200 {
         let register = |of: usize| {
             let mut services = services.clone();
-            let check =
-                Some(v1::ServiceCheck { kind: Some(v1::service_check::Kind::TtlMs(HOUR_MS)), ..Default::default() });
+            let check = Some(v1::ServiceCheck {
+                kind: Some(v1::service_check::Kind::TtlMs(HOUR_MS)),
+                ..Default::default()
+            });
             let (service, address) = ("web".to_owned(), "10.0.0.1".to_owned());
             let instance = format!("{round}.{of}");
-            let request = v1::ServiceRegisterRequest { service, instance, address, check, ..Default::default() };
+            let request = v1::ServiceRegisterRequest {
+                service,
+                instance,
+                address,
+                check,
+                ..Default::default()
+            };
             async move { services.call(request).await.unwrap() }
         };
         tokio::join!(register(0), register(1), register(2), register(3));
         let mut received = 0;
         while received < 4 {
-            let response = tokio::time::timeout(TIMEOUT, stream.message()).await.expect("it needs no other change");
+            let response = tokio::time::timeout(TIMEOUT, stream.message())
+                .await
+                .expect("it needs no other change");
             received += response.unwrap().unwrap().instances.len();
         }
     }
@@ -249,7 +280,8 @@ async fn a_snapshot_and_what_follows_leave_nothing_out() {
             put(&mut kv, "a/end", "").await
         })
     };
-    let mut stream = Stream::open(&fixture, v1::WatchRequest { snapshot: true, ..keys("a/") }).await;
+    let mut stream =
+        Stream::open(&fixture, v1::WatchRequest { snapshot: true, ..keys("a/") }).await;
     let mut state = BTreeMap::new();
     let mut synced = 0;
     loop {
@@ -259,7 +291,10 @@ async fn a_snapshot_and_what_follows_leave_nothing_out() {
             Type::Bookmark => {}
             kind => {
                 // Responses have no `resume` before the end of the snapshot.
-                assert_eq!((kind == Type::Snapshot, reply.resume.is_empty()), (synced == 0, synced == 0));
+                assert_eq!(
+                    (kind == Type::Snapshot, reply.resume.is_empty()),
+                    (synced == 0, synced == 0)
+                );
                 assert!(synced == 0 || reply.revision > synced);
                 let record = reply.record.unwrap();
                 if record.key == "a/end" {
@@ -290,15 +325,30 @@ async fn objects_of_other_primitives_can_be_watched() {
         ..Default::default()
     };
     sessions.call(create(7)).await.unwrap();
-    let acquire = |name: &str, session| v1::LockAcquireRequest { name: name.into(), session, ..Default::default() };
+    let acquire = |name: &str, session| v1::LockAcquireRequest {
+        name: name.into(),
+        session,
+        ..Default::default()
+    };
     locks.call(acquire("jobs/a", 7)).await.unwrap();
     let snapshot = |kind: &str| v1::WatchRequest { snapshot: true, ..of_kind(kind) };
     let mut any = Stream::open(&fixture, snapshot("any")).await;
-    assert_eq!((any.next().await.name, any.next().await.name), ("jobs/a".to_owned(), "7".to_owned()));
+    assert_eq!(
+        (any.next().await.name, any.next().await.name),
+        ("jobs/a".to_owned(), "7".to_owned())
+    );
     assert_eq!(any.next().await.r#type(), Type::Synced);
-    let mut jobs =
-        Stream::open(&fixture, v1::WatchRequest { name: "jobs/".into(), prev: true, ..of_kind("lock") }).await;
-    let one = v1::WatchRequest { kind: "session".into(), name: "7".into(), snapshot: true, ..Default::default() };
+    let mut jobs = Stream::open(
+        &fixture,
+        v1::WatchRequest { name: "jobs/".into(), prev: true, ..of_kind("lock") },
+    )
+    .await;
+    let one = v1::WatchRequest {
+        kind: "session".into(),
+        name: "7".into(),
+        snapshot: true,
+        ..Default::default()
+    };
     let mut session = Stream::open(&fixture, one).await;
     let there = session.next().await;
     assert_eq!((there.r#type(), there.facts["name"].as_str()), (Type::Snapshot, "worker"));
@@ -316,7 +366,8 @@ async fn objects_of_other_primitives_can_be_watched() {
     assert_eq!(render(&session.change().await), format!("session 7 gone @{} {{}}", gone.revision));
     // The end of the session and the releases that it caused are one commit. A watch can resume
     // between them.
-    let mut rest = Stream::open(&fixture, v1::WatchRequest { resume: gone.resume, ..of_kind("any") }).await;
+    let mut rest =
+        Stream::open(&fixture, v1::WatchRequest { resume: gone.resume, ..of_kind("any") }).await;
     let next = rest.next().await;
     assert_eq!(next.r#type(), Type::Bookmark);
     fixture.server.stop().await;
@@ -340,7 +391,10 @@ async fn busy_kinds_must_be_watched_explicitly() {
     let mut pool = Stream::open(&fixture, watch("pool")).await;
     let mut any = Stream::open(&fixture, watch("any")).await;
     let there = counter.next().await;
-    assert_eq!((there.r#type(), there.name.as_str(), there.facts["value"].as_str()), (Type::Snapshot, "c", "1"));
+    assert_eq!(
+        (there.r#type(), there.name.as_str(), there.facts["value"].as_str()),
+        (Type::Snapshot, "c", "1")
+    );
     assert_eq!(counter.next().await.r#type(), Type::Synced);
     assert_eq!(any.next().await.r#type(), Type::Synced, "kind `any` has no counters");
     assert_eq!(pool.next().await.r#type(), Type::Synced);
@@ -352,17 +406,26 @@ async fn busy_kinds_must_be_watched_explicitly() {
     }
     let change = counter.change().await;
     assert_eq!((change.facts["value"].as_str(), change.revision > first), ("2", true));
-    let mut resumed = Stream::open(&fixture, v1::WatchRequest { resume: change.resume, ..of_kind("counter") }).await;
+    let mut resumed =
+        Stream::open(&fixture, v1::WatchRequest { resume: change.resume, ..of_kind("counter") })
+            .await;
     assert_eq!(resumed.change().await.facts["value"], "3");
     let create = v1::PoolCreateRequest { name: "p".into(), capacity: 5, ..Default::default() };
     pools.call(create).await.unwrap();
     assert_eq!(pool.change().await.facts["available"], "5");
-    let mut rest = Stream::open(&fixture, v1::WatchRequest { revision: Some(locked.revision), ..of_kind("any") }).await;
+    let mut rest = Stream::open(
+        &fixture,
+        v1::WatchRequest { revision: Some(locked.revision), ..of_kind("any") },
+    )
+    .await;
     let again = rest.change().await;
     assert_eq!((again.kind, again.name), (locked.kind, locked.name));
     for kind in ["job", "idempotency", "queue", "reservation"] {
         let refused = crate::native::error(&Stream::refused(&fixture, of_kind(kind)).await);
-        assert!(refused.code == "INVALID" && refused.message.contains("cannot be watched: "), "{refused:?}");
+        assert!(
+            refused.code == "INVALID" && refused.message.contains("cannot be watched: "),
+            "{refused:?}"
+        );
     }
     fixture.server.stop().await;
 }
@@ -371,8 +434,10 @@ async fn busy_kinds_must_be_watched_explicitly() {
 async fn bookmarks_report_progress() {
     let fixture = Fixture::start().await;
     let mut kv = Kv::new(fixture.channel().await);
-    let mut quick = Stream::open(&fixture, v1::WatchRequest { bookmark_ms: Some(100), ..keys("a/") }).await;
-    let mut slow = Stream::open(&fixture, v1::WatchRequest { bookmark_ms: Some(600_000), ..keys("a/") }).await;
+    let mut quick =
+        Stream::open(&fixture, v1::WatchRequest { bookmark_ms: Some(100), ..keys("a/") }).await;
+    let mut slow =
+        Stream::open(&fixture, v1::WatchRequest { bookmark_ms: Some(600_000), ..keys("a/") }).await;
     assert_eq!((quick.next().await.revision, slow.next().await.revision), (1, 1));
     let revision = put(&mut kv, "b", "elsewhere").await;
     while quick.next().await.revision < revision {}
@@ -386,7 +451,10 @@ async fn bookmarks_report_progress() {
         futures_util::future::join_all(puts).await;
     }
     let bookmark = slow.next().await;
-    assert!(bookmark.r#type() == Type::Bookmark && bookmark.revision >= revision + 1_000, "{bookmark:?}");
+    assert!(
+        bookmark.r#type() == Type::Bookmark && bookmark.revision >= revision + 1_000,
+        "{bookmark:?}"
+    );
     fixture.server.stop().await;
 }
 
@@ -398,26 +466,37 @@ async fn a_compacted_position_is_reported() {
         put(&mut kv, "a/1", &n.to_string()).await;
     }
     compact(&fixture, 5).await;
-    let status = Stream::refused(&fixture, v1::WatchRequest { revision: Some(3), ..keys("a/") }).await;
-    assert_eq!((status.code(), crate::native::error(&status).code.as_str()), (tonic::Code::OutOfRange, "COMPACTED"));
+    let status =
+        Stream::refused(&fixture, v1::WatchRequest { revision: Some(3), ..keys("a/") }).await;
+    assert_eq!(
+        (status.code(), crate::native::error(&status).code.as_str()),
+        (tonic::Code::OutOfRange, "COMPACTED")
+    );
     assert_eq!(crate::native::error(&status).facts["compact_revision"], "5");
     // With `snapshot`, the client gets a new snapshot.
     let request = v1::WatchRequest { resume: "3.0".into(), snapshot: true, ..keys("a/") };
     let mut stream = Stream::open(&fixture, request).await;
     let resync = stream.next().await;
-    assert_eq!((resync.r#type(), resync.from, resync.resume.as_str()), (Type::ResyncRequired, 5, ""));
+    assert_eq!(
+        (resync.r#type(), resync.from, resync.resume.as_str()),
+        (Type::ResyncRequired, 5, "")
+    );
     assert_eq!(stream.render_next(2).await, ["a/1=4 there @6.0", "Synced 6"]);
     let poll = "/v1/watch:poll?key=a/&prefix=true&resume=3.0&snapshot=true";
     let (status, polled) = Lines::get(&fixture, poll, "").await;
     let polled = polled.json().await;
     assert_eq!((status, unmarked(polled["resume"].as_str().unwrap())), (200, "6"));
     let [resync, there] = &polled["events"].as_array().unwrap()[..] else { panic!("{polled}") };
-    assert_eq!((&resync["type"], &there["record"]["value"]), (&"RESYNC_REQUIRED".into(), &"4".into()));
+    assert_eq!(
+        (&resync["type"], &there["record"]["value"]),
+        (&"RESYNC_REQUIRED".into(), &"4".into())
+    );
     // If a browser loses the connection during the snapshot, it sends its last id and gets the
     // whole snapshot again.
     let path = "/v1/watch?key=a/&prefix=true&snapshot=true";
     for _ in 0..2 {
-        let (_, mut events) = Lines::get(&fixture, path, &format!("{EVENTS}last-event-id: 3.0\r\n")).await;
+        let (_, mut events) =
+            Lines::get(&fixture, path, &format!("{EVENTS}last-event-id: 3.0\r\n")).await;
         for (id, kind) in [("", "RESYNC_REQUIRED"), ("", "SNAPSHOT"), ("6", "SYNCED")] {
             let (event_id, event) = events.event().await;
             assert_eq!((unmarked(&event_id), event["type"].as_str()), (id, Some(kind)));
@@ -431,7 +510,8 @@ async fn a_ring_overflow_is_reported() {
     let fixture = Fixture::start().await;
     let mut kv = Kv::new(fixture.channel().await);
     let mut sessions = Caller::new(fixture.channel().await);
-    let create = |id| v1::SessionCreateRequest { id: Some(id), ttl_ms: Some(HOUR_MS), ..Default::default() };
+    let create =
+        |id| v1::SessionCreateRequest { id: Some(id), ttl_ms: Some(HOUR_MS), ..Default::default() };
     let first = sessions.call(create(1)).await.unwrap().into_inner().token;
     // Create a few commits with more changes than the watch history retains.
     let mut tasks = Vec::new();
@@ -446,13 +526,17 @@ async fn a_ring_overflow_is_reported() {
     for task in tasks {
         task.await.unwrap();
     }
-    let mut stream = Stream::open(&fixture, v1::WatchRequest { revision: Some(first), ..of_kind("session") }).await;
+    let mut stream =
+        Stream::open(&fixture, v1::WatchRequest { revision: Some(first), ..of_kind("session") })
+            .await;
     let resync = stream.next().await;
     assert_eq!(resync.r#type(), Type::ResyncRequired);
     assert!(resync.from > first && resync.from < first + 1_000, "{resync:?}");
     assert!(stream.try_next().await.unwrap().is_none(), "the last response");
     // A watch that resumes from the resync position misses no later change.
-    let mut stream = Stream::open(&fixture, v1::WatchRequest { resume: resync.resume, ..of_kind("session") }).await;
+    let mut stream =
+        Stream::open(&fixture, v1::WatchRequest { resume: resync.resume, ..of_kind("session") })
+            .await;
     stream.next().await;
     let mut last = resync.from - 1;
     for _ in 0..9_000 {
@@ -490,7 +574,10 @@ async fn streams_are_bounded() {
     observer.message().await.unwrap();
     let status = Stream::refused(&fixture, keys("a")).await;
     let refused = crate::native::error(&status);
-    assert_eq!((status.code(), refused.code.as_str()), (tonic::Code::ResourceExhausted, "RATE_LIMITED"));
+    assert_eq!(
+        (status.code(), refused.code.as_str()),
+        (tonic::Code::ResourceExhausted, "RATE_LIMITED")
+    );
     assert!(refused.retryable && refused.facts["flag"] == "--max-watch-streams", "{refused:?}");
     let (http, _) = Lines::get(&fixture, "/v1/watch?key=a", EVENTS).await;
     assert_eq!(http, 429);
@@ -498,7 +585,10 @@ async fn streams_are_bounded() {
     assert_eq!(http, 429);
     let etcd = EtcdWatch::open(&fixture).await;
     let status = etcd.unwrap_err();
-    assert_eq!((status.code(), status.message()), (tonic::Code::ResourceExhausted, "etcdserver: too many requests"));
+    assert_eq!(
+        (status.code(), status.message()),
+        (tonic::Code::ResourceExhausted, "etcdserver: too many requests")
+    );
     // Ending a stream frees a slot for another.
     drop(first);
     loop {
@@ -536,7 +626,10 @@ impl EtcdWatch {
         let (requests, receiver) = tokio::sync::mpsc::channel(1);
         requests.send(pb::WatchRequest { request_union }).await.unwrap();
         let mut client = Caller::new(fixture.channel().await);
-        let mut responses = client.exchange(tokio_stream::wrappers::ReceiverStream::new(receiver)).await?.into_inner();
+        let mut responses = client
+            .exchange(tokio_stream::wrappers::ReceiverStream::new(receiver))
+            .await?
+            .into_inner();
         responses.message().await?;
         Ok(Self { _requests: requests, _responses: responses })
     }
@@ -548,7 +641,11 @@ async fn wrong_requests_are_named() {
     let check = async |request: v1::WatchRequest, field: &str| {
         let status = Stream::refused(&fixture, request.clone()).await;
         let error = crate::native::error(&status);
-        assert_eq!((error.code.as_str(), error.facts["field"].as_str()), ("INVALID", field), "{request:?}");
+        assert_eq!(
+            (error.code.as_str(), error.facts["field"].as_str()),
+            ("INVALID", field),
+            "{request:?}"
+        );
     };
     let key = |key: &str| v1::WatchRequest { key: key.into(), ..Default::default() };
     check(key(""), "key").await;
@@ -561,7 +658,11 @@ async fn wrong_requests_are_named() {
     check(of_kind("nonsense"), "kind").await;
     check(v1::WatchRequest { kind: "lock".into(), ..Default::default() }, "name").await;
     check(v1::WatchRequest { kind: "lock".into(), ..key("a") }, "key").await;
-    check(v1::WatchRequest { kind: "session".into(), name: "x".into(), ..Default::default() }, "name").await;
+    check(
+        v1::WatchRequest { kind: "session".into(), name: "x".into(), ..Default::default() },
+        "name",
+    )
+    .await;
     fixture.server.stop().await;
 }
 
@@ -573,7 +674,10 @@ struct Lines(BufReader<TcpStream>);
 impl Lines {
     async fn get(fixture: &Fixture, path: &str, headers: &str) -> (u16, Self) {
         let mut socket = TcpStream::connect(fixture.server.address()).await.unwrap();
-        socket.write_all(format!("GET {path} HTTP/1.0\r\nhost: x\r\n{headers}\r\n").as_bytes()).await.unwrap();
+        socket
+            .write_all(format!("GET {path} HTTP/1.0\r\nhost: x\r\n{headers}\r\n").as_bytes())
+            .await
+            .unwrap();
         let mut lines = Self(BufReader::new(socket));
         let status = lines.next().await.split(' ').nth(1).unwrap().parse().unwrap();
         while !lines.next().await.is_empty() {}
@@ -582,13 +686,19 @@ impl Lines {
 
     async fn next(&mut self) -> String {
         let mut line = String::new();
-        tokio::time::timeout(TIMEOUT, self.0.read_line(&mut line)).await.expect("a line in time").unwrap();
+        tokio::time::timeout(TIMEOUT, self.0.read_line(&mut line))
+            .await
+            .expect("a line in time")
+            .unwrap();
         line.trim_end().to_owned()
     }
 
     async fn json(mut self) -> serde_json::Value {
         let mut text = String::new();
-        tokio::time::timeout(TIMEOUT, self.0.read_to_string(&mut text)).await.expect("an end in time").unwrap();
+        tokio::time::timeout(TIMEOUT, self.0.read_to_string(&mut text))
+            .await
+            .expect("an end in time")
+            .unwrap();
         serde_json::from_str(&text).unwrap()
     }
 
@@ -611,7 +721,14 @@ impl Lines {
             let (id, event) = self.event().await;
             if event["type"] != "BOOKMARK" {
                 let record = &event["record"];
-                return (id, format!("{}={}", record["key"].as_str().unwrap(), record["value"].as_str().unwrap_or("")));
+                return (
+                    id,
+                    format!(
+                        "{}={}",
+                        record["key"].as_str().unwrap(),
+                        record["value"].as_str().unwrap_or("")
+                    ),
+                );
             }
         }
     }
@@ -641,7 +758,8 @@ async fn a_lost_event_stream_resumes_inside_a_revision() {
         last = id;
         seen.push(change);
     }
-    let expected: Vec<String> = (0..3).flat_map(|round| (1..4).map(move |key| format!("a/{key}={round}"))).collect();
+    let expected: Vec<String> =
+        (0..3).flat_map(|round| (1..4).map(move |key| format!("a/{key}={round}"))).collect();
     assert_eq!(seen, expected);
     assert_eq!(unmarked(&last), "4.3");
     compact(&fixture, 4).await;
@@ -659,10 +777,14 @@ async fn without_an_event_stream_the_response_is_lines() {
     let fixture = Fixture::start().await;
     let mut kv = Kv::new(fixture.channel().await);
     put(&mut kv, "a/1", "x").await;
-    let (status, mut lines) = Lines::get(&fixture, "/v1/watch?key=a/&prefix=true&snapshot=true", "").await;
+    let (status, mut lines) =
+        Lines::get(&fixture, "/v1/watch?key=a/&prefix=true&snapshot=true", "").await;
     assert_eq!(status, 200);
     let mut line: serde_json::Value = serde_json::from_str(&lines.next().await).unwrap();
-    assert_eq!((&line["result"]["type"], &line["result"]["record"]["value"]), (&"SNAPSHOT".into(), &"x".into()));
+    assert_eq!(
+        (&line["result"]["type"], &line["result"]["record"]["value"]),
+        (&"SNAPSHOT".into(), &"x".into())
+    );
     line = serde_json::from_str(&lines.next().await).unwrap();
     assert_eq!(line["result"]["type"], "SYNCED");
     assert_eq!(unmarked(line["result"]["resume"].as_str().unwrap()), "2");
@@ -682,7 +804,11 @@ async fn a_long_poll_never_goes_back() {
         wait_ms: (wait_ms > 0).then_some(wait_ms),
         ..Default::default()
     };
-    let first = watches.call(v1::WatchPollRequest { snapshot: true, ..poll("", 0) }).await.unwrap().into_inner();
+    let first = watches
+        .call(v1::WatchPollRequest { snapshot: true, ..poll("", 0) })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!((first.events.len(), unmarked(&first.resume)), (2, "2"));
     // Changes outside the watched keys still advance the `resume` position.
     put(&mut kv, "b", "").await;
@@ -699,9 +825,11 @@ async fn a_long_poll_never_goes_back() {
     assert_eq!((woken.events.len(), unmarked(&woken.resume)), (2, "4.1"));
     // The response reports when the event happened, not when the poll was made.
     let wall = crate::unix_ms();
-    let ages: Vec<_> = woken.events.iter().map(|event| wall.saturating_sub(event.unix_ms)).collect();
+    let ages: Vec<_> =
+        woken.events.iter().map(|event| wall.saturating_sub(event.unix_ms)).collect();
     assert!(ages.iter().all(|age| *age < 60_000), "{ages:?}");
-    let (status, response) = Lines::get(&fixture, "/v1/watch:poll?key=a/&prefix=true&resume=4.0", "").await;
+    let (status, response) =
+        Lines::get(&fixture, "/v1/watch:poll?key=a/&prefix=true&resume=4.0", "").await;
     let response = response.json().await;
     assert_eq!((status, response["events"][0]["record"]["key"].as_str()), (200, Some("a/2")));
     assert_eq!(unmarked(response["resume"].as_str().unwrap()), "4.1");

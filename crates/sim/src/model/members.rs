@@ -31,9 +31,13 @@ impl Members {
         };
         let mut new = self.before(*id, op)?;
         match op {
-            Op::MemberPromote { .. } if new.role == MemberRole::Voter => return invalid("it is a voter"),
+            Op::MemberPromote { .. } if new.role == MemberRole::Voter => {
+                return invalid("it is a voter");
+            }
             Op::MemberPromote { .. } => new.role = MemberRole::Voter,
-            Op::MemberRemove { .. } if self.is_last(&new) => return invalid("it is the last voter"),
+            Op::MemberRemove { .. } if self.is_last(&new) => {
+                return invalid("it is the last voter");
+            }
             Op::MemberRemove { by, .. } => {
                 new.role = MemberRole::Removed;
                 new.removed_by = Some(*by);
@@ -41,20 +45,37 @@ impl Members {
             }
             Op::MemberUpdate { peer, .. } if peer.is_empty() => return invalid("an address"),
             Op::MemberUpdate { peer, .. } => new.peer = peer.clone(),
-            Op::MemberRegister { storage, boots, peer, clients, ports, cluster_version, release, .. } => {
+            Op::MemberRegister {
+                storage,
+                boots,
+                peer,
+                clients,
+                ports,
+                cluster_version,
+                release,
+                ..
+            } => {
                 match () {
                     () if *storage == [0; 16] => return invalid("a storage id"),
                     () if new.has_registered() && new.storage != *storage => {
                         return Err(Rejection::OtherStorage { id: *id });
                     }
                     () if *boots < new.boots => {
-                        return Err(Rejection::RolledBack { id: *id, boots: *boots, recorded: new.boots });
+                        return Err(Rejection::RolledBack {
+                            id: *id,
+                            boots: *boots,
+                            recorded: new.boots,
+                        });
                     }
-                    () if *cluster_version < self.cluster_version => return invalid("an old release"),
+                    () if *cluster_version < self.cluster_version => {
+                        return invalid("an old release");
+                    }
                     () => {}
                 }
-                (new.storage, new.boots, new.cluster_version) = (*storage, *boots, *cluster_version);
-                (new.clients, new.ports, new.release) = (clients.clone(), ports.clone(), release.clone());
+                (new.storage, new.boots, new.cluster_version) =
+                    (*storage, *boots, *cluster_version);
+                (new.clients, new.ports, new.release) =
+                    (clients.clone(), ports.clone(), release.clone());
                 if !peer.is_empty() {
                     new.peer = peer.clone();
                 }
@@ -76,7 +97,9 @@ impl Members {
 
     fn before(&self, id: MemberId, op: &Op) -> Result<MemberRecord, Rejection> {
         let existing = self.all.iter().find(|m| m.id == id);
-        let Op::MemberAdd { name, peer, role, replaces, join, .. } = op else { return self.live(id).cloned() };
+        let Op::MemberAdd { name, peer, role, replaces, join, .. } = op else {
+            return self.live(id).cloned();
+        };
         if id.0 == 0 || name.is_empty() || peer.is_empty() {
             return invalid("an id, a name and an address");
         }
@@ -131,9 +154,11 @@ impl Members {
     }
 
     fn is_last(&self, member: &MemberRecord) -> bool {
-        let others: Vec<_> = self.all.iter().filter(|m| m.role == MemberRole::Voter && m.id != member.id).collect();
+        let others: Vec<_> =
+            self.all.iter().filter(|m| m.role == MemberRole::Voter && m.id != member.id).collect();
         let come = others.iter().any(|m| m.has_registered());
-        member.role == MemberRole::Voter && (others.is_empty() || (member.has_registered() && !come))
+        member.role == MemberRole::Voter
+            && (others.is_empty() || (member.has_registered() && !come))
     }
 }
 

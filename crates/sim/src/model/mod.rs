@@ -127,8 +127,13 @@ impl Model {
 
     /// The holder of each lock, and the sessions that wait for it, in order.
     pub fn locks(&self) -> Vec<(Vec<u8>, Holder, Vec<SessionId>)> {
-        let queue = |name: &[u8]| self.waiters.iter().filter(|w| w.name == name).map(|w| w.session).collect();
-        self.locks.iter().map(|(name, holder)| (name.clone(), holder.clone(), queue(name))).collect()
+        let queue = |name: &[u8]| {
+            self.waiters.iter().filter(|w| w.name == name).map(|w| w.session).collect()
+        };
+        self.locks
+            .iter()
+            .map(|(name, holder)| (name.clone(), holder.clone(), queue(name)))
+            .collect()
     }
 
     pub fn members(&self) -> &[MemberRecord] {
@@ -154,13 +159,18 @@ impl Model {
         self.end_due(&mut expected);
         let stamp = self.stamp;
         self.requests.retain(|(scope, _), request| match request.state {
-            RequestState::Completed(at, _) => !matches!(scope, Scope::OneShot(_)) || at.plus(RETENTION_MS) > stamp,
+            RequestState::Completed(at, _) => {
+                !matches!(scope, Scope::OneShot(_)) || at.plus(RETENTION_MS) > stamp
+            }
             RequestState::Waiting(_) => true,
         });
         self.end_unused_series();
         for (i, txn) in batch.txns.iter().enumerate() {
-            let ticket =
-                Ticket { member: batch.origin.member, boot: batch.origin.boot, number: batch.origin.first + i as u64 };
+            let ticket = Ticket {
+                member: batch.origin.member,
+                boot: batch.origin.boot,
+                number: batch.origin.first + i as u64,
+            };
             if let Some(reply) = self.apply_txn(txn, ticket, &mut expected) {
                 expected.replies.push((ticket, reply));
             }
@@ -202,7 +212,8 @@ impl Model {
 
     fn use_scope(&mut self, scope: Scope) {
         if let Scope::Series(id) = scope
-            && let Some(used) = self.series.get_mut(&id).filter(|used| used.plus(USE_MS) <= self.stamp)
+            && let Some(used) =
+                self.series.get_mut(&id).filter(|used| used.plus(USE_MS) <= self.stamp)
         {
             *used = self.stamp;
         }
@@ -213,9 +224,16 @@ impl Model {
         self.requests.retain(|(of, _), _| *of != scope);
     }
 
-    fn complete_waiter(&mut self, waiter: Waiter, result: Result<OpReply, Rejection>, expected: &mut ExpectedResults) {
-        let reply = self.reply(result.map(|r| TxnReply { succeeded: waiter.succeeded, results: vec![r] }));
-        if let Some((key, r)) = waiter.request.and_then(|key| Some((key, self.requests.get_mut(&key)?)))
+    fn complete_waiter(
+        &mut self,
+        waiter: Waiter,
+        result: Result<OpReply, Rejection>,
+        expected: &mut ExpectedResults,
+    ) {
+        let reply =
+            self.reply(result.map(|r| TxnReply { succeeded: waiter.succeeded, results: vec![r] }));
+        if let Some((key, r)) =
+            waiter.request.and_then(|key| Some((key, self.requests.get_mut(&key)?)))
             && matches!(r.state, RequestState::Waiting(n) if n == waiter.number)
         {
             r.state = RequestState::Completed(self.stamp, reply.clone());
@@ -224,7 +242,12 @@ impl Model {
         expected.replies.extend(waiter.callers.into_iter().map(|caller| (caller, reply.clone())));
     }
 
-    fn apply_txn(&mut self, txn: &Txn, ticket: Ticket, expected: &mut ExpectedResults) -> Option<Reply> {
+    fn apply_txn(
+        &mut self,
+        txn: &Txn,
+        ticket: Ticket,
+        expected: &mut ExpectedResults,
+    ) -> Option<Reply> {
         let key = txn.request.map(request_key);
         if let Some(request) = txn.request
             && let Err(rejection) = self.acknowledge(request)
@@ -240,9 +263,12 @@ impl Model {
                 return Some(self.reply(Err(Rejection::Mismatch)));
             }
             match r.state.clone() {
-                RequestState::Completed(_, reply) => return Some(Reply { replayed: true, ..reply }),
+                RequestState::Completed(_, reply) => {
+                    return Some(Reply { replayed: true, ..reply });
+                }
                 RequestState::Waiting(number) => {
-                    let callers = &mut self.waiters.iter_mut().find(|w| w.number == number)?.callers;
+                    let callers =
+                        &mut self.waiters.iter_mut().find(|w| w.number == number)?.callers;
                     callers.push(ticket);
                     if callers.len() > CALLERS_MAX {
                         let oldest = callers.remove(0);
@@ -289,7 +315,9 @@ impl Model {
         let (scope, _) = request_key(request);
         let (seq, acked_below, forgotten) = match request {
             RequestId::Uuid(_) => return Ok(()),
-            RequestId::Session { session, seq, acked_below } => (seq, acked_below, forgotten_with_session(session)),
+            RequestId::Session { session, seq, acked_below } => {
+                (seq, acked_below, forgotten_with_session(session))
+            }
             RequestId::Series { seq, acked_below, .. } => (seq, acked_below, too_many_retries()),
         };
         match scope {
@@ -333,7 +361,8 @@ impl Model {
         if writes_twice(&txn.then) || writes_twice(&txn.otherwise) {
             return Some(self.reply(Err(Rejection::DuplicateKey)));
         }
-        if let Err(rejection) = txn.requires.iter().try_for_each(|required| self.require(required)) {
+        if let Err(rejection) = txn.requires.iter().try_for_each(|required| self.require(required))
+        {
             return Some(self.reply(Err(rejection)));
         }
         let base = self.clone();
@@ -351,7 +380,10 @@ impl Model {
         self.commits += u64::from(commit.changes > 0);
         expected.keys.extend(commit.changed);
         commit.ended.into_iter().for_each(|session| self.forget(Scope::Session(session)));
-        commit.ended_waits.into_iter().for_each(|(waiter, result)| self.complete_waiter(waiter, result, expected));
+        commit
+            .ended_waits
+            .into_iter()
+            .for_each(|(waiter, result)| self.complete_waiter(waiter, result, expected));
         (!commit.waits).then(|| self.reply(Ok(TxnReply { succeeded, results })))
     }
 
@@ -363,7 +395,8 @@ impl Model {
     }
 
     fn holds(&self, compare: &Compare) -> bool {
-        let live: Vec<Record> = self.live().into_iter().filter(|r| compare.span.contains(r.key())).collect();
+        let live: Vec<Record> =
+            self.live().into_iter().filter(|r| compare.span.contains(r.key())).collect();
         let metas: Vec<(Meta, Option<Vec<u8>>)> = match live.is_empty() {
             true => vec![(Meta::default(), None)],
             false => live.iter().map(|r| (r.meta(), Some(r.value().to_vec()))).collect(),
@@ -410,7 +443,9 @@ impl Model {
                 }
                 Op::SessionEnd { session, token } => self.session_end(*session, *token)?,
                 Op::SessionExpire { session, token, term } => {
-                    if self.sessions.get(session).is_some_and(|s| s.token == *token) && self.term == *term {
+                    if self.sessions.get(session).is_some_and(|s| s.token == *token)
+                        && self.term == *term
+                    {
                         self.end(*session)?;
                         OpReply::SessionEnded
                     } else {
@@ -446,7 +481,8 @@ impl Model {
     }
 
     fn at(&self, key: &[u8], revision: u64) -> Option<Record> {
-        let record = self.keys.get(key)?.iter().rfind(|record| record.mod_revision().0 <= revision)?;
+        let record =
+            self.keys.get(key)?.iter().rfind(|record| record.mod_revision().0 <= revision)?;
         (!record.is_tombstone()).then(|| record.clone())
     }
 
@@ -484,8 +520,12 @@ impl Model {
         if (put.keep_value || put.keep_session) && existing.is_none() {
             return Err(Rejection::KeyNotFound);
         }
-        let value = existing.as_ref().filter(|_| put.keep_value).map_or(put.value.to_vec(), |r| r.value().to_vec());
-        let owner = existing.as_ref().filter(|_| put.keep_session).map_or(put.session, |r| r.meta().owner);
+        let value = existing
+            .as_ref()
+            .filter(|_| put.keep_value)
+            .map_or(put.value.to_vec(), |r| r.value().to_vec());
+        let owner =
+            existing.as_ref().filter(|_| put.keep_session).map_or(put.session, |r| r.meta().owner);
         if existing.is_none_or(|r| r.meta().owner != owner) {
             self.check_object_limit(owner)?;
         }
@@ -496,7 +536,12 @@ impl Model {
     /// Checks the limit on how many keys, locks and waits a native session may own.
     fn check_object_limit(&self, id: SessionId) -> Result<(), Rejection> {
         let is_native = self.sessions.get(&id).is_some_and(|s| s.create.api == SessionApi::Native);
-        let keys = self.keys.keys().filter_map(|k| self.newest(k)).filter(|r| r.meta().owner == id).count();
+        let keys = self
+            .keys
+            .keys()
+            .filter_map(|k| self.newest(k))
+            .filter(|r| r.meta().owner == id)
+            .count();
         let locks = self.locks.values().filter(|holder| holder.session == id).count();
         let waits = self.waiters.iter().filter(|waiter| waiter.session == id).count();
         let limit = self.limit(Limit::SessionResources);
@@ -507,33 +552,48 @@ impl Model {
     }
 
     fn delete(&mut self, delete: &Delete) -> OpReply {
-        let keys: Vec<Vec<u8>> = self.keys.keys().filter(|k| delete.span.contains(k)).cloned().collect();
+        let keys: Vec<Vec<u8>> =
+            self.keys.keys().filter(|k| delete.span.contains(k)).cloned().collect();
         let mut prev = Vec::new();
         for key in keys {
             if self.newest(&key).is_some() {
                 prev.extend(self.write(&key, None, SessionId(0)));
             }
         }
-        OpReply::Delete { deleted: prev.len() as u64, prev: if delete.prev { prev } else { Vec::new() } }
+        OpReply::Delete {
+            deleted: prev.len() as u64,
+            prev: if delete.prev { prev } else { Vec::new() },
+        }
     }
 
     fn range(&self, range: &Range, base: u64) -> Result<RangeReply, Rejection> {
         if range.revision > base as i64 {
             return Err(Rejection::FutureRevision { current: Revision(base) });
         }
-        if range.revision != 0 && self.compacted.is_some_and(|compacted| range.revision < compacted as i64) {
+        if range.revision != 0
+            && self.compacted.is_some_and(|compacted| range.revision < compacted as i64)
+        {
             return Err(Rejection::Compacted { lowest: Revision(self.compacted()) });
         }
         let at = if range.revision <= 0 { u64::MAX } else { range.revision as u64 };
-        let mut records: Vec<Record> =
-            self.keys.keys().filter(|k| range.span.contains(k)).filter_map(|k| self.at(k, at)).collect();
+        let mut records: Vec<Record> = self
+            .keys
+            .keys()
+            .filter(|k| range.span.contains(k))
+            .filter_map(|k| self.at(k, at))
+            .collect();
         let count = records.len() as u64;
-        let mut reply = RangeReply { records: Vec::new(), count, more: false, keys_only: range.keys_only };
+        let mut reply =
+            RangeReply { records: Vec::new(), count, more: false, keys_only: range.keys_only };
         if range.count_only {
             return Ok(reply);
         }
-        let bounds =
-            [range.min_mod_revision, range.max_mod_revision, range.min_create_revision, range.max_create_revision];
+        let bounds = [
+            range.min_mod_revision,
+            range.max_mod_revision,
+            range.min_create_revision,
+            range.max_create_revision,
+        ];
         let limit = usize::try_from(range.limit).unwrap_or(0);
         // Without a sort order and revision filters, the limit is applied in key order, before any
         // sorting.
@@ -543,7 +603,8 @@ impl Model {
         }
         records.retain(|r| {
             let (m, c) = (r.meta().mod_revision.0 as i64, r.meta().create_revision.0 as i64);
-            let within = |n: i64, min: i64, max: i64| (min == 0 || n >= min) && (max == 0 || n <= max);
+            let within =
+                |n: i64, min: i64, max: i64| (min == 0 || n >= min) && (max == 0 || n <= max);
             within(m, bounds[0], bounds[1]) && within(c, bounds[2], bounds[3])
         });
         if range.order != Order::None || range.sort_by != SortBy::Key {
@@ -551,7 +612,9 @@ impl Model {
                 let order = match range.sort_by {
                     SortBy::Key => a.key().cmp(b.key()),
                     SortBy::Version => a.meta().version.cmp(&b.meta().version),
-                    SortBy::CreateRevision => a.meta().create_revision.cmp(&b.meta().create_revision),
+                    SortBy::CreateRevision => {
+                        a.meta().create_revision.cmp(&b.meta().create_revision)
+                    }
                     SortBy::ModRevision => a.meta().mod_revision.cmp(&b.meta().mod_revision),
                     SortBy::Value => a.value().cmp(b.value()),
                 };
@@ -598,11 +661,16 @@ impl Model {
             SessionApi::Etcd => self.index.0,
         };
         self.commit.created.insert(create.id);
-        self.sessions.insert(create.id, Session { create: create.clone(), token, released: Vec::new() });
+        self.sessions
+            .insert(create.id, Session { create: create.clone(), token, released: Vec::new() });
         token
     }
 
-    fn session_end(&mut self, id: SessionId, token: Option<SessionToken>) -> Result<OpReply, Rejection> {
+    fn session_end(
+        &mut self,
+        id: SessionId,
+        token: Option<SessionToken>,
+    ) -> Result<OpReply, Rejection> {
         let live = self.sessions.get(&id).map(|s| s.token);
         match token {
             Some(token) if live != Some(token) => Err(Rejection::SessionExpired { session: id }),
@@ -614,17 +682,24 @@ impl Model {
     fn end(&mut self, id: SessionId) -> Result<(), Rejection> {
         let (its, rest): (Vec<_>, Vec<_>) = self.waiters.drain(..).partition(|w| w.session == id);
         self.waiters = rest;
-        self.commit.ended_waits.extend(its.into_iter().map(|w| (w, Err(Rejection::SessionExpired { session: id }))));
+        self.commit
+            .ended_waits
+            .extend(its.into_iter().map(|w| (w, Err(Rejection::SessionExpired { session: id }))));
         let session = self.sessions[&id].clone();
-        let owned: Vec<Record> =
-            self.keys.keys().filter_map(|k| self.newest(k)).filter(|r| r.meta().owner == id).collect();
+        let owned: Vec<Record> = self
+            .keys
+            .keys()
+            .filter_map(|k| self.newest(k))
+            .filter(|r| r.meta().owner == id)
+            .collect();
         for r in owned {
             match session.create.on_expire {
                 OnExpire::Delete => self.write(r.key(), None, SessionId(0)),
                 OnExpire::Release => self.write(r.key(), Some(r.value()), SessionId(0)),
             };
         }
-        let held: Vec<Vec<u8>> = self.locks.iter().filter(|(_, h)| h.session == id).map(|(n, _)| n.clone()).collect();
+        let held: Vec<Vec<u8>> =
+            self.locks.iter().filter(|(_, h)| h.session == id).map(|(n, _)| n.clone()).collect();
         for name in held {
             self.free(&name)?;
         }
@@ -638,7 +713,12 @@ impl Model {
 
     // ---- Locks ----
 
-    fn acquire(&mut self, a: &v1::LockAcquireRequest, added: ServerInput, alone: bool) -> Result<OpReply, Rejection> {
+    fn acquire(
+        &mut self,
+        a: &v1::LockAcquireRequest,
+        added: ServerInput,
+        alone: bool,
+    ) -> Result<OpReply, Rejection> {
         use v1::lock_acquire_request::Wait;
         let create = (a.session == 0).then(|| SessionCreate {
             id: added.session(),
@@ -651,7 +731,9 @@ impl Model {
         });
         let session = create.as_ref().map_or(SessionId(a.session), |create| create.id);
         match &create {
-            None if !self.sessions.contains_key(&session) => return Err(Rejection::SessionExpired { session }),
+            None if !self.sessions.contains_key(&session) => {
+                return Err(Rejection::SessionExpired { session });
+            }
             None => self.check_object_limit(session)?,
             Some(create) => self.may_create(create)?,
         }
@@ -672,7 +754,13 @@ impl Model {
         let deadline = match a.wait {
             Some(Wait::WaitMs(ms @ 1..)) => Some(self.stamp.plus(ms)),
             Some(Wait::Forever(true)) => None,
-            _ => return Err(Rejection::Held { name: name.into(), holder, waiters: queue.len() as u64 }),
+            _ => {
+                return Err(Rejection::Held {
+                    name: name.into(),
+                    holder,
+                    waiters: queue.len() as u64,
+                });
+            }
         };
         if !alone {
             return invalid("alone");
@@ -699,13 +787,22 @@ impl Model {
         Ok(OpReply::Done)
     }
 
-    fn grant(&mut self, name: &[u8], session: SessionId, owner: &[u8], waited_ms: u64) -> Result<OpReply, Rejection> {
+    fn grant(
+        &mut self,
+        name: &[u8],
+        session: SessionId,
+        owner: &[u8],
+        waited_ms: u64,
+    ) -> Result<OpReply, Rejection> {
         if !self.commit.granted.insert(name.to_vec()) {
             return invalid("granted twice");
         }
         self.next_index();
         let token = self.at_commit();
-        self.locks.insert(name.to_vec(), Holder { token, session, owner: owner.into(), since: self.stamp });
+        self.locks.insert(
+            name.to_vec(),
+            Holder { token, session, owner: owner.into(), since: self.stamp },
+        );
         Ok(CallReply::LockAcquire(self.held(token, session, waited_ms)).into())
     }
 
@@ -729,17 +826,22 @@ impl Model {
             return Ok(());
         };
         let waiter = self.waiters.remove(index);
-        let grant = self.grant(name, waiter.session, &waiter.owner, self.stamp.0 - waiter.since.0)?;
+        let grant =
+            self.grant(name, waiter.session, &waiter.owner, self.stamp.0 - waiter.since.0)?;
         self.commit.ended_waits.push((waiter, Ok(grant)));
         Ok(())
     }
 
     fn release(&mut self, it: &v1::LockReleaseRequest) -> Result<OpReply, Rejection> {
-        let (name, session, token) = (it.name.as_bytes(), SessionId(it.session), Revision(it.token));
+        let (name, session, token) =
+            (it.name.as_bytes(), SessionId(it.session), Revision(it.token));
         let released = || Ok(CallReply::LockRelease(v1::LockReleaseReply::default()).into());
         let holder = self.locks.get(name).cloned();
         if !holder.as_ref().is_some_and(|h| h.session == session && h.token == token) {
-            let again = self.sessions.get(&session).is_some_and(|s| s.released.contains(&(name.to_vec(), token)));
+            let again = self
+                .sessions
+                .get(&session)
+                .is_some_and(|s| s.released.contains(&(name.to_vec(), token)));
             return if again { released() } else { Err(fenced(name, token, holder.as_ref())) };
         }
         self.free(name)?;
@@ -757,19 +859,29 @@ impl Model {
         use v1::lock_cancel_wait_reply::Result as Outcome;
         let (name, session) = (it.name.as_bytes(), SessionId(it.session));
         let request = request_id(it.acquire.as_ref())?.map(request_key);
-        let is_its = |w: &Waiter| w.name == name && w.session == session && (request.is_none() || w.request == request);
+        let is_its = |w: &Waiter| {
+            w.name == name && w.session == session && (request.is_none() || w.request == request)
+        };
         let (its, rest): (Vec<_>, Vec<_>) = self.waiters.drain(..).partition(is_its);
         self.waiters = rest;
         let result = match self.locks.get(name) {
             _ if !its.is_empty() => Outcome::Cancelled(true),
-            Some(holder) if holder.session == session => Outcome::Granted(self.held(holder.token, session, 0)),
+            Some(holder) if holder.session == session => {
+                Outcome::Granted(self.held(holder.token, session, 0))
+            }
             _ => {
                 let nothing = RuleError::new(RuleErrorCode::NotFound, "there is nothing to cancel");
                 return Err(nothing.fact("name", &it.name).into());
             }
         };
-        self.commit.ended_waits.extend(its.into_iter().map(|w| (w, Err(Rejection::Cancelled { name: name.into() }))));
-        Ok(CallReply::LockCancelWait(v1::LockCancelWaitReply { result: Some(result), ..Default::default() }).into())
+        self.commit
+            .ended_waits
+            .extend(its.into_iter().map(|w| (w, Err(Rejection::Cancelled { name: name.into() }))));
+        Ok(CallReply::LockCancelWait(v1::LockCancelWaitReply {
+            result: Some(result),
+            ..Default::default()
+        })
+        .into())
     }
 }
 
@@ -790,10 +902,15 @@ fn request_key(id: RequestId) -> RequestKey {
 /// cannot be remembered.
 fn needs_no_slot(txn: &Txn) -> bool {
     let ends = |op: &Op| match op {
-        Op::Call(it) => matches!(&it.call, Call::LockRelease(it) if it.token != 0 && it.owner_id.is_empty()),
+        Op::Call(it) => {
+            matches!(&it.call, Call::LockRelease(it) if it.token != 0 && it.owner_id.is_empty())
+        }
         op => matches!(op, Op::SessionEnd { .. }),
     };
-    txn.compares.is_empty() && txn.requires.is_empty() && !txn.then.is_empty() && txn.then.iter().all(ends)
+    txn.compares.is_empty()
+        && txn.requires.is_empty()
+        && !txn.then.is_empty()
+        && txn.then.iter().all(ends)
 }
 
 fn rate_limited() -> Rejection {
@@ -803,8 +920,12 @@ fn rate_limited() -> Rejection {
 /// Whether a transaction writes a key twice. Nested transactions are ignored, because the generated
 /// ones never overlap.
 fn writes_twice(ops: &[Op]) -> bool {
-    let puts = || ops.iter().filter_map(|op| if let Op::Put(put) = op { Some(put.key.as_bytes()) } else { None });
-    let is_deleted = |key| ops.iter().any(|op| matches!(op, Op::Delete(delete) if delete.span.contains(key)));
+    let puts = || {
+        ops.iter()
+            .filter_map(|op| if let Op::Put(put) = op { Some(put.key.as_bytes()) } else { None })
+    };
+    let is_deleted =
+        |key| ops.iter().any(|op| matches!(op, Op::Delete(delete) if delete.span.contains(key)));
     puts().any(is_deleted) || puts().collect::<BTreeSet<_>>().len() < puts().count()
 }
 

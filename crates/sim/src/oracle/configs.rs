@@ -118,8 +118,15 @@ impl ConfigOracle {
     }
 
     /// Records an acknowledged change. `at` is the revision of its commit.
-    pub fn changed(&mut self, number: u64, call: &Call, reply: &CallReply, at: u64) -> Result<(), String> {
-        let (Some(key), Some(v1::ConfigChangeReply { version, .. })) = (key(call), changed(reply)) else {
+    pub fn changed(
+        &mut self,
+        number: u64,
+        call: &Call,
+        reply: &CallReply,
+        at: u64,
+    ) -> Result<(), String> {
+        let (Some(key), Some(v1::ConfigChangeReply { version, .. })) = (key(call), changed(reply))
+        else {
             return Ok(());
         };
         self.reported.insert((key.to_owned(), at), call.clone());
@@ -130,14 +137,16 @@ impl ConfigOracle {
             _ => return Ok(()),
         };
         if let Some(expected) = expected.filter(|expected| expected + 1 != version) {
-            return Err(format!("call {number} published version {version} of {key} and expected version {expected}"));
+            return Err(format!(
+                "call {number} published version {version} of {key} and expected version {expected}"
+            ));
         }
         let reported = &mut versions.reported;
         match add_in_order(reported, version, (at, number, copy_of), |a, b| a.0 < b.0) {
             true => Ok(()),
-            false => {
-                Err(format!("version {version} of {key} was published at {at} by call {number}, among {reported:?}"))
-            }
+            false => Err(format!(
+                "version {version} of {key} was published at {at} by call {number}, among {reported:?}"
+            )),
         }
     }
 
@@ -148,7 +157,8 @@ impl ConfigOracle {
         self.at = at.max(self.at);
         for key in KEYS {
             let Some(config) = machine.object::<Config>(NS, key.as_bytes()) else { continue };
-            if is_new && self.seen.insert((key.into(), config.revision.0), config.clone()).is_none() {
+            if is_new && self.seen.insert((key.into(), config.revision.0), config.clone()).is_none()
+            {
                 check_schema(key, config)?;
                 self.check_readers(key, config)?;
             }
@@ -163,8 +173,13 @@ impl ConfigOracle {
         for (instance, zone) in (0..INSTANCES).flat_map(|n| ZONES.map(|zone| (n, zone))) {
             let labels = [format!("zone={zone}")];
             let number = |version: Option<&ConfigVersion>| version.map(|version| version.number);
-            let delivered = number(config.for_instance(key, &format!("instance {instance}"), &labels));
-            let wrong = || Err(format!("{key}: instance {instance} of {zone} gets {delivered:?} of {config:?}"));
+            let delivered =
+                number(config.for_instance(key, &format!("instance {instance}"), &labels));
+            let wrong = || {
+                Err(format!(
+                    "{key}: instance {instance} of {zone} gets {delivered:?} of {config:?}"
+                ))
+            };
             let current = number(config.current.as_ref());
             let Some(ConfigCandidate { version, rollout }) = &config.candidate else {
                 if delivered != current {
@@ -180,9 +195,15 @@ impl ConfigOracle {
                 return wrong();
             }
             if is_meant {
-                let known = self.delivered.entry((key, version.revision.0, instance)).or_insert((0, ROLLOUT_ALL));
-                *known =
-                    if is_in { (known.0, known.1.min(rollout.share)) } else { (known.0.max(rollout.share), known.1) };
+                let known = self
+                    .delivered
+                    .entry((key, version.revision.0, instance))
+                    .or_insert((0, ROLLOUT_ALL));
+                *known = if is_in {
+                    (known.0, known.1.min(rollout.share))
+                } else {
+                    (known.0.max(rollout.share), known.1)
+                };
                 if known.0 >= known.1 {
                     return wrong();
                 }
@@ -190,7 +211,9 @@ impl ConfigOracle {
         }
         match config.for_instance(key, "", &[]) {
             delivered if delivered == config.current.as_ref() => Ok(()),
-            delivered => Err(format!("{key}: a reader without labels gets {delivered:?} of {config:?}")),
+            delivered => {
+                Err(format!("{key}: a reader without labels gets {delivered:?} of {config:?}"))
+            }
         }
     }
 
@@ -235,7 +258,9 @@ impl Versions {
         for (number, (.., copy_of)) in &self.reported {
             let held = self.held.get(number).map(|(_, copied)| *copied);
             if held != Some(*copy_of) {
-                return Err(format!("version {number} of {key} is a copy of {held:?}, and {copy_of} was asked for"));
+                return Err(format!(
+                    "version {number} of {key} is a copy of {held:?}, and {copy_of} was asked for"
+                ));
             }
         }
         Ok(())
@@ -246,15 +271,23 @@ impl Versions {
         if let Some(known) = self.held.get(&version.number) {
             return match *known == this {
                 true => Ok(()),
-                false => Err(format!("version {} of {key} is {this:?}, and was {known:?}", version.number)),
+                false => Err(format!(
+                    "version {} of {key} is {this:?}, and was {known:?}",
+                    version.number
+                )),
             };
         }
         let right = match version.copy_of {
             0 => self.requested.contains(&*version.content),
-            copied => self.held.get(&copied).is_some_and(|(content, _)| *content == version.content),
+            copied => {
+                self.held.get(&copied).is_some_and(|(content, _)| *content == version.content)
+            }
         };
         if !right {
-            return Err(format!("version {} of {key} has a content that no call gave it: {this:?}", version.number));
+            return Err(format!(
+                "version {} of {key} has a content that no call gave it: {this:?}",
+                version.number
+            ));
         }
         self.held.insert(version.number, this);
         Ok(())
@@ -266,7 +299,9 @@ fn check_schema(key: &str, config: &Config) -> Result<(), String> {
     let mut all = config.current.iter().chain(candidate);
     match all.find(|version| !satisfies_schema(&version.content, config.schema.as_ref())) {
         None => Ok(()),
-        Some(version) => Err(format!("{key}: version {} breaks the schema of {config:?}", version.number)),
+        Some(version) => {
+            Err(format!("{key}: version {} breaks the schema of {config:?}", version.number))
+        }
     }
 }
 
@@ -279,7 +314,9 @@ fn is_done(call: &Call, config: &Config) -> bool {
         Call::ConfigPublish(publish) => {
             let version = match &publish.rollout {
                 None => current.filter(|_| candidate.is_none()),
-                Some(rollout) => candidate.filter(|one| one.rollout == *rollout).map(|one| &one.version),
+                Some(rollout) => {
+                    candidate.filter(|one| one.rollout == *rollout).map(|one| &one.version)
+                }
             };
             version.is_some_and(|version| *version.content == publish.content_bytes)
         }
@@ -289,8 +326,9 @@ fn is_done(call: &Call, config: &Config) -> bool {
         Call::ConfigSetSchema(set) => {
             config.schema.as_ref().map_or(&b""[..], |schema| &schema.text) == set.schema.as_bytes()
         }
-        Call::ConfigStage(stage) => candidate
-            .is_some_and(|one| one.version.number == stage.version && Some(&one.rollout) == stage.rollout.as_ref()),
+        Call::ConfigStage(stage) => candidate.is_some_and(|one| {
+            one.version.number == stage.version && Some(&one.rollout) == stage.rollout.as_ref()
+        }),
         Call::ConfigPromote(promoted) => candidate.is_none() && is_current(promoted.version),
         Call::ConfigAbort(aborted) => candidate.is_none() && !is_current(aborted.version),
         // A purge removes the whole key, so a key that exists at the purge's revision is an error.
@@ -304,7 +342,12 @@ mod tests {
     use super::*;
 
     fn version(number: u64, content: u8) -> ConfigVersion {
-        ConfigVersion { number, revision: Revision(number), content: Arc::from([content]), ..Default::default() }
+        ConfigVersion {
+            number,
+            revision: Revision(number),
+            content: Arc::from([content]),
+            ..Default::default()
+        }
     }
 
     fn rollout(share: u32) -> v1::ConfigRollout {
@@ -324,7 +367,9 @@ mod tests {
 
     #[test]
     fn a_value_that_breaks_its_schema_is_noticed() {
-        let schema = |text: &str| Some(ConfigSchema { number: 1, revision: Revision(3), text: text.as_bytes().into() });
+        let schema = |text: &str| {
+            Some(ConfigSchema { number: 1, revision: Revision(3), text: text.as_bytes().into() })
+        };
         assert!(check_schema("k", &Config { schema: schema(EVEN), ..config(0) }).is_ok());
         assert!(check_schema("k", &Config { schema: schema(ODD), ..config(0) }).is_err());
     }
@@ -346,7 +391,8 @@ mod tests {
         };
         assert!(is_done(&stage(500), &config(500)));
         assert!(!is_done(&stage(500), &config(600)));
-        let promote = Call::ConfigPromote(v1::ConfigPromoteRequest { version: 2, ..Default::default() });
+        let promote =
+            Call::ConfigPromote(v1::ConfigPromoteRequest { version: 2, ..Default::default() });
         assert!(!is_done(&promote, &config(500)));
         let abort = Call::ConfigAbort(v1::ConfigAbortRequest { version: 2, ..Default::default() });
         assert!(is_done(&abort, &Config { candidate: None, ..config(0) }));
@@ -354,21 +400,36 @@ mod tests {
 
     fn publish(content: u8, expect_version: Option<u64>) -> Call {
         let (key, content_bytes) = ("k".into(), vec![content].into());
-        Call::ConfigPublish(v1::ConfigPublishRequest { key, content_bytes, expect_version, ..Default::default() })
+        Call::ConfigPublish(v1::ConfigPublishRequest {
+            key,
+            content_bytes,
+            expect_version,
+            ..Default::default()
+        })
     }
 
     fn after(version: u64) -> CallReply {
-        CallReply::ConfigPublish(v1::ConfigChangeReply { version, current_version: version, ..Default::default() })
+        CallReply::ConfigPublish(v1::ConfigChangeReply {
+            version,
+            current_version: version,
+            ..Default::default()
+        })
     }
 
     #[test]
     fn two_winners_and_a_number_out_of_order_are_noticed() {
         let mut all = ConfigOracle::default();
         all.changed(1, &publish(1, Some(0)), &after(1), 5).unwrap();
-        assert!(all.changed(2, &publish(2, Some(0)), &after(2), 7).is_err(), "it expected no version");
+        assert!(
+            all.changed(2, &publish(2, Some(0)), &after(2), 7).is_err(),
+            "it expected no version"
+        );
         all.changed(3, &publish(3, None), &after(2), 7).unwrap();
         assert!(all.changed(4, &publish(4, None), &after(2), 8).is_err(), "one number, two calls");
-        assert!(all.changed(5, &publish(5, None), &after(4), 6).is_err(), "a later number of an earlier commit");
+        assert!(
+            all.changed(5, &publish(5, None), &after(4), 6).is_err(),
+            "a later number of an earlier commit"
+        );
     }
 
     #[test]

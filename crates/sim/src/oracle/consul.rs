@@ -32,7 +32,9 @@ impl ConsulOracle {
     /// Records an operation that a client is about to send.
     pub fn sent(&mut self, op: &ConsulOp) {
         match op {
-            ConsulOp::SessionCreate(session) => drop(self.sessions.insert(session.id, session.clone())),
+            ConsulOp::SessionCreate(session) => {
+                drop(self.sessions.insert(session.id, session.clone()))
+            }
             ConsulOp::Key(KeyOp { verb: KeyVerb::Unlock, key, session: Some(session), .. }) => {
                 self.released.insert((key.clone(), *session));
             }
@@ -56,13 +58,19 @@ impl ConsulOracle {
             if machine.catalog_node(node).is_none() || machine.session(id.session()).is_none() {
                 return Err(format!("session {id} lives without its node {node} at {}", now.0));
             }
-            let is_up =
-                |check: &str| machine.catalog_check(node, check).is_some_and(|it| it.result.status != Health::Critical);
+            let is_up = |check: &str| {
+                machine
+                    .catalog_check(node, check)
+                    .is_some_and(|it| it.result.status != Health::Critical)
+            };
             if let Some(check) = checks.iter().find(|check| !is_up(check)) {
                 return Err(format!("session {id} outlives its check {check} at {}", now.0));
             }
         }
-        match machine.consul_keys("").find(|pair| pair.holder.is_some_and(|id| machine.consul_session(id).is_none())) {
+        match machine
+            .consul_keys("")
+            .find(|pair| pair.holder.is_some_and(|id| machine.consul_session(id).is_none()))
+        {
             Some(pair) => Err(format!("{pair:?} is held by a session that has ended")),
             None => Ok(()),
         }
@@ -73,13 +81,23 @@ impl ConsulOracle {
         for (key, grants) in &self.grants {
             for ((_, old), (at, new)) in grants.iter().zip(grants.iter().skip(1)) {
                 let is_taken_over = old != new && !self.released.contains(&(key.clone(), *old));
-                let Some((revision, stamp)) = self.last_alive.get(old).filter(|_| is_taken_over) else { continue };
+                let Some((revision, stamp)) = self.last_alive.get(old).filter(|_| is_taken_over)
+                else {
+                    continue;
+                };
                 if revision >= at {
                     return Err(format!("key {key} has two holders at {at}: {old} and {new}"));
                 }
                 let delay_ms = self.sessions[old].lock_delay_ns / 1_000_000;
-                if self.reached.range(at..).next().is_some_and(|(_, granted)| *granted < stamp.plus(delay_ms)) {
-                    return Err(format!("key {key} was granted at {at}, within the lock delay of {old}"));
+                if self
+                    .reached
+                    .range(at..)
+                    .next()
+                    .is_some_and(|(_, granted)| *granted < stamp.plus(delay_ms))
+                {
+                    return Err(format!(
+                        "key {key} was granted at {at}, within the lock delay of {old}"
+                    ));
                 }
                 self.counts.add("grants after a lock delay", (delay_ms > 0).into());
             }

@@ -33,7 +33,9 @@ pub struct Grant {
 impl Grant {
     fn excludes(&self, other: &Self) -> bool {
         match (self.mode, other.mode) {
-            (HoldMode::Permits(_), HoldMode::Permits(_)) => self.slots.iter().any(|slot| other.slots.contains(slot)),
+            (HoldMode::Permits(_), HoldMode::Permits(_)) => {
+                self.slots.iter().any(|slot| other.slots.contains(slot))
+            }
             (HoldMode::Shared, HoldMode::Shared) => false,
             _ => true,
         }
@@ -77,7 +79,9 @@ fn describe(resource: &Resource) -> String {
 
 impl GrantOracle {
     pub fn granted(&mut self, resource: Resource, token: u64, grant: Grant) -> Result<(), String> {
-        if let Some((ended, _)) = self.sessions.get(&grant.session).filter(|(ended, _)| *ended < token) {
+        if let Some((ended, _)) =
+            self.sessions.get(&grant.session).filter(|(ended, _)| *ended < token)
+        {
             let (resource, session) = (describe(&resource), grant.session);
             return Err(format!(
                 "{resource} was granted under {token} to session {session}, which had ended at {ended}"
@@ -91,7 +95,10 @@ impl GrantOracle {
             return Ok(());
         }
         if let Some(other) = of_token.iter().find(|known| known.excludes(&grant)) {
-            return Err(format!("token {token} of {} went to {other:?} and to {grant:?}", describe(&resource)));
+            return Err(format!(
+                "token {token} of {} went to {other:?} and to {grant:?}",
+                describe(&resource)
+            ));
         }
         of_token.push(grant);
         Ok(())
@@ -128,7 +135,9 @@ impl GrantOracle {
     /// Checks all grants and token uses that were recorded so far.
     pub fn check(&self) -> Result<(), String> {
         for ((resource, token), at) in &self.ended {
-            if let Some(revoked) = self.revoked.get(&(resource.clone(), *token)).filter(|revoked| *revoked < at) {
+            if let Some(revoked) =
+                self.revoked.get(&(resource.clone(), *token)).filter(|revoked| *revoked < at)
+            {
                 let resource = describe(resource);
                 return Err(format!(
                     "{resource} was released under {token} at {at}, but an operator had revoked it at {revoked}"
@@ -142,17 +151,23 @@ impl GrantOracle {
     fn check_use(&self, token_use: &TokenUse) -> Result<(), String> {
         let TokenUse { resource, token, at, operation } = token_use;
         let key = (resource.clone(), *token);
-        let done = format!("{operation} of {} was accepted under {token} at {at}", describe(resource));
+        let done =
+            format!("{operation} of {} was accepted under {token} at {at}", describe(resource));
         if let Some(revoked) = self.revoked.get(&key).filter(|revoked| *revoked < at) {
             return Err(format!("{done}, which an operator had revoked at {revoked}"));
         }
         let grants = self.grants.get(resource);
-        let Some([own]) = grants.and_then(|grants| grants.get(token)).map(Vec::as_slice) else { return Ok(()) };
+        let Some([own]) = grants.and_then(|grants| grants.get(token)).map(Vec::as_slice) else {
+            return Ok(());
+        };
         if at < token {
             return Err(format!("{done}, before it was granted"));
         }
-        let mut later = grants.into_iter().flat_map(|grants| grants.range(token + 1..(*at).max(token + 1)));
-        if let Some((newer, _)) = later.find(|(_, newer)| newer.iter().any(|newer| newer.excludes(own))) {
+        let mut later =
+            grants.into_iter().flat_map(|grants| grants.range(token + 1..(*at).max(token + 1)));
+        if let Some((newer, _)) =
+            later.find(|(_, newer)| newer.iter().any(|newer| newer.excludes(own)))
+        {
             return Err(format!("{done}, after it was granted under {newer}"));
         }
         if !own.is_exclusive() {
@@ -167,16 +182,26 @@ impl GrantOracle {
         }
     }
 
-    fn check_overlaps(&self, resource: &Resource, grants: &BTreeMap<u64, Vec<Grant>>) -> Result<(), String> {
+    fn check_overlaps(
+        &self,
+        resource: &Resource,
+        grants: &BTreeMap<u64, Vec<Grant>>,
+    ) -> Result<(), String> {
         for (token, earlier) in grants {
             for own in earlier {
                 let requested = self.may_end.get(&(resource.clone(), *token)).copied();
                 let over = self.sessions.get(&own.session).map(|(_, step)| *step);
                 let may_end = requested.into_iter().chain(over).min().unwrap_or(u64::MAX);
-                if self.requested.get(&(resource.clone(), own.session)).is_some_and(|times| *times > 1) {
+                if self
+                    .requested
+                    .get(&(resource.clone(), own.session))
+                    .is_some_and(|times| *times > 1)
+                {
                     continue;
                 }
-                let mut later = grants.range(token + 1..).flat_map(|(token, all)| all.iter().map(move |g| (token, g)));
+                let mut later = grants
+                    .range(token + 1..)
+                    .flat_map(|(token, all)| all.iter().map(move |g| (token, g)));
                 let beside = |other: &Grant| other.observed_at < may_end && other.excludes(own);
                 if let Some((newer, other)) = later.find(|(_, other)| beside(other)) {
                     let resource = describe(resource);
@@ -200,7 +225,14 @@ mod tests {
     }
 
     fn grant(call: u64, mode: HoldMode, slots: &[u32]) -> Grant {
-        Grant { call, session: SessionId(call), owner: String::new(), mode, slots: slots.to_vec(), observed_at: call }
+        Grant {
+            call,
+            session: SessionId(call),
+            owner: String::new(),
+            mode,
+            slots: slots.to_vec(),
+            observed_at: call,
+        }
     }
 
     #[test]
@@ -210,7 +242,10 @@ mod tests {
         all.granted(resource(), 5, grant(2, HoldMode::Shared, &[])).unwrap();
         all.granted(resource(), 7, grant(3, HoldMode::Shared, &[])).unwrap();
         assert!(all.check().is_ok());
-        assert!(all.granted(resource(), 7, grant(4, HoldMode::Exclusive, &[])).is_err(), "one commit");
+        assert!(
+            all.granted(resource(), 7, grant(4, HoldMode::Exclusive, &[])).is_err(),
+            "one commit"
+        );
         all.granted(resource(), 8, grant(4, HoldMode::Exclusive, &[])).unwrap();
         assert!(all.check().is_err());
         (1..=2).for_each(|session| all.session_ended(SessionId(session), 8, 3));
@@ -244,8 +279,14 @@ mod tests {
             all.check()
         };
         assert!(act(20, |_| ()).is_ok());
-        assert!(act(20, |all| all.granted(resource(), 9, grant(2, HoldMode::Exclusive, &[])).unwrap()).is_err());
-        assert!(act(8, |all| all.granted(resource(), 9, grant(2, HoldMode::Exclusive, &[])).unwrap()).is_ok());
+        assert!(
+            act(20, |all| all.granted(resource(), 9, grant(2, HoldMode::Exclusive, &[])).unwrap())
+                .is_err()
+        );
+        assert!(
+            act(8, |all| all.granted(resource(), 9, grant(2, HoldMode::Exclusive, &[])).unwrap())
+                .is_ok()
+        );
         assert!(act(20, |all| all.ended(resource(), 5, 12)).is_err());
         assert!(act(20, |all| all.revoked(resource(), 5, 12)).is_err());
         assert!(act(20, |all| all.session_ended(SessionId(1), 12, 0)).is_err());

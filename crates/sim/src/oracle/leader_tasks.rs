@@ -64,7 +64,10 @@ impl LeaderTaskOracle {
             (Call::ScheduleResume(of), CallReply::ScheduleResume(resumed)) => {
                 self.schedule(&of.name).resumes.insert(resumed.revision);
             }
-            (Call::ScheduleDelete(of), CallReply::ScheduleDelete(v1::ScheduleDeleteReply { deleted: true, .. })) => {
+            (
+                Call::ScheduleDelete(of),
+                CallReply::ScheduleDelete(v1::ScheduleDeleteReply { deleted: true, .. }),
+            ) => {
                 self.schedule(&of.name).deleted = Some(at);
             }
             _ => {}
@@ -79,7 +82,10 @@ impl LeaderTaskOracle {
         let known = self.schedule(&tick.name);
         match add_in_order(&mut known.fired, tick.at, at, |a, b| a < b) {
             true => Ok(()),
-            false => Err(format!("tick {} of {} was taken at {at}, among {:?}", tick.at, tick.name, known.fired)),
+            false => Err(format!(
+                "tick {} of {} was taken at {at}, among {:?}",
+                tick.at, tick.name, known.fired
+            )),
         }
     }
 
@@ -99,7 +105,9 @@ impl LeaderTaskOracle {
         let tick = job.headers.get("tenure-tick-ms").and_then(|tick| tick.parse().ok());
         let Some(tick) = tick else { return Ok(()) };
         match known.jobs.insert(tick, id) {
-            Some(other) if other != id => Err(format!("tick {tick} of {name} has the jobs {other} and {id}")),
+            Some(other) if other != id => {
+                Err(format!("tick {tick} of {name} has the jobs {other} and {id}"))
+            }
             _ => Ok(()),
         }
     }
@@ -112,11 +120,15 @@ impl LeaderTaskOracle {
             return Ok(());
         }
         for (id, instance, _) in machine.instances(NS, service) {
-            let Some(of) = instance.reason.rsplit_once("term ").and_then(|(_, of)| of.parse::<u64>().ok()) else {
+            let Some(of) =
+                instance.reason.rsplit_once("term ").and_then(|(_, of)| of.parse::<u64>().ok())
+            else {
                 continue;
             };
-            let is_new =
-                self.reports.insert(id.into(), instance.reason.clone()).is_none_or(|known| known != instance.reason);
+            let is_new = self
+                .reports
+                .insert(id.into(), instance.reason.clone())
+                .is_none_or(|known| known != instance.reason);
             if is_new && of < term {
                 let reason = &instance.reason;
                 return Err(format!(
@@ -142,9 +154,15 @@ impl ScheduleHistory {
             if self.deleted.is_some_and(|deleted| deleted < at) {
                 return Err(format!("tick {tick} was taken at {at}, after it was deleted"));
             }
-            let Some(paused) = self.pauses.range(..at).next_back().filter(|_| !self.perhaps_resumed) else { continue };
+            let Some(paused) =
+                self.pauses.range(..at).next_back().filter(|_| !self.perhaps_resumed)
+            else {
+                continue;
+            };
             if self.resumes.range(paused..&at).next().is_none() {
-                return Err(format!("tick {tick} was taken at {at}, and it was paused at {paused}"));
+                return Err(format!(
+                    "tick {tick} was taken at {at}, and it was paused at {paused}"
+                ));
             }
         }
         for (tick, job) in &self.jobs {
@@ -152,13 +170,20 @@ impl ScheduleHistory {
                 return Err(format!("tick {tick} has job {job:?}"));
             }
         }
-        if !name.strip_prefix(SCHEDULE).and_then(|number| number.parse().ok()).is_some_and(forbids_overlap) {
+        if !name
+            .strip_prefix(SCHEDULE)
+            .and_then(|number| number.parse().ok())
+            .is_some_and(forbids_overlap)
+        {
             return Ok(());
         }
         let mut newest = (0, None);
         for (job, delivered) in &self.delivered {
             if newest.0 > job.revision {
-                return Err(format!("job {:?} was delivered at {}, beside job {job:?}", newest.1, newest.0));
+                return Err(format!(
+                    "job {:?} was delivered at {}, beside job {job:?}",
+                    newest.1, newest.0
+                ));
             }
             newest = newest.max((*delivered, Some(*job)));
         }

@@ -87,7 +87,9 @@ impl Ledger {
                 self.add(revision, records)?;
             } else if self.commits.get(&revision) != Some(&records) {
                 let known = self.commits.get(&revision);
-                return Err(format!("commit {revision} is {records:?} here and was {known:?} elsewhere"));
+                return Err(format!(
+                    "commit {revision} is {records:?} here and was {known:?} elsewhere"
+                ));
             }
         }
         Ok(())
@@ -99,7 +101,9 @@ impl Ledger {
         for Change { record, before } in commit.iter().filter(|change| change.before.is_some()) {
             let known = self.state.get(&Key::from_bytes(record.key()));
             if before.as_ref() != known {
-                return Err(format!("{record:?} names {before:?} as the previous version, but it was {known:?}"));
+                return Err(format!(
+                    "{record:?} names {before:?} as the previous version, but it was {known:?}"
+                ));
             }
         }
         Ok(())
@@ -115,12 +119,20 @@ impl Ledger {
         let made = record.mod_revision().0;
         made <= revision
             && self.written(record.key(), made) == Some(record)
-            && !self.commits.range(made + 1..revision + 1).any(|(_, c)| c.iter().any(|r| r.key() == record.key()))
+            && !self
+                .commits
+                .range(made + 1..revision + 1)
+                .any(|(_, c)| c.iter().any(|r| r.key() == record.key()))
     }
 
     /// Checks a single-member cluster after recovery: its changes above revision `compacted`, and
     /// its current revision.
-    pub fn recovered(&self, history: &[Change], compacted: u64, revision: u64) -> Result<(), String> {
+    pub fn recovered(
+        &self,
+        history: &[Change],
+        compacted: u64,
+        revision: u64,
+    ) -> Result<(), String> {
         let seen = self.newest.max(self.acknowledged);
         if revision < seen {
             return Err(format!("revision {revision} after a recovery, {seen} had been seen"));
@@ -131,7 +143,11 @@ impl Ledger {
             match (reported.next(), found.next()) {
                 (None, None) => return Ok(()),
                 (was, is) if was == is => {}
-                (was, is) => return Err(format!("after a recovery there is {is:?}, but {was:?} had been reported")),
+                (was, is) => {
+                    return Err(format!(
+                        "after a recovery there is {is:?}, but {was:?} had been reported"
+                    ));
+                }
             }
         }
     }
@@ -158,8 +174,10 @@ impl Ledger {
     }
 
     fn check_numbers(&self, record: &Record) -> Result<(), String> {
-        let (meta, before) = (record.meta(), self.state.get(&Key::from_bytes(record.key())).map(Record::meta));
-        let (created, version) = before.map_or((meta.mod_revision, 1), |b| (b.create_revision, b.version + 1));
+        let (meta, before) =
+            (record.meta(), self.state.get(&Key::from_bytes(record.key())).map(Record::meta));
+        let (created, version) =
+            before.map_or((meta.mod_revision, 1), |b| (b.create_revision, b.version + 1));
         let right = match record.is_tombstone() {
             true => before.is_some() && meta.version == 0,
             false => meta.create_revision == created && meta.version == version,
@@ -186,12 +204,15 @@ impl Ledger {
             return Err(format!("call {call} was refused and is done at {revision}"));
         }
         let wanted: BTreeSet<&[u8]> = write.puts.iter().map(Key::as_bytes).collect();
-        let put: BTreeSet<&[u8]> = commit.iter().filter(|r| !r.is_tombstone()).map(Record::key).collect();
+        let put: BTreeSet<&[u8]> =
+            commit.iter().filter(|r| !r.is_tombstone()).map(Record::key).collect();
         if put != wanted || commit.iter().any(|r| !r.is_tombstone() && writer(r) != Some(call)) {
             return Err(format!("commit {revision} is not the whole of call {call}: {commit:?}"));
         }
         if tombstones(commit) != self.live_in(&write.deletes) {
-            return Err(format!("commit {revision} of call {call} deletes other keys than its spans held: {commit:?}"));
+            return Err(format!(
+                "commit {revision} of call {call} deletes other keys than its spans held: {commit:?}"
+            ));
         }
         self.writes.entry(call).and_modify(|write| write.revision = Some(revision));
         Ok(())
@@ -201,7 +222,8 @@ impl Ledger {
         let deleted = tombstones(commit);
         let first = self.state.get(&Key::from_bytes(commit[0].key()));
         let session = first.map_or(SessionId(0), |record| record.meta().owner);
-        let of_session = self.state.values().filter(|record| record.meta().owner == session).map(Record::key);
+        let of_session =
+            self.state.values().filter(|record| record.meta().owner == session).map(Record::key);
         if session != SessionId(0) && deleted == of_session.collect() {
             return Ok(());
         }
@@ -214,7 +236,9 @@ impl Ledger {
         if self.writes.values().any(fits) {
             return Ok(());
         }
-        Err(format!("commit {revision} deletes keys that no open call asked for as a whole: {commit:?}"))
+        Err(format!(
+            "commit {revision} deletes keys that no open call asked for as a whole: {commit:?}"
+        ))
     }
 
     fn is_release(&self, commit: &[Record]) -> bool {
@@ -226,18 +250,29 @@ impl Ledger {
     }
 
     fn live_in(&self, spans: &[Span]) -> BTreeSet<&[u8]> {
-        self.state.keys().map(Key::as_bytes).filter(|key| spans.iter().any(|span| span.contains(key))).collect()
+        self.state
+            .keys()
+            .map(Key::as_bytes)
+            .filter(|key| spans.iter().any(|span| span.contains(key)))
+            .collect()
     }
 
     /// Records that a call was acknowledged at `revision`. `took_effect` is false if it changed
     /// nothing.
-    pub fn acknowledge(&mut self, call: u64, revision: u64, took_effect: bool) -> Result<(), String> {
+    pub fn acknowledge(
+        &mut self,
+        call: u64,
+        revision: u64,
+        took_effect: bool,
+    ) -> Result<(), String> {
         self.acknowledged = self.acknowledged.max(revision);
         let Some(write) = self.writes.get_mut(&call) else { return Ok(()) };
         if !took_effect {
             write.refused = true;
             return match write.revision {
-                Some(at) => Err(format!("call {call} says that it did nothing and is done at {at}")),
+                Some(at) => {
+                    Err(format!("call {call} says that it did nothing and is done at {at}"))
+                }
                 None => Ok(()),
             };
         }
@@ -247,7 +282,9 @@ impl Ledger {
                 write.revision = Some(revision);
                 Ok(())
             }
-            (_, at) => Err(format!("call {call} was acknowledged at {revision} and is done at {at:?}")),
+            (_, at) => {
+                Err(format!("call {call} was acknowledged at {revision} and is done at {at:?}"))
+            }
         }
     }
 
@@ -275,12 +312,22 @@ mod tests {
         let key = |name: &[u8]| Key::new(Space::Keys, NamespaceId::DEFAULT, name);
         let put = |name: &[u8]| {
             let (key, value, session) = (key(name), value(1, 0), SessionId(0));
-            Op::Put(Put { key, value, session, prev: false, keep_value: false, keep_session: false })
+            Op::Put(Put {
+                key,
+                value,
+                session,
+                prev: false,
+                keep_value: false,
+                keep_session: false,
+            })
         };
         let change = |name: &[u8], index| {
             let (mod_revision, create_revision) = (Revision(2), Revision(2));
             let meta = Meta { mod_revision, create_revision, index, version: 1, ..Meta::default() };
-            Change { record: Record::new(key(name).as_bytes(), meta, b"", &value(1, 0)), before: None }
+            Change {
+                record: Record::new(key(name).as_bytes(), meta, b"", &value(1, 0)),
+                before: None,
+            }
         };
         let mut ledger = Ledger::default();
         ledger.called(1, &Txn { then: vec![put(b"a"), put(b"b")], ..Txn::default() });

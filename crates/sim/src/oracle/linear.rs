@@ -42,7 +42,10 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
     known.sort_by_key(|t| t.began);
     unknown.sort_by_key(|t| t.began);
     if unknown.len() > 64 {
-        return Err(format!("{} unknown outcomes of one key are more than this check can weigh", unknown.len()));
+        return Err(format!(
+            "{} unknown outcomes of one key are more than this check can weigh",
+            unknown.len()
+        ));
     }
     Search { known: &known, unknown: &unknown, visited: BTreeSet::new(), best: 0 }.run()
 }
@@ -87,7 +90,9 @@ impl Search<'_> {
     }
 
     fn next(&self, position: Position, stack: &mut Vec<Position>) {
-        let open = |i: usize| i - position.base >= WINDOW || position.mask & (1 << (i - position.base)) == 0;
+        let open = |i: usize| {
+            i - position.base >= WINDOW || position.mask & (1 << (i - position.base)) == 0
+        };
         // An operation cannot be next if it began after another pending operation had ended.
         let mut horizon = u64::MAX;
         for i in position.base..self.known.len() {
@@ -104,10 +109,17 @@ impl Search<'_> {
             if operation.began > horizon {
                 break;
             }
-            if !open(i) || operation.read_value.is_some_and(|read_value| read_value != position.value) {
+            if !open(i)
+                || operation.read_value.is_some_and(|read_value| read_value != position.value)
+            {
                 continue;
             }
-            let after = advance(position, i, operation.written_value.unwrap_or(position.value), self.known.len());
+            let after = advance(
+                position,
+                i,
+                operation.written_value.unwrap_or(position.value),
+                self.known.len(),
+            );
             if operation.written_value.is_none() {
                 // A read of the current value does not affect other calls, so linearize it now
                 // without trying alternatives.
@@ -122,7 +134,10 @@ impl Search<'_> {
         let mut deletion = position.value.is_some();
         for (i, operation) in self.unknown.iter().enumerate() {
             let is_deletion = operation.written_value == Some(None);
-            if operation.began < horizon && position.applied_unknown & (1 << i) == 0 && (!is_deletion || deletion) {
+            if operation.began < horizon
+                && position.applied_unknown & (1 << i) == 0
+                && (!is_deletion || deletion)
+            {
                 deletion &= !is_deletion;
                 stack.push(Position {
                     applied_unknown: position.applied_unknown | 1 << i,
@@ -152,7 +167,13 @@ mod tests {
     }
 
     fn read(read_value: Value, began: u64, ended: u64) -> Operation {
-        Operation { call: 1000 + began, began, ended: Some(ended), read_value: Some(read_value), written_value: None }
+        Operation {
+            call: 1000 + began,
+            began,
+            ended: Some(ended),
+            read_value: Some(read_value),
+            written_value: None,
+        }
     }
 
     #[test]
@@ -171,8 +192,13 @@ mod tests {
         ok(&[write(1, 1, Some(2)), write(2, 3, None), read(Some(1), 4, 5)]);
         bad(&[write(1, 1, Some(2)), write(2, 3, None), read(Some(2), 4, 5), read(Some(1), 6, 7)]);
         // A successful compare-and-swap must have read the current value.
-        let swap =
-            Operation { call: 3, began: 3, ended: Some(4), read_value: Some(Some(9)), written_value: Some(Some(3)) };
+        let swap = Operation {
+            call: 3,
+            began: 3,
+            ended: Some(4),
+            read_value: Some(Some(9)),
+            written_value: Some(Some(3)),
+        };
         bad(&[write(1, 1, Some(2)), swap]);
     }
 

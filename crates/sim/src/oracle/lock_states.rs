@@ -78,9 +78,10 @@ impl LockStateOracle {
     pub fn finish(&self) -> Result<(), String> {
         match self.reported.iter().find(|(at, sizes)| self.sizes.get(at) != Some(sizes)) {
             None => Ok(()),
-            Some(reported) => {
-                Err(format!("clients saw the permits change by {reported:?}, but the changes were {:?}", self.sizes))
-            }
+            Some(reported) => Err(format!(
+                "clients saw the permits change by {reported:?}, but the changes were {:?}",
+                self.sizes
+            )),
         }
     }
 
@@ -93,7 +94,8 @@ impl LockStateOracle {
 
     fn record_resizes(&mut self, machine: &Machine, before: u64) -> Result<(), String> {
         for event in machine.lock_events(NS, PERMITS_LOCK) {
-            let sizes = event.detail.strip_suffix(" permits").and_then(|text| text.split_once(" to "));
+            let sizes =
+                event.detail.strip_suffix(" permits").and_then(|text| text.split_once(" to "));
             if let Some((from, to)) = sizes.filter(|_| event.kind == LockEventKind::Resized)
                 && let (Ok(from), Ok(to)) = (from.parse(), to.parse())
             {
@@ -103,14 +105,19 @@ impl LockStateOracle {
         let Some(info) = machine.lock(NS, PERMITS_LOCK) else { return Ok(()) };
         let granted: Vec<(u64, usize)> =
             info.holds.iter().map(|hold| (hold.holder.token.0, hold.slots.len())).collect();
-        self.check_sizes(before, &granted, info.permits).map_err(|reason| format!("{reason}: {info:?}"))
+        self.check_sizes(before, &granted, info.permits)
+            .map_err(|reason| format!("{reason}: {info:?}"))
     }
 
     /// Checks the semaphore permits granted after a revision. `granted` lists each holder's token
     /// and permit count.
     fn check_sizes(&self, before: u64, granted: &[(u64, usize)], now: u32) -> Result<(), String> {
         for (token, _) in granted.iter().filter(|(token, _)| *token > before) {
-            let given: usize = granted.iter().filter(|(earlier, _)| earlier <= token).map(|(_, count)| count).sum();
+            let given: usize = granted
+                .iter()
+                .filter(|(earlier, _)| earlier <= token)
+                .map(|(_, count)| count)
+                .sum();
             let permits = self.permits_at(*token, now);
             if given > permits as usize {
                 return Err(format!("{given} of {permits} permits are given under {token}"));
@@ -125,7 +132,10 @@ impl LockStateOracle {
         if let Some(leader) = machine.lock(NS, ELECTION.as_bytes()).and_then(|lock| lock.holder) {
             let known = self.leaders.entry(leader.token.0).or_insert(leader.session);
             if *known != leader.session {
-                return Err(format!("token {} is of leader {known} and of {}", leader.token, leader.session));
+                return Err(format!(
+                    "token {} is of leader {known} and of {}",
+                    leader.token, leader.session
+                ));
             }
         }
         let newer = machine.position().index.0 > self.at;
@@ -137,15 +147,28 @@ impl LockStateOracle {
         for name in LOCKS {
             let (mut holds, mut waiters) = (Vec::new(), Vec::new());
             if let Some(info) = machine.lock(NS, name) {
-                check_lock(&info).map_err(|reason| format!("lock {}: {reason}: {info:?}", name.escape_ascii()))?;
+                check_lock(&info).map_err(|reason| {
+                    format!("lock {}: {reason}: {info:?}", name.escape_ascii())
+                })?;
                 (holds, waiters) = (info.holds, info.waiters);
             }
-            let state = LockState { revision: machine.revision().0, stamp: machine.stamp(), holds, waiters };
-            state.check_alive(lives).map_err(|reason| format!("{}: {reason}", name.escape_ascii()))?;
+            let state = LockState {
+                revision: machine.revision().0,
+                stamp: machine.stamp(),
+                holds,
+                waiters,
+            };
+            state
+                .check_alive(lives)
+                .map_err(|reason| format!("{}: {reason}", name.escape_ascii()))?;
             if newer {
                 if let Some(before) = self.states.get(name) {
-                    let located =
-                        |reason| format!("{}: {reason}, before {before:?}, now {state:?}", name.escape_ascii());
+                    let located = |reason| {
+                        format!(
+                            "{}: {reason}, before {before:?}, now {state:?}",
+                            name.escape_ascii()
+                        )
+                    };
                     self.check_order(name, before, &state).map_err(located)?;
                     self.check_lock_delay(name, before, &state, lives).map_err(located)?;
                 }
@@ -165,15 +188,23 @@ impl LockStateOracle {
 
     /// Checks that no waiter was overtaken by a later arrival.
     fn check_order(&self, name: &[u8], before: &LockState, now: &LockState) -> Result<(), String> {
-        for new in now.holds.iter().filter(|hold| hold.delay_until.is_none() && hold.holder.token.0 > before.revision) {
+        for new in now
+            .holds
+            .iter()
+            .filter(|hold| hold.delay_until.is_none() && hold.holder.token.0 > before.revision)
+        {
             let Holder { session, owner, .. } = &new.holder;
-            let returns = owner.starts_with(b"same") && before.holds.iter().any(|old| old.holder.owner == *owner);
+            let returns = owner.starts_with(b"same")
+                && before.holds.iter().any(|old| old.holder.owner == *owner);
             if returns || (name == ELECTION.as_bytes() && self.successors.contains(session)) {
                 continue;
             }
-            let own = before.waiters.iter().position(|it| it.session == *session && it.owner == *owner);
+            let own =
+                before.waiters.iter().position(|it| it.session == *session && it.owner == *owner);
             let ahead = &before.waiters[..own.unwrap_or(before.waiters.len())];
-            let is_passed = |waiter: &&WaiterInfo| waiter.priority >= new.priority && now.waiters.contains(waiter);
+            let is_passed = |waiter: &&WaiterInfo| {
+                waiter.priority >= new.priority && now.waiters.contains(waiter)
+            };
             if let Some(passed) = ahead.iter().find(is_passed) {
                 return Err(format!("{new:?} was served before {passed:?}"));
             }
@@ -190,12 +221,16 @@ impl LockStateOracle {
         lives: impl Fn(SessionId) -> bool,
     ) -> Result<(), String> {
         for old in before.holds.iter().filter(|old| !old.holder.owner.starts_with(b"same")) {
-            let identity = |hold: &HoldInfo| (hold.holder.token, hold.holder.session, hold.holder.owner.clone());
+            let identity = |hold: &HoldInfo| {
+                (hold.holder.token, hold.holder.session, hold.holder.owner.clone())
+            };
             let still = now.holds.iter().find(|new| identity(new) == identity(old));
             let is_released = self.may_end.contains(&(name.to_vec(), old.holder.token.0));
             let is_over = |until: LogTime| until <= now.stamp || is_released;
             match (old.delay_until, still) {
-                (Some(until), None) if !is_over(until) => return Err(format!("{old:?} is not kept for its time")),
+                (Some(until), None) if !is_over(until) => {
+                    return Err(format!("{old:?} is not kept for its time"));
+                }
                 (None, still)
                     if !lives(old.holder.session)
                         && still.is_none_or(|new| new.delay_until.is_none())
@@ -212,7 +247,9 @@ impl LockStateOracle {
 
 impl LockState {
     fn check_alive(&self, lives: impl Fn(SessionId) -> bool) -> Result<(), String> {
-        if let Some(dead) = self.holds.iter().find(|hold| hold.delay_until.is_none() && !lives(hold.holder.session)) {
+        if let Some(dead) =
+            self.holds.iter().find(|hold| hold.delay_until.is_none() && !lives(hold.holder.session))
+        {
             return Err(format!("{dead:?} has it and is dead"));
         }
         if let Some(dead) = self.waiters.iter().find(|waiter| !lives(waiter.session)) {
@@ -243,7 +280,9 @@ fn check_lock(info: &LockInfo) -> Result<(), String> {
     if !info.holds.iter().all(complete) {
         return Err("a holder has other permits than it asked for".to_owned());
     }
-    let Some(first) = info.waiters.first().filter(|first| !first.owner.starts_with(b"many")) else { return Ok(()) };
+    let Some(first) = info.waiters.first().filter(|first| !first.owner.starts_with(b"many")) else {
+        return Ok(());
+    };
     let could = match first.mode {
         HoldMode::Exclusive => info.holds.is_empty(),
         HoldMode::Shared => info.holds.iter().all(|hold| hold.mode == HoldMode::Shared),
@@ -261,7 +300,9 @@ fn check_pool(machine: &Machine, name: &str, pool: &Pool) -> Result<(), String> 
     if sum != pool.held || pool.held + pool.confirmed > pool.capacity {
         return Err(format!("pool {name} gives {sum}: {pool:?}"));
     }
-    if let Some(hold) = held.iter().find(|h| h.session != 0 && machine.session(SessionId(h.session)).is_none()) {
+    if let Some(hold) =
+        held.iter().find(|h| h.session != 0 && machine.session(SessionId(h.session)).is_none())
+    {
         return Err(format!("a hold of pool {name} is there without its session: {hold:?}"));
     }
     match machine.pool_waiters(NS, name).next() {
@@ -277,11 +318,25 @@ mod tests {
     use super::*;
 
     fn hold(token: u64, mode: HoldMode, slots: &[u32]) -> HoldInfo {
-        let holder =
-            Holder { token: Revision(token), session: SessionId(token), owner: Box::default(), since: LogTime(0) };
+        let holder = Holder {
+            token: Revision(token),
+            session: SessionId(token),
+            owner: Box::default(),
+            since: LogTime(0),
+        };
         let (priority, published) = (0, None);
         let slots = slots.to_vec();
-        HoldInfo { holder, mode, slots, depth: 1, delay_ms: 0, min_hold_ms: 0, delay_until: None, priority, published }
+        HoldInfo {
+            holder,
+            mode,
+            slots,
+            depth: 1,
+            delay_ms: 0,
+            min_hold_ms: 0,
+            delay_until: None,
+            priority,
+            published,
+        }
     }
 
     fn lock(holds: Vec<HoldInfo>, permits: u32, first: Option<HoldMode>) -> LockInfo {
@@ -310,12 +365,19 @@ mod tests {
     fn an_invalid_lock_state_is_noticed() {
         let (writes, reads) = (HoldMode::Exclusive, HoldMode::Shared);
         let permit = |count| HoldMode::Permits(Permits { count, of: 3 });
-        let is_right = |holds: Vec<HoldInfo>, permits, first| check_lock(&lock(holds, permits, first)).is_ok();
+        let is_right =
+            |holds: Vec<HoldInfo>, permits, first| check_lock(&lock(holds, permits, first)).is_ok();
         assert!(is_right(vec![hold(1, reads, &[]), hold(2, reads, &[])], 0, Some(writes)));
         assert!(!is_right(vec![hold(1, reads, &[]), hold(2, writes, &[])], 0, None));
-        assert!(!is_right(vec![hold(1, reads, &[])], 0, Some(reads)), "a reader waits beside readers");
+        assert!(
+            !is_right(vec![hold(1, reads, &[])], 0, Some(reads)),
+            "a reader waits beside readers"
+        );
         assert!(is_right(vec![hold(1, permit(2), &[0, 2])], 3, Some(permit(2))));
-        assert!(!is_right(vec![hold(1, permit(1), &[0]), hold(2, permit(1), &[0])], 3, None), "one slot, two holders");
+        assert!(
+            !is_right(vec![hold(1, permit(1), &[0]), hold(2, permit(1), &[0])], 3, None),
+            "one slot, two holders"
+        );
         assert!(!is_right(vec![hold(1, permit(2), &[0])], 3, None), "two were asked for");
         assert!(!is_right(vec![hold(1, permit(1), &[0])], 3, Some(permit(2))), "two are left");
     }
@@ -333,13 +395,18 @@ mod tests {
     }
 
     fn waiter(session: u64, since: u64, priority: i64) -> WaiterInfo {
-        let (session, since, owner) = (SessionId(session), LogTime(since), b"c1p0".as_slice().into());
+        let (session, since, owner) =
+            (SessionId(session), LogTime(since), b"c1p0".as_slice().into());
         WaiterInfo { session, owner, since, deadline: None, mode: HoldMode::Exclusive, priority }
     }
 
     fn holding(session: u64, token: u64) -> HoldInfo {
-        let (session, token, owner) = (SessionId(session), Revision(token), b"c1p0".as_slice().into());
-        HoldInfo { holder: Holder { token, session, owner, since: LogTime(0) }, ..hold(0, HoldMode::Exclusive, &[]) }
+        let (session, token, owner) =
+            (SessionId(session), Revision(token), b"c1p0".as_slice().into());
+        HoldInfo {
+            holder: Holder { token, session, owner, since: LogTime(0) },
+            ..hold(0, HoldMode::Exclusive, &[])
+        }
     }
 
     fn state(revision: u64, waiters: Vec<WaiterInfo>, holds: Vec<HoldInfo>) -> LockState {
@@ -350,8 +417,9 @@ mod tests {
     fn an_overtaken_waiter_is_noticed() {
         let all = LockStateOracle::default();
         let before = state(10, vec![waiter(1, 3, 0), waiter(2, 4, 0)], vec![holding(7, 5)]);
-        let served =
-            |session, waiting| all.check_order(b"rw", &before, &state(12, waiting, vec![holding(session, 12)]));
+        let served = |session, waiting| {
+            all.check_order(b"rw", &before, &state(12, waiting, vec![holding(session, 12)]))
+        };
         assert!(served(1, vec![waiter(2, 4, 0)]).is_ok());
         assert!(served(2, vec![waiter(1, 3, 0)]).is_err());
         assert!(served(2, vec![]).is_ok(), "the first waiter has left");
@@ -365,8 +433,12 @@ mod tests {
         assert!(state(1, vec![waiter(1, 3, 0)], vec![holding(2, 1)]).check_alive(alive).is_ok());
         assert!(state(1, vec![waiter(6, 3, 0)], vec![]).check_alive(alive).is_err());
         assert!(state(1, vec![], vec![holding(6, 1)]).check_alive(alive).is_err());
-        assert!(state(1, vec![waiter(1, 3, 0), waiter(2, 2, 0)], vec![]).check_alive(alive).is_err());
-        assert!(state(1, vec![waiter(1, 3, 0), waiter(2, 2, 1)], vec![]).check_alive(alive).is_err());
+        assert!(
+            state(1, vec![waiter(1, 3, 0), waiter(2, 2, 0)], vec![]).check_alive(alive).is_err()
+        );
+        assert!(
+            state(1, vec![waiter(1, 3, 0), waiter(2, 2, 1)], vec![]).check_alive(alive).is_err()
+        );
     }
 
     #[test]
@@ -377,13 +449,32 @@ mod tests {
         let kept = HoldInfo { delay_until: Some(LogTime(110)), ..lost.clone() };
         let before = state(10, vec![], vec![lost]);
         assert!(all.check_lock_delay(b"rw", &before, &state(12, vec![], vec![]), dead).is_err());
-        assert!(all.check_lock_delay(b"rw", &before, &state(12, vec![], vec![kept.clone()]), dead).is_ok());
         assert!(
-            all.check_lock_delay(b"rw", &state(12, vec![], vec![kept.clone()]), &state(90, vec![], vec![]), dead)
-                .is_err()
+            all.check_lock_delay(b"rw", &before, &state(12, vec![], vec![kept.clone()]), dead)
+                .is_ok()
         );
-        assert!(all.check_lock_delay(b"rw", &state(12, vec![], vec![kept]), &state(110, vec![], vec![]), dead).is_ok());
+        assert!(
+            all.check_lock_delay(
+                b"rw",
+                &state(12, vec![], vec![kept.clone()]),
+                &state(90, vec![], vec![]),
+                dead
+            )
+            .is_err()
+        );
+        assert!(
+            all.check_lock_delay(
+                b"rw",
+                &state(12, vec![], vec![kept]),
+                &state(110, vec![], vec![]),
+                dead
+            )
+            .is_ok()
+        );
         all.may_end(b"rw", 5);
-        assert!(all.check_lock_delay(b"rw", &before, &state(12, vec![], vec![]), dead).is_ok(), "it was released");
+        assert!(
+            all.check_lock_delay(b"rw", &before, &state(12, vec![], vec![]), dead).is_ok(),
+            "it was released"
+        );
     }
 }

@@ -27,8 +27,12 @@ fn add_in_order<T: PartialEq>(
     observation: T,
     precedes: impl Fn(&T, &T) -> bool,
 ) -> bool {
-    let before = observations.range(..at).next_back().is_none_or(|(_, earlier)| precedes(earlier, &observation));
-    let after = observations.range(at + 1..).next().is_none_or(|(_, later)| precedes(&observation, later));
+    let before = observations
+        .range(..at)
+        .next_back()
+        .is_none_or(|(_, earlier)| precedes(earlier, &observation));
+    let after =
+        observations.range(at + 1..).next().is_none_or(|(_, later)| precedes(&observation, later));
     let same = observations.get(&at).is_none_or(|known| *known == observation);
     observations.insert(at, observation);
     before && after && same

@@ -112,12 +112,19 @@ pub struct PrimitiveOracle {
 
 impl PrimitiveOracle {
     /// Checks and records a successful call. `at` is the revision of its commit.
-    pub fn completed(&mut self, number: u64, call: &Call, reply: &CallReply, at: u64) -> Result<(), String> {
+    pub fn completed(
+        &mut self,
+        number: u64,
+        call: &Call,
+        reply: &CallReply,
+        at: u64,
+    ) -> Result<(), String> {
         self.checked += 1;
         match (call, reply) {
-            (Call::CounterAdd(add), CallReply::CounterAdd(v1::CounterAddReply { counter: Some(counter), .. })) => {
-                self.counted(&add.name, counter.value, at)
-            }
+            (
+                Call::CounterAdd(add),
+                CallReply::CounterAdd(v1::CounterAddReply { counter: Some(counter), .. }),
+            ) => self.counted(&add.name, counter.value, at),
             (Call::SequenceNext(next), CallReply::SequenceNext(given)) => {
                 self.numbered(&next.name, given.first, given.last + 1, at)
             }
@@ -142,7 +149,9 @@ impl PrimitiveOracle {
                 self.effect(number, &once.key, reply, at)
             }
             (_, CallReply::JobReceive(received)) => self.received(number, received),
-            (Call::JobAck(ack), CallReply::JobAck(received)) => self.acked(number, ack, received, at),
+            (Call::JobAck(ack), CallReply::JobAck(received)) => {
+                self.acked(number, ack, received, at)
+            }
             // An accepted heartbeat implies that its receipt was the job's current one.
             (Call::JobHeartbeat(beat), _) => self.check_job(job_id(&beat.id)),
             (Call::SchedulePause(_) | Call::ScheduleResume(_) | Call::ScheduleDelete(_), _) => {
@@ -161,13 +170,17 @@ impl PrimitiveOracle {
     /// Records a call with an unknown outcome, which may have taken effect or may still do so.
     pub fn outcome_unknown(&mut self, call: &Call) {
         match call {
-            Call::CounterAdd(add) => self.counters.entry(add.name.clone()).or_default().unknown += 1,
+            Call::CounterAdd(add) => {
+                self.counters.entry(add.name.clone()).or_default().unknown += 1
+            }
             Call::ReservationConfirm(hold) => {
                 let pool_history = self.pool_history(&hold.pool);
                 pool_history.unknown_confirmed +=
                     pool_history.granted.get(&hold.id).map_or(0, |(.., quantity)| *quantity);
             }
-            Call::PoolReturn(amount) => self.pool_history(&amount.name).unknown_returned += amount.quantity,
+            Call::PoolReturn(amount) => {
+                self.pool_history(&amount.name).unknown_returned += amount.quantity
+            }
             Call::ScheduleResume(_) => self.leader_tasks.outcome_unknown(call),
             Call::IdempotencyBegin(v1::IdempotencyBeginRequest { key, .. })
             | Call::IdempotencyHeartbeat(v1::IdempotencyHeartbeatRequest { key, .. })
@@ -177,7 +190,9 @@ impl PrimitiveOracle {
                 self.unknown_keys.insert(key.clone());
             }
             Call::ConfigPublish(v1::ConfigPublishRequest { key, .. })
-            | Call::ConfigRollback(v1::ConfigRollbackRequest { key, .. }) => self.configs.outcome_unknown(key),
+            | Call::ConfigRollback(v1::ConfigRollbackRequest { key, .. }) => {
+                self.configs.outcome_unknown(key)
+            }
             _ => {}
         }
     }
@@ -207,7 +222,11 @@ impl PrimitiveOracle {
                 self.no_retry.insert(begin.key.clone());
             }
             Call::IdempotencyFail(v1::IdempotencyFailRequest { key, attempt, .. })
-            | Call::IdempotencyReconcile(v1::IdempotencyReconcileRequest { key, attempt: Some(attempt), .. }) => {
+            | Call::IdempotencyReconcile(v1::IdempotencyReconcileRequest {
+                key,
+                attempt: Some(attempt),
+                ..
+            }) => {
                 self.once(key, *attempt).freed.insert(*attempt);
             }
             Call::ConfigPublish(publish) => self.configs.called(publish),
@@ -236,7 +255,11 @@ impl PrimitiveOracle {
     /// Records a successful write that was guarded by this lock and token.
     pub fn guarded(&mut self, name: &[u8], token: Revision, at: u64) -> Result<(), String> {
         self.grants.token_used(lock(name), token.0, at, "a guarded write");
-        if at > token.0 { Ok(()) } else { Err(format!("a write at {at} was guarded by the later token {token}")) }
+        if at > token.0 {
+            Ok(())
+        } else {
+            Err(format!("a write at {at} was guarded by the later token {token}"))
+        }
     }
 
     /// Records that a session no longer existed at revision `at`.
@@ -255,8 +278,9 @@ impl PrimitiveOracle {
     /// Runs the final checks, on a member that has applied the whole log.
     pub fn finish(&self, machine: &Machine) -> Result<(), String> {
         for (name, count) in &self.counters {
-            let value =
-                machine.object::<Counter>(NamespaceId::DEFAULT, name.as_bytes()).map_or(0, |counter| counter.value);
+            let value = machine
+                .object::<Counter>(NamespaceId::DEFAULT, name.as_bytes())
+                .map_or(0, |counter| counter.value);
             let acknowledged = count.seen.len() as i64;
             if value < acknowledged || value > acknowledged + count.unknown {
                 return Err(format!(
@@ -270,13 +294,19 @@ impl PrimitiveOracle {
         self.configs.finish(machine)?;
         self.leader_tasks.finish()?;
         self.lock_states.finish()?;
-        for ((key, _), once) in self.once.iter().filter(|((key, _), _)| !self.unknown_keys.contains(key)) {
+        for ((key, _), once) in
+            self.once.iter().filter(|((key, _), _)| !self.unknown_keys.contains(key))
+        {
             check_refused(key, once, |attempt| self.retention.is_over(key, attempt))?;
         }
-        for (token, at, session) in self.successors.iter().filter(|(token, ..)| self.resigned.get(token) == Some(&1)) {
+        for (token, at, session) in
+            self.successors.iter().filter(|(token, ..)| self.resigned.get(token) == Some(&1))
+        {
             if self.lock_states.leaders.get(at).is_some_and(|leader| leader != session) {
                 let leaders = &self.lock_states.leaders;
-                return Err(format!("session {session} was to lead under {at} after {token}: {leaders:?}"));
+                return Err(format!(
+                    "session {session} was to lead under {at} after {token}: {leaders:?}"
+                ));
             }
         }
         for (name, pool_history) in &self.pools {
@@ -288,7 +318,13 @@ impl PrimitiveOracle {
 
     // ---- Locks, instances ----
 
-    fn check_grant(&mut self, number: u64, call: &Call, reply: &CallReply, at: u64) -> Result<(), String> {
+    fn check_grant(
+        &mut self,
+        number: u64,
+        call: &Call,
+        reply: &CallReply,
+        at: u64,
+    ) -> Result<(), String> {
         let mode = |mode: i32, count, of| match v1::LockMode::try_from(mode) {
             Ok(v1::LockMode::Shared) => HoldMode::Shared,
             Ok(v1::LockMode::Permits) => HoldMode::Permits(Permits { count, of }),
@@ -298,20 +334,37 @@ impl PrimitiveOracle {
             (Call::LockAcquire(request), CallReply::LockAcquire(it)) => {
                 // Only a reentrant lock's owner may receive the same grant in several calls, so
                 // otherwise treat each call as a separate owner.
-                let owner = if request.reentrant { request.owner_id.clone() } else { format!("call {number}") };
+                let owner = if request.reentrant {
+                    request.owner_id.clone()
+                } else {
+                    format!("call {number}")
+                };
                 let mode = mode(request.mode, request.permits, request.of);
-                let grant = Grant { owner, mode, slots: it.slots.clone(), ..self.exclusive_grant(number, it.session) };
+                let grant = Grant {
+                    owner,
+                    mode,
+                    slots: it.slots.clone(),
+                    ..self.exclusive_grant(number, it.session)
+                };
                 self.grants.granted(lock(request.name.as_bytes()), it.token, grant)
             }
-            (Call::LockAcquireMany(request), CallReply::LockAcquireMany(it)) => it.locks.iter().try_for_each(|part| {
-                let item = request.locks.iter().find(|item| item.name == part.name);
-                let item = item.ok_or_else(|| format!("{} was granted without being requested", part.name))?;
-                let mode = mode(item.mode, item.permits, item.of);
-                let owner = format!("call {number}");
-                let grant =
-                    Grant { owner, mode, slots: part.slots.clone(), ..self.exclusive_grant(number, it.session) };
-                self.grants.granted(lock(part.name.as_bytes()), it.token, grant)
-            }),
+            (Call::LockAcquireMany(request), CallReply::LockAcquireMany(it)) => {
+                it.locks.iter().try_for_each(|part| {
+                    let item = request.locks.iter().find(|item| item.name == part.name);
+                    let item = item.ok_or_else(|| {
+                        format!("{} was granted without being requested", part.name)
+                    })?;
+                    let mode = mode(item.mode, item.permits, item.of);
+                    let owner = format!("call {number}");
+                    let grant = Grant {
+                        owner,
+                        mode,
+                        slots: part.slots.clone(),
+                        ..self.exclusive_grant(number, it.session)
+                    };
+                    self.grants.granted(lock(part.name.as_bytes()), it.token, grant)
+                })
+            }
             (Call::ServiceRegister(register), CallReply::ServiceRegister(registered)) => {
                 let grant = self.exclusive_grant(number, register.session);
                 self.grants.granted(instance(&register.instance), registered.token, grant)
@@ -326,7 +379,12 @@ impl PrimitiveOracle {
     fn record_token_use(&mut self, call: &Call, reply: &CallReply, at: u64) {
         match (call, reply) {
             (Call::LockPublish(publish), _) => {
-                self.grants.token_used(lock(publish.name.as_bytes()), publish.token, at, "a publication");
+                self.grants.token_used(
+                    lock(publish.name.as_bytes()),
+                    publish.token,
+                    at,
+                    "a publication",
+                );
             }
             (Call::LockRelease(release), CallReply::LockRelease(it)) => {
                 if release.to() != 0 {
@@ -344,17 +402,29 @@ impl PrimitiveOracle {
             ) => {
                 self.grants.revoked(lock(force.name.as_bytes()), force.expected_token, at);
             }
-            (Call::LockResize(resize), CallReply::LockResize(it)) => self.lock_states.resized(at, it.before, resize.of),
+            (Call::LockResize(resize), CallReply::LockResize(it)) => {
+                self.lock_states.resized(at, it.before, resize.of)
+            }
             // Undoing a drain is accepted even for a deregistered instance, because the service
             // remembers the drain.
             (Call::ServiceDrain(v1::ServiceDrainRequest { undo: true, .. }), _) => {}
-            (Call::ServiceHeartbeat(v1::ServiceHeartbeatRequest { instance: id, token, .. }), _)
+            (
+                Call::ServiceHeartbeat(v1::ServiceHeartbeatRequest { instance: id, token, .. }),
+                _,
+            )
             | (Call::ServiceDrain(v1::ServiceDrainRequest { instance: id, token, .. }), _) => {
-                self.grants.token_used(instance(id), token.unwrap_or(0), at, "a report about an instance");
+                self.grants.token_used(
+                    instance(id),
+                    token.unwrap_or(0),
+                    at,
+                    "a report about an instance",
+                );
             }
             (
                 Call::ServiceDeregister(of),
-                CallReply::ServiceDeregister(v1::ServiceDeregisterReply { deregistered: true, .. }),
+                CallReply::ServiceDeregister(v1::ServiceDeregisterReply {
+                    deregistered: true, ..
+                }),
             ) => self.grants.ended(instance(&of.instance), of.token(), at),
             _ => {}
         }
@@ -386,12 +456,21 @@ impl PrimitiveOracle {
 
     // ---- Queues ----
 
-    fn acked(&mut self, call: u64, ack: &v1::AckRequest, received: &v1::ReceiveReply, at: u64) -> Result<(), String> {
+    fn acked(
+        &mut self,
+        call: u64,
+        ack: &v1::AckRequest,
+        received: &v1::ReceiveReply,
+        at: u64,
+    ) -> Result<(), String> {
         for (receipt, settled) in ack.receipts.iter().zip(&received.settled) {
             if settled.error.is_none() {
                 // An ack without `receive` is part of a larger transaction here, so it needs the
                 // newest receipt. One by itself may be late.
-                self.acknowledged(job_id(&receipt.id), if ack.receive.is_some() { at } else { receipt.token })?;
+                self.acknowledged(
+                    job_id(&receipt.id),
+                    if ack.receive.is_some() { at } else { receipt.token },
+                )?;
             }
         }
         self.received(call, received)
@@ -437,12 +516,16 @@ impl PrimitiveOracle {
     fn groups_in_order(&self) -> Result<(), String> {
         let mut last: BTreeMap<&str, (JobId, u64)> = BTreeMap::new();
         for (id, seen) in self.jobs.iter().filter(|(_, seen)| !seen.group.is_empty()) {
-            let (group, Some((first, _))) = (&seen.group, seen.deliveries.first_key_value()) else { continue };
+            let (group, Some((first, _))) = (&seen.group, seen.deliveries.first_key_value()) else {
+                continue;
+            };
             let newest = seen.deliveries.last_key_value().map_or(0, |(token, _)| *token);
             if let Some((before, token)) = last.insert(group, (*id, newest))
                 && token > *first
             {
-                return Err(format!("of group {group} job {id:?} was delivered at {first}, job {before:?} at {token}"));
+                return Err(format!(
+                    "of group {group} job {id:?} was delivered at {first}, job {before:?} at {token}"
+                ));
             }
         }
         Ok(())
@@ -453,7 +536,8 @@ impl PrimitiveOracle {
     /// The history of the idempotency key's generation that an attempt belongs to. A new generation
     /// starts when the key's record expires.
     fn once(&mut self, key: &str, attempt: u64) -> &mut IdempotencyHistory {
-        let (generation, no_retry) = (self.retention.generation(key, attempt), self.no_retry.contains(key));
+        let (generation, no_retry) =
+            (self.retention.generation(key, attempt), self.no_retry.contains(key));
         self.once
             .entry((key.to_owned(), generation))
             .or_insert(IdempotencyHistory { no_retry, ..IdempotencyHistory::default() })
@@ -468,7 +552,13 @@ impl PrimitiveOracle {
         check_once(key, once)
     }
 
-    fn begun(&mut self, call: u64, key: &str, reply: &v1::IdempotencyBeginReply, at: u64) -> Result<(), String> {
+    fn begun(
+        &mut self,
+        call: u64,
+        key: &str,
+        reply: &v1::IdempotencyBeginReply,
+        at: u64,
+    ) -> Result<(), String> {
         use v1::idempotency_begin_reply::Result::{Granted, Replay};
         match &reply.result {
             Some(Granted(granted)) => self.grant(call, key, granted.attempt, granted.attempt_no),
@@ -485,7 +575,13 @@ impl PrimitiveOracle {
 
     /// Checks an `IdempotencyOnce` reply by treating it as a single attempt, whose result is the
     /// note that the first caller attached.
-    fn effect(&mut self, call: u64, key: &str, reply: &v1::IdempotencyOnceReply, at: u64) -> Result<(), String> {
+    fn effect(
+        &mut self,
+        call: u64,
+        key: &str,
+        reply: &v1::IdempotencyOnceReply,
+        at: u64,
+    ) -> Result<(), String> {
         let Some(record) = &reply.record else { return Err("a response without a record".into()) };
         if !reply.already_done {
             self.grant(call, key, record.attempt, 1)?;
@@ -494,11 +590,19 @@ impl PrimitiveOracle {
         self.result(key, result, record.attempt, at)
     }
 
-    fn result(&mut self, key: &str, result: v1::IdempotencyResult, attempt: u64, at: u64) -> Result<(), String> {
+    fn result(
+        &mut self,
+        key: &str,
+        result: v1::IdempotencyResult,
+        attempt: u64,
+        at: u64,
+    ) -> Result<(), String> {
         let once = self.once(key, attempt);
         let first = once.result.get_or_insert((result.clone(), attempt, at));
         if (&first.0, first.1) != (&result, attempt) {
-            return Err(format!("key {key} has result {result:?} of attempt {attempt}, and had {first:?}"));
+            return Err(format!(
+                "key {key} has result {result:?} of attempt {attempt}, and had {first:?}"
+            ));
         }
         first.2 = first.2.min(at);
         check_once(key, once)
@@ -517,7 +621,9 @@ fn instance(id: &str) -> Resource {
 
 impl PoolHistory {
     fn grant(&mut self, held: &v1::ReserveReply, call: u64) -> Result<(), String> {
-        match add_in_order(&mut self.granted, held.id, (held.token, call, held.quantity), |a, b| a.0 <= b.0) {
+        match add_in_order(&mut self.granted, held.id, (held.token, call, held.quantity), |a, b| {
+            a.0 <= b.0
+        }) {
             true => Ok(()),
             false => Err(format!("a hold was granted to call {call}: {held:?}, among {self:?}")),
         }
@@ -529,7 +635,9 @@ impl PoolHistory {
         let Some(granted) = self.granted.get(&id) else { return Ok(()) };
         let known = self.final_states.insert(id, state);
         if known.is_some_and(|known| known != state) || granted.0 != token {
-            return Err(format!("hold {id} under {token} became {known:?} and {state:?} after {granted:?}"));
+            return Err(format!(
+                "hold {id} under {token} became {known:?} and {state:?} after {granted:?}"
+            ));
         }
         Ok(())
     }
@@ -553,10 +661,15 @@ fn job_id(id: &str) -> JobId {
 
 /// Checks that an idempotent attempt's completion was refused only if another attempt or result had
 /// superseded it.
-fn check_refused(key: &str, once: &IdempotencyHistory, is_over: impl Fn(u64) -> bool) -> Result<(), String> {
+fn check_refused(
+    key: &str,
+    once: &IdempotencyHistory,
+    is_over: impl Fn(u64) -> bool,
+) -> Result<(), String> {
     for (attempt, result) in &once.refused {
         let later = once.granted.range(attempt + 1..).next().is_some();
-        let other = once.result.as_ref().is_some_and(|known| (&known.0, known.1) != (result, *attempt));
+        let other =
+            once.result.as_ref().is_some_and(|known| (&known.0, known.1) != (result, *attempt));
         if !later && !other && !is_over(*attempt) && !once.freed.contains(attempt) {
             return Err(format!(
                 "the result of attempt {attempt} of {key} was refused, and nothing had replaced it: {once:?}"
@@ -569,7 +682,9 @@ fn check_refused(key: &str, once: &IdempotencyHistory, is_over: impl Fn(u64) -> 
 /// Checks that attempts are numbered in order, and that none is granted once there is a result.
 fn check_once(key: &str, once: &IdempotencyHistory) -> Result<(), String> {
     let followed = once.granted.keys().rev().skip(1);
-    if let Some(attempt) = followed.clone().find(|attempt| once.no_retry && !once.freed.contains(attempt)) {
+    if let Some(attempt) =
+        followed.clone().find(|attempt| once.no_retry && !once.freed.contains(attempt))
+    {
         return Err(format!(
             "attempt {attempt} of {key} must not be repeated, but was followed by another one: {once:?}"
         ));
@@ -590,8 +705,11 @@ mod tests {
     #[test]
     fn a_result_that_is_refused_and_an_attempt_that_is_followed_are_noticed() {
         let result = v1::IdempotencyResult { body: "one".into(), ..Default::default() };
-        let mut once =
-            IdempotencyHistory { no_retry: true, refused: vec![(7, result.clone())], ..IdempotencyHistory::default() };
+        let mut once = IdempotencyHistory {
+            no_retry: true,
+            refused: vec![(7, result.clone())],
+            ..IdempotencyHistory::default()
+        };
         once.granted.insert(7, (1, 1));
         assert!(check_once("k", &once).is_ok());
         assert!(check_refused("k", &once, |_| false).is_err());
@@ -647,7 +765,10 @@ mod tests {
         let mut all = PrimitiveOracle::default();
         all.received(1, &job(5, 8, 1)).unwrap();
         all.received(2, &job(6, 7, 1)).unwrap();
-        assert!(all.groups_in_order().is_err(), "the second job of a group was delivered before the first");
+        assert!(
+            all.groups_in_order().is_err(),
+            "the second job of a group was delivered before the first"
+        );
     }
 
     #[test]
@@ -656,7 +777,10 @@ mod tests {
         let mut all = PrimitiveOracle::default();
         all.result("k", result("one"), 7, 9).unwrap();
         assert!(all.result("k", result("two"), 7, 10).is_err());
-        let mut once = IdempotencyHistory { result: Some((result("one"), 7, 9)), ..IdempotencyHistory::default() };
+        let mut once = IdempotencyHistory {
+            result: Some((result("one"), 7, 9)),
+            ..IdempotencyHistory::default()
+        };
         once.granted.insert(11, (2, 1));
         assert!(check_once("k", &once).is_err());
     }

@@ -53,14 +53,15 @@ fn without_ack(id: RequestId) -> RequestId {
 /// deduplication table is full or the session has ended.
 fn hides_outcome(result: &Result<TxnReply, Rejection>) -> bool {
     match result {
-        Err(Rejection::RateLimited { .. } | Rejection::SessionExpired { .. } | Rejection::Mismatch) => true,
+        Err(
+            Rejection::RateLimited { .. } | Rejection::SessionExpired { .. } | Rejection::Mismatch,
+        ) => true,
         Err(reason) => reason.is_outcome_unknown(),
         Ok(_) => false,
     }
 }
 
 fn same(first: &Result<TxnReply, Rejection>, again: &Result<TxnReply, Rejection>) -> bool {
-    let is_not_retained =
-        |r: &Result<TxnReply, Rejection>| matches!(r, Ok(t) if t.results == [OpReply::ResultNotRetained]);
+    let is_not_retained = |r: &Result<TxnReply, Rejection>| matches!(r, Ok(t) if t.results == [OpReply::ResultNotRetained]);
     first == again || (is_not_retained(again) && first.is_ok())
 }

@@ -88,12 +88,21 @@ impl RetentionOracle {
         Ok(())
     }
 
-    fn compare(&mut self, key: &'static str, now: Option<ObservedRecord>, stamp: LogTime) -> Result<(), String> {
+    fn compare(
+        &mut self,
+        key: &'static str,
+        now: Option<ObservedRecord>,
+        stamp: LogTime,
+    ) -> Result<(), String> {
         let before = self.found.get(key).copied();
         if let Some(ObservedRecord { token, since: Some(since), .. }) = now {
-            let is_new = before.is_none_or(|before| before.since.is_none() || before.token != token);
+            let is_new =
+                before.is_none_or(|before| before.since.is_none() || before.token != token);
             if is_new && (since < self.stamp || since > stamp) {
-                return Err(format!("{key} came between {} and {stamp}, and says {since}", self.stamp));
+                return Err(format!(
+                    "{key} came between {} and {stamp}, and says {since}",
+                    self.stamp
+                ));
             }
             if since.plus(retention_ms(key) + LATE_MS) < stamp {
                 return Err(format!("{key} of {since} is still there at {stamp}"));
@@ -101,15 +110,16 @@ impl RetentionOracle {
         }
         let Some(before) = before.filter(|before| now != Some(*before)) else { return Ok(()) };
         // Attempt numbers restart when an idempotency key is reused after its record was removed.
-        let is_new_generation =
-            |now: ObservedRecord| before.since.is_some() || now.token != before.token && now.number <= before.number;
+        let is_new_generation = |now: ObservedRecord| {
+            before.since.is_some() || now.token != before.token && now.number <= before.number
+        };
         if now.is_none_or(is_new_generation) {
             self.ends.entry(key).or_default().push(self.revision);
         }
         match before.since {
-            Some(since) if since.plus(retention_ms(key)) > stamp => {
-                Err(format!("{key} was {before:?} and is {now:?} at {stamp}, before its retention is over"))
-            }
+            Some(since) if since.plus(retention_ms(key)) > stamp => Err(format!(
+                "{key} was {before:?} and is {now:?} at {stamp}, before its retention is over"
+            )),
             _ => Ok(()),
         }
     }
@@ -127,7 +137,8 @@ mod tests {
     fn a_record_that_expires_early_changes_or_stays_is_noticed() {
         let key = "i0";
         let after = |now, stamp| {
-            let mut all = RetentionOracle { stamp: LogTime(5), revision: 8, ..RetentionOracle::default() };
+            let mut all =
+                RetentionOracle { stamp: LogTime(5), revision: 8, ..RetentionOracle::default() };
             all.found.insert(key, done(7, 4).unwrap());
             let compared = all.compare(key, now, LogTime(stamp));
             compared.map(|()| (all.generation(key, 7), all.generation(key, 9), all.is_over(key, 7)))

@@ -27,22 +27,38 @@ pub fn dump(machine: &Machine) -> String {
         let _ = text.write_fmt(l);
         text.push('\n');
     };
-    line(format_args!("revision {} compacted {} stamp {}", machine.revision(), machine.compacted(), machine.stamp()));
+    line(format_args!(
+        "revision {} compacted {} stamp {}",
+        machine.revision(),
+        machine.compacted(),
+        machine.stamp()
+    ));
     line(format_args!(
         "version {} cluster {} issuer {:?}",
         machine.cluster_version(),
         machine.cluster(),
         machine.issuer()
     ));
-    line(format_args!("checksum {:016x} requests {}", machine.checksum(), machine.counts().requests));
+    line(format_args!(
+        "checksum {:016x} requests {}",
+        machine.checksum(),
+        machine.counts().requests
+    ));
     let (records, _) = machine.range_slice(&all_keys(), machine.revision(), None, usize::MAX);
     records.iter().for_each(|record| line(format_args!("key {record:?} {:?}", record.meta())));
-    history(machine).iter().for_each(|c| line(format_args!("change {:?} {:?}", c.record, c.record.meta())));
+    history(machine)
+        .iter()
+        .for_each(|c| line(format_args!("change {:?} {:?}", c.record, c.record.meta())));
     for session in machine.sessions(SessionId(0), usize::MAX) {
-        line(format_args!("{session:?} {:?}", machine.session_keys(session.id).collect::<Vec<_>>()));
+        line(format_args!(
+            "{session:?} {:?}",
+            machine.session_keys(session.id).collect::<Vec<_>>()
+        ));
     }
     machine.locks(NS, b"", None, usize::MAX).iter().for_each(|lock| line(format_args!("{lock:?}")));
-    machine.znodes_below("/").for_each(|(path, node)| line(format_args!("{path} {:?}", node.to_bytes())));
+    machine
+        .znodes_below("/")
+        .for_each(|(path, node)| line(format_args!("{path} {:?}", node.to_bytes())));
     machine.consul_keys("").for_each(|pair| line(format_args!("{pair:?}")));
     for it in machine.node_entries(None).filter(|it| it.node.agent.is_some()) {
         line(format_args!("{:?} {:?} {:?}", it.node, it.services, it.checks));

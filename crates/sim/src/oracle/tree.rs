@@ -89,7 +89,11 @@ fn native_name(record: &Record, kind: u8) -> Option<&[u8]> {
 /// The records of znodes and sessions, by revision.
 fn commits_in(changes: &[Change]) -> BTreeMap<Revision, Vec<Record>> {
     let mut commits = BTreeMap::<_, Vec<_>>::new();
-    for record in changes.iter().map(|it| &it.record).filter(|it| path_of(it).is_some() || session_of(it).is_some()) {
+    for record in changes
+        .iter()
+        .map(|it| &it.record)
+        .filter(|it| path_of(it).is_some() || session_of(it).is_some())
+    {
         commits.entry(record.mod_revision()).or_default().push(record.clone());
     }
     commits
@@ -98,28 +102,41 @@ fn commits_in(changes: &[Change]) -> BTreeMap<Revision, Vec<Record>> {
 impl TreeOracle {
     /// Records the next write that a client is about to send on its connection.
     pub fn sent(&mut self, write: &TreeWrite) {
-        let is_ephemeral =
-            matches!(&write.changes[0], TreeChange::Create(new) if new.lifetime == ZnodeLifetime::Session);
+        let is_ephemeral = matches!(&write.changes[0], TreeChange::Create(new) if new.lifetime == ZnodeLifetime::Session);
         let is_safe = |it: &TreeChange| matches!(it, TreeChange::Create(new) if new.path.rfind('/') == Some(0));
         let may_fail = !write.changes.iter().all(is_safe);
-        let sent =
-            SentWrite { session: write.session, is_ephemeral, may_fail, outcome: WriteOutcome::Unknown, at: None };
+        let sent = SentWrite {
+            session: write.session,
+            is_ephemeral,
+            may_fail,
+            outcome: WriteOutcome::Unknown,
+            at: None,
+        };
         self.writes.entry(write.connection).or_default().push(sent);
     }
 
     /// Records the changes that a member emitted. It must not skip any, unless a snapshot replaced
     /// its state.
-    pub fn observe(&mut self, member: usize, changes: &[Change], may_skip: bool) -> Result<(), String> {
+    pub fn observe(
+        &mut self,
+        member: usize,
+        changes: &[Change],
+        may_skip: bool,
+    ) -> Result<(), String> {
         for (at, records) in commits_in(changes) {
             let before = self.emitted.insert(member, at).unwrap_or_default();
             if self.commits.last_key_value().is_none_or(|(newest, _)| *newest < at) {
                 self.add(at, records)?;
             } else if self.commits.get(&at).is_none_or(|known| known.records != records) {
-                return Err(format!("commit {at} of the tree is {records:?} here and was different elsewhere"));
+                return Err(format!(
+                    "commit {at} of the tree is {records:?} here and was different elsewhere"
+                ));
             }
             let previous = self.commits.range(..at).next_back().map_or(Revision(0), |(at, _)| *at);
             if !may_skip && !(previous..at).contains(&before) {
-                return Err(format!("the events of revision {at} follow those of {before}, not of {previous}"));
+                return Err(format!(
+                    "the events of revision {at} follow those of {before}, not of {previous}"
+                ));
             }
         }
         Ok(())
@@ -154,7 +171,11 @@ impl TreeOracle {
                     commit.sessions.remove(&session);
                     let had_nodes = records.iter().any(|it| path_of(it).is_some());
                     let is_closed = self.closing.contains(&session);
-                    let label = if is_closed { "closed sessions with nodes" } else { "expired sessions with nodes" };
+                    let label = if is_closed {
+                        "closed sessions with nodes"
+                    } else {
+                        "expired sessions with nodes"
+                    };
                     self.counts.add(label, had_nodes.into());
                 }
                 (_, Some(path), Some(WatchedValue::Object(Object::Znode(node)))) => {
@@ -163,20 +184,34 @@ impl TreeOracle {
                     }
                 }
                 (_, Some(path), None) if commit.znodes.remove(path).is_some() => {}
-                _ => return Err(format!("commit {at} of the tree has an impossible change: {record:?}")),
+                _ => {
+                    return Err(format!(
+                        "commit {at} of the tree has an impossible change: {record:?}"
+                    ));
+                }
             }
         }
         let mut children = BTreeMap::<&str, u32>::new();
         for path in commit.znodes.keys().filter(|path| path.len() > 1) {
             *children.entry(&path[..path.rfind('/').unwrap_or(0).max(1)]).or_default() += 1;
-            let write = parse(path).and_then(|(_, connection, number, _)| self.writes.get(&connection)?.get(number));
-            if let Some(write) = write.filter(|it| it.is_ephemeral && !commit.sessions.contains_key(&it.session)) {
+            let write = parse(path)
+                .and_then(|(_, connection, number, _)| self.writes.get(&connection)?.get(number));
+            if let Some(write) =
+                write.filter(|it| it.is_ephemeral && !commit.sessions.contains_key(&it.session))
+            {
                 return Err(format!("node {path} outlives its session {} at {at}", write.session));
             }
         }
-        let counted = commit.znodes.iter().map(|(path, node)| (&**path, node.children)).filter(|(_, n)| *n > 0);
+        let counted = commit
+            .znodes
+            .iter()
+            .map(|(path, node)| (&**path, node.children))
+            .filter(|(_, n)| *n > 0);
         if !counted.eq(children.iter().map(|(path, n)| (*path, *n))) {
-            return Err(format!("at {at} the numbers of children are {children:?}, in {:?}", commit.znodes));
+            return Err(format!(
+                "at {at} the numbers of children are {children:?}, in {:?}",
+                commit.znodes
+            ));
         }
         self.commits.insert(at, TreeCommit { records, ..commit });
         Ok(())
@@ -187,7 +222,9 @@ impl TreeOracle {
         let Some((parent, connection, number, sequence)) = parse(path) else { return Ok(()) };
         if let Some(sequence) = sequence {
             self.counts.add("sequence names", 1);
-            if let Some(last) = self.sequences.insert(parent.to_owned(), sequence).filter(|last| *last >= sequence) {
+            if let Some(last) =
+                self.sequences.insert(parent.to_owned(), sequence).filter(|last| *last >= sequence)
+            {
                 return Err(format!("{path} is issued after sequence number {last}"));
             }
         }
@@ -197,23 +234,38 @@ impl TreeOracle {
             return Err(format!("{path} is created at {at}, after its session has ended or moved"));
         }
         if let Some(first) = write.at.replace(at).filter(|first| *first != at) {
-            return Err(format!("write {number} of connection {connection} is done at {first} and again at {at}"));
+            return Err(format!(
+                "write {number} of connection {connection} is done at {first} and again at {at}"
+            ));
         }
         self.check_order(connection)
     }
 
     /// Checks a member's reply to a write. `None` means that the member refused to propose it.
-    pub fn completed(&mut self, member: usize, write: &TreeWrite, reply: Option<&Reply>) -> Result<(), String> {
+    pub fn completed(
+        &mut self,
+        member: usize,
+        write: &TreeWrite,
+        reply: Option<&Reply>,
+    ) -> Result<(), String> {
         let (connection, number) = (write.connection, write.number as usize);
         let label = format!("write {number} of connection {connection}");
-        let outcome = match reply.map(|reply| (reply.revision, reply.result.as_ref().map(|it| &it.results[..]))) {
+        let outcome = match reply
+            .map(|reply| (reply.revision, reply.result.as_ref().map(|it| &it.results[..])))
+        {
             Some((at, Ok([OpReply::Tree(TreeReply::Done(_))]))) => {
                 self.check_events_sent(member, at)?;
                 let records = self.commits.get(&at).map_or(&[][..], |commit| &commit.records);
-                let is_there = |path: &str| records.iter().filter_map(path_of).any(|it| it.starts_with(path));
-                let mut changes = write.changes.iter().filter(|it| !matches!(it, TreeChange::Check { .. }));
-                if self.writes[&connection][number].at != Some(at) || !changes.all(|it| is_there(it.path())) {
-                    return Err(format!("{label} is acknowledged at {at}, but that commit is {records:?}"));
+                let is_there =
+                    |path: &str| records.iter().filter_map(path_of).any(|it| it.starts_with(path));
+                let mut changes =
+                    write.changes.iter().filter(|it| !matches!(it, TreeChange::Check { .. }));
+                if self.writes[&connection][number].at != Some(at)
+                    || !changes.all(|it| is_there(it.path()))
+                {
+                    return Err(format!(
+                        "{label} is acknowledged at {at}, but that commit is {records:?}"
+                    ));
                 }
                 self.counts.add("writes to the tree", 1);
                 WriteOutcome::Done
@@ -224,8 +276,14 @@ impl TreeOracle {
             }
             Some((_, Ok(other))) => return Err(format!("{label} got the reply {other:?}")),
             Some((at, Err(Rejection::Refused(reason)))) if reason.code == RuleErrorCode::Fenced => {
-                let newest = self.commits.range(..=at).next_back().and_then(|(_, it)| it.sessions.get(&write.session));
-                let was_executed = |it: &SentWrite| matches!(it.outcome, WriteOutcome::Done | WriteOutcome::Failed);
+                let newest = self
+                    .commits
+                    .range(..=at)
+                    .next_back()
+                    .and_then(|(_, it)| it.sessions.get(&write.session));
+                let was_executed = |it: &SentWrite| {
+                    matches!(it.outcome, WriteOutcome::Done | WriteOutcome::Failed)
+                };
                 if newest != Some(&connection) {
                     self.counts.add("writes refused after a move", 1);
                 } else if self.writes[&connection][..number].iter().all(was_executed) {
@@ -244,15 +302,21 @@ impl TreeOracle {
     fn check_order(&self, connection: Revision) -> Result<(), String> {
         let (mut lost, mut newest) = (None, None);
         for (number, write) in self.writes[&connection].iter().enumerate() {
-            let error = |label: String| Err(format!("write {number} of connection {connection} {label}"));
+            let error =
+                |label: String| Err(format!("write {number} of connection {connection} {label}"));
             match (write.at, write.outcome, lost) {
                 (Some(at), WriteOutcome::Failed | WriteOutcome::Refused, _) => {
-                    return error(format!("is reported as {:?}, but changed the tree at {at}", write.outcome));
+                    return error(format!(
+                        "is reported as {:?}, but changed the tree at {at}",
+                        write.outcome
+                    ));
                 }
                 (Some(_), _, Some(lost)) | (_, WriteOutcome::Failed, Some(lost)) => {
                     return error(format!("was executed, but write {lost} before it was lost"));
                 }
-                (Some(at), ..) if write.at <= newest => return error(format!("at {at} overtook an earlier one")),
+                (Some(at), ..) if write.at <= newest => {
+                    return error(format!("at {at} overtook an earlier one"));
+                }
                 (Some(_), ..) => newest = write.at,
                 (None, outcome, _) if outcome == WriteOutcome::Refused || !write.may_fail => {
                     lost = lost.or(Some(number))
@@ -277,18 +341,29 @@ impl TreeOracle {
     pub fn read(&mut self, member: usize, machine: &Machine) -> Result<Vec<Arc<str>>, String> {
         let root = machine.znode("/", &[], 0).ok().map(|root| ("/", &**root));
         let found = root.into_iter().chain(machine.znodes_below("/"));
-        let found: Vec<_> = found.map(|(path, node)| (path, Znode { data: None, ..node.clone() })).collect();
-        let newest_change = found.iter().map(|(_, node)| node.changed.max(node.children_changed)).max();
+        let found: Vec<_> =
+            found.map(|(path, node)| (path, Znode { data: None, ..node.clone() })).collect();
+        let newest_change =
+            found.iter().map(|(_, node)| node.changed.max(node.children_changed)).max();
         self.check_events_sent(member, newest_change.unwrap_or_default())?;
         let (at, none) = (machine.revision(), BTreeMap::new());
-        let znodes = self.commits.range(..=at).next_back().map_or(&none, |(_, commit)| &commit.znodes);
-        if !found.iter().map(|(path, node)| (*path, node)).eq(znodes.iter().map(|(path, node)| (&**path, &**node))) {
-            return Err(format!("n{member} has {found:?} at {at}, but the events have described {znodes:?}"));
+        let znodes =
+            self.commits.range(..=at).next_back().map_or(&none, |(_, commit)| &commit.znodes);
+        if !found
+            .iter()
+            .map(|(path, node)| (*path, node))
+            .eq(znodes.iter().map(|(path, node)| (&**path, &**node)))
+        {
+            return Err(format!(
+                "n{member} has {found:?} at {at}, but the events have described {znodes:?}"
+            ));
         }
         for (path, node) in &found {
             let names = machine.znode_children(path);
             if names.len() != node.children as usize {
-                return Err(format!("n{member} lists {names:?} as the children of {path}: {node:?}"));
+                return Err(format!(
+                    "n{member} lists {names:?} as the children of {path}: {node:?}"
+                ));
             }
         }
         self.counts.add("reads of the tree", 1);

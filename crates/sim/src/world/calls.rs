@@ -54,7 +54,11 @@ impl World {
             client: &self.clients[index],
             newest: self.ledger.newest(),
             sessions: self.clients.iter().filter_map(|client| Some(client.session?.0)).collect(),
-            schedules: self.clients.iter().flat_map(|client| client.holdings.schedules.clone()).collect(),
+            schedules: self
+                .clients
+                .iter()
+                .flat_map(|client| client.holdings.schedules.clone())
+                .collect(),
         };
         let (kind, mut txn) = clients::draw(self.params.workload, &requester, &mut self.random);
         txn.request = self.clients[index].number(&kind, &txn, &mut self.random);
@@ -65,7 +69,11 @@ impl World {
     fn repeat_request(&mut self, index: usize) -> Result<(), String> {
         let known: Vec<Txn> = self.repeated.values().map(|again| again.txn.clone()).collect();
         let new = known.len() < 4 || self.random.chance(1, 4);
-        let txn = if new { native::repeatable_request(&mut self.random) } else { self.random.pick(&known).clone() };
+        let txn = if new {
+            native::repeatable_request(&mut self.random)
+        } else {
+            self.random.pick(&known).clone()
+        };
         if let Some(id) = txn.request {
             let again = RepeatedRequest { txn: txn.clone(), since_us: self.now, completed: None };
             self.repeated.entry(id).or_insert(again);
@@ -75,7 +83,12 @@ impl World {
     }
 
     /// Checks that a reply is remembered for ten minutes of log time, and then forgotten.
-    pub(super) fn check_repeated(&mut self, id: RequestId, call: &Call, reply: &Reply) -> Result<(), String> {
+    pub(super) fn check_repeated(
+        &mut self,
+        id: RequestId,
+        call: &Call,
+        reply: &Reply,
+    ) -> Result<(), String> {
         let Some(again) = self.repeated.get_mut(&id) else { return Ok(()) };
         match again.completed {
             Some((at, revision)) if revision == reply.revision => {
@@ -91,7 +104,8 @@ impl World {
                 if self.now - again.since_us > REPLY_RETENTION_US * 98 / 100 {
                     self.requests.forget(id);
                 }
-                (again.since_us, again.completed) = (call.sent_us, Some((self.now, reply.revision)));
+                (again.since_us, again.completed) =
+                    (call.sent_us, Some((self.now, reply.revision)));
             }
         }
         Ok(())
@@ -157,7 +171,9 @@ impl World {
         };
         self.ledger.called(number, &call.txn);
         native::calls(&call.txn).for_each(|native_call| self.primitives.called(native_call));
-        self.trace.log(|| format!("{} us: {client:?} asks {number} of n{node}: {:?}", self.now, call.kind));
+        self.trace.log(|| {
+            format!("{} us: {client:?} asks {number} of n{node}: {:?}", self.now, call.kind)
+        });
         self.timeline.call_started(self.now, &call);
         if let Some(client) = client {
             self.clients[client].open += 1;
@@ -198,7 +214,9 @@ impl World {
         }
         let Some(call) = self.calls.get(&number).cloned() else { return Ok(()) };
         if !self.nodes[to].runs() {
-            self.schedule(500, move |w| w.deliver_outcome(number, attempt, AttemptOutcome::Refused));
+            self.schedule(500, move |w| {
+                w.deliver_outcome(number, attempt, AttemptOutcome::Refused)
+            });
             return Ok(());
         }
         let mut caller = Caller { call: number, attempt, since_us: self.now, due_ms: None };
@@ -209,7 +227,9 @@ impl World {
         let n = &mut self.nodes[to];
         let Some(member) = &mut n.member else { return Ok(()) };
         let mut txn = call.txn.clone();
-        if !native::check_schema_at_api(member.machine(), &mut txn) && self.options.bug != Some(Bug::SkipSchema) {
+        if !native::check_schema_at_api(member.machine(), &mut txn)
+            && self.options.bug != Some(Bug::SkipSchema)
+        {
             return self.reply(to, caller, AttemptOutcome::Refused);
         }
         let known = txn.request.and_then(|id| self.repeated.get(&id));
@@ -219,8 +239,13 @@ impl World {
             txn.request = None;
         }
         if let Some(tamper) = self.options.tamper_request {
-            let mut api_request =
-                ApiRequest { machine: member.machine(), wall_ms, attempt, txn: &mut txn, first: Vec::new() };
+            let mut api_request = ApiRequest {
+                machine: member.machine(),
+                wall_ms,
+                attempt,
+                txn: &mut txn,
+                first: Vec::new(),
+            };
             tamper(&mut api_request);
             for first in api_request.first {
                 let caller = Caller { call: 0, ..caller };
@@ -238,7 +263,8 @@ impl World {
                 if is_early && self.random.chance(1, 4) {
                     self.ledger.acknowledge(0, member.machine().revision().next().0, true)?;
                 }
-                let timeout = (SLOW_LEADER_TIMEOUTS + 1) * self.params.election_ms() + 2 * self.params.tick_ms;
+                let timeout = (SLOW_LEADER_TIMEOUTS + 1) * self.params.election_ms()
+                    + 2 * self.params.tick_ms;
                 caller.due_ms = (!call.waits()).then(|| n.clock.at(self.now).0 + timeout);
                 if n.tickets.insert(ticket, caller).is_some() {
                     return Err(format!("n{to} gives {ticket:?} twice"));
@@ -247,7 +273,9 @@ impl World {
                 Ok(())
             }
             Err(refusal) => {
-                self.trace.log(|| format!("{} us: n{to} does not take {number}.{attempt}: {refusal}", self.now));
+                self.trace.log(|| {
+                    format!("{} us: n{to} does not take {number}.{attempt}: {refusal}", self.now)
+                });
                 self.reply(to, caller, AttemptOutcome::Refused)
             }
         }
@@ -258,8 +286,12 @@ impl World {
     fn local_outcome(&mut self, to: usize, call: &Call) -> Option<AttemptOutcome> {
         let member = self.nodes[to].member.as_ref()?;
         match (&call.kind, self.options.bug) {
-            (CallKind::StaleRead, _) | (CallKind::Read, Some(Bug::SkipReadIndex)) => Some(self.registers(to)),
-            (CallKind::Renewal(session), Some(Bug::RenewAtOnce)) if member.status().role == Role::Leader => {
+            (CallKind::StaleRead, _) | (CallKind::Read, Some(Bug::SkipReadIndex)) => {
+                Some(self.registers(to))
+            }
+            (CallKind::Renewal(session), Some(Bug::RenewAtOnce))
+                if member.status().role == Role::Leader =>
+            {
                 let s = member.machine().session(*session)?;
                 let renewal = Renewal { session: *session, token: s.token, ttl_ms: s.ttl_ms };
                 Some(AttemptOutcome::Renewed(Ok(renewal)))
@@ -269,7 +301,9 @@ impl World {
     }
 
     fn time_out(&mut self, number: u64, attempt: u32) -> Result<(), String> {
-        let Some(call) = self.calls.get(&number).filter(|c| c.open && c.attempts == attempt) else { return Ok(()) };
+        let Some(call) = self.calls.get(&number).filter(|c| c.open && c.attempts == attempt) else {
+            return Ok(());
+        };
         let waits = |c: &Caller| (c.call, c.attempt) == (number, attempt);
         // Simulate some callers disconnecting after a timeout. A missing reply is not an error for
         // them.
@@ -282,8 +316,14 @@ impl World {
         self.deliver_outcome(number, attempt, AttemptOutcome::Unknown)
     }
 
-    pub(super) fn deliver_outcome(&mut self, number: u64, attempt: u32, outcome: AttemptOutcome) -> Result<(), String> {
-        let Some(call) = self.calls.get_mut(&number).filter(|c| c.open && c.attempts == attempt) else {
+    pub(super) fn deliver_outcome(
+        &mut self,
+        number: u64,
+        attempt: u32,
+        outcome: AttemptOutcome,
+    ) -> Result<(), String> {
+        let Some(call) = self.calls.get_mut(&number).filter(|c| c.open && c.attempts == attempt)
+        else {
             return Ok(());
         };
         call.open = false;
@@ -409,10 +449,14 @@ impl World {
                 continue;
             }
             if (ticket.member, ticket.boot) != (n.id, n.boot) {
-                return Err(format!("n{node} completes {ticket:?} of another incarnation: {completion:?}"));
+                return Err(format!(
+                    "n{node} completes {ticket:?} of another incarnation: {completion:?}"
+                ));
             }
             let Some(caller) = n.tickets.remove(&ticket) else {
-                return Err(format!("n{node} completes {ticket:?}, but no caller waits: {completion:?}"));
+                return Err(format!(
+                    "n{node} completes {ticket:?}, but no caller waits: {completion:?}"
+                ));
             };
             let outcome = match completion {
                 Completion::Done(reply) => AttemptOutcome::Done(reply),
@@ -437,13 +481,21 @@ impl World {
     }
 
     /// Sends a reply to the client, which may have stopped waiting.
-    fn reply(&mut self, node: usize, caller: Caller, outcome: AttemptOutcome) -> Result<(), String> {
+    fn reply(
+        &mut self,
+        node: usize,
+        caller: Caller,
+        outcome: AttemptOutcome,
+    ) -> Result<(), String> {
         let Caller { call, attempt, .. } = caller;
-        self.trace.log(|| format!("{} us: n{node} replies to {call}.{attempt}: {outcome:?}", self.now));
+        self.trace
+            .log(|| format!("{} us: n{node} replies to {call}.{attempt}: {outcome:?}", self.now));
         if caller.due_ms.is_some() {
             let ms = (self.now - caller.since_us) * self.nodes[node].clock.rate / 10_000_000;
-            self.counts
-                .record_max("longest wait in hundredths of an election timeout", ms * 100 / self.params.election_ms());
+            self.counts.record_max(
+                "longest wait in hundredths of an election timeout",
+                ms * 100 / self.params.election_ms(),
+            );
         }
         if !self.loses_call() {
             let delay = self.random.between(30, 1_000);

@@ -27,7 +27,9 @@ impl World {
         let changes: Vec<_> = out.changes.iter().filter(is_key).cloned().collect();
         if let Some(first) = changes.first() {
             // A member whose state was replaced or recovered has skipped some changes.
-            self.trace.log(|| format!("{} us: n{node} changes from {}", self.now, first.record.mod_revision()));
+            self.trace.log(|| {
+                format!("{} us: n{node} changes from {}", self.now, first.record.mod_revision())
+            });
         }
         self.ledger.observe(&changes).map_err(|reason| format!("n{node}: {reason}"))
     }
@@ -35,8 +37,12 @@ impl World {
     /// Checks a member that has restarted or installed a snapshot: its history must agree with all
     /// changes reported so far, and may add new ones.
     pub(super) fn catch_up(&mut self, node: usize) -> Result<(), String> {
-        let Some(member) = self.nodes[node].member.as_ref().filter(|_| !self.is_unchecked) else { return Ok(()) };
-        self.ledger.observe(&state::history(member.machine())).map_err(|reason| format!("n{node} recovered: {reason}"))
+        let Some(member) = self.nodes[node].member.as_ref().filter(|_| !self.is_unchecked) else {
+            return Ok(());
+        };
+        self.ledger
+            .observe(&state::history(member.machine()))
+            .map_err(|reason| format!("n{node} recovered: {reason}"))
     }
 
     /// Checks a member in its current state.
@@ -53,18 +59,27 @@ impl World {
                 let future_voters = table.map(|member| member.id).collect();
                 let founders = (0..self.params.members).map(|n| machine.member(founder_id(n)));
                 let have_all_registered =
-                    founders.flatten().filter(|it| it.has_registered()).count() == self.params.members;
+                    founders.flatten().filter(|it| it.has_registered()).count()
+                        == self.params.members;
                 if self.options.wipes && voters.len() != self.params.members {
                     return Err(format!("the number of voters has changed: {voters:?}"));
                 }
-                self.known_voters = KnownVoters { index: at, voters, future_voters, have_all_registered };
+                self.known_voters =
+                    KnownVoters { index: at, voters, future_voters, have_all_registered };
             }
             if !n.corrupted {
-                self.guarantees.position(&n.name, machine, if self.options.alone { 2 } else { 8 })?;
+                self.guarantees.position(
+                    &n.name,
+                    machine,
+                    if self.options.alone { 2 } else { 8 },
+                )?;
             }
             self.primitives.inspect(machine).map_err(|reason| format!("{}: {reason}", n.name))?;
             if self.options.consul {
-                self.consul.oracle.inspect(machine).map_err(|reason| format!("{}: {reason}", n.name))?;
+                self.consul
+                    .oracle
+                    .inspect(machine)
+                    .map_err(|reason| format!("{}: {reason}", n.name))?;
             }
         }
         self.record_ended_sessions(node)?;
@@ -74,24 +89,38 @@ impl World {
         if machine.revision().0 == self.ledger.newest()
             && self.random.chance(1, if self.options.alone { 12 } else { 40 })
         {
-            let (records, _) = machine.range_slice(&state::all_keys(), machine.revision(), None, usize::MAX);
+            let (records, _) =
+                machine.range_slice(&state::all_keys(), machine.revision(), None, usize::MAX);
             let live = self.ledger.state();
             if !records.iter().eq(live.values()) {
-                return Err(format!("n{node} has {records:?}, made were {:?}", live.values().collect::<Vec<_>>()));
+                return Err(format!(
+                    "n{node} has {records:?}, made were {:?}",
+                    live.values().collect::<Vec<_>>()
+                ));
             }
         }
         let status = member.status();
         let leads = status.role == Role::Leader;
         if leads && n.condition == NodeCondition::Impostor {
-            return Err(format!("n{node} leads term {} on a directory that is not its own", status.term));
+            return Err(format!(
+                "n{node} leads term {} on a directory that is not its own",
+                status.term
+            ));
         }
         let is_new = leads && self.guarantees.leads(status.term, n.id, n.boot)?;
         let no_longer = std::mem::replace(&mut n.led, leads) && !leads;
         // A replaced member is treated as removed, even before the membership table records that.
         let wanted = |id| machine.desired_role(id, |voter| status.voters.contains(&voter));
-        let removed: Vec<MemberId> =
-            machine.members().map(|m| m.id).filter(|id| wanted(*id) == MemberRole::Removed).collect();
-        for n in self.nodes.iter_mut().filter(|n| n.condition == NodeCondition::Healthy && removed.contains(&n.id)) {
+        let removed: Vec<MemberId> = machine
+            .members()
+            .map(|m| m.id)
+            .filter(|id| wanted(*id) == MemberRole::Removed)
+            .collect();
+        for n in self
+            .nodes
+            .iter_mut()
+            .filter(|n| n.condition == NodeCondition::Healthy && removed.contains(&n.id))
+        {
             n.condition = NodeCondition::Removed;
         }
         if no_longer {
@@ -101,7 +130,9 @@ impl World {
             self.record_event(Subject::Member(node), EventKind::Leads { term: status.term });
             // Immediately send reads to members that still believe they lead, because the window
             // for observing a stale reply is short.
-            (0..self.nodes.len()).filter(|&other| other != node).for_each(|other| self.read_while_deposed(other));
+            (0..self.nodes.len())
+                .filter(|&other| other != node)
+                .for_each(|other| self.read_while_deposed(other));
         }
         if self.options.alone { self.inspect_single_member() } else { Ok(()) }
     }
@@ -118,15 +149,23 @@ impl World {
                 return Ok(());
             }
             n.recovers_to = None;
-            self.trace.log(|| format!("{} us: recovered revision {}", self.now, machine.revision()));
-            self.ledger.recovered(&state::history(machine), machine.compacted().0, machine.revision().0)?;
+            self.trace
+                .log(|| format!("{} us: recovered revision {}", self.now, machine.revision()));
+            self.ledger.recovered(
+                &state::history(machine),
+                machine.compacted().0,
+                machine.revision().0,
+            )?;
             self.guarantees.check_recovered(last, machine)?;
             self.guarantees.leads_again(self.now);
             n.lost.drain(..).for_each(|call| self.ledger.seal(call));
         }
         let reported = self.ledger.newest().max(self.ledger.acknowledged());
         if machine.revision().0 < reported {
-            return Err(format!("the revision went back from {reported} to {}", machine.revision()));
+            return Err(format!(
+                "the revision went back from {reported} to {}",
+                machine.revision()
+            ));
         }
         Ok(())
     }
@@ -137,7 +176,8 @@ impl World {
         let n = &self.nodes[node];
         if n.led && n.listens() && !self.healing {
             for nth in 0..DEPOSED_READS {
-                let delay = nth * self.params.election_ms() * 1_000 / DEPOSED_READS + self.random.below(10_000);
+                let delay = nth * self.params.election_ms() * 1_000 / DEPOSED_READS
+                    + self.random.below(10_000);
                 self.schedule(delay, move |w| w.read_at_deposed(node));
             }
         }
@@ -145,8 +185,11 @@ impl World {
 
     fn read_at_deposed(&mut self, deposed: usize) -> Result<(), String> {
         let leads = |n: &Node| n.led && n.listens();
-        let leader = (0..self.nodes.len()).find(|&node| node != deposed && leads(&self.nodes[node]));
-        let Some(leader) = leader.filter(|_| leads(&self.nodes[deposed]) && !self.healing) else { return Ok(()) };
+        let leader =
+            (0..self.nodes.len()).find(|&node| node != deposed && leads(&self.nodes[node]));
+        let Some(leader) = leader.filter(|_| leads(&self.nodes[deposed]) && !self.healing) else {
+            return Ok(());
+        };
         let (number, key) = (self.new_call(), self.random.below(clients::REGISTERS));
         self.write(number, leader, clients::register(key))?;
         let number = self.new_call();
@@ -157,8 +200,10 @@ impl World {
     pub(super) fn record_ended_sessions(&mut self, node: usize) -> Result<(), String> {
         let Some(member) = &self.nodes[node].member else { return Ok(()) };
         let machine = member.machine();
-        for over in
-            self.guarantees.inspect(machine, self.step, self.now).map_err(|reason| format!("n{node}: {reason}"))?
+        for over in self
+            .guarantees
+            .inspect(machine, self.step, self.now)
+            .map_err(|reason| format!("n{node}: {reason}"))?
         {
             self.primitives.session_ended(over, machine.revision().0);
             self.trace.log(|| format!("{} us: n{node} has ended session {over}", self.now));
@@ -172,7 +217,9 @@ impl World {
         let n = &self.nodes[node];
         let now = n.clock.at(self.now).0;
         let quick_us = (self.params.election_ms() * 3 / 2 + 3 * self.params.tick_ms) * 1_000;
-        let quickly = |c: &Caller| n.alone_us.is_some_and(|since| self.now > since.max(c.since_us) + quick_us);
+        let quickly = |c: &Caller| {
+            n.alone_us.is_some_and(|since| self.now > since.max(c.since_us) + quick_us)
+        };
         match n.tickets.values().find(|c| c.due_ms.is_some_and(|due| due < now || quickly(c))) {
             None => Ok(()),
             Some(c) => Err(format!(
@@ -187,7 +234,8 @@ impl World {
     pub(super) fn update_isolation(&mut self) {
         let count = self.nodes.len();
         for node in 0..count {
-            let reached = |other: usize| self.network.passes(node, other) || self.network.passes(other, node);
+            let reached =
+                |other: usize| self.network.passes(node, other) || self.network.passes(other, node);
             let alone = count > 1 && (0..count).all(|other| other == node || !reached(other));
             let since = &mut self.nodes[node].alone_us;
             *since = alone.then(|| since.unwrap_or(self.now));

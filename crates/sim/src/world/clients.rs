@@ -71,21 +71,36 @@ impl Client {
     }
 
     /// Chooses a request id for a request, so that it can be retried. Some requests get none.
-    pub(super) fn number(&mut self, kind: &CallKind, txn: &Txn, random: &mut Random) -> Option<RequestId> {
+    pub(super) fn number(
+        &mut self,
+        kind: &CallKind,
+        txn: &Txn,
+        random: &mut Random,
+    ) -> Option<RequestId> {
         if matches!(kind, CallKind::Read | CallKind::StaleRead) || random.chance(1, 3) {
             return None;
         }
         match self.session {
-            Some((session, ..)) if random.chance(2, 3) && !matches!(txn.then[..], [Op::SessionEnd { .. }]) => {
+            Some((session, ..))
+                if random.chance(2, 3) && !matches!(txn.then[..], [Op::SessionEnd { .. }]) =>
+            {
                 let seq = self.in_session.allocate();
-                Some(RequestId::Session { session, seq, acked_below: self.in_session.acked_below() })
+                Some(RequestId::Session {
+                    session,
+                    seq,
+                    acked_below: self.in_session.acked_below(),
+                })
             }
             _ if random.coin() => {
                 if self.series == 0 || random.chance(1, 30) {
                     (self.series, self.in_series) = (random.u64(), SequenceNumbers::default());
                 }
                 let seq = self.in_series.allocate();
-                Some(RequestId::Series { series: self.series, seq, acked_below: self.in_series.acked_below() })
+                Some(RequestId::Series {
+                    series: self.series,
+                    seq,
+                    acked_below: self.in_series.acked_below(),
+                })
             }
             _ => Some(RequestId::Uuid(random.bytes())),
         }
@@ -105,7 +120,9 @@ impl Client {
     pub(super) fn close(&mut self, request: Option<RequestId>) {
         self.open -= 1;
         match request {
-            Some(RequestId::Session { session, seq, .. }) if self.session.is_some_and(|(own, ..)| own == session) => {
+            Some(RequestId::Session { session, seq, .. })
+                if self.session.is_some_and(|(own, ..)| own == session) =>
+            {
                 self.in_session.open.remove(&seq);
             }
             Some(RequestId::Series { series, seq, .. }) if series == self.series => {
@@ -194,7 +211,9 @@ impl Call {
                 Op::Put(put) if is_register(put.key.as_bytes()) => {
                     all.push((put.key.as_bytes().to_vec(), Some(self.number)));
                 }
-                Op::Delete(delete) => all.extend(registers_in(&delete.span).map(|k| (k.as_bytes().to_vec(), None))),
+                Op::Delete(delete) => {
+                    all.extend(registers_in(&delete.span).map(|k| (k.as_bytes().to_vec(), None)))
+                }
                 _ => {}
             }
         }
@@ -235,7 +254,11 @@ pub(super) struct Requester<'a> {
 }
 
 /// Draws the next request of a client.
-pub(super) fn draw(workload: Workload, requester: &Requester<'_>, random: &mut Random) -> (CallKind, Txn) {
+pub(super) fn draw(
+    workload: Workload,
+    requester: &Requester<'_>,
+    random: &mut Random,
+) -> (CallKind, Txn) {
     if let Some(txn) = native::draw(workload, requester, random) {
         return (CallKind::Native, txn);
     }
@@ -247,7 +270,9 @@ pub(super) fn draw(workload: Workload, requester: &Requester<'_>, random: &mut R
             (CallKind::Swap, swap(requester.number, Key::from_bytes(key), *version))
         }
         _ => {
-            let Some(mut txn) = basic(requester, random) else { return (CallKind::Read, Txn::default()) };
+            let Some(mut txn) = basic(requester, random) else {
+                return (CallKind::Read, Txn::default());
+            };
             // Set an owner id, so that the member can find the lock grant even if it installs a
             // snapshot instead of applying the request.
             if let Some(Op::Call(logged)) = txn.then.first_mut()
@@ -296,7 +321,9 @@ fn basic(requester: &Requester<'_>, random: &mut Random) -> Option<Txn> {
             Txn::of(v1::LockCancelWaitRequest { name, session, ..Default::default() }.into())
         }
         9 => Txn::of(Op::SessionEnd { session, token: random.coin().then_some(token) }),
-        10 => Txn::of(Op::Compact { revision: requester.newest.saturating_sub(random.below(30)) as i64 }),
+        10 => Txn::of(Op::Compact {
+            revision: requester.newest.saturating_sub(random.below(30)) as i64,
+        }),
         _ => write(number, random),
     })
 }
@@ -335,7 +362,11 @@ fn release((name, token): &(String, u64), session: SessionId) -> Txn {
 /// A write that is only valid while the lock is held under this token.
 fn guarded(number: u64, (name, token): &(String, u64), random: &mut Random) -> Txn {
     let key = register(random.below(REGISTERS));
-    let lock = RequireLock { name: name.as_bytes().into(), token: Revision(*token), session: SessionId(0) };
+    let lock = RequireLock {
+        name: name.as_bytes().into(),
+        token: Revision(*token),
+        session: SessionId(0),
+    };
     Txn { requires: vec![lock], ..Txn::of(Op::Put(put(number, key, padding(random)))) }
 }
 
@@ -349,7 +380,11 @@ fn write(number: u64, random: &mut Random) -> Txn {
     let mut txn = Txn { then, ..Txn::default() };
     if random.chance(1, 5) {
         let target = CompareTarget::Version(random.below(3) as i64);
-        txn.compares.push(Compare { span: Span::one(register(first)), relation: Relation::Greater, target });
+        txn.compares.push(Compare {
+            span: Span::one(register(first)),
+            relation: Relation::Greater,
+            target,
+        });
         txn.otherwise.push(Op::Range(Range::of(all_registers())));
     }
     txn

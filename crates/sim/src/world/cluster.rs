@@ -45,7 +45,12 @@ pub struct RunReport {
 const CLIENTS: usize = 3;
 
 /// Simulates a cluster of `members` members for `length_ms`, cycling through `faults`.
-pub fn play(seed: u64, members: usize, length_ms: u64, faults: &[Fault]) -> Result<RunReport, String> {
+pub fn play(
+    seed: u64,
+    members: usize,
+    length_ms: u64,
+    faults: &[Fault],
+) -> Result<RunReport, String> {
     let mut cluster = Cluster::new(seed, members, CLIENTS);
     let mut at_ms = 3_000;
     for fault in faults.iter().cycle() {
@@ -71,7 +76,8 @@ pub struct Cluster {
 impl Cluster {
     /// Creates a cluster whose clients continuously send random requests.
     pub fn new(seed: u64, members: usize, clients: usize) -> Self {
-        let options = Options { size: Some(ClusterSize { members, clients }), ..Options::default() };
+        let options =
+            Options { size: Some(ClusterSize { members, clients }), ..Options::default() };
         let mut world = World::new(seed, options);
         world.open();
         Self { world }
@@ -90,17 +96,22 @@ impl Cluster {
     /// The running member that believes it is the leader. If there are several, the one with the
     /// newest term.
     pub fn leader(&self) -> Option<usize> {
-        let term = |node: &usize| self.world.nodes[*node].member.as_ref().map(|member| member.status().term);
+        let term = |node: &usize| {
+            self.world.nodes[*node].member.as_ref().map(|member| member.status().term)
+        };
         let nodes = 0..self.world.nodes.len();
-        nodes.filter(|&node| self.world.nodes[node].led && self.world.nodes[node].runs()).max_by_key(term)
+        nodes
+            .filter(|&node| self.world.nodes[node].led && self.world.nodes[node].runs())
+            .max_by_key(term)
     }
 
     /// Sends a write to a member, and waits for the outcome.
     pub fn write(&mut self, member: usize) -> Result<CallOutcome, String> {
         let world = &mut self.world;
         let number = world.new_call();
-        let outcome =
-            |world: &World| world.timeline.newest.filter(|(call, _)| *call == number).map(|(_, outcome)| outcome);
+        let outcome = |world: &World| {
+            world.timeline.newest.filter(|(call, _)| *call == number).map(|(_, outcome)| outcome)
+        };
         let ended = world
             .write(number, member, clients::register(0))
             .and_then(|()| world.run_to(world.now + 60 * SECOND, |world| outcome(world).is_some()));
@@ -144,8 +155,10 @@ impl Cluster {
             Fault::Crash => return self.end(node, ExitKind::Killed),
             Fault::Power => return self.end(node, ExitKind::Power),
             Fault::Clock => {
-                let hours = world.random.between(1, 12) as i64 * if world.random.coin() { 1 } else { -1 };
-                world.nodes[node].wall_ms = world.nodes[node].wall_ms.saturating_add_signed(hours * 3_600_000);
+                let hours =
+                    world.random.between(1, 12) as i64 * if world.random.coin() { 1 } else { -1 };
+                world.nodes[node].wall_ms =
+                    world.nodes[node].wall_ms.saturating_add_signed(hours * 3_600_000);
                 world.record_event(subject, EventKind::ClockJumps(hours));
             }
             Fault::DiskFull => {
@@ -161,11 +174,13 @@ impl Cluster {
                 self.partition(&(node..node + size).map(|n| n % count).collect::<Vec<_>>());
             }
             Fault::SlowNetwork => {
-                world.network.quality = NetworkQuality { delay_us: (50_000, 250_000), ..NetworkQuality::default() };
+                world.network.quality =
+                    NetworkQuality { delay_us: (50_000, 250_000), ..NetworkQuality::default() };
                 world.record_event(Subject::Network, EventKind::Slow);
             }
             Fault::LossyNetwork => {
-                world.network.quality = NetworkQuality { loss: 250, duplication: 60, ..NetworkQuality::default() };
+                world.network.quality =
+                    NetworkQuality { loss: 250, duplication: 60, ..NetworkQuality::default() };
                 world.record_event(Subject::Network, EventKind::Lossy);
             }
         }
@@ -210,7 +225,8 @@ mod tests {
     #[test]
     fn a_seed_gives_the_same_run_and_timeline() {
         for members in 1..=5 {
-            let faults: Vec<_> = ALL.into_iter().filter(|it| members > 1 || !it.is_between_members()).collect();
+            let faults: Vec<_> =
+                ALL.into_iter().filter(|it| members > 1 || !it.is_between_members()).collect();
             let run = || play(members as u64, members, 40_000, &faults).unwrap();
             let (first, second) = (run(), run());
             assert_eq!((first.hash, &first.timeline), (second.hash, &second.timeline));

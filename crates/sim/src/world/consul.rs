@@ -57,7 +57,9 @@ impl World {
                     first: Vec::new(),
                 });
             }
-            self.consul.tickets.extend(member.submit(txn).ok().map(|ticket| (ticket, (client, Some(op)))));
+            self.consul
+                .tickets
+                .extend(member.submit(txn).ok().map(|ticket| (ticket, (client, Some(op)))));
         }
         if let Some(session) = self.consul.sessions[client] {
             self.consul.tickets.insert(member.renew(session.session(), 0), (client, None));
@@ -80,7 +82,9 @@ impl World {
             match (op, results) {
                 (ConsulOp::SessionCreate(new), [_]) => sessions[client] = Some(new.id),
                 (
-                    ConsulOp::Key(KeyOp { verb: KeyVerb::Lock, key, session: Some(session), .. }),
+                    ConsulOp::Key(KeyOp {
+                        verb: KeyVerb::Lock, key, session: Some(session), ..
+                    }),
                     [OpReply::Consul(consul::ConsulReply::Done(_))],
                 ) => {
                     oracle.granted(&key, session, reply.revision);
@@ -95,8 +99,12 @@ impl World {
 fn draw_ops(client: usize, session: &mut Option<Uuid>, random: &mut Random) -> Vec<ConsulOp> {
     let node: Box<str> = format!("node-{client}").into();
     let request = |request| ConsulOp::Agent { node: node.clone(), request };
-    let beat =
-        |status| request(AgentOp::Heartbeat { check: CHECK.into(), result: CheckResult { status, output: "".into() } });
+    let beat = |status| {
+        request(AgentOp::Heartbeat {
+            check: CHECK.into(),
+            result: CheckResult { status, output: "".into() },
+        })
+    };
     let Some(id) = *session else {
         let mut ops = registration(&node, random);
         return ops.drain(..).chain([beat(Health::Passing), new_session(&node, random)]).collect();
@@ -138,7 +146,12 @@ fn registration(node: &str, random: &mut Random) -> Vec<ConsulOp> {
         remove_after_ms: 2_000,
         listeners: Vec::new(),
     };
-    let service = ServiceSpec { id: SERVICE.into(), name: SERVICE.into(), weights: (1, 1), ..ServiceSpec::default() };
+    let service = ServiceSpec {
+        id: SERVICE.into(),
+        name: SERVICE.into(),
+        weights: (1, 1),
+        ..ServiceSpec::default()
+    };
     let runner = CheckRunner::Ttl(random.between(1_000, 4_000));
     let check = CheckSpec {
         id: CHECK.into(),

@@ -42,7 +42,8 @@ impl World {
         [voters, to_be].into_iter().all(|voters| {
             let lost = |n: &&Node| n.is_lost() && voters.contains(&n.id);
             let lost = self.nodes.iter().filter(lost).count();
-            !voters.is_empty() && (!voters.contains(&self.nodes[node].id) || 2 * (lost + 1) < voters.len())
+            !voters.is_empty()
+                && (!voters.contains(&self.nodes[node].id) || 2 * (lost + 1) < voters.len())
         })
     }
 
@@ -54,7 +55,8 @@ impl World {
         let others = self.nodes.iter().filter(|n| n.id != id && voters.contains(&n.id));
         let mut least: Option<(u64, u64)> = None;
         for other in others {
-            let record = other.member.as_ref()?.machine().member(id).filter(|r| r.has_registered())?;
+            let record =
+                other.member.as_ref()?.machine().member(id).filter(|r| r.has_registered())?;
             let (boots, seen) = least.unwrap_or((u64::MAX, u64::MAX));
             least = Some((boots.min(record.boots), seen.min(record.seen.0)));
         }
@@ -73,7 +75,9 @@ impl World {
 
     /// Wipes the directory, or replaces it by an older copy or by that of another member.
     pub(super) fn replace_directory(&mut self, node: usize) -> Result<(), String> {
-        let Some((boots, seen)) = self.known_elsewhere(node).filter(|_| self.may_lose(node)) else { return Ok(()) };
+        let Some((boots, seen)) = self.known_elsewhere(node).filter(|_| self.may_lose(node)) else {
+            return Ok(());
+        };
         let other = match self.random.below(3) {
             // Do not wipe the founder of a single-member cluster: it would just create a new,
             // unrelated cluster.
@@ -122,7 +126,9 @@ impl World {
             // The other member crashed before writing its identity file, so its directory is still
             // empty.
             Ok(member) if member.status().last_index == 0 => Ok(()),
-            Err(reason) => Err(format!("the directory of n{other} is refused to n{node} as {reason}")),
+            Err(reason) => {
+                Err(format!("the directory of n{other} is refused to n{node} as {reason}"))
+            }
             Ok(_) => Err(format!("n{node} opens the directory of n{other}")),
         }
     }
@@ -147,7 +153,9 @@ impl World {
         let n = &mut self.nodes[node];
         match &n.copy {
             Some(copy) => n.disk = copy.disk.copy(),
-            None => n.copy = Some(OldDirectory { disk: n.disk.copy(), boots: n.boots, last_index: 0 }),
+            None => {
+                n.copy = Some(OldDirectory { disk: n.disk.copy(), boots: n.boots, last_index: 0 })
+            }
         }
     }
 
@@ -167,7 +175,8 @@ impl World {
     /// Flips a bit, and checks that the directory is either refused with a precise reason or
     /// unaffected, or reports a torn log. The flip is undone if the cluster could not survive it.
     pub(super) fn flip(&mut self, node: usize, flip: BitFlip) -> Result<(), String> {
-        if self.nodes[node].is_lost() || self.options.records && !self.may_damage(node, &flip.name) {
+        if self.nodes[node].is_lost() || self.options.records && !self.may_damage(node, &flip.name)
+        {
             return Ok(());
         }
         let disk = self.nodes[node].disk.clone();
@@ -177,7 +186,9 @@ impl World {
         let clean = clean.map_err(|reason| format!("a sound directory is refused: {reason}"))?;
         let (state, index) = (clean.state, clean.last_index);
         match damaged {
-            Err(OpenError::Io { .. }) => return Err(format!("{flip:?} shows as an error of the disk")),
+            Err(OpenError::Io { .. }) => {
+                return Err(format!("{flip:?} shows as an error of the disk"));
+            }
             Err(reason) => {
                 self.counts.add("refused flips", 1);
                 if self.may_lose(node) && self.random.coin() {
@@ -186,7 +197,10 @@ impl World {
                     return Ok(());
                 }
             }
-            Ok(c) if c.last_index == index && (c.state == state || c.snapshot_damaged && c.applied < clean.applied) => {
+            Ok(c)
+                if c.last_index == index
+                    && (c.state == state || c.snapshot_damaged && c.applied < clean.applied) =>
+            {
                 // After falling back to an older snapshot, the member may have a lower commit
                 // index, but has lost no entries.
                 self.counts.add("harmless flips", 1);
@@ -199,14 +213,17 @@ impl World {
             Ok(c) if c.torn && disk.is_in_last_batch(&flip) && c.last_index <= index => {
                 self.counts.add("flips like a torn write", 1);
                 if self.may_lose(node) {
-                    self.trace.log(|| format!("{} us: n{node} has {flip:?} in its last write", self.now));
+                    self.trace
+                        .log(|| format!("{} us: n{node} has {flip:?} in its last write", self.now));
                     self.counts.add("entries lost from one log", index - c.last_index);
                     self.nodes[node].lost_entries = true;
                     return Ok(());
                 }
             }
             Ok(c) => {
-                return Err(format!("n{node}: {flip:?} was served as {c:?}\ninstead of {index} and\n{state}"));
+                return Err(format!(
+                    "n{node}: {flip:?} was served as {c:?}\ninstead of {index} and\n{state}"
+                ));
             }
         }
         disk.apply_flip(&flip);

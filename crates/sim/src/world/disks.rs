@@ -20,9 +20,12 @@ impl World {
             2 => return self.crash_and_damage_last_write(node),
             3 | 4 => self.nodes[self.leader().unwrap_or(node)].disk.set_slow(Some(400)),
             _ => {
-                let is_scrubbed =
-                    |name: &str| ["log-", "snapshot-"].iter().any(|it| name.starts_with(it)) || name == "identity";
-                if let Some(flip) = disk.draw_flip(&mut self.random).filter(|it| is_scrubbed(&it.name))
+                let is_scrubbed = |name: &str| {
+                    ["log-", "snapshot-"].iter().any(|it| name.starts_with(it))
+                        || name == "identity"
+                };
+                if let Some(flip) =
+                    disk.draw_flip(&mut self.random).filter(|it| is_scrubbed(&it.name))
                     && self.nodes[node].runs()
                 {
                     self.trace.log(|| format!("{} us: n{node} rots: {flip:?}", self.now));
@@ -37,8 +40,11 @@ impl World {
     /// last write. That member and the others are a majority too.
     fn endanger_last_write(&mut self, first: usize) {
         let (Some(leader), count) = (self.leader(), self.nodes.len()) else { return };
-        let away: Vec<_> =
-            (first..first + count).map(|n| n % count).filter(|n| *n != leader).take((count - 1) / 2).collect();
+        let away: Vec<_> = (first..first + count)
+            .map(|n| n % count)
+            .filter(|n| *n != leader)
+            .take((count - 1) / 2)
+            .collect();
         let cuts: Vec<_> = away.iter().map(|node| (leader, *node)).collect();
         self.network.cuts.extend(&cuts);
         self.schedule_within(SECOND / 2, move |w| {
@@ -46,7 +52,9 @@ impl World {
             if !w.healing {
                 let victim = *w.random.pick(&majority);
                 w.crash_and_damage_last_write(victim)?;
-                majority.into_iter().try_for_each(|node| w.end_if_running(node, ExitKind::Killed))?;
+                majority
+                    .into_iter()
+                    .try_for_each(|node| w.end_if_running(node, ExitKind::Killed))?;
             }
             w.connect_again(&cuts)
         });
@@ -57,14 +65,18 @@ impl World {
             return Ok(());
         }
         self.end(node, ExitKind::Power)?;
-        self.nodes[node].disk.draw_flip_in_last_write(&mut self.random).map_or(Ok(()), |flip| self.flip(node, flip))
+        self.nodes[node]
+            .disk
+            .draw_flip_in_last_write(&mut self.random)
+            .map_or(Ok(()), |flip| self.flip(node, flip))
     }
 
     /// Records what a running member has resolved by itself.
     pub(super) fn record_repairs(&mut self, node: usize, notices: &[String]) {
         let n = &mut self.nodes[node];
         n.lost_entries = n.lost_entries
-            && (n.own_disk.is_some() || n.member.as_ref().is_none_or(|it| it.hello(0).torn_term.is_some()));
+            && (n.own_disk.is_some()
+                || n.member.as_ref().is_none_or(|it| it.hello(0).torn_term.is_some()));
         for notice in notices {
             self.trace.log(|| format!("{} us: n{node}: {notice}", self.now));
             let kinds = [("repaired", "repaired files"), ("rejoins", "proposed rejoins")];
@@ -85,7 +97,10 @@ impl World {
                 if matches!(&alarm, Alarm::LogIncomplete { absent, .. } if !absent.is_empty() && !absent.iter().any(is_healthy))
                 {
                     self.counts.add("accepted losses", 1);
-                    n.disk.clone().rename(TORN_LOG_FILE, LOSS_ACCEPTED_FILE).map_err(|error| error.to_string())?;
+                    n.disk
+                        .clone()
+                        .rename(TORN_LOG_FILE, LOSS_ACCEPTED_FILE)
+                        .map_err(|error| error.to_string())?;
                 }
             }
         }

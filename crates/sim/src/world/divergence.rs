@@ -23,20 +23,29 @@ const SCENARIOS: [(usize, usize, usize); 8] =
 /// Runs one seed, which selects the scenario, and whether the leader is among the changed members.
 pub fn run_divergence(seed: u64, verbose: bool) -> Result<Report, String> {
     let (members, changed, absent) = SCENARIOS[(seed / 2) as usize % SCENARIOS.len()];
-    let options = Options { verbose, size: Some(ClusterSize { members, clients: 2 }), ..Options::default() };
+    let options =
+        Options { verbose, size: Some(ClusterSize { members, clients: 2 }), ..Options::default() };
     let mut world = World::new(seed, options);
     world.params.snapshot_log_bytes = *world.random.pick(&[2 << 10, 1 << 20]);
-    world.diverge(seed.is_multiple_of(2), changed, absent).map_err(|reason| world.with_location(&reason))?;
+    world
+        .diverge(seed.is_multiple_of(2), changed, absent)
+        .map_err(|reason| world.with_location(&reason))?;
     Ok(world.finish())
 }
 
 impl World {
-    fn diverge(&mut self, changes_leader: bool, changed: usize, absent: usize) -> Result<(), String> {
+    fn diverge(
+        &mut self,
+        changes_leader: bool,
+        changed: usize,
+        absent: usize,
+    ) -> Result<(), String> {
         self.open();
         let all: Vec<usize> = (0..self.nodes.len()).collect();
         self.wait_for("all members have registered", |w| {
             let registered = |node: &usize| {
-                w.status(*node).map(|it| it.members.iter().filter(|it| it.record.has_registered()).count())
+                w.status(*node)
+                    .map(|it| it.members.iter().filter(|it| it.record.has_registered()).count())
             };
             w.leader().is_some() && all.iter().all(|node| registered(node) == Some(all.len()))
         })?;
@@ -71,9 +80,15 @@ impl World {
             // A returning voter breaks no tie if it needs a snapshot that is in dispute.
             let is_decided = |w: &Self| changed.iter().all(|node| !w.nodes[*node].runs());
             if !self.run_to(self.now + 10 * SECOND, is_decided)? {
-                let first_index = self.leader().and_then(|node| self.status(node)).map_or(0, |it| it.first_index);
-                if absent.iter().all(|node| self.status(*node).is_some_and(|it| it.last_index + 1 >= first_index)) {
-                    return Err(format!("the voters that returned break no tie: {}", self.describe_members()));
+                let first_index =
+                    self.leader().and_then(|node| self.status(node)).map_or(0, |it| it.first_index);
+                if absent.iter().all(|node| {
+                    self.status(*node).is_some_and(|it| it.last_index + 1 >= first_index)
+                }) {
+                    return Err(format!(
+                        "the voters that returned break no tie: {}",
+                        self.describe_members()
+                    ));
                 }
                 self.counts.add("withheld snapshots", 1);
                 self.keep_any(&present)?;
@@ -81,7 +96,9 @@ impl World {
             }
             self.counts.add("broken ties", 1);
         }
-        self.wait_for("the changed members stop", |w| changed.iter().all(|node| !w.nodes[*node].runs()))?;
+        self.wait_for("the changed members stop", |w| {
+            changed.iter().all(|node| !w.nodes[*node].runs())
+        })?;
         changed.iter().try_for_each(|node| self.check_stays_down(*node))?;
         self.stay_down.clear();
         all.iter().try_for_each(|node| self.end_if_running(*node, ExitKind::Power))?;
@@ -92,7 +109,11 @@ impl World {
         self.nodes[node].member.as_ref().map(Member::status)
     }
 
-    pub(super) fn wait_for(&mut self, condition: &str, holds: impl Fn(&Self) -> bool) -> Result<(), String> {
+    pub(super) fn wait_for(
+        &mut self,
+        condition: &str,
+        holds: impl Fn(&Self) -> bool,
+    ) -> Result<(), String> {
         match self.run_to(self.now + 30 * SECOND, holds)? {
             true => Ok(()),
             false => Err(format!("waited in vain until {condition}: {}", self.describe_members())),
@@ -102,7 +123,10 @@ impl World {
     /// Changes the address that a member has for itself.
     fn corrupt(&mut self, node: usize) {
         self.trace.log(|| format!("{} us: the state of n{node} is changed", self.now));
-        self.counts.add(if self.leader() == Some(node) { "changed leaders" } else { "changed followers" }, 1);
+        self.counts.add(
+            if self.leader() == Some(node) { "changed leaders" } else { "changed followers" },
+            1,
+        );
         let n = &mut self.nodes[node];
         n.corrupted = true;
         let change = Txn::of(Op::MemberUpdate { id: n.id, peer: format!("wrong-{node}:1").into() });
@@ -112,19 +136,25 @@ impl World {
     /// Checks that an outvoted member refuses to start, and leaves its files alone.
     fn check_stays_down(&mut self, node: usize) -> Result<(), String> {
         let (config, disk) = (self.config(node), self.nodes[node].disk.clone());
-        let files = || disk.names().into_iter().map(|name| (disk.content(&name), name)).collect::<Vec<_>>();
+        let files =
+            || disk.names().into_iter().map(|name| (disk.content(&name), name)).collect::<Vec<_>>();
         let before = files();
         match Member::open(disk.clone(), config, Millis(0)) {
             Err(OpenError::Diverged { .. }) if files() == before => Ok(()),
-            Err(reason) => Err(format!("n{node} changes its files, or gives the wrong reason: {reason}")),
+            Err(reason) => {
+                Err(format!("n{node} changes its files, or gives the wrong reason: {reason}"))
+            }
             Ok(_) => Err(format!("n{node} starts although it was outvoted")),
         }
     }
 
     /// Checks that the members come to refuse writes, and that they all stay up.
     fn check_stalemate(&mut self, present: &[usize]) -> Result<(), String> {
-        let has_alarm = |it: Status| it.alarms.iter().any(|alarm| matches!(alarm, Alarm::StatesDiffer { .. }));
-        self.wait_for("all see a stalemate", |w| present.iter().all(|node| w.status(*node).is_some_and(has_alarm)))?;
+        let has_alarm =
+            |it: Status| it.alarms.iter().any(|alarm| matches!(alarm, Alarm::StatesDiffer { .. }));
+        self.wait_for("all see a stalemate", |w| {
+            present.iter().all(|node| w.status(*node).is_some_and(has_alarm))
+        })?;
         self.counts.add("stalemates", 1);
         self.run_to(self.now + 3 * SECOND, |_| false)?;
         for &node in present {
@@ -156,7 +186,8 @@ impl World {
             let is_removed = |w: &Self| {
                 let member = w.nodes[kept].member.as_ref();
                 member.is_some_and(|it| {
-                    !it.machine().member(id).is_some_and(MemberRecord::is_live) && !it.status().voters.contains(&id)
+                    !it.machine().member(id).is_some_and(MemberRecord::is_live)
+                        && !it.status().voters.contains(&id)
                 })
             };
             self.request_change(MemberChange::Remove, Op::remove_member(id))?;

@@ -42,7 +42,10 @@ impl World {
         self.schedule(0, Self::probe);
         let within = if self.options.alone { RECOVERY_ALONE_US } else { RECOVERY_US };
         if !self.run_to(began + within, Self::served)? {
-            return Err(format!("a healthy cluster does not serve within {within} us: {}", self.describe_members()));
+            return Err(format!(
+                "a healthy cluster does not serve within {within} us: {}",
+                self.describe_members()
+            ));
         }
         self.recovery_ms = (self.now - began) / 1_000;
         let calm = self.now;
@@ -72,7 +75,8 @@ impl World {
             self.primitives.finish(member.machine())?;
         }
         for (key, history) in &self.histories {
-            linear::check(history).map_err(|reason| format!("key {}: {reason}", key.escape_ascii()))?;
+            linear::check(history)
+                .map_err(|reason| format!("key {}: {reason}", key.escape_ascii()))?;
         }
         self.consul.oracle.finish()
     }
@@ -87,7 +91,9 @@ impl World {
     fn served(&self) -> bool {
         let healthy_members = self.healthy_members();
         !healthy_members.is_empty()
-            && healthy_members.iter().all(|i| self.probes.get(i).is_some_and(|p| p.wrote && p.did_read))
+            && healthy_members
+                .iter()
+                .all(|i| self.probes.get(i).is_some_and(|p| p.wrote && p.did_read))
     }
 
     fn has_converged(&self) -> bool {
@@ -99,7 +105,9 @@ impl World {
     fn compare_states(&self) -> Result<(), String> {
         let mut first: Option<String> = None;
         for node in self.healthy_members() {
-            let Some(member) = &self.nodes[node].member else { return Err(format!("n{node} does not run")) };
+            let Some(member) = &self.nodes[node].member else {
+                return Err(format!("n{node} does not run"));
+            };
             let text = state::dump(member.machine());
             let first = first.get_or_insert_with(|| text.clone());
             if *first != text {
@@ -128,7 +136,8 @@ impl World {
     fn probe(&mut self) -> Result<(), String> {
         for node in self.healthy_members() {
             let probe = self.probes.entry(node).or_default();
-            let (write, read) = (!probe.wrote && probe.write.is_none(), !probe.did_read && probe.read.is_none());
+            let (write, read) =
+                (!probe.wrote && probe.write.is_none(), !probe.did_read && probe.read.is_none());
             if write {
                 let number = self.new_call();
                 self.probes.entry(node).or_default().write = Some(number);

@@ -58,7 +58,8 @@ impl World {
         }
         let again = self.random.between(50_000, self.params.fault_interval_us);
         self.schedule(again, Self::inject_fault);
-        let weights = FAULTS.map(|(in_cluster, alone, _)| if self.options.alone { alone } else { in_cluster });
+        let weights = FAULTS
+            .map(|(in_cluster, alone, _)| if self.options.alone { alone } else { in_cluster });
         let kind = self.random.weighted(&weights);
         if !self.params.has_fault(kind) {
             return Ok(());
@@ -129,7 +130,9 @@ impl World {
         let (now, grace_ms) = (self.now, 10 * self.params.election_ms());
         let n = &mut self.nodes[node];
         n.paused = false;
-        n.tickets.values_mut().for_each(|c| (c.due_ms, c.since_us) = (c.due_ms.map(|due| due + grace_ms), now));
+        n.tickets
+            .values_mut()
+            .for_each(|c| (c.due_ms, c.since_us) = (c.due_ms.map(|due| due + grace_ms), now));
         let backlog = std::mem::take(&mut n.backlog);
         backlog.into_iter().for_each(|(from, bytes)| n.arrive(from, bytes));
         n.poll_at = None;
@@ -160,7 +163,9 @@ impl World {
         if let Some(member) = self.nodes[node].member.as_mut() {
             let result = member.transfer_leadership(to);
             self.counts.add("transfers of the lead", result.is_ok().into());
-            self.trace.log(|| format!("{} us: n{node} transfers leadership to {to:?}: {result:?}", self.now));
+            self.trace.log(|| {
+                format!("{} us: n{node} transfers leadership to {to:?}: {result:?}", self.now)
+            });
             self.wake(node, 10);
         }
         Ok(())
@@ -173,7 +178,11 @@ impl World {
     }
 
     /// Injects directory faults after a member's process has ended, and schedules its restart.
-    pub(super) fn after_process_exit(&mut self, node: usize, last_index: Option<u64>) -> Result<(), String> {
+    pub(super) fn after_process_exit(
+        &mut self,
+        node: usize,
+        last_index: Option<u64>,
+    ) -> Result<(), String> {
         let n = &self.nodes[node];
         let unrepaired = n.disk.take_rot().pop();
         if !n.is_lost() && !self.healing && self.options.die_at.is_none() {
@@ -183,8 +192,12 @@ impl World {
                 Some(Bug::OldDirectories) => self.restore_old_directory(node),
                 _ => {}
             }
-            let flips = self.params.has_fault(20) && self.random.chance(if self.options.alone { 2 } else { 1 }, 4);
-            if flips && let Some(flip) = unrepaired.or_else(|| self.nodes[node].disk.draw_flip(&mut self.random)) {
+            let flips = self.params.has_fault(20)
+                && self.random.chance(if self.options.alone { 2 } else { 1 }, 4);
+            if flips
+                && let Some(flip) =
+                    unrepaired.or_else(|| self.nodes[node].disk.draw_flip(&mut self.random))
+            {
                 self.flip(node, flip)?;
             }
             let often = match self.options.bug {
@@ -215,15 +228,23 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn handle_open_error(&mut self, node: usize, reason: &OpenError) -> Result<(), String> {
+    pub(super) fn handle_open_error(
+        &mut self,
+        node: usize,
+        reason: &OpenError,
+    ) -> Result<(), String> {
         self.trace.log(|| format!("{} us: n{node} is not opened: {reason}", self.now));
         let n = &mut self.nodes[node];
         // A flipped format number needs a person, who empties the directory.
         let is_damage = reason.is_data_loss() || matches!(reason, OpenError::OtherFormat { .. });
-        let is_expected =
-            is_damage && n.flipped && matches!(n.condition, NodeCondition::Removed | NodeCondition::Healthy);
+        let is_expected = is_damage
+            && n.flipped
+            && matches!(n.condition, NodeCondition::Removed | NodeCondition::Healthy);
         if !is_expected {
-            return Err(format!("n{node} ({:?}): a directory that only crashed is refused: {reason}", n.condition));
+            return Err(format!(
+                "n{node} ({:?}): a directory that only crashed is refused: {reason}",
+                n.condition
+            ));
         }
         if std::mem::replace(&mut n.condition, NodeCondition::Damaged) == NodeCondition::Healthy {
             if self.options.wipes {
@@ -314,7 +335,9 @@ impl World {
         // Some peers notice a partition immediately, some late, and some never.
         if self.random.chance(1, 3) {
             let quick: Vec<bool> = self.nodes.iter().map(|_| self.random.coin()).collect();
-            let notice = |at: usize| if quick[at] { (1_000, SECOND / 10) } else { (SECOND / 10, 4 * SECOND) };
+            let notice = |at: usize| {
+                if quick[at] { (1_000, SECOND / 10) } else { (SECOND / 10, 4 * SECOND) }
+            };
             cuts.iter().for_each(|&pair| self.close(pair, notice));
         }
         let longest = *self.random.pick(&[SECOND / 2, 3 * SECOND, 8 * SECOND]);
@@ -335,7 +358,12 @@ impl World {
             _ => (true, true),
         };
         let others = (0..self.nodes.len()).filter(|&other| other != node);
-        self.cut(others.flat_map(|o| [out.then_some((node, o)), back.then_some((o, node))]).flatten().collect())
+        self.cut(
+            others
+                .flat_map(|o| [out.then_some((node, o)), back.then_some((o, node))])
+                .flatten()
+                .collect(),
+        )
     }
 
     fn split(&mut self, _: usize) -> Result<(), String> {

@@ -73,7 +73,12 @@ impl Guarantees {
     }
 
     /// Compares a state with that of other members at the same entry.
-    pub(super) fn position(&mut self, member_name: &str, machine: &Machine, whole_every: u64) -> Result<(), String> {
+    pub(super) fn position(
+        &mut self,
+        member_name: &str,
+        machine: &Machine,
+        whole_every: u64,
+    ) -> Result<(), String> {
         let at = machine.position();
         if at.index.0 == 0 {
             return Ok(());
@@ -84,7 +89,10 @@ impl Guarantees {
             None => drop(self.states.insert(at.index.0, state)),
             Some(known) if *known == state => self.compared += 1,
             Some(known) => {
-                return Err(format!("entry {} gave {member_name}\n{state:?}\nand another\n{known:?}", at.index));
+                return Err(format!(
+                    "entry {} gave {member_name}\n{state:?}\nand another\n{known:?}",
+                    at.index
+                ));
             }
         }
         Ok(())
@@ -96,7 +104,9 @@ impl Guarantees {
         let state = self.states.get(&last).and_then(|(_, state)| state.as_ref());
         // Compare only up to entry `last + 1`, the new leader's empty entry. Later entries change
         // the state.
-        let Some(state) = state.filter(|_| machine.position().index.0 <= last + 1) else { return Ok(()) };
+        let Some(state) = state.filter(|_| machine.position().index.0 <= last + 1) else {
+            return Ok(());
+        };
         self.compared += 1;
         let now = state::dump(machine);
         if now == *state {
@@ -117,9 +127,9 @@ impl Guarantees {
 
     /// Gives every session its full time to live, because the only member has become leader again.
     pub(super) fn leads_again(&mut self, now_us: u64) {
-        self.leases
-            .values_mut()
-            .for_each(|lease| lease.due_us = lease.due_us.max(now_us + guaranteed_us(lease.ttl_ms)));
+        self.leases.values_mut().for_each(|lease| {
+            lease.due_us = lease.due_us.max(now_us + guaranteed_us(lease.ttl_ms))
+        });
     }
 
     pub(super) fn created(&mut self, create: &SessionCreate, token: SessionToken, sent_us: u64) {
@@ -152,7 +162,9 @@ impl Guarantees {
         sent_us: u64,
         now_us: u64,
     ) -> Result<(), String> {
-        let Some(lease) = self.leases.get_mut(&id).filter(|l| l.token == token) else { return Ok(()) };
+        let Some(lease) = self.leases.get_mut(&id).filter(|l| l.token == token) else {
+            return Ok(());
+        };
         lease.guaranteed_us = lease.guaranteed_us.max(sent_us + guaranteed_us(lease.ttl_ms));
         lease.due_us = lease.due_us.max(lease.guaranteed_us);
         match lease.ended {
@@ -177,7 +189,9 @@ impl Guarantees {
     /// Checks that a session which was reported to a client as ended has really ended.
     pub(super) fn reported_ended(&self, id: SessionId) -> Result<(), String> {
         match self.leases.get(&id) {
-            Some(lease) if lease.ended.is_none() => Err(format!("session {id} is said to be over: {lease:?}")),
+            Some(lease) if lease.ended.is_none() => {
+                Err(format!("session {id} is said to be over: {lease:?}"))
+            }
             _ => Ok(()),
         }
     }
@@ -185,11 +199,19 @@ impl Guarantees {
     /// The simulated time until which the client can rely on a session. `None` if it has ended or
     /// is being closed.
     pub(super) fn safe_until_us(&self, id: SessionId) -> Option<u64> {
-        self.leases.get(&id).filter(|l| l.ended.is_none() && !l.end_requested).map(|l| l.guaranteed_us)
+        self.leases
+            .get(&id)
+            .filter(|l| l.ended.is_none() && !l.end_requested)
+            .map(|l| l.guaranteed_us)
     }
 
     /// Checks a member's sessions. Returns the sessions that are newly found to have ended.
-    pub(super) fn inspect(&mut self, machine: &Machine, step: u64, now_us: u64) -> Result<Vec<SessionId>, String> {
+    pub(super) fn inspect(
+        &mut self,
+        machine: &Machine,
+        step: u64,
+        now_us: u64,
+    ) -> Result<Vec<SessionId>, String> {
         let mut over = Vec::new();
         for (&id, lease) in &mut self.leases {
             let exists = machine.session(id).is_some_and(|s| s.token == lease.token);
@@ -197,7 +219,9 @@ impl Guarantees {
                 continue;
             }
             let reached = match lease.api {
-                SessionApi::Native | SessionApi::ZooKeeper | SessionApi::Consul => machine.revision().0,
+                SessionApi::Native | SessionApi::ZooKeeper | SessionApi::Consul => {
+                    machine.revision().0
+                }
                 SessionApi::Etcd => machine.position().index.0,
             };
             // A lagging member may not have applied the session's creation yet.
@@ -215,8 +239,14 @@ impl Guarantees {
 
     /// Finds sessions that still exist although no client has tried to renew them for their time to
     /// live plus 2 % and `grace_us`.
-    pub(super) fn overdue(&self, calm_since_us: u64, now_us: u64, grace_us: u64) -> Result<(), String> {
-        let late = |l: &Lease| now_us > l.touched_us.max(calm_since_us) + l.ttl_ms * 1_020 + grace_us;
+    pub(super) fn overdue(
+        &self,
+        calm_since_us: u64,
+        now_us: u64,
+        grace_us: u64,
+    ) -> Result<(), String> {
+        let late =
+            |l: &Lease| now_us > l.touched_us.max(calm_since_us) + l.ttl_ms * 1_020 + grace_us;
         match self.leases.iter().find(|(_, l)| l.ended.is_none() && late(l)) {
             None => Ok(()),
             Some((id, lease)) => Err(format!("session {id} outlives its time to live: {lease:?}")),
@@ -230,7 +260,13 @@ impl Guarantees {
     // Locks.
 
     /// Records that a client was granted a lock, and checks that it is the only holder.
-    pub(super) fn holds(&mut self, name: &str, session: SessionId, token: u64, now_us: u64) -> Result<(), String> {
+    pub(super) fn holds(
+        &mut self,
+        name: &str,
+        session: SessionId,
+        token: u64,
+        now_us: u64,
+    ) -> Result<(), String> {
         let holders = self.holders.entry(name.to_owned()).or_default();
         if !holders.contains(&(session, token)) {
             holders.push((session, token));
@@ -297,13 +333,24 @@ mod tests {
         let mut guarantees = Guarantees::default();
         guarantees.created(&create(1), 5, 0);
         guarantees.created(&create(2), 6, 500_000);
-        let release =
-            |token| Call::LockRelease(v1::LockReleaseRequest { name: "l".into(), token, ..Default::default() });
+        let release = |token| {
+            Call::LockRelease(v1::LockReleaseRequest {
+                name: "l".into(),
+                token,
+                ..Default::default()
+            })
+        };
         assert!(guarantees.holds("l", SessionId(1), 7, 10_000).is_ok());
         assert!(guarantees.holds("l", SessionId(2), 9, 900_000).is_err());
         guarantees.releases(&release(7));
-        assert!(guarantees.holds("l", SessionId(2), 10, 900_000).is_err(), "a second token is a second grant");
+        assert!(
+            guarantees.holds("l", SessionId(2), 10, 900_000).is_err(),
+            "a second token is a second grant"
+        );
         guarantees.releases(&release(9));
-        assert!(guarantees.holds("l", SessionId(1), 11, 990_001).is_ok(), "its time has passed by then");
+        assert!(
+            guarantees.holds("l", SessionId(1), 11, 990_001).is_ok(),
+            "its time has passed by then"
+        );
     }
 }

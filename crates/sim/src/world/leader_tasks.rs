@@ -34,7 +34,9 @@ impl World {
         let health = health(self.now, self.healing);
         let report = self.counts.sum("calls");
         let n = &mut self.nodes[node];
-        let Some(member) = n.member.as_ref().filter(|_| !n.paused && !only_first) else { return Ok(()) };
+        let Some(member) = n.member.as_ref().filter(|_| !n.paused && !only_first) else {
+            return Ok(());
+        };
         if n.led {
             n.led_term = Some(member.status().term);
             let due = member.machine().due_schedules(wall, None, PAGE).into_iter();
@@ -45,10 +47,19 @@ impl World {
         let Some(term) = n.led_term else { return Ok(()) };
         let reason = format!("report {report} of {}, term {term}", n.name);
         let probed = member.machine().probed_instances(None, PAGE).into_iter();
-        let has_changed = |at: &ProbedInstance| at.instance.checked != health || &*at.instance.reason == NOT_CHECKED;
+        let has_changed = |at: &ProbedInstance| {
+            at.instance.checked != health || &*at.instance.reason == NOT_CHECKED
+        };
         let reports = probed.filter(has_changed).map(|at| {
             let (service, instance, token) = (at.service, at.id, at.instance.token);
-            Op::Probed(Box::new(ProbeResult { service, instance, token, term, health, reason: reason.clone().into() }))
+            Op::Probed(Box::new(ProbeResult {
+                service,
+                instance,
+                token,
+                term,
+                health,
+                reason: reason.clone().into(),
+            }))
         });
         for op in n.ticks.clone().into_iter().chain(reports).collect::<Vec<Op>>() {
             let number = self.new_call();
@@ -61,13 +72,17 @@ impl World {
     /// a known health status.
     pub(super) fn leader_tasks_are_done(&self) -> bool {
         const LATE_MS: u64 = 2_000;
-        let leader = (0..self.nodes.len()).find(|&node| self.nodes[node].led && self.nodes[node].listens());
-        let Some((node, member)) = leader.and_then(|node| Some((node, self.nodes[node].member.as_ref()?))) else {
+        let leader =
+            (0..self.nodes.len()).find(|&node| self.nodes[node].led && self.nodes[node].listens());
+        let Some((node, member)) =
+            leader.and_then(|node| Some((node, self.nodes[node].member.as_ref()?)))
+        else {
             return false;
         };
         let machine = member.machine();
-        let is_known =
-            |at: &ProbedInstance| at.instance.checked == health(self.now, true) && &*at.instance.reason != NOT_CHECKED;
+        let is_known = |at: &ProbedInstance| {
+            at.instance.checked == health(self.now, true) && &*at.instance.reason != NOT_CHECKED
+        };
         let due = machine.due_schedules(self.wall_ms(node) - LATE_MS, None, 1);
         // A new schedule is due at once.
         due.is_empty() && machine.probed_instances(None, PAGE).iter().all(is_known)
@@ -76,7 +91,8 @@ impl World {
 
 fn tick_of(due: &DueSchedule, now: u64) -> Option<ScheduleTick> {
     let Schedule { plan, changed, last, next, .. } = &due.schedule;
-    let every_ms = 1_000 * plan.calendar.strip_prefix("@every ")?.strip_suffix('s')?.parse::<u64>().ok()?;
+    let every_ms =
+        1_000 * plan.calendar.strip_prefix("@every ")?.strip_suffix('s')?.parse::<u64>().ok()?;
     let (at, run) = match next {
         None => (now.max(*last), false),
         Some(next) => {
@@ -84,5 +100,12 @@ fn tick_of(due: &DueSchedule, now: u64) -> Option<ScheduleTick> {
             (at, plan.grace_ms == 0 || now - at <= plan.grace_ms)
         }
     };
-    Some(ScheduleTick { name: due.name.clone(), changed: *changed, seen: *last, at, run, next: at + every_ms })
+    Some(ScheduleTick {
+        name: due.name.clone(),
+        changed: *changed,
+        seen: *last,
+        at,
+        run,
+        next: at + every_ms,
+    })
 }

@@ -12,18 +12,26 @@ const MEMBERS_MAX: usize = 9;
 impl World {
     /// The running member with the highest applied index.
     fn most_advanced(&self) -> Option<&Member<SimDisk>> {
-        let running =
-            self.nodes.iter().filter(|n| n.condition != NodeCondition::Impostor).filter_map(|n| n.member.as_ref());
+        let running = self
+            .nodes
+            .iter()
+            .filter(|n| n.condition != NodeCondition::Impostor)
+            .filter_map(|n| n.member.as_ref());
         running.max_by_key(|m| m.machine().position().index)
     }
 
     /// The cluster's members and their roles, according to the running member with the highest
     /// applied index.
     pub(super) fn roles(&self) -> Vec<(MemberId, MemberRole)> {
-        let known: Vec<_> =
-            self.most_advanced().map(|m| m.machine().members().map(|r| (r.id, r.role)).collect()).unwrap_or_default();
+        let known: Vec<_> = self
+            .most_advanced()
+            .map(|m| m.machine().members().map(|r| (r.id, r.role)).collect())
+            .unwrap_or_default();
         match known.is_empty() {
-            true => self.nodes[..self.params.members].iter().map(|n| (n.id, MemberRole::Voter)).collect(),
+            true => self.nodes[..self.params.members]
+                .iter()
+                .map(|n| (n.id, MemberRole::Voter))
+                .collect(),
             false => known.into_iter().filter(|(_, role)| *role != MemberRole::Removed).collect(),
         }
     }
@@ -77,7 +85,10 @@ impl World {
     /// Replaces a member whose data directory is corrupt.
     pub(super) fn replace_later(&mut self, node: usize) {
         let old = self.nodes[node].id;
-        if self.roles().iter().any(|(id, _)| *id == old) && self.nodes.len() < MEMBERS_MAX && !self.healing {
+        if self.roles().iter().any(|(id, _)| *id == old)
+            && self.nodes.len() < MEMBERS_MAX
+            && !self.healing
+        {
             // The replacement starts only after a delay, as it would with a human operator.
             let _ = self.add(MemberRole::Voter, Some(old));
         }
@@ -88,8 +99,14 @@ impl World {
         let name = format!("n{}", id.0 % 1_000_000);
         let secret: [u8; 16] = self.random.bytes();
         let join = join_digest(&secret);
-        let op =
-            Op::MemberAdd { id, name: name.as_str().into(), peer: format!("{name}:1").into(), role, replaces, join };
+        let op = Op::MemberAdd {
+            id,
+            name: name.as_str().into(),
+            peer: format!("{name}:1").into(),
+            role,
+            replaces,
+            join,
+        };
         self.request_change(MemberChange::Add { id, name, secret }, op)
     }
 
@@ -102,7 +119,12 @@ impl World {
     }
 
     /// Handles the reply to a membership change.
-    pub(super) fn changed_members(&mut self, call: &Call, change: MemberChange, reply: &Reply) -> Result<(), String> {
+    pub(super) fn changed_members(
+        &mut self,
+        call: &Call,
+        change: MemberChange,
+        reply: &Reply,
+    ) -> Result<(), String> {
         let record = match &reply.result {
             Ok(result) => match result.results.first() {
                 Some(OpReply::Member(record)) => record.clone(),
@@ -122,9 +144,13 @@ impl World {
                 let delay = self.random.between(10_000, 2 * SECOND);
                 self.schedule(delay, move |w| w.start(node));
                 if record.role == MemberRole::Learner {
-                    self.schedule_within(6 * SECOND, move |w| match w.params.changes_members() && !w.healing {
-                        true => w.request_change(MemberChange::Promote, Op::MemberPromote { id }),
-                        false => Ok(()),
+                    self.schedule_within(6 * SECOND, move |w| {
+                        match w.params.changes_members() && !w.healing {
+                            true => {
+                                w.request_change(MemberChange::Promote, Op::MemberPromote { id })
+                            }
+                            false => Ok(()),
+                        }
                     });
                 }
             }
@@ -141,7 +167,11 @@ impl World {
 
     fn join(&self, cluster: u64, secret: [u8; 16]) -> Join {
         let peers = self.nodes.iter().filter(|n| n.condition == NodeCondition::Healthy);
-        Join { cluster, secret, peers: peers.map(|n| (n.id, n.name.clone(), n.peer.clone())).collect() }
+        Join {
+            cluster,
+            secret,
+            peers: peers.map(|n| (n.id, n.name.clone(), n.peer.clone())).collect(),
+        }
     }
 
     /// Shuts down a removed member once it is no longer a voter.

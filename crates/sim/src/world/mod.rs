@@ -164,8 +164,11 @@ impl RunParams {
     }
 
     fn draw(seed: u64, random: &mut Random, options: Options) -> Self {
-        let members =
-            if options.alone || options.die_at.is_some() { 1 } else { *random.pick(&[1, 3, 3, 3, 3, 3, 5, 5]) };
+        let members = if options.alone || options.die_at.is_some() {
+            1
+        } else {
+            *random.pick(&[1, 3, 3, 3, 3, 3, 5, 5])
+        };
         // Some seeds include a long idle period (up to an hour, if that is fast to simulate). These
         // runs use primitives whose records expire after a retention time.
         let (members, rest_s) = match seed % 36 {
@@ -288,14 +291,19 @@ pub fn run(seed: u64, options: Options) -> Result<Report, String> {
 impl World {
     fn new(seed: u64, options: Options) -> Self {
         let mut random = Random::new(seed ^ 0xc105_7e12);
-        let params = options.size.map_or_else(|| RunParams::draw(seed, &mut random, options), RunParams::of);
+        let params =
+            options.size.map_or_else(|| RunParams::draw(seed, &mut random, options), RunParams::of);
         let is_calm = options.die_at.is_some() || options.size.is_some();
-        let quality = if is_calm { NetworkQuality::default() } else { NetworkQuality::draw(&mut random) };
-        let nodes: Vec<Node> =
-            (0..params.members).map(|n| Node::new(founder_id(n), &format!("n{n}"), &mut random)).collect();
+        let quality =
+            if is_calm { NetworkQuality::default() } else { NetworkQuality::draw(&mut random) };
+        let nodes: Vec<Node> = (0..params.members)
+            .map(|n| Node::new(founder_id(n), &format!("n{n}"), &mut random))
+            .collect();
         let clients = match options {
             Options { size: Some(size), .. } => size.clients,
-            Options { die_at: Some(_), .. } | Options { tree: true, .. } | Options { consul: true, .. } => 2,
+            Options { die_at: Some(_), .. }
+            | Options { tree: true, .. }
+            | Options { consul: true, .. } => 2,
             Options { records: true, .. } => 2,
             _ => random.between(2, 5) as usize,
         };
@@ -372,20 +380,31 @@ impl World {
 
     // The event queue.
 
-    fn schedule(&mut self, delay_us: u64, event: impl FnOnce(&mut Self) -> Result<(), String> + 'static) {
+    fn schedule(
+        &mut self,
+        delay_us: u64,
+        event: impl FnOnce(&mut Self) -> Result<(), String> + 'static,
+    ) {
         self.scheduled += 1;
         self.events.insert((self.now + delay_us, self.scheduled), Box::new(event));
     }
 
     /// Schedules the event at a random time within the next `most_us` microseconds.
-    fn schedule_within(&mut self, most_us: u64, event: impl FnOnce(&mut Self) -> Result<(), String> + 'static) {
+    fn schedule_within(
+        &mut self,
+        most_us: u64,
+        event: impl FnOnce(&mut Self) -> Result<(), String> + 'static,
+    ) {
         let delay = self.random.between(50_000, most_us);
         self.schedule(delay, event);
     }
 
     /// If the run is in its idle period, postpones `event` to the end of that period and returns
     /// true.
-    fn defer_if_idle(&mut self, event: impl FnOnce(&mut Self) -> Result<(), String> + 'static) -> bool {
+    fn defer_if_idle(
+        &mut self,
+        event: impl FnOnce(&mut Self) -> Result<(), String> + 'static,
+    ) -> bool {
         let rests = self.now < self.rest_until;
         if rests {
             self.schedule(self.rest_until - self.now, event);

@@ -37,7 +37,8 @@ impl ClientGrants {
     fn locked(&mut self, name: &str, session: u64, token: u64, owner: &str) {
         let is_lead = name == ELECTION;
         let (name, owner_id) = (name.to_owned(), owner.to_owned());
-        let release = v1::LockReleaseRequest { name, session, token, owner_id, ..Default::default() };
+        let release =
+            v1::LockReleaseRequest { name, session, token, owner_id, ..Default::default() };
         keep(if is_lead { &mut self.leads } else { &mut self.locks }, release);
     }
 
@@ -49,7 +50,8 @@ impl ClientGrants {
             (Call::ServiceRegister(register), CallReply::ServiceRegister(registered)) => {
                 let (service, instance) = (register.service.clone(), register.instance.clone());
                 let token = Some(registered.token);
-                let given = v1::ServiceDeregisterRequest { service, instance, token, ..Default::default() };
+                let given =
+                    v1::ServiceDeregisterRequest { service, instance, token, ..Default::default() };
                 keep(&mut self.instances, given);
             }
             (_, CallReply::JobReceive(received) | CallReply::JobAck(received)) => {
@@ -62,7 +64,9 @@ impl ClientGrants {
                 self.locked(&request.name, it.session, it.token, &request.owner_id);
             }
             (Call::LockAcquireMany(request), CallReply::LockAcquireMany(it)) => {
-                it.locks.iter().for_each(|lock| self.locked(&lock.name, it.session, it.token, &request.owner_id));
+                it.locks.iter().for_each(|lock| {
+                    self.locked(&lock.name, it.session, it.token, &request.owner_id)
+                });
             }
             (Call::SchedulePut(put), CallReply::SchedulePut(it)) => {
                 self.schedules.insert(put.name.clone(), it.revision);
@@ -135,7 +139,11 @@ impl Workload {
 
 /// With a probability of `share` in 16, generates a transaction with one or two native primitive
 /// operations.
-pub(super) fn draw(workload: Workload, requester: &Requester<'_>, random: &mut Random) -> Option<Txn> {
+pub(super) fn draw(
+    workload: Workload,
+    requester: &Requester<'_>,
+    random: &mut Random,
+) -> Option<Txn> {
     if workload.share == 0 || !random.chance(workload.share, 16) {
         return None;
     }
@@ -173,10 +181,19 @@ pub(super) fn draw(workload: Workload, requester: &Requester<'_>, random: &mut R
         }
         (5, _) => Txn::of(begin(random)),
         (6, _) => Txn::of(mark(number, random)),
-        (7, _) if !given.locks.is_empty() && coin => use_lock(random.pick(&given.locks).clone(), random),
+        (7, _) if !given.locks.is_empty() && coin => {
+            use_lock(random.pick(&given.locks).clone(), random)
+        }
         (7, _) if random.chance(1, 10) => {
             let permits = *random.pick(&[2, PERMITS, PERMITS, 4]);
-            Txn::of(v1::LockResizeRequest { name: lock_name(PERMITS_LOCK), of: permits, ..Default::default() }.into())
+            Txn::of(
+                v1::LockResizeRequest {
+                    name: lock_name(PERMITS_LOCK),
+                    of: permits,
+                    ..Default::default()
+                }
+                .into(),
+            )
         }
         (7, Some(session)) => Txn::of(acquire(requester, session, random)),
         (8, Some(session)) => Txn::of(elect(requester, session, random)),
@@ -228,14 +245,24 @@ fn acquire(requester: &Requester<'_>, session: SessionId, random: &mut Random) -
     };
     if locks.len() == 1 {
         use v1::lock_acquire_request::Wait;
-        let wait = Some(if wait_ms == u64::MAX { Wait::Forever(true) } else { Wait::WaitMs(wait_ms) });
+        let wait =
+            Some(if wait_ms == u64::MAX { Wait::Forever(true) } else { Wait::WaitMs(wait_ms) });
         let v1::LockItem { name, mode, permits, of } = locks.remove(0);
         return v1::LockAcquireRequest { name, mode, permits, of, wait, ..request }.into();
     }
     use v1::lock_acquire_many_request::Wait;
     let wait = Some(if wait_ms == u64::MAX { Wait::Forever(true) } else { Wait::WaitMs(wait_ms) });
-    let v1::LockAcquireRequest { session, owner_id, lock_delay_ms, min_hold_ms, on_deadlock, .. } = request;
-    let many = v1::LockAcquireManyRequest { locks, session, owner_id, wait, priority, ..Default::default() };
+    let v1::LockAcquireRequest {
+        session, owner_id, lock_delay_ms, min_hold_ms, on_deadlock, ..
+    } = request;
+    let many = v1::LockAcquireManyRequest {
+        locks,
+        session,
+        owner_id,
+        wait,
+        priority,
+        ..Default::default()
+    };
     v1::LockAcquireManyRequest { lock_delay_ms, min_hold_ms, on_deadlock, ..many }.into()
 }
 
@@ -245,12 +272,16 @@ fn use_lock(release: v1::LockReleaseRequest, random: &mut Random) -> Txn {
     match random.below(8) {
         0 => {
             let (name, expected_token, reason) = (release.name, release.token, "simulated".into());
-            Txn::of(v1::LockForceReleaseRequest { name, expected_token, reason, ..Default::default() }.into())
+            Txn::of(
+                v1::LockForceReleaseRequest { name, expected_token, reason, ..Default::default() }
+                    .into(),
+            )
         }
         1..=3 => Txn::of(release.into()),
         _ => {
             let (token, session) = (Revision(release.token), SessionId(release.session));
-            let requires = vec![RequireLock { name: release.name.into_bytes().into(), token, session }];
+            let requires =
+                vec![RequireLock { name: release.name.into_bytes().into(), token, session }];
             Txn { requires, ..Txn::of(add(random)) }
         }
     }
@@ -263,11 +294,17 @@ fn elect(requester: &Requester<'_>, session: SessionId, random: &mut Random) -> 
     match random.below(7) {
         0 | 1 if !leads.is_empty() => {
             let v1::LockReleaseRequest { session, token, .. } = *random.pick(leads);
-            v1::LockPublishRequest { name, session, token, value_bytes, ..Default::default() }.into()
+            v1::LockPublishRequest { name, session, token, value_bytes, ..Default::default() }
+                .into()
         }
         2 | 3 if !leads.is_empty() => {
-            let others: Vec<SessionId> = requester.sessions.iter().copied().filter(|other| *other != session).collect();
-            let to = if others.is_empty() || random.coin() { None } else { Some(random.pick(&others).0) };
+            let others: Vec<SessionId> =
+                requester.sessions.iter().copied().filter(|other| *other != session).collect();
+            let to = if others.is_empty() || random.coin() {
+                None
+            } else {
+                Some(random.pick(&others).0)
+            };
             v1::LockReleaseRequest { to, ..random.pick(leads).clone() }.into()
         }
         _ => {
@@ -275,7 +312,13 @@ fn elect(requester: &Requester<'_>, session: SessionId, random: &mut Random) -> 
             let priority = random.weighted(&[1, 3, 1]) as i32 - 1;
             let wait = *random.pick(&[None, Some(Wait::WaitMs(2_000)), Some(Wait::Forever(true))]);
             let (session, owner_id) = (session.0, format!("c{}p{priority}", requester.number));
-            let request = v1::LockAcquireRequest { name, session, owner_id, value_bytes, ..Default::default() };
+            let request = v1::LockAcquireRequest {
+                name,
+                session,
+                owner_id,
+                value_bytes,
+                ..Default::default()
+            };
             v1::LockAcquireRequest { priority, wait, ..request }.into()
         }
     }
@@ -290,9 +333,11 @@ fn instance(requester: &Requester<'_>, session: SessionId, random: &mut Random) 
             0 => of.into(),
             1 | 2 => {
                 let undo = !random.coin();
-                v1::ServiceDrainRequest { service, instance, token, undo, ..Default::default() }.into()
+                v1::ServiceDrainRequest { service, instance, token, undo, ..Default::default() }
+                    .into()
             }
-            _ => v1::ServiceHeartbeatRequest { service, instance, token, ..Default::default() }.into(),
+            _ => v1::ServiceHeartbeatRequest { service, instance, token, ..Default::default() }
+                .into(),
         };
     }
     // Some instances have no session, and are probed by the leader instead.
@@ -323,7 +368,8 @@ fn configure(requester: &Requester<'_>, random: &mut Random) -> Op {
     let expect_version = random.chance(3, 4).then_some(newest);
     if newest > 0 && random.chance(1, 4) {
         let version = random.between(1, newest);
-        return v1::ConfigRollbackRequest { key, version, expect_version, ..Default::default() }.into();
+        return v1::ConfigRollbackRequest { key, version, expect_version, ..Default::default() }
+            .into();
     }
     publish(requester, key, expect_version, None)
 }
@@ -335,7 +381,8 @@ fn publish(
     rollout: Option<v1::ConfigRollout>,
 ) -> Op {
     let content_bytes = requester.number.to_be_bytes().to_vec().into();
-    v1::ConfigPublishRequest { key, content_bytes, expect_version, rollout, ..Default::default() }.into()
+    v1::ConfigPublishRequest { key, content_bytes, expect_version, rollout, ..Default::default() }
+        .into()
 }
 
 /// Generates a random operation on a configuration key with gradual rollouts, based on the last
@@ -345,13 +392,20 @@ fn roll_out(requester: &Requester<'_>, random: &mut Random) -> Op {
     let known = requester.client.holdings.configs.get(&key).copied().unwrap_or_default();
     let zone = (*random.pick(&configs::ZONES)).to_owned();
     let labels = random.chance(1, 3).then(|| ("zone".to_owned(), zone)).into_iter().collect();
-    let rollout = v1::ConfigRollout { share: *random.pick(&[0, 1_000, 3_000, 6_000, ROLLOUT_ALL]), labels };
+    let rollout =
+        v1::ConfigRollout { share: *random.pick(&[0, 1_000, 3_000, 6_000, ROLLOUT_ALL]), labels };
     let version = known.candidate_version;
     if version > 0 && random.chance(3, 4) {
         return match random.below(6) {
             0 => v1::ConfigPromoteRequest { key, version, ..Default::default() }.into(),
             1 => v1::ConfigAbortRequest { key, version, ..Default::default() }.into(),
-            _ => v1::ConfigStageRequest { key, version, rollout: Some(rollout), ..Default::default() }.into(),
+            _ => v1::ConfigStageRequest {
+                key,
+                version,
+                rollout: Some(rollout),
+                ..Default::default()
+            }
+            .into(),
         };
     }
     let expect_version = random.chance(1, 2).then_some(known.current_version);
@@ -396,10 +450,18 @@ pub(super) fn check_schema_at_api(machine: &Machine, txn: &mut Txn) -> bool {
             old.is_none_or(|old| configs::satisfies_schema(&old.content, schema))
         }
         Call::ConfigSetSchema(set) => {
-            *added = ServerInput::check(config.current.as_ref().map_or(0, |current| current.number));
-            let schema = ConfigSchema { number: 0, revision: Revision(0), text: set.schema.as_bytes().into() };
+            *added =
+                ServerInput::check(config.current.as_ref().map_or(0, |current| current.number));
+            let schema = ConfigSchema {
+                number: 0,
+                revision: Revision(0),
+                text: set.schema.as_bytes().into(),
+            };
             let schema = Some(&schema).filter(|_| !set.schema.is_empty());
-            config.current.as_ref().is_none_or(|current| configs::satisfies_schema(&current.content, schema))
+            config
+                .current
+                .as_ref()
+                .is_none_or(|current| configs::satisfies_schema(&current.content, schema))
         }
         _ => true,
     }
@@ -484,7 +546,10 @@ fn use_receipt(number: u64, receipt: v1::JobReceipt, random: &mut Random) -> Txn
             let (delay_ms, reason) = (Some(random.below(500)), "simulated".to_owned());
             Txn::of(v1::NackRequest { id, token, delay_ms, reason, ..Default::default() }.into())
         }
-        1 => Txn::of(v1::JobHeartbeatRequest { id, token, extend_ms: Some(2_000), ..Default::default() }.into()),
+        1 => Txn::of(
+            v1::JobHeartbeatRequest { id, token, extend_ms: Some(2_000), ..Default::default() }
+                .into(),
+        ),
         2 => {
             let receive = Some(receive(random));
             Txn::of(v1::AckRequest { receipts, receive, ..Default::default() }.into())
@@ -523,24 +588,45 @@ fn finish(number: u64, key: String, attempt: u64, random: &mut Random) -> Txn {
         }
         1 => {
             let decision = Some(v1::idempotency_reconcile_request::Decision::Release(true));
-            v1::IdempotencyReconcileRequest { scope, key, attempt: Some(attempt), decision, ..Default::default() }
-                .into()
+            v1::IdempotencyReconcileRequest {
+                scope,
+                key,
+                attempt: Some(attempt),
+                decision,
+                ..Default::default()
+            }
+            .into()
         }
         2 | 3 => {
             let attempt_ttl_ms = Some(random.between(1_000, 3_000));
-            v1::IdempotencyHeartbeatRequest { scope, key, attempt, attempt_ttl_ms, ..Default::default() }.into()
+            v1::IdempotencyHeartbeatRequest {
+                scope,
+                key,
+                attempt,
+                attempt_ttl_ms,
+                ..Default::default()
+            }
+            .into()
         }
         _ => {
-            let result = Some(v1::IdempotencyResult { status: 200, body: number.to_string(), ..Default::default() });
-            v1::IdempotencyCompleteRequest { scope, key, attempt, result, ..Default::default() }.into()
+            let result = Some(v1::IdempotencyResult {
+                status: 200,
+                body: number.to_string(),
+                ..Default::default()
+            });
+            v1::IdempotencyCompleteRequest { scope, key, attempt, result, ..Default::default() }
+                .into()
         }
     })
 }
 
 /// Generates a request that a client sends twice, to check that it takes effect only once.
 pub(super) fn repeatable_request(random: &mut Random) -> Txn {
-    let next =
-        v1::SequenceNextRequest { name: "again".into(), block: Some(random.between(1, 5)), ..Default::default() };
+    let next = v1::SequenceNextRequest {
+        name: "again".into(),
+        block: Some(random.between(1, 5)),
+        ..Default::default()
+    };
     Txn { request: Some(RequestId::Uuid(random.bytes())), ..Txn::of(next.into()) }
 }
 
@@ -548,7 +634,12 @@ fn reserve(requester: &Requester<'_>, random: &mut Random) -> Op {
     let pool = name("p", random);
     match random.below(8) {
         0 | 1 => v1::PoolCreateRequest { name: pool, capacity: 5, ..Default::default() }.into(),
-        2 => v1::PoolReturnRequest { name: pool, quantity: random.between(1, 2), ..Default::default() }.into(),
+        2 => v1::PoolReturnRequest {
+            name: pool,
+            quantity: random.between(1, 2),
+            ..Default::default()
+        }
+        .into(),
         _ => v1::ReserveRequest {
             pool,
             quantity: random.between(1, 3),

@@ -40,7 +40,13 @@ impl NetworkQuality {
             0 => slow,
             1 => Self { loss: 20, ..slow },
             2 => Self { loss: 10, duplication: 30, ordered: false, delay_spike: 10, ..slow },
-            _ => Self { loss: 80, duplication: 60, ordered: false, delay_us: (50, 4 * delay), delay_spike: 40 },
+            _ => Self {
+                loss: 80,
+                duplication: 60,
+                ordered: false,
+                delay_us: (50, 4 * delay),
+                delay_spike: 40,
+            },
         }
     }
 }
@@ -127,17 +133,28 @@ impl World {
         let again = self.random.between(20_000, 200_000);
         self.schedule(again, move |w| w.dial(node, boot));
         let wall = self.wall_ms(node);
-        let Some(member) = self.nodes[node].member.as_ref().filter(|_| !self.nodes[node].paused) else { return Ok(()) };
+        let Some(member) = self.nodes[node].member.as_ref().filter(|_| !self.nodes[node].paused)
+        else {
+            return Ok(());
+        };
         let (peers, hello) = (member.peers(), member.hello(wall));
         for address in peers.into_iter().flat_map(|(.., addresses)| addresses) {
-            let Some(to) = self.nodes.iter().position(|n| n.peer == address && n.listens()) else { continue };
+            let Some(to) = self.nodes.iter().position(|n| n.peer == address && n.listens()) else {
+                continue;
+            };
             let open = self.network.connections.contains_key(&(node, to));
-            if to == node || open || !self.network.passes(node, to) || !self.network.passes(to, node) {
+            if to == node
+                || open
+                || !self.network.passes(node, to)
+                || !self.network.passes(to, node)
+            {
                 continue;
             }
             self.network.newest += 1;
             let (serial, boots) = (self.network.newest, (boot, self.nodes[to].boot));
-            self.network.connections.insert((node, to), PeerConnection { serial, boots, open: false, next_us: [0; 2] });
+            self.network
+                .connections
+                .insert((node, to), PeerConnection { serial, boots, open: false, next_us: [0; 2] });
             let delay = self.random.between(100, 2_000);
             let hello = Hello { found_at: address, ..hello.clone() }.encode();
             self.schedule(delay, move |w| w.deliver_hello((node, to), serial, hello, false));
@@ -169,17 +186,24 @@ impl World {
             return Ok(());
         }
         if self.nodes[at].paused {
-            self.schedule(50_000, move |w| w.deliver_hello(pair, serial, deliver_hello, is_response));
+            self.schedule(50_000, move |w| {
+                w.deliver_hello(pair, serial, deliver_hello, is_response)
+            });
             return Ok(());
         }
         let (wall, by, far_boot) = (self.wall_ms(at), self.nodes[at].id, self.nodes[far].boot);
-        let (Some(hello), Some(member)) = (Hello::decode(&deliver_hello), &mut self.nodes[at].member) else {
+        let (Some(hello), Some(member)) =
+            (Hello::decode(&deliver_hello), &mut self.nodes[at].member)
+        else {
             return Ok(());
         };
         match member.handle_hello(&hello, wall) {
             Ok(()) if is_response => {
                 self.counts.add("handshakes", 1);
-                self.network.connections.entry(pair).and_modify(|connection| connection.open = true);
+                self.network
+                    .connections
+                    .entry(pair)
+                    .and_modify(|connection| connection.open = true);
             }
             Ok(()) => {
                 let response = member.hello(wall).encode();
@@ -200,7 +224,13 @@ impl World {
         Ok(())
     }
 
-    fn deliver_refusal(&mut self, at: usize, boot: u64, by: MemberId, refusal: &PeerRefusal) -> Result<(), String> {
+    fn deliver_refusal(
+        &mut self,
+        at: usize,
+        boot: u64,
+        by: MemberId,
+        refusal: &PeerRefusal,
+    ) -> Result<(), String> {
         self.counts.add("refused hellos", 1);
         self.trace.log(|| format!("{} us: n{at} is turned away by {by}: {refusal:?}", self.now));
         let n = &mut self.nodes[at];
@@ -225,7 +255,9 @@ impl World {
             if self.nodes[at].runs() && self.nodes[at].boot == boot {
                 let (least, most) = notice_us(at);
                 let delay = self.random.between(least, most);
-                self.schedule(delay, move |w| w.deliver_disconnect(at, boot, far, far_boot, closed_connection.serial));
+                self.schedule(delay, move |w| {
+                    w.deliver_disconnect(at, boot, far, far_boot, closed_connection.serial)
+                });
             }
         }
     }
@@ -270,11 +302,19 @@ impl World {
         self.counts.add("lost messages", arrivals.is_empty().into());
         for at in arrivals {
             let bytes = bytes.to_vec();
-            self.schedule(at - self.now, move |w| w.message((from, to), connection.boots.1, connection.serial, bytes));
+            self.schedule(at - self.now, move |w| {
+                w.message((from, to), connection.boots.1, connection.serial, bytes)
+            });
         }
     }
 
-    fn message(&mut self, (from, to): Pair, to_boot: u64, serial: u64, bytes: Vec<u8>) -> Result<(), String> {
+    fn message(
+        &mut self,
+        (from, to): Pair,
+        to_boot: u64,
+        serial: u64,
+        bytes: Vec<u8>,
+    ) -> Result<(), String> {
         let sender = self.nodes[from].id;
         let is_open = self.network.passes(from, to) && !self.network.closed.contains(&serial);
         if is_open && self.nodes[to].boot == to_boot && self.nodes[to].runs() {

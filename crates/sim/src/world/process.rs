@@ -10,7 +10,9 @@ use crate::disk::SimDisk;
 use crate::random::Random;
 use std::collections::{BTreeMap, VecDeque};
 use tenure_machine::*;
-use tenure_replica::{Config, Effects, Fault, Job, JobResult, Join, Lane, Member, Millis, OpenError, run_job};
+use tenure_replica::{
+    Config, Effects, Fault, Job, JobResult, Join, Lane, Member, Millis, OpenError, run_job,
+};
 
 /// The condition of a simulated member, independent of whether its process is running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -137,7 +139,9 @@ impl Node {
         const BACKLOG_MAX: usize = 500;
         match &mut self.member {
             None => {}
-            Some(_) if self.paused && self.backlog.len() < BACKLOG_MAX => self.backlog.push((from, bytes)),
+            Some(_) if self.paused && self.backlog.len() < BACKLOG_MAX => {
+                self.backlog.push((from, bytes))
+            }
             Some(_) if self.paused => {}
             Some(member) => member.receive(from, &bytes),
         }
@@ -157,7 +161,11 @@ pub(super) struct Clock {
 
 impl Clock {
     fn draw(random: &mut Random) -> Self {
-        let rate = if random.coin() { *random.pick(&[9_900, 10_100]) } else { random.between(9_900, 10_100) };
+        let rate = if random.coin() {
+            *random.pick(&[9_900, 10_100])
+        } else {
+            random.between(9_900, 10_100)
+        };
         Self { base_ms: random.below(1_000_000), rate }
     }
 
@@ -197,7 +205,11 @@ impl World {
             segment_bytes: 64 << 10,
             snapshot_log_bytes: self.params.snapshot_log_bytes,
             scrub_pause_ms: if self.options.disks { 300 } else { 10_000 },
-            erase_interval_ms: if self.options.disks || self.options.records { 7_000 } else { u64::MAX },
+            erase_interval_ms: if self.options.disks || self.options.records {
+                7_000
+            } else {
+                u64::MAX
+            },
             disk_reserve_bytes: 100 << 10,
             max_batch_bytes: n.batch_bytes,
             autocompact: None,
@@ -217,7 +229,11 @@ impl World {
         if self.nodes[node].cluster_version < CLUSTER_VERSION && self.random.chance(1, 3) {
             self.nodes[node].cluster_version = CLUSTER_VERSION;
         }
-        if self.options.alone && self.options.die_at.is_none() && !self.healing && self.random.chance(1, 6) {
+        if self.options.alone
+            && self.options.die_at.is_none()
+            && !self.healing
+            && self.random.chance(1, 6)
+        {
             let calls = self.random.below(60);
             self.nodes[node].disk.die_after(Some(calls));
         }
@@ -235,7 +251,8 @@ impl World {
                 (n.led, n.led_term, n.inspected_at) = (false, None, 0);
                 (n.polled_us, n.recovers_to) = (self.now, Some(status.last_index));
                 let boot = n.boot;
-                self.trace.log(|| format!("{} us: n{node} opens as {boot:x}: {status:?}", self.now));
+                self.trace
+                    .log(|| format!("{} us: n{node} opens as {boot:x}: {status:?}", self.now));
                 self.record_event(Subject::Member(node), EventKind::Starts);
                 self.catch_up(node)?;
                 self.inspect(node)?;
@@ -287,13 +304,19 @@ impl World {
         n.polled_us = self.now;
         member.set_wall(wall);
         let (mut out, mut sent) = (Effects::default(), Vec::<SentMessage>::new());
-        let token = member.handle_messages(at, &mut out, &mut |to, lane, bytes| sent.push((to, lane, bytes)));
-        let (token, result) = token.map_or_else(|fault| (None, Err(fault)), |token| (Some(token), Ok(())));
+        let token = member
+            .handle_messages(at, &mut out, &mut |to, lane, bytes| sent.push((to, lane, bytes)));
+        let (token, result) =
+            token.map_or_else(|fault| (None, Err(fault)), |token| (Some(token), Ok(())));
         // Handle the effects of the first poll phase before running the second, as the server does.
         self.handle_effects(node, out, sent, result)?;
-        let (Some(token), Some(member)) = (token, &mut self.nodes[node].member) else { return Ok(()) };
+        let (Some(token), Some(member)) = (token, &mut self.nodes[node].member) else {
+            return Ok(());
+        };
         let (mut out, mut sent) = (Effects::default(), Vec::<SentMessage>::new());
-        let result = member.propose_and_apply(token, &mut out, &mut |to, lane, bytes| sent.push((to, lane, bytes)));
+        let result = member.propose_and_apply(token, &mut out, &mut |to, lane, bytes| {
+            sent.push((to, lane, bytes))
+        });
         self.handle_effects(node, out, sent, result)
     }
 
@@ -338,7 +361,11 @@ impl World {
         self.record_effects(node, &mut out)?;
         self.deliver_completions(node, out.completions)?;
         let when = out.wake_at.map_or(self.now + 100_000, |at| self.nodes[node].clock.when(at));
-        let late = if self.random.chance(1, 200) { self.random.below(30_000) } else { self.random.below(300) };
+        let late = if self.random.chance(1, 200) {
+            self.random.below(30_000)
+        } else {
+            self.random.below(300)
+        };
         self.wake(node, when.saturating_sub(self.now).max(20) + late);
         Ok(())
     }
@@ -353,7 +380,9 @@ impl World {
                 sender.into_iter().for_each(|sender| self.close((sender, node), |_| (100, 2_000)));
                 Ok(())
             }
-            Some((from, reason)) => Err(format!("n{node} got an invalid message from {from}: {reason}")),
+            Some((from, reason)) => {
+                Err(format!("n{node} got an invalid message from {from}: {reason}"))
+            }
             None => Ok(()),
         }
     }
@@ -365,7 +394,11 @@ impl World {
         match fault {
             Fault::Disk { .. } => {
                 self.counts.add("stops because of the disk", 1);
-                let how = if dead || self.random.chance(1, 3) { ExitKind::Power } else { ExitKind::Killed };
+                let how = if dead || self.random.chance(1, 3) {
+                    ExitKind::Power
+                } else {
+                    ExitKind::Killed
+                };
                 self.end(node, how)
             }
             Fault::Expelled { .. } if self.is_unchecked => self.rejoin_after_refusal(node),
@@ -373,7 +406,9 @@ impl World {
                 self.counts.add("refused directories", 1);
                 self.end(node, ExitKind::Killed)
             }
-            Fault::Expelled { .. } if n.condition == NodeCondition::Removed => self.end(node, ExitKind::Killed),
+            Fault::Expelled { .. } if n.condition == NodeCondition::Removed => {
+                self.end(node, ExitKind::Killed)
+            }
             Fault::Diverged { .. } if n.corrupted => {
                 self.counts.add("outvoted members", 1);
                 self.nodes[node].condition = NodeCondition::Damaged;
@@ -396,7 +431,8 @@ impl World {
         n.jobs.clear();
         n.duplicates.clear();
         let callers: Vec<Caller> = std::mem::take(&mut n.tickets).into_values().collect();
-        let is_last_try = |call: &u64| self.calls.get(call).is_none_or(|call| call.txn.request.is_none());
+        let is_last_try =
+            |call: &u64| self.calls.get(call).is_none_or(|call| call.txn.request.is_none());
         n.lost.extend(callers.iter().map(|caller| caller.call).filter(is_last_try));
         match how {
             ExitKind::Killed => {
@@ -413,11 +449,14 @@ impl World {
             // gives them no such signal.
             if how == ExitKind::Killed && self.random.chance(3, 4) {
                 let delay = self.random.below(2_000);
-                self.schedule(delay, move |w| w.deliver_outcome(caller.call, caller.attempt, AttemptOutcome::Unknown));
+                self.schedule(delay, move |w| {
+                    w.deliver_outcome(caller.call, caller.attempt, AttemptOutcome::Unknown)
+                });
             }
         }
         let notice = if how == ExitKind::Killed { (100, 3_000) } else { (500_000, 4 * SECOND) };
-        let pairs = self.network.pairs().into_iter().filter(|pair| pair.0 == node || pair.1 == node);
+        let pairs =
+            self.network.pairs().into_iter().filter(|pair| pair.0 == node || pair.1 == node);
         pairs.for_each(|pair| self.close(pair, |_| notice));
         self.after_process_exit(node, last_index)
     }

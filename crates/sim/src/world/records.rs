@@ -44,18 +44,32 @@ impl World {
         }
         let is_new = self.random.coin();
         self.records.keys += u64::from(is_new);
-        let number = if is_new { self.records.keys } else { self.random.below(self.records.keys + 1) };
+        let number =
+            if is_new { self.records.keys } else { self.random.below(self.records.keys + 1) };
         let (n, scope, key) = (&mut self.nodes[node], SCOPE.to_owned(), number.to_string());
         let Some(member) = n.member.as_mut().filter(|_| !n.paused) else { return Ok(()) };
-        let (op, once) = if member.machine().limit(Limit::RecordsPerFile) == Limit::RecordsPerFile.default_value() {
+        let (op, once) = if member.machine().limit(Limit::RecordsPerFile)
+            == Limit::RecordsPerFile.default_value()
+        {
             (Op::SetLimit { limit: Limit::RecordsPerFile, value: self.random.between(1, 9) }, None)
         } else if !is_new && !is_permanent(number) && self.random.chance(2, 3) {
             (v1::IdempotencyDeleteRequest { scope, key, ..Default::default() }.into(), None)
         } else {
             let body = format!("{key}:{:0200}", self.random.u64());
             let result = Some(v1::IdempotencyResult { body, ..Default::default() });
-            let retention_ms = Some(if is_permanent(number) { 10_000_000 + self.now } else { 60_000 });
-            (v1::IdempotencyOnceRequest { scope, key, result, retention_ms, ..Default::default() }.into(), Some(number))
+            let retention_ms =
+                Some(if is_permanent(number) { 10_000_000 + self.now } else { 60_000 });
+            (
+                v1::IdempotencyOnceRequest {
+                    scope,
+                    key,
+                    result,
+                    retention_ms,
+                    ..Default::default()
+                }
+                .into(),
+                Some(number),
+            )
         };
         self.records.tickets.extend(member.submit(Txn::of(op)).ok().map(|ticket| (ticket, once)));
         self.poll_soon(node);
@@ -68,7 +82,8 @@ impl World {
         let Some(file) = record_file::id_of(name) else { return true };
         let voters = self.voters();
         let has_copy = |n: &&Node| {
-            let is_sound = n.condition == NodeCondition::Healthy && !n.flipped && voters.contains(&n.id);
+            let is_sound =
+                n.condition == NodeCondition::Healthy && !n.flipped && voters.contains(&n.id);
             is_sound && n.id != self.nodes[node].id && n.disk.content(name).is_some()
         };
         self.nodes.iter().filter(has_copy).count() >= 2 && self.records.damaged.insert(file)
@@ -76,7 +91,8 @@ impl World {
 
     fn damage_record_file(&mut self, node: usize) {
         let disk = self.nodes[node].disk.clone();
-        let names: Vec<_> = disk.names().into_iter().filter(|name| record_file::id_of(name).is_some()).collect();
+        let names: Vec<_> =
+            disk.names().into_iter().filter(|name| record_file::id_of(name).is_some()).collect();
         if let Some(name) = (!names.is_empty()).then(|| self.random.pick(&names))
             && self.may_damage(node, name)
             && let Some(mut bytes) = disk.content(name).filter(|bytes| !bytes.is_empty())
@@ -100,7 +116,10 @@ impl World {
                 (None, completion) => out.completions.push((ticket, completion)),
                 (Some(Some(key)), Completion::Done(reply)) => self.check_once(node, key, reply)?,
                 (Some(Some(file)), Completion::Records { records, is_final: true }) => {
-                    let index = self.nodes[node].member.as_ref().and_then(|it| it.machine().record_file(file));
+                    let index = self.nodes[node]
+                        .member
+                        .as_ref()
+                        .and_then(|it| it.machine().record_file(file));
                     if index.is_some_and(|index| index.count_missing(&records, None) > 0) {
                         self.check_loss(node, file)?;
                     }
@@ -130,26 +149,36 @@ impl World {
             },
             Err(Rejection::Refused(error)) if error.code == RuleErrorCode::ResultNotRetained => {
                 // Any other key may have been deleted while its result was read.
-                let machine = self.nodes[node].member.as_ref().map(|it| it.machine()).filter(|_| is_permanent(key));
+                let machine = self.nodes[node]
+                    .member
+                    .as_ref()
+                    .map(|it| it.machine())
+                    .filter(|_| is_permanent(key));
                 let name = RecordName::new(SCOPE, &key.to_string());
-                let file =
-                    machine.and_then(|it| it.idempotency_record(NamespaceId::DEFAULT, &name)).map(|it| {
-                        match &it.state {
-                            RecordState::Done(done) => RecordRef::of(Some(&done.result())).map_or(0, |it| it.file),
-                            RecordState::Open(_) => 0,
+                let file = machine
+                    .and_then(|it| it.idempotency_record(NamespaceId::DEFAULT, &name))
+                    .map(|it| match &it.state {
+                        RecordState::Done(done) => {
+                            RecordRef::of(Some(&done.result())).map_or(0, |it| it.file)
                         }
+                        RecordState::Open(_) => 0,
                     });
                 return file.map_or(Ok(()), |file| self.check_loss(node, file));
             }
             other => return Err(format!("`once` of {key} got {other:?}")),
         };
         self.counts.add("checked results", 1);
-        let (body, attempts) = (record.result.unwrap_or_default().body, self.records.results.entry(key).or_default());
+        let (body, attempts) =
+            (record.result.unwrap_or_default().body, self.records.results.entry(key).or_default());
         let first = attempts.entry(record.attempt).or_insert_with(|| body.clone());
         if *first != body || !body.starts_with(&format!("{key}:")) {
             return Err(format!("n{node} replays `{body}` for {key} instead of `{first}`"));
         }
-        if is_permanent(key) && attempts.len() > 1 { Err(format!("{key} ran twice: {attempts:?}")) } else { Ok(()) }
+        if is_permanent(key) && attempts.len() > 1 {
+            Err(format!("{key} ran twice: {attempts:?}"))
+        } else {
+            Ok(())
+        }
     }
 
     /// Reads every file at every member, and waits until no member keeps a dead file.
@@ -160,13 +189,21 @@ impl World {
         }
         let is_tidy = |n: &Node| {
             let mut files = n.disk.names().into_iter().filter_map(|name| record_file::id_of(&name));
-            n.member.as_ref().is_none_or(|it| files.all(|file| it.machine().record_file(file).is_some()))
+            n.member
+                .as_ref()
+                .is_none_or(|it| files.all(|file| it.machine().record_file(file).is_some()))
         };
         // A replacement that is under way may remove a member during this check.
         let unread = |w: &Self| -> Vec<(usize, u64)> {
-            w.records.unread.iter().copied().filter(|it| w.nodes[it.0].condition != NodeCondition::Removed).collect()
+            w.records
+                .unread
+                .iter()
+                .copied()
+                .filter(|it| w.nodes[it.0].condition != NodeCondition::Removed)
+                .collect()
         };
-        let is_done = |w: &Self| unread(w).is_empty() && members.iter().all(|node| is_tidy(&w.nodes[*node]));
+        let is_done =
+            |w: &Self| unread(w).is_empty() && members.iter().all(|node| is_tidy(&w.nodes[*node]));
         for _ in 0..10 {
             for (node, file) in unread(self) {
                 let Some(member) = &mut self.nodes[node].member else { continue };

@@ -10,25 +10,44 @@ use tenure_machine::*;
 use tenure_replica::{Completion, Renewal};
 
 impl World {
-    pub(super) fn check_renewal(&mut self, call: &Call, result: Result<Renewal, Rejection>) -> Result<(), String> {
-        let CallKind::Renewal(session) = call.kind else { return Err(format!("{call:?} got the reply of a renewal")) };
+    pub(super) fn check_renewal(
+        &mut self,
+        call: &Call,
+        result: Result<Renewal, Rejection>,
+    ) -> Result<(), String> {
+        let CallKind::Renewal(session) = call.kind else {
+            return Err(format!("{call:?} got the reply of a renewal"));
+        };
         match result {
-            Ok(renewal) => self.guarantees.renewed(session, renewal.token, call.began, call.sent_us, self.now),
+            Ok(renewal) => {
+                self.guarantees.renewed(session, renewal.token, call.began, call.sent_us, self.now)
+            }
             Err(_) => self.guarantees.reported_ended(session),
         }
     }
 
-    pub(super) fn check_read(&mut self, call: &Call, records: &[Record], revision: u64) -> Result<(), String> {
+    pub(super) fn check_read(
+        &mut self,
+        call: &Call,
+        records: &[Record],
+        revision: u64,
+    ) -> Result<(), String> {
         for record in records {
             if !self.ledger.was_current(record, revision) {
-                return Err(format!("call {}: {record:?} was not what stood at {revision}", call.number));
+                return Err(format!(
+                    "call {}: {record:?} was not what stood at {revision}",
+                    call.number
+                ));
             }
         }
         if call.kind == CallKind::StaleRead {
             return Ok(());
         }
         if revision < call.revision_before {
-            return Err(format!("a read at {revision} began after {} was acknowledged", call.revision_before));
+            return Err(format!(
+                "a read at {revision} began after {} was acknowledged",
+                call.revision_before
+            ));
         }
         self.record_read(call, records);
         Ok(())
@@ -52,8 +71,13 @@ impl World {
         read_value: Option<linear::Value>,
         written_value: Option<linear::Value>,
     ) {
-        let operation =
-            Operation { call: call.number, began: call.began, ended: Some(self.step), read_value, written_value };
+        let operation = Operation {
+            call: call.number,
+            began: call.began,
+            ended: Some(self.step),
+            read_value,
+            written_value,
+        };
         self.histories.entry(key.to_vec()).or_default().push(operation);
     }
 
@@ -83,12 +107,15 @@ impl World {
             self.requests.completed(id, &reply)?;
             // A large read-only reply is not remembered, so a duplicate of such a request is not
             // checked.
-            let returns_state = matches!(&reply.result, Ok(r) if matches!(r.results[..], [OpReply::Range(_)]));
-            let may_come_again = self.options.alone && call.kind == CallKind::Basic && !returns_state;
+            let returns_state =
+                matches!(&reply.result, Ok(r) if matches!(r.results[..], [OpReply::Range(_)]));
+            let may_come_again =
+                self.options.alone && call.kind == CallKind::Basic && !returns_state;
             if may_come_again && self.random.chance(1, 6) {
                 self.send_duplicate(call);
             }
-            if matches!((id, &reply.result), (RequestId::Series { .. }, Err(reason)) if reason.is_outcome_unknown()) {
+            if matches!((id, &reply.result), (RequestId::Series { .. }, Err(reason)) if reason.is_outcome_unknown())
+            {
                 return Err(format!(
                     "call {} is open, and its number is treated as acknowledged: {reply:?}",
                     call.number
@@ -133,7 +160,9 @@ impl World {
         }
         for (op, reply) in call.txn.then.iter().zip(&result.results) {
             match (op, reply) {
-                (Op::Tick(tick), OpReply::Ticked(TickOutcome::Accepted)) => self.primitives.ticked(tick, at)?,
+                (Op::Tick(tick), OpReply::Ticked(TickOutcome::Accepted)) => {
+                    self.primitives.ticked(tick, at)?
+                }
                 (Op::Call(logged), OpReply::Call(reply)) => {
                     self.primitives.completed(call.number, &logged.call, reply, at)?;
                     if let Some(client) = call.client.filter(|_| call.kind == CallKind::Native) {
@@ -156,9 +185,15 @@ impl World {
         }
     }
 
-    pub(super) fn check_duplicate_reply(&mut self, txn: &Txn, completion: Completion) -> Result<(), String> {
+    pub(super) fn check_duplicate_reply(
+        &mut self,
+        txn: &Txn,
+        completion: Completion,
+    ) -> Result<(), String> {
         self.trace.log(|| format!("{} us: repeated {:?}: {completion:?}", self.now, txn.request));
-        let (Completion::Done(mut reply), Some(id)) = (completion, txn.request) else { return Ok(()) };
+        let (Completion::Done(mut reply), Some(id)) = (completion, txn.request) else {
+            return Ok(());
+        };
         if let Some(tamper) = self.options.tamper_reply {
             tamper(txn, &mut reply);
         }
@@ -186,9 +221,12 @@ impl World {
         }
         for (op, reply) in call.txn.then.iter().zip(&result.results) {
             match (op, reply) {
-                (Op::Put(put), OpReply::Put { prev }) if clients::is_register(put.key.as_bytes()) => {
+                (Op::Put(put), OpReply::Put { prev })
+                    if clients::is_register(put.key.as_bytes()) =>
+                {
                     let key = put.key.as_bytes();
-                    let read_value = match call.txn.compares.first().map(|compare| &compare.target) {
+                    let read_value = match call.txn.compares.first().map(|compare| &compare.target)
+                    {
                         // A successful swap replaced the value that was written at the compared
                         // revision.
                         Some(CompareTarget::ModRevision(at)) => {
@@ -199,7 +237,8 @@ impl World {
                     self.record(call, key, read_value, Some(Some(call.number)));
                 }
                 (Op::Delete(delete), OpReply::Delete { prev, .. }) => {
-                    let prev: BTreeMap<&[u8], Option<u64>> = prev.iter().map(|r| (r.key(), writer(r))).collect();
+                    let prev: BTreeMap<&[u8], Option<u64>> =
+                        prev.iter().map(|r| (r.key(), writer(r))).collect();
                     for key in clients::registers_in(&delete.span) {
                         let read_value = prev.get(key.as_bytes()).copied().flatten();
                         self.record(call, key.as_bytes(), Some(read_value), Some(None));
@@ -212,10 +251,15 @@ impl World {
 
     /// Records what a client learns about its session and its plain locks.
     fn update_client(&mut self, call: &Call, result: &TxnReply) -> Result<(), String> {
-        let Some(index) = call.client.filter(|_| call.kind == CallKind::Basic) else { return Ok(()) };
+        let Some(index) = call.client.filter(|_| call.kind == CallKind::Basic) else {
+            return Ok(());
+        };
         let client = &mut self.clients[index];
         match (call.txn.then.first(), result.results.first()) {
-            (Some(Op::SessionCreate(create)), Some(OpReply::SessionCreated { id, token, ttl_ms })) => {
+            (
+                Some(Op::SessionCreate(create)),
+                Some(OpReply::SessionCreated { id, token, ttl_ms }),
+            ) => {
                 self.guarantees.created(create, *token, call.sent_us);
                 client.session = Some((*id, *token, *ttl_ms));
                 client.renews = true;
@@ -224,23 +268,30 @@ impl World {
                 // The new session may already have ended by the time its reply arrives.
                 (0..self.nodes.len()).try_for_each(|node| self.record_ended_sessions(node))
             }
-            (Some(Op::Call(logged)), Some(OpReply::Call(reply))) => match (&logged.call, &**reply) {
-                (tenure_machine::Call::LockAcquire(request), tenure_machine::CallReply::LockAcquire(grant)) => {
-                    let session = SessionId(request.session);
-                    if client.session.is_some_and(|(id, ..)| id == session) {
-                        client.held.push((request.name.clone(), grant.token));
+            (Some(Op::Call(logged)), Some(OpReply::Call(reply))) => {
+                match (&logged.call, &**reply) {
+                    (
+                        tenure_machine::Call::LockAcquire(request),
+                        tenure_machine::CallReply::LockAcquire(grant),
+                    ) => {
+                        let session = SessionId(request.session);
+                        if client.session.is_some_and(|(id, ..)| id == session) {
+                            client.held.push((request.name.clone(), grant.token));
+                        }
+                        self.guarantees.holds(&request.name, session, grant.token, self.now)
                     }
-                    self.guarantees.holds(&request.name, session, grant.token, self.now)
+                    (tenure_machine::Call::LockAcquire(_), other) => {
+                        Err(format!("an acquire got {other:?}"))
+                    }
+                    (tenure_machine::Call::LockRelease(of), _) => {
+                        let lock = (of.name.clone(), of.token);
+                        client.held.retain(|held| *held != lock);
+                        client.stale.push(lock);
+                        Ok(())
+                    }
+                    _ => Ok(()),
                 }
-                (tenure_machine::Call::LockAcquire(_), other) => Err(format!("an acquire got {other:?}")),
-                (tenure_machine::Call::LockRelease(of), _) => {
-                    let lock = (of.name.clone(), of.token);
-                    client.held.retain(|held| *held != lock);
-                    client.stale.push(lock);
-                    Ok(())
-                }
-                _ => Ok(()),
-            },
+            }
             _ => Ok(()),
         }
     }

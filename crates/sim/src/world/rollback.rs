@@ -12,7 +12,9 @@ use super::network::NetworkQuality;
 use super::process::NodeCondition;
 use super::{Bug, ClusterSize, ExitKind, Options, Report, SECOND, World, clients};
 use tenure_machine::{Op, Txn};
-use tenure_replica::{DataLoss, Disk as _, FORK_ACCEPTED_FILE, FORKED_FILE, HealthLevel, ProblemKind};
+use tenure_replica::{
+    DataLoss, Disk as _, FORK_ACCEPTED_FILE, FORKED_FILE, HealthLevel, ProblemKind,
+};
 
 /// The register with the write that the old copies lack, and the one for all other writes.
 const PAID: u64 = 0;
@@ -56,8 +58,11 @@ impl World {
         self.stay_down.clear();
         self.network.quality = NetworkQuality::draw(&mut self.random);
         for &node in &all {
-            let latest =
-                *self.random.pick(&[SECOND / 10, SECOND, if intact.contains(&node) { 12 } else { 2 } * SECOND]);
+            let latest = *self.random.pick(&[
+                SECOND / 10,
+                SECOND,
+                if intact.contains(&node) { 12 } else { 2 } * SECOND,
+            ]);
             self.schedule_within(latest, move |w| w.start(node));
         }
         let end = self.now + 12 * SECOND;
@@ -67,11 +72,16 @@ impl World {
         self.network.quality = NetworkQuality::default();
         self.run_to(self.now + 15 * SECOND, |_| false)?;
         if let Some(node) = intact.iter().find(|node| !self.has_payment(**node)) {
-            return Err(format!("n{node} has discarded the best copy: {}", self.describe_members()));
+            return Err(format!(
+                "n{node} has discarded the best copy: {}",
+                self.describe_members()
+            ));
         }
         match self.serving_leader() {
             None => self.counts.add("rollbacks that stop the cluster", 1),
-            Some(leader) if self.has_payment(leader) => self.counts.add("rollbacks without a loss", 1),
+            Some(leader) if self.has_payment(leader) => {
+                self.counts.add("rollbacks without a loss", 1)
+            }
             Some(_) => return self.settle_fork(intact),
         }
         Ok(())
@@ -83,9 +93,16 @@ impl World {
         self.stay_down.extend(intact);
         (0..self.nodes.len()).try_for_each(|node| self.end_if_running(node, ExitKind::Power))?;
         self.run_to(self.now + 15 * SECOND, |_| false)?;
-        let health = |w: &Self| w.serving_leader().and_then(|node| Some(w.nodes[node].member.as_ref()?.health()));
-        if !health(self).is_some_and(|it| it.problems.iter().any(|it| it.kind == ProblemKind::Forked)) {
-            return Err(format!("an acknowledged write is gone without an alarm: {:?}", health(self)));
+        let health = |w: &Self| {
+            w.serving_leader().and_then(|node| Some(w.nodes[node].member.as_ref()?.health()))
+        };
+        if !health(self)
+            .is_some_and(|it| it.problems.iter().any(|it| it.kind == ProblemKind::Forked))
+        {
+            return Err(format!(
+                "an acknowledged write is gone without an alarm: {:?}",
+                health(self)
+            ));
         }
         self.stay_down.clear();
         for &node in intact {
@@ -94,7 +111,9 @@ impl World {
             self.start(node)?;
         }
         // A torn log is a warning for ten minutes.
-        self.wait_for("the cluster is whole", |w| health(w).is_some_and(|it| it.level <= HealthLevel::Warning))
+        self.wait_for("the cluster is whole", |w| {
+            health(w).is_some_and(|it| it.level <= HealthLevel::Warning)
+        })
     }
 
     /// Does what the server does when the cluster refuses a directory.
@@ -130,6 +149,9 @@ impl World {
     }
 
     fn has_payment(&self, node: usize) -> bool {
-        self.nodes[node].member.as_ref().is_some_and(|it| it.machine().get(&clients::register(PAID)).is_some())
+        self.nodes[node]
+            .member
+            .as_ref()
+            .is_some_and(|it| it.machine().get(&clients::register(PAID)).is_some())
     }
 }

@@ -155,11 +155,17 @@ impl Timeline {
     /// If clients have waited too long for a reply, inserts a `NotServed` event at the time when
     /// the wait began.
     pub(super) fn record_outage(&mut self, now_us: u64) {
-        if let Some(since) = self.waiting_since_us.filter(|since| self.is_served && now_us - since > SILENCE_US) {
+        if let Some(since) =
+            self.waiting_since_us.filter(|since| self.is_served && now_us - since > SILENCE_US)
+        {
             let index = self.all.partition_point(|event| event.at_us <= since);
             self.all.insert(
                 index,
-                TimelineEvent { at_us: since, subject: Subject::Clients, event_kind: EventKind::NotServed },
+                TimelineEvent {
+                    at_us: since,
+                    subject: Subject::Clients,
+                    event_kind: EventKind::NotServed,
+                },
             );
             self.is_served = false;
         }
@@ -169,5 +175,7 @@ impl Timeline {
 /// Whether a call's outcome reflects the cluster's availability. Lock waits may take long, and a
 /// stale read needs no majority.
 fn shows_availability(call: &Call) -> bool {
-    call.client.is_some() && !call.waits() && !matches!(call.kind, CallKind::StaleRead | CallKind::Renewal(_))
+    call.client.is_some()
+        && !call.waits()
+        && !matches!(call.kind, CallKind::StaleRead | CallKind::Renewal(_))
 }

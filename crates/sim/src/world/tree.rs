@@ -102,7 +102,9 @@ impl World {
         self.schedule_within(300_000, move |w| w.use_tree(index));
         let TreeClients { clients, connections, oracle, .. } = &mut self.tree;
         let client = &mut clients[index];
-        let is_alive = |id: &usize| !connections[*id].is_closed && self.now < client.last_reply_us + SILENCE_TIMEOUT_US;
+        let is_alive = |id: &usize| {
+            !connections[*id].is_closed && self.now < client.last_reply_us + SILENCE_TIMEOUT_US
+        };
         let Some(id) = client.connection.filter(is_alive) else {
             self.connect_to_tree(index);
             return Ok(());
@@ -113,8 +115,18 @@ impl World {
             let request = match self.random.weighted(&[4, 1, 2]) {
                 0 => {
                     let (session, number) = (connection.session, connection.sent);
-                    let changes = draw_changes(&tree::name(since, number), &mut client.paths, &mut self.random);
-                    let write = TreeWrite { session, connection: since, number, identities: Vec::new(), changes };
+                    let changes = draw_changes(
+                        &tree::name(since, number),
+                        &mut client.paths,
+                        &mut self.random,
+                    );
+                    let write = TreeWrite {
+                        session,
+                        connection: since,
+                        number,
+                        identities: Vec::new(),
+                        changes,
+                    };
                     connection.sent += 1;
                     oracle.sent(&write);
                     Request::Write(write)
@@ -160,8 +172,12 @@ impl World {
             inbox,
             ..TreeConnection::default()
         });
-        self.trace
-            .log(|| format!("{} us: client {index} opens connection {id} to n{node} for session {session}", self.now));
+        self.trace.log(|| {
+            format!(
+                "{} us: client {index} opens connection {id} to n{node} for session {session}",
+                self.now
+            )
+        });
         self.send_to_api(id);
     }
 
@@ -173,7 +189,8 @@ impl World {
 
     /// The client of a connection, unless it has abandoned that connection.
     fn tree_client(&mut self, id: usize) -> Option<&mut TreeClient> {
-        Some(&mut self.tree.clients[self.tree.connections[id].client]).filter(|it| it.connection == Some(id))
+        Some(&mut self.tree.clients[self.tree.connections[id].client])
+            .filter(|it| it.connection == Some(id))
     }
 
     // The model of the ZooKeeper API.
@@ -194,8 +211,10 @@ impl World {
         }
         let mut refused = Vec::new();
         while let Some(member) = &mut self.nodes[node].member {
-            let TreeConnection { inbox, next_number, open_writes, .. } = &mut self.tree.connections[id];
-            let is_due = |request: &mut Request| *open_writes == 0 || matches!(request, Request::Write(_));
+            let TreeConnection { inbox, next_number, open_writes, .. } =
+                &mut self.tree.connections[id];
+            let is_due =
+                |request: &mut Request| *open_writes == 0 || matches!(request, Request::Write(_));
             let Some(request) = inbox.pop_front_if(is_due) else { break };
             let submitted = match &request {
                 Request::Connect(create, seen) => {
@@ -210,15 +229,27 @@ impl World {
                     let mut txn = Txn::of(Op::Tree(Box::new(write)));
                     if let Some(tamper) = self.options.tamper_request {
                         let machine = member.machine();
-                        tamper(&mut ApiRequest { machine, wall_ms: 0, attempt: 1, txn: &mut txn, first: Vec::new() });
+                        tamper(&mut ApiRequest {
+                            machine,
+                            wall_ms: 0,
+                            attempt: 1,
+                            txn: &mut txn,
+                            first: Vec::new(),
+                        });
                     }
                     member.submit(txn)
                 }
                 Request::Read => {
-                    let (paths, at) = (self.tree.oracle.read(node, member.machine())?, member.machine().revision());
+                    let (paths, at) = (
+                        self.tree.oracle.read(node, member.machine())?,
+                        member.machine().revision(),
+                    );
                     if let Some(client) = self.tree_client(id) {
                         if at < client.seen {
-                            return Err(format!("n{node} reads at {at} for a client that has seen {}", client.seen));
+                            return Err(format!(
+                                "n{node} reads at {at} for a client that has seen {}",
+                                client.seen
+                            ));
                         }
                         (client.paths, client.seen) = (paths, at);
                     }
@@ -241,7 +272,9 @@ impl World {
             }
         }
         self.poll_soon(node);
-        refused.into_iter().try_for_each(|(pending, completion)| self.handle_tree_completion(pending, completion))
+        refused
+            .into_iter()
+            .try_for_each(|(pending, completion)| self.handle_tree_completion(pending, completion))
     }
 
     /// Emits the changes of a poll, and handles the completions that belong to ZooKeeper clients.
@@ -262,7 +295,10 @@ impl World {
     /// Emits changes. A connection is closed when its session ends or moves, and when a snapshot
     /// skips events.
     fn emit_changes(&mut self, node: usize, out: &Effects) -> Result<(), String> {
-        self.tree.oracle.observe(node, &out.changes, out.restored).map_err(|reason| format!("n{node}: {reason}"))?;
+        self.tree
+            .oracle
+            .observe(node, &out.changes, out.restored)
+            .map_err(|reason| format!("n{node}: {reason}"))?;
         if let Some(member) = self.nodes[node].member.as_ref().filter(|_| out.restored) {
             self.tree.oracle.catch_up(node, member.machine())?;
             self.tree.connections.iter_mut().for_each(|it| it.is_closed |= it.node == node);
@@ -270,24 +306,38 @@ impl World {
         for Change { record, .. } in &out.changes {
             let Some(session) = tree::session_of(record) else { continue };
             for (id, it) in self.tree.connections.iter_mut().enumerate() {
-                if (it.node, it.session, it.is_closed) != (node, session, false) || it.since.is_none() {
+                if (it.node, it.session, it.is_closed) != (node, session, false)
+                    || it.since.is_none()
+                {
                     continue;
                 }
                 it.is_closed = true;
                 if !record.is_tombstone() && self.tree.clients[it.client].connection == Some(id) {
                     self.counts.add("sessions taken by an abandoned connection", 1);
-                    self.trace.log(|| format!("{} us: connection {id} loses its session to an older one", self.now));
+                    self.trace.log(|| {
+                        format!(
+                            "{} us: connection {id} loses its session to an older one",
+                            self.now
+                        )
+                    });
                 }
             }
         }
         Ok(())
     }
 
-    fn handle_tree_completion(&mut self, pending: PendingRequest, mut completion: Completion) -> Result<(), String> {
+    fn handle_tree_completion(
+        &mut self,
+        pending: PendingRequest,
+        mut completion: Completion,
+    ) -> Result<(), String> {
         let PendingRequest { id, request, step, sent_us } = pending;
         let TreeConnection { node, session, .. } = self.tree.connections[id];
-        self.trace.log(|| format!("{} us: n{node} replies on connection {id}: {completion:?}", self.now));
-        if let (Some(tamper), Completion::Done(reply)) = (self.options.tamper_reply, &mut completion) {
+        self.trace
+            .log(|| format!("{} us: n{node} replies on connection {id}: {completion:?}", self.now));
+        if let (Some(tamper), Completion::Done(reply)) =
+            (self.options.tamper_reply, &mut completion)
+        {
             tamper(&Txn::default(), reply);
         }
         let reply = if let Completion::Done(reply) = &completion { Some(reply) } else { None };
@@ -298,7 +348,9 @@ impl World {
             (Request::Connect(..), _, Some(_)) if reply.is_some_and(is_late_connect) => {
                 let is_here = self.tree_client(id).is_some();
                 self.counts.add("late connects that moved no session", (!is_here).into());
-                self.tree.connections[id].inbox.extend(is_here.then_some(Request::Connect(None, Revision(0))));
+                self.tree.connections[id]
+                    .inbox
+                    .extend(is_here.then_some(Request::Connect(None, Revision(0))));
                 is_here
             }
             (Request::Connect(create, _), _, Some(at)) => {
@@ -354,13 +406,18 @@ fn is_late_connect(reply: &Reply) -> bool {
 /// because other clients use the same znodes.
 fn draw_changes(name: &str, paths: &mut Vec<Arc<str>>, random: &mut Random) -> Vec<TreeChange> {
     let data = || Some(name.as_bytes().into());
-    let parent: &str = if paths.is_empty() || random.chance(3, 4) { "" } else { random.pick::<Arc<str>>(paths) };
+    let parent: &str =
+        if paths.is_empty() || random.chance(3, 4) { "" } else { random.pick::<Arc<str>>(paths) };
     let is_sequential = random.chance(2, 3);
     let create = TreeChange::Create(NewZnode {
         path: format!("{parent}/{name}").into(),
         data: data(),
         acl: vec![AclEntry::anyone(perms::ALL)],
-        lifetime: if random.chance(2, 3) { ZnodeLifetime::Session } else { ZnodeLifetime::UntilDeleted },
+        lifetime: if random.chance(2, 3) {
+            ZnodeLifetime::Session
+        } else {
+            ZnodeLifetime::UntilDeleted
+        },
         is_sequential,
     });
     let mut changes = vec![create; if is_sequential && random.chance(1, 8) { 2 } else { 1 }];

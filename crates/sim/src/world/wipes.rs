@@ -19,9 +19,13 @@ impl World {
             return Ok(());
         }
         self.schedule_within(2 * SECOND, Self::inject_wipe);
-        let healthy: Vec<_> = (0..self.nodes.len()).filter(|node| !self.nodes[*node].is_lost()).collect();
+        let healthy: Vec<_> =
+            (0..self.nodes.len()).filter(|node| !self.nodes[*node].is_lost()).collect();
         let any = *self.random.pick(&healthy);
-        let node = self.leader().filter(|it| healthy.contains(it) && self.random.chance(1, 3)).unwrap_or(any);
+        let node = self
+            .leader()
+            .filter(|it| healthy.contains(it) && self.random.chance(1, 3))
+            .unwrap_or(any);
         match self.random.below(11) {
             0 => self.unmount_all_but(node),
             1 => self.impersonate(node),
@@ -34,7 +38,8 @@ impl World {
     /// Whether a majority of the names would still have a voter with its data.
     pub(super) fn may_lose_name(&self, node: usize) -> bool {
         let in_table = |n: &&Node| self.known_voters.future_voters.contains(&n.id);
-        let lost = self.nodes.iter().filter(in_table).filter(|n| n.is_lost()).chain([&self.nodes[node]]);
+        let lost =
+            self.nodes.iter().filter(in_table).filter(|n| n.is_lost()).chain([&self.nodes[node]]);
         let lost: BTreeSet<_> = lost.map(|n| &n.name).collect();
         self.known_voters.have_all_registered && 2 * lost.len() < self.params.members
     }
@@ -48,7 +53,12 @@ impl World {
         self.lose_directory(node, empty, DataLoss::Empty)
     }
 
-    fn lose_directory(&mut self, node: usize, instead: SimDisk, loss: DataLoss) -> Result<(), String> {
+    fn lose_directory(
+        &mut self,
+        node: usize,
+        instead: SimDisk,
+        loss: DataLoss,
+    ) -> Result<(), String> {
         self.nodes[node].condition = NodeCondition::Damaged;
         self.end_if_running(node, ExitKind::Power)?;
         self.trace.log(|| format!("{} us: n{node} loses its directory: {loss:?}", self.now));
@@ -70,8 +80,12 @@ impl World {
     fn fail_storage(&mut self) -> Result<(), String> {
         self.counts.add("storage outages", 1);
         let is_shared = self.random.coin();
-        let disks: Vec<_> =
-            self.nodes.iter().filter(|_| is_shared || self.random.coin()).map(|n| n.disk.clone()).collect();
+        let disks: Vec<_> = self
+            .nodes
+            .iter()
+            .filter(|_| is_shared || self.random.coin())
+            .map(|n| n.disk.clone())
+            .collect();
         let always = FaultRates { write: 10_000, sync: 10_000, read: 10_000, names: 0 };
         disks.iter().for_each(|disk| disk.set_faults(always));
         self.schedule_within(5 * SECOND, move |_| {
@@ -100,7 +114,9 @@ impl World {
         }
         // No member could refuse them if the last one had missed their registration.
         let member = self.nodes[node].member.as_ref();
-        if member.is_none_or(|it| it.machine().members().filter(|it| it.has_registered()).count() < self.nodes.len()) {
+        if member.is_none_or(|it| {
+            it.machine().members().filter(|it| it.has_registered()).count() < self.nodes.len()
+        }) {
             return Ok(());
         }
         self.counts.add("unmounted majorities", 1);
@@ -118,7 +134,10 @@ impl World {
     /// Checks that the leader lets no second process take the name of a connected member.
     fn impersonate(&mut self, node: usize) -> Result<(), String> {
         let (request, id) = (self.rejoin_request(node, DataLoss::Empty), self.nodes[node].id);
-        let Some(leader) = self.leader().and_then(|leader| self.nodes[leader].member.as_mut()) else { return Ok(()) };
+        let Some(leader) = self.leader().and_then(|leader| self.nodes[leader].member.as_mut())
+        else {
+            return Ok(());
+        };
         let before = leader.status();
         if before.members.iter().any(|it| it.record.id == id && it.is_connected) {
             leader.handle_rejoin(&request);
@@ -152,12 +171,18 @@ impl World {
         let mut grant = None;
         for other in 0..self.nodes.len() {
             let is_reached = self.nodes[other].listens() && self.network.passes(node, other);
-            let Some(member) = self.nodes[other].member.as_mut().filter(|_| is_reached) else { continue };
+            let Some(member) = self.nodes[other].member.as_mut().filter(|_| is_reached) else {
+                continue;
+            };
             let response = member.handle_rejoin(&request);
-            self.trace.log(|| format!("{} us: n{other} to n{node} as {}: {response:?}", self.now, request.id));
+            self.trace.log(|| {
+                format!("{} us: n{other} to n{node} as {}: {response:?}", self.now, request.id)
+            });
             self.poll_soon(other);
             match response {
-                RejoinResponse::Granted(join) if self.network.passes(other, node) => grant = Some(join),
+                RejoinResponse::Granted(join) if self.network.passes(other, node) => {
+                    grant = Some(join)
+                }
                 RejoinResponse::Refused(reason) | RejoinResponse::Removed(reason) => {
                     return Err(format!("n{node} needs a person: {reason}"));
                 }
@@ -171,7 +196,10 @@ impl World {
             }
             Some(join) => {
                 self.counts.add("rejoined members", 1);
-                self.nodes.push(Node { join: Some(join), ..Node::new(request.id, &request.name, &mut self.random) });
+                self.nodes.push(Node {
+                    join: Some(join),
+                    ..Node::new(request.id, &request.name, &mut self.random)
+                });
                 self.update_isolation();
                 return self.start(self.nodes.len() - 1);
             }
@@ -182,7 +210,8 @@ impl World {
 
     /// Whether each name has one member, which has its data and votes.
     pub(super) fn has_all_voters(&self) -> bool {
-        let is_healthy = |id: &MemberId| self.nodes.iter().any(|n| n.id == *id && n.runs() && !n.is_lost());
+        let is_healthy =
+            |id: &MemberId| self.nodes.iter().any(|n| n.id == *id && n.runs() && !n.is_lost());
         let voters = self.voters();
         self.roles().len() == voters.len() && voters.iter().all(is_healthy)
     }

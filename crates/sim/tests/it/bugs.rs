@@ -23,7 +23,8 @@ fn caught_in(options: Options, seeds: Range<u64>, words: &[&str]) {
     let complaint = seeds.clone().find_map(|seed| {
         // A member that panics because of the bug has noticed it as well.
         let result = catch_unwind(|| run(seed, options));
-        let reason = result.map(Result::err).unwrap_or_else(|panic| panic.downcast_ref::<String>().cloned());
+        let reason =
+            result.map(Result::err).unwrap_or_else(|panic| panic.downcast_ref::<String>().cloned());
         reason.map(|reason| (seed, reason))
     });
     let (seed, reason) = complaint.unwrap_or_else(|| panic!("no seed of {seeds:?} notices it"));
@@ -51,7 +52,11 @@ fn caught_in_request(tamper: fn(&mut ApiRequest<'_>), words: &[&str]) {
 }
 
 fn caught_in_request_from(seed: u64, tamper: fn(&mut ApiRequest<'_>), words: &[&str]) {
-    caught_in(Options { tamper_request: Some(tamper), ..Options::default() }, seed..seed + 300, words);
+    caught_in(
+        Options { tamper_request: Some(tamper), ..Options::default() },
+        seed..seed + 300,
+        words,
+    );
 }
 
 /// Checks that a bug in the API layer that modifies replies is detected.
@@ -60,15 +65,25 @@ fn caught_in_reply(tamper: fn(&Txn, &mut Reply), words: &[&str]) {
 }
 
 fn caught_in_reply_from(seed: u64, tamper: fn(&Txn, &mut Reply), words: &[&str]) {
-    caught_in(Options { tamper_reply: Some(tamper), ..Options::default() }, seed..seed + 300, words);
+    caught_in(
+        Options { tamper_reply: Some(tamper), ..Options::default() },
+        seed..seed + 300,
+        words,
+    );
 }
 
 fn caught_in_reply_alone(tamper: fn(&Txn, &mut Reply), words: &[&str]) {
-    caught_in(Options { tamper_reply: Some(tamper), alone: true, ..Options::default() }, 0..80, words);
+    caught_in(
+        Options { tamper_reply: Some(tamper), alone: true, ..Options::default() },
+        0..80,
+        words,
+    );
 }
 
 fn calls(txn: &mut Txn) -> impl Iterator<Item = &mut Call> {
-    txn.then.iter_mut().filter_map(|op| if let Op::Call(asked) = op { Some(&mut asked.call) } else { None })
+    txn.then
+        .iter_mut()
+        .filter_map(|op| if let Op::Call(asked) = op { Some(&mut asked.call) } else { None })
 }
 
 fn first_call(txn: &Txn) -> Option<&Call> {
@@ -81,7 +96,12 @@ fn success(reply: CallReply) -> Result<TxnReply, Rejection> {
 
 fn grant(acquire: &v1::LockAcquireRequest, token: u64) -> Result<TxnReply, Rejection> {
     let session = acquire.session;
-    success(CallReply::LockAcquire(v1::LockAcquireReply { token, session, depth: 1, ..Default::default() }))
+    success(CallReply::LockAcquire(v1::LockAcquireReply {
+        token,
+        session,
+        depth: 1,
+        ..Default::default()
+    }))
 }
 
 fn inside(sabotage: Sabotage, seeds: Range<u64>, words: &[&str]) {
@@ -91,7 +111,11 @@ fn inside(sabotage: Sabotage, seeds: Range<u64>, words: &[&str]) {
 #[test]
 fn a_log_that_is_dropped_before_the_results_are_synced() {
     let bug = Some(Bug::Inside(Sabotage::SkipRecordSync));
-    caught_in(Options { bug, records: true, alone: true, ..Options::default() }, 0..20, &["has lost"]);
+    caught_in(
+        Options { bug, records: true, alone: true, ..Options::default() },
+        0..20,
+        &["has lost"],
+    );
 }
 
 #[test]
@@ -126,7 +150,13 @@ fn a_message_before_term_and_vote_are_synced() {
     inside(
         Sabotage::SendBeforeSync,
         0..60,
-        &["older than what the member has acknowledged", "gave", "is led by", "instead of", "an invalid message"],
+        &[
+            "older than what the member has acknowledged",
+            "gave",
+            "is led by",
+            "instead of",
+            "an invalid message",
+        ],
     );
 }
 
@@ -152,7 +182,13 @@ fn a_renewal_accepted_without_confirmation() {
 
 #[test]
 fn a_wiped_member_that_keeps_its_id() {
-    let words = ["an invalid message", "gave", "instead of", "is led by", "on a directory that is not its own"];
+    let words = [
+        "an invalid message",
+        "gave",
+        "instead of",
+        "is led by",
+        "on a directory that is not its own",
+    ];
     caught_with_wipes(Bug::Inside(Sabotage::ForgetStorage), &words);
 }
 
@@ -171,9 +207,15 @@ fn a_connected_member_that_is_replaced() {
 
 #[test]
 fn a_fork_that_is_ignored() {
-    let run = |seed| tenure_sim::world::run_rollback(seed, false, Some(Bug::Inside(Sabotage::IgnoreFork)));
+    let run = |seed| {
+        tenure_sim::world::run_rollback(seed, false, Some(Bug::Inside(Sabotage::IgnoreFork)))
+    };
     let words = ["discarded the best copy", "gone without an alarm"];
-    assert!((0..50).filter_map(|seed| run(seed).err()).any(|reason| words.iter().any(|it| reason.contains(it))));
+    assert!(
+        (0..50)
+            .filter_map(|seed| run(seed).err())
+            .any(|reason| words.iter().any(|it| reason.contains(it)))
+    );
 }
 
 #[test]
@@ -190,7 +232,13 @@ fn an_entry_that_is_applied_twice() {
     inside(
         Sabotage::ApplyTwice,
         0..20,
-        &["and again at", "was refused and is done at", "no order explains", "gave", "was acknowledged at"],
+        &[
+            "and again at",
+            "was refused and is done at",
+            "no order explains",
+            "gave",
+            "was acknowledged at",
+        ],
     );
 }
 
@@ -212,13 +260,19 @@ fn a_grant_to_a_dead_session() {
 fn a_forward_that_is_repeated() {
     // Deletion records do not identify their call. So a repeated deletion is detected through the
     // register's value, or through a failed compare.
-    let seen = ["and again at", "was refused and is done at", "no order explains", "whose session had ended"];
+    let seen = [
+        "and again at",
+        "was refused and is done at",
+        "no order explains",
+        "whose session had ended",
+    ];
     caught(Bug::RepeatForward, 0..60, &seen);
 }
 
 /// A bug that gives the holder's grant to a client that was refused the lock.
 fn second_holder(txn: &Txn, reply: &mut Reply) {
-    if let (Some(Call::LockAcquire(acquire)), Err(Rejection::Held { holder, .. })) = (first_call(txn), &reply.result)
+    if let (Some(Call::LockAcquire(acquire)), Err(Rejection::Held { holder, .. })) =
+        (first_call(txn), &reply.result)
         && acquire.name.starts_with("lock")
     {
         reply.result = grant(acquire, holder.token.0);
@@ -252,7 +306,13 @@ fn a_number_for_each_try() {
                 *seq += 1_000_000 * u64::from(api.attempt - 1);
             }
         },
-        &["and again at", "was refused and is done at", "did nothing and is done", "no order explains", "ran again"],
+        &[
+            "and again at",
+            "was refused and is done at",
+            "did nothing and is done",
+            "no order explains",
+            "ran again",
+        ],
     );
 }
 
@@ -275,12 +335,20 @@ fn a_clock_that_runs_fast() {
 
 #[test]
 fn logs_that_are_cut() {
-    caught(Bug::CutLogs, 0..60, &["older than what", "gave", "instead of", "is refused", "an invalid message"]);
+    caught(
+        Bug::CutLogs,
+        0..60,
+        &["older than what", "gave", "instead of", "is refused", "an invalid message"],
+    );
 }
 
 #[test]
 fn disks_that_do_not_sync() {
-    caught(Bug::Disk(DiskBug::Sync), 0..60, &["is refused", "gave", "older than what", "an invalid message"]);
+    caught(
+        Bug::Disk(DiskBug::Sync),
+        0..60,
+        &["is refused", "gave", "older than what", "an invalid message"],
+    );
 }
 
 #[test]
@@ -302,7 +370,8 @@ fn an_api_that_substitutes_a_newer_leader_token() {
         |api| {
             for call in calls(api.txn) {
                 if let Call::LockPublish(publish) = call
-                    && let Some(holder) = api.machine.lock(NS, publish.name.as_bytes()).and_then(|lock| lock.holder)
+                    && let Some(holder) =
+                        api.machine.lock(NS, publish.name.as_bytes()).and_then(|lock| lock.holder)
                 {
                     (publish.token, publish.session) = (holder.token.0, holder.session.0);
                 }
@@ -318,10 +387,21 @@ fn an_api_that_substitutes_a_newer_instance_token() {
         67,
         |api| {
             for call in calls(api.txn) {
-                if let Call::ServiceHeartbeat(v1::ServiceHeartbeatRequest { service, instance, token, .. })
-                | Call::ServiceDrain(v1::ServiceDrainRequest { service, instance, token, .. }) = call
+                if let Call::ServiceHeartbeat(v1::ServiceHeartbeatRequest {
+                    service,
+                    instance,
+                    token,
+                    ..
+                })
+                | Call::ServiceDrain(v1::ServiceDrainRequest {
+                    service,
+                    instance,
+                    token,
+                    ..
+                }) = call
                 {
-                    *token = api.machine.instance(NS, service, instance).map(|it| it.token.0).or(*token);
+                    *token =
+                        api.machine.instance(NS, service, instance).map(|it| it.token.0).or(*token);
                 }
             }
         },
@@ -339,12 +419,15 @@ fn permits_without_slots() {
         {
             match Arc::make_mut(reply) {
                 CallReply::LockAcquire(it) => by_count(&mut it.slots),
-                CallReply::LockAcquireMany(it) => it.locks.iter_mut().for_each(|lock| by_count(&mut lock.slots)),
+                CallReply::LockAcquireMany(it) => {
+                    it.locks.iter_mut().for_each(|lock| by_count(&mut lock.slots))
+                }
                 _ => {}
             }
         }
     };
-    let seen = ["of lock permits went to", "which had not been ended", "a guarded write of lock permits"];
+    let seen =
+        ["of lock permits went to", "which had not been ended", "a guarded write of lock permits"];
     caught_in_reply(tamper, &seen);
 }
 
@@ -401,7 +484,9 @@ fn markers_that_a_jump_of_the_clock_clears_away() {
                 && api.wall_ms > A_MINUTE_LATER
             {
                 let key = once.key.clone();
-                api.first.push(Txn::of(v1::IdempotencyDeleteRequest { key, ..Default::default() }.into()));
+                api.first.push(Txn::of(
+                    v1::IdempotencyDeleteRequest { key, ..Default::default() }.into(),
+                ));
             }
         },
         &["was granted wrongly", "has result", "before its retention is over"],
@@ -478,7 +563,8 @@ fn a_tick_that_ends_a_pause() {
                 && let Some((name, _)) = all.find(|(_, schedule)| schedule.paused)
             {
                 let name = String::from_utf8_lossy(&name).into();
-                api.first.push(Txn::of(v1::ScheduleResumeRequest { name, ..Default::default() }.into()));
+                api.first
+                    .push(Txn::of(v1::ScheduleResumeRequest { name, ..Default::default() }.into()));
             }
         },
         &["and it was paused at"],
@@ -557,14 +643,21 @@ fn with_tree() -> Options {
 }
 
 fn new_nodes(txn: &mut Txn) -> impl Iterator<Item = &mut NewZnode> {
-    let writes = txn.then.iter_mut().filter_map(|op| if let Op::Tree(write) = op { Some(write) } else { None });
+    let writes = txn
+        .then
+        .iter_mut()
+        .filter_map(|op| if let Op::Tree(write) = op { Some(write) } else { None });
     let changes = writes.flat_map(|write| &mut write.changes);
     changes.filter_map(|change| if let TreeChange::Create(new) = change { Some(new) } else { None })
 }
 
 #[test]
 fn a_write_behind_a_lost_one() {
-    caught_in(Options { bug: Some(Bug::SkipLostWrite), ..with_tree() }, 71..371, &["before it was lost"]);
+    caught_in(
+        Options { bug: Some(Bug::SkipLostWrite), ..with_tree() },
+        71..371,
+        &["before it was lost"],
+    );
 }
 
 #[test]
@@ -584,14 +677,23 @@ fn sequence_numbers_picked_by_the_api() {
             new.path = format!("{}{:010}", new.path, root.creations).into();
         }
     };
-    caught_in(Options { tamper_request: Some(tamper), ..with_tree() }, 0..20, &["is issued after sequence number"]);
+    caught_in(
+        Options { tamper_request: Some(tamper), ..with_tree() },
+        0..20,
+        &["is issued after sequence number"],
+    );
 }
 
 #[test]
 fn ephemeral_nodes_that_stay() {
-    let tamper =
-        |api: &mut ApiRequest<'_>| new_nodes(api.txn).for_each(|new| new.lifetime = ZnodeLifetime::UntilDeleted);
-    caught_in(Options { tamper_request: Some(tamper), ..with_tree() }, 0..20, &["outlives its session"]);
+    let tamper = |api: &mut ApiRequest<'_>| {
+        new_nodes(api.txn).for_each(|new| new.lifetime = ZnodeLifetime::UntilDeleted)
+    };
+    caught_in(
+        Options { tamper_request: Some(tamper), ..with_tree() },
+        0..20,
+        &["outlives its session"],
+    );
 }
 
 #[test]
@@ -603,7 +705,11 @@ fn a_failed_multi_that_leaves_changes() {
             results[0] = OpReply::Tree(TreeReply::Failed { at: 1, reason: ZnodeError::BadVersion });
         }
     };
-    caught_in(Options { tamper_reply: Some(tamper), ..with_tree() }, 0..20, &["but changed the tree"]);
+    caught_in(
+        Options { tamper_reply: Some(tamper), ..with_tree() },
+        0..20,
+        &["but changed the tree"],
+    );
 }
 
 #[test]
@@ -637,20 +743,33 @@ fn new_session<'a>(api: &'a mut ApiRequest<'_>) -> Option<&'a mut consul::Consul
 
 #[test]
 fn an_api_that_drops_the_lock_delay() {
-    let tamper = |api: &mut ApiRequest<'_>| new_session(api).into_iter().for_each(|new| new.lock_delay_ns = 0);
-    caught_in(Options { tamper_request: Some(tamper), ..with_consul() }, 0..20, &["within the lock delay"]);
+    let tamper = |api: &mut ApiRequest<'_>| {
+        new_session(api).into_iter().for_each(|new| new.lock_delay_ns = 0)
+    };
+    caught_in(
+        Options { tamper_request: Some(tamper), ..with_consul() },
+        0..20,
+        &["within the lock delay"],
+    );
 }
 
 #[test]
 fn an_api_that_drops_the_checks_of_a_session() {
-    let tamper = |api: &mut ApiRequest<'_>| new_session(api).into_iter().for_each(|new| new.checks.clear());
-    caught_in(Options { tamper_request: Some(tamper), ..with_consul() }, 0..20, &["outlives its check"]);
+    let tamper =
+        |api: &mut ApiRequest<'_>| new_session(api).into_iter().for_each(|new| new.checks.clear());
+    caught_in(
+        Options { tamper_request: Some(tamper), ..with_consul() },
+        0..20,
+        &["outlives its check"],
+    );
 }
 
 #[test]
 fn an_api_that_grants_a_held_key() {
     let tamper = |_: &Txn, reply: &mut Reply| {
-        if let Ok([OpReply::Consul(response)]) = reply.result.as_mut().map(|done| &mut done.results[..]) {
+        if let Ok([OpReply::Consul(response)]) =
+            reply.result.as_mut().map(|done| &mut done.results[..])
+        {
             *response = consul::ConsulReply::Done(Vec::new());
         }
     };
@@ -714,7 +833,10 @@ fn a_clock_of_one_member_that_runs_fast() {
 
 #[test]
 fn a_different_reply_to_a_retry_at_a_single_member() {
-    caught_in_reply_alone(wrong_replay, &["got the reply", "was acknowledged at", "had been reported"]);
+    caught_in_reply_alone(
+        wrong_replay,
+        &["got the reply", "was acknowledged at", "had been reported"],
+    );
 }
 
 #[test]

@@ -73,7 +73,11 @@ fn compare(seed: u64) {
     assert_eq!(fresh.checksum(), plain.checksum(), "list {seed}");
     while plain.maintain(100) {}
     assert_eq!(fresh.memory().used, plain.memory().used, "list {seed}");
-    assert_eq!(fresh.usage(NamespaceId::DEFAULT), plain.usage(NamespaceId::DEFAULT), "list {seed}: a recount");
+    assert_eq!(
+        fresh.usage(NamespaceId::DEFAULT),
+        plain.usage(NamespaceId::DEFAULT),
+        "list {seed}: a recount"
+    );
 }
 
 /// Snapshots that were altered anywhere, cut or reordered are refused.
@@ -114,6 +118,7 @@ fn load(blocks: &[Vec<u8>]) -> Result<Machine, DecodeError> {
 fn apply(machine: &mut Machine, at: Position, batch: &Batch) -> String {
     let mut out = ApplyOutput::default();
     machine.apply(at, batch.clone(), &mut out).unwrap();
-    let changes: Vec<_> = out.changes.iter().map(|c| (c.record.as_bytes().to_vec(), c.before.clone())).collect();
+    let changes: Vec<_> =
+        out.changes.iter().map(|c| (c.record.as_bytes().to_vec(), c.before.clone())).collect();
     format!("{changes:?} {:?} {:?}", out.replies, out.sessions)
 }

@@ -20,14 +20,18 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
     let (checked, wake_up) = (Signal::default(), Signal::default());
 
     let late = stage.process({
-        let (first, shop, checked, wake_up) = (first, shop.clone(), checked.clone(), wake_up.clone());
+        let (first, shop, checked, wake_up) =
+            (first, shop.clone(), checked.clone(), wake_up.clone());
         move |client| async move {
             let session = client.session().ttl(LEASE).name("worker 1").await?;
             let lock = session.lock("prices").await?;
             first.state(Tone::Held, format!("lock, token {}", lock.token()));
             first.sends(&locks, Tone::Plain, "do I still have the lock?");
             let holders = client.lock_info("prices").await?.holders;
-            ensure!(holders.first().map(|holder| holder.token) == Some(lock.token()), "another has the lock");
+            ensure!(
+                holders.first().map(|holder| holder.token) == Some(lock.token()),
+                "another has the lock"
+            );
             locks.sends(&first, Tone::Done, "yes");
             first.state(Tone::Over, "frozen");
             checked.fire();
@@ -52,11 +56,20 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
     let price = stage.client().get(PRICE).await?.context("there is a price")?;
     Ok(match price.value_str() {
         Some("12") => Ending::new(0, "The shop sells at the new price."),
-        _ => Ending::new(1, "The shop sells at the old price again, though the worker had checked its lock."),
+        _ => Ending::new(
+            1,
+            "The shop sells at the old price again, though the worker had checked its lock.",
+        ),
     })
 }
 
-async fn write(worker: &Lane, shop: &Lane, lock: &LockGuard, price: &str, guarded: bool) -> Result<()> {
+async fn write(
+    worker: &Lane,
+    shop: &Lane,
+    lock: &LockGuard,
+    price: &str,
+    guarded: bool,
+) -> Result<()> {
     worker.sends(shop, Tone::Plain, format!("the price is {price}"));
     let put = lock.session().client().put(PRICE, price.to_owned());
     match if guarded { put.require_lock(lock).await } else { put.await } {

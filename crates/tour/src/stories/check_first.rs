@@ -31,11 +31,16 @@ async fn check_then_charge(stage: Stage) -> Result<Ending> {
 
 async fn begin_first(stage: Stage) -> Result<Ending> {
     let (first, second) = (stage.lane("server 1"), stage.lane("server 2"));
-    let (payments, card) = (stage.client().idempotent("ada POST /payments"), stage.client().counter("charged/ada"));
+    let (payments, card) =
+        (stage.client().idempotent("ada POST /payments"), stage.client().counter("charged/ada"));
 
-    let BeginOutcome::Granted(attempt) = payments.begin("order-42").await? else { bail!("the key is new") };
+    let BeginOutcome::Granted(attempt) = payments.begin("order-42").await? else {
+        bail!("the key is new")
+    };
     first.state(Tone::Held, "begins order 42");
-    let BeginOutcome::InFlight(_) = payments.begin("order-42").await? else { bail!("the first one is at work") };
+    let BeginOutcome::InFlight(_) = payments.begin("order-42").await? else {
+        bail!("the first one is at work")
+    };
     second.state(Tone::Waiting, "order 42 is running: waits");
 
     let work = async {
@@ -44,7 +49,8 @@ async fn begin_first(stage: Stage) -> Result<Ending> {
         anyhow::Ok(())
     };
     let waiting = payments.clone().wait(Duration::from_secs(30));
-    let (outcome, ()) = tokio::try_join!(async { anyhow::Ok(waiting.begin("order-42").await?) }, work)?;
+    let (outcome, ()) =
+        tokio::try_join!(async { anyhow::Ok(waiting.begin("order-42").await?) }, work)?;
     let BeginOutcome::Replay(replay) = outcome else { bail!("the first one has finished") };
     first.state(Tone::Done, "responds: receipt 42");
     second.state(Tone::Done, format!("responds: {}", String::from_utf8_lossy(&replay.result.body)));

@@ -16,15 +16,21 @@ const LEASE: Duration = Duration::from_secs(3);
 const TRIES: u32 = 20;
 
 async fn plain_key(stage: Stage) -> Result<Ending> {
-    let (first, second, lock) = (stage.lane("server 1"), stage.lane("server 2"), stage.lane("lock"));
+    let (first, second, lock) =
+        (stage.lane("server 1"), stage.lane("server 2"), stage.lane("lock"));
     let bank = Payroll::new(&stage);
     // When `process` returns, the simulated server has died.
-    stage.process(|client| async move { write_key(&client, 0).await?.context("the lock is free") }).await?;
+    stage
+        .process(|client| async move { write_key(&client, 0).await?.context("the lock is free") })
+        .await?;
     first.state(Tone::Held, "has the lock");
     first.state(Tone::Over, "dead");
     second.state(Tone::Waiting, "tries to get the lock");
     for _ in 0..TRIES {
-        ensure!(write_key(stage.client(), 0).await?.is_none(), "the lock of the dead server is free");
+        ensure!(
+            write_key(stage.client(), 0).await?.is_none(),
+            "the lock of the dead server is free"
+        );
     }
     second.mark(Tone::Wrong, format!("refused {TRIES} times"));
     let key = stage.client().get(KEY).await?.context("the lock is there")?;
@@ -34,11 +40,16 @@ async fn plain_key(stage: Stage) -> Result<Ending> {
 }
 
 async fn lease(stage: Stage) -> Result<Ending> {
-    let (first, second, mut bank) = (stage.lane("server 1"), stage.lane("server 2"), Payroll::new(&stage));
+    let (first, second, mut bank) =
+        (stage.lane("server 1"), stage.lane("server 2"), Payroll::new(&stage));
     let dies = |client: Client| async move {
         // One commit creates the lease and takes the lock. A server that dies does not release it.
         client
-            .change(v1::LockAcquireRequest { name: "salaries".to_owned(), ttl_ms: 1_000, ..Default::default() })
+            .change(v1::LockAcquireRequest {
+                name: "salaries".to_owned(),
+                ttl_ms: 1_000,
+                ..Default::default()
+            })
             .await?;
         Ok(())
     };
@@ -55,7 +66,8 @@ async fn lease(stage: Stage) -> Result<Ending> {
 }
 
 async fn short_lease(stage: Stage) -> Result<Ending> {
-    let (first, second, mut bank) = (stage.lane("server 1"), stage.lane("server 2"), Payroll::new(&stage));
+    let (first, second, mut bank) =
+        (stage.lane("server 1"), stage.lane("server 2"), Payroll::new(&stage));
     let client = stage.client();
     let session = client.session().ttl(LEASE).await?;
     let written = write_key(client, session.id()).await?.context("the lock is taken")?;
@@ -81,7 +93,8 @@ async fn short_lease(stage: Stage) -> Result<Ending> {
 }
 
 async fn renewed_lease(stage: Stage) -> Result<Ending> {
-    let (first, second, mut bank) = (stage.lane("server 1"), stage.lane("server 2"), Payroll::new(&stage));
+    let (first, second, mut bank) =
+        (stage.lane("server 1"), stage.lane("server 2"), Payroll::new(&stage));
     let client = stage.client();
     let (one, other) = (client.session().ttl(LEASE).await?, client.session().await?);
     let lock = one.lock("salaries").await?;
@@ -89,7 +102,10 @@ async fn renewed_lease(stage: Stage) -> Result<Ending> {
     first.mark(Tone::Plain, "not paid yet: begins");
     second.state(Tone::Waiting, "waits for the lock");
     let waited = other.lock("salaries").wait(LEASE * 4 / 3).await;
-    ensure!(waited.is_err_and(|error| error.code() == Some(Code::TimeoutWaiting)), "two servers have the lock");
+    ensure!(
+        waited.is_err_and(|error| error.code() == Some(Code::TimeoutWaiting)),
+        "two servers have the lock"
+    );
     second.mark(Tone::Waiting, "still waits after 4 s");
     bank.pay(&first);
     lock.release().await?;

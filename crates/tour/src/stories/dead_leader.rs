@@ -56,10 +56,14 @@ async fn play(stage: Stage, ends_with_session: bool) -> Result<Ending> {
     first.state(Tone::Over, "dead");
     ensure!(!order(client).await?, "the dead leader responds");
     customers.sends(&first, Tone::Waiting, "no response");
-    let change = timeout(if ends_with_session { LEASE * 20 } else { LEASE * 4 / 3 }, changes.next()).await;
+    let change =
+        timeout(if ends_with_session { LEASE * 20 } else { LEASE * 4 / 3 }, changes.next()).await;
     let phone = TcpListener::bind("127.0.0.1:0").await?;
     if let Ok(change) = change {
-        ensure!(change.context("the watch has ended")??.kind == EventKind::Delete, "the key was written");
+        ensure!(
+            change.context("the watch has ended")??.kind == EventKind::Delete,
+            "the key was written"
+        );
         key.mark(Tone::Done, "gone, like its session");
         client.put(KEY, phone.local_addr()?.to_string()).expect_absent().await?;
         second.state(Tone::Held, "leads");
@@ -67,8 +71,7 @@ async fn play(stage: Stage, ends_with_session: bool) -> Result<Ending> {
         key.mark(Tone::Wrong, "is still there");
     }
 
-    let served =
-        tokio::select! { served = order_all(client) => served?, failed = serve(&phone) => failed.map(|()| 0)? };
+    let served = tokio::select! { served = order_all(client) => served?, failed = serve(&phone) => failed.map(|()| 0)? };
     let whom = if served > 0 { &second } else { &first };
     customers.sends(
         whom,
@@ -92,7 +95,9 @@ async fn serve(phone: &TcpListener) -> Result<()> {
 /// Calls the leader at the address in the key. Returns whether a taxi comes.
 async fn order(client: &Client) -> Result<bool> {
     let leader = client.get(KEY).await?.context("no server leads")?;
-    let Ok(mut stream) = TcpStream::connect(leader.value_str().unwrap_or_default()).await else { return Ok(false) };
+    let Ok(mut stream) = TcpStream::connect(leader.value_str().unwrap_or_default()).await else {
+        return Ok(false);
+    };
     let mut response = String::new();
     // A connection can also be reset, while the listener of the dead server is being closed.
     Ok(stream.read_to_string(&mut response).await.is_ok() && response == "a taxi comes")

@@ -14,7 +14,8 @@ const BOB: &str = "accounts/bob";
 const LONG: Duration = Duration::from_secs(30);
 
 async fn time_limit(stage: Stage) -> Result<Ending> {
-    let (first, second, mut bank) = (stage.lane("worker 1"), stage.lane("worker 2"), Ledger::new(&stage));
+    let (first, second, mut bank) =
+        (stage.lane("worker 1"), stage.lane("worker 2"), Ledger::new(&stage));
     let (one, two) = (stage.client().session().await?, stage.client().session().await?);
     let ann = one.lock(ANN).await?;
     first.state(Tone::Held, "has Ann's account");
@@ -23,7 +24,12 @@ async fn time_limit(stage: Stage) -> Result<Ending> {
     first.state(Tone::Waiting, "waits for Bob's account");
     second.state(Tone::Waiting, "waits for Ann's account");
     let gives_up = async {
-        let refused = one.lock(BOB).wait(Duration::from_millis(500)).await.err().context("it got both accounts")?;
+        let refused = one
+            .lock(BOB)
+            .wait(Duration::from_millis(500))
+            .await
+            .err()
+            .context("it got both accounts")?;
         ensure!(refused.code() == Some(Code::TimeoutWaiting), refused);
         first.state(Tone::Wrong, "gives up after 0.5 s");
         anyhow::Ok(ann.release().await?)
@@ -32,12 +38,14 @@ async fn time_limit(stage: Stage) -> Result<Ending> {
     let ((), ann) = tokio::try_join!(gives_up, waits_longer)?;
     second.state(Tone::Held, "has both accounts");
     bank.moves(&second);
-    let ending = bank.ending("For half a second neither could continue, and then one transfer was given up.");
+    let ending = bank
+        .ending("For half a second neither could continue, and then one transfer was given up.");
     Ok(ending.number("waited, ms", ann.waited().as_millis()))
 }
 
 async fn detected(stage: Stage) -> Result<Ending> {
-    let (first, second, mut bank) = (stage.lane("worker 1"), stage.lane("worker 2"), Ledger::new(&stage));
+    let (first, second, mut bank) =
+        (stage.lane("worker 1"), stage.lane("worker 2"), Ledger::new(&stage));
     let client = stage.client();
     let (one, two) = (client.session().await?, client.session().await?);
     let ann = one.lock(ANN).owner("worker 1").await?;
@@ -50,7 +58,13 @@ async fn detected(stage: Stage) -> Result<Ending> {
         // The second worker requests the lock only after the first one is waiting.
         while client.lock_info(BOB).await?.waiters.is_empty() {}
         second.mark(Tone::Waiting, "wants Ann's account");
-        let refused = two.lock(ANN).owner("worker 2").wait(LONG).await.err().context("it got both accounts")?;
+        let refused = two
+            .lock(ANN)
+            .owner("worker 2")
+            .wait(LONG)
+            .await
+            .err()
+            .context("it got both accounts")?;
         ensure!(refused.code() == Some(Code::Deadlock), refused);
         second.mark(Tone::Done, "protected: deadlock detected");
         second.idle("gives Bob's account back");
@@ -70,7 +84,8 @@ async fn detected(stage: Stage) -> Result<Ending> {
 }
 
 async fn both_at_once(stage: Stage) -> Result<Ending> {
-    let (first, second, mut bank) = (stage.lane("worker 1"), stage.lane("worker 2"), Ledger::new(&stage));
+    let (first, second, mut bank) =
+        (stage.lane("worker 1"), stage.lane("worker 2"), Ledger::new(&stage));
     let (one, two) = (stage.client().session().await?, stage.client().session().await?);
     let both = one.acquire_many([ANN, BOB]).await?;
     first.state(Tone::Held, "has both accounts");

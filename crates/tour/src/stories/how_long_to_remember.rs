@@ -9,7 +9,8 @@ use tenure_machine::v1::{
     idempotency_begin_reply::Result as BeginResult,
 };
 use tenure_machine::{
-    ApplyOutput, Batch, CLUSTER_VERSION, CallReply, Index, Limit, LogTime, Machine, Op, OpReply, Position, Term, Txn,
+    ApplyOutput, Batch, CLUSTER_VERSION, CallReply, Index, Limit, LogTime, Machine, Op, OpReply,
+    Position, Term, Txn,
 };
 
 use crate::{Ending, Stage, Tone};
@@ -53,7 +54,10 @@ async fn play(stage: Stage, retention: u64) -> Result<Ending> {
         .number("orders in a month", MONTH * ORDERS_AN_HOUR)
         .number("charged twice", twice)
         .number("memory for the keys", format!("{} KB", bytes / 1_000))
-        .number("the same with 100 orders a second", format!("{:.1} GB", (bytes * BUSY) as f64 / 1e9)))
+        .number(
+            "the same with 100 orders a second",
+            format!("{:.1} GB", (bytes * BUSY) as f64 / 1e9),
+        ))
 }
 
 /// Simulates a month of orders, and retries one in twenty after an overnight delay. Returns how
@@ -61,7 +65,8 @@ async fn play(stage: Stage, retention: u64) -> Result<Ending> {
 fn month(records: &mut Records) -> Result<(u64, u64)> {
     let (empty, mut twice) = (Records::new(1)?.bytes(), 0);
     for hour in 0..MONTH {
-        let orders: Vec<_> = (0..ORDERS_AN_HOUR).map(|number| format!("order-{hour}-{number}")).collect();
+        let orders: Vec<_> =
+            (0..ORDERS_AN_HOUR).map(|number| format!("order-{hour}-{number}")).collect();
         records.pay(&orders)?;
         if let Some(evening) = hour.checked_sub(NIGHT) {
             twice += records.pay(&[format!("order-{evening}-0")])?;
@@ -91,10 +96,20 @@ impl Records {
     /// Handles requests with these keys. Returns how many of them were charged.
     fn pay(&mut self, keys: &[String]) -> Result<u64> {
         let retention_ms = Some(self.retention * HOUR_MS);
-        let begin = |key: &String| IdempotencyBeginRequest { key: key.clone(), retention_ms, ..Default::default() };
+        let begin = |key: &String| IdempotencyBeginRequest {
+            key: key.clone(),
+            retention_ms,
+            ..Default::default()
+        };
         let begun = self.apply(keys.iter().map(|key| begin(key).into()).collect())?;
 
-        let receipt = || Some(IdempotencyResult { status: 201, body: "receipt".to_owned(), ..Default::default() });
+        let receipt = || {
+            Some(IdempotencyResult {
+                status: 201,
+                body: "receipt".to_owned(),
+                ..Default::default()
+            })
+        };
         let charged = keys.iter().zip(&begun).filter_map(|(key, reply)| {
             let (key, attempt, result) = (key.clone(), granted(reply)?, receipt());
             Some(IdempotencyCompleteRequest { key, attempt, result, ..Default::default() }.into())
@@ -105,10 +120,16 @@ impl Records {
     /// Applies the operations as one log entry.
     fn apply(&mut self, ops: Vec<Op>) -> Result<Vec<OpReply>> {
         self.entries += 1;
-        let (at, stamp) = (Position { index: Index(self.entries), term: Term(1) }, LogTime(self.hour * HOUR_MS));
+        let (at, stamp) =
+            (Position { index: Index(self.entries), term: Term(1) }, LogTime(self.hour * HOUR_MS));
         let txns = ops.into_iter().map(Txn::of).collect();
         let mut out = ApplyOutput::default();
-        let batch = Batch { cluster_version: self.machine.cluster_version(), stamp, txns, ..Batch::default() };
+        let batch = Batch {
+            cluster_version: self.machine.cluster_version(),
+            stamp,
+            txns,
+            ..Batch::default()
+        };
         self.machine.apply(at, batch, &mut out)?;
         let mut replies = Vec::new();
         for (_, reply) in out.replies {
@@ -128,9 +149,10 @@ impl Records {
 fn granted(reply: &OpReply) -> Option<u64> {
     let OpReply::Call(call_reply) = reply else { return None };
     match &**call_reply {
-        CallReply::IdempotencyBegin(IdempotencyBeginReply { result: Some(BeginResult::Granted(granted)), .. }) => {
-            Some(granted.attempt)
-        }
+        CallReply::IdempotencyBegin(IdempotencyBeginReply {
+            result: Some(BeginResult::Granted(granted)),
+            ..
+        }) => Some(granted.attempt),
         _ => None,
     }
 }

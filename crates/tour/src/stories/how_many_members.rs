@@ -17,7 +17,11 @@ async fn lose_one_of_two(stage: Stage) -> Result<Ending> {
     lanes[0].state(Tone::Over, "dead");
     let refused = WRITES - writes(&mut cluster, 1)?;
     lanes[1].state(Tone::Waiting, "1 of 2: no majority");
-    stage.lane("clients").sends(&lanes[1], Tone::Wrong, format!("{refused} of {WRITES} writes fail"));
+    stage.lane("clients").sends(
+        &lanes[1],
+        Tone::Wrong,
+        format!("{refused} of {WRITES} writes fail"),
+    );
     Ok(Ending::new(refused, "Two members fail more often than one: both must be alive.")
         .number("failed writes", refused))
 }
@@ -33,7 +37,8 @@ async fn split_four(stage: Stage) -> Result<Ending> {
         lane.state(Tone::Waiting, "2 of 4: no majority");
         stage.lane("clients").sends(lane, Tone::Wrong, format!("{WRITES} writes fail"));
     }
-    Ok(Ending::new(refused, "All four are alive, but none serves.").number("failed writes", refused))
+    Ok(Ending::new(refused, "All four are alive, but none serves.")
+        .number("failed writes", refused))
 }
 
 async fn count(stage: Stage) -> Result<Ending> {
@@ -70,7 +75,8 @@ fn writes(cluster: &mut Cluster, member: usize) -> Result<u64> {
     cluster.run_for(5_000).map_err(Error::msg)?;
     let mut confirmed = 0;
     for _ in 0..WRITES {
-        confirmed += u64::from(cluster.write(member).map_err(Error::msg)? == CallOutcome::Completed);
+        confirmed +=
+            u64::from(cluster.write(member).map_err(Error::msg)? == CallOutcome::Completed);
     }
     Ok(confirmed)
 }

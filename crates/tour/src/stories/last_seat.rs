@@ -37,7 +37,8 @@ async fn play(stage: Stage, strategy: Strategy) -> Result<Ending> {
     let (buyers, concert) = (stage.lane("buyers"), stage.lane("concert"));
     let client = stage.client();
     client.put(FREE, SEATS.to_string()).await?;
-    let pool = v1::PoolCreateRequest { name: "concert".to_owned(), capacity: SEATS, ..Default::default() };
+    let pool =
+        v1::PoolCreateRequest { name: "concert".to_owned(), capacity: SEATS, ..Default::default() };
     client.change(pool).await?;
     concert.state(Tone::Held, format!("{SEATS} free seats"));
     buyers.state(Tone::Waiting, format!("{BUYERS} press “buy”"));
@@ -58,15 +59,22 @@ async fn play(stage: Stage, strategy: Strategy) -> Result<Ending> {
     let Sale { tickets, calls, refusals, longest } = all;
     buyers.sends(&concert, Tone::Plain, format!("{calls} calls"));
     concert.sends(&buyers, Tone::Plain, format!("{refusals} times “too late”"));
-    concert.state(if tickets == SEATS { Tone::Done } else { Tone::Wrong }, format!("{tickets} tickets"));
+    concert.state(
+        if tickets == SEATS { Tone::Done } else { Tone::Wrong },
+        format!("{tickets} tickets"),
+    );
     buyers.idle(format!("last response after {} ms", longest.as_millis()));
 
     let says = match strategy {
         Strategy::Careless => "All of them saw free seats, and all of them have a ticket.",
-        Strategy::Retry => "Each seat is sold once. But after each sale, all other buyers had to try again.",
+        Strategy::Retry => {
+            "Each seat is sold once. But after each sale, all other buyers had to try again."
+        }
         Strategy::Reserve => "Each seat is sold once, and no buyer had to ask twice.",
     };
-    let ending = Ending::new(tickets.abs_diff(SEATS), says).number("seats", SEATS).number("tickets", tickets);
+    let ending = Ending::new(tickets.abs_diff(SEATS), says)
+        .number("seats", SEATS)
+        .number("tickets", tickets);
     Ok(ending.number("calls", calls).number("longest wait, ms", longest.as_millis()))
 }
 
@@ -111,8 +119,12 @@ async fn retry(client: &Client) -> Result<Sale, Error> {
 
 async fn reserve(client: &Client) -> Result<Sale, Error> {
     match client.reserve("concert", 1).await {
-        Ok(mut seat) => seat.confirm().await.map(|_| Sale { tickets: 1, calls: 2, ..Sale::default() }),
-        Err(error) if error.code() == Some(Code::Held) => Ok(Sale { calls: 1, refusals: 1, ..Sale::default() }),
+        Ok(mut seat) => {
+            seat.confirm().await.map(|_| Sale { tickets: 1, calls: 2, ..Sale::default() })
+        }
+        Err(error) if error.code() == Some(Code::Held) => {
+            Ok(Sale { calls: 1, refusals: 1, ..Sale::default() })
+        }
         Err(error) => Err(error),
     }
 }

@@ -42,7 +42,9 @@ async fn follow(stage: Stage) -> Result<Ending> {
     let noon = Instant::now();
     for (till, price) in shop.tills.iter().zip(&mut prices) {
         while *price.get() != 4 {
-            timeout(Duration::from_secs(10), price.changed()).await.context("a till gets no change")?;
+            timeout(Duration::from_secs(10), price.changed())
+                .await
+                .context("a till gets no change")?;
         }
         till.state(Tone::Done, "sees it: 4 euros");
     }
@@ -50,7 +52,9 @@ async fn follow(stage: Stage) -> Result<Ending> {
     for (till, price) in prices.iter().enumerate() {
         shop.sell(till, *price.get());
     }
-    Ok(shop.ending("All tills have the new price at once.").number("all tills knew it after, ms", all_know.as_millis()))
+    Ok(shop
+        .ending("All tills have the new price at once.")
+        .number("all tills knew it after, ms", all_know.as_millis()))
 }
 
 fn parse(content: &[u8]) -> Option<u64> {
@@ -63,7 +67,11 @@ async fn read(client: &Client) -> Result<u64> {
 }
 
 async fn publish(client: &Client, price: &str) -> Result<()> {
-    let request = v1::ConfigPublishRequest { key: KEY.to_owned(), content: price.to_owned(), ..Default::default() };
+    let request = v1::ConfigPublishRequest {
+        key: KEY.to_owned(),
+        content: price.to_owned(),
+        ..Default::default()
+    };
     client.change(request).await?;
     Ok(())
 }
@@ -77,7 +85,11 @@ struct Shop {
 impl Shop {
     async fn open(stage: &Stage) -> Result<Self> {
         publish(stage.client(), "3").await?;
-        Ok(Self { office: stage.lane("office"), tills: TILLS.map(|till| stage.lane(till)), income: 0 })
+        Ok(Self {
+            office: stage.lane("office"),
+            tills: TILLS.map(|till| stage.lane(till)),
+            income: 0,
+        })
     }
 
     async fn change_price(&self, client: &Client) -> Result<()> {

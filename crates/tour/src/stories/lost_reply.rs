@@ -72,6 +72,9 @@ async fn repeat(stage: Stage) -> Result<Ending> {
             differences += 1;
         }
     }
-    Ok(Ending::new(differences, "After the second request, everything is as it was after the first.")
-        .number("requests", 6))
+    Ok(Ending::new(
+        differences,
+        "After the second request, everything is as it was after the first.",
+    )
+    .number("requests", 6))
 }

@@ -27,7 +27,8 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
     stock.mark(Tone::Done, format!("{rows} row changed"));
     tom.sends(&stock, Tone::Plain, "adds 5");
     if guarded {
-        let refused = change(client, &read_by_tom, 5).await.err().context("an old version was changed")?;
+        let refused =
+            change(client, &read_by_tom, 5).await.err().context("an old version was changed")?;
         ensure!(refused.code() == Some(Code::Conflict), refused);
         stock.mark(Tone::Done, format!("protected: version {} is stale", read_by_tom.version));
         let read_again = read(client, &tom).await?;
@@ -45,7 +46,9 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
         0 => "The books agree with the shelf.",
         _ => "There are lamps on the shelf that no customer can buy.",
     };
-    Ok(Ending::new(shelf.abs_diff(books), says).number("on the shelf", shelf).number("in the books", books))
+    Ok(Ending::new(shelf.abs_diff(books), says)
+        .number("on the shelf", shelf)
+        .number("in the books", books))
 }
 
 async fn get_stock(client: &Client) -> Result<Stock> {

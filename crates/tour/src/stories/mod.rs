@@ -40,15 +40,28 @@ use crate::Story;
 pub static GROUPS: &[(&str, &[&Story])] = &[
     (
         "Never charge twice",
-        &[&lost_reply::STORY, &who_makes_the_key::STORY, &check_first::STORY, &how_long_to_remember::STORY],
+        &[
+            &lost_reply::STORY,
+            &who_makes_the_key::STORY,
+            &check_first::STORY,
+            &how_long_to_remember::STORY,
+        ],
     ),
     ("A cron job on three machines that runs once", &[&dead_holder::STORY]),
-    ("A worker pool that sends mails", &[&three_deliveries::STORY, &two_lost_messages::STORY, &welcome_mail::STORY]),
+    (
+        "A worker pool that sends mails",
+        &[&three_deliveries::STORY, &two_lost_messages::STORY, &welcome_mail::STORY],
+    ),
     ("Settings with live reload", &[&live_settings::STORY]),
     ("One leader", &[&dead_leader::STORY, &partition::STORY]),
     (
         "When the whole machine freezes",
-        &[&paused_worker::STORY, &check_at_the_worker::STORY, &restored_backup::STORY, &plain_database::STORY],
+        &[
+            &paused_worker::STORY,
+            &check_at_the_worker::STORY,
+            &restored_backup::STORY,
+            &plain_database::STORY,
+        ],
     ),
     ("Shared data", &[&wiki_page::STORY, &lost_update::STORY, &last_seat::STORY, &deadlock::STORY]),
     ("Several machines", &[&sick_instance::STORY, &how_many_members::STORY]),

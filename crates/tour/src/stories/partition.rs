@@ -52,7 +52,8 @@ async fn by_guessing(stage: Stage) -> Result<Ending> {
     let [one, other] = servers;
     let twice = one.sold.iter().zip(&other.sold).filter(|(one, other)| one != other).count() as u64;
     lanes[1].sends(&lanes[0], Tone::Wrong, format!("{twice} seats are sold twice"));
-    Ok(Ending::new(twice, "Both servers led, and both sold the same seats.").number("seats sold twice", twice))
+    Ok(Ending::new(twice, "Both servers led, and both sold the same seats.")
+        .number("seats sold twice", twice))
 }
 
 async fn by_majority(stage: Stage) -> Result<Ending> {
@@ -62,7 +63,10 @@ async fn by_majority(stage: Stage) -> Result<Ending> {
     let leader = first_leader(&mut cluster)?;
     old.state(Tone::Held, "leads");
     let mut confirmed_alone = 0;
-    ensure!(cluster.write(leader).map_err(Error::msg)? == CallOutcome::Completed, "a sound cluster confirms no sale");
+    ensure!(
+        cluster.write(leader).map_err(Error::msg)? == CallOutcome::Completed,
+        "a sound cluster confirms no sale"
+    );
     customers.sends(&old, Tone::Done, "buy a seat: confirmed");
 
     cluster.partition(&[leader]);
@@ -75,7 +79,10 @@ async fn by_majority(stage: Stage) -> Result<Ending> {
     let next = cluster.leader().filter(|next| *next != leader);
     let next = next.ok_or_else(|| Error::msg("the majority has no leader"))?;
     new.state(Tone::Held, "have a majority: one leads");
-    ensure!(cluster.write(next).map_err(Error::msg)? == CallOutcome::Completed, "the majority confirms no sale");
+    ensure!(
+        cluster.write(next).map_err(Error::msg)? == CallOutcome::Completed,
+        "the majority confirms no sale"
+    );
     customers.sends(&new, Tone::Done, "buy a seat: confirmed");
 
     cluster.reconnect();
@@ -84,9 +91,13 @@ async fn by_majority(stage: Stage) -> Result<Ending> {
     old.idle("follows the new leader");
     // Fails if a confirmed sale is lost, or if a term had two leaders.
     let played = cluster.finish().map_err(Error::msg)?;
-    let ending =
-        Ending::new(confirmed_alone, "The minority stopped, and the majority continued. No seat is sold twice.");
-    Ok(ending.number("seats sold twice", confirmed_alone).number("leaders, one after the other", played.terms))
+    let ending = Ending::new(
+        confirmed_alone,
+        "The minority stopped, and the majority continued. No seat is sold twice.",
+    );
+    Ok(ending
+        .number("seats sold twice", confirmed_alone)
+        .number("leaders, one after the other", played.terms))
 }
 
 fn first_leader(cluster: &mut Cluster) -> Result<usize> {

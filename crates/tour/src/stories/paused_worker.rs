@@ -14,7 +14,8 @@ story!("paused-worker", play(false), play(true));
 const LEASE: Duration = Duration::from_secs(3);
 
 async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
-    let (first, second, storage) = (stage.lane("worker 1"), stage.lane("worker 2"), stage.lane("storage"));
+    let (first, second, storage) =
+        (stage.lane("worker 1"), stage.lane("worker 2"), stage.lane("storage"));
     let report = stage.directory().join("report.txt");
     let (has_lock, wake_up) = (Signal::default(), Signal::default());
 
@@ -55,7 +56,14 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
     })
 }
 
-fn write(worker: &Lane, storage: &Lane, report: &std::path::Path, token: u64, text: &str, guarded: bool) -> Result<()> {
+fn write(
+    worker: &Lane,
+    storage: &Lane,
+    report: &std::path::Path,
+    token: u64,
+    text: &str,
+    guarded: bool,
+) -> Result<()> {
     worker.sends(storage, Tone::Plain, format!("writes “{text}”"));
     if !guarded {
         std::fs::write(report, text)?;
@@ -64,7 +72,9 @@ fn write(worker: &Lane, storage: &Lane, report: &std::path::Path, token: u64, te
     }
     match files::write(report, files::Token::new(token), text) {
         Ok(()) => storage.mark(Tone::Done, format!("stored under token {token}")),
-        Err(error) if error.is_stale() => storage.mark(Tone::Done, format!("protected: token {token} is stale")),
+        Err(error) if error.is_stale() => {
+            storage.mark(Tone::Done, format!("protected: token {token} is stale"))
+        }
         Err(error) => return Err(error.into()),
     }
     Ok(())

@@ -20,8 +20,10 @@ const TAKE: &str = "update lock set owner = 'worker', expires_at = now() + inter
                     where expires_at < now() returning owner";
 
 async fn row(stage: Stage) -> Result<Ending> {
-    let (first, second, database) = (stage.lane("worker 1"), stage.lane("worker 2"), Database::start(&stage).await?);
-    database.run("create table lock as select '' as owner, '-infinity'::timestamptz as expires_at")?;
+    let (first, second, database) =
+        (stage.lane("worker 1"), stage.lane("worker 2"), Database::start(&stage).await?);
+    database
+        .run("create table lock as select '' as owner, '-infinity'::timestamptz as expires_at")?;
     ensure!(!database.run(TAKE)?.is_empty(), "the lock is taken");
     first.state(Tone::Held, "has the lock for 1 s");
     first.state(Tone::Over, "frozen");
@@ -39,7 +41,8 @@ async fn row(stage: Stage) -> Result<Ending> {
 }
 
 async fn advisory_lock(stage: Stage) -> Result<Ending> {
-    let (first, second, database) = (stage.lane("worker 1"), stage.lane("worker 2"), Database::start(&stage).await?);
+    let (first, second, database) =
+        (stage.lane("worker 1"), stage.lane("worker 2"), Database::start(&stage).await?);
     let held = "select count(*) from pg_locks where locktype = 'advisory'";
     // The database connection stays open as long as this `psql` process, which waits for more
     // input.
@@ -62,12 +65,17 @@ async fn advisory_lock(stage: Stage) -> Result<Ending> {
 }
 
 async fn fenced(stage: Stage) -> Result<Ending> {
-    let (first, second, database) = (stage.lane("worker 1"), stage.lane("worker 2"), Database::start(&stage).await?);
+    let (first, second, database) =
+        (stage.lane("worker 1"), stage.lane("worker 2"), Database::start(&stage).await?);
     database.run(Pack::Postgres.sql())?;
     let frozen = |client: Client| async move {
         // One commit creates the lease and takes the lock. The lease is never renewed, and the lock
         // is never released.
-        let request = v1::LockAcquireRequest { name: "report".to_owned(), ttl_ms: 1_000, ..Default::default() };
+        let request = v1::LockAcquireRequest {
+            name: "report".to_owned(),
+            ttl_ms: 1_000,
+            ..Default::default()
+        };
         Ok(client.change(request).await?.token)
     };
     let old = stage.process(frozen).await?;
@@ -80,8 +88,12 @@ async fn fenced(stage: Stage) -> Result<Ending> {
     database.run(&format!("select tenure_fence('report', {})", lock.token()))?;
     database.write(&second, "fresh")?;
     first.state(Tone::Held, "wakes up, believes in its lock");
-    let refused = database.run(&format!("select tenure_fence('report', {old}); update report set body = 'late'"));
-    ensure!(refused.is_err_and(|error| error.to_string().contains("is stale")), "the stale write is not refused");
+    let refused = database
+        .run(&format!("select tenure_fence('report', {old}); update report set body = 'late'"));
+    ensure!(
+        refused.is_err_and(|error| error.to_string().contains("is stale")),
+        "the stale write is not refused"
+    );
     first.sends(&database.lane, Tone::Plain, "writes “late”");
     database.lane.mark(Tone::Done, format!("protected: token {old} is stale"));
     database.ending()
@@ -97,11 +109,16 @@ struct Database {
 
 impl Database {
     async fn start(stage: &Stage) -> Result<Self> {
-        let programs = programs().ok_or_else(|| Skipped("PostgreSQL is not installed".to_owned()))?;
+        let programs =
+            programs().ok_or_else(|| Skipped("PostgreSQL is not installed".to_owned()))?;
         let directory = stage.directory().join("postgres");
         std::fs::create_dir(&directory)?;
         // PostgreSQL does not run as root.
-        let user = if stage.directory().metadata()?.uid() == 0 { Some(unprivileged_user()?) } else { None };
+        let user = if stage.directory().metadata()?.uid() == 0 {
+            Some(unprivileged_user()?)
+        } else {
+            None
+        };
         if user.is_some() {
             chown(&directory, user, None)?;
             std::fs::set_permissions(stage.directory(), Permissions::from_mode(0o711))?;
@@ -127,9 +144,16 @@ impl Database {
         // installs a handler, so SIGTERM is sent too.
         let script = "\"$0\" \"$@\" & read -r _; kill -TERM $!; kill -QUIT $!; wait $!";
         let mut server = command("sh".as_ref());
-        server.args(["-c", script]).arg(programs.join("postgres")).arg("-D").arg(&data).arg("-k").arg(&directory);
+        server
+            .args(["-c", script])
+            .arg(programs.join("postgres"))
+            .arg("-D")
+            .arg(&data)
+            .arg("-k")
+            .arg(&directory);
         server.args(["-c", "listen_addresses=", "-c", "fsync=off"]).stdin(Stdio::piped());
-        let database = Self { programs, server: server.spawn()?, directory, lane: stage.lane("database") };
+        let database =
+            Self { programs, server: server.spawn()?, directory, lane: stage.lane("database") };
         for _ in 0..1_000 {
             if database.run("create table report as select '' as body").is_ok() {
                 return Ok(database);
@@ -141,8 +165,19 @@ impl Database {
 
     fn psql(&self, sql: &str) -> Command {
         let mut psql = Command::new(self.programs.join("psql"));
-        psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-U", "postgres", "-d", "postgres", "-c", sql, "-h"])
-            .arg(&self.directory);
+        psql.args([
+            "-XAtq",
+            "-v",
+            "ON_ERROR_STOP=1",
+            "-U",
+            "postgres",
+            "-d",
+            "postgres",
+            "-c",
+            sql,
+            "-h",
+        ])
+        .arg(&self.directory);
         psql.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         psql
     }
@@ -179,17 +214,20 @@ impl Drop for Database {
 /// The directory with the newest PostgreSQL programs.
 fn programs() -> Option<PathBuf> {
     let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
-    let mut directories: Vec<PathBuf> = versions.map(|version| version.path().join("bin")).collect();
+    let mut directories: Vec<PathBuf> =
+        versions.map(|version| version.path().join("bin")).collect();
     directories.sort();
     directories.extend(std::env::var_os("PATH").iter().flat_map(std::env::split_paths));
-    directories
-        .into_iter()
-        .find(|directory| ["initdb", "postgres", "psql"].iter().all(|name| directory.join(name).exists()))
+    directories.into_iter().find(|directory| {
+        ["initdb", "postgres", "psql"].iter().all(|name| directory.join(name).exists())
+    })
 }
 
 /// The id of an unprivileged user, for programs that refuse to run as root.
 fn unprivileged_user() -> Result<u32> {
     let users = std::fs::read_to_string("/etc/passwd")?;
-    let user = users.lines().find_map(|line| line.strip_prefix("nobody:")?.split(':').nth(1)?.parse().ok());
+    let user = users
+        .lines()
+        .find_map(|line| line.strip_prefix("nobody:")?.split(':').nth(1)?.parse().ok());
     user.context("PostgreSQL does not run as root, and /etc/passwd has no other user for it")
 }

@@ -24,7 +24,8 @@ enum Backup {
 async fn play(stage: Stage, grants: u32, kind: Backup) -> Result<Ending> {
     let (locks, storage) = (stage.lane("lock service"), stage.lane("storage"));
     let (first, second) = (stage.lane("worker 1"), stage.lane("worker 2"));
-    let [data, saved, restored] = ["old", "backup", "restored"].map(|name| stage.directory().join(name));
+    let [data, saved, restored] =
+        ["old", "backup", "restored"].map(|name| stage.directory().join(name));
     let report = stage.directory().join("report.txt");
 
     let (old, client) = serve(&data).await?;
@@ -59,7 +60,10 @@ async fn play(stage: Stage, grants: u32, kind: Backup) -> Result<Ending> {
     Ok(match std::fs::read_to_string(&report)?.as_str() {
         "tuesday" => Ending::new(0, "The storage accepted the new report and refused the old one."),
         _ if newer < token => Ending::new(1, "The storage now refuses every holder of the lock."),
-        _ => Ending::new(1, "Two workers have the same token, and the old report replaced the new one."),
+        _ => Ending::new(
+            1,
+            "Two workers have the same token, and the old report replaced the new one.",
+        ),
     })
 }
 
@@ -119,7 +123,14 @@ async fn take_lock(client: &Client) -> Result<u64> {
     Ok(token)
 }
 
-fn write(worker: &Lane, storage: &Lane, report: &Path, token: u64, text: &str, is_due: bool) -> Result<()> {
+fn write(
+    worker: &Lane,
+    storage: &Lane,
+    report: &Path,
+    token: u64,
+    text: &str,
+    is_due: bool,
+) -> Result<()> {
     worker.sends(storage, Tone::Plain, format!("writes “{text}”"));
     let tone = |is_right| if is_right { Tone::Done } else { Tone::Wrong };
     match files::write(report, files::Token::new(token), text) {

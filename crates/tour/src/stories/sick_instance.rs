@@ -20,7 +20,10 @@ const NAMES: [&str; 3] = ["server 1", "server 2", "server 3"];
 async fn list_in_a_file(stage: Stage) -> Result<Ending> {
     let (shop, servers) = (stage.lane("shop"), start_servers(&stage).await?);
     let file = stage.directory().join("servers.txt");
-    std::fs::write(&file, servers.iter().map(|server| format!("127.0.0.1:{}\n", server.port)).collect::<String>())?;
+    std::fs::write(
+        &file,
+        servers.iter().map(|server| format!("127.0.0.1:{}\n", server.port)).collect::<String>(),
+    )?;
     shop.mark(Tone::Plain, "has a list of 3 servers");
     servers[2].falls_ill();
     stage.lane(NAMES[2]).state(Tone::Over, "has lost its database");
@@ -32,8 +35,12 @@ async fn registry(stage: Stage) -> Result<Ending> {
     let (shop, servers) = (stage.lane("shop"), start_servers(&stage).await?);
     let (registry, mut registered) = (stage.client().registry(), Vec::new());
     for (name, server) in NAMES.iter().zip(&servers) {
-        let check = ServiceCheck::http("/health").interval(Duration::from_secs(1)).failures_before_critical(1);
-        registered.push(registry.register("invoices", *name, "127.0.0.1", server.port).check(check).await?);
+        let check = ServiceCheck::http("/health")
+            .interval(Duration::from_secs(1))
+            .failures_before_critical(1);
+        registered.push(
+            registry.register("invoices", *name, "127.0.0.1", server.port).check(check).await?,
+        );
     }
     let mut list = registry.follow("invoices").await?;
     until_there_are(3, &mut list).await?;
@@ -44,13 +51,16 @@ async fn registry(stage: Stage) -> Result<Ending> {
     until_there_are(2, &mut list).await?;
     let noticed = since.elapsed();
     shop.mark(Tone::Done, "learns: one is sick");
-    let addresses: Vec<String> = list.now().instances.iter().map(|server| server.authority()).collect();
+    let addresses: Vec<String> =
+        list.now().instances.iter().map(|server| server.authority()).collect();
     Ok(order_all(&stage, &addresses).await?.number("noticed after, ms", noticed.as_millis()))
 }
 
 async fn until_there_are(count: usize, list: &mut ServiceCache) -> Result<()> {
     while list.now().instances.len() != count {
-        timeout(Duration::from_secs(20), list.changed()).await.context("the registry notices nothing")?;
+        timeout(Duration::from_secs(20), list.changed())
+            .await
+            .context("the registry notices nothing")?;
     }
     Ok(())
 }
@@ -60,11 +70,16 @@ async fn order_all(stage: &Stage, addresses: &[String]) -> Result<Ending> {
     let shop = stage.lane("shop");
     let mut made = vec![0; addresses.len()];
     for order in 0..ORDERS {
-        made[order % addresses.len()] += u64::from(request_invoice(&addresses[order % addresses.len()]).await?);
+        made[order % addresses.len()] +=
+            u64::from(request_invoice(&addresses[order % addresses.len()]).await?);
     }
     for (name, made) in NAMES.iter().zip(&made) {
         let tone = if *made > 0 { Tone::Done } else { Tone::Wrong };
-        shop.sends(&stage.lane(name), tone, format!("{made} of {} invoices made", ORDERS / addresses.len()));
+        shop.sends(
+            &stage.lane(name),
+            tone,
+            format!("{made} of {} invoices made", ORDERS / addresses.len()),
+        );
     }
     let missing = ORDERS as u64 - made.iter().sum::<u64>();
     let says = match missing {
@@ -90,12 +105,18 @@ async fn start_servers(stage: &Stage) -> Result<Vec<Invoices>> {
     let mut servers = Vec::new();
     for name in NAMES {
         stage.lane(name);
-        let (listener, is_sick) = (TcpListener::bind("127.0.0.1:0").await?, Arc::new(AtomicBool::new(false)));
+        let (listener, is_sick) =
+            (TcpListener::bind("127.0.0.1:0").await?, Arc::new(AtomicBool::new(false)));
         servers.push(Invoices { port: listener.local_addr()?.port(), is_sick: is_sick.clone() });
         tokio::spawn(async move {
             while let Ok((mut caller, _)) = listener.accept().await {
-                let status = if is_sick.load(Ordering::SeqCst) { "500 Internal Server Error" } else { "200 OK" };
-                let response = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+                let status = if is_sick.load(Ordering::SeqCst) {
+                    "500 Internal Server Error"
+                } else {
+                    "200 OK"
+                };
+                let response =
+                    format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
                 // The request is short, so one read is enough. If the caller has disconnected, no
                 // response is needed.
                 let _ = caller.read(&mut [0; 2_000]).await;

@@ -9,7 +9,12 @@ use tokio::task::JoinSet;
 
 use crate::{Ending, Stage, Tone};
 
-story!("three-deliveries", play(Delivers::AtMostOnce), play(Delivers::AtLeastOnce), play(Delivers::EffectOnce));
+story!(
+    "three-deliveries",
+    play(Delivers::AtMostOnce),
+    play(Delivers::AtLeastOnce),
+    play(Delivers::EffectOnce)
+);
 
 const MESSAGES: u64 = 200;
 
@@ -33,24 +38,38 @@ async fn play(stage: Stage, delivers: Delivers) -> Result<Ending> {
     let [queue, network, bank] = ["queue", "network", "bank"].map(|name| stage.lane(name));
     let credits = stage.client().queue("credits");
     for hundred in 0..MESSAGES / 100 {
-        credits.enqueue_all((0..100).map(|n| NewJob::new(format!("{:03}", hundred * 100 + n)))).await?;
+        credits
+            .enqueue_all((0..100).map(|n| NewJob::new(format!("{:03}", hundred * 100 + n))))
+            .await?;
     }
     queue.sends(&bank, Tone::Plain, format!("{MESSAGES} messages: 1 € each"));
     let fates = send_all(stage.client(), &credits, delivers).await?;
 
     let count = |fate| fates.iter().filter(|it| **it == fate).count();
     network.mark(Tone::Over, format!("loses {} messages", count(Fate::Lost)));
-    network.mark(Tone::Over, format!("loses {} acknowledgements", count(Fate::AcknowledgementLost)));
+    network
+        .mark(Tone::Over, format!("loses {} acknowledgements", count(Fate::AcknowledgementLost)));
     match delivers {
         Delivers::AtMostOnce => queue.mark(Tone::Plain, "sends none again"),
-        _ => queue.sends(&bank, Tone::Plain, format!("sends {} again", fates.len() as u64 - MESSAGES)),
+        _ => queue.sends(
+            &bank,
+            Tone::Plain,
+            format!("sends {} again", fates.len() as u64 - MESSAGES),
+        ),
     }
 
-    let request = v1::CounterListRequest { prefix: "balance/".to_owned(), limit: Some(1_000), ..Default::default() };
+    let request = v1::CounterListRequest {
+        prefix: "balance/".to_owned(),
+        limit: Some(1_000),
+        ..Default::default()
+    };
     let balances = stage.client().read(request).await?.counters;
     let missing = MESSAGES - balances.len() as u64;
     let twice = balances.iter().filter(|balance| balance.value > 1).count() as u64;
-    bank.mark(Tone::Plain, format!("books {} credits", balances.iter().map(|balance| balance.value).sum::<i64>()));
+    bank.mark(
+        Tone::Plain,
+        format!("books {} credits", balances.iter().map(|balance| balance.value).sum::<i64>()),
+    );
     let (tone, result) = match (missing, twice) {
         (0, 0) => (Tone::Done, format!("{MESSAGES} people have 1 €")),
         (0, _) => (Tone::Wrong, format!("{twice} people have 2 €")),
@@ -71,7 +90,9 @@ async fn send_all(client: &Client, queue: &Queue, delivers: Delivers) -> Result<
     let counts = v1::QueueGetRequest { name: queue.name().to_owned(), ..Default::default() };
     while client.read(counts.clone()).await?.queue.is_some_and(|queue| queue.done != MESSAGES) {
         let mut deliveries = JoinSet::new();
-        for job in queue.receive().max(100).visibility(visibility).wait(Duration::from_secs(5)).await? {
+        for job in
+            queue.receive().max(100).visibility(visibility).wait(Duration::from_secs(5)).await?
+        {
             deliveries.spawn(deliver(client.clone(), job, delivers));
         }
         while let Some(fate) = deliveries.join_next().await {
@@ -96,7 +117,9 @@ async fn deliver(client: Client, job: Delivery, delivers: Delivers) -> Result<Fa
     }
     let credit = Step::add(format!("balance/{account}"), 1);
     let credit = match delivers {
-        Delivers::EffectOnce => Step::once(&client.idempotent(""), &format!("credit={account}"), [credit]),
+        Delivers::EffectOnce => {
+            Step::once(&client.idempotent(""), &format!("credit={account}"), [credit])
+        }
         _ => credit,
     };
     client.transaction().then(credit).await?;

@@ -35,12 +35,16 @@ async fn play(stage: Stage, sends_again: bool, has_key: bool) -> Result<Ending> 
 
     let (ann, bob) = (ann.balance().await?, bob.balance().await?);
     let says = match (ann, bob) {
-        (10, 10) => "Both have their 10 €, although the shop still cannot tell which message was lost.",
+        (10, 10) => {
+            "Both have their 10 €, although the shop still cannot tell which message was lost."
+        }
         (0, _) => "Bob has his 10 €, and Ann has nothing.",
         _ => "Ann has her 10 €, and Bob has 20 €.",
     };
     let damage = [ann, bob].into_iter().filter(|balance| *balance != 10).count() as u64;
-    Ok(Ending::new(damage, says).number("Ann has", format!("{ann} €")).number("Bob has", format!("{bob} €")))
+    Ok(Ending::new(damage, says)
+        .number("Ann has", format!("{ann} €"))
+        .number("Bob has", format!("{bob} €")))
 }
 
 struct Bank {
@@ -55,7 +59,11 @@ impl Bank {
     async fn book(&self) -> Result<()> {
         let credit = Step::add(self.account, 10);
         let credit = match self.has_key {
-            true => Step::once(&self.client.idempotent(""), &format!("refund=7,to={}", self.account), [credit]),
+            true => Step::once(
+                &self.client.idempotent(""),
+                &format!("refund=7,to={}", self.account),
+                [credit],
+            ),
             false => credit,
         };
         let done = self.client.transaction().then(credit).await?.replies;

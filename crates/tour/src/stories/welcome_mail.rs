@@ -15,7 +15,8 @@ story!("welcome-mail", play(false), play(true));
 const LEASE: Duration = Duration::from_secs(1);
 
 async fn play(stage: Stage, has_key: bool) -> Result<Ending> {
-    let [first, second, mailer] = ["worker 1", "worker 2", "mail service"].map(|name| stage.lane(name));
+    let [first, second, mailer] =
+        ["worker 1", "worker 2", "mail service"].map(|name| stage.lane(name));
     let mailer = Arc::new(Mailer { lane: mailer, sent: Mutex::default() });
     stage.client().queue("welcome").enqueue("ada").await?;
 
@@ -23,7 +24,9 @@ async fn play(stage: Stage, has_key: bool) -> Result<Ending> {
     stage.process(|client| async move { dying.work(&client).await }).await?;
     first.state(Tone::Over, "dead");
     second.state(Tone::Waiting, "waits for a job");
-    Worker { lane: second, mailer: mailer.clone(), has_key, dies: false }.work(stage.client()).await?;
+    Worker { lane: second, mailer: mailer.clone(), has_key, dies: false }
+        .work(stage.client())
+        .await?;
 
     let mails = mailer.sent.lock().unwrap_or_else(PoisonError::into_inner).len() as u64;
     let says = match mails {
@@ -45,7 +48,8 @@ impl Worker {
     async fn work(&self, client: &Client) -> Result<()> {
         // Only the worker that dies needs a short lease, so that its death is noticed soon.
         let lease = if self.dies { LEASE } else { 30 * LEASE };
-        let receive = client.queue("welcome").receive().visibility(lease).wait(Duration::from_secs(20));
+        let receive =
+            client.queue("welcome").receive().visibility(lease).wait(Duration::from_secs(20));
         let job = receive.await?.pop().context("the job does not come")?;
         self.lane.state(Tone::Held, format!("job: welcome Ada, try {}", job.attempt()));
         let attempt = if self.has_key { Some(begin(client, lease).await?) } else { None };
@@ -66,7 +70,8 @@ impl Worker {
 /// Begins an idempotent attempt to send the mail. Waits for a dead worker's attempt to expire,
 /// which happens shortly after its job is redelivered.
 async fn begin(client: &Client, lease: Duration) -> Result<Attempt> {
-    let records = client.idempotent("").attempt_ttl(lease).on_unknown(OnUnknown::Retry).wait(20 * LEASE);
+    let records =
+        client.idempotent("").attempt_ttl(lease).on_unknown(OnUnknown::Retry).wait(20 * LEASE);
     match records.begin("mail=welcome,to=ada").await? {
         BeginOutcome::Granted(attempt) => Ok(attempt),
         other => bail!("this mail should not be done yet: {other:?}"),

@@ -23,7 +23,11 @@ async fn play(stage: Stage, keys: [&str; 3]) -> Result<Ending> {
         Ok::<_, Failure>(StoredResult::new(format!("book {sold}")))
     };
 
-    let requests = [("orders a book", true), ("sends the order again", false), ("orders a book for Bob", true)];
+    let requests = [
+        ("orders a book", true),
+        ("sends the order again", false),
+        ("orders a book for Bob", true),
+    ];
     for ((action, is_purchase), key) in requests.into_iter().zip(keys) {
         phone.sends(&shop, Tone::Plain, action);
         let ran = orders.run(key, |_| sell()).await?;
@@ -39,7 +43,9 @@ async fn play(stage: Stage, keys: [&str; 3]) -> Result<Ending> {
     let says = match sold {
         2 => "Ada wanted two books. She paid for two and gets two.",
         3.. => "Ada wanted two books and paid for three.",
-        _ => "Ada wanted two books and gets one. Bob gets none, although the shop confirmed both orders.",
+        _ => {
+            "Ada wanted two books and gets one. Bob gets none, although the shop confirmed both orders."
+        }
     };
     Ok(Ending::new(sold.abs_diff(2), says).number("books wanted", 2).number("books sold", sold))
 }

@@ -43,7 +43,10 @@ async fn optimistic(stage: Stage) -> Result<Ending> {
     let stale = client.put(PAGE, with(&read_by_bob, BOB)).expect_version(read_by_bob.version).await;
     let refused = stale.err().context("an old version was saved")?;
     // The conflict error includes the current page.
-    let now = refused.problem().and_then(|problem| problem.current.clone()).context("no page in the refusal")?;
+    let now = refused
+        .problem()
+        .and_then(|problem| problem.current.clone())
+        .context("no page in the refusal")?;
     page.mark(Tone::Done, format!("protected: version {} is stale", read_by_bob.version));
     bob.state(Tone::Held, format!("adds it to version {}", now.version));
     client.put(PAGE, with(&now, BOB)).expect_version(now.version).await?;

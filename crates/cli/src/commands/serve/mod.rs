@@ -25,8 +25,8 @@ use tenure_client::units::bytes;
 use tenure_platform::PLATFORM;
 use tenure_replica::OpenError;
 use tenure_server::{
-    Config, DirectoryError, DriverExit, HttpConfig, PortConfig, PortProtocol, Server, StartError, TlsFiles,
-    TlsSettings, TlsVersion,
+    Config, DirectoryError, DriverExit, HttpConfig, PortConfig, PortProtocol, Server, StartError,
+    TlsFiles, TlsSettings, TlsVersion,
 };
 use tokio::sync::Notify;
 use tracing_subscriber::field::RecordFields;
@@ -47,7 +47,8 @@ use crate::output::single_line;
 use crate::supervise::signals::{mark_handled, on_signals};
 
 /// The flags that `-h` shows, so that it fits on a screen.
-pub(crate) const BASIC_FLAGS: [&str; 7] = ["help", "dev", "config", "name", "data_dir", "listen", "cluster"];
+pub(crate) const BASIC_FLAGS: [&str; 7] =
+    ["help", "dev", "config", "name", "data_dir", "listen", "cluster"];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ServeCommand {
@@ -78,7 +79,13 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "TENURE_NAME", default_value = "n0")]
     name: String,
     /// Label of this cluster, such as `production`; the web page shows it in every confirmation
-    #[arg(long, env = "TENURE_LABEL", default_value = "", hide_default_value = true, value_name = "TEXT")]
+    #[arg(
+        long,
+        env = "TENURE_LABEL",
+        default_value = "",
+        hide_default_value = true,
+        value_name = "TEXT"
+    )]
     label: String,
     /// Directory for the log and the snapshots; created if it does not exist
     #[arg(long, env = "TENURE_DATA_DIR", default_value = "tenure-data", value_name = "DIR")]
@@ -116,7 +123,12 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "TENURE_ADVERTISE", value_name = "HOST:PORT")]
     advertise: Option<String>,
     /// Address for the other members. A single member listens there once another one is added
-    #[arg(long, env = "TENURE_PEER_LISTEN", default_value = "127.0.0.1:2380", value_name = "HOST:PORT")]
+    #[arg(
+        long,
+        env = "TENURE_PEER_LISTEN",
+        default_value = "127.0.0.1:2380",
+        value_name = "HOST:PORT"
+    )]
     peer_listen: String,
     /// Address that the other members should use [default: the one in --cluster, or else
     /// --peer-listen]
@@ -157,7 +169,13 @@ pub(crate) struct ServeArgs {
         value_parser = clap::value_parser!(u64).range(1_024..))]
     record_store_window: u64,
     /// Join a running cluster, with the token that `tenure member add` or `replace` printed
-    #[arg(long, env = "TENURE_JOIN", hide_env_values = true, value_name = "TOKEN", conflicts_with = "cluster")]
+    #[arg(
+        long,
+        env = "TENURE_JOIN",
+        hide_env_values = true,
+        value_name = "TOKEN",
+        conflicts_with = "cluster"
+    )]
     join: Option<String>,
     /// File with the secret that the members share to recognise each other
     ///
@@ -168,7 +186,13 @@ pub(crate) struct ServeArgs {
     cluster_secret_file: Option<PathBuf>,
     /// Certificate of the client port (PEM); clients must then use TLS. A changed file is reloaded
     /// automatically
-    #[arg(long, env = "TENURE_CERT_FILE", value_name = "FILE", requires = "key_file", conflicts_with = "auto_tls")]
+    #[arg(
+        long,
+        env = "TENURE_CERT_FILE",
+        value_name = "FILE",
+        requires = "key_file",
+        conflicts_with = "auto_tls"
+    )]
     cert_file: Option<PathBuf>,
     /// Private key for --cert-file (PEM), not encrypted
     #[arg(long, env = "TENURE_KEY_FILE", value_name = "FILE", requires = "cert_file")]
@@ -218,7 +242,12 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "TENURE_PEER_CRL_FILE", value_name = "FILE", requires = "peer_ca")]
     peer_crl_file: Option<PathBuf>,
     /// Name that distinguishes clusters with otherwise equal flags
-    #[arg(long, env = "TENURE_CLUSTER_TOKEN", default_value = "tenure-cluster", value_name = "TEXT")]
+    #[arg(
+        long,
+        env = "TENURE_CLUSTER_TOKEN",
+        default_value = "tenure-cluster",
+        value_name = "TEXT"
+    )]
     cluster_token: String,
     /// More host names under which this member accepts JSON, such as that of a proxy
     ///
@@ -329,24 +358,35 @@ pub(crate) struct ServeArgs {
 
 /// Adds the settings file's values to the arguments, unless a flag or environment variable already
 /// sets them. Returns `None` without a settings file.
-pub(crate) fn merge_config_file(all: &[OsString], matches: &ArgMatches) -> Result<Option<Vec<OsString>>, Failure> {
+pub(crate) fn merge_config_file(
+    all: &[OsString],
+    matches: &ArgMatches,
+) -> Result<Option<Vec<OsString>>, Failure> {
     let Some(("serve", serve)) = matches.subcommand() else { return Ok(None) };
     if serve.get_flag("dev") {
         // Check for conflicting flags by hand, because clap's check would also reject values from
         // environment variables.
-        let Some(id) = NOT_WITH_DEV.iter().find(|id| serve.value_source(id) == Some(ValueSource::CommandLine)) else {
+        let Some(id) =
+            NOT_WITH_DEV.iter().find(|id| serve.value_source(id) == Some(ValueSource::CommandLine))
+        else {
             return Ok(None);
         };
         let reason = format!("--dev cannot be used with --{}", id.replace('_', "-"));
-        return Err(Failure::usage(reason).hint("--dev starts a single, empty server; remove it to keep the data"));
+        return Err(Failure::usage(reason)
+            .hint("--dev starts a single, empty server; remove it to keep the data"));
     }
     let Some(path) = serve.get_one::<PathBuf>("config") else { return Ok(None) };
     let wrong = |reason: String| Failure::usage(format!("{}: {reason}", path.display()));
-    let text =
-        std::fs::read_to_string(path).map_err(|e| Failure::new(exit::FAILURE, format!("{}: {e}", path.display())))?;
+    let text = std::fs::read_to_string(path)
+        .map_err(|e| Failure::new(exit::FAILURE, format!("{}: {e}", path.display())))?;
     let table: toml::Table = text.parse().map_err(|e: toml::de::Error| {
         // The whole error would quote the line, which may have a password.
-        let line = text.bytes().take(e.span().map_or(0, |span| span.start)).filter(|byte| *byte == b'\n').count() + 1;
+        let line = text
+            .bytes()
+            .take(e.span().map_or(0, |span| span.start))
+            .filter(|byte| *byte == b'\n')
+            .count()
+            + 1;
         wrong(format!("TOML parse error at line {line}: {}", e.message()))
     })?;
     let (mut all, known) = (all.to_vec(), ServeArgs::augment_args(clap::Command::new("serve")));
@@ -356,7 +396,11 @@ pub(crate) fn merge_config_file(all: &[OsString], matches: &ArgMatches) -> Resul
             return Err(wrong(format!("`{key}` is not a setting of `tenure serve`")));
         }
         let word = match value {
-            _ if matches!(serve.value_source(&id), Some(ValueSource::CommandLine | ValueSource::EnvVariable)) => {
+            _ if matches!(
+                serve.value_source(&id),
+                Some(ValueSource::CommandLine | ValueSource::EnvVariable)
+            ) =>
+            {
                 continue;
             }
             toml::Value::Boolean(false) => continue,
@@ -364,8 +408,10 @@ pub(crate) fn merge_config_file(all: &[OsString], matches: &ArgMatches) -> Resul
             toml::Value::String(text) => format!("--{flag}={text}"),
             toml::Value::Integer(number) => format!("--{flag}={number}"),
             other => {
-                let reason =
-                    format!("`{flag}` must be a string, an integer or a boolean, but its type is {}", other.type_str());
+                let reason = format!(
+                    "`{flag}` must be a string, an integer or a boolean, but its type is {}",
+                    other.type_str()
+                );
                 return Err(wrong(reason));
             }
         };
@@ -376,8 +422,13 @@ pub(crate) fn merge_config_file(all: &[OsString], matches: &ArgMatches) -> Resul
 
 /// Returns the settings of a member that another command embeds in its process. The environment
 /// variables of `tenure serve` apply.
-pub(crate) fn embedded_member_args(data_dir: &Path, listen: &str, insecure: bool) -> Result<ServeArgs, Failure> {
-    let mut words: Vec<OsString> = ["serve", "--listen", listen, "--data-dir"].map(Into::into).into();
+pub(crate) fn embedded_member_args(
+    data_dir: &Path,
+    listen: &str,
+    insecure: bool,
+) -> Result<ServeArgs, Failure> {
+    let mut words: Vec<OsString> =
+        ["serve", "--listen", listen, "--data-dir"].map(Into::into).into();
     words.push(data_dir.into());
     words.extend(insecure.then(|| "--insecure".into()));
     parse_args(words)
@@ -385,7 +436,8 @@ pub(crate) fn embedded_member_args(data_dir: &Path, listen: &str, insecure: bool
 
 /// Parses the words of a command line. The first one is `serve`.
 pub(crate) fn parse_args(words: Vec<OsString>) -> Result<ServeArgs, Failure> {
-    let command = connection::ignore_unusable_variables(ServeArgs::augment_args(clap::Command::new("serve")));
+    let command =
+        connection::ignore_unusable_variables(ServeArgs::augment_args(clap::Command::new("serve")));
     let matches = command.try_get_matches_from(words);
     let args = matches.and_then(|matches| ServeArgs::from_arg_matches(&matches));
     args.map_err(|error| Failure::usage(error.to_string()))
@@ -393,8 +445,12 @@ pub(crate) fn parse_args(words: Vec<OsString>) -> Result<ServeArgs, Failure> {
 
 /// Parses flags, and adds the given defaults for settings that no flag or environment variable
 /// sets. A boolean flag has an empty value.
-pub(crate) fn with_defaults(defaults: &[(&str, String)], flags: &[OsString]) -> Result<ServeArgs, Failure> {
-    let command = connection::ignore_unusable_variables(ServeArgs::augment_args(clap::Command::new("serve")));
+pub(crate) fn with_defaults(
+    defaults: &[(&str, String)],
+    flags: &[OsString],
+) -> Result<ServeArgs, Failure> {
+    let command =
+        connection::ignore_unusable_variables(ServeArgs::augment_args(clap::Command::new("serve")));
     let mut words = [&[OsString::from("serve")][..], flags].concat();
     let given = command.clone().try_get_matches_from(&words).map_err(|error| {
         let text = error.to_string();
@@ -402,16 +458,21 @@ pub(crate) fn with_defaults(defaults: &[(&str, String)], flags: &[OsString]) -> 
         Failure::usage(reason).hint("`tenure serve --help` lists the flags")
     })?;
     crate::arguments::zero::refuse_zero_values(&command, &given)?;
-    let is_given =
-        |id: &str| matches!(given.value_source(id), Some(ValueSource::CommandLine | ValueSource::EnvVariable));
+    let is_given = |id: &str| {
+        matches!(given.value_source(id), Some(ValueSource::CommandLine | ValueSource::EnvVariable))
+    };
     if is_given("config") {
-        return Err(Failure::usage("--config only works with `tenure serve`").hint("pass its settings as flags"));
+        return Err(Failure::usage("--config only works with `tenure serve`")
+            .hint("pass its settings as flags"));
     }
     for (flag, value) in defaults {
         // Skip the default `--cluster` with `--join`, because a joining member gets the member list
         // from the cluster.
         if !(is_given(&flag.replace('-', "_")) || (*flag == "cluster" && is_given("join"))) {
-            words.push(if value.is_empty() { format!("--{flag}") } else { format!("--{flag}={value}") }.into());
+            words.push(
+                if value.is_empty() { format!("--{flag}") } else { format!("--{flag}={value}") }
+                    .into(),
+            );
         }
     }
     parse_args(words)
@@ -475,12 +536,15 @@ fn run_dev(args: &ServeArgs) -> CommandResult {
 /// Creates a temporary data directory that is deleted however the member stops. The `stopping`
 /// signals then stop it too.
 pub(crate) fn temp_data(stopping: &[Signal]) -> Result<TempData, Failure> {
-    let signals: Vec<Signal> = crate::supervise::signals_to_catch().filter(|it| stopping.contains(it)).collect();
+    let signals: Vec<Signal> =
+        crate::supervise::signals_to_catch().filter(|it| stopping.contains(it)).collect();
     mark_handled(&signals);
     on_signals(&signals, stop_on_signal)?;
     TempData::create().map_err(|error| {
-        let reason = format!("cannot create a directory in {}: {error}", std::env::temp_dir().display());
-        Failure::new(exit::FAILURE, reason).hint("set TMPDIR to a directory that this user can write to")
+        let reason =
+            format!("cannot create a directory in {}: {error}", std::env::temp_dir().display());
+        Failure::new(exit::FAILURE, reason)
+            .hint("set TMPDIR to a directory that this user can write to")
     })
 }
 
@@ -496,7 +560,9 @@ pub(crate) fn run_prepared(config: Config, args: &ServeArgs) -> CommandResult {
 /// Builds the tokio runtime of a member. It has one thread fewer than there are cores, because the
 /// driver has its own thread. More threads only add wake-ups.
 pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
-    let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().saturating_sub(1)).max(1);
+    let threads = std::thread::available_parallelism()
+        .map_or(1, |cores| cores.get().saturating_sub(1))
+        .max(1);
     tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()
 }
 
@@ -607,8 +673,10 @@ fn stop_member(reason: &'static str) {
 
 /// Builds the member's configuration from the flags. Most fields have the same name as their flag.
 pub(crate) fn config(args: ServeArgs) -> Result<Config, Failure> {
-    let (cluster_secret, peer_tls) = (read_cluster_secret(args.cluster_secret_file.as_deref())?, peer_tls(&args));
-    let (client_tls, fsync, active_checks) = (client_tls(&args)?, !args.unsafe_no_fsync, !args.no_active_checks);
+    let (cluster_secret, peer_tls) =
+        (read_cluster_secret(args.cluster_secret_file.as_deref())?, peer_tls(&args));
+    let (client_tls, fsync, active_checks) =
+        (client_tls(&args)?, !args.unsafe_no_fsync, !args.no_active_checks);
     let http = HttpConfig {
         buffer_bytes_max: args.memory_buffer_limit as usize,
         tour: Some(crate::commands::tour::page::handle),
@@ -620,14 +688,20 @@ pub(crate) fn config(args: ServeArgs) -> Result<Config, Failure> {
         (PortProtocol::Dns, args.dns),
         (PortProtocol::ZooKeeper, args.zookeeper),
     ];
-    let port =
-        |(protocol, address): (_, Option<String>)| Some(PortConfig::new(protocol, address?).insecure_if(args.insecure));
+    let port = |(protocol, address): (_, Option<String>)| {
+        Some(PortConfig::new(protocol, address?).insecure_if(args.insecure))
+    };
     let ports = ports.into_iter().filter_map(port).collect();
     let backup = args.backup.map(|location| std::sync::Arc::new(location) as _);
     // An error of clap's own parser would quote the password.
+    let record_store = args
+        .record_store
+        .as_deref()
+        .filter(|url| !url.is_empty())
+        .map(tenure_store::PostgresStore::new)
+        .transpose();
     let record_store =
-        args.record_store.as_deref().filter(|url| !url.is_empty()).map(tenure_store::PostgresStore::new).transpose();
-    let record_store = record_store.map_err(|reason| Failure::usage(format!("--record-store: {reason}")))?;
+        record_store.map_err(|reason| Failure::usage(format!("--record-store: {reason}")))?;
     let (record_store, record_store_window) =
         (record_store.map(|it| std::sync::Arc::new(it) as _), args.record_store_window);
     macro_rules! config {
@@ -658,13 +732,20 @@ pub(crate) fn read_cluster_secret(file: Option<&Path>) -> Result<Option<String>,
     let Some(file) = file else {
         return Ok(std::env::var(SECRET_VARIABLE).ok().filter(|s| !s.is_empty()));
     };
-    let wrong = |error| Failure::new(exit::FAILURE, format!("--cluster-secret-file {}: {error}", file.display()));
+    let wrong = |error| {
+        Failure::new(exit::FAILURE, format!("--cluster-secret-file {}: {error}", file.display()))
+    };
     std::fs::read_to_string(file).map(Some).map_err(wrong)
 }
 
 fn peer_tls(args: &ServeArgs) -> Option<TlsFiles> {
     let revoked = args.peer_crl_file.clone();
-    Some(TlsFiles { cert: args.peer_cert.clone()?, key: args.peer_key.clone()?, ca: args.peer_ca.clone()?, revoked })
+    Some(TlsFiles {
+        cert: args.peer_cert.clone()?,
+        key: args.peer_key.clone()?,
+        ca: args.peer_ca.clone()?,
+        revoked,
+    })
 }
 
 fn client_tls(args: &ServeArgs) -> Result<Option<TlsSettings>, Failure> {
@@ -684,8 +765,10 @@ fn client_tls(args: &ServeArgs) -> Result<Option<TlsSettings>, Failure> {
     if settings == TlsSettings::default() {
         return Ok(None);
     }
-    Err(Failure::usage("there are TLS settings for clients, but no certificate for the client port")
-        .hint("add --cert-file FILE and --key-file FILE, or --auto-tls"))
+    Err(Failure::usage(
+        "there are TLS settings for clients, but no certificate for the client port",
+    )
+    .hint("add --cert-file FILE and --key-file FILE, or --auto-tls"))
 }
 
 /// Formats a log event on one line. Events contain names that callers choose: a line break in a
@@ -693,7 +776,11 @@ fn client_tls(args: &ServeArgs) -> Result<Option<TlsSettings>, Failure> {
 struct OneLine(DefaultFields);
 
 impl<'w> FormatFields<'w> for OneLine {
-    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> std::fmt::Result {
+    fn format_fields<R: RecordFields>(
+        &self,
+        mut writer: Writer<'w>,
+        fields: R,
+    ) -> std::fmt::Result {
         let mut text = String::new();
         self.0.format_fields(Writer::new(&mut text), fields)?;
         writer.write_str(&single_line(&text))
@@ -726,26 +813,34 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
         StartError::AddressInUse { flag: "--listen", .. } => Some(
             "is a member running there already? --listen HOST:PORT chooses another address, 127.0.0.1:0 any free port",
         ),
-        StartError::AddressInUse { flag: "--zookeeper", .. } => Some("is a ZooKeeper still running there?"),
+        StartError::AddressInUse { flag: "--zookeeper", .. } => {
+            Some("is a ZooKeeper still running there?")
+        }
         StartError::Listen { flag: "--zookeeper", .. } => {
             Some("the port for ZooKeeper's clients needs an address of this machine")
         }
-        StartError::AddressInUse { flag: "--consul" | "--dns", .. } => {
-            Some("is a Consul still running there? --consul HOST:PORT and --dns HOST:PORT choose other addresses")
-        }
+        StartError::AddressInUse { flag: "--consul" | "--dns", .. } => Some(
+            "is a Consul still running there? --consul HOST:PORT and --dns HOST:PORT choose other addresses",
+        ),
         StartError::Listen { flag: "--consul" | "--dns", .. } => {
             Some("--consul and --dns must name addresses of this machine")
         }
-        StartError::AddressInUse { .. } => {
-            Some("each member on a machine needs its own --peer-listen HOST:PORT, and the others must know it")
+        StartError::AddressInUse { .. } => Some(
+            "each member on a machine needs its own --peer-listen HOST:PORT, and the others must know it",
+        ),
+        StartError::Listen { flag: "--listen", .. } => {
+            Some("--listen must name an address of this machine")
         }
-        StartError::Listen { flag: "--listen", .. } => Some("--listen must name an address of this machine"),
         StartError::Listen { .. } => Some("--peer-listen must name an address of this machine"),
         StartError::Directory(DirectoryError::Locked(_)) => {
             Some("stop the member that uses it, or give this one its own --data-dir")
         }
-        StartError::Directory(DirectoryError::Create(_, reason) | DirectoryError::Access(_, reason))
-            if matches!(reason.kind(), std::io::ErrorKind::AlreadyExists | std::io::ErrorKind::NotADirectory) =>
+        StartError::Directory(
+            DirectoryError::Create(_, reason) | DirectoryError::Access(_, reason),
+        ) if matches!(
+            reason.kind(),
+            std::io::ErrorKind::AlreadyExists | std::io::ErrorKind::NotADirectory
+        ) =>
         {
             Some("a file exists at that path; --data-dir DIR chooses another directory")
         }
@@ -753,15 +848,21 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
             "a member that started there would have none of its keys: \
              copy them to a new directory with `tenure migrate from-etcd`, and use that one as --data-dir",
         ),
-        StartError::Directory(_) => Some("this user must own the directory; --data-dir DIR chooses another one"),
-        StartError::NotLoopback { .. } => {
-            Some("or listen on 127.0.0.1; use --insecure only on a network where everyone may read and change all data")
+        StartError::Directory(_) => {
+            Some("this user must own the directory; --data-dir DIR chooses another one")
         }
+        StartError::NotLoopback { .. } => Some(
+            "or listen on 127.0.0.1; use --insecure only on a network where everyone may read and change all data",
+        ),
         StartError::PeerNotLoopback { .. } => {
             Some("allow plain text only on a network where everyone may read and change all data")
         }
-        StartError::Member(OpenError::Io { error, .. }) if error.kind() == std::io::ErrorKind::StorageFull => {
-            Some("free some space on that disk: each start writes a new piece of the log before it deletes an old one")
+        StartError::Member(OpenError::Io { error, .. })
+            if error.kind() == std::io::ErrorKind::StorageFull =>
+        {
+            Some(
+                "free some space on that disk: each start writes a new piece of the log before it deletes an old one",
+            )
         }
         StartError::Member(OpenError::Io { .. }) => Some(
             "the error may pass, so the files are kept: start it again. If the disk has failed for good and other \
@@ -777,18 +878,24 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
              If the restore was a mistake, stop the new cluster first. Then delete the file `retired` in each old data \
              directory, and start the old members",
         ),
-        StartError::Member(OpenError::OtherMember { found_name, wanted_name, .. }) if found_name == wanted_name => {
+        StartError::Member(OpenError::OtherMember { found_name, wanted_name, .. })
+            if found_name == wanted_name =>
+        {
             Some(
                 "a restored member cannot use its old join token. Start every member with the same --cluster \
                  NAME=HOST:PORT,... and --cluster-secret-file, and without --join. If the cluster serves already, this \
                  member joins it only with an empty directory and a new token from `tenure member add`",
             )
         }
-        StartError::CrashLoop(_) => {
-            Some("a newer release retries it automatically; after adding memory run `tenure log retry --data-dir DIR`")
-        }
+        StartError::CrashLoop(_) => Some(
+            "a newer release retries it automatically; after adding memory run `tenure log retry --data-dir DIR`",
+        ),
         // These reasons include their remedy.
-        StartError::Lost(reason) if reason.contains("`tenure member ") || reason.contains("join token") => None,
+        StartError::Lost(reason)
+            if reason.contains("`tenure member ") || reason.contains("join token") =>
+        {
+            None
+        }
         StartError::Lost(_) | StartError::Member(OpenError::Diverged { .. }) => Some(
             "a member rejoins by itself only if it has the cluster's secret or a certificate, and never with `tenure etcd`. \
              Replace this one at another member:\n  \
@@ -805,27 +912,37 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
         _ => None,
     };
     let other_release = match &error {
-        StartError::Member(OpenError::OtherResult { expected, .. }) => {
-            Some(format!("start this member with release {expected}, upgrade no other member, and report the bug"))
-        }
+        StartError::Member(OpenError::OtherResult { expected, .. }) => Some(format!(
+            "start this member with release {expected}, upgrade no other member, and report the bug"
+        )),
         _ => None,
     };
     let own_flag = match &error {
-        StartError::Member(OpenError::OtherMember { found_name, wanted_name, .. }) if found_name != wanted_name => {
+        StartError::Member(OpenError::OtherMember { found_name, wanted_name, .. })
+            if found_name != wanted_name =>
+        {
             Some(("--name", found_name))
         }
-        StartError::Member(OpenError::OtherCluster { found, .. }) => Some(("--cluster-token", found)),
+        StartError::Member(OpenError::OtherCluster { found, .. }) => {
+            Some(("--cluster-token", found))
+        }
         _ => None,
     };
-    let own_flag = own_flag
-        .map(|(flag, value)| format!("{flag} {} starts it; --data-dir DIR chooses another directory", quoted(value)));
-    Failure::new(exit_code_for(&error), error.to_string()).hint_if(hint).hint_if(own_flag).hint_if(other_release)
+    let own_flag = own_flag.map(|(flag, value)| {
+        format!("{flag} {} starts it; --data-dir DIR chooses another directory", quoted(value))
+    });
+    Failure::new(exit_code_for(&error), error.to_string())
+        .hint_if(hint)
+        .hint_if(own_flag)
+        .hint_if(other_release)
 }
 
 /// After `USAGE`, systemd does not restart the service. So that code is only for errors in the
 /// settings themselves. A host name, a secret or a certificate may be fine a moment later.
 fn exit_code_for(error: &StartError) -> u8 {
-    let has_port = |address: &str| address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    let has_port = |address: &str| {
+        address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok())
+    };
     match error {
         StartError::Address { address, .. } if has_port(address) => exit::FAILURE,
         StartError::Address { .. }
@@ -841,7 +958,11 @@ fn exit_code_for(error: &StartError) -> u8 {
 
 /// Replaces an unspecified address such as 0.0.0.0, which clients cannot connect to, by 127.0.0.1.
 pub(crate) fn connectable_address(address: SocketAddr) -> SocketAddr {
-    if address.ip().is_unspecified() { SocketAddr::new([127, 0, 0, 1].into(), address.port()) } else { address }
+    if address.ip().is_unspecified() {
+        SocketAddr::new([127, 0, 0, 1].into(), address.port())
+    } else {
+        address
+    }
 }
 
 /// Logs where the server listens. On a terminal it also prints commands to try.
@@ -851,7 +972,9 @@ async fn announce(server: &Server, args: &ServeArgs) {
     let revision = server.revision().await;
     let has_tls = args.auto_tls || args.cert_file.is_some();
     let scheme = if has_tls { "https" } else { "http" };
-    tracing::info!("serving on {address} at revision {revision}, with a page at {scheme}://{here}/");
+    tracing::info!(
+        "serving on {address} at revision {revision}, with a page at {scheme}://{here}/"
+    );
     if !std::io::stdout().is_terminal() {
         return;
     }
@@ -865,7 +988,8 @@ async fn announce(server: &Server, args: &ServeArgs) {
         );
         return;
     }
-    let elsewhere = if address.port() == 2379 { String::new() } else { format!(" --endpoints {here}") };
+    let elsewhere =
+        if address.port() == 2379 { String::new() } else { format!(" --endpoints {here}") };
     let address = here;
     // The server continues if the terminal is closed.
     let _ = writeln!(
@@ -900,7 +1024,9 @@ mod tests {
 
     #[test]
     fn an_unresolved_host_name_is_not_a_usage_error() {
-        for (address, code) in [("db-1.internal:2379", exit::FAILURE), ("db-1", exit::USAGE), ("db-1:x", exit::USAGE)] {
+        for (address, code) in
+            [("db-1.internal:2379", exit::FAILURE), ("db-1", exit::USAGE), ("db-1:x", exit::USAGE)]
+        {
             let error = StartError::Address { address: address.to_owned(), reason: String::new() };
             assert_eq!(exit_code_for(&error), code, "{address}");
         }
@@ -918,6 +1044,9 @@ mod tests {
         });
         let log = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
         assert_eq!(log.lines().count(), 1, "{log:?}");
-        assert!(log.contains("came") && log.contains("forged") && !log.contains("\u{1b}[2K"), "{log:?}");
+        assert!(
+            log.contains("came") && log.contains("forged") && !log.contains("\u{1b}[2K"),
+            "{log:?}"
+        );
     }
 }

@@ -48,7 +48,10 @@ impl TempData {
 
 fn delete_if_abandoned(path: &Path) -> io::Result<()> {
     let metadata = fs::symlink_metadata(path)?;
-    if metadata.is_dir() && metadata.uid() == rustix::process::geteuid().as_raw() && path.join(MARKER).exists() {
+    if metadata.is_dir()
+        && metadata.uid() == rustix::process::geteuid().as_raw()
+        && path.join(MARKER).exists()
+    {
         let lock = File::open(path)?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive)?;
         fs::remove_dir_all(path)?;

@@ -90,7 +90,8 @@ async fn run_once(args: TourArgs) -> CommandResult {
     if let Some(file) = &args.html {
         // Check that the file is writable before playing the stories, which takes a while.
         let opened = std::fs::OpenOptions::new().create(true).append(true).open(file);
-        opened.map_err(|error| Failure::usage(format!("cannot write {}: {error}", file.display())))?;
+        opened
+            .map_err(|error| Failure::usage(format!("cannot write {}: {error}", file.display())))?;
     }
     let chosen: Vec<&'static Story> = match &args.story {
         Some(name) => vec![find(name)?],
@@ -130,8 +131,9 @@ async fn run_once(args: TourArgs) -> CommandResult {
 }
 
 fn find(name: &str) -> Result<&'static Story, Failure> {
-    tenure_tour::find(name)
-        .ok_or_else(|| Failure::usage(format!("unknown story `{name}`")).hint("`tenure tour` lists them"))
+    tenure_tour::find(name).ok_or_else(|| {
+        Failure::usage(format!("unknown story `{name}`")).hint("`tenure tour` lists them")
+    })
 }
 
 // ---- Playing ----
@@ -146,7 +148,10 @@ async fn play(story: &'static Story) -> anyhow::Result<StoryRun> {
 }
 
 /// Runs several tour stories concurrently, and prints them in order.
-async fn play_all(stories: Vec<&'static Story>, is_printed: bool) -> Result<Vec<StoryRun>, Failure> {
+async fn play_all(
+    stories: Vec<&'static Story>,
+    is_printed: bool,
+) -> Result<Vec<StoryRun>, Failure> {
     let permits = Arc::new(Semaphore::new(CONCURRENCY));
     let playing: Vec<_> = stories
         .into_iter()
@@ -173,7 +178,9 @@ async fn play_all(stories: Vec<&'static Story>, is_printed: bool) -> Result<Vec<
 /// running so that the user can try the commands.
 async fn play_live(story: &'static Story) -> CommandResult {
     print(terminal::opening(story));
-    let on_step = |scene: &Scene| scene.steps.last().into_iter().for_each(|step| print(colours().step(scene, step)));
+    let on_step = |scene: &Scene| {
+        scene.steps.last().into_iter().for_each(|step| print(colours().step(scene, step)))
+    };
     let outcome = tenure_tour::run_story(story, Arc::new(on_step), |progress| match progress {
         Progress::Begins(act) => print(terminal::act(act) + "\n"),
         Progress::Ended(played) => print(colours().ending(&played.ending)),
@@ -187,7 +194,8 @@ async fn play_live(story: &'static Story) -> CommandResult {
     let stage = Stage::open(Arc::new(|_| {})).await.map_err(failed)?;
     print_end(&outcome, &stage.address());
     out!("\nA member for these commands runs until you press Enter.");
-    let _ = tokio::task::spawn_blocking(|| std::io::stdin().lock().read_line(&mut String::new())).await;
+    let _ =
+        tokio::task::spawn_blocking(|| std::io::stdin().lock().read_line(&mut String::new())).await;
     stage.close().await;
     Ok(ExitCode::SUCCESS)
 }
@@ -214,15 +222,18 @@ fn print_end(outcome: &StoryRun, address: &str) {
 fn document(outcome: &StoryRun) -> Value {
     let act = |played: &ActRun| {
         let Ending { damage, summary: says, numbers } = &played.ending;
-        let numbers: serde_json::Map<_, _> =
-            numbers.iter().map(|(name, value)| ((*name).to_owned(), value.clone().into())).collect();
+        let numbers: serde_json::Map<_, _> = numbers
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), value.clone().into()))
+            .collect();
         json!({
             "guarded": played.act.guarded, "says": played.act.description, "damage": damage, "ending": says, "numbers": numbers,
             "took_ms": played.took.as_millis() as u64, "scene": played.scene.to_json(),
         })
     };
     let story = outcome.story;
-    let group = GROUPS.iter().find(|(_, stories)| stories.iter().any(|known| known.name == story.name));
+    let group =
+        GROUPS.iter().find(|(_, stories)| stories.iter().any(|known| known.name == story.name));
     json!({
         "name": story.name, "theme": group.map(|(title, _)| title), "title": story.title, "intro": story.intro,
         "rule": story.rule,
@@ -287,7 +298,10 @@ mod tests {
 
     #[test]
     fn commands_name_their_member() {
-        assert_eq!(with_endpoint("tenure lock a -- date", "h:1"), "tenure --endpoints h:1 lock a -- date");
+        assert_eq!(
+            with_endpoint("tenure lock a -- date", "h:1"),
+            "tenure --endpoints h:1 lock a -- date"
+        );
         assert_eq!(with_endpoint("tenure guard sql postgres", "h:1"), "tenure guard sql postgres");
     }
 }

@@ -59,8 +59,9 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 
 /// Runs `tenure tour --serve`.
 pub(super) async fn serve(listen: SocketAddr) -> CommandResult {
-    let listener =
-        TcpListener::bind(listen).await.map_err(|error| Failure::usage(format!("--listen {listen}: {error}")))?;
+    let listener = TcpListener::bind(listen)
+        .await
+        .map_err(|error| Failure::usage(format!("--listen {listen}: {error}")))?;
     out!("The stories are at http://{}/", listener.local_addr()?);
     err!("Ctrl-C ends them.");
     let mut ending = std::pin::pin!(wait_for_termination());
@@ -73,8 +74,13 @@ pub(super) async fn serve(listen: SocketAddr) -> CommandResult {
         let Ok((stream, _)) = accepted else { continue };
         let service = hyper::service::service_fn(|request: Request<Incoming>| async move {
             Ok::<_, Infallible>(match OriginCheck::default().check(&request) {
-                Ok(()) => handle(request.method(), request.uri().path().trim_start_matches('/'), true),
-                Err(_) => refuse(StatusCode::FORBIDDEN, "Open the address that `tenure tour --serve` printed."),
+                Ok(()) => {
+                    handle(request.method(), request.uri().path().trim_start_matches('/'), true)
+                }
+                Err(_) => refuse(
+                    StatusCode::FORBIDDEN,
+                    "Open the address that `tenure tour --serve` printed.",
+                ),
             })
         });
         tokio::spawn(
@@ -90,7 +96,9 @@ pub(super) async fn serve(listen: SocketAddr) -> CommandResult {
 pub(crate) fn handle(method: &Method, path: &str, may_run: bool) -> Response<TourBody> {
     let is_read = matches!(*method, Method::GET | Method::HEAD);
     match (FILES.iter().find(|(name, ..)| *name == path), tenure_tour::find(path)) {
-        (Some((_, kind, text)), _) if is_read => response_with(kind, Full::from(*text).boxed_unsync()),
+        (Some((_, kind, text)), _) if is_read => {
+            response_with(kind, Full::from(*text).boxed_unsync())
+        }
         _ if is_read && path == "stories.json" => {
             response_with("application/json", Full::from(contents().to_string()).boxed_unsync())
         }
@@ -125,13 +133,15 @@ fn refuse(status: StatusCode, reason: &'static str) -> Response<TourBody> {
 
 fn contents() -> Value {
     let texts = |story: &&Story| {
-        let commands: Vec<_> = story.commands.iter().map(|command| with_endpoint(command, DEFAULT_ADDRESS)).collect();
+        let commands: Vec<_> =
+            story.commands.iter().map(|command| with_endpoint(command, DEFAULT_ADDRESS)).collect();
         json!({
             "name": story.name, "title": story.title, "intro": story.intro, "rule": story.rule,
             "commands": commands, "code": story.code, "language": story.language,
         })
     };
-    let groups = GROUPS.iter().map(|(title, stories)| (title, stories.iter().map(texts).collect::<Value>()));
+    let groups =
+        GROUPS.iter().map(|(title, stories)| (title, stories.iter().map(texts).collect::<Value>()));
     groups.map(|(title, stories)| json!({ "title": title, "stories": stories })).collect()
 }
 
@@ -139,19 +149,24 @@ fn contents() -> Value {
 
 fn start(story: &'static Story) -> Response<TourBody> {
     let Ok(permit) = STORY_SLOT.try_acquire() else {
-        return refuse(StatusCode::CONFLICT, "Another story is running. Try again in a few seconds.");
+        return refuse(
+            StatusCode::CONFLICT,
+            "Another story is running. Try again in a few seconds.",
+        );
     };
     // An unbounded channel is safe, because a story has only a few dozen events.
     let (lines, receiver) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         if let Err(error) = relay(story, &lines).await {
-            let _ = lines.send(json!({ "error": format!("The story could not run: {error}.") }).to_string());
+            let _ = lines
+                .send(json!({ "error": format!("The story could not run: {error}.") }).to_string());
         }
         // Release the permit before the response ends, so that the caller can start the next story
         // at once.
         drop(permit);
     });
-    let frames = UnboundedReceiverStream::new(receiver).map(|line| Ok(Frame::data(Bytes::from(line + "\n"))));
+    let frames = UnboundedReceiverStream::new(receiver)
+        .map(|line| Ok(Frame::data(Bytes::from(line + "\n"))));
     response_with("application/x-ndjson", StreamBody::new(frames).boxed_unsync())
 }
 
@@ -160,8 +175,11 @@ async fn relay(story: &'static Story, lines: &mpsc::UnboundedSender<String>) -> 
     let mut command = Command::new(PLATFORM.current_exe());
     command.arg0("tenure").args(["tour", story.name, "--events"]).process_group(0);
     // Pass only `PATH` and `TMPDIR`, because other variables may hold the secrets of a member.
-    command.env_clear().envs(std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "TMPDIR"));
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+    command
+        .env_clear()
+        .envs(std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "TMPDIR"));
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
     let mut printed = BufReader::new(child.stdout.take().expect("it is piped")).lines();
     let copy = async {
         while let Ok(Some(line)) = printed.next_line().await {
@@ -189,15 +207,25 @@ pub(super) async fn print_events(story: &'static Story) {
     std::thread::spawn(|| close.send(std::io::copy(&mut std::io::stdin(), &mut std::io::sink())));
     let on_step = |scene: &Scene| {
         let step = scene.steps.len() - 1;
-        let line = format!("{}: {}", scene.lanes[scene.steps[step].lane], scene.describe_step(&scene.steps[step]));
-        print(json!({ "step": step, "line": line, "picture": svg::draw(scene, "Who does what, from left to right") }));
+        let line = format!(
+            "{}: {}",
+            scene.lanes[scene.steps[step].lane],
+            scene.describe_step(&scene.steps[step])
+        );
+        print(
+            json!({ "step": step, "line": line, "picture": svg::draw(scene, "Who does what, from left to right") }),
+        );
     };
     let playing = tenure_tour::run_story(story, Arc::new(on_step), |progress| match progress {
         Progress::Begins(act) => {
-            print(json!({ "act": { "guarded": act.guarded, "heading": book::heading(act), "says": act.description } }));
+            print(
+                json!({ "act": { "guarded": act.guarded, "heading": book::heading(act), "says": act.description } }),
+            );
         }
         Progress::Ended(ActRun { ending, .. }) => {
-            print(json!({ "ending": { "damage": ending.damage, "says": ending.summary, "numbers": ending.numbers } }));
+            print(
+                json!({ "ending": { "damage": ending.damage, "says": ending.summary, "numbers": ending.numbers } }),
+            );
         }
     });
     tokio::select! {

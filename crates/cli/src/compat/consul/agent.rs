@@ -26,7 +26,13 @@ use crate::error::{CommandResult, Failure};
 A request without a token has the permissions of the agent's user. See docs/moving/consul-clients.md.")]
 pub(crate) struct AgentArgs {
     /// Members to connect to, comma separated; they name the others
-    #[arg(long, env = "TENURE_AGENT_JOIN", required = true, value_delimiter = ',', value_name = "HOST:PORT,...")]
+    #[arg(
+        long,
+        env = "TENURE_AGENT_JOIN",
+        required = true,
+        value_delimiter = ',',
+        value_name = "HOST:PORT,..."
+    )]
     pub(super) join: Vec<String>,
     /// Name of this node in the catalog [default: the name of this machine]
     #[arg(long, env = "TENURE_AGENT_NAME")]
@@ -78,11 +84,19 @@ pub(crate) struct AgentArgs {
     pub(super) memory_buffer_limit: u64,
 }
 
-pub(crate) async fn run(common: &CommonArgs, args: AgentArgs, lan_tls: Option<LanTls>) -> CommandResult {
+pub(crate) async fn run(
+    common: &CommonArgs,
+    args: AgentArgs,
+    lan_tls: Option<LanTls>,
+) -> CommandResult {
     serve::prepare_system()?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let http: Vec<_> =
-        args.consul.iter().map(|it| resolve(it)).collect::<Result<_, _>>().map_err(serve::start_failure)?;
+    let http: Vec<_> = args
+        .consul
+        .iter()
+        .map(|it| resolve(it))
+        .collect::<Result<_, _>>()
+        .map_err(serve::start_failure)?;
     http.iter().try_for_each(|address| check_exposure(*address, &args))?;
     let config = AgentConfig {
         name: args.name.unwrap_or_else(hostname),
@@ -120,8 +134,10 @@ fn check_exposure(address: SocketAddr, args: &AgentArgs) -> Result<(), Failure> 
     if ip.is_loopback() {
         return Ok(());
     }
-    let towards_members = args.join.iter().filter_map(|member| source_for(resolve(member).ok()?.ip()).ok());
-    let is_external = towards_members.chain(default_address()).chain(args.advertise).any(|own| own == ip);
+    let towards_members =
+        args.join.iter().filter_map(|member| source_for(resolve(member).ok()?.ip()).ok());
+    let is_external =
+        towards_members.chain(default_address()).chain(args.advertise).any(|own| own == ip);
     if (is_external || !is_private(ip)) && !args.insecure {
         return Err(Failure::usage(format!(
             "other machines could reach {address}, and would get the agent's permissions"

@@ -19,7 +19,9 @@ use tenure_api_consul::{CONSUL_VERSION, datacenter_digest, validate_definitions}
 use tenure_certs::lan::LanTls;
 use tenure_replica::is_loopback;
 use tenure_runtime::advertise::with_default_port;
-use tenure_runtime::config::{AsConsul, ConsulFiles, ConsulLan, KEYRING_FILE, PortConfig, PortProtocol};
+use tenure_runtime::config::{
+    AsConsul, ConsulFiles, ConsulLan, KEYRING_FILE, PortConfig, PortProtocol,
+};
 use tenure_runtime::tasks::probes::CheckTls;
 use tenure_server::Config;
 use tenure_server::consul_agent::{AgentLan, write_private};
@@ -51,8 +53,11 @@ const SERVE_FLAGS: [(&str, &str); 8] = [
 /// argument is `consul`.
 pub(crate) fn run_if_named(all: &[OsString]) -> Option<CommandResult> {
     let (program, words) = all.split_first()?;
-    let words =
-        if Path::new(program).file_name()? == "consul" { words } else { words.strip_prefix(&["consul".into()])? };
+    let words = if Path::new(program).file_name()? == "consul" {
+        words
+    } else {
+        words.strip_prefix(&["consul".into()])?
+    };
     let words: Vec<_> = words.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     Some(match words.split_first() {
         Some((verb, flags)) if verb == "agent" => start(flags).map_err(translate_flag_names),
@@ -69,10 +74,13 @@ pub(crate) fn run_if_named(all: &[OsString]) -> Option<CommandResult> {
 }
 
 fn translate_flag_names(failure: Failure) -> Failure {
-    let rename = |flag: &str| SERVE_FLAGS.iter().find(|(known, _)| *known == flag).map(|(_, key)| (*key).to_owned());
+    let rename = |flag: &str| {
+        SERVE_FLAGS.iter().find(|(known, _)| *known == flag).map(|(_, key)| (*key).to_owned())
+    };
     let mut failure = crate::compat::translate_flags(failure, rename);
     // These settings are only port numbers.
-    failure.hint = failure.hint.map(|hint| hint.replace("` HOST:PORT", "`").replace("127.0.0.1:0", "0"));
+    failure.hint =
+        failure.hint.map(|hint| hint.replace("` HOST:PORT", "`").replace("127.0.0.1:0", "0"));
     failure
 }
 
@@ -86,14 +94,22 @@ impl ConsulConfig {
         let (mut settings, mut given, mut words) = (Self::default(), Vec::new(), flags.iter());
         while let Some(word) = words.next() {
             let flag = word.trim_start_matches('-');
-            let (flag, value) = flag.split_once('=').map_or((flag, None), |(flag, value)| (flag, Some(value)));
+            let (flag, value) =
+                flag.split_once('=').map_or((flag, None), |(flag, value)| (flag, Some(value)));
             let known = settings::key_of(flag).filter(|_| word.starts_with('-'));
             if let Some((key, FlagKind::Switch)) = known {
-                given.push((key, json!(!matches!(value, Some("0" | "f" | "F" | "false" | "False" | "FALSE")))));
+                given.push((
+                    key,
+                    json!(!matches!(value, Some("0" | "f" | "F" | "false" | "False" | "FALSE"))),
+                ));
                 continue;
             }
-            if known.is_none() && !["config-file", "config-dir", "config-format", "hcl"].contains(&flag) {
-                return Err(Failure::usage(format!("`{word}` is not a flag of `consul agent` in Consul v1.16")));
+            if known.is_none()
+                && !["config-file", "config-dir", "config-format", "hcl"].contains(&flag)
+            {
+                return Err(Failure::usage(format!(
+                    "`{word}` is not a flag of `consul agent` in Consul v1.16"
+                )));
             }
             let value = value.or_else(|| words.next().map(String::as_str));
             let value = value.ok_or_else(|| Failure::usage(format!("-{flag} needs a value")))?;
@@ -126,15 +142,19 @@ impl ConsulConfig {
         let name = file.display().to_string();
         self.add_text(
             &name,
-            &std::fs::read_to_string(file).map_err(|error| Failure::usage(format!("{name}: {error}")))?,
+            &std::fs::read_to_string(file)
+                .map_err(|error| Failure::usage(format!("{name}: {error}")))?,
         )
     }
 
     fn add_text(&mut self, source: &str, text: &str) -> Result<(), Failure> {
         let wrong = |reason: String| Failure::usage(format!("{source}: {reason}"));
         let is_json = text.trim_start().starts_with('{');
-        let read =
-            if is_json { serde_json::from_str(text).map_err(|error| error.to_string()) } else { hcl::read(text) };
+        let read = if is_json {
+            serde_json::from_str(text).map_err(|error| error.to_string())
+        } else {
+            hcl::read(text)
+        };
         let mut fields = read.map_err(wrong)?;
         for (list, singular) in [("services", "service"), ("checks", "check")] {
             for mut definition in take_list(&mut fields, singular) {
@@ -142,7 +162,8 @@ impl ConsulConfig {
                 if !checks.is_empty() {
                     definition["checks"] = checks.into();
                 }
-                let meta = definition.get_mut("meta").and_then(Value::as_object_mut).into_iter().flatten();
+                let meta =
+                    definition.get_mut("meta").and_then(Value::as_object_mut).into_iter().flatten();
                 meta.filter(|(_, it)| it.is_number() || it.is_boolean())
                     .for_each(|(_, it)| *it = json!(it.to_string()));
                 let name = definition["name"].as_str().unwrap_or_default();
@@ -168,11 +189,14 @@ impl ConsulConfig {
                     .find_map(|it| self.take(&format!("{it}{key}")))
                     .map(PathBuf::from)
             };
-            let (pair, mut authorities) = (file("cert_file").zip(file("key_file")), Vec::from_iter(file("ca_file")));
+            let (pair, mut authorities) =
+                (file("cert_file").zip(file("key_file")), Vec::from_iter(file("ca_file")));
             if let Some(directory) = file("ca_path") {
-                let entries =
-                    std::fs::read_dir(directory).map_err(|error| Failure::usage(format!("ca_path: {error}")))?;
-                authorities.extend(entries.flatten().map(|entry| entry.path()).filter(|path| path.is_file()));
+                let entries = std::fs::read_dir(directory)
+                    .map_err(|error| Failure::usage(format!("ca_path: {error}")))?;
+                authorities.extend(
+                    entries.flatten().map(|entry| entry.path()).filter(|path| path.is_file()),
+                );
             }
             tls = CheckTls::load(pair, &authorities).map_err(Failure::usage)?;
         }
@@ -203,7 +227,8 @@ impl ConsulConfig {
     /// Removes a setting and returns its value. An empty string is treated as missing.
     fn take(&mut self, key: &str) -> Option<String> {
         let value = self.0.remove(key)?;
-        Some(value.as_str().map_or_else(|| value.to_string(), str::to_owned)).filter(|text| !text.is_empty())
+        Some(value.as_str().map_or_else(|| value.to_string(), str::to_owned))
+            .filter(|text| !text.is_empty())
     }
 
     fn is_on(&mut self, key: &str) -> bool {
@@ -217,10 +242,16 @@ impl ConsulConfig {
 
     /// Removes the settings of the `http` or `dns` listeners, and returns their addresses. There
     /// are none if the port is disabled.
-    fn addresses(&mut self, setting: &str, hosts: &str, port: &str) -> Result<Vec<String>, Failure> {
+    fn addresses(
+        &mut self,
+        setting: &str,
+        hosts: &str,
+        port: &str,
+    ) -> Result<Vec<String>, Failure> {
         let hosts = self.take_hosts(&format!("addresses.{setting}"))?.unwrap_or(hosts.to_owned());
         let port = self.take(&format!("ports.{setting}")).unwrap_or(port.to_owned());
-        let mut all: Vec<_> = hosts.split_whitespace().filter(|_| port != "0" && !port.starts_with('-')).collect();
+        let mut all: Vec<_> =
+            hosts.split_whitespace().filter(|_| port != "0" && !port.starts_with('-')).collect();
         all.sort_unstable();
         all.dedup();
         Ok(all.into_iter().map(|host| join_host_port(host, &port)).collect())
@@ -230,18 +261,24 @@ impl ConsulConfig {
     fn take_ip(&mut self, key: &str) -> Result<Option<IpAddr>, Failure> {
         let Some(text) = self.take_hosts(key)? else { return Ok(None) };
         let ip = text.trim().trim_matches(['[', ']']).parse();
-        ip.map(Some).map_err(|_| Failure::usage(format!("`{key}` must be one IP address, not `{text}`")))
+        ip.map(Some)
+            .map_err(|_| Failure::usage(format!("`{key}` must be one IP address, not `{text}`")))
     }
 
     fn take_number<N: std::str::FromStr>(&mut self, key: &str) -> Result<Option<N>, Failure> {
-        let parse = |text: String| text.parse().map_err(|_| Failure::usage(format!("`{key}` cannot be {text}")));
+        let parse = |text: String| {
+            text.parse().map_err(|_| Failure::usage(format!("`{key}` cannot be {text}")))
+        };
         self.take(key).map(parse).transpose()
     }
 
     /// Removes `retry_join`, and returns its addresses.
     fn take_seeds(&mut self) -> Result<Vec<String>, Failure> {
         let listed = into_list(self.0.remove("retry_join").unwrap_or_default());
-        let hosts = expand("retry_join", &listed.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" "))?;
+        let hosts = expand(
+            "retry_join",
+            &listed.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" "),
+        )?;
         if hosts.contains("provider=") {
             return Err(Failure::usage("`retry_join` with a cloud provider is not supported")
                 .hint("list the servers, or a host name that resolves to all of them"));
@@ -250,8 +287,15 @@ impl ConsulConfig {
     }
 
     fn node_meta(&mut self) -> BTreeMap<String, String> {
-        let keys: Vec<_> = self.0.keys().filter_map(|key| key.strip_prefix("node_meta.")).map(str::to_owned).collect();
-        keys.into_iter().map(|key| (key.clone(), self.take(&format!("node_meta.{key}")).unwrap_or_default())).collect()
+        let keys: Vec<_> = self
+            .0
+            .keys()
+            .filter_map(|key| key.strip_prefix("node_meta."))
+            .map(str::to_owned)
+            .collect();
+        keys.into_iter()
+            .map(|key| (key.clone(), self.take(&format!("node_meta.{key}")).unwrap_or_default()))
+            .collect()
     }
 
     fn check(&self) -> Result<(), Failure> {
@@ -259,13 +303,20 @@ impl ConsulConfig {
     }
 
     fn ignored_settings_warning(&self) -> Option<String> {
-        let mut keys: Vec<_> = self
-            .0
-            .keys()
-            .map(|key| if key.starts_with("ports.") { key } else { key.split('.').next().unwrap_or(key) })
-            .collect();
+        let mut keys: Vec<_> =
+            self.0
+                .keys()
+                .map(|key| {
+                    if key.starts_with("ports.") {
+                        key
+                    } else {
+                        key.split('.').next().unwrap_or(key)
+                    }
+                })
+                .collect();
         keys.dedup();
-        (!keys.is_empty()).then(|| format!("these settings of Consul have no effect: {}", keys.join(", ")))
+        (!keys.is_empty())
+            .then(|| format!("these settings of Consul have no effect: {}", keys.join(", ")))
     }
 }
 
@@ -291,15 +342,21 @@ fn reload_on_hangup(files: &ConsulFiles) -> Result<(), Failure> {
 }
 
 fn files_in(directory: &str) -> Result<Vec<PathBuf>, Failure> {
-    let entries = std::fs::read_dir(directory).map_err(|error| Failure::usage(format!("{directory}: {error}")))?;
-    let is_read = |file: &PathBuf| file.extension().is_some_and(|end| end == "json" || end == "hcl");
+    let entries = std::fs::read_dir(directory)
+        .map_err(|error| Failure::usage(format!("{directory}: {error}")))?;
+    let is_read =
+        |file: &PathBuf| file.extension().is_some_and(|end| end == "json" || end == "hcl");
     let mut files: Vec<_> = entries.flatten().map(|entry| entry.path()).filter(is_read).collect();
     files.sort();
     Ok(files)
 }
 
 fn join_host_port(host: &str, port: &str) -> String {
-    if host.parse::<std::net::Ipv6Addr>().is_ok() { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    if host.parse::<std::net::Ipv6Addr>().is_ok() {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
 }
 
 /// The settings that servers and clients have in common.
@@ -362,7 +419,9 @@ struct PidFile(PathBuf);
 impl PidFile {
     fn write(path: String) -> Result<Self, Failure> {
         let written = std::fs::write(&path, std::process::id().to_string());
-        written.map_err(|error| Failure::usage(format!("`pid_file` {path}: {error}"))).map(|()| Self(path.into()))
+        written
+            .map_err(|error| Failure::usage(format!("`pid_file` {path}: {error}")))
+            .map(|()| Self(path.into()))
     }
 }
 
@@ -380,7 +439,11 @@ fn start(flags: &[String]) -> CommandResult {
     let files = ConsulFiles {
         definitions: tokio::sync::watch::Sender::new(settings.take_reloadable()?),
         flags: flags.to_vec(),
-        read: |flags| ConsulConfig::read(flags).and_then(|mut it| it.take_reloadable()).map_err(|it| it.message),
+        read: |flags| {
+            ConsulConfig::read(flags)
+                .and_then(|mut it| it.take_reloadable())
+                .map_err(|it| it.message)
+        },
     };
     reload_on_hangup(&files)?;
     let (is_dev, is_server, has_own_ports) =
@@ -389,8 +452,14 @@ fn start(flags: &[String]) -> CommandResult {
     let bind = settings
         .take_ip("bind_addr")?
         .unwrap_or(if is_dev { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED }.into());
-    let (key, keeps_key) = (settings.take("encrypt"), !settings.is_on("disable_keyring_file") && !is_dev);
-    let key = match settings.0.get("data_dir").and_then(Value::as_str).filter(|it| keeps_key && !it.is_empty()) {
+    let (key, keeps_key) =
+        (settings.take("encrypt"), !settings.is_on("disable_keyring_file") && !is_dev);
+    let key = match settings
+        .0
+        .get("data_dir")
+        .and_then(Value::as_str)
+        .filter(|it| keeps_key && !it.is_empty())
+    {
         Some(directory) => keep_key(Path::new(directory), key)?,
         None => key,
     };
@@ -401,18 +470,27 @@ fn start(flags: &[String]) -> CommandResult {
         http: settings.addresses("http", &hosts, "8500")?,
         dns: settings.addresses("dns", &hosts, "8600")?,
         bind,
-        advertise: settings.take_ip("advertise_addr")?.or(Some(bind)).filter(|ip| !ip.is_unspecified()),
+        advertise: settings
+            .take_ip("advertise_addr")?
+            .or(Some(bind))
+            .filter(|ip| !ip.is_unspecified()),
         seeds: settings.take_seeds()?,
         lan_port: settings.take_number("ports.serf_lan")?.unwrap_or(8301),
         datacenter: settings.take("datacenter"),
         key,
     };
     if node.http.is_empty() {
-        return Err(Failure::usage("`ports.http` is turned off, and `ports.https` is not supported"));
+        return Err(Failure::usage(
+            "`ports.http` is turned off, and `ports.https` is not supported",
+        ));
     }
     let _pid_file = settings.take("pid_file").map(PidFile::write).transpose()?;
     let bootstrap = (settings.is_on("bootstrap") || is_dev).then_some(1);
-    let expect = settings.take_number("bootstrap_expect")?.filter(|count| *count > 0).or(bootstrap).unwrap_or(0);
+    let expect = settings
+        .take_number("bootstrap_expect")?
+        .filter(|count| *count > 0)
+        .or(bootstrap)
+        .unwrap_or(0);
     if is_dev || is_server {
         return run_server(node, settings, is_dev, expect, has_own_ports);
     }
@@ -425,14 +503,19 @@ fn start(flags: &[String]) -> CommandResult {
 fn run_client(node: Node, mut settings: ConsulConfig) -> CommandResult {
     // Servers with TLS for clients have no LAN port. Their certificates identify them instead.
     let common = CommonArgs::from_env()?;
-    let (port, lan_tls) = if common.tls()?.is_some() { (8500, None) } else { (node.lan_port, node.lan_tls()?) };
+    let (port, lan_tls) =
+        if common.tls()?.is_some() { (8500, None) } else { (node.lan_port, node.lan_tls()?) };
     let join: Vec<_> = node.seeds.iter().map(|seed| with_default_port(seed, port)).collect();
     if join.is_empty() {
-        err!("warning: this client has no `retry_join`, and waits for `consul join ADDRESS-OF-A-SERVER`");
+        err!(
+            "warning: this client has no `retry_join`, and waits for `consul join ADDRESS-OF-A-SERVER`"
+        );
     }
     // These are Consul's defaults for a client.
-    let leave_on_terminate = settings.take("leave_on_terminate").is_none_or(|value| value == "true");
-    let (leave_on_interrupt, data_dir) = (!settings.is_on("skip_leave_on_interrupt"), settings.take("data_dir"));
+    let leave_on_terminate =
+        settings.take("leave_on_terminate").is_none_or(|value| value == "true");
+    let (leave_on_interrupt, data_dir) =
+        (!settings.is_on("skip_leave_on_interrupt"), settings.take("data_dir"));
     settings.ignored_settings_warning().iter().for_each(|note| err!("warning: {note}"));
     let args = AgentArgs {
         advertise: node.advertise.or(default_address().filter(|_| join.is_empty())),
@@ -464,8 +547,10 @@ fn run_server(
 ) -> CommandResult {
     // As in Consul, `-dev` does not persist any data, even with a `data_dir`.
     let temp_data = is_dev.then(|| serve::temp_data(&[Signal::QUIT])).transpose()?;
-    let directory =
-        temp_data.as_ref().map(|data| data.path().display().to_string()).or_else(|| settings.take("data_dir"));
+    let directory = temp_data
+        .as_ref()
+        .map(|data| data.path().display().to_string())
+        .or_else(|| settings.take("data_dir"));
     let directory = directory.ok_or_else(|| Failure::usage("specify `data_dir`, or -dev"))?;
     // Tenure's client port exposes much more than Consul's API, so bind it to loopback only.
     let is_free = !has_own_ports && std::net::TcpListener::bind("127.0.0.1:2379").is_ok();
@@ -479,36 +564,51 @@ fn run_server(
     ];
     flags.extend(node.dns.drain(..node.dns.len().min(1)).map(|dns| ("dns", dns)));
     flags.extend(node.datacenter.clone().map(|name| ("consul-datacenter", name)));
-    let address = node.advertise.or_else(templates::private_address).unwrap_or(Ipv4Addr::LOCALHOST.into());
+    let address =
+        node.advertise.or_else(templates::private_address).unwrap_or(Ipv4Addr::LOCALHOST.into());
     let peer_port = settings.take_number("ports.server")?;
-    let is_set =
-        |variables: &[&str]| variables.iter().any(|name| std::env::var_os(name).is_some_and(|it| !it.is_empty()));
+    let is_set = |variables: &[&str]| {
+        variables.iter().any(|name| std::env::var_os(name).is_some_and(|it| !it.is_empty()))
+    };
     if is_set(&["TENURE_CLUSTER", "TENURE_JOIN", "TENURE_PEER_LISTEN"]) {
-        flags.extend(peer_port.map(|port| ("peer-listen", SocketAddr::new(node.bind, port).to_string())));
+        flags.extend(
+            peer_port.map(|port| ("peer-listen", SocketAddr::new(node.bind, port).to_string())),
+        );
     } else {
-        let [listen, advertised] =
-            [node.bind, address].map(|ip| SocketAddr::new(ip, peer_port.unwrap_or(8300)).to_string());
+        let [listen, advertised] = [node.bind, address]
+            .map(|ip| SocketAddr::new(ip, peer_port.unwrap_or(8300)).to_string());
         flags.extend([("peer-listen", listen), ("peer-advertise", advertised)]);
     }
     let args = serve::with_defaults(&flags, &[])?;
     serve::prepare_process(&args)?;
     let mut config = serve::config(args.clone())?;
     for (protocol, more) in [(PortProtocol::Consul, &node.http), (PortProtocol::Dns, &node.dns)] {
-        config.ports.extend(more.iter().map(|it| PortConfig::new(protocol, it).insecure_if(config.insecure)));
+        config.ports.extend(
+            more.iter().map(|it| PortConfig::new(protocol, it).insecure_if(config.insecure)),
+        );
     }
     let lan = match config.client_tls {
         None => Some(open_ports(&mut config, &node, address, expect)?),
-        Some(_) => check_tls(&config, &settings, expect == 1 && node.seeds.is_empty()).map(|()| None)?,
+        Some(_) => {
+            check_tls(&config, &settings, expect == 1 && node.seeds.is_empty()).map(|()| None)?
+        }
     };
     let leaves_on_terminate = settings.is_on("leave_on_terminate");
-    config.as_consul = Some(AsConsul { advertise: Some(address), files: node.files, lan, is_dev, leaves_on_terminate });
+    config.as_consul = Some(AsConsul {
+        advertise: Some(address),
+        files: node.files,
+        lan,
+        is_dev,
+        leaves_on_terminate,
+    });
     (config.consul_node_id, config.consul_node_meta) = (settings.take("node_id"), node.meta);
     if config.data_dir.join("raft").exists() && !config.data_dir.join("identity").exists() {
-        let reason =
-            format!("{} contains Consul's data, and this member would start without it", config.data_dir.display());
-        return Err(
-            Failure::usage(reason).hint("use another `data_dir`, and copy the data with `tenure migrate from-consul`")
+        let reason = format!(
+            "{} contains Consul's data, and this member would start without it",
+            config.data_dir.display()
         );
+        return Err(Failure::usage(reason)
+            .hint("use another `data_dir`, and copy the data with `tenure migrate from-consul`"));
     }
     settings.ignored_settings_warning().iter().for_each(|note| tracing::warn!("{note}"));
     serve::run_prepared(config, &args)
@@ -516,10 +616,17 @@ fn run_server(
 
 /// Serves the addresses that the operator has chosen in plain text, as Consul does, and adds the
 /// LAN port. `address` is that of the node.
-fn open_ports(config: &mut Config, node: &Node, address: IpAddr, expect: usize) -> Result<Arc<ConsulLan>, Failure> {
+fn open_ports(
+    config: &mut Config,
+    node: &Node,
+    address: IpAddr,
+    expect: usize,
+) -> Result<Arc<ConsulLan>, Failure> {
     let mut is_open = config.insecure;
-    for port in
-        config.ports.iter_mut().filter(|port| port.protocol == PortProtocol::Consul && !is_loopback(&port.address))
+    for port in config
+        .ports
+        .iter_mut()
+        .filter(|port| port.protocol == PortProtocol::Consul && !is_loopback(&port.address))
     {
         tracing::warn!(
             "other machines can connect to {} in plain text, as with Consul. Until access control is on, they can \
@@ -553,15 +660,25 @@ fn open_ports(config: &mut Config, node: &Node, address: IpAddr, expect: usize) 
 
 /// Refuses what cannot work with TLS. A server then has no LAN port, which would bypass it.
 fn check_tls(config: &Config, settings: &ConsulConfig, is_alone: bool) -> Result<(), Failure> {
-    if let Some(key) =
-        settings.0.keys().find(|key| key.ends_with("tls_min_version") || key.ends_with("tls_cipher_suites"))
+    if let Some(key) = settings
+        .0
+        .keys()
+        .find(|key| key.ends_with("tls_min_version") || key.ends_with("tls_cipher_suites"))
     {
         return Err(Failure::usage(format!("`{key}` would not be enforced"))
             .hint("remove it, and set TENURE_TLS_MIN_VERSION or TENURE_CIPHER_SUITES"));
     }
-    if !is_alone && config.cluster.is_empty() && config.join.is_none() && !config.data_dir.join("identity").exists() {
-        return Err(Failure::usage("with TLS, servers do not find each other through `retry_join`")
-            .hint("list the members in TENURE_CLUSTER, or set `bootstrap = true` for a single server"));
+    if !is_alone
+        && config.cluster.is_empty()
+        && config.join.is_none()
+        && !config.data_dir.join("identity").exists()
+    {
+        return Err(Failure::usage(
+            "with TLS, servers do not find each other through `retry_join`",
+        )
+        .hint(
+            "list the members in TENURE_CLUSTER, or set `bootstrap = true` for a single server",
+        ));
     }
     Ok(())
 }
@@ -585,20 +702,33 @@ mod tests {
             (json!({"tls": {"grpc": {"verify_incoming": true}}}), "tls.grpc.verify_incoming"),
             (json!({"verify_outgoing": true}), "verify_outgoing"),
             (json!({"auto_encrypt": {"tls": true}}), "auto_encrypt.tls"),
-            (json!({"http_config": {"allow_write_http_from": ["10.0.0.0/8"]}}), "http_config.allow_write_http_from"),
-            (json!({"http_config": {"block_endpoints": ["/v1/kv"]}}), "http_config.block_endpoints"),
-            (json!({"limits": {"request_limits": {"mode": "enforcing"}}}), "limits.request_limits.mode"),
+            (
+                json!({"http_config": {"allow_write_http_from": ["10.0.0.0/8"]}}),
+                "http_config.allow_write_http_from",
+            ),
+            (
+                json!({"http_config": {"block_endpoints": ["/v1/kv"]}}),
+                "http_config.block_endpoints",
+            ),
+            (
+                json!({"limits": {"request_limits": {"mode": "enforcing"}}}),
+                "limits.request_limits.mode",
+            ),
             (json!({"acl": {"enable": true}}), "acl.enable"),
             (json!({"added_in_a_later_release": 1}), "added_in_a_later_release"),
         ] {
-            let reason = check(&[file, json!({"http_config": {"block_endpoints": []}})]).unwrap_err().message;
+            let reason = check(&[file, json!({"http_config": {"block_endpoints": []}})])
+                .unwrap_err()
+                .message;
             assert!(reason.contains(&format!("`{key}`")), "{reason}");
         }
     }
 
     #[test]
     fn a_flag_is_treated_like_its_key_in_a_file() {
-        let read = |flags: &str| ConsulConfig::read(&flags.split(' ').map(str::to_owned).collect::<Vec<_>>());
+        let read = |flags: &str| {
+            ConsulConfig::read(&flags.split(' ').map(str::to_owned).collect::<Vec<_>>())
+        };
         let flags = "-join a -hcl retry_join=[\"b\"] -syslog -pid-file=p -node-meta Rack:1:a -ui=false -retry-join=c";
         let expected = json!({
             "retry_join": ["b", "a", "c"], "enable_syslog": true, "pid_file": "p", "node_meta.Rack": "1:a", "ui": false,

@@ -79,10 +79,13 @@ impl Item {
             Self::Service(..) => &SERVICE_FIELDS,
             Self::Check(..) => &CHECK_FIELDS,
         };
-        let digest = |text: String| Sha256::digest(text)[..8].iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
+        let digest = |text: String| {
+            Sha256::digest(text)[..8].iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte))
+        };
         let content = all.get(self).map(|value| {
             let is_set = |value: &&Value| ![json!(""), json!([]), json!({})].contains(value);
-            let mut content: Value = fields.iter().map(|field| Some(&value[field]).filter(is_set).cloned()).collect();
+            let mut content: Value =
+                fields.iter().map(|field| Some(&value[field]).filter(is_set).cloned()).collect();
             content.sort_all_objects();
             content.to_string()
         });
@@ -101,7 +104,10 @@ struct ConsulData {
 impl ConsulData {
     /// Frees the keys that are held, as they are in a copy, and returns their names.
     fn release_locks(&mut self) -> Vec<String> {
-        let held = self.items.values_mut().filter_map(|key| key.get_mut("Session")?.take().is_string().then_some(key));
+        let held = self
+            .items
+            .values_mut()
+            .filter_map(|key| key.get_mut("Session")?.take().is_string().then_some(key));
         held.filter_map(|key| key["Key"].as_str().map(str::to_owned)).collect()
     }
 }
@@ -135,8 +141,12 @@ fn plan<'a>(source: &'a Items, copy: &'a Items, manifest: &Manifest) -> Plan<'a>
         }
         let loses_parent = match item {
             Item::Service(node, _) | Item::Check(node, _) => {
-                let service = copy.get(item).and_then(|check| check["ServiceID"].as_str()).unwrap_or_default();
-                is_deleted(Item::Node(node.clone())) || is_deleted(Item::Service(node.clone(), service.to_owned()))
+                let service = copy
+                    .get(item)
+                    .and_then(|check| check["ServiceID"].as_str())
+                    .unwrap_or_default();
+                is_deleted(Item::Node(node.clone()))
+                    || is_deleted(Item::Service(node.clone(), service.to_owned()))
             }
             Item::Key(_) | Item::Node(_) => false,
         };
@@ -144,7 +154,8 @@ fn plan<'a>(source: &'a Items, copy: &'a Items, manifest: &Manifest) -> Plan<'a>
             plan.extra.push(item.name());
             continue;
         }
-        let is_untouched = if was_copied(item) { manifest.contains(&current) } else { !copy.contains_key(item) };
+        let is_untouched =
+            if was_copied(item) { manifest.contains(&current) } else { !copy.contains_key(item) };
         plan.conflicts.extend((!is_untouched).then(|| item.name()));
         plan.changes.push(item);
     }
@@ -164,35 +175,46 @@ impl ManifestStore<'_> {
         format!("{}/{number:016x}", self.prefix).into()
     }
 
-    async fn call<Q: tenure_wire::Method + 'static>(&self, request: Q) -> Result<Q::Reply, Failure> {
+    async fn call<Q: tenure_wire::Method + 'static>(
+        &self,
+        request: Q,
+    ) -> Result<Q::Reply, Failure> {
         let (channel, proof) = connect_to_etcd(self.common).await?;
         let hint = format!(
             "the migration keeps a list in the keys below {}, so --endpoints must be a client port",
             self.prefix
         );
-        with_timeout(grpc::call(channel, &proof, request)).await.map_err(|failure| failure.hint(hint))
+        with_timeout(grpc::call(channel, &proof, request))
+            .await
+            .map_err(|failure| failure.hint(hint))
     }
 
     async fn read(&mut self) -> Result<Manifest, Failure> {
         let mut manifest = Manifest::new();
         loop {
             let (key, range_end) = (self.key(self.next), self.key(u64::MAX));
-            let page = self.call(pb::RangeRequest { key, range_end, limit: 1, ..Default::default() }).await?;
+            let page = self
+                .call(pb::RangeRequest { key, range_end, limit: 1, ..Default::default() })
+                .await?;
             let Some(found) = page.kvs.first() else { return Ok(manifest) };
             let name = String::from_utf8_lossy(&found.key);
-            let number = name.rsplit('/').next().and_then(|digits| u64::from_str_radix(digits, 16).ok());
+            let number =
+                name.rsplit('/').next().and_then(|digits| u64::from_str_radix(digits, 16).ok());
             let number = number.filter(|number| self.key(*number) == found.key);
-            self.next =
-                1 + number.ok_or_else(|| Failure::new(exit::CONFLICT, format!("no migration wrote the key {name}")))?;
+            self.next = 1 + number.ok_or_else(|| {
+                Failure::new(exit::CONFLICT, format!("no migration wrote the key {name}"))
+            })?;
             let pairs = found.value.as_chunks().0.iter().map(|pair| u128::from_be_bytes(*pair));
             manifest.extend(pairs.map(|pair| ((pair >> 64) as u64, pair as u64)));
         }
     }
 
     async fn add(&mut self, manifest: Manifest) -> Result<(), Failure> {
-        let bytes: Vec<u8> = manifest.into_iter().flat_map(<[u64; 2]>::from).flat_map(u64::to_be_bytes).collect();
+        let bytes: Vec<u8> =
+            manifest.into_iter().flat_map(<[u64; 2]>::from).flat_map(u64::to_be_bytes).collect();
         for value in bytes.chunks(BATCH_BYTES).map(Bytes::copy_from_slice) {
-            self.call(pb::PutRequest { key: self.key(self.next), value, ..Default::default() }).await?;
+            self.call(pb::PutRequest { key: self.key(self.next), value, ..Default::default() })
+                .await?;
             self.next += 1;
         }
         Ok(())
@@ -205,13 +227,17 @@ impl ManifestStore<'_> {
     }
 }
 
-pub(crate) async fn run(common: &CommonArgs, FromConsulArgs { source, overwrite }: FromConsulArgs) -> CommandResult {
+pub(crate) async fn run(
+    common: &CommonArgs,
+    FromConsulArgs { source, overwrite }: FromConsulArgs,
+) -> CommandResult {
     let source = source.trim_start_matches("http://").trim_end_matches('/');
     if source.contains("://") {
         return Err(Failure::usage("the Consul must be reached over plain HTTP")
             .hint("or save a snapshot with `consul snapshot save`, and restore it into Tenure"));
     }
-    let credentials = Credentials { tls: common.tls()?, token: common.consul_token()?, lan_tls: None };
+    let credentials =
+        Credentials { tls: common.tls()?, token: common.consul_token()?, lan_tls: None };
     let tenure = MemberPool::new(credentials, &common.endpoints, "").map_err(Failure::usage)?;
     let at_tenure = |reason: String| Failure::new(exit::FAILURE, format!("Tenure: {reason}"));
     let from_tenure = async |path: &str| match tenure.json(Method::GET, path, &Value::Null).await {
@@ -223,12 +249,24 @@ pub(crate) async fn run(common: &CommonArgs, FromConsulArgs { source, overwrite 
     let (mut wanted, before) = (read(&from_consul).await?, read(&from_tenure).await?.items);
     wanted.release_locks();
     let wanted = wanted.items;
-    let datacenter = from_consul("/v1/catalog/nodes").await?[0]["Datacenter"].as_str().unwrap_or_default().to_owned();
-    let mut store = ManifestStore { common, prefix: format!("tenure/migrated-from-consul/{datacenter}"), next: 0 };
+    let datacenter = from_consul("/v1/catalog/nodes").await?[0]["Datacenter"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned();
+    let mut store = ManifestStore {
+        common,
+        prefix: format!("tenure/migrated-from-consul/{datacenter}"),
+        next: 0,
+    };
     let Plan { changes, conflicts, .. } = plan(&wanted, &before, &store.read().await?);
     let deletions = changes.iter().filter(|item| !wanted.contains_key(item)).count();
-    if deletions > NAMES_LISTED && !overwrite && !wanted.keys().any(|item| before.contains_key(item)) {
-        let reason = format!("the Consul at {source} has none of the {deletions} items that were copied earlier");
+    if deletions > NAMES_LISTED
+        && !overwrite
+        && !wanted.keys().any(|item| before.contains_key(item))
+    {
+        let reason = format!(
+            "the Consul at {source} has none of the {deletions} items that were copied earlier"
+        );
         return Err(Failure::new(exit::CONFLICT, reason)
             .hint("nothing was changed. Is it the right one? --overwrite deletes them"));
     }
@@ -237,14 +275,31 @@ pub(crate) async fn run(common: &CommonArgs, FromConsulArgs { source, overwrite 
             exit::CONFLICT,
             format!("clients of Tenure have written to the copy: {}", names(&conflicts)),
         )
-        .hint("nothing was changed. If these writes were only a trial, --overwrite discards them"));
+        .hint(
+            "nothing was changed. If these writes were only a trial, --overwrite discards them",
+        ));
     }
     // Lock holders use the index as a fencing token, so it must keep growing.
     let (head, _) = request(Method::GET, source, "/v1/kv/?keys&separator=/&consistent").await?;
-    let index = head.headers.get("x-consul-index").and_then(|index| index.to_str().ok()?.parse::<u64>().ok());
-    let index = index.ok_or_else(|| Failure::new(exit::FAILURE, format!("{source} does not report its index")))?;
-    tenure.json(Method::PUT, "/v1/tenure/index", &json!({"Index": index})).await.map_err(at_tenure)?;
-    store.add(changes.iter().flat_map(|item| [&before, &wanted].map(|all| item.fingerprint(all))).collect()).await?;
+    let index = head
+        .headers
+        .get("x-consul-index")
+        .and_then(|index| index.to_str().ok()?.parse::<u64>().ok());
+    let index = index.ok_or_else(|| {
+        Failure::new(exit::FAILURE, format!("{source} does not report its index"))
+    })?;
+    tenure
+        .json(Method::PUT, "/v1/tenure/index", &json!({"Index": index}))
+        .await
+        .map_err(at_tenure)?;
+    store
+        .add(
+            changes
+                .iter()
+                .flat_map(|item| [&before, &wanted].map(|all| item.fingerprint(all)))
+                .collect(),
+        )
+        .await?;
     write(&tenure, &changes, &wanted, &before).await.map_err(at_tenure)?;
     let manifest: Manifest = wanted.keys().map(|item| item.fingerprint(&wanted)).collect();
     store.replace(manifest.clone()).await?;
@@ -254,14 +309,20 @@ pub(crate) async fn run(common: &CommonArgs, FromConsulArgs { source, overwrite 
     let Plan { changes: differing, extra, .. } = plan(&now.items, &copy.items, &manifest);
     if !differing.is_empty() {
         let differing: Vec<_> = differing.into_iter().map(Item::name).collect();
-        return Err(Failure::new(exit::CONFLICT, format!("the copy differs from the Consul: {}", names(&differing)))
-            .hint("if its clients are still writing, stop them and run this again"));
+        return Err(Failure::new(
+            exit::CONFLICT,
+            format!("the copy differs from the Consul: {}", names(&differing)),
+        )
+        .hint("if its clients are still writing, stop them and run this again"));
     }
     let sessions = items(from_consul("/v1/session/list").await?).len();
-    let deleted: Vec<_> = changes.into_iter().filter(|item| !wanted.contains_key(item)).map(Item::name).collect();
+    let deleted: Vec<_> =
+        changes.into_iter().filter(|item| !wanted.contains_key(item)).map(Item::name).collect();
     let count = |is_counted: fn(&&Item) -> bool| now.items.keys().filter(is_counted).count();
-    let (keys, nodes) = (count(|it| matches!(it, Item::Key(_))), count(|it| matches!(it, Item::Node(_))));
-    let (services, checks) = (count(|it| matches!(it, Item::Service(..))), count(|it| matches!(it, Item::Check(..))));
+    let (keys, nodes) =
+        (count(|it| matches!(it, Item::Key(_))), count(|it| matches!(it, Item::Node(_))));
+    let (services, checks) =
+        (count(|it| matches!(it, Item::Service(..))), count(|it| matches!(it, Item::Check(..))));
     let skipped = json!({"sessions": sessions, "lock_holders": held, "services_of_agents": now.agent_services});
     let report = json!({"keys": keys, "nodes": nodes, "services": services, "checks": checks, "skipped": skipped, "only_in_tenure": extra, "deleted": deleted});
     show_document(source, report, || {
@@ -283,8 +344,9 @@ pub(crate) async fn run(common: &CommonArgs, FromConsulArgs { source, overwrite 
 
 async fn read(get: &impl AsyncFn(&str) -> Result<Value, Failure>) -> Result<ConsulData, Failure> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let keys =
-        items(get("/v1/kv/?recurse&consistent").await?).into_iter().map(|key| (Item::Key(text(&key["Key"])), key));
+    let keys = items(get("/v1/kv/?recurse&consistent").await?)
+        .into_iter()
+        .map(|key| (Item::Key(text(&key["Key"])), key));
     let mut contents = ConsulData { items: keys.collect(), ..ConsulData::default() };
     let mut checks = BTreeMap::<String, Vec<Value>>::new();
     for check in items(get("/v1/health/state/any").await?) {
@@ -292,15 +354,23 @@ async fn read(get: &impl AsyncFn(&str) -> Result<Value, Failure>) -> Result<Cons
     }
     for node in items(get("/v1/catalog/nodes").await?) {
         let name = text(&node["Node"]);
-        let services =
-            items(get(&format!("/v1/catalog/node-services/{}", percent_encode(&name))).await?["Services"].take());
+        let services = items(
+            get(&format!("/v1/catalog/node-services/{}", percent_encode(&name))).await?["Services"]
+                .take(),
+        );
         let checks = checks.remove(&name).unwrap_or_default();
         if checks.iter().any(|check| check["CheckID"] == "serfHealth") {
             let own = services.iter().filter(|service| service["ID"] != "consul");
-            contents.agent_services.extend(own.map(|service| format!("{name}/{}", text(&service["ID"]))));
+            contents
+                .agent_services
+                .extend(own.map(|service| format!("{name}/{}", text(&service["ID"]))));
         } else {
-            contents.items.extend(services.into_iter().map(|it| (Item::Service(name.clone(), text(&it["ID"])), it)));
-            contents.items.extend(checks.into_iter().map(|it| (Item::Check(name.clone(), text(&it["CheckID"])), it)));
+            contents.items.extend(
+                services.into_iter().map(|it| (Item::Service(name.clone(), text(&it["ID"])), it)),
+            );
+            contents.items.extend(
+                checks.into_iter().map(|it| (Item::Check(name.clone(), text(&it["CheckID"])), it)),
+            );
             contents.items.insert(Item::Node(name), node);
         }
     }
@@ -308,7 +378,12 @@ async fn read(get: &impl AsyncFn(&str) -> Result<Value, Failure>) -> Result<Cons
 }
 
 /// Makes the `changes` equal to `wanted`. A key is written only if it is still as in `before`.
-async fn write(tenure: &MemberPool, changes: &[&Item], wanted: &Items, before: &Items) -> Result<(), String> {
+async fn write(
+    tenure: &MemberPool,
+    changes: &[&Item],
+    wanted: &Items,
+    before: &Items,
+) -> Result<(), String> {
     let ops = changes.iter().flat_map(|item| {
         let Item::Key(key) = item else { return Vec::new() };
         let index = before.get(item).map_or(json!(0), |old| old["ModifyIndex"].clone());
@@ -322,13 +397,17 @@ async fn write(tenure: &MemberPool, changes: &[&Item], wanted: &Items, before: &
     while ops.peek().is_some() {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(op) = ops.next_if(|_| batch.len() < BATCH_KEYS && bytes < BATCH_BYTES) {
-            bytes += ["Key", "Value"].map(|field| op["KV"][field].as_str().map_or(0, str::len)).iter().sum::<usize>();
+            bytes += ["Key", "Value"]
+                .map(|field| op["KV"][field].as_str().map_or(0, str::len))
+                .iter()
+                .sum::<usize>();
             batch.push(op);
         }
         tenure.json(Method::PUT, "/v1/txn", &batch.into()).await?;
     }
     // Deletions come first, because a renamed node keeps its id.
-    let (written, deleted): (Vec<&Item>, Vec<&Item>) = changes.iter().partition(|item| wanted.contains_key(item));
+    let (written, deleted): (Vec<&Item>, Vec<&Item>) =
+        changes.iter().partition(|item| wanted.contains_key(item));
     for item in deleted.into_iter().rev().chain(written) {
         let (name, field, id) = match item {
             Item::Key(_) => continue,
@@ -347,7 +426,10 @@ async fn write(tenure: &MemberPool, changes: &[&Item], wanted: &Items, before: &
             }
             _ => ("/v1/catalog/deregister", json!({"Node": name, format!("{field}ID"): id})),
         };
-        tenure.json(Method::PUT, path, &request).await.map_err(|reason| format!("{}: {reason}", item.name()))?;
+        tenure
+            .json(Method::PUT, path, &request)
+            .await
+            .map_err(|reason| format!("{}: {reason}", item.name()))?;
     }
     Ok(())
 }
@@ -385,23 +467,35 @@ pub(super) async fn request(
         let (head, body) = sender.send_request(request).await?.into_parts();
         anyhow::Ok((head, body.collect().await?.to_bytes()))
     };
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(anyhow::Error::from).flatten();
-    response.map_err(|error| Failure::new(exit::UNAVAILABLE, format!("no Consul responds at {address}: {error}")))
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange)
+        .await
+        .map_err(anyhow::Error::from)
+        .flatten();
+    response.map_err(|error| {
+        Failure::new(exit::UNAVAILABLE, format!("no Consul responds at {address}: {error}"))
+    })
 }
 
 /// Sends a GET request to the source Consul. Returns `null` if the resource does not exist.
 async fn get(address: &str, path: &str) -> Result<Value, Failure> {
     let (head, body) = request(Method::GET, address, path).await?;
-    let is_filtered = head.headers.get("x-consul-results-filtered-by-acls").is_some_and(|it| it == "true");
+    let is_filtered =
+        head.headers.get("x-consul-results-filtered-by-acls").is_some_and(|it| it == "true");
     let is_hidden = head.headers.get("x-consul-default-acl-policy").is_some_and(|it| it == "deny")
         && std::env::var_os("CONSUL_HTTP_TOKEN").is_none_or(|token| token.is_empty());
     if is_filtered || is_hidden || head.status == StatusCode::FORBIDDEN {
-        return Err(Failure::new(exit::DENIED, "the Consul hides some of its data, so the copy would be incomplete")
-            .hint("set CONSUL_HTTP_TOKEN to a token that may read everything"));
+        return Err(Failure::new(
+            exit::DENIED,
+            "the Consul hides some of its data, so the copy would be incomplete",
+        )
+        .hint("set CONSUL_HTTP_TOKEN to a token that may read everything"));
     }
     let wrong = || {
         let text = single_line(&String::from_utf8_lossy(&body[..body.len().min(200)]));
-        Failure::new(exit::FAILURE, format!("{address} responds to {path} with {}: {text}", head.status))
+        Failure::new(
+            exit::FAILURE,
+            format!("{address} responds to {path} with {}: {text}", head.status),
+        )
     };
     match head.status {
         StatusCode::NOT_FOUND if head.headers.contains_key("x-consul-index") => Ok(Value::Null),
@@ -416,7 +510,10 @@ mod tests {
 
     /// Keys from words such as `a1`: the name, and then the value.
     fn keys(words: &str) -> Items {
-        words.split_whitespace().map(|word| (Item::Key(word[..1].to_owned()), json!({"Value": word[1..]}))).collect()
+        words
+            .split_whitespace()
+            .map(|word| (Item::Key(word[..1].to_owned()), json!({"Value": word[1..]})))
+            .collect()
     }
 
     #[test]
@@ -434,7 +531,11 @@ mod tests {
         ] {
             let (source, copy) = (keys(source), keys(copy));
             let plan = plan(&source, &copy, &manifest);
-            assert_eq!([plan.changes.len(), plan.conflicts.len(), plan.extra.len()], expected, "{plan:?}");
+            assert_eq!(
+                [plan.changes.len(), plan.conflicts.len(), plan.extra.len()],
+                expected,
+                "{plan:?}"
+            );
         }
     }
 }

@@ -81,15 +81,20 @@ pub(super) enum FlagKind {
 
 /// The key that a flag sets. `flag` has no leading dash.
 pub(super) fn key_of(flag: &str) -> Option<(&'static str, FlagKind)> {
-    REFUSED.iter().map(|(keys, _)| *keys).chain([ACCEPTED]).flat_map(str::split_whitespace).find_map(|entry| {
-        let (key, flags) = entry.split_once(':')?;
-        flags.split(':').find_map(|known| match known.strip_prefix(flag)? {
-            "" => Some((key, FlagKind::Value)),
-            "?" => Some((key, FlagKind::Switch)),
-            "*" => Some((key, FlagKind::List)),
-            _ => None,
+    REFUSED
+        .iter()
+        .map(|(keys, _)| *keys)
+        .chain([ACCEPTED])
+        .flat_map(str::split_whitespace)
+        .find_map(|entry| {
+            let (key, flags) = entry.split_once(':')?;
+            flags.split(':').find_map(|known| match known.strip_prefix(flag)? {
+                "" => Some((key, FlagKind::Value)),
+                "?" => Some((key, FlagKind::Switch)),
+                "*" => Some((key, FlagKind::List)),
+                _ => None,
+            })
         })
-    })
 }
 
 /// Fails if the setting with this path must not be ignored.
@@ -98,17 +103,22 @@ pub(super) fn check(key: &str, value: &Value) -> Result<(), Failure> {
         return Ok(());
     }
     // The keys in `tls.defaults` and its siblings have the names of the older top-level keys.
-    let name = key.strip_prefix("tls.").and_then(|rest| rest.split_once('.')).map_or(key, |(_, name)| name);
+    let name = key
+        .strip_prefix("tls.")
+        .and_then(|rest| rest.split_once('.'))
+        .map_or(key, |(_, name)| name);
     let is_in = |list: &str| {
         let keys = list.split_whitespace().filter_map(|entry| entry.split(':').next());
-        keys.filter_map(|it| name.strip_prefix(it)).any(|rest| rest.is_empty() || rest.starts_with('.'))
+        keys.filter_map(|it| name.strip_prefix(it))
+            .any(|rest| rest.is_empty() || rest.starts_with('.'))
     };
     match REFUSED.iter().find(|(keys, _)| is_in(keys)) {
-        Some((_, instead)) => {
-            Err(Failure::usage(format!("`{key}` would not be enforced")).hint(format!("remove `{key}`, and {instead}")))
-        }
+        Some((_, instead)) => Err(Failure::usage(format!("`{key}` would not be enforced"))
+            .hint(format!("remove `{key}`, and {instead}"))),
         None if is_in(ACCEPTED) => Ok(()),
-        None => Err(Failure::usage(format!("`{key}` is unknown in Consul v1.16, and would not be enforced"))
-            .hint("correct or remove it")),
+        None => Err(Failure::usage(format!(
+            "`{key}` is unknown in Consul v1.16, and would not be enforced"
+        ))
+        .hint("correct or remove it")),
     }
 }

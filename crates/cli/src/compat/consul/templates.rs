@@ -35,7 +35,8 @@ pub(super) fn expand(text: &str) -> Result<String, String> {
     if !text.contains("{{") {
         return Ok(text.to_owned());
     }
-    let (all, default) = (if_addrs::get_if_addrs().map_err(|error| error.to_string())?, default_address());
+    let (all, default) =
+        (if_addrs::get_if_addrs().map_err(|error| error.to_string())?, default_address());
     let convert = |it: if_addrs::Interface| {
         let prefix_len = match &it.addr {
             if_addrs::IfAddr::V4(address) => address.prefixlen,
@@ -67,10 +68,17 @@ fn evaluate(pipeline: &str, mut all: Vec<Interface>) -> Result<String, String> {
     let words: Vec<&str> = word.find_iter(pipeline).map(|word| word.as_str()).collect();
     let mut text = None;
     for stage in words.split(|word| *word == "|") {
-        let unquote = |word: &&str| serde_json::from_str(word).unwrap_or_else(|_| word.trim_matches('`').to_owned());
+        let unquote = |word: &&str| {
+            serde_json::from_str(word).unwrap_or_else(|_| word.trim_matches('`').to_owned())
+        };
         let call: Vec<String> = stage.iter().map(unquote).collect();
         let call: Vec<&str> = call.iter().map(String::as_str).collect();
-        let unsupported = || format!("`{}` is not supported in a template: write the address itself", stage.join(" "));
+        let unsupported = || {
+            format!(
+                "`{}` is not supported in a template: write the address itself",
+                stage.join(" ")
+            )
+        };
         text = apply(&call, &mut all).filter(|_| text.is_none()).ok_or_else(unsupported)?;
     }
     text.ok_or_else(|| "the template must end with `attr \"address\"`".to_owned())
@@ -90,7 +98,9 @@ fn apply(call: &[&str], all: &mut Vec<Interface>) -> Option<Option<String>> {
             | "GetPublicIP"
             | "GetPublicIPs",
         ] => {
-            all.retain(|it| is_forwardable(it.ip) && is_private(it.ip) == call[0].contains("Private"));
+            all.retain(|it| {
+                is_forwardable(it.ip) && is_private(it.ip) == call[0].contains("Private")
+            });
             all.sort_by_key(|it| (!it.is_default, !it.is_up, it.ip.is_ipv6(), it.prefix_len));
         }
         ["GetInterfaceIP" | "GetInterfaceIPs", name] => {
@@ -98,23 +108,26 @@ fn apply(call: &[&str], all: &mut Vec<Interface>) -> Option<Option<String>> {
             all.sort_by_key(|it| (!is_forwardable(it.ip), it.ip.is_ipv6(), it.prefix_len));
         }
         [verb @ ("include" | "exclude"), selector, wanted] => {
-            let matches = all.iter().map(|it| it.matches(selector, wanted)).collect::<Option<Vec<_>>>()?;
+            let matches =
+                all.iter().map(|it| it.matches(selector, wanted)).collect::<Option<Vec<_>>>()?;
             let mut matches = matches.into_iter();
             all.retain(|_| matches.next() == Some(verb == "include"));
         }
         ["sort", keys] => {
             for key in keys.rsplit(',').map(str::trim) {
-                let compare: fn(&Interface, &Interface) -> std::cmp::Ordering = match key.trim_start_matches(['+', '-'])
-                {
-                    "address" => |a, b| a.ip.cmp(&b.ip),
-                    "default" => |a, b| b.is_default.cmp(&a.is_default),
-                    "name" => |a, b| a.name.cmp(&b.name),
-                    "private" => |a, b| is_private(b.ip).cmp(&is_private(a.ip)),
-                    "size" => |a, b| a.prefix_len.cmp(&b.prefix_len),
-                    "type" => |a, b| a.ip.is_ipv6().cmp(&b.ip.is_ipv6()),
-                    _ => return None,
-                };
-                all.sort_by(|a, b| if key.starts_with('-') { compare(b, a) } else { compare(a, b) });
+                let compare: fn(&Interface, &Interface) -> std::cmp::Ordering =
+                    match key.trim_start_matches(['+', '-']) {
+                        "address" => |a, b| a.ip.cmp(&b.ip),
+                        "default" => |a, b| b.is_default.cmp(&a.is_default),
+                        "name" => |a, b| a.name.cmp(&b.name),
+                        "private" => |a, b| is_private(b.ip).cmp(&is_private(a.ip)),
+                        "size" => |a, b| a.prefix_len.cmp(&b.prefix_len),
+                        "type" => |a, b| a.ip.is_ipv6().cmp(&b.ip.is_ipv6()),
+                        _ => return None,
+                    };
+                all.sort_by(
+                    |a, b| if key.starts_with('-') { compare(b, a) } else { compare(a, b) },
+                );
             }
         }
         ["limit", count] => all.truncate(count.parse().ok()?),
@@ -124,7 +137,9 @@ fn apply(call: &[&str], all: &mut Vec<Interface>) -> Option<Option<String>> {
     Some(match *call {
         ["join", _, separator] => Some(addresses.join(separator)),
         [name, ..] if name.ends_with("IPs") => Some(addresses.join(" ")),
-        [name, ..] if name.ends_with("IP") || name == "attr" => Some(addresses.into_iter().next().unwrap_or_default()),
+        [name, ..] if name.ends_with("IP") || name == "attr" => {
+            Some(addresses.into_iter().next().unwrap_or_default())
+        }
         _ => None,
     })
 }
@@ -173,7 +188,11 @@ fn is_forwardable(ip: IpAddr) -> bool {
 
 /// Whether the address cannot be reached from the internet (RFC 6890).
 pub(super) fn is_private(ip: IpAddr) -> bool {
-    !is_forwardable(ip) || is_in_any(ip, "10.0.0.0/8 100.64.0.0/10 172.16.0.0/12 192.168.0.0/16 198.18.0.0/15 fc00::/7")
+    !is_forwardable(ip)
+        || is_in_any(
+            ip,
+            "10.0.0.0/8 100.64.0.0/10 172.16.0.0/12 192.168.0.0/16 198.18.0.0/15 fc00::/7",
+        )
 }
 
 #[cfg(test)]
@@ -199,7 +218,10 @@ mod tests {
         for (template, expected) in [
             (r#"127.0.0.1 {{GetInterfaceIP "eth0"}}"#, Some("127.0.0.1 10.0.0.5")),
             ("{{ GetPrivateIP }} {{- GetPublicIP -}}", Some("10.0.0.5 8.8.4.4")),
-            (r#"{{ GetPrivateInterfaces | include "network" "172.16.0.0/12" | attr "address" }}"#, Some("172.17.0.1")),
+            (
+                r#"{{ GetPrivateInterfaces | include "network" "172.16.0.0/12" | attr "address" }}"#,
+                Some("172.17.0.1"),
+            ),
             (
                 r#"{{ GetAllInterfaces | exclude "name" `lo|eth0` | sort "-name" | join "address" " " }}"#,
                 Some("8.8.4.4 172.17.0.1"),

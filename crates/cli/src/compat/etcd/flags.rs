@@ -29,7 +29,10 @@ pub(super) struct Flag {
 pub(super) static FLAGS: LazyLock<Vec<Flag>> = LazyLock::new(|| {
     let switches: Vec<&str> = SWITCHES.split(' ').collect();
     let flag = |name, support| Flag { name, is_switch: switches.contains(&name), support };
-    GROUPS.iter().flat_map(|(names, support)| names.split(' ').map(move |name| flag(name, *support))).collect()
+    GROUPS
+        .iter()
+        .flat_map(|(names, support)| names.split(' ').map(move |name| flag(name, *support)))
+        .collect()
 });
 
 const SWITCHES: &str = "auto-tls client-cert-auth cluster-active-size cluster-remove-delay cluster-sync-interval config \
@@ -42,8 +45,7 @@ const SWITCHES: &str = "auto-tls client-cert-auth cluster-active-size cluster-re
     peer-heartbeat-interval peer-skip-client-san-verification pre-vote retry-interval snapshot \
     socket-reuse-address socket-reuse-port strict-reconfig-check unsafe-no-fsync v version vv";
 
-pub(super) const ANY_CERTIFICATE: &str =
-    "every certificate of the authority is accepted: use a separate authority for members or clients";
+pub(super) const ANY_CERTIFICATE: &str = "every certificate of the authority is accepted: use a separate authority for members or clients";
 
 /// All flags, grouped by how they are supported.
 const GROUPS: &[(&str, FlagSupport)] = &[
@@ -74,19 +76,31 @@ const GROUPS: &[(&str, FlagSupport)] = &[
         "discovery discovery-endpoints discovery-token discovery-srv",
         Only("", "discovery is not supported: list the members in --initial-cluster"),
     ),
-    ("client-cert-allowed-hostname peer-cert-allowed-cn peer-cert-allowed-hostname", Only("", ANY_CERTIFICATE)),
+    (
+        "client-cert-allowed-hostname peer-cert-allowed-cn peer-cert-allowed-hostname",
+        Only("", ANY_CERTIFICATE),
+    ),
     (
         "peer-client-cert-file peer-client-key-file",
-        Only("", "a member has one certificate for both directions: --peer-cert-file, good for servers and clients"),
+        Only(
+            "",
+            "a member has one certificate for both directions: --peer-cert-file, good for servers and clients",
+        ),
     ),
     ("proxy", Only("off", "a member cannot be a proxy for version 2 of the API")),
     (
         "enable-log-rotation",
-        Only("false", "a log file grows: write to standard error, or let logrotate copy and truncate the file"),
+        Only(
+            "false",
+            "a log file grows: write to standard error, or let logrotate copy and truncate the file",
+        ),
     ),
     // These flags have no effect.
     ("wal-dir", Ignored("the log is in --data-dir")),
-    ("cors", Ignored("web pages of other sites may not call a member: use your own proxy for them")),
+    (
+        "cors",
+        Ignored("web pages of other sites may not call a member: use your own proxy for them"),
+    ),
     ("enable-grpc-gateway", Ignored("JSON is always served beside gRPC, to the same callers")),
     (
         "logger debug log-output log-package-levels",
@@ -112,7 +126,10 @@ const GROUPS: &[(&str, FlagSupport)] = &[
     ),
     ("socket-reuse-port", Ignored("two members on one port would share its clients")),
     ("socket-reuse-address", Ignored("it is always on")),
-    ("pre-vote", Ignored("a member always asks whether it could win before it stands for election")),
+    (
+        "pre-vote",
+        Ignored("a member always asks whether it could win before it stands for election"),
+    ),
     ("max-learners", Ignored("a learner costs the leader little: the only limit is 32 members")),
     (
         "discovery-proxy discovery-srv-name discovery-fallback discovery-dial-timeout discovery-request-timeout \
@@ -142,7 +159,10 @@ const GROUPS: &[(&str, FlagSupport)] = &[
          experimental-compact-hash-check-enabled",
         Ignored("members always compare their states"),
     ),
-    ("compaction-batch-limit compaction-sleep-interval", Ignored("compaction does not block requests")),
+    (
+        "compaction-batch-limit compaction-sleep-interval",
+        Ignored("compaction does not block requests"),
+    ),
     ("downgrade-check-time", Ignored("a downgrade to another version is not possible")),
     (
         "experimental-enable-lease-checkpoint experimental-enable-lease-checkpoint-persist",

@@ -25,14 +25,20 @@ pub(super) fn init(given: &EtcdFlags) -> Result<(), Failure> {
         "warn" => Level::WARN,
         "error" | "dpanic" | "panic" | "fatal" => Level::ERROR,
         other => {
-            let reason = format!("--log-level={other}: this must be debug, info, warn, error, panic or fatal");
+            let reason = format!(
+                "--log-level={other}: this must be debug, info, warn, error, panic or fatal"
+            );
             return Err(Failure::usage(reason));
         }
     };
     let is_json = match given.get("log-format").unwrap_or("json") {
         "json" => true,
         "console" => false,
-        other => return Err(Failure::usage(format!("--log-format={other}: this must be json or console"))),
+        other => {
+            return Err(Failure::usage(format!(
+                "--log-format={other}: this must be json or console"
+            )));
+        }
     };
     let mut all: Option<BoxMakeWriter> = None;
     for output in given.get("log-outputs").unwrap_or("default").split(',').map(str::trim) {
@@ -75,9 +81,19 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    fn format_event(&self, _: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
-        let Ok(Value::Object(mut fields)) = serde_json::to_value(event.field_map()) else { return Err(fmt::Error) };
-        let message = fields.remove("message").and_then(|text| text.as_str().map(str::to_owned)).unwrap_or_default();
+    fn format_event(
+        &self,
+        _: &FmtContext<'_, S, N>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        let Ok(Value::Object(mut fields)) = serde_json::to_value(event.field_map()) else {
+            return Err(fmt::Error);
+        };
+        let message = fields
+            .remove("message")
+            .and_then(|text| text.as_str().map(str::to_owned))
+            .unwrap_or_default();
         let rest: Map<String, Value> =
             fields.into_iter().map(|(name, value)| (name.replace('_', "-"), value)).collect();
         let metadata = event.metadata();
@@ -93,11 +109,18 @@ where
         let start = file.rmatch_indices('/').nth(1).map_or(0, |(at, _)| at + 1);
         let caller = format!("{}:{}", &file[start..], metadata.line().unwrap_or_default());
         if !self.is_json {
-            let rest = if rest.is_empty() { String::new() } else { format!("\t{}", Value::Object(rest)) };
-            let message = message.escape_debug().to_string().replace("\\\"", "\"").replace("\\'", "'");
+            let rest =
+                if rest.is_empty() { String::new() } else { format!("\t{}", Value::Object(rest)) };
+            let message =
+                message.escape_debug().to_string().replace("\\\"", "\"").replace("\\'", "'");
             return writeln!(writer, "{time}\t{level}\t{caller}\t{message}{rest}");
         }
-        let head = [("level", level), ("ts", time.as_str()), ("caller", caller.as_str()), ("msg", message.as_str())];
+        let head = [
+            ("level", level),
+            ("ts", time.as_str()),
+            ("caller", caller.as_str()),
+            ("msg", message.as_str()),
+        ];
         for (at, (name, value)) in head.into_iter().enumerate() {
             write!(writer, "{}\"{name}\":{}", if at == 0 { '{' } else { ',' }, Value::from(value))?;
         }
@@ -145,9 +168,16 @@ mod tests {
         assert!(json.starts_with("{\"level\":\"warn\",\"ts\":\"20"), "{json}");
         let value: Value = serde_json::from_str(&json).unwrap();
         assert_eq!(value["msg"], "two\nlines \"quoted\"");
-        assert_eq!((value["local-member-id"].as_i64(), value["name"].as_str()), (Some(7), Some("a\nb")));
+        assert_eq!(
+            (value["local-member-id"].as_i64(), value["name"].as_str()),
+            (Some(7), Some("a\nb"))
+        );
         assert!(value["caller"].as_str().unwrap().starts_with("etcd/logging.rs:"), "{json}");
         let console = line(false);
-        assert_eq!((console.lines().count(), console.split('\t').nth(1)), (1, Some("warn")), "{console}");
+        assert_eq!(
+            (console.lines().count(), console.split('\t').nth(1)),
+            (1, Some("warn")),
+            "{console}"
+        );
     }
 }

@@ -50,16 +50,22 @@ pub(crate) fn run(words: &[OsString]) -> CommandResult {
         return Ok(std::process::ExitCode::SUCCESS);
     }
     let file = given.get("config-file").map(str::to_owned).filter(|file| !file.is_empty());
-    let file = file.or_else(|| std::env::var("ETCD_CONFIG_FILE").ok().filter(|file| !file.is_empty()));
+    let file =
+        file.or_else(|| std::env::var("ETCD_CONFIG_FILE").ok().filter(|file| !file.is_empty()));
     match file {
         Some(file) => {
             given = EtcdFlags::from_file(Path::new(&file))?;
-            given.warnings.push(format!("the settings come from {file}: flags and variables are ignored"));
+            given
+                .warnings
+                .push(format!("the settings come from {file}: flags and variables are ignored"));
         }
         None => {
             let variables = std::env::vars_os();
-            let variables = variables.filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
-            given.add_variables(variables.map(|(name, value)| (name, value.to_string_lossy().into_owned())))?;
+            let variables =
+                variables.filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
+            given.add_variables(
+                variables.map(|(name, value)| (name, value.to_string_lossy().into_owned())),
+            )?;
         }
     }
     let (config, notes) = to_config(&given).map_err(translate_flag_names)?;
@@ -100,7 +106,8 @@ fn translate_flag_names(failure: Failure) -> Failure {
     };
     let mut failure = super::translate_flags(failure, rename);
     let adapt = |text: &str| {
-        text.replace("-urls HOST:PORT", "-urls URL").replace("127.0.0.1:0 any free port", "port 0 any free one")
+        text.replace("-urls HOST:PORT", "-urls URL")
+            .replace("127.0.0.1:0 any free port", "port 0 any free one")
     };
     (failure.message, failure.hint) = (adapt(&failure.message), failure.hint.as_deref().map(adapt));
     failure
@@ -124,7 +131,9 @@ fn help() -> String {
         matches!(does, FlagSupport::Translated | FlagSupport::Forwarded).then(String::new)
     });
     group("Flags with only one allowed value", &|does| match does {
-        FlagSupport::Only(value, reason) => Some(format!("={value}\n{}", wrapped("          ", reason))),
+        FlagSupport::Only(value, reason) => {
+            Some(format!("={value}\n{}", wrapped("          ", reason)))
+        }
         _ => None,
     });
     group("Flags without an effect", &|does| match does {
@@ -140,8 +149,11 @@ mod tests {
 
     #[test]
     fn errors_name_the_flags_of_etcd() {
-        let words = ["--listen-peer-urls=https://127.0.0.1:1", "--peer-cert-file=/c"].map(OsString::from);
-        let failure = to_config(&EtcdFlags::from_args(&words).unwrap()).map_err(translate_flag_names).unwrap_err();
+        let words =
+            ["--listen-peer-urls=https://127.0.0.1:1", "--peer-cert-file=/c"].map(OsString::from);
+        let failure = to_config(&EtcdFlags::from_args(&words).unwrap())
+            .map_err(translate_flag_names)
+            .unwrap_err();
         assert!(
             failure.message.ends_with("--peer-trusted-ca-file <FILE> --peer-key-file <FILE>"),
             "{}",
@@ -153,7 +165,8 @@ mod tests {
     fn etcd_mode_is_selected_by_program_name_or_subcommand() {
         let check = |all: &[&str], expected: Option<&[&str]>| {
             let all: Vec<OsString> = all.iter().map(OsString::from).collect();
-            let expected: Option<Vec<OsString>> = expected.map(|words| words.iter().map(OsString::from).collect());
+            let expected: Option<Vec<OsString>> =
+                expected.map(|words| words.iter().map(OsString::from).collect());
             assert_eq!(etcd_args(&all).map(<[_]>::to_vec), expected);
         };
         check(&["/usr/bin/etcd", "--name=a"], Some(&["--name=a"]));

@@ -42,9 +42,14 @@ impl EtcdFlags {
         let mut given = Self::default();
         let mut words = words.iter().map(|word| word.to_string_lossy().into_owned());
         while let Some(word) = words.next() {
-            let name = word.strip_prefix("--").or_else(|| word.strip_prefix('-')).filter(|name| !name.is_empty());
+            let name = word
+                .strip_prefix("--")
+                .or_else(|| word.strip_prefix('-'))
+                .filter(|name| !name.is_empty());
             let Some(name) = name else {
-                return Err(Failure::usage(format!("`{word}` is not a flag: etcd only accepts flags")));
+                return Err(Failure::usage(format!(
+                    "`{word}` is not a flag: etcd only accepts flags"
+                )));
             };
             let (name, value) = match name.split_once('=') {
                 Some((name, value)) => (name, Some(value.to_owned())),
@@ -54,8 +59,10 @@ impl EtcdFlags {
                 return Err(Failure::usage(format!("etcd 3.7 has no flag --{name}"))
                     .hint("`tenure etcd --help` lists all flags; `tenure serve --help` lists those of Tenure"));
             };
-            let value = value.or_else(|| if flag.is_switch { Some("true".to_owned()) } else { words.next() });
-            let value = value.ok_or_else(|| Failure::usage(format!("--{name} needs a value: --{name}=VALUE")))?;
+            let value = value
+                .or_else(|| if flag.is_switch { Some("true".to_owned()) } else { words.next() });
+            let value = value
+                .ok_or_else(|| Failure::usage(format!("--{name} needs a value: --{name}=VALUE")))?;
             given.values.insert(flag.name, value);
         }
         Ok(given)
@@ -63,7 +70,10 @@ impl EtcdFlags {
 
     /// Adds the `ETCD_` environment variables. As in etcd, setting both a flag and its variable is
     /// an error, and an unknown variable only causes a warning.
-    pub(super) fn add_variables(&mut self, all: impl Iterator<Item = (String, String)>) -> Result<(), Failure> {
+    pub(super) fn add_variables(
+        &mut self,
+        all: impl Iterator<Item = (String, String)>,
+    ) -> Result<(), Failure> {
         let by_flags: BTreeSet<&str> = self.values.keys().copied().collect();
         let mut outdated = Vec::new();
         for (variable, value) in all.filter(|(name, _)| name.starts_with("ETCD_")) {
@@ -72,19 +82,28 @@ impl EtcdFlags {
                 outdated.push(variable.clone());
             }
             // `--data-dir` is `ETCD_DATA_DIR`.
-            let is_of = |flag: &Flag| format!("ETCD_{}", flag.name.to_uppercase().replace('-', "_")) == variable;
+            let is_of = |flag: &Flag| {
+                format!("ETCD_{}", flag.name.to_uppercase().replace('-', "_")) == variable
+            };
             let flag = FLAGS.iter().find(|flag| is_of(flag) && flag.name != "version");
             match flag {
-                None => self.warnings.push(format!("the variable {variable} is unknown in etcd, and ignored")),
+                None => self
+                    .warnings
+                    .push(format!("the variable {variable} is unknown in etcd, and ignored")),
                 Some(flag) if by_flags.contains(flag.name) => {
-                    return Err(Failure::usage(format!("--{} and {variable} are both set", flag.name))
-                        .hint(format!("unset {variable}, or leave the flag out")));
+                    return Err(Failure::usage(format!(
+                        "--{} and {variable} are both set",
+                        flag.name
+                    ))
+                    .hint(format!("unset {variable}, or leave the flag out")));
                 }
                 Some(_) if value.is_empty() => {}
                 Some(flag) => drop(self.values.insert(flag.name, value)),
             }
         }
-        let Some(variable) = outdated.iter().find(|it| !self.has_authority_for(it)) else { return Ok(()) };
+        let Some(variable) = outdated.iter().find(|it| !self.has_authority_for(it)) else {
+            return Ok(());
+        };
         Err(Failure::usage(format!("{variable} is unknown in etcd 3.7, and would not be enforced"))
             .hint(format!("rename it to {}", variable.replace("CA_FILE", "TRUSTED_CA_FILE"))))
     }
@@ -106,7 +125,10 @@ impl EtcdFlags {
             // As in etcd, the case of a key does not matter.
             let flag = match (&*group.to_lowercase(), &*key.to_lowercase()) {
                 (_, "allowed-cn" | "allowed-hostname") => {
-                    return Err(wrong(format!("`{name}` is not supported: {}", flags::ANY_CERTIFICATE)));
+                    return Err(wrong(format!(
+                        "`{name}` is not supported: {}",
+                        flags::ANY_CERTIFICATE
+                    )));
                 }
                 ("", key) => flags::find(key).map(|flag| flag.name),
                 (group, key) => flags::find_in_group(group, key),
@@ -119,20 +141,28 @@ impl EtcdFlags {
         for (name, value) in unknown {
             // Popular templates have these misspelled or outdated keys beside the trusted file,
             // which already makes certificates mandatory.
-            let is_covered =
-                ["ca-file", "client-cert-auth"].iter().any(|it| name.ends_with(it)) && given.has_authority_for(&name);
+            let is_covered = ["ca-file", "client-cert-auth"].iter().any(|it| name.ends_with(it))
+                && given.has_authority_for(&name);
             if may_restrict_access(&name) && value != "false" && !is_covered {
-                return Err(wrong(format!("`{name}` is unknown in etcd 3.7, and would not be enforced"))
-                    .hint("correct or remove it; `tenure etcd --help` lists the settings"));
+                return Err(wrong(format!(
+                    "`{name}` is unknown in etcd 3.7, and would not be enforced"
+                ))
+                .hint("correct or remove it; `tenure etcd --help` lists the settings"));
             }
-            given.warnings.push(format!("the settings file has `{name}`, which etcd 3.7 does not know"));
+            given
+                .warnings
+                .push(format!("the settings file has `{name}`, which etcd 3.7 does not know"));
         }
         Ok(given)
     }
 
     /// Whether the port to which this setting belongs has a trusted CA.
     fn has_authority_for(&self, setting: &str) -> bool {
-        let flag = if setting.to_lowercase().contains("peer") { "peer-trusted-ca-file" } else { "trusted-ca-file" };
+        let flag = if setting.to_lowercase().contains("peer") {
+            "peer-trusted-ca-file"
+        } else {
+            "trusted-ca-file"
+        };
         self.get(flag).is_some_and(|file| !file.is_empty())
     }
 
@@ -147,11 +177,18 @@ impl EtcdFlags {
 
     fn number<N: std::str::FromStr>(&self, flag: &str, default: N) -> Result<N, Failure> {
         let Some(value) = self.get(flag) else { return Ok(default) };
-        value.parse().map_err(|_| Failure::usage(format!("--{flag}={value}: this must be a whole number")))
+        value
+            .parse()
+            .map_err(|_| Failure::usage(format!("--{flag}={value}: this must be a whole number")))
     }
 
     fn urls(&self, flag: &str, default: &str) -> Result<Vec<Url>, Failure> {
-        let all = self.get(flag).unwrap_or(default).split(',').map(str::trim).filter(|url| !url.is_empty());
+        let all = self
+            .get(flag)
+            .unwrap_or(default)
+            .split(',')
+            .map(str::trim)
+            .filter(|url| !url.is_empty());
         // OpenShift lists such a socket beside its real URL, and no client uses it.
         let all = all.filter(|url| !(url.starts_with("unix") && url.ends_with(":0")));
         all.map(|url| Url::read(flag, url)).collect()
@@ -180,12 +217,14 @@ impl Url {
         if text.starts_with("unix") {
             return Err(wrong("is a Unix socket, which is not supported: use http://HOST:PORT"));
         }
-        let split = text.split_once("://").filter(|(scheme, _)| matches!(*scheme, "http" | "https"));
-        let (scheme, address) =
-            split.ok_or_else(|| wrong("is not a URL: write http://HOST:PORT or https://HOST:PORT"))?;
+        let split =
+            text.split_once("://").filter(|(scheme, _)| matches!(*scheme, "http" | "https"));
+        let (scheme, address) = split
+            .ok_or_else(|| wrong("is not a URL: write http://HOST:PORT or https://HOST:PORT"))?;
         let address = address.trim_end_matches('/');
-        let has_port =
-            address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
+        let has_port = address
+            .rsplit_once(':')
+            .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
         if !has_port || address.contains('/') {
             return Err(wrong("must be a scheme, a host and a port: http://HOST:PORT"));
         }
@@ -194,8 +233,10 @@ impl Url {
 
     /// This URL with the machine's own address instead of `0.0.0.0` or `[::]`.
     fn reachable(&self) -> Self {
-        let address =
-            self.address.parse().map_or(self.address.clone(), |address| external_address(address).to_string());
+        let address = self
+            .address
+            .parse()
+            .map_or(self.address.clone(), |address| external_address(address).to_string());
         Self { address, ..*self }
     }
 
@@ -230,13 +271,23 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
         clients.iter().find(|it| !is_loopback(&it.address)).or(clients.first()),
         &mut notes,
     )?;
-    let own_peer = advertised_urls(given, "initial-advertise-peer-urls", own_entry.or(peers.first()), &mut notes)?;
+    let own_peer = advertised_urls(
+        given,
+        "initial-advertise-peer-urls",
+        own_entry.or(peers.first()),
+        &mut notes,
+    )?;
     let metrics = given.urls("listen-metrics-urls", "")?;
-    let (Some(client), Some(peer), Some(own_peer_url)) = (clients.first(), peers.first(), own_peer.first()) else {
+    let (Some(client), Some(peer), Some(own_peer_url)) =
+        (clients.first(), peers.first(), own_peer.first())
+    else {
         return Err(Failure::usage("a member needs one URL for clients and one for other members"));
     };
     if own_peer.len() > 1 {
-        notes.push(format!("a member advertises only one URL to other members: {}", own_peer_url.text()));
+        notes.push(format!(
+            "a member advertises only one URL to other members: {}",
+            own_peer_url.text()
+        ));
     }
     let cluster = members(&listed, name, own_peer_url)?;
     let http = given.urls("listen-client-http-urls", "")?;
@@ -246,17 +297,25 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
     // Plaintext from other machines is allowed on all of a member's ports or on none. So a single
     // http:// URL would let any client bypass certificate checks.
     let is_open = |(_, url): &(&str, &Url)| !url.is_tls && !is_loopback(&url.address);
-    let has_any = |files: [&str; 2]| files.iter().any(|flag| given.get(flag).is_some_and(|file| !file.is_empty()));
+    let has_any = |files: [&str; 2]| {
+        files.iter().any(|flag| given.get(flag).is_some_and(|file| !file.is_empty()))
+    };
     let of_clients = clients.iter().map(|url| ("listen-client-urls", url));
-    let open_client = of_clients.chain(http.iter().map(|url| ("listen-client-http-urls", url))).find(is_open);
-    let open_peer = Some(("listen-peer-urls", peer)).filter(|listener| !peers_tls && is_open(listener));
+    let open_client =
+        of_clients.chain(http.iter().map(|url| ("listen-client-http-urls", url))).find(is_open);
+    let open_peer =
+        Some(("listen-peer-urls", peer)).filter(|listener| !peers_tls && is_open(listener));
     let unwanted = open_client
         .filter(|_| clients_tls || has_any(["cert-file", "trusted-ca-file"]))
         .or(open_peer.filter(|_| has_any(["peer-cert-file", "peer-trusted-ca-file"])));
     if let Some((flag, url)) = unwanted {
-        let reason =
-            format!("--{flag}: {} serves other machines without TLS, although there are certificates", url.text());
-        return Err(Failure::usage(reason).hint("write https:// there, or leave the certificates out"));
+        let reason = format!(
+            "--{flag}: {} serves other machines without TLS, although there are certificates",
+            url.text()
+        );
+        return Err(
+            Failure::usage(reason).hint("write https:// there, or leave the certificates out")
+        );
     }
 
     // Flags that `tenure serve` also has are passed to its parser, so that both commands validate
@@ -273,14 +332,17 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
     if let Some(first) = advertised.first() {
         set("advertise", &first.text());
     }
-    let (heartbeat, election) = (given.number("heartbeat-interval", 100)?, given.number("election-timeout", 1000)?);
+    let (heartbeat, election) =
+        (given.number("heartbeat-interval", 100)?, given.number("election-timeout", 1000)?);
     if heartbeat == 0 || election / 5 < heartbeat {
         return Err(Failure::usage(format!(
             "--election-timeout={election} must be at least five times --heartbeat-interval={heartbeat}"
         )));
     }
     if election > ELECTION_MS_MAX {
-        return Err(Failure::usage(format!("--election-timeout={election} is too long: at most {ELECTION_MS_MAX}")));
+        return Err(Failure::usage(format!(
+            "--election-timeout={election} is too long: at most {ELECTION_MS_MAX}"
+        )));
     }
     set("heartbeat", &format!("{heartbeat}ms"));
     set("election-timeout", &format!("{election}ms"));
@@ -300,9 +362,11 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
         set("allowed-hosts", hosts);
     }
     for (&name, value) in given.values.iter().filter(|(_, value)| !value.is_empty()) {
-        let Flag { is_switch, support: does, .. } = flags::find(name).expect("only known flags are stored");
+        let Flag { is_switch, support: does, .. } =
+            flags::find(name).expect("only known flags are stored");
         let is_of_clients = CLIENT_TLS_FLAGS.split(' ').any(|flag| flag == name);
-        let is_unused_tls = (is_of_clients && !clients_tls) || (name.starts_with("peer-") && !peers_tls);
+        let is_unused_tls =
+            (is_of_clients && !clients_tls) || (name.starts_with("peer-") && !peers_tls);
         match does {
             FlagSupport::Translated => {}
             FlagSupport::Ignored(reason) => notes.push(format!("--{name} has no effect: {reason}")),
@@ -313,31 +377,46 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
                 notes.push("--auto-tls has no effect, because there is a certificate".to_owned());
             }
             FlagSupport::Forwarded
-                if name == "max-request-bytes" && value.parse().is_ok_and(|it: u64| it > REQUEST_BYTES_MAX) =>
+                if name == "max-request-bytes"
+                    && value.parse().is_ok_and(|it: u64| it > REQUEST_BYTES_MAX) =>
             {
                 notes.push(format!("--{name}={value} is lowered to {REQUEST_BYTES_MAX}"));
                 words.push(format!("--{name}={REQUEST_BYTES_MAX}"));
             }
             FlagSupport::Forwarded if !*is_switch => words.push(format!("--{name}={value}")),
-            FlagSupport::Forwarded => words.extend(parse_bool(name, value)?.then(|| format!("--{name}"))),
+            FlagSupport::Forwarded => {
+                words.extend(parse_bool(name, value)?.then(|| format!("--{name}")))
+            }
             FlagSupport::Only(only, reason) => {
-                let chosen = if *is_switch { parse_bool(name, value)?.to_string() } else { value.clone() };
+                let chosen =
+                    if *is_switch { parse_bool(name, value)?.to_string() } else { value.clone() };
                 if chosen != *only {
-                    return Err(Failure::usage(format!("--{name}={value} is not supported: {reason}")));
+                    return Err(Failure::usage(format!(
+                        "--{name}={value} is not supported: {reason}"
+                    )));
                 }
             }
         }
     }
     if clients_tls && !has_any(["cert-file", "key-file"]) && !given.is_on("auto-tls", false)? {
-        let flag = if clients.iter().chain(&http).any(|url| url.is_tls) { "client" } else { "metrics" };
-        return Err(Failure::usage(format!("--listen-{flag}-urls has https://, but a certificate is missing"))
-            .hint("add --cert-file and --key-file, or --auto-tls"));
+        let flag =
+            if clients.iter().chain(&http).any(|url| url.is_tls) { "client" } else { "metrics" };
+        return Err(Failure::usage(format!(
+            "--listen-{flag}-urls has https://, but a certificate is missing"
+        ))
+        .hint("add --cert-file and --key-file, or --auto-tls"));
     }
-    let args = serve::parse_args(words.into_iter().map(OsString::from).collect()).map_err(|failure| {
-        // Leave out the usage text of `tenure serve`.
-        let reason = failure.message.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
-        Failure::usage(reason.split_whitespace().collect::<Vec<_>>().join(" "))
-    })?;
+    let args =
+        serve::parse_args(words.into_iter().map(OsString::from).collect()).map_err(|failure| {
+            // Leave out the usage text of `tenure serve`.
+            let reason = failure
+                .message
+                .split("\n\n")
+                .next()
+                .unwrap_or_default()
+                .trim_start_matches("error: ");
+            Failure::usage(reason.split_whitespace().collect::<Vec<_>>().join(" "))
+        })?;
     let mut config = serve::config(args)?;
     check_peer_tls(given, &config, peers_tls)?;
     // In etcd, an http:// URL is enough to allow plain text, so do not require `--insecure`.
@@ -350,13 +429,21 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
             open.join(", ")
         ));
     }
-    config.http.streams_max = given.number("max-concurrent-streams", u32::MAX)?.clamp(1, config.http.streams_max);
-    let port = |protocol, url: &Url| PortConfig { allows_anonymous: true, ..PortConfig::new(protocol, &url.address) };
+    config.http.streams_max =
+        given.number("max-concurrent-streams", u32::MAX)?.clamp(1, config.http.streams_max);
+    let port = |protocol, url: &Url| PortConfig {
+        allows_anonymous: true,
+        ..PortConfig::new(protocol, &url.address)
+    };
     let for_clients = |url| port(PortProtocol::Client, url).insecure_if(open_client.is_some());
     let for_metrics = |url: &Url| {
-        PortConfig { plain_text: PlainText::Never, ..port(PortProtocol::Metrics, url) }.insecure_if(!url.is_tls)
+        PortConfig { plain_text: PlainText::Never, ..port(PortProtocol::Metrics, url) }
+            .insecure_if(!url.is_tls)
     };
-    config.ports.splice(..1, clients.iter().chain(&http).map(for_clients).chain(metrics.iter().map(for_metrics)));
+    config.ports.splice(
+        ..1,
+        clients.iter().chain(&http).map(for_clients).chain(metrics.iter().map(for_metrics)),
+    );
     config.as_etcd = Some(AsEtcd {
         peer_listen_more: addresses(&peers[1..]),
         advertise_more: advertised.iter().skip(1).map(Url::text).collect(),
@@ -388,12 +475,23 @@ fn advertised_urls(
 }
 
 /// The names and URLs in `--initial-cluster`.
-fn listed_members<'a>(given: &'a EtcdFlags, notes: &mut Vec<String>) -> Result<Vec<(&'a str, Url)>, Failure> {
+fn listed_members<'a>(
+    given: &'a EtcdFlags,
+    notes: &mut Vec<String>,
+) -> Result<Vec<(&'a str, Url)>, Failure> {
     const FLAG: &str = "initial-cluster";
     let mut members: Vec<(&str, Url)> = Vec::new();
-    for entry in given.get(FLAG).unwrap_or_default().split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
+    for entry in given
+        .get(FLAG)
+        .unwrap_or_default()
+        .split(',')
+        .map(str::trim)
+        .filter(|entry| !entry.is_empty())
+    {
         let (member, url) = entry.split_once('=').ok_or_else(|| {
-            Failure::usage(format!("--{FLAG}: `{entry}` is not a member: write NAME=http://HOST:PORT"))
+            Failure::usage(format!(
+                "--{FLAG}: `{entry}` is not a member: write NAME=http://HOST:PORT"
+            ))
         })?;
         let url = Url::read(FLAG, url)?;
         if members.iter().any(|(known, _)| *known == member) {
@@ -407,11 +505,15 @@ fn listed_members<'a>(given: &'a EtcdFlags, notes: &mut Vec<String>) -> Result<V
 
 /// Converts the members to the format of `serve --cluster`.
 fn members(listed: &[(&str, Url)], name: &str, own: &Url) -> Result<Vec<String>, Failure> {
-    let entry = |(member, url): &(&str, Url)| format!("{member}={}", if *member == name { own } else { url }.address);
+    let entry = |(member, url): &(&str, Url)| {
+        format!("{member}={}", if *member == name { own } else { url }.address)
+    };
     match listed.iter().find(|(member, _)| *member == name) {
         None if listed.is_empty() => Ok(vec![format!("{name}={}", own.address)]),
-        None => Err(Failure::usage(format!("--initial-cluster does not have this member, `{name}`"))
-            .hint("add it there, or correct --name")),
+        None => {
+            Err(Failure::usage(format!("--initial-cluster does not have this member, `{name}`"))
+                .hint("add it there, or correct --name"))
+        }
         Some((_, url)) if !url.reachable().is_same_as(own) => Err(Failure::usage(format!(
             "--initial-cluster has {name} at {}, and --initial-advertise-peer-urls at {}: they must be equal",
             url.address, own.address
@@ -424,7 +526,9 @@ fn joins_existing_cluster(given: &EtcdFlags) -> Result<bool, Failure> {
     match given.get("initial-cluster-state").unwrap_or("new") {
         "new" => Ok(false),
         "existing" => Ok(true),
-        other => Err(Failure::usage(format!("--initial-cluster-state={other}: this must be `new` or `existing`"))),
+        other => Err(Failure::usage(format!(
+            "--initial-cluster-state={other}: this must be `new` or `existing`"
+        ))),
     }
 }
 
@@ -448,13 +552,16 @@ fn check_peer_tls(given: &EtcdFlags, config: &Config, peers_tls: bool) -> Result
 }
 
 fn compaction(given: &EtcdFlags) -> Result<Option<Compaction>, Failure> {
-    let (mode, text) = (given.get("auto-compaction-mode"), given.get("auto-compaction-retention").unwrap_or("0"));
+    let (mode, text) =
+        (given.get("auto-compaction-mode"), given.get("auto-compaction-retention").unwrap_or("0"));
     let number = text.parse::<u64>().ok();
     if number == Some(0) {
         return Ok(None);
     }
     match (mode.unwrap_or("periodic"), number) {
-        ("periodic", Some(hours)) => Ok(Some(Compaction::Periodic(Duration::from_secs(hours.saturating_mul(3600))))),
+        ("periodic", Some(hours)) => {
+            Ok(Some(Compaction::Periodic(Duration::from_secs(hours.saturating_mul(3600)))))
+        }
         ("periodic", None) => {
             let keep = parse_duration("auto-compaction-retention", text)?;
             Ok((!keep.is_zero()).then_some(Compaction::Periodic(keep)))
@@ -463,9 +570,9 @@ fn compaction(given: &EtcdFlags) -> Result<Option<Compaction>, Failure> {
         ("revision", None) => Err(Failure::usage(format!(
             "--auto-compaction-retention={text}: in the mode `revision` this must be a number"
         ))),
-        (other, _) => {
-            Err(Failure::usage(format!("--auto-compaction-mode={other}: this must be `periodic` or `revision`")))
-        }
+        (other, _) => Err(Failure::usage(format!(
+            "--auto-compaction-mode={other}: this must be `periodic` or `revision`"
+        ))),
     }
 }
 
@@ -496,11 +603,22 @@ mod tests {
 
     #[test]
     fn arguments_are_parsed_as_in_go() {
-        let given =
-            given(&["--name=a", "-data-dir", "d", "--pre-vote", "-name", "b", "--strict-reconfig-check=F"]).unwrap();
+        let given = given(&[
+            "--name=a",
+            "-data-dir",
+            "d",
+            "--pre-vote",
+            "-name",
+            "b",
+            "--strict-reconfig-check=F",
+        ])
+        .unwrap();
         assert_eq!(given.get("name"), Some("b"));
         assert_eq!(given.get("data-dir"), Some("d"));
-        assert!(given.is_on("pre-vote", false).unwrap() && !given.is_on("strict-reconfig-check", true).unwrap());
+        assert!(
+            given.is_on("pre-vote", false).unwrap()
+                && !given.is_on("strict-reconfig-check", true).unwrap()
+        );
         for (words, expected) in [
             (&["--nmae=a"][..], "etcd 3.7 has no flag --nmae"),
             (&["x"], "`x` is not a flag"),
@@ -526,14 +644,23 @@ mod tests {
         ])
         .unwrap();
         let etcd = config.as_etcd.clone().unwrap();
-        assert_eq!((config.name.as_str(), config.ports[0].address.as_str()), ("infra1", "10.0.0.2:2379"));
+        assert_eq!(
+            (config.name.as_str(), config.ports[0].address.as_str()),
+            ("infra1", "10.0.0.2:2379")
+        );
         assert_eq!(config.cluster, ["infra0=10.0.0.1:2380", "infra1=10.0.0.2:2380"]);
         assert_eq!(config.advertise.as_deref(), Some("http://10.0.0.2:2379"));
         assert_eq!(config.ports[1].address, "127.0.0.1:2379");
         assert_eq!(etcd.compaction, Some(Compaction::Periodic(Duration::from_secs(3600))));
         assert!(etcd.plain_peers && etcd.strict_reconfig && !etcd.is_added);
-        assert!(notes.iter().any(|note| note.contains("--snapshot-count has no effect")), "{notes:?}");
-        assert!(notes.iter().any(|note| note.contains("plain text to other machines")), "{notes:?}");
+        assert!(
+            notes.iter().any(|note| note.contains("--snapshot-count has no effect")),
+            "{notes:?}"
+        );
+        assert!(
+            notes.iter().any(|note| note.contains("plain text to other machines")),
+            "{notes:?}"
+        );
     }
 
     #[test]
@@ -542,7 +669,10 @@ mod tests {
             (&["--force-new-cluster"][..], "is not supported: the directory of one member"),
             (&["--discovery-srv=example.com"], "discovery is not supported"),
             (&["--listen-peer-urls=127.0.0.1:1"], "is not a URL"),
-            (&["--initial-cluster=other=http://127.0.0.1:2380"], "does not have this member, `default`"),
+            (
+                &["--initial-cluster=other=http://127.0.0.1:2380"],
+                "does not have this member, `default`",
+            ),
             (
                 &[
                     "--initial-cluster=default=http://127.0.0.1:2381",
@@ -552,7 +682,11 @@ mod tests {
             ),
             (&["--initial-cluster-state=old"], "`new` or `existing`"),
             (
-                &["--cert-file=/c", "--listen-client-urls=http://0.0.0.0:1", "--advertise-client-urls=http://a:1"],
+                &[
+                    "--cert-file=/c",
+                    "--listen-client-urls=http://0.0.0.0:1",
+                    "--advertise-client-urls=http://a:1",
+                ],
                 "--listen-client-urls: http://0.0.0.0:1 serves other machines without TLS",
             ),
             (
@@ -572,20 +706,34 @@ mod tests {
                 "--listen-peer-urls: http://0.0.0.0:1 serves other machines without TLS",
             ),
             (&["--election-timeout=100"], "five times"),
-            (&["--auto-compaction-mode=revision", "--auto-compaction-retention=5m"], "this must be a number"),
+            (
+                &["--auto-compaction-mode=revision", "--auto-compaction-retention=5m"],
+                "this must be a number",
+            ),
             (&["--quota-backend-bytes=2G"], "whole number"),
         ] {
             assert!(error_for(words).contains(expected), "{words:?}: {}", error_for(words));
         }
         // Plain text on loopback alone exposes no other port, and needs no certificate.
-        let urls = ["--listen-client-urls=https://0.0.0.0:1,http://127.0.0.1:2", "--advertise-client-urls=https://a:1"];
+        let urls = [
+            "--listen-client-urls=https://0.0.0.0:1,http://127.0.0.1:2",
+            "--advertise-client-urls=https://a:1",
+        ];
         let (beside, _) = config_for(&[&["--auto-tls"][..], &urls].concat()).unwrap();
         assert!(beside.ports.iter().all(|port| port.plain_text == PlainText::OnLoopback));
         let (other, _) = config_for(&["--listen-client-http-urls=http://0.0.0.0:1"]).unwrap();
         assert_eq!(other.ports[1].plain_text, PlainText::Always);
         assert!(config_for(&["--cert-file=/c", "--key-file=/k"]).is_ok());
         // Default values may be set explicitly.
-        assert!(config_for(&["--force-new-cluster=false", "--cors=*", "--discovery-srv=", "--logger=zap"]).is_ok());
+        assert!(
+            config_for(&[
+                "--force-new-cluster=false",
+                "--cors=*",
+                "--discovery-srv=",
+                "--logger=zap"
+            ])
+            .is_ok()
+        );
     }
 
     /// The flags that kubeadm writes for etcd 3.5.
@@ -598,20 +746,32 @@ mod tests {
         ];
         let (config, notes) = config_for(&words).unwrap();
         assert_eq!(config.watch_progress_interval, Duration::from_secs(5));
-        assert!(notes.iter().any(|note| note.contains("--experimental-initial-corrupt-check has no effect")));
+        assert!(
+            notes
+                .iter()
+                .any(|note| note.contains("--experimental-initial-corrupt-check has no effect"))
+        );
         assert!(error_for(&["--experimental-free"]).contains("has no flag --experimental-free"));
     }
 
     #[test]
     fn variables_set_flags() {
         let set = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-        let variables =
-            [set("ETCD_NAME", "v"), set("ETCD_PORT", "tcp://1"), set("ETCD_DATA_DIR", ""), set("TENURE_X", "")];
+        let variables = [
+            set("ETCD_NAME", "v"),
+            set("ETCD_PORT", "tcp://1"),
+            set("ETCD_DATA_DIR", ""),
+            set("TENURE_X", ""),
+        ];
         let mut by_variables = EtcdFlags::default();
         by_variables.add_variables(variables.clone().into_iter()).unwrap();
         assert_eq!((by_variables.get("name"), by_variables.get("data-dir")), (Some("v"), None));
-        assert_eq!(by_variables.warnings, ["the variable ETCD_PORT is unknown in etcd, and ignored"]);
-        let failure = given(&["--name=a"]).unwrap().add_variables(variables.into_iter()).unwrap_err();
+        assert_eq!(
+            by_variables.warnings,
+            ["the variable ETCD_PORT is unknown in etcd, and ignored"]
+        );
+        let failure =
+            given(&["--name=a"]).unwrap().add_variables(variables.into_iter()).unwrap_err();
         assert_eq!(failure.message, "--name and ETCD_NAME are both set");
     }
 
@@ -641,7 +801,14 @@ mod tests {
             assert_eq!(read(text).unwrap().get("trusted-ca-file"), Some("/ca"), "{text}");
         }
         let outdated = || std::iter::once(("ETCD_CA_FILE".to_owned(), "/ca".to_owned()));
-        assert!(given(&[]).unwrap().add_variables(outdated()).unwrap_err().message.contains("ETCD_CA_FILE"));
+        assert!(
+            given(&[])
+                .unwrap()
+                .add_variables(outdated())
+                .unwrap_err()
+                .message
+                .contains("ETCD_CA_FILE")
+        );
         assert!(given(&["--trusted-ca-file=/ca"]).unwrap().add_variables(outdated()).is_ok());
         let only_http = ["--auto-tls", "--listen-client-http-urls=https://127.0.0.1:1"];
         assert!(config_for(&only_http).unwrap().0.client_tls.is_some());
@@ -649,7 +816,8 @@ mod tests {
 
     #[test]
     fn a_settings_file_has_groups_for_tls() {
-        let directory = std::env::temp_dir().join(format!("tenure-etcd-yaml-{}", std::process::id()));
+        let directory =
+            std::env::temp_dir().join(format!("tenure-etcd-yaml-{}", std::process::id()));
         let text = "# a comment\nname: 'n1'\nheartbeat-interval: 200\nstrict-reconfig-check: false\nlog-outputs: [stderr]\n\
                     watch-progress-notify-interval: 60000000000\npeer-transport-security:\n  cert-file: /p.crt\n  allowed-cn: []\n\
                     client-transport-security:\n  auto-tls: true\nfree: 1\n";

@@ -32,7 +32,8 @@ fn first_document<T: DeserializeOwned + Default>(text: &str) -> Result<T, String
         non_finite_float_policy: NonFiniteFloatPolicy::AsString,
         with_snippet: false,
     };
-    let documents = serde_saphyr::from_multiple_with_options(text, options).map_err(|error| error.to_string())?;
+    let documents = serde_saphyr::from_multiple_with_options(text, options)
+        .map_err(|error| error.to_string())?;
     Ok(documents.into_iter().next().unwrap_or_default())
 }
 
@@ -40,16 +41,24 @@ fn first_document<T: DeserializeOwned + Default>(text: &str) -> Result<T, String
 pub(super) fn read(text: &str) -> Result<Vec<YamlSetting>, String> {
     let mut document: Map<String, Value> = first_document(text)?;
     let MemberNames { name, data_dir, initial_cluster_token } = first_document(text)?;
-    for (key, exact) in [("name", name), ("data-dir", data_dir), ("initial-cluster-token", initial_cluster_token)] {
+    for (key, exact) in
+        [("name", name), ("data-dir", data_dir), ("initial-cluster-token", initial_cluster_token)]
+    {
         document.extend(exact.map(|exact| (key.to_owned(), Value::String(exact))));
     }
-    let setting = |group: &str, key, value| YamlSetting { group: group.to_owned(), key, value: flag_value(value) };
+    let setting = |group: &str, key, value| YamlSetting {
+        group: group.to_owned(),
+        key,
+        value: flag_value(value),
+    };
     let mut settings = Vec::new();
     for (name, value) in document {
         match value {
             // This may be a group whose settings are all commented out.
             Value::Null => {}
-            Value::Object(group) => settings.extend(group.into_iter().map(|(key, value)| setting(&name, key, value))),
+            Value::Object(group) => {
+                settings.extend(group.into_iter().map(|(key, value)| setting(&name, key, value)))
+            }
             value => settings.push(setting("", name, value)),
         }
     }
@@ -73,8 +82,11 @@ mod tests {
     use super::*;
 
     fn settings(text: &str) -> Vec<String> {
-        let mut all: Vec<_> =
-            read(text).unwrap().iter().map(|s| format!("{}/{}={}", s.group, s.key, s.value)).collect();
+        let mut all: Vec<_> = read(text)
+            .unwrap()
+            .iter()
+            .map(|s| format!("{}/{}={}", s.group, s.key, s.value))
+            .collect();
         all.sort();
         all
     }
@@ -102,7 +114,10 @@ mod tests {
             settings("a: yes\nb: 'yes'\nc: 010\nd: 8e9\ne: 1\ne: 2"),
             ["/a=true", "/b=yes", "/c=8", "/d=8000000000", "/e=2"]
         );
-        assert_eq!(settings("a: &tls {b: c}\nd: *tls\ne: >-\n  f\n  g\n---\nh: i"), ["/e=f g", "a/b=c", "d/b=c"]);
+        assert_eq!(
+            settings("a: &tls {b: c}\nd: *tls\ne: >-\n  f\n  g\n---\nh: i"),
+            ["/e=f g", "a/b=c", "d/b=c"]
+        );
         assert_eq!(settings(r#"{"a": 9223372036854775807}"#), ["/a=9223372036854775807"]);
         assert!(settings("").is_empty() && settings("# a comment\n").is_empty());
     }
@@ -110,16 +125,23 @@ mod tests {
     #[test]
     fn names_that_resemble_other_values_keep_their_text() {
         for name in ["007", "1.10", "no", "12e3", "0x1f", "1_0", "12e45678"] {
-            let text = format!("name: other\nname: {name}\ninitial-cluster-token: {name}\ndata-dir:");
-            assert_eq!(settings(&text), [format!("/initial-cluster-token={name}"), format!("/name={name}")]);
+            let text =
+                format!("name: other\nname: {name}\ninitial-cluster-token: {name}\ndata-dir:");
+            assert_eq!(
+                settings(&text),
+                [format!("/initial-cluster-token={name}"), format!("/name={name}")]
+            );
         }
     }
 
     #[test]
     fn a_syntax_error_names_its_line() {
-        for (text, line) in
-            [("a: b\nc\nd: e", "line 2"), ("a: b\nc: d: e", "line 2"), ("a: b\nc: *d", "line 2"), ("- a", "line 1")]
-        {
+        for (text, line) in [
+            ("a: b\nc\nd: e", "line 2"),
+            ("a: b\nc: d: e", "line 2"),
+            ("a: b\nc: *d", "line 2"),
+            ("- a", "line 1"),
+        ] {
             let reason = read(text).unwrap_err();
             assert!(reason.contains(line), "{reason}");
         }

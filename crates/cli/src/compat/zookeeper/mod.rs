@@ -69,13 +69,16 @@ pub(crate) fn run_if_script(all: &[OsString]) -> Option<CommandResult> {
 fn default_file(script: &Path, directory: Option<OsString>) -> PathBuf {
     let beside_script = || {
         // A script that was found through `PATH` only knows its name.
-        let paths: Vec<_> = std::env::var_os("PATH").iter().flat_map(std::env::split_paths).collect();
-        let found = paths.iter().find(|bin| script.components().count() == 1 && bin.join(script).exists());
+        let paths: Vec<_> =
+            std::env::var_os("PATH").iter().flat_map(std::env::split_paths).collect();
+        let found =
+            paths.iter().find(|bin| script.components().count() == 1 && bin.join(script).exists());
         let home = found.map_or(script.parent().unwrap_or(script), PathBuf::as_path).join("..");
         let [usual, packaged] = ["conf", "etc/zookeeper"].map(|name| home.join(name));
         if !usual.exists() && packaged.exists() { packaged } else { usual }
     };
-    let name = std::env::var_os("ZOOCFG").filter(|name| !name.is_empty()).unwrap_or("zoo.cfg".into());
+    let name =
+        std::env::var_os("ZOOCFG").filter(|name| !name.is_empty()).unwrap_or("zoo.cfg".into());
     directory.map_or_else(beside_script, PathBuf::from).join(name)
 }
 
@@ -93,7 +96,8 @@ fn read_settings(file: &Path) -> Result<ZooCfg, Failure> {
     ];
     let jvm_flags = variables.map(|name| std::env::var(name).unwrap_or_default()).join(" ");
 
-    ZooCfg::read(file, &jvm_flags).map_err(|reason| Failure::usage(format!("{}: {reason}", file.display())))
+    ZooCfg::read(file, &jvm_flags)
+        .map_err(|reason| Failure::usage(format!("{}: {reason}", file.display())))
 }
 
 /// `zkServer.sh status`: prints the mode of the member, or fails if it does not serve.
@@ -101,9 +105,15 @@ fn status(file: &Path) -> CommandResult {
     const TIMEOUT: Duration = Duration::from_secs(5);
     let settings = read_settings(file)?;
     if !settings.plain_clients {
-        return Err(Failure::usage("`zkServer.sh status` needs a `clientPort`").hint("use `tenure status`"));
+        return Err(
+            Failure::usage("`zkServer.sh status` needs a `clientPort`").hint("use `tenure status`")
+        );
     }
-    let address = settings.flags.iter().find(|(flag, _)| *flag == "zookeeper").map_or("", |(_, address)| address);
+    let address = settings
+        .flags
+        .iter()
+        .find(|(flag, _)| *flag == "zookeeper")
+        .map_or("", |(_, address)| address);
     let ask = || {
         let (mut stream, mut response) = (TcpStream::connect(address)?, String::new());
         stream.set_read_timeout(Some(TIMEOUT))?;
@@ -112,8 +122,9 @@ fn status(file: &Path) -> CommandResult {
     };
     let response = ask().unwrap_or_else(|error| error.to_string());
     let mode = response.lines().find(|line| line.starts_with("Mode: "));
-    let mode =
-        mode.ok_or_else(|| Failure::new(exit::FAILURE, format!("{address} does not serve: {}", response.trim())))?;
+    let mode = mode.ok_or_else(|| {
+        Failure::new(exit::FAILURE, format!("{address} does not serve: {}", response.trim()))
+    })?;
     out!("{mode}");
     Ok(ExitCode::SUCCESS)
 }
@@ -127,17 +138,24 @@ pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult
         port.plain_text = if settings.plain_clients { PlainText::Always } else { PlainText::Never };
         port.allows_anonymous = true;
     }
-    config.as_zookeeper =
-        Some(AsZooKeeper { allowed_words: settings.allowed_words.clone(), logins: settings.logins.clone() });
+    config.as_zookeeper = Some(AsZooKeeper {
+        allowed_words: settings.allowed_words.clone(),
+        logins: settings.logins.clone(),
+    });
     if let Some(tls) = config.client_tls.as_mut().filter(|tls| tls.trusted_ca.is_none()) {
         (tls.trusted_ca, tls.is_certificate_optional) = (settings.optional_ca.clone(), true);
     }
     // A member's data directory always contains the file `identity`. A member that joins or rejoins
     // needs no data, because it gets the znodes from the cluster.
-    let is_empty = config.join.is_none() && !["identity", "peers"].iter().any(|it| config.data_dir.join(it).exists());
-    if let Some(directory) = settings.directories.iter().find(|directory| is_empty && has_zookeeper_data(directory)) {
-        let reason =
-            format!("{} contains ZooKeeper's data, and this member would start without it", directory.display());
+    let is_empty = config.join.is_none()
+        && !["identity", "peers"].iter().any(|it| config.data_dir.join(it).exists());
+    if let Some(directory) =
+        settings.directories.iter().find(|directory| is_empty && has_zookeeper_data(directory))
+    {
+        let reason = format!(
+            "{} contains ZooKeeper's data, and this member would start without it",
+            directory.display()
+        );
         return Err(Failure::usage(reason).hint(format!(
             "copy the nodes while the ZooKeeper runs:\n  \
              tenure migrate from-zookeeper HOST:PORT --data-dir {} --name {}\n  \
@@ -149,9 +167,9 @@ pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult
     }
     settings.notes(&config).iter().for_each(|note| tracing::warn!("{note}"));
     serve::run_prepared(config, &args).map_err(|failure| match &failure.hint {
-        Some(hint) if hint.contains("--listen HOST:PORT") => {
-            failure.hint("this is Tenure's own port: admin.serverPort chooses another one, and 0 any free port")
-        }
+        Some(hint) if hint.contains("--listen HOST:PORT") => failure.hint(
+            "this is Tenure's own port: admin.serverPort chooses another one, and 0 any free port",
+        ),
         _ => failure,
     })
 }

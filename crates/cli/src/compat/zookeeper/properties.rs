@@ -31,7 +31,8 @@ pub(super) fn parse(text: &str) -> Result<Properties, String> {
         let value = value.trim_start();
         let value = value.strip_prefix(['=', ':']).unwrap_or(value);
         let pair = unescape(key).zip(unescape(value));
-        let (key, value) = pair.ok_or_else(|| format!("line {number}: `\\u` needs four hexadecimal digits"))?;
+        let (key, value) =
+            pair.ok_or_else(|| format!("line {number}: `\\u` needs four hexadecimal digits"))?;
         properties.insert(key, value);
     }
     Ok(properties)
@@ -47,7 +48,8 @@ fn unescape(text: &str) -> Option<String> {
                 'r' => '\r',
                 'f' => '\u{c}',
                 'u' => {
-                    let unit = (0..4).try_fold(0, |unit, _| Some(unit * 16 + letters.next()?.to_digit(16)?))?;
+                    let unit = (0..4)
+                        .try_fold(0, |unit, _| Some(unit * 16 + letters.next()?.to_digit(16)?))?;
                     units.push(unit as u16);
                     continue;
                 }
@@ -69,8 +71,12 @@ mod tests {
         let text = "# a=comment \\\n! b=too\n\n a = 1 \r\nb:2\nc 3\nd\ne=x\\:y\\\\\nf=one, \\\n    two\n\
                     g\\=h=\\u00e9=#\nb=last\n";
         let found = parse(text).unwrap();
-        let found: Vec<String> = found.iter().map(|(key, value)| format!("{key}>{value}")).collect();
+        let found: Vec<String> =
+            found.iter().map(|(key, value)| format!("{key}>{value}")).collect();
         assert_eq!(found, ["a>1", "b>last", "c>3", "d>", "e>x:y\\", "f>one, two", "g=h>\u{e9}=#"]);
-        assert_eq!(parse("a=1\nb=\\u12").unwrap_err(), "line 2: `\\u` needs four hexadecimal digits");
+        assert_eq!(
+            parse("a=1\nb=\\u12").unwrap_err(),
+            "line 2: `\\u` needs four hexadecimal digits"
+        );
     }
 }

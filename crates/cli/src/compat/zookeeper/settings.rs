@@ -44,7 +44,11 @@ const REFUSED: [(&str, &[&str], &str); 12] = [
     ("ssl.authProvider", &["x509"], "custom providers are not supported"),
     ("DigestAuthenticationProvider.enabled", &["true"], "digest logins cannot be turned off"),
     ("DigestAuthenticationProvider.digestAlg", &["SHA1", "SHA-1"], "digests always use SHA1"),
-    ("audit.enable", &["false"], "remove this key, and pass --audit-log FILE after the name of this file"),
+    (
+        "audit.enable",
+        &["false"],
+        "remove this key, and pass --audit-log FILE after the name of this file",
+    ),
     (
         "ssl.crl ssl.ocsp ssl.quorum.crl ssl.quorum.ocsp com.sun.net.ssl.checkRevocation",
         &["false"],
@@ -60,7 +64,11 @@ const REFUSED: [(&str, &[&str], &str); 12] = [
         &["false"],
         "Tenure's own port replaces the admin server; it is on loopback, with the TLS settings of secureClientPort",
     ),
-    ("enforceQuota", &["false"], "the quotas of znodes are not enforced; --memory-hard-limit limits all data"),
+    (
+        "enforceQuota",
+        &["false"],
+        "the quotas of znodes are not enforced; --memory-hard-limit limits all data",
+    ),
     ("peerType", &["participant"], NO_OBSERVERS),
     ("group. weight. oraclePath", &[], "each member has one vote, and a majority decides"),
 ];
@@ -111,10 +119,13 @@ impl ZooCfg {
             keys.extend(more.map_err(|reason| format!("dynamicConfigFile {dynamic}: {reason}"))?);
         }
         let mut flags = Vec::new();
-        for script in ["environment", "zookeeper-env.sh", "java.env"].map(|name| file.with_file_name(name)) {
+        for script in
+            ["environment", "zookeeper-env.sh", "java.env"].map(|name| file.with_file_name(name))
+        {
             match std::fs::read(&script) {
                 Ok(text) => flags.extend(flags_in_script(&String::from_utf8_lossy(&text))),
-                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory) => {}
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory) => {}
                 Err(error) => return Err(format!("{}: {error}", script.display())),
             }
         }
@@ -154,14 +165,21 @@ impl ZooCfg {
             let keys: Vec<&str> = self.keys.keys().map(String::as_str).collect();
             notes.push(format!("these settings of ZooKeeper have no effect: {}", keys.join(", ")));
         }
-        let ports = config.ports.iter().filter(|port| port.protocol == tenure_server::PortProtocol::ZooKeeper);
-        for address in ports.map(|port| &port.address).filter(|address| self.plain_clients && !is_loopback(address)) {
+        let ports = config
+            .ports
+            .iter()
+            .filter(|port| port.protocol == tenure_server::PortProtocol::ZooKeeper);
+        for address in ports
+            .map(|port| &port.address)
+            .filter(|address| self.plain_clients && !is_loopback(address))
+        {
             notes.push(format!(
                 "clients on other machines can connect to {address} in plain text, as with ZooKeeper; \
                  clientPortAddress=127.0.0.1 keeps them out, and secureClientPort encrypts"
             ));
         }
-        if config.peer_tls.is_none() && config.cluster_secret.is_none() && config.cluster.len() > 1 {
+        if config.peer_tls.is_none() && config.cluster_secret.is_none() && config.cluster.len() > 1
+        {
             notes.extend((!is_loopback(&config.peer_listen)).then(|| {
                 "members use plain text unless their directories have a secret: `tenure member secret > FILE` makes one \
                  for --cluster-secret-file"
@@ -176,7 +194,9 @@ impl ZooCfg {
     }
 
     fn number<N: std::str::FromStr>(&mut self, key: &str) -> Result<Option<N>, String> {
-        let parse = |value: String| value.parse().map_err(|_| format!("{key}={value}: this number is not valid"));
+        let parse = |value: String| {
+            value.parse().map_err(|_| format!("{key}={value}: this number is not valid"))
+        };
         self.keys.remove(key).map(parse).transpose()
     }
 
@@ -211,7 +231,9 @@ impl ZooCfg {
         for (key, value) in &self.keys {
             for (keys, harmless, reason) in REFUSED {
                 let value = value.trim_start_matches("org.apache.zookeeper.server.auth.");
-                if starts_with_any(key, keys) && !harmless.iter().any(|it| value.eq_ignore_ascii_case(it)) {
+                if starts_with_any(key, keys)
+                    && !harmless.iter().any(|it| value.eq_ignore_ascii_case(it))
+                {
                     // Omit the value, which may be a password.
                     return Err(format!("{key} is refused: {reason}"));
                 }
@@ -228,8 +250,9 @@ impl ZooCfg {
                 || REFUSED.iter().any(|(keys, ..)| starts_with_any(key, keys))
         };
         let unsafe_key = self.keys.keys().find(|key| may_restrict_access(key) && !is_known(key));
-        unsafe_key
-            .map_or(Ok(()), |key| Err(format!("{key} is refused: it may restrict access, and would not be enforced")))
+        unsafe_key.map_or(Ok(()), |key| {
+            Err(format!("{key} is refused: it may restrict access, and would not be enforced"))
+        })
     }
 
     fn logins(&mut self) -> Result<(), String> {
@@ -237,15 +260,24 @@ impl ZooCfg {
         self.keys.retain(|key, _| !key.starts_with("authProvider."));
         if let Some(file) = self.keys.remove(JAAS_KEY) {
             let section = self.keys.remove("sasl.serverconfig").unwrap_or("Server".to_owned());
-            let text = std::fs::read_to_string(file.trim_start_matches('=').trim_start_matches("file:"));
-            let passwords = text.map_err(|error| error.to_string()).and_then(|text| jaas::passwords(&text, &section));
-            self.logins.passwords = passwords.map_err(|reason| format!("{JAAS_KEY}={file}: {reason}"))?;
+            let text =
+                std::fs::read_to_string(file.trim_start_matches('=').trim_start_matches("file:"));
+            let passwords = text
+                .map_err(|error| error.to_string())
+                .and_then(|text| jaas::passwords(&text, &section));
+            self.logins.passwords =
+                passwords.map_err(|reason| format!("{JAAS_KEY}={file}: {reason}"))?;
             match &mut self.logins.passwords {
                 Some(all) => {
                     let replacement = self.keys.remove("SASLAuthenticationProvider.superPassword");
-                    all.get_mut("super").into_iter().zip(replacement).for_each(|(password, new)| *password = new);
+                    all.get_mut("super")
+                        .into_iter()
+                        .zip(replacement)
+                        .for_each(|(password, new)| *password = new);
                 }
-                None => self.notes.push(format!("SASL is off, because {file} has no section `{section}`")),
+                None => self
+                    .notes
+                    .push(format!("SASL is off, because {file} has no section `{section}`")),
             }
         }
         for (prefix, scheme) in [
@@ -256,7 +288,8 @@ impl ZooCfg {
             let named = self.keys.extract_if(.., |key, _| key.starts_with(prefix));
             self.logins.super_users.extend(named.map(|(_, id)| (scheme.into(), id.into())));
         }
-        let without_sasl = |key: &str| Err(format!("{key} is refused: SASL needs a JAAS file in -D{JAAS_KEY}"));
+        let without_sasl =
+            |key: &str| Err(format!("{key} is refused: SASL needs a JAAS file in -D{JAAS_KEY}"));
         if self.keys.remove("requireClientAuthScheme").is_some() {
             if self.logins.passwords.is_none() {
                 return without_sasl("requireClientAuthScheme");
@@ -267,9 +300,12 @@ impl ZooCfg {
             );
         }
         if self.switch("enforce.auth.enabled")? == Some(true) {
-            let schemes =
-                self.keys.remove("enforce.auth.schemes").ok_or("enforce.auth.enabled needs enforce.auth.schemes")?;
-            self.logins.required_schemes = schemes.split(',').map(|scheme| scheme.trim().to_owned()).collect();
+            let schemes = self
+                .keys
+                .remove("enforce.auth.schemes")
+                .ok_or("enforce.auth.enabled needs enforce.auth.schemes")?;
+            self.logins.required_schemes =
+                schemes.split(',').map(|scheme| scheme.trim().to_owned()).collect();
         }
         if self.switch("sessionRequireClientSASLAuth")? == Some(true) {
             if self.logins.passwords.is_none() {
@@ -283,7 +319,8 @@ impl ZooCfg {
     fn four_letter_words(&mut self) {
         let Some(list) = self.keys.remove(WORDS_KEY) else { return };
         // ZooKeeper always allows `srvr`, which its start script needs.
-        let words: Vec<_> = list.split(',').chain(["srvr"]).map(|word| word.trim().to_owned()).collect();
+        let words: Vec<_> =
+            list.split(',').chain(["srvr"]).map(|word| word.trim().to_owned()).collect();
         self.allowed_words = Some(words).filter(|words| !words.iter().any(|word| word == "*"));
     }
 
@@ -303,8 +340,9 @@ impl ZooCfg {
             one.host == other.host || (is_loopback(&one.address()) && is_loopback(&other.address()))
         };
         let shares_machine = own.is_some_and(|own| {
-            let is_here =
-                |it: &ServerLine| is_near(own, it) || (is_unspecified(&own.address()) && is_loopback(&it.address()));
+            let is_here = |it: &ServerLine| {
+                is_near(own, it) || (is_unspecified(&own.address()) && is_loopback(&it.address()))
+            };
             members.iter().any(|it| it.id != own.id && is_here(it))
         });
         match (self.switch("admin.enableServer")?, self.number::<u16>("admin.serverPort")?) {
@@ -315,19 +353,30 @@ impl ZooCfg {
         let Some(own) = own else { return Ok(None) };
         self.set("name", format!("n{}", own.id));
         if members.len() > 1 {
-            if let Some(other) = members.iter().find(|it| it.id != own.id && is_unspecified(&it.address())) {
-                return Err(format!("server.{}: only the line of this server may have {}", other.id, other.host));
+            if let Some(other) =
+                members.iter().find(|it| it.id != own.id && is_unspecified(&it.address()))
+            {
+                return Err(format!(
+                    "server.{}: only the line of this server may have {}",
+                    other.id, other.host
+                ));
             }
             // In containers, each server has 0.0.0.0 in its own line.
             let towards_others = || {
-                let mut others =
-                    members.iter().filter(|it| it.id != own.id).filter_map(|it| resolve(&it.address()).ok());
-                let own_ip =
-                    others.find_map(|other| source_for(other.ip()).ok()).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+                let mut others = members
+                    .iter()
+                    .filter(|it| it.id != own.id)
+                    .filter_map(|it| resolve(&it.address()).ok());
+                let own_ip = others
+                    .find_map(|other| source_for(other.ip()).ok())
+                    .unwrap_or(Ipv4Addr::UNSPECIFIED.into());
                 external_address(SocketAddr::new(own_ip, own.port)).to_string()
             };
-            let address = |it: &ServerLine| if is_unspecified(&it.address()) { towards_others() } else { it.address() };
-            let cluster: Vec<String> = members.iter().map(|it| format!("n{}={}", it.id, address(it))).collect();
+            let address = |it: &ServerLine| {
+                if is_unspecified(&it.address()) { towards_others() } else { it.address() }
+            };
+            let cluster: Vec<String> =
+                members.iter().map(|it| format!("n{}={}", it.id, address(it))).collect();
             self.set("cluster", cluster.join(","));
         }
         match self.switch("quorumListenOnAllIPs")? {
@@ -335,8 +384,13 @@ impl ZooCfg {
             _ => self.set("peer-listen", own.address()),
         }
         if self.switch("sslQuorum")? == Some(true) {
-            let (keys, trusted) = (self.pem_file("ssl.quorum.keyStore")?, self.pem_file("ssl.quorum.trustStore")?);
-            self.flags.extend([("peer-cert", keys.clone()), ("peer-key", keys), ("peer-ca", trusted)]);
+            let (keys, trusted) =
+                (self.pem_file("ssl.quorum.keyStore")?, self.pem_file("ssl.quorum.trustStore")?);
+            self.flags.extend([
+                ("peer-cert", keys.clone()),
+                ("peer-key", keys),
+                ("peer-ca", trusted),
+            ]);
         }
         Ok(own.client.clone())
     }
@@ -344,7 +398,9 @@ impl ZooCfg {
     fn client_port(&mut self, of_member: Option<String>) -> Result<(), String> {
         let plain = match (self.address("clientPort")?, of_member) {
             (Some(own), Some(other)) if own.rsplit(':').next() != other.rsplit(':').next() => {
-                return Err(format!("clientPort is {own}, but the line of this server has {other}"));
+                return Err(format!(
+                    "clientPort is {own}, but the line of this server has {other}"
+                ));
             }
             // Prefer a specific address to the wildcard 0.0.0.0.
             (Some(own), Some(other)) => Some(if own.starts_with("0.0.0.0:") { other } else { own }),
@@ -385,11 +441,14 @@ impl ZooCfg {
 
     /// Restricts TLS 1.2 as the keys do. TLS 1.3 is always allowed.
     fn versions_and_cipher_suites(&mut self) -> Result<(), String> {
-        let versions = self.keys.remove("ssl.enabledProtocols").or(self.keys.remove("ssl.protocol"));
-        let mut needs_1_3 = versions.is_some_and(|all| all.contains("TLSv1.3") && !all.contains("TLSv1.2"));
+        let versions =
+            self.keys.remove("ssl.enabledProtocols").or(self.keys.remove("ssl.protocol"));
+        let mut needs_1_3 =
+            versions.is_some_and(|all| all.contains("TLSv1.3") && !all.contains("TLSv1.2"));
         if let Some(list) = self.keys.remove("ssl.ciphersuites") {
-            let is_supported =
-                |it: &&str| it.starts_with("TLS_ECDHE_") && (it.contains("_GCM_") || it.contains("_CHACHA20_"));
+            let is_supported = |it: &&str| {
+                it.starts_with("TLS_ECDHE_") && (it.contains("_GCM_") || it.contains("_CHACHA20_"))
+            };
             let suites: Vec<_> = list.split(',').map(str::trim).filter(is_supported).collect();
             if !suites.is_empty() {
                 self.set("cipher-suites", suites.join(","));
@@ -425,9 +484,16 @@ impl ZooCfg {
     /// The file of a key store or a trust store.
     fn pem_file(&mut self, store: &str) -> Result<String, String> {
         let key = format!("{store}.location");
-        let file = self.keys.remove(&key).ok_or_else(|| format!("TLS is turned on, but {key} is not set"))?;
+        let file = self
+            .keys
+            .remove(&key)
+            .ok_or_else(|| format!("TLS is turned on, but {key} is not set"))?;
         let kind = self.keys.remove(&format!("{store}.type"));
-        if !kind.as_deref().or(file.rsplit('.').next()).is_some_and(|kind| kind.eq_ignore_ascii_case("pem")) {
+        if !kind
+            .as_deref()
+            .or(file.rsplit('.').next())
+            .is_some_and(|kind| kind.eq_ignore_ascii_case("pem"))
+        {
             return Err(format!(
                 "{key}={file}: only PEM is supported. `openssl pkcs12 -nodes -in STORE.p12 -out STORE.pem` converts \
                  PKCS12, and `keytool -importkeystore` makes PKCS12 from JKS"
@@ -437,7 +503,9 @@ impl ZooCfg {
     }
 
     fn limits(&mut self) -> Result<(), String> {
-        let tick = self.number::<std::num::NonZeroU32>("tickTime")?.map_or(TICK_MS, |tick| tick.get().into());
+        let tick = self
+            .number::<std::num::NonZeroU32>("tickTime")?
+            .map_or(TICK_MS, |tick| tick.get().into());
         let mut timeout = |key: &str, ticks: u64| match self.number::<i32>(key)? {
             None | Some(-1) => Ok(ticks * tick),
             Some(ms) if ms > 0 => Ok(ms as u64),
@@ -445,7 +513,9 @@ impl ZooCfg {
         };
         let (min, max) = (timeout("minSessionTimeout", 2)?, timeout("maxSessionTimeout", 20)?);
         if min > max {
-            return Err(format!("minSessionTimeout ({min} ms) is above maxSessionTimeout ({max} ms)"));
+            return Err(format!(
+                "minSessionTimeout ({min} ms) is above maxSessionTimeout ({max} ms)"
+            ));
         }
         self.set("zookeeper-min-session-timeout", format!("{min}ms"));
         self.set("zookeeper-max-session-timeout", format!("{max}ms"));
@@ -456,9 +526,12 @@ impl ZooCfg {
             self.set("unsafe-no-fsync", "");
         }
         if let Some(text) = self.keys.remove(MAX_BUFFER) {
-            let bytes = text.strip_prefix("0x").map_or_else(|| text.parse(), |hex| u64::from_str_radix(hex, 16));
+            let bytes = text
+                .strip_prefix("0x")
+                .map_or_else(|| text.parse(), |hex| u64::from_str_radix(hex, 16));
             let bytes = bytes.ok().filter(|bytes| *bytes > 0);
-            let bytes = bytes.ok_or_else(|| format!("{MAX_BUFFER}={text}: this must be a number of bytes"))?;
+            let bytes = bytes
+                .ok_or_else(|| format!("{MAX_BUFFER}={text}: this must be a number of bytes"))?;
             if bytes > REQUEST_BYTES_MAX {
                 self.notes.push(format!("{MAX_BUFFER}={text} is lowered to {REQUEST_BYTES_MAX}"));
             }
@@ -472,7 +545,9 @@ impl ServerLine {
     fn parse(key: &str, value: &str) -> Result<Self, &'static str> {
         const FORM: &str = "write server.ID=HOST:PORT:PORT, and optionally ;CLIENT-PORT";
         let id = key.trim_start_matches("server.").parse().map_err(|_| FORM)?;
-        let (peer, client) = value.split_once(';').map_or((value, None), |(peer, client)| (peer, Some(client.trim())));
+        let (peer, client) = value
+            .split_once(';')
+            .map_or((value, None), |(peer, client)| (peer, Some(client.trim())));
         let peer = peer.trim().to_lowercase();
         if peer.ends_with(":observer") {
             return Err(NO_OBSERVERS);
@@ -480,10 +555,13 @@ impl ServerLine {
         if peer.contains('|') {
             return Err("a member can have only one address");
         }
-        let (rest, election_port) = peer.trim_end_matches(":participant").rsplit_once(':').ok_or(FORM)?;
-        let (host, port) = rest.rsplit_once(':').filter(|(host, _)| !host.is_empty()).ok_or(FORM)?;
+        let (rest, election_port) =
+            peer.trim_end_matches(":participant").rsplit_once(':').ok_or(FORM)?;
+        let (host, port) =
+            rest.rsplit_once(':').filter(|(host, _)| !host.is_empty()).ok_or(FORM)?;
         let port = election_port.parse::<u16>().and(port.parse()).map_err(|_| FORM)?;
-        let client = client.map(|it| if it.contains(':') { it.to_owned() } else { format!("0.0.0.0:{it}") });
+        let client =
+            client.map(|it| if it.contains(':') { it.to_owned() } else { format!("0.0.0.0:{it}") });
         Ok(Self { id, host: host.to_owned(), port, client })
     }
 
@@ -495,7 +573,8 @@ impl ServerLine {
 fn find_own<'m>(members: &'m [ServerLine], myid: &Path) -> Result<&'m ServerLine, String> {
     let file = myid.display();
     let text = std::fs::read_to_string(myid);
-    let text = text.map_err(|error| format!("{file} must contain the ID of this server: {error}"))?;
+    let text =
+        text.map_err(|error| format!("{file} must contain the ID of this server: {error}"))?;
     let id = text.lines().next().unwrap_or_default().trim();
     let own = members.iter().find(|member| id.parse() == Ok(member.id));
     own.ok_or_else(|| format!("{file} contains `{id}`, but server.{id} is not set"))
@@ -511,21 +590,28 @@ fn starts_with_any(key: &str, beginnings: &str) -> bool {
 fn flags_in_script(text: &str) -> Vec<String> {
     let (mut flags, mut is_for_clients) = (Vec::new(), false);
     let text = text.replace(['"', '\'', '\\'], "").replace([';', '}', ')'], " ");
-    for word in text.lines().flat_map(|line| line.split_whitespace().take_while(|word| !word.starts_with('#'))) {
+    for word in text
+        .lines()
+        .flat_map(|line| line.split_whitespace().take_while(|word| !word.starts_with('#')))
+    {
         // A value can span several lines, so it lasts until the next assignment.
         if word.starts_with(char::is_alphabetic) && word.contains('=') {
             is_for_clients = word.starts_with("CLIENT_JVMFLAGS");
         }
         let flag = word.find("-D").filter(|_| !is_for_clients).map(|start| &word[start..]);
         // The value of a variable is unknown, so assume that it turns a restriction on.
-        flags.extend(flag.filter(|it| !it.contains('$') || may_restrict_access(it)).map(str::to_owned));
+        flags.extend(
+            flag.filter(|it| !it.contains('$') || may_restrict_access(it)).map(str::to_owned),
+        );
     }
     flags
 }
 
 fn read_properties(file: &Path) -> Result<Properties, String> {
     // Comments in old files may not be UTF-8.
-    properties::parse(&String::from_utf8_lossy(&std::fs::read(file).map_err(|error| error.to_string())?))
+    properties::parse(&String::from_utf8_lossy(
+        &std::fs::read(file).map_err(|error| error.to_string())?,
+    ))
 }
 
 #[cfg(test)]
@@ -560,7 +646,10 @@ mod tests {
                 "name=n2 cluster=n1=a:2888,n2=b:2888,n3=[fd00::3]:2888 peer-listen=b:2888 zookeeper=b:2182 -listen",
             ),
             ("clientPort=1 server.1=localhost:2:3 server.2=127.0.0.1:4:5", "listen=127.0.0.1:0"),
-            ("server.1=localhost:2888:3888;2181", "name=n1 zookeeper=0.0.0.0:2181 -cluster -listen"),
+            (
+                "server.1=localhost:2888:3888;2181",
+                "name=n1 zookeeper=0.0.0.0:2181 -cluster -listen",
+            ),
             (
                 "clientPort=1 server.1=a:2:3 server.2=b:2:3 quorumListenOnAllIPs=true sslQuorum=true \
                  ssl.quorum.keyStore.location=k.pem ssl.quorum.trustStore.location=t ssl.quorum.trustStore.type=PEM",
@@ -583,14 +672,21 @@ mod tests {
                 "secureClientPort=1 ssl.keyStore.location=k.pem ssl.clientAuth=none ssl.ciphersuites=TLS_AES_256_GCM_SHA384",
                 "tls-min-version=TLS1.3",
             ),
-            ("clientPort=1 skipACL=yes sslQuorum=false ssl.quorum.hostnameVerification=false", "-peer-cert"),
+            (
+                "clientPort=1 skipACL=yes sslQuorum=false ssl.quorum.hostnameVerification=false",
+                "-peer-cert",
+            ),
             ("clientPort=1 sessionRequireClientSASLAuth=false peerType=participant", "-cert-file"),
         ] {
             let flags = settings(lines, "").unwrap().flags;
-            let value = |name: &str| flags.iter().find(|(flag, _)| *flag == name).map(|(_, value)| value.as_str());
+            let value = |name: &str| {
+                flags.iter().find(|(flag, _)| *flag == name).map(|(_, value)| value.as_str())
+            };
             for word in expected.split(' ') {
                 match word.split_once('=') {
-                    Some((flag, expected)) => assert_eq!(value(flag), Some(expected), "{flag} of {lines}"),
+                    Some((flag, expected)) => {
+                        assert_eq!(value(flag), Some(expected), "{flag} of {lines}")
+                    }
                     None => assert_eq!(value(&word[1..]), None, "{word} of {lines}"),
                 }
             }
@@ -602,10 +698,16 @@ mod tests {
         for (line, expected) in [
             ("requireClientAuthScheme=sasl", "SASL needs a JAAS file"),
             ("quorum.auth.enableSasl=true", "members do not use SASL"),
-            ("zookeeper.sessionRequireClientSASLAuth=true", "sessionRequireClientSASLAuth is refused"),
+            (
+                "zookeeper.sessionRequireClientSASLAuth=true",
+                "sessionRequireClientSASLAuth is refused",
+            ),
             ("authProvider.1=com.example.X509AuthenticationProvider", "authProvider.1 is refused"),
             ("ssl.clientHostnameVerification=true", "ssl.clientHostnameVerification is refused"),
-            ("ssl.quorum.context.supplier.class=a.B", "ssl.quorum.context.supplier.class is refused"),
+            (
+                "ssl.quorum.context.supplier.class=a.B",
+                "ssl.quorum.context.supplier.class is refused",
+            ),
             ("admin.needClientAuth=true", "admin.needClientAuth is refused"),
             ("enforceQuota=true", "enforceQuota is refused"),
             ("ensembleAuthName=a", "ensembleAuthName is refused"),
@@ -615,7 +717,10 @@ mod tests {
             ("server.1=a:2:3;2182", "but the line of this server has 0.0.0.0:2182"),
             ("secureClientPort=2281", "only one port"),
             ("clientPort= secureClientPort=1 ssl.keyStore.location=k.jks", "only PEM is supported"),
-            ("clientPort= secureClientPort=1 ssl.keyStore.location=k.pem", "ssl.trustStore.location is not set"),
+            (
+                "clientPort= secureClientPort=1 ssl.keyStore.location=k.pem",
+                "ssl.trustStore.location is not set",
+            ),
             ("clientPort=", "clientPort is not set"),
             ("clientPort=65536", "this number is not valid"),
             ("tickTime=0", "this number is not valid"),
@@ -631,22 +736,31 @@ mod tests {
     fn flags_are_found_in_shell_syntax() {
         let script = r#"A="${A:--Da=1}"; CLIENT_AUTH='-Db=*'; B=(-Dc=$SIZE -Dsasl=$ON) # -Dd=1"#;
         assert_eq!(flags_in_script(script), ["-Da=1", "-Db=*", "-Dsasl=$ON"]);
-        assert!(settings("clientPort=1 #comment\rrequireClientAuthScheme=sasl", "").unwrap_err().contains("SASL"));
+        assert!(
+            settings("clientPort=1 #comment\rrequireClientAuthScheme=sasl", "")
+                .unwrap_err()
+                .contains("SASL")
+        );
     }
 
     #[test]
     fn jvm_flags_apply_as_in_zookeeper() {
         let jvm_flags = "-Xmx1g -Djute.maxbuffer=50000000 -Dzookeeper.forceSync=no -Dzookeeper.admin.serverPort=1 \
                          -Dzookeeper.snapCount=5 -Dzookeeper.DigestAuthenticationProvider.superDigest=super:x";
-        let found = settings("clientPort=1 admin.serverPort=2 jute.maxbuffer=7 initLimit=5", jvm_flags).unwrap();
-        for (flag, value) in [("max-request-bytes", "33554432"), ("unsafe-no-fsync", ""), ("listen", "127.0.0.1:2")] {
+        let found =
+            settings("clientPort=1 admin.serverPort=2 jute.maxbuffer=7 initLimit=5", jvm_flags)
+                .unwrap();
+        for (flag, value) in
+            [("max-request-bytes", "33554432"), ("unsafe-no-fsync", ""), ("listen", "127.0.0.1:2")]
+        {
             assert!(found.flags.contains(&(flag, value.to_owned())), "{flag}: {found:?}");
         }
         let notes = found.notes(&Config::default()).join("\n");
         for note in ["is lowered to", "no effect: initLimit, snapCount"] {
             assert!(notes.contains(note), "{notes}");
         }
-        let reason = settings("clientPort=1", "-Djava.security.auth.login.config=jaas.conf").unwrap_err();
+        let reason =
+            settings("clientPort=1", "-Djava.security.auth.login.config=jaas.conf").unwrap_err();
         assert!(reason.contains("jaas.conf: No such file"), "{reason}");
     }
 }

@@ -57,7 +57,8 @@ pub(crate) fn tenure_with_default_signals() -> Command {
 /// Binds a socket that does not listen. While it is open, Linux gives its port to no `bind` of port
 /// 0 and to no `connect`, and refuses connections, but a server with `SO_REUSEADDR` can listen.
 fn reserve(address: &str) -> std::io::Result<TcpListener> {
-    let socket = net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    let socket =
+        net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     net::sockopt::set_socket_reuseaddr(&socket, true)?;
     net::bind(&socket, &address.parse::<SocketAddr>().unwrap())?;
     Ok(socket.into())
@@ -88,7 +89,9 @@ pub(crate) fn wait_for(description: &str, mut ready: impl FnMut() -> bool) {
 
 /// Polls less often the longer a wait lasts, because many polls start a process.
 fn pause(started: Instant) {
-    std::thread::sleep((started.elapsed() / 10).clamp(Duration::from_millis(5), Duration::from_millis(90)));
+    std::thread::sleep(
+        (started.elapsed() / 10).clamp(Duration::from_millis(5), Duration::from_millis(90)),
+    );
 }
 
 /// Whether `TENURE_TIME_LIMITS=1` is set, which declares the machine idle enough for latency
@@ -140,11 +143,18 @@ impl Server {
 
     /// Starts `tenure serve` through `program`, which is `tenure` or a wrapper that passes its
     /// arguments on.
-    pub(crate) fn start_by(program: &mut Command, directory: tempfile::TempDir, data: PathBuf, flags: &[&str]) -> Self {
+    pub(crate) fn start_by(
+        program: &mut Command,
+        directory: tempfile::TempDir,
+        data: PathBuf,
+        flags: &[&str],
+    ) -> Self {
         // Another log level may hide the line with the address.
-        let address = if flags.contains(&"--log-level") { free_address() } else { ANY_PORT.to_owned() };
+        let address =
+            if flags.contains(&"--log-level") { free_address() } else { ANY_PORT.to_owned() };
         let process = spawn_by(program, &address, &data, directory.path(), flags);
-        let mut server = Self { process, address, data, directory, reservation: None, next_release: None };
+        let mut server =
+            Self { process, address, data, directory, reservation: None, next_release: None };
         if server.address == ANY_PORT {
             server.address = server.logged_address("serving on ");
         }
@@ -166,11 +176,22 @@ impl Server {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path().join("data");
         let process = spawn_etcd(&data, directory.path(), flags);
-        Self { process, address: address.to_owned(), data, directory, reservation: None, next_release: None }
+        Self {
+            process,
+            address: address.to_owned(),
+            data,
+            directory,
+            reservation: None,
+            next_release: None,
+        }
     }
 
     /// Starts a member with a custom command. `address` is where the member will listen.
-    pub(crate) fn begin_by(command: &mut Command, directory: tempfile::TempDir, address: &str) -> Self {
+    pub(crate) fn begin_by(
+        command: &mut Command,
+        directory: tempfile::TempDir,
+        address: &str,
+    ) -> Self {
         let process = spawn_logged(command, directory.path());
         Self {
             process,
@@ -211,7 +232,9 @@ impl Server {
 
     pub(crate) fn await_ready(&mut self) {
         self.poll("the server to get ready", |server| {
-            http(&server.address, "GET", "/readyz", "", b"").ok().filter(|response| response.status == 200)
+            http(&server.address, "GET", "/readyz", "", b"")
+                .ok()
+                .filter(|response| response.status == 200)
         });
     }
 
@@ -257,16 +280,22 @@ impl Server {
         self.keep_port();
         let mut program = Command::new(TENURE);
         program.envs(self.next_release.map(|kind| ("TENURE_NEXT_RELEASE", kind)));
-        self.process = spawn_by(&mut program, &self.address, &self.data, self.directory.path(), flags);
+        self.process =
+            spawn_by(&mut program, &self.address, &self.data, self.directory.path(), flags);
     }
 
     /// Restarts the server without waiting for it, with a clock that is eleven years ahead.
     pub(crate) fn begin_years_later(&mut self, flags: &[&str]) {
-        let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketime.so.1", std::env::consts::ARCH);
-        assert!(Path::new(&library).exists(), "{library} is missing: `apt-get install faketime` has it");
+        let library =
+            format!("/usr/lib/{}-linux-gnu/faketime/libfaketime.so.1", std::env::consts::ARCH);
+        assert!(
+            Path::new(&library).exists(),
+            "{library} is missing: `apt-get install faketime` has it"
+        );
         let mut program = Command::new(TENURE);
         program.env("LD_PRELOAD", library).env("FAKETIME", "+4000d");
-        self.process = spawn_by(&mut program, &self.address, &self.data, self.directory.path(), flags);
+        self.process =
+            spawn_by(&mut program, &self.address, &self.data, self.directory.path(), flags);
     }
 
     /// Waits until the server exits by itself, and returns the exit code and the log.
@@ -276,7 +305,11 @@ impl Server {
             match self.process.try_wait().unwrap() {
                 Some(status) => break status.code(),
                 None => {
-                    assert!(started.elapsed() < LIMIT, "it is still running, but should have ended\n{}", self.log())
+                    assert!(
+                        started.elapsed() < LIMIT,
+                        "it is still running, but should have ended\n{}",
+                        self.log()
+                    )
                 }
             }
             pause(started);
@@ -298,7 +331,11 @@ impl Server {
     pub(crate) fn await_log(&self, text: &str) {
         let started = Instant::now();
         while !self.log().contains(text) {
-            assert!(started.elapsed() < LIMIT, "gave up waiting for the log to say `{text}`\n{}", self.log());
+            assert!(
+                started.elapsed() < LIMIT,
+                "gave up waiting for the log to say `{text}`\n{}",
+                self.log()
+            );
             pause(started);
         }
     }
@@ -318,7 +355,8 @@ impl Server {
     }
 
     pub(crate) fn post(&self, path: &str, body: impl AsRef<[u8]>) -> HttpResponse {
-        http(&self.address, "POST", path, "content-type: application/json\r\n", body.as_ref()).unwrap()
+        http(&self.address, "POST", path, "content-type: application/json\r\n", body.as_ref())
+            .unwrap()
     }
 
     pub(crate) fn get(&self, path: &str) -> HttpResponse {
@@ -342,8 +380,17 @@ fn spawn(address: &str, data: &Path, directory: &Path, flags: &[&str]) -> Child 
     spawn_by(&mut Command::new(TENURE), address, data, directory, flags)
 }
 
-fn spawn_by(program: &mut Command, address: &str, data: &Path, directory: &Path, flags: &[&str]) -> Child {
-    spawn_logged(program.args(["serve", "--listen", address, "--data-dir"]).arg(data).args(flags), directory)
+fn spawn_by(
+    program: &mut Command,
+    address: &str,
+    data: &Path,
+    directory: &Path,
+    flags: &[&str],
+) -> Child {
+    spawn_logged(
+        program.args(["serve", "--listen", address, "--data-dir"]).arg(data).args(flags),
+        directory,
+    )
 }
 
 fn spawn_etcd(data: &Path, directory: &Path, flags: &[String]) -> Child {
@@ -373,7 +420,11 @@ pub(crate) fn tenure_with_input(endpoints: &str, args: &[&str], input: &str) -> 
     isolated(&mut command).args(args).env("TENURE_ENDPOINTS", endpoints).envs([COMMAND_TIMEOUT]);
     let output = run(&mut command, input);
     let text = |bytes| String::from_utf8(bytes).unwrap();
-    CommandOutput { code: output.status.code().unwrap_or(-1), out: text(output.stdout), err: text(output.stderr) }
+    CommandOutput {
+        code: output.status.code().unwrap_or(-1),
+        out: text(output.stdout),
+        err: text(output.stderr),
+    }
 }
 
 pub(crate) fn ok(endpoints: &str, args: &[&str]) -> String {
@@ -405,9 +456,11 @@ pub(crate) fn run_to_exit(command: &mut Command) -> (i32, String) {
 
 /// Like `Command::output`, with `input` on standard input, but kills a command that hangs.
 pub(crate) fn run(command: &mut Command, input: &str) -> Output {
-    let process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let process =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut process = process.unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
-    let (pid, input, (sender, output)) = (Pid::from_child(&process), input.to_owned(), mpsc::channel());
+    let (pid, input, (sender, output)) =
+        (Pid::from_child(&process), input.to_owned(), mpsc::channel());
     std::thread::spawn(move || {
         // The command may end without reading its input.
         let _ = process.stdin.take().unwrap().write_all(input.as_bytes());
@@ -428,7 +481,10 @@ pub(crate) struct HttpResponse {
 /// The value of a metric of the member at `address`.
 pub(crate) fn metric(address: &str, name: &str) -> f64 {
     let page = http(address, "GET", "/metrics", "", b"").unwrap().body;
-    let line = page.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_else(|| panic!("no {name}"));
+    let line = page
+        .lines()
+        .find_map(|line| line.strip_prefix(name))
+        .unwrap_or_else(|| panic!("no {name}"));
     line.trim().parse().unwrap()
 }
 
@@ -441,7 +497,11 @@ pub(crate) fn median_syncs(address: &str, prepare: impl Fn(), work: impl Fn(usiz
 const ROUNDS: usize = 21;
 
 /// The number of syncs in each round, in ascending order.
-pub(crate) fn sorted_syncs(address: &str, prepare: impl Fn(), work: impl Fn(usize)) -> [u64; ROUNDS] {
+pub(crate) fn sorted_syncs(
+    address: &str,
+    prepare: impl Fn(),
+    work: impl Fn(usize),
+) -> [u64; ROUNDS] {
     let syncs = || metric(address, "etcd_disk_wal_fsync_duration_seconds_count") as u64;
     let mut counts: [u64; ROUNDS] = std::array::from_fn(|round| {
         prepare();
@@ -476,6 +536,7 @@ pub(crate) fn http(
     let text = String::from_utf8_lossy(&response).into_owned();
     let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
-    let status = status.ok_or_else(|| std::io::Error::other(format!("no HTTP response: {text:?}")))?;
+    let status =
+        status.ok_or_else(|| std::io::Error::other(format!("no HTTP response: {text:?}")))?;
     Ok(HttpResponse { status, body: body.to_owned() })
 }

@@ -26,7 +26,9 @@ struct Shared {
 impl App {
     /// Calls `work` for each request, which must write the response to the connection. An error
     /// closes the connection.
-    pub(crate) fn start(work: impl Fn(&Message, &mut Connection) -> Result<()> + Send + Sync + 'static) -> Self {
+    pub(crate) fn start(
+        work: impl Fn(&Message, &mut Connection) -> Result<()> + Send + Sync + 'static,
+    ) -> Self {
         Self::start_at(&free_address(), work)
     }
 
@@ -53,11 +55,16 @@ impl App {
     }
 
     /// An application whose handler gets the raw connection and reads the request itself.
-    pub(crate) fn by_hand(handle: impl Fn(&mut Connection) -> Result<()> + Send + Sync + 'static) -> Self {
+    pub(crate) fn by_hand(
+        handle: impl Fn(&mut Connection) -> Result<()> + Send + Sync + 'static,
+    ) -> Self {
         Self::raw(&free_address(), move |_, conn| handle(conn))
     }
 
-    fn raw(address: &str, handle: impl Fn(&Shared, &mut Connection) -> Result<()> + Send + Sync + 'static) -> Self {
+    fn raw(
+        address: &str,
+        handle: impl Fn(&Shared, &mut Connection) -> Result<()> + Send + Sync + 'static,
+    ) -> Self {
         let listener = Arc::new(TcpListener::bind(address).unwrap());
         let shared = Arc::new(Shared::default());
         let (theirs, handle, accepting) = (shared.clone(), Arc::new(handle), listener.clone());
@@ -127,9 +134,15 @@ pub(crate) fn charge(request: &Message, conn: &mut Connection) -> Result<()> {
 }
 
 /// Writes a response with a `Content-Length`. `headers` are whole lines.
-pub(crate) fn respond(conn: &mut Connection, status: u16, headers: &str, body: impl AsRef<[u8]>) -> Result<()> {
+pub(crate) fn respond(
+    conn: &mut Connection,
+    status: u16,
+    headers: &str,
+    body: impl AsRef<[u8]>,
+) -> Result<()> {
     let body = body.as_ref();
-    let head = format!("HTTP/1.1 {status} Status\r\nContent-Length: {}\r\n{headers}\r\n", body.len());
+    let head =
+        format!("HTTP/1.1 {status} Status\r\nContent-Length: {}\r\n{headers}\r\n", body.len());
     conn.send([head.as_bytes(), body].concat())
 }
 

@@ -22,7 +22,11 @@ fn responses_to(gate: &Gate, bytes: impl AsRef<[u8]>) -> String {
     let responses = String::from_utf8_lossy(&responses).into_owned();
     // If the gate closes the connection before it has read everything, the connection is reset.
     let is_open = ended.is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
-    assert!(!is_open, "the connection is still open after {:?}: {responses}", String::from_utf8_lossy(bytes.as_ref()));
+    assert!(
+        !is_open,
+        "the connection is still open after {:?}: {responses}",
+        String::from_utf8_lossy(bytes.as_ref())
+    );
     responses
 }
 
@@ -30,7 +34,8 @@ fn responses_to(gate: &Gate, bytes: impl AsRef<[u8]>) -> String {
 fn ambiguous_requests_are_refused() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
-    let post = |headers: &str, body: &str| format!("POST /a HTTP/1.1\r\nHost: a\r\n{headers}\r\n{body}");
+    let post =
+        |headers: &str, body: &str| format!("POST /a HTTP/1.1\r\nHost: a\r\n{headers}\r\n{body}");
     let bad = [
         ("no host", "POST /a HTTP/1.1\r\nContent-Length: 0\r\n\r\n".to_owned()),
         ("two hosts", post("Host: b\r\nContent-Length: 0\r\n", "")),
@@ -42,10 +47,22 @@ fn ambiguous_requests_are_refused() {
         ("a hexadecimal length", post("Content-Length: 0x0\r\n", HIDDEN)),
         ("a length that is too large", post("Content-Length: 18446744073709551616\r\n", HIDDEN)),
         ("an empty length", post("Content-Length:\r\n", HIDDEN)),
-        ("an unknown encoding", post("Transfer-Encoding: xchunked\r\n", &format!("0\r\n\r\n{HIDDEN}"))),
-        ("chunked is not last", post("Transfer-Encoding: chunked, identity\r\n", &format!("0\r\n\r\n{HIDDEN}"))),
-        ("an encoding beside chunks", post("Transfer-Encoding: gzip, chunked\r\n", &format!("0\r\n\r\n{HIDDEN}"))),
-        ("a blank before the colon", post("Transfer-Encoding : chunked\r\n", &format!("0\r\n\r\n{HIDDEN}"))),
+        (
+            "an unknown encoding",
+            post("Transfer-Encoding: xchunked\r\n", &format!("0\r\n\r\n{HIDDEN}")),
+        ),
+        (
+            "chunked is not last",
+            post("Transfer-Encoding: chunked, identity\r\n", &format!("0\r\n\r\n{HIDDEN}")),
+        ),
+        (
+            "an encoding beside chunks",
+            post("Transfer-Encoding: gzip, chunked\r\n", &format!("0\r\n\r\n{HIDDEN}")),
+        ),
+        (
+            "a blank before the colon",
+            post("Transfer-Encoding : chunked\r\n", &format!("0\r\n\r\n{HIDDEN}")),
+        ),
         ("a blank before the colon of the length", post("Content-Length : 34\r\n", HIDDEN)),
         (
             "a header that continues on the next line",
@@ -57,8 +74,14 @@ fn ambiguous_requests_are_refused() {
         ),
         ("a zero in a value", post("X-A: a\0b\r\nContent-Length: 0\r\n", "")),
         ("a lone CR in a value", post("X-A: a\rX-B: b\r\nContent-Length: 0\r\n", "")),
-        ("a chunk size with a sign", post("Transfer-Encoding: chunked\r\n", &format!("+0\r\n\r\n{HIDDEN}"))),
-        ("a chunk size with a prefix", post("Transfer-Encoding: chunked\r\n", &format!("0x0\r\n\r\n{HIDDEN}"))),
+        (
+            "a chunk size with a sign",
+            post("Transfer-Encoding: chunked\r\n", &format!("+0\r\n\r\n{HIDDEN}")),
+        ),
+        (
+            "a chunk size with a prefix",
+            post("Transfer-Encoding: chunked\r\n", &format!("0x0\r\n\r\n{HIDDEN}")),
+        ),
         (
             "a chunk size that is too large",
             post("Transfer-Encoding: chunked\r\n", &format!("10000000000000000\r\n\r\n{HIDDEN}")),
@@ -74,7 +97,10 @@ fn ambiguous_requests_are_refused() {
         ("a blank in the target", "GET /a b HTTP/1.1\r\nHost: a\r\n\r\n".to_owned()),
         ("no version", "GET /a\r\nHost: a\r\n\r\n".to_owned()),
         ("an unknown version", "GET /a HTTP/3.7\r\nHost: a\r\n\r\n".to_owned()),
-        ("a method in small letters", "patch /a HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n".to_owned()),
+        (
+            "a method in small letters",
+            "patch /a HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n".to_owned(),
+        ),
         ("no HTTP", "EHLO shop.test\r\n\r\n".to_owned()),
     ];
     for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
@@ -82,7 +108,10 @@ fn ambiguous_requests_are_refused() {
             let responses = responses_to(&gate, bytes.replacen("\r\n", &format!("\r\n{key}"), 1));
             assert!(!responses.contains("charge"), "{label}: {responses}");
             let refused = ["", "HTTP/1.1 400", "HTTP/1.1 413", "HTTP/1.1 501", "HTTP/1.1 505"];
-            assert!(refused.iter().any(|it| *it == responses.get(..12).unwrap_or(&responses)), "{label}: {responses}");
+            assert!(
+                refused.iter().any(|it| *it == responses.get(..12).unwrap_or(&responses)),
+                "{label}: {responses}"
+            );
             // The gate may have forwarded the beginning of a body before it found the error, but
             // never a complete one.
             let seen = app.requests();
@@ -120,11 +149,19 @@ fn length_and_chunks_never_arrive_together() {
 /// Unusual but valid requests are served.
 #[test]
 fn unusual_requests_arrive() {
-    let app = App::start(|request, conn| respond(conn, 200, "", format!("{} {}", request.operation(), request.text())));
+    let app = App::start(|request, conn| {
+        respond(conn, 200, "", format!("{} {}", request.operation(), request.text()))
+    });
     let gate = Gate::with_defaults(&app);
     for (bytes, result) in [
-        ("POST /a HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\nContent-Length: 2\r\n\r\nhi", "POST /a hi"),
-        ("POST /a HTTP/1.1\r\nHost: a\r\nTRANSFER-encoding: Chunked\r\n\r\n2;a=b\r\nhi\r\n0\r\n\r\n", "POST /a hi"),
+        (
+            "POST /a HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\nContent-Length: 2\r\n\r\nhi",
+            "POST /a hi",
+        ),
+        (
+            "POST /a HTTP/1.1\r\nHost: a\r\nTRANSFER-encoding: Chunked\r\n\r\n2;a=b\r\nhi\r\n0\r\n\r\n",
+            "POST /a hi",
+        ),
         ("POST /a HTTP/1.0\r\nContent-Length: 2\r\n\r\nhi", "POST /a hi"),
         ("\r\nGET /a HTTP/1.1\r\nHost:a\r\n\r\n", "GET /a "),
         ("PROPFIND /a HTTP/1.1\r\nHost: a\r\n\r\n", "PROPFIND /a "),
@@ -158,7 +195,10 @@ fn ambiguous_responses_do_not_reach_other_clients() {
             let host = format!("Host: {}.test\r\n", &path[1..]);
             let got = gate.send(&format!("POST {path}"), &format!("{host}{key}"), "");
             assert!(got.text() == "hi" || got.status() == 502, "{path}: {got:?}");
-            assert!(gate.send("GET /next", "", "").summary().starts_with("201 charge "), "after {path}");
+            assert!(
+                gate.send("GET /next", "", "").summary().starts_with("201 charge "),
+                "after {path}"
+            );
         }
     }
 }
@@ -173,12 +213,17 @@ pub(super) fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> 
 fn by_http2(gate: &Gate, headers: &[(&str, &str)], body: &str) {
     let text = |text: &str| [&[u8::try_from(text.len()).unwrap()], text.as_bytes()].concat();
     let usual = [(":method", "POST"), (":scheme", "http"), (":authority", "a")];
-    let fields = usual.iter().filter(|(name, _)| !headers.iter().any(|(it, _)| it == name)).chain(headers);
-    let fields: Vec<u8> = fields.flat_map(|(name, value)| [vec![0x10], text(name), text(value)].concat()).collect();
+    let fields =
+        usual.iter().filter(|(name, _)| !headers.iter().any(|(it, _)| it == name)).chain(headers);
+    let fields: Vec<u8> =
+        fields.flat_map(|(name, value)| [vec![0x10], text(name), text(value)].concat()).collect();
     let mut conn = Connection::to(&gate.address);
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-    conn.send([preface, frame(4, 0, 0, b""), frame(1, 4, 1, &fields), frame(0, 1, 1, body.as_bytes())].concat())
-        .unwrap();
+    conn.send(
+        [preface, frame(4, 0, 0, b""), frame(1, 4, 1, &fields), frame(0, 1, 1, body.as_bytes())]
+            .concat(),
+    )
+    .unwrap();
     // Read until the request gets a response or is reset, or the connection is closed.
     while let Ok(head) = conn.exactly::<9>() {
         let length = usize::from(head[1]) << 8 | usize::from(head[2]);
@@ -195,7 +240,11 @@ fn by_http2(gate: &Gate, headers: &[(&str, &str)], body: &str) {
 fn cookies_of_http2_arrive_in_one_header() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
-    by_http2(&gate, &[(":path", "/a"), ("cookie", "theme=dark"), ("cookie", "sessionid=2")], "hello");
+    by_http2(
+        &gate,
+        &[(":path", "/a"), ("cookie", "theme=dark"), ("cookie", "sessionid=2")],
+        "hello",
+    );
     assert_eq!(app.last().all("cookie"), ["theme=dark; sessionid=2"]);
 }
 
@@ -224,7 +273,11 @@ fn http2_smuggles_nothing_into_http1() {
         for seen in app.requests().iter().filter(|it| it.whole) {
             assert!(!seen.head.to_lowercase().contains("smuggled"), "{headers:?}: {}", seen.head);
             let ways = seen.all("transfer-encoding").len() + seen.all("content-length").len();
-            assert!(!seen.operation().contains("/hidden") && ways == 1, "{headers:?}: {}", seen.head);
+            assert!(
+                !seen.operation().contains("/hidden") && ways == 1,
+                "{headers:?}: {}",
+                seen.head
+            );
             assert_eq!(seen.all("host").len(), 1, "{headers:?}: {}", seen.head);
         }
     }

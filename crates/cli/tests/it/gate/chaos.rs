@@ -103,7 +103,8 @@ fn a_key_runs_once_whatever_breaks() {
         let key = format!("round-{round}");
         let headers = format!("Idempotency-Key: {key}\r\nX-Round: {key}\r\n");
         let results = std::thread::scope(|scope| {
-            let insisting = scope.spawn(|| concurrently(clients, |_| retry_until_known(&to_gate, &headers, &rng)));
+            let insisting = scope
+                .spawn(|| concurrently(clients, |_| retry_until_known(&to_gate, &headers, &rng)));
             // The gate is not killed in the first round or in the extra rounds, so that some
             // clients get a response.
             for _ in 0..if round < rounds { round.min(2) } else { 0 } {
@@ -113,12 +114,19 @@ fn a_key_runs_once_whatever_breaks() {
             }
             insisting.join().unwrap()
         });
-        let runs: Vec<_> = app.requests().into_iter().filter(|it| it.header("x-round") == key && it.whole).collect();
+        let runs: Vec<_> = app
+            .requests()
+            .into_iter()
+            .filter(|it| it.header("x-round") == key && it.whole)
+            .collect();
         let context = format!("seed {seed}, round {round}: {} runs, {results:?}", runs.len());
         assert!(runs.len() <= 1, "{context}");
-        let responses: Vec<_> = results.iter().filter(|result| *result != "needs-reconcile").collect();
+        let responses: Vec<_> =
+            results.iter().filter(|result| *result != "needs-reconcile").collect();
         assert!(
-            responses.iter().all(|result| runs.len() == 1 && **result == format!("charge {}", runs[0].number)),
+            responses
+                .iter()
+                .all(|result| runs.len() == 1 && **result == format!("charge {}", runs[0].number)),
             "{context}"
         );
         if responses.len() < clients {

@@ -20,8 +20,10 @@ fn has_documentation(refused: &Message) -> bool {
 fn the_key_is_a_string_of_rfc_9651() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
-    let result =
-        |value: &str| send_request(&gate.address, "POST /a", &format!("Idempotency-Key: {value}\r\n"), "{}").summary();
+    let result = |value: &str| {
+        send_request(&gate.address, "POST /a", &format!("Idempotency-Key: {value}\r\n"), "{}")
+            .summary()
+    };
     let strings = [
         "\"8e03978e-40d5-43e8-bc93-6894a57f9324\"",
         "\"clkyoesmbgybucifusbbtdsbohtyuuwz\"",
@@ -36,7 +38,11 @@ fn the_key_is_a_string_of_rfc_9651() {
         assert_eq!(result(string), format!("201 charge {}, again", n + 1), "{string}");
     }
     ok(gate.records(), &["gate", "get", r#"a "quoted" word and a \"#]);
-    assert_eq!(result("\"parameters\""), "201 charge 7, again", "parameters are not part of the value");
+    assert_eq!(
+        result("\"parameters\""),
+        "201 charge 7, again",
+        "parameters are not part of the value"
+    );
     let long = "0123456789abcdef".repeat(16)[1..].to_owned();
     assert_eq!(result(&format!("\"{long}\"")), "201 charge 8");
     for wrong in [
@@ -52,10 +58,16 @@ fn the_key_is_a_string_of_rfc_9651() {
         &format!("\"{long}x\""),
         &format!("{long}x"),
     ] {
-        let refused = send_request(&gate.address, "POST /a", &format!("Idempotency-Key: {wrong}\r\n"), "{}");
+        let refused =
+            send_request(&gate.address, "POST /a", &format!("Idempotency-Key: {wrong}\r\n"), "{}");
         assert_eq!(refused.summary(), "400 key-malformed", "`{wrong}`");
     }
-    let two = send_request(&gate.address, "POST /a", "Idempotency-Key: \"a\"\r\nIdempotency-Key: \"a\"\r\n", "{}");
+    let two = send_request(
+        &gate.address,
+        "POST /a",
+        "Idempotency-Key: \"a\"\r\nIdempotency-Key: \"a\"\r\n",
+        "{}",
+    );
     assert_eq!(two.summary(), "400 key-malformed");
     assert_eq!(app.runs(), 8);
 }
@@ -67,7 +79,8 @@ fn the_key_is_a_string_of_rfc_9651() {
 fn keys_are_compared_exactly() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
-    let keys = ["\"key\"", "\"Key\"", "\"key \"", "\" key\"", "\"k%65y\"", "\"key;a=1\"", "\"key/\""];
+    let keys =
+        ["\"key\"", "\"Key\"", "\"key \"", "\" key\"", "\"k%65y\"", "\"key;a=1\"", "\"key/\""];
     for (n, key) in keys.iter().enumerate() {
         assert_eq!(gate.post("/a", key, "{}"), format!("201 charge {}", n + 1), "{key}");
     }
@@ -85,7 +98,10 @@ fn a_response_states_when_its_key_expires() {
     for _ in 0..2 {
         let expires = gate.keyed("/a", "k", "", "{}").header("idempotency-key-expires");
         // As in `Sun, 06 Nov 1994 08:49:37 GMT`.
-        assert!(expires.len() == 29 && expires.ends_with(" GMT") && &expires[3..5] == ", ", "{expires}");
+        assert!(
+            expires.len() == 29 && expires.ends_with(" GMT") && &expires[3..5] == ", ",
+            "{expires}"
+        );
     }
     assert!(!gate.send("POST /a", "", "{}").has("idempotency-key-expires"));
 }
@@ -100,7 +116,10 @@ fn content_and_key_both_count() {
     assert_eq!(gate.post("/a", "\"one\"", "{\"a\":1}"), "201 charge 1");
     assert_eq!(gate.post("/a", "\"two\"", "{\"a\":1}"), "201 charge 2");
     let refused = gate.keyed("/a", "\"one\"", "", "{\"a\":2}");
-    assert_eq!((refused.summary(), refused.text().contains("charge")), ("422 mismatch".to_owned(), false));
+    assert_eq!(
+        (refused.summary(), refused.text().contains("charge")),
+        ("422 mismatch".to_owned(), false)
+    );
 }
 
 /// 2.6: a first request is processed normally; a retry after it "SHOULD" get "a response consistent
@@ -138,7 +157,11 @@ fn refusals_have_their_status_and_a_link() {
             "{missing:?}"
         );
         let reused = gate.keyed("/a", "\"k\"", "", "[]");
-        assert_eq!((reused.summary(), has_documentation(&reused)), ("422 mismatch".to_owned(), true), "{reused:?}");
+        assert_eq!(
+            (reused.summary(), has_documentation(&reused)),
+            ("422 mismatch".to_owned(), true),
+            "{reused:?}"
+        );
     }
     assert_eq!(app.runs(), 1);
 }
@@ -149,9 +172,12 @@ fn refusals_have_their_status_and_a_link() {
 fn a_guessed_key_is_worth_nothing() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
-    let by = |token: &str, body: &str| gate.keyed("/a", "1", &format!("Authorization: Bearer {token}\r\n"), body);
+    let by = |token: &str, body: &str| {
+        gate.keyed("/a", "1", &format!("Authorization: Bearer {token}\r\n"), body)
+    };
     assert_eq!(by("alice", "{\"to\":\"bob\"}").summary(), "201 charge 1");
-    let guessed = [by("mallory", "{\"to\":\"bob\"}"), gate.keyed("/a", "1", "", "{\"to\":\"bob\"}")];
+    let guessed =
+        [by("mallory", "{\"to\":\"bob\"}"), gate.keyed("/a", "1", "", "{\"to\":\"bob\"}")];
     for response in guessed {
         assert!(!response.text().contains("charge 1"), "{response:?}");
     }
@@ -160,7 +186,8 @@ fn a_guessed_key_is_worth_nothing() {
         let key = format!("Cookie: theme=dark\r\nIdempotency-Key: {key}\r\n");
         [(); 2].map(|()| gate.send("POST /a", &key, "{}").summary())
     };
-    for key in ["1", "order-17", "undefined", "null", "[object Object]", "$KEY", "1111111111111111"] {
+    for key in ["1", "order-17", "undefined", "null", "[object Object]", "$KEY", "1111111111111111"]
+    {
         assert_eq!(by_stranger(key), ["400 key-malformed"; 2], "{key}");
     }
     assert_eq!(by_stranger("8f14e45f-ceea-467f"), ["201 charge 2", "201 charge 2, again"]);
@@ -168,6 +195,8 @@ fn a_guessed_key_is_worth_nothing() {
     for key in ["../../etc/passwd", "' OR 1=1 --", "%0d%0aX-A: b", "a\\b"] {
         let result = gate.post("/a", key, "{}");
         assert!(result.starts_with("201 charge") && !result.ends_with("again"), "{key}: {result}");
-        assert!(ok(gate.records(), &["gate", "get", key]).contains(&app.last().header("tenure-key")));
+        assert!(
+            ok(gate.records(), &["gate", "get", key]).contains(&app.last().header("tenure-key"))
+        );
     }
 }

@@ -19,7 +19,11 @@ fn an_old_owner_is_refused() {
     let stale = write(&gate, "POST /report", "report;32");
     assert_eq!(stale.summary(), "412 fenced");
     let problem: serde_json::Value = serde_json::from_slice(&stale.body).unwrap();
-    assert_eq!((&problem["type"], &problem["highest"]), (&"urn:tenure:guard:fenced".into(), &"33".into()), "{problem}");
+    assert_eq!(
+        (&problem["type"], &problem["highest"]),
+        (&"urn:tenure:guard:fenced".into(), &"33".into()),
+        "{problem}"
+    );
     assert_eq!(result(&gate, "report;34"), "201 charge 3");
     assert_eq!(result(&gate, "other;1"), "201 charge 4", "each resource has its own token");
     // Reads are not fenced, and neither are writes that name no lock.
@@ -40,9 +44,17 @@ fn an_old_owner_is_refused() {
 fn a_wrong_token_is_refused() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
-    for wrong in
-        ["report", "report;", ";1", "report;x", "report;-1", "report;1.5", "report;18446744073709551616", "1", ""]
-    {
+    for wrong in [
+        "report",
+        "report;",
+        ";1",
+        "report;x",
+        "report;-1",
+        "report;1.5",
+        "report;18446744073709551616",
+        "1",
+        "",
+    ] {
         let refused = write(&gate, "PUT /report", wrong);
         assert_eq!(refused.status(), 400, "`{wrong}`: {refused:?}");
         refused.summary();
@@ -74,10 +86,16 @@ fn writes_to_one_resource_are_serialised() {
         // Writes to other resources are not blocked. They also give the new owner's write time to
         // reach the gate.
         for n in 0..20 {
-            assert_eq!(write(&gate, "PUT /other", &format!("other{n};1")).summary(), format!("201 charge {}", n + 2));
+            assert_eq!(
+                write(&gate, "PUT /other", &format!("other{n};1")).summary(),
+                format!("201 charge {}", n + 2)
+            );
         }
         latch.open();
-        assert_eq!((old.join().unwrap(), new.join().unwrap()), ("201 charge 1".to_owned(), "201 charge 22".to_owned()));
+        assert_eq!(
+            (old.join().unwrap(), new.join().unwrap()),
+            ("201 charge 1".to_owned(), "201 charge 22".to_owned())
+        );
     });
     assert_eq!(app.last().operation(), "PUT /new");
     assert_eq!(write(&gate, "PUT /old", "report;1").summary(), "412 fenced");
@@ -129,7 +147,10 @@ fn a_route_can_name_the_resource() {
         assert_eq!(result(path, "6"), "412 fenced", "{path}");
     }
     // The name of the lock is the decoded path.
-    assert_eq!(result("PUT /reports/b%C3%BCro%201", "reports/büro 1;6"), "200 PUT /reports/b%C3%BCro%201");
+    assert_eq!(
+        result("PUT /reports/b%C3%BCro%201", "reports/büro 1;6"),
+        "200 PUT /reports/b%C3%BCro%201"
+    );
     // A request to another path that names the same resource is checked against the same fencing
     // token.
     assert_eq!(result("POST /elsewhere", "reports/a;6"), "412 fenced");

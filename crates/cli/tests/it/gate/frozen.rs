@@ -21,12 +21,18 @@ ignore_fields = ["/sent_at", "?sent_at"]
 
 const JSON: &str = "Content-Type: application/json\r\n";
 /// A token with the issuer `shop` and the subject `ada`.
-const JWT: &str = "Authorization: Bearer eyJhbGciOiJIUzI1NiJ9.eyJpc3MiOiJzaG9wIiwic3ViIjoiYWRhIn0.c2ln\r\n";
+const JWT: &str =
+    "Authorization: Bearer eyJhbGciOiJIUzI1NiJ9.eyJpc3MiOiJzaG9wIiwic3ViIjoiYWRhIn0.c2ln\r\n";
 
 /// Idempotency key, path, headers and body. Add rows, but never change one.
 const REQUESTS: &[(&str, &str, &[&str], &str)] = &[
     ("guest-8f14e45f-ceea-467f", "/pay", &[JSON, "Cookie: theme=dark\r\n"], r#"{"eur": 10}"#),
-    ("basic", "/pay?b=2&a=1", &[JSON, "Authorization: Basic YWRhOnNlY3JldA==\r\n"], r#"{"eur": 10}"#),
+    (
+        "basic",
+        "/pay?b=2&a=1",
+        &[JSON, "Authorization: Basic YWRhOnNlY3JldA==\r\n"],
+        r#"{"eur": 10}"#,
+    ),
     ("jwt", "/orders/7/pay/", &[JSON, JWT, "X-HTTP-Method-Override: PATCH\r\n"], r#"{"eur": 10}"#),
     ("opaque", "/pay", &[JSON, "Authorization: Bearer opaque\r\n"], r#"{"eur": 10}"#),
     ("opaque-8f14e45f-ceea-467f", "/pay", &["X-Api-Key: opaque\r\nUser-Agent: curl\r\n"], "text"),
@@ -34,7 +40,10 @@ const REQUESTS: &[(&str, &str, &[&str], &str)] = &[
     (
         "cookie",
         "/pay",
-        &["Content-Type: application/x-www-form-urlencoded\r\n", "Cookie: sessionid=1; csrftoken=2; theme=dark\r\n"],
+        &[
+            "Content-Type: application/x-www-form-urlencoded\r\n",
+            "Cookie: sessionid=1; csrftoken=2; theme=dark\r\n",
+        ],
         "eur=10&csrfmiddlewaretoken=3",
     ),
     (
@@ -57,12 +66,22 @@ fn a_gate_names_its_records_as_earlier_releases_did() {
     let app = App::charging();
     let gate = Gate::start(&format!("http://{}", app.address), SETTINGS, &["--service", "shop"]);
     let long_path = "/long".repeat(250);
-    for &(key, path, headers, body) in [REQUESTS, &[("long", &long_path, &[JWT], "")]].concat().iter() {
+    for &(key, path, headers, body) in
+        [REQUESTS, &[("long", &long_path, &[JWT], "")]].concat().iter()
+    {
         let headers = format!("Idempotency-Key: {key}\r\n{}", headers.concat());
-        assert!(gate.send(&format!("POST {path}"), &headers, body).summary().starts_with("201 charge"), "{key}");
+        assert!(
+            gate.send(&format!("POST {path}"), &headers, body).summary().starts_with("201 charge"),
+            "{key}"
+        );
     }
     let list = http(gate.records(), "GET", "/v1/idempotency?all_scopes=true", "", b"").unwrap();
     let list: Value = serde_json::from_str(&list.body).unwrap();
-    let describe = |record: &Value| format!("{} {} {}\n", record["key"], record["scope"], record["fingerprint"]);
-    check_lines("gate-records.txt", &String::from_iter(list["records"].as_array().unwrap().iter().map(describe)));
+    let describe = |record: &Value| {
+        format!("{} {} {}\n", record["key"], record["scope"], record["fingerprint"])
+    };
+    check_lines(
+        "gate-records.txt",
+        &String::from_iter(list["records"].as_array().unwrap().iter().map(describe)),
+    );
 }

@@ -73,9 +73,14 @@ impl Gate {
             all.push(upstream.to_owned());
         }
         if !flags.contains(&"--endpoints") {
-            all.extend(["--data-dir".to_owned(), directory.path().join("data").display().to_string()]);
+            all.extend([
+                "--data-dir".to_owned(),
+                directory.path().join("data").display().to_string(),
+            ]);
             // Only the tests of an outage, which have a separate server, let this timeout expire.
-            all.extend(["--records-listen", "127.0.0.1:0", "--command-timeout", "60s"].map(str::to_owned));
+            all.extend(
+                ["--records-listen", "127.0.0.1:0", "--command-timeout", "60s"].map(str::to_owned),
+            );
         }
         if !settings.is_empty() {
             let file = directory.path().join("gate.toml");
@@ -84,7 +89,8 @@ impl Gate {
         }
         all.extend(flags.iter().map(|&flag| flag.to_owned()));
         let process = spawn(program, &all, &directory);
-        let mut gate = Self { process, address: String::new(), output: String::new(), flags: all, directory };
+        let mut gate =
+            Self { process, address: String::new(), output: String::new(), flags: all, directory };
         gate.await_ready();
         gate
     }
@@ -125,7 +131,9 @@ impl Gate {
     fn await_log(&self, text: &str) -> String {
         let find = || {
             let log = self.log();
-            log.split_inclusive('\n').find(|line| line.contains(text) && line.ends_with('\n')).map(str::to_owned)
+            log.split_inclusive('\n')
+                .find(|line| line.contains(text) && line.ends_with('\n'))
+                .map(str::to_owned)
         };
         wait_for(&format!("the log to say `{text}`"), || find().is_some());
         find().unwrap()
@@ -166,7 +174,8 @@ impl Gate {
     }
 
     fn keyed(&self, path: &str, key: &str, headers: &str, body: &str) -> Message {
-        let headers = format!("Content-Type: application/json\r\nIdempotency-Key: {key}\r\n{headers}");
+        let headers =
+            format!("Content-Type: application/json\r\nIdempotency-Key: {key}\r\n{headers}");
         self.send(&format!("POST {path}"), &headers, body)
     }
 }
@@ -179,7 +188,11 @@ impl Drop for Gate {
 }
 
 fn spawn(mut program: Command, flags: &[String], directory: &tempfile::TempDir) -> Child {
-    let log = fs::OpenOptions::new().create(true).append(true).open(directory.path().join("log")).unwrap();
+    let log = fs::OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(directory.path().join("log"))
+        .unwrap();
     let out = fs::File::create(directory.path().join("out")).unwrap();
     isolated(&mut program).args(flags).stdin(Stdio::null()).stdout(out).stderr(log).spawn().unwrap()
 }

@@ -22,7 +22,10 @@ fn a_timeout_after_the_charge_does_not_free_the_key() {
         let (path, key) = (format!("/{status}"), format!("k{status}"));
         assert_eq!(gate.post(&path, &key, "{}"), format!("{status} sorry"));
         let again = gate.keyed(&path, &key, "", "{}");
-        assert_eq!((again.summary(), &*again.header("idempotency-retry")), ("409 needs-reconcile".to_owned(), "ask"));
+        assert_eq!(
+            (again.summary(), &*again.header("idempotency-retry")),
+            ("409 needs-reconcile".to_owned(), "ask")
+        );
     }
     assert_eq!(app.runs(), statuses.len());
 }
@@ -34,17 +37,25 @@ fn the_exchange_continues_without_its_client() {
     let gate = Gate::with(&app, "[[route]]\nmatch = \"POST /impatient\"\nwait = \"0s\"\n");
     for (runs, path) in [(1, "/impatient"), (2, "/charge")] {
         let mut client = Connection::to(&gate.address);
-        client.send(request(&format!("POST {path}"), &format!("Idempotency-Key: k{runs}\r\n"), b"{}")).unwrap();
+        client
+            .send(request(&format!("POST {path}"), &format!("Idempotency-Key: k{runs}\r\n"), b"{}"))
+            .unwrap();
         app.await_runs(runs);
         client.end();
     }
     // By now the gate has had time to notice that both clients have gone.
     let busy = gate.send("POST /impatient", "Idempotency-Key: k1\r\n", "{}");
-    assert_eq!((busy.summary(), &*busy.header("idempotency-retry")), ("409 in-flight".to_owned(), "same-key"));
+    assert_eq!(
+        (busy.summary(), &*busy.header("idempotency-retry")),
+        ("409 in-flight".to_owned(), "same-key")
+    );
     assert!(busy.header("retry-after").parse::<u32>().unwrap() > 0);
     latch.open();
     // This retry may arrive while the first request is still running.
-    assert_eq!(gate.send("POST /charge", "Idempotency-Key: k2\r\n", "{}").summary(), "201 charge 2, again");
+    assert_eq!(
+        gate.send("POST /charge", "Idempotency-Key: k2\r\n", "{}").summary(),
+        "201 charge 2, again"
+    );
     let result = || gate.send("POST /impatient", "Idempotency-Key: k1\r\n", "{}").summary();
     wait_for("the first response", || result() != "409 in-flight");
     assert_eq!(result(), "201 charge 1, again");
@@ -82,7 +93,11 @@ fn keyed_requests_have_connections_of_their_own() {
     // expired.
     let app = App::start(|request, conn| {
         charge(request, conn)?;
-        if request.operation().starts_with("POST") { Err(Error::other("idle for too long")) } else { Ok(()) }
+        if request.operation().starts_with("POST") {
+            Err(Error::other("idle for too long"))
+        } else {
+            Ok(())
+        }
     });
     let gate = Gate::with_defaults(&app);
     for n in 0..40 {
@@ -93,14 +108,16 @@ fn keyed_requests_have_connections_of_their_own() {
     }
     let seen = app.requests();
     let keyed = seen.iter().filter(|it| it.operation() == "POST /charge");
-    let shared = keyed.filter(|post| seen.iter().filter(|it| it.connection == post.connection).count() > 1);
+    let shared =
+        keyed.filter(|post| seen.iter().filter(|it| it.connection == post.connection).count() > 1);
     assert_eq!(shared.count(), 0, "a connection that was used before may be closed already");
 }
 
 /// The application dies while it processes the request, and the gate does not send it again.
 #[test]
 fn what_was_sent_is_never_sent_twice() {
-    let app = App::start(|request, _| Err(Error::other(format!("died of {}", request.operation()))));
+    let app =
+        App::start(|request, _| Err(Error::other(format!("died of {}", request.operation()))));
     let gate = Gate::with_defaults(&app);
     for (n, body) in ["{}", ""].into_iter().enumerate() {
         let key = format!("k{n}");
@@ -127,7 +144,9 @@ fn the_key_is_passed_on_under_our_own_name() {
     let sent = |path: &str, headers: &str| {
         assert_eq!(gate.send(&format!("POST {path}"), headers, "").status(), 201);
         let got = app.last();
-        let raw = ["idempotency-key", "x-idempotency-key", "tenure_key"].map(|name| got.header(name)).concat();
+        let raw = ["idempotency-key", "x-idempotency-key", "tenure_key"]
+            .map(|name| got.header(name))
+            .concat();
         format!("{} {raw}", got.header("tenure-key").len())
     };
     assert_eq!(sent("/charge", "Idempotency-Key: one\r\n"), "64 ");
@@ -135,7 +154,11 @@ fn the_key_is_passed_on_under_our_own_name() {
     assert_eq!(sent("/charge", "Idempotency-Key: three\r\nX-Idempotency-Key: three\r\n"), "64 ");
     assert_eq!(sent("/own", "X-Idempotency-Key: four\r\n"), "64 ");
     assert_eq!(sent("/charge", "X-Idempotency-Key: older\r\n"), "64 ");
-    assert_eq!(sent("/passed", "Idempotency-Key: \"five\"\r\n"), "64 \"five\"", "as the client sent it");
+    assert_eq!(
+        sent("/passed", "Idempotency-Key: \"five\"\r\n"),
+        "64 \"five\"",
+        "as the client sent it"
+    );
     // A client cannot forge the header with which the gate reports a checked key.
     assert_eq!(sent("/charge", "Tenure-Key: forged\r\nTenure_Key: forged\r\n"), "0 ");
     assert_eq!(sent("/charge", "Tenure-Key: forged\r\nIdempotency-Key: six\r\n"), "64 ");
@@ -143,12 +166,17 @@ fn the_key_is_passed_on_under_our_own_name() {
 
 #[test]
 fn the_effect_key_belongs_to_one_request_of_one_caller() {
-    let app = App::start(|request, conn| respond(conn, request.header("x-status").parse().unwrap(), "", ""));
+    let app = App::start(|request, conn| {
+        respond(conn, request.header("x-status").parse().unwrap(), "", "")
+    });
     let gate = Gate::with(&app, "[[route]]\nmatch = 'POST /named'\ncaller = 'header:X-User'");
     let effect_key = |path: &str, caller: &str, status: u16, body: &str| {
         let headers = format!("Idempotency-Key: december\r\n{caller}\r\nX-Status: {status}\r\n");
         let runs = app.runs();
-        assert_eq!((gate.send(&format!("POST {path}"), &headers, body).status(), app.runs()), (status, runs + 1));
+        assert_eq!(
+            (gate.send(&format!("POST {path}"), &headers, body).status(), app.runs()),
+            (status, runs + 1)
+        );
         app.last().header("tenure-key")
     };
     let of_ann = effect_key("/named", "X-User: ann", 409, "30");
@@ -165,9 +193,13 @@ fn the_effect_key_belongs_to_one_request_of_one_caller() {
     assert_ne!(effect_key("/named", "X-User: ann", 201, "30"), of_ann);
 
     // Opaque tokens name no caller. Two callers may choose the same word, but not the same UUID.
-    for (key, is_one_caller) in [("subscription-2026-12", false), ("8e03978e-40d5-43e8-bc93-6894a57f9324", true)] {
+    for (key, is_one_caller) in
+        [("subscription-2026-12", false), ("8e03978e-40d5-43e8-bc93-6894a57f9324", true)]
+    {
         let [first, retry, other] = ["a", "a", "b"].map(|token| {
-            let headers = format!("Idempotency-Key: {key}\r\nAuthorization: Bearer {token}\r\nX-Status: 429\r\n");
+            let headers = format!(
+                "Idempotency-Key: {key}\r\nAuthorization: Bearer {token}\r\nX-Status: 429\r\n"
+            );
             assert_eq!(gate.send("POST /opaque", &headers, "30").status(), 429);
             app.last().header("tenure-key")
         });
@@ -182,7 +214,15 @@ fn the_result_of_an_operator_is_always_a_valid_response() {
     gate.post("/charge", "k", "");
     ok(
         gate.records(),
-        &["gate", "settle", "complete", "k", "--status=101", "--header=content-length=99", "--body=paid"],
+        &[
+            "gate",
+            "settle",
+            "complete",
+            "k",
+            "--status=101",
+            "--header=content-length=99",
+            "--body=paid",
+        ],
     );
     assert_eq!(gate.post("/charge", "k", ""), "200 paid, again");
 }
@@ -193,7 +233,10 @@ fn a_long_request_is_in_flight_as_long_as_it_runs() {
     let (app, latch) = App::held();
     let gate = Gate::with(&app, "[[route]]\nmatch = 'POST *'\ntimeout = '500ms'\nwait = '500ms'\n");
     let first = gate.keyed("/export", "k", "", "{}");
-    assert_eq!((first.summary(), &*first.header("idempotency-retry")), ("504 in-flight".to_owned(), "same-key"));
+    assert_eq!(
+        (first.summary(), &*first.header("idempotency-retry")),
+        ("504 in-flight".to_owned(), "same-key")
+    );
     for _ in 0..2 {
         assert_eq!(gate.post("/export", "k", "{}"), "409 in-flight");
     }
@@ -232,13 +275,17 @@ fn without_a_majority_the_application_sees_no_keyed_request() {
     let app = App::charging();
     let (mut members, cluster) = members::stable_three(&[]);
     let endpoints: Vec<_> = members.iter().map(|it| it.address().to_owned()).collect();
-    let gate = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &endpoints.join(",")]);
+    let gate =
+        Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &endpoints.join(",")]);
     assert_eq!(gate.post("/charge", "before", "{}"), "201 charge 1");
     members[0].server.kill();
     members[1].server.kill();
     let begun = Instant::now();
     let refused = gate.keyed("/charge", "k", "", "{}");
-    assert_eq!((refused.summary(), &*refused.header("idempotency-retry")), ("503 unavailable".to_owned(), "same-key"));
+    assert_eq!(
+        (refused.summary(), &*refused.header("idempotency-retry")),
+        ("503 unavailable".to_owned(), "same-key")
+    );
     assert!(refused.has("retry-after"), "{refused:?}");
     // The gate must refuse quickly, or clients would time out first.
     assert_fast("the refusal", begun.elapsed(), Duration::from_secs(8));
@@ -258,7 +305,8 @@ fn without_a_majority_the_application_sees_no_keyed_request() {
 fn a_response_that_could_not_be_stored_arrives_and_is_stored_later() {
     let mut records = Server::start(&[]);
     let (app, latch) = App::held();
-    let gate = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address]);
+    let gate =
+        Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address]);
     std::thread::scope(|scope| {
         let first = scope.spawn(|| gate.post("/charge", "k", "{}"));
         app.await_runs(1);
@@ -283,7 +331,8 @@ fn a_response_that_could_not_be_stored_arrives_and_is_stored_later() {
 fn nothing_runs_after_the_records_were_lost() {
     let mut records = Server::start(&[]);
     let app = App::charging();
-    let mut gate = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address]);
+    let mut gate =
+        Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address]);
     for n in 1..=30 {
         assert_eq!(gate.post("/charge", &format!("k{n}"), "{}"), format!("201 charge {n}"));
     }
@@ -314,18 +363,37 @@ fn a_gate_continues_after_a_restore_and_asks_its_hook_first() {
         move |_, conn| respond(conn, 200, "", *decision.lock().unwrap())
     });
     let settings = format!("[[route]]\nmatch = 'POST *'\nsettle = 'http://{}/'", hook.address);
-    let gate = Gate::start(&format!("http://{}", app.address), &settings, &["--endpoints", &records.address]);
+    let gate = Gate::start(
+        &format!("http://{}", app.address),
+        &settings,
+        &["--endpoints", &records.address],
+    );
     assert_eq!(gate.post("/charge", "old", "{}"), "201 charge 1");
     let backup = records.directory.path().join("backup").display().to_string();
     ok(&records.address, &["snapshot", "save", &backup]);
     assert_eq!(gate.post("/charge", "lost", "{}"), "201 charge 2");
     records.stop();
     std::fs::remove_dir_all(&records.data).unwrap();
-    ok(&records.address, &["restore", &backup, "--replace", "--name=n0", "--data-dir", records.data.to_str().unwrap()]);
+    ok(
+        &records.address,
+        &[
+            "restore",
+            &backup,
+            "--replace",
+            "--name=n0",
+            "--data-dir",
+            records.data.to_str().unwrap(),
+        ],
+    );
     records.start_again(&[]);
-    wait_for("the gate to reconnect", || gate.post("/charge", "old", "{}") == "201 charge 1, again");
+    wait_for("the gate to reconnect", || {
+        gate.post("/charge", "old", "{}") == "201 charge 1, again"
+    });
     assert_eq!(gate.post("/charge", "lost", "{}"), "409 in-flight");
-    assert!(!ok(&records.address, &["once", "list"]).contains("lost"), "nothing is left for a person");
+    assert!(
+        !ok(&records.address, &["once", "list"]).contains("lost"),
+        "nothing is left for a person"
+    );
     *decision.lock().unwrap() = r#"{"decision": "complete", "status": 201, "body": "charge 2"}"#;
     assert_eq!(gate.post("/charge", "lost", "{}"), "201 charge 2, again");
     *decision.lock().unwrap() = r#"{"decision": "release"}"#;
@@ -340,14 +408,32 @@ fn a_request_whose_record_is_lost_while_it_runs_gets_its_response() {
     let records = Server::start(&[]);
     let address = records.address.clone();
     let app = App::start(move |_, conn| {
-        let listed = crate::common::http(&address, "GET", "/v1/idempotency?all_scopes=true", "", b"").unwrap();
-        for record in serde_json::from_str::<serde_json::Value>(&listed.body)?["records"].as_array().unwrap() {
+        let listed =
+            crate::common::http(&address, "GET", "/v1/idempotency?all_scopes=true", "", b"")
+                .unwrap();
+        for record in
+            serde_json::from_str::<serde_json::Value>(&listed.body)?["records"].as_array().unwrap()
+        {
             let [scope, token] = ["scope", "attempt"].map(|field| record[field].as_str().unwrap());
-            ok(&address, &["once", "delete", "k", "--scope", scope, "--token", token, "--reason", "as by a restore"]);
+            ok(
+                &address,
+                &[
+                    "once",
+                    "delete",
+                    "k",
+                    "--scope",
+                    scope,
+                    "--token",
+                    token,
+                    "--reason",
+                    "as by a restore",
+                ],
+            );
         }
         respond(conn, 201, "", "paid")
     });
-    let gate = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address]);
+    let gate =
+        Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address]);
     assert_eq!(gate.post("/charge", "k", "{}"), "201 paid");
 }
 
@@ -355,12 +441,15 @@ fn a_request_whose_record_is_lost_while_it_runs_gets_its_response() {
 fn a_request_with_an_unknown_outcome_is_one_row_with_its_reason() {
     let records = Server::start(&[]);
     let app = App::start(|_, conn| respond(conn, 504, "", "late"));
-    let gate = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address]);
+    let gate =
+        Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address]);
     assert_eq!(gate.post("/charge", "order-7", "{}"), "504 late");
     let retry = gate.keyed("/charge", "order-7", "", "{}");
     assert!(retry.status() == 409 && !retry.text().contains("504"), "{retry:?}");
     assert_eq!(ok(&records.address, &["once", "list"]).matches("order-7").count(), 1);
-    assert!(ok(&records.address, &["once", "get", "order-7"]).contains("outcome unknown: status 504"));
+    assert!(
+        ok(&records.address, &["once", "get", "order-7"]).contains("outcome unknown: status 504")
+    );
     ok(&records.address, &["once", "reconcile", "order-7", "release"]);
 }
 
@@ -400,7 +489,8 @@ fn a_killed_gate_leaves_an_unknown_outcome() {
 fn two_gates_share_their_records() {
     let (app, latch) = App::held();
     let one = Gate::with_defaults(&app);
-    let other = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", one.records()]);
+    let other =
+        Gate::start(&format!("http://{}", app.address), "", &["--endpoints", one.records()]);
     assert_eq!(other.records(), one.records());
     assert!(
         other.line("records").len() > other.records().len(),
@@ -408,7 +498,8 @@ fn two_gates_share_their_records() {
         other.output
     );
     let results = std::thread::scope(|scope| {
-        let many = scope.spawn(|| concurrently(20, |n| [&one, &other][n % 2].post("/charge", "k", "{}")));
+        let many =
+            scope.spawn(|| concurrently(20, |n| [&one, &other][n % 2].post("/charge", "k", "{}")));
         app.await_runs(1);
         latch.open();
         many.join().unwrap()
@@ -425,7 +516,8 @@ fn two_gates_share_their_records() {
 #[ignore = "needs a minute"]
 fn the_key_outlives_its_response() {
     let app = App::charging();
-    let gate = Gate::with(&app, "[[route]]\nmatch = 'POST *'\nretention = '1m'\nkey_retention = '10m'\n");
+    let gate =
+        Gate::with(&app, "[[route]]\nmatch = 'POST *'\nretention = '1m'\nkey_retention = '10m'\n");
     let began = Instant::now();
     let first = gate.keyed("/charge", "k", "", "{}");
     assert!(first.has("idempotency-key-expires"), "{first:?}");
@@ -458,7 +550,11 @@ fn an_unreachable_application_leaves_the_key_free() {
     drop(app);
     for _ in 0..2 {
         let away = gate.keyed("/charge", "k", "", "{}");
-        assert_eq!((away.status(), away.header("idempotency-retry").as_str()), (502, "same-key"), "{away:?}");
+        assert_eq!(
+            (away.status(), away.header("idempotency-retry").as_str()),
+            (502, "same-key"),
+            "{away:?}"
+        );
         assert!(!away.has("idempotency-key-expires"), "{away:?}");
         assert!(!away.text().contains(&address), "only the log has it: {away:?}");
     }
@@ -505,8 +601,14 @@ fn an_upgrade_offer_does_not_bypass_the_key() {
         let offer = format!(
             "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: {protocol}\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n"
         );
-        assert_eq!(gate.keyed("/a", protocol, &offer, "{}").summary(), format!("201 charge {}", n + 1));
-        assert_eq!(gate.keyed("/a", protocol, &offer, "{}").summary(), format!("201 charge {}, again", n + 1));
+        assert_eq!(
+            gate.keyed("/a", protocol, &offer, "{}").summary(),
+            format!("201 charge {}", n + 1)
+        );
+        assert_eq!(
+            gate.keyed("/a", protocol, &offer, "{}").summary(),
+            format!("201 charge {}, again", n + 1)
+        );
         assert!(!app.last().has("http2-settings"), "{}", app.last().head);
     }
 }
@@ -527,8 +629,9 @@ fn a_key_stays_used_when_another_caller_gives_it_up() {
         }
     });
     let gate = Gate::with_defaults(&app);
-    let by =
-        |token: &str, body: &str| gate.keyed("/a", "1", &format!("Authorization: Bearer {token}\r\n"), body).summary();
+    let by = |token: &str, body: &str| {
+        gate.keyed("/a", "1", &format!("Authorization: Bearer {token}\r\n"), body).summary()
+    };
     std::thread::scope(|scope| {
         let first = scope.spawn(|| by("one", "[1]"));
         app.await_runs(1);

@@ -9,7 +9,8 @@ use super::Gate;
 use super::app::{App, charge, respond};
 use super::wire::{Connection, request, send_request};
 use crate::common::{
-    Server, TENURE, free_address, isolated, json, metric, ok, run_to_exit, sorted_syncs, tenure, wait_for,
+    Server, TENURE, free_address, isolated, json, metric, ok, run_to_exit, sorted_syncs, tenure,
+    wait_for,
 };
 
 /// A process that ends with the test.
@@ -29,11 +30,22 @@ fn a_second_gate_starts_beside_the_first() {
     let directory = tempfile::tempdir().unwrap();
     let begin = |name: &str| {
         let mut gate = Command::new(TENURE);
-        isolated(&mut gate).args(["gate", &format!("http://{}", app.address), "--listen", "127.0.0.1:0", "--data-dir"]);
-        gate.arg(directory.path().join(name)).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+        isolated(&mut gate).args([
+            "gate",
+            &format!("http://{}", app.address),
+            "--listen",
+            "127.0.0.1:0",
+            "--data-dir",
+        ]);
+        gate.arg(directory.path().join(name))
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null());
         let mut gate = KillOnDrop(gate.spawn().unwrap());
         let lines = BufReader::new(gate.0.stdout.take().unwrap()).lines().map_while(Result::ok);
-        let lines = lines.map(|line| line.split_once(": ").map(|(name, value)| (name.to_owned(), value.to_owned())));
+        let lines = lines.map(|line| {
+            line.split_once(": ").map(|(name, value)| (name.to_owned(), value.to_owned()))
+        });
         let lines: Vec<_> = lines.map(|line| line.expect("`name: value`")).take(4).collect();
         let names: Vec<_> = lines.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!(names, ["gate", "upstream", "records", "pages"]);
@@ -55,7 +67,12 @@ fn a_second_gate_starts_beside_the_first() {
 fn a_request_needs_two_syncs_and_no_connection_to_the_own_member() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
-    let post = |n| assert_eq!(gate.post("/a", &format!("8f14e45f-ceea-467f-{n}"), "{}"), format!("201 charge {n}"));
+    let post = |n| {
+        assert_eq!(
+            gate.post("/a", &format!("8f14e45f-ceea-467f-{n}"), "{}"),
+            format!("201 charge {n}")
+        )
+    };
     let received = || metric(gate.records(), "etcd_network_client_grpc_received_bytes_total");
     let before = received();
     (1..=40).for_each(post);
@@ -114,11 +131,16 @@ fn a_gate_uses_a_running_server() {
     };
     run(&["context", "put", "here", "--endpoints", &server.address]);
     run(&["context", "use", "here"]);
-    assert!(run(&["gate", "list"])[1].contains("--endpoints"), "it explains where else the keys may be");
+    assert!(
+        run(&["gate", "list"])[1].contains("--endpoints"),
+        "it explains where else the keys may be"
+    );
     let address = free_address();
     let begin = || {
         let mut gate = command(&["gate", &format!("http://{}", app.address), "--listen", &address]);
-        let gate = KillOnDrop(gate.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+        let gate = KillOnDrop(
+            gate.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap(),
+        );
         wait_for("the gate", || TcpStream::connect(&address).is_ok());
         gate
     };
@@ -126,7 +148,10 @@ fn a_gate_uses_a_running_server() {
     let result = || send_request(&address, "POST /a", "Idempotency-Key: k\r\n", "").summary();
     assert_eq!([result(), result()], ["502 outcome-unknown", "409 needs-reconcile"]);
     let [list, next] = run(&["gate", "list"]);
-    assert!(list.contains("POST /a") && next.contains("tenure gate settle release"), "{list}{next}");
+    assert!(
+        list.contains("POST /a") && next.contains("tenure gate settle release"),
+        "{list}{next}"
+    );
     // An embedded member would not have the keys, so the gate must not start one while the server
     // is down.
     drop(gate);
@@ -147,7 +172,8 @@ fn a_gate_finishes_its_requests_before_it_stops() {
     let (start, last_byte) = upload.split_at(upload.len() - 1);
     slow.send(start).unwrap();
     std::thread::scope(|scope| {
-        let keyed = scope.spawn(|| send_request(&address, "POST /a", "Idempotency-Key: k\r\n", "{}").summary());
+        let keyed = scope
+            .spawn(|| send_request(&address, "POST /a", "Idempotency-Key: k\r\n", "{}").summary());
         app.await_runs(1);
         let plain = scope.spawn(|| send_request(&address, "GET /a", "", "").summary());
         app.await_runs(2);
@@ -159,7 +185,10 @@ fn a_gate_finishes_its_requests_before_it_stops() {
         wait_for("the gate to close that connection", || slow.send("\r\n").is_err());
         assert_eq!(app.runs(), 2);
         latch.open();
-        assert!(keyed.join().unwrap().starts_with("201 charge ") && plain.join().unwrap().starts_with("201 charge "));
+        assert!(
+            keyed.join().unwrap().starts_with("201 charge ")
+                && plain.join().unwrap().starts_with("201 charge ")
+        );
     });
     assert!(gate.await_end().success(), "{}", gate.log());
     drop(idle);
@@ -204,13 +233,17 @@ fn unknown_outcomes_are_listed_and_settled_one_by_one() {
     });
     let gate = Gate::with_defaults(&app);
     for (key, status) in [("one", 500), ("two", 503), ("three", 408)] {
-        assert_eq!(gate.keyed("/charge?a=1", key, &format!("X-Fails: {status}\r\n"), "{}").status(), status);
+        assert_eq!(
+            gate.keyed("/charge?a=1", key, &format!("X-Fails: {status}\r\n"), "{}").status(),
+            status
+        );
     }
     assert_eq!(gate.post("/charge", "fine", "{}"), "201 charge 4");
     let at = gate.records();
     let list = ok(at, &["gate", "list"]);
     for (key, status) in [("one", "500"), ("two", "503"), ("three", "408")] {
-        let line = list.lines().find(|line| line.contains(key)).unwrap_or_else(|| panic!("{key}: {list}"));
+        let line =
+            list.lines().find(|line| line.contains(key)).unwrap_or_else(|| panic!("{key}: {list}"));
         assert!(line.contains(status) && line.contains("POST /charge"), "{list}");
     }
     assert!(!list.contains("fine"), "{list}");
@@ -218,7 +251,9 @@ fn unknown_outcomes_are_listed_and_settled_one_by_one() {
     for args in [&["gate", "list", "--all"][..], &["gate", "get", "fine"]] {
         let printed = ok(at, args);
         assert!(
-            printed.lines().any(|line| ["fine", "completed", "201"].iter().all(|it| line.contains(it))),
+            printed
+                .lines()
+                .any(|line| ["fine", "completed", "201"].iter().all(|it| line.contains(it))),
             "{printed}"
         );
     }

@@ -37,13 +37,24 @@ fn a_length_arrives_as_it_was_sent() {
     }
     // A request without a body has no length either.
     gate.send("GET /", "", "");
-    assert!(!app.last().has("content-length") && !app.last().has("transfer-encoding"), "{}", app.last().head);
+    assert!(
+        !app.last().has("content-length") && !app.last().has("transfer-encoding"),
+        "{}",
+        app.last().head
+    );
     // A keyed request is read completely, so its length is known.
     let mut client = Connection::to(&gate.address);
     let chunked = "Transfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n3\r\n2nd\r\n0\r\n\r\n";
-    client.send(format!("POST /c HTTP/1.1\r\nHost: a\r\nIdempotency-Key: 6c84fb90-77aa-41d2\r\n{chunked}")).unwrap();
+    client
+        .send(format!(
+            "POST /c HTTP/1.1\r\nHost: a\r\nIdempotency-Key: 6c84fb90-77aa-41d2\r\n{chunked}"
+        ))
+        .unwrap();
     assert_eq!(client.read_response("POST").unwrap().unwrap().status(), 201);
-    assert_eq!((app.last().text(), app.last().header("content-length")), ("first2nd".to_owned(), "8".to_owned()));
+    assert_eq!(
+        (app.last().text(), app.last().header("content-length")),
+        ("first2nd".to_owned(), "8".to_owned())
+    );
 }
 
 /// The application refuses a 100 MB upload after reading the headers, while the client is still
@@ -85,7 +96,9 @@ fn a_refusal_of_the_gate_reaches_a_client_that_is_still_sending() {
 fn upload(client: &mut Connection, path: &str, headers: &str) -> std::io::Result<()> {
     let part = vec![b'x'; 1 << 20];
     let size = 100 * part.len();
-    client.send(format!("POST {path} HTTP/1.1\r\nHost: a\r\n{headers}Content-Length: {size}\r\n\r\n"))?;
+    client.send(format!(
+        "POST {path} HTTP/1.1\r\nHost: a\r\n{headers}Content-Length: {size}\r\n\r\n"
+    ))?;
     (0..100).try_for_each(|_| client.send(&part))
 }
 
@@ -99,12 +112,17 @@ fn the_application_sees_the_host_that_the_client_used() {
         let forwarded = "X-Forwarded-Proto: https\r\nX-Forwarded-Host: www.shop.test\r\nX-Forwarded-For: 192.0.2.7\r\nX-Forwarded-For: 10.0.0.1\r\n";
         gate.send("POST /form", &format!("Host: www.shop.test:8443\r\n{forwarded}{key}"), "a=1");
         let got = app.last();
-        let headers = ["host", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-for"].map(|name| got.header(name));
-        assert_eq!(headers, ["www.shop.test:8443", "https", "www.shop.test", "192.0.2.7, 10.0.0.1, 127.0.0.1"]);
+        let headers = ["host", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-for"]
+            .map(|name| got.header(name));
+        assert_eq!(
+            headers,
+            ["www.shop.test:8443", "https", "www.shop.test", "192.0.2.7, 10.0.0.1, 127.0.0.1"]
+        );
     }
     gate.send("POST /form", "Host: shop.test\r\n", "a=1");
     let got = app.last();
-    let headers = ["host", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-for"].map(|name| got.header(name));
+    let headers = ["host", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-for"]
+        .map(|name| got.header(name));
     assert_eq!(headers, ["shop.test", "http", "shop.test", "127.0.0.1"]);
 }
 
@@ -115,17 +133,23 @@ fn a_host_name_is_resolved_again() {
     let directory = tempfile::tempdir().unwrap();
     let hosts = directory.path().join("hosts");
     let point_to = |addresses: &[&str]| {
-        let lines: String = addresses.iter().map(|address| format!("{address} app.test\n")).collect();
+        let lines: String =
+            addresses.iter().map(|address| format!("{address} app.test\n")).collect();
         fs::write(&hosts, format!("127.0.0.1 localhost\n{lines}")).unwrap();
     };
     point_to(&["127.0.0.2"]);
     let port = free_address().rsplit(':').next().unwrap().to_owned();
     // An idle connection would race with the end of this application.
-    let app = App::start_at(&format!("127.0.0.2:{port}"), |_, conn| respond(conn, 200, "Connection: close\r\n", "old"));
+    let app = App::start_at(&format!("127.0.0.2:{port}"), |_, conn| {
+        respond(conn, 200, "Connection: close\r\n", "old")
+    });
     // A private hosts file needs a mount namespace.
     let mut program = Command::new("unshare");
     program.args(["--user", "--map-root-user", "--mount"]);
-    program.args(["sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""]).arg(&hosts).arg(TENURE);
+    program
+        .args(["sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""])
+        .arg(&hosts)
+        .arg(TENURE);
     let gate = Gate::start_by(program, &format!("http://app.test:{port}"), "", &[]);
     assert_eq!(gate.send("GET /", "", "").summary(), "200 old");
     drop(app);
@@ -188,9 +212,22 @@ fn localhost_is_found() {
 fn no_path_belongs_to_the_gate() {
     let app = App::start(|request, conn| respond(conn, 200, "", request.operation()));
     let gate = Gate::with_defaults(&app);
-    for path in ["/metrics", "/health", "/ping", "/livez", "/readyz", "/healthz", "/", "/v1/kv", "/openapi.json"] {
+    for path in [
+        "/metrics",
+        "/health",
+        "/ping",
+        "/livez",
+        "/readyz",
+        "/healthz",
+        "/",
+        "/v1/kv",
+        "/openapi.json",
+    ] {
         for method in ["GET", "POST"] {
-            assert_eq!(gate.send(&format!("{method} {path}"), "", "").summary(), format!("200 {method} {path}"));
+            assert_eq!(
+                gate.send(&format!("{method} {path}"), "", "").summary(),
+                format!("200 {method} {path}")
+            );
         }
     }
     gate.post("/a", "k", "{}");
@@ -219,7 +256,11 @@ fn targets_arrive_unchanged() {
     ] {
         for (method, key) in [("GET", ""), ("POST", "Idempotency-Key: 8f14e45f-ceea-467f\r\n")] {
             let host = format!("Host: h{}.test\r\n", app.runs());
-            assert_eq!(gate.send(&format!("{method} {target}"), &format!("{host}{key}"), "").status(), 201, "{target}");
+            assert_eq!(
+                gate.send(&format!("{method} {target}"), &format!("{host}{key}"), "").status(),
+                201,
+                "{target}"
+            );
             assert_eq!(app.last().operation(), format!("{method} {target}"));
         }
     }
@@ -229,21 +270,26 @@ fn targets_arrive_unchanged() {
 #[test]
 fn only_hop_by_hop_headers_are_removed() {
     let app = App::start(|_, conn| {
-        let headers = "Connection: X-Hop\r\nX-Hop: 1\r\nX-Kept: 1\r\nSet-Cookie: a=1\r\nSet-Cookie: b=2\r\n";
+        let headers =
+            "Connection: X-Hop\r\nX-Hop: 1\r\nX-Kept: 1\r\nSet-Cookie: a=1\r\nSet-Cookie: b=2\r\n";
         respond(conn, 200, headers, "")
     });
     let gate = Gate::with(&app, "scope_headers = ['X-Shop']\n");
     for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
         let hop = "Connection: keep-alive, X-Hop, Host, Content-Length, X-Shop, x-user, Authorization\r\nX-Hop: 1\r\nKeep-Alive: 5\r\nProxy-Connection: close\r\nTE: gzip\r\n";
         let kept = "X-Shop: 7\r\nX-User: ann\r\nCookie: a=1\r\nX-Two: b\r\nX-Two: a\r\nX-Empty:\r\nX-Latin: caf\u{e9}\r\nAuthorization: Basic YTpi\r\n";
-        let latin: Vec<u8> = format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n{hop}{kept}{key}\r\n")
-            .chars()
-            .map(|it| it as u8)
-            .collect();
+        let latin: Vec<u8> =
+            format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n{hop}{kept}{key}\r\n")
+                .chars()
+                .map(|it| it as u8)
+                .collect();
         let mut client = Connection::to(&gate.address);
         client.send(latin).unwrap();
         let got = client.read_response("POST").unwrap().unwrap();
-        assert_eq!((got.has("x-hop"), got.all("set-cookie"), &*got.header("x-kept")), (false, vec!["a=1", "b=2"], "1"));
+        assert_eq!(
+            (got.has("x-hop"), got.all("set-cookie"), &*got.header("x-kept")),
+            (false, vec!["a=1", "b=2"], "1")
+        );
         let seen = app.last();
         for name in ["x-hop", "keep-alive", "proxy-connection", "te"] {
             assert!(!seen.has(name), "{name}: {}", seen.head);
@@ -256,7 +302,10 @@ fn only_hop_by_hop_headers_are_removed() {
         let known = ["x-shop", "x-user"].map(|name| seen.header(name));
         assert_eq!(known, ["7", "ann"], "a client cannot remove its identity: {}", seen.head);
         assert_eq!((seen.all("x-two"), seen.all("x-empty")), (vec!["b", "a"], vec![""]));
-        assert_eq!((&*seen.header("x-latin"), &*seen.header("authorization")), ("caf\u{e9}", "Basic YTpi"));
+        assert_eq!(
+            (&*seen.header("x-latin"), &*seen.header("authorization")),
+            ("caf\u{e9}", "Basic YTpi")
+        );
     }
 }
 
@@ -270,9 +319,13 @@ fn header_names_keep_their_case() {
         let got = gate.send("POST /a", &format!("X-API-Version: 1\r\nSOAPAction: a\r\n{key}"), "");
         assert!(names.lines().all(|line| got.head.contains(line)), "{}", got.head);
         let seen = app.last().head;
-        assert!(seen.contains("\r\nX-API-Version: 1\r\n") && seen.contains("\r\nSOAPAction: a\r\n"), "{seen}");
+        assert!(
+            seen.contains("\r\nX-API-Version: 1\r\n") && seen.contains("\r\nSOAPAction: a\r\n"),
+            "{seen}"
+        );
     }
-    let again = gate.send("POST /a", "SOAPAction: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n", "");
+    let again =
+        gate.send("POST /a", "SOAPAction: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n", "");
     assert_eq!(again.summary(), "201 made, again");
     for name in ["Location", "eTag", "WWW-Note", "Idempotent-Replayed"] {
         assert!(again.head.contains(&format!("\r\n{name}: ")), "{name}: {}", again.head);
@@ -302,8 +355,9 @@ fn large_bodies_wait_on_the_disk() {
     let part = vec![b'x'; SIZE - REST];
     let mut uploads = concurrently(12, |n| {
         let mut client = Connection::to(&gate.address);
-        let head =
-            format!("POST /upload HTTP/1.1\r\nHost: a\r\nIdempotency-Key: upload-{n}\r\nContent-Length: {SIZE}\r\n");
+        let head = format!(
+            "POST /upload HTTP/1.1\r\nHost: a\r\nIdempotency-Key: upload-{n}\r\nContent-Length: {SIZE}\r\n"
+        );
         client.send(format!("{head}Authorization: Basic YTpi\r\n\r\n")).unwrap();
         client.send(&part).unwrap();
         client
@@ -311,8 +365,18 @@ fn large_bodies_wait_on_the_disk() {
     let readers: Vec<Connection> = (0..12)
         .map(|n| {
             let mut client = Connection::to(&gate.address);
-            let key = if n % 2 == 0 { String::new() } else { format!("Idempotency-Key: download-{n}\r\n") };
-            client.send(request("POST /download", &format!("Authorization: Basic YTpi\r\n{key}"), b"")).unwrap();
+            let key = if n % 2 == 0 {
+                String::new()
+            } else {
+                format!("Idempotency-Key: download-{n}\r\n")
+            };
+            client
+                .send(request(
+                    "POST /download",
+                    &format!("Authorization: Basic YTpi\r\n{key}"),
+                    b"",
+                ))
+                .unwrap();
             client
         })
         .collect();
@@ -339,19 +403,29 @@ fn large_bodies_wait_on_the_disk() {
 #[test]
 fn grpc_passes() {
     let server = Server::start(&[]);
-    let gate = Gate::start(&format!("http://{}", server.address), "", &["--endpoints", &server.address]);
+    let gate =
+        Gate::start(&format!("http://{}", server.address), "", &["--endpoints", &server.address]);
     ok(&gate.address, &["put", "a", "through the gate"]);
     assert_eq!(ok(&server.address, &["get", "a"]).trim(), "through the gate");
     assert_eq!(tenure(&gate.address, &["get", "nothing"]).code, 19, "trailers arrive");
     // With a key a call runs once, and a retry gets the same result.
     let status = |key: &str| {
-        let headers = [("content-type", "application/grpc"), ("te", "trailers"), ("idempotency-key", key)];
-        let response = send_http2_request(&gate.address, "POST /etcdserverpb.Maintenance/Status", &headers, &[0; 5]);
+        let headers =
+            [("content-type", "application/grpc"), ("te", "trailers"), ("idempotency-key", key)];
+        let response = send_http2_request(
+            &gate.address,
+            "POST /etcdserverpb.Maintenance/Status",
+            &headers,
+            &[0; 5],
+        );
         response.head + &response.trailers
     };
     for is_again in [false, true] {
         let output = status("8f14e45f-ceea-467f");
-        assert!(output.contains("grpc-status: 0") && output.contains("idempotent-replayed") == is_again, "{output}");
+        assert!(
+            output.contains("grpc-status: 0") && output.contains("idempotent-replayed") == is_again,
+            "{output}"
+        );
     }
     // gRPC clients understand a refusal of the gate.
     assert!(status("undefined").contains("grpc-status: 3"), "{}", status("undefined"));
@@ -402,7 +476,9 @@ fn bodies_without_a_key_are_not_held_back() {
     });
     let gate = Gate::with_defaults(&app);
     let mut client = Connection::to(&gate.address);
-    client.send(format!("POST /talk HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n", 3 * PART)).unwrap();
+    client
+        .send(format!("POST /talk HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n", 3 * PART))
+        .unwrap();
     client.send([b'a'; PART]).unwrap();
     assert_eq!(client.head().unwrap().unwrap().status(), 200);
     for (expected, next) in [("a\n", Some(b'b')), ("b\n", Some(b'c')), ("c\n", None)] {
@@ -436,7 +512,9 @@ fn the_timeout_spares_active_transfers() {
     });
     let gate = Gate::with(&app, SHORT_TIMEOUT);
     let mut upload = Connection::to(&gate.address);
-    upload.send(format!("POST /upload HTTP/1.1\r\nHost: a\r\nContent-Length: {SIZE}\r\n\r\n")).unwrap();
+    upload
+        .send(format!("POST /upload HTTP/1.1\r\nHost: a\r\nContent-Length: {SIZE}\r\n\r\n"))
+        .unwrap();
     std::thread::scope(|scope| {
         let events = scope.spawn(|| gate.send("GET /events", "", "").summary());
         let keyed = scope.spawn(|| gate.send("POST /ask", "Idempotency-Key: k\r\n", "").summary());
@@ -471,10 +549,14 @@ fn trailers_pass() {
     });
     let gate = Gate::with_defaults(&app);
     let mut client = Connection::to(&gate.address);
-    let chunked = "Transfer-Encoding: chunked\r\nTrailer: X-Check\r\n\r\n1\r\na\r\n0\r\nX-Check: 7\r\n\r\n";
+    let chunked =
+        "Transfer-Encoding: chunked\r\nTrailer: X-Check\r\n\r\n1\r\na\r\n0\r\nX-Check: 7\r\n\r\n";
     client.send(format!("POST / HTTP/1.1\r\nHost: a\r\nTE: trailers\r\n{chunked}")).unwrap();
     let got = client.read_response("POST").unwrap().unwrap();
-    assert_eq!((got.text(), got.trailers.trim().to_lowercase()), ("body".to_owned(), "x-sum: <x-check: 7>".to_owned()));
+    assert_eq!(
+        (got.text(), got.trailers.trim().to_lowercase()),
+        ("body".to_owned(), "x-sum: <x-check: 7>".to_owned())
+    );
     let got = send_http2_request(&gate.address, "GET /", &[("te", "trailers")], b"");
     assert_eq!((got.summary(), got.trailers.trim()), ("200 body".to_owned(), "x-sum: <>"));
 }
@@ -501,9 +583,15 @@ fn an_upgraded_connection_carries_anything() {
     let gate = Gate::with(&app, SHORT_TIMEOUT);
     let mut client = Connection::to(&gate.address);
     let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
-    client.send(format!("GET /ws HTTP/1.1\r\nHost: a\r\n{upgrade}Sec-WebSocket-Version: 13\r\n\r\n")).unwrap();
+    client
+        .send(format!("GET /ws HTTP/1.1\r\nHost: a\r\n{upgrade}Sec-WebSocket-Version: 13\r\n\r\n"))
+        .unwrap();
     let switched = client.read_response("GET").unwrap().unwrap();
-    assert_eq!((switched.status(), &*switched.header("sec-websocket-accept")), (101, "x"), "{switched:?}");
+    assert_eq!(
+        (switched.status(), &*switched.header("sec-websocket-accept")),
+        (101, "x"),
+        "{switched:?}"
+    );
     assert_eq!(client.exactly().unwrap(), *b"hi");
     // The connection may be silent for longer than the time limit of a response.
     assert_eq!(gate.send("GET /silent", "", "").status(), 504);
@@ -521,7 +609,9 @@ fn an_upgraded_connection_carries_anything() {
 fn responses_without_a_body_pass() {
     let app = App::start(|request, conn| match request.operation() {
         "HEAD /a" => conn.send("HTTP/1.1 200 OK\r\nContent-Length: 1234\r\n\r\n"),
-        "GET /304" => conn.send("HTTP/1.1 304 Not Modified\r\nETag: \"1\"\r\nContent-Length: 1234\r\n\r\n"),
+        "GET /304" => {
+            conn.send("HTTP/1.1 304 Not Modified\r\nETag: \"1\"\r\nContent-Length: 1234\r\n\r\n")
+        }
         "GET /hints" => {
             conn.send("HTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\n")?;
             respond(conn, 200, "", "hinted")
@@ -546,13 +636,20 @@ fn responses_without_a_body_pass() {
         client.send(request(operation, "", b"")).unwrap();
         let got = client.read_response(operation.split(' ').next().unwrap()).unwrap().unwrap();
         assert_eq!(got.status(), status, "{operation}");
-        assert!(length.is_empty() || got.header("content-length") == length, "{operation}: {got:?}");
+        assert!(
+            length.is_empty() || got.header("content-length") == length,
+            "{operation}: {got:?}"
+        );
     }
     for expected in ["204 ", "204 , again"] {
         assert_eq!(gate.post("/none", "k", "{}"), expected);
     }
     let number = app.runs() + 1;
-    assert_eq!(gate.post("/hints", "l", "{}"), format!("201 charge {number}"), "only the final response counts");
+    assert_eq!(
+        gate.post("/hints", "l", "{}"),
+        format!("201 charge {number}"),
+        "only the final response counts"
+    );
     assert_eq!(gate.post("/hints", "l", "{}"), format!("201 charge {number}, again"));
 }
 
@@ -570,7 +667,9 @@ fn a_client_that_expects_100_continue_gets_it() {
     let gate = Gate::with_defaults(&app);
     for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
         let mut client = Connection::to(&gate.address);
-        let head = format!("POST /a HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\nExpect: 100-continue\r\n{key}\r\n");
+        let head = format!(
+            "POST /a HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\nExpect: 100-continue\r\n{key}\r\n"
+        );
         client.send(head).unwrap();
         assert_eq!(client.head().unwrap().unwrap().status(), 100);
         client.send("hello").unwrap();
@@ -596,10 +695,17 @@ fn responses_arrive_in_request_order() {
     // The application holds back the first response until another client opens the latch, so that
     // response is always the last to be ready.
     let mut client = Connection::to(&gate.address);
-    let all =
-        [("POST /first", "Idempotency-Key: a\r\n"), ("GET /second", ""), ("PATCH /third", "Idempotency-Key: b\r\n")];
+    let all = [
+        ("POST /first", "Idempotency-Key: a\r\n"),
+        ("GET /second", ""),
+        ("PATCH /third", "Idempotency-Key: b\r\n"),
+    ];
     client
-        .send(all.iter().flat_map(|(operation, headers)| request(operation, headers, b"")).collect::<Vec<u8>>())
+        .send(
+            all.iter()
+                .flat_map(|(operation, headers)| request(operation, headers, b""))
+                .collect::<Vec<u8>>(),
+        )
         .unwrap();
     app.await_runs(1);
     gate.send("GET /other", "", "");

@@ -12,7 +12,9 @@ use super::wire::try_send_request;
 use crate::common::{free_address, wait_for};
 
 fn program_in(variable: &str) -> PathBuf {
-    std::env::var_os(variable).unwrap_or_else(|| panic!("{variable} is not set: use `cargo xtask rust`")).into()
+    std::env::var_os(variable)
+        .unwrap_or_else(|| panic!("{variable} is not set: use `cargo xtask rust`"))
+        .into()
 }
 
 /// A server that ends with the test.
@@ -27,10 +29,13 @@ impl Program {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/gate");
         let mut command = Command::new(path);
         command.args(flags(&address)).current_dir(directory).env("PYTHONDONTWRITEBYTECODE", "1");
-        let process = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        let process =
+            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         let process = process.unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         let program = Self { process, address };
-        wait_for("the program to listen", || try_send_request(&program.address, "HEAD /", "", "").is_ok());
+        wait_for("the program to listen", || {
+            try_send_request(&program.address, "HEAD /", "", "").is_ok()
+        });
         program
     }
 }
@@ -66,16 +71,35 @@ fn a_django_shop_works_behind_the_gate() {
     };
     assert_eq!(order("", "tea"), "201 order 1 of tea");
     assert_eq!(order("Idempotency-Key: 8f14e45f-ceea-467f\r\n", "milk"), "201 order 2 of milk");
-    assert_eq!(order("Idempotency-Key: 8f14e45f-ceea-467f\r\n", "milk"), "201 order 2 of milk, again");
+    assert_eq!(
+        order("Idempotency-Key: 8f14e45f-ceea-467f\r\n", "milk"),
+        "201 order 2 of milk, again"
+    );
 
     // If the length were lost, the application would see an empty body.
     let file = concat!("file=@", env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
     for (number, key) in [(3, "X-None: 1"), (5, "Idempotency-Key: 8f14e45f-ceea-467l")] {
-        let got = gate.send("POST /upload", &format!("{tls}{key}\r\nContent-Type: application/json\r\n"), "{\"a\": 1}");
-        let expected = format!("200 {{\"number\": {number}, \"length\": \"8\", \"read\": 8, \"files\": {{}}}}");
+        let got = gate.send(
+            "POST /upload",
+            &format!("{tls}{key}\r\nContent-Type: application/json\r\n"),
+            "{\"a\": 1}",
+        );
+        let expected = format!(
+            "200 {{\"number\": {number}, \"length\": \"8\", \"read\": 8, \"files\": {{}}}}"
+        );
         assert_eq!(got.summary(), expected);
         let output = Command::new("curl")
-            .args(["-sS", "-H", "Host: shop.test", "-H", tls.trim(), "-H", &key.replace("467l", "467f"), "-F", file])
+            .args([
+                "-sS",
+                "-H",
+                "Host: shop.test",
+                "-H",
+                tls.trim(),
+                "-H",
+                &key.replace("467l", "467f"),
+                "-F",
+                file,
+            ])
             .arg(format!("http://{}/upload", gate.address))
             .output()
             .expect("curl is needed");
@@ -95,14 +119,22 @@ fn a_go_proxy_does_not_repeat_a_charge() {
     let proxy = Program::start(&program_in("GATE_PROXY"), |address| {
         vec![address.to_owned(), format!("http://{}", app.address)]
     });
-    let gate =
-        Gate::start(&format!("http://{}", proxy.address), "[[route]]\nmatch = 'POST /passed'\npass_key = true\n", &[]);
+    let gate = Gate::start(
+        &format!("http://{}", proxy.address),
+        "[[route]]\nmatch = 'POST /passed'\npass_key = true\n",
+        &[],
+    );
     let charges = |path: &str| {
         // The proxy repeats a request only if its connection was used before.
         assert_eq!(gate.send("GET /", "", "").status(), 201);
-        assert_eq!(gate.send(&format!("POST {path}"), &format!("Idempotency-Key: {path}\r\n"), "").status(), 502);
         assert_eq!(
-            gate.send(&format!("POST {path}"), &format!("Idempotency-Key: {path}\r\n"), "").summary(),
+            gate.send(&format!("POST {path}"), &format!("Idempotency-Key: {path}\r\n"), "")
+                .status(),
+            502
+        );
+        assert_eq!(
+            gate.send(&format!("POST {path}"), &format!("Idempotency-Key: {path}\r\n"), "")
+                .summary(),
             "409 needs-reconcile"
         );
         app.requests().iter().filter(|it| it.operation() == format!("POST {path}")).count()

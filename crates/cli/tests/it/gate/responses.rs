@@ -23,7 +23,12 @@ fn a_compressed_response_can_be_replayed() {
         respond(conn, 200, headers, PACKED)
     });
     let gate = Gate::with_defaults(&app);
-    for accept in ["Accept-Encoding: gzip\r\n", "Accept-Encoding: gzip\r\n", "", "Accept-Encoding: identity\r\n"] {
+    for accept in [
+        "Accept-Encoding: gzip\r\n",
+        "Accept-Encoding: gzip\r\n",
+        "",
+        "Accept-Encoding: identity\r\n",
+    ] {
         let got = gate.keyed("/a", "k", accept, "{}");
         assert_eq!(got.header("content-length"), got.body.len().to_string(), "{got:?}");
         assert_eq!(got.header("content-disposition"), "attachment");
@@ -53,22 +58,43 @@ fn a_replay_keeps_the_headers_of_the_application() {
     // The times in the headers are recomputed for each response and rounded to seconds, so allow a
     // tolerance.
     let tolerance = began.elapsed().as_secs() + 2;
-    assert_eq!((first.summary(), again.summary()), ("201 made".to_owned(), "201 made, again".to_owned()));
-    let kept = ["content-type", "location", "etag", "x-frame-options", "content-security-policy", "cache-control"];
+    assert_eq!(
+        (first.summary(), again.summary()),
+        ("201 made".to_owned(), "201 made, again".to_owned())
+    );
+    let kept = [
+        "content-type",
+        "location",
+        "etag",
+        "x-frame-options",
+        "content-security-policy",
+        "cache-control",
+    ];
     for name in kept {
         assert_eq!((first.header(name), first.has(name)), (again.header(name), true), "{name}");
     }
-    assert_eq!((first.all("link"), again.all("link")), (vec!["</a>", "</b>"], vec!["</a>", "</b>"]));
+    assert_eq!(
+        (first.all("link"), again.all("link")),
+        (vec!["</a>", "</b>"], vec!["</a>", "</b>"])
+    );
     assert_eq!((first.all("set-cookie"), again.all("set-cookie")), (vec!["a=1", "b=2"], vec![]));
     for name in ["x-hop", "keep-alive"] {
-        assert!(!first.has(name) && !again.has(name), "{name} belongs to one connection: {first:?}");
+        assert!(
+            !first.has(name) && !again.has(name),
+            "{name} belongs to one connection: {first:?}"
+        );
     }
     assert!(first.has("traceparent") && !again.has("traceparent"), "{again:?}");
     assert!(again.header("age").parse::<u64>().unwrap() <= tolerance, "{again:?}");
     assert!(!again.header("date").contains("1970"), "{again:?}");
     let expires = [&first, &again].map(|it| it.header("idempotency-key-expires"));
-    let seconds = expires.each_ref().map(|date| jiff::fmt::rfc2822::parse(date).unwrap().timestamp().as_second());
-    assert!(expires[0].ends_with(" GMT") && seconds[0].abs_diff(seconds[1]) <= tolerance, "{expires:?}");
+    let seconds = expires
+        .each_ref()
+        .map(|date| jiff::fmt::rfc2822::parse(date).unwrap().timestamp().as_second());
+    assert!(
+        expires[0].ends_with(" GMT") && seconds[0].abs_diff(seconds[1]) <= tolerance,
+        "{expires:?}"
+    );
 }
 
 /// The cookie of a sign-up is not stored, so the replay reports that it is missing.
@@ -78,10 +104,16 @@ fn a_replay_says_that_a_cookie_was_left_out() {
     let gate = Gate::with(&app, "[[route]]\nmatch = 'POST /kept'\nkeep_cookies = true\n");
     assert_eq!(gate.keyed("/a", "k", "", "{}").header("set-cookie"), "session=1");
     let again = gate.keyed("/a", "k", "", "{}");
-    assert_eq!((again.has("set-cookie"), &*again.header("idempotency-omitted")), (false, "set-cookie"));
+    assert_eq!(
+        (again.has("set-cookie"), &*again.header("idempotency-omitted")),
+        (false, "set-cookie")
+    );
     for _ in 0..2 {
         let kept = gate.keyed("/kept", "l", "", "{}");
-        assert_eq!((&*kept.header("set-cookie"), kept.has("idempotency-omitted")), ("session=1", false));
+        assert_eq!(
+            (&*kept.header("set-cookie"), kept.has("idempotency-omitted")),
+            ("session=1", false)
+        );
     }
 }
 
@@ -92,11 +124,15 @@ fn with_cors() -> App {
         let allowed = ["https://shop.test", "https://admin.test"].contains(&&*origin);
         let mut headers = "Vary: Origin\r\n".to_owned();
         if allowed {
-            headers += &format!("Access-Control-Allow-Origin: {origin}\r\nAccess-Control-Allow-Credentials: true\r\n");
+            headers += &format!(
+                "Access-Control-Allow-Origin: {origin}\r\nAccess-Control-Allow-Credentials: true\r\n"
+            );
         }
         match request.operation() {
             "POST /fails" => return respond(conn, 503, &headers, ""),
-            operation if !operation.starts_with("OPTIONS") => return respond(conn, 201, &headers, "made"),
+            operation if !operation.starts_with("OPTIONS") => {
+                return respond(conn, 201, &headers, "made");
+            }
             _ => {}
         }
         if allowed {
@@ -110,7 +146,8 @@ fn with_cors() -> App {
 /// gate.
 fn is_readable(response: &Message, origin: &str) -> bool {
     let exposed = response.header("access-control-expose-headers").to_lowercase();
-    let ours = ["idempotent-replayed", "idempotency-retry", "retry-after", "idempotency-key-expires"];
+    let ours =
+        ["idempotent-replayed", "idempotency-retry", "retry-after", "idempotency-key-expires"];
     response.all("access-control-allow-origin") == [origin]
         && response.all("access-control-allow-credentials") == ["true"]
         && ours.iter().all(|name| exposed.contains(name))
@@ -121,8 +158,11 @@ fn is_readable(response: &Message, origin: &str) -> bool {
 fn a_page_of_another_origin_can_read_every_response() {
     let app = with_cors();
     let mut records = Server::start(&[]);
-    let gate = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address]);
-    let post = |origin: &str, key: &str, body: &str| gate.keyed("/a", key, &format!("Origin: {origin}\r\n"), body);
+    let gate =
+        Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address]);
+    let post = |origin: &str, key: &str, body: &str| {
+        gate.keyed("/a", key, &format!("Origin: {origin}\r\n"), body)
+    };
     let shop = "https://shop.test";
 
     // The browser has cached a CORS preflight from before this gate started, so the first request
@@ -139,8 +179,14 @@ fn a_page_of_another_origin_can_read_every_response() {
     );
     let preflight = gate.send("OPTIONS /a", &preflight, "");
     let allowed = preflight.header("access-control-allow-headers").to_lowercase();
-    assert_eq!((preflight.status(), &*preflight.header("access-control-allow-origin")), (204, shop));
-    assert!(allowed.contains("content-type") && allowed.contains("idempotency-key"), "{preflight:?}");
+    assert_eq!(
+        (preflight.status(), &*preflight.header("access-control-allow-origin")),
+        (204, shop)
+    );
+    assert!(
+        allowed.contains("content-type") && allowed.contains("idempotency-key"),
+        "{preflight:?}"
+    );
 
     let result = |response: Message, origin: &str| {
         assert!(is_readable(&response, origin), "{response:?}");
@@ -159,8 +205,15 @@ fn a_page_of_another_origin_can_read_every_response() {
         let evil = post("https://evil.test", "k", body);
         assert!(!evil.has("access-control-allow-origin"), "{evil:?}");
     }
-    let evil = gate.send("OPTIONS /a", "Origin: https://evil.test\r\nAccess-Control-Request-Method: POST\r\n", "");
-    assert!(!evil.header("access-control-allow-headers").to_lowercase().contains("idempotency-key"), "{evil:?}");
+    let evil = gate.send(
+        "OPTIONS /a",
+        "Origin: https://evil.test\r\nAccess-Control-Request-Method: POST\r\n",
+        "",
+    );
+    assert!(
+        !evil.header("access-control-allow-headers").to_lowercase().contains("idempotency-key"),
+        "{evil:?}"
+    );
 
     // A response that an operator entered later has no CORS headers of its own.
     let fails = || gate.keyed("/fails", "f", &format!("Origin: {admin}\r\n"), "{}");
@@ -178,8 +231,11 @@ fn a_page_of_another_origin_can_read_every_response() {
 fn a_response_belongs_to_its_operation() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
-    for (n, name) in ["X-HTTP-Method-Override", "SOAPAction", "X-Amz-Target"].into_iter().enumerate() {
-        let result = |value: &str| gate.keyed("/a", name, &format!("{name}: {value}\r\n"), "{}").summary();
+    for (n, name) in
+        ["X-HTTP-Method-Override", "SOAPAction", "X-Amz-Target"].into_iter().enumerate()
+    {
+        let result =
+            |value: &str| gate.keyed("/a", name, &format!("{name}: {value}\r\n"), "{}").summary();
         assert_eq!(result("PATCH"), format!("201 charge {}", n + 1));
         assert_eq!(result("DELETE"), "422 mismatch", "{name}");
         assert_eq!(result("PATCH"), format!("201 charge {}, again", n + 1));
@@ -219,8 +275,9 @@ fn a_response_belongs_to_its_path() {
 fn a_response_belongs_to_its_service() {
     let (billing, shipping) = (App::charging(), App::charging());
     let records = Server::start(&[]);
-    let gates = [&billing, &shipping]
-        .map(|app| Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address]));
+    let gates = [&billing, &shipping].map(|app| {
+        Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address])
+    });
     for expected in ["201 charge 1", "201 charge 1, again"] {
         assert_eq!(gates.each_ref().map(|gate| gate.post("/orders", "k", "{}")), [expected; 2]);
     }
@@ -231,7 +288,8 @@ fn a_response_belongs_to_its_service() {
 #[test]
 fn each_host_and_organisation_has_keys_of_its_own() {
     let app = App::charging();
-    let gate = Gate::with(&app, "[[route]]\nmatch = 'POST /org'\nscope_headers = ['X-Organisation']\n");
+    let gate =
+        Gate::with(&app, "[[route]]\nmatch = 'POST /org'\nscope_headers = ['X-Organisation']\n");
     let result = |path: &str, headers: &str| gate.keyed(path, "k", headers, "{}").summary();
     assert_eq!(result("/a", "Host: one.test\r\n"), "201 charge 1");
     assert_eq!(result("/a", "Host: two.test\r\n"), "201 charge 2");
@@ -253,15 +311,21 @@ fn basic(login: &str) -> String {
 fn jwt(issuer: &str, subject: &str, number: u32) -> String {
     let part = |value: serde_json::Value| BASE64_URL_SAFE_NO_PAD.encode(value.to_string());
     let claims = json!({ "iss": issuer, "sub": subject, "jti": number });
-    format!("Authorization: Bearer {}.{}.c2ln{number}\r\n", part(json!({ "alg": "RS256" })), part(claims))
+    format!(
+        "Authorization: Bearer {}.{}.c2ln{number}\r\n",
+        part(json!({ "alg": "RS256" })),
+        part(claims)
+    )
 }
 
 /// Keys may be short and guessable, so two callers may choose the same one.
 #[test]
 fn no_caller_gets_the_response_of_another() {
     let app = App::charging();
-    let gate =
-        Gate::with(&app, "[[route]]\nmatch = 'POST /named'\ncaller = 'header:X-User'\nscope_headers = ['X-Org']\n");
+    let gate = Gate::with(
+        &app,
+        "[[route]]\nmatch = 'POST /named'\ncaller = 'header:X-User'\nscope_headers = ['X-Org']\n",
+    );
     let callers = [
         basic("alice:1"),
         basic("bob:1"),
@@ -270,18 +334,34 @@ fn no_caller_gets_the_response_of_another() {
         jwt("https://b.test", "alice", 1),
     ];
     for (n, caller) in callers.iter().enumerate() {
-        assert_eq!(gate.keyed("/a", "k", caller, "{}").summary(), format!("201 charge {}", n + 1), "{caller}");
+        assert_eq!(
+            gate.keyed("/a", "k", caller, "{}").summary(),
+            format!("201 charge {}", n + 1),
+            "{caller}"
+        );
     }
     for (n, caller) in callers.iter().enumerate() {
-        assert_eq!(gate.keyed("/a", "k", caller, "{}").summary(), format!("201 charge {}, again", n + 1), "{caller}");
+        assert_eq!(
+            gate.keyed("/a", "k", caller, "{}").summary(),
+            format!("201 charge {}, again", n + 1),
+            "{caller}"
+        );
     }
     // A server in front of the gate sets the name of the caller.
-    for (user, result) in [("a", "201 charge 6"), ("b", "201 charge 7"), ("a", "201 charge 6, again")] {
-        assert_eq!(gate.keyed("/named", "k", &format!("X-User: {user}\r\n"), "{}").summary(), result);
+    for (user, result) in
+        [("a", "201 charge 6"), ("b", "201 charge 7"), ("a", "201 charge 6, again")]
+    {
+        assert_eq!(
+            gate.keyed("/named", "k", &format!("X-User: {user}\r\n"), "{}").summary(),
+            result
+        );
     }
     // A user must not be able to impersonate another by choosing a name that contains the gate's
     // separators.
-    assert_eq!(gate.keyed("/named", "k", "X-User: c\r\nX-Org: d\r\n", "{}").summary(), "201 charge 8");
+    assert_eq!(
+        gate.keyed("/named", "k", "X-User: c\r\nX-Org: d\r\n", "{}").summary(),
+        "201 charge 8"
+    );
     assert_eq!(gate.keyed("/named", "k", "X-User: c x-org=d\r\n", "{}").summary(), "201 charge 9");
 }
 
@@ -316,8 +396,9 @@ fn credentials_have_many_names() {
     ] {
         let join = if name.starts_with("Cookie") { "=" } else { ": " };
         let key = format!("the key of {name}");
-        let result =
-            |credentials: &str| gate.keyed("/a", &key, &format!("{name}{join}{credentials}\r\n"), "{}").summary();
+        let result = |credentials: &str| {
+            gate.keyed("/a", &key, &format!("{name}{join}{credentials}\r\n"), "{}").summary()
+        };
         let (alice, mallory) = (result("alice"), result("mallory"));
         assert!(alice.starts_with("201 charge "), "{name}: {alice}");
         assert!(!mallory.contains(&alice), "{name}: mallory got `{mallory}`");
@@ -335,7 +416,10 @@ fn other_credentials_get_neither_a_second_run_nor_the_response() {
     let pairs = [
         (basic("alice:old"), basic("alice:new")),
         (jwt("https://a.test", "alice", 1), jwt("https://a.test", "alice", 2)),
-        ("Authorization: Bearer opaque-1\r\n".to_owned(), "Authorization: Bearer opaque-2\r\n".to_owned()),
+        (
+            "Authorization: Bearer opaque-1\r\n".to_owned(),
+            "Authorization: Bearer opaque-2\r\n".to_owned(),
+        ),
         (cookie("sessionid", 1), cookie("sessionid", 2)),
         (cookie("JSESSIONID", 1), cookie("JSESSIONID", 2)),
         // An anonymous visitor has received a session cookie from another response, or has lost the
@@ -359,7 +443,11 @@ fn other_credentials_get_neither_a_second_run_nor_the_response() {
         assert_eq!(by(first).summary(), format!("201 charge {}", n + 1));
         let unsure = by(refreshed);
         assert_eq!(unsure.summary(), "409 caller-unsure", "{refreshed}");
-        assert!(unsure.text().contains("check"), "it names the setting that helps: {}", unsure.text());
+        assert!(
+            unsure.text().contains("check"),
+            "it names the setting that helps: {}",
+            unsure.text()
+        );
         assert_eq!(by(first).summary(), format!("201 charge {}, again", n + 1));
     }
     assert_eq!(app.runs(), pairs.len());
@@ -376,10 +464,13 @@ fn both_records_of_a_request_are_finished() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
     let [alice, bob] = ["alice", "bob"].map(|name| jwt("https://a.test", name, 1));
-    for (key, credentials) in [("shared", &*alice), ("own", "Cookie: sessionid=1\r\n"), ("shared", &*bob)] {
+    for (key, credentials) in
+        [("shared", &*alice), ("own", "Cookie: sessionid=1\r\n"), ("shared", &*bob)]
+    {
         assert!(gate.keyed("/a", key, credentials, "{}").summary().starts_with("201 charge"));
     }
-    let list = crate::common::json(gate.records(), &["call", "idempotency", r#"{"all_scopes": true}"#]);
+    let list =
+        crate::common::json(gate.records(), &["call", "idempotency", r#"{"all_scopes": true}"#]);
     let records = list["records"].as_array().unwrap();
     assert!(records.len() == 5 && records.iter().all(|it| it["state"] == "completed"), "{list}");
     let shared = records.iter().find(|it| it["key"] == "shared" && it["note"] == "").unwrap();
@@ -389,15 +480,21 @@ fn both_records_of_a_request_are_finished() {
 /// `mismatch` would invite the client to repeat the request with a new key.
 #[test]
 fn a_lost_record_is_not_reported_as_a_mismatch() {
-    let (server, app) = (Server::start(&[]), App::start(|_, conn| respond(conn, 201, "", "x".repeat(250_000))));
-    let gate = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &server.address]);
-    let send =
-        |key: u32, session: u32| gate.keyed("/a", &key.to_string(), &format!("Cookie: sessionid={session}\r\n"), "{}");
+    let (server, app) =
+        (Server::start(&[]), App::start(|_, conn| respond(conn, 201, "", "x".repeat(250_000))));
+    let gate =
+        Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &server.address]);
+    let send = |key: u32, session: u32| {
+        gate.keyed("/a", &key.to_string(), &format!("Cookie: sessionid={session}\r\n"), "{}")
+    };
     (0..9).for_each(|key| drop(send(key, 1)));
     let files = || crate::records::files(&server.data, "records-");
     wait_for("the record file", || files().len() == 1);
     // A snapshot ends only after the member has let go of its copy in memory.
-    ok(&server.address, &["snapshot", "save", server.directory.path().join("backup").to_str().unwrap()]);
+    ok(
+        &server.address,
+        &["snapshot", "save", server.directory.path().join("backup").to_str().unwrap()],
+    );
     std::fs::remove_file(&files()[0]).unwrap();
     assert_eq!([1, 2].map(|session| send(0, session).summary()), ["409 result-not-retained"; 2]);
     assert_eq!(app.runs(), 9);
@@ -421,15 +518,19 @@ fn a_redirect_to_the_login_does_not_count_as_a_run() {
 /// Shops respond to an order with a redirect: to its page, to its contract, or to the bank.
 #[test]
 fn a_redirect_after_an_order_counts_as_a_run() {
-    let targets = ["/orders/7?from=login", "/contracts/7/signing", "https://bank.test/3ds/authenticate"];
+    let targets =
+        ["/orders/7?from=login", "/contracts/7/signing", "https://bank.test/3ds/authenticate"];
     let app = App::start(move |request, conn| {
-        let target = targets[request.operation().rsplit('/').next().unwrap().parse::<usize>().unwrap()];
+        let target =
+            targets[request.operation().rsplit('/').next().unwrap().parse::<usize>().unwrap()];
         respond(conn, 303, &format!("Location: {target}\r\n"), "done")
     });
     let gate = Gate::with_defaults(&app);
     for (n, target) in targets.iter().enumerate() {
-        let result =
-            |headers: &str| gate.keyed(&format!("/{n}"), &format!("8f14e45f-ceea-467f-{n}"), headers, "{}").summary();
+        let result = |headers: &str| {
+            gate.keyed(&format!("/{n}"), &format!("8f14e45f-ceea-467f-{n}"), headers, "{}")
+                .summary()
+        };
         assert_eq!(result(""), "303 done");
         assert_eq!(result("Cookie: sessionid=1\r\n"), "409 caller-unsure", "{target}");
     }
@@ -461,10 +562,14 @@ fn a_route_can_have_callers_checked_before_a_replay() {
     let app = App::start(move |request, conn| match request.operation() {
         "GET /me" => match &*request.header("authorization") {
             "Bearer gone" => respond(conn, 403, "X-Why: dismissed\r\n", "you have left"),
-            known if known.starts_with("Bearer ") && ALLOWED.load(Ordering::SeqCst) => respond(conn, 200, "", "alice"),
+            known if known.starts_with("Bearer ") && ALLOWED.load(Ordering::SeqCst) => {
+                respond(conn, 200, "", "alice")
+            }
             _ => respond(conn, 401, "WWW-Authenticate: Bearer\r\n", "who are you?"),
         },
-        _ => respond(conn, 201, "", format!("charge {}", charges.fetch_add(1, Ordering::SeqCst) + 1)),
+        _ => {
+            respond(conn, 201, "", format!("charge {}", charges.fetch_add(1, Ordering::SeqCst) + 1))
+        }
     });
     let gate = Gate::with(&app, "[[route]]\nmatch = 'POST /a'\ncheck = 'GET /me'\n");
     let ask = |headers: &str| gate.keyed("/a", "k", headers, "{}");
@@ -490,9 +595,15 @@ fn a_route_can_have_callers_checked_before_a_replay() {
 fn a_partial_response_is_never_stored() {
     let app = App::start(|request, conn| {
         match request.operation() {
-            "POST /length" => conn.send("HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n{\"part\":")?,
-            "POST /chunks" => conn.send("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n{\"par\r\n")?,
-            "POST /last" => conn.send("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n{\"par\r\n0\r\n")?,
+            "POST /length" => {
+                conn.send("HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n{\"part\":")?
+            }
+            "POST /chunks" => {
+                conn.send("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n{\"par\r\n")?
+            }
+            "POST /last" => conn.send(
+                "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n{\"par\r\n0\r\n",
+            )?,
             "POST /head" => conn.send("HTTP/1.1 200 OK\r\nContent-Le")?,
             _ => conn.send("")?,
         }
@@ -503,9 +614,16 @@ fn a_partial_response_is_never_stored() {
         let key = format!("Idempotency-Key: k{n}\r\n");
         match try_send_request(&gate.address, &format!("POST {path}"), &key, "") {
             Ok(got) => assert!(!got.whole || got.status() == 502, "a part looks whole: {got:?}"),
-            Err(error) => assert!(n < 3, "no byte had arrived, so the gate could report what happened: {error}"),
+            Err(error) => assert!(
+                n < 3,
+                "no byte had arrived, so the gate could report what happened: {error}"
+            ),
         }
-        assert_eq!(gate.send(&format!("POST {path}"), &key, "").summary(), "409 needs-reconcile", "{path}");
+        assert_eq!(
+            gate.send(&format!("POST {path}"), &key, "").summary(),
+            "409 needs-reconcile",
+            "{path}"
+        );
         assert_eq!(app.runs(), n + 1);
     }
 }

@@ -19,7 +19,13 @@ fn a_form_with_a_file_is_sent_again() {
     std::fs::write(&file, [&b"\x89PNG\r\n--x\r\n"[..], &[0; 3_000]].concat()).unwrap();
     let send = |key: &str, name: &str, title: &str| {
         let output = Command::new("curl")
-            .args(["-sS", "-H", &format!("Idempotency-Key: {key}-8f14e45f-ceea-467f"), "-F", &format!("title={title}")])
+            .args([
+                "-sS",
+                "-H",
+                &format!("Idempotency-Key: {key}-8f14e45f-ceea-467f"),
+                "-F",
+                &format!("title={title}"),
+            ])
             .arg("-F")
             .arg(format!("file=@{};filename={name}", file.display()))
             .arg(format!("http://{}/upload", gate.address))
@@ -51,8 +57,9 @@ fn similar_forms_are_distinguished() {
     let gate = Gate::with_defaults(&app);
     let send = |key: &str, boundary: &str, parts: &[String]| {
         let body = format!("{}--B--\r\n", parts.concat()).replace("--B", &format!("--{boundary}"));
-        let headers =
-            format!("Content-Type: multipart/form-data; boundary=\"{boundary}\"\r\nIdempotency-Key: {key}\r\n");
+        let headers = format!(
+            "Content-Type: multipart/form-data; boundary=\"{boundary}\"\r\nIdempotency-Key: {key}\r\n"
+        );
         gate.send("POST /upload", &headers, body).summary()
     };
     let first = [part("a", "12"), part("b", "3")];
@@ -69,7 +76,8 @@ fn similar_forms_are_distinguished() {
     }
     // Invalid forms are compared by their bytes.
     let broken = |key: &str, body: &str| {
-        let headers = format!("Content-Type: multipart/form-data; boundary=B\r\nIdempotency-Key: {key}\r\n");
+        let headers =
+            format!("Content-Type: multipart/form-data; boundary=B\r\nIdempotency-Key: {key}\r\n");
         gate.send("POST /upload", &headers, body).summary()
     };
     assert_eq!(broken("b", "--B\r\nno end"), "201 charge 2");
@@ -93,7 +101,11 @@ fn json_is_compared_by_content() {
     ];
     for (n, (first, second)) in same.into_iter().enumerate() {
         assert_eq!(gate.post("/a", &format!("same{n}"), first), format!("201 charge {}", n + 1));
-        assert_eq!(gate.post("/a", &format!("same{n}"), second), format!("201 charge {}, again", n + 1), "{second}");
+        assert_eq!(
+            gate.post("/a", &format!("same{n}"), second),
+            format!("201 charge {}, again", n + 1),
+            "{second}"
+        );
     }
     // Numbers that differ only in digits that a float would lose must not be equal.
     let other = [
@@ -125,10 +137,14 @@ fn parameters_of_the_media_type_do_not_count() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
     let send = |kind: &str, body: &str| {
-        gate.send("PATCH /a", &format!("Content-Type: {kind}\r\nIdempotency-Key: k\r\n"), body).summary()
+        gate.send("PATCH /a", &format!("Content-Type: {kind}\r\nIdempotency-Key: k\r\n"), body)
+            .summary()
     };
     assert_eq!(send("application/vnd.api+json", r#"{"a":1,"b":2}"#), "201 charge 1");
-    assert_eq!(send("Application/vnd.api+json; charset=utf-8", r#"{"b":2, "a":1}"#), "201 charge 1, again");
+    assert_eq!(
+        send("Application/vnd.api+json; charset=utf-8", r#"{"b":2, "a":1}"#),
+        "201 charge 1, again"
+    );
     assert_eq!(send("text/plain", r#"{"a":1,"b":2}"#), "422 mismatch");
 }
 
@@ -137,7 +153,12 @@ fn parameters_of_the_media_type_do_not_count() {
 fn a_refused_form_may_be_corrected() {
     let app = App::start(|request, conn| match &*request.text() {
         r#"{"mail":"a@b.test"}"# => charge(request, conn),
-        wrong => respond(conn, 400 + (wrong.len() % 3) as u16 * 11, "", format!("wrong {}", request.number)),
+        wrong => respond(
+            conn,
+            400 + (wrong.len() % 3) as u16 * 11,
+            "",
+            format!("wrong {}", request.number),
+        ),
     });
     let gate = Gate::with_defaults(&app);
     for (key, wrong, status) in [("a", "{}  ", 411), ("b", "{} ", 400), ("c", "{}   ", 422)] {
@@ -147,7 +168,10 @@ fn a_refused_form_may_be_corrected() {
         let right = gate.post("/form", key, r#"{"mail":"a@b.test"}"#);
         assert_eq!(right, format!("201 charge {}", before + 2));
         // From now on the key belongs to the accepted form.
-        assert_eq!(gate.post("/form", key, r#"{"mail":"a@b.test"}"#), format!("201 charge {}, again", before + 2));
+        assert_eq!(
+            gate.post("/form", key, r#"{"mail":"a@b.test"}"#),
+            format!("201 charge {}, again", before + 2)
+        );
         assert_eq!(gate.post("/form", key, r#"{"mail":"c@d.test"}"#), "422 mismatch");
         assert_eq!(app.runs(), before + 2);
     }
@@ -162,9 +186,11 @@ fn a_form_may_be_corrected_after_a_repeat() {
         _ => charge(request, conn),
     });
     let gate = Gate::with_defaults(&app);
-    for (key, caller) in
-        [("8f14e45f-ceea-467f", ""), ("b", "Cookie: sessionid=1\r\n"), ("c", "Authorization: Bearer 1\r\n")]
-    {
+    for (key, caller) in [
+        ("8f14e45f-ceea-467f", ""),
+        ("b", "Cookie: sessionid=1\r\n"),
+        ("c", "Authorization: Bearer 1\r\n"),
+    ] {
         let result = |body: &str| gate.keyed("/form", key, caller, body).summary();
         assert_eq!([result("wrong"), result("wrong")], ["400 wrong", "400 wrong, again"]);
         let right = result("right");
@@ -202,7 +228,8 @@ fn some_refusals_are_not_stored() {
 #[test]
 fn a_page_that_was_open_for_too_long_may_send_its_order_again() {
     let app = App::start(|request, conn| {
-        let is_new = request.head.to_lowercase().contains("token: new") || request.text().contains("=new");
+        let is_new =
+            request.head.to_lowercase().contains("token: new") || request.text().contains("=new");
         let status = request.operation().rsplit('/').next().unwrap().parse().unwrap();
         if is_new { charge(request, conn) } else { respond(conn, status, "", "too old") }
     });
@@ -216,12 +243,17 @@ fn a_page_that_was_open_for_too_long_may_send_its_order_again() {
     ];
     for (n, (path, header, form)) in pages.into_iter().enumerate() {
         let order = |token: &str| {
-            let headers = format!("{kind}Idempotency-Key: k{n}\r\n{header}").replace("TOKEN", token);
+            let headers =
+                format!("{kind}Idempotency-Key: k{n}\r\n{header}").replace("TOKEN", token);
             gate.send(&format!("POST {path}"), &headers, form.replace("TOKEN", token)).summary()
         };
         assert_eq!(order("old"), format!("{} too old", &path[1..]));
         let charged = format!("201 charge {}", 2 * n + 2);
-        assert_eq!([order("new"), order("new")], [charged.clone(), format!("{charged}, again")], "{header}{form}");
+        assert_eq!(
+            [order("new"), order("new")],
+            [charged.clone(), format!("{charged}, again")],
+            "{header}{form}"
+        );
     }
 }
 
@@ -240,9 +272,12 @@ fn responses_with_odd_headers_are_forwarded_and_stored() {
     let app = App::start({
         let odd = odd.clone();
         move |request, conn| {
-            let headers = &odd[request.operation().rsplit('/').next().unwrap().parse::<usize>().unwrap()];
+            let headers =
+                &odd[request.operation().rsplit('/').next().unwrap().parse::<usize>().unwrap()];
             let headers: Vec<u8> = headers.chars().map(|it| it as u8).collect();
-            conn.send([b"HTTP/1.1 201 Made\r\nContent-Length: 4\r\n", &headers[..], b"\r\nmade"].concat())
+            conn.send(
+                [b"HTTP/1.1 201 Made\r\nContent-Length: 4\r\n", &headers[..], b"\r\nmade"].concat(),
+            )
         }
     });
     let gate = Gate::with_defaults(&app);
@@ -260,7 +295,10 @@ fn responses_with_odd_headers_are_forwarded_and_stored() {
             // Only text headers can be stored. The replay lists the others in
             // `Idempotency-Omitted`.
             let omitted = again.header("idempotency-omitted");
-            assert!(again.header(name) == first.header(name) || omitted == name.to_lowercase(), "{name}: {again:?}");
+            assert!(
+                again.header(name) == first.header(name) || omitted == name.to_lowercase(),
+                "{name}: {again:?}"
+            );
         }
     }
     assert_eq!(app.runs(), odd.len());
@@ -299,8 +337,22 @@ fn one_command_settles_what_a_deploy_left() {
     // These requests are not settled, because the route or the status differs.
     assert_eq!(gate.keyed("/refund", "r", "X-Deploy: 1\r\n", "{}").status(), 503);
     assert_eq!(gate.post("/charge/eu", "k0", "{}"), "409 needs-reconcile");
-    let settle = ["gate", "settle", "release", "--route", "POST /charge*", "--since", "1h", "--yes", "--answered"];
-    assert_eq!(tenure(gate.records(), &[&settle[..], &["500"]].concat()).code, 19, "none of them answered 500");
+    let settle = [
+        "gate",
+        "settle",
+        "release",
+        "--route",
+        "POST /charge*",
+        "--since",
+        "1h",
+        "--yes",
+        "--answered",
+    ];
+    assert_eq!(
+        tenure(gate.records(), &[&settle[..], &["500"]].concat()).code,
+        19,
+        "none of them answered 500"
+    );
     let output = ok(gate.records(), &[&settle[..], &["503"]].concat());
     assert!(output.contains(&keys.to_string()), "it says how many: {output}");
     concurrently(16, |thread| {
@@ -342,7 +394,12 @@ fn a_header_that_only_the_gate_sets_says_what_to_do() {
     let app = App::start(|request, conn| {
         let status = request.operation().rsplit('/').next().unwrap().parse().unwrap();
         let ours = "Idempotency-Retry: ask\r\nIdempotency-Outcome: final\r\n";
-        respond(conn, status, &format!("Content-Type: application/problem+json\r\n{ours}"), r#"{"type":"urn:mine"}"#)
+        respond(
+            conn,
+            status,
+            &format!("Content-Type: application/problem+json\r\n{ours}"),
+            r#"{"type":"urn:mine"}"#,
+        )
     });
     let gate = Gate::with_defaults(&app);
     for status in [409, 422, 500] {
@@ -354,13 +411,19 @@ fn a_header_that_only_the_gate_sets_says_what_to_do() {
             format!("{status} {{\"type\":\"urn:mine\"}}, again"),
             "the application called it final"
         );
-        assert!(!first.has("idempotency-outcome") && !again.has("idempotency-outcome"), "{again:?}");
+        assert!(
+            !first.has("idempotency-outcome") && !again.has("idempotency-outcome"),
+            "{again:?}"
+        );
     }
     gate.post("/201", "k201", "{}");
     let other = gate.keyed("/201", "k201", "", "[]");
     // A different body under the same key may be a modified retry. The gate must not advise a new
     // key, because the work would run twice.
-    assert_eq!((other.summary(), &*other.header("idempotency-retry")), ("422 mismatch".to_owned(), "ask"));
+    assert_eq!(
+        (other.summary(), &*other.header("idempotency-retry")),
+        ("422 mismatch".to_owned(), "ask")
+    );
     assert!(other.text().contains("may be done twice"), "{other:?}");
     let plain = gate.send("POST /409", "", "{}");
     assert_eq!((plain.status(), plain.has("idempotency-retry")), (409, false));
@@ -389,8 +452,12 @@ fn a_route_names_where_the_key_is() {
     // Send credentials, because these event ids are too short to be the keys of an anonymous
     // caller.
     let deliver = |path: &str, headers: &str, body: &str| {
-        gate.send(&format!("POST /hooks{path}"), &format!("Authorization: Bearer provider\r\n{headers}"), body)
-            .summary()
+        gate.send(
+            &format!("POST /hooks{path}"),
+            &format!("Authorization: Bearer provider\r\n{headers}"),
+            body,
+        )
+        .summary()
     };
     // Each delivery has another time and signature.
     let json = "Content-Type: application/json\r\n";
@@ -405,11 +472,20 @@ fn a_route_names_where_the_key_is() {
     for none in ["{}", r#"{"data":[]}"#, r#"{"data":{"id":null}}"#, "no JSON", ""] {
         assert_eq!(deliver("/body", json, none), "400 key-missing", "{none}");
     }
-    assert_eq!(deliver("/header", &format!("{}Webhook-Id: msg_1\r\n", signed(1)), event), "201 charge 4");
-    assert_eq!(deliver("/header", &format!("{}Webhook-Id: msg_1\r\n", signed(2)), event), "201 charge 4, again");
+    assert_eq!(
+        deliver("/header", &format!("{}Webhook-Id: msg_1\r\n", signed(1)), event),
+        "201 charge 4"
+    );
+    assert_eq!(
+        deliver("/header", &format!("{}Webhook-Id: msg_1\r\n", signed(2)), event),
+        "201 charge 4, again"
+    );
     let form = "Content-Type: application/x-www-form-urlencoded\r\n";
     assert_eq!(deliver("/form", form, "old_txn_id=0&txn_id=61E67&mc_gross=19.95"), "201 charge 5");
-    assert_eq!(deliver("/form", form, "old_txn_id=0&txn_id=61E67&mc_gross=19.95"), "201 charge 5, again");
+    assert_eq!(
+        deliver("/form", form, "old_txn_id=0&txn_id=61E67&mc_gross=19.95"),
+        "201 charge 5, again"
+    );
     assert_eq!(deliver("/form", form, "old_txn_id=61E67"), "400 key-missing");
     // This route ignores the `Idempotency-Key` header.
     assert_eq!(deliver("/header", "Idempotency-Key: msg_1\r\n", event), "201 charge 6");
@@ -424,7 +500,10 @@ fn a_route_names_where_the_key_is() {
     .enumerate()
     {
         let result = || deliver(path, &format!("Content-Type: {kind}\r\n"), body);
-        assert_eq!([result(), result()], [format!("201 charge {}", n + 8), format!("201 charge {}, again", n + 8)]);
+        assert_eq!(
+            [result(), result()],
+            [format!("201 charge {}", n + 8), format!("201 charge {}, again", n + 8)]
+        );
     }
 }
 
@@ -448,25 +527,40 @@ fn the_key_of_a_guest_must_be_random_wherever_it_is() {
     let post = |path: &str, header: &str, body: &str| {
         gate.send(&format!("POST {path}"), &format!("{header}\r\n"), body).summary()
     };
-    let json = |path, value: &str| post(path, "Content-Type: application/json", &format!("{{\"token\":{value}}}"));
+    let json = |path, value: &str| {
+        post(path, "Content-Type: application/json", &format!("{{\"token\":{value}}}"))
+    };
     let everywhere = |key: &str| {
         let encoded: String = key.bytes().map(|byte| format!("%{byte:02X}")).collect();
         let parts = format!("{}--B--\r\n", part("token", key));
         [
             json("/field", &format!("\"{key}\"")),
-            post("/field", "Content-Type: application/x-www-form-urlencoded", &format!("token={encoded}")),
+            post(
+                "/field",
+                "Content-Type: application/x-www-form-urlencoded",
+                &format!("token={encoded}"),
+            ),
             post("/field", "Content-Type: multipart/form-data; boundary=B", &parts),
             post("/header", &format!("X-Booking: {key}"), ""),
         ]
     };
-    for key in ["17", "abc123", "1234            ", "None", "[object Object]", "{{ booking_token }}"] {
+    for key in
+        ["17", "abc123", "1234            ", "None", "[object Object]", "{{ booking_token }}"]
+    {
         assert_eq!(everywhere(key), ["400 key-malformed"; 4], "{key}");
     }
     for login in ["Authorization: Bearer undefined", "Authorization: Bearer", "X-Api-Key: null"] {
-        assert_eq!(post("/header", &format!("{login}\r\nX-Booking: 17"), ""), "400 key-malformed", "{login}");
+        assert_eq!(
+            post("/header", &format!("{login}\r\nX-Booking: 17"), ""),
+            "400 key-malformed",
+            "{login}"
+        );
     }
     assert_eq!([json("/field", "0"), json("/field", "1798357000000")], ["400 key-malformed"; 2]);
-    assert_eq!([json("/hook", "\"undefined\""), json("/hook", "\"null\"")], ["400 key-malformed"; 2]);
+    assert_eq!(
+        [json("/hook", "\"undefined\""), json("/hook", "\"null\"")],
+        ["400 key-malformed"; 2]
+    );
     assert_eq!(app.runs(), 0);
     assert_eq!([json("/hook", "17"), json("/hook", "17")], ["201 charge 1", "201 charge 1, again"]);
     let key = "8f14e45f-ceea-467f";
@@ -494,7 +588,8 @@ fn a_webhook_is_retried_until_it_is_accepted() {
         ignore_fields = ['?timestamp']";
     let gate = Gate::with(&app, settings);
     let deliver = |id: &str, number: u32| {
-        let headers = format!("Content-Type: application/json\r\nAuthorization: Bearer signed-{number}\r\n");
+        let headers =
+            format!("Content-Type: application/json\r\nAuthorization: Bearer signed-{number}\r\n");
         let event = format!("{{\"id\":{id},\"deliveries_left\":{}}}", 9 - number);
         gate.send(&format!("POST /hook?shop=1&timestamp={number}"), &headers, event).summary()
     };
@@ -517,8 +612,10 @@ fn an_event_reaches_each_of_its_addresses() {
     let app = App::charging();
     let gate = Gate::with(&app, "key = '/id'\nprofile = 'webhook'\n");
     for (n, path) in ["/billing", "/mails", "/mails?version=2"].into_iter().enumerate() {
-        let deliver =
-            || gate.send(&format!("POST {path}"), "Content-Type: application/json\r\n", "{\"id\":1}").summary();
+        let deliver = || {
+            gate.send(&format!("POST {path}"), "Content-Type: application/json\r\n", "{\"id\":1}")
+                .summary()
+        };
         let taken = format!("201 charge {}", n + 1);
         assert_eq!([deliver(), deliver()], [taken.clone(), format!("{taken}, again")], "{path}");
     }
@@ -537,7 +634,12 @@ fn a_key_is_the_same_however_it_is_sent() {
         "x=1",
     );
     assert_eq!(first.summary(), "201 charge 1");
-    let again = send_http2_request(&gate.address, "POST /a?b=c", &[("idempotency-key", "8f14e45f-ceea-467f")], b"x=1");
+    let again = send_http2_request(
+        &gate.address,
+        "POST /a?b=c",
+        &[("idempotency-key", "8f14e45f-ceea-467f")],
+        b"x=1",
+    );
     assert_eq!(again.summary(), "201 charge 1, again");
     assert_eq!(app.runs(), 1);
 }

@@ -42,7 +42,14 @@ fn a_route_can_require_a_key() {
     assert_eq!(app.runs(), 0);
     // The first matching route applies. PUT and DELETE need a key only if a route names these
     // methods.
-    for operation in ["POST /charges/free/1", "PATCH /charges", "GET /all", "PUT /all", "DELETE /all", "POST /other"] {
+    for operation in [
+        "POST /charges/free/1",
+        "PATCH /charges",
+        "GET /all",
+        "PUT /all",
+        "DELETE /all",
+        "POST /other",
+    ] {
         assert_eq!(gate.send(operation, "", "").status(), 201, "{operation}");
     }
     // With a key, PUT and DELETE requests run once on every route.
@@ -89,9 +96,11 @@ fn a_route_can_keep_less() {
 #[test]
 fn profiles_decide_what_is_stored() {
     let unknown = "409 needs-reconcile";
-    for (profile, kept) in
-        [("standard", [true, true, false]), ("stripe", [true, true, true]), ("2xx", [true, false, false])]
-    {
+    for (profile, kept) in [
+        ("standard", [true, true, false]),
+        ("stripe", [true, true, true]),
+        ("2xx", [true, false, false]),
+    ] {
         let app = with_statuses();
         let gate = Gate::with(&app, &format!("profile = '{profile}'\n"));
         for (status, is_kept) in [200, 404, 500].into_iter().zip(kept) {
@@ -129,15 +138,22 @@ fn a_profile_can_refuse_to_wait() {
 fn a_keyed_request_has_a_largest_size() {
     let app = App::charging();
     let gate = Gate::with(&app, "[[route]]\nmatch = 'POST /small'\nmax_body = '1KiB'\n");
-    let result =
-        |path: &str, length: usize| gate.send(&format!("POST {path}"), "Idempotency-Key: k\r\n", "x".repeat(length));
+    let result = |path: &str, length: usize| {
+        gate.send(&format!("POST {path}"), "Idempotency-Key: k\r\n", "x".repeat(length))
+    };
     let large = result("/small", 1_025);
     assert_eq!((large.status(), app.runs()), (413, 0));
     large.summary();
     assert_eq!(result("/small", 1_024).summary(), "201 charge 1");
     assert_eq!(gate.send("POST /small", "", "x".repeat(100_000)).summary(), "201 charge 2");
-    assert_eq!(gate.send("POST /a", "Idempotency-Key: l\r\n", "x".repeat(16 << 20)).summary(), "201 charge 3");
-    assert_eq!(gate.send("POST /a", "Idempotency-Key: m\r\n", "x".repeat((16 << 20) + 1)).status(), 413);
+    assert_eq!(
+        gate.send("POST /a", "Idempotency-Key: l\r\n", "x".repeat(16 << 20)).summary(),
+        "201 charge 3"
+    );
+    assert_eq!(
+        gate.send("POST /a", "Idempotency-Key: m\r\n", "x".repeat((16 << 20) + 1)).status(),
+        413
+    );
 }
 
 /// Requests that may run twice need no decision by an operator.
@@ -169,10 +185,20 @@ fn a_hook_settles_unknown_outcomes() {
     let hook = App::start(|request, conn| {
         let facts: serde_json::Value = serde_json::from_slice(&request.body).unwrap();
         let decision = facts["key"].as_str().unwrap().split('-').next().unwrap();
-        respond(conn, 200, "Content-Type: application/json\r\n", format!("{{\"decision\":\"{decision}\"}}"))
+        respond(
+            conn,
+            200,
+            "Content-Type: application/json\r\n",
+            format!("{{\"decision\":\"{decision}\"}}"),
+        )
     });
-    let gate = Gate::with(&app, &format!("[[route]]\nmatch = 'POST *'\nsettle = 'http://{}/settle'\n", hook.address));
-    for (n, (key, runs_again)) in [("release-1", true), ("complete-1", false), ("ask-1", false)].iter().enumerate() {
+    let gate = Gate::with(
+        &app,
+        &format!("[[route]]\nmatch = 'POST *'\nsettle = 'http://{}/settle'\n", hook.address),
+    );
+    for (n, (key, runs_again)) in
+        [("release-1", true), ("complete-1", false), ("ask-1", false)].iter().enumerate()
+    {
         assert_eq!(gate.keyed("/a", key, "X-Fails: 1\r\n", "{}").summary(), "500 sorry");
         let before = app.runs();
         let result = gate.post("/a", key, "{}");
@@ -184,7 +210,11 @@ fn a_hook_settles_unknown_outcomes() {
     }
     let request = hook.requests()[0].clone();
     let facts: serde_json::Value = serde_json::from_slice(&request.body).unwrap();
-    assert_eq!((request.operation(), &facts["key"]), ("POST /settle", &"release-1".into()), "{facts}");
+    assert_eq!(
+        (request.operation(), &facts["key"]),
+        ("POST /settle", &"release-1".into()),
+        "{facts}"
+    );
     for fact in ["POST", "/a", "500"] {
         assert!(request.text().contains(fact), "{fact} is missing: {facts}");
     }
@@ -192,7 +222,10 @@ fn a_hook_settles_unknown_outcomes() {
     drop(hook);
     assert_eq!(gate.keyed("/a", "release-2", "X-Fails: 1\r\n", "{}").summary(), "500 sorry");
     let retry = gate.keyed("/a", "release-2", "", "{}");
-    assert_eq!((&*retry.summary(), &*retry.header("idempotency-retry")), ("409 needs-reconcile", "same-key"));
+    assert_eq!(
+        (&*retry.summary(), &*retry.header("idempotency-retry")),
+        ("409 needs-reconcile", "same-key")
+    );
 }
 
 /// Webhook providers put the attempt number into the body, and web pages put a new CSRF token into
@@ -202,24 +235,33 @@ fn fields_that_change_on_retry_can_be_ignored() {
     let app = App::charging();
     let gate = Gate::with(&app, "ignore_fields = ['/try/number', '/try[number]', '/csrf_token']\n");
     let result = |key: &str, kind: &str, body: &str| {
-        gate.send("POST /a", &format!("Content-Type: {kind}\r\nIdempotency-Key: {key}\r\n"), body).summary()
+        gate.send("POST /a", &format!("Content-Type: {kind}\r\nIdempotency-Key: {key}\r\n"), body)
+            .summary()
     };
-    let part =
-        |name: &str, value: &str| format!("--B\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n");
-    let form = |token: &str, cents: &str| part("csrf_token", token) + &part("cents", cents) + "--B--\r\n";
+    let part = |name: &str, value: &str| {
+        format!("--B\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n")
+    };
+    let form =
+        |token: &str, cents: &str| part("csrf_token", token) + &part("cents", cents) + "--B--\r\n";
     let kinds = [
         (
             "application/json",
-            [r#"{"id":1,"try":{"number":1}}"#, r#"{"id":1,"try":{"number":2}}"#, r#"{"id":2,"try":{"number":1}}"#]
+            [
+                r#"{"id":1,"try":{"number":1}}"#,
+                r#"{"id":1,"try":{"number":2}}"#,
+                r#"{"id":2,"try":{"number":1}}"#,
+            ]
+            .map(str::to_owned),
+        ),
+        (
+            "application/x-www-form-urlencoded",
+            ["csrf_token=a&cents=1", "csrf_token=b&cents=1", "csrf_token=a&cents=2"]
                 .map(str::to_owned),
         ),
         (
             "application/x-www-form-urlencoded",
-            ["csrf_token=a&cents=1", "csrf_token=b&cents=1", "csrf_token=a&cents=2"].map(str::to_owned),
-        ),
-        (
-            "application/x-www-form-urlencoded",
-            ["try%5Bnumber%5D=1&cents=1", "try%5Bnumber%5D=2&cents=1", "try%5Bnumber%5D=1&cents=2"].map(str::to_owned),
+            ["try%5Bnumber%5D=1&cents=1", "try%5Bnumber%5D=2&cents=1", "try%5Bnumber%5D=1&cents=2"]
+                .map(str::to_owned),
         ),
         ("multipart/form-data; boundary=B", [form("a", "1"), form("b", "1"), form("a", "2")]),
     ];
@@ -279,9 +321,13 @@ fn a_request_released_by_a_hook_runs_once() {
         1 => respond(conn, 503, "", "sorry"),
         _ => charge(request, conn),
     });
-    let hook =
-        App::start(|_, conn| respond(conn, 200, "Content-Type: application/json\r\n", "{\"decision\":\"release\"}"));
-    let gate = Gate::with(&app, &format!("[[route]]\nmatch = 'POST *'\nsettle = 'http://{}/'\n", hook.address));
+    let hook = App::start(|_, conn| {
+        respond(conn, 200, "Content-Type: application/json\r\n", "{\"decision\":\"release\"}")
+    });
+    let gate = Gate::with(
+        &app,
+        &format!("[[route]]\nmatch = 'POST *'\nsettle = 'http://{}/'\n", hook.address),
+    );
     assert_eq!(gate.post("/a", "k", "{}"), "503 sorry");
     let results = concurrently(20, |_| gate.post("/a", "k", "{}"));
     assert!(results.iter().all(|result| result.starts_with("201 charge 2")), "{results:?}");

@@ -38,7 +38,10 @@ impl Message {
 
     pub(crate) fn all(&self, name: &str) -> Vec<&str> {
         let fields = self.head.lines().skip(1).filter_map(|line| line.split_once(':'));
-        fields.filter(|(field, _)| field.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim()).collect()
+        fields
+            .filter(|(field, _)| field.eq_ignore_ascii_case(name))
+            .map(|(_, value)| value.trim())
+            .collect()
     }
 
     /// The values of a header, joined as HTTP does; empty if it has none.
@@ -62,8 +65,12 @@ impl Message {
         if let Some((_, kind)) = kind.and_then(|it| it.split_once(':')) {
             assert_eq!(self.header("content-type"), "application/problem+json", "{self:?}");
             assert_eq!(problem["status"], self.status(), "{self:?}");
-            let words = ["title", "detail"].map(|field| problem[field].as_str().unwrap_or_default().len());
-            assert!(words.iter().all(|length| *length > 0), "title and detail are there: {problem}");
+            let words =
+                ["title", "detail"].map(|field| problem[field].as_str().unwrap_or_default().len());
+            assert!(
+                words.iter().all(|length| *length > 0),
+                "title and detail are there: {problem}"
+            );
             let retry = self.header("idempotency-retry");
             assert!(
                 ["same-key", "new-key", "ask"].contains(&&*retry),
@@ -137,7 +144,11 @@ impl Connection {
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
             if self.0.read_until(b'\n', &mut head)? == 0 {
-                return if head.is_empty() { Ok(None) } else { Err(Error::other("the head is cut off")) };
+                return if head.is_empty() {
+                    Ok(None)
+                } else {
+                    Err(Error::other("the head is cut off"))
+                };
             }
         }
         let head = head.iter().map(|byte| char::from(*byte)).collect();
@@ -200,9 +211,12 @@ pub(crate) fn request(operation: &str, headers: &str, body: &[u8]) -> Vec<u8> {
     let host = if has_host { "" } else { "Host: shop.test\r\n" };
     let name_of = |line: &str| line.split(':').next().unwrap_or_default().to_ascii_lowercase();
     let keys = headers.lines().filter(|line| name_of(line).ends_with("idempotency-key"));
-    let mut keys = keys.filter_map(|line| line.split_once(':')?.1.trim().trim_start_matches('"').split('"').next());
+    let mut keys = keys.filter_map(|line| {
+        line.split_once(':')?.1.trim().trim_start_matches('"').split('"').next()
+    });
     let has_short_key = keys.any(|key| key.len() < 16);
-    let has_caller = headers.lines().any(|line| ["authorization", "cookie"].contains(&&*name_of(line)));
+    let has_caller =
+        headers.lines().any(|line| ["authorization", "cookie"].contains(&&*name_of(line)));
     let ann = if has_short_key && !has_caller { "Authorization: Basic YW5uOjE=\r\n" } else { "" };
     let length = match operation.split(' ').next() {
         Some("GET" | "HEAD" | "OPTIONS") if body.is_empty() => String::new(),
@@ -212,8 +226,14 @@ pub(crate) fn request(operation: &str, headers: &str, body: &[u8]) -> Vec<u8> {
 }
 
 /// Sends one request on a new connection.
-pub(crate) fn send_request(address: &str, operation: &str, headers: &str, body: impl AsRef<[u8]>) -> Message {
-    try_send_request(address, operation, headers, body).unwrap_or_else(|error| panic!("{operation}: {error}"))
+pub(crate) fn send_request(
+    address: &str,
+    operation: &str,
+    headers: &str,
+    body: impl AsRef<[u8]>,
+) -> Message {
+    try_send_request(address, operation, headers, body)
+        .unwrap_or_else(|error| panic!("{operation}: {error}"))
 }
 
 pub(crate) fn try_send_request(
@@ -238,16 +258,22 @@ pub(crate) async fn send_http2_request(
     body: &[u8],
 ) -> Message {
     let lines = |fields: &http::HeaderMap| -> String {
-        fields.iter().map(|(name, value)| format!("{name}: {}\r\n", value.to_str().unwrap())).collect()
+        fields
+            .iter()
+            .map(|(name, value)| format!("{name}: {}\r\n", value.to_str().unwrap()))
+            .collect()
     };
     let exchange = async {
         let stream = tokio::net::TcpStream::connect(address).await.unwrap();
         let (mut client, connection) = h2::client::handshake(stream).await?;
         tokio::spawn(connection);
         let (method, path) = operation.split_once(' ').unwrap();
-        let request = http::Request::builder().method(method).uri(format!("http://shop.test{path}"));
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-        let (response, mut sending) = client.send_request(request.body(()).unwrap(), body.is_empty())?;
+        let request =
+            http::Request::builder().method(method).uri(format!("http://shop.test{path}"));
+        let request =
+            headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let (response, mut sending) =
+            client.send_request(request.body(()).unwrap(), body.is_empty())?;
         if !body.is_empty() {
             sending.send_data(Bytes::copy_from_slice(body), true)?;
         }

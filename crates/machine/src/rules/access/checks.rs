@@ -9,7 +9,9 @@ use tenure_wire::tenure::v1;
 
 use crate::entry::calls::Call;
 use crate::entry::check;
-use crate::entry::command::{Compare, CompareTarget, Condition, JobId, Limit, LoginProof, Op, SYSTEM, SessionApi, Txn};
+use crate::entry::command::{
+    Compare, CompareTarget, Condition, JobId, Limit, LoginProof, Op, SYSTEM, SessionApi, Txn,
+};
 use crate::entry::consul::{self, AgentOp};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
@@ -66,13 +68,21 @@ enum AccessLevel<'a> {
 }
 
 impl Machine {
-    pub(crate) fn caller<'a>(&'a self, principal: PrincipalRef<'a>, namespace: NamespaceId) -> Caller<'a> {
+    pub(crate) fn caller<'a>(
+        &'a self,
+        principal: PrincipalRef<'a>,
+        namespace: NamespaceId,
+    ) -> Caller<'a> {
         let access = &self.objects.indexes.access;
         let (user, allowed) = match principal {
             PrincipalRef::Member | PrincipalRef::User(SYSTEM) => (SYSTEM, AccessLevel::Everything),
-            PrincipalRef::LoggedOut if access.mode == AccessMode::Off => ("", AccessLevel::Everything),
+            PrincipalRef::LoggedOut if access.mode == AccessMode::Off => {
+                ("", AccessLevel::Everything)
+            }
             PrincipalRef::LoggedOut => ("", AccessLevel::Nothing),
-            PrincipalRef::User(user) if access.mode == AccessMode::Off => (user, AccessLevel::Everything),
+            PrincipalRef::User(user) if access.mode == AccessMode::Off => {
+                (user, AccessLevel::Everything)
+            }
             PrincipalRef::User(user) => (
                 user,
                 match access.users.get(user) {
@@ -84,15 +94,33 @@ impl Machine {
         };
         let (login_ended, observes) =
             (matches!(principal, PrincipalRef::LoggedOut), access.mode == AccessMode::Observe);
-        Caller { machine: self, namespace, user, login_ended, allowed, observes, is_counted: Cell::new(false) }
+        Caller {
+            machine: self,
+            namespace,
+            user,
+            login_ended,
+            allowed,
+            observes,
+            is_counted: Cell::new(false),
+        }
     }
 
     /// Resolves a principal and its login against the current state. Returns `LoggedOut` if the
     /// login is no longer valid.
-    pub fn principal_ref<'a>(&self, principal: &'a str, proof: Option<&LoginProof>) -> PrincipalRef<'a> {
+    pub fn principal_ref<'a>(
+        &self,
+        principal: &'a str,
+        proof: Option<&LoginProof>,
+    ) -> PrincipalRef<'a> {
         let access = &self.objects.indexes.access;
-        let is_revoked = |proof| access.users.get(principal).is_some_and(|known| !known.accepts(proof, &access.ended));
-        if proof.is_some_and(is_revoked) { PrincipalRef::LoggedOut } else { PrincipalRef::User(principal) }
+        let is_revoked = |proof| {
+            access.users.get(principal).is_some_and(|known| !known.accepts(proof, &access.ended))
+        };
+        if proof.is_some_and(is_revoked) {
+            PrincipalRef::LoggedOut
+        } else {
+            PrincipalRef::User(principal)
+        }
     }
 
     /// Refuses a transaction that its caller may not run.
@@ -100,13 +128,16 @@ impl Machine {
         if self.access_mode() == AccessMode::Off {
             return Ok(());
         }
-        let caller = self.caller(self.principal_ref(&txn.principal, txn.proof.as_ref()), txn.namespace);
+        let caller =
+            self.caller(self.principal_ref(&txn.principal, txn.proof.as_ref()), txn.namespace);
         if matches!(caller.allowed, AccessLevel::Everything) {
             return Ok(());
         }
         let denied = caller.txn(txn).err();
         // As in etcd, validation errors take precedence over a denial.
-        denied.map_or(Ok(()), |refusal| check::check(txn, self.limit(Limit::TxnOps)).and(Err(refusal.into())))
+        denied.map_or(Ok(()), |refusal| {
+            check::check(txn, self.limit(Limit::TxnOps)).and(Err(refusal.into()))
+        })
     }
 
     /// Authorizes a transaction before it is proposed, for an API that reads state while it
@@ -144,9 +175,17 @@ impl Machine {
     }
 
     /// Whether the caller may see the metrics of a queue. Does not count as a denial.
-    pub fn can_read_queue_metrics(&self, principal: PrincipalRef<'_>, namespace: NamespaceId, name: &str) -> bool {
+    pub fn can_read_queue_metrics(
+        &self,
+        principal: PrincipalRef<'_>,
+        namespace: NamespaceId,
+        name: &str,
+    ) -> bool {
         let may = |namespace, kind, names| {
-            self.caller(principal, namespace).without_counting().may(kind, Verb::Read, names).is_ok()
+            self.caller(principal, namespace)
+                .without_counting()
+                .may(kind, Verb::Read, names)
+                .is_ok()
         };
         may(NamespaceId::DEFAULT, Kind::Members, NameSet::Prefix(b""))
             || may(namespace, Kind::Queues, NameSet::One(name.as_bytes()))
@@ -176,14 +215,16 @@ impl Machine {
         let caller = self.caller(principal, namespace);
         let found: Box<dyn Iterator<Item = &Session>> = match caller.allowed {
             AccessLevel::Only(permissions)
-                if !caller.observes && !permissions.any_of((namespace, Kind::Sessions, Verb::Read)) =>
+                if !caller.observes
+                    && !permissions.any_of((namespace, Kind::Sessions, Verb::Read)) =>
             {
                 Box::new(self.sessions.of_user(namespace, caller.user, after))
             }
             _ => Box::new(self.sessions.of_namespace(namespace, after)),
         };
-        let to_message =
-            |session: &Session| caller.sees_session(session).then(|| to_message(&self.session_info(session)));
+        let to_message = |session: &Session| {
+            caller.sees_session(session).then(|| to_message(&self.session_info(session)))
+        };
         page(found.map(|session| (session.attrs.create.id.0, to_message(session))), max)
     }
 
@@ -196,7 +237,9 @@ impl Machine {
     ) -> Option<SessionInfo> {
         let caller = self.caller(principal, namespace);
         let found = self.session_in(namespace, id);
-        found.filter(|session| caller.sees_session(session)).map(|session| self.session_info(session))
+        found
+            .filter(|session| caller.sees_session(session))
+            .map(|session| self.session_info(session))
     }
 
     /// Whether a native session belongs to the caller.
@@ -217,7 +260,12 @@ impl Machine {
     }
 
     /// Whether the session exists in this namespace, and `api` can use it.
-    pub fn session_exists(&self, api: SessionApi, namespace: NamespaceId, session: SessionId) -> bool {
+    pub fn session_exists(
+        &self,
+        api: SessionApi,
+        namespace: NamespaceId,
+        session: SessionId,
+    ) -> bool {
         self.session_for(api, namespace, session).is_some()
     }
 
@@ -228,7 +276,9 @@ impl Machine {
 
     /// Whether the caller may read a record of the native space or the key space.
     pub fn can_read_record(&self, principal: PrincipalRef<'_>, key: &[u8]) -> bool {
-        parse_key(key).is_some_and(|(namespace, kind, name)| self.caller(principal, namespace).sees(kind, name))
+        parse_key(key).is_some_and(|(namespace, kind, name)| {
+            self.caller(principal, namespace).sees(kind, name)
+        })
     }
 
     /// The waits whose callers have lost, in the current entry, the permission for the object that
@@ -246,7 +296,10 @@ impl Machine {
             let waiter = self.waits.get(number)?;
             let lost = waiter.on.iter().find_map(|on| {
                 let (namespace, kind, name) = parse_key(on.as_bytes())?;
-                let caller = self.caller(self.principal_ref(&waiter.principal, waiter.proof.as_ref()), namespace);
+                let caller = self.caller(
+                    self.principal_ref(&waiter.principal, waiter.proof.as_ref()),
+                    namespace,
+                );
                 caller.may(kind, Verb::Write, NameSet::One(name)).err()
             });
             Some((number, lost?))
@@ -277,7 +330,10 @@ fn parse_key(key: &[u8]) -> Option<(NamespaceId, Kind, &[u8])> {
 /// The name that permissions apply to. For a child object, such as a hold of a pool, that is the
 /// parent's name, which precedes a zero byte.
 fn owner_of(kind: Kind, name: &[u8]) -> &[u8] {
-    let end = name.iter().position(|byte| *byte == 0).filter(|_| kind != Kind::Sessions && kind != Kind::Locks);
+    let end = name
+        .iter()
+        .position(|byte| *byte == 0)
+        .filter(|_| kind != Kind::Sessions && kind != Kind::Locks);
     end.map_or(name, |end| &name[..end])
 }
 
@@ -308,7 +364,9 @@ impl<'a> Caller<'a> {
             }
             let reason = format!("user `{}` may not {} {description}", self.user, verb.name());
             let permission = format!("{} {}", verb.name(), kind.name());
-            RuleError::new(RuleErrorCode::Denied, reason).fact("user", self.user).fact("permission", permission)
+            RuleError::new(RuleErrorCode::Denied, reason)
+                .fact("user", self.user)
+                .fact("permission", permission)
         })
     }
 
@@ -338,8 +396,13 @@ impl<'a> Caller<'a> {
         }
         // A worker decides what happens to its jobs, and so also to their steps.
         if let (Kind::Idempotency, NameSet::One(scope)) = (kind, names)
-            && let Some(queue) = scope.strip_prefix(crate::tables::schema::STEP_SCOPE_PREFIX.as_bytes())
-            && permissions.covers((namespace, Kind::Queues, Verb::Write), queue, Some(&[queue, &[0]].concat()))
+            && let Some(queue) =
+                scope.strip_prefix(crate::tables::schema::STEP_SCOPE_PREFIX.as_bytes())
+            && permissions.covers(
+                (namespace, Kind::Queues, Verb::Write),
+                queue,
+                Some(&[queue, &[0]].concat()),
+            )
         {
             return Ok(());
         }
@@ -350,8 +413,13 @@ impl<'a> Caller<'a> {
         };
         let (verb, kind, name) = (verb.name(), kind.name(), name.escape_ascii().to_string());
         let reason = match &*name {
-            "" => format!("user `{}` needs the permission `{verb} {kind}` for all names", self.user),
-            _ => format!("user `{}` needs the permission `{verb} {kind}` for {scope}`{name}`", self.user),
+            "" => {
+                format!("user `{}` needs the permission `{verb} {kind}` for all names", self.user)
+            }
+            _ => format!(
+                "user `{}` needs the permission `{verb} {kind}` for {scope}`{name}`",
+                self.user
+            ),
         };
         let refusal = RuleError::new(RuleErrorCode::Denied, reason).fact("user", self.user);
         let refusal = refusal.fact("permission", format!("{verb} {kind}")).fact(fact, name);
@@ -366,9 +434,11 @@ impl<'a> Caller<'a> {
         match self.allowed {
             AccessLevel::Everything => true,
             _ if self.observes => true,
-            AccessLevel::Only(permissions) => {
-                permissions.covers((self.namespace, kind, Verb::Read), name, Some(&[name, &[0]].concat()))
-            }
+            AccessLevel::Only(permissions) => permissions.covers(
+                (self.namespace, kind, Verb::Read),
+                name,
+                Some(&[name, &[0]].concat()),
+            ),
             AccessLevel::Nothing => false,
         }
     }
@@ -446,11 +516,18 @@ impl<'a> Caller<'a> {
 
     /// Allows the user itself, and `root`.
     pub(crate) fn require_user(&self, user: &str) -> Result<(), RuleError> {
-        if matches!(self.allowed, AccessLevel::Only(_)) && self.user == user { Ok(()) } else { self.is_root() }
+        if matches!(self.allowed, AccessLevel::Only(_)) && self.user == user {
+            Ok(())
+        } else {
+            self.is_root()
+        }
     }
 
     pub(crate) fn has_role(&self, role: &str) -> Result<(), RuleError> {
-        let has_it = self.machine.user(self.user).is_some_and(|user| user.roles.iter().any(|it| **it == *role));
+        let has_it = self
+            .machine
+            .user(self.user)
+            .is_some_and(|user| user.roles.iter().any(|it| **it == *role));
         if has_it { Ok(()) } else { self.is_root() }
     }
 
@@ -465,7 +542,8 @@ impl<'a> Caller<'a> {
     /// Allows callers with any permission in the namespace. Required for operations that store data
     /// there.
     fn require_namespace_access(&self) -> Result<(), RuleError> {
-        if !matches!(self.allowed, AccessLevel::Only(permissions) if !permissions.any_in(self.namespace)) {
+        if !matches!(self.allowed, AccessLevel::Only(permissions) if !permissions.any_in(self.namespace))
+        {
             return self.logged_in();
         }
         let name = match self.machine.namespace_name(self.namespace) {
@@ -473,13 +551,19 @@ impl<'a> Caller<'a> {
             name => name,
         };
         let reason = format!("user `{}` has no permissions in namespace `{name}`", self.user);
-        self.denied(RuleError::new(RuleErrorCode::Denied, reason).fact("user", self.user).fact("namespace", name))
+        self.denied(
+            RuleError::new(RuleErrorCode::Denied, reason)
+                .fact("user", self.user)
+                .fact("namespace", name),
+        )
     }
 
     fn not_logged_in(&self) -> Result<(), RuleError> {
         let unknown = |reason: &str| RuleError::new(RuleErrorCode::Unauthenticated, reason);
         self.denied(match self.user {
-            _ if self.login_ended => unknown("this login has ended: log in again").fact("login", "ended"),
+            _ if self.login_ended => {
+                unknown("this login has ended: log in again").fact("login", "ended")
+            }
             "" => unknown("this cluster requires a login: specify a user"),
             user => unknown(&format!("user `{user}` does not exist")).fact("user", user),
         })
@@ -490,7 +574,8 @@ impl<'a> Caller<'a> {
             return Err(refusal);
         }
         if !self.is_counted.replace(true) {
-            let mut counts = self.machine.would_refuse.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            let mut counts =
+                self.machine.would_refuse.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
             *counts.entry(self.user.into()).or_default() += 1;
         }
         Ok(())
@@ -500,13 +585,20 @@ impl<'a> Caller<'a> {
 
     fn txn(&self, txn: &Txn) -> Result<(), RuleError> {
         self.logged_in()?;
-        txn.requires.iter().try_for_each(|lock| self.may(Kind::Locks, Verb::Read, NameSet::One(&lock.name)))?;
+        txn.requires
+            .iter()
+            .try_for_each(|lock| self.may(Kind::Locks, Verb::Read, NameSet::One(&lock.name)))?;
         self.compares_and_ops(&txn.compares, &txn.then, &txn.otherwise)?;
         // The reply is remembered in the namespace, and uses its quota.
         if txn.request.is_some() { self.require_namespace_access() } else { Ok(()) }
     }
 
-    fn compares_and_ops(&self, compares: &[Compare], then: &[Op], otherwise: &[Op]) -> Result<(), RuleError> {
+    fn compares_and_ops(
+        &self,
+        compares: &[Compare],
+        then: &[Op],
+        otherwise: &[Op],
+    ) -> Result<(), RuleError> {
         for compare in compares {
             match &compare.target {
                 CompareTarget::Condition(condition) => self.condition(condition)?,
@@ -534,17 +626,24 @@ impl<'a> Caller<'a> {
             }
             Op::Range(range) => self.span(Verb::Read, &range.span),
             Op::Txn(sub) => self.compares_and_ops(&sub.compares, &sub.then, &sub.otherwise),
-            Op::Compact { .. } => self.may_in(NamespaceId::DEFAULT, Kind::History, Verb::Manage, NameSet::Prefix(b"")),
+            Op::Compact { .. } => {
+                self.may_in(NamespaceId::DEFAULT, Kind::History, Verb::Manage, NameSet::Prefix(b""))
+            }
             // As in etcd, a user without any permissions may create a lease. A user with
             // permissions only in other namespaces may not: see the next arm.
-            Op::SessionCreate(create) if create.api == SessionApi::Etcd && self.has_no_permissions() => {
+            Op::SessionCreate(create)
+                if create.api == SessionApi::Etcd && self.has_no_permissions() =>
+            {
                 self.logged_in()
             }
             Op::SessionCreate(_) => self.require_namespace_access(),
-            Op::SessionEnd { session, .. } | Op::TreeConnect { session, .. } => self.session(*session),
+            Op::SessionEnd { session, .. } | Op::TreeConnect { session, .. } => {
+                self.session(*session)
+            }
             Op::Tree(write) => {
                 self.logged_in()?;
-                let may = |path: &str| self.may(Kind::Znodes, Verb::Write, NameSet::One(path.as_bytes()));
+                let may =
+                    |path: &str| self.may(Kind::Znodes, Verb::Write, NameSet::One(path.as_bytes()));
                 write.changes.iter().try_for_each(|change| may(change.path()))
             }
             Op::Consul(write) => self.consul_ops(&write.ops),
@@ -615,35 +714,51 @@ impl<'a> Caller<'a> {
         // A service or check that does not exist needs no permission: the operation either fails or
         // adds it.
         let service = |node: &str, id: &str| match m.catalog_service(node, id) {
-            Some(service) => {
-                self.may_stored(Kind::Services, verb, service.spec.name.as_bytes(), format_args!("this service"))
-            }
+            Some(service) => self.may_stored(
+                Kind::Services,
+                verb,
+                service.spec.name.as_bytes(),
+                format_args!("this service"),
+            ),
             None if id.is_empty() => may_node(node),
             None => Ok(()),
         };
-        let check =
-            |node: &str, id: &str| m.catalog_check(node, id).map_or(Ok(()), |it| service(node, &it.spec.service));
+        let check = |node: &str, id: &str| {
+            m.catalog_check(node, id).map_or(Ok(()), |it| service(node, &it.spec.service))
+        };
         match op {
             ConsulOp::Key(op) => {
                 let key = op.key.as_bytes();
-                self.may(Kind::Keys, verb, if op.verb.is_tree() { NameSet::Prefix(key) } else { NameSet::One(key) })?;
-                op.session.filter(|_| verb == Verb::Write).map_or(Ok(()), |id| self.session(id.session()))
+                self.may(
+                    Kind::Keys,
+                    verb,
+                    if op.verb.is_tree() { NameSet::Prefix(key) } else { NameSet::One(key) },
+                )?;
+                op.session
+                    .filter(|_| verb == Verb::Write)
+                    .map_or(Ok(()), |id| self.session(id.session()))
             }
             // These also store the name in the caller's spelling.
-            ConsulOp::Node { verb: consul::CatalogVerb::Set(_), spec } | ConsulOp::Attach { spec, .. } => {
-                may_node(&spec.name).and_then(|()| may(&spec.name))
-            }
+            ConsulOp::Node { verb: consul::CatalogVerb::Set(_), spec }
+            | ConsulOp::Attach { spec, .. } => may_node(&spec.name).and_then(|()| may(&spec.name)),
             ConsulOp::Node { spec, .. } => may_node(&spec.name),
-            ConsulOp::Service { verb: consul::CatalogVerb::Set(_) | consul::CatalogVerb::Ensure, node, spec } => {
+            ConsulOp::Service {
+                verb: consul::CatalogVerb::Set(_) | consul::CatalogVerb::Ensure,
+                node,
+                spec,
+            } => {
                 if m.catalog_service(node, &spec.id).is_none() {
                     may_node(node)?;
                 }
                 service(node, &spec.id).and_then(|()| may(&spec.name))
             }
             ConsulOp::Service { node, spec, .. } => service(node, &spec.id),
-            ConsulOp::Check { verb: consul::CatalogVerb::Set(_) | consul::CatalogVerb::Ensure, node, spec, .. } => {
-                check(node, &spec.id).and_then(|()| service(node, &spec.service))
-            }
+            ConsulOp::Check {
+                verb: consul::CatalogVerb::Set(_) | consul::CatalogVerb::Ensure,
+                node,
+                spec,
+                ..
+            } => check(node, &spec.id).and_then(|()| service(node, &spec.service)),
             ConsulOp::Check { node, spec, .. } => check(node, &spec.id),
             ConsulOp::Invalid(_) => Ok(()),
             // A jump of the revision can make the member compact the history of all keys.
@@ -653,15 +768,29 @@ impl<'a> Caller<'a> {
                 // The session would reveal the status of these checks.
                 let named = session.checks.iter().filter(|id| &***id != consul::SERF_CHECK);
                 named.filter_map(|id| m.catalog_check(&session.node, id)).try_for_each(|check| {
-                    let owner = if check.spec.service.is_empty() { &check.node } else { &check.service_name };
-                    let may =
-                        |verb| self.may_stored(Kind::Services, verb, owner.as_bytes(), format_args!("this check"));
+                    let owner = if check.spec.service.is_empty() {
+                        &check.node
+                    } else {
+                        &check.service_name
+                    };
+                    let may = |verb| {
+                        self.may_stored(
+                            Kind::Services,
+                            verb,
+                            owner.as_bytes(),
+                            format_args!("this check"),
+                        )
+                    };
                     may(Verb::Write).or_else(|_| may(Verb::Read))
                 })
             }
             ConsulOp::SessionDestroy(id) => self.session(id.session()),
-            ConsulOp::SessionsDestroy { .. } => self.may(Kind::Sessions, Verb::Manage, NameSet::Prefix(b"")),
-            ConsulOp::Fire(event) => self.may(Kind::Keys, verb, NameSet::One(event.name.as_bytes())),
+            ConsulOp::SessionsDestroy { .. } => {
+                self.may(Kind::Sessions, Verb::Manage, NameSet::Prefix(b""))
+            }
+            ConsulOp::Fire(event) => {
+                self.may(Kind::Keys, verb, NameSet::One(event.name.as_bytes()))
+            }
             ConsulOp::Agent { node, request } => {
                 let node = m.node_for(node, request);
                 // Only a node with an agent accepts services from every user.
@@ -671,17 +800,28 @@ impl<'a> Caller<'a> {
                 // A check that an agent probes can reach everything that the agent's machine can,
                 // so registering it needs permission on the node.
                 let new_check = |spec: &consul::CheckSpec| {
-                    check(node, &spec.id)
-                        .and_then(|()| if spec.runner == consul::CheckRunner::Agent { may_node(node) } else { Ok(()) })
+                    check(node, &spec.id).and_then(|()| {
+                        if spec.runner == consul::CheckRunner::Agent {
+                            may_node(node)
+                        } else {
+                            Ok(())
+                        }
+                    })
                 };
                 match request {
                     AgentOp::AddService { spec, checks, .. } => {
                         service(node, &spec.id).and_then(|()| may(&spec.name))?;
                         checks.iter().try_for_each(|(spec, _)| new_check(spec))
                     }
-                    AgentOp::RemoveService(id) | AgentOp::Maintenance { service: id, .. } => service(node, id),
-                    AgentOp::AddCheck((spec, _)) => new_check(spec).and_then(|()| service(node, &spec.service)),
-                    AgentOp::RemoveCheck(id) | AgentOp::Heartbeat { check: id, .. } => check(node, id),
+                    AgentOp::RemoveService(id) | AgentOp::Maintenance { service: id, .. } => {
+                        service(node, id)
+                    }
+                    AgentOp::AddCheck((spec, _)) => {
+                        new_check(spec).and_then(|()| service(node, &spec.service))
+                    }
+                    AgentOp::RemoveCheck(id) | AgentOp::Heartbeat { check: id, .. } => {
+                        check(node, id)
+                    }
                     AgentOp::Probed { check: id, .. } => match m.catalog_check(node, id) {
                         Some(it) if it.spec.runner != consul::CheckRunner::Agent => check(node, id),
                         _ => may_node(node),
@@ -732,7 +872,9 @@ impl<'a> Caller<'a> {
             Condition::ConfigAt(at) => read(Kind::Configs, at.key.as_bytes()),
             Condition::Registered(instance) => read(Kind::Services, instance.service.as_bytes()),
             Condition::ScheduleAt(at) => read(Kind::Schedules, at.name.as_bytes()),
-            Condition::KeyIs(any) => any.iter().try_for_each(|expected| self.span(Verb::Read, &expected.span)),
+            Condition::KeyIs(any) => {
+                any.iter().try_for_each(|expected| self.span(Verb::Read, &expected.span))
+            }
         }
     }
 
@@ -753,10 +895,14 @@ impl<'a> Caller<'a> {
             // The span is a single name. Treat it as such, so that the error names the narrowest
             // permission needed.
             Some(end) if matches!(end.strip_prefix(start), Some([0])) => NameSet::One(name),
-            Some(end) if end.len() >= head && end[..head] == start[..head] => NameSet::Range(name, Some(&end[head..])),
+            Some(end) if end.len() >= head && end[..head] == start[..head] => {
+                NameSet::Range(name, Some(&end[head..]))
+            }
             Some(end) if end <= start => NameSet::One(name),
             Some(end) if *end == *end_of_prefix(&start[..head]) => NameSet::Range(name, None),
-            Some(end) if *end == *Key::end_of(Space::Keys, namespace).as_bytes() => NameSet::Range(name, None),
+            Some(end) if *end == *Key::end_of(Space::Keys, namespace).as_bytes() => {
+                NameSet::Range(name, None)
+            }
             Some(_) => return self.is_root(),
         };
         self.may_in(namespace, kind, verb, names)
@@ -774,7 +920,12 @@ impl<'a> Caller<'a> {
         if !session.is_native() {
             let mut keys = self.machine.sessions.keys(id);
             return keys.try_for_each(|key| {
-                self.may_stored(Kind::Keys, Verb::Write, key.name(), format_args!("a key of lease {}", id.0))
+                self.may_stored(
+                    Kind::Keys,
+                    Verb::Write,
+                    key.name(),
+                    format_args!("a key of lease {}", id.0),
+                )
             });
         }
         if !self.belongs_to_another_user(session) {
@@ -793,12 +944,15 @@ impl<'a> Caller<'a> {
     /// call itself then fails.
     pub(crate) fn job(&self, verb: Verb, id: JobId) -> Result<(), RuleError> {
         let objects = &self.machine.objects;
-        let queue = objects.get::<Job>(&id.key(self.namespace)).and_then(|job| objects.indexes.jobs.name(job.queue));
+        let queue = objects
+            .get::<Job>(&id.key(self.namespace))
+            .and_then(|job| objects.indexes.jobs.name(job.queue));
         let Some(queue) = queue else { return self.logged_in() };
         self.may(Kind::Queues, verb, NameSet::One(queue.name())).map_err(|denied| {
             // Job ids can be guessed, and a denial would reveal the queue's name. So report "not
             // found" if the caller cannot see the queue.
-            let is_visible = denied.code != RuleErrorCode::Denied || self.sees(Kind::Queues, queue.name());
+            let is_visible =
+                denied.code != RuleErrorCode::Denied || self.sees(Kind::Queues, queue.name());
             if is_visible { denied } else { RuleError::not_found("job", &id.to_string()) }
         })
     }

@@ -8,8 +8,14 @@ use crate::tables::permissions::Verb;
 use crate::tables::schema::Kind;
 
 impl Caller<'_> {
-    fn writes<'a>(&self, kind: Kind, names: impl IntoIterator<Item = &'a String>) -> Result<(), RuleError> {
-        names.into_iter().try_for_each(|name| self.may(kind, Verb::Write, NameSet::One(name.as_bytes())))
+    fn writes<'a>(
+        &self,
+        kind: Kind,
+        names: impl IntoIterator<Item = &'a String>,
+    ) -> Result<(), RuleError> {
+        names
+            .into_iter()
+            .try_for_each(|name| self.may(kind, Verb::Write, NameSet::One(name.as_bytes())))
     }
 }
 

@@ -37,9 +37,14 @@ impl Rule for v1::NamespaceCreateRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::NamespaceCreateReply, Rejection> {
         if commit.m.namespace(&self.name).is_ok() {
-            return Err(RuleError::conflict(&self.name, format!("namespace `{}` already exists", self.name)).into());
+            return Err(RuleError::conflict(
+                &self.name,
+                format!("namespace `{}` already exists", self.name),
+            )
+            .into());
         }
-        let namespace = Namespace { id: commit.next_namespace(), quota: self.quota.unwrap_or_default() };
+        let namespace =
+            Namespace { id: commit.next_namespace(), quota: self.quota.unwrap_or_default() };
         let found = Some(commit.m.namespace_message(&self.name, &namespace));
         commit.set_global(&self.name, Some(namespace));
         Ok(v1::NamespaceCreateReply { found, ..Default::default() })
@@ -75,7 +80,8 @@ impl Rule for v1::NamespaceDeleteRequest {
         // revoked later.
         let is_in_it = |role: &Role| role.permissions.iter().any(|right| right.namespace == id);
         let roles = commit.m.roles().filter(|(_, role)| is_in_it(role));
-        let roles: Vec<(String, Role)> = roles.map(|(name, role)| (name.to_owned(), role.clone())).collect();
+        let roles: Vec<(String, Role)> =
+            roles.map(|(name, role)| (name.to_owned(), role.clone())).collect();
         for (name, mut role) in roles {
             role.permissions.retain(|right| right.namespace != id);
             commit.set_global(&name, Some(role));
@@ -90,7 +96,8 @@ impl Read for v1::NamespaceGetRequest {
         let missing = || RuleError::not_found("namespace", &self.name);
         let id = view.machine.namespace(&self.name)?;
         // A namespace is visible only to users with a permission in it.
-        let found = view.caller().sees_namespace(id).then(|| view.machine.namespace_by(id)).flatten();
+        let found =
+            view.caller().sees_namespace(id).then(|| view.machine.namespace_by(id)).flatten();
         Ok(v1::NamespaceGetReply { found: Some(found.ok_or_else(missing)?), ..Default::default() })
     }
 }
@@ -98,14 +105,20 @@ impl Read for v1::NamespaceGetRequest {
 impl Read for v1::NamespaceListRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::NamespaceListReply, RuleError> {
         let names = &view.machine.objects.indexes.access.namespaces;
-        let name =
-            |id| if id == NamespaceId::DEFAULT { Some(DEFAULT) } else { names.get(&id).map(|(name, _)| &**name) };
+        let name = |id| {
+            if id == NamespaceId::DEFAULT {
+                Some(DEFAULT)
+            } else {
+                names.get(&id).map(|(name, _)| &**name)
+            }
+        };
         let ids = view.caller().namespaces().into_iter().filter_map(|id| Some((name(id)?, id)));
         let mut ids: Vec<(&str, NamespaceId)> = ids.collect();
         ids.retain(|(name, _)| name.starts_with(&self.prefix) && *name > &*self.after);
         ids.sort_unstable();
         let found = ids.into_iter().filter_map(|(_, id)| view.machine.namespace_by(id));
-        let (namespaces, next) = page(found.map(|it| (it.name.clone(), Some(it))), page_limit(self.limit)?);
+        let (namespaces, next) =
+            page(found.map(|it| (it.name.clone(), Some(it))), page_limit(self.limit)?);
         Ok(v1::NamespaceListReply { namespaces, next, ..Default::default() })
     }
 }
@@ -119,7 +132,9 @@ impl Machine {
         if name.is_empty() || name == DEFAULT {
             return Ok(NamespaceId::DEFAULT);
         }
-        self.global::<Namespace>(name).map(|it| it.id).ok_or_else(|| RuleError::not_found("namespace", name))
+        self.global::<Namespace>(name)
+            .map(|it| it.id)
+            .ok_or_else(|| RuleError::not_found("namespace", name))
     }
 
     pub(crate) fn namespace_name(&self, id: NamespaceId) -> &str {
@@ -134,7 +149,10 @@ impl Machine {
 
     fn namespace_by(&self, id: NamespaceId) -> Option<v1::Namespace> {
         if id == NamespaceId::DEFAULT {
-            return Some(self.namespace_message(DEFAULT, &Namespace { id, quota: v1::NamespaceQuota::default() }));
+            return Some(self.namespace_message(
+                DEFAULT,
+                &Namespace { id, quota: v1::NamespaceQuota::default() },
+            ));
         }
         let (name, quota) = self.objects.indexes.access.namespaces.get(&id)?;
         Some(self.namespace_message(name, &Namespace { id, quota: *quota }))
@@ -164,7 +182,8 @@ impl Machine {
             return Some("locks");
         }
         let first = ObjectKey::from_native(Key::new(Space::Native, namespace, b"").as_bytes());
-        let mut all = self.objects.table.range(first..).take_while(|(key, _)| key.namespace() == namespace);
+        let mut all =
+            self.objects.table.range(first..).take_while(|(key, _)| key.namespace() == namespace);
         let (key, object) = all.find(|(key, object)| !is_history_only(key, object, self.stamp))?;
         let kind = if let Object::RecordFile(_) | Object::StoredSum(_) = object {
             Some(Kind::Idempotency)

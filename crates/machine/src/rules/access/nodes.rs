@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::entry::consul::{
-    CatalogCheck, CatalogNode, CatalogService, CatalogVerb, CheckResult, CheckSpec, ConsulOp, NodeSpec,
+    CatalogCheck, CatalogNode, CatalogService, CatalogVerb, CheckResult, CheckSpec, ConsulOp,
+    NodeSpec,
 };
 use crate::entry::rule_error::RuleError;
 use crate::rules::access::checks::{Caller, NameSet, PrincipalRef};
@@ -34,19 +35,28 @@ impl Machine {
     }
 
     /// The node as the caller may see it: without address and metadata, unless it may read them.
-    pub fn visible_node(&self, principal: PrincipalRef<'_>, node: &Arc<CatalogNode>) -> Arc<CatalogNode> {
+    pub fn visible_node(
+        &self,
+        principal: PrincipalRef<'_>,
+        node: &Arc<CatalogNode>,
+    ) -> Arc<CatalogNode> {
         if self.can_read_node(principal, node) { node.clone() } else { node.with_only_address("") }
     }
 
     /// An instance as the caller may see it. The caller must be allowed to read its service.
-    pub fn visible_instance(&self, principal: PrincipalRef<'_>, entry: ServiceEntry) -> ServiceEntry {
+    pub fn visible_instance(
+        &self,
+        principal: PrincipalRef<'_>,
+        entry: ServiceEntry,
+    ) -> ServiceEntry {
         if self.can_read_node(principal, &entry.node) {
             return entry;
         }
         let ServiceEntry { node, service, checks } = entry;
         let address = if service.spec.address.is_empty() { &*node.spec.address } else { "" };
-        let visible =
-            |check: Arc<CatalogCheck>| if check.spec.service.is_empty() { check.only_status() } else { check };
+        let visible = |check: Arc<CatalogCheck>| {
+            if check.spec.service.is_empty() { check.only_status() } else { check }
+        };
         ServiceEntry {
             node: node.with_only_address(address),
             checks: checks.into_iter().map(visible).collect(),
@@ -56,7 +66,9 @@ impl Machine {
 
     /// Whether the caller may change every service and node.
     pub fn can_write_all_services(&self, principal: PrincipalRef<'_>) -> bool {
-        self.caller(principal, NamespaceId::DEFAULT).may(Kind::Services, Verb::Write, NameSet::Prefix(b"")).is_ok()
+        self.caller(principal, NamespaceId::DEFAULT)
+            .may(Kind::Services, Verb::Write, NameSet::Prefix(b""))
+            .is_ok()
     }
 
     /// Checks that the caller may change a node, or act as its agent.
@@ -67,7 +79,11 @@ impl Machine {
 
 impl CatalogNode {
     fn with_only_address(&self, address: &str) -> Arc<Self> {
-        let spec = NodeSpec { name: self.spec.name.clone(), address: address.into(), ..NodeSpec::default() };
+        let spec = NodeSpec {
+            name: self.spec.name.clone(),
+            address: address.into(),
+            ..NodeSpec::default()
+        };
         Arc::new(Self { spec, agent: self.agent.clone(), checks: Vec::new(), ..*self })
     }
 }
@@ -90,23 +106,39 @@ impl CatalogCheck {
 impl Caller<'_> {
     /// Checks a permission for a node. Names of nodes ignore case, but permissions do not. So the
     /// stored name decides, or another spelling would give access to the node.
-    pub(super) fn may_use_node(&self, machine: &Machine, verb: Verb, name: &str) -> Result<(), RuleError> {
+    pub(super) fn may_use_node(
+        &self,
+        machine: &Machine,
+        verb: Verb,
+        name: &str,
+    ) -> Result<(), RuleError> {
         let name = machine.catalog_node(name).map_or(name, |node| &node.spec.name);
         self.may(Kind::Services, verb, NameSet::One(name.as_bytes()))
     }
 
     /// Checks that the caller may write the services that `ops` remove or move with their nodes.
-    pub(super) fn may_change_services_of_nodes(&self, machine: &Machine, ops: &[ConsulOp]) -> Result<(), RuleError> {
+    pub(super) fn may_change_services_of_nodes(
+        &self,
+        machine: &Machine,
+        ops: &[ConsulOp],
+    ) -> Result<(), RuleError> {
         let affected = ops.iter().filter_map(|op| {
-            let (ConsulOp::Node { spec, .. } | ConsulOp::Attach { spec, .. }) = op else { return None };
+            let (ConsulOp::Node { spec, .. } | ConsulOp::Attach { spec, .. }) = op else {
+                return None;
+            };
             let old = machine.catalog_node(&spec.name)?;
-            let moves = !old.is_attached && (&old.spec.name, &old.spec.address) != (&spec.name, &spec.address);
+            let moves = !old.is_attached
+                && (&old.spec.name, &old.spec.address) != (&spec.name, &spec.address);
             let changes_services = match op {
                 ConsulOp::Node { verb: CatalogVerb::Delete(_), .. } => true,
                 ConsulOp::Node { verb: CatalogVerb::Set(_), .. } => moves,
                 // The services of a node leave with its agent, after the delay that the agent sets.
                 ConsulOp::Attach { agent, .. } => {
-                    moves || old.agent.as_ref().is_none_or(|old| agent.remove_after_ms < old.remove_after_ms)
+                    moves
+                        || old
+                            .agent
+                            .as_ref()
+                            .is_none_or(|old| agent.remove_after_ms < old.remove_after_ms)
                 }
                 _ => false,
             };
@@ -116,7 +148,12 @@ impl Caller<'_> {
         for node in affected.collect::<BTreeSet<_>>() {
             for service in machine.on_node::<CatalogService>(node) {
                 let name = service.spec.name.as_bytes();
-                self.may_stored(Kind::Services, Verb::Write, name, format_args!("a service of node `{node}`"))?;
+                self.may_stored(
+                    Kind::Services,
+                    Verb::Write,
+                    name,
+                    format_args!("a service of node `{node}`"),
+                )?;
             }
         }
         Ok(())

@@ -15,40 +15,81 @@ impl Permission {
     }
 
     /// Parses a permission message. The kind `all` expands to one permission for each kind.
-    pub(super) fn read(message: &v1::Permission, namespace: NamespaceId) -> Result<Vec<Self>, RuleError> {
+    pub(super) fn read(
+        message: &v1::Permission,
+        namespace: NamespaceId,
+    ) -> Result<Vec<Self>, RuleError> {
         let kinds: Vec<Kind> = match &*message.kind {
-            "all" => KINDS.iter().map(|(kind, _)| *kind).filter(|kind| !kind.is_cluster_wide()).collect(),
-            name => KINDS.iter().filter(|(_, known)| *known == name).map(|(kind, _)| *kind).collect(),
+            "all" => {
+                KINDS.iter().map(|(kind, _)| *kind).filter(|kind| !kind.is_cluster_wide()).collect()
+            }
+            name => {
+                KINDS.iter().filter(|(_, known)| *known == name).map(|(kind, _)| *kind).collect()
+            }
         };
-        ensure(!kinds.is_empty(), "permission.kind", &format!("the kind must be `all` or one of {}", kind_names()))?;
+        ensure(
+            !kinds.is_empty(),
+            "permission.kind",
+            &format!("the kind must be `all` or one of {}", kind_names()),
+        )?;
         let (key, range_end): (Box<[u8]>, Box<[u8]>) = match (&*message.name, &*message.prefix) {
             _ if !message.key.is_empty() => ((*message.key).into(), (*message.range_end).into()),
             ("", "") => ([0].into(), [0].into()),
             ("", prefix) => (prefix.as_bytes().into(), end_of_prefix(prefix.as_bytes())),
             (name, "") => (name.as_bytes().into(), [].into()),
-            _ => return Err(RuleError::invalid("permission.name", "specify a name or a prefix, not both")),
+            _ => {
+                return Err(RuleError::invalid(
+                    "permission.name",
+                    "specify a name or a prefix, not both",
+                ));
+            }
         };
         let is_named = *key != [0] || *range_end != [0];
         if kinds.iter().any(|kind| kind.is_cluster_wide()) {
-            ensure(!is_named, "permission.name", "this kind belongs to the whole cluster and has no names")?;
+            ensure(
+                !is_named,
+                "permission.name",
+                "this kind belongs to the whole cluster and has no names",
+            )?;
             let reason = "this kind belongs to the whole cluster, not to a namespace";
             ensure(namespace == NamespaceId::DEFAULT, "permission.namespace", reason)?;
         }
-        let verbs = [(message.read, Verb::Read), (message.write, Verb::Write), (message.manage, Verb::Manage)];
-        let may = verbs.into_iter().filter(|(given, _)| *given).fold(0, |may, (_, verb)| may | verb as u8);
-        let permission = |kind| Self { namespace, kind, key: key.clone(), range_end: range_end.clone(), verbs: may };
+        let verbs = [
+            (message.read, Verb::Read),
+            (message.write, Verb::Write),
+            (message.manage, Verb::Manage),
+        ];
+        let may = verbs
+            .into_iter()
+            .filter(|(given, _)| *given)
+            .fold(0, |may, (_, verb)| may | verb as u8);
+        let permission = |kind| Self {
+            namespace,
+            kind,
+            key: key.clone(),
+            range_end: range_end.clone(),
+            verbs: may,
+        };
         Ok(kinds.into_iter().map(permission).collect())
     }
 
     pub(super) fn to_message(&self, namespace: String) -> v1::Permission {
         let [read, write, manage] = Verb::ALL.map(|verb| self.verbs & verb as u8 != 0);
-        let mut message =
-            v1::Permission { kind: self.kind.name().to_owned(), read, write, manage, namespace, ..Default::default() };
+        let mut message = v1::Permission {
+            kind: self.kind.name().to_owned(),
+            read,
+            write,
+            manage,
+            namespace,
+            ..Default::default()
+        };
         let text = std::str::from_utf8(&self.key).ok();
         match text {
             _ if *self.key == [0] && *self.range_end == [0] => {}
             Some(name) if self.range_end.is_empty() => message.name = name.to_owned(),
-            Some(prefix) if self.range_end == end_of_prefix(&self.key) => message.prefix = prefix.to_owned(),
+            Some(prefix) if self.range_end == end_of_prefix(&self.key) => {
+                message.prefix = prefix.to_owned()
+            }
             _ => {
                 message.key = self.key.to_vec().into();
                 message.range_end = self.range_end.to_vec().into();
@@ -81,7 +122,12 @@ mod tests {
     #[test]
     fn permissions_round_trip_through_messages() {
         let given = [
-            v1::Permission { kind: "locks".into(), prefix: "jobs/".into(), write: true, ..Default::default() },
+            v1::Permission {
+                kind: "locks".into(),
+                prefix: "jobs/".into(),
+                write: true,
+                ..Default::default()
+            },
             v1::Permission {
                 kind: "queues".into(),
                 name: "mails".into(),
@@ -92,7 +138,10 @@ mod tests {
             v1::Permission { kind: "keys".into(), read: true, ..Default::default() },
         ];
         for message in given {
-            let [permission] = &Permission::read(&message, NamespaceId::DEFAULT).unwrap()[..] else { panic!("one") };
+            let [permission] = &Permission::read(&message, NamespaceId::DEFAULT).unwrap()[..]
+            else {
+                panic!("one")
+            };
             assert_eq!(permission.to_message(String::new()), message);
         }
         let all = v1::Permission { kind: "all".into(), read: true, ..Default::default() };
@@ -101,7 +150,8 @@ mod tests {
             let wrong = v1::Permission { kind: kind.into(), ..Default::default() };
             assert!(Permission::read(&wrong, NamespaceId::DEFAULT).is_err(), "{kind}");
         }
-        let named = v1::Permission { kind: "members".into(), name: "n1".into(), ..Default::default() };
+        let named =
+            v1::Permission { kind: "members".into(), name: "n1".into(), ..Default::default() };
         assert!(Permission::read(&named, NamespaceId::DEFAULT).is_err());
     }
 }

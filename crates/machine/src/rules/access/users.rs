@@ -14,7 +14,9 @@ use crate::rules::calls::Rule;
 use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
 use crate::tables::permissions::{UserAuth, Verb};
-use crate::tables::schema::{Access, AccessMode, Logouts, ObjectKey, Permission, ROOT, Role, Stored, User};
+use crate::tables::schema::{
+    Access, AccessMode, Logouts, ObjectKey, Permission, ROOT, Role, Stored, User,
+};
 use crate::types::*;
 
 /// The initial access revision, like that of etcd's auth store.
@@ -110,7 +112,11 @@ impl Commit<'_> {
 /// Checks the name of a user or a role.
 fn check_name(subject: &str, name: &str) -> Result<(), RuleError> {
     let is_name = (1..=NAME_MAX).contains(&name.len()) && !name.contains(char::is_control);
-    ensure(is_name, "name", &format!("the name of a {subject} must have 1 to 255 bytes and no control characters"))
+    ensure(
+        is_name,
+        "name",
+        &format!("the name of a {subject} must have 1 to 255 bytes and no control characters"),
+    )
 }
 
 /// Validates a password hash. Passwords are hashed before they enter the log, so only hashes arrive
@@ -125,8 +131,16 @@ fn check_hash(hash: &str, is_needed: bool) -> Result<(), RuleError> {
 }
 
 fn check_password(password: &str, hash: &str) -> Result<(), RuleError> {
-    ensure(password.is_empty() || hash.is_empty(), "password", "specify a password or its hash, not both")?;
-    ensure(password.len() <= PASSWORD_MAX, "password", "a password can have at most 72 bytes: bcrypt ignores the rest")
+    ensure(
+        password.is_empty() || hash.is_empty(),
+        "password",
+        "specify a password or its hash, not both",
+    )?;
+    ensure(
+        password.len() <= PASSWORD_MAX,
+        "password",
+        "a password can have at most 72 bytes: bcrypt ignores the rest",
+    )
 }
 
 fn add_role(user: &mut User, role: &str) -> bool {
@@ -143,12 +157,18 @@ impl Rule for v1::AccessEnableRequest {
                 Some(true) => {}
                 // The etcd API distinguishes the two errors below by their `name` detail.
                 Some(false) => {
-                    return Err(RuleError::conflict("role", "user `root` does not have the role `root`").into());
+                    return Err(RuleError::conflict(
+                        "role",
+                        "user `root` does not have the role `root`",
+                    )
+                    .into());
                 }
                 None => {
-                    return Err(
-                        RuleError::conflict("user", "user `root` does not exist: add it with the role `root`").into()
-                    );
+                    return Err(RuleError::conflict(
+                        "user",
+                        "user `root` does not exist: add it with the role `root`",
+                    )
+                    .into());
                 }
             }
             commit.set_access(|access| {
@@ -176,14 +196,22 @@ impl Rule for v1::UserAddRequest {
         check_name("user", &self.name)?;
         check_password(&self.password, &self.password_hash)?;
         let has_one = !self.password.is_empty() || !self.password_hash.is_empty();
-        ensure(!self.no_password || !has_one, "no_password", "a user with `no_password` cannot have a password")?;
+        ensure(
+            !self.no_password || !has_one,
+            "no_password",
+            "a user with `no_password` cannot have a password",
+        )?;
         check_hash(&self.password_hash, false)
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::UserAddReply, Rejection> {
         check_hash(&self.password_hash, !self.no_password)?;
         if commit.m.user(&self.name).is_some() {
-            return Err(RuleError::conflict(&self.name, format!("user `{}` already exists", self.name)).into());
+            return Err(RuleError::conflict(
+                &self.name,
+                format!("user `{}` already exists", self.name),
+            )
+            .into());
         }
         self.roles.iter().try_for_each(|role| commit.has_role(role))?;
         let since = commit.set_access(|_| {});
@@ -246,7 +274,8 @@ impl Rule for v1::UserGrantRequest {
 impl Rule for v1::UserRevokeRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::UserRevokeReply, Rejection> {
         if commit.is_access_on() && self.name == ROOT && self.role == ROOT {
-            let reason = "`root` cannot lose its role while access control is on: turn it off first";
+            let reason =
+                "`root` cannot lose its role while access control is on: turn it off first";
             return Err(RuleError::conflict(ROOT, reason).into());
         }
         let mut user = commit.user(&self.name)?;
@@ -269,11 +298,18 @@ impl Rule for v1::RoleAddRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::RoleAddReply, Rejection> {
         if commit.m.role(&self.name).is_some() {
-            return Err(RuleError::conflict(&self.name, format!("role `{}` already exists", self.name)).into());
+            return Err(RuleError::conflict(
+                &self.name,
+                format!("role `{}` already exists", self.name),
+            )
+            .into());
         }
         let mut role = Role::default();
         for requested in &self.permissions {
-            commit.parse_permissions(requested)?.into_iter().for_each(|permission| role.grant(permission));
+            commit
+                .parse_permissions(requested)?
+                .into_iter()
+                .for_each(|permission| role.grant(permission));
         }
         commit.set_global(&self.name, Some(role));
         commit.set_access(|_| {});
@@ -284,13 +320,15 @@ impl Rule for v1::RoleAddRequest {
 impl Rule for v1::RoleDeleteRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::RoleDeleteReply, Rejection> {
         if commit.is_access_on() && self.name == ROOT {
-            let reason = "the role `root` cannot be deleted while access control is on: turn it off first";
+            let reason =
+                "the role `root` cannot be deleted while access control is on: turn it off first";
             return Err(RuleError::conflict(ROOT, reason).into());
         }
         commit.role(&self.name)?;
         commit.set_global::<Role>(&self.name, None);
         let has_it = |user: &User| user.roles.iter().any(|role| **role == *self.name);
-        let users: Vec<(String, User)> = commit.m.users().filter(|(_, user)| has_it(user)).map(owned).collect();
+        let users: Vec<(String, User)> =
+            commit.m.users().filter(|(_, user)| has_it(user)).map(owned).collect();
         for (name, mut user) in users {
             user.roles.retain(|role| **role != *self.name);
             commit.set_global(&name, Some(user));
@@ -310,8 +348,10 @@ impl Rule for v1::RoleGrantRequest {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::RoleGrantReply, Rejection> {
-        let requested =
-            self.permission.as_ref().ok_or_else(|| RuleError::invalid("permission", "specify what the role may do"))?;
+        let requested = self
+            .permission
+            .as_ref()
+            .ok_or_else(|| RuleError::invalid("permission", "specify what the role may do"))?;
         let mut role = commit.role(&self.name)?;
         for permission in commit.parse_permissions(requested)? {
             let verbs = if is_from_etcd(requested) { Verb::ETCD_VERBS } else { permission.verbs };
@@ -337,7 +377,9 @@ impl Rule for v1::RoleRevokeRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::RoleRevokeReply, Rejection> {
         let mut role = commit.role(&self.name)?;
         let before = role.clone();
-        for revoked in commit.parse_permissions(self.permission.as_ref().unwrap_or(&v1::Permission::default()))? {
+        for revoked in commit
+            .parse_permissions(self.permission.as_ref().unwrap_or(&v1::Permission::default()))?
+        {
             // Without a verb, all verbs are removed.
             let verbs = if revoked.verbs == 0 { u8::MAX } else { revoked.verbs };
             role.set(Permission { verbs: 0, ..revoked }, verbs);
@@ -375,8 +417,11 @@ impl Role {
 
     fn to_message(&self, name: String, view: &QueryContext<'_>) -> v1::Role {
         let named = |id| view.machine.namespace_name(id).to_owned();
-        let permissions =
-            self.permissions.iter().map(|permission| permission.to_message(named(permission.namespace))).collect();
+        let permissions = self
+            .permissions
+            .iter()
+            .map(|permission| permission.to_message(named(permission.namespace)))
+            .collect();
         v1::Role { name, permissions }
     }
 }
@@ -390,31 +435,46 @@ impl User {
 
 impl Read for v1::UserGetRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::UserGetReply, RuleError> {
-        let user = view.machine.user(&self.name).ok_or_else(|| RuleError::not_found("user", &self.name))?;
-        Ok(v1::UserGetReply { user: Some(user.to_message(self.name.clone())), ..Default::default() })
+        let user = view
+            .machine
+            .user(&self.name)
+            .ok_or_else(|| RuleError::not_found("user", &self.name))?;
+        Ok(v1::UserGetReply {
+            user: Some(user.to_message(self.name.clone())),
+            ..Default::default()
+        })
     }
 }
 
 impl Read for v1::UserListRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::UserListReply, RuleError> {
         let requested = (&*self.prefix, &*self.after, self.limit);
-        let (users, next) = view.cluster_scope().list(requested, |name, user: &User| Some(user.to_message(name)))?;
+        let (users, next) = view
+            .cluster_scope()
+            .list(requested, |name, user: &User| Some(user.to_message(name)))?;
         Ok(v1::UserListReply { users, next, ..Default::default() })
     }
 }
 
 impl Read for v1::RoleGetRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::RoleGetReply, RuleError> {
-        let role = view.machine.role(&self.name).ok_or_else(|| RuleError::not_found("role", &self.name))?;
-        Ok(v1::RoleGetReply { role: Some(role.to_message(self.name.clone(), view)), ..Default::default() })
+        let role = view
+            .machine
+            .role(&self.name)
+            .ok_or_else(|| RuleError::not_found("role", &self.name))?;
+        Ok(v1::RoleGetReply {
+            role: Some(role.to_message(self.name.clone(), view)),
+            ..Default::default()
+        })
     }
 }
 
 impl Read for v1::RoleListRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::RoleListReply, RuleError> {
         let requested = (&*self.prefix, &*self.after, self.limit);
-        let (roles, next) =
-            view.cluster_scope().list(requested, |name, role: &Role| Some(role.to_message(name, view)))?;
+        let (roles, next) = view
+            .cluster_scope()
+            .list(requested, |name, role: &Role| Some(role.to_message(name, view)))?;
         Ok(v1::RoleListReply { roles, next, ..Default::default() })
     }
 }
@@ -430,15 +490,23 @@ impl Read for v1::AccessStatusRequest {
         };
         let name = view.user_name().filter(|name| *name != SYSTEM).unwrap_or_default();
         let user = machine.user(name);
-        let roles: Vec<String> = user.iter().flat_map(|user| &user.roles).map(ToString::to_string).collect();
-        let found = roles.iter().filter_map(|role| machine.role(role)).map(|role| role.to_message(String::new(), view));
+        let roles: Vec<String> =
+            user.iter().flat_map(|user| &user.roles).map(ToString::to_string).collect();
+        let found = roles
+            .iter()
+            .filter_map(|role| machine.role(role))
+            .map(|role| role.to_message(String::new(), view));
         Ok(v1::AccessStatusReply {
             mode: mode.to_owned(),
             access_revision: machine.access_revision(),
             user: name.to_owned(),
             permissions: found.flat_map(|role| role.permissions).collect(),
             would_refuse: match view.caller().without_counting().is_root() {
-                Ok(()) => machine.would_refuse().into_iter().map(|(user, count)| (user.into(), count)).collect(),
+                Ok(()) => machine
+                    .would_refuse()
+                    .into_iter()
+                    .map(|(user, count)| (user.into(), count))
+                    .collect(),
                 Err(_) => Default::default(),
             },
             roles,

@@ -19,8 +19,8 @@ use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
 use crate::entry::consul::{
-    CatalogCheck, CatalogNode, CatalogService, CatalogVerb, CheckResult, CheckRunner, CheckSpec, MEMBERS_SERVICE,
-    NodeSpec, SERF_CHECK, ServiceSpec, TableIndex,
+    CatalogCheck, CatalogNode, CatalogService, CatalogVerb, CheckResult, CheckRunner, CheckSpec,
+    MEMBERS_SERVICE, NodeSpec, SERF_CHECK, ServiceSpec, TableIndex,
 };
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
@@ -29,7 +29,9 @@ use crate::rules::access::checks::PrincipalRef;
 use crate::rules::consul::{invalid, key_of, precondition_failed};
 use crate::state::Machine;
 use crate::tables::memory::Tier;
-use crate::tables::schema::{Health, Instance, ObjectKey, STATUS_TEXT_BYTES, Stored, instance_name};
+use crate::tables::schema::{
+    Health, Instance, ObjectKey, STATUS_TEXT_BYTES, Stored, instance_name,
+};
 use crate::types::*;
 
 /// The maximum number of checks per service or node. `CHECKS_MAX` limits the whole catalog.
@@ -42,9 +44,15 @@ const OUTPUT_SYNC_INTERVAL_MS: u64 = 300_000;
 // ---- Nodes ----
 
 impl Commit<'_> {
-    pub(super) fn change_node(&mut self, verb: CatalogVerb, spec: &NodeSpec) -> Result<(), Rejection> {
+    pub(super) fn change_node(
+        &mut self,
+        verb: CatalogVerb,
+        spec: &NodeSpec,
+    ) -> Result<(), Rejection> {
         let old = self.m.catalog_node(&spec.name).cloned();
-        check_index(verb, old.as_ref().map(|old| old.modified), || format!("node {:?}", spec.name))?;
+        check_index(verb, old.as_ref().map(|old| old.modified), || {
+            format!("node {:?}", spec.name)
+        })?;
         match (verb, old) {
             (CatalogVerb::Delete(_), _) => return self.remove_node(&spec.name),
             // Keep the existing node: `Ensure` never overwrites, and only an attached node's agent
@@ -61,7 +69,11 @@ impl Commit<'_> {
         let key = node_key(&spec.name);
         let node = node.unwrap_or(CatalogNode { created: self.at, ..CatalogNode::default() });
         let is_new = node.spec != *spec;
-        let node = CatalogNode { spec: spec.clone(), modified: if is_new { self.at } else { node.modified }, ..node };
+        let node = CatalogNode {
+            spec: spec.clone(),
+            modified: if is_new { self.at } else { node.modified },
+            ..node
+        };
         if self.object(&key) != Some(&node) {
             self.put_object(&key, node);
             self.bump_table_index(TableIndex::CATALOG);
@@ -75,7 +87,9 @@ impl Commit<'_> {
         let Some(node) = self.m.catalog_node(name).cloned() else { return Ok(()) };
         self.end_sessions_of(name, |_| true)?;
         let services: Vec<_> = self.m.on_node::<CatalogService>(name).cloned().collect();
-        self.batched(|commit| services.iter().try_for_each(|service| commit.remove_service(name, &service.spec.id)))?;
+        self.batched(|commit| {
+            services.iter().try_for_each(|service| commit.remove_service(name, &service.spec.id))
+        })?;
         node.checks.iter().for_each(|id| self.remove_object(&key_on::<CatalogCheck>(name, id)));
         self.remove_object(&node_key(name));
         self.bump_table_index(TableIndex::CATALOG);
@@ -108,7 +122,8 @@ impl Commit<'_> {
 
     pub(super) fn set_service(&mut self, node: &str, spec: &ServiceSpec) -> Result<(), Rejection> {
         let node = self.m.registered_node(node)?.spec.name.clone();
-        let (old, before) = (self.m.catalog_service(&node, &spec.id).cloned(), self.m.node_bytes(&node));
+        let (old, before) =
+            (self.m.catalog_service(&node, &spec.id).cloned(), self.m.node_bytes(&node));
         let instance = match &old {
             Some(old) if old.spec == *spec => return Ok(()),
             Some(old) if old.spec.name == spec.name => old.instance.clone(),
@@ -117,21 +132,39 @@ impl Commit<'_> {
         if let Some(old) = old.as_ref().filter(|old| old.spec.name != spec.name) {
             self.remove_instance(&instance_key(old));
         }
-        let (checks, created) = old.map_or((Vec::new(), self.at), |old| (old.checks.clone(), old.created));
+        let (checks, created) =
+            old.map_or((Vec::new(), self.at), |old| (old.checks.clone(), old.created));
         for id in &checks {
             self.check_budget()?;
-            let check = self.m.catalog_check(&node, id).expect("a service lists the checks that exist");
+            let check =
+                self.m.catalog_check(&node, id).expect("a service lists the checks that exist");
             if (&check.service_name, &check.service_tags) != (&spec.name, &spec.tags) {
                 let (service_name, service_tags) = (spec.name.clone(), spec.tags.clone());
-                let check = CatalogCheck { service_name, service_tags, modified: self.at, ..(**check).clone() };
+                let check = CatalogCheck {
+                    service_name,
+                    service_tags,
+                    modified: self.at,
+                    ..(**check).clone()
+                };
                 self.put_object(&key_on::<CatalogCheck>(&node, id), check);
             }
         }
-        let service = CatalogService { node, spec: spec.clone(), instance, checks, created, modified: self.at };
+        let service = CatalogService {
+            node,
+            spec: spec.clone(),
+            instance,
+            checks,
+            created,
+            modified: self.at,
+        };
         self.put_object(&key_on::<CatalogService>(&service.node, &spec.id), service.clone());
         self.bump_table_index(TableIndex::CATALOG);
         self.mirror(&service, &self.node_checks(&service.node));
-        if &*spec.id == MEMBERS_SERVICE { Ok(()) } else { self.check_node_size(&service.node, before) }
+        if &*spec.id == MEMBERS_SERVICE {
+            Ok(())
+        } else {
+            self.check_node_size(&service.node, before)
+        }
     }
 
     /// Refuses a registration that has grown a node from `before` bytes to more than its limit.
@@ -140,7 +173,9 @@ impl Commit<'_> {
         if self.m.node_bytes(node) <= max.max(before) {
             return Ok(());
         }
-        let reason = format!("the services and checks of node {node:?} take more than {max} bytes: use more nodes");
+        let reason = format!(
+            "the services and checks of node {node:?} take more than {max} bytes: use more nodes"
+        );
         Err(RuleError::new(RuleErrorCode::TooLarge, reason).fact("limit", max).into())
     }
 
@@ -148,7 +183,9 @@ impl Commit<'_> {
     /// free. So no registration can keep another one out by taking its id.
     fn free_instance(&self, node: &str, spec: &ServiceSpec) -> Result<Box<str>, Rejection> {
         // A member must be able to list itself, even if others have filled its service.
-        if (&*spec.id, &*spec.name) != (MEMBERS_SERVICE, MEMBERS_SERVICE) || !self.m.is_member_name(node) {
+        if (&*spec.id, &*spec.name) != (MEMBERS_SERVICE, MEMBERS_SERVICE)
+            || !self.m.is_member_name(node)
+        {
             self.check_instances(&key_of::<Instance>(instance_name(&spec.name, "")))?;
         }
         let mut ids = (0u64..).map(|number| match number {
@@ -183,7 +220,8 @@ impl Commit<'_> {
     /// Rewrites the registry copies that are out of date.
     pub(crate) fn update_mirrors(&mut self) -> Result<(), Rejection> {
         let Some(deferred) = &mut self.deferred else { return Ok(()) };
-        let (nodes, mirrors) = (std::mem::take(&mut deferred.nodes), std::mem::take(&mut deferred.mirrors));
+        let (nodes, mirrors) =
+            (std::mem::take(&mut deferred.nodes), std::mem::take(&mut deferred.mirrors));
         for node in &nodes {
             let checks = self.node_checks(node);
             for service in self.m.on_node::<CatalogService>(node).cloned().collect::<Vec<_>>() {
@@ -215,7 +253,9 @@ impl Commit<'_> {
         let node = self.m.catalog_node(&service.node).expect("a service has a node");
         let own = self.find_checks(&service.node, &service.checks);
         let checks = || node_checks.iter().chain(&own);
-        let with_status = |status| checks().find(|check| check.result.status == status && !check.is_maintenance());
+        let with_status = |status| {
+            checks().find(|check| check.result.status == status && !check.is_maintenance())
+        };
         let worst = with_status(Health::Critical).or_else(|| with_status(Health::Warning));
         let checked = worst.map_or(Health::Passing, |check| check.result.status);
         let ServiceSpec { address, port, tags, meta, weights, .. } = &service.spec;
@@ -238,7 +278,8 @@ impl Commit<'_> {
             checked,
             reason: worst.map(|check| reason_for(&check.spec.id)).unwrap_or_default(),
             since: old.filter(|old| old.checked == checked).map_or(self.m.stamp, |old| old.since),
-            was_up: checked == Health::Critical && old.is_some_and(|old| old.checked != Health::Critical || old.was_up),
+            was_up: checked == Health::Critical
+                && old.is_some_and(|old| old.checked != Health::Critical || old.was_up),
             draining: checks().any(|check| check.is_maintenance()),
             deregister_at: None,
             user: Box::default(),
@@ -250,7 +291,9 @@ impl Commit<'_> {
     /// Raises the catalog's index after a change in the registry. Does nothing until the Consul API
     /// has been used.
     pub(crate) fn touch_catalog(&mut self, service: &ObjectKey) {
-        if service.namespace() == NamespaceId::DEFAULT && self.m.table_index(TableIndex::CATALOG) > 0 {
+        if service.namespace() == NamespaceId::DEFAULT
+            && self.m.table_index(TableIndex::CATALOG) > 0
+        {
             self.bump_table_index(TableIndex::CATALOG);
         }
     }
@@ -274,13 +317,20 @@ impl Commit<'_> {
         }
     }
 
-    pub(super) fn set_check(&mut self, node: &str, spec: &CheckSpec, result: &CheckResult) -> Result<(), Rejection> {
+    pub(super) fn set_check(
+        &mut self,
+        node: &str,
+        spec: &CheckSpec,
+        result: &CheckResult,
+    ) -> Result<(), Rejection> {
         let node = &self.m.registered_node(node)?.spec.name.clone();
-        let (service, before) = (self.m.catalog_service(node, &spec.service).cloned(), self.m.node_bytes(node));
+        let (service, before) =
+            (self.m.catalog_service(node, &spec.service).cloned(), self.m.node_bytes(node));
         if service.is_none() && !spec.service.is_empty() {
             return Err(invalid(format!("Missing service registration: {:?}", spec.service)));
         }
-        if self.m.catalog_check(node, &spec.id).is_some_and(|old| old.spec.service != spec.service) {
+        if self.m.catalog_check(node, &spec.id).is_some_and(|old| old.spec.service != spec.service)
+        {
             self.remove_check(node, &spec.id)?;
         }
         let old = self.m.catalog_check(node, &spec.id).cloned();
@@ -289,9 +339,11 @@ impl Commit<'_> {
             Some(_) => {}
             None => self.list_check(node, spec, true)?,
         }
-        let (service_name, service_tags) =
-            service.map(|service| (service.spec.name.clone(), service.spec.tags.clone())).unwrap_or_default();
-        let is_registration = &*spec.id != SERF_CHECK && old.as_ref().is_none_or(|old| old.spec != *spec);
+        let (service_name, service_tags) = service
+            .map(|service| (service.spec.name.clone(), service.spec.tags.clone()))
+            .unwrap_or_default();
+        let is_registration =
+            &*spec.id != SERF_CHECK && old.as_ref().is_none_or(|old| old.spec != *spec);
         let check = CatalogCheck {
             node: node.clone(),
             spec: spec.clone(),
@@ -312,12 +364,20 @@ impl Commit<'_> {
 
     /// Records the result of a heartbeat or a probe. If only the output has changed, blocking
     /// queries are woken at most once per `OUTPUT_SYNC_INTERVAL_MS`.
-    pub(super) fn report(&mut self, check: &CatalogCheck, result: &CheckResult) -> Result<(), Rejection> {
+    pub(super) fn report(
+        &mut self,
+        check: &CatalogCheck,
+        result: &CheckResult,
+    ) -> Result<(), Rejection> {
         // The status must be stored even in full memory, but a longer output need not be. A check
         // has two copies of it, and each counts twice.
         let mut output = &*result.output;
         if !self.m.has_capacity(NamespaceId::DEFAULT, Tier::Data, 4 * output.len() as u64) {
-            let reserved = if matches!(check.spec.runner, CheckRunner::Ttl(_)) { 0 } else { STATUS_TEXT_BYTES };
+            let reserved = if matches!(check.spec.runner, CheckRunner::Ttl(_)) {
+                0
+            } else {
+                STATUS_TEXT_BYTES
+            };
             output = &output[..output.floor_char_boundary(check.newest_output.len().max(reserved))];
         }
         let result = &CheckResult { status: result.status, output: output.into() };
@@ -326,11 +386,15 @@ impl Commit<'_> {
             newest_output: result.output.clone(),
             ..check.clone()
         };
-        let is_text_due = check.result.output.is_empty() || check.written.plus(OUTPUT_SYNC_INTERVAL_MS) <= self.m.stamp;
+        let is_text_due = check.result.output.is_empty()
+            || check.written.plus(OUTPUT_SYNC_INTERVAL_MS) <= self.m.stamp;
         if result.status != check.result.status || (is_text_due && *result != check.result) {
             return self.publish_check(CatalogCheck { result: result.clone(), ..new });
         }
-        self.set_object_silently(&key_on::<CatalogCheck>(&check.node, &check.spec.id), Some(new.into_object()));
+        self.set_object_silently(
+            &key_on::<CatalogCheck>(&check.node, &check.spec.id),
+            Some(new.into_object()),
+        );
         Ok(())
     }
 
@@ -344,7 +408,8 @@ impl Commit<'_> {
         let (node, spec) = (check.node.clone(), check.spec.clone());
         let is_critical = check.result.status == Health::Critical;
         let deregisters = is_critical && spec.deregister_after_ms > 0 && !spec.service.is_empty();
-        let remove_at = deregisters.then(|| check.remove_at.unwrap_or(self.m.stamp.plus(spec.deregister_after_ms)));
+        let remove_at = deregisters
+            .then(|| check.remove_at.unwrap_or(self.m.stamp.plus(spec.deregister_after_ms)));
         let check = CatalogCheck { remove_at, written: self.m.stamp, modified: self.at, ..check };
         self.put_object(&key_on::<CatalogCheck>(&node, &spec.id), check);
         self.check_changed(&node, &spec, is_critical)
@@ -357,7 +422,12 @@ impl Commit<'_> {
         self.check_changed(node, &check.spec, true)
     }
 
-    fn check_changed(&mut self, node: &str, spec: &CheckSpec, ends_sessions: bool) -> Result<(), Rejection> {
+    fn check_changed(
+        &mut self,
+        node: &str,
+        spec: &CheckSpec,
+        ends_sessions: bool,
+    ) -> Result<(), Rejection> {
         self.bump_table_index(TableIndex::CATALOG);
         self.defer_mirror(node, &spec.service);
         if ends_sessions {
@@ -367,14 +437,20 @@ impl Commit<'_> {
     }
 
     /// Adds a check to the list of its service or its node, or removes it from there.
-    fn list_check(&mut self, node: &str, spec: &CheckSpec, is_listed: bool) -> Result<(), Rejection> {
+    fn list_check(
+        &mut self,
+        node: &str,
+        spec: &CheckSpec,
+        is_listed: bool,
+    ) -> Result<(), Rejection> {
         let is_full = self.m.objects.indexes.catalog.checks >= CHECKS_MAX;
         let changed = |old: &[Box<str>]| {
             // `serfHealth` is exempt from the limits, because it is set when an agent's session
             // ends, and that must not fail.
             if is_listed && &*spec.id != SERF_CHECK && (is_full || old.len() >= OWN_CHECKS_MAX) {
-                let reason =
-                    format!("too many checks: a service or a node can have {OWN_CHECKS_MAX}, the catalog {CHECKS_MAX}");
+                let reason = format!(
+                    "too many checks: a service or a node can have {OWN_CHECKS_MAX}, the catalog {CHECKS_MAX}"
+                );
                 return Err(RuleError::new(RuleErrorCode::Quota, reason));
             }
             let others = old.iter().filter(|id| **id != spec.id);
@@ -389,7 +465,10 @@ impl Commit<'_> {
             }
             None => {
                 let old = self.m.registered_node(node)?;
-                (node_key(node), CatalogNode { checks: changed(&old.checks)?, ..(**old).clone() }.into_object())
+                (
+                    node_key(node),
+                    CatalogNode { checks: changed(&old.checks)?, ..(**old).clone() }.into_object(),
+                )
             }
         };
         self.set_object_silently(&key, Some(owner));
@@ -399,7 +478,8 @@ impl Commit<'_> {
     /// Handles a check whose TTL has expired, or which has been critical for too long.
     pub(crate) fn check_due(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         let Some(check) = self.object::<CatalogCheck>(key).cloned() else { return Ok(()) };
-        let (Some((_, term)), CheckRunner::Ttl(ms)) = (check.heartbeat_deadline, check.spec.runner) else {
+        let (Some((_, term)), CheckRunner::Ttl(ms)) = (check.heartbeat_deadline, check.spec.runner)
+        else {
             return self.remove_service(&check.node, &check.spec.service);
         };
         if check.remove_at.is_some_and(|remove_at| remove_at <= self.m.stamp) {
@@ -411,7 +491,10 @@ impl Commit<'_> {
         let now = self.m.position.term.0;
         let heartbeat_deadline = (term != now && until > self.m.stamp).then_some((until, now));
         if heartbeat_deadline.is_some() || check.result.status == Health::Critical {
-            self.set_object_silently(key, Some(CatalogCheck { heartbeat_deadline, ..check }.into_object()));
+            self.set_object_silently(
+                key,
+                Some(CatalogCheck { heartbeat_deadline, ..check }.into_object()),
+            );
             return Ok(());
         }
         let output: Box<str> = match &*check.newest_output {
@@ -419,7 +502,12 @@ impl Commit<'_> {
             last => [texts::TTL_EXPIRED_AFTER, last].concat().into(),
         };
         let result = CheckResult { status: Health::Critical, output: output.clone() };
-        self.publish_check(CatalogCheck { result, newest_output: output, heartbeat_deadline: None, ..check })
+        self.publish_check(CatalogCheck {
+            result,
+            newest_output: output,
+            heartbeat_deadline: None,
+            ..check
+        })
     }
 
     /// Returns the log time at which these rules first saw the current term.
@@ -442,7 +530,8 @@ impl Machine {
     }
 
     pub(super) fn registered_node(&self, name: &str) -> Result<&Arc<CatalogNode>, Rejection> {
-        self.catalog_node(name).ok_or_else(|| invalid(format!("Missing node registration: {name:?}")))
+        self.catalog_node(name)
+            .ok_or_else(|| invalid(format!("Missing node registration: {name:?}")))
     }
 
     pub fn catalog_service(&self, node: &str, id: &str) -> Option<&Arc<CatalogService>> {
@@ -451,9 +540,19 @@ impl Machine {
 
     /// The start of the newest output of the check that a registry copy names as its reason, if the
     /// caller may read that check. The copy does not store it, because outputs change too often.
-    pub(crate) fn failing_check_output(&self, principal: PrincipalRef<'_>, copy: &Instance) -> Option<&str> {
-        let id = copy.reason.strip_prefix(texts::CHECK_REASON)?.strip_suffix('`').filter(|_| copy.is_mirrored())?;
-        let check = self.catalog_check(&copy.spec.host, id).filter(|check| self.can_read_check(principal, check))?;
+    pub(crate) fn failing_check_output(
+        &self,
+        principal: PrincipalRef<'_>,
+        copy: &Instance,
+    ) -> Option<&str> {
+        let id = copy
+            .reason
+            .strip_prefix(texts::CHECK_REASON)?
+            .strip_suffix('`')
+            .filter(|_| copy.is_mirrored())?;
+        let check = self
+            .catalog_check(&copy.spec.host, id)
+            .filter(|check| self.can_read_check(principal, check))?;
         let output = check.newest_output.trim();
         Some(&output[..output.floor_char_boundary(256)]).filter(|output| !output.is_empty())
     }
@@ -463,9 +562,13 @@ impl Machine {
     }
 
     /// The services or the checks of a node, in the order of their ids.
-    pub fn on_node<'a, T: Stored + 'a>(&'a self, node: &str) -> impl Iterator<Item = &'a Arc<T>> + use<'a, T> {
+    pub fn on_node<'a, T: Stored + 'a>(
+        &'a self,
+        node: &str,
+    ) -> impl Iterator<Item = &'a Arc<T>> + use<'a, T> {
         let prefix = key_on::<T>(node, "");
-        let all = self.objects.list_shared(NamespaceId::DEFAULT, b"", Bound::Included(prefix.name()));
+        let all =
+            self.objects.list_shared(NamespaceId::DEFAULT, b"", Bound::Included(prefix.name()));
         all.take_while(move |(key, _)| key.name().starts_with(prefix.name())).map(|(_, it)| it)
     }
 
@@ -475,13 +578,20 @@ impl Machine {
         node: &'a CatalogNode,
         service: &'a CatalogService,
     ) -> impl Iterator<Item = &'a Arc<CatalogCheck>> {
-        node.checks.iter().chain(&service.checks).filter_map(|id| self.catalog_check(&service.node, id))
+        node.checks
+            .iter()
+            .chain(&service.checks)
+            .filter_map(|id| self.catalog_check(&service.node, id))
     }
 }
 
 /// Refuses a change that expects a different revision. `modified` is `None` if the entry does not
 /// exist.
-fn check_index(verb: CatalogVerb, modified: Option<Revision>, describe: impl Fn() -> String) -> Result<(), Rejection> {
+fn check_index(
+    verb: CatalogVerb,
+    modified: Option<Revision>,
+    describe: impl Fn() -> String,
+) -> Result<(), Rejection> {
     let action = match verb {
         CatalogVerb::Set(Some(expected)) if expected != modified.unwrap_or_default() => "set",
         CatalogVerb::Delete(Some(expected)) if Some(expected) != modified => "delete",

@@ -12,7 +12,9 @@ use std::sync::Arc;
 use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
-use crate::entry::consul::{ConsulKey, ConsulOp, ConsulSession, KeyOp, KeyVerb, LockDelay, Row, TableIndex, Uuid};
+use crate::entry::consul::{
+    ConsulKey, ConsulOp, ConsulSession, KeyOp, KeyVerb, LockDelay, Row, TableIndex, Uuid,
+};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, text_or_bytes};
 use crate::rules::consul::{invalid, key_of, precondition_failed};
@@ -31,12 +33,15 @@ const LOCK_DELAY_MAX_MS: u64 = 60_000;
 impl Commit<'_> {
     pub(super) fn change_key(&mut self, op: &KeyOp) -> Result<Vec<Row>, Rejection> {
         let (key, old) = (&op.key, self.m.live_consul_key(&op.key).cloned());
-        let (holder, lock_index) = old.as_ref().map_or((None, 0), |old| (old.holder, old.lock_index));
+        let (holder, lock_index) =
+            old.as_ref().map_or((None, 0), |old| (old.holder, old.lock_index));
         let is_expected = op.index == old.as_ref().map_or(Revision(0), |old| old.modified);
         let session = || op.session.ok_or_else(|| invalid("missing session"));
         let (holder, lock_index) = match op.verb {
             KeyVerb::Cas if !is_expected => {
-                return Err(precondition_failed(format!("failed to set key {key:?}, index is stale")));
+                return Err(precondition_failed(format!(
+                    "failed to set key {key:?}, index is stale"
+                )));
             }
             // As in Consul, a plain write resets the key's `LockIndex`.
             KeyVerb::Set | KeyVerb::Cas => (holder, 0),
@@ -50,7 +55,9 @@ impl Commit<'_> {
                 match holder {
                     Some(holder) if holder == session => (Some(session), lock_index),
                     Some(_) => {
-                        return Err(precondition_failed(format!("failed to lock key {key:?}, lock is already held")));
+                        return Err(precondition_failed(format!(
+                            "failed to lock key {key:?}, lock is already held"
+                        )));
                     }
                     None => {
                         self.check_session_limit(session.session(), 1)?;
@@ -60,15 +67,21 @@ impl Commit<'_> {
             }
             KeyVerb::Unlock if holder == Some(session()?) => (None, lock_index),
             KeyVerb::Unlock => {
-                let reason = format!("failed to unlock key {key:?}, lock isn't held, or is held by another session");
+                let reason = format!(
+                    "failed to unlock key {key:?}, lock isn't held, or is held by another session"
+                );
                 return Err(precondition_failed(reason));
             }
             KeyVerb::DeleteCas if old.is_some() && !is_expected => {
-                return Err(precondition_failed(format!("failed to delete key {key:?}, index is stale")));
+                return Err(precondition_failed(format!(
+                    "failed to delete key {key:?}, index is stale"
+                )));
             }
             _ => {
                 let doomed: Vec<_> = match op.verb {
-                    KeyVerb::DeleteTree => self.m.consul_keys(key).filter(|pair| !pair.is_deleted).cloned().collect(),
+                    KeyVerb::DeleteTree => {
+                        self.m.consul_keys(key).filter(|pair| !pair.is_deleted).cloned().collect()
+                    }
                     KeyVerb::DeleteFree if holder.is_some() => Vec::new(),
                     _ => Vec::from_iter(old),
                 };
@@ -91,7 +104,8 @@ impl Commit<'_> {
             until: (op.ttl_ms > 0).then(|| self.m.age().plus(op.ttl_ms)),
         };
         let is_same = |old: &Arc<ConsulKey>| {
-            (old.flags, old.lock_index, old.holder, &old.value) == (new.flags, lock_index, holder, &new.value)
+            (old.flags, old.lock_index, old.holder, &old.value)
+                == (new.flags, lock_index, holder, &new.value)
         };
         let unchanged = old.filter(is_same);
         new.modified = unchanged.as_ref().map_or(self.at, |old| old.modified);
@@ -132,9 +146,18 @@ impl Commit<'_> {
 
     /// Releases or deletes a key whose holder's session has ended, and starts the lock delay.
     pub(crate) fn consul_key_holder_ended(&mut self, name: &ObjectKey) {
-        const { assert!(ConsulKey::KIND < ConsulSession::KIND, "the objects of a session end in the order of their kinds") };
+        const {
+            assert!(
+                ConsulKey::KIND < ConsulSession::KIND,
+                "the objects of a session end in the order of their kinds"
+            )
+        };
         let pair = self.object::<ConsulKey>(name).expect("the session lists the key").clone();
-        let session = pair.holder.and_then(|id| self.m.consul_session(id)).expect("a holder is a session").clone();
+        let session = pair
+            .holder
+            .and_then(|id| self.m.consul_session(id))
+            .expect("a holder is a session")
+            .clone();
         let delay_ms = session.lock_delay_ns.div_ceil(1_000_000).min(LOCK_DELAY_MAX_MS);
         if delay_ms > 0 {
             let delay = LockDelay { until: self.m.stamp.plus(delay_ms) };
@@ -159,7 +182,9 @@ impl Machine {
 
     /// The keys and tombstones with a prefix, in order.
     pub fn consul_keys<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Arc<ConsulKey>> {
-        self.objects.list_shared(NamespaceId::DEFAULT, prefix.as_bytes(), Bound::Unbounded).map(|(_, pair)| pair)
+        self.objects
+            .list_shared(NamespaceId::DEFAULT, prefix.as_bytes(), Bound::Unbounded)
+            .map(|(_, pair)| pair)
     }
 
     /// Refuses an operation without a key, and a lock during the key's lock delay.
@@ -184,9 +209,16 @@ impl Machine {
         let text = |session: Option<Uuid>| session.map(|id| id.to_string()).unwrap_or_default();
         let reason = match (op.verb, self.live_consul_key(key)) {
             (KeyVerb::GetTree, _) => {
-                return Ok(self.consul_keys(key).filter(|pair| !pair.is_deleted).cloned().map(Row::Key).collect());
+                return Ok(self
+                    .consul_keys(key)
+                    .filter(|pair| !pair.is_deleted)
+                    .cloned()
+                    .map(Row::Key)
+                    .collect());
             }
-            (KeyVerb::Get | KeyVerb::GetOrEmpty, Some(pair)) => return Ok(vec![Row::Key(pair.clone())]),
+            (KeyVerb::Get | KeyVerb::GetOrEmpty, Some(pair)) => {
+                return Ok(vec![Row::Key(pair.clone())]);
+            }
             (KeyVerb::GetOrEmpty, None) => {
                 let empty = ConsulKey {
                     key: key.clone(),
@@ -199,15 +231,24 @@ impl Machine {
             }
             (KeyVerb::CheckNotExists, None) => return Ok(Vec::new()),
             (KeyVerb::CheckNotExists, Some(_)) => format!("key {key:?} exists"),
-            (KeyVerb::CheckSession, None) => format!("failed to check session, key {key:?} doesn't exist"),
-            (KeyVerb::CheckIndex, None) => format!("failed to check index, key {key:?} doesn't exist"),
+            (KeyVerb::CheckSession, None) => {
+                format!("failed to check session, key {key:?} doesn't exist")
+            }
+            (KeyVerb::CheckIndex, None) => {
+                format!("failed to check index, key {key:?} doesn't exist")
+            }
             (_, None) => format!("key {key:?} doesn't exist"),
             (KeyVerb::CheckSession, Some(pair)) if pair.holder != op.session => {
                 let (current, expected) = (text(pair.holder), text(op.session));
-                format!("failed session check for key {key:?}, current session {current:?} != {expected:?}")
+                format!(
+                    "failed session check for key {key:?}, current session {current:?} != {expected:?}"
+                )
             }
             (KeyVerb::CheckIndex, Some(pair)) if pair.modified != op.index => {
-                format!("failed index check for key {key:?}, current modify index {} != {}", pair.modified, op.index)
+                format!(
+                    "failed index check for key {key:?}, current modify index {} != {}",
+                    pair.modified, op.index
+                )
             }
             (_, Some(pair)) => return Ok(vec![without_value(pair)]),
         };
@@ -218,8 +259,15 @@ impl Machine {
 impl Read for v1::ConsulKeyListRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::ConsulKeyListReply, RuleError> {
         let (objects, wanted) = (&view.machine.objects, self.contains.to_ascii_lowercase());
-        let walk = |from: Bound<&[u8]>| objects.list::<ConsulKey>(view.namespace, self.prefix.as_bytes(), from);
-        let found = view.caller().visible(Kind::Keys, start_after(self.after.as_bytes()), walk, |(key, _)| key.name());
+        let walk = |from: Bound<&[u8]>| {
+            objects.list::<ConsulKey>(view.namespace, self.prefix.as_bytes(), from)
+        };
+        let found = view.caller().visible(
+            Kind::Keys,
+            start_after(self.after.as_bytes()),
+            walk,
+            |(key, _)| key.name(),
+        );
         let to_message = |pair: &ConsulKey| {
             let (value, value_bytes) = text_or_bytes(if self.values { &pair.value } else { &[] });
             v1::ConsulKey {
@@ -238,7 +286,8 @@ impl Read for v1::ConsulKeyListRequest {
                 && matches_search(&pair.key, &wanted)
                 && view.caller().sees(Kind::Keys, pair.key.as_bytes())
         };
-        let found = found.map(|(_, pair)| (pair.key.to_string(), is_listed(pair).then(|| to_message(pair))));
+        let found = found
+            .map(|(_, pair)| (pair.key.to_string(), is_listed(pair).then(|| to_message(pair))));
         let (keys, next) = page(found, page_limit(self.limit)?);
         Ok(v1::ConsulKeyListReply { keys, next, ..Default::default() })
     }

@@ -5,7 +5,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::entry::consul::{
-    CatalogCheck, CatalogNode, CatalogService, CheckResult, CheckSpec, NodeSpec, SERVICE_MAINTENANCE, ServiceSpec,
+    CatalogCheck, CatalogNode, CatalogService, CheckResult, CheckSpec, NodeSpec,
+    SERVICE_MAINTENANCE, ServiceSpec,
 };
 use crate::state::Machine;
 use crate::tables::schema::{Health, Instance, Service, Stored, instance_parts};
@@ -42,9 +43,13 @@ impl Machine {
     /// The registry's services whose names match `name` case-insensitively, each with its index.
     pub fn services_ignoring_case(&self, name: &str) -> Vec<(String, Revision)> {
         let lower = name.to_ascii_lowercase();
-        let mixed = self.objects.indexes.instances.mixed_case.get(lower.as_bytes()).into_iter().flatten();
-        let names = mixed.map(|key| String::from_utf8_lossy(key.name()).into_owned()).chain([lower.clone()]);
-        let index = |name: &str| Some(self.object::<Service>(NamespaceId::DEFAULT, name.as_bytes())?.index);
+        let mixed =
+            self.objects.indexes.instances.mixed_case.get(lower.as_bytes()).into_iter().flatten();
+        let names = mixed
+            .map(|key| String::from_utf8_lossy(key.name()).into_owned())
+            .chain([lower.clone()]);
+        let index =
+            |name: &str| Some(self.object::<Service>(NamespaceId::DEFAULT, name.as_bytes())?.index);
         names.filter_map(|name| index(&name).map(|index| (name, index))).collect()
     }
 
@@ -64,7 +69,8 @@ impl Machine {
     /// A node with the services and checks that the catalog stores, without native instances.
     pub fn stored_node_entry(&self, node: &Arc<CatalogNode>) -> NodeEntry {
         let name = &node.spec.name;
-        let (services, checks) = (self.on_node(name).cloned().collect(), self.on_node(name).cloned().collect());
+        let (services, checks) =
+            (self.on_node(name).cloned().collect(), self.on_node(name).cloned().collect());
         NodeEntry { node: node.clone(), services, checks }
     }
 
@@ -72,20 +78,26 @@ impl Machine {
     /// entry for each native instance. So a node may appear several times.
     pub fn node_entries<'a>(&'a self, only: Option<&'a str>) -> impl Iterator<Item = NodeEntry> {
         let objects = &self.objects;
-        let all_nodes = only.is_none().then(|| self.consul_objects::<CatalogNode>()).into_iter().flatten();
+        let all_nodes =
+            only.is_none().then(|| self.consul_objects::<CatalogNode>()).into_iter().flatten();
         let stored = all_nodes.chain(only.and_then(|name| self.catalog_node(name)));
-        let all_instances =
-            only.is_none().then(|| objects.list::<Instance>(NamespaceId::DEFAULT, b"", Bound::Unbounded));
+        let all_instances = only
+            .is_none()
+            .then(|| objects.list::<Instance>(NamespaceId::DEFAULT, b"", Bound::Unbounded));
         let on_host = only.into_iter().flat_map(|name| objects.indexes.instances.on_host(name));
-        let instances =
-            all_instances.into_iter().flatten().chain(on_host.filter_map(|key| Some((key, objects.get(key)?))));
+        let instances = all_instances
+            .into_iter()
+            .flatten()
+            .chain(on_host.filter_map(|key| Some((key, objects.get(key)?))));
         let native = instances.filter_map(move |(key, instance)| {
-            let is_wanted =
-                !instance.is_mirrored() && only.is_none_or(|name| name.eq_ignore_ascii_case(instance.host()));
+            let is_wanted = !instance.is_mirrored()
+                && only.is_none_or(|name| name.eq_ignore_ascii_case(instance.host()));
             let (name, id) = instance_parts(key.name()).filter(|_| is_wanted)?;
-            let is_kept =
-                self.object::<Service>(NamespaceId::DEFAULT, name.as_bytes()).is_some_and(|it| it.keeps(instance));
-            let ServiceEntry { node, service, checks } = self.native_service_entry(name, id, instance, is_kept);
+            let is_kept = self
+                .object::<Service>(NamespaceId::DEFAULT, name.as_bytes())
+                .is_some_and(|it| it.keeps(instance));
+            let ServiceEntry { node, service, checks } =
+                self.native_service_entry(name, id, instance, is_kept);
             Some(NodeEntry { node, services: vec![service], checks })
         });
         stored.map(|node| self.stored_node_entry(node)).chain(native)
@@ -100,18 +112,32 @@ impl Machine {
     ) -> Option<(&Arc<CatalogNode>, &Arc<CatalogService>)> {
         let host = Some(&*instance.spec.host).filter(|_| instance.is_mirrored())?;
         let with_host = [Some(id), id.rsplit_once('#').map(|(id, _)| id)].into_iter().flatten();
-        let ids = [id].into_iter().chain(with_host.filter_map(|id| id.strip_suffix(host)?.strip_suffix('@')));
+        let ids = [id]
+            .into_iter()
+            .chain(with_host.filter_map(|id| id.strip_suffix(host)?.strip_suffix('@')));
         let mut services = ids.filter_map(|own| self.catalog_service(host, own));
-        let is_original = |service: &&Arc<CatalogService>| *service.instance == *id && *service.spec.name == *name;
+        let is_original = |service: &&Arc<CatalogService>| {
+            *service.instance == *id && *service.spec.name == *name
+        };
         Some((self.catalog_node(host)?, services.find(is_original)?))
     }
 
     /// Builds a catalog entry for an instance that was registered through the native API.
-    fn native_service_entry(&self, name: &str, id: &str, instance: &Instance, is_kept: bool) -> ServiceEntry {
+    fn native_service_entry(
+        &self,
+        name: &str,
+        id: &str,
+        instance: &Instance,
+        is_kept: bool,
+    ) -> ServiceEntry {
         let (it, host) = (&instance.spec, instance.host());
         let (created, modified) = (instance.token, instance.token);
         let node = self.catalog_node(host).cloned().unwrap_or_else(|| {
-            let spec = NodeSpec { name: host.into(), address: it.address.as_str().into(), ..NodeSpec::default() };
+            let spec = NodeSpec {
+                name: host.into(),
+                address: it.address.as_str().into(),
+                ..NodeSpec::default()
+            };
             Arc::new(CatalogNode { spec, created, modified, ..CatalogNode::default() })
         });
         let weight = u16::try_from(it.weight).unwrap_or(u16::MAX);
@@ -121,7 +147,11 @@ impl Machine {
             tags: it.tags.iter().map(|tag| tag.as_str().into()).collect(),
             address: it.address.as_str().into(),
             port: u16::try_from(it.port).unwrap_or(0),
-            meta: it.meta.iter().map(|(key, value)| (key.as_str().into(), value.as_str().into())).collect(),
+            meta: it
+                .meta
+                .iter()
+                .map(|(key, value)| (key.as_str().into(), value.as_str().into()))
+                .collect(),
             weights: (weight, weight),
             details: Box::default(),
         };
@@ -145,7 +175,11 @@ impl Machine {
         let status = if is_kept { Health::Passing } else { instance.checked };
         let mut checks = vec![check("service:", format!("Service '{name}' check"), status)];
         if instance.draining {
-            checks.push(check(SERVICE_MAINTENANCE, "Service Maintenance Mode".into(), Health::Critical));
+            checks.push(check(
+                SERVICE_MAINTENANCE,
+                "Service Maintenance Mode".into(),
+                Health::Critical,
+            ));
         }
         let service = CatalogService {
             node: node.spec.name.clone(),

@@ -21,18 +21,25 @@ impl Commit<'_> {
     pub(super) fn create_consul_session(&mut self, new: &ConsulSession) -> Result<(), Rejection> {
         self.m.registered_node(&new.node)?;
         if new.checks.len() > SESSION_CHECKS_MAX {
-            return Err(invalid(format!("a session can depend on at most {SESSION_CHECKS_MAX} checks")));
+            return Err(invalid(format!(
+                "a session can depend on at most {SESSION_CHECKS_MAX} checks"
+            )));
         }
         for id in &new.checks {
             match self.m.catalog_check(&new.node, id).map(|check| check.result.status) {
                 None => return Err(invalid(format!("Missing check '{id}' registration"))),
-                Some(Health::Critical) => return Err(invalid(format!("Check '{id}' is in critical state"))),
+                Some(Health::Critical) => {
+                    return Err(invalid(format!("Check '{id}' is in critical state")));
+                }
                 Some(_) => {}
             }
         }
         let ttl_ms = if new.ttl_ms == 0 { NEVER_EXPIRES_MS } else { new.ttl_ms.saturating_mul(2) };
         self.create_session_for(new.id, &new.name, &new.node, ttl_ms)?;
-        self.put_object(&session_key(new.id.session()), ConsulSession { created: self.at, ..new.clone() });
+        self.put_object(
+            &session_key(new.id.session()),
+            ConsulSession { created: self.at, ..new.clone() },
+        );
         self.bump_table_index(TableIndex::SESSIONS);
         Ok(())
     }
@@ -75,10 +82,16 @@ impl Commit<'_> {
     }
 
     /// Ends the sessions that depend on a check of a node.
-    pub(super) fn end_sessions_of_check(&mut self, node: &str, check: &str) -> Result<(), Rejection> {
+    pub(super) fn end_sessions_of_check(
+        &mut self,
+        node: &str,
+        check: &str,
+    ) -> Result<(), Rejection> {
         let of_node = self.m.objects.indexes.catalog.sessions.get(&*node.to_ascii_lowercase());
-        let all = of_node.into_iter().flat_map(|it| it.by_check.range((check.into(), SessionId(0))..));
-        let doomed: Vec<_> = self.meter.scan(all.take_while(|(id, _)| **id == *check)).map(|(_, id)| *id).collect();
+        let all =
+            of_node.into_iter().flat_map(|it| it.by_check.range((check.into(), SessionId(0))..));
+        let doomed: Vec<_> =
+            self.meter.scan(all.take_while(|(id, _)| **id == *check)).map(|(_, id)| *id).collect();
         doomed.into_iter().try_for_each(|id| self.end_session(id))
     }
 
@@ -90,7 +103,9 @@ impl Commit<'_> {
 
 impl Machine {
     pub fn consul_session(&self, id: Uuid) -> Option<&Arc<ConsulSession>> {
-        self.objects.shared::<ConsulSession>(&session_key(id.session())).filter(|session| session.id == id)
+        self.objects
+            .shared::<ConsulSession>(&session_key(id.session()))
+            .filter(|session| session.id == id)
     }
 
     /// Whether one of a session's objects is only its own [`ConsulSession`].
@@ -100,12 +115,20 @@ impl Machine {
 
     pub fn sessions_of_node(&self, node: &str) -> impl Iterator<Item = &Arc<ConsulSession>> {
         let of_node = self.objects.indexes.catalog.sessions.get(&*node.to_ascii_lowercase());
-        of_node.into_iter().flat_map(|sessions| &sessions.ids).filter_map(|id| self.objects.shared(&session_key(*id)))
+        of_node
+            .into_iter()
+            .flat_map(|sessions| &sessions.ids)
+            .filter_map(|id| self.objects.shared(&session_key(*id)))
     }
 
     /// The node with the most sessions that have no TTL, and their number.
     pub fn most_sessions_without_ttl(&self) -> Option<(&str, u64)> {
-        self.objects.indexes.catalog.by_sessions_without_ttl.last().map(|(count, node)| (&**node, *count))
+        self.objects
+            .indexes
+            .catalog
+            .by_sessions_without_ttl
+            .last()
+            .map(|(count, node)| (&**node, *count))
     }
 }
 

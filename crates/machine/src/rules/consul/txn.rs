@@ -6,7 +6,9 @@ use std::sync::Arc;
 use crate::commit::Commit;
 use crate::entry::coded::encoded;
 use crate::entry::command::Limit;
-use crate::entry::consul::{CatalogVerb, ConsulKey, ConsulOp, ConsulReply, ConsulWrite, Event, Row, TableIndex};
+use crate::entry::consul::{
+    CatalogVerb, ConsulKey, ConsulOp, ConsulReply, ConsulWrite, Event, Row, TableIndex,
+};
 use crate::entry::reply::{OpReply, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
 use crate::rules::consul::{key_of, precondition_failed};
@@ -21,10 +23,14 @@ const EVENTS_KEPT: usize = 256;
 impl Commit<'_> {
     pub(crate) fn consul_write(&mut self, write: &ConsulWrite) -> Result<OpReply, Rejection> {
         if !self.alone || self.txn.namespace != NamespaceId::DEFAULT {
-            return Err(Rejection::invalid("a write of Consul must be alone, and in the default namespace"));
+            return Err(Rejection::invalid(
+                "a write of Consul must be alone, and in the default namespace",
+            ));
         }
         if let [ConsulOp::RaiseIndex(index)] = write.ops[..] {
-            return self.raise_index(index).map(|()| OpReply::Consul(ConsulReply::Done(Vec::new())));
+            return self
+                .raise_index(index)
+                .map(|()| OpReply::Consul(ConsulReply::Done(Vec::new())));
         }
         self.meter.scan(self.m.keys_in_trees(&write.ops)).for_each(drop);
         self.check_budget()?;
@@ -38,7 +44,9 @@ impl Commit<'_> {
         }
         // Otherwise a later restore would issue tokens again.
         if index > revision_at(self.m.wall.0).max(Revision(u32::MAX.into())) {
-            return Err(Rejection::invalid(format!("the index {index} is too high to continue from")));
+            return Err(Rejection::invalid(format!(
+                "the index {index} is too high to continue from"
+            )));
         }
         self.at = index;
         // Like a restore, this looks to blocking queries as if any key may have changed.
@@ -74,7 +82,9 @@ impl Commit<'_> {
                 }
                 // A conflict needs no rollback: a compare fails before its operation has changed
                 // anything.
-                Err(Rejection::Refused(reason)) if reason.code == RuleErrorCode::Conflict && ops.len() == 1 => {
+                Err(Rejection::Refused(reason))
+                    if reason.code == RuleErrorCode::Conflict && ops.len() == 1 =>
+                {
                     return Ok(ConsulReply::PreconditionFailed);
                 }
                 Err(rejection) => return Err(rejection),
@@ -99,22 +109,30 @@ impl Commit<'_> {
         match op {
             _ if op.only_reads() => return self.m.consul_get(op),
             ConsulOp::Invalid(_) => unreachable!("it counts as a read"),
-            ConsulOp::RaiseIndex(_) => return Err(Rejection::invalid("raising the index must be the only operation")),
+            ConsulOp::RaiseIndex(_) => {
+                return Err(Rejection::invalid("raising the index must be the only operation"));
+            }
             ConsulOp::Key(op) => return self.change_key(op),
             ConsulOp::Node { verb, spec } => self.change_node(*verb, spec)?,
             ConsulOp::Service { verb, node, spec } => self.change_service(*verb, node, spec)?,
-            ConsulOp::Check { verb, node, spec, result } => self.change_check(*verb, node, spec, result)?,
+            ConsulOp::Check { verb, node, spec, result } => {
+                self.change_check(*verb, node, spec, result)?
+            }
             ConsulOp::SessionCreate(session) => self.create_consul_session(session)?,
             ConsulOp::SessionDestroy(id) => self.destroy_consul_session(*id)?,
             ConsulOp::SessionsDestroy { node } => {
-                return Ok(vec![Row::Count(self.end_sessions_of(node, |session| session.ttl_ms == 0)?)]);
+                return Ok(vec![Row::Count(
+                    self.end_sessions_of(node, |session| session.ttl_ms == 0)?,
+                )]);
             }
             ConsulOp::Attach { spec, agent, port } => self.attach(spec, agent, *port)?,
             ConsulOp::Agent { node, request } => self.agent_op(node, request)?,
             ConsulOp::Fire(event) => return Ok(vec![Row::Event(self.fire(event))]),
         }
         match op {
-            ConsulOp::Node { verb, .. } | ConsulOp::Service { verb, .. } | ConsulOp::Check { verb, .. }
+            ConsulOp::Node { verb, .. }
+            | ConsulOp::Service { verb, .. }
+            | ConsulOp::Check { verb, .. }
                 if matches!(verb, CatalogVerb::Set(_)) =>
             {
                 self.m.consul_get(op)
@@ -125,9 +143,13 @@ impl Commit<'_> {
 
     fn fire(&mut self, event: &Event) -> Arc<Event> {
         let event = Arc::new(Event { fired: self.at, ..event.clone() });
-        self.set_object(&key_of::<Event>(self.at.0.to_be_bytes()), Some(Object::Event(event.clone())));
+        self.set_object(
+            &key_of::<Event>(self.at.0.to_be_bytes()),
+            Some(Object::Event(event.clone())),
+        );
         let all = || self.m.objects.list::<Event>(NamespaceId::DEFAULT, b"", Bound::Unbounded);
-        let oldest = all().next().filter(|_| all().count() > EVENTS_KEPT).map(|(key, _)| key.clone());
+        let oldest =
+            all().next().filter(|_| all().count() > EVENTS_KEPT).map(|(key, _)| key.clone());
         if let Some(oldest) = oldest {
             self.set_object_silently(&oldest, None);
         }
@@ -142,7 +164,10 @@ impl Commit<'_> {
     }
 
     pub(super) fn set_table_index_silently(&mut self, table_index: &str, value: u64) {
-        self.set_object_silently(&key_of::<TableIndex>(table_index), Some(TableIndex { value }.into_object()));
+        self.set_object_silently(
+            &key_of::<TableIndex>(table_index),
+            Some(TableIndex { value }.into_object()),
+        );
     }
 }
 
@@ -165,7 +190,10 @@ impl Machine {
     }
 
     /// The keys and tombstones that the operations on trees cover.
-    fn keys_in_trees<'a>(&'a self, ops: &'a [ConsulOp]) -> impl Iterator<Item = &'a Arc<ConsulKey>> {
+    fn keys_in_trees<'a>(
+        &'a self,
+        ops: &'a [ConsulOp],
+    ) -> impl Iterator<Item = &'a Arc<ConsulKey>> {
         let trees = ops.iter().filter_map(|op| match op {
             ConsulOp::Key(op) if op.verb.is_tree() => Some(&op.key),
             _ => None,
@@ -183,7 +211,8 @@ impl Machine {
             }
             ConsulOp::Service { node, spec, .. } => {
                 let service = self.catalog_service(node, &spec.id).cloned().map(Row::Service);
-                service.ok_or_else(|| format!("service {:?} on node {node:?} doesn't exist", spec.id))
+                service
+                    .ok_or_else(|| format!("service {:?} on node {node:?} doesn't exist", spec.id))
             }
             ConsulOp::Check { node, spec, .. } => {
                 let check = self.catalog_check(node, &spec.id).cloned().map(Row::Check);
@@ -197,18 +226,24 @@ impl Machine {
 
     /// The value of a `TableIndex`, or zero if it was never set.
     pub fn table_index(&self, name: &str) -> u64 {
-        self.objects.get::<TableIndex>(&key_of::<TableIndex>(name)).map_or(0, |table_index| table_index.value)
+        self.objects
+            .get::<TableIndex>(&key_of::<TableIndex>(name))
+            .map_or(0, |table_index| table_index.value)
     }
 }
 
 /// The results of all operations, or an error that lists each failed operation.
-fn all_or_failures(results: impl Iterator<Item = Result<Vec<Row>, Rejection>>) -> Result<Vec<Row>, Rejection> {
+fn all_or_failures(
+    results: impl Iterator<Item = Result<Vec<Row>, Rejection>>,
+) -> Result<Vec<Row>, Rejection> {
     let (mut rows, mut refusal) =
         (Vec::new(), RuleError::new(RuleErrorCode::Conflict, "the transaction was rolled back"));
     for (index, result) in results.enumerate() {
         match result {
             Ok(more) => rows.extend(more),
-            Err(Rejection::Refused(failure)) => refusal = refusal.fact(&index.to_string(), failure.reason),
+            Err(Rejection::Refused(failure)) => {
+                refusal = refusal.fact(&index.to_string(), failure.reason)
+            }
             Err(other) => refusal = refusal.fact(&index.to_string(), other),
         }
     }

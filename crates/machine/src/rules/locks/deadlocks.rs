@@ -102,8 +102,10 @@ impl Machine {
         if self.deadlock_search_cost.0 != index {
             self.deadlock_search_cost = (index, 0);
         }
-        let (found, edges) =
-            self.search(want, EDGES_OF_ENTRY_MAX.saturating_sub(self.deadlock_search_cost.1).min(EDGES_MAX));
+        let (found, edges) = self.search(
+            want,
+            EDGES_OF_ENTRY_MAX.saturating_sub(self.deadlock_search_cost.1).min(EDGES_MAX),
+        );
         self.deadlock_search_cost.1 += edges;
         found
     }
@@ -113,7 +115,8 @@ impl Machine {
     fn may_be_waited_for(&self, want: &Acquire) -> bool {
         let held = self.locks.locks_of_owner(&want.items[0].0, &want.owner, want.session);
         let is_wanted = |lock: &ObjectKey| want.items.iter().any(|(key, _)| key == lock);
-        held.enumerate().any(|(n, lock)| n == HELD_EXAMINED_MAX || is_wanted(lock) || self.waits.len(lock) > 0)
+        held.enumerate()
+            .any(|(n, lock)| n == HELD_EXAMINED_MAX || is_wanted(lock) || self.waits.len(lock) > 0)
     }
 
     /// Runs the search, and returns its result and its cost.
@@ -121,8 +124,8 @@ impl Machine {
         let owner = want.owner_key();
         let holds = self.may_be_waited_for(want);
         // A waiter for several locks can be ahead of others in one queue while it waits in another.
-        let passes =
-            want.items.len() > 1 && want.items.iter().any(|(key, _)| self.waits.has_waiter_behind(key, want.rank));
+        let passes = want.items.len() > 1
+            && want.items.iter().any(|(key, _)| self.waits.has_waiter_behind(key, want.rank));
         if !holds && !passes && !self.waits.may_wait(&want.owner, want.session) {
             return (SearchResult::Nothing, 0);
         }
@@ -139,7 +142,8 @@ impl Machine {
             owners: BTreeMap::new(),
             locks: BTreeMap::new(),
         };
-        let waits = PendingWait { owner: &owner, waiter: None, position: (want.rank, WaiterNumber::MAX) };
+        let waits =
+            PendingWait { owner: &owner, waiter: None, position: (want.rank, WaiterNumber::MAX) };
         let found = chain.is_stuck(waits, &want.items);
         let edges = chain.edges;
         match (found, chain.gave_up) {
@@ -160,7 +164,9 @@ impl ChainSearch<'_> {
     /// Whether a wait is deadlocked. It needs all of its locks, so one lock that never becomes free
     /// is enough.
     fn is_stuck(&mut self, waits: PendingWait<'_>, items: &[(ObjectKey, HoldMode)]) -> bool {
-        items.iter().any(|(key, mode)| self.is_stuck_ahead(waits, key) || self.is_stuck_at_holders(waits, key, *mode))
+        items.iter().any(|(key, mode)| {
+            self.is_stuck_ahead(waits, key) || self.is_stuck_at_holders(waits, key, *mode)
+        })
     }
 
     /// Follows the waiters that are ahead in the queue.
@@ -196,7 +202,12 @@ impl ChainSearch<'_> {
         }
     }
 
-    fn is_stuck_at_holders(&mut self, waits: PendingWait<'_>, key: &ObjectKey, mode: HoldMode) -> bool {
+    fn is_stuck_at_holders(
+        &mut self,
+        waits: PendingWait<'_>,
+        key: &ObjectKey,
+        mode: HoldMode,
+    ) -> bool {
         let m = self.m;
         if let HoldMode::Permits(permits) = mode {
             return self.is_stuck_at_permits(waits, key, permits);
@@ -207,8 +218,7 @@ impl ChainSearch<'_> {
         }
         let Some(lock) = m.locks.get(key) else { return false };
         // Readers do not wait for readers.
-        let is_shared =
-            matches!(lock, Lock::Wide(wide) if wide.live().next().is_some_and(|h| h.mode == HoldMode::Shared));
+        let is_shared = matches!(lock, Lock::Wide(wide) if wide.live().next().is_some_and(|h| h.mode == HoldMode::Shared));
         if mode == HoldMode::Shared && is_shared {
             seen.1 = false;
             return false;
@@ -219,7 +229,9 @@ impl ChainSearch<'_> {
             }
             if self.is_worth_following(holder) {
                 let blocker = OwnerKey::new(&holder.owner, holder.session);
-                if self.count(FOLLOW_COST) && self.follow(waits, key, blocker, holder.token, holder.since) {
+                if self.count(FOLLOW_COST)
+                    && self.follow(waits, key, blocker, holder.token, holder.since)
+                {
                     return true;
                 }
             }
@@ -228,7 +240,12 @@ impl ChainSearch<'_> {
     }
 
     /// A wait for permits is stuck only if too few of them can become free.
-    fn is_stuck_at_permits(&mut self, waits: PendingWait<'_>, key: &ObjectKey, permits: Permits) -> bool {
+    fn is_stuck_at_permits(
+        &mut self,
+        waits: PendingWait<'_>,
+        key: &ObjectKey,
+        permits: Permits,
+    ) -> bool {
         let m = self.m;
         let Some(wide) = m.locks.wide(key) else { return false };
         let (mut stuck, mut cycle) = (0, None);
@@ -301,7 +318,8 @@ impl ChainSearch<'_> {
         let m = self.m;
         let leads = m.waits.of_owner(self.want.namespace(), owner).into_iter().any(|number| {
             let Some(waiter) = m.waits.get(number) else { return false };
-            let waits = PendingWait { owner, waiter: Some(number), position: (waiter.rank, number) };
+            let waits =
+                PendingWait { owner, waiter: Some(number), position: (waiter.rank, number) };
             self.is_stuck(waits, &waiter.lock_items())
         });
         self.depth -= 1;
@@ -365,7 +383,8 @@ impl<'a> KnotSearch<'a> {
         let target = self.target.clone();
         while self.is_stuck(&target) {
             let owners: Vec<OwnerKey> = self.waiting.keys().cloned().collect();
-            let free: Vec<OwnerKey> = owners.into_iter().filter(|owner| !self.is_stuck(owner)).collect();
+            let free: Vec<OwnerKey> =
+                owners.into_iter().filter(|owner| !self.is_stuck(owner)).collect();
             if self.gave_up() {
                 return SearchResult::GaveUp;
             }
@@ -409,10 +428,17 @@ impl<'a> KnotSearch<'a> {
     fn open(&self, owner: &OwnerKey) -> Vec<LockWait> {
         let open = |waiter, position, items: Vec<(ObjectKey, HoldMode)>| {
             let owner = owner.clone();
-            items.into_iter().map(move |(key, mode)| LockWait { owner: owner.clone(), waiter, position, key, mode })
+            items.into_iter().map(move |(key, mode)| LockWait {
+                owner: owner.clone(),
+                waiter,
+                position,
+                key,
+                mode,
+            })
         };
         if *owner == self.target {
-            return open(None, (self.want.rank, WaiterNumber::MAX), self.want.items.clone()).collect();
+            return open(None, (self.want.rank, WaiterNumber::MAX), self.want.items.clone())
+                .collect();
         }
         let numbers = self.waiting.get(owner).into_iter().flatten();
         let waits = numbers.filter_map(|number| Some((*number, self.m.waits.get(*number)?)));
@@ -425,7 +451,8 @@ impl<'a> KnotSearch<'a> {
         let m = self.m;
         let mut all = Vec::new();
         let max = self.edges_max / FOLLOW_COST;
-        for (_, ahead) in m.waits.ahead(&open.key, (i64::MIN, 0), open.position, &self.target, max) {
+        for (_, ahead) in m.waits.ahead(&open.key, (i64::MIN, 0), open.position, &self.target, max)
+        {
             self.edges += FOLLOW_COST;
             if self.gave_up() {
                 return Vec::new();
@@ -438,10 +465,19 @@ impl<'a> KnotSearch<'a> {
         }
         let is_passed = open.waiter.is_some() && self.want.rank < open.position.0;
         if is_passed && self.want.items.iter().any(|(key, _)| *key == open.key) {
-            all.push(Blocker { owner: self.target.clone(), token: Revision(0), since: m.stamp, permits: None });
+            all.push(Blocker {
+                owner: self.target.clone(),
+                token: Revision(0),
+                since: m.stamp,
+                permits: None,
+            });
         }
-        let held =
-            |owner, holder: &Holder, permits| Blocker { owner, token: holder.token, since: holder.since, permits };
+        let held = |owner, holder: &Holder, permits| Blocker {
+            owner,
+            token: holder.token,
+            since: holder.since,
+            permits,
+        };
         match m.locks.get(&open.key) {
             None => {}
             Some(Lock::Plain(plain)) => {
@@ -451,7 +487,9 @@ impl<'a> KnotSearch<'a> {
             Some(Lock::Wide(wide)) => {
                 let is_permits = matches!(open.mode, HoldMode::Permits(_));
                 // Readers do not wait for readers.
-                let live = wide.live().filter(|hold| (open.mode, hold.mode) != (HoldMode::Shared, HoldMode::Shared));
+                let live = wide
+                    .live()
+                    .filter(|hold| (open.mode, hold.mode) != (HoldMode::Shared, HoldMode::Shared));
                 for hold in live {
                     self.edges += FOLLOW_COST;
                     let permits = is_permits.then_some(hold.slots.len() as u64);
@@ -538,11 +576,15 @@ pub(crate) fn deadlock_error(lock: &ObjectKey, visible: &[&CycleStep], count: us
     let mut reason = format!("waiting for lock `{name}` would never end: ");
     for (n, step) in visible.iter().take(NAMED_MAX).enumerate() {
         let comma = if n > 0 { ", " } else { "" };
-        let (owner, lock, blocker) = (owner_name(&step.owner), text(step.lock.name()), owner_name(&step.blocker));
+        let (owner, lock, blocker) =
+            (owner_name(&step.owner), text(step.lock.name()), owner_name(&step.blocker));
         // Writing to a string cannot fail.
         let _ = match step.token {
             Revision(0) => write!(reason, "{comma}{owner} waits for `{lock}` behind {blocker}"),
-            token => write!(reason, "{comma}{owner} waits for `{lock}`, held by {blocker} under token {token}"),
+            token => write!(
+                reason,
+                "{comma}{owner} waits for `{lock}`, held by {blocker} under token {token}"
+            ),
         };
     }
     let named = visible.len().min(NAMED_MAX);

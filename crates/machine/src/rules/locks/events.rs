@@ -48,14 +48,18 @@ impl Commit<'_> {
     /// authenticated user takes precedence.
     fn actor(&self, session: SessionId) -> Option<Box<Actor>> {
         let attrs = &self.m.sessions.get(session)?.attrs;
-        let metadata = |name: &str| attrs.create.metadata.iter().find(|(key, _)| **key == *name).map(|(_, it)| &**it);
-        let user = if attrs.principal.is_empty() { metadata("user") } else { Some(&*attrs.principal) };
+        let metadata = |name: &str| {
+            attrs.create.metadata.iter().find(|(key, _)| **key == *name).map(|(_, it)| &**it)
+        };
+        let user =
+            if attrs.principal.is_empty() { metadata("user") } else { Some(&*attrs.principal) };
         let texts = [metadata("host"), metadata("command").or(Some(&attrs.create.name)), user];
         let texts = texts.map(Option::unwrap_or_default);
         if texts == [""; 3] {
             return None;
         }
-        let [host, command, user] = texts.map(|text| text[..text.floor_char_boundary(ACTOR_TEXT_BYTES)].into());
+        let [host, command, user] =
+            texts.map(|text| text[..text.floor_char_boundary(ACTOR_TEXT_BYTES)].into());
         Some(Box::new(Actor { host, command, user }))
     }
 
@@ -63,7 +67,8 @@ impl Commit<'_> {
     pub(crate) fn lock_events_due(&mut self, key: &ObjectKey) {
         let Some(events) = self.object::<LockEvents>(key) else { return };
         let keep_until = events.keep_until();
-        let later = (keep_until > self.m.stamp).then(|| events.with_check_at(keep_until).into_object());
+        let later =
+            (keep_until > self.m.stamp).then(|| events.with_check_at(keep_until).into_object());
         self.set_object_silently(key, later);
     }
 

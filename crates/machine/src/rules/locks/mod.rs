@@ -42,7 +42,9 @@ use crate::entry::calls::CallReply;
 use crate::entry::command::{Limit, OnExpire, SessionApi, SessionCreate};
 use crate::entry::reply::{Change, Holder, Rejection, name};
 use crate::entry::request_id::{RequestId, derive_id, request_id, session_id};
-use crate::entry::rule_error::{RuleError, RuleErrorCode, check_name, ensure, text, text_or_bytes_field};
+use crate::entry::rule_error::{
+    RuleError, RuleErrorCode, check_name, ensure, text, text_or_bytes_field,
+};
 use crate::entry::texts;
 use crate::entry::wait::{CanWait, Wait};
 use crate::rules::access::checks::PrincipalRef;
@@ -51,8 +53,8 @@ use crate::rules::sessions::check_description;
 use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::locks::{
-    HoldDelay, HoldKey, HoldLocation, HoldMode, Lock, LockHold, LockShape, PERMITS_MAX, Permits, PlainLock,
-    PublishedValue, WideLock, lock_key,
+    HoldDelay, HoldKey, HoldLocation, HoldMode, Lock, LockHold, LockShape, PERMITS_MAX, Permits,
+    PlainLock, PublishedValue, WideLock, lock_key,
 };
 use crate::tables::schema::{Kind, LockEvent, LockEventKind, ObjectKey};
 use crate::tables::waits::{Acquire, AcquireOptions, OnDeadlock, WaitTarget, Waiter, WaiterNumber};
@@ -128,12 +130,29 @@ impl AcquireParams<'_> {
         session_id("session_id", self.session_id)?;
         let needs_ttl = "`session_id` is for the session that `ttl_ms` creates: name an existing one in `session`";
         ensure(self.session_id == 0 || self.ttl_ms != 0, "session_id", needs_ttl)?;
-        ensure(self.lock_delay_ms <= DELAY_MAX_MS, "lock_delay_ms", "a lock delay can last at most 60,000 ms")?;
-        ensure(self.min_hold_ms <= MIN_HOLD_MAX_MS, "min_hold_ms", "a minimum hold can last at most 86,400,000 ms")?;
-        ensure(v1::OnDeadlock::try_from(self.on_deadlock).is_ok(), "on_deadlock", "unknown `on_deadlock`")?;
+        ensure(
+            self.lock_delay_ms <= DELAY_MAX_MS,
+            "lock_delay_ms",
+            "a lock delay can last at most 60,000 ms",
+        )?;
+        ensure(
+            self.min_hold_ms <= MIN_HOLD_MAX_MS,
+            "min_hold_ms",
+            "a minimum hold can last at most 86,400,000 ms",
+        )?;
+        ensure(
+            v1::OnDeadlock::try_from(self.on_deadlock).is_ok(),
+            "on_deadlock",
+            "unknown `on_deadlock`",
+        )?;
         match (self.session, self.ttl_ms) {
-            (0, 0) => Err(RuleError::invalid("session", "set `session`, or set `ttl_ms` to create a session")),
-            (1.., 1..) => Err(RuleError::invalid("ttl_ms", "leave out `ttl_ms`, because `session` is set")),
+            (0, 0) => Err(RuleError::invalid(
+                "session",
+                "set `session`, or set `ttl_ms` to create a session",
+            )),
+            (1.., 1..) => {
+                Err(RuleError::invalid("ttl_ms", "leave out `ttl_ms`, because `session` is set"))
+            }
             _ => check_description(self.session_name, self.session_metadata),
         }
     }
@@ -183,8 +202,12 @@ impl Rule for v1::LockAcquireRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::LockAcquireReply, Rejection> {
         let mode = hold_mode("", self.mode, self.permits, self.of)?;
         let items = vec![(lock_key(commit.txn.namespace, self.name.as_bytes()), mode)];
-        let (want, granted) = commit.acquire(&params!(self, self.reentrant, given_value(self)), items, false)?;
-        granted.map_or_else(|| Ok(Self::Reply::default()), |granted| commit.single_lock_reply(&want, granted, 0))
+        let (want, granted) =
+            commit.acquire(&params!(self, self.reentrant, given_value(self)), items, false)?;
+        granted.map_or_else(
+            || Ok(Self::Reply::default()),
+            |granted| commit.single_lock_reply(&want, granted, 0),
+        )
     }
 }
 
@@ -202,14 +225,19 @@ impl Rule for v1::LockPublishRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::LockPublishReply, Rejection> {
         let value = value_of(&self.value, &self.value_bytes)?;
-        let should_yield = commit.publish(&self.name, SessionId(self.session), Revision(self.token), value)?;
+        let should_yield =
+            commit.publish(&self.name, SessionId(self.session), Revision(self.token), value)?;
         Ok(v1::LockPublishReply { should_yield, ..Default::default() })
     }
 }
 
 impl Rule for v1::LockAcquireManyRequest {
     fn check(&self) -> Result<(), RuleError> {
-        ensure((1..=LOCKS_PER_CALL_MAX).contains(&self.locks.len()), "locks", "a call can acquire 1 to 64 locks")?;
+        ensure(
+            (1..=LOCKS_PER_CALL_MAX).contains(&self.locks.len()),
+            "locks",
+            "a call can acquire 1 to 64 locks",
+        )?;
         let mut names = BTreeSet::new();
         for (n, lock) in self.locks.iter().enumerate() {
             let field = format!("locks[{n}].name");
@@ -238,7 +266,10 @@ impl Rule for v1::LockAcquireManyRequest {
         let mut items = self.locks.iter().map(item).collect::<Result<Vec<_>, RuleError>>()?;
         items.sort_by(|(a, _), (b, _)| a.cmp(b));
         let (want, granted) = commit.acquire(&params!(self, false, &[]), items, true)?;
-        granted.map_or_else(|| Ok(Self::Reply::default()), |granted| commit.multi_lock_reply(&want, granted, 0))
+        granted.map_or_else(
+            || Ok(Self::Reply::default()),
+            |granted| commit.multi_lock_reply(&want, granted, 0),
+        )
     }
 }
 
@@ -248,7 +279,11 @@ impl Rule for v1::LockReleaseRequest {
     fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)?;
         check_owner(&self.owner_id)?;
-        ensure(self.to != Some(0), "to", "leave this out for the first waiter: zero is not a session")?;
+        ensure(
+            self.to != Some(0),
+            "to",
+            "leave this out for the first waiter: zero is not a session",
+        )?;
         session_id("to", self.to())?;
         session_id("session", self.session).map(drop)
     }
@@ -256,7 +291,8 @@ impl Rule for v1::LockReleaseRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::LockReleaseReply, Rejection> {
         let owner = Some(self.owner_id.as_bytes()).filter(|owner| !owner.is_empty());
         let (session, token) = (SessionId(self.session), Revision(self.token));
-        let depth = commit.release(self.name.as_bytes(), session, token, owner, self.to.map(SessionId))?;
+        let depth =
+            commit.release(self.name.as_bytes(), session, token, owner, self.to.map(SessionId))?;
         Ok(v1::LockReleaseReply { depth, ..Default::default() })
     }
 }
@@ -296,15 +332,25 @@ impl Rule for v1::LockForceReleaseRequest {
 
     fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)?;
-        ensure(self.expected_token != 0, "expected_token", "set the token of the grant to release")?;
-        ensure((1..=REASON_BYTES_MAX).contains(&self.reason.len()), "reason", "a reason must have 1 to 1,024 bytes")?;
+        ensure(
+            self.expected_token != 0,
+            "expected_token",
+            "set the token of the grant to release",
+        )?;
+        ensure(
+            (1..=REASON_BYTES_MAX).contains(&self.reason.len()),
+            "reason",
+            "a reason must have 1 to 1,024 bytes",
+        )?;
         let is_session = self.session != Some(0);
         ensure(is_session, "session", "leave this out for all holders: zero is not a session")?;
         session_id("session", self.session()).map(drop)
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::LockForceReleaseReply, Rejection> {
-        commit.force_release(self).map(|taken| v1::LockForceReleaseReply { taken, ..Default::default() })
+        commit
+            .force_release(self)
+            .map(|taken| v1::LockForceReleaseReply { taken, ..Default::default() })
     }
 }
 
@@ -321,7 +367,11 @@ impl Rule for v1::LockResizeRequest {
 
 fn value_of<'a>(text: &'a str, bytes: &'a [u8]) -> Result<&'a [u8], RuleError> {
     let value = text_or_bytes_field("value", text, bytes)?;
-    ensure(value.len() <= VALUE_BYTES_MAX, "value", "a published value can have at most 65,536 bytes")?;
+    ensure(
+        value.len() <= VALUE_BYTES_MAX,
+        "value",
+        "a published value can have at most 65,536 bytes",
+    )?;
     Ok(value)
 }
 
@@ -331,7 +381,8 @@ fn check_owner(owner_id: &str) -> Result<(), RuleError> {
 
 /// Parses the lock mode of a request. Errors prefix the field names with `at`.
 fn hold_mode(at: &str, mode: i32, permits: u32, of: u32) -> Result<HoldMode, RuleError> {
-    let wrong = |field: &str, reason: &str| Err(RuleError::invalid(&format!("{at}{field}"), reason));
+    let wrong =
+        |field: &str, reason: &str| Err(RuleError::invalid(&format!("{at}{field}"), reason));
     match v1::LockMode::try_from(mode) {
         Err(_) => wrong("mode", "unknown mode"),
         Ok(v1::LockMode::Permits) if !(1..=PERMITS_MAX).contains(&of) => {
@@ -370,7 +421,8 @@ impl Commit<'_> {
         many: bool,
     ) -> Result<(Acquire, Option<Grant>), Rejection> {
         let create = params.create(self.server_input.session());
-        let session = self.check_acquirer(SessionId(params.session), create.as_ref(), items.len() as u64)?;
+        let session =
+            self.check_acquirer(SessionId(params.session), create.as_ref(), items.len() as u64)?;
         let options = AcquireOptions {
             modes: items.iter().map(|(_, mode)| *mode).collect(),
             reentrant: params.reentrant,
@@ -441,7 +493,9 @@ impl Commit<'_> {
         let name = text(key.name());
         let reason = match (is, permits_of(mode)) {
             (0, _) => format!("lock `{name}` is in use without permits"),
-            (is, 0) => format!("lock `{name}` is in use with {is} permits, so it cannot be taken as a whole"),
+            (is, 0) => format!(
+                "lock `{name}` is in use with {is} permits, so it cannot be taken as a whole"
+            ),
             (is, asked) => format!("lock `{name}` is in use with {is} permits, not {asked}"),
         };
         let refusal = refuse(RuleErrorCode::Mismatch, key, reason).fact("permits", is);
@@ -461,13 +515,23 @@ impl Commit<'_> {
                 }
                 // An owner can acquire more permits of the same lock.
                 if permits_of(*mode) == 0 {
-                    return Err(Rejection::Deadlock { name: key.name().into(), holder: hold.holder });
+                    return Err(Rejection::Deadlock {
+                        name: key.name().into(),
+                        holder: hold.holder,
+                    });
                 }
             }
             if permits_of(*mode) == 0 && self.m.waits.is_waiting(key, &owner) {
                 return Err(match self.m.locks.get(key).and_then(Lock::holder) {
-                    Some(holder) => Rejection::Deadlock { name: key.name().into(), holder: holder.clone() },
-                    None => refuse(RuleErrorCode::Deadlock, key, "this owner already waits for the lock").into(),
+                    Some(holder) => {
+                        Rejection::Deadlock { name: key.name().into(), holder: holder.clone() }
+                    }
+                    None => refuse(
+                        RuleErrorCode::Deadlock,
+                        key,
+                        "this owner already waits for the lock",
+                    )
+                    .into(),
                 });
             }
         }
@@ -504,13 +568,18 @@ impl Commit<'_> {
             // Compare only the number of held permits, not the total (`of`), because the semaphore
             // may have been resized.
             (HoldMode::Permits(held), HoldMode::Permits(asked)) => held.count == asked.count,
-            (held, asked) => held == asked || (held == HoldMode::Exclusive && asked == HoldMode::Shared),
+            (held, asked) => {
+                held == asked || (held == HoldMode::Exclusive && asked == HoldMode::Shared)
+            }
         };
         if !enough || hold.holder.session != want.session {
             return Err(Rejection::Deadlock { name: key.name().into(), holder: hold.holder });
         }
         if hold.depth >= DEPTH_MAX {
-            let reason = format!("the owner of lock `{}` has already acquired it {DEPTH_MAX} times", text(key.name()));
+            let reason = format!(
+                "the owner of lock `{}` has already acquired it {DEPTH_MAX} times",
+                text(key.name())
+            );
             return Err(refuse(RuleErrorCode::Quota, key, reason).fact("limit", DEPTH_MAX).into());
         }
         let deeper = LockHold { depth: hold.depth + 1, ..hold };
@@ -558,7 +627,8 @@ impl Commit<'_> {
             HoldMode::Shared => {
                 // An exclusive hold is always the only hold, even if it has ended and is in its
                 // lock delay. So it is enough to check the first hold.
-                let first = wide.holds.values().next().filter(|hold| hold.mode == HoldMode::Exclusive);
+                let first =
+                    wide.holds.values().next().filter(|hold| hold.mode == HoldMode::Exclusive);
                 if wide.holds.len() as u64 >= self.m.limit(Limit::LockWaiters) {
                     return (false, false);
                 }
@@ -582,7 +652,9 @@ impl Commit<'_> {
             return Err(self.held_error(want));
         }
         if self.check_alone().is_err() {
-            return Err(Rejection::invalid("an acquire that may wait must be the only operation of its transaction"));
+            return Err(Rejection::invalid(
+                "an acquire that may wait must be the only operation of its transaction",
+            ));
         }
         let limit = self.m.limit(Limit::LockWaiters);
         if want.items.iter().any(|(key, _)| self.m.waits.len(key) >= limit) {
@@ -593,10 +665,9 @@ impl Commit<'_> {
 
     /// The error for a caller that does not wait. It names the first lock that is not available.
     fn held_error(&self, want: &Acquire) -> Rejection {
-        let blocked = want
-            .items
-            .iter()
-            .find(|(key, mode)| !self.fits(key, *mode, want).0 || self.m.waits.has_waiter_ahead(key, want.rank));
+        let blocked = want.items.iter().find(|(key, mode)| {
+            !self.fits(key, *mode, want).0 || self.m.waits.has_waiter_ahead(key, want.rank)
+        });
         let key = &blocked.unwrap_or(&want.items[0]).0;
         let waiters = self.m.waits.len(key);
         if let Some(holder) = self.m.locks.get(key).and_then(Lock::holder) {
@@ -609,7 +680,8 @@ impl Commit<'_> {
             return refuse(RuleErrorCode::Held, key, reason).fact("waiters", waiters).into();
         };
         let left = kept.until.0.saturating_sub(self.m.stamp.0);
-        let reason = format!("lock `{name}` is kept back for another {left} ms after its last holder");
+        let reason =
+            format!("lock `{name}` is kept back for another {left} ms after its last holder");
         let refusal = refuse(RuleErrorCode::Held, key, reason).fact("waiters", waiters);
         refusal.fact("delay_remaining_ms", left).retry_after(left).into()
     }
@@ -656,7 +728,9 @@ impl Commit<'_> {
     /// `principal` can read them.
     fn deadlock_error(&self, principal: &str, lock: &ObjectKey, cycle: &[CycleStep]) -> Rejection {
         let caller = self.m.caller(PrincipalRef::User(principal), lock.namespace());
-        let visible = cycle.iter().filter(|step| step.lock == *lock || caller.sees(Kind::Locks, step.lock.name()));
+        let visible = cycle
+            .iter()
+            .filter(|step| step.lock == *lock || caller.sees(Kind::Locks, step.lock.name()));
         deadlocks::deadlock_error(lock, &visible.collect::<Vec<_>>(), cycle.len())
     }
 
@@ -664,7 +738,11 @@ impl Commit<'_> {
 
     /// Grants all locks. Adds a lock to `returned` if the owner has reclaimed a hold that was in
     /// its lock delay.
-    fn grant_all(&mut self, want: &Acquire, returned: &mut Vec<ObjectKey>) -> Result<Grant, Rejection> {
+    fn grant_all(
+        &mut self,
+        want: &Acquire,
+        returned: &mut Vec<ObjectKey>,
+    ) -> Result<Grant, Rejection> {
         let mut slots = Vec::with_capacity(want.items.len());
         for (key, mode) in &want.items {
             if self.reclaim_delayed_holds(key, want) {
@@ -683,7 +761,12 @@ impl Commit<'_> {
     /// Grants a lock in its compact form, `Lock::Plain`.
     fn grant(&mut self, key: &ObjectKey, want: &Acquire) -> Result<(), Rejection> {
         self.record_grant(key, true)?;
-        let holder = Holder { token: self.at, session: want.session, owner: want.owner.clone(), since: self.m.stamp };
+        let holder = Holder {
+            token: self.at,
+            session: want.session,
+            owner: want.owner.clone(),
+            since: self.m.stamp,
+        };
         self.lock_event(key, LockEvent::of(LockEventKind::Granted, &holder, self.m.stamp));
         let plain = PlainLock { holder, index: self.next_index() };
         self.push_change(Change { record: plain.record(key), before: None });
@@ -717,7 +800,10 @@ impl Commit<'_> {
         waited_ms: u64,
     ) -> Result<v1::LockAcquireManyReply, Rejection> {
         let attrs = self.session_attrs(want.session)?;
-        let part = |((key, _), slots): (&(ObjectKey, _), _)| v1::LockPart { name: text(key.name()), slots };
+        let part = |((key, _), slots): (&(ObjectKey, _), _)| v1::LockPart {
+            name: text(key.name()),
+            slots,
+        };
         Ok(v1::LockAcquireManyReply {
             token: granted.token.0,
             session: want.session.0,
@@ -734,8 +820,11 @@ impl Commit<'_> {
     fn reclaim_delayed_holds(&mut self, key: &ObjectKey, want: &Acquire) -> bool {
         let owner = want.owner_key();
         let Some(wide) = self.m.locks.wide(key) else { return false };
-        let kept: Vec<HoldKey> =
-            wide.of_owner(&owner).filter(|(_, hold)| hold.is_reacquirable_by(&owner)).map(|(at, _)| at).collect();
+        let kept: Vec<HoldKey> = wide
+            .of_owner(&owner)
+            .filter(|(_, hold)| hold.is_reacquirable_by(&owner))
+            .map(|(at, _)| at)
+            .collect();
         let is_kept = !kept.is_empty();
         for at in kept {
             self.set_lock_hold(key, at, None);
@@ -745,7 +834,12 @@ impl Commit<'_> {
     }
 
     /// Adds a hold to a `Lock::Wide`. Returns the slot numbers of the granted permits.
-    fn hold(&mut self, key: &ObjectKey, mode: HoldMode, want: &Acquire) -> Result<Vec<u32>, Rejection> {
+    fn hold(
+        &mut self,
+        key: &ObjectKey,
+        mode: HoldMode,
+        want: &Acquire,
+    ) -> Result<Vec<u32>, Rejection> {
         let permits = permits_of(mode);
         self.record_grant(key, mode == HoldMode::Exclusive)?;
         if self.m.locks.wide(key).is_none() {
@@ -784,7 +878,8 @@ impl Commit<'_> {
             self.meter.charge_reads(1);
             self.granted_slots.contains(&(key.clone(), *slot))
         };
-        let slots: Vec<u32> = wide.free().filter(|slot| !given(slot)).take(permits.count as usize).collect();
+        let slots: Vec<u32> =
+            wide.free().filter(|slot| !given(slot)).take(permits.count as usize).collect();
         if slots.len() < permits.count as usize {
             return Err(Rejection::invalid(format!(
                 "a transaction can grant each slot of `{}` only once",
@@ -796,10 +891,18 @@ impl Commit<'_> {
     }
 
     /// Replaces the published value. Returns whether the holder should yield.
-    fn publish(&mut self, name: &str, session: SessionId, token: Revision, value: &[u8]) -> Result<bool, Rejection> {
+    fn publish(
+        &mut self,
+        name: &str,
+        session: SessionId,
+        token: Revision,
+        value: &[u8],
+    ) -> Result<bool, Rejection> {
         let key = lock_key(self.txn.namespace, name.as_bytes());
         let lock = self.m.locks.get(&key);
-        let Some((lock, found)) = lock.and_then(|lock| Some((lock, lock.find(token, session, None)?))) else {
+        let Some((lock, found)) =
+            lock.and_then(|lock| Some((lock, lock.find(token, session, None)?)))
+        else {
             return Err(fenced(name.as_bytes(), token, lock));
         };
         let should_yield = self.m.should_yield(&key);
@@ -808,11 +911,19 @@ impl Commit<'_> {
             (_, HoldLocation::Wide(at)) => self.m.locks.hold(&key, at).clone(),
             (_, HoldLocation::Plain) => unreachable!("a plain hold was found in a wide lock"),
         };
-        ensure(hold.mode == HoldMode::Exclusive, "name", "only an exclusive holder can publish a value")?;
+        ensure(
+            hold.mode == HoldMode::Exclusive,
+            "name",
+            "only an exclusive holder can publish a value",
+        )?;
         // Publishing the same value again changes nothing.
         if hold.published.as_ref().map_or(&[][..], |it| &it.value) != value {
             let at = self.widen(&key, found, &hold.holder);
-            self.set_lock_hold(&key, at, Some(LockHold { published: published(value, self.at), ..hold }));
+            self.set_lock_hold(
+                &key,
+                at,
+                Some(LockHold { published: published(value, self.at), ..hold }),
+            );
             self.touched.insert(key);
         }
         Ok(should_yield)
@@ -848,7 +959,10 @@ impl Commit<'_> {
     }
 
     /// Grants locks to their waiters, as far as possible.
-    pub(crate) fn serve_lock_waiters(&mut self, keys: impl IntoIterator<Item = ObjectKey>) -> Result<(), Rejection> {
+    pub(crate) fn serve_lock_waiters(
+        &mut self,
+        keys: impl IntoIterator<Item = ObjectKey>,
+    ) -> Result<(), Rejection> {
         let mut left: BTreeSet<ObjectKey> = keys.into_iter().collect();
         while let Some(key) = left.pop_first() {
             // A `Lock::Plain` is held exclusively, so no waiter can get it.
@@ -863,7 +977,9 @@ impl Commit<'_> {
                 }
                 self.check_budget()?;
                 self.grant_wait(number, &want)?;
-                left.extend(want.items.into_iter().map(|(other, _)| other).filter(|other| *other != key));
+                left.extend(
+                    want.items.into_iter().map(|(other, _)| other).filter(|other| *other != key),
+                );
             }
             self.remove_if_unused(&key);
         }
@@ -873,7 +989,9 @@ impl Commit<'_> {
     /// Whether a waiter is at the head of all its queues, and all the locks it wants can be
     /// granted.
     fn is_next(&self, number: WaiterNumber, want: &Acquire) -> bool {
-        want.items.iter().all(|(key, mode)| self.m.waits.head(key) == Some(number) && self.fits(key, *mode, want).0)
+        want.items.iter().all(|(key, mode)| {
+            self.m.waits.head(key) == Some(number) && self.fits(key, *mode, want).0
+        })
     }
 
     /// Removes a lock without holds. A lock with permits stays while it has waiters, because they
@@ -903,11 +1021,16 @@ impl Commit<'_> {
         let lock = self.m.locks.get(&key);
         match lock.and_then(|lock| lock.find(token, session, owner)) {
             None => {
-                let again = self.m.sessions.get(session).is_some_and(|s| s.has_released(&key, token));
+                let again =
+                    self.m.sessions.get(session).is_some_and(|s| s.has_released(&key, token));
                 return if again { Ok(0) } else { Err(fenced(name, token, lock)) };
             }
             Some(_) if to.is_some() && next.is_none() => {
-                let reason = format!("session {} does not wait for lock `{}`", to.unwrap_or_default(), text(name));
+                let reason = format!(
+                    "session {} does not wait for lock `{}`",
+                    to.unwrap_or_default(),
+                    text(name)
+                );
                 return Err(refuse(RuleErrorCode::NotFound, &key, reason).into());
             }
             Some(HoldLocation::Plain) => self.free(&key, LockEventKind::Released, "", next)?,
@@ -982,12 +1105,19 @@ impl Commit<'_> {
         let least = hold.min_hold_until();
         let delayed = if kind == LockEventKind::Released { now } else { now.plus(hold.delay_ms) };
         let until = least.max(delayed);
-        self.lock_event(key, LockEvent { detail: detail.into(), ..LockEvent::of(kind, &hold.holder, now) });
+        self.lock_event(
+            key,
+            LockEvent { detail: detail.into(), ..LockEvent::of(kind, &hold.holder, now) },
+        );
         // Until `min_hold_ms` is over, no owner gets the lock. After that, the previous owner can
         // reacquire it.
         let kept = (until > now).then_some(HoldDelay { until, may_reacquire: least <= now });
         self.touched.insert(key.clone());
-        self.set_lock_hold(key, at, kept.map(|kept| LockHold { delay: Some(kept), depth: 0, published: None, ..hold }));
+        self.set_lock_hold(
+            key,
+            at,
+            kept.map(|kept| LockHold { delay: Some(kept), depth: 0, published: None, ..hold }),
+        );
     }
 
     /// Removes a hold that is in its lock delay. Does not grant the lock to waiters.
@@ -1001,7 +1131,10 @@ impl Commit<'_> {
 
     /// Ends all of a session's lock holds. Each `Lock::Plain` passes to its next waiter at once.
     /// Returns the other locks, whose waiters must be served once all holds have ended.
-    pub(crate) fn drop_holds_of(&mut self, session: SessionId) -> Result<Vec<ObjectKey>, Rejection> {
+    pub(crate) fn drop_holds_of(
+        &mut self,
+        session: SessionId,
+    ) -> Result<Vec<ObjectKey>, Rejection> {
         let mut wide = Vec::new();
         for key in self.m.locks.locks_of(session) {
             self.check_budget()?;
@@ -1023,7 +1156,8 @@ impl Commit<'_> {
     pub(crate) fn lock_due(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         let Some(wide) = self.m.locks.wide(key) else { return Ok(()) };
         let now = self.m.stamp;
-        let over = wide.due(now).filter(|(_, hold)| hold.delay.is_some_and(|kept| kept.until <= now));
+        let over =
+            wide.due(now).filter(|(_, hold)| hold.delay.is_some_and(|kept| kept.until <= now));
         let mut over: Vec<HoldKey> = over.map(|(at, _)| at).collect();
         over.sort_unstable();
         for at in over {
@@ -1037,7 +1171,8 @@ impl Commit<'_> {
     fn allow_owners_to_reacquire(&mut self, key: &ObjectKey) {
         let Some(wide) = self.m.locks.wide(key) else { return };
         let now = self.m.stamp;
-        let may = wide.due(now).filter(|(_, hold)| hold.delay.is_some_and(|kept| !kept.may_reacquire));
+        let may =
+            wide.due(now).filter(|(_, hold)| hold.delay.is_some_and(|kept| !kept.may_reacquire));
         let may = may.filter(|(_, hold)| hold.min_hold_until() <= now);
         let mut may: Vec<(HoldKey, LockHold)> = may.map(|(at, hold)| (at, hold.clone())).collect();
         may.sort_unstable_by_key(|(at, _)| *at);
@@ -1058,7 +1193,8 @@ impl Commit<'_> {
             "" => force.reason.as_str().into(),
             principal => [principal, texts::BEFORE_REASON, &force.reason].concat().into(),
         };
-        let is_meant = |it: &Holder| it.token == token && session.is_none_or(|session| it.session == session);
+        let is_meant =
+            |it: &Holder| it.token == token && session.is_none_or(|session| it.session == session);
         let lock = self.m.locks.get(&key);
         match lock {
             Some(Lock::Plain(plain)) if is_meant(&plain.holder) => {
@@ -1067,7 +1203,8 @@ impl Commit<'_> {
             }
             Some(Lock::Wide(wide)) => {
                 let found = wide.holds.iter().filter(|(_, hold)| is_meant(&hold.holder));
-                let found: Vec<(HoldKey, bool)> = found.map(|(at, hold)| (*at, hold.is_live())).collect();
+                let found: Vec<(HoldKey, bool)> =
+                    found.map(|(at, hold)| (*at, hold.is_live())).collect();
                 if !found.is_empty() {
                     for (at, is_live) in &found {
                         let end = if *is_live { Self::drop_hold } else { Self::end_delay };
@@ -1086,10 +1223,18 @@ impl Commit<'_> {
         let key = lock_key(self.txn.namespace, resize.name.as_bytes());
         let shape = match self.m.locks.get(&key) {
             Some(Lock::Wide(wide)) if wide.shape.permits > 0 => wide.shape,
-            Some(_) => return Err(refuse(RuleErrorCode::Mismatch, &key, "this lock is in use without permits").into()),
+            Some(_) => {
+                return Err(refuse(
+                    RuleErrorCode::Mismatch,
+                    &key,
+                    "this lock is in use without permits",
+                )
+                .into());
+            }
             None => {
                 let name = text(key.name());
-                let reason = format!("lock `{name}` is free: the next acquire sets its number of permits");
+                let reason =
+                    format!("lock `{name}` is free: the next acquire sets its number of permits");
                 return Err(refuse(RuleErrorCode::NotFound, &key, reason).into());
             }
         };
@@ -1098,9 +1243,14 @@ impl Commit<'_> {
         }
         self.set_lock_shape(&key, Some(LockShape { permits: resize.of }));
         let now = self.m.stamp;
-        let no_one = Holder { token: self.at, session: SessionId(0), owner: Box::default(), since: now };
-        let detail = format!("{}{}{}{}", shape.permits, texts::RESIZED_TO, resize.of, texts::PERMITS).into();
-        self.lock_event(&key, LockEvent { detail, ..LockEvent::of(LockEventKind::Resized, &no_one, now) });
+        let no_one =
+            Holder { token: self.at, session: SessionId(0), owner: Box::default(), since: now };
+        let detail =
+            format!("{}{}{}{}", shape.permits, texts::RESIZED_TO, resize.of, texts::PERMITS).into();
+        self.lock_event(
+            &key,
+            LockEvent { detail, ..LockEvent::of(LockEventKind::Resized, &no_one, now) },
+        );
         self.touched.insert(key.clone());
         let mut left = self.refuse_too_large(&key, resize.of);
         left.push(key);
@@ -1111,10 +1261,12 @@ impl Commit<'_> {
     /// Ends waits for more permits than the lock has now. Returns all locks that they waited for.
     fn refuse_too_large(&mut self, key: &ObjectKey, permits: u32) -> Vec<ObjectKey> {
         let mut left = Vec::new();
-        let asks_more =
-            |waiter: &Waiter| matches!(waiter.mode_of(key), Some(HoldMode::Permits(p)) if p.count > permits);
-        let all =
-            self.meter.scan(self.m.waits.queue(key)).filter(|(_, waiter)| asks_more(waiter)).map(|(number, _)| number);
+        let asks_more = |waiter: &Waiter| matches!(waiter.mode_of(key), Some(HoldMode::Permits(p)) if p.count > permits);
+        let all = self
+            .meter
+            .scan(self.m.waits.queue(key))
+            .filter(|(_, waiter)| asks_more(waiter))
+            .map(|(number, _)| number);
         for number in all.collect::<Vec<_>>() {
             let reason = format!("lock `{}` has only {permits} permits now", text(key.name()));
             let refusal = refuse(RuleErrorCode::Mismatch, key, reason).fact("permits", permits);
@@ -1153,7 +1305,9 @@ impl Machine {
         first.is_some_and(|waiter| match self.locks.get(key) {
             None => false,
             Some(Lock::Plain(_)) => waiter.rank < 0,
-            Some(Lock::Wide(wide)) => wide.exclusive_hold().is_some_and(|hold| waiter.rank < hold.rank),
+            Some(Lock::Wide(wide)) => {
+                wide.exclusive_hold().is_some_and(|hold| waiter.rank < hold.rank)
+            }
         })
     }
 }

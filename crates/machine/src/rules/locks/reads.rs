@@ -25,11 +25,14 @@ impl Read for v1::LockGetRequest {
         let waiters_max = limit_of("waiters_limit", self.waiters_limit, WAITERS_DEFAULT)?;
         let events_max = self.events_limit.map_or(usize::MAX, |limit| limit as usize);
         let name = self.name.as_bytes();
-        let lock =
-            view.machine.lock_with_max_waiters(view.namespace, name, waiters_max).map(|info| lock_message(view, &info));
+        let lock = view
+            .machine
+            .lock_with_max_waiters(view.namespace, name, waiters_max)
+            .map(|info| lock_message(view, &info));
         let events = view.machine.lock_events(view.namespace, name);
         let newest = events.len().saturating_sub(events_max);
-        let events = events[newest..].iter().map(|event| event_message(view.now(), event)).collect();
+        let events =
+            events[newest..].iter().map(|event| event_message(view.now(), event)).collect();
         let free = || v1::Lock { name: self.name.clone(), ..Default::default() };
         let lock = v1::Lock { events, ..lock.unwrap_or_else(free) };
         Ok(v1::LockGetReply { lock: Some(lock), ..Default::default() })
@@ -41,32 +44,48 @@ impl Read for v1::LockListRequest {
         let (machine, prefix, caller) = (view.machine, self.prefix.as_bytes(), view.caller());
         if !self.name.is_empty() {
             let is_alone = prefix.is_empty() && !self.waited && self.history_ms == 0;
-            ensure(is_alone, "name", "`name` cannot be used with `prefix`, `waited` or `history_ms`")?;
-            let native = machine.lock_with_max_waiters(view.namespace, self.name.as_bytes(), WAITERS_DEFAULT);
-            let native =
-                native.filter(|info| caller.sees(Kind::Locks, &info.name)).map(|info| lock_message(view, &info));
-            let others = recipes::PROTOCOLS.map(|protocol| recipes::get(view, protocol, &self.name, WAITERS_DEFAULT));
+            ensure(
+                is_alone,
+                "name",
+                "`name` cannot be used with `prefix`, `waited` or `history_ms`",
+            )?;
+            let native = machine.lock_with_max_waiters(
+                view.namespace,
+                self.name.as_bytes(),
+                WAITERS_DEFAULT,
+            );
+            let native = native
+                .filter(|info| caller.sees(Kind::Locks, &info.name))
+                .map(|info| lock_message(view, &info));
+            let others = recipes::PROTOCOLS
+                .map(|protocol| recipes::get(view, protocol, &self.name, WAITERS_DEFAULT));
             let locks = [native].into_iter().chain(others).flatten().collect();
             return Ok(v1::LockListReply { locks, ..Default::default() });
         }
         if self.history_ms > 0 {
             ensure(!self.waited, "history_ms", "use `history_ms` or `waited`, not both")?;
             let with_events = |name, all| history(view.now(), name, all, self.history_ms);
-            let (locks, next) = view.list::<LockEvents, _>((&self.prefix, &self.after, self.limit), with_events)?;
+            let (locks, next) =
+                view.list::<LockEvents, _>((&self.prefix, &self.after, self.limit), with_events)?;
             return Ok(v1::LockListReply { locks, next, ..Default::default() });
         }
         let after = start_after(self.after.as_bytes());
         let native: Box<dyn Iterator<Item = &ObjectKey>> = if self.waited {
-            let walk = |from: Bound<&[u8]>| machine.waits.waited_for(view.namespace, LOCKS, prefix, from);
+            let walk =
+                |from: Bound<&[u8]>| machine.waits.waited_for(view.namespace, LOCKS, prefix, from);
             Box::new(caller.visible(Kind::Locks, after, walk, |key| key.name()))
         } else {
             let walk = |from: Bound<&[u8]>| machine.locks.list(view.namespace, prefix, from);
             Box::new(caller.visible(Kind::Locks, after, walk, |key| key.name()))
         };
-        let native =
-            native.map(|key| (text(key.name()), machine.lock_info(key, 0).map(|info| lock_message(view, &info))));
+        let native = native.map(|key| {
+            (text(key.name()), machine.lock_info(key, 0).map(|info| lock_message(view, &info)))
+        });
         let mut lists: Vec<LockList<'_>> = vec![Box::new(native)];
-        lists.extend(recipes::PROTOCOLS.map(|protocol| Box::new(recipes::list(view, protocol, self)) as LockList<'_>));
+        lists.extend(
+            recipes::PROTOCOLS
+                .map(|protocol| Box::new(recipes::list(view, protocol, self)) as LockList<'_>),
+        );
         let (groups, next) = page(merge(lists), page_limit(self.limit)?);
         let locks = groups.into_iter().flat_map(|group| group.locks).collect();
         Ok(v1::LockListReply { locks, next, ..Default::default() })
@@ -82,9 +101,14 @@ fn merge(lists: Vec<LockList<'_>>) -> impl Iterator<Item = (String, Option<v1::L
     let mut lists: Vec<_> = lists.into_iter().map(Iterator::peekable).collect();
     std::iter::from_fn(move || {
         let first = lists.iter_mut().filter_map(|list| Some(&list.peek()?.0)).min()?.clone();
-        let locks: Vec<_> =
-            lists.iter_mut().filter_map(|list| list.next_if(|(cursor, _)| *cursor == first)?.1).collect();
-        Some((first, (!locks.is_empty()).then(|| v1::LockListReply { locks, ..Default::default() })))
+        let locks: Vec<_> = lists
+            .iter_mut()
+            .filter_map(|list| list.next_if(|(cursor, _)| *cursor == first)?.1)
+            .collect();
+        Some((
+            first,
+            (!locks.is_empty()).then(|| v1::LockListReply { locks, ..Default::default() }),
+        ))
     })
 }
 
@@ -123,7 +147,8 @@ impl Machine {
             }
             Some(Lock::Wide(wide)) => {
                 info.hold_count = wide.live.len() as u64;
-                info.holds = wide.holds.values().take(LISTED_HOLDS_MAX).map(LockHold::info).collect();
+                info.holds =
+                    wide.holds.values().take(LISTED_HOLDS_MAX).map(LockHold::info).collect();
                 info.permits = wide.shape.permits;
                 info.permits_free = u32::try_from(wide.available_permits()).unwrap_or(u32::MAX);
             }
@@ -134,7 +159,8 @@ impl Machine {
 
 /// A lock with its events of the last `span_ms`. `None` if there are none.
 fn history(now: LogTime, name: String, all: &LockEvents, span_ms: u64) -> Option<v1::Lock> {
-    let newest = all.recent(now).rev().take_while(|event| now.0.saturating_sub(event.at.0) <= span_ms);
+    let newest =
+        all.recent(now).rev().take_while(|event| now.0.saturating_sub(event.at.0) <= span_ms);
     let mut events: Vec<_> = newest.map(|event| event_message(now, event)).collect();
     events.reverse();
     (!events.is_empty()).then(|| v1::Lock { name, events, ..Default::default() })
@@ -171,7 +197,8 @@ fn lock_message(view: &QueryContext<'_>, info: &LockInfo) -> v1::Lock {
 fn holder_message(view: &QueryContext<'_>, hold: &HoldInfo) -> v1::LockHolder {
     let (now, holder) = (view.now().0, &hold.holder);
     let (session_name, metadata) = session_description(view, holder.session);
-    let (value, value_bytes) = text_or_bytes(hold.published.as_ref().map_or(&[], |published| &published.value));
+    let (value, value_bytes) =
+        text_or_bytes(hold.published.as_ref().map_or(&[], |published| &published.value));
     v1::LockHolder {
         token: holder.token.0,
         session: holder.session.0,
@@ -211,7 +238,10 @@ fn waiter_message(view: &QueryContext<'_>, waiter: &WaiterInfo, position: u64) -
 }
 
 /// Name and metadata of a session.
-pub(super) fn session_description(view: &QueryContext<'_>, session: SessionId) -> (String, BTreeMap<String, String>) {
+pub(super) fn session_description(
+    view: &QueryContext<'_>,
+    session: SessionId,
+) -> (String, BTreeMap<String, String>) {
     let Some(session) = view.machine.session(session) else { return Default::default() };
     let metadata = session.metadata.iter().map(|(key, value)| (key.to_string(), value.to_string()));
     (session.name.to_string(), metadata.collect())
@@ -237,7 +267,10 @@ fn event_message(now: LogTime, event: &LockEvent) -> v1::LockEvent {
         LockEventKind::DelayOver => "delay-over",
         LockEventKind::Resized => "resized",
     };
-    let actor = event.actor.iter().flat_map(|it| [("host", &it.host), ("command", &it.command), ("user", &it.user)]);
+    let actor = event
+        .actor
+        .iter()
+        .flat_map(|it| [("host", &it.host), ("command", &it.command), ("user", &it.user)]);
     let known = actor.filter(|(_, text)| !text.is_empty());
     v1::LockEvent {
         metadata: known.map(|(name, text)| (name.to_owned(), text.to_string())).collect(),

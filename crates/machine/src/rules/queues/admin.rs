@@ -18,7 +18,8 @@ use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::queue_settings::KEY_MAX;
 use crate::tables::schema::{
-    BACKOFF, CANCELLED, DEAD, DueTime, JOB_STATES, Job, JobLease, JobState, LEASED, ObjectKey, Queue, READY,
+    BACKOFF, CANCELLED, DEAD, DueTime, JOB_STATES, Job, JobLease, JobState, LEASED, ObjectKey,
+    Queue, READY,
 };
 use crate::types::*;
 
@@ -45,13 +46,18 @@ impl Rule for v1::JobCancelRequest {
         let state = match &job.state {
             JobState::Done(_) | JobState::Cancelled(_) => job.state.index(),
             JobState::Leased(lease) if !self.force => {
-                job.state = JobState::Leased(Arc::new(JobLease { cancel: true, ..(**lease).clone() }));
+                job.state =
+                    JobState::Leased(Arc::new(JobLease { cancel: true, ..(**lease).clone() }));
                 commit.put_object(&job_key, job);
                 LEASED
             }
             _ => {
                 let group = job.group().cloned();
-                let reason = if self.reason.is_empty() { texts::JOB_CANCELLED } else { truncate(&self.reason) };
+                let reason = if self.reason.is_empty() {
+                    texts::JOB_CANCELLED
+                } else {
+                    truncate(&self.reason)
+                };
                 commit.finish_job(&key, id, job, JobOutcome::Cancelled(reason));
                 commit.serve_queue(&key, group.as_deref());
                 CANCELLED
@@ -71,8 +77,16 @@ impl Rule for v1::RedriveRequest {
             check_queue_name("to", &self.to)?;
         }
         let is_few = self.max.is_none_or(|max| (1..=SWEPT_MAX).contains(&(max as usize)));
-        ensure(is_few && self.ids.len() <= SWEPT_MAX, "max", "a call must redrive 1 to 1,000 jobs")?;
-        ensure(self.rate != Some(0), "rate", "a rate must be greater than zero: leave it out to redrive all at once")?;
+        ensure(
+            is_few && self.ids.len() <= SWEPT_MAX,
+            "max",
+            "a call must redrive 1 to 1,000 jobs",
+        )?;
+        ensure(
+            self.rate != Some(0),
+            "rate",
+            "a rate must be greater than zero: leave it out to redrive all at once",
+        )?;
         ensure(self.group.len() <= KEY_MAX, "group", "it can have at most 512 bytes")?;
         self.ids.iter().try_for_each(|id| job_id("ids", id).map(drop))?;
         after_job(&self.after).map(drop)
@@ -89,10 +103,13 @@ impl Rule for v1::RedriveRequest {
         let (mut count, mut skipped, mut groups) = (0, 0, BTreeSet::new());
         let (mut key_holder, mut full) = (None, None);
         for id in ids {
-            let Some(job) = commit.object::<Job>(&id.key(from.namespace())).cloned() else { continue };
+            let Some(job) = commit.object::<Job>(&id.key(from.namespace())).cloned() else {
+                continue;
+            };
             let group = job.group().cloned();
             let index = self.before.saturating_add(count);
-            let delay_ms = index.saturating_mul(1_000).checked_div(self.rate()).unwrap_or(0).min(DELAY_MAX_MS);
+            let delay_ms =
+                index.saturating_mul(1_000).checked_div(self.rate()).unwrap_or(0).min(DELAY_MAX_MS);
             if let JobState::Backoff(until) = job.state {
                 let state = JobState::Backoff(until.min(commit.m.age().plus(delay_ms)));
                 commit.put_object(&id.key(from.namespace()), Job { state, ..job });
@@ -141,7 +158,8 @@ fn sweep_reply(count: u64, skipped: u64, next: Option<JobId>) -> v1::SweepReply 
 impl Commit<'_> {
     fn existing_queue(&self, name: &str) -> Result<(ObjectKey, u64), RuleError> {
         let key = self.object_key::<Queue>(name.as_bytes());
-        let queue = self.object::<Queue>(&key).ok_or_else(|| RuleError::not_found("queue", name))?;
+        let queue =
+            self.object::<Queue>(&key).ok_or_else(|| RuleError::not_found("queue", name))?;
         let number = queue.number;
         Ok((key, number))
     }
@@ -154,10 +172,15 @@ impl Commit<'_> {
     ) -> Result<(Vec<JobId>, Option<JobId>), RuleError> {
         let fits = |id: &JobId| {
             self.meter.charge_reads(1);
-            let job = self.object::<Job>(&id.key(self.txn.namespace)).filter(|job| job.queue == number);
+            let job =
+                self.object::<Job>(&id.key(self.txn.namespace)).filter(|job| job.queue == number);
             let reason = match job {
                 Some(Job { state: JobState::Dead(end), .. }) if !redrive.backoff => &end.reason,
-                Some(job @ Job { state: JobState::Backoff(_), .. }) if redrive.backoff && job.has_just_failed => "",
+                Some(job @ Job { state: JobState::Backoff(_), .. })
+                    if redrive.backoff && job.has_just_failed =>
+                {
+                    ""
+                }
                 _ => return false,
             };
             let group = job.and_then(Job::group).map_or("", |group| group);
@@ -166,14 +189,16 @@ impl Commit<'_> {
             is_of_group && (reason.contains(&redrive.contains) || error.contains(&redrive.contains))
         };
         if !redrive.ids.is_empty() {
-            let ids: BTreeSet<JobId> = redrive.ids.iter().map(|id| job_id("ids", id)).collect::<Result<_, _>>()?;
+            let ids: BTreeSet<JobId> =
+                redrive.ids.iter().map(|id| job_id("ids", id)).collect::<Result<_, _>>()?;
             return Ok((ids.into_iter().filter(fits).collect(), None));
         }
         let max = redrive.max.map_or(SWEPT_MAX, |max| max as usize);
         let (mut found, mut last) = (Vec::new(), None);
         let after = after_job(&redrive.after)?;
         let state = if redrive.backoff { BACKOFF } else { DEAD };
-        let all = self.jobs_of_queue(number).into_iter().flat_map(|queued| queued.of_state(state, after));
+        let all =
+            self.jobs_of_queue(number).into_iter().flat_map(|queued| queued.of_state(state, after));
         for (examined, id) in all.enumerate() {
             let is_wanted = fits(&id);
             if examined == SCANNED_MAX || (is_wanted && found.len() == max) {
@@ -188,11 +213,18 @@ impl Commit<'_> {
     }
 
     /// Enqueues a dead job again, at the end of its group.
-    fn redrive_job(&mut self, to: &ObjectKey, id: JobId, mut job: Job, delay_ms: u64) -> Result<(), RedriveError> {
+    fn redrive_job(
+        &mut self,
+        to: &ObjectKey,
+        id: JobId,
+        mut job: Job,
+        delay_ms: u64,
+    ) -> Result<(), RedriveError> {
         let number = self.check_jobs_max(to).map_err(RedriveError::Full)?;
         self.check_job_quota().map_err(RedriveError::Full)?;
         if let Some(merge) = job.merge()
-            && let Some(other) = self.m.job_with_merge_key(number, &merge.key).filter(|other| *other != id)
+            && let Some(other) =
+                self.m.job_with_merge_key(number, &merge.key).filter(|other| *other != id)
         {
             return Err(RedriveError::DuplicateOf(other));
         }
@@ -224,7 +256,11 @@ impl Rule for v1::PurgeRequest {
 
     fn check(&self) -> Result<(), RuleError> {
         check_queue_name("queue", &self.queue)?;
-        ensure(self.confirm == self.queue, "confirm", "to confirm the purge, specify the name of the queue")?;
+        ensure(
+            self.confirm == self.queue,
+            "confirm",
+            "to confirm the purge, specify the name of the queue",
+        )?;
         ensure(self.ids.len() <= SWEPT_MAX, "ids", "a call can purge at most 1,000 jobs")?;
         self.ids.iter().try_for_each(|id| job_id("ids", id).map(drop))?;
         self.states.iter().try_for_each(|name| state_index("states", name).map(drop))
@@ -244,22 +280,32 @@ impl Rule for v1::PurgeRequest {
             let last = if self.ids.is_empty() { READY } else { JOB_STATES.len() - 1 };
             states = (0..=last).filter(|state| *state != LEASED).collect();
         }
-        let Some(queued) = commit.jobs_of_queue(number) else { return Ok(v1::SweepReply::default()) };
+        let Some(queued) = commit.jobs_of_queue(number) else {
+            return Ok(v1::SweepReply::default());
+        };
         let mut ids: Vec<JobId> = match self.ids.is_empty() {
-            true => states.iter().flat_map(|state| queued.of_state(*state, None)).take(SWEPT_MAX + 1).collect(),
+            true => states
+                .iter()
+                .flat_map(|state| queued.of_state(*state, None))
+                .take(SWEPT_MAX + 1)
+                .collect(),
             false => {
                 let is_meant = |id: &JobId| {
-                    let job = commit.object::<Job>(&id.key(key.namespace())).filter(|job| job.queue == number);
+                    let job = commit
+                        .object::<Job>(&id.key(key.namespace()))
+                        .filter(|job| job.queue == number);
                     job.is_some_and(|job| states.contains(&job.state.index()))
                 };
-                let named: BTreeSet<JobId> = self.ids.iter().map(|id| job_id("ids", id)).collect::<Result<_, _>>()?;
+                let named: BTreeSet<JobId> =
+                    self.ids.iter().map(|id| job_id("ids", id)).collect::<Result<_, _>>()?;
                 named.into_iter().filter(is_meant).collect()
             }
         };
         // A job's steps go with it, so they count too.
         let mut objects = 0;
         let fits = |id: &&JobId| {
-            objects += 1 + commit.object::<Job>(&id.key(key.namespace())).map_or(0, Job::step_count);
+            objects +=
+                1 + commit.object::<Job>(&id.key(key.namespace())).map_or(0, Job::step_count);
             objects <= SWEPT_MAX
         };
         let fitting = ids.iter().take_while(fits).count();
@@ -271,7 +317,9 @@ impl Rule for v1::PurgeRequest {
             let Some(job) = commit.object::<Job>(&job_key).cloned() else { continue };
             groups.extend(job.group().cloned());
             // The record of a finished job is left alone: a newer job may have the key by now.
-            if job.state.finished().is_none() || (job.state.index() == DEAD && job.token == Revision(0)) {
+            if job.state.finished().is_none()
+                || (job.state.index() == DEAD && job.token == Revision(0))
+            {
                 commit.end_job_key(&job_key, &job, CANCELLED, 0);
             }
             commit.forget_steps(&job_key, &job);

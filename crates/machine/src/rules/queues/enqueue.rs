@@ -9,7 +9,9 @@ use crate::entry::command::JobId;
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text_or_bytes_field};
 use crate::rules::calls::Rule;
-use crate::rules::queues::job::{DELAY_MAX_MS, JOBS_PER_CALL, check_job, check_queue_name, check_ttl};
+use crate::rules::queues::job::{
+    DELAY_MAX_MS, JOBS_PER_CALL, check_job, check_queue_name, check_ttl,
+};
 use crate::rules::work_keys::WorkEnd;
 use crate::state::Machine;
 use crate::tables::schema::{
@@ -20,7 +22,11 @@ use crate::types::*;
 impl Rule for v1::EnqueueRequest {
     fn check(&self) -> Result<(), RuleError> {
         check_queue_name("queue", &self.queue)?;
-        ensure((1..=JOBS_PER_CALL).contains(&self.jobs.len()), "jobs", "a call must enqueue 1 to 100 jobs")?;
+        ensure(
+            (1..=JOBS_PER_CALL).contains(&self.jobs.len()),
+            "jobs",
+            "a call must enqueue 1 to 100 jobs",
+        )?;
         self.jobs.iter().try_for_each(check_job)
     }
 
@@ -52,7 +58,10 @@ impl Commit<'_> {
     pub(super) fn check_jobs_max(&self, key: &ObjectKey) -> Result<u64, RuleError> {
         let queue = self.queue(key);
         let (number, max) = (queue.number, queue.settings.jobs_max());
-        let unfinished = || self.jobs_of_queue(number).map_or(0, |queued| queued.counts[..=LEASED].iter().sum::<u64>());
+        let unfinished = || {
+            self.jobs_of_queue(number)
+                .map_or(0, |queued| queued.counts[..=LEASED].iter().sum::<u64>())
+        };
         if max == 0 || unfinished() < max {
             return Ok(number);
         }
@@ -89,7 +98,11 @@ impl Commit<'_> {
                 // A dead job that a restore has lost could never be redriven.
                 && !(state as usize == DEAD && self.m.is_in_lost_period(revision))
             {
-                return duplicate(JobId { revision: revision.0, index }, JOB_STATES[state as usize], new);
+                return duplicate(
+                    JobId { revision: revision.0, index },
+                    JOB_STATES[state as usize],
+                    new,
+                );
             }
         }
         let (number, options) = (self.queue(key).number, JobOptions::of(new, work_key));
@@ -131,16 +144,27 @@ impl Commit<'_> {
         Ok(v1::EnqueuedJob { id: id.to_string(), duplicate: false, state: None })
     }
 
-    fn duplicate_job(&mut self, queue: &ObjectKey, id: JobId, new: &v1::NewJob) -> Result<v1::EnqueuedJob, RuleError> {
+    fn duplicate_job(
+        &mut self,
+        queue: &ObjectKey,
+        id: JobId,
+        new: &v1::NewJob,
+    ) -> Result<v1::EnqueuedJob, RuleError> {
         let key = id.key(queue.namespace());
         let job = self.object::<Job>(&key).expect("it is indexed");
         let state = job.state.name();
         if new.on_duplicate() == v1::OnDuplicate::ReplacePayload {
             // A provider may have seen the old payload under the job's effect key.
             if job.token != Revision(0) {
-                let cause = if job.state.is_pending() { "was delivered before" } else { "is being worked on" };
+                let cause = if job.state.is_pending() {
+                    "was delivered before"
+                } else {
+                    "is being worked on"
+                };
                 let reason = format!("job {id} {cause}, so its payload cannot be replaced");
-                return Err(RuleError::new(RuleErrorCode::InFlight, reason).fact("job", id).fact("state", state));
+                return Err(RuleError::new(RuleErrorCode::InFlight, reason)
+                    .fact("job", id)
+                    .fact("state", state));
             }
             let payload = text_or_bytes_field("payload", &new.payload, &new.payload_bytes)?.into();
             self.put_object(&key, Job { payload, ..job.clone() });
@@ -161,7 +185,13 @@ impl Commit<'_> {
 
     /// Passes the idempotency key of a job that ends in `state` on to a record. A dead job can be
     /// redriven for `dead_ms`, and no second job may take its key meanwhile.
-    pub(super) fn end_job_key(&mut self, job_key: &ObjectKey, job: &Job, state: usize, dead_ms: u64) {
+    pub(super) fn end_job_key(
+        &mut self,
+        job_key: &ObjectKey,
+        job: &Job,
+        state: usize,
+        dead_ms: u64,
+    ) {
         let Some(key) = job.idempotency_key() else { return };
         let (namespace, JobId { revision, index }) = (job_key.namespace(), JobId::of_key(job_key));
         self.revive_job_key(job_key);
@@ -181,7 +211,9 @@ impl Commit<'_> {
 fn duplicate(id: JobId, state: &str, new: &v1::NewJob) -> Result<v1::EnqueuedJob, RuleError> {
     if new.on_duplicate() == v1::OnDuplicate::Error {
         let reason = format!("job {id} has the same key and is {state}");
-        return Err(RuleError::new(RuleErrorCode::Duplicate, reason).fact("job", id).fact("state", state));
+        return Err(RuleError::new(RuleErrorCode::Duplicate, reason)
+            .fact("job", id)
+            .fact("state", state));
     }
     Ok(v1::EnqueuedJob { id: id.to_string(), duplicate: true, state: Some(state.to_owned()) })
 }

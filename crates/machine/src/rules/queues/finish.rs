@@ -21,8 +21,8 @@ use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::memory::Tier;
 use crate::tables::schema::{
-    BACKOFF, CANCELLED, DEAD, DONE, DeliveryOutcome, JOB_RESULT_RESERVED_BYTES, JOB_STATES, Job, JobEnd, JobLease,
-    JobState, LEASED, LateReport, ObjectKey, PAST_BYTES, PastDelivery, Queue,
+    BACKOFF, CANCELLED, DEAD, DONE, DeliveryOutcome, JOB_RESULT_RESERVED_BYTES, JOB_STATES, Job,
+    JobEnd, JobLease, JobState, LEASED, LateReport, ObjectKey, PAST_BYTES, PastDelivery, Queue,
 };
 use crate::types::*;
 
@@ -87,8 +87,13 @@ impl Rule for v1::AckRequest {
         ensure(is_few, "receipts", "a call must settle 1 to 100 receipts")?;
         for receipt in &self.receipts {
             Receipt::new("receipts.id", &receipt.id, receipt.token)?;
-            let result = text_or_bytes_field("receipts.result", &receipt.result, &receipt.result_bytes)?;
-            ensure(result.len() <= RESULT_MAX, "receipts.result", "a result can have at most 16,384 bytes")?;
+            let result =
+                text_or_bytes_field("receipts.result", &receipt.result, &receipt.result_bytes)?;
+            ensure(
+                result.len() <= RESULT_MAX,
+                "receipts.result",
+                "a result can have at most 16,384 bytes",
+            )?;
         }
         self.receive.as_ref().map_or(Ok(()), |receive| check_receive("receive.", receive))
     }
@@ -98,7 +103,9 @@ impl Rule for v1::AckRequest {
     }
 
     fn without_request_id(&mut self, remaining_ms: Option<u64>, random: u64) {
-        self.receive.iter_mut().for_each(|receive| receive.without_request_id(remaining_ms, random));
+        self.receive
+            .iter_mut()
+            .for_each(|receive| receive.without_request_id(remaining_ms, random));
     }
 
     fn on_disconnect(&self) -> Option<Call> {
@@ -108,7 +115,8 @@ impl Rule for v1::AckRequest {
     fn cost(&self, _: &Machine, _: NamespaceId) -> Cost {
         // In the worst case, the reply contains an error for every receipt.
         let settled = ERROR_REPLY_BYTES * self.receipts.len() as u64;
-        let Cost { keys, bytes } = if self.receive.is_some() { COST } else { Cost { keys: 10, bytes: 0 } };
+        let Cost { keys, bytes } =
+            if self.receive.is_some() { COST } else { Cost { keys: 10, bytes: 0 } };
         Cost { keys, bytes: bytes + settled }
     }
 
@@ -116,8 +124,9 @@ impl Rule for v1::AckRequest {
         let (mut settled, mut touched) = (Vec::with_capacity(self.receipts.len()), Vec::new());
         let mut refused = None;
         // Free memory for the results first: that may remove finished jobs and their queues.
-        let more =
-            |it: &v1::JobReceipt| (it.result.len() + it.result_bytes.len()).saturating_sub(JOB_RESULT_RESERVED_BYTES);
+        let more = |it: &v1::JobReceipt| {
+            (it.result.len() + it.result_bytes.len()).saturating_sub(JOB_RESULT_RESERVED_BYTES)
+        };
         if let bytes @ 1.. = self.receipts.iter().map(more).sum::<usize>() {
             commit.reclaim_for(Tier::Data, bytes as u64);
         }
@@ -158,7 +167,11 @@ fn stale(refusal: &RuleError) -> v1::Error {
         code: "FENCED".to_owned(),
         message: texts::STALE_RECEIPT.to_owned(),
         outcome: v1::Outcome::NotApplied.into(),
-        facts: refusal.facts.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect(),
+        facts: refusal
+            .facts
+            .iter()
+            .map(|(name, value)| (name.to_string(), value.to_string()))
+            .collect(),
         ..Default::default()
     }
 }
@@ -178,11 +191,19 @@ impl Rule for v1::NackRequest {
             && let Some(job) = commit.report_late(&receipt, LateReport::Unconfirmed)
         {
             commit.serve_queue(&commit.queue_of(&job), job.group().map(|group| &**group));
-            return Ok(move_reply(if job.state.index() == LEASED { LEASED } else { DEAD }, 0, job.attempt));
+            return Ok(move_reply(
+                if job.state.index() == LEASED { LEASED } else { DEAD },
+                0,
+                job.attempt,
+            ));
         }
-        let how = if self.unconfirmed { DeliveryOutcome::Unconfirmed } else { DeliveryOutcome::Failed };
+        let how =
+            if self.unconfirmed { DeliveryOutcome::Unconfirmed } else { DeliveryOutcome::Failed };
         let end = DeliveryEnd::new(how, &self.reason, self.delay_ms);
-        commit.end_delivery(&receipt, DeliveryEnd { dead: self.dead, abandoned: self.abandoned, ..end })
+        commit.end_delivery(
+            &receipt,
+            DeliveryEnd { dead: self.dead, abandoned: self.abandoned, ..end },
+        )
     }
 }
 
@@ -201,14 +222,18 @@ impl Rule for v1::JobReleaseRequest {
         let delay_ms = self.stopping.then_some(0).or(self.delay_ms);
         // The decision may have been made since the worker looked.
         let job_key = receipt.id.key(commit.txn.namespace);
-        let is_blocked = self.awaits_decision && commit.has_unknown_step(&job_key, commit.leased_job(&receipt)?.0);
+        let is_blocked = self.awaits_decision
+            && commit.has_unknown_step(&job_key, commit.leased_job(&receipt)?.0);
         if is_blocked || delay_ms.is_none() {
             commit.await_steps(&job_key);
         }
 
         let delay_ms = if is_blocked { Some(DECISION_PAUSE_MS) } else { delay_ms };
         let end = DeliveryEnd::new(DeliveryOutcome::Released, &self.reason, delay_ms);
-        commit.end_delivery(&receipt, DeliveryEnd { abandoned: self.abandoned, yields: !self.stopping, ..end })
+        commit.end_delivery(
+            &receipt,
+            DeliveryEnd { abandoned: self.abandoned, yields: !self.stopping, ..end },
+        )
     }
 }
 
@@ -216,7 +241,11 @@ impl Rule for v1::JobHeartbeatRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn check(&self) -> Result<(), RuleError> {
-        ensure(self.progress.len() <= RESULT_MAX, "progress", "a progress can have at most 16,384 bytes")?;
+        ensure(
+            self.progress.len() <= RESULT_MAX,
+            "progress",
+            "a progress can have at most 16,384 bytes",
+        )?;
         check_visibility("extend_ms", self.extend_ms)?;
         Receipt::new("id", &self.id, self.token).map(drop)
     }
@@ -257,7 +286,9 @@ impl Commit<'_> {
             // A commit issues at most one fencing token per job, so a delivery cannot end in the
             // commit that started it.
             Some((job, JobState::Leased(lease)))
-                if job.token == receipt.token && job.token < self.at && lease.until > self.m.stamp =>
+                if job.token == receipt.token
+                    && job.token < self.at
+                    && lease.until > self.m.stamp =>
             {
                 Ok((job, lease))
             }
@@ -266,7 +297,13 @@ impl Commit<'_> {
     }
 
     pub(in crate::rules) fn queue_of(&self, job: &Job) -> ObjectKey {
-        self.m.objects.indexes.jobs.name(job.queue).cloned().expect("a queue lasts as long as its jobs")
+        self.m
+            .objects
+            .indexes
+            .jobs
+            .name(job.queue)
+            .cloned()
+            .expect("a queue lasts as long as its jobs")
     }
 
     /// Looks up a queue that must exist, because it has jobs or was just created.
@@ -284,16 +321,22 @@ impl Commit<'_> {
         let receipt = Receipt::new("receipts.id", &ack.id, ack.token)?;
         let result = text_or_bytes_field("receipts.result", &ack.result, &ack.result_bytes)?;
         let known = self.object::<Job>(&receipt.id.key(self.txn.namespace));
-        if known.is_some_and(|job| matches!(job.state, JobState::Done(_)) && job.token == receipt.token) {
+        if known
+            .is_some_and(|job| matches!(job.state, JobState::Done(_)) && job.token == receipt.token)
+        {
             return Ok(true);
         }
-        if self.alone && known.and_then(|job| job.outcome_of(receipt.token)) == Some(DeliveryOutcome::Succeeded) {
+        if self.alone
+            && known.and_then(|job| job.outcome_of(receipt.token))
+                == Some(DeliveryOutcome::Succeeded)
+        {
             return Ok(true);
         }
         if known.is_some_and(|job| !job.awaits_ack(receipt.token)) {
             let fits = self.m.has_capacity(self.txn.namespace, Tier::Data, result.len() as u64);
-            let report =
-                LateReport::Succeeded(((fits || result.is_empty()) && !ack.result_dropped).then(|| result.into()));
+            let report = LateReport::Succeeded(
+                ((fits || result.is_empty()) && !ack.result_dropped).then(|| result.into()),
+            );
             if let Some(job) = self.report_late(&receipt, report) {
                 touched.push((self.queue_of(&job), job.group().cloned()));
                 return Ok(false);
@@ -313,10 +356,15 @@ impl Commit<'_> {
         let expired_at = correct_expiry(&mut job, self.m.stamp);
         // A late acknowledgement has lost its reservation.
         let reserved = if expired_at.is_none() { JOB_RESULT_RESERVED_BYTES } else { 0 };
-        let more = result.len().saturating_sub(reserved + job.payload.len().saturating_sub(PAYLOAD_START_BYTES));
+        let more = result
+            .len()
+            .saturating_sub(reserved + job.payload.len().saturating_sub(PAYLOAD_START_BYTES));
         let fits = more == 0 || self.m.has_capacity(key.namespace(), Tier::Data, more as u64);
-        let outcome =
-            if fits && !ack.result_dropped { JobOutcome::Done(result) } else { JobOutcome::DoneWithoutResult };
+        let outcome = if fits && !ack.result_dropped {
+            JobOutcome::Done(result)
+        } else {
+            JobOutcome::DoneWithoutResult
+        };
         self.count_attempt(&key, true);
         self.finish_job(&key, receipt.id, job, outcome);
         self.trim_done(&key);
@@ -333,15 +381,25 @@ impl Commit<'_> {
     fn report_late(&mut self, receipt: &Receipt, report: LateReport) -> Option<Job> {
         let job_key = receipt.id.key(self.txn.namespace);
         let before = self.object::<Job>(&job_key)?;
-        let is_awaited =
-            matches!(before.outcome_of(receipt.token)?, DeliveryOutcome::Expired | DeliveryOutcome::Abandoned);
-        if !self.alone || !is_awaited || matches!(before.state, JobState::Done(_) | JobState::Cancelled(_)) {
+        let is_awaited = matches!(
+            before.outcome_of(receipt.token)?,
+            DeliveryOutcome::Expired | DeliveryOutcome::Abandoned
+        );
+        if !self.alone
+            || !is_awaited
+            || matches!(before.state, JobState::Done(_) | JobState::Cancelled(_))
+        {
             return None;
         }
         let (before, mut job) = (before.clone(), before.clone());
-        let past = Arc::make_mut(job.past.as_mut()?).iter_mut().find(|past| past.token == receipt.token)?;
-        past.outcome =
-            if report == LateReport::Unconfirmed { DeliveryOutcome::Unconfirmed } else { DeliveryOutcome::Succeeded };
+        let past = Arc::make_mut(job.past.as_mut()?)
+            .iter_mut()
+            .find(|past| past.token == receipt.token)?;
+        past.outcome = if report == LateReport::Unconfirmed {
+            DeliveryOutcome::Unconfirmed
+        } else {
+            DeliveryOutcome::Succeeded
+        };
         if let JobState::Leased(lease) = &mut job.state {
             if !matches!(lease.late, Some(LateReport::Succeeded(_))) {
                 Arc::make_mut(lease).late = Some(report);
@@ -354,34 +412,60 @@ impl Commit<'_> {
     }
 
     /// Returns the job's new state, as a position in `JOB_STATES`.
-    fn finish_as_reported(&mut self, key: &ObjectKey, id: JobId, job: Job, report: &LateReport) -> usize {
+    fn finish_as_reported(
+        &mut self,
+        key: &ObjectKey,
+        id: JobId,
+        job: Job,
+        report: &LateReport,
+    ) -> usize {
         let LateReport::Succeeded(result) = report else {
             self.finish_job(key, id, job, JobOutcome::Dead(texts::JOB_UNCONFIRMED));
             return DEAD;
         };
         self.count_attempt(key, true);
-        self.finish_job(key, id, job, result.as_deref().map_or(JobOutcome::DoneWithoutResult, JobOutcome::Done));
+        self.finish_job(
+            key,
+            id,
+            job,
+            result.as_deref().map_or(JobOutcome::DoneWithoutResult, JobOutcome::Done),
+        );
         self.trim_done(key);
         DONE
     }
 
     /// Finishes a job, and lets the next one of its group run.
-    pub(super) fn finish_job(&mut self, key: &ObjectKey, id: JobId, mut job: Job, outcome: JobOutcome<'_>) {
+    pub(super) fn finish_job(
+        &mut self,
+        key: &ObjectKey,
+        id: JobId,
+        mut job: Job,
+        outcome: JobOutcome<'_>,
+    ) {
         let settings = &self.queue(key).settings;
         let at = self.m.stamp;
         let retention_ms = match outcome {
             JobOutcome::Dead(_) => settings.dead_retention_ms(),
-            _ => job.options.as_ref().and_then(|options| options.retention_ms).unwrap_or(settings.retention_ms()),
+            _ => job
+                .options
+                .as_ref()
+                .and_then(|options| options.retention_ms)
+                .unwrap_or(settings.retention_ms()),
         };
         let remove_at = at.plus(retention_ms);
-        let (is_dead, payload_size) = (matches!(outcome, JobOutcome::Dead(_)), job.payload.len() as u32);
+        let (is_dead, payload_size) =
+            (matches!(outcome, JobOutcome::Dead(_)), job.payload.len() as u32);
         let delivery = match &job.state {
             JobState::Leased(lease) if !is_dead && job.outcome_of(job.token).is_none() => {
                 Some((lease.worker.clone(), lease.since))
             }
             _ => None,
         };
-        let steps = if is_dead { Vec::new() } else { self.m.step_summaries(&id.key(key.namespace()), &job) };
+        let steps = if is_dead {
+            Vec::new()
+        } else {
+            self.m.step_summaries(&id.key(key.namespace()), &job)
+        };
         let end = |reason: &str, result: &[u8]| {
             Arc::new(JobEnd {
                 at,
@@ -404,7 +488,10 @@ impl Commit<'_> {
                 job.payload = job.payload[..PAYLOAD_START_BYTES].into();
             }
             self.forget_steps(&id.key(key.namespace()), &job);
-            job.options.iter_mut().filter(|it| it.steps.is_some()).for_each(|it| Arc::make_mut(it).steps = None);
+            job.options
+                .iter_mut()
+                .filter(|it| it.steps.is_some())
+                .for_each(|it| Arc::make_mut(it).steps = None);
         }
         let group = job.group().cloned();
         let job_key = id.key(key.namespace());
@@ -432,7 +519,11 @@ impl Commit<'_> {
         }
     }
 
-    fn end_delivery(&mut self, receipt: &Receipt, end: DeliveryEnd<'_>) -> Result<v1::MoveReply, Rejection> {
+    fn end_delivery(
+        &mut self,
+        receipt: &Receipt,
+        end: DeliveryEnd<'_>,
+    ) -> Result<v1::MoveReply, Rejection> {
         let job = self.leased_job(receipt)?.0.clone();
         let key = self.queue_of(&job);
         let group = job.group().cloned();
@@ -450,11 +541,21 @@ impl Commit<'_> {
     }
 
     /// Ends a delivery: the job is delivered again now or later, or is finished.
-    fn requeue_or_finish(&mut self, key: &ObjectKey, id: JobId, mut job: Job, end: DeliveryEnd<'_>) -> v1::MoveReply {
-        let JobState::Leased(lease) = &job.state else { return move_reply(job.state.index(), 0, job.attempt) };
+    fn requeue_or_finish(
+        &mut self,
+        key: &ObjectKey,
+        id: JobId,
+        mut job: Job,
+        end: DeliveryEnd<'_>,
+    ) -> v1::MoveReply {
+        let JobState::Leased(lease) = &job.state else {
+            return move_reply(job.state.index(), 0, job.attempt);
+        };
         let (is_cancelled, is_released) = (lease.cancel, end.how == DeliveryOutcome::Released);
-        let report =
-            lease.late.clone().or((end.how == DeliveryOutcome::Unconfirmed).then_some(LateReport::Unconfirmed));
+        let report = lease
+            .late
+            .clone()
+            .or((end.how == DeliveryOutcome::Unconfirmed).then_some(LateReport::Unconfirmed));
         let past = PastDelivery {
             attempt: job.attempt,
             token: job.token,
@@ -466,8 +567,16 @@ impl Commit<'_> {
         };
         // The history of deliveries is left out if it does not fit. An expired or abandoned one has
         // a later tier, as a late acknowledgement depends on its record.
-        let tier = if end.how == DeliveryOutcome::Expired || end.abandoned { Tier::Request } else { Tier::Data };
-        if self.m.has_capacity(key.namespace(), tier, (PAST_BYTES + past.worker.len() + past.error.len()) as u64) {
+        let tier = if end.how == DeliveryOutcome::Expired || end.abandoned {
+            Tier::Request
+        } else {
+            Tier::Data
+        };
+        if self.m.has_capacity(
+            key.namespace(),
+            tier,
+            (PAST_BYTES + past.worker.len() + past.error.len()) as u64,
+        ) {
             record_delivery(&mut job, past);
         }
         job.has_just_failed = !is_released;
@@ -487,13 +596,16 @@ impl Commit<'_> {
         let max = max_attempts(&job, &queue.settings);
         let is_spent = job.attempt >= max && queue.tripped.is_none();
         // A step with an unknown outcome may have succeeded, so the job gets to use its decision.
-        let is_spent = is_spent && !(job.attempt == max && self.has_unknown_step(&id.key(key.namespace()), &job));
+        let is_spent = is_spent
+            && !(job.attempt == max && self.has_unknown_step(&id.key(key.namespace()), &job));
         let delay_ms = end.delay_ms.unwrap_or_else(|| match end.how {
             DeliveryOutcome::Released => release_pause_ms(job.release_count),
             _ => backoff_ms(&queue.settings, id, job.attempt),
         });
         let attempt = job.attempt;
-        if let Some(report) = report.filter(|report| !is_cancelled || *report != LateReport::Unconfirmed) {
+        if let Some(report) =
+            report.filter(|report| !is_cancelled || *report != LateReport::Unconfirmed)
+        {
             return move_reply(self.finish_as_reported(key, id, job, &report), 0, attempt);
         }
         if is_cancelled {
@@ -545,7 +657,12 @@ impl Commit<'_> {
                 // One expiry is usually a deployment or a lost machine. After two, a job may be the
                 // cause, and the backoff separates it from the jobs that have run beside it.
                 let delay_ms = job.last_expiry().is_none().then_some(0);
-                self.requeue_or_finish(&key, id, job, DeliveryEnd::new(DeliveryOutcome::Expired, error, delay_ms));
+                self.requeue_or_finish(
+                    &key,
+                    id,
+                    job,
+                    DeliveryEnd::new(DeliveryOutcome::Expired, error, delay_ms),
+                );
             }
             _ if job.expires().is_some_and(|expires| expires <= self.m.age()) => {
                 let reason = texts::JOB_EXPIRED;
@@ -587,9 +704,15 @@ impl Job {
 
 impl Machine {
     /// Refuses unless a transaction could acknowledge the job with this receipt.
-    pub(crate) fn check_receipt(&self, namespace: NamespaceId, receipt: &Receipt) -> Result<(), Rejection> {
+    pub(crate) fn check_receipt(
+        &self,
+        namespace: NamespaceId,
+        receipt: &Receipt,
+    ) -> Result<(), Rejection> {
         match self.objects.get::<Job>(&receipt.id.key(namespace)) {
-            Some(job) if job.awaits_ack(receipt.token) && !self.is_overtaken_in_group(job) => Ok(()),
+            Some(job) if job.awaits_ack(receipt.token) && !self.is_overtaken_in_group(job) => {
+                Ok(())
+            }
             job => Err(fenced(receipt, job, self).into()),
         }
     }
@@ -599,7 +722,9 @@ impl Machine {
         let queue = || self.objects.get::<Queue>(self.objects.indexes.jobs.name(job.queue)?);
         job.group().is_some()
             && match job.state {
-                JobState::Dead(_) => !queue().is_some_and(|queue| queue.settings.dead_blocks_group()),
+                JobState::Dead(_) => {
+                    !queue().is_some_and(|queue| queue.settings.dead_blocks_group())
+                }
                 // A redrive resets the attempts, and moves the job to the end of its group.
                 _ => job.attempt == 0,
             }
@@ -612,15 +737,23 @@ pub(super) fn fenced(receipt: &Receipt, job: Option<&Job>, machine: &Machine) ->
     let refusal = match job {
         // Clients take "gone" as proof that an earlier try of their ack has succeeded.
         None if presented < machine.restored_at => {
-            let reason = format!("{start}: the cluster was restored from a backup, and does not have the job");
+            let reason = format!(
+                "{start}: the cluster was restored from a backup, and does not have the job"
+            );
             RuleError::new(RuleErrorCode::Fenced, reason).fact("state", "lost")
         }
-        None => RuleError::new(RuleErrorCode::Fenced, format!("{start}: the job is gone")).fact("state", "gone"),
+        None => RuleError::new(RuleErrorCode::Fenced, format!("{start}: the job is gone"))
+            .fact("state", "gone"),
         Some(job) => {
             let (state, attempt) = (job.state.name(), job.attempt);
             let reason = match &job.state {
-                JobState::Leased(lease) if lease.until <= now => format!("{start}: the visibility of the job is over"),
-                _ => format!("{start}: the job is {state}, its newest delivery is {} (attempt {attempt})", job.token),
+                JobState::Leased(lease) if lease.until <= now => {
+                    format!("{start}: the visibility of the job is over")
+                }
+                _ => format!(
+                    "{start}: the job is {state}, its newest delivery is {} (attempt {attempt})",
+                    job.token
+                ),
             };
             RuleError::new(RuleErrorCode::Fenced, reason)
                 .fact("state", state)
@@ -658,12 +791,15 @@ fn correct_expiry(job: &mut Job, now: LogTime) -> Option<LogTime> {
 /// The pause after attempt `n` is `first * 2^(n-1)`, up to a limit. With jitter it is a random part
 /// of that, derived from the job and the attempt.
 pub(super) fn backoff_ms(settings: &v1::QueueSettings, id: JobId, attempt: u32) -> u64 {
-    let doubled = settings.backoff_first_ms().saturating_mul(1 << attempt.saturating_sub(1).min(40));
+    let doubled =
+        settings.backoff_first_ms().saturating_mul(1 << attempt.saturating_sub(1).min(40));
     let bound = doubled.min(settings.backoff_max_ms());
     if !settings.jitter() || bound == 0 {
         return bound;
     }
-    let random = [u64::from(id.index), u64::from(attempt)].into_iter().fold(codec::mix(1, id.revision), codec::mix);
+    let random = [u64::from(id.index), u64::from(attempt)]
+        .into_iter()
+        .fold(codec::mix(1, id.revision), codec::mix);
     random % (bound + 1)
 }
 

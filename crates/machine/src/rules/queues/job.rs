@@ -12,7 +12,9 @@ use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text_or_bytes_f
 use crate::rules::work_keys::check_key;
 use crate::state::Machine;
 use crate::tables::queue_settings::KEY_MAX;
-use crate::tables::schema::{JOB_STATES, Job, JobOptions, MergeKey, MergeScope, ObjectKey, Queue, WorkKey};
+use crate::tables::schema::{
+    JOB_STATES, Job, JobOptions, MergeKey, MergeScope, ObjectKey, Queue, WorkKey,
+};
 
 /// The maximum number of jobs in one call.
 pub(super) const JOBS_PER_CALL: usize = 100;
@@ -43,7 +45,11 @@ impl JobOptions {
             visibility_ms: new.visibility_ms(),
             retention_ms: new.retention_ms,
             ttl_ms: new.ttl_ms(),
-            headers: new.headers.iter().map(|(name, value)| (name.as_str().into(), value.as_str().into())).collect(),
+            headers: new
+                .headers
+                .iter()
+                .map(|(name, value)| (name.as_str().into(), value.as_str().into()))
+                .collect(),
             traceparent: new.traceparent.as_str().into(),
             tracestate: new.tracestate.as_str().into(),
             steps: None,
@@ -71,7 +77,12 @@ impl Job {
     /// image issue ids again. The queue is left out, because a redrive can change it.
     pub(super) fn effect_key(&self, id: JobId, machine: &Machine) -> String {
         if let Some(key) = self.work_key() {
-            let queue = machine.objects.indexes.jobs.name(self.queue).expect("a queue lasts as long as its jobs");
+            let queue = machine
+                .objects
+                .indexes
+                .jobs
+                .name(self.queue)
+                .expect("a queue lasts as long as its jobs");
             return key.effect_key(machine, queue.namespace());
         }
         let mut hash = Sha256::new_with_prefix(b"job").chain_update(machine.issuer);
@@ -86,20 +97,27 @@ impl Job {
 pub(crate) fn check_job(new: &v1::NewJob) -> Result<(), RuleError> {
     let len = text_or_bytes_field("payload", &new.payload, &new.payload_bytes)?.len();
     if len > PAYLOAD_MAX {
-        let reason = format!("a payload can have at most {PAYLOAD_MAX} bytes, but this one has {len}");
+        let reason =
+            format!("a payload can have at most {PAYLOAD_MAX} bytes, but this one has {len}");
         return Err(RuleError::new(RuleErrorCode::TooLarge, reason).fact("limit", PAYLOAD_MAX));
     }
     ensure((-8..=7).contains(&new.priority), "priority", "a priority must be between -8 and 7")?;
     ensure(new.delay_ms <= DELAY_MAX_MS, "delay_ms", "a delay can be at most 366 days")?;
     let has_one = new.delay_ms == 0 || new.run_at_unix_ms == 0;
     ensure(has_one, "run_at_unix_ms", "specify `delay_ms` or `run_at_unix_ms`, not both")?;
-    for (field, text) in [("tenant", &new.tenant), ("group", &new.group), ("merge_key", &new.merge_key)] {
+    for (field, text) in
+        [("tenant", &new.tenant), ("group", &new.group), ("merge_key", &new.merge_key)]
+    {
         ensure(text.len() <= KEY_MAX, field, "it can have at most 512 bytes")?;
     }
     ensure(v1::OnDuplicate::is_valid(new.on_duplicate), "on_duplicate", "unknown `on_duplicate`")?;
     ensure(v1::MergeScope::is_valid(new.merge_scope), "merge_scope", "unknown `merge_scope`")?;
     check_key(&new.key, new.key_retention_ms)?;
-    ensure(new.key.is_empty() || new.merge_key.is_empty(), "merge_key", "specify `key` or `merge_key`, not both")?;
+    ensure(
+        new.key.is_empty() || new.merge_key.is_empty(),
+        "merge_key",
+        "specify `key` or `merge_key`, not both",
+    )?;
     let keeps_payload = new.key.is_empty() || new.on_duplicate() != v1::OnDuplicate::ReplacePayload;
     ensure(keeps_payload, "on_duplicate", "the payload of a `key` cannot change: use `merge_key`")?;
     let is_count = new.max_attempts.is_none_or(|attempts| (1..=1_000).contains(&attempts));
@@ -108,7 +126,11 @@ pub(crate) fn check_job(new: &v1::NewJob) -> Result<(), RuleError> {
     let is_kept = new.retention_ms.is_none_or(|ms| ms <= 30 * DAY_MS);
     ensure(is_kept, "retention_ms", "a record can be kept for at most 30 days")?;
     let lives = new.ttl_ms.is_none_or(|ms| (1..=DELAY_MAX_MS).contains(&ms));
-    ensure(lives, "ttl_ms", "a time to live must be 1 ms to 366 days: leave it out if the job never expires")?;
+    ensure(
+        lives,
+        "ttl_ms",
+        "a time to live must be 1 ms to 366 days: leave it out if the job never expires",
+    )?;
     check_ttl(new, new.delay_ms)?;
     let headers: usize = new.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
     let bytes = headers + new.traceparent.len() + new.tracestate.len();
@@ -120,19 +142,28 @@ pub(crate) fn check_job(new: &v1::NewJob) -> Result<(), RuleError> {
 /// Refuses a job that would expire before it is ready.
 pub(super) fn check_ttl(new: &v1::NewJob, ready_ms: u64) -> Result<(), RuleError> {
     let lives = new.ttl_ms.is_none_or(|ms| ready_ms < ms);
-    ensure(lives, "ttl_ms", "the job would expire before it is ready: its time to live begins when it is enqueued")
+    ensure(
+        lives,
+        "ttl_ms",
+        "the job would expire before it is ready: its time to live begins when it is enqueued",
+    )
 }
 
 /// Validates a visibility timeout. Without one, the setting of the job or the queue applies.
 pub(super) fn check_visibility(field: &str, ms: Option<u64>) -> Result<(), RuleError> {
-    ensure(ms.is_none_or(|ms| (1_000..=DAY_MS / 2).contains(&ms)), field, "a visibility must be 1 second to 12 hours")
+    ensure(
+        ms.is_none_or(|ms| (1_000..=DAY_MS / 2).contains(&ms)),
+        field,
+        "a visibility must be 1 second to 12 hours",
+    )
 }
 
 /// Checks that a job's strings can be passed in environment variables, as `tenure queue work` does.
 /// They cannot contain a zero byte. Each header has its own variable: `TENURE_HEADER_` and its name
 /// in capitals, with `_` for everything but letters and digits.
 fn check_variables(new: &v1::NewJob) -> Result<(), RuleError> {
-    const REASON: &str = "it cannot contain a zero byte, because workers may get it in an environment variable";
+    const REASON: &str =
+        "it cannot contain a zero byte, because workers may get it in an environment variable";
     let texts = [("tenant", &new.tenant), ("group", &new.group), ("merge_key", &new.merge_key)];
     let traces = [("traceparent", &new.traceparent), ("tracestate", &new.tracestate)];
     for (field, text) in texts.into_iter().chain(traces) {
@@ -145,7 +176,9 @@ fn check_variables(new: &v1::NewJob) -> Result<(), RuleError> {
         let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
         let variable: String = name.chars().map(plain).collect();
         if let Some(other) = variables.insert(variable.clone(), name) {
-            let reason = format!("`{other}` and `{name}` would be the same variable, TENURE_HEADER_{variable}");
+            let reason = format!(
+                "`{other}` and `{name}` would be the same variable, TENURE_HEADER_{variable}"
+            );
             return Err(RuleError::invalid("headers", reason));
         }
     }
@@ -159,12 +192,17 @@ pub(crate) fn check_queue_name(field: &str, name: &str) -> Result<(), RuleError>
 }
 
 pub(super) fn check_group(field: &str, name: &str) -> Result<(), RuleError> {
-    ensure((1..=KEY_MAX).contains(&name.len()), field, "the name of a group must have 1 to 512 bytes")
+    ensure(
+        (1..=KEY_MAX).contains(&name.len()),
+        field,
+        "the name of a group must have 1 to 512 bytes",
+    )
 }
 
 /// Parses the id of a job.
 pub(super) fn job_id(field: &str, id: &str) -> Result<JobId, RuleError> {
-    JobId::parse(id).ok_or_else(|| RuleError::invalid(field, format!("`{id}` is not a job id, such as 1042-0")))
+    JobId::parse(id)
+        .ok_or_else(|| RuleError::invalid(field, format!("`{id}` is not a job id, such as 1042-0")))
 }
 
 /// Parses the `after` pagination cursor, which is a job id. Returns `None` if it is empty.
@@ -175,7 +213,9 @@ pub(super) fn after_job(id: &str) -> Result<Option<JobId>, RuleError> {
 /// The position of a state in [`JOB_STATES`].
 pub(super) fn state_index(field: &str, name: &str) -> Result<usize, RuleError> {
     let index = JOB_STATES.iter().position(|state| *state == name);
-    index.ok_or_else(|| RuleError::invalid(field, format!("a state must be one of {}", JOB_STATES.join(", "))))
+    index.ok_or_else(|| {
+        RuleError::invalid(field, format!("a state must be one of {}", JOB_STATES.join(", ")))
+    })
 }
 
 /// The key of the wait queue for receivers that only want one group. It contains a zero byte, so it

@@ -44,12 +44,15 @@ impl Commit<'_> {
     pub(super) fn next_job(&self, key: &ObjectKey, groups: &[String]) -> Option<JobId> {
         let (queue, queued) = self.open_queue(key)?;
         if groups.is_empty() {
-            let lower = (queue.lower_priority_skips >= PRIORITY_SKIPS_MAX).then(|| queued.oldest_lower_priority());
+            let lower = (queue.lower_priority_skips >= PRIORITY_SKIPS_MAX)
+                .then(|| queued.oldest_lower_priority());
             return lower.flatten().or_else(|| queued.next());
         }
         groups.iter().filter_map(|name| queued.group(name)?.first()).map(|(_, id)| id).find(|id| {
             let job = self.object::<Job>(&id.key(key.namespace()));
-            job.is_some_and(|job| matches!(job.state, JobState::Ready { .. }) && !queued.is_capped(job.tenant()))
+            job.is_some_and(|job| {
+                matches!(job.state, JobState::Ready { .. }) && !queued.is_capped(job.tenant())
+            })
         })
     }
 
@@ -59,7 +62,8 @@ impl Commit<'_> {
         let queued = self.jobs_of_queue(queue.number);
         let ranks = queued.and_then(|queued| Some((queued.first_rank()?, queued.last_rank()?)));
         let skips_lower = ranks.is_some_and(|(first, last)| first == rank && last > rank);
-        let lower_priority_skips = if skips_lower { queue.lower_priority_skips.saturating_add(1) } else { 0 };
+        let lower_priority_skips =
+            if skips_lower { queue.lower_priority_skips.saturating_add(1) } else { 0 };
         if lower_priority_skips != queue.lower_priority_skips {
             let queue = Queue { lower_priority_skips, ..queue.clone() };
             self.put_object(key, queue);
@@ -70,9 +74,17 @@ impl Commit<'_> {
 
     /// The state for a job whose delay is over: ready, or held behind earlier jobs of its group.
     /// With `at_head`, the job is put at the head of the queue.
-    pub(super) fn open_job_state(&self, key: &ObjectKey, id: JobId, job: &Job, at_head: bool) -> JobState {
+    pub(super) fn open_job_state(
+        &self,
+        key: &ObjectKey,
+        id: JobId,
+        job: &Job,
+        at_head: bool,
+    ) -> JobState {
         match job.group() {
-            Some(group) if !self.may_start_in_group(key, group, job.position_in_group(id)) => JobState::Held,
+            Some(group) if !self.may_start_in_group(key, group, job.position_in_group(id)) => {
+                JobState::Held
+            }
             _ => self.ready_state(key, id, job, at_head),
         }
     }
@@ -88,14 +100,22 @@ impl Commit<'_> {
         let others = self.m.objects.indexes.jobs.other_suspects(id, job);
         let mut others = others.filter_map(|id| self.object::<Job>(&id.key(key.namespace())));
         self.m.stamp < expiry.ended.plus(backoff_ms(settings, id, job.attempt) + ISOLATION_MAX_MS)
-            && others.any(|other| is_last(job, false) || is_last(other, other.state.index() == LEASED))
+            && others
+                .any(|other| is_last(job, false) || is_last(other, other.state.index() == LEASED))
     }
 
     /// The state for a job whose turn has come: ready, unless it must pause for another job of a
     /// worker that has died.
-    pub(super) fn ready_state(&self, key: &ObjectKey, id: JobId, job: &Job, at_head: bool) -> JobState {
+    pub(super) fn ready_state(
+        &self,
+        key: &ObjectKey,
+        id: JobId,
+        job: &Job,
+        at_head: bool,
+    ) -> JobState {
         if self.must_wait_for_suspect(key, id, job) {
-            let jitter_ms = codec::mix(codec::mix(self.m.stamp.0, id.revision), id.index.into()) % ISOLATION_CHECK_MS;
+            let jitter_ms = codec::mix(codec::mix(self.m.stamp.0, id.revision), id.index.into())
+                % ISOLATION_CHECK_MS;
             return JobState::Backoff(self.m.age().plus(ISOLATION_CHECK_MS + jitter_ms));
         }
         JobState::Ready { sequence: self.sequence_for_job(key, job, at_head), since: self.m.age() }
@@ -105,7 +125,10 @@ impl Commit<'_> {
     fn may_start_in_group(&self, key: &ObjectKey, group: &str, order: JobId) -> bool {
         let queue = self.queue(key);
         let settings = &queue.settings;
-        let Some(group) = self.jobs_of_queue(queue.number).and_then(|queued| queued.group(group)) else { return true };
+        let Some(group) = self.jobs_of_queue(queue.number).and_then(|queued| queued.group(group))
+        else {
+            return true;
+        };
         let is_blocked = settings.dead_blocks_group() && group.dead > 0;
         let has_capacity = group.leased < settings.group_in_flight();
         !is_blocked && has_capacity && group.first().is_none_or(|(first, _)| first >= order)
@@ -118,7 +141,9 @@ impl Commit<'_> {
         let queue = self.queue(key);
         let Some(queued) = self.jobs_of_queue(queue.number) else { return 0 };
         let tenant = job.tenant();
-        let weight = tenant.and_then(|tenant| queue.settings.weights.get(&**tenant)).map_or(1, |weight| *weight);
+        let weight = tenant
+            .and_then(|tenant| queue.settings.weights.get(&**tenant))
+            .map_or(1, |weight| *weight);
         let step = STEP / u64::from(weight.max(1));
         let current = queued.current_sequence(job.rank);
         let was_delivered = job.token.0 > 0;
@@ -153,8 +178,17 @@ impl Commit<'_> {
 
     /// Called when a job returns to its FIFO group. If a later job in the group has become ready
     /// meanwhile, puts the later job back on hold.
-    pub(super) fn hold_later_job_in_group(&mut self, key: &ObjectKey, number: u64, group: &str, order: JobId) {
-        let first = self.jobs_of_queue(number).and_then(|queued| queued.group(group)).and_then(|group| group.first());
+    pub(super) fn hold_later_job_in_group(
+        &mut self,
+        key: &ObjectKey,
+        number: u64,
+        group: &str,
+        order: JobId,
+    ) {
+        let first = self
+            .jobs_of_queue(number)
+            .and_then(|queued| queued.group(group))
+            .and_then(|group| group.first());
         let Some((_, id)) = first.filter(|(first, _)| *first > order) else { return };
         let job_key = id.key(key.namespace());
         if let Some(job) = self.object::<Job>(&job_key)
@@ -177,8 +211,8 @@ impl Commit<'_> {
                 // ready.
                 let wait_key = group_wait_key(key, group);
                 let wants_group = self.m.waits.head(&wait_key);
-                let is_first =
-                    wants_group.is_some() && wants_group < self.m.waits.head(key).or(Some(WaiterNumber::MAX));
+                let is_first = wants_group.is_some()
+                    && wants_group < self.m.waits.head(key).or(Some(WaiterNumber::MAX));
                 let order = if is_first { [&wait_key, key] } else { [key, &wait_key] };
                 order.into_iter().for_each(|wait_key| self.serve_receivers(key, wait_key));
             }
@@ -201,7 +235,11 @@ impl Commit<'_> {
     }
 
     /// Delivers ready jobs after a change of several groups.
-    pub(super) fn serve_groups<'g>(&mut self, key: &ObjectKey, groups: impl Iterator<Item = &'g Arc<str>> + Clone) {
+    pub(super) fn serve_groups<'g>(
+        &mut self,
+        key: &ObjectKey,
+        groups: impl Iterator<Item = &'g Arc<str>> + Clone,
+    ) {
         groups.clone().for_each(|group| self.advance_group(key, group, None));
         self.serve_queue(key, None);
         groups.for_each(|group| self.serve_group(key, group));
@@ -210,8 +248,11 @@ impl Commit<'_> {
     /// Updates all groups after a change of the settings that decide when their jobs may start.
     pub(super) fn advance_all_groups(&mut self, key: &ObjectKey) {
         let queued = self.jobs_of_queue(self.queue(key).number);
-        let groups: Vec<Arc<str>> =
-            self.meter.scan(queued.into_iter().flat_map(QueueJobs::groups)).map(|(name, _)| name.clone()).collect();
+        let groups: Vec<Arc<str>> = self
+            .meter
+            .scan(queued.into_iter().flat_map(QueueJobs::groups))
+            .map(|(name, _)| name.clone())
+            .collect();
         for group in &groups {
             if self.meter.is_exceeded() {
                 return;
@@ -223,16 +264,21 @@ impl Commit<'_> {
     /// Delivers ready jobs after a change that affects the whole queue.
     pub(super) fn serve_whole_queue(&mut self, key: &ObjectKey) {
         self.serve_queue(key, None);
-        let Some((_, queued)) = self.open_queue(key).filter(|(_, queued)| queued.counts[READY] > 0) else { return };
+        let Some((_, queued)) = self.open_queue(key).filter(|(_, queued)| queued.counts[READY] > 0)
+        else {
+            return;
+        };
         // Only groups with both jobs and receivers matter. Either set may be large, so iterate over
         // the smaller one.
-        let mut wait_keys: Vec<ObjectKey> = if (queued.groups().len() as u64) < self.m.waits.len_below(key) {
-            queued.groups().map(|(group, _)| group_wait_key(key, group)).collect()
-        } else {
-            let has_jobs =
-                |wait_key: &ObjectKey| queued.group(&text(&wait_key.name()[key.name().len() + 1..])).is_some();
-            self.m.waits.queues_below(key).into_iter().filter(has_jobs).collect()
-        };
+        let mut wait_keys: Vec<ObjectKey> =
+            if (queued.groups().len() as u64) < self.m.waits.len_below(key) {
+                queued.groups().map(|(group, _)| group_wait_key(key, group)).collect()
+            } else {
+                let has_jobs = |wait_key: &ObjectKey| {
+                    queued.group(&text(&wait_key.name()[key.name().len() + 1..])).is_some()
+                };
+                self.m.waits.queues_below(key).into_iter().filter(has_jobs).collect()
+            };
         wait_keys.sort_unstable();
         wait_keys.iter().for_each(|wait_key| self.serve_receivers(key, wait_key));
     }

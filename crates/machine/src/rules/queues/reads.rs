@@ -6,7 +6,9 @@ use crate::entry::command::JobId;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text, text_or_bytes};
 use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::pages::{page, page_limit};
-use crate::rules::queues::job::{PAYLOAD_START_BYTES, after_job, check_queue_name, job_id, state_index};
+use crate::rules::queues::job::{
+    PAYLOAD_START_BYTES, after_job, check_queue_name, job_id, state_index,
+};
 use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
 use crate::tables::permissions::Verb;
@@ -30,7 +32,8 @@ impl Read for v1::QueueGetRequest {
 impl Read for v1::QueueListRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::QueueListReply, RuleError> {
         let paging = (&*self.prefix, &*self.after, self.limit);
-        let (queues, next) = view.list(paging, |name, queue: &Queue| Some(queue_message(view, name, queue, 0)))?;
+        let (queues, next) =
+            view.list(paging, |name, queue: &Queue| Some(queue_message(view, name, queue, 0)))?;
         Ok(v1::QueueListReply { queues, next, ..Default::default() })
     }
 }
@@ -50,7 +53,11 @@ impl Read for v1::JobGetRequest {
         let (id, ended) = if self.key.is_empty() && self.queue.is_empty() {
             (job_id("id", &self.id)?, None)
         } else {
-            ensure(self.id.is_empty() && !self.key.is_empty(), "key", "specify either `id`, or `queue` and `key`")?;
+            ensure(
+                self.id.is_empty() && !self.key.is_empty(),
+                "key",
+                "specify either `id`, or `queue` and `key`",
+            )?;
             check_queue_name("queue", &self.queue)?;
             view.job_with_key(&self.queue, &self.key)?
         };
@@ -59,9 +66,14 @@ impl Read for v1::JobGetRequest {
                 return RuleError::not_found("job", &self.id);
             };
             let reason = format!("job {id} is {state}, but its details are no longer kept");
-            RuleError::new(RuleErrorCode::ResultNotRetained, reason).fact("job", id).fact("state", state)
+            RuleError::new(RuleErrorCode::ResultNotRetained, reason)
+                .fact("job", id)
+                .fact("state", state)
         })?;
-        let job = Some(v1::Job { steps: view.machine.step_messages(&id.key(view.namespace), view.now()), ..job });
+        let job = Some(v1::Job {
+            steps: view.machine.step_messages(&id.key(view.namespace), view.now()),
+            ..job
+        });
         Ok(v1::JobGetReply { job, ..Default::default() })
     }
 }
@@ -78,14 +90,20 @@ impl Read for v1::JobListRequest {
         let number = view.get::<Queue>("queue", &self.queue)?.number;
         let queued = view.machine.objects.indexes.jobs.of_queue(number);
         let ids = queued.into_iter().flat_map(|queued| queued.of_states(states.clone(), after));
-        let (payload, attempts) = if self.brief { (0, 1) } else { (LISTED_PAYLOAD_MAX, usize::MAX) };
+        let (payload, attempts) =
+            if self.brief { (0, 1) } else { (LISTED_PAYLOAD_MAX, usize::MAX) };
         let jobs = ids.filter_map(|id| job_message(view, id, payload, attempts));
         let (jobs, next) = page(jobs.map(|job| (job.id.clone(), Some(job))), max);
         Ok(v1::JobListReply { jobs, next, ..Default::default() })
     }
 }
 
-fn queue_message(view: &QueryContext<'_>, name: String, queue: &Queue, tenants: usize) -> v1::Queue {
+fn queue_message(
+    view: &QueryContext<'_>,
+    name: String,
+    queue: &Queue,
+    tenants: usize,
+) -> v1::Queue {
     let (machine, key) = (view.machine, ObjectKey::of::<Queue>(view.namespace, name.as_bytes()));
     let queued = machine.objects.indexes.jobs.of_queue(queue.number);
     let [scheduled, backoff, held, ready, leased, done, dead, cancelled] =
@@ -108,9 +126,15 @@ fn queue_message(view: &QueryContext<'_>, name: String, queue: &Queue, tenants: 
         oldest_ready_ms: oldest.map_or(0, |since| machine.ms_since(since) + view.idle_ms),
         groups: queued.map_or(0, |queued| queued.groups().len() as u64),
         tenants: tenants
-            .map(|(tenant, ready, leased)| v1::TenantCount { tenant: tenant.to_string(), ready, leased })
+            .map(|(tenant, ready, leased)| v1::TenantCount {
+                tenant: tenant.to_string(),
+                ready,
+                leased,
+            })
             .collect(),
-        pause_remaining_ms: queue.tripped.map_or(0, |until| until.0.saturating_sub(machine.stamp.0)),
+        pause_remaining_ms: queue
+            .tripped
+            .map_or(0, |until| until.0.saturating_sub(machine.stamp.0)),
         // The member fills in the rates.
         ..Default::default()
     }
@@ -125,20 +149,23 @@ pub(in crate::rules) fn job_message(
     let (machine, now) = (view.machine, view.now().0);
     let job = machine.objects.get::<Job>(&id.key(view.namespace))?;
     let queue = text(machine.objects.indexes.jobs.name(job.queue)?.name());
-    let payload_size = job.state.finished().map_or(job.payload.len(), |end| end.payload_size as usize);
-    let is_omitted = payload_size > payload_max || matches!(job.state, JobState::Done(_) | JobState::Cancelled(_));
+    let payload_size =
+        job.state.finished().map_or(job.payload.len(), |end| end.payload_size as usize);
+    let is_omitted = payload_size > payload_max
+        || matches!(job.state, JobState::Done(_) | JobState::Cancelled(_));
     let payload = if is_omitted { &[] } else { &job.payload[..] };
     let (payload, payload_bytes) = text_or_bytes(payload);
     let omitted = job.past.as_ref().map_or(0, |past| past.len().saturating_sub(attempts_max));
-    let past = job.past.iter().flat_map(|past| past.iter()).skip(omitted).map(|past| v1::PastAttempt {
-        attempt: past.attempt,
-        token: past.token.0,
-        worker: past.worker.to_string(),
-        began_ms: now.saturating_sub(past.since.0),
-        ended_ms: now.saturating_sub(past.ended.0),
-        how: past.outcome.name().to_owned(),
-        error: past.error.to_string(),
-    });
+    let past =
+        job.past.iter().flat_map(|past| past.iter()).skip(omitted).map(|past| v1::PastAttempt {
+            attempt: past.attempt,
+            token: past.token.0,
+            worker: past.worker.to_string(),
+            began_ms: now.saturating_sub(past.since.0),
+            ended_ms: now.saturating_sub(past.ended.0),
+            how: past.outcome.name().to_owned(),
+            error: past.error.to_string(),
+        });
     let mut message = v1::Job {
         id: id.to_string(),
         queue,
@@ -149,7 +176,8 @@ pub(in crate::rules) fn job_message(
         key: job.idempotency_key().map(|key| key.text().to_owned()),
         effect_key: job.effect_key(id, machine),
         // A brief list has no contents, except for the jobs that a person must look at.
-        payload_start: if is_omitted && (payload_max > 0 || matches!(job.state, JobState::Dead(_))) {
+        payload_start: if is_omitted && (payload_max > 0 || matches!(job.state, JobState::Dead(_)))
+        {
             payload_start(&job.payload, payload_size)
         } else {
             String::new()
@@ -166,14 +194,17 @@ pub(in crate::rules) fn job_message(
     if let Some(options) = job.options.as_deref() {
         message.group = options.group();
         message.tenant = options.tenant();
-        message.merge_key = options.merge.as_ref().map_or_else(String::new, |merge| merge.key.to_string());
+        message.merge_key =
+            options.merge.as_ref().map_or_else(String::new, |merge| merge.key.to_string());
         message.headers = options.headers();
         message.traceparent = options.traceparent.to_string();
         message.tracestate = options.tracestate.to_string();
     }
     message.remaining_ms = match &job.state {
         JobState::Scheduled(DueTime::At(moment)) => moment.0.saturating_sub(view.wall.0),
-        JobState::Scheduled(DueTime::After(age)) | JobState::Backoff(age) => age.0.saturating_sub(machine.age().0),
+        JobState::Scheduled(DueTime::After(age)) | JobState::Backoff(age) => {
+            age.0.saturating_sub(machine.age().0)
+        }
         JobState::Held | JobState::Ready { .. } => 0,
         JobState::Leased(lease) => {
             message.worker = lease.worker.to_string();
@@ -198,8 +229,12 @@ fn payload_start(payload: &[u8], whole_len: usize) -> String {
     let start = &payload[..payload.len().min(PAYLOAD_START_BYTES)];
     let valid = start.utf8_chunks().next().map_or("", |chunk| chunk.valid());
     // The cut may split the last character.
-    if start.len() - valid.len() < 4 && (valid.len() == start.len() || start.len() < whole_len) { valid } else { "" }
-        .to_owned()
+    if start.len() - valid.len() < 4 && (valid.len() == start.len() || start.len() < whole_len) {
+        valid
+    } else {
+        ""
+    }
+    .to_owned()
 }
 
 /// The number of jobs in one queue, or in all.
@@ -252,7 +287,11 @@ impl Machine {
                 namespace: key.namespace(),
                 namespace_name: self.namespace_name(key.namespace()).into(),
                 name: text(key.name()),
-                jobs: JobCounts { states: queued.counts, failing: queued.failing(), oldest_ready_ms },
+                jobs: JobCounts {
+                    states: queued.counts,
+                    failing: queued.failing(),
+                    oldest_ready_ms,
+                },
                 receivers: self.receivers(key),
                 is_paused: self
                     .objects

@@ -19,7 +19,9 @@ use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::locks::OwnerKey;
 use crate::tables::memory::Tier;
-use crate::tables::schema::{DELIVERY_BYTES, Job, JobLease, JobState, ObjectKey, Queue, ReceiveCall};
+use crate::tables::schema::{
+    DELIVERY_BYTES, Job, JobLease, JobState, ObjectKey, Queue, ReceiveCall,
+};
 use crate::tables::waits::{WaitTarget, WaiterNumber, WaitingReceive};
 use crate::types::*;
 
@@ -52,8 +54,10 @@ impl Rule for v1::ReceiveRequest {
     }
 
     fn on_disconnect(&self) -> Option<Call> {
-        let cancel_wait = || v1::QueueCancelWaitRequest { receiver: self.receiver.clone(), ..Default::default() };
-        (self.wait_ms > 0 && !self.receiver.is_empty()).then(|| Call::QueueCancelWait(cancel_wait()))
+        let cancel_wait =
+            || v1::QueueCancelWaitRequest { receiver: self.receiver.clone(), ..Default::default() };
+        (self.wait_ms > 0 && !self.receiver.is_empty())
+            .then(|| Call::QueueCancelWait(cancel_wait()))
     }
 
     fn cost(&self, _: &Machine, _: NamespaceId) -> Cost {
@@ -83,7 +87,11 @@ fn check_receive_fields(receive: &v1::ReceiveRequest) -> Result<(), RuleError> {
     ensure(is_short, "worker", "the names of a worker and a receiver can have at most 255 bytes")?;
     queues.iter().try_for_each(|name| check_queue_name("queues", name))?;
     groups.iter().try_for_each(|name| check_group("groups", name))?;
-    ensure(receive.sequence == 0 || !receive.receiver.is_empty(), "receiver", "`sequence` needs a `receiver`")?;
+    ensure(
+        receive.sequence == 0 || !receive.receiver.is_empty(),
+        "receiver",
+        "`sequence` needs a `receiver`",
+    )?;
     check_sequence(receive.sequence, receive.last_received)?;
     check_visibility("visibility_ms", receive.visibility_ms)
 }
@@ -96,8 +104,8 @@ impl ReceiveCall {
     /// `None` if the call has no number. The hash is cryptographic, so that no user can name the
     /// receiver of another.
     fn new(namespace: NamespaceId, user: &str, receiver: &str, sequence: u64) -> Option<Self> {
-        let hash =
-            (sequence > 0).then(|| Sha256::digest(format!("{} {} {user}{receiver}", namespace.0, user.len())))?;
+        let hash = (sequence > 0)
+            .then(|| Sha256::digest(format!("{} {} {user}{receiver}", namespace.0, user.len())))?;
         Some(Self { receiver: u64::from_le_bytes(std::array::from_fn(|i| hash[i])), sequence })
     }
 }
@@ -116,8 +124,12 @@ impl Rule for v1::QueueCancelWaitRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::QueueCancelWaitReply, Rejection> {
         let waits = commit.cancel_receiver_waits(&self.receiver);
-        if let Some(call) = ReceiveCall::new(commit.txn.namespace, &commit.txn.principal, &self.receiver, self.sequence)
-        {
+        if let Some(call) = ReceiveCall::new(
+            commit.txn.namespace,
+            &commit.txn.principal,
+            &self.receiver,
+            self.sequence,
+        ) {
             commit.release_lost_calls(call, self.last_received);
         }
         Ok(v1::QueueCancelWaitReply { waits, ..Default::default() })
@@ -141,7 +153,8 @@ impl Commit<'_> {
         kind: fn(v1::ReceiveReply) -> CallReply,
     ) -> Result<v1::ReceiveReply, Rejection> {
         let namespace = self.txn.namespace;
-        let call = ReceiveCall::new(namespace, &self.txn.principal, &receive.receiver, receive.sequence);
+        let call =
+            ReceiveCall::new(namespace, &self.txn.principal, &receive.receiver, receive.sequence);
         if call.is_some_and(|call| self.is_overtaken(call, &receive.receiver)) {
             return Ok(v1::ReceiveReply { settled, ..Default::default() });
         }
@@ -157,7 +170,8 @@ impl Commit<'_> {
             return Ok(reply);
         }
         self.check_alone()?;
-        let queues = receive.queues.iter().map(|name| ObjectKey::of::<Queue>(namespace, name.as_bytes()));
+        let queues =
+            receive.queues.iter().map(|name| ObjectKey::of::<Queue>(namespace, name.as_bytes()));
         let mut on: Vec<ObjectKey> = queues.collect();
         if let (false, [queue]) = (receive.groups.is_empty(), &on[..]) {
             on = receive.groups.iter().map(|group| group_wait_key(queue, group)).collect();
@@ -167,11 +181,16 @@ impl Commit<'_> {
         let limit = self.m.limit(Limit::LockWaiters);
         if let Some(full) = on.iter().find(|key| self.m.waits.len(key) >= limit) {
             let name = text(full.name());
-            let reason = format!("too many receivers wait for queue `{name}`: the limit is {limit}");
-            return Err(RuleError::new(RuleErrorCode::Quota, reason).fact("name", name).fact("limit", limit).into());
+            let reason =
+                format!("too many receivers wait for queue `{name}`: the limit is {limit}");
+            return Err(RuleError::new(RuleErrorCode::Quota, reason)
+                .fact("name", name)
+                .fact("limit", limit)
+                .into());
         }
         // An upper bound for the request, the reply so far, and an index entry per queue.
-        let bytes = (512 + 4 * receive.encoded_len() + 2 * reply.encoded_len() + 256 * on.len()) as u64;
+        let bytes =
+            (512 + 4 * receive.encoded_len() + 2 * reply.encoded_len() + 256 * on.len()) as u64;
         if !self.reclaim_for(Tier::Request, bytes) {
             // The acknowledgements of the same call must succeed, so it returns without waiting.
             return if reply.settled.is_empty() {
@@ -180,7 +199,12 @@ impl Commit<'_> {
                 Ok(reply)
             };
         }
-        let waiting = WaitingReceive { receive: receive.clone(), reply: kind(reply), call, term: self.m.position.term };
+        let waiting = WaitingReceive {
+            receive: receive.clone(),
+            reply: kind(reply),
+            call,
+            term: self.m.position.term,
+        };
         self.wait(NewWaiter {
             on,
             rank: 0,
@@ -222,7 +246,10 @@ impl Commit<'_> {
     /// Whether the receiver has made a newer call, which waits or has a job. A member that was
     /// frozen forwards calls that their callers gave up long ago.
     fn is_overtaken(&self, call: ReceiveCall, receiver: &str) -> bool {
-        let waits = self.m.waits.of_owner(self.txn.namespace, &OwnerKey::new(receiver.as_bytes(), SessionId(0)));
+        let waits = self
+            .m
+            .waits
+            .of_owner(self.txn.namespace, &OwnerKey::new(receiver.as_bytes(), SessionId(0)));
         let mut waiting = waits.into_iter().filter_map(|number| self.waiting(number)?.0.call);
         waiting.any(|it| it.receiver == call.receiver && it > call)
             || self.m.objects.indexes.jobs.delivered_after(call).next().is_some()
@@ -231,9 +258,16 @@ impl Commit<'_> {
     /// Releases the jobs of a receiver's calls between `last_received` and `call`, whose responses
     /// were lost. Each of these calls has done the same, so only one of them has jobs.
     fn release_lost_calls(&mut self, call: ReceiveCall, last_received: u64) {
-        let delivered = self.m.objects.indexes.jobs.delivered_after(ReceiveCall { sequence: last_received, ..call });
-        let lost: Vec<_> =
-            delivered.take_while(|(sequence, _)| *sequence < call.sequence).take(JOBS_PER_CALL).collect();
+        let delivered = self
+            .m
+            .objects
+            .indexes
+            .jobs
+            .delivered_after(ReceiveCall { sequence: last_received, ..call });
+        let lost: Vec<_> = delivered
+            .take_while(|(sequence, _)| *sequence < call.sequence)
+            .take(JOBS_PER_CALL)
+            .collect();
         lost.into_iter().for_each(|(_, id)| self.release_unreceived(id));
     }
 
@@ -264,7 +298,11 @@ impl Commit<'_> {
             self.meter.charge_reads(1);
             let Some((waiting, waited_ms)) = self.waiting(number) else { continue };
             // Another user's receiver may have the same name.
-            let is_own = self.m.waits.get(number).is_some_and(|waiter| waiter.principal == self.txn.principal);
+            let is_own = self
+                .m
+                .waits
+                .get(number)
+                .is_some_and(|waiter| waiter.principal == self.txn.principal);
             if is_own {
                 self.end_wait(number, Ok(waiting.reply_with(Vec::new(), waited_ms)));
                 left += 1;
@@ -302,9 +340,16 @@ impl Commit<'_> {
 
     /// Whether the memory for a delivery and its end can be reserved. One delivery per namespace is
     /// always possible, or queues that have filled the memory could never drain.
-    fn has_capacity_for_delivery(&self, namespace: NamespaceId, receive: &v1::ReceiveRequest) -> bool {
-        self.m.has_capacity(namespace, Tier::Delivery, (DELIVERY_BYTES + receive.worker.len()) as u64)
-            || self.m.objects.indexes.jobs.leased_in(namespace) == 0
+    fn has_capacity_for_delivery(
+        &self,
+        namespace: NamespaceId,
+        receive: &v1::ReceiveRequest,
+    ) -> bool {
+        self.m.has_capacity(
+            namespace,
+            Tier::Delivery,
+            (DELIVERY_BYTES + receive.worker.len()) as u64,
+        ) || self.m.objects.indexes.jobs.leased_in(namespace) == 0
     }
 
     fn deliver_job(
@@ -340,7 +385,12 @@ impl Commit<'_> {
             "job {id} is {}, and cannot be delivered",
             job.state.name()
         );
-        assert!(job.token < self.at, "token {} of job {id} is not newer than {}", self.at, job.token);
+        assert!(
+            job.token < self.at,
+            "token {} of job {id} is not newer than {}",
+            self.at,
+            job.token
+        );
         self.count_priority_skip(key, job.rank);
         self.count_for_rate_limit(key);
         job.attempt = job.attempt.saturating_add(1);

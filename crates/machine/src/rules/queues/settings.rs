@@ -47,7 +47,8 @@ impl Queue {
         let (limit, period_ms) = (self.settings.rate_limit(), self.settings.rate_period_ms());
         let margin_ms = (period_ms / 10).min(1_000);
         let interval_us = ((period_ms + margin_ms) * 1_000).div_ceil(limit);
-        self.next_delivery_us = self.next_delivery_us.max(now.0.saturating_mul(1_000)).saturating_add(interval_us);
+        self.next_delivery_us =
+            self.next_delivery_us.max(now.0.saturating_mul(1_000)).saturating_add(interval_us);
         let earliest = LogTime(self.next_delivery_us.div_ceil(1_000).saturating_sub(margin_ms / 4));
         self.throttled = (earliest > now).then_some(earliest);
     }
@@ -68,9 +69,12 @@ impl Rule for v1::QueueConfigureRequest {
         let key = commit.queue_for(&self.queue);
         let mut queue = commit.queue(&key).clone();
         let given = self.settings.clone().unwrap_or_default();
-        let group_rules = |settings: &v1::QueueSettings| (settings.group_in_flight(), settings.dead_blocks_group());
+        let group_rules = |settings: &v1::QueueSettings| {
+            (settings.group_in_flight(), settings.dead_blocks_group())
+        };
         let before = group_rules(&queue.settings);
-        let rate = |settings: &v1::QueueSettings| (settings.rate_limit(), settings.rate_period_ms());
+        let rate =
+            |settings: &v1::QueueSettings| (settings.rate_limit(), settings.rate_period_ms());
         let old_rate = rate(&queue.settings);
         merge_settings(&mut queue.settings, &given);
         if rate(&queue.settings) != old_rate {
@@ -152,7 +156,11 @@ impl Commit<'_> {
     pub(super) fn count_attempt(&mut self, key: &ObjectKey, succeeded: bool) {
         self.ended_attempts.push((self.queue(key).number, succeeded));
         let queue = self.queue(key);
-        let failure_streak = if succeeded { 0 } else { FAILURE_STREAK_MAX.min(queue.failure_streak.saturating_add(1)) };
+        let failure_streak = if succeeded {
+            0
+        } else {
+            FAILURE_STREAK_MAX.min(queue.failure_streak.saturating_add(1))
+        };
         if failure_streak != queue.failure_streak {
             self.put_object(key, Queue { failure_streak, ..queue.clone() });
         }

@@ -22,8 +22,8 @@ use crate::rules::idempotency::{RETENTION_DEFAULT_MS, RETENTION_MS};
 use crate::rules::queues::finish::fenced;
 use crate::state::Machine;
 use crate::tables::schema::{
-    AttemptPhase, DoneRecord, IdempotencyRecord, Job, JobState, JobSteps, ObjectKey, OpenRecord, RecordState,
-    RecordTombstone, STEP_SCOPE_PREFIX, StepSummary,
+    AttemptPhase, DoneRecord, IdempotencyRecord, Job, JobState, JobSteps, ObjectKey, OpenRecord,
+    RecordState, RecordTombstone, STEP_SCOPE_PREFIX, StepSummary,
 };
 use crate::types::{LogTime, Revision};
 
@@ -38,7 +38,11 @@ pub(in crate::rules) fn step_name(key: &str) -> &str {
 
 /// Keeps other work out of the scopes of steps, whose permissions and storage differ.
 pub(in crate::rules) fn check_ordinary_scope(scope: &str) -> Result<(), RuleError> {
-    ensure(!scope.starts_with(STEP_SCOPE_PREFIX), "scope", "scopes that begin with `job-steps/` are for steps of jobs")
+    ensure(
+        !scope.starts_with(STEP_SCOPE_PREFIX),
+        "scope",
+        "scopes that begin with `job-steps/` are for steps of jobs",
+    )
 }
 
 pub(in crate::rules) fn check_step(begin: &Begin) -> Result<(), RuleError> {
@@ -55,9 +59,12 @@ pub(in crate::rules) fn check_step(begin: &Begin) -> Result<(), RuleError> {
 
 /// Keeps a handler from taking a decision without a value for an empty value, such as "sold out".
 pub(in crate::rules) fn mark_missing_value(scope: &str, result: &mut v1::IdempotencyResult) {
-    let has_body = !result.body.is_empty() || !result.body_bytes.is_empty() || result.not_retained.is_some();
+    let has_body =
+        !result.body.is_empty() || !result.body_bytes.is_empty() || result.not_retained.is_some();
     if scope.starts_with(STEP_SCOPE_PREFIX) && !has_body && result.headers.is_empty() {
-        result.headers.push(v1::IdempotencyHeader { name: NO_VALUE_HEADER.into(), value: "none".into() });
+        result
+            .headers
+            .push(v1::IdempotencyHeader { name: NO_VALUE_HEADER.into(), value: "none".into() });
     }
 }
 
@@ -78,7 +85,10 @@ impl Job {
     }
 
     pub(super) fn step_scope(&self, queue: &ObjectKey) -> String {
-        self.steps().map_or_else(|| format!("{STEP_SCOPE_PREFIX}{}", text(queue.name())), |it| it.scope.to_string())
+        self.steps().map_or_else(
+            || format!("{STEP_SCOPE_PREFIX}{}", text(queue.name())),
+            |it| it.scope.to_string(),
+        )
     }
 }
 
@@ -96,13 +106,20 @@ impl Machine {
     }
 
     /// The records of a job's steps. A step that was undone has none.
-    fn step_records(&self, job_key: &ObjectKey, job: &Job) -> Vec<(RecordName, &IdempotencyRecord)> {
+    fn step_records(
+        &self,
+        job_key: &ObjectKey,
+        job: &Job,
+    ) -> Vec<(RecordName, &IdempotencyRecord)> {
         let keys = self.step_keys(job_key, job);
         keys.into_iter().filter_map(|(name, key)| Some((name, self.objects.get(&key)?))).collect()
     }
 
     pub(super) fn step_summaries(&self, job_key: &ObjectKey, job: &Job) -> Vec<StepSummary> {
-        self.step_records(job_key, job).iter().map(|(name, step)| StepSummary::of(name, step, self.stamp)).collect()
+        self.step_records(job_key, job)
+            .iter()
+            .map(|(name, step)| StepSummary::of(name, step, self.stamp))
+            .collect()
     }
 
     pub(super) fn step_messages(&self, job_key: &ObjectKey, now: LogTime) -> Vec<v1::JobStep> {
@@ -112,12 +129,17 @@ impl Machine {
             key: name.key.to_string(),
             ..StepSummary::of(name, record, self.stamp).to_message(now)
         };
-        let mut steps: Vec<_> =
-            self.step_records(job_key, job).iter().map(|(name, step)| of_record(name, step)).collect();
+        let mut steps: Vec<_> = self
+            .step_records(job_key, job)
+            .iter()
+            .map(|(name, step)| of_record(name, step))
+            .collect();
         for step in job.state.finished().into_iter().flat_map(|end| &end.steps) {
             // A step that was unresolved when its job ended still has its record.
             let remaining = || {
-                let scope = job.step_scope(self.objects.indexes.jobs.name(job.queue).filter(|_| step.ended.is_none())?);
+                let scope = job.step_scope(
+                    self.objects.indexes.jobs.name(job.queue).filter(|_| step.ended.is_none())?,
+                );
                 let key = format!("{}@{}", step.name, job.effect_key(JobId::of_key(job_key), self));
                 let name = RecordName::new(&scope, &key);
                 Some(of_record(&name, &*self.idempotency_record(job_key.namespace(), &name)?))
@@ -157,7 +179,10 @@ fn open(record: &IdempotencyRecord) -> Option<&OpenRecord> {
 
 fn is_unresolved(record: &IdempotencyRecord) -> bool {
     open(record).is_some_and(|open| {
-        matches!(open.phase, AttemptPhase::Running | AttemptPhase::Abandoned | AttemptPhase::NeedsReconcile)
+        matches!(
+            open.phase,
+            AttemptPhase::Running | AttemptPhase::Abandoned | AttemptPhase::NeedsReconcile
+        )
     })
 }
 
@@ -168,33 +193,59 @@ impl Commit<'_> {
         let (id, name) = (receipt.id, step_name(&begin.key));
         let job_key = id.key(self.txn.namespace);
         // The caller's permission is for the scope, so it must learn nothing about other jobs.
-        if self.object::<Job>(&job_key).is_none_or(|job| job.step_scope(&self.queue_of(job)) != begin.scope) {
+        if self
+            .object::<Job>(&job_key)
+            .is_none_or(|job| job.step_scope(&self.queue_of(job)) != begin.scope)
+        {
             return Err(fenced(&receipt, None, self.m));
         }
         let (job, lease) = self.leased_job(&receipt)?;
         if lease.cancel {
-            return Err(RuleError::new(RuleErrorCode::Cancelled, format!("job {id} is cancelled, and begins no step")));
+            return Err(RuleError::new(
+                RuleErrorCode::Cancelled,
+                format!("job {id} is cancelled, and begins no step"),
+            ));
         }
         let mut job = job.clone();
         let is_own = begin.key == format!("{name}@{}", job.effect_key(id, self.m));
-        ensure(is_own, "key", "the key of a step must be its name, `@`, and the effect key of its job")?;
+        ensure(
+            is_own,
+            "key",
+            "the key of a step must be its name, `@`, and the effect key of its job",
+        )?;
         if job.steps().is_none_or(|steps| steps.names.iter().all(|known| **known != *name)) {
             if job.step_count() >= STEPS_MAX {
-                let reason = format!("job {id} already has {STEPS_MAX} steps: enqueue further work as jobs");
+                let reason =
+                    format!("job {id} already has {STEPS_MAX} steps: enqueue further work as jobs");
                 return Err(RuleError::invalid("key", reason).fact("limit", STEPS_MAX));
             }
             // An earlier job with the same key may have left a step. That must end first, but its
             // result is not this job's.
-            let key = self.object_key::<IdempotencyRecord>(&RecordName::new(&begin.scope, &begin.key).object_name());
-            match self.object::<IdempotencyRecord>(&key).filter(|it| it.retention_ms < *RETENTION_MS.end()) {
-                Some(left) if is_unresolved(left) => return Ok(Begin { retention_ms: None, ..begin.clone() }),
+            let key = self.object_key::<IdempotencyRecord>(
+                &RecordName::new(&begin.scope, &begin.key).object_name(),
+            );
+            match self
+                .object::<IdempotencyRecord>(&key)
+                .filter(|it| it.retention_ms < *RETENTION_MS.end())
+            {
+                Some(left) if is_unresolved(left) => {
+                    return Ok(Begin { retention_ms: None, ..begin.clone() });
+                }
                 Some(_) => self.remove_object(&key),
                 None => {}
             }
             let first = || {
-                Box::new(JobSteps { scope: begin.scope.as_str().into(), names: Vec::new(), awaited_by: Revision(0) })
+                Box::new(JobSteps {
+                    scope: begin.scope.as_str().into(),
+                    names: Vec::new(),
+                    awaited_by: Revision(0),
+                })
             };
-            Arc::make_mut(job.options.get_or_insert_default()).steps.get_or_insert_with(first).names.push(name.into());
+            Arc::make_mut(job.options.get_or_insert_default())
+                .steps
+                .get_or_insert_with(first)
+                .names
+                .push(name.into());
             self.put_object(&job_key, job);
         }
         let (note, retention_ms) = (format!("a step of job {id}"), Some(*RETENTION_MS.end()));
@@ -204,17 +255,23 @@ impl Commit<'_> {
     /// Whether a step needs a decision, or will if its worker has died.
     pub(super) fn has_unknown_step(&self, job_key: &ObjectKey, job: &Job) -> bool {
         self.meter.charge_reads(job.step_count() as _);
-        self.m.step_records(job_key, job).into_iter().filter_map(|(.., record)| open(record)).any(|open| {
-            matches!(
-                (open.phase, open.on_unknown),
-                (AttemptPhase::NeedsReconcile, _) | (AttemptPhase::Running, OnUnknown::Ask)
-            )
-        })
+        self.m.step_records(job_key, job).into_iter().filter_map(|(.., record)| open(record)).any(
+            |open| {
+                matches!(
+                    (open.phase, open.on_unknown),
+                    (AttemptPhase::NeedsReconcile, _) | (AttemptPhase::Running, OnUnknown::Ask)
+                )
+            },
+        )
     }
 
     /// Lets the end of a step cut short the pause that follows the current delivery.
     pub(super) fn await_steps(&mut self, job_key: &ObjectKey) {
-        let Some(mut job) = self.object::<Job>(job_key).filter(|job| job.steps().is_some()).cloned() else { return };
+        let Some(mut job) =
+            self.object::<Job>(job_key).filter(|job| job.steps().is_some()).cloned()
+        else {
+            return;
+        };
         let steps = job.options.iter_mut().flat_map(|options| &mut Arc::make_mut(options).steps);
         steps.for_each(|steps| steps.awaited_by = job.token);
         self.put_object(job_key, job);
@@ -223,12 +280,18 @@ impl Commit<'_> {
     /// Ends the pause of the job that waits for this unfinished record, if any. A step that runs
     /// beside another must not end that one's snooze or backoff.
     pub(in crate::rules) fn wake_job_of_step(&mut self, key: &ObjectKey) {
-        let Some(OpenRecord { job: Some(id), phase, .. }) = self.object(key).and_then(open) else { return };
+        let Some(OpenRecord { job: Some(id), phase, .. }) = self.object(key).and_then(open) else {
+            return;
+        };
         let job_key = id.key(key.namespace());
         if let Some(job @ Job { state: JobState::Backoff(_), .. }) = self.object(&job_key)
-            && (*phase == AttemptPhase::NeedsReconcile || job.steps().is_some_and(|it| it.awaited_by == job.token))
+            && (*phase == AttemptPhase::NeedsReconcile
+                || job.steps().is_some_and(|it| it.awaited_by == job.token))
         {
-            self.put_object(&job_key, Job { state: JobState::Backoff(self.m.age()), ..job.clone() });
+            self.put_object(
+                &job_key,
+                Job { state: JobState::Backoff(self.m.age()), ..job.clone() },
+            );
         }
     }
 
@@ -236,7 +299,8 @@ impl Commit<'_> {
     pub(super) fn forget_steps(&mut self, job_key: &ObjectKey, job: &Job) {
         for (_, key) in self.m.step_keys(job_key, job) {
             if let Some(record) = self.object::<IdempotencyRecord>(&key) {
-                let orphan = is_unresolved(record).then(|| record.with_retention(RETENTION_DEFAULT_MS).without_retry());
+                let orphan = is_unresolved(record)
+                    .then(|| record.with_retention(RETENTION_DEFAULT_MS).without_retry());
                 self.set_record(&key, orphan);
             }
 

@@ -23,15 +23,28 @@ const FAILURES: u32 = 3;
 
 pub(super) fn check(it: &v1::ServiceRegisterRequest) -> Result<(), RuleError> {
     let is_address = is_name(&it.address) && !it.address.contains(' ');
-    ensure(is_address, "address", "specify the name or address where callers reach the instance, with 1 to 255 bytes")?;
+    ensure(
+        is_address,
+        "address",
+        "specify the name or address where callers reach the instance, with 1 to 255 bytes",
+    )?;
     check_port("port", it.port)?;
     let is_host = it.host.is_empty() || is_name(&it.host);
-    ensure(is_host, "host", "the name of a machine can have at most 255 bytes and no control characters")?;
+    ensure(
+        is_host,
+        "host",
+        "the name of a machine can have at most 255 bytes and no control characters",
+    )?;
     let fits = |count: usize, bytes: usize| count <= ENTRIES_MAX && bytes <= ENTRIES_BYTES_MAX;
     let tags = fits(it.tags.len(), it.tags.iter().map(String::len).sum());
     ensure(tags, "tags", "an instance can have at most 64 tags, with 8 KiB together")?;
-    let meta = fits(it.meta.len(), it.meta.iter().map(|(key, value)| key.len() + value.len()).sum());
-    ensure(meta, "meta", "an instance can have at most 64 entries of metadata, with 8 KiB together")?;
+    let meta =
+        fits(it.meta.len(), it.meta.iter().map(|(key, value)| key.len() + value.len()).sum());
+    ensure(
+        meta,
+        "meta",
+        "an instance can have at most 64 entries of metadata, with 8 KiB together",
+    )?;
     it.check.as_ref().map_or(Ok(()), |check| check_check(check, it.port))?;
     let can_end = it.session != 0 || it.check.is_some();
     ensure(
@@ -41,40 +54,63 @@ pub(super) fn check(it: &v1::ServiceRegisterRequest) -> Result<(), RuleError> {
     )?;
     ensure(it.weight() <= 65_535, "weight", "a weight can be at most 65,535")?;
     session_id("session", it.session)?;
-    check_range("deregister_critical_after_ms", it.deregister_critical_after_ms, DEREGISTER_RANGE_MS)?;
+    check_range(
+        "deregister_critical_after_ms",
+        it.deregister_critical_after_ms,
+        DEREGISTER_RANGE_MS,
+    )?;
     check_token("replace_token", it.replace_token)?;
     InstanceRef::new(&it.service, &it.instance, None).check()
 }
 
 fn check_check(check: &v1::ServiceCheck, instance_port: u32) -> Result<(), RuleError> {
     match &check.kind {
-        None => return Err(RuleError::invalid("check", "specify `ttl_ms`, `http`, `tcp` or `grpc`")),
+        None => {
+            return Err(RuleError::invalid("check", "specify `ttl_ms`, `http`, `tcp` or `grpc`"));
+        }
         Some(Kind::TtlMs(ms)) => {
-            let is_alone = *check == v1::ServiceCheck { kind: check.kind.clone(), ..Default::default() };
-            ensure(is_alone, "check", "a check with `ttl_ms` cannot have other settings, because it probes nothing")?;
+            let is_alone =
+                *check == v1::ServiceCheck { kind: check.kind.clone(), ..Default::default() };
+            ensure(
+                is_alone,
+                "check",
+                "a check with `ttl_ms` cannot have other settings, because it probes nothing",
+            )?;
             ensure(*ms != 0, "check.ttl_ms", "it must be greater than zero")?;
             return check_range("check.ttl_ms", Some(*ms), INTERVAL_RANGE_MS);
         }
         Some(Kind::Http(v1::HttpProbe { path })) => {
-            let is_path = path.starts_with('/') && path.len() <= 1_024 && path.bytes().all(|it| it.is_ascii_graphic());
-            let reason = "a path must begin with `/`, and can have at most 1,024 bytes and no spaces";
+            let is_path = path.starts_with('/')
+                && path.len() <= 1_024
+                && path.bytes().all(|it| it.is_ascii_graphic());
+            let reason =
+                "a path must begin with `/`, and can have at most 1,024 bytes and no spaces";
             ensure(is_path || path.is_empty(), "check.http.path", reason)?;
         }
         Some(Kind::Grpc(grpc)) => {
             let is_name = grpc.service.len() <= NAME_BYTES_MAX;
-            ensure(is_name, "check.grpc.service", "the name of the service can have at most 255 bytes")?;
+            ensure(
+                is_name,
+                "check.grpc.service",
+                "the name of the service can have at most 255 bytes",
+            )?;
         }
         Some(Kind::Tcp(_)) => {}
     }
     if let Some(v1::ProbeTls { server_name, .. }) = &check.tls {
-        let is_name = server_name.bytes().all(|it| it.is_ascii_alphanumeric() || b".-_".contains(&it));
+        let is_name =
+            server_name.bytes().all(|it| it.is_ascii_alphanumeric() || b".-_".contains(&it));
         let is_host = is_name || server_name.parse::<std::net::Ipv6Addr>().is_ok();
         let reason = "the server name must be a host name or an IP address of at most 253 bytes";
         ensure(is_host && server_name.len() <= 253, "check.tls.server_name", reason)?;
     }
     check_range("check.port", check.port, 1..=65_535)?;
     let has_port = check.port.is_some() || instance_port != 0;
-    ensure(has_port, "check.port", "specify which port to probe: neither the check nor the instance has one")?;
+    ensure(
+        has_port,
+        "check.port",
+        "specify which port to probe: neither the check nor the instance has one",
+    )?;
     check_range("check.interval_ms", check.interval_ms, INTERVAL_RANGE_MS)?;
     check_range("check.timeout_ms", check.timeout_ms, 10..=60_000)?;
     check_range("check.failures_before_critical", check.failures_before_critical, 1..=100)?;
@@ -84,12 +120,15 @@ fn check_check(check: &v1::ServiceCheck, instance_port: u32) -> Result<(), RuleE
 /// The instance to store, with defaults filled in.
 pub(super) fn instance_spec(it: &v1::ServiceRegisterRequest) -> v1::ServiceInstance {
     let mut check = it.check.clone();
-    if let Some(check) = check.as_mut().filter(|check| !matches!(check.kind, Some(Kind::TtlMs(_)))) {
+    if let Some(check) = check.as_mut().filter(|check| !matches!(check.kind, Some(Kind::TtlMs(_))))
+    {
         check.interval_ms.get_or_insert(INTERVAL_MS);
         check.timeout_ms.get_or_insert(TIMEOUT_MS);
         check.failures_before_critical.get_or_insert(FAILURES);
         check.success_before_passing.get_or_insert(1);
-        if let Some(Kind::Http(http)) = check.kind.as_mut().filter(|kind| **kind == Kind::Http(Default::default())) {
+        if let Some(Kind::Http(http)) =
+            check.kind.as_mut().filter(|kind| **kind == Kind::Http(Default::default()))
+        {
             http.path = "/".into();
         }
     }
@@ -112,9 +151,16 @@ fn check_port(field: &str, port: u32) -> Result<(), RuleError> {
 }
 
 /// Refuses a number outside its range. Accepts `None`, which selects the default.
-fn check_range(field: &str, number: Option<impl Into<u64>>, range: RangeInclusive<u64>) -> Result<(), RuleError> {
+fn check_range(
+    field: &str,
+    number: Option<impl Into<u64>>,
+    range: RangeInclusive<u64>,
+) -> Result<(), RuleError> {
     if number.is_none_or(|number| range.contains(&number.into())) {
         return Ok(());
     }
-    Err(RuleError::invalid(field, format!("`{field}` must be between {} and {}", range.start(), range.end())))
+    Err(RuleError::invalid(
+        field,
+        format!("`{field}` must be between {} and {}", range.start(), range.end()),
+    ))
 }

@@ -41,7 +41,8 @@ use crate::rules::calls::Rule;
 use crate::rules::registry::description::instance_spec;
 use crate::rules::registry::names::{InstanceRef, check_label};
 use crate::tables::schema::{
-    CheckDeadline, Instance, ObjectKey, Service, Stored, instance_name, instance_parts, is_probed, service_key, ttl_of,
+    CheckDeadline, Instance, ObjectKey, Service, Stored, instance_name, instance_parts, is_probed,
+    service_key, ttl_of,
 };
 use crate::types::*;
 
@@ -105,7 +106,8 @@ impl Rule for v1::ServiceDeregisterRequest {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ServiceDeregisterReply, Rejection> {
-        let (key, found) = commit.find(InstanceRef::new(&self.service, &self.instance, self.token))?;
+        let (key, found) =
+            commit.find(InstanceRef::new(&self.service, &self.instance, self.token))?;
         commit.remove_instance(&key);
         commit.take_drained(&key);
         Ok(v1::ServiceDeregisterReply { deregistered: found.is_some(), ..Default::default() })
@@ -121,7 +123,11 @@ impl Rule for v1::ServiceHeartbeatRequest {
         let drains = self.health == Health::Draining as i32;
         ensure(!drains, "health", "a heartbeat cannot report DRAINING: use the call `Drain`")?;
         InstanceRef::new(&self.service, &self.instance, self.token).check()?;
-        ensure(self.reason.len() <= REASON_BYTES_MAX, "reason", "the reason can have at most 512 bytes")
+        ensure(
+            self.reason.len() <= REASON_BYTES_MAX,
+            "reason",
+            "the reason can have at most 512 bytes",
+        )
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ServiceHeartbeatReply, Rejection> {
@@ -132,7 +138,10 @@ impl Rule for v1::ServiceHeartbeatRequest {
             return Err(of.session_ended(instance.token).into());
         }
         let Some(ttl_ms) = ttl_of(&instance.spec) else {
-            return Err(Rejection::invalid(format!("instance `{}` has no check with a TTL", self.instance)));
+            return Err(Rejection::invalid(format!(
+                "instance `{}` has no check with a TTL",
+                self.instance
+            )));
         };
         let health = match self.health() {
             Health::Unspecified => Health::Passing,
@@ -213,7 +222,8 @@ impl Commit<'_> {
             }
         }
         let current = old.map_or(Revision(0), |old| old.token);
-        InstanceRef::new(&request.service, &request.instance, request.replace_token).check_token(current)?;
+        InstanceRef::new(&request.service, &request.instance, request.replace_token)
+            .check_token(current)?;
         match old {
             None => self.check_instances(key),
             Some(old) if request.replace_token.is_none() && old.is_owned_by_another(request) => {
@@ -229,7 +239,10 @@ impl Commit<'_> {
         if self.m.objects.indexes.instances.counts(&service).iter().sum::<u64>() < INSTANCES_MAX {
             return Ok(());
         }
-        let reason = format!("service `{}` cannot have more than {INSTANCES_MAX} instances", text(service.name()));
+        let reason = format!(
+            "service `{}` cannot have more than {INSTANCES_MAX} instances",
+            text(service.name())
+        );
         Err(RuleError::new(RuleErrorCode::Quota, reason).fact("limit", INSTANCES_MAX).into())
     }
 
@@ -243,14 +256,22 @@ impl Commit<'_> {
             let deregister_at = Some(self.m.stamp.plus(instance.spec.deregister_critical_after_ms));
             // The new deadline is not visible to callers, so storing it does not advance the
             // revision.
-            self.set_object_silently(key, Some(Instance { deregister_at, ..instance }.into_object()));
+            self.set_object_silently(
+                key,
+                Some(Instance { deregister_at, ..instance }.into_object()),
+            );
         }
         self.object::<Instance>(key).map_or(Health::Critical, Instance::health)
     }
 
     /// The instance after a registration. It keeps its health if it is probed at the same address
     /// and in the same way as before.
-    fn registered(&self, spec: v1::ServiceInstance, token: Revision, old: Option<Instance>) -> Instance {
+    fn registered(
+        &self,
+        spec: v1::ServiceInstance,
+        token: Revision,
+        old: Option<Instance>,
+    ) -> Instance {
         let stamp = self.m.stamp;
         let deregister_after_ms = spec.deregister_critical_after_ms;
         let is_probed = is_probed(&spec);
@@ -262,7 +283,14 @@ impl Commit<'_> {
         let user = if is_probed { self.txn.principal.clone() } else { Box::default() };
         if let Some(old) = old.filter(is_known) {
             let deregister_at = old.deregister_at.map(|_| stamp.plus(deregister_after_ms));
-            return Instance { spec: spec.into(), token, revision: self.at, deregister_at, user, ..old };
+            return Instance {
+                spec: spec.into(),
+                token,
+                revision: self.at,
+                deregister_at,
+                user,
+                ..old
+            };
         }
         Instance {
             spec: spec.into(),
@@ -283,7 +311,9 @@ impl Commit<'_> {
     fn restart_ttl(&mut self, key: &ObjectKey, ttl_ms: Option<u64>) {
         let deadline_key = key.sibling::<CheckDeadline>();
         match ttl_ms {
-            Some(ms) => self.put_object(&deadline_key, CheckDeadline { until: self.m.stamp.plus(ms) }),
+            Some(ms) => {
+                self.put_object(&deadline_key, CheckDeadline { until: self.m.stamp.plus(ms) })
+            }
             None => self.remove_object(&deadline_key),
         }
     }
@@ -327,7 +357,8 @@ impl Commit<'_> {
     /// it was drained.
     pub(crate) fn evict_instance(&mut self, key: &ObjectKey) {
         let Some(instance) = self.object::<Instance>(key) else { return };
-        let drained = instance_parts(key.name()).filter(|_| instance.draining).map(|(_, id)| id.into());
+        let drained =
+            instance_parts(key.name()).filter(|_| instance.draining).map(|(_, id)| id.into());
         self.remove_object(&key.sibling::<CheckDeadline>());
         self.remove_object(key);
         self.instances_changed(&service_key(key), Vec::from_iter(drained));
@@ -338,7 +369,9 @@ impl Commit<'_> {
         let service_key = service_key(key);
         let Some(service) = self.object::<Service>(&service_key) else { return false };
         let Some((_, instance_id)) = instance_parts(key.name()) else { return false };
-        let Some(at) = service.drained.iter().position(|(id, _)| **id == *instance_id) else { return false };
+        let Some(at) = service.drained.iter().position(|(id, _)| **id == *instance_id) else {
+            return false;
+        };
         let mut service = service.clone();
         let (_, until) = service.drained.remove(at);
         self.update_service(&service_key, service);
@@ -352,27 +385,46 @@ impl Commit<'_> {
         if *term != self.m.position().term.0 || *token == Revision(0) {
             return;
         }
-        if let Ok((key, Some(instance))) = self.find(InstanceRef::new(service, instance, Some(token.0)))
+        if let Ok((key, Some(instance))) =
+            self.find(InstanceRef::new(service, instance, Some(token.0)))
             && is_probed(&instance.spec)
             && *health != Health::Draining
         {
-            self.set_health(&key, instance, *health, &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)]);
+            self.set_health(
+                &key,
+                instance,
+                *health,
+                &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)],
+            );
         }
     }
 
     /// Stores an instance's health, unless it is unchanged.
     fn set_health(&mut self, key: &ObjectKey, instance: Instance, health: Health, reason: &str) {
-        let is_same =
-            |now: &Instance| now.checked == health && now.spec == instance.spec && &*now.reason != NOT_CHECKED;
+        let is_same = |now: &Instance| {
+            now.checked == health && now.spec == instance.spec && &*now.reason != NOT_CHECKED
+        };
         if self.object::<Instance>(key).is_some_and(is_same) {
             return;
         }
         let is_critical = health == Health::Critical;
         let was_up = is_critical && (instance.checked != Health::Critical || instance.was_up);
         let since = if instance.checked == health { instance.since } else { self.m.stamp };
-        let deregister_at = is_critical.then(|| since.plus(instance.spec.deregister_critical_after_ms));
+        let deregister_at =
+            is_critical.then(|| since.plus(instance.spec.deregister_critical_after_ms));
         let (reason, revision) = (reason.into(), self.at);
-        self.put_object(key, Instance { checked: health, reason, since, was_up, deregister_at, revision, ..instance });
+        self.put_object(
+            key,
+            Instance {
+                checked: health,
+                reason,
+                since,
+                was_up,
+                deregister_at,
+                revision,
+                ..instance
+            },
+        );
         self.touch_service(key);
     }
 
@@ -402,7 +454,9 @@ impl Commit<'_> {
     fn update_service(&mut self, key: &ObjectKey, service: Service) {
         let index = &self.m.objects.indexes.instances;
         let counts = index.counts(key);
-        let from = service.guarded.map_or(LogTime(self.m.stamp.0.saturating_sub(GUARD_WINDOW_MS)), |(from, _)| from);
+        let from = service
+            .guarded
+            .map_or(LogTime(self.m.stamp.0.saturating_sub(GUARD_WINDOW_MS)), |(from, _)| from);
         // There may be thousands of failures, so count them only if the service has a mass-failure
         // guard.
         let failures = if service.guard_percent > 0 { index.failures_since(key, from) } else { 0 };
@@ -417,7 +471,8 @@ impl Commit<'_> {
         let guarded = (service.guard_percent > 0 && too_many).then_some((from, since));
         let is_empty = all == 0 && service.guard_percent == 0;
         let drained = service.drained.last().map(|(_, until)| *until);
-        let remove_at = is_empty.then(|| self.m.stamp.plus(EMPTY_KEPT_MS)).max(drained.filter(|_| is_empty));
+        let remove_at =
+            is_empty.then(|| self.m.stamp.plus(EMPTY_KEPT_MS)).max(drained.filter(|_| is_empty));
         let new = Service { index: self.at, guarded, remove_at, ..service };
         if self.object(key) != Some(&new) {
             self.put_object(key, new);
@@ -429,8 +484,10 @@ impl Commit<'_> {
 /// Refuses to change an instance that mirrors a service in the Consul catalog.
 fn check_native(instance: Option<&Instance>) -> Result<(), RuleError> {
     let Some(copy) = instance.filter(|instance| instance.is_mirrored()) else { return Ok(()) };
-    let reason =
-        format!("this instance was registered through Consul's API, on node `{}`: change it there", copy.spec.host);
+    let reason = format!(
+        "this instance was registered through Consul's API, on node `{}`: change it there",
+        copy.spec.host
+    );
     Err(RuleError::new(RuleErrorCode::Conflict, reason).fact("host", &copy.spec.host))
 }
 
@@ -439,10 +496,17 @@ fn held_by_other(request: &v1::ServiceRegisterRequest, old: &Instance, now: LogT
     let since_ms = now.0.saturating_sub(old.registered.0);
     let by = if host.is_empty() { String::new() } else { format!(" by host `{host}`") };
     let (service, instance, since) = (&request.service, &request.instance, since_ms / 1_000);
-    let reason =
-        format!("instance `{instance}` of service `{service}` was registered {since} s ago{by}, at {address}:{port}");
-    let refusal = RuleError::new(RuleErrorCode::Held, reason).fact("token", old.token).fact("session", session);
-    refusal.fact("host", host).fact("address", address).fact("port", port).fact("since_ms", since_ms)
+    let reason = format!(
+        "instance `{instance}` of service `{service}` was registered {since} s ago{by}, at {address}:{port}"
+    );
+    let refusal = RuleError::new(RuleErrorCode::Held, reason)
+        .fact("token", old.token)
+        .fact("session", session);
+    refusal
+        .fact("host", host)
+        .fact("address", address)
+        .fact("port", port)
+        .fact("since_ms", since_ms)
 }
 
 // ---- Stored objects ----

@@ -31,12 +31,16 @@ impl<'a> InstanceRef<'a> {
         let Self { service, instance, token } = self;
         let Some(token) = token.filter(|token| *token != current.0) else { return Ok(()) };
         let reason = match current {
-            Revision(0) => format!("registration {token} of instance `{instance}` of service `{service}` has ended"),
+            Revision(0) => format!(
+                "registration {token} of instance `{instance}` of service `{service}` has ended"
+            ),
             current => format!(
                 "token {token} of instance `{instance}` of service `{service}` is stale: it is registered under token {current}"
             ),
         };
-        Err(RuleError::new(RuleErrorCode::Fenced, reason).fact("presented", token).fact("token", current))
+        Err(RuleError::new(RuleErrorCode::Fenced, reason)
+            .fact("presented", token)
+            .fact("token", current))
     }
 
     pub(super) fn error(self, code: RuleErrorCode, reason: String) -> RuleError {
@@ -53,8 +57,9 @@ impl<'a> InstanceRef<'a> {
     /// been removed.
     pub(super) fn session_ended(self, token: Revision) -> RuleError {
         let Self { service, instance, .. } = self;
-        let reason =
-            format!("the session of instance `{instance}` of service `{service}` has ended: register it again");
+        let reason = format!(
+            "the session of instance `{instance}` of service `{service}` has ended: register it again"
+        );
         self.error(RuleErrorCode::NotFound, reason).fact("token", token)
     }
 }

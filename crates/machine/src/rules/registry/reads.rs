@@ -9,7 +9,9 @@ use crate::rules::pages::{page, page_limit, start_after};
 use crate::rules::reads::{QueryContext, Read};
 use crate::rules::registry::names::{InstanceRef, check_label};
 use crate::state::Machine;
-use crate::tables::schema::{CheckDeadline, Instance, ObjectKey, Service, instance_name, instance_parts};
+use crate::tables::schema::{
+    CheckDeadline, Instance, ObjectKey, Service, instance_name, instance_parts,
+};
 use crate::types::*;
 
 const WAIT_MAX_MS: u64 = 20_000;
@@ -18,7 +20,10 @@ impl Read for v1::ServiceListRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::ServiceListReply, RuleError> {
         // A service without instances is kept only to preserve its change index, and is not listed.
         let listed = |(key, service): (&ObjectKey, &Service)| {
-            (text(key.name()), service.remove_at.is_none().then(|| view.machine.summary(key, service)))
+            (
+                text(key.name()),
+                service.remove_at.is_none().then(|| view.machine.summary(key, service)),
+            )
         };
         let found = view.visible::<Service>(b"", self.after.as_bytes()).map(listed);
         let (services, next) = page(found, page_limit(self.limit)?);
@@ -41,11 +46,19 @@ impl Read for v1::ServiceGetRequest {
         };
         let instances = wanted.map(to_message).collect();
         Ok(match view.machine.service(view.namespace, &self.service) {
-            Some(v1::ServiceSummary { index, guarded, guard_percent, .. }) => {
-                v1::ServiceGetReply { index, guarded, guard_percent, instances, ..Default::default() }
-            }
+            Some(v1::ServiceSummary { index, guarded, guard_percent, .. }) => v1::ServiceGetReply {
+                index,
+                guarded,
+                guard_percent,
+                instances,
+                ..Default::default()
+            },
             // The service is unknown, so use the current revision as its index.
-            None => v1::ServiceGetReply { index: view.machine.revision().0, instances, ..Default::default() },
+            None => v1::ServiceGetReply {
+                index: view.machine.revision().0,
+                instances,
+                ..Default::default()
+            },
         })
     }
 }
@@ -53,7 +66,11 @@ impl Read for v1::ServiceGetRequest {
 /// Stateless validation of a request to read service instances.
 pub fn check_get(request: &v1::ServiceGetRequest) -> Result<(), RuleError> {
     check_healths("health", &request.health)?;
-    ensure(!request.all || request.health.is_empty(), "all", "specify `all` or `health`, not both")?;
+    ensure(
+        !request.all || request.health.is_empty(),
+        "all",
+        "specify `all` or `health`, not both",
+    )?;
     ensure(request.tags.len() <= 64, "tags", "an instance can have at most 64 tags")?;
     check_label("service", &request.service)?;
     ensure(request.wait_ms <= WAIT_MAX_MS, "wait_ms", "a wait can last at most 20,000 ms")?;
@@ -119,7 +136,11 @@ impl Machine {
 
     /// The services after the name `after`, in name order, except empty services that are kept only
     /// for their index.
-    pub fn services(&self, namespace: NamespaceId, after: &str) -> impl Iterator<Item = v1::ServiceSummary> + use<'_> {
+    pub fn services(
+        &self,
+        namespace: NamespaceId,
+        after: &str,
+    ) -> impl Iterator<Item = v1::ServiceSummary> + use<'_> {
         let all = self.objects.list::<Service>(namespace, b"", start_after(after.as_bytes()));
         let known = all.filter(|(_, service)| service.remove_at.is_none());
         known.map(|(key, service)| self.summary(key, service))
@@ -156,8 +177,14 @@ impl Machine {
     }
 
     /// When the last heartbeat of an instance expires.
-    pub fn check_deadline(&self, namespace: NamespaceId, service: &str, id: &str) -> Option<LogTime> {
-        self.object::<CheckDeadline>(namespace, &instance_name(service, id)).map(|check_deadline| check_deadline.until)
+    pub fn check_deadline(
+        &self,
+        namespace: NamespaceId,
+        service: &str,
+        id: &str,
+    ) -> Option<LogTime> {
+        self.object::<CheckDeadline>(namespace, &instance_name(service, id))
+            .map(|check_deadline| check_deadline.until)
     }
 
     /// Refuses unless the instance is registered as a transaction requires it.
@@ -167,7 +194,8 @@ impl Machine {
         wanted: &v1::RegisteredInstance,
     ) -> Result<(), RuleError> {
         let of = InstanceRef::new(&wanted.service, &wanted.instance, wanted.token);
-        let instance = self.instance(namespace, of.service, of.instance).ok_or_else(|| of.missing())?;
+        let instance =
+            self.instance(namespace, of.service, of.instance).ok_or_else(|| of.missing())?;
         of.check_token(instance.token)?;
         if wanted.health.is_empty() || wanted.health.contains(&instance.health().into()) {
             return Ok(());
@@ -175,7 +203,10 @@ impl Machine {
         let word = instance.health_name();
         let reason = format!("instance `{}` of service `{}` is {word}", of.instance, of.service);
         let refusal = of.error(RuleErrorCode::Conflict, reason);
-        Err(refusal.fact("token", instance.token).fact("health", word).fact("reason", &instance.reason))
+        Err(refusal
+            .fact("token", instance.token)
+            .fact("health", word)
+            .fact("reason", &instance.reason))
     }
 
     /// A counter that increases whenever `probed_instances` may have changed.
@@ -185,14 +216,25 @@ impl Machine {
 
     /// Instances of all namespaces that the leader probes, in pages. `after` is the last one of the
     /// previous page.
-    pub fn probed_instances(&self, after: Option<&ProbedInstance>, max: usize) -> Vec<ProbedInstance> {
-        let key_of = |at: &ProbedInstance| ObjectKey::of::<Instance>(at.namespace, &instance_name(&at.service, &at.id));
+    pub fn probed_instances(
+        &self,
+        after: Option<&ProbedInstance>,
+        max: usize,
+    ) -> Vec<ProbedInstance> {
+        let key_of = |at: &ProbedInstance| {
+            ObjectKey::of::<Instance>(at.namespace, &instance_name(&at.service, &at.id))
+        };
         let from = after.map_or(Bound::Unbounded, |at| Bound::Excluded(key_of(at)));
         let keys = self.objects.indexes.instances.probed.range((from, Bound::Unbounded));
         let probed = keys.filter_map(|key| {
             let (service, id) = instance_parts(key.name())?;
             let instance = self.objects.get::<Instance>(key)?.clone();
-            Some(ProbedInstance { namespace: key.namespace(), service: service.into(), id: id.into(), instance })
+            Some(ProbedInstance {
+                namespace: key.namespace(),
+                service: service.into(),
+                id: id.into(),
+                instance,
+            })
         });
         probed.take(max).collect()
     }

@@ -78,7 +78,9 @@ impl Mark {
 
     fn history(&self) -> impl Iterator<Item = LastMark> {
         let Self { writer, revision, is_claim, has_copied, .. } = *self;
-        [LastMark { writer, revision, is_claim, has_copied }].into_iter().chain(self.earlier.iter().copied())
+        [LastMark { writer, revision, is_claim, has_copied }]
+            .into_iter()
+            .chain(self.earlier.iter().copied())
     }
 }
 
@@ -110,8 +112,7 @@ pub enum StoreProblem {
 /// Continues a sentence about the record store.
 impl fmt::Display for StoreProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const GIVE_UP: &str =
-            "If the records are gone for good, `tenure store claim --accept-loss` lets their work run again";
+        const GIVE_UP: &str = "If the records are gone for good, `tenure store claim --accept-loss` lets their work run again";
         match self {
             Self::OtherCluster => write!(
                 f,
@@ -137,7 +138,9 @@ impl fmt::Display for StoreProblem {
                 f,
                 "it was detached: restart the members without --record-store. To use a store again, give them an empty database, and run `tenure store claim`. To undo a mistaken `store detach`, keep the old database, and run `tenure store claim --accept-loss`"
             ),
-            Self::Empty => write!(f, "it is empty: correct --record-store, or restore the database. {GIVE_UP}"),
+            Self::Empty => {
+                write!(f, "it is empty: correct --record-store, or restore the database. {GIVE_UP}")
+            }
             Self::Behind => write!(
                 f,
                 "it lacks records that the members no longer have: connect to the current primary, or restore the database to a later time. {GIVE_UP}"
@@ -223,12 +226,16 @@ impl CopyPlan {
 
     /// Adds the records of the next file. A slot whose record is lost still gets a row.
     pub fn add_file(&mut self, records: &[FinishedRecord]) {
-        let Some((file, (namespace, namespace_name, index))) = self.files.pop_first() else { return };
+        let Some((file, (namespace, namespace_name, index))) = self.files.pop_first() else {
+            return;
+        };
         let records: BTreeMap<_, _> = records.iter().map(|it| (it.name, it)).collect();
-        let slots = index.slots.iter().filter(|slot| self.batch.marks.contains_key(&bucket_of(&slot.name)));
+        let slots =
+            index.slots.iter().filter(|slot| self.batch.marks.contains_key(&bucket_of(&slot.name)));
         for slot in slots.filter_map(|slot| slot.as_of(self.stamp)) {
             let found = records.get(&slot.name).filter(|it| slot.matches(it));
-            let scope = found.map(|it| split_name(it.key.name()).0).filter(|scope| !is_work_key(scope));
+            let scope =
+                found.map(|it| split_name(it.key.name()).0).filter(|scope| !is_work_key(scope));
             let (record, result) = found.map(|it| it.split()).unzip();
             let contents = RowContents {
                 namespace,
@@ -238,8 +245,11 @@ impl CopyPlan {
                 record,
                 result: result.filter(|_| slot.has_result()),
             };
-            let stored =
-                StoredSlot { slot, algorithm: index.algorithm_of(&slot).into(), namespace: namespace_name.clone() };
+            let stored = StoredSlot {
+                slot,
+                algorithm: index.algorithm_of(&slot).into(),
+                namespace: namespace_name.clone(),
+            };
             // A live slot is newer than a row change of its name, or says the same.
             self.batch.rows.insert(slot.name, RowWrite::Put(RowSlot::of(&stored), contents));
         }
@@ -271,7 +281,9 @@ impl Machine {
         }
         let is_claimed = self.store().is_none_or(|store| !store.writers.is_empty());
         if is_claimed
-            && marks.values().all(|it| self.is_own_mark(it.writer, it.revision) && it.revision <= self.revision)
+            && marks
+                .values()
+                .all(|it| self.is_own_mark(it.writer, it.revision) && it.revision <= self.revision)
             && lowest(marks) >= self.dropped_to_store()
         {
             return Ok(());
@@ -289,22 +301,32 @@ impl Machine {
             return Err(StoreProblem::Detached);
         }
         let Some(store) = self.store().filter(|store| store.dropped.0 > 0) else { return Ok(()) };
-        let writer_of = |mark: &LastMark| store.writers.iter().chain(&store.former).find(|it| it.id == mark.writer);
+        let writer_of = |mark: &LastMark| {
+            store.writers.iter().chain(&store.former).find(|it| it.id == mark.writer)
+        };
         // Beyond its end in this state, a writer has copied the history of another cluster.
         let is_complete = |mark: &LastMark| {
-            writer_of(mark).is_some_and(|it| mark.revision.min(it.end.unwrap_or(self.revision)) >= store.dropped)
+            writer_of(mark).is_some_and(|it| {
+                mark.revision.min(it.end.unwrap_or(self.revision)) >= store.dropped
+            })
         };
         let is_overwritten = |mark: &Mark| {
-            mark.history().take_while(|it| !is_complete(it)).skip_while(|it| !it.has_copied).any(|it| it.is_claim)
+            mark.history()
+                .take_while(|it| !is_complete(it))
+                .skip_while(|it| !it.has_copied)
+                .any(|it| it.is_claim)
         };
         let may_have_forgotten = |mark: &Mark| {
             mark.earlier.len() == EARLIER_MAX
                 && mark.history().all(|it| writer_of(&it).is_none() && it.revision >= store.dropped)
         };
-        let doubtful: Vec<_> = marks.values().filter(|mark| !mark.history().any(|it| is_complete(&it))).collect();
+        let doubtful: Vec<_> =
+            marks.values().filter(|mark| !mark.history().any(|it| is_complete(&it))).collect();
         if marks.is_empty() {
             Err(StoreProblem::Empty)
-        } else if marks.len() < usize::from(BUCKETS) || !doubtful.iter().copied().all(may_have_forgotten) {
+        } else if marks.len() < usize::from(BUCKETS)
+            || !doubtful.iter().copied().all(may_have_forgotten)
+        {
             Err(StoreProblem::Behind)
         } else if marks.values().any(is_overwritten) {
             Err(StoreProblem::Overwritten)
@@ -330,9 +352,16 @@ impl Machine {
         let revision = self.dropped_to_store().max(Revision((!marks.is_empty()).into()));
         let claim = |bucket| {
             let old = marks.get(&bucket);
-            (bucket, (old.cloned(), Mark { is_claim: true, ..Mark::after(old, self.cluster, epoch, revision) }))
+            (
+                bucket,
+                (
+                    old.cloned(),
+                    Mark { is_claim: true, ..Mark::after(old, self.cluster, epoch, revision) },
+                ),
+            )
         };
-        let batch = StoreBatch { marks: (0..BUCKETS).map(claim).collect(), ..StoreBatch::default() };
+        let batch =
+            StoreBatch { marks: (0..BUCKETS).map(claim).collect(), ..StoreBatch::default() };
         Ok((batch, StoreOp::Claim { epoch, mark: revision, was_empty: marks.is_empty() }))
     }
 
@@ -343,7 +372,8 @@ impl Machine {
         let from = lowest(marks);
         let ahead = revisions(marks).filter(|it| *it > from).min();
         let mut to = ahead.unwrap_or(self.revision);
-        let (mut batch, mut files, mut records, mut bytes) = (StoreBatch::default(), BTreeMap::new(), 0, 0);
+        let (mut batch, mut files, mut records, mut bytes) =
+            (StoreBatch::default(), BTreeMap::new(), 0, 0);
         for &(at, item) in self.objects.indexes.records.items_after(from) {
             if at > to {
                 break;
@@ -352,11 +382,17 @@ impl Machine {
                 StoreItem::File(namespace, id) => {
                     let index = self.record_file(id).expect("it is indexed");
                     bytes += index.live_bytes();
-                    files.insert(id, (namespace, self.namespace_name(namespace).into(), index.clone()));
+                    files.insert(
+                        id,
+                        (namespace, self.namespace_name(namespace).into(), index.clone()),
+                    );
                 }
                 StoreItem::RowChange(name) => {
                     let slot = self.row_change(&name).expect("it is indexed").slot.as_deref();
-                    batch.rows.insert(name, slot.map_or(RowWrite::Delete, |it| RowWrite::Update(RowSlot::of(it))));
+                    batch.rows.insert(
+                        name,
+                        slot.map_or(RowWrite::Delete, |it| RowWrite::Update(RowSlot::of(it))),
+                    );
                 }
             }
             records += self.weight(item);
@@ -368,10 +404,14 @@ impl Machine {
             let old = marks.get(&bucket).cloned();
             let (has_copied, revision) = (records > 0, to);
             let new = match old.clone() {
-                Some(old) if old.writer == writer => Mark { revision, has_copied: has_copied || old.has_copied, ..old },
+                Some(old) if old.writer == writer => {
+                    Mark { revision, has_copied: has_copied || old.has_copied, ..old }
+                }
                 // An idle copy of the members' disks must not take the store from the original.
                 Some(old) if !has_copied && ahead.is_none() => old,
-                old => Mark { has_copied, ..Mark::after(old.as_ref(), self.cluster, writer, revision) },
+                old => {
+                    Mark { has_copied, ..Mark::after(old.as_ref(), self.cluster, writer, revision) }
+                }
             };
             batch.marks.insert(bucket, (old, new));
         }
@@ -387,7 +427,9 @@ impl Machine {
 
     fn weight(&self, item: StoreItem) -> u64 {
         match item {
-            StoreItem::File(_, id) => self.record_file(id).map_or(0, |file| file.slots.len() as u64),
+            StoreItem::File(_, id) => {
+                self.record_file(id).map_or(0, |file| file.slots.len() as u64)
+            }
             StoreItem::RowChange(_) => ROW_CHANGE_WEIGHT,
         }
     }
@@ -406,12 +448,14 @@ impl Machine {
     /// They keep fewer if those took more than a quarter of the memory limit.
     pub fn plan_drop(&self, marks: &Marks, window: u64) -> Option<StoreOp> {
         self.check_store(marks).ok()?;
-        if self.members().any(|it| it.is_live() && it.has_registered() && self.store_awaits(it.id)) {
+        if self.members().any(|it| it.is_live() && it.has_registered() && self.store_awaits(it.id))
+        {
             return None;
         }
         let index = &self.objects.indexes.records;
         let window = window.min(self.limit(Limit::MemoryBytes) / 4 / RecordSlot::BYTES as u64);
-        let copied = index.archived + ROW_CHANGE_WEIGHT * index.row_changes() - self.uncopied_records(marks);
+        let copied =
+            index.archived + ROW_CHANGE_WEIGHT * index.row_changes() - self.uncopied_records(marks);
         let mut excess = copied.checked_sub(window)?.min(DROP_RECORDS);
         let mut revision = None;
         for &(at, item) in index.items_after(Revision(0)) {

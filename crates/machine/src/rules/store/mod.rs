@@ -30,8 +30,8 @@ use crate::rules::work_keys::is_work_key;
 use crate::state::Machine;
 use crate::tables::record_index::{StoreItem, row_change_key, short_hash};
 use crate::tables::schema::{
-    IdempotencyRecord, NameHash, ObjectKey, RecordFile, RecordSlot, RecordState, RowChange, StoreState, StoreWriter,
-    Stored as _, StoredSlot, StoredSum, WorkKey, is_step,
+    IdempotencyRecord, NameHash, ObjectKey, RecordFile, RecordSlot, RecordState, RowChange,
+    StoreState, StoreWriter, Stored as _, StoredSlot, StoredSum, WorkKey, is_step,
 };
 use crate::types::*;
 
@@ -54,7 +54,10 @@ pub(super) fn not_looked_up() -> RuleError {
 impl RuleError {
     /// The error of a call that needs the record store.
     pub fn store_unavailable(cause: &str) -> Self {
-        Self::new(RuleErrorCode::StoreUnavailable, format!("this call needs the record store, but {cause}"))
+        Self::new(
+            RuleErrorCode::StoreUnavailable,
+            format!("this call needs the record store, but {cause}"),
+        )
     }
 }
 
@@ -63,7 +66,9 @@ impl Rejection {
     pub fn needs_lookup(&self) -> bool {
         match self {
             Self::At { reason, .. } => reason.needs_lookup(),
-            other => matches!(other, Self::Refused(it) if it.code == RuleErrorCode::StoreUnavailable),
+            other => {
+                matches!(other, Self::Refused(it) if it.code == RuleErrorCode::StoreUnavailable)
+            }
         }
     }
 }
@@ -71,14 +76,18 @@ impl Rejection {
 impl StoreState {
     /// From now on, the marks of the current writers count only for a claim.
     fn end_epoch(&mut self, revision: Revision) {
-        self.former.extend(self.writers.drain(..).map(|it| StoreWriter { end: it.end.or(Some(revision)), ..it }));
+        self.former.extend(
+            self.writers.drain(..).map(|it| StoreWriter { end: it.end.or(Some(revision)), ..it }),
+        );
         self.former.drain(..self.former.len().saturating_sub(WRITERS_MAX));
     }
 }
 
 impl StoredSlot {
     fn decode(bytes: &[u8], name: &NameHash) -> Result<Self, RuleError> {
-        let stored = decode_all::<Self>(bytes, FORMAT, "a stored slot").ok().filter(|it| it.slot.name == *name);
+        let stored = decode_all::<Self>(bytes, FORMAT, "a stored slot")
+            .ok()
+            .filter(|it| it.slot.name == *name);
         stored.ok_or_else(|| RuleError::store_unavailable("the row of this key is damaged"))
     }
 
@@ -91,12 +100,16 @@ impl StoredSlot {
 
 /// The records that the conditions among these compares are about.
 fn compared_names(compares: &[Compare]) -> impl Iterator<Item = Vec<u8>> {
-    compares.iter().filter_map(|it| if let CompareTarget::Condition(it) = &it.target { name_in(it) } else { None })
+    compares.iter().filter_map(|it| {
+        if let CompareTarget::Condition(it) = &it.target { name_in(it) } else { None }
+    })
 }
 
 fn name_in(condition: &Condition) -> Option<Vec<u8>> {
     match condition {
-        Condition::NotDone(name) | Condition::AttemptValid(HeldAttempt { name, .. }) => Some(name.object_name()),
+        Condition::NotDone(name) | Condition::AttemptValid(HeldAttempt { name, .. }) => {
+            Some(name.object_name())
+        }
         _ => None,
     }
 }
@@ -121,7 +134,12 @@ fn collect_names(op: &Op, names: &mut Vec<Vec<u8>>) {
                 names.push(object_name(scope, key));
             }
             Call::JobEnqueue(it) => {
-                names.extend(it.jobs.iter().filter_map(|job| WorkKey::in_queue(&it.queue, &job.key)).map(name_of));
+                names.extend(
+                    it.jobs
+                        .iter()
+                        .filter_map(|job| WorkKey::in_queue(&it.queue, &job.key))
+                        .map(name_of),
+                );
             }
             Call::Reserve(v1::ReserveRequest { pool, key, .. })
             | Call::PoolReturn(v1::PoolReturnRequest { name: pool, key, .. }) => {
@@ -174,13 +192,16 @@ impl Machine {
     fn store_bookkeeping(&self) -> Vec<ObjectKey> {
         let index = &self.objects.indexes.records;
         let items = index.items_after(Revision(0)).map(|(_, item)| item);
-        let changes = items.filter(|item| matches!(item, StoreItem::RowChange(_))).map(|item| item.key());
+        let changes =
+            items.filter(|item| matches!(item, StoreItem::RowChange(_))).map(|item| item.key());
         changes.chain(index.sums.iter().cloned()).collect()
     }
 
     /// Whether a restore has lost this revision, so that only the store can know of it.
     pub(super) fn is_in_lost_period(&self, revision: Revision) -> bool {
-        self.store().is_some_and(|store| store.lost_periods.iter().any(|it| it.0 < revision && revision < it.1))
+        self.store().is_some_and(|store| {
+            store.lost_periods.iter().any(|it| it.0 < revision && revision < it.1)
+        })
     }
 
     /// Whether the cluster uses a record store.
@@ -235,7 +256,9 @@ impl Machine {
                 || (self.has_store() && is_step(key))
                 || matches!(self.record(key, &[]), Ok(Some(_)))
         };
-        record_names(txn).iter().any(|name| !is_known(&ObjectKey::of::<IdempotencyRecord>(txn.namespace, name)))
+        record_names(txn)
+            .iter()
+            .any(|name| !is_known(&ObjectKey::of::<IdempotencyRecord>(txn.namespace, name)))
     }
 
     fn needs_lookup(&self, key: &ObjectKey) -> bool {
@@ -253,7 +276,9 @@ impl Machine {
             self.record(&ObjectKey::of::<IdempotencyRecord>(txn.namespace, &name), &txn.lookups)?;
         }
         branches.into_iter().flatten().try_for_each(|op| match op {
-            Op::Txn(sub) => self.check_compared_records(txn, &sub.compares, [&sub.then, &sub.otherwise]),
+            Op::Txn(sub) => {
+                self.check_compared_records(txn, &sub.compares, [&sub.then, &sub.otherwise])
+            }
             _ => Ok(()),
         })
     }
@@ -292,7 +317,8 @@ impl Machine {
             return self.slot_of_row(key.namespace(), &name, None);
         }
         let lookup = lookups.get(lookups.partition_point(|it| it.name < name));
-        let lookup = lookup.filter(|it| it.name == name && self.is_current_mark(it.writer, it.mark));
+        let lookup =
+            lookup.filter(|it| it.name == name && self.is_current_mark(it.writer, it.mark));
         self.slot_of_row(key.namespace(), &name, lookup.ok_or_else(not_looked_up)?.slot.as_deref())
     }
 
@@ -307,12 +333,18 @@ impl Machine {
             Some(change) => change.slot.as_deref().cloned(),
             None => row.map(|bytes| StoredSlot::decode(bytes, name)).transpose()?,
         };
-        Ok(stored.filter(|it| *it.namespace == *self.namespace_name(namespace)).and_then(|it| it.into_live(self.stamp)))
+        Ok(stored
+            .filter(|it| *it.namespace == *self.namespace_name(namespace))
+            .and_then(|it| it.into_live(self.stamp)))
     }
 
     /// The writer under which the current leader copies.
     fn open_writer(&self) -> Option<u64> {
-        self.store()?.writers.last().filter(|it| it.end.is_none() && it.term == self.position.term).map(|it| it.id)
+        self.store()?
+            .writers
+            .last()
+            .filter(|it| it.end.is_none() && it.term == self.position.term)
+            .map(|it| it.id)
     }
 
     pub(crate) fn has_writer_of_old_term(&self) -> bool {
@@ -325,10 +357,18 @@ impl Machine {
 
 /// Adds a slot to the sums of the moments when its key and its result expire. These are rounded up
 /// by at most 1/16 of the retention, which leaves a few dozen sums for each retention.
-fn add_to_sums(sums: &mut BTreeMap<LogTime, [i64; 3]>, slot: &RecordSlot, algorithm: &str, sign: i64) {
+fn add_to_sums(
+    sums: &mut BTreeMap<LogTime, [i64; 3]>,
+    slot: &RecordSlot,
+    algorithm: &str,
+    sign: i64,
+) {
     let key_bytes = slot.without_result().disk_bytes();
     let parts = [
-        (slot.retention_ms.max(slot.key_retention_ms), [1, u64::from(!is_work_key(algorithm.as_bytes())), key_bytes]),
+        (
+            slot.retention_ms.max(slot.key_retention_ms),
+            [1, u64::from(!is_work_key(algorithm.as_bytes())), key_bytes],
+        ),
         (slot.retention_ms, [0, 0, slot.disk_bytes() - key_bytes]),
     ];
     for (ms, amounts) in parts {
@@ -341,7 +381,12 @@ fn add_to_sums(sums: &mut BTreeMap<LogTime, [i64; 3]>, slot: &RecordSlot, algori
 impl Commit<'_> {
     /// Extends the row of a record to the retention of `stub`, or removes it. Call this before the
     /// record or its slot changes. `stays` means that the key will have a record in memory.
-    pub(super) fn change_row(&mut self, key: &ObjectKey, stub: Option<&IdempotencyRecord>, stays: bool) {
+    pub(super) fn change_row(
+        &mut self,
+        key: &ObjectKey,
+        stub: Option<&IdempotencyRecord>,
+        stays: bool,
+    ) {
         let m = &*self.m;
         if !m.has_store() {
             return;
@@ -355,8 +400,12 @@ impl Commit<'_> {
             (Some((_, file, slot)), _) => with_names(*slot, file.algorithm_of(slot)),
             // Only a correction is in memory while its key has a row.
             (None, Some(RecordState::Open(open))) => open.corrects.as_deref().and_then(|first| {
-                let (slot, algorithm) = (RecordSlot::of_stub(key, first)?, first.fingerprint().unwrap_or_default());
-                m.stored_slot(key, &[]).ok().flatten().or_else(|| with_names(slot, &algorithm.algorithm))
+                let (slot, algorithm) =
+                    (RecordSlot::of_stub(key, first)?, first.fingerprint().unwrap_or_default());
+                m.stored_slot(key, &[])
+                    .ok()
+                    .flatten()
+                    .or_else(|| with_names(slot, &algorithm.algorithm))
             }),
             (None, Some(RecordState::Done(_))) => None,
             // Only the end of a job or a hold has no lookup. It had one when the work began.
@@ -373,14 +422,20 @@ impl Commit<'_> {
             new.iter().for_each(|new| add_to_sums(&mut sums, &new.slot, &new.algorithm, 1));
             self.change_sums(key.namespace(), sums);
         }
-        self.put_object(&row_change_key(&old.slot.name), RowChange { at: self.at, slot: new.map(Box::new) });
+        self.put_object(
+            &row_change_key(&old.slot.name),
+            RowChange { at: self.at, slot: new.map(Box::new) },
+        );
     }
 
     /// Removes a record, and any row that its key may have, without a lookup.
     pub(super) fn erase_record(&mut self, key: &ObjectKey) {
         self.set_record(key, None);
         if self.m.dropped_to_store().0 > 0 && !is_step(key) {
-            self.put_object(&row_change_key(&short_hash(key.as_bytes())), RowChange { at: self.at, slot: None });
+            self.put_object(
+                &row_change_key(&short_hash(key.as_bytes())),
+                RowChange { at: self.at, slot: None },
+            );
         }
     }
 
@@ -395,7 +450,10 @@ impl Commit<'_> {
                 listed: old.listed.saturating_add_signed(listed),
                 bytes: old.bytes.saturating_add_signed(bytes),
             };
-            self.set_object_silently(&key, (new.records + new.bytes > 0).then(|| new.into_object()));
+            self.set_object_silently(
+                &key,
+                (new.records + new.bytes > 0).then(|| new.into_object()),
+            );
         }
     }
 
@@ -419,23 +477,31 @@ impl Commit<'_> {
             (&StoreOp::BeginWriter { writer, .. }, None) if !self.m.is_store_detached() => {
                 StoreState { writers: vec![new_writer(writer)], ..StoreState::default() }
             }
-            (StoreOp::BeginWriter { writer, in_use }, Some(mut store)) if !store.writers.is_empty() => {
+            (StoreOp::BeginWriter { writer, in_use }, Some(mut store))
+                if !store.writers.is_empty() =>
+            {
                 if self.m.open_writer().is_some() {
                     return Ok(());
                 }
                 if store.writers.len() >= WRITERS_MAX {
-                    store.writers.remove(store.writers.iter().position(|it| !in_use.contains(&it.id)).unwrap_or(0));
+                    store.writers.remove(
+                        store.writers.iter().position(|it| !in_use.contains(&it.id)).unwrap_or(0),
+                    );
                 }
                 store.writers.push(new_writer(*writer));
                 store
             }
             (StoreOp::Reached { member }, Some(mut store)) => {
-                store.reached.retain(|it| it != member && self.m.member(*it).is_some_and(|it| it.is_live()));
+                store
+                    .reached
+                    .retain(|it| it != member && self.m.member(*it).is_some_and(|it| it.is_live()));
                 store.reached.push(*member);
                 store
             }
             (&StoreOp::Drop { writer, revision }, Some(mut store))
-                if self.m.open_writer() == Some(writer) && store.dropped < revision && revision <= self.base =>
+                if self.m.open_writer() == Some(writer)
+                    && store.dropped < revision
+                    && revision <= self.base =>
             {
                 self.drop_to_store(revision);
                 // The stores of earlier epochs lack what has just been dropped.
@@ -460,7 +526,9 @@ impl Commit<'_> {
                 }
             }
             (StoreOp::Detach { .. }, None) => return Ok(()),
-            (&StoreOp::Detach { accept_loss }, Some(store)) => self.detach_store(&store, accept_loss)?,
+            (&StoreOp::Detach { accept_loss }, Some(store)) => {
+                self.detach_store(&store, accept_loss)?
+            }
             _ => {
                 return Err(RuleError::new(
                     RuleErrorCode::Conflict,
@@ -473,7 +541,13 @@ impl Commit<'_> {
     }
 
     fn drop_to_store(&mut self, revision: Revision) {
-        let items = self.m.objects.indexes.records.items_after(Revision(0)).take_while(|it| it.0 <= revision);
+        let items = self
+            .m
+            .objects
+            .indexes
+            .records
+            .items_after(Revision(0))
+            .take_while(|it| it.0 <= revision);
         for (_, item) in items.cloned().collect::<Vec<_>>() {
             let key = item.key();
             let Some(file) = self.object::<RecordFile>(&key) else {
@@ -495,7 +569,11 @@ impl Commit<'_> {
         }
     }
 
-    fn detach_store(&mut self, store: &StoreState, accept_loss: bool) -> Result<StoreState, RuleError> {
+    fn detach_store(
+        &mut self,
+        store: &StoreState,
+        accept_loss: bool,
+    ) -> Result<StoreState, RuleError> {
         let records = self.m.stored_records().0;
         if (records > 0 || store.has_uncounted) && !accept_loss {
             let subject = if records > 0 {

@@ -50,7 +50,8 @@ pub struct StoredRow {
 
 impl StoredRow {
     fn decode(&self) -> Option<FinishedRecord> {
-        FinishedRecord::join(self.record.as_deref()?, self.result.as_deref()).filter(|it| it.name == self.name)
+        FinishedRecord::join(self.record.as_deref()?, self.result.as_deref())
+            .filter(|it| it.name == self.name)
     }
 }
 
@@ -65,7 +66,10 @@ impl StoreRows {
     /// The lookups for a transaction. The query must have asked for all of `names`.
     pub fn lookups(&self, names: &[NameHash]) -> Vec<StoreLookup> {
         let lookup = |name: &NameHash| {
-            let (mark, slot) = (self.marks.get(&bucket_of(name))?, self.rows.get(name).map(|row| row.slot[..].into()));
+            let (mark, slot) = (
+                self.marks.get(&bucket_of(name))?,
+                self.rows.get(name).map(|row| row.slot[..].into()),
+            );
             Some(StoreLookup { name: *name, writer: mark.writer, mark: mark.revision, slot })
         };
         names.iter().filter_map(lookup).collect()
@@ -77,9 +81,16 @@ impl Machine {
     ///
     /// # Errors
     /// The store was not current.
-    pub fn records_in(&self, rows: &StoreRows, names: &[NameHash]) -> Result<Vec<FinishedRecord>, RuleError> {
-        let is_current =
-            |name| rows.marks.get(&bucket_of(name)).is_some_and(|it| self.is_current_mark(it.writer, it.revision));
+    pub fn records_in(
+        &self,
+        rows: &StoreRows,
+        names: &[NameHash],
+    ) -> Result<Vec<FinishedRecord>, RuleError> {
+        let is_current = |name| {
+            rows.marks
+                .get(&bucket_of(name))
+                .is_some_and(|it| self.is_current_mark(it.writer, it.revision))
+        };
         if !names.iter().all(is_current) {
             return Err(not_looked_up());
         }
@@ -98,7 +109,9 @@ impl<'a> QueryContext<'a> {
                 self.namespace,
                 &RecordName::sorted(&get.scope, &get.key).object_name(),
             ),
-            Query::JobGet(get) => WorkKey::in_queue(&get.queue, &get.key)?.record_key(self.namespace),
+            Query::JobGet(get) => {
+                WorkKey::in_queue(&get.queue, &get.key)?.record_key(self.namespace)
+            }
             Query::Search(search) => return Some(self.store_query_of_search(search)),
             _ => return None,
         };
@@ -116,14 +129,24 @@ impl<'a> QueryContext<'a> {
         if machine.dropped_to_store().0 == 0 {
             return Ok(live);
         }
-        let stored = self.stored.filter(|it| machine.check_store(&it.marks).is_ok()).ok_or_else(not_looked_up)?;
-        let is_in_memory =
-            |key| machine.objects.any(key).is_some() || machine.objects.indexes.records.find(key).is_some();
+        let stored = self
+            .stored
+            .filter(|it| machine.check_store(&it.marks).is_ok())
+            .ok_or_else(not_looked_up)?;
+        let is_in_memory = |key| {
+            machine.objects.any(key).is_some()
+                || machine.objects.indexes.records.find(key).is_some()
+        };
         let records: Vec<_> = stored.rows.values().map(|row| (row, row.decode())).collect();
-        for (row, record) in records.iter().filter(|it| it.1.as_ref().is_none_or(|it| !is_in_memory(&it.key))) {
+        for (row, record) in
+            records.iter().filter(|it| it.1.as_ref().is_none_or(|it| !is_in_memory(&it.key)))
+        {
             if let Some(stored) = machine.slot_of_row(self.namespace, &row.name, Some(&row.slot))? {
                 let record = record.as_ref().filter(|it| stored.slot.matches(it));
-                live.push((*row, record.map(|it| (it.key.clone(), it.with_retention_of(&stored.slot)))));
+                live.push((
+                    *row,
+                    record.map(|it| (it.key.clone(), it.with_retention_of(&stored.slot))),
+                ));
             }
         }
         Ok(live)

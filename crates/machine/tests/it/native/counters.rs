@@ -16,7 +16,8 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
     let expect = || {
         let revision = || line.option("at").map(|at| Fact::Revision(at.parse().unwrap()));
         let value = || signed("if").map(Fact::Value);
-        let fact = line.has("absent").then_some(Fact::Absent(true)).or_else(value).or_else(revision);
+        let fact =
+            line.has("absent").then_some(Fact::Absent(true)).or_else(value).or_else(revision);
         fact.map(|fact| v1::CounterExpect { fact: Some(fact) })
     };
     Some(match line.verb {
@@ -24,11 +25,16 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
             let (delta, min, max) = (signed("delta"), signed("min"), signed("max"));
             v1::CounterAddRequest { name: name(), delta, min, max, ..Default::default() }.into()
         }
-        "counter-set" => {
-            v1::CounterSetRequest { name: name(), value: signed("value"), expect: expect(), ..Default::default() }
-                .into()
+        "counter-set" => v1::CounterSetRequest {
+            name: name(),
+            value: signed("value"),
+            expect: expect(),
+            ..Default::default()
         }
-        "counter-delete" => v1::CounterDeleteRequest { name: name(), expect: expect(), ..Default::default() }.into(),
+        .into(),
+        "counter-delete" => {
+            v1::CounterDeleteRequest { name: name(), expect: expect(), ..Default::default() }.into()
+        }
         "sequence-next" => {
             let (block, at_least) = (line.optional("block"), line.number("from"));
             v1::SequenceNextRequest { name: name(), block, at_least, ..Default::default() }.into()
@@ -37,16 +43,26 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
     })
 }
 
-pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
+pub(super) fn show(
+    machine: &Machine,
+    namespace: NamespaceId,
+    topic: &str,
+    rest: &[&str],
+) -> Option<String> {
     let text = match (topic, rest) {
         ("counter", [name]) => match machine.object::<Counter>(namespace, name.as_bytes()) {
             None => format!("no counter {name}"),
-            Some(counter) => format!("counter {name} = {} since {}", counter.value, counter.changed),
+            Some(counter) => {
+                format!("counter {name} = {} since {}", counter.value, counter.changed)
+            }
         },
         ("counters", rest) => {
             let prefix = rest.first().copied().unwrap_or_default();
             let all = machine.objects::<Counter>(namespace, prefix.as_bytes(), None, 100);
-            let all: Vec<_> = all.iter().map(|(name, c)| format!("{}={}", name.escape_ascii(), c.value)).collect();
+            let all: Vec<_> = all
+                .iter()
+                .map(|(name, c)| format!("{}={}", name.escape_ascii(), c.value))
+                .collect();
             format!("counters [{}]", all.join(" "))
         }
         ("sequence", [name]) => match machine.object::<Sequence>(namespace, name.as_bytes()) {

@@ -22,10 +22,17 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
         return None;
     }
     let attempt = || line.plain(1).unwrap().parse().unwrap();
-    let (scope, key) =
-        (long(line.option("scope").unwrap_or_default()), long(line.option("key").or_else(|| line.plain(0)).unwrap()));
-    let policies = [("ask", v1::OnUnknown::Ask), ("retry", v1::OnUnknown::Retry), ("skip", v1::OnUnknown::Skip)];
-    let on_unknown = policies.into_iter().find(|(word, _)| line.has(word)).map(|(_, policy)| policy);
+    let (scope, key) = (
+        long(line.option("scope").unwrap_or_default()),
+        long(line.option("key").or_else(|| line.plain(0)).unwrap()),
+    );
+    let policies = [
+        ("ask", v1::OnUnknown::Ask),
+        ("retry", v1::OnUnknown::Retry),
+        ("skip", v1::OnUnknown::Skip),
+    ];
+    let on_unknown =
+        policies.into_iter().find(|(word, _)| line.has(word)).map(|(_, policy)| policy);
     let attempt_ttl_ms = line.optional_ms("ttl");
     Some(match line.verb {
         "idem-begin" => v1::IdempotencyBeginRequest {
@@ -53,7 +60,11 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
                 ..Default::default()
             };
             let is_decided = line.has("new") || line.has("done");
-            let added = if is_decided { ServerInput::WasDone(line.has("done")) } else { ServerInput::Nothing };
+            let added = if is_decided {
+                ServerInput::WasDone(line.has("done"))
+            } else {
+                ServerInput::Nothing
+            };
             let mut call = Call::IdempotencyOnce(call);
             if call.prepare().is_err() {
                 return Some(call.into());
@@ -67,12 +78,26 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
         "idem-beat" => {
             let on_unknown = on_unknown.map(Into::into);
             let attempt = attempt();
-            v1::IdempotencyHeartbeatRequest { scope, key, attempt, attempt_ttl_ms, on_unknown, ..Default::default() }
-                .into()
+            v1::IdempotencyHeartbeatRequest {
+                scope,
+                key,
+                attempt,
+                attempt_ttl_ms,
+                on_unknown,
+                ..Default::default()
+            }
+            .into()
         }
         "idem-complete" => {
             let result = Some(result(line.plain(2).unwrap()));
-            v1::IdempotencyCompleteRequest { scope, key, attempt: attempt(), result, ..Default::default() }.into()
+            v1::IdempotencyCompleteRequest {
+                scope,
+                key,
+                attempt: attempt(),
+                result,
+                ..Default::default()
+            }
+            .into()
         }
         "idem-fail" => {
             let how = Some(match line.option("final") {
@@ -105,7 +130,8 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
                 None => Decision::Release(line.has("release")),
             });
             let attempt = line.optional("attempt");
-            v1::IdempotencyReconcileRequest { scope, key, attempt, decision, ..Default::default() }.into()
+            v1::IdempotencyReconcileRequest { scope, key, attempt, decision, ..Default::default() }
+                .into()
         }
         _ => return None,
     })
@@ -137,14 +163,27 @@ fn result(said: &str) -> v1::IdempotencyResult {
     let status = status.trim_end_matches('?').parse().unwrap();
     match body.strip_prefix("lost*") {
         Some(size) => {
-            let lost = v1::IdempotencyBodyLost { size: size.parse().unwrap(), sha256: vec![7; 32].into() };
-            v1::IdempotencyResult { status, not_retained: Some(lost), replaceable, ..Default::default() }
+            let lost =
+                v1::IdempotencyBodyLost { size: size.parse().unwrap(), sha256: vec![7; 32].into() };
+            v1::IdempotencyResult {
+                status,
+                not_retained: Some(lost),
+                replaceable,
+                ..Default::default()
+            }
         }
-        None => v1::IdempotencyResult { status, body: text(body), replaceable, ..Default::default() },
+        None => {
+            v1::IdempotencyResult { status, body: text(body), replaceable, ..Default::default() }
+        }
     }
 }
 
-pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
+pub(super) fn show(
+    machine: &Machine,
+    namespace: NamespaceId,
+    topic: &str,
+    rest: &[&str],
+) -> Option<String> {
     if topic == "waits" {
         return Some(format!("{} wait", machine.counts().waiters));
     }
@@ -156,7 +195,8 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest:
         return Some(format!("no record of {}", rest[0]));
     };
     let state = record.state_at(machine.stamp()).unwrap();
-    let (number, attempt, left) = (record.number, record.attempt, record.remaining_ms(machine.stamp()));
+    let (number, attempt, left) =
+        (record.number, record.attempt, record.remaining_ms(machine.stamp()));
     Some(format!("{} is {state}: attempt {number} token={attempt} left={left}ms", rest[0]))
 }
 
@@ -214,7 +254,13 @@ const SCOPE: &str = "shop";
 
 fn begin(key: &str) -> v1::IdempotencyBeginRequest {
     let (scope, key, on_unknown) = (SCOPE.into(), key.into(), v1::OnUnknown::Retry.into());
-    v1::IdempotencyBeginRequest { scope, key, retention_ms: Some(60_000), on_unknown, ..Default::default() }
+    v1::IdempotencyBeginRequest {
+        scope,
+        key,
+        retention_ms: Some(60_000),
+        on_unknown,
+        ..Default::default()
+    }
 }
 
 fn complete(key: &str, attempt: u64, said: &str) -> v1::IdempotencyCompleteRequest {
@@ -256,7 +302,9 @@ fn waiters_share_one_replay() {
     txns.push(Txn::of(complete("k", attempt, "200:x").into()));
     let replies = log.apply(txns).into_iter().map(|result| result.unwrap().results.pop());
     let replays = replies.filter_map(|reply| match reply {
-        Some(OpReply::Call(reply)) if matches!(*reply, CallReply::IdempotencyBegin(_)) => Some(reply),
+        Some(OpReply::Call(reply)) if matches!(*reply, CallReply::IdempotencyBegin(_)) => {
+            Some(reply)
+        }
         _ => None,
     });
     let replays: Vec<_> = replays.collect();
@@ -279,8 +327,15 @@ fn an_expiry_of_many_is_spread() {
     log.clock += 62_000;
     assert_eq!(log.granted("order-003499").attempt_no, 1);
     assert_eq!(log.machine.archived_records(), 2_048, "one entry does a bounded part of it");
-    assert!(log.machine.next_deadline(0).is_some_and(|at| at.0 <= log.clock), "and says that there is more");
-    assert!(log.machine.idempotency_record(NamespaceId::DEFAULT, &RecordName::new(SCOPE, "order-003400")).is_none());
+    assert!(
+        log.machine.next_deadline(0).is_some_and(|at| at.0 <= log.clock),
+        "and says that there is more"
+    );
+    assert!(
+        log.machine
+            .idempotency_record(NamespaceId::DEFAULT, &RecordName::new(SCOPE, "order-003400"))
+            .is_none()
+    );
     while log.machine.next_deadline(0).is_some_and(|at| at.0 <= log.clock) {
         log.apply(Vec::new());
     }
@@ -298,12 +353,22 @@ impl Log {
         let request = v1::IdempotencyBeginRequest { fingerprint, ..begin("k") };
         let BeginResult::Granted(granted) = begun(self.one(request)) else { panic!("not granted") };
         let (scope, key, attempt) = (SCOPE.into(), "k".into(), granted.attempt);
-        self.one(v1::IdempotencyFailRequest { scope, key, attempt, how: Some(how), ..Default::default() });
+        self.one(v1::IdempotencyFailRequest {
+            scope,
+            key,
+            attempt,
+            how: Some(how),
+            ..Default::default()
+        });
         granted.effect_key
     }
 
     fn delete(&mut self, key: &str) {
-        self.one(v1::IdempotencyDeleteRequest { scope: SCOPE.into(), key: key.into(), ..Default::default() });
+        self.one(v1::IdempotencyDeleteRequest {
+            scope: SCOPE.into(),
+            key: key.into(),
+            ..Default::default()
+        });
     }
 }
 
@@ -315,7 +380,9 @@ fn every_try_of_a_request_has_the_same_effect_key() {
     let (backup, empty) = (snapshot(&mut log.machine, 1 << 20), log.machine.memory().used);
     let first = log.try_request(Some("a:1"), UNDONE);
     assert_eq!(log.machine.memory().used, empty, "a refused request leaves nothing behind");
-    for how in [UNDONE, How::Retryable(true), How::Unknown(true), UNDONE, How::Final(result("500:no"))] {
+    for how in
+        [UNDONE, How::Retryable(true), How::Unknown(true), UNDONE, How::Final(result("500:no"))]
+    {
         assert_eq!(log.try_request(Some("a:1"), how), first);
     }
     log.clock += 60_000;
@@ -324,7 +391,11 @@ fn every_try_of_a_request_has_the_same_effect_key() {
     log.index = log.machine.restore(Revision(1 << 30), None).unwrap().index.0;
     assert_eq!(log.try_request(Some("a:1"), UNDONE), first, "after a restore");
     let unprinted = log.try_request(None, How::Retryable(true));
-    assert_eq!(log.try_request(Some("a:1"), UNDONE), unprinted, "only a later attempt has a fingerprint");
+    assert_eq!(
+        log.try_request(Some("a:1"), UNDONE),
+        unprinted,
+        "only a later attempt has a fingerprint"
+    );
 }
 
 #[test]
@@ -363,13 +434,17 @@ fn a_deletion_changes_the_effect_key_once() {
 #[test]
 fn deleted_records_free_memory_but_an_effect_key_in_use_stays() {
     let mut log = Log::new();
-    log.apply(vec![Txn::of(Op::SetLimit { limit: Limit::MemoryBytes, value: 1 << 20 })]).pop().unwrap().unwrap();
+    log.apply(vec![Txn::of(Op::SetLimit { limit: Limit::MemoryBytes, value: 1 << 20 })])
+        .pop()
+        .unwrap()
+        .unwrap();
     log.try_request(None, How::Retryable(true));
     log.delete("k");
     let in_use = log.try_request(None, UNDONE);
     let counts = ["a", "b"].map(|prefix| {
         let keys = (0..100_000).map(|n| format!("{prefix}{n:06}"));
-        let keys: Vec<_> = keys.take_while(|key| log.apply(vec![Txn::of(begin(key).into())])[0].is_ok()).collect();
+        let keys: Vec<_> =
+            keys.take_while(|key| log.apply(vec![Txn::of(begin(key).into())])[0].is_ok()).collect();
         keys.iter().for_each(|key| log.delete(key));
         keys.len()
     });
@@ -380,14 +455,18 @@ fn deleted_records_free_memory_but_an_effect_key_in_use_stays() {
 /// One idempotency request of every kind, for this key and attempt.
 fn requests(key: &str, attempt: u64) -> Vec<Op> {
     let (scope, key) = ("alice POST /pay".to_owned(), key.to_owned());
-    let headers = vec![v1::IdempotencyHeader { name: "content-type".into(), value: "text/plain".into() }];
+    let headers =
+        vec![v1::IdempotencyHeader { name: "content-type".into(), value: "text/plain".into() }];
     let kept = v1::IdempotencyResult { headers: headers.clone(), ..result("201:ok") };
     let lost = v1::IdempotencyResult { headers, ..result("201:lost*300000") };
     let mut ops: Vec<Op> = vec![
         v1::IdempotencyBeginRequest {
             scope: scope.clone(),
             key: key.clone(),
-            fingerprint: Some(v1::Fingerprint { algorithm: "http-1".into(), digest: vec![1, 2].into() }),
+            fingerprint: Some(v1::Fingerprint {
+                algorithm: "http-1".into(),
+                digest: vec![1, 2].into(),
+            }),
             on_unknown: v1::OnUnknown::Retry.into(),
             ..Default::default()
         }
@@ -404,14 +483,35 @@ fn requests(key: &str, attempt: u64) -> Vec<Op> {
     ];
     for how in [How::Retryable(true), How::Final(lost)] {
         let (scope, key) = (scope.clone(), key.clone());
-        ops.push(v1::IdempotencyFailRequest { scope, key, attempt, how: Some(how), ..Default::default() }.into());
+        ops.push(
+            v1::IdempotencyFailRequest {
+                scope,
+                key,
+                attempt,
+                how: Some(how),
+                ..Default::default()
+            }
+            .into(),
+        );
     }
     for decision in [Decision::Release(true), Decision::Complete(kept.clone())] {
         let (scope, key, decision) = (scope.clone(), key.clone(), Some(decision));
         let attempt = Some(attempt);
-        ops.push(v1::IdempotencyReconcileRequest { scope, key, attempt, decision, ..Default::default() }.into());
+        ops.push(
+            v1::IdempotencyReconcileRequest { scope, key, attempt, decision, ..Default::default() }
+                .into(),
+        );
     }
-    ops.push(v1::IdempotencyCompleteRequest { scope, key, attempt, result: Some(kept), ..Default::default() }.into());
+    ops.push(
+        v1::IdempotencyCompleteRequest {
+            scope,
+            key,
+            attempt,
+            result: Some(kept),
+            ..Default::default()
+        }
+        .into(),
+    );
     ops
 }
 
@@ -446,14 +546,20 @@ fn stored_bytes() {
 
 impl Log {
     fn restore(&mut self) {
-        self.index = self.machine.restore(Revision(self.machine.revision().0 + (1 << 20)), None).unwrap().index.0;
+        self.index = self
+            .machine
+            .restore(Revision(self.machine.revision().0 + (1 << 20)), None)
+            .unwrap()
+            .index
+            .0;
         while self.machine.maintain(100) {}
         self.machine = load(&snapshot(&mut self.machine, 1 << 20));
     }
 
     /// Begins an attempt and ends it. Returns the time since the restore, if its work may have run.
     fn may_have_run(&mut self, has_settle: bool, how: How) -> Option<u64> {
-        let request = v1::IdempotencyBeginRequest { key: "k".into(), has_settle, ..Default::default() };
+        let request =
+            v1::IdempotencyBeginRequest { key: "k".into(), has_settle, ..Default::default() };
         let BeginResult::Granted(granted) = begun(self.one(request)) else { panic!("not granted") };
         let (key, attempt) = ("k".into(), granted.attempt);
         self.one(v1::IdempotencyFailRequest { key, attempt, how: Some(how), ..Default::default() });
@@ -470,7 +576,9 @@ fn after_a_restore_work_may_have_run_until_it_is_settled() {
     for _ in 0..2 {
         log.restore();
         log.clock += 7_000;
-        for (has_settle, how) in [(true, UNDONE), (false, RELEASED), (true, UNDONE), (true, RELEASED)] {
+        for (has_settle, how) in
+            [(true, UNDONE), (false, RELEASED), (true, UNDONE), (true, RELEASED)]
+        {
             assert_eq!(log.may_have_run(has_settle, how).map(|ms| ms / 1_000), Some(7));
         }
         assert_eq!([UNDONE, RELEASED].map(|how| log.may_have_run(true, how)), [None, None]);
@@ -489,11 +597,15 @@ fn a_restored_attempt_ages_from_the_restore_and_is_decided_once() {
     log.clock += 900;
     log.one(v1::RestoreConfigureRequest { voters: Some(1), ..Default::default() });
     let get = v1::IdempotencyGetRequest { key: "k".into(), ..Default::default() };
-    let reply = Query::IdempotencyGet(get).run(&QueryContext::new(&log.machine, NamespaceId::DEFAULT));
+    let reply =
+        Query::IdempotencyGet(get).run(&QueryContext::new(&log.machine, NamespaceId::DEFAULT));
     let Ok(QueryReply::IdempotencyGet(reply)) = reply else { panic!() };
     let record = reply.record.unwrap();
     assert_eq!((record.since_ms, record.first_seen_ms / 1_000), (0, 3_600));
-    assert_eq!(record.reason, "the cluster was restored from a backup", "a lost attempt may have succeeded");
+    assert_eq!(
+        record.reason, "the cluster was restored from a backup",
+        "a lost attempt may have succeeded"
+    );
     let decision = Some(Decision::Release(true));
     log.one(v1::IdempotencyReconcileRequest { key: "k".into(), decision, ..Default::default() });
     assert_eq!(log.may_have_run(true, UNDONE), None);
@@ -507,7 +619,10 @@ fn the_settle_period_lasts_a_day_unless_an_operator_changes_it() {
         [(23, None, true), (2, None, false), (0, Some(60_000), true), (0, Some(0), false)]
     {
         log.clock += hours * 3_600_000;
-        log.one(v1::RestoreConfigureRequest { settle_remaining_ms: remaining_ms, ..Default::default() });
+        log.one(v1::RestoreConfigureRequest {
+            settle_remaining_ms: remaining_ms,
+            ..Default::default()
+        });
         assert_eq!(log.may_have_run(true, UNDONE).is_some(), expected);
     }
 }

@@ -17,19 +17,38 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
         "take" => take(line),
         "give" => {
             let (owner_id, to) = (text("owner"), line.optional("to"));
-            v1::LockReleaseRequest { name: name(), session, token, owner_id, to, ..Default::default() }.into()
+            v1::LockReleaseRequest {
+                name: name(),
+                session,
+                token,
+                owner_id,
+                to,
+                ..Default::default()
+            }
+            .into()
         }
         "publish" => {
             let value = value(line);
-            v1::LockPublishRequest { name: name(), session, token, value, ..Default::default() }.into()
+            v1::LockPublishRequest { name: name(), session, token, value, ..Default::default() }
+                .into()
         }
         "force" => {
             let (expected_token, session, reason) = (token, line.optional("of"), text("reason"));
-            v1::LockForceReleaseRequest { name: name(), expected_token, session, reason, ..Default::default() }.into()
+            v1::LockForceReleaseRequest {
+                name: name(),
+                expected_token,
+                session,
+                reason,
+                ..Default::default()
+            }
+            .into()
         }
-        "resize" => {
-            v1::LockResizeRequest { name: name(), of: line.plain(1)?.parse().unwrap(), ..Default::default() }.into()
+        "resize" => v1::LockResizeRequest {
+            name: name(),
+            of: line.plain(1)?.parse().unwrap(),
+            ..Default::default()
         }
+        .into(),
         _ => return None,
     })
 }
@@ -43,7 +62,8 @@ fn value(line: &ScriptLine<'_>) -> String {
 
 fn take(line: &ScriptLine<'_>) -> Op {
     let permits = line.option("permits").map(|permits| permits.split_once('/').unwrap());
-    let (permits, of) = permits.map_or((0, 0), |(count, of)| (count.parse().unwrap(), of.parse().unwrap()));
+    let (permits, of) =
+        permits.map_or((0, 0), |(count, of)| (count.parse().unwrap(), of.parse().unwrap()));
     let mode = match of {
         0 if line.has("shared") => v1::LockMode::Shared,
         0 => v1::LockMode::Exclusive,
@@ -98,7 +118,12 @@ fn take(line: &ScriptLine<'_>) -> Op {
     .into()
 }
 
-pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
+pub(super) fn show(
+    machine: &Machine,
+    namespace: NamespaceId,
+    topic: &str,
+    rest: &[&str],
+) -> Option<String> {
     match (topic, rest) {
         ("holds", [name]) => Some(match machine.lock(namespace, name.as_bytes()) {
             None => format!("lock {name} is not there"),
@@ -109,7 +134,9 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest:
             let events: Vec<_> = events.iter().map(show_event).collect();
             Some(format!("events [{}]", events.join(", ")))
         }
-        ("waited", rest) => Some(waited(machine, namespace, &ScriptLine { verb: topic, words: rest })),
+        ("waited", rest) => {
+            Some(waited(machine, namespace, &ScriptLine { verb: topic, words: rest }))
+        }
         ("lock-counts", []) => Some(format!("{:?}", machine.lock_counts())),
         _ => None,
     }
@@ -119,15 +146,25 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest:
 fn waited(machine: &Machine, namespace: NamespaceId, line: &ScriptLine<'_>) -> String {
     let context = QueryContext::new(machine, namespace);
     let prefix = line.plain(0).unwrap_or_default().to_owned();
-    let (after, waited, limit) = (line.option("after").unwrap_or_default().to_owned(), true, Some(2));
-    let pools =
-        v1::PoolListRequest { prefix: prefix.clone(), after: after.clone(), waited, limit, ..Default::default() };
+    let (after, waited, limit) =
+        (line.option("after").unwrap_or_default().to_owned(), true, Some(2));
+    let pools = v1::PoolListRequest {
+        prefix: prefix.clone(),
+        after: after.clone(),
+        waited,
+        limit,
+        ..Default::default()
+    };
     let locks = v1::LockListRequest { prefix, after, waited, limit, ..Default::default() };
     let found = (Query::LockList(locks).run(&context), Query::PoolList(pools).run(&context));
-    let (Ok(QueryReply::LockList(locks)), Ok(QueryReply::PoolList(pools))) = found else { panic!("they are lists") };
+    let (Ok(QueryReply::LockList(locks)), Ok(QueryReply::PoolList(pools))) = found else {
+        panic!("they are lists")
+    };
     let one = |name: &str, count: u64, ms: u64| format!("{name} {count} for {ms}ms");
-    let lock_lines: Vec<_> = locks.locks.iter().map(|it| one(&it.name, it.waiter_count, it.waited_ms)).collect();
-    let pool_lines: Vec<_> = pools.pools.iter().map(|it| one(&it.name, it.waiter_count, it.waited_ms)).collect();
+    let lock_lines: Vec<_> =
+        locks.locks.iter().map(|it| one(&it.name, it.waiter_count, it.waited_ms)).collect();
+    let pool_lines: Vec<_> =
+        pools.pools.iter().map(|it| one(&it.name, it.waiter_count, it.waited_ms)).collect();
     format!(
         "waited for: locks [{}] next `{}`, pools [{}] next `{}`",
         lock_lines.join(", "),
@@ -139,7 +176,8 @@ fn waited(machine: &Machine, namespace: NamespaceId, line: &ScriptLine<'_>) -> S
 
 fn show_holds(info: &LockInfo) -> String {
     let holds: Vec<_> = info.holds.iter().map(show_hold).collect();
-    let waiters: Vec<_> = info.waiters.iter().map(|w| format!("{} {}", w.session, show_mode(w.mode))).collect();
+    let waiters: Vec<_> =
+        info.waiters.iter().map(|w| format!("{} {}", w.session, show_mode(w.mode))).collect();
     let permits = match info.permits {
         0 => String::new(),
         permits => format!(" permits {}/{permits}", info.permits_free),
@@ -150,7 +188,8 @@ fn show_holds(info: &LockInfo) -> String {
 
 fn show_hold(hold: &HoldInfo) -> String {
     let published = hold.published.as_ref();
-    let value = published.map_or(String::new(), |it| format!(" publishes `{}`", String::from_utf8_lossy(&it.value)));
+    let value = published
+        .map_or(String::new(), |it| format!(" publishes `{}`", String::from_utf8_lossy(&it.value)));
     let kept = hold.delay_until.map_or(String::new(), |at| format!(" kept until {at}"));
     let depth = if hold.depth > 1 { format!(" depth {}", hold.depth) } else { String::new() };
     format!(
@@ -174,18 +213,29 @@ fn show_slots(mode: HoldMode, slots: &[u32]) -> String {
 }
 
 fn show_event(event: &LockEvent) -> String {
-    let detail = if event.detail.is_empty() { String::new() } else { format!(" `{}`", event.detail) };
-    format!("{:?} at {} {} token={} after {}{detail}", event.kind, event.at, event.session, event.token, event.after_ms)
+    let detail =
+        if event.detail.is_empty() { String::new() } else { format!(" `{}`", event.detail) };
+    format!(
+        "{:?} at {} {} token={} after {}{detail}",
+        event.kind, event.at, event.session, event.token, event.after_ms
+    )
 }
 
 pub(super) fn format_reply(reply: &CallReply) -> Option<String> {
     Some(match reply {
         CallReply::LockAcquire(grant) => {
             let (token, session, ttl) = (grant.token, grant.session, grant.ttl_ms);
-            let slots = if grant.slots.is_empty() { String::new() } else { format!(" slots {:?}", grant.slots) };
-            let depth = if grant.depth > 1 { format!(" depth {}", grant.depth) } else { String::new() };
+            let slots = if grant.slots.is_empty() {
+                String::new()
+            } else {
+                format!(" slots {:?}", grant.slots)
+            };
+            let depth =
+                if grant.depth > 1 { format!(" depth {}", grant.depth) } else { String::new() };
             let of = grant.session_token;
-            format!("granted token={token} to session {session} (token {of}, ttl {ttl}ms){depth}{slots}")
+            format!(
+                "granted token={token} to session {session} (token {of}, ttl {ttl}ms){depth}{slots}"
+            )
         }
         CallReply::LockAcquireMany(grant) => {
             let locks = grant.locks.iter().map(|lock| match &lock.slots[..] {
@@ -193,7 +243,12 @@ pub(super) fn format_reply(reply: &CallReply) -> Option<String> {
                 slots => format!("{} slots {slots:?}", lock.name),
             });
             let locks: Vec<_> = locks.collect();
-            format!("granted token={} to session {}: {}", grant.token, grant.session, locks.join(", "))
+            format!(
+                "granted token={} to session {}: {}",
+                grant.token,
+                grant.session,
+                locks.join(", ")
+            )
         }
         CallReply::LockRelease(v1::LockReleaseReply { depth: 0, .. }) => "released".into(),
         CallReply::LockRelease(reply) => format!("released, {} more to go", reply.depth),

@@ -15,9 +15,13 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
     let (queue, id) = (|| line.plain(0).unwrap().to_owned(), || line.plain(0).unwrap().to_owned());
     let token = || line.plain(1).unwrap().parse().unwrap();
     let text = |name: &str| line.option(name).unwrap_or_default().to_owned();
-    let list = |name: &str| line.option(name).into_iter().flat_map(|all| all.split(',')).map(str::to_owned).collect();
+    let list = |name: &str| {
+        line.option(name).into_iter().flat_map(|all| all.split(',')).map(str::to_owned).collect()
+    };
     Some(match line.verb {
-        "enqueue" => v1::EnqueueRequest { queue: queue(), jobs: jobs(line), ..Default::default() }.into(),
+        "enqueue" => {
+            v1::EnqueueRequest { queue: queue(), jobs: jobs(line), ..Default::default() }.into()
+        }
         "receive" => receive(line, line.plain(0).unwrap()).into(),
         "ack" => {
             let receipts = (0..).step_by(2).map_while(|n| {
@@ -26,7 +30,8 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
             });
             let receive = line.option("receive").map(|queues| receive(line, queues));
             let each = line.has("each");
-            v1::AckRequest { receipts: receipts.collect(), each, receive, ..Default::default() }.into()
+            v1::AckRequest { receipts: receipts.collect(), each, receive, ..Default::default() }
+                .into()
         }
         "nack" => {
             let delay_ms = line.option("delay").map(|_| line.ms("delay"));
@@ -46,11 +51,19 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
         }
         "hand-back" => {
             let stopping = line.has("stopping");
-            v1::JobReleaseRequest { id: id(), token: token(), stopping, ..Default::default() }.into()
+            v1::JobReleaseRequest { id: id(), token: token(), stopping, ..Default::default() }
+                .into()
         }
         "beat" => {
             let (extend_ms, progress) = (line.optional_ms("extend"), text("progress"));
-            v1::JobHeartbeatRequest { id: id(), token: token(), extend_ms, progress, ..Default::default() }.into()
+            v1::JobHeartbeatRequest {
+                id: id(),
+                token: token(),
+                extend_ms,
+                progress,
+                ..Default::default()
+            }
+            .into()
         }
         "queue-cancel-wait" => v1::QueueCancelWaitRequest {
             receiver: id(),
@@ -59,7 +72,9 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
             ..Default::default()
         }
         .into(),
-        "end-receives" => Op::EndReceives { member: MemberId(line.number("member")), boot: line.number("boot") },
+        "end-receives" => {
+            Op::EndReceives { member: MemberId(line.number("member")), boot: line.number("boot") }
+        }
         "cancel-job" => {
             let (reason, force) = (text("reason"), line.has("force"));
             v1::JobCancelRequest { id: id(), reason, force, ..Default::default() }.into()
@@ -81,7 +96,8 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
             let (states, confirm, remove) = (list("states"), text("confirm"), line.has("remove"));
             let ids = (1..).map_while(|n| line.plain(n)).filter(|word| *word != "remove");
             let ids = ids.map(str::to_owned).collect();
-            v1::PurgeRequest { queue: queue(), ids, states, confirm, remove, ..Default::default() }.into()
+            v1::PurgeRequest { queue: queue(), ids, states, confirm, remove, ..Default::default() }
+                .into()
         }
         "queue" => {
             let settings = Some(settings(line));
@@ -93,8 +109,11 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
 
 fn jobs(line: &ScriptLine<'_>) -> Vec<v1::NewJob> {
     let text = |name: &str| line.option(name).unwrap_or_default().to_owned();
-    let scope =
-        if line.option("scope") == Some("started") { v1::MergeScope::UntilStarted } else { v1::MergeScope::UntilDone };
+    let scope = if line.option("scope") == Some("started") {
+        v1::MergeScope::UntilStarted
+    } else {
+        v1::MergeScope::UntilDone
+    };
     let on_duplicate = match line.option("duplicate") {
         None => v1::OnDuplicate::ReturnExisting,
         Some("replace") => v1::OnDuplicate::ReplacePayload,
@@ -119,7 +138,11 @@ fn jobs(line: &ScriptLine<'_>) -> Vec<v1::NewJob> {
         visibility_ms: line.optional_ms("visibility"),
         retention_ms: line.optional_ms("retention"),
         ttl_ms: line.optional_ms("ttl"),
-        headers: line.option("header").into_iter().map(|value| ("header".into(), value.into())).collect(),
+        headers: line
+            .option("header")
+            .into_iter()
+            .map(|value| ("header".into(), value.into()))
+            .collect(),
         ..Default::default()
     };
     (1..).map_while(|n| line.plain(n)).map(job).collect()
@@ -128,7 +151,12 @@ fn jobs(line: &ScriptLine<'_>) -> Vec<v1::NewJob> {
 fn receive(line: &ScriptLine<'_>, queues: &str) -> v1::ReceiveRequest {
     v1::ReceiveRequest {
         queues: queues.split(',').map(str::to_owned).collect(),
-        groups: line.option("groups").into_iter().flat_map(|all| all.split(',')).map(str::to_owned).collect(),
+        groups: line
+            .option("groups")
+            .into_iter()
+            .flat_map(|all| all.split(','))
+            .map(str::to_owned)
+            .collect(),
         max: line.optional("max"),
         wait_ms: line.ms("wait"),
         visibility_ms: line.optional_ms("visibility"),
@@ -173,7 +201,11 @@ fn settings(line: &ScriptLine<'_>) -> v1::QueueSettings {
 }
 
 fn short(text: &str) -> String {
-    if text.len() > 40 { format!("{} bytes", text.len()) } else { text.escape_default().to_string() }
+    if text.len() > 40 {
+        format!("{} bytes", text.len())
+    } else {
+        text.escape_default().to_string()
+    }
 }
 
 pub(super) fn format_reply(reply: &CallReply) -> Option<String> {
@@ -184,7 +216,11 @@ pub(super) fn format_reply(reply: &CallReply) -> Option<String> {
                 format!(
                     " {}{}",
                     job.id,
-                    if job.duplicate { format!(" (duplicate, {})", job.state()) } else { String::new() }
+                    if job.duplicate {
+                        format!(" (duplicate, {})", job.state())
+                    } else {
+                        String::new()
+                    }
                 )
             });
             format!("enqueued{}", jobs.collect::<String>())
@@ -195,7 +231,11 @@ pub(super) fn format_reply(reply: &CallReply) -> Option<String> {
                 Some(error) => format!("refused {}: {}, ", one.id, error.message),
             });
             let jobs = received.jobs.iter().map(|job| {
-                let tenant = if job.tenant.is_empty() { String::new() } else { format!(" of {}", short(&job.tenant)) };
+                let tenant = if job.tenant.is_empty() {
+                    String::new()
+                } else {
+                    format!(" of {}", short(&job.tenant))
+                };
                 format!(
                     "{} token={} `{}`{tenant} attempt {}/{} for {}ms after {}ms",
                     job.id,
@@ -207,23 +247,45 @@ pub(super) fn format_reply(reply: &CallReply) -> Option<String> {
                     job.age_ms
                 )
             });
-            let waited =
-                if received.waited_ms > 0 { format!(" waited {}ms", received.waited_ms) } else { String::new() };
-            format!("{}received [{}]{waited}", settled.collect::<String>(), jobs.collect::<Vec<_>>().join(", "))
+            let waited = if received.waited_ms > 0 {
+                format!(" waited {}ms", received.waited_ms)
+            } else {
+                String::new()
+            };
+            format!(
+                "{}received [{}]{waited}",
+                settled.collect::<String>(),
+                jobs.collect::<Vec<_>>().join(", ")
+            )
         }
         CallReply::JobNack(moved) | CallReply::JobRelease(moved) | CallReply::JobCancel(moved) => {
-            let delay = if moved.delay_ms > 0 { format!(" for {}ms", moved.delay_ms) } else { String::new() };
+            let delay = if moved.delay_ms > 0 {
+                format!(" for {}ms", moved.delay_ms)
+            } else {
+                String::new()
+            };
             format!("now {}{delay}, attempt {}", moved.state, moved.attempt)
         }
         CallReply::JobHeartbeat(beat) => {
             let cancel = if beat.cancel_requested { ", cancel" } else { "" };
-            format!("{}ms left{cancel}{}", beat.remaining_ms, if beat.should_yield { ", yield" } else { "" })
+            format!(
+                "{}ms left{cancel}{}",
+                beat.remaining_ms,
+                if beat.should_yield { ", yield" } else { "" }
+            )
         }
         CallReply::QueueCancelWait(left) => format!("left {}", left.waits),
         CallReply::JobRedrive(swept) | CallReply::JobPurge(swept) => {
-            let next = if swept.next.is_empty() { String::new() } else { format!(", continue after {}", swept.next) };
+            let next = if swept.next.is_empty() {
+                String::new()
+            } else {
+                format!(", continue after {}", swept.next)
+            };
             let holder = if swept.key_holder.is_empty() { "" } else { ": their key has " };
-            format!("swept {} skipped {}{holder}{}{next}", swept.count, swept.skipped, swept.key_holder)
+            format!(
+                "swept {} skipped {}{holder}{}{next}",
+                swept.count, swept.skipped, swept.key_holder
+            )
         }
         CallReply::QueueConfigure(reply) => {
             let weights = reply.settings.iter().flat_map(|settings| &settings.weights);
@@ -234,12 +296,21 @@ pub(super) fn format_reply(reply: &CallReply) -> Option<String> {
     })
 }
 
-pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
+pub(super) fn show(
+    machine: &Machine,
+    namespace: NamespaceId,
+    topic: &str,
+    rest: &[&str],
+) -> Option<String> {
     let context = QueryContext::new(machine, namespace);
     let word = |n: usize| rest.get(n).copied().unwrap_or_default().to_owned();
     let query = match topic {
         "queue" => Query::QueueGet(v1::QueueGetRequest { name: word(0), ..Default::default() }),
-        "jobs" => Query::JobList(v1::JobListRequest { queue: word(0), state: word(1), ..Default::default() }),
+        "jobs" => Query::JobList(v1::JobListRequest {
+            queue: word(0),
+            state: word(1),
+            ..Default::default()
+        }),
         "job" => Query::JobGet(v1::JobGetRequest { id: word(0), ..Default::default() }),
         _ => return None,
     };
@@ -262,7 +333,11 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest:
             )
         }
         Ok(QueryReply::JobList(found)) => {
-            let jobs: Vec<_> = found.jobs.iter().map(|job| format!("{} `{}`", job.id, short(&job.payload))).collect();
+            let jobs: Vec<_> = found
+                .jobs
+                .iter()
+                .map(|job| format!("{} `{}`", job.id, short(&job.payload)))
+                .collect();
             format!("{} [{}]", rest[1], jobs.join(", "))
         }
         Ok(QueryReply::JobGet(v1::JobGetReply { job: Some(job), .. })) => {
@@ -271,10 +346,15 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest:
             let reason = format!("{}{}", job.reason, short(&job.result));
             let end = if is_over { format!(" `{reason}` until {until}") } else { String::new() };
             let past = job.attempts.iter();
-            let past = past.map(|p| format!("\n  attempt {} token={} {} `{}`", p.attempt, p.token, p.how, p.error));
+            let past = past.map(|p| {
+                format!("\n  attempt {} token={} {} `{}`", p.attempt, p.token, p.how, p.error)
+            });
             let (id, queue, state) = (job.id, job.queue, job.state);
             let past = past.collect::<String>();
-            format!("job {id} in {queue} {state} attempt={} token={}{end}{past}", job.attempt, job.token)
+            format!(
+                "job {id} in {queue} {state} attempt={} token={}{end}{past}",
+                job.attempt, job.token
+            )
         }
         Ok(_) => unreachable!(),
     })

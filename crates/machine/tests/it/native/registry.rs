@@ -19,8 +19,17 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
             v1::ServiceDeregisterRequest { service, instance, token, ..Default::default() }.into()
         }
         "heartbeat" => {
-            let ((service, instance), health, reason) = (named()?, health(line).into(), reason.into());
-            v1::ServiceHeartbeatRequest { service, instance, token, health, reason, ..Default::default() }.into()
+            let ((service, instance), health, reason) =
+                (named()?, health(line).into(), reason.into());
+            v1::ServiceHeartbeatRequest {
+                service,
+                instance,
+                token,
+                health,
+                reason,
+                ..Default::default()
+            }
+            .into()
         }
         "drain" | "undrain" => {
             let ((service, instance), undo) = (named()?, line.verb == "undrain");
@@ -28,7 +37,8 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
         }
         "probed" => {
             let (service, instance) = named()?;
-            let (service, instance, token) = (service.into(), instance.into(), Revision(token.unwrap_or(0)));
+            let (service, instance, token) =
+                (service.into(), instance.into(), Revision(token.unwrap_or(0)));
             let (term, health, reason) = (line.number("term"), health(line), reason.into());
             Op::Probed(Box::new(ProbeResult { service, instance, token, term, health, reason }))
         }
@@ -49,22 +59,33 @@ fn health(line: &ScriptLine<'_>) -> Health {
     }
 }
 
-fn register(line: &ScriptLine<'_>, (service, instance): (String, String)) -> v1::ServiceRegisterRequest {
-    let or = |name: &str, default: u64| if line.option(name).is_some() { line.number(name) } else { default };
+fn register(
+    line: &ScriptLine<'_>,
+    (service, instance): (String, String),
+) -> v1::ServiceRegisterRequest {
+    let or = |name: &str, default: u64| {
+        if line.option(name).is_some() { line.number(name) } else { default }
+    };
     let probe = match line.plain(1) {
         Some("tcp") => Some(Kind::Tcp(v1::TcpProbe {})),
-        Some("http") => Some(Kind::Http(v1::HttpProbe { path: line.option("path").unwrap_or("/health").into() })),
+        Some("http") => Some(Kind::Http(v1::HttpProbe {
+            path: line.option("path").unwrap_or("/health").into(),
+        })),
         Some("grpc") => Some(Kind::Grpc(v1::GrpcProbe::default())),
         _ => None,
     };
     let check = match (line.option("ttl"), probe) {
-        (Some(_), _) => Some(v1::ServiceCheck { kind: Some(Kind::TtlMs(line.ms("ttl"))), ..Default::default() }),
+        (Some(_), _) => {
+            Some(v1::ServiceCheck { kind: Some(Kind::TtlMs(line.ms("ttl"))), ..Default::default() })
+        }
         (None, Some(probe)) => Some(v1::ServiceCheck {
             kind: Some(probe),
             port: line.optional("check-port"),
             interval_ms: line.optional_ms("interval"),
             failures_before_critical: line.optional("failures"),
-            tls: line.option("server-name").map(|name| v1::ProbeTls { server_name: name.into(), skip_verify: false }),
+            tls: line
+                .option("server-name")
+                .map(|name| v1::ProbeTls { server_name: name.into(), skip_verify: false }),
             ..Default::default()
         }),
         (None, None) => None,
@@ -75,7 +96,9 @@ fn register(line: &ScriptLine<'_>, (service, instance): (String, String)) -> v1:
         address: line.option("address").unwrap_or("10.0.0.1").into(),
         port: or("port", 80) as u32,
         host: line.option("host").unwrap_or_default().into(),
-        tags: line.option("tags").map_or(Vec::new(), |tags| tags.split(',').map(Into::into).collect()),
+        tags: line
+            .option("tags")
+            .map_or(Vec::new(), |tags| tags.split(',').map(Into::into).collect()),
         weight: line.optional("weight"),
         session: line.number("session"),
         check,
@@ -85,20 +108,31 @@ fn register(line: &ScriptLine<'_>, (service, instance): (String, String)) -> v1:
     }
 }
 
-pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
+pub(super) fn show(
+    machine: &Machine,
+    namespace: NamespaceId,
+    topic: &str,
+    rest: &[&str],
+) -> Option<String> {
     match (topic, rest) {
         ("services", []) => {
-            let rendered: Vec<_> = machine.services(namespace, "").map(|it| service(machine, namespace, &it)).collect();
+            let rendered: Vec<_> = machine
+                .services(namespace, "")
+                .map(|it| service(machine, namespace, &it))
+                .collect();
             Some(format!("services [{}]", rendered.join("; ")))
         }
         ("service", [name]) => {
-            let Some(info) = machine.service(namespace, name) else { return Some(format!("no service {name}")) };
+            let Some(info) = machine.service(namespace, name) else {
+                return Some(format!("no service {name}"));
+            };
             let mut out = service(machine, namespace, &info);
             for (id, one, kept) in machine.instances(namespace, name) {
                 let pulse = machine
                     .check_deadline(namespace, name, id)
                     .map_or(String::new(), |at| format!(" pulse until {at}"));
-                let leaves = one.deregister_at.map_or(String::new(), |at| format!(" leaves at {at}"));
+                let leaves =
+                    one.deregister_at.map_or(String::new(), |at| format!(" leaves at {at}"));
                 let kept = if kept { " kept" } else { "" };
                 out += &format!(
                     "\n  {id} token={} revision={} {}:{} {:?} `{}` since {}{leaves}{pulse}{kept}",
@@ -127,12 +161,24 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest:
 }
 
 fn service(machine: &Machine, namespace: NamespaceId, it: &v1::ServiceSummary) -> String {
-    let v1::ServiceSummary { service: name, index, passing, warning, critical, draining, guard_percent, .. } = it;
-    let since = machine.object::<Service>(namespace, name.as_bytes()).and_then(|service| service.guarded);
+    let v1::ServiceSummary {
+        service: name,
+        index,
+        passing,
+        warning,
+        critical,
+        draining,
+        guard_percent,
+        ..
+    } = it;
+    let since =
+        machine.object::<Service>(namespace, name.as_bytes()).and_then(|service| service.guarded);
     let guard = match (guard_percent, since) {
         (0, _) => String::new(),
         (percent, None) => format!(" guard={percent}%"),
         (percent, Some((_, since))) => format!(" guard={percent}% on since {since}"),
     };
-    format!("{name} index={index} up={passing}+{warning} critical={critical} draining={draining}{guard}")
+    format!(
+        "{name} index={index} up={passing}+{warning} critical={critical} draining={draining}{guard}"
+    )
 }

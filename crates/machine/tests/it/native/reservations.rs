@@ -14,12 +14,24 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
     let key = || line.option("key").unwrap_or_default().to_owned();
     let hold = || (name(), number(1), number(2));
     Some(match line.verb {
-        "pool-create" => v1::PoolCreateRequest { name: name(), capacity: number(1), ..Default::default() }.into(),
-        "pool-resize" => v1::PoolResizeRequest { name: name(), capacity: Some(number(1)), ..Default::default() }.into(),
-        "pool-restock" => v1::PoolRestockRequest { name: name(), quantity: number(1), ..Default::default() }.into(),
-        "pool-return" => {
-            v1::PoolReturnRequest { name: name(), quantity: number(1), key: key(), ..Default::default() }.into()
+        "pool-create" => {
+            v1::PoolCreateRequest { name: name(), capacity: number(1), ..Default::default() }.into()
         }
+        "pool-resize" => {
+            v1::PoolResizeRequest { name: name(), capacity: Some(number(1)), ..Default::default() }
+                .into()
+        }
+        "pool-restock" => {
+            v1::PoolRestockRequest { name: name(), quantity: number(1), ..Default::default() }
+                .into()
+        }
+        "pool-return" => v1::PoolReturnRequest {
+            name: name(),
+            quantity: number(1),
+            key: key(),
+            ..Default::default()
+        }
+        .into(),
         "pool-delete" => v1::PoolDeleteRequest { name: name(), ..Default::default() }.into(),
         "reserve" => {
             let wait = match line.option("wait") {
@@ -66,21 +78,28 @@ fn extend((pool, id, token): HoldRef, hold_ms: Option<u64>) -> Op {
 }
 
 /// `show pool P`: the pool, its holds and its waiters.
-pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
+pub(super) fn show(
+    machine: &Machine,
+    namespace: NamespaceId,
+    topic: &str,
+    rest: &[&str],
+) -> Option<String> {
     let ("pool", [name]) = (topic, rest) else { return None };
     let Some(pool) = machine.object::<Pool>(namespace, name.as_bytes()) else {
         return Some(format!("no pool {name}"));
     };
     let now = machine.stamp().0;
     let hold = |hold: v1::Hold| {
-        let owner = if hold.owner_id.is_empty() { String::new() } else { format!(" ({})", hold.owner_id) };
+        let owner =
+            if hold.owner_id.is_empty() { String::new() } else { format!(" ({})", hold.owner_id) };
         let (id, token, until) = (hold.id, hold.token, now + hold.remaining_ms);
         let state = hold.state().as_str_name().to_lowercase();
         format!("\n  {id} token={token} {} {state}{owner} until {until}", hold.quantity)
     };
     let holds: Vec<_> = machine.pool_holds(namespace, name, 0).map(hold).collect();
-    let waiter =
-        |waiter: v1::PoolWaiter| format!("\n  waits for {} until {}", waiter.quantity, now + waiter.wait_remaining_ms);
+    let waiter = |waiter: v1::PoolWaiter| {
+        format!("\n  waits for {} until {}", waiter.quantity, now + waiter.wait_remaining_ms)
+    };
     let waiters: Vec<_> = machine.pool_waiters(namespace, name).map(waiter).collect();
     let (capacity, held, confirmed) = (pool.capacity, pool.held, pool.confirmed);
     let lists = format!("{}{}", holds.concat(), waiters.concat());
@@ -122,12 +141,17 @@ impl Buyers {
             waiting: Vec::new(),
         };
         buyers.apply(Op::RaiseVersion { to: CLUSTER_VERSION });
-        buyers.apply(v1::PoolCreateRequest { name: "p".into(), capacity: 20, ..Default::default() }.into());
+        buyers.apply(
+            v1::PoolCreateRequest { name: "p".into(), capacity: 20, ..Default::default() }.into(),
+        );
         buyers
     }
 
     fn below(&mut self, n: u64) -> u64 {
-        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.random = self
+            .random
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (self.random >> 33) % n
     }
 
@@ -212,7 +236,8 @@ impl Buyers {
             if let Some(held) = granted {
                 // Grants are FIFO: no caller that asked earlier may still be waiting.
                 let overtaken = self.waiting.iter().filter(|&&earlier| earlier < ticket.number);
-                let mut overtaken = overtaken.filter(|&&earlier| !out.replies.iter().any(|(t, _)| t.number == earlier));
+                let mut overtaken = overtaken
+                    .filter(|&&earlier| !out.replies.iter().any(|(t, _)| t.number == earlier));
                 assert_eq!(overtaken.next(), None, "{} was granted before", ticket.number);
                 self.holds.push(held);
             }
@@ -232,12 +257,18 @@ impl Buyers {
         assert_eq!(standing.iter().map(|hold| hold.quantity).sum::<u64>(), pool.held);
         for hold in standing {
             assert!(hold.remaining_ms > 0, "an expired hold stands: {hold:?}");
-            assert!(hold.session == 0 || m.session(SessionId(hold.session)).is_some(), "its session is gone: {hold:?}");
+            assert!(
+                hold.session == 0 || m.session(SessionId(hold.session)).is_some(),
+                "its session is gone: {hold:?}"
+            );
         }
         let waiters: Vec<_> = m.pool_waiters(NamespaceId::DEFAULT, "p").collect();
         assert_eq!(waiters.len(), self.waiting.len());
         if let Some(head) = waiters.first() {
-            assert!(head.quantity > pool.available(), "the first one waits for what is there: {head:?}, {pool:?}");
+            assert!(
+                head.quantity > pool.available(),
+                "the first one waits for what is there: {head:?}, {pool:?}"
+            );
         }
     }
 }

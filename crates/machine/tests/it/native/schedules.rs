@@ -11,9 +11,13 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
     let name = || line.plain(0).unwrap().trim_matches('\'').to_owned();
     Some(match line.verb {
         "schedule" => put(line, name()).into(),
-        "schedule-delete" => v1::ScheduleDeleteRequest { name: name(), ..Default::default() }.into(),
+        "schedule-delete" => {
+            v1::ScheduleDeleteRequest { name: name(), ..Default::default() }.into()
+        }
         "schedule-pause" => v1::SchedulePauseRequest { name: name(), ..Default::default() }.into(),
-        "schedule-resume" => v1::ScheduleResumeRequest { name: name(), ..Default::default() }.into(),
+        "schedule-resume" => {
+            v1::ScheduleResumeRequest { name: name(), ..Default::default() }.into()
+        }
         "schedule-run" => v1::ScheduleRunRequest { name: name(), ..Default::default() }.into(),
         "schedule-tick" => Op::Tick(Box::new(ScheduleTick {
             name: name().into(),
@@ -47,7 +51,12 @@ fn put(line: &ScriptLine<'_>, name: String) -> v1::SchedulePutRequest {
     }
 }
 
-pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
+pub(super) fn show(
+    machine: &Machine,
+    namespace: NamespaceId,
+    topic: &str,
+    rest: &[&str],
+) -> Option<String> {
     let text = match (topic, rest) {
         ("schedule", [name]) => match machine.object::<Schedule>(namespace, name.as_bytes()) {
             None => format!("no schedule {name}"),
@@ -67,14 +76,21 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest:
             ),
         },
         ("runs", [name]) => {
-            let query = Query::ScheduleGet(v1::ScheduleGetRequest { name: (*name).into(), ..Default::default() });
-            let Ok(QueryReply::ScheduleGet(reply)) =
-                query.run(&QueryContext { wall: machine.wall().0, ..QueryContext::new(machine, namespace) })
-            else {
+            let query = Query::ScheduleGet(v1::ScheduleGetRequest {
+                name: (*name).into(),
+                ..Default::default()
+            });
+            let Ok(QueryReply::ScheduleGet(reply)) = query.run(&QueryContext {
+                wall: machine.wall().0,
+                ..QueryContext::new(machine, namespace)
+            }) else {
                 return None;
             };
-            let v1::Schedule { state, skipped, job_id, last_run_state, failed_job_id, .. } = reply.schedule?;
-            format!("{state}: last=[{job_id} {last_run_state}] failed=[{failed_job_id}] skipped={skipped}")
+            let v1::Schedule { state, skipped, job_id, last_run_state, failed_job_id, .. } =
+                reply.schedule?;
+            format!(
+                "{state}: last=[{job_id} {last_run_state}] failed=[{failed_job_id}] skipped={skipped}"
+            )
         }
         ("ahead", [now]) => {
             let ahead = machine.schedules_ahead(now.parse().unwrap(), 10);
@@ -90,7 +106,8 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest:
                 names.push(due.name.to_string());
                 last = Some(due);
             }
-            let then = machine.next_schedule(at).map_or_else(String::new, |then| format!(", then {then}"));
+            let then =
+                machine.next_schedule(at).map_or_else(String::new, |then| format!(", then {then}"));
             format!("due at {now} [{}]{then}", names.join(" "))
         }
         _ => return None,

@@ -2,8 +2,8 @@
 
 use super::ScriptLine;
 use tenure_machine::{
-    Condition, CounterWithin, Health, HeldAttempt, HeldLock, JobId, Op, Receipt, RecordName, Relation, Revision,
-    SessionId, v1,
+    Condition, CounterWithin, Health, HeldAttempt, HeldLock, JobId, Op, Receipt, RecordName,
+    Relation, Revision, SessionId, v1,
 };
 
 /// Parses `explain`, which must come first in the `otherwise` branch, and `require CONDITION`,
@@ -11,7 +11,9 @@ use tenure_machine::{
 pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
     match line.verb {
         "explain" => Some(Op::Explain),
-        "require" => condition(line.words[0]).map(|(_, condition)| Op::Require(Box::new(condition))),
+        "require" => {
+            condition(line.words[0]).map(|(_, condition)| Op::Require(Box::new(condition)))
+        }
         _ => None,
     }
 }
@@ -31,14 +33,18 @@ pub(crate) fn condition(word: &str) -> Option<(Relation, Condition)> {
         "held" => {
             let (name, proof) = rest.split_once('/').unwrap();
             let (token, session) = proof.split_once('@').unwrap_or((proof, "0"));
-            let (token, session) = (Revision(token.parse().unwrap()), SessionId(session.parse().unwrap()));
+            let (token, session) =
+                (Revision(token.parse().unwrap()), SessionId(session.parse().unwrap()));
             Condition::LockHeld(HeldLock { name: name.as_bytes().into(), token, session })
         }
         "absent" => Condition::NotDone(RecordName::sorted("", rest)),
         "attempt" => {
             let (key, attempt) = rest.split_once('/').unwrap();
             let name = RecordName::new("", key);
-            Condition::AttemptValid(HeldAttempt { name, attempt: Revision(attempt.parse().unwrap()) })
+            Condition::AttemptValid(HeldAttempt {
+                name,
+                attempt: Revision(attempt.parse().unwrap()),
+            })
         }
         "receipt" => {
             let (id, token) = rest.split_once('/').unwrap();
@@ -57,13 +63,21 @@ pub(crate) fn condition(word: &str) -> Option<(Relation, Condition)> {
         }
         "schedule" => {
             let (name, changed) = rest.split_once('@').unwrap();
-            Condition::ScheduleAt(v1::ScheduleAt { name: name.into(), revision: changed.parse().unwrap() })
+            Condition::ScheduleAt(v1::ScheduleAt {
+                name: name.into(),
+                revision: changed.parse().unwrap(),
+            })
         }
         "registered" => {
             let mut parts = rest.split('/');
             let (service, instance) = (parts.next().unwrap().into(), parts.next().unwrap().into());
             let token = parts.next().map(|token| token.parse().unwrap());
-            Condition::Registered(v1::RegisteredInstance { service, instance, token, health: Vec::new() })
+            Condition::Registered(v1::RegisteredInstance {
+                service,
+                instance,
+                token,
+                health: Vec::new(),
+            })
         }
         "passing" => {
             let (service, instance) = rest.split_once('/').unwrap();

@@ -34,13 +34,16 @@ const PIPELINE: &str = "/tenure.v1.Pipeline/Stream";
 const DATA_BYTES: usize = 40 << 10;
 
 pub(super) fn descriptors() -> &'static DescriptorPool {
-    static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| DescriptorPool::decode(tenure_wire::DESCRIPTORS).unwrap());
+    static POOL: LazyLock<DescriptorPool> =
+        LazyLock::new(|| DescriptorPool::decode(tenure_wire::DESCRIPTORS).unwrap());
     &POOL
 }
 
 fn method(path: &str) -> MethodDescriptor {
     let (service, name) = path[1..].split_once('/').unwrap();
-    let found = descriptors().get_service_by_name(service).and_then(|it| it.methods().find(|it| it.name() == name));
+    let found = descriptors()
+        .get_service_by_name(service)
+        .and_then(|it| it.methods().find(|it| it.name() == name));
     found.unwrap_or_else(|| panic!("unknown method {path}"))
 }
 
@@ -142,12 +145,16 @@ impl Member {
             audit_log: Some(directory.path().join("audit.log")),
             bcrypt_cost: 4,
             active_checks: false,
-            client_tls: uses_tls.then(|| TlsSettings { client_cert_auth: true, ..TlsSettings::default() }),
+            client_tls: uses_tls
+                .then(|| TlsSettings { client_cert_auth: true, ..TlsSettings::default() }),
             cluster_secret: Some(secrets.clone()),
             ..crate::config(&directory.path().join("data"))
         };
         let users = [(User::Root, "root"), (User::Eve, "eve"), (User::Stranger, "stranger")];
-        let connectors = users.into_iter().filter(|_| uses_tls).map(|(user, name)| (user, connector(&secrets, name)));
+        let connectors = users
+            .into_iter()
+            .filter(|_| uses_tls)
+            .map(|(user, name)| (user, connector(&secrets, name)));
         let server = Server::start(config.clone()).await.unwrap();
         let mut member = Self {
             consul: server.address(),
@@ -192,8 +199,15 @@ impl Member {
     /// Restarts the member with `--audit-required`, and waits until its log cannot be written.
     pub(super) async fn break_audit_log(&mut self) {
         let audit_log = Some("/dev/full".into());
-        self.restart(Config { audit_log, audit_reads: true, audit_required: true, ..self.config.clone() }).await;
-        let is_broken = async || self.ask("GET:/metrics").await.contains(b"\ntenure_audit_writable 0");
+        self.restart(Config {
+            audit_log,
+            audit_reads: true,
+            audit_required: true,
+            ..self.config.clone()
+        })
+        .await;
+        let is_broken =
+            async || self.ask("GET:/metrics").await.contains(b"\ntenure_audit_writable 0");
         until("a log that cannot be written", is_broken).await;
     }
 
@@ -228,7 +242,10 @@ impl Member {
     /// The bytes of responses and watches that are charged to the memory budget.
     pub(super) async fn charged_bytes(&self) -> usize {
         let page = self.ask("GET:/metrics").await.body;
-        let gauges = str::from_utf8(&page).unwrap().lines().filter_map(|it| it.strip_prefix("tenure_buffer_bytes{"));
+        let gauges = str::from_utf8(&page)
+            .unwrap()
+            .lines()
+            .filter_map(|it| it.strip_prefix("tenure_buffer_bytes{"));
         let gauges = gauges.filter(|gauge| !gauge.contains("request"));
         gauges.map(|gauge| gauge.split_once(' ').unwrap().1.parse::<usize>().unwrap()).sum()
     }
@@ -245,7 +262,11 @@ impl Member {
     pub(super) async fn run(&mut self, step: &Step, faults: &mut Faults) -> (Response, bool) {
         let (response, has_changed) = self.send(step, User::Root).await;
         let expected = if step.has("fails") { Outcome::Failed } else { Outcome::Done };
-        faults.check(response.outcome == expected, step, format!("expected {expected:?} for root: {response}"));
+        faults.check(
+            response.outcome == expected,
+            step,
+            format!("expected {expected:?} for root: {response}"),
+        );
         (response, has_changed)
     }
 
@@ -262,10 +283,14 @@ impl Member {
                 _ => self.send_raw(step, user, 1).await,
             };
             let (outcome, body) = receive(sent, step, is_piped).await;
-            (Response { outcome, body, address }, self.revision().await != before && !step.has("background"))
+            (
+                Response { outcome, body, address },
+                self.revision().await != before && !step.has("background"),
+            )
         };
         let exchanged = tokio::time::timeout(TIMEOUT, exchange).await;
-        let (response, has_changed) = exchanged.unwrap_or_else(|_| panic!("{step} hangs for {user:?}"));
+        let (response, has_changed) =
+            exchanged.unwrap_or_else(|_| panic!("{step} hangs for {user:?}"));
         if user == User::Root && response.outcome == Outcome::Done {
             self.keep(step, &response.body);
         }
@@ -300,17 +325,22 @@ impl Member {
         if self.transport == Transport::Direct || !step.name.starts_with("/tenure.") {
             return false;
         }
-        let probe = format!(r#"reads {PIPELINE} {{"requests": [{{"method": "{}", "body": "/w=="}}]}}"#, step.name);
+        let probe = format!(
+            r#"reads {PIPELINE} {{"requests": [{{"method": "{}", "body": "/w=="}}]}}"#,
+            step.name
+        );
         let probe = Step::parse(String::new(), &probe);
         let (sent, _) = self.send_http(&probe, User::Root, false, true).await;
-        !String::from_utf8_lossy(&receive(sent, &probe, false).await.1).contains("cannot be sent on a pipeline")
+        !String::from_utf8_lossy(&receive(sent, &probe, false).await.1)
+            .contains("cannot be sent on a pipeline")
     }
 
     fn keep(&mut self, step: &Step, body: &Bytes) {
         for (name, pointer) in &step.kept {
             let json = || match step.target {
                 Target::Grpc => {
-                    let message = DynamicMessage::decode(method(&step.name).output(), body.clone()).unwrap();
+                    let message =
+                        DynamicMessage::decode(method(&step.name).output(), body.clone()).unwrap();
                     serde_json::to_value(message).unwrap()
                 }
                 _ => serde_json::from_slice(body).unwrap(),
@@ -332,7 +362,10 @@ impl Member {
         let first = parts.next().unwrap().to_owned();
         parts.fold(first, |text, part| {
             let (name, rest) = part.split_once('>').unwrap();
-            let value = self.values.get(&format!("<{name}>")).map_or("0", |value| str::from_utf8(value).unwrap());
+            let value = self
+                .values
+                .get(&format!("<{name}>"))
+                .map_or("0", |value| str::from_utf8(value).unwrap());
             text + value + rest
         })
     }
@@ -341,7 +374,8 @@ impl Member {
         let socket = loop {
             let socket = TcpSocket::new_v4().unwrap();
             socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
-            let (address, mut used) = (socket.local_addr().unwrap(), self.addresses.lock().unwrap());
+            let (address, mut used) =
+                (socket.local_addr().unwrap(), self.addresses.lock().unwrap());
             if !used.contains(&address) {
                 used.push(address);
                 break socket;
@@ -351,14 +385,22 @@ impl Member {
         stream.set_nodelay(true).unwrap();
         let address = stream.local_addr().unwrap().to_string();
         match self.connectors.iter().find(|(known, _)| *known == user) {
-            Some((_, tls)) => (Box::new(tls.connect(to.ip().into(), stream).await.unwrap()), address),
+            Some((_, tls)) => {
+                (Box::new(tls.connect(to.ip().into(), stream).await.unwrap()), address)
+            }
             None => (Box::new(stream), address),
         }
     }
 
     // ---- gRPC and Consul, both over HTTP/2 ----
 
-    async fn send_http(&self, step: &Step, user: User, is_piped: bool, reads: bool) -> (Sent, String) {
+    async fn send_http(
+        &self,
+        step: &Step,
+        user: User,
+        is_piped: bool,
+        reads: bool,
+    ) -> (Sent, String) {
         let mut request = http::Request::builder();
         let (to, path, body) = match &step.target {
             Target::Consul(method, url) => {
@@ -367,14 +409,19 @@ impl Member {
                     let body = self.fill(&step.body);
                     serde_json::from_str::<String>(&body).unwrap_or(body).into()
                 });
-                (if url.starts_with("/v1/") { self.consul } else { self.server.address() }, self.fill(url), body)
+                (
+                    if url.starts_with("/v1/") { self.consul } else { self.server.address() },
+                    self.fill(url),
+                    body,
+                )
             }
             _ => {
                 request = request.method("POST").header("content-type", "application/grpc");
                 let (mut path, mut message) = (step.name.clone(), self.message(step));
                 if is_piped {
                     let requests = vec![v1::Request { id: 1, method: path, body: message.into() }];
-                    (path, message) = (PIPELINE.to_owned(), v1::Requests { requests }.encode_to_vec());
+                    (path, message) =
+                        (PIPELINE.to_owned(), v1::Requests { requests }.encode_to_vec());
                 }
                 let mut framed = BytesMut::new();
                 frame(&message, &mut framed);
@@ -393,14 +440,18 @@ impl Member {
         }
         let (socket, address) = self.connect(to, user).await;
         let mut builder = h2::client::Builder::new();
-        let handshake = builder.initial_window_size(if reads { 1 << 20 } else { 0 }).handshake::<_, Bytes>(socket);
+        let handshake = builder
+            .initial_window_size(if reads { 1 << 20 } else { 0 })
+            .handshake::<_, Bytes>(socket);
         let (client, connection) = handshake.await.unwrap();
         let mut tasks = JoinSet::new();
         tasks.spawn(async { drop(connection.await) });
         let request = request.uri(format!("http://{to}{path}")).body(()).unwrap();
-        let (response, mut stream) = client.ready().await.unwrap().send_request(request, false).unwrap();
+        let (response, mut stream) =
+            client.ready().await.unwrap().send_request(request, false).unwrap();
         // A stream of requests stays open. The member may already have refused the request.
-        let is_stream = is_piped || (matches!(step.target, Target::Grpc) && method(&step.name).is_client_streaming());
+        let is_stream = is_piped
+            || (matches!(step.target, Target::Grpc) && method(&step.name).is_client_streaming());
         let _ = stream.send_data(body, !is_stream);
         (Sent::Http { response, _request: stream, _connection: tasks }, address)
     }
@@ -408,14 +459,17 @@ impl Member {
     fn message(&self, step: &Step) -> Vec<u8> {
         fn encode_bytes(value: &mut Value) {
             match value {
-                Value::String(text) if text.starts_with("b:") => *text = STANDARD.encode(&text[2..]),
+                Value::String(text) if text.starts_with("b:") => {
+                    *text = STANDARD.encode(&text[2..])
+                }
                 Value::Array(all) => all.iter_mut().for_each(encode_bytes),
                 Value::Object(all) => all.values_mut().for_each(encode_bytes),
                 _ => {}
             }
         }
         let text = if step.body.is_empty() { "{}".to_owned() } else { self.fill(&step.body) };
-        let mut json: Value = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{step}: {error}"));
+        let mut json: Value =
+            serde_json::from_str(&text).unwrap_or_else(|error| panic!("{step}: {error}"));
         encode_bytes(&mut json);
         let message = DynamicMessage::deserialize(method(&step.name).input(), json);
         message.unwrap_or_else(|error| panic!("{step}: {error}")).encode_to_vec()
@@ -482,11 +536,13 @@ fn connector(secrets: &str, name: &str) -> TlsConnector {
     let files = Certs::new(secrets).unwrap().client(name, Duration::from_millis(HOUR_MS)).unwrap();
     let file = Path::new(name);
     let chain = tenure_certs::own_chain(file, files.cert.as_bytes()).unwrap();
-    let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_root_certificates(tenure_certs::roots(file, files.ca.as_bytes()).unwrap())
-        .with_client_auth_cert(chain, tenure_certs::key(file, files.key.as_bytes()).unwrap());
+    let config = rustls::ClientConfig::builder_with_provider(Arc::new(
+        rustls::crypto::ring::default_provider(),
+    ))
+    .with_safe_default_protocol_versions()
+    .unwrap()
+    .with_root_certificates(tenure_certs::roots(file, files.ca.as_bytes()).unwrap())
+    .with_client_auth_cert(chain, tenure_certs::key(file, files.key.as_bytes()).unwrap());
     TlsConnector::from(Arc::new(config.unwrap()))
 }
 
@@ -510,7 +566,9 @@ async fn receive(sent: Sent, step: &Step, is_piped: bool) -> (Outcome, Bytes) {
             (Outcome::Done, text.into())
         }
         (Sent::Raw(RawSocket(mut socket)), _) => loop {
-            let Some(frame) = read_frame(&mut socket).await else { return (Outcome::Failed, "closed".into()) };
+            let Some(frame) = read_frame(&mut socket).await else {
+                return (Outcome::Failed, "closed".into());
+            };
             let int = |at: usize| i32::from_be_bytes(frame[at..at + 4].try_into().unwrap());
             let outcome = match (int(0), int(12)) {
                 // A watch event.
@@ -535,22 +593,29 @@ async fn receive(sent: Sent, step: &Step, is_piped: bool) -> (Outcome, Bytes) {
             };
             (outcome, all.into())
         }
-        (Sent::Http { response, _request, _connection }, _) => match receive_grpc(response.await.unwrap()).await {
-            (Outcome::Done, message) if is_piped => {
-                match v1::Replies::decode(message).unwrap().replies.remove(0).result.unwrap() {
-                    v1::reply::Result::Message(message) => (Outcome::Done, message),
-                    v1::reply::Result::Error(error) => {
-                        let is_denied = ["DENIED", "UNAUTHENTICATED"].contains(&&*error.code);
-                        (if is_denied { Outcome::Denied } else { Outcome::Failed }, error.message.into())
+        (Sent::Http { response, _request, _connection }, _) => {
+            match receive_grpc(response.await.unwrap()).await {
+                (Outcome::Done, message) if is_piped => {
+                    match v1::Replies::decode(message).unwrap().replies.remove(0).result.unwrap() {
+                        v1::reply::Result::Message(message) => (Outcome::Done, message),
+                        v1::reply::Result::Error(error) => {
+                            let is_denied = ["DENIED", "UNAUTHENTICATED"].contains(&&*error.code);
+                            (
+                                if is_denied { Outcome::Denied } else { Outcome::Failed },
+                                error.message.into(),
+                            )
+                        }
                     }
                 }
+                // etcd refuses a watch in a message, and keeps the stream open.
+                (Outcome::Done, message)
+                    if String::from_utf8_lossy(&message).contains("rpc error: code =") =>
+                {
+                    (Outcome::Denied, message)
+                }
+                received => received,
             }
-            // etcd refuses a watch in a message, and keeps the stream open.
-            (Outcome::Done, message) if String::from_utf8_lossy(&message).contains("rpc error: code =") => {
-                (Outcome::Denied, message)
-            }
-            received => received,
-        },
+        }
     }
 }
 
@@ -565,10 +630,16 @@ async fn receive_grpc(response: http::Response<h2::RecvStream>) -> (Outcome, Byt
             return (Outcome::Done, message);
         }
     }
-    let status =
-        if head.headers.contains_key("grpc-status") { head.headers } else { body.trailers().await.unwrap().unwrap() };
-    let text = status.get("grpc-message").map_or("", |text| text.to_str().unwrap()).replace("%20", " ");
-    let is_denied = [Code::PermissionDenied, Code::Unauthenticated].map(Code::header).contains(&status["grpc-status"])
+    let status = if head.headers.contains_key("grpc-status") {
+        head.headers
+    } else {
+        body.trailers().await.unwrap().unwrap()
+    };
+    let text =
+        status.get("grpc-message").map_or("", |text| text.to_str().unwrap()).replace("%20", " ");
+    let is_denied = [Code::PermissionDenied, Code::Unauthenticated]
+        .map(Code::header)
+        .contains(&status["grpc-status"])
         || text == "etcdserver: user name is empty";
     (if is_denied { Outcome::Denied } else { Outcome::Failed }, text.into())
 }

@@ -84,9 +84,15 @@ pub(super) struct Step {
 impl Script {
     pub(super) fn steps(self) -> Vec<Step> {
         let file = if self == Self::Http { "http.txt" } else { "zookeeper.txt" };
-        let text = std::fs::read_to_string(format!("{}/tests/it/coverage/{file}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+        let text = std::fs::read_to_string(format!(
+            "{}/tests/it/coverage/{file}",
+            env!("CARGO_MANIFEST_DIR")
+        ))
+        .unwrap();
         let mut steps: Vec<Step> = Vec::new();
-        for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
+        for (number, line) in
+            (1..).zip(text.lines()).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+        {
             let position = format!("{file}:{number}");
             if !line.starts_with(' ') {
                 steps.push(Step::parse(position, line));
@@ -98,7 +104,9 @@ impl Script {
                     let (name, pointer) = text.split_once(' ').unwrap_or((text, ""));
                     step.kept.push((format!("<{name}>"), pointer.to_owned()));
                 }
-                Some((name, text)) if NOTES.contains(&name) => drop(step.notes.insert(name.into(), text.into())),
+                Some((name, text)) if NOTES.contains(&name) => {
+                    drop(step.notes.insert(name.into(), text.into()))
+                }
                 _ => panic!("{position}: expected `NAME: TEXT`, with `keep` or one of {NOTES:?}"),
             }
         }
@@ -117,11 +125,14 @@ impl Step {
             "grows" => Effect::Grows,
             other => panic!("{position}: unknown effect `{other}`"),
         };
-        let (name, body) = (words.next().unwrap().to_owned(), words.next().unwrap_or_default().to_owned());
+        let (name, body) =
+            (words.next().unwrap().to_owned(), words.next().unwrap_or_default().to_owned());
         let target = match name.split_once(':') {
             None => Target::Grpc,
             Some(("word", word)) => Target::Word(word.to_owned()),
-            Some(("zookeeper", name)) => Target::ZooKeeper(OPCODES.iter().find(|it| it.0 == name).expect(&position).1),
+            Some(("zookeeper", name)) => {
+                Target::ZooKeeper(OPCODES.iter().find(|it| it.0 == name).expect(&position).1)
+            }
             Some((method, url)) => Target::Consul(method.parse().unwrap(), url.to_owned()),
         };
         Self { position, effect, name, target, body, kept: Vec::new(), notes: BTreeMap::new() }
