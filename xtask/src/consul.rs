@@ -12,8 +12,8 @@ pub(crate) const GO_CLIENT: Suite = suite("consul/go", &[PYTHON, GO], "", |t, ar
 pub(crate) const PROMISES: Suite = suite(
     "consul/promises",
     &[PYTHON, OPENSSL],
-    "-n 8 test_promises.py test_python_consul.py test_forming.py test_installed.py test_replacing.py test_belonging.py \
-     test_leaving.py test_retiring.py",
+    "-n 8 test_promises.py test_python_consul.py test_forming.py test_installed.py \
+     test_replacing.py test_belonging.py test_leaving.py test_retiring.py",
     |t, args| pytest(&with_tenure(t)?, args),
 );
 

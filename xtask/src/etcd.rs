@@ -151,7 +151,8 @@ fn payments(t: &Runner, binary: &str, args: &[&str]) -> Result {
 }
 
 fn cluster_of(t: &Runner, binary: &str, args: &[&str]) -> Result {
-    let flags = "--name {name} --data-dir {dir} --listen {ip}:{port} --peer-listen {ip}:{peer} --cluster {cluster}";
+    let flags = "--name {name} --data-dir {dir} --listen {ip}:{port} --peer-listen {ip}:{peer} \
+        --cluster {cluster}";
     let member = format!("{binary} serve {flags} --insecure");
     let t = t
         .in_directory("tests")

@@ -8,8 +8,8 @@ const TARGETS: [&str; 3] = ["decoders", "apply", "member"];
 /// Each target runs for ten minutes, and an input fails if it takes more than 1 GiB or a minute.
 /// The entropic schedule is off, because with 100,000 features it takes more time than the target.
 /// Flags from the command line override these.
-const FLAGS: &str = "-max_total_time=600 -rss_limit_mb=1024 -timeout=60 -max_len=16384 -entropic=0 -reload=0 \
-    -print_final_stats=1 -print_funcs=0 -verbosity=0";
+const FLAGS: &str = "-max_total_time=600 -rss_limit_mb=1024 -timeout=60 -max_len=16384 -entropic=0 \
+    -reload=0 -print_final_stats=1 -print_funcs=0 -verbosity=0";
 
 /// Each run continues from the corpus of earlier ones.
 pub(crate) const PROOF: Suite = suite("fuzz", &[CXX], "", fuzz);
@@ -37,7 +37,8 @@ fn fuzz(t: &Runner, args: &[&str]) -> Result {
             (t, *choice)
         };
         let result = t.run(&program, FLAGS, &[&flags[..], &[&crashes, input]].concat());
-        let hint = "`cargo xtask proof fuzz FILE` repeats it; add FILE to crates/fuzz/regressions with the fix";
+        let hint = "`cargo xtask proof fuzz FILE` repeats it; add FILE to crates/fuzz/regressions \
+            with the fix";
         if t.or_fail(result.map_err(|error| format!("{choice}: {error}: {hint}"))).is_some() {
             t.results().passed += 1;
         }

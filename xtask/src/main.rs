@@ -181,7 +181,9 @@ fn main() -> ExitCode {
             return ExitCode::SUCCESS;
         }
         ["test", ..] => {
-            return usage_error("`test` takes only --all. `cargo xtask SUITE` runs a single suite.");
+            return usage_error(
+                "`test` takes only --all. `cargo xtask SUITE` runs a single suite.",
+            );
         }
         ["proof"] => return usage_error("`proof` needs the name of a proof."),
         ["proof", name, args @ ..] => ("cargo xtask proof", proofs(), name, args),

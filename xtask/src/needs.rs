@@ -190,14 +190,16 @@ pub(crate) fn install(needs: &[&Need]) {
     let _ = Command::new(words[0]).args(&words[1..]).args(packages).status();
     if let Some(unmet) = unmet(missing) {
         eprintln!(
-            "Still missing, so install these in another way: {unmet}. Suites that need them are skipped."
+            "Still missing, so install these in another way: {unmet}. Suites that need them are \
+             skipped."
         );
     }
 }
 
 fn confirm(is_root: bool) -> bool {
     eprintln!(
-        "Debian starts a service for each server that it installs. The tests do not use those services."
+        "Debian starts a service for each server that it installs. The tests do not use those \
+         services."
     );
     eprint!(
         "Install the missing packages with {}apt-get? [y/N] ",

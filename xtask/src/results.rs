@@ -182,12 +182,11 @@ mod tests {
     #[test]
     fn the_totals_of_all_runners_are_added() {
         let results = parsed(
-            "test result: ok. 12 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.00s\n\
+            "test result: ok. 12 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; finished \
+             in 0.00s\n\
              test result: FAILED. 3 passed; 2 failed; 0 ignored; 0 measured; 0 filtered out\n\
-             7 passed, 1 failed\n\
-             ok  \ttests/clients\t1.2s\n\
-             ok  \ttests/other\t0.1s [no tests to run]\n\
-             FAIL\ttests/clients\t1.2s\n\
+             7 passed, 1 failed\nok  \ttests/clients\t1.2s\n\
+             ok  \ttests/other\t0.1s [no tests to run]\nFAIL\ttests/clients\t1.2s\n\
              all is passed over",
         );
         assert_eq!((results.passed, results.failed), (23, 4));

@@ -93,15 +93,16 @@ pub(crate) const PROOFS: &[Suite] = &[
 
 /// The tests of the commands that differ on macOS. Each skipped test is for a guarantee that
 /// `docs/operating/platforms.md` excludes.
-const MACOS_TESTS: &str = "supervise:: lock:: once:: elect:: nesting:: tour:: serve:: queue:: rust_testing:: gate:: \
-                           --skip what_a_command_leaves_behind --skip work_in_the_background_is_";
+const MACOS_TESTS: &str = "supervise:: lock:: once:: elect:: nesting:: tour:: serve:: queue:: \
+    rust_testing:: gate:: --skip what_a_command_leaves_behind --skip work_in_the_background_is_";
 
 /// Checks the program and the Rust client's test fixtures for other targets, without linking.
 fn check_targets(t: &Runner, targets: &[&str]) -> Result {
     let zigbuild = tools::zigbuild(t)?;
     t.run("rustup", "target add", targets)?;
     let t = t.with("PATH", &format!("{zigbuild}:{}", search_path()));
-    let check = "check --package tenure --features tenure-client/testing --target-dir target/platforms --target";
+    let check = "check --package tenure --features tenure-client/testing --target-dir \
+        target/platforms --target";
     targets
         .iter()
         .try_for_each(|target| t.run(&format!("{zigbuild}/cargo-zigbuild"), check, &[target]))

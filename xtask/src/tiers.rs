@@ -206,7 +206,8 @@ pub(crate) fn test(all: bool) -> ExitCode {
     let mut downloads = [FIRST_DOWNLOADS, if all { SECOND_DOWNLOADS } else { &[] }].concat();
     downloads.sort_by_key(|(need, ..)| need.name);
     eprintln!(
-        "The suites download these tools, without root, into target/, node_modules/ and your package caches:"
+        "The suites download these tools, without root, into target/, node_modules/ and your \
+         package caches:"
     );
     for downloads in downloads.chunk_by(|a, b| a.0 == b.0) {
         let names: Vec<&str> = downloads.iter().map(|(_, name, _)| *name).collect();

@@ -94,8 +94,9 @@ pub(crate) fn mkdocs(t: &Runner) -> Result<String> {
 /// requires a newer `tenacity` than its `Lock` class works with, so its dependencies are pinned
 /// here.
 pub(crate) fn etcd3(t: &Runner) -> Result<String> {
-    let packages = "--no-deps etcd3==0.12.0 grpcio==1.86.1 protobuf==3.20.3 six==1.17.0 tenacity==5.1.5 \
-                    typing_extensions==4.16.0 iniconfig==2.3.1 packaging==26.4 pluggy==1.7.0 pygments==2.21.0";
+    let packages = "--no-deps etcd3==0.12.0 grpcio==1.86.1 protobuf==3.20.3 six==1.17.0 \
+        tenacity==5.1.5 typing_extensions==4.16.0 iniconfig==2.3.1 packaging==26.4 pluggy==1.7.0 \
+        pygments==2.21.0";
     pytest(t, "etcd3", packages)
 }
 
@@ -123,7 +124,8 @@ pub(crate) fn dbos(t: &Runner) -> Result<String> {
 /// no other major version, so this uses its last release that cleans up dependencies before the
 /// response is sent.
 pub(crate) fn other_frameworks(t: &Runner) -> Result<String> {
-    let packages = "--editable clients/python[test-web] --constraint=clients/python/constraints-frameworks.txt";
+    let packages = "--editable clients/python[test-web] \
+        --constraint=clients/python/constraints-frameworks.txt";
     let t = t.plain().with("PYENV_VERSION", "3.12");
     virtual_environment(&t, "python3.12", "python-frameworks", packages)
 }

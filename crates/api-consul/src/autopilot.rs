@@ -313,7 +313,8 @@ impl ConsulApi {
     pub(crate) async fn give_up_vote(&self) -> Vote {
         let stays = |reason: &str| {
             Vote::Stays(format!(
-                "its vote stays, because {reason}. It counts as a failed voter until it returns or is replaced"
+                "its vote stays, because {reason}. It counts as a failed voter until it returns or \
+                 is replaced"
             ))
         };
         let context = self.context.clone().into_member();
@@ -388,8 +389,9 @@ impl ConsulApi {
                 || (voters > VOTERS_MIN && all.iter().any(is_leaving));
             if !may_improve || Instant::now() >= until {
                 return Err(ConsulError::internal(format!(
-                    "this server stays, because only {healthy} of {voters} voters would remain, which is not a majority. \
-                     Start another server first, or shrink the cluster with `consul operator raft remove-peer`. SIGTERM stops this one in any case"
+                    "this server stays, because only {healthy} of {voters} voters would remain, \
+                     which is not a majority. Start another server first, or shrink the cluster \
+                     with `consul operator raft remove-peer`. SIGTERM stops this one in any case"
                 )));
             }
             // Servers that leave at the same time must take turns.

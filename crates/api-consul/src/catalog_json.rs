@@ -23,7 +23,8 @@ const SERVICE_DETAILS: [&str; 3] = ["Locality", "Proxy", "Connect"];
 /// The duration fields of a check definition. `DEFINITION` lists its other fields.
 pub(crate) const DEFINITION_DURATIONS: [&str; 3] =
     ["Interval", "Timeout", "DeregisterCriticalServiceAfter"];
-const DEFINITION: &str = "HTTP Header Method Body TLSServerName TLSSkipVerify TCP TCPUseTLS UDP GRPC GRPCUseTLS H2PING H2PingUseTLS OSService";
+const DEFINITION: &str = "HTTP Header Method Body TLSServerName TLSSkipVerify TCP TCPUseTLS UDP \
+    GRPC GRPCUseTLS H2PING H2PingUseTLS OSService";
 /// The maximum size of one node, service or check in bytes. Every reader of the catalog gets it.
 const ENTRY_BYTES_MAX: usize = 128 << 10;
 /// How deeply a field that is not interpreted may be nested. The JSON parsers of clients have
@@ -38,16 +39,17 @@ const FIELD_TYPES: [(&str, HasType, &str); 7] = [
     (
         "a string",
         Value::is_string,
-        "region zone mode name destinationservicename destinationserviceid localserviceaddress localservicesocketpath \
-         destinationtype destinationpartition destinationnamespace destinationpeer destinationname datacenter \
-         localbindaddress localbindsocketpath localbindsocketmode path protocol type jsonformat textformat \
-         consulversion envoyversion http method body tlsservername tcp udp grpc h2ping osservice",
+        "region zone mode name destinationservicename destinationserviceid localserviceaddress \
+         localservicesocketpath destinationtype destinationpartition destinationnamespace \
+         destinationpeer destinationname datacenter localbindaddress localbindsocketpath \
+         localbindsocketmode path protocol type jsonformat textformat consulversion envoyversion \
+         http method body tlsservername tcp udp grpc h2ping osservice",
     ),
     (
         "true or false",
         Value::is_boolean,
-        "native required centrallyconfigured dialeddirectly checks parsedfromcheck enabled disablelistenerlogs \
-         tlsskipverify tcpusetls grpcusetls h2pingusetls",
+        "native required centrallyconfigured dialeddirectly checks parsedfromcheck enabled \
+         disablelistenerlogs tlsskipverify tcpusetls grpcusetls h2pingusetls",
     ),
     (
         "a whole number",
@@ -124,7 +126,8 @@ pub(crate) fn check_size(op: &ConsulOp) -> Result<(), ConsulError> {
         return Ok(());
     }
     Err(ConsulError::too_large(format!(
-        "a node, a service or a check can have at most {ENTRY_BYTES_MAX} bytes: store large values in keys"
+        "a node, a service or a check can have at most {ENTRY_BYTES_MAX} bytes: store large values \
+         in keys"
     )))
 }
 

@@ -186,7 +186,8 @@ impl ConsulApi {
                 Err(ConsulError(_, reason)) => {
                     if std::mem::replace(&mut logged, reason) != logged {
                         tracing::warn!(
-                            "the services and checks of the files are not all registered yet: {logged}"
+                            "the services and checks of the files are not all registered yet: \
+                             {logged}"
                         );
                     }
                     tokio::time::sleep(RETRY_INTERVAL).await;

@@ -186,7 +186,8 @@ fn endpoint<'a>(
     let Some((first, name)) =
         ENDPOINTS.iter().find_map(|endpoint| Some((endpoint, name_in(endpoint)?)))
     else {
-        let reason = "Invalid URL path: this is Tenure, and COMPAT.md lists the paths of Consul that it serves";
+        let reason = "Invalid URL path: this is Tenure, and COMPAT.md lists the paths of Consul \
+            that it serves";
         return Err(plain(StatusCode::NOT_FOUND, reason).into());
     };
     let of_path = || ENDPOINTS.iter().filter(|endpoint| endpoint.path == first.path);
@@ -293,13 +294,14 @@ impl ConsulApi {
             Some(if cluster == 0 {
                 "it has no cluster yet"
             } else {
-                "it belongs to another cluster than this agent. To move the agent there, stop it, delete \
-                 tenure-cluster.json in its data directory, and start it"
+                "it belongs to another cluster than this agent. To move the agent there, stop it, \
+                 delete tenure-cluster.json in its data directory, and start it"
             })
         } else if followed_restore > Some(self.context.identity.restored_at()) {
             Some(
-                "a restore has replaced its cluster, and this agent has followed the new one. If the restore was \
-                 undone, stop the agent, delete tenure-cluster.json in its data directory, and start it",
+                "a restore has replaced its cluster, and this agent has followed the new one. If \
+                 the restore was undone, stop the agent, delete tenure-cluster.json in its data \
+                 directory, and start it",
             )
         } else {
             None

@@ -96,9 +96,16 @@ pub(crate) async fn save(call: &Call) -> HandlerResult {
     let ((contents, index, term), _permit) = call.expensive_query(consistency, read).await?;
     let write =
         move |budget: &mut RequestBudget| write_file(&contents, &datacenter, (index, term), budget);
-    let (file, _) = call.context.compute_bulk(write).await.map_err(|ConsulError(status, reason)| {
-        ConsulError(status, format!("the snapshot was not written (`tenure backup save` has no such limit): {reason}"))
-    })?;
+    let (file, _) =
+        call.context.compute_bulk(write).await.map_err(|ConsulError(status, reason)| {
+            ConsulError(
+                status,
+                format!(
+                    "the snapshot was not written (`tenure backup save` has no \
+            such limit): {reason}"
+                ),
+            )
+        })?;
     let mut response = call.respond(Payload::new("application/x-gzip", file));
     call.add_meta(&mut response, index, consistency);
     Ok(response)

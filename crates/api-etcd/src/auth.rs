@@ -261,8 +261,8 @@ async fn user_change_password(
     let password_hash =
         match context.query(Consistency::Linearizable, read).await.map_err(failed)? {
             true => String::new(),
-            // In etcd, changing to an empty password makes every login fail. A random password has the
-            // same effect.
+            // In etcd, changing to an empty password makes every login fail. A random password has
+            // the same effect.
             false if request.password.is_empty() => {
                 hash(&context, format!("{:x}{:x}", random_id()?.0, random_id()?.0)).await?
             }

@@ -55,8 +55,10 @@ pub(crate) async fn send(
     // Reserve memory for extra key versions, because writes continue until the snapshot is taken.
     let bytes = (versions as usize + 1024) * size_of::<RecordIndexEntry>();
     let _permit = outgoing.budget().reserve(MemoryUse::Response, bytes).map_err(|_| {
-        let reason =
-            format!("a snapshot needs {bytes} bytes to sort its keys: raise --memory-buffer-limit, or try again");
+        let reason = format!(
+            "a snapshot needs {bytes} bytes to sort its keys: raise --memory-buffer-limit, \
+                or try again"
+        );
         Status::new(Code::ResourceExhausted, reason)
     })?;
     let (_, file, _) = take_snapshot(&context, crate::failed).await?;

@@ -225,8 +225,10 @@ fn is_json_media_type(media: &str) -> bool {
 
 fn check_json(content: &[u8]) -> Result<(), ApiError> {
     json::check(content).map_err(|error| {
-        let reason =
-            format!("the content is not valid JSON: {error}. If it is another format, set `media_type` to text/plain");
+        let reason = format!(
+            "the content is not valid JSON: {error}. If it is another format, set \
+                `media_type` to text/plain"
+        );
         let mut refused = invalid_field("content", reason);
         refused.facts.insert("problem".to_owned(), error.to_string());
         refused

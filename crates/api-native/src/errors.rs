@@ -119,7 +119,8 @@ fn add_fact(error: &mut v1::Error, name: &str, value: impl ToString) {
 /// The error for a write that is refused because the mandatory audit log cannot be written.
 pub fn unaudited(log: &str) -> v1::Error {
     let reason = format!(
-        "the audit log {log} of this member cannot be written, so it accepts no changes: free space on its disk, or use another member"
+        "the audit log {log} of this member cannot be written, so it accepts no changes: free \
+         space on its disk, or use another member"
     );
     let mut e = error("QUOTA", reason, CallKind::Change);
     add_fact(&mut e, "flag", "--audit-required");
@@ -132,7 +133,8 @@ pub(crate) fn rate_limited(
     kind: CallKind,
 ) -> v1::Error {
     let reason = format!(
-        "this namespace may send {rate} requests a second to each member: `tenure namespace` can change this"
+        "this namespace may send {rate} requests a second to each member: `tenure namespace` can \
+         change this"
     );
     let retry_after_ms = retry_after.as_millis() as u64 + 1;
     let mut e = v1::Error { retry_after_ms, ..error("RATE_LIMITED", reason, kind) };
@@ -153,12 +155,13 @@ fn too_many_streams(WatchLimitExceeded { limit, own }: WatchLimitExceeded) -> v1
     let reason = match own {
         0 => {
             format!(
-                "this member has {limit} open watches, streams and long polls: --max-watch-streams allows no more"
+                "this member has {limit} open watches, streams and long polls: --max-watch-streams \
+                 allows no more"
             )
         }
         _ => format!(
-            "you have {own} of the {limit} open watches, streams and long polls that --max-watch-streams allows, and \
-             no client may have more than are free: close some"
+            "you have {own} of the {limit} open watches, streams and long polls that \
+             --max-watch-streams allows, and no client may have more than are free: close some"
         ),
     };
     let mut e = error("RATE_LIMITED", reason, CallKind::Read);
@@ -388,7 +391,8 @@ pub(crate) fn conflict_not_retained() -> v1::Error {
 
 /// The error for the retry of a call that succeeded, if its response was not retained.
 pub(crate) fn not_retained() -> v1::Error {
-    let reason = "this call was carried out, but its response was not kept: it was too large, memory was short, or a stored result is lost";
+    let reason = "this call was carried out, but its response was not kept: it was too large, \
+        memory was short, or a stored result is lost";
     let mut e = error("TOO_LARGE", reason.to_owned(), CallKind::Change);
     e.outcome = v1::Outcome::Applied.into();
     add_fact(&mut e, "result_not_retained", true);

@@ -479,9 +479,10 @@ impl ResponseEncoder {
                 // A retry with this request id would get the same stored error for ten minutes,
                 // even if the cause (such as a held lock) is gone by then.
                 if header.replayed && error.retryable {
-                    error
-                        .message
-                        .push_str("; this is the first response to this request id: use a new id to try again");
+                    error.message.push_str(
+                        "; this is the first response to this request id: use a new id \
+                            to try again",
+                    );
                 }
                 return Err(error);
             }
@@ -569,8 +570,8 @@ impl ResponseEncoder {
         ) = (self, &rejection)
             && created == session
         {
-            error.message = "the session that was made for `ttl_ms` ended while this call waited: to wait longer, \
-                             renew it during the wait; `session_id` lets you choose its id"
+            error.message = "the session that was made for `ttl_ms` ended while this call waited: \
+                to wait longer, renew it during the wait; `session_id` lets you choose its id"
                 .to_owned();
         }
         Box::new(error)

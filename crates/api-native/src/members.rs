@@ -233,10 +233,13 @@ async fn check_reachable(
     for (_, name, address) in others.await?.into_iter().filter(|(id, ..)| !without.contains(id)) {
         let reason = match (is_local, resolves_to_loopback(&address).await) {
             (false, true) => format!(
-                "member `{name}` is at {address}, which only its own machine can reach, so a member at {peer} could not connect to it: first restart `{name}` with --peer-listen HOST:PORT and an address that others can reach"
+                "member `{name}` is at {address}, which only its own machine can reach, so a \
+                 member at {peer} could not connect to it: first restart `{name}` with \
+                 --peer-listen HOST:PORT and an address that others can reach"
             ),
             (true, false) => format!(
-                "only the same machine can reach `{peer}`, but `{name}` is at {address}: use an address that all members can reach"
+                "only the same machine can reach `{peer}`, but `{name}` is at {address}: use an \
+                 address that all members can reach"
             ),
             _ => continue,
         };
@@ -255,7 +258,8 @@ fn check_peer_port(context: &Context) -> Result<(), ApiError> {
     };
     advertise::listen(address, "--peer-listen").map(drop).map_err(|error| {
         let reason = format!(
-            "member `{}` cannot listen for other members ({error}), so nothing was changed: restart it with --peer-listen HOST:PORT and a free port",
+            "member `{}` cannot listen for other members ({error}), so nothing was changed: \
+             restart it with --peer-listen HOST:PORT and a free port",
             settings.name
         );
         crate::invalid_field("peer", reason)
@@ -290,7 +294,8 @@ async fn replace(
 ) -> Result<v1::MemberAddReply, ApiError> {
     let leaving = record(&context, request.id).await?;
     if leaving.role == MemberRole::Learner {
-        let reason = "the replacement of a learner would be one more voter: remove it, and add a new learner";
+        let reason = "the replacement of a learner would be one more voter: remove it, and add a \
+            new learner";
         return Err(crate::invalid_field("id", reason));
     }
     let (name, peer) = (name(&request.name)?, peer_address(&request.peer)?);
@@ -465,7 +470,8 @@ async fn update(
     .await?;
     if !others {
         let reason = format!(
-            "member `{}` is alone, and its address comes from its own flags: restart it with --peer-advertise {peer} or another --peer-listen",
+            "member `{}` is alone, and its address comes from its own flags: restart it with \
+             --peer-advertise {peer} or another --peer-listen",
             before.name
         );
         return Err(crate::invalid_field("id", reason));
@@ -483,7 +489,9 @@ async fn update(
                     apply_change(&context, Op::MemberUpdate { id, peer: before.peer }).await,
                 )?;
                 let reason = format!(
-                    "member `{}` does not respond at {peer} and is still connected at {was_at}, so nothing was changed. A member that moves is found automatically when it starts at its new address",
+                    "member `{}` does not respond at {peer} and is still connected at {was_at}, so \
+                     nothing was changed. A member that moves is found automatically when it \
+                     starts at its new address",
                     before.name
                 );
                 return Err(crate::invalid_field("peer", reason));

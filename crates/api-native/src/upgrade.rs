@@ -32,8 +32,8 @@ pub(crate) fn describe(status: &Status, cluster_version: u16) -> String {
     match supported(status) {
         _ if cluster_version == 0 || states_differ => String::new(),
         Some((by_all, _)) if by_all > cluster_version => format!(
-            "not finished, so every member can still go back to the previous release. `tenure upgrade finish` turns on \
-             cluster version {by_all}, and ends that"
+            "not finished, so every member can still go back to the previous release. `tenure \
+             upgrade finish` turns on cluster version {by_all}, and ends that"
         ),
         _ if is_mixed => {
             "in progress; every member can still go back to the previous release".to_owned()

@@ -184,7 +184,8 @@ impl WatchSpec {
 
     fn never_reached(&self, newest: Revision) -> Status {
         let reason = format!(
-            "this cluster has never reached that position, its newest revision is {newest}: take a snapshot and continue from there"
+            "this cluster has never reached that position, its newest revision is {newest}: take a \
+             snapshot and continue from there"
         );
         into_status(invalid_field(self.field, reason))
     }
@@ -741,7 +742,8 @@ async fn poll_snapshot(
     let page = page(context, spec, None, POLL_BYTES).await?;
     if page.next.is_some() {
         let reason = format!(
-            "a snapshot by poll has at most {PAGE} objects and {} MiB: use a longer prefix or a stream",
+            "a snapshot by poll has at most {PAGE} objects and {} MiB: use a longer prefix or a \
+             stream",
             POLL_BYTES >> 20
         );
         return Err(into_status(Box::new(errors::too_many(reason, PAGE))));

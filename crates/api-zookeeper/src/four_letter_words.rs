@@ -41,8 +41,8 @@ pub(crate) async fn respond(word: &str, server: &ZooKeeperApi) -> Result<String,
         // Nothing to reset: Tenure keeps no per-connection statistics.
         "crst" => "Connection stats reset.\n".to_owned(),
         "conf" => format!(
-            "clientPort={}\ndataDir={}\ntickTime=2000\nmaxClientCnxns={}\nminSessionTimeout={}\nmaxSessionTimeout={}\n\
-             serverId={}\n",
+            "clientPort={}\ndataDir={}\ntickTime=2000\nmaxClientCnxns={}\nminSessionTimeout={}\n\
+             maxSessionTimeout={}\nserverId={}\n",
             server.address.port(),
             server.context.settings.data_dir.display(),
             server.per_address_max.map_or(0, u32::from),
@@ -137,9 +137,10 @@ async fn render_stats(word: &str, server: &ZooKeeperApi) -> Result<String, Reque
             format!("zk_version\t{VERSION}\nzk_server_state\t{mode}\n{phase}{lines}")
         }
         _ => format!(
-            "Zookeeper version: {VERSION}, built on 01/01/2026 00:00 GMT\n{}Latency min/avg/max: 0/{mean}/{longest}\n\
-             Received: {received}\nSent: {sent}\nConnections: {connections}\nOutstanding: {outstanding}\n\
-             Zxid: {zxid:#x}\nMode: {mode}\nNode count: {nodes}\n",
+            "Zookeeper version: {VERSION}, built on 01/01/2026 00:00 GMT\n\
+             {}Latency min/avg/max: 0/{mean}/{longest}\nReceived: {received}\nSent: {sent}\n\
+             Connections: {connections}\nOutstanding: {outstanding}\nZxid: {zxid:#x}\n\
+             Mode: {mode}\nNode count: {nodes}\n",
             if word == "stat" { "Clients:\n\n" } else { "" },
         ),
     })

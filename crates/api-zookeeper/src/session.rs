@@ -154,7 +154,8 @@ fn new_session(
     let ttl_ms = requested_ms.clamp(*server.timeouts.start(), *server.timeouts.end());
     if ttl_ms < requested_ms && server.may_log("timeout") {
         let flag = "--zookeeper-max-session-timeout";
-        tracing::info!(%client, "a ZooKeeper client asked for a timeout of {requested_ms} ms and gets {ttl_ms} ms ({flag})");
+        tracing::info!(%client, "a ZooKeeper client asked for a timeout of {requested_ms} ms and \
+            gets {ttl_ms} ms ({flag})");
     }
     Ok(SessionCreate {
         id: random_id().map_err(|status| CloseReason::Refused(status.message))?,

@@ -393,8 +393,8 @@ pub fn choose<'a>(chains: &'a [Chain], prefix: &str, until: Until) -> Result<&'a
             newest.into_values().collect()
         };
         return refuse(&format!(
-            "different histories ran at the same time. From the oldest history to the newest, they end in the chains {}: choose one \
-             with --chain NAME",
+            "different histories ran at the same time. From the oldest history to the newest, they \
+             end in the chains {}: choose one with --chain NAME",
             names.join(" and ")
         ));
     }

@@ -118,7 +118,8 @@ impl Replayed {
         match entry.checksum {
             Some(expected) if expected != self.machine.checksum() => {
                 Err(Error::OtherResult(format!(
-                    "after entry {} (revision {}), release {} has another state than the cluster had",
+                    "after entry {} (revision {}), release {} has another state than the cluster \
+                     had",
                     entry.index,
                     self.machine.revision(),
                     tenure_machine::release()
@@ -220,7 +221,8 @@ impl Replayer<'_> {
             {
                 Err(Error::Incomplete { reason, .. }) => {
                     hole = Some(Error::Damaged(format!(
-                        "the newest state can be restored, but not the revisions between {} and {}: {reason}",
+                        "the newest state can be restored, but not the revisions between {} and \
+                         {}: {reason}",
                         state.machine.revision(),
                         next.revision
                     )));

@@ -62,7 +62,8 @@ impl Key {
         match file.trim_ascii() {
             key if key.len() >= KEY_BYTES_MIN => Ok(Self(key.to_vec())),
             _ => Err(Error::Setting(format!(
-                "the key must have at least {KEY_BYTES_MIN} random characters: `openssl rand -hex 32` prints one"
+                "the key must have at least {KEY_BYTES_MIN} random characters: `openssl rand -hex \
+                 32` prints one"
             ))),
         }
     }

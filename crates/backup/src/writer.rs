@@ -351,8 +351,9 @@ impl<E: Environment> Writer<E> {
         let owner = others.iter().find(has_base).filter(|_| own.iter().find(has_base).is_none());
         let refusal = owner.map(|owner| {
             format!(
-                "the location belongs to cluster {}, so nothing is stored. If this cluster has lost its disks, finished \
-                 work can run again: stop it, and use `tenure restore`. Otherwise choose another location",
+                "the location belongs to cluster {}, so nothing is stored. If this cluster has \
+                 lost its disks, finished work can run again: stop it, and use `tenure restore`. \
+                 Otherwise choose another location",
                 owner.cluster()
             )
         });
@@ -500,15 +501,16 @@ impl<E: Environment> Writer<E> {
 
         let (reply, explanation) = match send(cause == ForkCause::Rollback).await {
             Err(Error::Setting(_)) => {
-                let explanation = "the members have started from old disks, but holding new work back needs the \
-                                   permission `write backups`. Grant it, and restart this process";
+                let explanation = "the members have started from old disks, but holding new work \
+                    back needs the permission `write backups`. Grant it, and restart this process";
                 (send(false).await?, explanation)
             }
             reply => (reply?, cause.explanation()),
         };
         if !reply.accepted {
             tracing::error!(
-                "chain {chain} has writes that the cluster lacks: {explanation}. See `tenure status`"
+                "chain {chain} has writes that the cluster lacks: {explanation}. See `tenure \
+                 status`"
             );
         }
         Ok(())

@@ -339,7 +339,8 @@ mod tests {
 
     #[test]
     fn the_token_is_the_word_behind_its_flag() {
-        let stdout = "added n3 (1f)\nstart it with:\n  tenure serve --name n3 --join abc.def --data-dir DIR\n";
+        let stdout = "added n3 (1f)\n\
+            start it with:\n  tenure serve --name n3 --join abc.def --data-dir DIR\n";
         assert_eq!(join_token(stdout), Some("abc.def"));
         assert_eq!(join_token("tenure serve --join"), None);
         assert_eq!(join_token("nothing"), None);

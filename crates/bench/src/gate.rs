@@ -53,7 +53,8 @@ pub(crate) async fn run(args: GateArgs) -> Result<()> {
     let tenure = args.tenure.program()?;
     let application = nginx("application", None, false).await?;
     println!(
-        "| work | proxy | requests/s | p50 ms | p99 ms | proxy us/request | per proxy CPU s | gate / this |"
+        "| work | proxy | requests/s | p50 ms | p99 ms | proxy us/request | per proxy CPU s | gate \
+         / this |"
     );
     println!("|---|---|---|---|---|---|---|---|");
     for (work, clients, name) in CELLS.into_iter().filter(|(.., name)| name.contains(&args.only)) {
@@ -97,10 +98,12 @@ async fn nginx(name: &'static str, upstream: Option<u16>, reuses: bool) -> Resul
     let mut config = String::new();
     write!(
         config,
-        "daemon off; worker_processes auto; pid {0}/pid; error_log {0}/errors warn; events {{ worker_connections 1024; }}\n\
-         http {{ access_log off; keepalive_requests 1000000000; client_body_temp_path {0}/body; proxy_temp_path {0}/proxy;\n\
-         fastcgi_temp_path {0}/f; uwsgi_temp_path {0}/u; scgi_temp_path {0}/s;\n\
-         {upstream}\nserver {{ listen 127.0.0.1:{port}; location / {{ {location} }} }} }}\n",
+        "daemon off; worker_processes auto; pid {0}/pid; error_log {0}/errors warn; events {{ \
+         worker_connections 1024; }}\n\
+         http {{ access_log off; keepalive_requests 1000000000; client_body_temp_path {0}/body; \
+         proxy_temp_path {0}/proxy;\n\
+         fastcgi_temp_path {0}/f; uwsgi_temp_path {0}/u; scgi_temp_path {0}/s;\n{upstream}\n\
+         server {{ listen 127.0.0.1:{port}; location / {{ {location} }} }} }}\n",
         directory.path().display()
     )?;
     let file = directory.path().join("nginx.conf");
@@ -163,7 +166,8 @@ impl Load for Http {
     async fn operate(&mut self) -> Result<()> {
         self.sent += 1;
         let body = format!(r#"{{"item":"book","amount":2500,"note":"{}"}}"#, "x".repeat(217));
-        let post = "POST /orders HTTP/1.1\r\nHost: shop\r\nContent-Type: application/json\r\nContent-Length: 256\r\n";
+        let post = "POST /orders HTTP/1.1\r\nHost: shop\r\nContent-Type: application/json\r\n\
+            Content-Length: 256\r\n";
         let request = match self.work {
             RequestKind::Get => {
                 "GET /orders HTTP/1.1\r\nHost: shop\r\nAccept: */*\r\n\r\n".to_owned()

@@ -44,7 +44,8 @@ struct Measurement {
 pub(crate) async fn run(args: LanguagesArgs) -> Result<()> {
     let program = args.tenure.program()?;
     println!(
-        "| client | callers | call | Tenure, calls/s | Redis, calls/s | factor | Tenure, p50 ms | Redis, p50 ms |"
+        "| client | callers | call | Tenure, calls/s | Redis, calls/s | factor | Tenure, p50 ms | \
+         Redis, p50 ms |"
     );
     println!("|---|---|---|---|---|---|---|---|");
     for (language, command) in &args.programs {
@@ -52,7 +53,8 @@ pub(crate) async fn run(args: LanguagesArgs) -> Result<()> {
             let tenure = Server::start(Engine::Tenure, &program).await?;
             let redis = Server::start(Engine::Redis, &program).await?;
             let line = format!(
-                "exec {command} --tenure 127.0.0.1:{} --redis 127.0.0.1:{} --clients {clients} --seconds {}",
+                "exec {command} --tenure 127.0.0.1:{} --redis 127.0.0.1:{} --clients {clients} \
+                 --seconds {}",
                 tenure.port,
                 redis.port,
                 args.duration.as_secs().max(1)

@@ -98,7 +98,8 @@ async fn one_member(programs: &Programs, records: u64) -> Result<()> {
         each(member.rss_mib()? * MIB),
     );
     println!(
-        "| resident memory for each record during and after the restart | {peak:.0} and {now:.0} bytes |"
+        "| resident memory for each record during and after the restart | {peak:.0} and {now:.0} \
+         bytes |"
     );
     member.signal(Signal::TERM)?;
     member.wait_for_end().await?;

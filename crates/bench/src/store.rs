@@ -21,9 +21,11 @@ const ROUNDS: u64 = 5;
 /// Rows as large as those whose results have expired, in a namespace that does not exist. Their
 /// names and positions cover the whole range in ascending order, which loads them fast.
 const PRELOAD: &str = "
-    insert into tenure_records (position, scope, file, due, expires, namespace, bucket, name, slot, record)
+    insert into tenure_records (position, scope, file, due, expires, namespace, bucket, name, \
+slot, record)
     select at, 1, n / 1024, (1::bigint << 50) + n, (1::bigint << 50) + n, -2, (at >> 56) & 63,
-        int8send(at) || int8send(n), decode(repeat('00', 64), 'hex'), decode(repeat('00', 170), 'hex')
+        int8send(at) || int8send(n), decode(repeat('00', 64), 'hex'), decode(repeat('00', 170), \
+'hex')
     from (select n, (n - $1::bigint / 2) * (9223372036854775807 / $1 * 2) as at
         from (select generate_series($2::bigint, $3::bigint) as n) as numbers) as positions";
 

@@ -263,12 +263,14 @@ impl Certs {
                 .ok_or_else(|| CertsError(format!("{file} cannot be read")))?;
             if !self.authorities.iter().any(|authority| authority.subject() == Some(parts.issuer)) {
                 return Err(CertsError(format!(
-                    "{file} was not made by this cluster's own authority: get a revocation list from its issuer, and use that with --client-crl-file"
+                    "{file} was not made by this cluster's own authority: get a revocation list \
+                     from its issuer, and use that with --client-crl-file"
                 )));
             }
             // The CA file is next to the other certificates, so a `*.crt` glob matches it too.
             if parts.subject == parts.issuer {
-                let reason = "is the authority itself, and without it no client could connect: do not revoke it";
+                let reason = "is the authority itself, and without it no client could connect: do \
+                    not revoke it";
                 return Err(CertsError(format!("{file} {reason}")));
             }
             let owner = crate::common_name(parts.subject).unwrap_or_default();

@@ -59,7 +59,9 @@ pub fn own_chain(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>
     let chain = chain(file, pem)?;
     match chain.iter().map(|one| version(one)).find(|version| *version != 3) {
         Some(version) => Err(format!(
-            "{} has an X.509 version {version} certificate, and TLS needs version 3: sign it again with extensions, such as `openssl x509 -req -extfile FILE` with `subjectAltName=DNS:HOST` in that file",
+            "{} has an X.509 version {version} certificate, and TLS needs version 3: sign it again \
+             with extensions, such as `openssl x509 -req -extfile FILE` with \
+             `subjectAltName=DNS:HOST` in that file",
             file.display()
         )),
         None => check_key(file, &chain[0]).map(|()| chain),
@@ -70,7 +72,8 @@ pub fn own_chain(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>
 fn check_key(file: &Path, certificate: &[u8]) -> Result<(), String> {
     let Some(kind) = unsupported_key(certificate) else { return Ok(()) };
     Err(format!(
-        "the certificate in {} has {kind}, which is not supported: use RSA with 2048 bits or more, P-256, P-384 or Ed25519",
+        "the certificate in {} has {kind}, which is not supported: use RSA with 2048 bits or more, \
+         P-256, P-384 or Ed25519",
         file.display()
     ))
 }
@@ -114,7 +117,8 @@ pub fn check_private(file: &Path) -> Result<(), String> {
     }
     let file = file.display();
     Err(format!(
-        "every user of this machine can read the private key in {file}: `chmod o= {file}` (in Kubernetes, give the secret `defaultMode: 0440`)"
+        "every user of this machine can read the private key in {file}: `chmod o= {file}` (in \
+         Kubernetes, give the secret `defaultMode: 0440`)"
     ))
 }
 
@@ -130,7 +134,8 @@ pub fn key(file: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     // `ENCRYPTED` appears in the PEM label, or in a header inside a legacy PEM section.
     if pem.windows(9).any(|word| word == b"ENCRYPTED") {
         return Err(format!(
-            "the private key in {file} is encrypted, and a server cannot ask for its password: `openssl pkey -in {file} -out NEW.key` writes the key without one"
+            "the private key in {file} is encrypted, and a server cannot ask for its password: \
+             `openssl pkey -in {file} -out NEW.key` writes the key without one"
         ));
     }
     PrivateKeyDer::from_pem_slice(pem)

@@ -222,7 +222,8 @@ pub(crate) fn scale_timeout(limit: Duration, command_timeout: Duration) -> Durat
 
 /// The commands that ignore contexts, because they use no server or start their own. `migrate`
 /// connects to an etcd server, which must not receive the login.
-const WITHOUT_CONTEXT: &str = "serve, log, restore, migrate, guard, tour, simulate, completion, man-pages, options, help, context, certs";
+const WITHOUT_CONTEXT: &str = "serve, log, restore, migrate, guard, tour, simulate, completion, \
+    man-pages, options, help, context, certs";
 const LOGIN_FLAGS: [&str; 2] = ["user", "password-file"];
 
 /// Reads the connection flags and variables, and merges them with the context.
@@ -231,7 +232,8 @@ pub(crate) fn read(matches: &ArgMatches) -> Result<CommonArgs, Failure> {
     let mut given = explicit_flags(matches)?;
     let is_for_clients = |flag: &str| given.get(flag).is_some_and(|it| it.is_flag);
     if command == "serve" && ["cacert", "cert", "key"].into_iter().any(is_for_clients) {
-        let reason = "--cert, --key and --cacert are for clients: for a server, use --cert-file, --key-file and --trusted-ca-file";
+        let reason = "--cert, --key and --cacert are for clients: for a server, use --cert-file, \
+            --key-file and --trusted-ca-file";
         return Err(Failure::usage(reason));
     }
     let named = given.remove("context").filter(|it| !it.value.is_empty());
@@ -325,7 +327,8 @@ fn merge(
                 quoted(own_user)
             );
             let _ = WITHHELD_LOGIN_HINT.set(format!(
-                "the login of context `{name}` is sent only to {own}. To log in at {others}: `{login}`, with a new NAME"
+                "the login of context `{name}` is sent only to {own}. To log in at {others}: \
+                 `{login}`, with a new NAME"
             ));
         }
         flags.retain(|flag, _| !LOGIN_FLAGS.contains(&flag.as_str()));
@@ -836,7 +839,9 @@ impl Contexts {
         found(self.all.get(name), "context", name).map_err(|failure| {
             let names: Vec<&str> = self.all.keys().map(String::as_str).collect();
             failure.hint(match names[..] {
-                [] => "there are no contexts yet: create one with `tenure login` or `tenure context put`".to_owned(),
+                [] => "there are no contexts yet: create one with `tenure login` or `tenure \
+                    context put`"
+                    .to_owned(),
                 _ => format!("{} has the contexts {}", self.path.display(), names.join(", ")),
             })
         })
@@ -1076,9 +1081,14 @@ impl AsMember {
         // The member writes this file at each start: a secret, and its address on the second line.
         let path = directory.join("admin.token");
         let text = fs::read_to_string(&path).map_err(|error| {
-            let code = if error.kind() == ErrorKind::PermissionDenied { exit::DENIED } else { exit::USAGE };
+            let code = if error.kind() == ErrorKind::PermissionDenied {
+                exit::DENIED
+            } else {
+                exit::USAGE
+            };
             Failure::new(code, format!("{}: {error}", path.display())).hint(format!(
-                "--data-dir is the directory of a member that runs on this machine; run this as the user that owns {}",
+                "--data-dir is the directory of a member that runs on this machine; run this as \
+                 the user that owns {}",
                 directory.display()
             ))
         })?;
@@ -1102,9 +1112,10 @@ impl AsMember {
 const PREFIX: &str = "TENURE_";
 /// The `TENURE_` variables that do not belong to a flag: this program sets them for the commands
 /// that it runs, or reads them directly.
-const WITHOUT_FLAG: &str = "NEXT_RELEASE ATTEMPT BINARY CLUSTER_SECRET CONTEXTS DEADLINE_MS FILE GROUP INSTANCE INSTANCE_ISSUER \
-    INSTANCE_TOKEN ISSUER JOB JOB_ISSUER JOB_KEY JOB_SOCKET JOB_TOKEN KEY LOCK MAX_ATTEMPTS ONCE_ATTEMPT ONCE_ISSUER \
-    ONCE_TOKEN POOL QUANTITY QUEUE RESERVATION RESERVATION_ISSUER RESERVATION_TOKEN SERVICE SESSION SLOTS TENANT TOKEN";
+const WITHOUT_FLAG: &str = "NEXT_RELEASE ATTEMPT BINARY CLUSTER_SECRET CONTEXTS DEADLINE_MS FILE \
+    GROUP INSTANCE INSTANCE_ISSUER INSTANCE_TOKEN ISSUER JOB JOB_ISSUER JOB_KEY JOB_SOCKET \
+    JOB_TOKEN KEY LOCK MAX_ATTEMPTS ONCE_ATTEMPT ONCE_ISSUER ONCE_TOKEN POOL QUANTITY QUEUE \
+    RESERVATION RESERVATION_ISSUER RESERVATION_TOKEN SERVICE SESSION SLOTS TENANT TOKEN";
 
 /// Returns the environment variables of all flags of a command and its subcommands.
 fn variables_of(command: &Command) -> BTreeSet<String> {
@@ -1147,7 +1158,8 @@ pub(crate) fn variable_warnings() -> Vec<String> {
             unknown.iter().any(|name| name.ends_with("_SERVICE_HOST") || name.ends_with("_PORT"));
         let reason = match is_of_kubernetes {
             true => {
-                " (Kubernetes sets some for its services, unless a pod says `enableServiceLinks: false`)"
+                " (Kubernetes sets some for its services, unless a pod says `enableServiceLinks: \
+                 false`)"
             }
             false => "",
         };

@@ -194,7 +194,8 @@ fn unreachable_hint(reason: &str) -> Option<&'static str> {
     // tonic's words for a call that has timed out on an open connection.
     if reason.contains("Timeout expired") {
         return Some(
-            "it accepts connections, but does not respond: check whether its disk hangs or it is frozen",
+            "it accepts connections, but does not respond: check whether its disk hangs or it is \
+             frozen",
         );
     }
     let is_about_tls =
@@ -202,11 +203,13 @@ fn unreachable_hint(reason: &str) -> Option<&'static str> {
     Some(if is_about_tls { NO_CERTIFICATE } else { NOT_RUNNING })
 }
 
-const NOT_RUNNING: &str = "is `tenure serve` running there? Set --endpoints or TENURE_ENDPOINTS to the --listen address of the members";
+const NOT_RUNNING: &str = "is `tenure serve` running there? Set --endpoints or TENURE_ENDPOINTS to \
+    the --listen address of the members";
 
 /// The hint for when a server is reachable, but the TLS handshake fails.
-pub(crate) const NO_CERTIFICATE: &str = "if the cluster makes its own certificates, run `tenure certs client NAME --data-dir DIR` on the machine of a member \
-     to get new files for --cacert, --cert and --key; also check that the clocks agree";
+pub(crate) const NO_CERTIFICATE: &str = "if the cluster makes its own certificates, run `tenure \
+    certs client NAME --data-dir DIR` on the machine of a member to get new files for --cacert, \
+    --cert and --key; also check that the clocks agree";
 
 fn hint_for(error: &Error) -> Option<String> {
     const UNKNOWN: &str = "the change may have happened: check before you try again";
@@ -218,7 +221,8 @@ fn hint_for(error: &Error) -> Option<String> {
         }
         Error::Refused(problem) => match problem.code {
             Code::Fenced => {
-                "this token is no longer valid, and will not become valid again: start over to get a new one"
+                "this token is no longer valid, and will not become valid again: start over to get \
+                 a new one"
             }
             Code::SessionExpired => "`tenure session list` shows the live sessions",
             Code::Compacted => "leave out --revision to start from the current state",
@@ -228,10 +232,12 @@ fn hint_for(error: &Error) -> Option<String> {
             Code::Unauthenticated | Code::Denied => return crate::connection::hint(problem),
             Code::NoQuorum => "nothing was changed; `tenure status` shows which members are down",
             Code::Quota if problem.message.contains("disk") => {
-                "nothing was changed; `tenure status` shows which disk is full, and how much space it needs"
+                "nothing was changed; `tenure status` shows which disk is full, and how much space \
+                 it needs"
             }
             Code::Mismatch if problem.facts.contains_key("asked_permits") => {
-                "request the same mode as its holders, or wait until the lock is free and has no waiters"
+                "request the same mode as its holders, or wait until the lock is free and has no \
+                 waiters"
             }
             Code::Mismatch if problem.facts.contains_key("permits") => {
                 "request at most as many permits as the lock has"
@@ -246,10 +252,19 @@ fn hint_for(error: &Error) -> Option<String> {
 /// Converts the error of a request that carried a lock's fencing token, with a hint if the token
 /// was stale.
 pub(crate) fn fenced_by_lock(error: Error) -> Failure {
-    let hint = error.problem().filter(|problem| problem.code == Code::Fenced).map(|problem| match problem.holder {
-        Some(_) => "another holder has taken over, so stop working. This token will not become valid again",
-        None => "the lock was lost or released: stop, and take it again. This token will not become valid again",
-    });
+    let hint =
+        error.problem().filter(|problem| problem.code == Code::Fenced).map(|problem| match problem
+            .holder
+        {
+            Some(_) => {
+                "another holder has taken over, so stop working. This token will not become \
+            valid again"
+            }
+            None => {
+                "the lock was lost or released: stop, and take it again. This token will not \
+            become valid again"
+            }
+        });
     Failure::from(error).hint_if(hint)
 }
 

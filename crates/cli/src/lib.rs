@@ -193,12 +193,11 @@ server.")]
 }
 
 /// Commands that have no `--output` flag, because they print no server response.
-const WITHOUT_OUTPUT: &str = "gate, gate list, gate get, gate delete, gate settle, \
-    guard sql, guard file, serve, etcd, zookeeper, agent, tour, log show, log skip, log retry, log accept-loss, \
-    completion, options, man-pages, member secret, \
-    login, logout, context use, context put, context delete, \
-    certs ca, certs client, certs server, certs show, certs revoke, certs tls-only, \
-    backup run, queue work, config run, service run";
+const WITHOUT_OUTPUT: &str = "gate, gate list, gate get, gate delete, gate settle, guard sql, \
+    guard file, serve, etcd, zookeeper, agent, tour, log show, log skip, log retry, log \
+    accept-loss, completion, options, man-pages, member secret, login, logout, context use, \
+    context put, context delete, certs ca, certs client, certs server, certs show, certs revoke, \
+    certs tls-only, backup run, queue work, config run, service run";
 
 /// The groups of commands in the help. Each command is in one group.
 const GROUPS: [(&str, &[&str]); 7] = [
@@ -411,7 +410,8 @@ fn overview() -> String {
     };
     let groups: String = GROUPS.iter().map(group).collect();
     format!(
-        "{about}\n\nUsage: tenure COMMAND\n\n{groups}\n{EXAMPLES}\n`tenure --help` describes all commands."
+        "{about}\n\nUsage: tenure COMMAND\n\n{groups}\n{EXAMPLES}\n\
+         `tenure --help` describes all commands."
     )
 }
 

@@ -91,8 +91,8 @@ impl Client {
     /// stored on disk.
     ///
     /// ```no_run
-    /// # async fn example(client: tenure_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// let limit = client
+    /// # async fn example(client: tenure_client::Client) -> Result<(), Box<dyn std::error::Error>>
+    /// { let limit = client
     ///     .settings("app/limit")
     ///     .instance("web-7")
     ///     .cache("/var/lib/app/limit.config")

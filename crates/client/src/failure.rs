@@ -121,7 +121,8 @@ impl Declaration {
             return Ok(());
         }
         Err(Error::Invalid(format!(
-            "`fails_with` cannot declare `{}`, which also stands for a lost response: declare the provider's own error",
+            "`fails_with` cannot declare `{}`, which also stands for a lost response: declare the \
+             provider's own error",
             self.type_path
         )))
     }

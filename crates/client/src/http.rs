@@ -545,7 +545,8 @@ impl Rejection {
     #[must_use]
     pub fn missing(name: &str) -> Self {
         let reason = format!(
-            "this request needs an idempotency key in `{name}`: a new random one, and the same for each retry"
+            "this request needs an idempotency key in `{name}`: a new random one, and the same for \
+             each retry"
         );
         Self::new(StatusCode::BAD_REQUEST, "key-missing", Retry::NewKey, reason)
     }
@@ -581,8 +582,9 @@ impl Rejection {
         let refuse = |status, kind, retry, reason: &str| Self::new(status, kind, retry, reason);
         match error.code() {
             Some(Code::Mismatch) => {
-                let reason = "the key was first used for another request. Use a new key for a new request. If this is a \
-                           retry, something in it has changed: with a new key, the work may be done twice";
+                let reason = "the key was first used for another request. Use a new key for a new \
+                    request. If this is a retry, something in it has changed: with a new key, the \
+                    work may be done twice";
                 refuse(StatusCode::UNPROCESSABLE_ENTITY, "mismatch", Retry::Ask, reason)
             }
             Some(Code::InFlight) => {
@@ -596,7 +598,8 @@ impl Rejection {
                 refuse(StatusCode::CONFLICT, "needs-reconcile", Retry::Ask, reason)
             }
             Some(Code::ResultNotRetained) => {
-                let reason = "the request has run, but its response is no longer stored: read what it has changed";
+                let reason = "the request has run, but its response is no longer stored: read what \
+                    it has changed";
                 let status = error.problem().and_then(|problem| problem.number("status"));
                 refuse(StatusCode::CONFLICT, "result-not-retained", Retry::Ask, reason)
                     .fact("original_status", status)
@@ -610,11 +613,13 @@ impl Rejection {
                 // attempt may have done the work.
                 Self::unavailable(match code {
                     _ if error.reason().contains(SPLIT_BRAIN) => {
-                        "the stored keys were deleted or replaced, so earlier requests could run again: restore a \
-                         backup, or else restart the gate, or this service, to continue without them"
+                        "the stored keys were deleted or replaced, so earlier requests could run \
+                         again: restore a backup, or else restart the gate, or this service, to \
+                         continue without them"
                     }
                     Some(Code::Quota) => {
-                        "the service that stores the keys has no capacity for another one, so this try did nothing"
+                        "the service that stores the keys has no capacity for another one, so this \
+                         try did nothing"
                     }
                     _ => "the service that stores the keys is unavailable, so this try did nothing",
                 })

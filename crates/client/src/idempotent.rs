@@ -285,7 +285,8 @@ impl fmt::Display for InFlight {
 /// Runs work once per key. Created by [`Client::idempotent`].
 ///
 /// ```no_run
-/// # async fn charge(attempt: u64) -> Result<String, tenure_client::Error> { Ok(format!("charged under {attempt}")) }
+/// # async fn charge(attempt: u64) -> Result<String, tenure_client::Error> { Ok(format!("charged
+/// under {attempt}")) }
 /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::RunError> {
 /// use tenure_client::{Fingerprint, StoredResult};
 ///
@@ -429,7 +430,8 @@ pub enum RunError {
     /// The work counts as done only because of [`OnUnknown::Skip`], so it has no result
     /// of the requested type.
     #[error(
-        "the work counts as done, but its outcome is unknown: it has no result, and may never have run"
+        "the work counts as done, but its outcome is unknown: it has no result, and may never have \
+         run"
     )]
     Unconfirmed,
     /// The work is done, but its stored result does not have the requested type.
@@ -633,7 +635,8 @@ impl Idempotent {
             unused.0 = None;
         }
         let message = format!(
-            "`{key}` may have run before the cluster was restored, and settle has not decided yet: try again later"
+            "`{key}` may have run before the cluster was restored, and settle has not decided yet: \
+             try again later"
         );
         let retry_after = Some(UNDECIDED_DELAY);
         Err(Problem {

@@ -24,10 +24,12 @@ impl Idempotent {
     /// get [`Code::ResultNotRetained`](crate::Code::ResultNotRetained).
     ///
     /// ```no_run
-    /// # async fn charge(_: &str) -> Result<(String, u32), std::io::Error> { Ok(Default::default()) }
-    /// # async fn example(client: tenure_client::Client, order_id: u64) -> Result<(), tenure_client::RunError> {
-    /// let charges = client.idempotent("charges").retention(tenure_client::FOREVER);
-    /// let ran = charges.run_json(order_id, async |attempt| Ok(charge(attempt.effect_key()).await?)).await?;
+    /// # async fn charge(_: &str) -> Result<(String, u32), std::io::Error> { Ok(Default::default())
+    /// }
+    /// # async fn example(client: tenure_client::Client, order_id: u64) -> Result<(),
+    /// tenure_client::RunError> { let charges =
+    /// client.idempotent("charges").retention(tenure_client::FOREVER); let ran =
+    /// charges.run_json(order_id, async |attempt| Ok(charge(attempt.effect_key()).await?)).await?;
     /// let (charge_id, cents) = ran.result;
     /// # Ok(()) }
     /// ```

@@ -27,8 +27,8 @@
 //! tokio::select! {
 //!     reason = guard.lost() => eprintln!("stopped: {reason}"),
 //!     result = async {
-//!         // The server checks the lock and writes in one step, so the write of an old owner is refused.
-//!         client.put("reports/last", "2026-01-31").require_lock(&guard).await
+//!         // The server checks the lock and writes in one step, so the write of an old owner is
+//!         refused. client.put("reports/last", "2026-01-31").require_lock(&guard).await
 //!     } => println!("written at revision {}", result?.revision),
 //! }
 //! guard.release().await?;

@@ -68,9 +68,9 @@ impl Session {
     /// ```no_run
     /// # async fn example(session: tenure_client::Session) -> Result<(), tenure_client::Error> {
     /// use std::time::Duration;
-    /// let both = session.acquire_many(["accounts/1", "accounts/2"]).wait(Duration::from_secs(10)).await?;
-    /// println!("both are held under token {}", both.token());
-    /// both.release().await
+    /// let both = session.acquire_many(["accounts/1",
+    /// "accounts/2"]).wait(Duration::from_secs(10)).await?; println!("both are held under token
+    /// {}", both.token()); both.release().await
     /// # }
     /// ```
     #[must_use = "the locks are acquired by .await"]

@@ -46,9 +46,10 @@ const CONNECT_TIMEOUT_FACTOR_MAX: u32 = 8;
 
 /// The explanation and advice that are added to the error if two endpoints serve different
 /// clusters.
-pub(crate) const SPLIT_BRAIN: &str = "two clusters can grant one lock twice. If one member has lost its data, stop it \
-    and add it with `tenure member replace`. If all have, restore a backup with `tenure restore --replace`, and this \
-    program continues. Restart it only if you have no backup: a new cluster changes every effect key";
+pub(crate) const SPLIT_BRAIN: &str = "two clusters can grant one lock twice. If one member has \
+    lost its data, stop it and add it with `tenure member replace`. If all have, restore a backup \
+    with `tenure restore --replace`, and this program continues. Restart it only if you have no \
+    backup: a new cluster changes every effect key";
 
 /// Why a request got no response.
 #[derive(Clone, Debug)]

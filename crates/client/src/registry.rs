@@ -229,10 +229,10 @@ impl Client {
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
     /// let registry = client.registry();
-    /// let registered = registry.register("billing", "billing-1", "10.0.0.7", 8080).tag("blue").await?;
-    /// // In another program: a cache that is kept up to date, and a random instance.
-    /// let billing = registry.follow("billing").await?;
-    /// if let Some(instance) = billing.now().pick() {
+    /// let registered = registry.register("billing", "billing-1", "10.0.0.7",
+    /// 8080).tag("blue").await?; // In another program: a cache that is kept up to date, and a
+    /// random instance. let billing = registry.follow("billing").await?; if let Some(instance) =
+    /// billing.now().pick() {
     ///     println!("call {}", instance.authority());
     /// }
     /// registered.drain().await?; // no new callers

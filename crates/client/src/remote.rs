@@ -279,21 +279,27 @@ impl Tls {
         let clocks = "it has expired, or the clocks of the two machines differ";
         match cause {
             TlsError::InvalidMessage(_) | TlsError::AlertReceived(Alert::InsufficientSecurity) => {
-                "the server speaks plain text, but this client uses TLS: write http:// before the address, \
-                 or give the server certificates (--auto-tls)"
+                "the server speaks plain text, but this client uses TLS: write http:// before the \
+                 address, or give the server certificates (--auto-tls)"
                     .to_owned()
             }
-            TlsError::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-                "the authority of the server's certificate is not trusted: set --cacert FILE \
+            TlsError::InvalidCertificate(
+                CertificateError::UnknownIssuer | CertificateError::BadSignature,
+            ) => "the authority of the server's certificate is not trusted: set --cacert FILE \
                  (`tenure certs ca` prints the authority of a cluster)"
-                    .to_owned()
-            }
-            TlsError::InvalidCertificate(CertificateError::NotValidForNameContext { expected, presented }) => {
+                .to_owned(),
+            TlsError::InvalidCertificate(CertificateError::NotValidForNameContext {
+                expected,
+                presented,
+            }) => {
                 // The presented names look like `DnsName("a.example")`. Cluster members also have
                 // an internal name, which is a URL and is omitted here.
                 let names = presented.iter().filter(|name| !name.contains("://"));
-                let names: Vec<&str> =
-                    names.map(|name| name.split('(').next_back().unwrap_or(name).trim_matches(['"', ')'])).collect();
+                let names: Vec<&str> = names
+                    .map(|name| {
+                        name.split('(').next_back().unwrap_or(name).trim_matches(['"', ')'])
+                    })
+                    .collect();
                 let host = expected.to_str();
                 format!(
                     "the server's certificate is for {}, not for `{host}`: use one of these names",
@@ -313,23 +319,28 @@ impl Tls {
             TlsError::InvalidCertificate(CertificateError::Other(cause))
                 if cause.to_string().contains("UnsupportedCertVersion") =>
             {
-                "the server's certificate has X.509 version 1, but TLS needs version 3: create one with extensions"
+                "the server's certificate has X.509 version 1, but TLS needs version 3: create one \
+                 with extensions"
                     .to_owned()
             }
             TlsError::AlertReceived(Alert::CertificateExpired) => {
                 format!("the server refuses this client's certificate: {clocks}")
             }
-            TlsError::AlertReceived(Alert::CertificateRevoked) => "this client's certificate was revoked".to_owned(),
+            TlsError::AlertReceived(Alert::CertificateRevoked) => {
+                "this client's certificate was revoked".to_owned()
+            }
             TlsError::AlertReceived(Alert::UnknownCA | Alert::DecryptError) => {
                 "the server does not trust the authority of this client's certificate".to_owned()
             }
             TlsError::AlertReceived(
                 Alert::BadCertificate | Alert::UnsupportedCertificate | Alert::CertificateUnknown,
-            ) => "the server refuses this client's certificate, which may have another purpose: check it with \
-                  `tenure certs show FILE`"
+            ) => "the server refuses this client's certificate, which may have another purpose: \
+                check it with `tenure certs show FILE`"
                 .to_owned(),
             TlsError::AlertReceived(Alert::CertificateRequired) => {
-                "the server accepts only clients with a certificate: set --cert and --key".to_owned()
+                "the server accepts only clients with a certificate: set --cert and \
+                 --key"
+                    .to_owned()
             }
             cause => cause.to_string(),
         }
@@ -412,7 +423,8 @@ fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
     let (pem, file) = (read(file)?, file.display());
     if pem.windows(9).any(|word| word == b"ENCRYPTED") {
         return Err(format!(
-            "the private key in {file} is encrypted: decrypt it with `openssl pkey -in {file} -out NEW.key`"
+            "the private key in {file} is encrypted: decrypt it with `openssl pkey -in {file} -out \
+             NEW.key`"
         ));
     }
     PrivateKeyDer::from_pem_slice(&pem)

@@ -110,9 +110,9 @@ impl Client {
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
     /// use std::time::Duration;
     /// # async fn pay(_: &str) -> Result<bool, tenure_client::Error> { Ok(true) }
-    /// let mut seats = client.reserve("concert/row-1", 2).key("order-7").wait(Duration::from_secs(10)).await?;
-    /// seats.confirm().await?; // first, so that a crash cannot free seats that are paid for
-    /// if !pay(seats.effect_key()).await? {
+    /// let mut seats = client.reserve("concert/row-1",
+    /// 2).key("order-7").wait(Duration::from_secs(10)).await?; seats.confirm().await?; // first, so
+    /// that a crash cannot free seats that are paid for if !pay(seats.effect_key()).await? {
     ///     seats.give_back().await?; // the card was declined, and the next one needs a new key
     /// }
     /// # Ok(()) }

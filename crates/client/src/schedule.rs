@@ -15,7 +15,8 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
-    /// client.schedule("nightly").put("0 3 * * *", "reports", "sales").time_zone("Europe/Berlin").await
+    /// client.schedule("nightly").put("0 3 * * *", "reports",
+    /// "sales").time_zone("Europe/Berlin").await
     /// # }
     /// ```
     #[must_use]

@@ -46,8 +46,9 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
-    /// let session = client.session().ttl(std::time::Duration::from_secs(10)).name("worker 7").await?;
-    /// client.put("workers/7", "10.0.0.7:80").session(session.id()).await?; // deleted when the session ends
+    /// let session = client.session().ttl(std::time::Duration::from_secs(10)).name("worker
+    /// 7").await?; client.put("workers/7", "10.0.0.7:80").session(session.id()).await?; // deleted
+    /// when the session ends
     /// # Ok(()) }
     /// ```
     #[must_use = "no session is created before .await"]

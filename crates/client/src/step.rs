@@ -49,8 +49,8 @@ impl Delivery {
     /// ```no_run
     /// # #[derive(Debug, thiserror::Error)] #[error("declined")] struct CardError { code: String }
     /// # async fn pay(_: &str) -> Result<String, CardError> { Ok(String::new()) }
-    /// # async fn checkout(job: tenure_client::Delivery) -> Result<&'static str, tenure_client::RunError> {
-    /// use tenure_client::{OnUnknown, RunError, StoredResult};
+    /// # async fn checkout(job: tenure_client::Delivery) -> Result<&'static str,
+    /// tenure_client::RunError> { use tenure_client::{OnUnknown, RunError, StoredResult};
     ///
     /// let charge = job.step("charge").on_unknown(OnUnknown::Retry);
     /// let charge = charge.fails_with(|error: &CardError| Some(error.code.clone()));
@@ -115,10 +115,13 @@ impl Delivery {
     fn hint_for_failure(&self, step: &str, progress: &StepProgress) -> String {
         if progress.failed.get(step).is_some_and(|used_then| *used_then < progress.used_names.len())
         {
-            return "later steps have acted on this failure, so enqueue a new job instead of retrying this one".into();
+            return "later steps have acted on this failure, so enqueue a new job instead of \
+                retrying this one"
+                .into();
         }
         format!(
-            "to run the step again under a new effect key, use `tenure once delete {}`, and then `tenure job retry {}`",
+            "to run the step again under a new effect key, use `tenure once delete {}`, and then \
+             `tenure job retry {}`",
             shell_word(&self.step_key(step)),
             self.id()
         )

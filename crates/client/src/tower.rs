@@ -465,7 +465,8 @@ async fn read(body: &mut BoxBody, max: usize) -> Result<Bytes, Rejection> {
         let data = frame.into_data().unwrap_or_default();
         if content.len() + data.len() > max {
             let reason = format!(
-                "a request with a key can have at most {max} bytes here: `request_bytes_max` sets this"
+                "a request with a key can have at most {max} bytes here: `request_bytes_max` sets \
+                 this"
             );
             return Err(Rejection::new(
                 StatusCode::PAYLOAD_TOO_LARGE,

@@ -46,10 +46,9 @@ impl Client {
     /// It can also check locks, run steps only once, and much more:
     ///
     /// ```no_run
-    /// # async fn example(client: tenure_client::Client, guard: tenure_client::LockGuard) -> Result<(), tenure_client::Error> {
-    /// use tenure_client::{Check, Step};
-    /// let mails = client.idempotent("mails").note("job-900");
-    /// let reply = client
+    /// # async fn example(client: tenure_client::Client, guard: tenure_client::LockGuard) ->
+    /// Result<(), tenure_client::Error> { use tenure_client::{Check, Step}; let mails =
+    /// client.idempotent("mails").note("job-900"); let reply = client
     ///     .transaction()
     ///     .require(Check::lock_held(&guard))
     ///     .when(Check::not_done(&mails, "type=welcome,user=43"))
@@ -169,7 +168,8 @@ impl Check {
 ///
 /// ```no_run
 /// # async fn example(
-/// #     client: tenure_client::Client, job: tenure_client::Delivery, attempt: tenure_client::Attempt,
+/// #     client: tenure_client::Client, job: tenure_client::Delivery, attempt:
+/// tenure_client::Attempt,
 /// #     leader: tenure_client::LockGuard,
 /// # ) -> Result<(), tenure_client::Error> {
 /// use tenure_client::{Check, Step, StoredResult, v1};
@@ -191,8 +191,8 @@ impl Check {
 /// }
 ///
 /// // Reserves two seats, takes a ticket number and publishes a configuration, or does nothing.
-/// let flags = v1::ConfigPublishRequest { key: "flags".into(), content: "sold: true".into(), ..Default::default() };
-/// client
+/// let flags = v1::ConfigPublishRequest { key: "flags".into(), content: "sold: true".into(),
+/// ..Default::default() }; client
 ///     .transaction()
 ///     .when(Check::counter_within("sold", ..200))
 ///     .then(client.reserve("concert/row-1", 2))

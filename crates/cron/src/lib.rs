@@ -362,7 +362,11 @@ fn read_fields(text: &str) -> Result<Cron, String> {
     let parse = |pattern: String| {
         parser.parse(&pattern).map_err(|error| match error {
             CronError::ComponentError(reason) => reason.trim_end_matches('.').to_owned(),
-            _ => "expected `*`, a value, a range such as `1-5`, a step such as `*/2`, or a list of these".to_owned(),
+            _ => {
+                "expected `*`, a value, a range such as `1-5`, a step such as `*/2`, or a list of \
+                these"
+                    .to_owned()
+            }
         })
     };
     let days_early = read_days_early(day, weekday).map_err(in_field(2))?;
@@ -407,9 +411,10 @@ impl CronField {
             let (range, step) = item.split_once('/').unwrap_or((item, "1"));
             match step.parse() {
                 // `*/90` would run every hour, which is not what its author means.
-                Ok(step) if step > self.cycle as usize => {
-                    Err(format!("a step of {step} is too large for this field: use `@every` for such an interval"))
-                }
+                Ok(step) if step > self.cycle as usize => Err(format!(
+                    "a step of {step} is too large for this field: use `@every` for \
+                        such an interval"
+                )),
                 Ok(step @ 1..) if let Some(list) = self.expand_wrapping(range, step) => Ok(list),
                 _ => Ok(item.to_owned()),
             }
@@ -836,7 +841,8 @@ mod tests {
         let huge = "@every 99999999999999999d";
         check(
             huge,
-            "`@every 99999999999999999d` needs a length of whole numbers, such as 90s, 15m or 1h30m",
+            "`@every 99999999999999999d` needs a length of whole numbers, such as 90s, 15m or \
+             1h30m",
         );
         let zone = Calendar::read("@daily", "Mars/Olympus").unwrap_err();
         assert_eq!(zone.field, "time_zone");

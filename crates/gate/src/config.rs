@@ -505,7 +505,8 @@ impl Settings {
         };
         if common.contains_key("match") {
             return Err(
-                "`match` must be in a `[[route]]`: the settings above the first route apply to all requests".to_owned()
+                "`match` must be in a `[[route]]`: the settings above the first route apply to all \
+                 requests".to_owned()
             );
         }
         let mut routes: Vec<Arc<Route>> = Vec::new();
@@ -618,7 +619,8 @@ mod tests {
 
     #[test]
     fn a_route_inherits_the_top_level_settings() {
-        let text = "profile = \"stripe\"\nretention = \"2h\"\n[[route]]\nmatch = \"POST /orders/*/pay\"\nwait = \"3s\"\n";
+        let text = "profile = \"stripe\"\nretention = \"2h\"\n[[route]]\n\
+            match = \"POST /orders/*/pay\"\nwait = \"3s\"\n";
         let settings = Settings::read(text).unwrap();
         let (route, stars) = settings.route(&Method::POST, "/orders/42/pay");
         assert_eq!(

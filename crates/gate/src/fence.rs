@@ -74,7 +74,8 @@ pub(crate) fn token_in(
         _ => {
             let resource = resource.as_deref().unwrap_or("reports/nightly");
             let reason = format!(
-                "send one header `Fencing-Token: RESOURCE;TOKEN` with the token of the lock, such as `{resource};34`"
+                "send one header `Fencing-Token: RESOURCE;TOKEN` with the token of the lock, such \
+                 as `{resource};34`"
             );
             Err(Rejection::new(
                 StatusCode::BAD_REQUEST,
@@ -106,7 +107,8 @@ impl Fences {
         match raise(client, resource, *token).await {
             Ok(highest) if highest > *token => {
                 let reason = format!(
-                    "token {token} for `{resource}` is stale, the newest is {highest}: another client has the lock now, so nothing was done"
+                    "token {token} for `{resource}` is stale, the newest is {highest}: another \
+                     client has the lock now, so nothing was done"
                 );
                 let refusal = Rejection::new(
                     StatusCode::PRECONDITION_FAILED,

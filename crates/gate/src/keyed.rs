@@ -124,9 +124,9 @@ const NOTE_BYTES_MAX: usize = 256;
 
 /// The error for every request with an idempotency key after the server has lost the gate's
 /// records.
-pub(crate) const REPLACED: &str = "the stored keys were deleted or replaced while the gate was running, so earlier \
-                                   requests could run again: restore a backup, or else restart the gate to \
-                                   continue without them";
+pub(crate) const REPLACED: &str = "the stored keys were deleted or replaced while the gate was \
+    running, so earlier requests could run again: restore a backup, or else restart the gate to \
+    continue without them";
 
 /// A complete request with a key.
 pub(crate) struct KeyedRequest {
@@ -325,7 +325,8 @@ impl GateState {
         let too_large = |rest| {
             drain(rest);
             let reason = format!(
-                "a request with a key can have at most {max} bytes here: `max_body` of the gate sets this limit"
+                "a request with a key can have at most {max} bytes here: `max_body` of the gate \
+                 sets this limit"
             );
             Rejection::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
@@ -425,7 +426,8 @@ impl GateState {
             Ok(Ok(response)) => response,
             Ok(Err(_)) => Rejection::unavailable("the gate is stopping").into_response(),
             Err(_) => {
-                let reason = "the application is still working on the request: send it again later with the same key";
+                let reason = "the application is still working on the request: send it again later \
+                    with the same key";
                 let refusal = Rejection::new(
                     StatusCode::GATEWAY_TIMEOUT,
                     "in-flight",
@@ -591,7 +593,8 @@ impl GateState {
             };
             // The record's file is lost, so this may be the same request with other credentials.
             let Some(stored) = stored else {
-                let reason = "a request with this key has run, but its details are lost: read what it has changed";
+                let reason = "a request with this key has run, but its details are lost: read what \
+                    it has changed";
                 return Err(self.refuse(Rejection::new(
                     StatusCode::CONFLICT,
                     "result-not-retained",
@@ -886,7 +889,8 @@ impl GateState {
                 refuse("upstream-unreachable", Retry::SameKey, reason.to_owned())
             }
             Failure::OtherProtocol => {
-                let reason = "the application uses another version of HTTP, so nothing was done. The next try will use it";
+                let reason = "the application uses another version of HTTP, so nothing was done. \
+                    The next try will use it";
                 refuse("upstream-unreachable", Retry::SameKey, reason.to_owned())
             }
             Failure::NoResponse(_) => refuse("outcome-unknown", if_unknown, failure.to_string()),
@@ -1031,12 +1035,14 @@ fn caller_unsure(keyed: &KeyedRequest) -> Rejection {
             "To let the application confirm the caller, set `check` in the settings of the gate"
         }
         None => {
-            "To let the application name the caller, set `check` and `caller = \"check:/FIELD\"` in the settings of the gate"
+            "To let the application name the caller, set `check` and `caller = \"check:/FIELD\"` \
+             in the settings of the gate"
         }
     };
     let reason = format!(
-        "the same request was sent before with this key, but with other credentials. If that was you, its response is stored, \
-         and it will not run again. {how}. If a provider signs events again for each try, use `profile = \"webhook\"`"
+        "the same request was sent before with this key, but with other credentials. If that was \
+         you, its response is stored, and it will not run again. {how}. If a provider signs events \
+         again for each try, use `profile = \"webhook\"`"
     );
     Rejection::new(StatusCode::CONFLICT, "caller-unsure", Retry::Ask, reason)
 }

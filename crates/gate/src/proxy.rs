@@ -408,7 +408,8 @@ impl GateState {
             Some(Err(failure)) => return self.refuse(self.upstream_refusal(&failure, Retry::Ask)),
             None => {
                 let reason = format!(
-                    "the application has not responded within {limit:?}: it may still be working on the request"
+                    "the application has not responded within {limit:?}: it may still be working \
+                     on the request"
                 );
                 return self.refuse(Rejection::new(
                     StatusCode::GATEWAY_TIMEOUT,
@@ -508,8 +509,8 @@ impl GateState {
             }
         }
         if response.headers().contains_key(ACCESS_CONTROL_ALLOW_ORIGIN) {
-            let names = "retry-after, age, idempotent-replayed, idempotency-retry, idempotency-key-expires, \
-                         idempotency-first-seen, idempotency-omitted";
+            let names = "retry-after, age, idempotent-replayed, idempotency-retry, \
+                idempotency-key-expires, idempotency-first-seen, idempotency-omitted";
             response
                 .headers_mut()
                 .append(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(names));

@@ -211,11 +211,14 @@ impl Dialect for sqlx::Sqlite {
     const INSTALL: &'static str = Pack::Sqlite.sql();
     const BEGIN: &'static str = "pragma synchronous = full; begin immediate; savepoint tenure";
     const WHOLE: &'static str = "release savepoint tenure";
-    const FENCE: &'static str = "insert into tenure_fence (resource, token, seq, issuer) values ($1, $2, $3, $4)
-        on conflict (resource) do update set token = excluded.token, issuer = coalesce(issuer, excluded.issuer),
+    const FENCE: &'static str = "insert into tenure_fence (resource, token, seq, issuer) values \
+($1, $2, $3, $4)
+        on conflict (resource) do update set token = excluded.token, issuer = coalesce(issuer, \
+excluded.issuer),
         seq = coalesce(excluded.seq, case when excluded.token = token then seq end)";
     const USED: Option<&'static str> = Some(
-        "select token || coalesce(' of issuer ' || issuer, '') || coalesce(', operation ' || seq, '')
+        "select token || coalesce(' of issuer ' || issuer, '') || coalesce(', operation ' || seq, \
+'')
         from tenure_fence where resource = $1",
     );
 

@@ -118,7 +118,8 @@ pub struct InvalidToken;
 pub enum Rejection {
     /// Another worker has taken over with a newer token, so the caller must stop.
     #[error(
-        "token {token} is stale, token {highest} has already written: stop, another worker has taken over"
+        "token {token} is stale, token {highest} has already written: stop, another worker has \
+         taken over"
     )]
     Stale {
         /// The token of the caller.
@@ -128,8 +129,8 @@ pub enum Rejection {
     },
     /// The two tokens have different issuers, so they cannot be compared.
     #[error(
-        "token `{token}` and the highest token `{highest}` are from different issuers: use the right issuer, \
-         or change it if the locks have moved to another cluster"
+        "token `{token}` and the highest token `{highest}` are from different issuers: use the \
+         right issuer, or change it if the locks have moved to another cluster"
     )]
     OtherIssuer {
         /// The token of the caller.

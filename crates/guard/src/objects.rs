@@ -14,10 +14,10 @@
 //! # let s3 = Arc::new(object_store::memory::InMemory::new());
 //! let token = Token::new(34); // the number in TENURE_TOKEN
 //! let store = GuardedStore::new(s3);
-//! let mut report = store.open("reports/nightly", token).await?; // from here on no older worker can write
-//! let last = report.read().await?;
-//! report.write([&last[..], b"one line more\n"].concat()).await?;
-//! assert!(store.open("reports/nightly", Token::new(33)).await.is_err());
+//! let mut report = store.open("reports/nightly", token).await?; // from here on no older worker
+//! can write let last = report.read().await?; report.write([&last[..], b"one line
+//! more\n"].concat()).await?; assert!(store.open("reports/nightly",
+//! Token::new(33)).await.is_err());
 //! # Ok(())
 //! # }
 //! ```
@@ -96,12 +96,14 @@ pub enum ObjectProblem {
     Refused(#[from] Rejection),
     /// The object's first line has no fencing token.
     #[error(
-        "its first line has no fencing token: call `adopt` to guard it, when all its readers can skip that line"
+        "its first line has no fencing token: call `adopt` to guard it, when all its readers can \
+         skip that line"
     )]
     NotGuarded,
     /// The object was deleted after this worker had opened it.
     #[error(
-        "it was deleted together with its highest token: take the lock again, and open it with the new token"
+        "it was deleted together with its highest token: take the lock again, and open it with the \
+         new token"
     )]
     Deleted,
     /// The store does not support reliable conditional writes.

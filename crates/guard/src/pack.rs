@@ -31,17 +31,20 @@ impl Pack {
                 include_str!("../sql/postgres.sql"),
                 "do $pack$ begin\nperform pg_advisory_xact_lock(7305808868281148777);\n",
                 // A role without permission to create tables cannot even use `if not exists`.
-                "if to_regclass(quote_ident(current_schema()) || '.tenure_relay') is not null then\n",
+                "if to_regclass(quote_ident(current_schema()) || '.tenure_relay') is not null \
+                 then\n",
                 // After restoring a dump of the tables, the functions are missing. After renaming
                 // the schema, they still use the old name.
                 "  if (select count(*) from pg_proc\n",
                 "    where pronamespace = to_regnamespace(quote_ident(current_schema()))\n",
                 "    and proname in ('tenure_fence', 'tenure_once', 'tenure_idem')\n",
-                "    and format('search_path=%I, pg_temp', current_schema()) = any(proconfig)) >= 3\n",
+                "    and format('search_path=%I, pg_temp', current_schema()) = any(proconfig)) >= \
+                 3\n",
                 "  then return; end if;\n",
                 // The search path may start with the role's own schema. Do not install the guard
                 // tables there again: the copy would lack the stored tokens and idempotency keys.
-                "elsif current_setting('search_path') like '\"$user\"%' and to_regproc('tenure_fence') is not null\n",
+                "elsif current_setting('search_path') like '\"$user\"%' and \
+                 to_regproc('tenure_fence') is not null\n",
                 "  then return;\nend if;\n",
                 include_str!("../sql/postgres-tables.sql"),
                 include_str!("../sql/postgres-functions.sql"),

@@ -41,8 +41,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 pub enum Error {
     /// The outbox is bound to a different Tenure cluster.
     #[error(
-        "this outbox belongs to issuer {remembered}, but this service is issuer {met}. Is this a copy of the database? \
-         Nothing was sent. To send its messages here, use `--allow {met}`"
+        "this outbox belongs to issuer {remembered}, but this service is issuer {met}. Is this a \
+         copy of the database? Nothing was sent. To send its messages here, use `--allow {met}`"
     )]
     OtherIssuer {
         /// The issuer id of the cluster that received the earlier messages.
@@ -261,7 +261,8 @@ impl<DB: Dialect> Relay<DB> {
                 Outcome::Refused(reason) => {
                     stats.refused += 1;
                     eprintln!(
-                        "tenure-relay: queue `{queue}` rejected a message, see `refused` in its row: {reason}"
+                        "tenure-relay: queue `{queue}` rejected a message, see `refused` in its \
+                         row: {reason}"
                     );
                     let update = "update tenure_outbox set refused = $1 where dedup_key = $2";
                     tx.execute(update, &[Value::Text(Some(&reason)), key]).await?;

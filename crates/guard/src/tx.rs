@@ -60,7 +60,8 @@ pub enum Error {
     Ended(#[source] sqlx::Error),
     /// The tables or functions are missing, or have a version that this program does not support.
     #[error(
-        "the Tenure guards of this database do not fit this program ({0}). Install them: see `tenure guard sql --help`"
+        "the Tenure guards of this database do not fit this program ({0}). Install them: see \
+         `tenure guard sql --help`"
     )]
     Pack(#[source] sqlx::Error),
     /// An argument that the database cannot store.
@@ -169,7 +170,8 @@ impl<DB: Dialect> Tx<DB> {
     /// [`Error::Mismatch`] if the key was used for a different request, or the same as
     /// [`Tx::once`].
     pub async fn idem(&mut self, key: &str, request: &str) -> Result<Option<String>, Error> {
-        let insert = "insert into tenure_idem (idem_key, request, answer) values ($1, $2, '') on conflict do nothing";
+        let insert = "insert into tenure_idem (idem_key, request, answer) values ($1, $2, '') on \
+            conflict do nothing";
         let select = "select request, answer from tenure_idem where idem_key = $1";
         loop {
             if self.first(insert, &[name(key)?, Value::Text(Some(request))]).await? {

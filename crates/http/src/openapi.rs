@@ -128,7 +128,8 @@ fn batch_operation() -> Value {
     let responses = json!({ "status": { "type": "integer" }, "body": object });
     json!({
         "operationId": "Batch",
-        "description": "Makes several independent calls at once. Streams and calls that may wait are refused.",
+        "description": "Makes several independent calls at once. Streams and calls that may wait \
+            are refused.",
         "requestBody": { "required": true, "content": list("calls", &["path"], calls) },
         "responses": {
             "200": { "description": "A response for each call, in order.", "content": list("replies", &["status", "body"], responses) },
@@ -159,8 +160,9 @@ fn success_response(rule: &HttpRule, schemas: &mut Schemas<'_>) -> Value {
     let line =
         json!({ "type": "object", "required": ["result"], "properties": { "result": message } });
     json!({
-        "description": "A stream: a JSON object per line, or server-sent events whose data is the message itself and whose id, where there is one, is its `resume`. \
-            An error after the first response is the last line, under `error`, or an event named `error`.",
+        "description": "A stream: a JSON object per line, or server-sent events whose data is the \
+            message itself and whose id, where there is one, is its `resume`. An error after the \
+            first response is the last line, under `error`, or an event named `error`.",
         "content": {
             "application/json": { "schema": line },
             "text/event-stream": { "schema": { "type": "string" } },

@@ -53,7 +53,8 @@ impl OriginCheck {
             if !self.is_allowed_host(host_of(host)) && !is_probe(request.uri().path()) {
                 let host: String = host_of(host).chars().take(255).collect();
                 return Err(format!(
-                    "`{host}` is not a known name of this member: use its address, or start it with --allowed-hosts {host}"
+                    "`{host}` is not a known name of this member: use its address, or start it \
+                     with --allowed-hosts {host}"
                 ));
             }
         }
@@ -71,8 +72,8 @@ impl OriginCheck {
         // are rejected.
         let is_file = is_web_ui_path(request.uri().path());
         if origin.is_some_and(is_foreign) && !is_own() && !is_file {
-            return Err("requests from pages of other sites are refused: if there is a proxy in between, let it \
-                        forward `Host`, and start the member with --allowed-hosts"
+            return Err("requests from pages of other sites are refused: if there is a proxy in \
+                between, let it forward `Host`, and start the member with --allowed-hosts"
                 .to_owned());
         }
         Ok(())
@@ -147,7 +148,8 @@ pub fn validate_allowed_hosts(names: &[String]) -> Result<(), String> {
         .find(|name| name.is_empty() || name.contains(['/', ':', ' ']) || name.contains("*."))
     {
         Some(wrong) => Err(format!(
-            "--allowed-hosts: `{wrong}` is not a valid name: use HOST without scheme and port, .DOMAIN for all names in a domain, or *"
+            "--allowed-hosts: `{wrong}` is not a valid name: use HOST without scheme and port, \
+             .DOMAIN for all names in a domain, or *"
         )),
         None => Ok(()),
     }

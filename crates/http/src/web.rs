@@ -42,18 +42,24 @@ fn site() -> &'static Site {
     static SITE: OnceLock<Site> = OnceLock::new();
     SITE.get_or_init(|| {
         let mut all = Sha256::new();
-        FILES.iter().for_each(|(name, text)| all.update([name.as_bytes(), &[0], text.as_bytes(), &[0]].concat()));
+        FILES.iter().for_each(|(name, text)| {
+            all.update([name.as_bytes(), &[0], text.as_bytes(), &[0]].concat())
+        });
         let build: String = all.finalize()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
         let index = INDEX.replace("BUILD", &build);
         // The policy allows the inline script of the page by its digest.
-        let script = index.split_once("<script type=\"module\">").and_then(|(_, rest)| rest.split_once("</script>"));
+        let script = index
+            .split_once("<script type=\"module\">")
+            .and_then(|(_, rest)| rest.split_once("</script>"));
         let digest = Sha256::digest(script.map_or("", |(script, _)| script));
         let digest = base64::engine::general_purpose::STANDARD.encode(digest);
         let policy = format!(
-            "default-src 'none'; script-src 'self' 'sha256-{digest}'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-             worker-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+            "default-src 'none'; script-src 'self' 'sha256-{digest}'; style-src 'self'; img-src \
+             'self'; connect-src 'self'; worker-src 'self'; base-uri 'none'; form-action 'none'; \
+             frame-ancestors 'none'"
         );
-        let policy = HeaderValue::try_from(policy).unwrap_or(HeaderValue::from_static("default-src 'none'"));
+        let policy =
+            HeaderValue::try_from(policy).unwrap_or(HeaderValue::from_static("default-src 'none'"));
         let texts = FILES.iter().map(|(_, text)| without_comments(text).into()).collect();
         Site { build, index, texts, policy }
     })

@@ -93,13 +93,15 @@ impl fmt::Display for Fault {
             Self::UnknownVersion { index, cluster_version, known } => {
                 write!(
                     f,
-                    "entry {index} has cluster version {cluster_version}, but this release supports only up to {known}: run a newer release"
+                    "entry {index} has cluster version {cluster_version}, but this release \
+                     supports only up to {known}: run a newer release"
                 )
             }
             Self::UnknownEntry { index, subject, number } => {
                 write!(
                     f,
-                    "entry {index} has {subject} {number}, which this release does not know: run a newer release"
+                    "entry {index} has {subject} {number}, which this release does not know: run a \
+                     newer release"
                 )
             }
             Self::Malformed { index, reason } => {
@@ -108,7 +110,8 @@ impl fmt::Display for Fault {
             Self::TimeWentBackwards { index, stamp, before } => {
                 write!(
                     f,
-                    "entry {index} has log time {stamp}, which is before the {before} of an earlier one"
+                    "entry {index} has log time {stamp}, which is before the {before} of an \
+                     earlier one"
                 )
             }
         }

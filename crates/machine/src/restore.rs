@@ -68,7 +68,8 @@ impl Machine {
     ) -> Result<Position, Rejection> {
         if revision <= self.revision || revision.0 >= REVISION_END {
             return Err(Rejection::invalid(format!(
-                "the restored state must begin at a revision above {}, which is that of the backup, and below 2^53",
+                "the restored state must begin at a revision above {}, which is that of the \
+                 backup, and below 2^53",
                 self.revision
             )));
         }

@@ -45,7 +45,8 @@ const PAGE_MULTIPLE: u64 = 512;
 pub enum ImportError {
     #[error("{} cannot be read: {error}", .path.display())]
     Unreadable { path: PathBuf, error: io::Error },
-    #[error("{} has no hash at its end: it is incomplete, or it is a copy from a data directory instead of a snapshot", .0.display())]
+    #[error("{} has no hash at its end: it is incomplete, or it is a copy from a data directory \
+        instead of a snapshot", .0.display())]
     NoHash(PathBuf),
     #[error("{} is damaged: its SHA-256 is not the one at its end", .0.display())]
     WrongHash(PathBuf),

@@ -120,15 +120,18 @@ impl fmt::Display for AdmissionError {
             }
             Self::DiskFullForRecords => write!(
                 f,
-                "the disk is too full for new idempotency records: enlarge it, or delete records; replays and all other requests still work"
+                "the disk is too full for new idempotency records: enlarge it, or delete records; \
+                 replays and all other requests still work"
             ),
             Self::ResultUnavailable => write!(
                 f,
-                "a stored result is missing or damaged on this member, and no other member has supplied it yet: try again, and see `tenure status`"
+                "a stored result is missing or damaged on this member, and no other member has \
+                 supplied it yet: try again, and see `tenure status`"
             ),
             Self::StatesDiffer => write!(
                 f,
-                "writes are refused, because no majority of the members has the same state: see `tenure status`, and choose a state with `tenure member keep NAME`"
+                "writes are refused, because no majority of the members has the same state: see \
+                 `tenure status`, and choose a state with `tenure member keep NAME`"
             ),
             Self::TooLarge { bytes, max } => {
                 write!(f, "the request has {bytes} bytes; the limit is {max}")
@@ -233,7 +236,9 @@ impl fmt::Display for Alarm {
             Self::DiskFull { free, reserve } => {
                 write!(
                     f,
-                    "the disk of the data directory is full: {} are free, less than the reserve of {}; free some space there or enlarge it. Until then the member accepts only requests that free space or change the members",
+                    "the disk of the data directory is full: {} are free, less than the reserve of \
+                     {}; free some space there or enlarge it. Until then the member accepts only \
+                     requests that free space or change the members",
                     size(*free),
                     size(*reserve)
                 )
@@ -266,35 +271,45 @@ impl fmt::Display for Alarm {
             Self::RequestIdsFull { limit } => {
                 write!(
                     f,
-                    "all {limit} slots for request ids are taken, so requests with a new id are refused until older ids expire, after ten minutes. Make the clients number their requests instead of sending a UUID with each"
+                    "all {limit} slots for request ids are taken, so requests with a new id are \
+                     refused until older ids expire, after ten minutes. Make the clients number \
+                     their requests instead of sending a UUID with each"
                 )
             }
             Self::DiskFullForRecords { free, reserve } => write!(
                 f,
-                "the disk of the data directory is too full for new idempotency records: {} are free, and they need {}; free some space there or enlarge it. New records are refused unless a majority of the voters has space for them",
+                "the disk of the data directory is too full for new idempotency records: {} are \
+                 free, and they need {}; free some space there or enlarge it. New records are \
+                 refused unless a majority of the voters has space for them",
                 size(*free),
                 size(*reserve)
             ),
             Self::ResultsMissing { file, others, error } => write!(
                 f,
-                "{file}{} is missing or damaged{}, and no other member has supplied its results: start any member that is down, or copy the file from a restored backup. The work does not run again",
+                "{file}{} is missing or damaged{}, and no other member has supplied its results: \
+                 start any member that is down, or copy the file from a restored backup. The work \
+                 does not run again",
                 if *others > 0 { format!(" (like {others} more)") } else { String::new() },
                 error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default()
             ),
             Self::DiskLow { free, reserve } => write!(
                 f,
-                "the disk of the data directory is nearly full: {} are free, and writes stop at {}; free some space there or enlarge it",
+                "the disk of the data directory is nearly full: {} are free, and writes stop at \
+                 {}; free some space there or enlarge it",
                 size(*free),
                 size(*reserve)
             ),
             Self::SlowDisk { ms } => write!(
                 f,
-                "the disk of the data directory is slow: a sync takes {ms} ms; give the member a faster disk. If it leads, every write waits for it until it hands over to a voter with a clearly faster disk"
+                "the disk of the data directory is slow: a sync takes {ms} ms; give the member a \
+                 faster disk. If it leads, every write waits for it until it hands over to a voter \
+                 with a clearly faster disk"
             ),
             Self::Certificate { file, at, has_expired: true } => {
                 write!(
                     f,
-                    "the certificate in {file} has expired at {at}, and others refuse it: replace it"
+                    "the certificate in {file} has expired at {at}, and others refuse it: replace \
+                     it"
                 )
             }
             Self::Certificate { file, at, has_expired: false } => {
@@ -311,34 +326,46 @@ impl fmt::Display for Alarm {
             Self::FileDamaged { file, offset, reason } => {
                 write!(
                     f,
-                    "{file} is damaged at byte {offset} ({reason}); the member is repairing it from memory, so keep it running. If this lasts, check that the cluster has a leader, and that the disk has space for a snapshot"
+                    "{file} is damaged at byte {offset} ({reason}); the member is repairing it \
+                     from memory, so keep it running. If this lasts, check that the cluster has a \
+                     leader, and that the disk has space for a snapshot"
                 )
             }
             Self::TornTail { file, offset, last_index, is_sole_voter } => write!(
                 f,
-                "the log was cut at byte {offset} of {file}, after entry {last_index}, because its last write is incomplete or damaged. {}",
+                "the log was cut at byte {offset} of {file}, after entry {last_index}, because its \
+                 last write is incomplete or damaged. {}",
                 if *is_sole_voter {
-                    "If a crash interrupted that write, it was never acknowledged. If the disk damaged it later, its changes are lost, and its fencing tokens will be issued again"
+                    "If a crash interrupted that write, it was never acknowledged. If the disk \
+                     damaged it later, its changes are lost, and its fencing tokens will be issued \
+                     again"
                 } else {
-                    "This is normal after a power loss. If another member has that write, this one gets it back"
+                    "This is normal after a power loss. If another member has that write, this one \
+                     gets it back"
                 }
             ),
             Self::LogIncomplete { absent, .. } if absent.is_empty() => {
                 write!(
                     f,
-                    "the end of the log was cut off, so this member cannot lead until it has caught up"
+                    "the end of the log was cut off, so this member cannot lead until it has \
+                     caught up"
                 )
             }
             Self::LogIncomplete { absent, data_dir: None } => {
                 write!(
                     f,
-                    "the loss of the end of the log is accepted, but a majority is still needed: start {}",
+                    "the loss of the end of the log is accepted, but a majority is still needed: \
+                     start {}",
                     absent.join(" or ")
                 )
             }
             Self::LogIncomplete { absent, data_dir: Some(data_dir) } => write!(
                 f,
-                "the end of the log was cut off, and may have held an acknowledged write. This member waits for {0}, which may have the only copy: start {0}. If that is impossible, accept that the write may be lost and its fencing tokens issued again. To do so, run this on the machine of the waiting member: `tenure log accept-loss --data-dir {1}`",
+                "the end of the log was cut off, and may have held an acknowledged write. This \
+                 member waits for {0}, which may have the only copy: start {0}. If that is \
+                 impossible, accept that the write may be lost and its fencing tokens issued \
+                 again. To do so, run this on the machine of the waiting member: `tenure log \
+                 accept-loss --data-dir {1}`",
                 absent.join(" and "),
                 shell_word(data_dir)
             ),
@@ -349,11 +376,14 @@ impl fmt::Display for Alarm {
             }
             Self::Diverged { member, releases: Some((theirs, own)) } => write!(
                 f,
-                "member `{member}` has stopped, because its release {theirs} applies the log differently than the majority: start it with release {own}, and report the bug"
+                "member `{member}` has stopped, because its release {theirs} applies the log \
+                 differently than the majority: start it with release {own}, and report the bug"
             ),
             Self::Diverged { member, releases: None } => write!(
                 f,
-                "the state of member `{member}` differs from the majority's, so it has stopped: keep its files for a bug report. If it does not rejoin by itself, run `tenure member replace {member} NEW-NAME --peer HOST:PORT`"
+                "the state of member `{member}` differs from the majority's, so it has stopped: \
+                 keep its files for a bug report. If it does not rejoin by itself, run `tenure \
+                 member replace {member} NEW-NAME --peer HOST:PORT`"
             ),
             Self::StatesDiffer { groups } => {
                 let choice = |names: &Vec<String>| {
@@ -362,7 +392,9 @@ impl fmt::Display for Alarm {
                 };
                 write!(
                     f,
-                    "no majority of the members has the same state, so writes are refused: start any voter that is down. Otherwise back up each state with `tenure backup save --stale FILE`, which `tenure restore` can bring back, and run {}",
+                    "no majority of the members has the same state, so writes are refused: start \
+                     any voter that is down. Otherwise back up each state with `tenure backup save \
+                     --stale FILE`, which `tenure restore` can bring back, and run {}",
                     groups.iter().map(choice).collect::<Vec<_>>().join(", or ")
                 )
             }
@@ -371,39 +403,48 @@ impl fmt::Display for Alarm {
             }
             Self::AwaitingMembers { missing } => write!(
                 f,
-                "this restored cluster accepts no writes until {missing} more of its members have started. If you have restored on several machines, keep only one of the copies. Run `tenure member add NAME --peer HOST:PORT` there for each other member, and start these with empty directories. Servers of `consul agent` only need to start. For a smaller cluster, stop all other copies for good, and run `tenure member expect N`"
+                "this restored cluster accepts no writes until {missing} more of its members have \
+                 started. If you have restored on several machines, keep only one of the copies. \
+                 Run `tenure member add NAME --peer HOST:PORT` there for each other member, and \
+                 start these with empty directories. Servers of `consul agent` only need to start. \
+                 For a smaller cluster, stop all other copies for good, and run `tenure member \
+                 expect N`"
             ),
             Self::OldCluster { voters } => write!(
                 f,
-                "the old cluster has served since this restore, so this copy accepts no writes, and retires no member. \
-                 To keep the old cluster and its newer writes, stop this copy, and start its machine as a member of \
-                 the old cluster, with an empty directory. To give those writes up, so that their work can run again, \
-                 run `tenure member expect {voters} --accept-loss` at this copy, once it has a leader"
+                "the old cluster has served since this restore, so this copy accepts no writes, \
+                 and retires no member. To keep the old cluster and its newer writes, stop this \
+                 copy, and start its machine as a member of the old cluster, with an empty \
+                 directory. To give those writes up, so that their work can run again, run `tenure \
+                 member expect {voters} --accept-loss` at this copy, once it has a leader"
             ),
             Self::Settling => write!(
                 f,
-                "the cluster has lost its newest writes, so new work first asks its `settle` function, which cannot \
-                 decide yet. That usually ends once no request from before the loss can still reach your provider. \
-                 Only if you have made sure that no lost work is retried, run `tenure backup settle-period 0s`"
+                "the cluster has lost its newest writes, so new work first asks its `settle` \
+                 function, which cannot decide yet. That usually ends once no request from before \
+                 the loss can still reach your provider. Only if you have made sure that no lost \
+                 work is retried, run `tenure backup settle-period 0s`"
             ),
             Self::BackupForked { location, chain, cluster_token, holds_work } => {
                 f.write_str(match holds_work {
                     true => {
-                        "the members have started from old copies of their disks, and lack writes that the backup has. \
-                         Finished work would run again, so new attempts and deliveries wait."
+                        "the members have started from old copies of their disks, and lack writes \
+                         that the backup has. Finished work would run again, so new attempts and \
+                         deliveries wait."
                     }
                     false => {
-                        "the backup has writes that this cluster lacks. If a copy of the cluster has made them, give \
-                         that copy its own location. Otherwise finished work can run again: the log of the backup says \
-                         why it is not held back."
+                        "the backup has writes that this cluster lacks. If a copy of the cluster \
+                         has made them, give that copy its own location. Otherwise finished work \
+                         can run again: the log of the backup says why it is not held back."
                     }
                 })?;
                 write!(
                     f,
-                    " To get those writes back, stop all members, move their directories away, run `tenure restore {} \
-                     --chain {} --data-dir DIR --name NAME --cluster-token {} --replace`, and start the members. That \
-                     command says if it would forget newer writes. To give the lost writes up, \
-                     although work and fencing tokens may then repeat, run `tenure backup accept-loss`",
+                    " To get those writes back, stop all members, move their directories away, run \
+                     `tenure restore {} --chain {} --data-dir DIR --name NAME --cluster-token {} \
+                     --replace`, and start the members. That command says if it would forget newer \
+                     writes. To give the lost writes up, although work and fencing tokens may then \
+                     repeat, run `tenure backup accept-loss`",
                     shell_word(location),
                     shell_word(chain),
                     shell_word(cluster_token)
@@ -411,54 +452,74 @@ impl fmt::Display for Alarm {
             }
             Self::FirstStart { absent, is_restore: true } => write!(
                 f,
-                "this member waits for {0}, because a restored cluster begins with all listed members: start {0}, \
-                 restored or empty. If that is impossible, and the old cluster is gone, restore a majority, and start \
-                 each of those members with --bootstrap-with-majority. Never give that flag to an empty member, which \
-                 could found an empty cluster, and remove it once they serve",
+                "this member waits for {0}, because a restored cluster begins with all listed \
+                 members: start {0}, restored or empty. If that is impossible, and the old cluster \
+                 is gone, restore a majority, and start each of those members with \
+                 --bootstrap-with-majority. Never give that flag to an empty member, which could \
+                 found an empty cluster, and remove it once they serve",
                 absent.join(" and ")
             ),
             Self::FirstStart { absent, is_restore: false } => write!(
                 f,
-                "this member waits for {0}, because a first start needs all listed members: start {0}. Only if this cluster has never run, --bootstrap-with-majority lets a majority begin",
+                "this member waits for {0}, because a first start needs all listed members: start \
+                 {0}. Only if this cluster has never run, --bootstrap-with-majority lets a \
+                 majority begin",
                 absent.join(" and ")
             ),
             Self::RejoinRefused { member, reason } => {
                 write!(
                     f,
-                    "member `{member}` cannot use its data directory, and cannot rejoin, because {reason}"
+                    "member `{member}` cannot use its data directory, and cannot rejoin, because \
+                     {reason}"
                 )
             }
             Self::Fork { member } => write!(
                 f,
-                "member `{member}` has applied writes that the other members lack, for example because they were started from old copies of their disks. Finished work may run again, and fencing tokens may repeat. To go back to its state, save it with `tenure backup save --stale FILE` at `{member}`, stop all members, and `tenure restore` it into an empty directory. To give up its writes, run `tenure log accept-loss --data-dir DIR` on its machine"
+                "member `{member}` has applied writes that the other members lack, for example \
+                 because they were started from old copies of their disks. Finished work may run \
+                 again, and fencing tokens may repeat. To go back to its state, save it with \
+                 `tenure backup save --stale FILE` at `{member}`, stop all members, and `tenure \
+                 restore` it into an empty directory. To give up its writes, run `tenure log \
+                 accept-loss --data-dir DIR` on its machine"
             ),
             Self::OwnFork { others, data_dir } => write!(
                 f,
-                "this member has applied writes that {} lack, and they have applied others, so it keeps its files until you choose. To go back to its state, save it with `tenure backup save --stale FILE`, stop all members, and `tenure restore` it into an empty directory. To give up its writes, run this on its machine: `tenure log accept-loss --data-dir {}`",
+                "this member has applied writes that {} lack, and they have applied others, so it \
+                 keeps its files until you choose. To go back to its state, save it with `tenure \
+                 backup save --stale FILE`, stop all members, and `tenure restore` it into an \
+                 empty directory. To give up its writes, run this on its machine: `tenure log \
+                 accept-loss --data-dir {}`",
                 others.join(" and "),
                 shell_word(data_dir)
             ),
             Self::Duplicate { member } => write!(
                 f,
-                "two processes run as member `{member}`, with copies of one data directory. The process that started later is refused: stop it, and delete its directory"
+                "two processes run as member `{member}`, with copies of one data directory. The \
+                 process that started later is refused: stop it, and delete its directory"
             ),
             Self::SecondCluster { caller } => write!(
                 f,
-                "requests are refused, because member `{caller}` of another cluster expects this member at its address, so this may be a second cluster by mistake. If this member had lost its directory, stop it, move the new directory away, and start it with --cluster. Otherwise correct its address in the other cluster"
+                "requests are refused, because member `{caller}` of another cluster expects this \
+                 member at its address, so this may be a second cluster by mistake. If this member \
+                 had lost its directory, stop it, move the new directory away, and start it with \
+                 --cluster. Otherwise correct its address in the other cluster"
             ),
             Self::BackupStale { name, error } => write!(
                 f,
-                "backup `{name}` is more than 3 minutes behind{}: check `tenure backup run`. If it has been shut down for good, run `tenure backup forget` with its name",
+                "backup `{name}` is more than 3 minutes behind{}: check `tenure backup run`. If it \
+                 has been shut down for good, run `tenure backup forget` with its name",
                 if error.is_empty() { String::new() } else { format!(" ({error})") }
             ),
             Self::BackupFailed { name, error } => write!(
                 f,
-                "backup `{name}` has failed ({error}), so none of it expires: see the log of `tenure backup run`, and save a file with `tenure backup save`"
+                "backup `{name}` has failed ({error}), so none of it expires: see the log of \
+                 `tenure backup run`, and save a file with `tenure backup save`"
             ),
             Self::RecordStore { cause, refuses_calls: true } => {
                 write!(
                     f,
-                    "new idempotency keys, and retries of old ones, are refused: they need the record store, but {cause}"
+                    "new idempotency keys, and retries of old ones, are refused: they need the \
+                     record store, but {cause}"
                 )
             }
             Self::RecordStore { cause, refuses_calls: false } => {
@@ -469,7 +530,8 @@ impl fmt::Display for Alarm {
             }
             Self::UnreadableMessage { member, release, message } => write!(
                 f,
-                "member `{member}` (release {release}) sends `{message}` messages that this member cannot read, so it ignores them: run the same release on both, and report the bug"
+                "member `{member}` (release {release}) sends `{message}` messages that this member \
+                 cannot read, so it ignores them: run the same release on both, and report the bug"
             ),
             Self::Peer { member, reason } => {
                 write!(f, "no connection with member `{member}`: {reason}")

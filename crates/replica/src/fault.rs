@@ -83,19 +83,22 @@ impl fmt::Display for OpenError {
             Self::OtherCluster { found, wanted } => {
                 write!(
                     f,
-                    "the data directory belongs to the cluster `{found}`, this member was started for `{wanted}`"
+                    "the data directory belongs to the cluster `{found}`, this member was started \
+                     for `{wanted}`"
                 )
             }
             Self::OtherMember { found, found_name, wanted, wanted_name } => {
                 write!(
                     f,
-                    "the data directory belongs to member `{found_name}` ({found}), this one was started as `{wanted_name}` ({wanted})"
+                    "the data directory belongs to member `{found_name}` ({found}), this one was \
+                     started as `{wanted_name}` ({wanted})"
                 )
             }
             Self::Damaged { file, offset, reason } => {
                 write!(
                     f,
-                    "the data directory is damaged: {file} at byte {offset}: {reason}; the directory was not changed"
+                    "the data directory is damaged: {file} at byte {offset}: {reason}; the \
+                     directory was not changed"
                 )
             }
             Self::Diverged { reason } => {
@@ -104,8 +107,9 @@ impl fmt::Display for OpenError {
             Self::Retired { reason } => write!(f, "this member is retired: {reason}"),
             Self::OtherResult { index, own, expected } => write!(
                 f,
-                "release {own} replays the log differently than release {expected}: its state differs after entry \
-                 {index}, so it could forget or repeat what clients were promised. The data directory was not changed"
+                "release {own} replays the log differently than release {expected}: its state \
+                 differs after entry {index}, so it could forget or repeat what clients were \
+                 promised. The data directory was not changed"
             ),
             Self::Machine(fault) => write!(f, "the log cannot be applied: {fault}"),
             Self::Consensus { reason } => {

@@ -342,10 +342,11 @@ fn not_synced(member: &MemberView) -> Problem {
         (false, _) => ProblemKind::LearnerBehind,
     };
     let text = if member.is_connected {
-        "it is behind the leader's log: if this continues, check its disk, and that it and the leader can \
-         connect to each other"
+        "it is behind the leader's log: if this continues, check its disk, and that it and the \
+         leader can connect to each other"
     } else {
-        "it is not responding: check that it is running, and can connect to the other members' peer ports"
+        "it is not responding: check that it is running, and can connect to the other members' \
+         peer ports"
     };
     Problem::new(kind, &member.name, text)
 }

@@ -240,7 +240,8 @@ mod tests {
         let text = String::from_utf8(identity().encode()).unwrap();
         assert_eq!(
             text,
-            "tenure member folder, format 1\ncluster n0=a\\nb\nmember 7\nname n 0\nstorage abababababababababababababababab\ncrc32c 51fcb159\n"
+            "tenure member folder, format 1\ncluster n0=a\\nb\nmember 7\nname n 0\n\
+             storage abababababababababababababababab\ncrc32c 51fcb159\n"
         );
         assert_eq!(Identity::check(text.as_bytes(), "n0=a\nb", 7, "n 0").unwrap(), identity());
     }
@@ -253,7 +254,8 @@ mod tests {
         };
         assert_eq!(
             refused(&bytes, "other", 7),
-            "the data directory belongs to the cluster `n0=a\\nb`, this member was started for `other`"
+            "the data directory belongs to the cluster `n0=a\\nb`, this member was started for \
+             `other`"
         );
         assert_eq!(
             refused(&bytes, "n0=a\nb", 8),
@@ -262,7 +264,8 @@ mod tests {
         let newer = String::from_utf8(bytes.clone()).unwrap().replace("format 1", "format 2");
         assert_eq!(
             refused(newer.as_bytes(), "n0=a\nb", 7),
-            "the data directory is of another format: identity: format 2, this release reads format 1"
+            "the data directory is of another format: identity: format 2, this release reads \
+             format 1"
         );
         for at in FIRST_LINE.len() + 2..bytes.len() - 1 {
             let mut flipped = bytes.clone();

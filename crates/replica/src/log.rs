@@ -1113,7 +1113,8 @@ impl LogFiles {
         let (file, reason) = if first > covered + 1 {
             let reason = match covered {
                 0 => format!(
-                    "the log begins at entry {first}, and the snapshot of the entries before it is missing"
+                    "the log begins at entry {first}, and the snapshot of the entries before it is \
+                     missing"
                 ),
                 _ => format!("the log begins at entry {first}, but the snapshot ends at {covered}"),
             };

@@ -857,9 +857,7 @@ mod tests {
         let hex = |bytes: Vec<u8>| bytes.iter().map(|b| format!("{b:02x}")).collect::<String>();
         assert_eq!(
             hex(hello().encode()),
-            "010174ac0207026e3009abababababababababababababababab02039003020\
-             5302e312e3001cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd0203683a3103693a31ac02036a3a310105020308040609016e\
-             010103050406010107010302"
+            "010174ac0207026e3009abababababababababababababababab020390030205302e312e3001cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd0203683a3103693a31ac02036a3a310105020308040609016e010103050406010107010302"
         );
         let all: Vec<String> = messages().iter().map(|m| hex(m.encode())).collect();
         assert_eq!(

@@ -178,7 +178,8 @@ pub fn check_advertised(flag: &str, address: Option<&String>) -> Result<(), Star
         return Ok(());
     }
     let reason = format!(
-        "{flag} {address}: others cannot connect to that; use the host and port where they can reach this member"
+        "{flag} {address}: others cannot connect to that; use the host and port where they can \
+         reach this member"
     );
     Err(StartError::Setting(reason))
 }
@@ -205,7 +206,8 @@ pub fn check_reachable(
     };
     let remedy = if is_loopback(own) { "HOST:PORT, with an address of this machine" } else { own };
     Err(StartError::Setting(format!(
-        "member `{name}` is at {address} and could not reach this one, which listens at {} for this machine only: give --peer-listen {remedy}",
+        "member `{name}` is at {address} and could not reach this one, which listens at {} for \
+         this machine only: give --peer-listen {remedy}",
         config.peer_listen
     )))
 }
@@ -237,7 +239,8 @@ mod tests {
 
     #[test]
     fn domains_of_the_machine() {
-        let file = "# search no.example\nnameserver 10.0.0.1\nsearch a.example b.example.\noptions ndots:5\n";
+        let file = "# search no.example\nnameserver 10.0.0.1\nsearch a.example b.example.\n\
+            options ndots:5\n";
         assert_eq!(search_domains(file).collect::<Vec<_>>(), ["a.example", "b.example"]);
     }
 

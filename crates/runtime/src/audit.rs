@@ -86,13 +86,14 @@ const PIPELINE: &str = "/tenure.v1.Pipeline/Stream";
 const DEPTH: usize = 64;
 
 /// The fields that are logged, in all messages. No other field is ever read.
-const NAMES: &str = "ID end end_bytes id ids instance key key_bytes kind lease name name_bytes names namespace path \
-    peer pool prefix queue queues range_end reason role roles scope service session user";
+const NAMES: &str = "ID end end_bytes id ids instance key key_bytes kind lease name name_bytes \
+    names namespace path peer pool prefix queue queues range_end reason role roles scope service \
+    session user";
 /// The methods that only read or keep something alive, by the last part of their path. Calls of
 /// native primitives are classified by the state machine's list of calls.
-const READS: &str = "AuthStatus Get Hash HashKV Heartbeat History KeepAlive Leader LeaseKeepAlive LeaseLeases \
-    LeaseTimeToLive List MemberList Observe Poll Range RangeStream Renew RoleGet RoleList Status Stream \
-    UserGet UserList Watch";
+const READS: &str = "AuthStatus Get Hash HashKV Heartbeat History KeepAlive Leader LeaseKeepAlive \
+    LeaseLeases LeaseTimeToLive List MemberList Observe Poll Range RangeStream Renew RoleGet \
+    RoleList Status Stream UserGet UserList Watch";
 
 /// The kind of a call, which decides whether it is logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -430,7 +431,8 @@ impl Audit {
                 Ok(()) => tracing::warn!("the audit log {path} can be written again"),
                 Err(error) => {
                     tracing::warn!(
-                        "the audit log {path} cannot be written: {error}; calls continue, and lines wait"
+                        "the audit log {path} cannot be written: {error}; calls continue, and \
+                         lines wait"
                     );
                 }
             }

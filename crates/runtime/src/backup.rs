@@ -90,11 +90,14 @@ pub enum RestoreError {
     #[error(transparent)]
     Directory(#[from] DirectoryError),
     #[error(
-        "the clock of this machine is {} s behind the time of the backup, so revisions derived from it may have been issued before: set the clock, or set the first revision with --revision", .0.as_secs().max(1)
+        "the clock of this machine is {} s behind the time of the backup, so revisions derived \
+         from it may have been issued before: set the clock, or set the first revision with \
+         --revision", .0.as_secs().max(1)
     )]
     ClockBehind(Duration),
     #[error(
-        "the clock of this machine gives revision {by_clock}, and the backup is at {backup} already: set the clock, or set the first revision with --revision"
+        "the clock of this machine gives revision {by_clock}, and the backup is at {backup} \
+         already: set the clock, or set the first revision with --revision"
     )]
     ClockTooLow { by_clock: Revision, backup: Revision },
     #[error("the system gives no random numbers: {0}")]
@@ -123,8 +126,8 @@ pub fn read(file: &Path) -> Result<OpenBackup, BackupError> {
             parts.get(&id).map_or(Ok(Vec::new()), |&(at, len)| disk.read("", at, len))
         }),
         None if backup.machine.archived_records() > 0 && !is_of_member => {
-            let reason = "the results of its idempotency records are missing; a member's own snapshot must keep its \
-                          name, and have the files records-* beside it";
+            let reason = "the results of its idempotency records are missing; a member's own \
+                snapshot must keep its name, and have the files records-* beside it";
             return Err(BackupError::Damaged {
                 file: name,
                 offset: backup.bytes,

@@ -292,7 +292,8 @@ impl From<ResponsePermitError> for Status {
 /// The error for a call that was executed, but whose response was dropped because too many large
 /// responses are in flight.
 pub fn response_not_sent() -> Status {
-    let reason = "the call was carried out, but its response was not sent: there are too many large responses at once";
+    let reason = "the call was carried out, but its response was not sent: there are too many \
+        large responses at once";
     Status::new(Code::Unknown, reason)
 }
 

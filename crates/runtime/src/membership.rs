@@ -62,7 +62,8 @@ pub fn check_quorum_without(status: &Status, id: MemberId) -> Result<(), String>
         return Ok(());
     }
     Err(format!(
-        "without member `{}` only {up} of {} voters would be up, which is not a majority: first start, replace or remove {}",
+        "without member `{}` only {up} of {} voters would be up, which is not a majority: first \
+         start, replace or remove {}",
         leaving.record.name,
         up + down.len(),
         down.join(", ")

@@ -223,8 +223,9 @@ mod tests {
         out.counter("a_total", "first", &[("who", "x\"y\\z")], 1.0);
         out.gauge("g", "second", &[], 3.0);
         out.counter("a_total", "first", &[("who", "b")], 2.5);
-        let expected = "# HELP a_total first\n# TYPE a_total counter\na_total{who=\"x\\\"y\\\\z\"} 1\na_total{who=\"b\"} 2.5\n\
-                        # HELP g second\n# TYPE g gauge\ng 3\n";
+        let expected = "# HELP a_total first\n# TYPE a_total counter\n\
+            a_total{who=\"x\\\"y\\\\z\"} 1\na_total{who=\"b\"} 2.5\n# HELP g second\n\
+            # TYPE g gauge\ng 3\n";
         assert_eq!(out.into_text(), expected);
     }
 

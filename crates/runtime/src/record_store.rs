@@ -497,7 +497,9 @@ pub async fn claim(
             (None, _) => return Ok(Ok(())),
             // It could not log the claim, but would already have shut the old cluster out.
             (_, true) => {
-                return refuse(&"this restored cluster waits for more members: see `tenure status`");
+                return refuse(
+                    &"this restored cluster waits for more members: see `tenure status`",
+                );
             }
             (Some(Err(problem)), _) => return refuse(&problem),
             (Some(Ok(plan)), _) => plan,

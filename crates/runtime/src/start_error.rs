@@ -16,11 +16,14 @@ pub enum StartError {
     #[error("cannot listen on {address}: {error}")]
     Listen { address: SocketAddr, flag: &'static str, error: io::Error },
     #[error(
-        "{address} can be reached from other machines, and clients would speak plain text: give --auto-tls, or a certificate of your own with --cert-file and --key-file"
+        "{address} can be reached from other machines, and clients would speak plain text: give \
+         --auto-tls, or a certificate of your own with --cert-file and --key-file"
     )]
     NotLoopback { address: SocketAddr },
     #[error(
-        "{address} can be reached from other machines, and members need a secret to know each other: `tenure member secret > FILE` makes one, give it to each with --cluster-secret-file FILE; --insecure allows plain text"
+        "{address} can be reached from other machines, and members need a secret to know each \
+         other: `tenure member secret > FILE` makes one, give it to each with \
+         --cluster-secret-file FILE; --insecure allows plain text"
     )]
     PeerNotLoopback { address: SocketAddr },
     #[error("--cluster: {0}")]
@@ -43,11 +46,15 @@ pub enum StartError {
     #[error("{0}")]
     Member(#[from] tenure_replica::OpenError),
     #[error(
-        "this member was stopped before it had received any data, and has no join token now (--join)"
+        "this member was stopped before it had received any data, and has no join token now \
+         (--join)"
     )]
     JoinInterrupted,
     #[error(
-        "the data directory is empty, but a member at {caller} expects this one in its cluster, so this would be a second cluster. To rejoin, copy the file cluster-secret from the data directory of another member, and pass it with --cluster-secret-file. To start a new cluster, use another --peer-listen"
+        "the data directory is empty, but a member at {caller} expects this one in its cluster, so \
+         this would be a second cluster. To rejoin, copy the file cluster-secret from the data \
+         directory of another member, and pass it with --cluster-secret-file. To start a new \
+         cluster, use another --peer-listen"
     )]
     Dialled { caller: std::net::IpAddr },
     /// The member has lost its data, and cannot rejoin by itself.

@@ -54,7 +54,8 @@ pub(crate) fn check_list_for_copy(config: &Config) -> Result<(), StartError> {
         _ => return Ok(()),
     };
     Err(StartError::Setting(format!(
-        "copies of the data could become separate clusters: list all members in --initial-cluster, on every machine. It has {listed}, but {reason}"
+        "copies of the data could become separate clusters: list all members in --initial-cluster, \
+         on every machine. It has {listed}, but {reason}"
     )))
 }
 

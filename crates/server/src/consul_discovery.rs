@@ -209,8 +209,9 @@ impl LanApi {
                     }
                     if warned.len() < KNOWN_MAX && warned.insert(address) {
                         tracing::warn!(
-                            "{address} and this server are on different sides of a restore. If both keep running, stop \
-                             the servers of one side, and start them with an empty `data_dir`"
+                            "{address} and this server are on different sides of a restore. If \
+                             both keep running, stop the servers of one side, and start them with \
+                             an empty `data_dir`"
                         );
                     }
                 } else if clusters[0] == clusters[1] {
@@ -224,12 +225,13 @@ impl LanApi {
                     && self.must_give_way(seeds.contains(&address)).await
                 {
                     return self.give_way(&format!(
-                        "has founded a second cluster, but the cluster of {address} lists it as a member"
+                        "has founded a second cluster, but the cluster of {address} lists it as a \
+                         member"
                     ));
                 } else if warned.len() < KNOWN_MAX && warned.insert(address) {
                     tracing::error!(
-                        "{address} belongs to another cluster. Choose the one to keep, and start the servers of the other \
-                         with an empty `data_dir` and without `bootstrap`"
+                        "{address} belongs to another cluster. Choose the one to keep, and start \
+                         the servers of the other with an empty `data_dir` and without `bootstrap`"
                     );
                 }
             }
@@ -324,7 +326,8 @@ impl LanApi {
             timeout(HELLO_TIMEOUT, self.context.handle.query(Consistency::Linearizable, is_live));
         if self.context.has_leader() && read.await == Ok(Ok(true)) {
             return Some(self.give_way(&format!(
-                "was removed from the cluster of {other}, and has formed a second cluster with other removed servers"
+                "was removed from the cluster of {other}, and has formed a second cluster with \
+                 other removed servers"
             )));
         }
         Some(DriverExit::Lost { loss: DataLoss::Removed, reason })
@@ -386,8 +389,8 @@ impl LanApi {
 
     fn give_way(&self, cause: &str) -> DriverExit {
         let reason = format!(
-            "this server {cause}. To rejoin the first one, move its files aside, and start it with an empty `data_dir`. \
-             To keep both, give it another `encrypt` key, and delete {}",
+            "this server {cause}. To rejoin the first one, move its files aside, and start it with \
+             an empty `data_dir`. To keep both, give it another `encrypt` key, and delete {}",
             self.config.data_dir.join(SECOND_CLUSTER_FILE).display()
         );
         // Without the file, the next start ends in the same way, but serves until then.

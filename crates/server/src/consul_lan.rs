@@ -86,8 +86,9 @@ const FORGET_AFTER: Duration = Duration::from_secs(30);
 pub(crate) const KNOWN_MAX: usize = 64;
 const BODY_MAX: usize = 64 << 10;
 const OTHER_KEY: &str = "this server is for nodes with the same `datacenter` and `encrypt` key";
-const CLOSED: &str = "this server's API is closed to other machines, and it has no `encrypt` key. Give all nodes the \
-                      same key, or name this node in that server's `retry_join`, or give it TENURE_INSECURE=true";
+const CLOSED: &str = "this server's API is closed to other machines, and it has no `encrypt` key. \
+    Give all nodes the same key, or name this node in that server's `retry_join`, or give it \
+    TENURE_INSECURE=true";
 
 /// Uses the name in the data directory. A container gets a new host name whenever it is created.
 pub(crate) fn keep_name(config: &mut Config) -> Result<(), StartError> {
@@ -354,16 +355,23 @@ impl Lobby {
             let (mut ids, mut problems) = (BTreeSet::from([self.own.id]), Vec::new());
             for (&address, greeting) in &greeted {
                 match greeting {
-                    Greeting::Member { is_restoring: false } if self.own.copy_ms.is_some() => problems.push(format!(
-                        "{address} already has a cluster. To join it, empty this server's `data_dir`. To continue the \
-                         restore, stop all servers of that cluster, and empty theirs"
-                    )),
+                    Greeting::Member { is_restoring: false } if self.own.copy_ms.is_some() => {
+                        problems.push(format!(
+                            "{address} already has a cluster. To join it, empty this server's \
+                         `data_dir`. To continue the restore, stop all servers of that cluster, \
+                         and empty theirs"
+                        ))
+                    }
                     Greeting::Member { .. } => match self.join(config, address).await? {
                         Ok(()) => return Ok(()),
-                        Err(reason) if reason.contains("requires a login") && self.lan.login.is_none() => problems.push(format!(
-                            "{address}: {reason}. To join, this server needs TENURE_USER and TENURE_PASSWORD_FILE of a \
-                             user who may manage members"
-                        )),
+                        Err(reason)
+                            if reason.contains("requires a login") && self.lan.login.is_none() =>
+                        {
+                            problems.push(format!(
+                                "{address}: {reason}. To join, this server needs TENURE_USER and \
+                             TENURE_PASSWORD_FILE of a user who may manage members"
+                            ))
+                        }
                         Err(reason) => problems.push(format!("{address}: {reason}")),
                     },
                     Greeting::Waiting { candidate, known } => {
@@ -383,14 +391,21 @@ impl Lobby {
                 return check_not_dialled(config).await;
             }
             let state = match self.own.expect {
-                0 => "this server may not bootstrap, and waits to join a cluster: see `retry_join` and `consul join`"
-                    .to_owned(),
+                0 => {
+                    "this server may not bootstrap, and waits to join a cluster: see `retry_join` \
+                    and `consul join`"
+                        .to_owned()
+                }
                 expect if self.own.copy_ms.is_some() => format!(
-                    "this server was restored, and {} of the {expect} servers that it waits for have started. For a \
-                     smaller cluster, restore with --members, and set `bootstrap_expect` to match",
+                    "this server was restored, and {} of the {expect} servers that it waits for \
+                     have started. For a smaller cluster, restore with --members, and set \
+                     `bootstrap_expect` to match",
                     ids.len()
                 ),
-                expect => format!("{} of the {expect} servers of `bootstrap_expect` have started", ids.len()),
+                expect => format!(
+                    "{} of the {expect} servers of `bootstrap_expect` have started",
+                    ids.len()
+                ),
             };
             problems.extend(
                 lock(&self.obstacle).clone().map(|reason| Alarm::NotFounded { reason }.to_string()),
@@ -680,7 +695,8 @@ impl LanApi {
             }
             Some(known) if !known.started || known.connected || known.id == listed.member_id => {
                 Err(format!(
-                    "the server at {} has the name {} or this address: each needs its own `node_name` and `ports.server`",
+                    "the server at {} has the name {} or this address: each needs its own \
+                     `node_name` and `ports.server`",
                     known.peer, known.name
                 ))
             }
@@ -749,7 +765,8 @@ impl LanApi {
             }
             if std::mem::replace(&mut logged, voters) != voters {
                 tracing::info!(
-                    "the new cluster has {voters} of {awaited} voters, and serves no client until it has all"
+                    "the new cluster has {voters} of {awaited} voters, and serves no client until \
+                     it has all"
                 );
             }
             sleep(ROUND_PAUSE / 3).await;
@@ -804,7 +821,8 @@ pub(crate) async fn handshake(tls: &LanTls, stream: TcpStream) -> io::Result<Tls
     let connected = TlsConnector::from(tls.client.clone()).connect(tls.name.clone(), stream).await;
     connected.map_err(|error| {
         io::Error::other(format!(
-            "it is not the LAN port of a server with the same `datacenter` and `encrypt` key ({error})"
+            "it is not the LAN port of a server with the same `datacenter` and `encrypt` key \
+             ({error})"
         ))
     })
 }

@@ -367,7 +367,8 @@ fn backups(out: &mut Exposition, stats: &MemberStats, now_ms: u64) {
         ),
         (
             "tenure_backup_age_seconds",
-            "The time since the newest write that a backup is known to have. It reports once a minute.",
+            "The time since the newest write that a backup is known to have. It reports once a \
+             minute.",
             |it, now_ms| Some(now_ms.saturating_sub(it.stored_unix_ms)),
         ),
         (
@@ -391,7 +392,8 @@ fn cluster_health(out: &mut Exposition, stats: &MemberStats) {
     let age = assessed_at.elapsed();
     let health =
         if age >= STALLED_AFTER { health.stalled(&status.name, age.as_secs()) } else { health };
-    let help = "The health of the cluster as this member judges it: 0 healthy, 1 warning, 2 degraded, 3 unavailable.";
+    let help = "The health of the cluster as this member judges it: 0 healthy, 1 warning, 2 \
+        degraded, 3 unavailable.";
     out.gauge("tenure_health_level", help, &[], f64::from(health.level as u8));
     for kind in ProblemKind::ALL {
         let count = health.problems.iter().filter(|problem| problem.kind == *kind).count();
@@ -518,7 +520,8 @@ fn connections(out: &mut Exposition, metrics: &PeerStats) {
     }
     let help = "Connections from other members.";
     out.gauge("tenure_peer_connections_inbound", help, &[], metrics.inbound as f64);
-    let help = "Unauthenticated connections that were closed at the connection limit, and messages for unknown members.";
+    let help = "Unauthenticated connections that were closed at the connection limit, and messages \
+        for unknown members.";
     let refused = [("reason", "inbound"), ("reason", "unknown")];
     out.counter("tenure_peer_refused_total", help, &refused[..1], metrics.inbound_excess as f64);
     out.counter("tenure_peer_refused_total", help, &refused[1..], metrics.dropped_unknown as f64);
@@ -618,10 +621,12 @@ fn storage(out: &mut Exposition, stats: &MemberStats) {
             bytes as f64,
         );
     }
-    let help = "0: normal. 1: filling up. 2: new data is refused. 3: new sessions and locks are refused too.";
+    let help = "0: normal. 1: filling up. 2: new data is refused. 3: new sessions and locks are \
+        refused too.";
     out.gauge("tenure_memory_level", help, &[], f64::from(memory.level() as u8));
     if let Some(seconds) = status.memory_full_in_s {
-        let help = "Estimated time until new data is refused or, after that, sessions and locks. Absent without growth.";
+        let help = "Estimated time until new data is refused or, after that, sessions and locks. \
+            Absent without growth.";
         out.gauge("tenure_memory_full_in_seconds", help, &[], seconds as f64);
     }
     let is_full = status

@@ -402,7 +402,8 @@ impl Rejoin {
                 Verdict::Open { reasons, .. } => {
                     self.connected_since = None;
                     format!(
-                        "it needs a majority of the voters. {}. If that majority is gone for good, see `tenure restore --help`",
+                        "it needs a majority of the voters. {}. If that majority is gone for good, \
+                         see `tenure restore --help`",
                         reasons.join("; ")
                     )
                 }
@@ -434,7 +435,8 @@ impl Rejoin {
             let members = crate::consul_discovery::find_members(lan, self.request.cluster).await;
             // The machine may have been given to another cluster, with its old directory.
             if members.is_empty() && self.request.loss == DataLoss::Removed {
-                let reason = "It was removed, and no member with its `encrypt` key and `datacenter` responds. To use it in another cluster, empty its `data_dir`";
+                let reason = "It was removed, and no member with its `encrypt` key and \
+                    `datacenter` responds. To use it in another cluster, empty its `data_dir`";
                 return Verdict::Open { is_known: true, reasons: vec![reason.to_owned()] };
             }
             let others = members.into_iter().filter(|(name, _)| *name != self.request.name);

@@ -494,7 +494,9 @@ impl OpenMember {
             && member.machine().members().count() <= 1
         {
             return Err(StartError::Setting(format!(
-                "the file names an ensemble, but {} has run alone, and the others may have too. Migrate again into an empty directory. Or remove the other servers from the file, and add them with `tenure member add`",
+                "the file names an ensemble, but {} has run alone, and the others may have too. \
+                 Migrate again into an empty directory. Or remove the other servers from the file, \
+                 and add them with `tenure member add`",
                 config.data_dir.display()
             )));
         }

@@ -25,7 +25,8 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
         || config.heartbeat < config.tick
     {
         return wrong(
-            "the election timeout must be at least two heartbeats, and a heartbeat at least one tick",
+            "the election timeout must be at least two heartbeats, and a heartbeat at least one \
+             tick",
         );
     }
     if config.max_request_bytes == 0 || config.max_request_bytes > 64 << 20 {
@@ -45,7 +46,8 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
         (config.zookeeper_min_session_timeout, config.zookeeper_max_session_timeout);
     if shortest.as_millis() == 0 || shortest > longest || longest.as_millis() > i32::MAX as u128 {
         return wrong(
-            "--zookeeper-min-session-timeout must be between 1ms and the maximum, which is at most 24d",
+            "--zookeeper-min-session-timeout must be between 1ms and the maximum, which is at most \
+             24d",
         );
     }
     if config.max_txn_ops == 0 {
@@ -76,7 +78,8 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
             let token = JoinToken::decode(token).map_err(StartError::Join)?;
             if token.tls && config.peer_tls.is_none() {
                 return wrong(
-                    "the members of this cluster use certificates: add --peer-cert, --peer-key and --peer-ca",
+                    "the members of this cluster use certificates: add --peer-cert, --peer-key and \
+                     --peer-ca",
                 );
             }
             (token.peer, token.others)

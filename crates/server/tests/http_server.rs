@@ -362,7 +362,8 @@ async fn http1(
     let mut stream = TcpStream::connect(address).await.unwrap();
     let len = body.len();
     let text = format!(
-        "{verb} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n{headers}content-length: {len}\r\n\r\n{body}"
+        "{verb} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\
+         {headers}content-length: {len}\r\n\r\n{body}"
     );
     stream.write_all(text.as_bytes()).await.unwrap();
     let mut reply = String::new();
@@ -929,10 +930,11 @@ async fn health_pages() {
     assert_eq!(get(&ill, "/health?serializable=true").await.0, 200);
     assert_eq!(get(&ill, "/health?exclude=NOSPACE").await.0, 200);
     assert_eq!(get(&well, "/readyz").await, (200, "ok\n".into()));
-    let all = "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n";
+    let all = "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n\
+        [+]non_learner ok\nok\n";
     assert_eq!(get(&well, "/readyz?verbose").await, (200, all.into()));
-    let failed = "[+]data_corruption ok\n[+]serializable_read ok\n[-]linearizable_read failed: etcdserver: no leader\n\
-                  [+]non_learner ok\n\n";
+    let failed = "[+]data_corruption ok\n[+]serializable_read ok\n\
+        [-]linearizable_read failed: etcdserver: no leader\n[+]non_learner ok\n\n";
     assert_eq!(get(&ill, "/readyz").await, (503, failed.into()));
     assert_eq!(get(&ill, "/readyz?exclude=linearizable_read").await.0, 200);
     assert_eq!(get(&ill, "/livez?verbose").await, (200, "[+]serializable_read ok\nok\n".into()));

@@ -16,9 +16,9 @@ use crate::settings::Settings;
 
 /// A plan that was cached while the table was small must not scan it. A frozen leader must not
 /// keep the marks locked. The backends of abandoned calls must not pile up behind a lock.
-const SESSION_SETTINGS: &str = "SET enable_seqscan = off; SET jit = off; SET statement_timeout = '60s'; \
-    SET idle_in_transaction_session_timeout = '20s'; SET default_transaction_isolation = 'read committed'; \
-    SET lock_timeout = '3s'; SET client_min_messages = error";
+const SESSION_SETTINGS: &str = "SET enable_seqscan = off; SET jit = off; SET statement_timeout = \
+    '60s'; SET idle_in_transaction_session_timeout = '20s'; SET default_transaction_isolation = \
+    'read committed'; SET lock_timeout = '3s'; SET client_min_messages = error";
 /// The types that our statements take.
 const PARAMETER_TYPES: [Type; 7] = [
     Type::INT4,

@@ -62,8 +62,9 @@ impl PostgresStore {
 
     /// Whether the tables exist. Refuses those of another version, or of an unfinished restore.
     async fn check_tables(&self, db: &mut Connection) -> Result<bool, Error> {
-        let sql = "SELECT to_regclass('tenure_records') IS NOT NULL, to_regclass('tenure_version') IS NOT NULL, \
-            to_regclass('tenure_records_pkey') IS NOT NULL, EXISTS (SELECT FROM pg_extension WHERE extname = 'citus')";
+        let sql = "SELECT to_regclass('tenure_records') IS NOT NULL, to_regclass('tenure_version') \
+            IS NOT NULL, to_regclass('tenure_records_pkey') IS NOT NULL, EXISTS (SELECT FROM \
+            pg_extension WHERE extname = 'citus')";
         let found = query(sql).fetch_one(db).await?;
         let has_records: bool = found.try_get(0)?;
         let has_version: bool = found.try_get(1)?;
@@ -78,11 +79,14 @@ impl PostgresStore {
 
         match version {
             Some(version) if version != VERSION => Err(Error::Unusable(format!(
-                "its tables have version {version}, and this release supports only {VERSION}: run a newer release"
+                "its tables have version {version}, and this release supports only {VERSION}: run \
+                 a newer release"
             ))),
             // A dump creates the primary key after the last row.
             version if has_records && (version.is_none() || !has_key) => Err(Error::Unusable(
-                "its tables are incomplete: finish the restore of tenure_records and tenure_version".to_owned(),
+                "its tables are incomplete: finish the restore of tenure_records and \
+                 tenure_version"
+                    .to_owned(),
             )),
             _ => Ok(has_records),
         }
@@ -105,10 +109,12 @@ impl PostgresStore {
                         return query(SLOTS).bind(names).fetch_all(db).await;
                     }
                     (StoreQuery::Slots(_), true) => {
-                        "SELECT name, slot FROM tenure_records WHERE name = ANY($1) AND bucket = ANY($2)"
+                        "SELECT name, slot FROM tenure_records WHERE name = ANY($1) AND bucket = \
+                         ANY($2)"
                     }
                     (_, false) => {
-                        "SELECT name, slot, position, file, record, result FROM tenure_records WHERE name = ANY($1)"
+                        "SELECT name, slot, position, file, record, result FROM tenure_records \
+                         WHERE name = ANY($1)"
                     }
                     (_, true) => {
                         "SELECT name, slot, position, file, record, result FROM tenure_records \
@@ -125,8 +131,8 @@ impl PostgresStore {
                 let (mut bounds, mut left) = (Vec::new(), *limit);
                 for range in ranges {
                     let (start, end) = (ordered(*range.start()), ordered(*range.end()));
-                    let sql = "SELECT position FROM tenure_records WHERE position BETWEEN $1 AND $2 AND namespace = $3 \
-                        ORDER BY position LIMIT $4";
+                    let sql = "SELECT position FROM tenure_records WHERE position BETWEEN $1 AND \
+                        $2 AND namespace = $3 ORDER BY position LIMIT $4";
                     let find = query(sql)
                         .bind(start)
                         .bind(end)
@@ -142,7 +148,9 @@ impl PostgresStore {
                 }
 
                 let mut sql =
-                    "SELECT name, slot, position, file, record FROM tenure_records WHERE name = ANY($1)".to_owned();
+                    "SELECT name, slot, position, file, record FROM tenure_records WHERE name = \
+                     ANY($1)"
+                        .to_owned();
                 for start in (3..).step_by(2).take(bounds.len()) {
                     sql += &format!(
                         " OR position BETWEEN ${start} AND ${} AND namespace = $2",
@@ -166,14 +174,16 @@ impl PostgresStore {
             StoreQuery::NextFile { namespace, scope, files } => {
                 let (find, select) = match scope {
                     Some(_) => (
-                        "SELECT min(file) FROM tenure_records WHERE namespace = $1 AND file BETWEEN $2 AND $3 AND scope = $4",
+                        "SELECT min(file) FROM tenure_records WHERE namespace = $1 AND file \
+                         BETWEEN $2 AND $3 AND scope = $4",
                         "SELECT name, slot, position, file, record FROM tenure_records \
                          WHERE namespace = $1 AND file = $2 AND scope = $4 OR name = ANY($3)",
                     ),
                     None => (
-                        "SELECT min(file) FROM tenure_records WHERE namespace = $1 AND file BETWEEN $2 AND $3 AND scope IS NOT NULL",
-                        "SELECT name, slot, position, file, record FROM tenure_records \
-                         WHERE namespace = $1 AND file = $2 AND scope IS NOT NULL OR name = ANY($3)",
+                        "SELECT min(file) FROM tenure_records WHERE namespace = $1 AND file \
+                         BETWEEN $2 AND $3 AND scope IS NOT NULL",
+                        "SELECT name, slot, position, file, record FROM tenure_records WHERE \
+                         namespace = $1 AND file = $2 AND scope IS NOT NULL OR name = ANY($3)",
                     ),
                 };
                 let (namespace, scope) = (namespace.0.cast_signed(), scope.map(u64::cast_signed));
@@ -292,7 +302,8 @@ async fn move_marks(db: &mut Connection, batch: &StoreBatch) -> Result<bool, Err
     // Without `coalesce`, Citus 13.2 crashes.
     let update = "UPDATE tenure_records SET slot = coalesce($3[array_position($1, bucket)], slot) \
         WHERE name = ANY($2) AND slot = $4[array_position($1, bucket)]";
-    let insert = "INSERT INTO tenure_records (bucket, name, slot) SELECT * FROM unnest($1, $2, $3) ON CONFLICT DO NOTHING";
+    let insert = "INSERT INTO tenure_records (bucket, name, slot) SELECT * FROM unnest($1, $2, $3) \
+        ON CONFLICT DO NOTHING";
     let mut moved = 0;
     for (sql, marks) in [(update, existing), (insert, new)] {
         if !marks.is_empty() {
@@ -321,10 +332,10 @@ async fn write_rows(db: &mut Connection, batch: &StoreBatch) -> Result<(), Error
         query("DELETE FROM tenure_records WHERE name = ANY($1)").bind(deletes).execute(db).await?;
     }
     if !updates.is_empty() {
-        let sql = "UPDATE tenure_records AS old \
-            SET slot = new.slot, due = new.due, expires = new.expires, result = CASE WHEN has_result THEN result END \
-            FROM (SELECT unnest($1), unnest($2), unnest($3), unnest($4), unnest($5)) AS new (name, slot, due, expires, has_result) \
-            WHERE old.name = new.name AND old.name = ANY($1)";
+        let sql = "UPDATE tenure_records AS old SET slot = new.slot, due = new.due, expires = \
+            new.expires, result = CASE WHEN has_result THEN result END FROM (SELECT unnest($1), \
+            unnest($2), unnest($3), unnest($4), unnest($5)) AS new (name, slot, due, expires, \
+            has_result) WHERE old.name = new.name AND old.name = ANY($1)";
         let update = query(sql)
             .bind(column(&updates, |it| &it.0[..]))
             .bind(column(&updates, |it| &it.1.encoded[..]))
@@ -337,13 +348,15 @@ async fn write_rows(db: &mut Connection, batch: &StoreBatch) -> Result<(), Error
         // Rows that expire together then share their pages, and the indexes grow at their ends.
         puts.sort_by_key(|it| (it.2.file, due(it.1)));
         // If a file is copied again after it was damaged, the row has the last copy of its record.
-        let sql = "INSERT INTO tenure_records AS old (bucket, name, slot, due, expires, namespace, position, scope, file, record, result) \
-            SELECT unnest($1), unnest($2), unnest($3), unnest($4), unnest($5), unnest($6), unnest($7), unnest($8), unnest($9), \
-                unnest($10), unnest($11) \
-            ON CONFLICT (name, bucket) DO UPDATE SET slot = excluded.slot, due = excluded.due, expires = excluded.expires, \
-                scope = coalesce(excluded.scope, old.scope), file = excluded.file, \
-                record = CASE WHEN excluded.record IS NULL AND old.file = excluded.file THEN old.record ELSE excluded.record END, \
-                result = CASE WHEN excluded.record IS NULL AND old.file = excluded.file THEN old.result ELSE excluded.result END";
+        let sql = "INSERT INTO tenure_records AS old (bucket, name, slot, due, expires, namespace, \
+            position, scope, file, record, result) SELECT unnest($1), unnest($2), unnest($3), \
+            unnest($4), unnest($5), unnest($6), unnest($7), unnest($8), unnest($9), unnest($10), \
+            unnest($11) ON CONFLICT (name, bucket) DO UPDATE SET slot = excluded.slot, due = \
+            excluded.due, expires = excluded.expires, scope = coalesce(excluded.scope, old.scope), \
+            file = excluded.file, record = CASE WHEN excluded.record IS NULL AND old.file = \
+            excluded.file THEN old.record ELSE excluded.record END, result = CASE WHEN \
+            excluded.record IS NULL AND old.file = excluded.file THEN old.result ELSE \
+            excluded.result END";
         let insert = query(sql)
             .bind(column(&puts, |it| i16::from(bucket_of(it.0))))
             .bind(column(&puts, |it| &it.0[..]))
@@ -369,7 +382,8 @@ async fn sweep(db: &mut Connection, now: LogTime) -> Result<WriteOutcome, Error>
     if let (Some(first), Some(last)) = (due.first(), due.last()) {
         for sql in [
             "DELETE FROM tenure_records WHERE due BETWEEN $1 AND $2 AND expires <= $3",
-            "UPDATE tenure_records SET result = NULL, due = expires WHERE due BETWEEN $1 AND $2 AND expires > $3",
+            "UPDATE tenure_records SET result = NULL, due = expires WHERE due BETWEEN $1 AND $2 \
+             AND expires > $3",
         ] {
             query(sql).bind(first).bind(last).bind(now.0.cast_signed()).execute(db).await?;
         }

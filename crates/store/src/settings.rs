@@ -18,7 +18,8 @@ use tokio_postgres::config::{ChannelBinding, SslMode, TargetSessionAttrs};
 
 use crate::tls::TlsSettings;
 
-const URL_FORM: &str = "expected postgres://USER:PASSWORD@HOST:PORT/DATABASE; percent-encode special characters in the password";
+const URL_FORM: &str = "expected postgres://USER:PASSWORD@HOST:PORT/DATABASE; percent-encode \
+    special characters in the password";
 const DEFAULT_PORT: u16 = 5432;
 /// Long enough for a lookup that has to pass a silent name server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

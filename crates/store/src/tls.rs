@@ -81,7 +81,9 @@ impl TlsSettings {
         let mode = parameters.choice("sslmode", &MODES)?.unwrap_or(default_mode);
         if trusts_system && mode != Mode::VerifyFull {
             return Err(
-                "sslrootcert=system needs sslmode=verify-full, because anyone can get a public certificate".into()
+                "sslrootcert=system needs sslmode=verify-full, because anyone can get a public \
+                 certificate"
+                    .into(),
             );
         }
 
@@ -138,9 +140,9 @@ impl TlsSettings {
         } else if let Some(file) = self.authorities.find() {
             tenure_certs::chain(&file, &tenure_certs::read(&file)?)?
         } else if self.mode >= Mode::VerifyCa || self.revocations.named.is_some() {
-            return Err(
-                "no authority is set to check its certificate: add sslrootcert=FILE or sslrootcert=system".into()
-            );
+            return Err("no authority is set to check its certificate: add sslrootcert=FILE or \
+                 sslrootcert=system"
+                .into());
         } else {
             return Ok(None);
         };

@@ -8,11 +8,9 @@ use crate::scene::Scene;
 use crate::svg::{draw, escaped, escaped_lines};
 use crate::{Act, ActRun, GROUPS, StoryRun};
 
-const STYLE: &str = "body{font:16px/1.55 system-ui,sans-serif;max-width:62rem;margin:2rem auto;padding:0 1rem;color:#1c1f24;background:#f4f5f7}\
-    h1{font-size:1.7rem}h2{margin-top:3.5rem}h3{font-size:1rem;color:#4a515c;margin-top:2.2rem}\
-    figure{margin:1rem 0;overflow-x:auto}pre{background:#fff;padding:.7rem 1rem;border-radius:8px;overflow-x:auto}\
-    .rule{border-left:4px solid #2453b8;padding:.2rem 1rem;font-size:1.1rem}.harm{color:#b3261e}.well{color:#1d6f42}\
-    dl{display:grid;grid-template-columns:max-content 1fr;gap:.1rem 1rem}dd{margin:0}";
+const STYLE: &str = "body{font:16px/1.55 system-ui,sans-serif;max-width:62rem;margin:2rem \
+    auto;padding:0 \
+    1rem;color:#1c1f24;background:#f4f5f7}h1{font-size:1.7rem}h2{margin-top:3.5rem}h3{font-size:1rem;color:#4a515c;margin-top:2.2rem}figure{margin:1rem 0;overflow-x:auto}pre{background:#fff;padding:.7rem 1rem;border-radius:8px;overflow-x:auto}.rule{border-left:4px solid #2453b8;padding:.2rem 1rem;font-size:1.1rem}.harm{color:#b3261e}.well{color:#1d6f42}dl{display:grid;grid-template-columns:max-content 1fr;gap:.1rem 1rem}dd{margin:0}";
 
 /// The default server address in the example commands that the reader can try.
 pub const DEFAULT_ADDRESS: &str = "127.0.0.1:2379";
@@ -37,7 +35,8 @@ pub fn with_endpoint(command: &str, address: &str) -> String {
 fn head(title: &str) -> String {
     let title = escaped(title);
     format!(
-        "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
+        "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
+         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
          <title>{title}</title>\n<style>{STYLE}</style>\n</head>\n<body>\n<h1>{title}</h1>\n"
     )
 }
@@ -50,7 +49,10 @@ pub fn heading(act: &Act) -> &'static str {
 /// One page with all of these stories.
 pub fn page(runs: &[StoryRun]) -> String {
     let mut html = head("What goes wrong when programs run at the same time");
-    html.push_str("<p>Each story was run for real: first without the mechanism that prevents the failure, then with it.</p>\n<ul>\n");
+    html.push_str(
+        "<p>Each story was run for real: first without the mechanism that prevents the \
+        failure, then with it.</p>\n<ul>\n",
+    );
     // Writing to a `String` cannot fail, so the results of `writeln!` are ignored.
     for StoryRun { story, .. } in runs {
         let _ = writeln!(html, "<li><a href=\"#{}\">{}</a></li>", story.name, escaped(story.title));
@@ -140,8 +142,10 @@ pub fn chapters(runs: &[StoryRun]) -> Vec<(String, String)> {
 }
 
 fn contents() -> String {
-    let mut text = "# What goes wrong, and what prevents it\n\nThese chapters are stories of `tenure tour`. Each was run for real: first without the mechanism that\n\
-                    prevents the failure, then with it. `tenure tour NAME` runs one on your machine.\n"
+    let mut text = "# What goes wrong, and what prevents it\n\n\
+        These chapters are stories of `tenure tour`. Each was run for real: first without the \
+        mechanism that\n\
+        prevents the failure, then with it. `tenure tour NAME` runs one on your machine.\n"
         .to_owned();
     for (title, stories) in GROUPS {
         let _ = write!(text, "\n## {title}\n\n");

@@ -62,7 +62,8 @@ fn run() -> Result<String> {
     if check && !stale.is_empty() {
         let names = stale.join(", ");
         bail!(
-            "stale files in crates/wire/src/gen: {names}\nhint: run `cargo xtask codegen` and commit the result"
+            "stale files in crates/wire/src/gen: {names}\n\
+             hint: run `cargo xtask codegen` and commit the result"
         );
     }
     // Files that are up to date are not written, so that nothing is rebuilt.

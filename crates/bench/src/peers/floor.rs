@@ -48,7 +48,8 @@ type Write = (Vec<u8>, oneshot::Sender<()>);
 async fn serve(mut stream: HttpStream, log: mpsc::UnboundedSender<Write>) -> Result<()> {
     let length = RESPONSE.len();
     let response = format!(
-        "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n{RESPONSE}"
+        "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n\
+         {RESPONSE}"
     );
     loop {
         let (synced, is_synced) = oneshot::channel();

@@ -106,7 +106,8 @@ pub(crate) async fn run(args: PeersArgs) -> Result<()> {
         return scale::run(&Programs { tenure: program, etcd: PathBuf::new() }, count).await;
     }
     println!(
-        "| work | server | operations/s | p50 ms | p99 ms | server us/operation | per server CPU s | Tenure / this |"
+        "| work | server | operations/s | p50 ms | p99 ms | server us/operation | per server CPU s \
+         | Tenure / this |"
     );
     println!("|---|---|---|---|---|---|---|---|");
     for (name, work, callers) in

@@ -9,19 +9,23 @@ use tokio_postgres::{Client, Statement};
 
 const TABLES: &str = "
     create table once (key text primary key, owner text, expires timestamptz not null, result text);
-    create table jobs (id bigserial primary key, payload text not null, worker text, leased_until timestamptz);
+    create table jobs (id bigserial primary key, payload text not null, worker text, leased_until \
+timestamptz);
     create index on jobs (id) where worker is null;
-    create table locks (name text primary key, owner text, expires timestamptz, token bigint not null default 0)";
+    create table locks (name text primary key, owner text, expires timestamptz, token bigint not \
+null default 0)";
 
 pub(crate) const ONCE: &[&str] = &[
     "insert into once values ($1, $2, now() + interval '1 minute') on conflict do nothing",
-    "update once set result = $3, owner = null, expires = now() + interval '1 day' where key = $1 and owner = $2",
+    "update once set result = $3, owner = null, expires = now() + interval '1 day' where key = $1 \
+     and owner = $2",
 ];
 const JOB: &[&str] = &[
     "insert into jobs (payload) values ($1)",
     "with done as (delete from jobs where id = $2 and worker = $1)
      update jobs set worker = $1, leased_until = now() + interval '1 minute'
-     where id = (select id from jobs where worker is null order by id for update skip locked limit 1)
+     where id = (select id from jobs where worker is null order by id for update skip locked limit \
+1)
      returning id, payload",
 ];
 const OWN_LOCK: &[&str] = &[

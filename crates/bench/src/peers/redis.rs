@@ -11,7 +11,8 @@ use tokio::net::TcpStream;
 
 const STORE: &str = "if redis.call('get',KEYS[1])~=ARGV[1] then return 0 end \
                      redis.call('set',KEYS[1],ARGV[2],'EX',86400) return 1";
-const ACQUIRE: &str = "if redis.call('set',KEYS[1],ARGV[1],'NX','PX',ARGV[2]) then return redis.call('incr',KEYS[2]) end return 0";
+const ACQUIRE: &str = "if redis.call('set',KEYS[1],ARGV[1],'NX','PX',ARGV[2]) then return \
+    redis.call('incr',KEYS[2]) end return 0";
 const RELEASE: &str =
     "if redis.call('get',KEYS[1])==ARGV[1] then return redis.call('del',KEYS[1]) end return 0";
 

@@ -44,9 +44,10 @@ const SYNONYMS: [(&str, &str); 7] = [
 
 /// Verbs besides those in `SYNONYMS` that are refused as an object name. They have no synonym that
 /// fits all commands.
-const OTHER_VERBS: &str = "abort acquire begin campaign cancel claim clear commit complete confirm done end exec \
-    expire extend fail finish help hold kill mark mark-done observe pause proclaim purge put reconcile refresh renew \
-    reset resize resume retry revoke run set settle start stop take try wait watch";
+const OTHER_VERBS: &str = "abort acquire begin campaign cancel claim clear commit complete confirm \
+    done end exec expire extend fail finish help hold kill mark mark-done observe pause proclaim \
+    purge put reconcile refresh renew reset resize resume retry revoke run set settle start stop \
+    take try wait watch";
 
 /// Verbs that are also names of programs that do nothing useful without arguments.
 const USELESS_ALONE: &str = "clear free info kill reset rm view watch";

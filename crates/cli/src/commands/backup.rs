@@ -222,7 +222,8 @@ pub(crate) async fn run(common: &CommonArgs, command: BackupCommand) -> CommandR
                     "there is nothing to accept: no backup reports writes that the cluster lacks"
                 ),
                 _ => out!(
-                    "the writes that only the backup has are given up, and will expire with its retention"
+                    "the writes that only the backup has are given up, and will expire with its \
+                     retention"
                 ),
             })
         }
@@ -332,8 +333,13 @@ impl Environment for Process<'_> {
 async fn keep_up_to_date(common: &CommonArgs, args: &RunArgs) -> CommandResult {
     let key = args.key.read()?;
     if Store::is_url(&args.url) && key.is_none() && !args.unencrypted {
-        return Err(Failure::usage("a backup contains all data, so S3 needs --key-file FILE or --unencrypted")
-            .hint("`openssl rand -hex 32 > FILE` makes a key; keep a copy where the loss of the members spares it"));
+        return Err(Failure::usage(
+            "a backup contains all data, so S3 needs --key-file FILE or --unencrypted",
+        )
+        .hint(
+            "`openssl rand -hex 32 > FILE` makes a key; keep a copy where the loss of the \
+                members spares it",
+        ));
     }
     if !(Duration::from_millis(10)..=REPORT_INTERVAL).contains(&args.interval)
         || args.base_interval < args.interval
@@ -440,7 +446,8 @@ async fn verify(url: &str, source: &SourceArgs, bases: usize) -> CommandResult {
     if lost > 0 {
         // The objects are intact, so no new base could be better.
         err!(
-            "warning: the cluster had lost the results of {lost} idempotency records, so the backup lacks them too"
+            "warning: the cluster had lost the results of {lost} idempotency records, so the \
+             backup lacks them too"
         );
     }
     let verdict = format!("release {} reaches the cluster's checksums", tenure_machine::release());
@@ -574,7 +581,8 @@ async fn replay(
     if lost > 0 && !intent.accepts_loss {
         let reason = format!("{damage}, so the results of {lost} idempotency records are lost");
         return Err(Failure::new(exit::DAMAGED, reason).hint(
-            "--accept-loss restores everything else. Those keys stay used: a retry gets an error, and does not run again",
+            "--accept-loss restores everything else. Those keys stay used: a retry gets an error, \
+             and does not run again",
         ));
     }
     Ok(state)
@@ -612,7 +620,8 @@ async fn check_forgotten_writes(
             let work =
                 replayer.later_work(std::slice::from_ref(other.chain), fork.index - 1).await?;
             losses.push(format!(
-                "chain {} has another history, with {} revisions that this restore forgets (as far as its log reaches, {})",
+                "chain {} has another history, with {} revisions that this restore forgets (as far \
+                 as its log reaches, {})",
                 other.chain.name,
                 other.revision - fork.revision,
                 describe(&work)
@@ -635,8 +644,10 @@ async fn check_forgotten_writes(
     }
     let loss = format!("{}. Finished work can run again", losses.join("; "));
     if !intent.accepts_loss {
-        return Err(Failure::new(exit::CONFLICT, loss)
-            .hint("to recover deleted data, restore with --clone and copy it from there. --accept-loss forgets them"));
+        return Err(Failure::new(exit::CONFLICT, loss).hint(
+            "to recover deleted data, restore with --clone and copy it from there. \
+                --accept-loss forgets them",
+        ));
     }
     err!("warning: {loss}");
     Ok(())
@@ -645,6 +656,7 @@ async fn check_forgotten_writes(
 fn describe(work: &LaterWork) -> String {
     let LaterWork { finished_records, added_jobs, finished_jobs } = work;
     format!(
-        "finished idempotency records: {finished_records}, finished jobs: {finished_jobs}, added jobs: {added_jobs}"
+        "finished idempotency records: {finished_records}, finished jobs: {finished_jobs}, added \
+         jobs: {added_jobs}"
     )
 }

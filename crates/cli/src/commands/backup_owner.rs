@@ -76,7 +76,8 @@ impl BackupLocation for Location {
         let others = match member.cluster.len() > 1 || member.consul_lan().is_some() {
             true => "restore ONE member, and the others get its data, if none of them has --join",
             false => {
-                "restore this member. If it had peers, first give all of them the same --cluster and secret, without --join"
+                "restore this member. If it had peers, first give all of them the same --cluster \
+                 and secret, without --join"
             }
         };
         Box::pin(async move {
@@ -89,15 +90,16 @@ impl BackupLocation for Location {
                     .unwrap_or_else(|_| Err("no response".into()))
                 {
                     Ok(owner) => format!(
-                        "{location} has a backup of cluster {}, whose finished work would run again. If that cluster is \
-                     lost, {others}. Stop it, empty its directory, and run \
-                     `tenure restore {source} {flags} --replace`. The Helm chart's README has its own steps. To start \
-                     afresh instead, give the backup an empty location",
+                        "{location} has a backup of cluster {}, whose finished work would run \
+                         again. If that cluster is lost, {others}. Stop it, empty its directory, \
+                         and run `tenure restore {source} {flags} --replace`. The Helm chart's \
+                         README has its own steps. To start afresh instead, give the backup an \
+                         empty location",
                         owner?
                     ),
                     Err(error) => format!(
-                        "{location} may have a backup, and cannot be read: {error}. Start `tenure backup run`, or correct \
-                     --backup"
+                        "{location} may have a backup, and cannot be read: {error}. Start `tenure \
+                         backup run`, or correct --backup"
                     ),
                 },
             )

@@ -129,8 +129,8 @@ async fn invoke(common: &CommonArgs, name: &str, request: &[u8]) -> Result<Value
    \"otherwise\": [{\"range\": {\"key\": \"seat/12\", \"end\": \"seat/13\"}}]}
 
 Keys, locks, counters, jobs and the rest can be in one transaction: `then` and `otherwise` take \
-the body of each call under its name, and lists in lists as `txn`. docs/guides/http/transactions.md has all \
-conditions.
+the body of each call under its name, and lists in lists as `txn`. \
+docs/guides/http/transactions.md has all conditions.
 
 `requires` refuses the whole unless it holds, such as the lock that a command runs under:
 

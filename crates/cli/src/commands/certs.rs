@@ -116,7 +116,8 @@ pub(crate) fn run(command: CertsCommand) -> CommandResult {
             let [cert, key, ca] = issue.write(&name, &files)?;
             out!("client `{name}`: {cert}, {key}; the members' authority: {ca}");
             out!(
-                "try it: tenure --cacert {ca} --cert {cert} --key {key} --endpoints https://HOST:PORT status"
+                "try it: tenure --cacert {ca} --cert {cert} --key {key} --endpoints \
+                 https://HOST:PORT status"
             );
         }
         CertsCommand::Server { host, issue } => {
@@ -155,8 +156,13 @@ impl SecretSource {
         let text = match read_cluster_secret(self.cluster_secret_file.as_deref())? {
             Some(text) => text,
             None => std::fs::read_to_string(&stored_secret).map_err(|error| {
-                Failure::usage(format!("cannot find the cluster's secret: {}: {error}", stored_secret.display())).hint(format!(
-                    "run this on the machine of a member with --data-dir DIR, or use --cluster-secret-file FILE or {SECRET_VARIABLE}"
+                Failure::usage(format!(
+                    "cannot find the cluster's secret: {}: {error}",
+                    stored_secret.display()
+                ))
+                .hint(format!(
+                    "run this on the machine of a member with --data-dir DIR, or use \
+                     --cluster-secret-file FILE or {SECRET_VARIABLE}"
                 ))
             })?,
         };
@@ -275,7 +281,8 @@ fn tls_only(data_dir: &Path, undo: bool) -> Result<(), Failure> {
     write_for_member(&file, "")?;
     out!("this member no longer accepts plain text where TLS is on");
     out!(
-        "if it runs with --insecure, restart it too: until then the list of members shows it with http://"
+        "if it runs with --insecure, restart it too: until then the list of members shows it with \
+         http://"
     );
     Ok(())
 }

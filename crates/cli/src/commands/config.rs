@@ -408,7 +408,8 @@ async fn list_keys(client: &Client, of: &ListArgs, all: bool) -> CommandResult {
         };
         if !client.list(usize::MAX, page, hidden).await?.is_empty() {
             err!(
-                "note: keys that are deleted or only have a candidate are left out; --all includes them"
+                "note: keys that are deleted or only have a candidate are left out; --all includes \
+                 them"
             );
         }
     }

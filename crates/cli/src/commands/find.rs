@@ -50,7 +50,8 @@ pub(crate) async fn run(common: &CommonArgs, FindArgs { key }: FindArgs) -> Comm
     }
     if matches.count == 0 {
         let reason = format!("no request, job or reservation has the key `{}`", request.key);
-        let hint = "give the whole key; it may also have expired, be in another --namespace, or need a permission";
+        let hint = "give the whole key; it may also have expired, be in another --namespace, or \
+            need a permission";
         return Err(Failure::new(exit::NOT_FOUND, reason).hint(hint));
     }
     if output_format() == OutputFormat::Table {

@@ -295,7 +295,8 @@ async fn start(
     };
     let shared = match others.is_empty() {
         true => format!(
-            "no other gate shares them; to share them, start a gate with --endpoints {records} --service {}",
+            "no other gate shares them; to share them, start a gate with --endpoints {records} \
+             --service {}",
             quoted(&service)
         ),
         false => format!("shared with the gates {}", others.join(", ")),
@@ -304,7 +305,8 @@ async fn start(
     // The gate keeps running even if standard output is closed.
     let _ = writeln!(
         out,
-        "gate: http://{address}\nupstream: http://{authority}\nrecords: {records} ({kept}; {shared})\npages: http://{pages_address}"
+        "gate: http://{address}\nupstream: http://{authority}\n\
+         records: {records} ({kept}; {shared})\npages: http://{pages_address}"
     );
     let _ = out.flush();
     Ok((gate, member, registered))
@@ -392,9 +394,13 @@ async fn start_embedded_member(args: &GateArgs) -> Result<Server, Failure> {
     };
     started.map_err(|error| {
         let is_locked = matches!(error, StartError::Directory(DirectoryError::Locked(_)));
-        let hint = "to share the keys of the gate that uses it, start this one with --endpoints and the address in its \
-                    line `records:`; otherwise use another --data-dir";
-        if is_locked { Failure::new(exit::FAILURE, error.to_string()).hint(hint) } else { serve::start_failure(error) }
+        let hint = "to share the keys of the gate that uses it, start this one with --endpoints \
+            and the address in its line `records:`; otherwise use another --data-dir";
+        if is_locked {
+            Failure::new(exit::FAILURE, error.to_string()).hint(hint)
+        } else {
+            serve::start_failure(error)
+        }
     })
 }
 
@@ -482,9 +488,10 @@ async fn run_subcommand(common: &CommonArgs, verb: GateCommand) -> CommandResult
                     let end = if first.starts_with('-') { " --" } else { "" };
                     let key = quoted(&first);
                     err!(
-                        "check whether the application did {}, then run one of these:\n  \
-                         {again} gate settle complete{end} {key}\n    it did: retries get the result that you give\n  \
-                         {again} gate settle release{end} {key}\n    it did not: the next retry runs",
+                        "check whether the application did {}, then run one of these:\n  {again} \
+                         gate settle complete{end} {key}\n    it did: retries get the result that \
+                         you give\n  {again} gate settle release{end} {key}\n    it did not: the \
+                         next retry runs",
                         if count == 1 { "it" } else { "them" }
                     );
                 }
@@ -560,7 +567,8 @@ async fn print_owners(common: &CommonArgs, client: &Client) {
     };
     let here = common.endpoints.join(",");
     err!(
-        "{owners} at {here}. Any other gate prints the right address in its line `records:`; use it with --endpoints"
+        "{owners} at {here}. Any other gate prints the right address in its line `records:`; use \
+         it with --endpoints"
     );
 }
 

@@ -46,7 +46,8 @@ const SESSION_END_TIMEOUT: Duration = Duration::from_millis(300);
 #[command(
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
-    override_usage = "tenure lock [OPTIONS] NAME COMMAND [ARGS]...\n       tenure lock list|get|release|resize ...",
+    override_usage = "tenure lock [OPTIONS] NAME COMMAND [ARGS]...\n       tenure lock \
+        list|get|release|resize ...",
     after_help = format!("Examples:
   tenure lock nightly-report --wait 5m ./report.sh
   tenure lock gpu --permits 1 --of 4 ./train.sh   $TENURE_SLOTS says which
@@ -261,13 +262,15 @@ pub(crate) async fn run(common: &CommonArgs, mut args: LockArgs) -> CommandResul
 #[command(
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
-    override_usage = "tenure elect [OPTIONS] NAME COMMAND [ARGS]...\n       tenure elect NAME [--watch]\n       tenure elect list|get|release ...",
+    override_usage = "tenure elect [OPTIONS] NAME COMMAND [ARGS]...\n       tenure elect NAME \
+        [--watch]\n       tenure elect list|get|release ...",
     after_help = format!("Examples:
   tenure elect scheduler --value $(hostname):8080 ./scheduler
   tenure elect scheduler   shows the leader, and who would be next
 
 An election is a lock with a value: `tenure elect list` lists both, and writes are guarded with \
---require-lock \"$TENURE_LOCK:$TENURE_TOKEN\". To use a verb as a name, put the flags first, then `--`.
+--require-lock \"$TENURE_LOCK:$TENURE_TOKEN\". To use a verb as a name, put the flags first, then \
+`--`.
 
 Exit code: the command's own, or 128 + the signal that ended it; 1 (-E) there is another leader, \
 and the wait is over; 76 (--lost-code) the lock was lost while the command ran; 69 no server; 64 \
@@ -382,7 +385,8 @@ async fn release_after_command(
         Err(Failure::new(lost_code, format!("{label} was lost {when}: {reason}")).hint(hint))
     };
     if let Some(reason) = &ended.stopped {
-        let hint = "the command was stopped. The next owner has a higher token: writes that carry the old one are refused";
+        let hint = "the command was stopped. The next owner has a higher token: writes that carry \
+            the old one are refused";
         return lost("while the command ran", reason, hint);
     }
     let release_timeout = if ended.is_interrupted || ended.was_killed() {
@@ -396,7 +400,8 @@ async fn release_after_command(
             if matches!(error, Error::Lost(_))
                 || matches!(error.code(), Some(Code::Fenced | Code::SessionExpired)) =>
         {
-            let hint = "another holder may have run at the same time: check its writes, and fence writes with the token";
+            let hint = "another holder may have run at the same time: check its writes, and fence \
+                writes with the token";
             return lost("before the command ended", &error, hint);
         }
         Ok(Err(error)) => {

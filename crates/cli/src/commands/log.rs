@@ -89,7 +89,8 @@ fn accept_loss(directory: &Path) -> Result<(), Failure> {
         Err(_) if !fork_accepted.exists() => {}
         _ => {
             out!(
-                "this member now sets its files aside and rejoins, as soon as it runs and a majority is up"
+                "this member now sets its files aside and rejoins, as soon as it runs and a \
+                 majority is up"
             );
             out!("the writes that only it has are lost");
             return Ok(());

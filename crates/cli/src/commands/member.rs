@@ -166,7 +166,8 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
         MemberCommand::Expect { voters, accept_loss } => {
             // Such a member has no leader, so the call would only time out.
             if let Some(alarm) = alarm_text(common, ProblemKind::FirstStart).await {
-                let reason = "this member was started with a list of members, which `member expect` cannot change";
+                let reason = "this member was started with a list of members, which `member \
+                    expect` cannot change";
                 return Err(Failure::new(exit::CONFLICT, reason).hint(alarm));
             }
 
@@ -202,7 +203,8 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
             let exit_code = print_added(common, &response, None, &members)?;
             if members.iter().filter(|it| it.wanted() == v1::MemberRole::Voter).count() == 2 {
                 err!(
-                    "warning: with two voters, every write needs both: add a third one as soon as this one has joined"
+                    "warning: with two voters, every write needs both: add a third one as soon as \
+                     this one has joined"
                 );
             }
             if let Some(alarm) = alarm_text(common, ProblemKind::OldCluster).await {
@@ -297,7 +299,8 @@ async fn keep(common: &CommonArgs, member: &str) -> CommandResult {
         );
         out!("Writes resume when that state is saved, which `tenure status` shows.");
         out!(
-            "Keep the data directories for a bug report, and add new members with `tenure member add`."
+            "Keep the data directories for a bug report, and add new members with `tenure member \
+             add`."
         );
         if let Some(url) =
             client_urls.first().filter(|_| removals.iter().any(|it| it.id == member_id))
@@ -333,7 +336,8 @@ pub(crate) async fn upgrade(
         call(common, v1::FinishUpgradeRequest {}).await?;
     show::<v1::FinishUpgradeReply>(cluster_version, || match cluster_version == previous_version {
         true => out!(
-            "nothing to finish: cluster version {cluster_version} is the newest that the members support"
+            "nothing to finish: cluster version {cluster_version} is the newest that the members \
+             support"
         ),
         false => out!(
             "the upgrade is finished: cluster version {previous_version} became {cluster_version}"
@@ -367,18 +371,34 @@ fn status_failure(status: &tonic::Status) -> Failure {
     }
     let message = status.message().to_owned();
     match status.code() {
-        Code::NotFound => Failure::new(exit::NOT_FOUND, message).hint("`tenure member list` shows the members"),
+        Code::NotFound => {
+            Failure::new(exit::NOT_FOUND, message).hint("`tenure member list` shows the members")
+        }
         Code::InvalidArgument => Failure::usage(message),
         Code::FailedPrecondition => Failure::new(exit::CONFLICT, message),
         Code::ResourceExhausted => Failure::new(exit::QUOTA, message),
         // The request may have removed the member that received it, which then exits before it
         // responds.
-        Code::Unknown => Failure::new(exit::UNAVAILABLE, format!("the connection ended without a response: {message}"))
-            .hint("the change may have been made: check with `tenure member list`, and use another member with --endpoints"),
-        Code::Unavailable if message.contains("record store") => Failure::new(exit::TEMPFAIL, message),
-        Code::Unavailable if message.contains("tenure member keep") => Failure::new(exit::UNAVAILABLE, message),
-        Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded => Failure::new(exit::UNAVAILABLE, message)
-            .hint("changing members needs a majority of the voters: `tenure status` shows which are up, and `tenure member list` whether the change was made"),
+        Code::Unknown => Failure::new(
+            exit::UNAVAILABLE,
+            format!("the connection ended without a response: {message}"),
+        )
+        .hint(
+            "the change may have been made: check with `tenure member list`, and use another \
+                member with --endpoints",
+        ),
+        Code::Unavailable if message.contains("record store") => {
+            Failure::new(exit::TEMPFAIL, message)
+        }
+        Code::Unavailable if message.contains("tenure member keep") => {
+            Failure::new(exit::UNAVAILABLE, message)
+        }
+        Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded => {
+            Failure::new(exit::UNAVAILABLE, message).hint(
+                "changing members needs a majority of the voters: `tenure status` shows which \
+                are up, and `tenure member list` whether the change was made",
+            )
+        }
         _ => Failure::new(exit::FAILURE, message),
     }
 }
@@ -515,10 +535,12 @@ fn print_serve_command(common: &CommonArgs, member: &Member, token: &str, member
         serve_command(member, token, peer_tls, client_flags(common, &member.peer, members));
     let machine = if is_local { "this machine" } else { "its machine" };
     out!(
-        "Start it on {machine} with the command below, within a day. Until then keep the command secret:"
+        "Start it on {machine} with the command below, within a day. Until then keep the command \
+         secret:"
     );
     out!(
-        "anyone who has it can become this member. Use the same command for every later start: without"
+        "anyone who has it can become this member. Use the same command for every later start: \
+         without"
     );
     out!("--join, a member that has lost its directory would start a new cluster.");
     if peer_tls {
@@ -530,7 +552,8 @@ fn print_serve_command(common: &CommonArgs, member: &Member, token: &str, member
     out!("Add the other flags that your members have, such as --zookeeper, --consul and limits.");
     if is_local {
         out!(
-            "To start it on another machine, change --listen and --peer-listen to addresses of that machine."
+            "To start it on another machine, change --listen and --peer-listen to addresses of \
+             that machine."
         );
     }
 }

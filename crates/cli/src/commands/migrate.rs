@@ -217,7 +217,8 @@ fn bootstrap_from_etcd(
         }
         args.member.print_next_steps();
         out!(
-            "or copy on each machine, and start all with `tenure etcd` and one full --initial-cluster"
+            "or copy on each machine, and start all with `tenure etcd` and one full \
+             --initial-cluster"
         );
         out!(
             "leases start to run when the member serves; later changes in the etcd are not copied"
@@ -323,7 +324,8 @@ impl EtcdSource {
     async fn follow(&self, copy: &mut ImportedState, data_dir: &Path) -> Result<(), Failure> {
         let mut interrupts = interrupts()?;
         err!(
-            "copied up to revision {}; following: stop the clients of the etcd, then press Ctrl-C to switch",
+            "copied up to revision {}; following: stop the clients of the etcd, then press Ctrl-C \
+             to switch",
             copy.revision()
         );
         loop {
@@ -436,8 +438,10 @@ impl EtcdSource {
             "the etcd is still written to: {} revisions since Ctrl-C",
             copy.revision() - first
         );
-        Err(Failure::new(exit::CONFLICT, reason)
-            .hint("nothing was written. Stop its clients first, or leave out --follow to copy a single revision"))
+        Err(Failure::new(exit::CONFLICT, reason).hint(
+            "nothing was written. Stop its clients first, or leave out --follow to copy a \
+                single revision",
+        ))
     }
 
     /// Applies all changes up to a revision. Returns `false` if some of them are already compacted.

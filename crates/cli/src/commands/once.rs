@@ -62,7 +62,8 @@ const HEADINGS: &str = "KEY, SCOPE, STATE, ATTEMPT, NO, SINCE, REMAINING, NOTE";
     group = ArgGroup::new("options").multiple(true).requires("work").args([
         "retention", "wait", "quiet", "on_unknown", "by", "ttl", "retry_failures", "any_command",
     ]),
-    override_usage = "tenure once [OPTIONS] KEY [COMMAND [ARGS]...]\n       tenure once get|list|reconcile|reconcile-all|delete ...",
+    override_usage = "tenure once [OPTIONS] KEY [COMMAND [ARGS]...]\n       tenure once \
+        get|list|reconcile|reconcile-all|delete ...",
     after_help = format!("Examples:
   tenure once order-42 ./charge.sh           a second run prints the same output
   tenure once type=welcome,user=42 ./send-welcome.sh
@@ -74,12 +75,11 @@ const HEADINGS: &str = "KEY, SCOPE, STATE, ATTEMPT, NO, SINCE, REMAINING, NOTE";
 With the third line in the crontab of every machine, only one of them runs the report.
 
 Exit code: the command's own, now or the first time; 128 + the signal that ended it; 14 another \
-run is doing it; 15 the key was used for another command; 16 the last outcome is unknown, and someone \
-must decide (`tenure once reconcile`); 12 the attempt was replaced while the command ran; 76 its \
-lease has expired; 21 it is done, but its output is not stored (no error with --quiet); 19 the \
-key has no record; 69 no server; 75 the record store is unavailable; \
-64 invalid \
-arguments; 126, 127 the command cannot be started.
+run is doing it; 15 the key was used for another command; 16 the last outcome is unknown, and \
+someone must decide (`tenure once reconcile`); 12 the attempt was replaced while the command ran; \
+76 its lease has expired; 21 it is done, but its output is not stored (no error with --quiet); 19 \
+the key has no record; 69 no server; 75 the record store is unavailable; 64 invalid arguments; \
+126, 127 the command cannot be started.
 
 The command gets the variables TENURE_KEY, TENURE_ONCE_TOKEN, TENURE_ONCE_ISSUER, \
 TENURE_ONCE_ATTEMPT and TENURE_ENDPOINTS.
@@ -385,7 +385,8 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
             } => records if |it| !is_second_record(it), of.limit, HEADINGS, row);
             if omits_scopes {
                 err!(
-                    "note: keys with a scope are left out: add --scope TEXT, or remove the prefix to list all scopes"
+                    "note: keys with a scope are left out: add --scope TEXT, or remove the prefix \
+                     to list all scopes"
                 );
             }
             listed
@@ -517,7 +518,8 @@ async fn reconcile_all(
         true => Ok(ExitCode::from(exit::FAILURE)),
         false => {
             let hint = format!(
-                "check the list, then repeat the command with --until {newest} --yes; `-o json` shows the effect keys"
+                "check the list, then repeat the command with --until {newest} --yes; `-o json` \
+                 shows the effect keys"
             );
             Err(Failure::usage("nothing was decided").hint(hint))
         }
@@ -633,7 +635,9 @@ fn reconcile_hint(key: &str, scope: &str) -> String {
         if scope.is_empty() { String::new() } else { format!(" --scope {}", quoted(scope)) };
     let reconcile = format!("{} once reconcile {}", command_prefix(), quoted(key));
     format!(
-        "check whether the work was done, then run one of these:\n  {reconcile} complete{scope}   it was: never run it again\n  {reconcile} release{scope}    it was not: the next run does it"
+        "check whether the work was done, then run one of these:\n  {reconcile} complete{scope}   \
+         it was: never run it again\n  {reconcile} release{scope}    it was not: the next run does \
+         it"
     )
 }
 

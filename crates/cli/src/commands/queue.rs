@@ -209,7 +209,8 @@ fn parse_timestamp(text: &str) -> Result<Timestamp, String> {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "`tenure call queues:configure` sets the others; docs/guides/http/queues.md lists them."
+    after_help = "`tenure call queues:configure` sets the others; docs/guides/http/queues.md lists \
+        them."
 )]
 pub(crate) struct ConfigureArgs {
     /// The queue; it is created if it does not exist
@@ -628,8 +629,8 @@ async fn put_schedule(client: &Client, args: SchedulePutArgs) -> CommandResult {
             args.queue
         );
         return Err(Failure::usage(reason).hint(format!(
-            "name a queue, and keep a worker running for it:\n  tenure schedule put {name} {calendar} {name}\n  \
-             tenure queue work {name} {queue}"
+            "name a queue, and keep a worker running for it:\n  tenure schedule put {name} \
+             {calendar} {name}\n  tenure queue work {name} {queue}"
         )));
     }
     let expect = if args.if_absent {
@@ -660,7 +661,8 @@ async fn put_schedule(client: &Client, args: SchedulePutArgs) -> CommandResult {
         );
         stored.next_unix_ms.iter().for_each(|at| out!("next {}", format_in_zone(*at, &args.zone)));
         out!(
-            "its jobs go to the queue `{}`, which needs a worker: tenure queue work {queue} COMMAND",
+            "its jobs go to the queue `{}`, which needs a worker: tenure queue work {queue} \
+             COMMAND",
             args.queue
         );
     })

@@ -30,7 +30,8 @@ use crate::supervise::{self, LeaseStatus, Signals};
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    override_usage = "tenure reserve [OPTIONS] POOL QUANTITY [COMMAND [ARGS]...]\n       tenure reserve VERB ...",
+    override_usage = "tenure reserve [OPTIONS] POOL QUANTITY [COMMAND [ARGS]...]\n       tenure \
+        reserve VERB ...",
     after_help = format!("Examples:
   tenure pool create concert 100                 creates a pool of 100 seats
   tenure reserve concert 2 --wait 10s ./pay.sh   sells two if it succeeds
@@ -39,11 +40,10 @@ use crate::supervise::{self, LeaseStatus, Signals};
 
 To use a verb as the name of a pool, put the flags first, then `--`.
 
-Exit code: the command's own, or 128 + the signal that ended it; 1 there are not enough units; \
-14 another run with this key holds them; 15 the key was used for another quantity; 10 its units were returned; \
-76 the hold was lost while the command ran; 69 no server; 75 the record store is unavailable; \
-64 invalid arguments; 126, 127 the \
-command cannot be started.
+Exit code: the command's own, or 128 + the signal that ended it; 1 there are not enough units; 14 \
+another run with this key holds them; 15 the key was used for another quantity; 10 its units were \
+returned; 76 the hold was lost while the command ran; 69 no server; 75 the record store is \
+unavailable; 64 invalid arguments; 126, 127 the command cannot be started.
 
 The command gets the variables TENURE_POOL, TENURE_RESERVATION, TENURE_QUANTITY, \
 TENURE_RESERVATION_TOKEN, TENURE_RESERVATION_ISSUER and TENURE_ENDPOINTS. With --key, it also gets \
@@ -293,8 +293,10 @@ async fn run_under(
     let confirmed = supervise::report_with_retries(signals, &consequence, confirm).await;
     hold.forget();
     confirmed.map_err(|failure| match failure.exit {
-        exit::FENCED => Failure { exit: exit::LOST, ..failure }
-            .hint("the command has run, but its hold ended before it was confirmed: others may have its units"),
+        exit::FENCED => Failure { exit: exit::LOST, ..failure }.hint(
+            "the command has run, but its hold ended before it was confirmed: others may \
+                have its units",
+        ),
         _ => failure,
     })?;
     ended.exit_result()

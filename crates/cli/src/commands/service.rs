@@ -72,9 +72,10 @@ pub(crate) enum ServiceCommand {
     /// The registration is removed when the command ends or is asked to stop. Without a check, this
     /// program sends the heartbeats. If no server responds, the command still starts, and is
     /// registered as soon as one does.
-    #[command(after_help = format!("The command gets the variables TENURE_SERVICE, TENURE_INSTANCE, \
-TENURE_INSTANCE_TOKEN, TENURE_INSTANCE_ISSUER and TENURE_ENDPOINTS. Token and issuer are empty if \
-no server responded at the start.\n\n{}", supervise::SUPERVISION_HELP))]
+    #[command(after_help = format!("The command gets the variables TENURE_SERVICE, \
+        TENURE_INSTANCE, TENURE_INSTANCE_TOKEN, TENURE_INSTANCE_ISSUER and TENURE_ENDPOINTS. Token \
+        and issuer are empty if no server responded at the start.\n\n\
+        {}", supervise::SUPERVISION_HELP))]
     Run {
         service: String,
         /// Name of the instance [default: the name of this machine and the port]
@@ -251,7 +252,8 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
             let registration = match register().await {
                 Err(error) if is_outage(&error) => {
                     err!(
-                        "warning: {error}; the command starts, and is registered as soon as a server responds"
+                        "warning: {error}; the command starts, and is registered as soon as a \
+                         server responds"
                     );
                     None
                 }
@@ -464,7 +466,8 @@ async fn run_registered(
     };
     if timeout(common.scale_timeout(RELEASE_TIMEOUT), removal).await.is_err() {
         err!(
-            "warning: the registration was not removed (no response); it stays until its check fails or its TTL expires"
+            "warning: the registration was not removed (no response); it stays until its check \
+             fails or its TTL expires"
         );
     }
     ended?.exit_result()
@@ -517,7 +520,8 @@ fn spawn_deregister(registration: Registration) -> tokio::task::JoinHandle<()> {
     tokio::spawn(async move {
         if let Err(error) = registration.deregister().await {
             err!(
-                "warning: the registration was not removed ({error}); it stays until its check fails or its TTL expires"
+                "warning: the registration was not removed ({error}); it stays until its check \
+                 fails or its TTL expires"
             );
         }
     })

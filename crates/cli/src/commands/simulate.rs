@@ -73,11 +73,15 @@ pub(crate) fn run(args: SimulateArgs) -> CommandResult {
             .hint("add --members 3"));
     }
     let repeat_command = command(seed, &args);
-    let played = play(seed, args.members.into(), args.length.as_millis() as u64, &faults).map_err(|reason| {
-        Failure::new(exit::FAILURE, format!("the cluster has violated a guarantee: {reason}")).hint(format!(
-            "this is a bug in Tenure. Please report it with the command that shows it:\n  {repeat_command}"
-        ))
-    })?;
+    let played = play(seed, args.members.into(), args.length.as_millis() as u64, &faults).map_err(
+        |reason| {
+            Failure::new(exit::FAILURE, format!("the cluster has violated a guarantee: {reason}"))
+                .hint(format!(
+                    "this is a bug in Tenure. Please report it with the command that shows it:\n  \
+             {repeat_command}"
+                ))
+        },
+    )?;
     let summary = summary(&args, &played, &repeat_command);
     if let Some(file) = &args.html {
         let title = format!("{} members, seed {seed}", args.members);
@@ -117,7 +121,8 @@ fn summary(args: &SimulateArgs, played: &RunReport, repeat_command: &str) -> Vec
     let calls = played.calls;
     vec![
         format!(
-            "{} calls got a response. {} were refused and changed nothing. {} had no response, and may have been done or not.",
+            "{} calls got a response. {} were refused and changed nothing. {} had no response, and \
+             may have been done or not.",
             calls.completed, calls.refused, calls.unknown
         ),
         "No acknowledged write was lost, and no term had two leaders.".to_owned(),

@@ -189,7 +189,8 @@ async fn warn_if_states_differ((channel, auth_token): (Channel, AuthToken)) {
     {
         let name = status.name;
         err!(
-            "warning: this is the state of `{name}`, which differs from that of other members and may be damaged"
+            "warning: this is the state of `{name}`, which differs from that of other members and \
+             may be damaged"
         );
         err!("hint: keep your older backups, and see `tenure status`");
     }
@@ -284,8 +285,10 @@ fn status_failure(status: &tonic::Status) -> Failure {
     }
     // An etcd with authentication enabled returns this error for a call without a login.
     if status.message().ends_with("user name is empty") {
-        return Failure::new(exit::DENIED, "this cluster requires a login: specify a user")
-            .hint("--user root asks for the password of root, and --password-file FILE reads it from a file");
+        return Failure::new(exit::DENIED, "this cluster requires a login: specify a user").hint(
+            "--user root asks for the password of root, and --password-file FILE reads it \
+                from a file",
+        );
     }
     let unavailable =
         matches!(status.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded);
@@ -307,7 +310,8 @@ fn read(file: &Path) -> Result<OpenBackup, Failure> {
 fn warn_of_lost_results(count: usize) {
     if count > 0 {
         err!(
-            "warning: the backup lacks the results of {count} idempotency records: a retry gets an error, and does not run again"
+            "warning: the backup lacks the results of {count} idempotency records: a retry gets an \
+             error, and does not run again"
         );
     }
 }
@@ -430,7 +434,8 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 #[derive(Debug, clap::Args)]
 #[command(
     group(clap::ArgGroup::new("fate").required(true).args(["replace", "clone"])),
-    override_usage = "tenure restore [OPTIONS] --data-dir DIR --name NAME --replace BACKUP\n       tenure restore [OPTIONS] --data-dir DIR --name NAME --clone BACKUP"
+    override_usage = "tenure restore [OPTIONS] --data-dir DIR --name NAME --replace BACKUP\n       \
+        tenure restore [OPTIONS] --data-dir DIR --name NAME --clone BACKUP"
 )]
 pub(crate) struct RestoreArgs {
     /// Directory or s3:// URL of `tenure backup run`, or a file from `tenure backup save`; `-` is
@@ -512,24 +517,28 @@ impl NewMemberArgs {
             let list: Vec<String> =
                 old_members.iter().map(|(name, peer)| format!("{name}={peer}")).collect();
             out!(
-                "now start all members with their usual commands. The others may be restored too, or empty"
+                "now start all members with their usual commands. The others may be restored too, \
+                 or empty"
             );
             out!(
                 "each needs the same secret and list instead of --join, such as --cluster {}",
                 quoted(&list.join(","))
             );
             out!(
-                "`tenure etcd`, `tenure zookeeper` and `consul agent` need only their usual settings"
+                "`tenure etcd`, `tenure zookeeper` and `consul agent` need only their usual \
+                 settings"
             );
             return;
         }
 
         if voters > 1 {
             out!(
-                "start all members with one --cluster that lists this name, the others restored or empty"
+                "start all members with one --cluster that lists this name, the others restored or \
+                 empty"
             );
             out!(
-                "or, without any --cluster, start only this copy. It accepts writes once there are {voters} voters:"
+                "or, without any --cluster, start only this copy. It accepts writes once there are \
+                 {voters} voters:"
             );
         }
         self.print_next_steps();
@@ -580,7 +589,8 @@ async fn read_source(
         return read(&args.file).map(|open| (open.backup.machine, Some(open.records)));
     };
     err!(
-        "warning: a snapshot in etcd's format has only etcd's keys, leases and users, and the cluster gets new ids"
+        "warning: a snapshot in etcd's format has only etcd's keys, leases and users, and the \
+         cluster gets new ids"
     );
     config.newest_ms = modified_ms(&args.file);
     Ok((machine, None))
@@ -609,7 +619,8 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
     };
     for member in members.iter().filter(|member| *member != name).filter(has_services) {
         err!(
-            "warning: Consul services are registered at member `{member}`: they stay critical until a member has that name"
+            "warning: Consul services are registered at member `{member}`: they stay critical \
+             until a member has that name"
         );
     }
     // A clone must not be given the addresses of the original.
@@ -636,11 +647,13 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
         match (stored.is_empty(), args.replace) {
             (true, _) => {}
             (false, true) => out!(
-                "start it with --record-store, and run `tenure store claim`. That shuts the old cluster out, so a drill must use a copy of the database"
+                "start it with --record-store, and run `tenure store claim`. That shuts the old \
+                 cluster out, so a drill must use a copy of the database"
             ),
             (false, false) => {
                 out!(
-                    "the clone is detached from the record store, so those old keys are new to it: start it without --record-store"
+                    "the clone is detached from the record store, so those old keys are new to it: \
+                     start it without --record-store"
                 )
             }
         }
@@ -648,10 +661,12 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
         if args.replace {
             out!("lost: every change after {lost_from}, until now ({lost_until})");
             out!(
-                "work from that period can run again: jobs, scheduled ticks, and requests with an idempotency key"
+                "work from that period can run again: jobs, scheduled ticks, and requests with an \
+                 idempotency key"
             );
             out!(
-                "for a day, clients and gates ask `settle` first. Without one, check providers without keys for that period"
+                "for a day, clients and gates ask `settle` first. Without one, check providers \
+                 without keys for that period"
             );
         } else {
             out!(
@@ -659,24 +674,26 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
             );
         }
         out!(
-            "all sessions and leases have ended ({} in the backup): a client learns that at its first contact, and until \
-             then only fencing protects its locks",
+            "all sessions and leases have ended ({} in the backup): a client learns that at its \
+             first contact, and until then only fencing protects its locks",
             made.sessions_ended
         );
 
         args.member.print_restored_steps(config.voters, &old_voters);
         out!(
-            "without the old secret, it has a new certificate authority: all clients need the new `tenure certs ca`, \
-             and those with certificates need new ones (tenure certs client NAME)"
+            "without the old secret, it has a new certificate authority: all clients need the new \
+             `tenure certs ca`, and those with certificates need new ones (tenure certs client \
+             NAME)"
         );
         if args.replace {
             out!(
-                "to keep the old ones, keep --cluster-secret-file, or add --cluster-secret-file DIR/cluster-secret, \
-                 where DIR is the data directory of any old member"
+                "to keep the old ones, keep --cluster-secret-file, or add --cluster-secret-file \
+                 DIR/cluster-secret, where DIR is the data directory of any old member"
             );
             out!(
-                "with that secret and an old peer address, a new cluster that serves retires the old members that reach it. Make sure that no \
-                 other old member starts again: both clusters would run the same work"
+                "with that secret and an old peer address, a new cluster that serves retires the \
+                 old members that reach it. Make sure that no other old member starts again: both \
+                 clusters would run the same work"
             );
         }
     })
@@ -686,9 +703,13 @@ fn restore_failure(error: RestoreError) -> Failure {
     match &error {
         RestoreError::Backup(error) => backup_failure(error),
         RestoreError::ClockBehind(_) | RestoreError::ClockTooLow { .. } => {
-            Failure::new(exit::CONFLICT, error.to_string())
-                .hint("with a revision that is too low, tokens would be issued twice: when in doubt, correct the clock")
+            Failure::new(exit::CONFLICT, error.to_string()).hint(
+                "with a revision that is too low, tokens would be issued twice: when in \
+                    doubt, correct the clock",
+            )
         }
-        RestoreError::Directory(_) | RestoreError::Random(_) => Failure::new(exit::FAILURE, error.to_string()),
+        RestoreError::Directory(_) | RestoreError::Random(_) => {
+            Failure::new(exit::FAILURE, error.to_string())
+        }
     }
 }

@@ -139,12 +139,14 @@ fn describe_other(other: &StatusGetReply, view: &StatusGetReply) -> &'static str
     if other.cluster_id != view.cluster_id {
         "serves ANOTHER CLUSTER. Two clients could hold the same lock: stop this member"
     } else if is_waiting(other) || (other.restored_at > view.restored_at && !other.has_majority) {
-        "has ANOTHER RESTORED COPY of this cluster, which accepts no writes. To keep this cluster, start that member \
-         with an empty directory. Its own status has the other choice"
+        "has ANOTHER RESTORED COPY of this cluster, which accepts no writes. To keep this cluster, \
+         start that member with an empty directory. Its own status has the other choice"
     } else if other.restored_at < view.restored_at {
-        "belongs to the OLD CLUSTER from before this restore, and may have newer writes. Keep only one of the two"
+        "belongs to the OLD CLUSTER from before this restore, and may have newer writes. Keep only \
+         one of the two"
     } else {
-        "serves a LATER RESTORE of this cluster. Two clients could hold the same lock: stop the old members"
+        "serves a LATER RESTORE of this cluster. Two clients could hold the same lock: stop the \
+         old members"
     }
 }
 
@@ -460,8 +462,8 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
             }
             true => format!("{name} replaces {old_name} as soon as it has caught up"),
             false => format!(
-                "{name} will replace {old_name}, but has not started yet. To get a new start command:\n  \
-                 {tenure} member token {}",
+                "{name} will replace {old_name}, but has not started yet. To get a new start \
+                 command:\n  {tenure} member token {}",
                 quoted(name)
             ),
         });
@@ -478,9 +480,9 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
     };
     Some(match view.has_majority {
         true if first.encrypted => format!(
-            "{start}. If the directory is lost or damaged, start it with the cluster's secret and with --cluster \
-             {}, and it rejoins by itself. To replace it by hand:\n  \
-             {tenure} member replace {} NEW-NAME --peer HOST:PORT",
+            "{start}. If the directory is lost or damaged, start it with the cluster's secret and \
+             with --cluster {}, and it rejoins by itself. To replace it by hand:\n  {tenure} \
+             member replace {} NEW-NAME --peer HOST:PORT",
             quoted(
                 &view
                     .members
@@ -499,9 +501,9 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
             quoted(&first.peer)
         ),
         false => format!(
-            "{start}. Only if a majority is gone for good, save what is left, stop this member and restore:\n  \
-             {tenure} backup save last --stale\n  \
-             tenure restore last --data-dir restored --name r0 --replace"
+            "{start}. Only if a majority is gone for good, save what is left, stop this member and \
+             restore:\n  {tenure} backup save last --stale\n  tenure restore last --data-dir \
+             restored --name r0 --replace"
         ),
     })
 }

@@ -50,7 +50,8 @@ mod tests {
 
     #[test]
     fn a_hint_names_only_what_the_command_accepts() {
-        let hint = "use --listen or --insecure, see `tenure restore --data-dir`:\n  tenure member add --name x";
+        let hint = "use --listen or --insecure, see `tenure restore --data-dir`:\n  tenure member \
+            add --name x";
         let failure = Failure::usage("--audit-log is wrong").hint(hint);
         let failure = translate_flags(failure, |flag| {
             (flag == "--listen").then(|| "`ports.grpc`".to_owned())

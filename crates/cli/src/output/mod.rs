@@ -530,7 +530,8 @@ mod tests {
     #[test]
     fn yaml_quotes_ambiguous_strings() {
         let value = json!({ "a": ["x", { "b": "1", "c": [] }], "d": true, "no": "no", "e": "two\nlines", "f": [[1]] });
-        let text = "a:\n  - x\n  - b: \"1\"\n    c: []\nd: true\ne: \"two\\nlines\"\nf:\n  - - 1\n\"no\": \"no\"";
+        let text = "a:\n  - x\n  - b: \"1\"\n    c: []\nd: true\ne: \"two\\nlines\"\nf:\n  - - 1\n\
+            \"no\": \"no\"";
         assert_eq!(yaml(&value), text);
         assert_eq!(yaml(&json!([])), "[]".to_owned());
     }

@@ -95,12 +95,14 @@ const REPORT_WAIT_AFTER: Duration = Duration::from_secs(1);
 const REPORT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The help paragraph for every command that runs another program.
-pub(crate) const SUPERVISION_HELP: &str = "The command and everything that it starts end with this program, even if it is killed. This does not \
-reach processes of other users (sudo), nor daemons on macOS.";
+pub(crate) const SUPERVISION_HELP: &str = "The command and everything that it starts end with this \
+    program, even if it is killed. This does not reach processes of other users (sudo), nor \
+    daemons on macOS.";
 
 /// The help paragraph for commands that use [`Leftovers::Finish`].
-pub(crate) const BACKGROUND_HELP: &str = "After a success, the work is done only when the processes that the command left in the \
-background have ended too. A daemon with its own session and output keeps running.";
+pub(crate) const BACKGROUND_HELP: &str = "After a success, the work is done only when the \
+    processes that the command left in the background have ended too. A daemon with its own \
+    session and output keeps running.";
 
 // ---- The interface for commands ----
 
@@ -486,7 +488,8 @@ pub(crate) async fn report_with_retries<T>(
         };
         if !std::mem::replace(&mut has_warned, true) {
             err!(
-                "warning: the command has ended, but no server accepts the report ({error}); still trying"
+                "warning: the command has ended, but no server accepts the report ({error}); still \
+                 trying"
             );
         }
         tokio::select! {
@@ -991,14 +994,20 @@ impl Watchdog<'_> {
                     && !std::mem::replace(&mut self.wait_is_reported, true)
                 {
                     print_nonblocking(
-                        "the command has ended; waiting for the processes that it left in the background".to_owned(),
+                        "the command has ended; waiting for the processes that it left in the \
+                         background"
+                            .to_owned(),
                     );
                 }
                 return false;
             }
             Leftovers::Await if self.is_group_alive() => {
                 if !std::mem::replace(&mut self.wait_is_reported, true) {
-                    print_nonblocking("the command has ended; the lock is held until the processes it started have ended too (-o does not wait)".to_owned());
+                    print_nonblocking(
+                        "the command has ended; the lock is held until the processes \
+                        it started have ended too (-o does not wait)"
+                            .to_owned(),
+                    );
                 }
                 return false;
             }

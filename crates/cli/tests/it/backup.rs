@@ -388,9 +388,8 @@ fn a_backup_goes_through_pipes_and_replaces_none() {
         "mkfifo pipe; \"$T\" snapshot save pipe & \"$T\" snapshot status pipe; wait; test -p pipe",
     );
     assert!(whole.contains("revision  2 "), "{whole}");
-    run(
-        "mkdir vault; ln -s vault/today latest; \"$T\" snapshot save latest; test -L latest; \"$T\" snapshot status vault/today",
-    );
+    run("mkdir vault; ln -s vault/today latest; \"$T\" snapshot save latest; test -L latest; \
+         \"$T\" snapshot status vault/today");
     run("\"$T\" snapshot save /dev/stdout > out; \"$T\" snapshot status out; test ! -e ./-");
     let (piped, data) = (fs::read(directory.join("out")).unwrap(), directory.join("restored"));
     let restore = |more: &[&str]| {

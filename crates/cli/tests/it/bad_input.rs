@@ -463,7 +463,8 @@ fn dns_rebinding_is_refused() {
         let length = body.len();
         write!(
             stream,
-            "{verb} {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}"
+            "{verb} {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\
+             content-length: {length}\r\n\r\n{body}"
         )
         .unwrap();
         let mut response = String::new();

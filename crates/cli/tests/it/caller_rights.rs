@@ -128,9 +128,10 @@ fn nodes_need_a_permission_and_no_reader_sees_the_secrets_of_a_check() {
     consul.must("root", "PUT", "agent/check/register", &probed);
     consul.register("root", "web", "local", Vec::new());
 
-    let paths = "catalog/nodes catalog/node/host-1 catalog/node-services/host-1 catalog/service/web catalog/services \
-        health/state/any health/node/host-1 health/service/web health/checks/web agent/checks agent/members \
-        agent/self agent/health/service/name/web tenure/probes";
+    let paths = "catalog/nodes catalog/node/host-1 catalog/node-services/host-1 \
+        catalog/service/web catalog/services health/state/any health/node/host-1 \
+        health/service/web health/checks/web agent/checks agent/members agent/self \
+        agent/health/service/name/web tenure/probes";
     let seen_by = |user: &str| {
         let get =
             json!([{"Check": {"Verb": "get", "Check": {"Node": "host-1", "CheckID": "disk"}}}]);

@@ -315,7 +315,8 @@ fn bad_input_over_http_changes_nothing() {
     // A retry returns the same version.
     let again = || {
         let body = r#"{"key": "once", "content": "1"}"#;
-        let headers = "content-type: application/json\r\nidempotency-key: 5f0c9d4e-2a47-4c19-9b0a-0d8a1c2b3e50\r\n";
+        let headers = "content-type: application/json\r\n\
+            idempotency-key: 5f0c9d4e-2a47-4c19-9b0a-0d8a1c2b3e50\r\n";
         crate::common::http(
             &server.address,
             "POST",

@@ -95,7 +95,8 @@ fn text(bytes: &[u8]) -> String {
 fn two_jobs_under_one_lock_never_overlap() {
     let server = Server::start();
     // `mkdir` fails if another job is running.
-    let job = "mkdir busy || echo overlap >> trouble; echo $TENURE_TOKEN >> tokens; sleep 0.05; rmdir busy";
+    let job = "mkdir busy || echo overlap >> trouble; echo $TENURE_TOKEN >> tokens; sleep 0.05; \
+        rmdir busy";
     let round = |_| server.spawn(&["jobs/one", "--ttl", "1h", "--wait", "1h"], job);
     for _ in 0..3 {
         let copies: Vec<_> = (0..3).map(round).collect();
@@ -288,7 +289,8 @@ fn the_environment_names_the_grant() {
 #[test]
 fn signals_reach_the_whole_group() {
     let server = Server::start();
-    let script = "trap 'echo parent > hup.parent' HUP; sh -c 'trap \"echo child > hup.child; exit\" HUP; echo up > up; while :; do sleep 0.05; done' & wait; wait; exit 5";
+    let script = "trap 'echo parent > hup.parent' HUP; sh -c 'trap \"echo child > hup.child; \
+        exit\" HUP; echo up > up; while :; do sleep 0.05; done' & wait; wait; exit 5";
     let mut job = server.spawn(&["l", "--ttl", "1h"], script);
     server.await_file("up");
     job.signal(Signal::HUP);
@@ -302,8 +304,8 @@ fn without_a_server_the_command_is_warned_and_then_killed() {
     let mut server = Server::start();
     // Both processes ignore the warning signal, and one is in the background, so the whole process
     // group must be killed.
-    let script = "trap 'date +%s%N > warned' TERM; sh -c 'trap \"\" TERM; echo $$ > pid.child; exec sleep 600' & \
-                  echo $$ > pid; while :; do date +%s%N >> alive; sleep 0.05; done";
+    let script = "trap 'date +%s%N > warned' TERM; sh -c 'trap \"\" TERM; echo $$ > pid.child; \
+        exec sleep 600' & echo $$ > pid; while :; do date +%s%N >> alive; sleep 0.05; done";
     // A busy machine needs seconds both to start the command and to let it handle the warning
     // signal.
     let mut job = Process::start(
@@ -512,7 +514,8 @@ fn an_operator_takes_a_lock_away_and_the_events_say_why() {
 fn a_command_is_killed_even_if_its_warning_cannot_be_printed() {
     let mut server = Server::start();
     // The command and its child ignore the warning signal.
-    let job = "trap '' TERM; sh -c 'trap \"\" TERM; echo $$ > grandchild; exec sleep 600' & exec sleep 600";
+    let job = "trap '' TERM; sh -c 'trap \"\" TERM; echo $$ > grandchild; exec sleep 600' & exec \
+        sleep 600";
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let mut lock = server.lock(&["pipe", "--ttl", SHORT_TTL], job);

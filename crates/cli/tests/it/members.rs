@@ -274,7 +274,8 @@ fn three_start_together_and_say_when_they_have_no_majority() {
         output.err
     );
     let output = output.out;
-    let verdict = "NO MAJORITY: 1 of 3 voters up (not n1, n2); writes and consistent reads are refused until 2 are up";
+    let verdict = "NO MAJORITY: 1 of 3 voters up (not n1, n2); writes and consistent reads are \
+        refused until 2 are up";
     assert!(output.contains(verdict), "{output}");
     assert!(output.contains(" DOWN "), "{output}");
     let add = tenure(&endpoints[0], &["member", "add", "n3", "--peer", "127.0.0.1:1"]);
@@ -518,7 +519,8 @@ fn two_of_three_serve_everything_and_name_the_missing_member() {
     };
     let mut first = begin(0);
     let waits = format!(
-        "waiting for a majority: 1 of 3 members are here, 2 are needed; no connection with n1 at {} (",
+        "waiting for a majority: 1 of 3 members are here, 2 are needed; no connection with n1 at \
+         {} (",
         named[1].1
     );
     first.server.await_log(&waits);

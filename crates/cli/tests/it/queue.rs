@@ -136,7 +136,8 @@ fn a_worker_runs_a_command_for_each_job_and_stops_in_order() {
         ok(at, &["queue", "put", "q", payload]);
     }
     let script = format!(
-        "read -r line; [ \"$line\" = fail ] && {{ echo broken >&2; exit 3; }}; echo \"$line $TENURE_ATTEMPT\" >> {}",
+        "read -r line; [ \"$line\" = fail ] && {{ echo broken >&2; exit 3; }}; echo \"$line \
+         $TENURE_ATTEMPT\" >> {}",
         out.display()
     );
     // This earlier wait is a canary: if the worker's waits merely timed out, it would have ended

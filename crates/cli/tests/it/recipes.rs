@@ -141,12 +141,15 @@ fn the_operating_guides_work_one_after_the_other() {
     operator.run("tenure certs client invoices --data-dir /var/lib/tenure && touch done failures");
     operator.run(
         "(export TENURE_CERT=invoices.crt TENURE_CERT_KEY=invoices.key TENURE_CONTEXTS=none
-        { tenure queue work invoices -- sh -c 'echo >> done' 2> worker.log; echo ended | cat worker.log - >> failures; } &
+        { tenure queue work invoices -- sh -c 'echo >> done' 2> worker.log; echo ended | cat \
+worker.log - >> failures; } &
         for n in 1 2; do
-          { tenure lock --ttl 10m --wait 1h billing/idle sleep 1h 2> lock.log; cat lock.log >> failures; } &
+          { tenure lock --ttl 10m --wait 1h billing/idle sleep 1h 2> lock.log; cat lock.log >> \
+failures; } &
         done
         while sleep 0.3; do
-          tenure lock --ttl 10m billing/run tenure queue put invoices x > last 2>&1 || cat last >> failures
+          tenure lock --ttl 10m billing/run tenure queue put invoices x > last 2>&1 || cat last >> \
+failures
         done &) < /dev/null > /dev/null",
     );
     let guides = [
@@ -166,10 +169,12 @@ fn the_operating_guides_work_one_after_the_other() {
     let [ca, cert, key] = ["ca_file: ", "cert_file: ", "key_file: "]
         .map(|name| monitor.split_once(name).unwrap().1.lines().next().unwrap());
     operator.run(&format!(
-        "curl -fsS --cacert {ca} --cert {cert} --key {key} https://10.0.0.1:2379/metrics | grep ^tenure_health_level"
+        "curl -fsS --cacert {ca} --cert {cert} --key {key} https://10.0.0.1:2379/metrics | grep \
+         ^tenure_health_level"
     ));
     operator.run(
-        "curl -fsS --cacert ca.crt --cert-type P12 --cert admin.p12:secret https://10.0.0.1:2379/{,v1/users} > page",
+        "curl -fsS --cacert ca.crt --cert-type P12 --cert admin.p12:secret \
+         https://10.0.0.1:2379/{,v1/users} > page",
     );
     // A caller without a user, or without a certificate, is refused. That is not an outage.
     operator.run("tenure certs client eve --data-dir /var/lib/tenure");
@@ -181,8 +186,14 @@ fn the_operating_guides_work_one_after_the_other() {
     );
 
     // A lock from before access control still belongs to its certificate, and so does the wait.
-    operator.run("tenure lock get billing/idle -o json | grep -o 'session\": *\"[0-9]*' | tr -dc '0-9\\n' > sessions");
-    operator.run("TENURE_CONTEXTS=none tenure --cert prometheus.crt --key prometheus.key session end $(head -1 sessions); [ $? = 77 ]");
+    operator.run(
+        "tenure lock get billing/idle -o json | grep -o 'session\": *\"[0-9]*' | tr -dc \
+        '0-9\\n' > sessions",
+    );
+    operator.run(
+        "TENURE_CONTEXTS=none tenure --cert prometheus.crt --key prometheus.key session \
+        end $(head -1 sessions); [ $? = 77 ]",
+    );
 
     operator.run(
         "for dir in /var/lib/tenure n?-data; do tenure certs revoke eve.crt --data-dir $dir; done",
@@ -207,7 +218,8 @@ fn no_port_lets_a_stranger_in() {
     let computer = Computer::new();
     let mut operator = Operator::new(&computer);
     operator.run("ln -s $(which tenure) bin/consul");
-    let start = "TENURE_AUTO_TLS=true consul agent -server -bootstrap -data-dir data -client '127.0.0.1 10.0.0.1'";
+    let start = "TENURE_AUTO_TLS=true consul agent -server -bootstrap -data-dir data -client \
+        '127.0.0.1 10.0.0.1'";
     let _server = computer.serve(start, "https://127.0.0.1:2379");
     operator.run(
         "tenure certs ca --data-dir data > ca.crt && tenure user add root --password-file password",
@@ -215,7 +227,10 @@ fn no_port_lets_a_stranger_in() {
     let put =
         "curl -sS -o reply -w '%{http_code}' --cacert ca.crt -X PUT https://10.0.0.1:8500/v1/kv/a";
     operator.run(&format!("{put} | grep 403"));
-    operator.run("tenure namespace create hidden && curl -sS --cacert ca.crt --interface 10.0.0.2 https://127.0.0.1:2379/metrics | grep 'only serves'");
+    operator.run(
+        "tenure namespace create hidden && curl -sS --cacert ca.crt --interface 10.0.0.2 \
+        https://127.0.0.1:2379/metrics | grep 'only serves'",
+    );
     for mode in ["--observe", ""] {
         operator.run(&format!(
             "tenure access enable {mode} && {put} | grep 403 && {put} -u root:secret | grep 200"
@@ -235,7 +250,10 @@ impl<'c> Operator<'c> {
     fn new(computer: &'c Computer) -> Self {
         let mut operator =
             Self { computer, terminal: computer.terminal(), members: BTreeMap::new() };
-        operator.run("mount -t tmpfs none /var/lib && for n in 1 2 3 4 5; do ip address add 10.0.0.$n dev lo; done");
+        operator.run(
+            "mount -t tmpfs none /var/lib && for n in 1 2 3 4 5; do ip address add \
+            10.0.0.$n dev lo; done",
+        );
         operator
             .run("ln -s $PWD/target/release/tenure bin && mkdir backup && echo secret > password");
         operator
@@ -297,7 +315,10 @@ impl<'c> Operator<'c> {
 
     /// Waits until the application has finished more jobs.
     fn await_work(&mut self) {
-        self.run("cat failures; n=$(wc -l < done); until [ $(wc -l < done) -gt $((n + 1)) ]; do sleep 0.1; done");
+        self.run(
+            "cat failures; n=$(wc -l < done); until [ $(wc -l < done) -gt $((n + 1)) ]; do \
+            sleep 0.1; done",
+        );
     }
 }
 

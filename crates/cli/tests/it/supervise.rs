@@ -312,7 +312,8 @@ fn a_signal_arrives_once() {
     let server = with_pool();
     for words in COMMANDS {
         let run = Run::new(&server);
-        let script = "trap 'echo int >> received' INT; echo x > up; until [ -e go ]; do sleep 0.02; done; exit 5";
+        let script = "trap 'echo int >> received' INT; echo x > up; until [ -e go ]; do sleep \
+            0.02; done; exit 5";
         let mut supervisor = run.start(words, script);
         run.await_file("up");
         kill_process_group(Pid::from_child(&supervisor.child), Signal::INT).unwrap();
@@ -437,7 +438,8 @@ fn ctrl_z_stops_a_command_in_a_container() {
     let run = Run::new(&server);
     // With `set -m`, the job gets its own group.
     let script = format!(
-        "set -m; {TENURE} lock l --ttl 1h -- sh -c 'echo x > up; until [ -e go ]; do sleep 0.02; done' & pid=$!; set +m
+        "set -m; {TENURE} lock l --ttl 1h -- sh -c 'echo x > up; until [ -e go ]; do sleep 0.02; \
+done' & pid=$!; set +m
         until [ -s up ]; do sleep 0.02; done
         kill -TSTP $pid
         until grep -q '^State:.T' /proc/$pid/status; do sleep 0.02; done
@@ -594,7 +596,8 @@ fn work_in_the_background_is_finished_before_a_success_is_recorded() {
     // awaited too. The third, a daemon, is not awaited.
     const SCRIPT: &str = "
         (until [ -e go ]; do sleep 0.05; done; echo x > first) > /dev/null 2>&1 &
-        setsid sh -c 'until [ -e first ]; do sleep 0.05; done; sleep 0.6; echo late; echo late >&2; echo x > second' &
+        setsid sh -c 'until [ -e first ]; do sleep 0.05; done; sleep 0.6; echo late; echo late \
+>&2; echo x > second' &
         setsid sh -c 'echo $$ > outside; exec sleep 600' > /dev/null 2>&1 &";
     let server = with_pool();
     let runs = start_background_work(&server, SCRIPT);
@@ -650,7 +653,8 @@ fn work_in_the_background_that_is_interrupted_is_not_recorded_as_done() {
 #[test]
 fn what_a_command_leaves_behind_keeps_nothing_open() {
     let server = with_pool();
-    let script = "setsid sh -c 'echo $$ > outside; exec sleep 600' & until [ -s outside ]; do sleep 0.02; done; exit 3";
+    let script = "setsid sh -c 'echo $$ > outside; exec sleep 600' & until [ -s outside ]; do \
+        sleep 0.02; done; exit 3";
     for words in COMMANDS {
         let run = Run::new(&server);
         // The leftover process holds the pipes of the command's output.

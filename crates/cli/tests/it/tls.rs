@@ -809,8 +809,8 @@ fn the_secure_port_of_a_zoo_cfg_needs_a_certificate() {
         text(&authority.ca),
     );
     let lines = format!(
-        "dataDir={data}\nadmin.enableServer=false\nsecureClientPort={port}\nssl.keyStore.location={store}\n\
-         ssl.trustStore.location={ca}\nssl.trustStore.type=PEM\n"
+        "dataDir={data}\nadmin.enableServer=false\nsecureClientPort={port}\n\
+         ssl.keyStore.location={store}\nssl.trustStore.location={ca}\nssl.trustStore.type=PEM\n"
     );
     fs::write(&file, lines).unwrap();
     let _server = Server::begin_by(Command::new(TENURE).arg("zookeeper").arg(file), directory, "");

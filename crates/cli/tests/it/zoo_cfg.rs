@@ -33,8 +33,9 @@ fn command(directory: &Path) -> Command {
 fn the_sample_file_starts_a_member_that_says_what_it_did() {
     let (clients, own) = (free_address(), free_address());
     let directory = directory_with(&format!(
-        "# The number of milliseconds of each tick\ntickTime=2000\ninitLimit=10\nsyncLimit=5\nclientPort={}\n\
-         #maxClientCnxns=60\nadmin.serverPort={}\nzookeeper=unknown\n4lw.commands.whitelist=stat, ruok\n",
+        "# The number of milliseconds of each tick\ntickTime=2000\ninitLimit=10\nsyncLimit=5\n\
+         clientPort={}\n#maxClientCnxns=60\nadmin.serverPort={}\nzookeeper=unknown\n\
+         4lw.commands.whitelist=stat, ruok\n",
         port(&clients),
         port(&own)
     ));
@@ -182,8 +183,9 @@ fn a_security_setting_is_never_ignored() {
     );
 
     let directory = directory_with("clientPort=2181\n");
-    let script = "# JVMFLAGS=-Dzookeeper.audit.enable=true\nCLIENT_JVMFLAGS=\"\n-Djava.security.auth.login.config=a\"\n\
-                  export SERVER_JVMFLAGS=\"-Dzookeeper.sessionRequireClientSASLAuth=true\"\n";
+    let script = "# JVMFLAGS=-Dzookeeper.audit.enable=true\nCLIENT_JVMFLAGS=\"\n\
+        -Djava.security.auth.login.config=a\"\n\
+        export SERVER_JVMFLAGS=\"-Dzookeeper.sessionRequireClientSASLAuth=true\"\n";
     fs::write(directory.path().join("java.env"), script).unwrap();
     let (code, reason) = run_to_exit(&mut command(directory.path()));
     assert!(code == 64 && reason.contains("sessionRequireClientSASLAuth is refused"), "{reason}");

@@ -154,7 +154,8 @@ impl Recorder {
             remaining.or_else(|| parts.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok());
         let recording = async move {
             let kept = async {
-                let reason = "an outer layer replaced the successful response, perhaps because its commit failed";
+                let reason = "an outer layer replaced the successful response, perhaps because its \
+                    commit failed";
                 discarded.await.map_or(Ok(()), |()| Err(BoxError::from(reason)))
             };
             let read = tokio::select! {

@@ -59,7 +59,8 @@ impl Client {
     /// let mut watch = client.watch("services/").prefix().from_revision(list.revision + 1).await?;
     /// while let Some(event) = watch.next().await {
     ///     let event = event?;
-    ///     println!("{:?} {:?} at {}", event.kind, event.record.key_str(), event.record.mod_revision);
+    ///     println!("{:?} {:?} at {}", event.kind, event.record.key_str(),
+    ///     event.record.mod_revision);
     /// }
     /// # Ok(()) }
     /// ```

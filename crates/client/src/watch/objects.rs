@@ -65,7 +65,8 @@ impl Client {
     /// let mut locks = client.watch_objects("lock").prefix("jobs/").snapshot().await?;
     /// while let Some(event) = locks.next().await {
     ///     if let ObjectEvent::Put(lock) | ObjectEvent::Snapshot(lock) = event? {
-    ///         println!("{} is held by session {}", String::from_utf8_lossy(&lock.name), lock.facts["holder_session"]);
+    ///         println!("{} is held by session {}", String::from_utf8_lossy(&lock.name),
+    ///         lock.facts["holder_session"]);
     ///     }
     /// }
     /// # Ok(()) }

@@ -369,7 +369,11 @@ async fn the_highest_token_is_never_lowered_or_deleted<DB: TestDialect>() {
         let done = line.try_run(sql).await;
         assert!(done.as_ref().is_err_and(|error| error.contains("never")), "{done:?}");
     }
-    line.run("update tenure_fence set issuer = 'new', token = 1, seq = null where resource = 'reports/nightly'").await;
+    line.run(
+        "update tenure_fence set issuer = 'new', token = 1, seq = null where resource = \
+        'reports/nightly'",
+    )
+    .await;
 }
 
 /// New lock holders run the fence check outside a transaction, so the token's row is unlocked
@@ -386,12 +390,18 @@ async fn fences_without_a_transaction_never_go_back<DB: TestDialect>() {
                 for _ in 0..200 {
                     let token = next.fetch_add(1, Ordering::Relaxed);
                     if line
-                        .try_run(&with(&fence_statement, &format!("r{number}"), &format!("{token}, null, null")))
+                        .try_run(&with(
+                            &fence_statement,
+                            &format!("r{number}"),
+                            &format!("{token}, null, null"),
+                        ))
                         .await
                         .is_ok()
                     {
-                        let highest =
-                            format!("select cast(token as char(20)) from tenure_fence where resource = 'r{number}'");
+                        let highest = format!(
+                            "select cast(token as char(20)) from tenure_fence where \
+                                resource = 'r{number}'"
+                        );
                         let highest: u64 = line.query_column(&highest).await[0].parse().unwrap();
                         assert!(
                             highest >= token,

@@ -198,7 +198,8 @@ async fn each_schema_has_its_own_guards<DB: TestDialect>() {
     let stale = line.try_run("select one.tenure_fence('r', 33)").await;
     assert!(stale.is_err(), "a stale token passed by the table of another schema");
     line.run("select two.tenure_fence('r', 33)").await;
-    let first = "select cast(one.tenure_once('m') as text) union all select cast(two.tenure_once('m') as text)";
+    let first = "select cast(one.tenure_once('m') as text) union all select \
+        cast(two.tenure_once('m') as text)";
     assert_eq!(line.query_column(first).await, ["true", "true"]);
 }
 
@@ -225,7 +226,8 @@ async fn installing_again_repairs_the_functions<DB: TestDialect>() {
 async fn a_role_that_may_create_nothing_installs_again<DB: TestDialect>() {
     let home = home::<DB>().await;
     let name = home.url.rsplit_once('/').unwrap().1;
-    let role = "create role app_NAME login; grant select, insert, update on all tables in schema public to app_NAME";
+    let role = "create role app_NAME login; grant select, insert, update on all tables in schema \
+        public to app_NAME";
     home.connect().await.run(&role.replace("NAME", name)).await;
     let pool = pool::<DB>(&home.url.replace("postgres@", &format!("app_{name}@"))).await;
     install(&pool).await.unwrap();

@@ -74,7 +74,8 @@ impl<DB: TestDialect> TestDatabase<DB> {
         let mut line = self.connect().await;
         let blocked = match DB::KIND {
             "postgres" => {
-                "select 'yes' from pg_stat_activity where wait_event_type = 'Lock' and datname = current_database()"
+                "select 'yes' from pg_stat_activity where wait_event_type = 'Lock' and datname = \
+                 current_database()"
             }
             "mysql" => {
                 "select 'yes' from information_schema.processlist
@@ -285,8 +286,9 @@ pub(crate) fn pgbouncer(url: &str) -> (Server, String) {
     let (server, database) = url.rsplit_once('/').unwrap();
     let upstream = server.rsplit_once(':').unwrap().1;
     let settings = format!(
-        "[databases]\n{database} = host=127.0.0.1 port={upstream} user=postgres pool_size=1\n[pgbouncer]\n\
-         listen_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\n"
+        "[databases]\n{database} = host=127.0.0.1 port={upstream} user=postgres pool_size=1\n\
+         [pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n\
+         auth_type = any\npool_mode = transaction\n"
     );
     let file = directory.join("pgbouncer.ini");
     std::fs::write(&file, settings).unwrap();
@@ -310,8 +312,8 @@ impl Server {
     fn start(server: Command, signal: &str, directory: PathBuf, port: u16) -> Self {
         // The shell blocks on its stdin pipe, which closes however this process exits. Then the
         // shell stops the server.
-        let script = "directory=$1 signal=$2; shift 2; \"$@\" >\"$directory/log\" 2>&1 </dev/null & \
-                      read -r _; kill -$signal $!; wait; rm -rf \"$directory\"";
+        let script = "directory=$1 signal=$2; shift 2; \"$@\" >\"$directory/log\" 2>&1 </dev/null \
+            & read -r _; kill -$signal $!; wait; rm -rf \"$directory\"";
         let keeper = Command::new("sh")
             .args(["-c", script, "keeper"])
             .args([directory.as_os_str(), OsStr::new(signal), server.get_program()])

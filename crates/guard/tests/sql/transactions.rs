@@ -282,7 +282,11 @@ async fn a_key_that_is_deleted_meanwhile_is_new<DB: TestDialect>() {
     line.run("create trigger sweep after insert on tenure_idem execute function sweep()").await;
     for by_helper in [false, true] {
         line.run("alter table tenure_idem disable trigger sweep").await;
-        line.run("insert into tenure_idem (idem_key, request, done_at) values ('order-17', 'a', '2001-01-01')").await;
+        line.run(
+            "insert into tenure_idem (idem_key, request, done_at) values ('order-17', 'a', \
+            '2001-01-01')",
+        )
+        .await;
         line.run("alter table tenure_idem enable trigger sweep").await;
         if by_helper {
             let mut tx = Tx::begin(&home.pool).await.unwrap();
@@ -329,7 +333,8 @@ async fn keys_do_not_depend_on_the_system<DB: TestDialect>() {
     // Check the collation of every indexed text column.
     let collations = "select distinct cast(c.collname as text) from pg_index i
         join pg_class t on t.oid = i.indrelid and t.relname like 'tenure%'
-        join pg_attribute a on a.attrelid = i.indexrelid join pg_collation c on c.oid = a.attcollation";
+        join pg_attribute a on a.attrelid = i.indexrelid join pg_collation c on c.oid = \
+a.attcollation";
     assert_eq!(line.query_column(collations).await, ["C"]);
 }
 

@@ -364,13 +364,15 @@ impl ServerState {
                     continue;
                 }
                 let labels = [("grpc_code", code.name()), method, service, kind];
-                let help = "Total number of RPCs completed on the server, regardless of success or failure.";
+                let help = "Total number of RPCs completed on the server, regardless of success or \
+                    failure.";
                 out.counter("grpc_server_handled_total", help, &labels, count as f64);
             }
         }
         // A histogram takes fourteen lines, so list only the methods that have been called.
         for (path, stats) in calls.iter().filter(|(_, stats)| stats.started.get() > 0) {
-            let help = "Histogram of response latency (seconds) of gRPC that had been application-level handled by the server.";
+            let help = "Histogram of response latency (seconds) of gRPC that had been \
+                application-level handled by the server.";
             out.histogram(
                 "grpc_server_handling_seconds",
                 help,

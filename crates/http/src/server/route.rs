@@ -168,8 +168,8 @@ async fn dispatch(
             (true, _) => trailers_only(&status),
             (false, true) => crate::transcode::refuse(path, &status),
             (false, false) if rejection == TlsRejection::NoCertificate => {
-                let advice = "A browser or Prometheus needs one too. `tenure certs client NAME` creates it, and \
-                              \"Monitor a cluster\" in the manual shows how to install it.";
+                let advice = "A browser or Prometheus needs one too. `tenure certs client NAME` \
+                    creates it, and \"Monitor a cluster\" in the manual shows how to install it.";
                 plain(status.code.http(), format!("{}\n{advice}\n", status.message))
             }
             (false, false) => plain(status.code.http(), status.message + "\n"),

@@ -610,8 +610,8 @@ fn idempotency_key(message: &mut DynamicMessage, headers: &HeaderMap) -> Result<
     );
     if is_work_key(message, key) {
         return Err(Status::invalid_argument(
-            "Idempotency-Key must identify this call, not the work: two callers with the same key would both do the \
-             work. Send a new UUID with each call, or leave it out",
+            "Idempotency-Key must identify this call, not the work: two callers with the same key \
+             would both do the work. Send a new UUID with each call, or leave it out",
         ));
     }
     let Value::Message(request) = message.get_field_mut(&field) else { return Ok(()) };

@@ -495,7 +495,8 @@ impl fmt::Display for Rejection {
             Self::NotYetSupported { cluster_version } => {
                 write!(
                     f,
-                    "this call needs cluster version {cluster_version}: upgrade all members, then run `tenure upgrade finish`"
+                    "this call needs cluster version {cluster_version}: upgrade all members, then \
+                     run `tenure upgrade finish`"
                 )
             }
             Self::MemberExists { id, name, removed: true, .. } => {
@@ -515,22 +516,24 @@ impl fmt::Display for Rejection {
             Self::MemberRemoved { id } => {
                 write!(
                     f,
-                    "member {:016x} was removed from the cluster: add a new one, with an empty directory",
+                    "member {:016x} was removed from the cluster: add a new one, with an empty \
+                     directory",
                     id.0
                 )
             }
             Self::OtherStorage { id } => {
                 write!(
                     f,
-                    "this is not the data directory that member {:016x} first started with: restore that directory, or replace the member",
+                    "this is not the data directory that member {:016x} first started with: \
+                     restore that directory, or replace the member",
                     id.0
                 )
             }
             Self::RolledBack { id, boots, recorded } => {
                 write!(
                     f,
-                    "the data directory of member {:016x} is an old copy: it has {boots} starts, but the cluster knows of {recorded}: \
-                     replace the member",
+                    "the data directory of member {:016x} is an old copy: it has {boots} starts, \
+                     but the cluster knows of {recorded}: replace the member",
                     id.0
                 )
             }

@@ -249,7 +249,8 @@ impl Machine {
             return Ok(());
         }
         let reason = format!(
-            "the response could have more than {max} bytes (--max-txn-answer-bytes): split the transaction"
+            "the response could have more than {max} bytes (--max-txn-answer-bytes): split the \
+             transaction"
         );
         Err(too_large(reason, max, "--max-txn-answer-bytes"))
     }
@@ -294,7 +295,8 @@ impl<'a> Budget<'a> {
         let keys_max = self.machine.limit(Limit::TxnKeys);
         if self.spent.keys > keys_max {
             let reason = format!(
-                "the transaction would read more than {keys_max} keys (--max-txn-keys): narrow its ranges, or split it"
+                "the transaction would read more than {keys_max} keys (--max-txn-keys): narrow its \
+                 ranges, or split it"
             );
             return Err(too_large(reason, keys_max, "--max-txn-keys"));
         }

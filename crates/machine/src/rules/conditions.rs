@@ -108,7 +108,8 @@ impl Machine {
         let RequireLock { name, token, session } = required;
         if lock.is_some_and(|lock| lock.is_shared_under(*token)) && *session == SessionId(0) {
             return Err(Rejection::invalid(format!(
-                "`{}` is shared, and several may hold it under token {token}: name the session with the token",
+                "`{}` is shared, and several may hold it under token {token}: name the session \
+                 with the token",
                 text(name)
             )));
         }

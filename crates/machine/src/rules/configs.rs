@@ -428,7 +428,8 @@ impl Commit<'_> {
                 config.candidate = Some(ConfigCandidate { version, rollout })
             }
             Some(_) => {
-                let reason = "the first version cannot be rolled out in steps, because it has no predecessor";
+                let reason = "the first version cannot be rolled out in steps, because it has no \
+                    predecessor";
                 return Err(RuleError::invalid("rollout", reason));
             }
             None => config.current = Some(version).filter(|version| !version.deleted),

@@ -43,7 +43,8 @@ impl Rule for v1::CounterAddRequest {
             let is_above = i128::from(value) + i128::from(delta) > i128::from(max);
             let (side, bound) = if is_above { ("max", max) } else { ("min", min) };
             let reason = format!(
-                "counter `{}` is at {value}; adding {delta} would take it past its {side} of {bound}",
+                "counter `{}` is at {value}; adding {delta} would take it past its {side} of \
+                 {bound}",
                 self.name
             );
             return Err(RuleError::conflict(&self.name, reason)
@@ -104,7 +105,8 @@ impl Rule for v1::SequenceNextRequest {
         else {
             let name = &self.name;
             let reason = format!(
-                "sequence `{name}` has too few numbers left: the next is {next}, the last {SEQUENCE_MAX}"
+                "sequence `{name}` has too few numbers left: the next is {next}, the last \
+                 {SEQUENCE_MAX}"
             );
             return Err(RuleError::conflict(name, reason)
                 .fact("next", next)

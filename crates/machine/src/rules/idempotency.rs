@@ -600,7 +600,8 @@ impl Rule for v1::IdempotencyReconcileRequest {
             Some(Decision::Fail(result)) => check_result("fail", result),
             Some(Decision::Release(true)) => Ok(()),
             Some(Decision::Release(false)) | None => {
-                let reason = "set `complete` or `fail` with a result, or `release` to let the work run again";
+                let reason = "set `complete` or `fail` with a result, or `release` to let the work \
+                    run again";
                 Err(RuleError::invalid("decision", reason))
             }
         }
@@ -1802,7 +1803,8 @@ fn needs_reconcile(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejec
         .unknown_reason()
         .map_or("died or lost contact,".to_owned(), |it| format!("failed ({it}),"));
     let message = format!(
-        "attempt {} of `{key}` {cause} and may have done its work: check whether it did, then decide with reconcile",
+        "attempt {} of `{key}` {cause} and may have done its work: check whether it did, then \
+         decide with reconcile",
         record.number
     );
     let mut refusal =

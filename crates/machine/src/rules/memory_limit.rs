@@ -463,7 +463,9 @@ impl Commit<'_> {
         }
         let (limit, flag) = (self.m.limit(Limit::MemoryBytes), RuleError::MEMORY_FLAG);
         let reason = format!(
-            "the state is full: {refused} are refused at {percent}% of its {limit} bytes of memory, which are mostly used by {}; delete data, shorten its retention, or raise {flag}",
+            "the state is full: {refused} are refused at {percent}% of its {limit} bytes of \
+             memory, which are mostly used by {}; delete data, shorten its retention, or raise \
+             {flag}",
             self.m.largest_lasting_use()
         );
         RuleError::new(RuleErrorCode::Quota, reason).fact("limit", limit).fact("flag", flag)

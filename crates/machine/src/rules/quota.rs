@@ -183,7 +183,8 @@ impl Commit<'_> {
     pub(super) fn over_quota(&self, subject: &str, max: u64) -> RuleError {
         let name = self.m.namespace_name(self.txn.namespace);
         let reason = format!(
-            "namespace `{name}` has reached its limit of {max} {subject}: delete or release something, or raise the limit with `tenure call namespaces:configure`"
+            "namespace `{name}` has reached its limit of {max} {subject}: delete or release \
+             something, or raise the limit with `tenure call namespaces:configure`"
         );
         RuleError::new(RuleErrorCode::Quota, reason).fact("namespace", name).fact("limit", max)
     }

@@ -161,8 +161,9 @@ impl Rule for v1::RestoreConfigureRequest {
         let reason = "this cluster was never restored, so it has no settle period";
         ensure(has_period || self.settle_remaining_ms() == 0, "settle_remaining_ms", reason)?;
         if self.voters.is_some() && machine.is_blocked_by_old_cluster() && !self.accept_loss {
-            let reason = "the old cluster has served since this restore, and completing this copy would retire it: see \
-                          `tenure status`. To give up its newer writes, whose work can then run again, add --accept-loss";
+            let reason = "the old cluster has served since this restore, and completing this copy \
+                would retire it: see `tenure status`. To give up its newer writes, whose work can \
+                then run again, add --accept-loss";
             return Err(RuleError::new(RuleErrorCode::Conflict, reason).into());
         }
 

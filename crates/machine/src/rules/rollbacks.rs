@@ -98,8 +98,8 @@ impl Rollbacks {
 impl RuleError {
     /// The error of a call that would begin an attempt while the cluster holds work back.
     pub(super) fn rolled_back() -> Self {
-        let reason = "new work waits for an operator, because the cluster has lost writes that its backup has: see \
-                      `tenure status`";
+        let reason = "new work waits for an operator, because the cluster has lost writes that its \
+            backup has: see `tenure status`";
         Self::new(RuleErrorCode::RolledBack, reason)
     }
 }

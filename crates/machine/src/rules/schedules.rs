@@ -77,7 +77,8 @@ impl Rule for v1::SchedulePutRequest {
         check_queue_name("queue", &self.queue)?;
         let nothing = v1::NewJob::default();
         let job = self.job.as_ref().unwrap_or(&nothing);
-        let reason = "the calendar determines when the job runs: use `delay_ms` to add a delay after each tick";
+        let reason = "the calendar determines when the job runs: use `delay_ms` to add a delay \
+            after each tick";
         ensure(job.run_at_unix_ms == 0, "job.run_at_unix_ms", reason)?;
         let returns = job.on_duplicate == v1::OnDuplicate::ReturnExisting as i32;
         ensure(returns, "job.on_duplicate", "a schedule always uses RETURN_EXISTING")?;

@@ -113,7 +113,8 @@ impl Read for v1::SearchRequest {
 }
 
 fn record_lost() -> RuleError {
-    let reason = "work has probably finished under this key, but no member can read its record: look it up with its scope";
+    let reason = "work has probably finished under this key, but no member can read its record: \
+        look it up with its scope";
     RuleError::new(RuleErrorCode::ResultNotRetained, reason)
 }
 

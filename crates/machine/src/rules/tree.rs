@@ -89,7 +89,8 @@ impl Commit<'_> {
     pub(crate) fn tree_write(&mut self, write: &TreeWrite) -> Result<OpReply, Rejection> {
         let session = self.tree_session(write.session)?;
         if session.connection != (write.connection, write.number) {
-            let reason = "the session has a newer connection, or an earlier write of this connection was lost";
+            let reason = "the session has a newer connection, or an earlier write of this \
+                connection was lost";
             return Err(RuleError::new(RuleErrorCode::Fenced, reason)
                 .fact("session", write.session)
                 .into());

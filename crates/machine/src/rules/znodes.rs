@@ -183,7 +183,8 @@ fn readable<'a>(view: &QueryContext<'a>, path: &str) -> Result<&'a Znode, RuleEr
         return Ok(node);
     }
     let reason = format!(
-        "an ACL protects `{path}`: reading it needs access control, and the right to manage this node"
+        "an ACL protects `{path}`: reading it needs access control, and the right to manage this \
+         node"
     );
     Err(RuleError::new(RuleErrorCode::Denied, reason).fact("name", path))
 }

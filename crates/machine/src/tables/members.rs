@@ -276,7 +276,8 @@ impl Members {
         }
         if new.cluster_version < cluster_version {
             return Err(Rejection::invalid(format!(
-                "the cluster is at version {cluster_version}, but the release of member {} supports only up to {}: run a newer one",
+                "the cluster is at version {cluster_version}, but the release of member {} \
+                 supports only up to {}: run a newer one",
                 label(before),
                 new.cluster_version
             )));
@@ -312,7 +313,8 @@ impl Members {
             self.all().find(|m| m.is_live() && m.has_registered() && m.cluster_version < to);
         let Some(member) = unable else { return Ok(()) };
         Err(Rejection::invalid(format!(
-            "member {} supports cluster versions only up to {}, so the cluster cannot be raised to {to}",
+            "member {} supports cluster versions only up to {}, so the cluster cannot be raised to \
+             {to}",
             label(member),
             member.cluster_version
         )))

@@ -17,22 +17,23 @@ use crate::script::{meta, snapshot};
 use crate::work::{Log, code_of, m, node, of_consul, put, service_spec, session};
 
 /// The operations that only members and operators propose. They cannot be undone, or are small.
-const OF_MEMBERS: &str = "Compact Genesis RaiseVersion SetLimit SetTokenKey CutHistory ReclaimMemory EndLogin \
-    MemberAdd MemberPromote MemberRemove MemberUpdate MemberInvite MemberRegister MemberSeen MemberFork \
-    SessionCheckpoint EndReceives Store MajorityRestarted OldClusterServed";
+const OF_MEMBERS: &str = "Compact Genesis RaiseVersion SetLimit SetTokenKey CutHistory \
+    ReclaimMemory EndLogin MemberAdd MemberPromote MemberRemove MemberUpdate MemberInvite \
+    MemberRegister MemberSeen MemberFork SessionCheckpoint EndReceives Store MajorityRestarted \
+    OldClusterServed";
 
 /// The commands that end, delete or renew something. Alone, they may exceed the work budget.
-const UNLIMITED: &str = "Delete SessionEnd SessionExpire Probed Tick UserDelete \
-    CounterDelete PoolDelete PoolResize PoolRestock PoolReturn \
-    ReservationConfirm ReservationCancel ReservationExtend ReservationCancelWait \
-    IdempotencyHeartbeat IdempotencyComplete IdempotencyFail IdempotencyReconcile IdempotencyDelete \
-    IdempotencyCancelWait JobAck JobNack JobRelease JobHeartbeat JobCancel JobPurge QueueCancelWait \
-    ServiceDeregister ServiceHeartbeat ServiceDrain ScheduleDelete SchedulePause ConfigAbort ConfigDelete \
-    LockRelease LockCancelWait LockForceRelease BackupReport BackupForget RestoreConfigure ZnodeDelete Tree/Delete \
-    BackupReportFork BackupAcceptLoss \
-    Consul/Key/Unlock Consul/Key/Delete Consul/Key/DeleteCas Consul/Key/DeleteTree Consul/Node/Delete \
-    Consul/Service/Delete Consul/Check/Delete Consul/SessionDestroy Consul/SessionsDestroy \
-    Consul/Agent/RemoveService Consul/Agent/RemoveCheck Consul/Agent/Probed";
+const UNLIMITED: &str = "Delete SessionEnd SessionExpire Probed Tick UserDelete CounterDelete \
+    PoolDelete PoolResize PoolRestock PoolReturn ReservationConfirm ReservationCancel \
+    ReservationExtend ReservationCancelWait IdempotencyHeartbeat IdempotencyComplete \
+    IdempotencyFail IdempotencyReconcile IdempotencyDelete IdempotencyCancelWait JobAck JobNack \
+    JobRelease JobHeartbeat JobCancel JobPurge QueueCancelWait ServiceDeregister ServiceHeartbeat \
+    ServiceDrain ScheduleDelete SchedulePause ConfigAbort ConfigDelete LockRelease LockCancelWait \
+    LockForceRelease BackupReport BackupForget RestoreConfigure ZnodeDelete Tree/Delete \
+    BackupReportFork BackupAcceptLoss Consul/Key/Unlock Consul/Key/Delete Consul/Key/DeleteCas \
+    Consul/Key/DeleteTree Consul/Node/Delete Consul/Service/Delete Consul/Check/Delete \
+    Consul/SessionDestroy Consul/SessionsDestroy Consul/Agent/RemoveService \
+    Consul/Agent/RemoveCheck Consul/Agent/Probed";
 
 /// The commands that need only a login. They read and change nothing of other users.
 const FOR_ANY_USER: &str = "QueueCancelWait Consul/Invalid";

@@ -268,7 +268,8 @@ impl Script {
             ("session", [id]) => match m.session(SessionId(id.parse().unwrap())) {
                 None => format!("no session {id}"),
                 Some(s) => format!(
-                    "session {} token={} {:?} ttl={}ms {:?} `{}` created={} remaining={:?} keys={} locks={}",
+                    "session {} token={} {:?} ttl={}ms {:?} `{}` created={} remaining={:?} keys={} \
+                     locks={}",
                     s.id,
                     s.token,
                     s.api,

@@ -260,8 +260,8 @@ fn loss(view: ClusterView<'_>, round: Round, votes: &Votes, winner: u64) -> Verd
     let (Round { index, checksum, .. }, name, own) =
         (round, &view.config().name, &view.config().release);
     let difference = format!(
-        "the state of member `{name}` differs from that of the majority ({}): after entry {index} its checksum is \
-         {checksum:016x}, and theirs is {winner:016x}",
+        "the state of member `{name}` differs from that of the majority ({}): after entry {index} \
+         its checksum is {checksum:016x}, and theirs is {winner:016x}",
         names_with(view, votes, winner).join(", ")
     );
     let has_won = |stats: &PeerStats| stats.checksums.contains(&(index, winner));
@@ -269,13 +269,13 @@ fn loss(view: ClusterView<'_>, round: Round, votes: &Votes, winner: u64) -> Verd
     let mut releases = winners.map(|(_, link)| link.hello().release.clone());
     let Some(release) = releases.find(|theirs| without_build(theirs) != without_build(own)) else {
         return Verdict::Outvoted(format!(
-            "{difference}. The cause is faulty memory or a bug. The other members continue. Keep this member's files \
-             for a bug report"
+            "{difference}. The cause is faulty memory or a bug. The other members continue. Keep \
+             this member's files for a bug report"
         ));
     };
     let reason = format!(
-        "{difference}. It runs release {own}, and they run {release}. Its log is intact: start it with release \
-         {release}, and report the bug"
+        "{difference}. It runs release {own}, and they run {release}. Its log is intact: start it \
+         with release {release}, and report the bug"
     );
     let at = Position {
         index: Index(index),

@@ -396,7 +396,8 @@ fn check_leftover<D: Disk>(disk: &mut D, name: &str) -> Result<(), OpenError> {
     }
     if snapshot::index_of(name).is_some() {
         return foreign(
-            "a snapshot alone is not a data directory; `tenure restore` creates one from it, in another directory",
+            "a snapshot alone is not a data directory; `tenure restore` creates one from it, in \
+             another directory",
         );
     }
     if !log::is_log_file(name) {

@@ -119,7 +119,8 @@ impl<D: Disk> Member<D> {
         let (name, own_name) = (&hello.name, &self.config.name);
         let reason = match hello.copy_revision {
             None => format!(
-                "`{own_name}` has a new copy of the data, but `{name}` has run with its own: keep only one of the two data directories"
+                "`{own_name}` has a new copy of the data, but `{name}` has run with its own: keep \
+                 only one of the two data directories"
             ),
             Some(theirs) => {
                 // The revision of a restored copy only shows when the restore ran.
@@ -127,12 +128,19 @@ impl<D: Disk> Member<D> {
                     > (self.machine.wall().0.0, own, self.config.member)
                 {
                     self.registration.supersede(match hello.restored_at {
-                        0 => format!("member `{name}` has a copy up to revision {theirs}, and this member up to {own}"),
-                        _ => format!("member `{name}` was restored from a backup that is at least as new"),
+                        0 => format!(
+                            "member `{name}` has a copy up to revision {theirs}, and this \
+                            member up to {own}"
+                        ),
+                        _ => format!(
+                            "member `{name}` was restored from a backup that is at least \
+                            as new"
+                        ),
                     });
                 }
                 format!(
-                    "`{own_name}` and `{name}` both have a copy of the data, and the older copy will be set aside"
+                    "`{own_name}` and `{name}` both have a copy of the data, and the older copy \
+                     will be set aside"
                 )
             }
         };
@@ -173,7 +181,8 @@ impl<D: Disk> Member<D> {
         } else {
             self.registration.record_call(name, self.clock.elapsed, &mut self.disk);
             format!(
-                "`{own_name}` runs as a cluster of its own: if it had lost its directory, stop it, move the new directory away, and start it with --cluster"
+                "`{own_name}` runs as a cluster of its own: if it had lost its directory, stop it, \
+                 move the new directory away, and start it with --cluster"
             )
         };
         Err(PeerRefusal { kind: RefusalKind::Temporary, reason })

@@ -234,7 +234,8 @@ impl<D: Disk> Member<D> {
         let has_successor = self.machine.members().any(|it| it.is_live() && *it.name == **name);
         let refused = match record {
             Some(record) if record.fork == ForkState::Accepted => fatal(format!(
-                "member `{name}` has applied entries that the cluster has lost, and `tenure log accept-loss` has given them up"
+                "member `{name}` has applied entries that the cluster has lost, and `tenure log \
+                 accept-loss` has given them up"
             )),
             Some(_) if !has_successor && self.has_majority() => fatal(removed(name)),
             _ => {
@@ -262,7 +263,8 @@ impl<D: Disk> Member<D> {
         let name = &hello.name;
         if hello.cluster_token != self.config.cluster_token {
             return refusal(format!(
-                "member `{name}` was started for the cluster `{}`, this one is of `{}`: check --cluster-token and the addresses",
+                "member `{name}` was started for the cluster `{}`, this one is of `{}`: check \
+                 --cluster-token and the addresses",
                 hello.cluster_token, self.config.cluster_token
             ));
         }
@@ -276,7 +278,8 @@ impl<D: Disk> Member<D> {
         }
         if hello.cluster_version < self.machine.cluster_version() {
             return refusal(format!(
-                "member `{name}` runs release {}, which is too old for cluster version {}: start it with release {}",
+                "member `{name}` runs release {}, which is too old for cluster version {}: start \
+                 it with release {}",
                 hello.release,
                 self.machine.cluster_version(),
                 self.config.release
@@ -287,7 +290,9 @@ impl<D: Disk> Member<D> {
             if own == 0 { self.config.join.as_ref().map_or(0, |join| join.cluster) } else { own };
         if expected != 0 && hello.cluster != 0 && expected != hello.cluster {
             return refusal(format!(
-                "member `{name}` holds the data of cluster {:016x}, this one of {expected:016x}: they were started separately; check which of them has your data, move the directory of the other away, and add that member with `tenure member add`",
+                "member `{name}` holds the data of cluster {:016x}, this one of {expected:016x}: \
+                 they were started separately; check which of them has your data, move the \
+                 directory of the other away, and add that member with `tenure member add`",
                 hello.cluster
             ));
         }
@@ -299,8 +304,8 @@ impl<D: Disk> Member<D> {
             // The peer was started as an initial member of a new cluster, and would create a second
             // cluster beside this one.
             None if own != 0 && hello.cluster == 0 && hello.join == [0; 16] => fatal(format!(
-                "`{name}` was started to found a cluster with this member, which has one already: add `{name}` with \
-                 `tenure member add`, and start it as that says"
+                "`{name}` was started to found a cluster with this member, which has one already: \
+                 add `{name}` with `tenure member add`, and start it as that says"
             )),
             None => refusal(format!(
                 "`{name}` is not a member of this cluster: add it with `tenure member add`"
@@ -369,7 +374,9 @@ impl<D: Disk> Member<D> {
         }
         if registered.storage.is_some_and(|storage| storage != hello.storage) {
             return fatal(format!(
-                "member `{name}` comes with another data directory than the one it was registered with: the directory was wiped or swapped, so it lacks the votes and entries that the member has promised to keep"
+                "member `{name}` comes with another data directory than the one it was registered \
+                 with: the directory was wiped or swapped, so it lacks the votes and entries that \
+                 the member has promised to keep"
             ));
         }
         // A torn log is repaired by the leader. But it never explains a forgotten term.
@@ -380,7 +387,8 @@ impl<D: Disk> Member<D> {
             || (hello.last_index < registered.end && !is_torn)
         {
             return fatal(format!(
-                "the data directory of member `{name}` is older than what the member has acknowledged: a copy was put back, or files are missing"
+                "the data directory of member `{name}` is older than what the member has \
+                 acknowledged: a copy was put back, or files are missing"
             ));
         }
         Ok(())
@@ -431,14 +439,15 @@ impl<D: Disk> Member<D> {
         let (name, applied) = (&hello.name, self.machine.position().index.0);
         if applied >= *index {
             return refusal(format!(
-                "member {name} leaves out entry {index} of the log, which member {} has applied: replace one of the two",
+                "member {name} leaves out entry {index} of the log, which member {} has applied: \
+                 replace one of the two",
                 self.config.name
             ));
         }
         if applied > 0 || self.config.join.is_none() || !view!(self).is_known(hello.member) {
             return refusal(format!(
-                "member {name} leaves out entry {index} of the log: stop member {} and run `tenure log skip {index} \
-                 --term {term}` with its --data-dir",
+                "member {name} leaves out entry {index} of the log: stop member {} and run `tenure \
+                 log skip {index} --term {term}` with its --data-dir",
                 self.config.name
             ));
         }

@@ -306,7 +306,8 @@ impl<D: Disk> Member<D> {
             PromotionStep::Wait => {}
             PromotionStep::Remove(id) => {
                 self.notices.push(format!(
-                    "member `{}` does not respond, so `{}` takes its place. If it returns, it rejoins",
+                    "member `{}` does not respond, so `{}` takes its place. If it returns, it \
+                     rejoins",
                     view!(self).name_of(id),
                     newcomer.name
                 ));
@@ -421,8 +422,8 @@ impl<D: Disk> Member<D> {
             [own_ms, self.links.stats(to).and_then(|it| it.sync_ms)].map(Option::unwrap_or_default);
         let name = view!(self).name_of(to);
         self.notices.push(format!(
-            "the disk of this member is slow, so it hands the leadership to member {name}: a sync takes {own_ms} ms \
-             here, and {ms} ms there"
+            "the disk of this member is slow, so it hands the leadership to member {name}: a sync \
+             takes {own_ms} ms here, and {ms} ms there"
         ));
     }
 }

@@ -1798,7 +1798,8 @@ pub fn join_digest(secret: &[u8; 16]) -> [u8; 32] {
 
 fn removed(name: &str) -> String {
     format!(
-        "member `{name}` was removed from the cluster; to rejoin, it needs an empty directory and `tenure member add`, unless it runs as `consul agent`"
+        "member `{name}` was removed from the cluster; to rejoin, it needs an empty directory and \
+         `tenure member add`, unless it runs as `consul agent`"
     )
 }
 

@@ -216,19 +216,29 @@ impl<D: Disk> Member<D> {
         let with_release = others().filter(|it| *it.release == *request.release).count();
         if request.loss == DataLoss::OtherRelease && with_release <= voters.len() / 2 {
             return Some(format!(
-                "its files are intact, but release {} replays them differently, and no majority of the others runs that release: start it with the release that its error names",
+                "its files are intact, but release {} replays them differently, and no majority of \
+                 the others runs that release: start it with the release that its error names",
                 request.release
             ));
         }
         if voters.len() <= 2 && voters.contains(&old.id.0) {
-            return Some("the other voters are not a majority without it: restore the cluster from the state of one of them (`tenure backup save --stale`, `tenure restore`)".to_owned());
+            return Some(
+                "the other voters are not a majority without it: restore the cluster from \
+                the state of one of them (`tenure backup save --stale`, `tenure \
+                restore`)"
+                    .to_owned(),
+            );
         }
         let has_files = matches!(
             request.loss,
             DataLoss::Damaged | DataLoss::DamagedAgain | DataLoss::OtherRelease
         );
         if has_files && self.forks.is_open(view!(self), old) {
-            return Some("it has applied writes that the others lack: save what you need from its directory. To give them up, empty the directory and start it".to_owned());
+            return Some(
+                "it has applied writes that the others lack: save what you need from its \
+                directory. To give them up, empty the directory and start it"
+                    .to_owned(),
+            );
         }
         let version = without_build(&request.release);
         let differing: Vec<_> = others()
@@ -246,8 +256,9 @@ impl<D: Disk> Member<D> {
             ));
         }
         (request.loss == DataLoss::DamagedAgain).then(|| {
-            "its data is damaged again after a rejoin: check its disk and its memory. To let it rejoin once more, \
-             move the directories set-aside-* out of its data directory, and start it"
+            "its data is damaged again after a rejoin: check its disk and its memory. To let it \
+             rejoin once more, move the directories set-aside-* out of its data directory, and \
+             start it"
                 .to_owned()
         })
     }

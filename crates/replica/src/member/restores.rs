@@ -116,9 +116,10 @@ impl Sightings {
 /// Explains why a member with a restored copy waits for a member of the old cluster.
 pub(super) fn keep_one(restored: &str, old: &str) -> String {
     format!(
-        "`{restored}` was restored, but `{old}` has run, and may have newer writes. To keep them, start `{restored}` \
-         with an empty directory, or, if no majority is left, restore from `tenure backup save --stale FILE` at \
-         `{old}`. To give them up, start `{old}` with an empty directory"
+        "`{restored}` was restored, but `{old}` has run, and may have newer writes. To keep them, \
+         start `{restored}` with an empty directory, or, if no majority is left, restore from \
+         `tenure backup save --stale FILE` at `{old}`. To give them up, start `{old}` with an \
+         empty directory"
     )
 }
 
@@ -135,10 +136,10 @@ fn late_copy(name: &str, is_newer: bool) -> PeerRefusal {
             format!("the restored cluster has begun without `{name}`, whose copy will be set aside")
         }
         true => format!(
-            "`{name}` was restored from a newer backup than the members that have begun without it, so it keeps its \
-             files. Work that only it knows can run again. To give up its writes, start `{name}` with an empty \
-             directory. To give up the writes of the others instead, stop all members, and restore that backup into \
-             empty directories"
+            "`{name}` was restored from a newer backup than the members that have begun without \
+             it, so it keeps its files. Work that only it knows can run again. To give up its \
+             writes, start `{name}` with an empty directory. To give up the writes of the others \
+             instead, stop all members, and restore that backup into empty directories"
         ),
     })
 }
@@ -284,7 +285,7 @@ impl<D: Disk> Member<D> {
 /// Why an old member stops, after it has met `member` of the cluster that has replaced its own.
 pub fn retirement_reason(member: &str, restored_at: u64) -> String {
     format!(
-        "`tenure restore --replace` has replaced its cluster, and member `{member}` serves the new one, from revision \
-         {restored_at} on"
+        "`tenure restore --replace` has replaced its cluster, and member `{member}` serves the new \
+         one, from revision {restored_at} on"
     )
 }

@@ -532,7 +532,8 @@ fn directories_of_others_are_refused_by_name() {
     let error = Member::open(strange, config(1), Millis(0)).err().unwrap().to_string();
     assert_eq!(
         error,
-        "the data directory cannot be used: db: the identity file is missing; choose an empty directory"
+        "the data directory cannot be used: db: the identity file is missing; choose an empty \
+         directory"
     );
 
     let mut lost = rig.disk.copy();

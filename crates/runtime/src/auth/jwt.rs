@@ -86,7 +86,8 @@ impl SignMethod {
             "" => return Err("sign-method is missing, such as sign-method=RS256".to_owned()),
             _ => {
                 return Err(format!(
-                    "unknown sign-method `{name}`: use RS, PS or HS with 256, 384 or 512, ES256, ES384 or EdDSA"
+                    "unknown sign-method `{name}`: use RS, PS or HS with 256, 384 or 512, ES256, \
+                     ES384 or EdDSA"
                 ));
             }
         })
@@ -361,7 +362,8 @@ fn read_keys(
                         .to_owned(),
                 );
             }
-            let reason = "a key is missing: use pub-key=FILE to check tokens, or priv-key=FILE to issue them";
+            let reason = "a key is missing: use pub-key=FILE to check tokens, or priv-key=FILE to \
+                issue them";
             JwtKey::Pair { verification, public: from_file.or(own).ok_or(reason)?, signer }
         }
     };
@@ -390,7 +392,10 @@ fn read_public(kind: KeyKind, path: &Path) -> Result<Vec<u8>, String> {
         });
     let file = path.display();
     let found = found.ok_or_else(|| {
-        format!("{file} has no public key in PEM: `openssl pkey -in PRIVATE -pubout -out {file}` writes one")
+        format!(
+            "{file} has no public key in PEM: `openssl pkey -in PRIVATE -pubout -out {file}` \
+            writes one"
+        )
     })?;
     public_key(&found, kind).ok_or_else(|| wrong_key_type(path, kind))
 }

@@ -112,13 +112,16 @@ impl AuthError {
     pub fn message(&self) -> &str {
         match self {
             Self::RemoteCaller => {
-                "this member only serves other machines when access control is on and they log in: run `tenure access enable` on its own machine, or start it with --client-cert-auth or --insecure"
+                "this member only serves other machines when access control is on and they log in: \
+                 run `tenure access enable` on its own machine, or start it with \
+                 --client-cert-auth or --insecure"
             }
             Self::Token => "this token is not valid, or it has expired: log in again",
             Self::Password => "wrong user name or password",
             Self::Busy => "too many logins at once: try again later",
             Self::NoSigner => {
-                "this member can only check tokens, because --auth-token has no priv-key: get one from their issuer"
+                "this member can only check tokens, because --auth-token has no priv-key: get one \
+                 from their issuer"
             }
             Self::Refused(refusal) => &refusal.reason,
             Self::Failed(_) => "this member cannot check the caller now",

@@ -103,8 +103,8 @@ fn one_line(text: &str) -> String {
 /// The member refuses to start, because it would crash at the same log entry again.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "entry {index} of the log cannot be applied: {reason}; `tenure log show {index} --data-dir {directory}` shows it, \
-     `tenure log skip {index} --data-dir {directory}` leaves it out"
+    "entry {index} of the log cannot be applied: {reason}; `tenure log show {index} --data-dir \
+     {directory}` shows it, `tenure log skip {index} --data-dir {directory}` leaves it out"
 )]
 pub struct CrashLoopError {
     pub(crate) index: u64,

@@ -179,11 +179,13 @@ impl FsDisk {
             Ok(None) => {}
             Ok(Some(mode)) => {
                 tracing::warn!(
-                    "others could read the data directory {path} (mode {mode:o}); now only its owner can"
+                    "others could read the data directory {path} (mode {mode:o}); now only its \
+                     owner can"
                 );
             }
             Err(reason) => tracing::warn!(
-                "other users may be able to read the data directory {path}: {reason}; use a directory that only this user can read (chmod 700)"
+                "other users may be able to read the data directory {path}: {reason}; use a \
+                 directory that only this user can read (chmod 700)"
             ),
         }
     }

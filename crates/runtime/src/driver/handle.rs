@@ -74,7 +74,8 @@ impl std::fmt::Display for RequestError {
             Self::Refused(AdmissionError::Memory(overload)) => {
                 write!(
                     f,
-                    "the state is full ({overload}, --memory-hard-limit), because its history is not compacted yet: try again, or compact it; deleting and releasing still work"
+                    "the state is full ({overload}, --memory-hard-limit), because its history is \
+                     not compacted yet: try again, or compact it; deleting and releasing still work"
                 )
             }
             Self::Refused(AdmissionError::DiskFull) => {

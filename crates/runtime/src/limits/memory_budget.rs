@@ -65,7 +65,8 @@ pub struct MemoryPermit {
 /// The error when a connection cannot reserve any more memory at the moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the server already holds {by_connection} bytes for this connection and has no memory for more: read the responses, or request less at a time"
+    "the server already holds {by_connection} bytes for this connection and has no memory for \
+     more: read the responses, or request less at a time"
 )]
 pub struct BudgetExceeded {
     pub(crate) by_connection: usize,
@@ -97,7 +98,8 @@ impl MemoryBudget {
             "Limit of the memory used for clients besides the state (--memory-buffer-limit).";
         out.gauge("tenure_buffer_limit_bytes", help, &[], self.limit as f64);
         for (usage, name) in MemoryUse::ALL {
-            let help = "Memory used for clients besides the state: requests, responses, and backlogs of watchers.";
+            let help = "Memory used for clients besides the state: requests, responses, and \
+                backlogs of watchers.";
             let used = self.used[usage as usize].load(Ordering::Relaxed);
             out.gauge("tenure_buffer_bytes", help, &[("kind", name)], used as f64);
         }

@@ -60,7 +60,10 @@ impl ProbePolicy {
     pub fn new(networks: &[String]) -> Result<Self, String> {
         let networks = networks.iter().map(|text| {
             Network::read(text).ok_or_else(|| {
-                format!("--check-networks: `{text}` is not a network: use 10.0.0.0/8, fd00::/8 or one address")
+                format!(
+                    "--check-networks: `{text}` is not a network: use 10.0.0.0/8, fd00::/8 or \
+                    one address"
+                )
             })
         });
         Ok(Self { networks: networks.collect::<Result<_, _>>()? })
@@ -71,7 +74,8 @@ impl ProbePolicy {
         let Some(target) = literal(address) else {
             return match self.networks.is_empty() {
                 true => Err(format!(
-                    "`{address}` is a name, and names are probed only with --check-networks: use the address itself"
+                    "`{address}` is a name, and names are probed only with --check-networks: use \
+                     the address itself"
                 )),
                 false => Ok(()),
             };
@@ -85,7 +89,8 @@ impl ProbePolicy {
         }
         let caller = caller.map_or_else(|| "unknown".to_owned(), |caller| caller.to_string());
         Err(format!(
-            "an instance is probed at the address that registers it, which is {caller}, or in --check-networks: {target} is neither"
+            "an instance is probed at the address that registers it, which is {caller}, or in \
+             --check-networks: {target} is neither"
         ))
     }
 
@@ -100,7 +105,9 @@ impl ProbePolicy {
         let found = match literal(address) {
             Some(target) if target.is_loopback() && is_multi_host && !self.allows(target) => {
                 return Err(
-                    "each member has a loopback of its own: register an address that all members can reach".to_owned()
+                    "each member has a loopback of its own: register an address that all members \
+                     can reach"
+                        .to_owned(),
                 );
             }
             Some(target) => target,

@@ -47,7 +47,8 @@ pub enum LimitExceeded {
     #[error(transparent)]
     Memory(#[from] BudgetExceeded),
     #[error(
-        "the request needs more than {0:?} of CPU time: request less at a time, or use a simpler filter"
+        "the request needs more than {0:?} of CPU time: request less at a time, or use a simpler \
+         filter"
     )]
     Time(Duration),
     #[error("too many slow requests are waiting at this member: try again later")]

@@ -237,7 +237,8 @@ fn units(bytes: usize) -> u32 {
 #[derive(Debug, thiserror::Error)]
 pub enum ResponsePermitError {
     #[error(
-        "too many long responses were not read, on this connection or by others: read them, or try again"
+        "too many long responses were not read, on this connection or by others: read them, or try \
+         again"
     )]
     Timeout,
     #[error(transparent)]

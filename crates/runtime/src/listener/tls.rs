@@ -190,7 +190,8 @@ impl TlsRejection {
             ),
             Self::NoCertificate => Status::new(
                 Code::Unauthenticated,
-                "this server requires a client certificate: connect with TLS and show one (--cert and --key)",
+                "this server requires a client certificate: connect with TLS and show one (--cert \
+                 and --key)",
             ),
         }
     }
@@ -353,7 +354,8 @@ impl ListenerTls {
             Some(Err(reason)) if has_changed => {
                 tracing::error!(
                     reason,
-                    "the changed files for TLS at the client port cannot be used, and the old ones stay in use"
+                    "the changed files for TLS at the client port cannot be used, and the old ones \
+                     stay in use"
                 );
             }
             _ => {}
@@ -409,7 +411,12 @@ impl ListenerTls {
                 (vec![certificate], key)
             }
             (None, None) => {
-                return Err("--auto-tls needs the cluster's own authority, which members without a secret do not have: give all of them the same --cluster-secret-file, or use --cert-file and --key-file".to_owned());
+                return Err(
+                    "--auto-tls needs the cluster's own authority, which members without a \
+                    secret do not have: give all of them the same --cluster-secret-file, or use \
+                    --cert-file and --key-file"
+                        .to_owned(),
+                );
             }
         };
         let mut roots = match &settings.trusted_ca {
@@ -448,7 +455,12 @@ impl ListenerTls {
         let provider = Arc::new(self.settings.provider()?);
         let verifier = match roots.is_empty() {
             true if self.settings.needs_certificate() => {
-                return Err("--client-cert-auth needs an authority whose certificates are accepted: use --trusted-ca-file FILE, or give the members a secret (--cluster-secret-file), which creates one".to_owned());
+                return Err(
+                    "--client-cert-auth needs an authority whose certificates are accepted: \
+                    use --trusted-ca-file FILE, or give the members a secret \
+                    (--cluster-secret-file), which creates one"
+                        .to_owned(),
+                );
             }
             true => None,
             false => {
@@ -612,25 +624,31 @@ async fn close_gracefully(mut stream: TcpStream) {
 fn describe_error(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<Error>()?;
     Some(match error {
-        Error::AlertReceived(Alert::UnknownCA | Alert::BadCertificate | Alert::CertificateUnknown) => {
-            "the client does not trust this member's certificate: give it the authority's (--cacert), and connect to a name that the certificate has".to_owned()
-        }
+        Error::AlertReceived(
+            Alert::UnknownCA | Alert::BadCertificate | Alert::CertificateUnknown,
+        ) => "the client does not trust this member's certificate: give it the authority's \
+             (--cacert), and connect to a name that the certificate has"
+            .to_owned(),
         Error::AlertReceived(Alert::CertificateExpired) => {
             "this member's certificate has expired by the client's clock".to_owned()
         }
-        Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-            "its certificate is of an authority that is not trusted here (--trusted-ca-file)".to_owned()
-        }
+        Error::InvalidCertificate(
+            CertificateError::UnknownIssuer | CertificateError::BadSignature,
+        ) => "its certificate is of an authority that is not trusted here \
+             (--trusted-ca-file)"
+            .to_owned(),
         Error::InvalidCertificate(reason) if tenure_certs::is_unsupported_algorithm(reason) => {
             format!("its certificate {}", tenure_certs::UNSUPPORTED_ALGORITHM)
         }
-        Error::InvalidCertificate(CertificateError::Revoked) => "its certificate was revoked".to_owned(),
+        Error::InvalidCertificate(CertificateError::Revoked) => {
+            "its certificate was revoked".to_owned()
+        }
         Error::InvalidCertificate(reason) if tenure_certs::is_unsupported_version(reason) => {
             "its certificate is not of X.509 version 3, which TLS needs".to_owned()
         }
-        Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }) => {
-            "its certificate has expired".to_owned()
-        }
+        Error::InvalidCertificate(
+            CertificateError::Expired | CertificateError::ExpiredContext { .. },
+        ) => "its certificate has expired".to_owned(),
         Error::InvalidCertificate(
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
         ) => "its certificate is not for clients".to_owned(),

@@ -205,7 +205,8 @@ async fn greet(
         Err(FrameError::Version(_)) => {
             let spoken = frame::TRANSPORT_VERSION;
             return Err(refused(format!(
-                "this member speaks version {spoken} of the transport: run the same release on both members"
+                "this member speaks version {spoken} of the transport: run the same release on \
+                 both members"
             )));
         }
         lane => lane?,
@@ -284,7 +285,8 @@ async fn negotiate_tls(
             Box::new(stream)
         }
         (None, frame::TLS_FIRST) => {
-            let reason = "it speaks TLS and this member plain text: start both with the same secret (--cluster-secret-file) or certificates";
+            let reason = "it speaks TLS and this member plain text: start both with the same \
+                secret (--cluster-secret-file) or certificates";
             return Err(send_and_close(
                 Box::new(stream),
                 PLAIN_TEXT_ALERT,
@@ -294,7 +296,8 @@ async fn negotiate_tls(
         }
         (Some(tls), frame::PLAIN_FIRST) if tls.accepts_plain_text() => Box::new(stream),
         (Some(_), frame::PLAIN_FIRST) => {
-            let reason = "members speak TLS here and this connection is plain text: start both with the same secret (--cluster-secret-file) or certificates";
+            let reason = "members speak TLS here and this connection is plain text: start both \
+                with the same secret (--cluster-secret-file) or certificates";
             let end = refused(reason.to_owned());
             return Err(send_and_close(Box::new(stream), &final_frame(&end), end).await);
         }

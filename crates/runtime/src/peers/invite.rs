@@ -54,12 +54,14 @@ pub(crate) fn expected_at(member: &Member<FsDisk>, address: &str) -> Result<Join
         member.machine().members().filter(|record| record.is_live()).collect();
     let Some(record) = live.iter().find(|record| *record.peer == *address) else {
         return Err(format!(
-            "no member is expected at {address}: add it first, with `etcdctl member add NAME --peer-urls=URL` and the URL of its --initial-advertise-peer-urls"
+            "no member is expected at {address}: add it first, with `etcdctl member add NAME \
+             --peer-urls=URL` and the URL of its --initial-advertise-peer-urls"
         ));
     };
     if record.has_registered() {
         return Err(format!(
-            "the member at {address} has joined before, with another data directory: restore that directory, or remove the member and add it again"
+            "the member at {address} has joined before, with another data directory: restore that \
+             directory, or remove the member and add it again"
         ));
     }
     if record.join != [0; 32] {
@@ -190,7 +192,8 @@ pub async fn inherit_restrictions(config: &Config) {
         tokio::time::sleep(PAUSE).await;
     }
     tracing::warn!(
-        "no member has sent its revoked certificates: if they have {REVOKED_FILE}, copy it to this one"
+        "no member has sent its revoked certificates: if they have {REVOKED_FILE}, copy it to this \
+         one"
     );
 }
 

@@ -98,7 +98,8 @@ fn check_token<'a>(
     }
     if record.has_registered() {
         return refuse(format!(
-            "the join token of member `{name}` was used already, and works only once: `tenure member replace {name} NEW-NAME --peer HOST:PORT` makes another"
+            "the join token of member `{name}` was used already, and works only once: `tenure \
+             member replace {name} NEW-NAME --peer HOST:PORT` makes another"
         ));
     }
     if let Some(reason) = join_token::expired(record, &secret, now_ms) {
@@ -158,7 +159,8 @@ pub(crate) async fn fetch_secrets(
         let summary = errors.join("; ");
         if summary != logged {
             tracing::warn!(
-                "no member of the join token has accepted this member yet; it keeps trying. {summary}"
+                "no member of the join token has accepted this member yet; it keeps trying. \
+                 {summary}"
             );
             logged = summary;
         }
@@ -180,14 +182,17 @@ async fn request_secrets(
     let protocol = |reason: &str| DisconnectReason::Protocol(reason.to_owned());
     let name = MEMBER_NAME.try_into().map_err(|_| protocol("no name to ask for"))?;
     let connected = TlsConnector::from(config.clone()).connect(name, stream).await;
-    let mut stream = connected.map_err(|error| match error.get_ref().and_then(|error| error.downcast_ref()) {
-        Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            protocol("it belongs to another cluster than the join token, or the cluster secret has changed since")
+    let mut stream = connected.map_err(|error| {
+        match error.get_ref().and_then(|error| error.downcast_ref()) {
+            Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => protocol(
+                "it belongs to another cluster than the join token, or the cluster secret has \
+                changed since",
+            ),
+            Some(Error::InvalidCertificate(error)) => {
+                DisconnectReason::Tls(format!("{error}; are the clocks of both machines right?"))
+            }
+            _ => DisconnectReason::Tls(error.to_string()),
         }
-        Some(Error::InvalidCertificate(error)) => {
-            DisconnectReason::Tls(format!("{error}; are the clocks of both machines right?"))
-        }
-        _ => DisconnectReason::Tls(error.to_string()),
     })?;
     let body =
         exchange(&mut stream, frame::kind::JOIN, &request(token), frame::kind::JOINED).await?;

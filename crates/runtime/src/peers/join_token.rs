@@ -68,7 +68,8 @@ pub(crate) fn expired(record: &MemberRecord, secret: &[u8; 16], now_ms: u64) -> 
     (!record.has_registered() && until < now_ms / MINUTE_MS).then(|| {
         let name = &record.name;
         format!(
-            "the join token of member `{name}` has expired after a day: run `tenure member remove {name}`, and add it again"
+            "the join token of member `{name}` has expired after a day: run `tenure member remove \
+             {name}`, and add it again"
         )
     })
 }
@@ -142,7 +143,9 @@ impl JoinToken {
                     version.bytes().all(|b| b.is_ascii_digit()) && !version.is_empty()
                 });
             return Err(if is_later {
-                "the join token was made by another release: run the same release as the other members".to_owned()
+                "the join token was made by another release: run the same release as the other \
+                 members"
+                    .to_owned()
             } else {
                 format!(
                     "this is not a join token: those of `tenure member add` begin with `{PREFIX}`"

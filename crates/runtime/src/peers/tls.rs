@@ -228,12 +228,16 @@ impl PeerTls {
         match error.get_ref().and_then(|error| error.downcast_ref::<Error>()) {
             Some(
                 // `BadSignature` and `DecryptError` occur if two different CAs have the same name.
-                Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)
+                Error::InvalidCertificate(
+                    CertificateError::UnknownIssuer | CertificateError::BadSignature,
+                )
                 | Error::AlertReceived(Alert::UnknownCA | Alert::DecryptError),
             ) => if is_own {
-                "it has another secret: give all members of a cluster the same one (--cluster-secret-file), or let them join with a token"
+                "it has another secret: give all members of a cluster the same one \
+                 (--cluster-secret-file), or let them join with a token"
             } else {
-                "its certificate and this member's are not from the same CA: --peer-ca must name the CA of all members"
+                "its certificate and this member's are not from the same CA: --peer-ca must name \
+                 the CA of all members"
             }
             .to_owned(),
             Some(Error::InvalidCertificate(
@@ -246,11 +250,15 @@ impl PeerTls {
                 format!("this member's certificate is not valid by its clock: {clocks}")
             }
             Some(Error::AlertReceived(Alert::InsufficientSecurity)) => {
-                "it speaks plain text, but this member speaks TLS: start both with the same secret (--cluster-secret-file)"
+                "it speaks plain text, but this member speaks TLS: start both with the same secret \
+                 (--cluster-secret-file)"
                     .to_owned()
             }
             _ if is_own => error.to_string(),
-            _ => format!("{error}; all members must have certificates from the same CA that name their hosts"),
+            _ => format!(
+                "{error}; all members must have certificates from the same CA that name \
+                their hosts"
+            ),
         }
     }
 }
@@ -365,7 +373,12 @@ fn configs(
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
         )) = verifier.verify_client_cert(own, others, UnixTime::now())
     {
-        return Err("it is for servers only, as public authorities make them, but members also act as clients: get one for both uses, server and client, or give the members a secret instead (--cluster-secret-file)".into());
+        return Err(
+            "it is for servers only, as public authorities make them, but members also act \
+            as clients: get one for both uses, server and client, or give the members a secret \
+            instead (--cluster-secret-file)"
+                .into(),
+        );
     }
     let mut accept = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&TLS13])?

@@ -36,8 +36,9 @@ const FILE: &str = "cluster-secret";
 /// While this file is in the data directory, members may also speak plain text.
 const MIGRATION_FILE: &str = "members-without-tls";
 const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-const NEW_SECRET_HINT: &str = ". If you have no copy: this is the only member, so delete the file, and it makes a new secret. \
-    Logins and certificates that were made with the old one become invalid";
+const NEW_SECRET_HINT: &str = ". If you have no copy: this is the only member, so delete the file, \
+    and it makes a new secret. Logins and certificates that were made with the old one become \
+    invalid";
 
 /// The source of peer authentication that the flags and the data directory specify.
 #[derive(Debug)]
@@ -62,7 +63,8 @@ impl TrustSource {
     pub fn of(config: &Config) -> Result<Self, StartError> {
         match (&config.peer_tls, &config.cluster_secret) {
             (Some(_), Some(_)) => {
-                let reason = "members identify each other by the cluster secret or by --peer-cert: use only one of them";
+                let reason = "members identify each other by the cluster secret or by --peer-cert: \
+                    use only one of them";
                 return Err(StartError::Setting(reason.to_owned()));
             }
             (Some(files), None) => return Ok(Self::Files(files.clone())),
@@ -82,7 +84,8 @@ impl TrustSource {
                 .is_ok_and(|file| file.len() > 0) =>
             {
                 return Err(StartError::Secret(format!(
-                    "{} is missing, but this member has used TLS with the others: copy the file from one of them, or use --cluster-secret-file or --peer-cert",
+                    "{} is missing, but this member has used TLS with the others: copy the file \
+                     from one of them, or use --cluster-secret-file or --peer-cert",
                     path(config).display()
                 )));
             }

@@ -88,7 +88,8 @@ pub async fn watch_leader(context: Context) {
         });
         if has_changed && now != ServiceState::Normal {
             tracing::warn!(
-                "this member has lost the majority: its open watches and waits end, and clients must use another member"
+                "this member has lost the majority: its open watches and waits end, and clients \
+                 must use another member"
             );
             context.handle.fail_pending_writes().await;
         }

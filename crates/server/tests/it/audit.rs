@@ -89,8 +89,9 @@ async fn every_api_logs_the_caller_and_the_call() {
     // Calls over JSON and on a pipeline are logged too.
     let body = r#"{"key":"app/f","value":"hidden"}"#;
     let post = format!(
-        "POST /v1/kv:put HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Bearer {bob}\r\n\
-         content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
+        "POST /v1/kv:put HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\
+         authorization: Bearer {bob}\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\
+         \r\n{body}",
         body.len()
     );
     let response = sent(&fixture, &post).await;
@@ -201,17 +202,38 @@ async fn a_caller_that_hangs_up_leaves_no_change_without_its_line() {
             for delay_us in (0..1_000).step_by(100) {
                 let key = format!("quiet-{way}-{round}-{delay_us}");
                 let (start, body) = (start.replace("KEY", &key), body.replace("KEY", &key));
-                let head =
-                    format!("host: localhost\r\ncontent-type: application/json\r\ncontent-length: {}", body.len());
+                let head = format!(
+                    "host: localhost\r\ncontent-type: application/json\r\n\
+                        content-length: {}",
+                    body.len()
+                );
                 let mut socket = std::net::TcpStream::connect(address).unwrap();
-                socket.write_all(format!("{start} HTTP/1.1\r\n{head}\r\n\r\n{body}").as_bytes()).unwrap();
+                socket
+                    .write_all(format!("{start} HTTP/1.1\r\n{head}\r\n\r\n{body}").as_bytes())
+                    .unwrap();
                 std::thread::sleep(Duration::from_micros(delay_us << round.min(5)));
             }
             round += 1;
-            let range = v1::RangeRequest { key: text("quiet-"), prefix: true, ..Default::default() };
-            made.extend(all.call(range).await.unwrap().into_inner().records.into_iter().map(|record| record.key));
-            let get = "GET /v1/kv/?keys HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\nx-tenure-agent:\r\n\r\n";
-            made.extend(sent(&fixture, get).await.split('"').filter(|part| part.starts_with("quiet-")).map(text));
+            let range =
+                v1::RangeRequest { key: text("quiet-"), prefix: true, ..Default::default() };
+            made.extend(
+                all.call(range)
+                    .await
+                    .unwrap()
+                    .into_inner()
+                    .records
+                    .into_iter()
+                    .map(|record| record.key),
+            );
+            let get = "GET /v1/kv/?keys HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
+                x-tenure-agent:\r\n\r\n";
+            made.extend(
+                sent(&fixture, get)
+                    .await
+                    .split('"')
+                    .filter(|part| part.starts_with("quiet-"))
+                    .map(text),
+            );
             made.len() >= before + 20
         })
         .await;

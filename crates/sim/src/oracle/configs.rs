@@ -145,7 +145,8 @@ impl ConfigOracle {
         match add_in_order(reported, version, (at, number, copy_of), |a, b| a.0 < b.0) {
             true => Ok(()),
             false => Err(format!(
-                "version {version} of {key} was published at {at} by call {number}, among {reported:?}"
+                "version {version} of {key} was published at {at} by call {number}, among \
+                 {reported:?}"
             )),
         }
     }
@@ -252,7 +253,8 @@ impl Versions {
         if newest < acknowledged || newest > acknowledged + self.unknown {
             let unknown = self.unknown;
             return Err(format!(
-                "{key} has {newest} versions after {acknowledged} acknowledged ones and {unknown} unknown ones"
+                "{key} has {newest} versions after {acknowledged} acknowledged ones and {unknown} \
+                 unknown ones"
             ));
         }
         for (number, (.., copy_of)) in &self.reported {

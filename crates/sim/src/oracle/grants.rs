@@ -84,7 +84,8 @@ impl GrantOracle {
         {
             let (resource, session) = (describe(&resource), grant.session);
             return Err(format!(
-                "{resource} was granted under {token} to session {session}, which had ended at {ended}"
+                "{resource} was granted under {token} to session {session}, which had ended at \
+                 {ended}"
             ));
         }
         let of_token = self.grants.entry(resource.clone()).or_default().entry(token).or_default();
@@ -140,7 +141,8 @@ impl GrantOracle {
             {
                 let resource = describe(resource);
                 return Err(format!(
-                    "{resource} was released under {token} at {at}, but an operator had revoked it at {revoked}"
+                    "{resource} was released under {token} at {at}, but an operator had revoked it \
+                     at {revoked}"
                 ));
             }
         }
@@ -206,7 +208,8 @@ impl GrantOracle {
                 if let Some((newer, other)) = later.find(|(_, other)| beside(other)) {
                     let resource = describe(resource);
                     return Err(format!(
-                        "{resource} is held under {token} by {own:?}, which had not been ended, and was granted under {newer} to {other:?}"
+                        "{resource} is held under {token} by {own:?}, which had not been ended, \
+                         and was granted under {newer} to {other:?}"
                     ));
                 }
             }

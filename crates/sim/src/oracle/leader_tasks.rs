@@ -132,7 +132,8 @@ impl LeaderTaskOracle {
             if is_new && of < term {
                 let reason = &instance.reason;
                 return Err(format!(
-                    "instance {id}: {reason} was accepted, and the log had come to term {term} before"
+                    "instance {id}: {reason} was accepted, and the log had come to term {term} \
+                     before"
                 ));
             }
         }

@@ -211,7 +211,8 @@ impl Ledger {
         }
         if tombstones(commit) != self.live_in(&write.deletes) {
             return Err(format!(
-                "commit {revision} of call {call} deletes other keys than its spans held: {commit:?}"
+                "commit {revision} of call {call} deletes other keys than its spans held: \
+                 {commit:?}"
             ));
         }
         self.writes.entry(call).and_modify(|write| write.revision = Some(revision));

@@ -284,7 +284,8 @@ impl PrimitiveOracle {
             let acknowledged = count.seen.len() as i64;
             if value < acknowledged || value > acknowledged + count.unknown {
                 return Err(format!(
-                    "counter {} is {value} after {acknowledged} acknowledged additions and {} unknown ones",
+                    "counter {} is {value} after {acknowledged} acknowledged additions and {} \
+                     unknown ones",
                     name, count.unknown
                 ));
             }
@@ -524,7 +525,8 @@ impl PrimitiveOracle {
                 && token > *first
             {
                 return Err(format!(
-                    "of group {group} job {id:?} was delivered at {first}, job {before:?} at {token}"
+                    "of group {group} job {id:?} was delivered at {first}, job {before:?} at \
+                     {token}"
                 ));
             }
         }
@@ -672,7 +674,8 @@ fn check_refused(
             once.result.as_ref().is_some_and(|known| (&known.0, known.1) != (result, *attempt));
         if !later && !other && !is_over(*attempt) && !once.freed.contains(attempt) {
             return Err(format!(
-                "the result of attempt {attempt} of {key} was refused, and nothing had replaced it: {once:?}"
+                "the result of attempt {attempt} of {key} was refused, and nothing had replaced \
+                 it: {once:?}"
             ));
         }
     }
@@ -686,7 +689,8 @@ fn check_once(key: &str, once: &IdempotencyHistory) -> Result<(), String> {
         followed.clone().find(|attempt| once.no_retry && !once.freed.contains(attempt))
     {
         return Err(format!(
-            "attempt {attempt} of {key} must not be repeated, but was followed by another one: {once:?}"
+            "attempt {attempt} of {key} must not be repeated, but was followed by another one: \
+             {once:?}"
         ));
     }
     let numbers: Vec<u32> = once.granted.values().map(|(number, _)| *number).collect();

@@ -94,7 +94,8 @@ impl World {
             Some((at, revision)) if revision == reply.revision => {
                 if call.sent_us > at + REPLY_RETENTION_US + 40 * SECOND {
                     return Err(format!(
-                        "request {id:?} got its reply at {at} us, and still gets it after the retention"
+                        "request {id:?} got its reply at {at} us, and still gets it after the \
+                         retention"
                     ));
                 }
             }

@@ -124,7 +124,8 @@ impl World {
                 let (leader, probe) = (s.leader.map(|id| id.0), self.probes.get(&i));
                 let (wrote, read) = (probe.is_some_and(|p| p.wrote), probe.is_some_and(|p| p.did_read));
                 format!(
-                    "{} {} {:?} {:?} term {} under {leader:?}, applied {} committed {} last {}, voters {:?} learners {:?} wrote {wrote} read {read}",
+                    "{} {} {:?} {:?} term {} under {leader:?}, applied {} committed {} last {}, \
+                     voters {:?} learners {:?} wrote {wrote} read {read}",
                     n.name, n.id, n.condition, s.role, s.term, s.applied, s.committed, s.last_index, s.voters, s.learners
                 )
             }

@@ -63,7 +63,8 @@ impl Guarantees {
             None => Ok(true),
             Some(known) if known == (member, boot) => Ok(false),
             Some((other, other_boot)) => Err(format!(
-                "term {term} is led by member {member} in life {boot}, and was led by member {other} in life {other_boot}"
+                "term {term} is led by member {member} in life {boot}, and was led by member \
+                 {other} in life {other_boot}"
             )),
         }
     }

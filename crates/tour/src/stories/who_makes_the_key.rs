@@ -44,7 +44,8 @@ async fn play(stage: Stage, keys: [&str; 3]) -> Result<Ending> {
         2 => "Ada wanted two books. She paid for two and gets two.",
         3.. => "Ada wanted two books and paid for three.",
         _ => {
-            "Ada wanted two books and gets one. Bob gets none, although the shop confirmed both orders."
+            "Ada wanted two books and gets one. Bob gets none, although the shop confirmed both \
+             orders."
         }
     };
     Ok(Ending::new(sold.abs_diff(2), says).number("books wanted", 2).number("books sold", sold))

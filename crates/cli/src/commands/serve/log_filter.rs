@@ -56,8 +56,9 @@ fn warn_about_authority() {
     if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
         *warned = Some(Instant::now());
         tracing::warn!(
-            "a call was reset, because its `:authority` is not a host and a port. etcd's Go client 3.5.0 sends such \
-             calls, and so does etcdctl 3.4 with an endpoint that has `http://`: upgrade the client. See COMPAT.md"
+            "a call was reset, because its `:authority` is not a host and a port. etcd's Go client \
+             3.5.0 sends such calls, and so does etcdctl 3.4 with an endpoint that has `http://`: \
+             upgrade the client. See COMPAT.md"
         );
     }
 }

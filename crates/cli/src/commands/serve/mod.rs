@@ -811,7 +811,8 @@ fn log_to_stderr(args: &ServeArgs) {
 pub(crate) fn start_failure(error: StartError) -> Failure {
     let hint = match &error {
         StartError::AddressInUse { flag: "--listen", .. } => Some(
-            "is a member running there already? --listen HOST:PORT chooses another address, 127.0.0.1:0 any free port",
+            "is a member running there already? --listen HOST:PORT chooses another address, \
+             127.0.0.1:0 any free port",
         ),
         StartError::AddressInUse { flag: "--zookeeper", .. } => {
             Some("is a ZooKeeper still running there?")
@@ -820,13 +821,15 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
             Some("the port for ZooKeeper's clients needs an address of this machine")
         }
         StartError::AddressInUse { flag: "--consul" | "--dns", .. } => Some(
-            "is a Consul still running there? --consul HOST:PORT and --dns HOST:PORT choose other addresses",
+            "is a Consul still running there? --consul HOST:PORT and --dns HOST:PORT choose other \
+             addresses",
         ),
         StartError::Listen { flag: "--consul" | "--dns", .. } => {
             Some("--consul and --dns must name addresses of this machine")
         }
         StartError::AddressInUse { .. } => Some(
-            "each member on a machine needs its own --peer-listen HOST:PORT, and the others must know it",
+            "each member on a machine needs its own --peer-listen HOST:PORT, and the others must \
+             know it",
         ),
         StartError::Listen { flag: "--listen", .. } => {
             Some("--listen must name an address of this machine")
@@ -845,14 +848,15 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
             Some("a file exists at that path; --data-dir DIR chooses another directory")
         }
         StartError::Directory(DirectoryError::OfEtcd(_)) => Some(
-            "a member that started there would have none of its keys: \
-             copy them to a new directory with `tenure migrate from-etcd`, and use that one as --data-dir",
+            "a member that started there would have none of its keys: copy them to a new directory \
+             with `tenure migrate from-etcd`, and use that one as --data-dir",
         ),
         StartError::Directory(_) => {
             Some("this user must own the directory; --data-dir DIR chooses another one")
         }
         StartError::NotLoopback { .. } => Some(
-            "or listen on 127.0.0.1; use --insecure only on a network where everyone may read and change all data",
+            "or listen on 127.0.0.1; use --insecure only on a network where everyone may read and \
+             change all data",
         ),
         StartError::PeerNotLoopback { .. } => {
             Some("allow plain text only on a network where everyone may read and change all data")
@@ -861,34 +865,38 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
             if error.kind() == std::io::ErrorKind::StorageFull =>
         {
             Some(
-                "free some space on that disk: each start writes a new piece of the log before it deletes an old one",
+                "free some space on that disk: each start writes a new piece of the log before it \
+                 deletes an old one",
             )
         }
         StartError::Member(OpenError::Io { .. }) => Some(
-            "the error may pass, so the files are kept: start it again. If the disk has failed for good and other \
-             members have the data, start this one with an empty directory, --cluster and --cluster-secret-file",
+            "the error may pass, so the files are kept: start it again. If the disk has failed for \
+             good and other members have the data, start this one with an empty directory, \
+             --cluster and --cluster-secret-file",
         ),
         StartError::Member(OpenError::OtherFormat { .. }) => Some(
-            "the files are kept: start the release that wrote them. If this is that release, the format number is \
-             damaged: treat the directory as lost",
+            "the files are kept: start the release that wrote them. If this is that release, the \
+             format number is damaged: treat the directory as lost",
         ),
         StartError::Member(OpenError::Retired { .. }) => Some(
-            "to use this machine in the new cluster, run `tenure member add` there, and start it with an empty directory. \
-             A server of `consul agent` needs only the empty directory.\n  \
-             If the restore was a mistake, stop the new cluster first. Then delete the file `retired` in each old data \
-             directory, and start the old members",
+            "to use this machine in the new cluster, run `tenure member add` there, and start it \
+             with an empty directory. A server of `consul agent` needs only the empty \
+             directory.\n  If the restore was a mistake, stop the new cluster first. Then delete \
+             the file `retired` in each old data directory, and start the old members",
         ),
         StartError::Member(OpenError::OtherMember { found_name, wanted_name, .. })
             if found_name == wanted_name =>
         {
             Some(
-                "a restored member cannot use its old join token. Start every member with the same --cluster \
-                 NAME=HOST:PORT,... and --cluster-secret-file, and without --join. If the cluster serves already, this \
-                 member joins it only with an empty directory and a new token from `tenure member add`",
+                "a restored member cannot use its old join token. Start every member with the same \
+                 --cluster NAME=HOST:PORT,... and --cluster-secret-file, and without --join. If \
+                 the cluster serves already, this member joins it only with an empty directory and \
+                 a new token from `tenure member add`",
             )
         }
         StartError::CrashLoop(_) => Some(
-            "a newer release retries it automatically; after adding memory run `tenure log retry --data-dir DIR`",
+            "a newer release retries it automatically; after adding memory run `tenure log retry \
+             --data-dir DIR`",
         ),
         // These reasons include their remedy.
         StartError::Lost(reason)
@@ -897,17 +905,16 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
             None
         }
         StartError::Lost(_) | StartError::Member(OpenError::Diverged { .. }) => Some(
-            "a member rejoins by itself only if it has the cluster's secret or a certificate, and never with `tenure etcd`. \
-             Replace this one at another member:\n  \
-             tenure member replace NAME NEW-NAME --peer HOST:PORT",
+            "a member rejoins by itself only if it has the cluster's secret or a certificate, and \
+             never with `tenure etcd`. Replace this one at another member:\n  tenure member \
+             replace NAME NEW-NAME --peer HOST:PORT",
         ),
         StartError::Member(OpenError::Damaged { .. }) => Some(
             "never replace the directory by an older copy, and do not start with an empty one.\n  \
-             If other members have the data, replace this one there:\n  \
-             tenure member replace NAME NEW-NAME --peer HOST:PORT\n  \
-             If it was the only member, make a new directory from the last backup. Each file snapshot-* in the damaged \
-             directory is also a backup, and may be newer:\n  \
-             tenure restore BACKUP --data-dir NEW-DIR --name NAME --replace",
+             If other members have the data, replace this one there:\n  tenure member replace NAME \
+             NEW-NAME --peer HOST:PORT\n  If it was the only member, make a new directory from the \
+             last backup. Each file snapshot-* in the damaged directory is also a backup, and may \
+             be newer:\n  tenure restore BACKUP --data-dir NEW-DIR --name NAME --replace",
         ),
         _ => None,
     };
@@ -982,9 +989,10 @@ async fn announce(server: &Server, args: &ServeArgs) {
         let directory = quoted(&args.data_dir.display().to_string());
         let _ = writeln!(
             std::io::stdout(),
-            "\nClients find this member at https://{here}. If the cluster makes its certificates itself, try:\n  \
-             tenure certs client me --data-dir {directory}\n  \
-             tenure --cacert ca.crt --cert me.crt --key me.key --endpoints https://{here} put greeting hello"
+            "\n\
+             Clients find this member at https://{here}. If the cluster makes its certificates \
+             itself, try:\n  tenure certs client me --data-dir {directory}\n  tenure --cacert \
+             ca.crt --cert me.crt --key me.key --endpoints https://{here} put greeting hello"
         );
         return;
     }

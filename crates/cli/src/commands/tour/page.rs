@@ -54,8 +54,8 @@ const FILES: [(&str, &str, &str); 5] = [
     ("style.css", CSS, include_str!("../../../../../web/style.css")),
     ("icon.svg", "image/svg+xml", include_str!("../../../../../web/icon.svg")),
 ];
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// Runs `tenure tour --serve`.
 pub(super) async fn serve(listen: SocketAddr) -> CommandResult {
@@ -110,8 +110,8 @@ pub(crate) fn handle(method: &Method, path: &str, may_run: bool) -> Response<Tou
         }
         _ if !may_run => refuse(
             StatusCode::FORBIDDEN,
-            "A member only runs stories for a browser on its own machine, and only while access control is off. \
-             Run `tenure tour --serve` on your machine to see this one.",
+            "A member only runs stories for a browser on its own machine, and only while access \
+             control is off. Run `tenure tour --serve` on your machine to see this one.",
         ),
         (_, Some(story)) => start(story),
     }

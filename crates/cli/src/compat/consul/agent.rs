@@ -23,7 +23,8 @@ use crate::error::{CommandResult, Failure};
   tenure agent --join n0.internal:2379
   tenure agent --join n0:2379 --user agent --password-file /etc/tenure/agent
 
-A request without a token has the permissions of the agent's user. See docs/moving/consul-clients.md.")]
+A request without a token has the permissions of the agent's user. See \
+docs/moving/consul-clients.md.")]
 pub(crate) struct AgentArgs {
     /// Members to connect to, comma separated; they name the others
     #[arg(
@@ -142,7 +143,10 @@ fn check_exposure(address: SocketAddr, args: &AgentArgs) -> Result<(), Failure> 
         return Err(Failure::usage(format!(
             "other machines could reach {address}, and would get the agent's permissions"
         ))
-        .hint("use a loopback address, or that of a bridge for containers. TENURE_INSECURE=true allows any"));
+        .hint(
+            "use a loopback address, or that of a bridge for containers. TENURE_INSECURE=true \
+            allows any",
+        ));
     }
     err!("warning: every program that reaches {address} has the agent's permissions");
     Ok(())

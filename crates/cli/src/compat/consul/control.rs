@@ -75,9 +75,9 @@ pub(super) async fn run(words: &[String]) -> CommandResult {
             out!("Removed peer with {by} {name:?}");
         }
         _ => {
-            let reason = "this is Tenure, which only supports `consul agent`, `join`, `leave`, `reload`, `version`, \
-                          `operator raft list-peers [-stale]` and `operator raft remove-peer -address|-id`, with \
-                          -http-addr and CONSUL_HTTP_TOKEN";
+            let reason = "this is Tenure, which only supports `consul agent`, `join`, `leave`, \
+                `reload`, `version`, `operator raft list-peers [-stale]` and `operator raft \
+                remove-peer -address|-id`, with -http-addr and CONSUL_HTTP_TOKEN";
             return Err(
                 Failure::usage(reason).hint("Consul's own program works as a client of Tenure")
             );

@@ -508,7 +508,8 @@ fn run_client(node: Node, mut settings: ConsulConfig) -> CommandResult {
     let join: Vec<_> = node.seeds.iter().map(|seed| with_default_port(seed, port)).collect();
     if join.is_empty() {
         err!(
-            "warning: this client has no `retry_join`, and waits for `consul join ADDRESS-OF-A-SERVER`"
+            "warning: this client has no `retry_join`, and waits for `consul join \
+             ADDRESS-OF-A-SERVER`"
         );
     }
     // These are Consul's defaults for a client.
@@ -629,8 +630,8 @@ fn open_ports(
         .filter(|port| port.protocol == PortProtocol::Consul && !is_loopback(&port.address))
     {
         tracing::warn!(
-            "other machines can connect to {} in plain text, as with Consul. Until access control is on, they can \
-             read and change everything",
+            "other machines can connect to {} in plain text, as with Consul. Until access control \
+             is on, they can read and change everything",
             port.address
         );
         (*port, is_open) = (port.clone().insecure_if(true), true);
@@ -729,7 +730,8 @@ mod tests {
         let read = |flags: &str| {
             ConsulConfig::read(&flags.split(' ').map(str::to_owned).collect::<Vec<_>>())
         };
-        let flags = "-join a -hcl retry_join=[\"b\"] -syslog -pid-file=p -node-meta Rack:1:a -ui=false -retry-join=c";
+        let flags = "-join a -hcl retry_join=[\"b\"] -syslog -pid-file=p -node-meta Rack:1:a \
+            -ui=false -retry-join=c";
         let expected = json!({
             "retry_join": ["b", "a", "c"], "enable_syslog": true, "pid_file": "p", "node_meta.Rack": "1:a", "ui": false,
         });

@@ -327,7 +327,8 @@ pub(crate) async fn run(
     let report = json!({"keys": keys, "nodes": nodes, "services": services, "checks": checks, "skipped": skipped, "only_in_tenure": extra, "deleted": deleted});
     show_document(source, report, || {
         out!(
-            "copied and compared:\n  keys: {keys}\n  external nodes: {nodes}, with services: {services}, checks: {checks}"
+            "copied and compared:\n  keys: {keys}\n  external nodes: {nodes}, with services: \
+             {services}, checks: {checks}"
         );
         out!("indexes continue above the Consul's {index}, so fencing tokens keep growing");
         out!("deleted, as in the Consul since the last run: {}", names(&deleted));

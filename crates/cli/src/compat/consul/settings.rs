@@ -13,15 +13,18 @@ const REFUSED: [(&str, &str); 6] = [
     // Even with the default policy `allow`, other policies can deny.
     (
         "acl.enabled acl_datacenter",
-        "give Tenure's users their permissions instead of Consul's ACLs: see docs/operating/access.md",
+        "give Tenure's users their permissions instead of Consul's ACLs: see \
+         docs/operating/access.md",
     ),
     (
-        "verify_incoming verify_incoming_https verify_incoming_rpc auto_config.authorization.enabled",
+        "verify_incoming verify_incoming_https verify_incoming_rpc \
+         auto_config.authorization.enabled",
         "set TENURE_CERT_FILE, TENURE_KEY_FILE and TENURE_TRUSTED_CA_FILE",
     ),
     (
         "verify_outgoing verify_server_hostname auto_encrypt.tls auto_config.enabled",
-        "give members TENURE_CLUSTER_SECRET_FILE and agents TENURE_CACERT: see docs/moving/consul-clients.md",
+        "give members TENURE_CLUSTER_SECRET_FILE and agents TENURE_CACERT: see \
+         docs/moving/consul-clients.md",
     ),
     (
         "http_config.block_endpoints http_config.allow_write_http_from:allow-write-http-from* \

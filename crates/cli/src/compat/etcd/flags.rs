@@ -35,33 +35,38 @@ pub(super) static FLAGS: LazyLock<Vec<Flag>> = LazyLock::new(|| {
         .collect()
 });
 
-const SWITCHES: &str = "auto-tls client-cert-auth cluster-active-size cluster-remove-delay cluster-sync-interval config \
-    debug experimental-stop-grpc-service-on-defrag experimental-txn-mode-write-with-shared-buffer \
-    discovery-insecure-skip-tls-verify discovery-insecure-transport enable-distributed-tracing \
-    enable-grpc-gateway enable-log-rotation enable-pprof enable-v2 experimental-compact-hash-check-enabled \
+const SWITCHES: &str = "auto-tls client-cert-auth cluster-active-size cluster-remove-delay \
+    cluster-sync-interval config debug experimental-stop-grpc-service-on-defrag \
+    experimental-txn-mode-write-with-shared-buffer discovery-insecure-skip-tls-verify \
+    discovery-insecure-transport enable-distributed-tracing enable-grpc-gateway \
+    enable-log-rotation enable-pprof enable-v2 experimental-compact-hash-check-enabled \
     experimental-enable-lease-checkpoint experimental-enable-lease-checkpoint-persist \
-    experimental-initial-corrupt-check force force-new-cluster h help initial-election-tick-advance \
-    max-result-buffer max-retry-attempts memory-mlock peer-auto-tls peer-client-cert-auth peer-election-timeout \
-    peer-heartbeat-interval peer-skip-client-san-verification pre-vote retry-interval snapshot \
-    socket-reuse-address socket-reuse-port strict-reconfig-check unsafe-no-fsync v version vv";
+    experimental-initial-corrupt-check force force-new-cluster h help \
+    initial-election-tick-advance max-result-buffer max-retry-attempts memory-mlock peer-auto-tls \
+    peer-client-cert-auth peer-election-timeout peer-heartbeat-interval \
+    peer-skip-client-san-verification pre-vote retry-interval snapshot socket-reuse-address \
+    socket-reuse-port strict-reconfig-check unsafe-no-fsync v version vv";
 
-pub(super) const ANY_CERTIFICATE: &str = "every certificate of the authority is accepted: use a separate authority for members or clients";
+pub(super) const ANY_CERTIFICATE: &str = "every certificate of the authority is accepted: use a \
+    separate authority for members or clients";
 
 /// All flags, grouped by how they are supported.
 const GROUPS: &[(&str, FlagSupport)] = &[
     (
-        "name data-dir heartbeat-interval election-timeout listen-peer-urls listen-client-urls listen-client-http-urls \
-         listen-metrics-urls quota-backend-bytes max-concurrent-streams watch-progress-notify-interval \
-         initial-advertise-peer-urls advertise-client-urls initial-cluster initial-cluster-state initial-cluster-token \
-         auto-compaction-retention auto-compaction-mode host-whitelist log-outputs log-level log-format config-file \
+        "name data-dir heartbeat-interval election-timeout listen-peer-urls listen-client-urls \
+         listen-client-http-urls listen-metrics-urls quota-backend-bytes max-concurrent-streams \
+         watch-progress-notify-interval initial-advertise-peer-urls advertise-client-urls \
+         initial-cluster initial-cluster-state initial-cluster-token auto-compaction-retention \
+         auto-compaction-mode host-whitelist log-outputs log-level log-format config-file \
          strict-reconfig-check peer-auto-tls version help h",
         Translated,
     ),
     // The TLS flags for clients only apply if --listen-client-urls has https, as in etcd.
     (
-        "max-txn-ops max-request-bytes auth-token auth-token-ttl bcrypt-cost cert-file key-file trusted-ca-file \
-         client-crl-file tls-min-version tls-max-version cipher-suites peer-cert-file peer-key-file \
-         peer-trusted-ca-file peer-crl-file client-cert-auth auto-tls unsafe-no-fsync",
+        "max-txn-ops max-request-bytes auth-token auth-token-ttl bcrypt-cost cert-file key-file \
+         trusted-ca-file client-crl-file tls-min-version tls-max-version cipher-suites \
+         peer-cert-file peer-key-file peer-trusted-ca-file peer-crl-file client-cert-auth auto-tls \
+         unsafe-no-fsync",
         Forwarded,
     ),
     // Flags for which only one value is supported.
@@ -69,7 +74,9 @@ const GROUPS: &[(&str, FlagSupport)] = &[
         "force-new-cluster",
         Only(
             "false",
-            "the directory of one member may lack what the others acknowledged. Save what it has with `tenure backup save FILE --stale`, and make a new cluster of that with `tenure restore`",
+            "the directory of one member may lack what the others acknowledged. Save what it has \
+             with `tenure backup save FILE --stale`, and make a new cluster of that with `tenure \
+             restore`",
         ),
     ),
     (
@@ -84,7 +91,8 @@ const GROUPS: &[(&str, FlagSupport)] = &[
         "peer-client-cert-file peer-client-key-file",
         Only(
             "",
-            "a member has one certificate for both directions: --peer-cert-file, good for servers and clients",
+            "a member has one certificate for both directions: --peer-cert-file, good for servers \
+             and clients",
         ),
     ),
     ("proxy", Only("off", "a member cannot be a proxy for version 2 of the API")),
@@ -92,7 +100,8 @@ const GROUPS: &[(&str, FlagSupport)] = &[
         "enable-log-rotation",
         Only(
             "false",
-            "a log file grows: write to standard error, or let logrotate copy and truncate the file",
+            "a log file grows: write to standard error, or let logrotate copy and truncate the \
+             file",
         ),
     ),
     // These flags have no effect.
@@ -107,7 +116,8 @@ const GROUPS: &[(&str, FlagSupport)] = &[
         Ignored("the log depends only on --log-level, --log-format and --log-outputs"),
     ),
     (
-        "proxy-failure-wait proxy-refresh-interval proxy-dial-timeout proxy-write-timeout proxy-read-timeout",
+        "proxy-failure-wait proxy-refresh-interval proxy-dial-timeout proxy-write-timeout \
+         proxy-read-timeout",
         Ignored("a member is not a proxy"),
     ),
     (
@@ -116,12 +126,14 @@ const GROUPS: &[(&str, FlagSupport)] = &[
     ),
     ("initial-election-tick-advance", Ignored("a new member starts an election as soon as it can")),
     (
-        "backend-bbolt-freelist-type backend-batch-interval backend-batch-limit bootstrap-defrag-threshold-megabytes \
-         memory-mlock experimental-stop-grpc-service-on-defrag experimental-txn-mode-write-with-shared-buffer",
+        "backend-bbolt-freelist-type backend-batch-interval backend-batch-limit \
+         bootstrap-defrag-threshold-megabytes memory-mlock \
+         experimental-stop-grpc-service-on-defrag experimental-txn-mode-write-with-shared-buffer",
         Ignored("the state is in memory, without such a database"),
     ),
     (
-        "grpc-keepalive-min-time grpc-keepalive-interval grpc-keepalive-timeout raft-read-timeout raft-write-timeout",
+        "grpc-keepalive-min-time grpc-keepalive-interval grpc-keepalive-timeout raft-read-timeout \
+         raft-write-timeout",
         Ignored("the server has its own limits for idle connections"),
     ),
     ("socket-reuse-port", Ignored("two members on one port would share its clients")),
@@ -132,9 +144,10 @@ const GROUPS: &[(&str, FlagSupport)] = &[
     ),
     ("max-learners", Ignored("a learner costs the leader little: the only limit is 32 members")),
     (
-        "discovery-proxy discovery-srv-name discovery-fallback discovery-dial-timeout discovery-request-timeout \
-         discovery-keepalive-time discovery-keepalive-timeout discovery-cert discovery-key discovery-cacert \
-         discovery-user discovery-password discovery-insecure-transport discovery-insecure-skip-tls-verify",
+        "discovery-proxy discovery-srv-name discovery-fallback discovery-dial-timeout \
+         discovery-request-timeout discovery-keepalive-time discovery-keepalive-timeout \
+         discovery-cert discovery-key discovery-cacert discovery-user discovery-password \
+         discovery-insecure-transport discovery-insecure-skip-tls-verify",
         Ignored("it belongs to discovery, which is not supported"),
     ),
     ("client-cert-file client-key-file", Ignored("the server does not connect to itself")),
@@ -171,8 +184,9 @@ const GROUPS: &[(&str, FlagSupport)] = &[
     ("enable-v2 experimental-enable-v2v3", Ignored("only version 3 of the API is served")),
     ("feature-gates", Ignored("they choose between ways of etcd to do the same")),
     (
-        "v2-deprecation cluster-active-size cluster-remove-delay cluster-sync-interval config force max-result-buffer \
-         max-retry-attempts peer-heartbeat-interval peer-election-timeout retry-interval snapshot v vv",
+        "v2-deprecation cluster-active-size cluster-remove-delay cluster-sync-interval config \
+         force max-result-buffer max-retry-attempts peer-heartbeat-interval peer-election-timeout \
+         retry-interval snapshot v vv",
         Ignored("etcd ignores it too"),
     ),
 ];

@@ -114,11 +114,11 @@ fn translate_flag_names(failure: Failure) -> Failure {
 }
 
 fn help() -> String {
-    let mut text =
-        "Start a member with the flags of etcd\n\nUsage: tenure etcd [FLAGS], or this program under the name `etcd`\n\n\
-                    Each flag can also be set by a variable, such as ETCD_DATA_DIR for --data-dir,\n\
-                    or by a line in the file of --config-file.\n"
-            .to_owned();
+    let mut text = "Start a member with the flags of etcd\n\n\
+         Usage: tenure etcd [FLAGS], or this program under the name `etcd`\n\n\
+         Each flag can also be set by a variable, such as ETCD_DATA_DIR for --data-dir,\n\
+         or by a line in the file of --config-file.\n"
+        .to_owned();
     let mut group = |title: &str, line: &dyn Fn(FlagSupport) -> Option<String>| {
         text.push_str(&format!("\n{title}:\n"));
         for flag in FLAGS.iter() {

@@ -24,8 +24,8 @@ const ELECTION_MS_MAX: u64 = 50_000;
 /// The effectively unlimited quota that is used when etcd's quota flag is negative.
 const NO_QUOTA: u64 = 1 << 60;
 /// The TLS flags of the client port.
-const CLIENT_TLS_FLAGS: &str = "cert-file key-file client-cert-auth trusted-ca-file client-crl-file auto-tls \
-    tls-min-version tls-max-version cipher-suites";
+const CLIENT_TLS_FLAGS: &str = "cert-file key-file client-cert-auth trusted-ca-file \
+    client-crl-file auto-tls tls-min-version tls-max-version cipher-suites";
 
 /// The etcd flags that were set, with their unparsed values.
 #[derive(Debug, Default)]
@@ -56,8 +56,10 @@ impl EtcdFlags {
                 None => (name, None),
             };
             let Some(flag) = flags::find(name) else {
-                return Err(Failure::usage(format!("etcd 3.7 has no flag --{name}"))
-                    .hint("`tenure etcd --help` lists all flags; `tenure serve --help` lists those of Tenure"));
+                return Err(Failure::usage(format!("etcd 3.7 has no flag --{name}")).hint(
+                    "`tenure etcd --help` lists all flags; `tenure serve --help` lists those \
+                        of Tenure",
+                ));
             };
             let value = value
                 .or_else(|| if flag.is_switch { Some("true".to_owned()) } else { words.next() });
@@ -336,7 +338,8 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
         (given.number("heartbeat-interval", 100)?, given.number("election-timeout", 1000)?);
     if heartbeat == 0 || election / 5 < heartbeat {
         return Err(Failure::usage(format!(
-            "--election-timeout={election} must be at least five times --heartbeat-interval={heartbeat}"
+            "--election-timeout={election} must be at least five times \
+             --heartbeat-interval={heartbeat}"
         )));
     }
     if election > ELECTION_MS_MAX {
@@ -425,7 +428,8 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
     let open: Vec<String> = plain.filter(|url| !is_loopback(&url.address)).map(Url::text).collect();
     if !open.is_empty() {
         notes.push(format!(
-            "plain text to other machines, which others can read: {}; use https:// and certificates to encrypt it",
+            "plain text to other machines, which others can read: {}; use https:// and \
+             certificates to encrypt it",
             open.join(", ")
         ));
     }
@@ -515,7 +519,8 @@ fn members(listed: &[(&str, Url)], name: &str, own: &Url) -> Result<Vec<String>,
                 .hint("add it there, or correct --name"))
         }
         Some((_, url)) if !url.reachable().is_same_as(own) => Err(Failure::usage(format!(
-            "--initial-cluster has {name} at {}, and --initial-advertise-peer-urls at {}: they must be equal",
+            "--initial-cluster has {name} at {}, and --initial-advertise-peer-urls at {}: they \
+             must be equal",
             url.address, own.address
         ))),
         Some(_) => Ok(listed.iter().map(entry).collect()),
@@ -543,9 +548,13 @@ fn check_peer_tls(given: &EtcdFlags, config: &Config, peers_tls: bool) -> Result
             return Ok(());
         }
         return Err(Failure::usage(
-            "--peer-auto-tls alone would accept anyone as a member, so the members also need a secret",
+            "--peer-auto-tls alone would accept anyone as a member, so the members also need a \
+             secret",
         )
-        .hint("`tenure member secret > FILE` makes one: give it to each member in TENURE_CLUSTER_SECRET_FILE"));
+        .hint(
+            "`tenure member secret > FILE` makes one: give it to each member in \
+            TENURE_CLUSTER_SECRET_FILE",
+        ));
     }
     Err(Failure::usage("the peer URLs have https://, but their certificate is missing")
         .hint("add --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"))
@@ -795,8 +804,10 @@ mod tests {
         }
         for text in [
             "Client-Transport-Security: {Trusted-CA-File: /ca}",
-            "client-transport-security: {trusted-ca-file: /ca, ca-file: /ca}\ntrusted-ca-file: /other\nproxy: 'off'",
-            "peer-transport-security: &tls {trusted-ca-file: /ca, peer-client-cert-auth: true}\nclient-transport-security: {<<: *tls}",
+            "client-transport-security: {trusted-ca-file: /ca, ca-file: /ca}\n\
+             trusted-ca-file: /other\nproxy: 'off'",
+            "peer-transport-security: &tls {trusted-ca-file: /ca, peer-client-cert-auth: true}\n\
+             client-transport-security: {<<: *tls}",
         ] {
             assert_eq!(read(text).unwrap().get("trusted-ca-file"), Some("/ca"), "{text}");
         }
@@ -818,9 +829,11 @@ mod tests {
     fn a_settings_file_has_groups_for_tls() {
         let directory =
             std::env::temp_dir().join(format!("tenure-etcd-yaml-{}", std::process::id()));
-        let text = "# a comment\nname: 'n1'\nheartbeat-interval: 200\nstrict-reconfig-check: false\nlog-outputs: [stderr]\n\
-                    watch-progress-notify-interval: 60000000000\npeer-transport-security:\n  cert-file: /p.crt\n  allowed-cn: []\n\
-                    client-transport-security:\n  auto-tls: true\nfree: 1\n";
+        let text = "# a comment\nname: 'n1'\nheartbeat-interval: 200\n\
+            strict-reconfig-check: false\nlog-outputs: [stderr]\n\
+            watch-progress-notify-interval: 60000000000\n\
+            peer-transport-security:\n  cert-file: /p.crt\n  allowed-cn: []\n\
+            client-transport-security:\n  auto-tls: true\nfree: 1\n";
         std::fs::write(&directory, text).unwrap();
         let given = EtcdFlags::from_file(&directory).unwrap();
         std::fs::remove_file(&directory).unwrap();

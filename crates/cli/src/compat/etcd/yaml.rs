@@ -93,8 +93,9 @@ mod tests {
 
     #[test]
     fn configuration_file_syntax_is_parsed() {
-        let text = "---\n# a comment\nname: 'it''s' # why\ndata-dir: \"/a b#c\"\nurl: http://a:1#x\nempty:\nlist: [a, \"b\"]\n\
-                    long: [\n  a, # why\n  b\n]\nbelow:\n- x\n- z\ngroup:\n  cert-file: /p\n  auto-tls: true\nlast: ~\n";
+        let text = "---\n# a comment\nname: 'it''s' # why\ndata-dir: \"/a b#c\"\n\
+            url: http://a:1#x\nempty:\nlist: [a, \"b\"]\nlong: [\n  a, # why\n  b\n]\nbelow:\n- x\n\
+            - z\ngroup:\n  cert-file: /p\n  auto-tls: true\nlast: ~\n";
         let expected = [
             "/below=x,z",
             "/data-dir=/a b#c",

@@ -26,7 +26,8 @@ pub(super) fn passwords(
     let Some(rest) = start.map(|start| &tokens[start + 2..]) else { return Ok(None) };
     let malformed = || {
         format!(
-            "the section `{section}` must have the form {{ MODULE required user_NAME=\"PASSWORD\"; }};"
+            "the section `{section}` must have the form {{ MODULE required user_NAME=\"PASSWORD\"; \
+             }};"
         )
     };
     let body = &rest[..rest.iter().position(|token| *token == "}").ok_or_else(malformed)?];

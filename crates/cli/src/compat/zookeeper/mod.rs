@@ -33,8 +33,8 @@ use settings::ZooCfg;
   tenure zookeeper conf/zoo.cfg
   tenure zookeeper conf/zoo.cfg --label production
 
-A link named zkServer.sh to this program does the same for `zkServer.sh start-foreground [FILE]`, and has `status` too. \
-COMPAT.md lists the keys that work.")]
+A link named zkServer.sh to this program does the same for `zkServer.sh start-foreground [FILE]`, \
+and has `status` too. COMPAT.md lists the keys that work.")]
 pub(crate) struct ZookeeperArgs {
     /// ZooKeeper's configuration file, usually zoo.cfg
     file: PathBuf,
@@ -53,13 +53,20 @@ pub(crate) fn run_if_script(all: &[OsString]) -> Option<CommandResult> {
     (Path::new(program).file_name()? == "zkServer.sh").then(|| match words {
         [verb, words @ ..] if verb == "start-foreground" || verb == "status" => {
             let (file, flags): (PathBuf, _) = match words {
-                [file, flags @ ..] if !file.to_string_lossy().starts_with('-') => (file.into(), flags),
+                [file, flags @ ..] if !file.to_string_lossy().starts_with('-') => {
+                    (file.into(), flags)
+                }
                 _ => (default_file(Path::new(program), directory), words),
             };
-            if verb == "status" { status(&file) } else { run(ZookeeperArgs { file, flags: flags.to_vec() }) }
+            if verb == "status" {
+                status(&file)
+            } else {
+                run(ZookeeperArgs { file, flags: flags.to_vec() })
+            }
         }
         _ => Err(Failure::usage(
-            "this is Tenure, which only supports `zkServer.sh start-foreground [FILE]` and `status`",
+            "this is Tenure, which only supports `zkServer.sh start-foreground [FILE]` and \
+             `status`",
         )
         .hint("SIGTERM stops a member, and `tenure status` shows its state")),
     })
@@ -157,10 +164,10 @@ pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult
             directory.display()
         );
         return Err(Failure::usage(reason).hint(format!(
-            "copy the nodes while the ZooKeeper runs:\n  \
-             tenure migrate from-zookeeper HOST:PORT --data-dir {} --name {}\n  \
-             In an ensemble, do this on each machine, and then start all members: they begin with the newest \
-             copy.\n  To start without the nodes, move the directory `version-2` away",
+            "copy the nodes while the ZooKeeper runs:\n  tenure migrate from-zookeeper HOST:PORT \
+             --data-dir {} --name {}\n  In an ensemble, do this on each machine, and then start \
+             all members: they begin with the newest copy.\n  To start without the nodes, move the \
+             directory `version-2` away",
             quoted(&config.data_dir.display().to_string()),
             quoted(&config.name)
         )));

@@ -68,8 +68,8 @@ mod tests {
 
     #[test]
     fn the_syntax_is_that_of_java() {
-        let text = "# a=comment \\\n! b=too\n\n a = 1 \r\nb:2\nc 3\nd\ne=x\\:y\\\\\nf=one, \\\n    two\n\
-                    g\\=h=\\u00e9=#\nb=last\n";
+        let text = "# a=comment \\\n! b=too\n\n a = 1 \r\nb:2\nc 3\nd\n\
+            e=x\\:y\\\\\nf=one, \\\n    two\ng\\=h=\\u00e9=#\nb=last\n";
         let found = parse(text).unwrap();
         let found: Vec<String> =
             found.iter().map(|(key, value)| format!("{key}>{value}")).collect();

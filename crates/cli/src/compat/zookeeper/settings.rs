@@ -29,7 +29,8 @@ const REFUSED: [(&str, &[&str], &str); 12] = [
     (
         "quorum.auth.enableSasl quorum.auth.serverRequireSasl quorum.auth.learnerRequireSasl",
         &["false"],
-        "members do not use SASL with each other; remove this key, and pass --cluster-secret-file FILE",
+        "members do not use SASL with each other; remove this key, and pass --cluster-secret-file \
+         FILE",
     ),
     (
         "authProvider.",
@@ -62,7 +63,8 @@ const REFUSED: [(&str, &[&str], &str); 12] = [
     (
         "admin.needClientAuth admin.forceHttps",
         &["false"],
-        "Tenure's own port replaces the admin server; it is on loopback, with the TLS settings of secureClientPort",
+        "Tenure's own port replaces the admin server; it is on loopback, with the TLS settings of \
+         secureClientPort",
     ),
     (
         "enforceQuota",
@@ -74,12 +76,14 @@ const REFUSED: [(&str, &[&str], &str); 12] = [
 ];
 /// The beginnings of the other keys of ZooKeeper 3.9 that concern security. Ignoring them admits no
 /// more clients: they relax a check, or configure a feature that is refused or turned off.
-const HARMLESS: &str = "skipACL enableEagerACLCheck allowSaslFailedClients letAnySaslUserDoX sasl. kerberos. \
-    requireKerberosConfig security.auth_to_local quorum.auth.kerberos. quorum.auth.learner. quorum.auth.server. \
-    enforce.auth.schemes IPAuthenticationProvider.usexforwardedfor client.certReload client.secure sslQuorum \
-    netty.server.earlyDrop metricsProvider. ssl.keyStore. ssl.trustStore. ssl.protocol ssl.enabledProtocols \
-    ssl.ciphersuites ssl.clientAuth ssl.hostnameVerification ssl.handshakeDetectionTimeoutMillis ssl.sslProvider \
-    ssl.allowReverseDnsLookup ssl.client.enable";
+const HARMLESS: &str = "skipACL enableEagerACLCheck allowSaslFailedClients letAnySaslUserDoX sasl. \
+    kerberos. requireKerberosConfig security.auth_to_local quorum.auth.kerberos. \
+    quorum.auth.learner. quorum.auth.server. enforce.auth.schemes \
+    IPAuthenticationProvider.usexforwardedfor client.certReload client.secure sslQuorum \
+    netty.server.earlyDrop metricsProvider. ssl.keyStore. ssl.trustStore. ssl.protocol \
+    ssl.enabledProtocols ssl.ciphersuites ssl.clientAuth ssl.hostnameVerification \
+    ssl.handshakeDetectionTimeoutMillis ssl.sslProvider ssl.allowReverseDnsLookup \
+    ssl.client.enable";
 /// The properties of Java itself that matter.
 const JAVA_PROPERTIES: [&str; 3] = [MAX_BUFFER, JAAS_KEY, "com.sun.net.ssl.checkRevocation"];
 const NO_OBSERVERS: &str = "observers are not supported, and this member would vote";
@@ -141,7 +145,8 @@ impl ZooCfg {
         let data_dir = PathBuf::from(settings.keys.remove("dataDir").ok_or("dataDir is not set")?);
         if data_dir.join(tenure_replica::IDENTITY_FILE).exists() {
             return Err(format!(
-                "{} has the files of a member, which belong in {}: move them away, and restore into that directory",
+                "{} has the files of a member, which belong in {}: move them away, and restore \
+                 into that directory",
                 data_dir.display(),
                 data_dir.join("tenure").display()
             ));
@@ -174,15 +179,16 @@ impl ZooCfg {
             .filter(|address| self.plain_clients && !is_loopback(address))
         {
             notes.push(format!(
-                "clients on other machines can connect to {address} in plain text, as with ZooKeeper; \
-                 clientPortAddress=127.0.0.1 keeps them out, and secureClientPort encrypts"
+                "clients on other machines can connect to {address} in plain text, as with \
+                 ZooKeeper; clientPortAddress=127.0.0.1 keeps them out, and secureClientPort \
+                 encrypts"
             ));
         }
         if config.peer_tls.is_none() && config.cluster_secret.is_none() && config.cluster.len() > 1
         {
             notes.extend((!is_loopback(&config.peer_listen)).then(|| {
-                "members use plain text unless their directories have a secret: `tenure member secret > FILE` makes one \
-                 for --cluster-secret-file"
+                "members use plain text unless their directories have a secret: `tenure member \
+                 secret > FILE` makes one for --cluster-secret-file"
                     .to_owned()
             }));
         }
@@ -295,7 +301,8 @@ impl ZooCfg {
                 return without_sasl("requireClientAuthScheme");
             }
             self.notes.push(
-                "requireClientAuthScheme keeps no client out, as in ZooKeeper: sessionRequireClientSASLAuth=true does"
+                "requireClientAuthScheme keeps no client out, as in ZooKeeper: \
+                 sessionRequireClientSASLAuth=true does"
                     .to_owned(),
             );
         }
@@ -411,8 +418,8 @@ impl ZooCfg {
             (Some(address), None) | (None, Some(address)) => address,
             (None, None) => return Err("clientPort is not set".to_owned()),
             (Some(_), Some(_)) => {
-                return Err("a member has only one port for these clients: keep secureClientPort for TLS alone, or \
-                            clientPort with client.portUnification=true for both"
+                return Err("a member has only one port for these clients: keep secureClientPort \
+                    for TLS alone, or clientPort with client.portUnification=true for both"
                     .to_owned());
             }
         };
@@ -456,7 +463,9 @@ impl ZooCfg {
                 needs_1_3 = true;
             } else {
                 return Err(
-                    "ssl.ciphersuites has no supported suite: add one with ECDHE and GCM or ChaCha20".to_owned()
+                    "ssl.ciphersuites has no supported suite: add one with ECDHE and GCM or \
+                     ChaCha20"
+                        .to_owned(),
                 );
             }
         }
@@ -495,8 +504,8 @@ impl ZooCfg {
             .is_some_and(|kind| kind.eq_ignore_ascii_case("pem"))
         {
             return Err(format!(
-                "{key}={file}: only PEM is supported. `openssl pkcs12 -nodes -in STORE.p12 -out STORE.pem` converts \
-                 PKCS12, and `keytool -importkeystore` makes PKCS12 from JKS"
+                "{key}={file}: only PEM is supported. `openssl pkcs12 -nodes -in STORE.p12 -out \
+                 STORE.pem` converts PKCS12, and `keytool -importkeystore` makes PKCS12 from JKS"
             ));
         }
         Ok(file)
@@ -632,18 +641,22 @@ mod tests {
         for (lines, expected) in [
             (
                 "tickTime=2000 clientPort=2181 maxClientCnxns=0",
-                "zookeeper=0.0.0.0:2181 zookeeper-min-session-timeout=4000ms zookeeper-max-session-timeout=40000ms \
-                 -listen -cluster -zookeeper-max-client-connections -unsafe-no-fsync",
+                "zookeeper=0.0.0.0:2181 zookeeper-min-session-timeout=4000ms \
+                 zookeeper-max-session-timeout=40000ms -listen -cluster \
+                 -zookeeper-max-client-connections -unsafe-no-fsync",
             ),
             (
-                "clientPort=1 clientPortAddress=::1 maxSessionTimeout=180000 minSessionTimeout=-1 maxClientCnxns=60 \
-                 forceSync=no admin.serverPort=8080 jute.maxbuffer=0x400000",
-                "zookeeper=[::1]:1 zookeeper-min-session-timeout=6000ms zookeeper-max-session-timeout=180000ms \
-                 zookeeper-max-client-connections=60 unsafe-no-fsync= listen=127.0.0.1:8080 max-request-bytes=4194304",
+                "clientPort=1 clientPortAddress=::1 maxSessionTimeout=180000 minSessionTimeout=-1 \
+                 maxClientCnxns=60 forceSync=no admin.serverPort=8080 jute.maxbuffer=0x400000",
+                "zookeeper=[::1]:1 zookeeper-min-session-timeout=6000ms \
+                 zookeeper-max-session-timeout=180000ms zookeeper-max-client-connections=60 \
+                 unsafe-no-fsync= listen=127.0.0.1:8080 max-request-bytes=4194304",
             ),
             (
-                "server.1=a:2888:3888;2181 server.2=b:2888:3888:participant;b:2182 server.3=[fd00::3]:2888:3888",
-                "name=n2 cluster=n1=a:2888,n2=b:2888,n3=[fd00::3]:2888 peer-listen=b:2888 zookeeper=b:2182 -listen",
+                "server.1=a:2888:3888;2181 server.2=b:2888:3888:participant;b:2182 \
+                 server.3=[fd00::3]:2888:3888",
+                "name=n2 cluster=n1=a:2888,n2=b:2888,n3=[fd00::3]:2888 peer-listen=b:2888 \
+                 zookeeper=b:2182 -listen",
             ),
             ("clientPort=1 server.1=localhost:2:3 server.2=127.0.0.1:4:5", "listen=127.0.0.1:0"),
             (
@@ -651,8 +664,9 @@ mod tests {
                 "name=n1 zookeeper=0.0.0.0:2181 -cluster -listen",
             ),
             (
-                "clientPort=1 server.1=a:2:3 server.2=b:2:3 quorumListenOnAllIPs=true sslQuorum=true \
-                 ssl.quorum.keyStore.location=k.pem ssl.quorum.trustStore.location=t ssl.quorum.trustStore.type=PEM",
+                "clientPort=1 server.1=a:2:3 server.2=b:2:3 quorumListenOnAllIPs=true \
+                 sslQuorum=true ssl.quorum.keyStore.location=k.pem \
+                 ssl.quorum.trustStore.location=t ssl.quorum.trustStore.type=PEM",
                 "peer-listen=0.0.0.0:2 peer-cert=k.pem peer-key=k.pem peer-ca=t",
             ),
             (
@@ -664,12 +678,14 @@ mod tests {
                 "cert-file=k.pem -trusted-ca-file",
             ),
             (
-                "secureClientPort=1 ssl.keyStore.location=k.pem ssl.clientAuth=none ssl.protocol=TLSv1.2 \
+                "secureClientPort=1 ssl.keyStore.location=k.pem ssl.clientAuth=none \
+                 ssl.protocol=TLSv1.2 \
                  ssl.ciphersuites=TLS_RSA_WITH_AES_128_CBC_SHA,TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384",
                 "cipher-suites=TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384 -tls-min-version",
             ),
             (
-                "secureClientPort=1 ssl.keyStore.location=k.pem ssl.clientAuth=none ssl.ciphersuites=TLS_AES_256_GCM_SHA384",
+                "secureClientPort=1 ssl.keyStore.location=k.pem ssl.clientAuth=none \
+                 ssl.ciphersuites=TLS_AES_256_GCM_SHA384",
                 "tls-min-version=TLS1.3",
             ),
             (
@@ -745,8 +761,9 @@ mod tests {
 
     #[test]
     fn jvm_flags_apply_as_in_zookeeper() {
-        let jvm_flags = "-Xmx1g -Djute.maxbuffer=50000000 -Dzookeeper.forceSync=no -Dzookeeper.admin.serverPort=1 \
-                         -Dzookeeper.snapCount=5 -Dzookeeper.DigestAuthenticationProvider.superDigest=super:x";
+        let jvm_flags = "-Xmx1g -Djute.maxbuffer=50000000 -Dzookeeper.forceSync=no \
+            -Dzookeeper.admin.serverPort=1 -Dzookeeper.snapCount=5 \
+            -Dzookeeper.DigestAuthenticationProvider.superDigest=super:x";
         let found =
             settings("clientPort=1 admin.serverPort=2 jute.maxbuffer=7 initLimit=5", jvm_flags)
                 .unwrap();

@@ -525,7 +525,8 @@ pub(crate) fn http(
     stream.set_read_timeout(Some(LIMIT))?;
     let length = body.len();
     let head = format!(
-        "{method} {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\ncontent-length: {length}\r\n{headers}\r\n"
+        "{method} {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\
+         content-length: {length}\r\n{headers}\r\n"
     );
     stream.write_all(head.as_bytes())?;
     // A server may refuse a large body after the head and close, but its response can still be

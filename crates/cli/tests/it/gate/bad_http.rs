@@ -159,7 +159,8 @@ fn unusual_requests_arrive() {
             "POST /a hi",
         ),
         (
-            "POST /a HTTP/1.1\r\nHost: a\r\nTRANSFER-encoding: Chunked\r\n\r\n2;a=b\r\nhi\r\n0\r\n\r\n",
+            "POST /a HTTP/1.1\r\nHost: a\r\nTRANSFER-encoding: Chunked\r\n\r\n2;a=b\r\nhi\r\n0\r\n\
+             \r\n",
             "POST /a hi",
         ),
         ("POST /a HTTP/1.0\r\nContent-Length: 2\r\n\r\nhi", "POST /a hi"),
@@ -177,17 +178,20 @@ fn unusual_requests_arrive() {
 /// An ambiguous response from the application must not become the response to another client.
 #[test]
 fn ambiguous_responses_do_not_reach_other_clients() {
-    let app = App::start(|request, conn| {
-        match request.operation().split_once(' ') {
-        Some(("POST", "/both")) => {
-            conn.send("HTTP/1.1 200 OK\r\nContent-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n")
-        }
-        Some(("POST", "/lengths")) => {
-            conn.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 42\r\n\r\nhiHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nno")
-        }
-        Some(("POST", "/more")) => conn.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhiHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nno"),
+    let app = App::start(|request, conn| match request.operation().split_once(' ') {
+        Some(("POST", "/both")) => conn.send(
+            "HTTP/1.1 200 OK\r\nContent-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n\
+                2\r\nhi\r\n0\r\n\r\n",
+        ),
+        Some(("POST", "/lengths")) => conn.send(
+            "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 42\r\n\r\n\
+                hiHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nno",
+        ),
+        Some(("POST", "/more")) => conn.send(
+            "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n\
+            hiHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nno",
+        ),
         _ => charge(request, conn),
-    }
     });
     let gate = Gate::with_defaults(&app);
     for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {

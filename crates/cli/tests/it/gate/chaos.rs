@@ -138,7 +138,8 @@ fn a_key_runs_once_whatever_breaks() {
     }
     let cuts = cuts.load(Ordering::Relaxed);
     println!(
-        "{rounds} rounds of {clients} clients: {rounds_with_response} answered, {unknown} unknown, {cuts} connections cut"
+        "{rounds} rounds of {clients} clients: {rounds_with_response} answered, {unknown} unknown, \
+         {cuts} connections cut"
     );
     assert!(cuts > 0 && rounds_with_response > 0);
 }

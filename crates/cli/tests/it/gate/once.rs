@@ -68,8 +68,10 @@ fn half_a_request_never_arrives() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
     for (n, half) in [
-        "POST /charge HTTP/1.1\r\nHost: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\nContent-Length: 20\r\n\r\n{\"amount\":",
-        "POST /charge HTTP/1.1\r\nHost: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n{\"amo\r\n",
+        "POST /charge HTTP/1.1\r\nHost: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n\
+         Content-Length: 20\r\n\r\n{\"amount\":",
+        "POST /charge HTTP/1.1\r\nHost: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n\
+         Transfer-Encoding: chunked\r\n\r\n5\r\n{\"amo\r\n",
     ]
     .into_iter()
     .enumerate()
@@ -81,7 +83,11 @@ fn half_a_request_never_arrives() {
         // this request.
         let _ = client.read_response("POST");
         assert_eq!(app.runs(), n, "{:?}", app.requests());
-        let whole = gate.send("POST /charge", &format!("Host: a{n}\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n"), "{}");
+        let whole = gate.send(
+            "POST /charge",
+            &format!("Host: a{n}\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n"),
+            "{}",
+        );
         assert_eq!(whole.summary(), format!("201 charge {}", n + 1));
     }
 }
@@ -599,7 +605,8 @@ fn an_upgrade_offer_does_not_bypass_the_key() {
     let gate = Gate::with_defaults(&app);
     for (n, protocol) in ["h2c", "websocket", "TLS/1.2"].into_iter().enumerate() {
         let offer = format!(
-            "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: {protocol}\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n"
+            "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: {protocol}\r\n\
+             HTTP2-Settings: AAMAAABkAAQAAP__\r\n"
         );
         assert_eq!(
             gate.keyed("/a", protocol, &offer, "{}").summary(),

@@ -109,7 +109,8 @@ fn the_application_sees_the_host_that_the_client_used() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
     for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
-        let forwarded = "X-Forwarded-Proto: https\r\nX-Forwarded-Host: www.shop.test\r\nX-Forwarded-For: 192.0.2.7\r\nX-Forwarded-For: 10.0.0.1\r\n";
+        let forwarded = "X-Forwarded-Proto: https\r\nX-Forwarded-Host: www.shop.test\r\n\
+            X-Forwarded-For: 192.0.2.7\r\nX-Forwarded-For: 10.0.0.1\r\n";
         gate.send("POST /form", &format!("Host: www.shop.test:8443\r\n{forwarded}{key}"), "a=1");
         let got = app.last();
         let headers = ["host", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-for"]
@@ -276,8 +277,10 @@ fn only_hop_by_hop_headers_are_removed() {
     });
     let gate = Gate::with(&app, "scope_headers = ['X-Shop']\n");
     for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
-        let hop = "Connection: keep-alive, X-Hop, Host, Content-Length, X-Shop, x-user, Authorization\r\nX-Hop: 1\r\nKeep-Alive: 5\r\nProxy-Connection: close\r\nTE: gzip\r\n";
-        let kept = "X-Shop: 7\r\nX-User: ann\r\nCookie: a=1\r\nX-Two: b\r\nX-Two: a\r\nX-Empty:\r\nX-Latin: caf\u{e9}\r\nAuthorization: Basic YTpi\r\n";
+        let hop = "Connection: keep-alive, X-Hop, Host, Content-Length, X-Shop, x-user, \
+            Authorization\r\nX-Hop: 1\r\nKeep-Alive: 5\r\nProxy-Connection: close\r\nTE: gzip\r\n";
+        let kept = "X-Shop: 7\r\nX-User: ann\r\nCookie: a=1\r\nX-Two: b\r\nX-Two: a\r\nX-Empty:\r\n\
+            X-Latin: caf\u{e9}\r\nAuthorization: Basic YTpi\r\n";
         let latin: Vec<u8> =
             format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n{hop}{kept}{key}\r\n")
                 .chars()
@@ -356,7 +359,8 @@ fn large_bodies_wait_on_the_disk() {
     let mut uploads = concurrently(12, |n| {
         let mut client = Connection::to(&gate.address);
         let head = format!(
-            "POST /upload HTTP/1.1\r\nHost: a\r\nIdempotency-Key: upload-{n}\r\nContent-Length: {SIZE}\r\n"
+            "POST /upload HTTP/1.1\r\nHost: a\r\nIdempotency-Key: upload-{n}\r\n\
+             Content-Length: {SIZE}\r\n"
         );
         client.send(format!("{head}Authorization: Basic YTpi\r\n\r\n")).unwrap();
         client.send(&part).unwrap();
@@ -544,7 +548,8 @@ fn trailers_pass() {
     let app = App::start(|request, conn| {
         let sum = request.trailers.trim().to_lowercase();
         conn.send(format!(
-            "HTTP/1.1 200 OK\r\nTrailer: X-Sum\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nbody\r\n0\r\nX-Sum: <{sum}>\r\n\r\n"
+            "HTTP/1.1 200 OK\r\nTrailer: X-Sum\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nbody\r\n\
+             0\r\nX-Sum: <{sum}>\r\n\r\n"
         ))
     });
     let gate = Gate::with_defaults(&app);
@@ -573,7 +578,8 @@ fn an_upgraded_connection_carries_anything() {
         assert!(request.header("connection").to_lowercase().contains("upgrade"), "{request:?}");
         assert_eq!(request.header("sec-websocket-key"), "dGhlIHNhbXBsZSBub25jZQ==");
         conn.send(
-            "HTTP/1.1 101 Switching\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Accept: x\r\n\r\nhi",
+            "HTTP/1.1 101 Switching\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+             Sec-WebSocket-Accept: x\r\n\r\nhi",
         )?;
         loop {
             let [byte] = conn.exactly::<1>()?;
@@ -582,7 +588,8 @@ fn an_upgraded_connection_carries_anything() {
     });
     let gate = Gate::with(&app, SHORT_TIMEOUT);
     let mut client = Connection::to(&gate.address);
-    let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
+    let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\n\
+        Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
     client
         .send(format!("GET /ws HTTP/1.1\r\nHost: a\r\n{upgrade}Sec-WebSocket-Version: 13\r\n\r\n"))
         .unwrap();

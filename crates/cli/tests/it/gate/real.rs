@@ -65,7 +65,8 @@ fn a_django_shop_works_behind_the_gate() {
     let order = |key: &str, item: &str| {
         let form = format!("csrfmiddlewaretoken={}&what={item}", page.text());
         let headers = format!(
-            "{tls}{key}Content-Type: application/x-www-form-urlencoded\r\nCookie: {cookie}\r\nOrigin: https://shop.test\r\n"
+            "{tls}{key}Content-Type: application/x-www-form-urlencoded\r\nCookie: {cookie}\r\n\
+             Origin: https://shop.test\r\n"
         );
         gate.send("POST /order", &headers, form).summary()
     };

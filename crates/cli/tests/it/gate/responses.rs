@@ -19,7 +19,8 @@ const PACKED: &[u8] =
 #[test]
 fn a_compressed_response_can_be_replayed() {
     let app = App::start(|_, conn| {
-        let headers = "Content-Encoding: gzip\r\nContent-Disposition: attachment\r\nVary: Accept-Encoding\r\n";
+        let headers = "Content-Encoding: gzip\r\nContent-Disposition: attachment\r\n\
+            Vary: Accept-Encoding\r\n";
         respond(conn, 200, headers, PACKED)
     });
     let gate = Gate::with_defaults(&app);
@@ -46,10 +47,12 @@ fn a_compressed_response_can_be_replayed() {
 #[test]
 fn a_replay_keeps_the_headers_of_the_application() {
     let app = App::start(|_, conn| {
-        let kept = "Content-Type: text/plain\r\nLocation: /orders/1\r\nETag: \"1\"\r\nX-Frame-Options: DENY\r\n\
-            Link: </a>\r\nLink: </b>\r\nContent-Security-Policy: default-src 'none'\r\nCache-Control: no-store\r\n";
+        let kept = "Content-Type: text/plain\r\nLocation: /orders/1\r\nETag: \"1\"\r\n\
+            X-Frame-Options: DENY\r\nLink: </a>\r\nLink: </b>\r\n\
+            Content-Security-Policy: default-src 'none'\r\nCache-Control: no-store\r\n";
         let left = "Set-Cookie: a=1\r\nSet-Cookie: b=2\r\nDate: Thu, 01 Jan 1970 00:00:00 GMT\r\n\
-            Traceparent: 00-1-1-01\r\nKeep-Alive: timeout=5\r\nConnection: X-Hop, keep-alive\r\nX-Hop: 1\r\n";
+            Traceparent: 00-1-1-01\r\nKeep-Alive: timeout=5\r\nConnection: X-Hop, keep-alive\r\n\
+            X-Hop: 1\r\n";
         respond(conn, 201, &format!("{kept}{left}"), "made")
     });
     let gate = Gate::with_defaults(&app);
@@ -125,7 +128,8 @@ fn with_cors() -> App {
         let mut headers = "Vary: Origin\r\n".to_owned();
         if allowed {
             headers += &format!(
-                "Access-Control-Allow-Origin: {origin}\r\nAccess-Control-Allow-Credentials: true\r\n"
+                "Access-Control-Allow-Origin: {origin}\r\n\
+                 Access-Control-Allow-Credentials: true\r\n"
             );
         }
         match request.operation() {
@@ -136,7 +140,8 @@ fn with_cors() -> App {
             _ => {}
         }
         if allowed {
-            headers += "Access-Control-Allow-Methods: POST\r\nAccess-Control-Allow-Headers: content-type\r\n";
+            headers += "Access-Control-Allow-Methods: POST\r\n\
+                Access-Control-Allow-Headers: content-type\r\n";
         }
         conn.send(format!("HTTP/1.1 204 No Content\r\n{headers}\r\n"))
     })
@@ -175,7 +180,8 @@ fn a_page_of_another_origin_can_read_every_response() {
     );
 
     let preflight = format!(
-        "Origin: {shop}\r\nAccess-Control-Request-Method: POST\r\nAccess-Control-Request-Headers: content-type,idempotency-key\r\n"
+        "Origin: {shop}\r\nAccess-Control-Request-Method: POST\r\n\
+         Access-Control-Request-Headers: content-type,idempotency-key\r\n"
     );
     let preflight = gate.send("OPTIONS /a", &preflight, "");
     let allowed = preflight.header("access-control-allow-headers").to_lowercase();
@@ -693,7 +699,10 @@ fn an_endless_response_is_streamed() {
     let app = App::start({
         let latch = latch.clone();
         move |_, conn| {
-            conn.send("HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n")?;
+            conn.send(
+                "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\
+                Transfer-Encoding: chunked\r\n\r\n",
+            )?;
             conn.send("9\r\ndata: 1\n\n\r\n")?;
             latch.wait();
             conn.send("9\r\ndata: 2\n\n\r\n0\r\n\r\n")

@@ -58,7 +58,8 @@ fn similar_forms_are_distinguished() {
     let send = |key: &str, boundary: &str, parts: &[String]| {
         let body = format!("{}--B--\r\n", parts.concat()).replace("--B", &format!("--{boundary}"));
         let headers = format!(
-            "Content-Type: multipart/form-data; boundary=\"{boundary}\"\r\nIdempotency-Key: {key}\r\n"
+            "Content-Type: multipart/form-data; boundary=\"{boundary}\"\r\n\
+             Idempotency-Key: {key}\r\n"
         );
         gate.send("POST /upload", &headers, body).summary()
     };

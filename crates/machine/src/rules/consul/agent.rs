@@ -301,7 +301,8 @@ impl Machine {
 
 fn unknown(subject: &str, id: &str) -> Rejection {
     let reason = format!(
-        "Unknown {subject} ID {id:?}. Ensure that the {subject} ID is passed, not the {subject} name."
+        "Unknown {subject} ID {id:?}. Ensure that the {subject} ID is passed, not the {subject} \
+         name."
     );
     RuleError::new(RuleErrorCode::NotFound, reason).into()
 }

@@ -449,7 +449,8 @@ impl Commit<'_> {
             // ends, and that must not fail.
             if is_listed && &*spec.id != SERF_CHECK && (is_full || old.len() >= OWN_CHECKS_MAX) {
                 let reason = format!(
-                    "too many checks: a service or a node can have {OWN_CHECKS_MAX}, the catalog {CHECKS_MAX}"
+                    "too many checks: a service or a node can have {OWN_CHECKS_MAX}, the catalog \
+                     {CHECKS_MAX}"
                 );
                 return Err(RuleError::new(RuleErrorCode::Quota, reason));
             }

@@ -241,7 +241,8 @@ impl Machine {
             (KeyVerb::CheckSession, Some(pair)) if pair.holder != op.session => {
                 let (current, expected) = (text(pair.holder), text(op.session));
                 format!(
-                    "failed session check for key {key:?}, current session {current:?} != {expected:?}"
+                    "failed session check for key {key:?}, current session {current:?} != \
+                     {expected:?}"
                 )
             }
             (KeyVerb::CheckIndex, Some(pair)) if pair.modified != op.index => {

@@ -128,7 +128,8 @@ impl AcquireParams<'_> {
         check_owner(self.owner_id)?;
         session_id("session", self.session)?;
         session_id("session_id", self.session_id)?;
-        let needs_ttl = "`session_id` is for the session that `ttl_ms` creates: name an existing one in `session`";
+        let needs_ttl = "`session_id` is for the session that `ttl_ms` creates: name an existing \
+            one in `session`";
         ensure(self.session_id == 0 || self.ttl_ms != 0, "session_id", needs_ttl)?;
         ensure(
             self.lock_delay_ms <= DELAY_MAX_MS,

@@ -47,7 +47,8 @@ pub(super) fn list<'a>(
             if protocol == LockProtocol::Zookeeper
                 && let Some(protected) = ancestors.first_protected(view, &cursor)
             {
-                // A page may end here, so the cursor must not reveal a name below the protected znode.
+                // A page may end here, so the cursor must not reveal a name below the protected
+                // znode.
                 return (format!("{}/{}", protected.trim_end_matches('/'), char::MAX), None);
             }
             let is_wanted = !request.waited || lock.waiter_count() > 0;

@@ -50,7 +50,8 @@ pub(super) fn check(it: &v1::ServiceRegisterRequest) -> Result<(), RuleError> {
     ensure(
         can_end,
         "check",
-        "specify a session or a check: otherwise the registry cannot notice that the instance is gone",
+        "specify a session or a check: otherwise the registry cannot notice that the instance is \
+         gone",
     )?;
     ensure(it.weight() <= 65_535, "weight", "a weight can be at most 65,535")?;
     session_id("session", it.session)?;

@@ -497,7 +497,8 @@ fn held_by_other(request: &v1::ServiceRegisterRequest, old: &Instance, now: LogT
     let by = if host.is_empty() { String::new() } else { format!(" by host `{host}`") };
     let (service, instance, since) = (&request.service, &request.instance, since_ms / 1_000);
     let reason = format!(
-        "instance `{instance}` of service `{service}` was registered {since} s ago{by}, at {address}:{port}"
+        "instance `{instance}` of service `{service}` was registered {since} s ago{by}, at \
+         {address}:{port}"
     );
     let refusal = RuleError::new(RuleErrorCode::Held, reason)
         .fact("token", old.token)

@@ -35,7 +35,8 @@ impl<'a> InstanceRef<'a> {
                 "registration {token} of instance `{instance}` of service `{service}` has ended"
             ),
             current => format!(
-                "token {token} of instance `{instance}` of service `{service}` is stale: it is registered under token {current}"
+                "token {token} of instance `{instance}` of service `{service}` is stale: it is \
+                 registered under token {current}"
             ),
         };
         Err(RuleError::new(RuleErrorCode::Fenced, reason)
@@ -58,7 +59,8 @@ impl<'a> InstanceRef<'a> {
     pub(super) fn session_ended(self, token: Revision) -> RuleError {
         let Self { service, instance, .. } = self;
         let reason = format!(
-            "the session of instance `{instance}` of service `{service}` has ended: register it again"
+            "the session of instance `{instance}` of service `{service}` has ended: register it \
+             again"
         );
         self.error(RuleErrorCode::NotFound, reason).fact("token", token)
     }

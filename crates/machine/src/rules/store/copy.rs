@@ -112,38 +112,56 @@ pub enum StoreProblem {
 /// Continues a sentence about the record store.
 impl fmt::Display for StoreProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const GIVE_UP: &str = "If the records are gone for good, `tenure store claim --accept-loss` lets their work run again";
+        const GIVE_UP: &str = "If the records are gone for good, `tenure store claim \
+            --accept-loss` lets their work run again";
         match self {
             Self::OtherCluster => write!(
                 f,
-                "it belongs to another cluster: give each cluster its own database or schema. If these members have lost their data, restore the cluster instead"
+                "it belongs to another cluster: give each cluster its own database or schema. If \
+                 these members have lost their data, restore the cluster instead"
             ),
             Self::NotClaimed => write!(
                 f,
-                "this restored cluster has not claimed it. If this cluster replaces the old one, run `tenure store claim`. That shuts the old one out, so a drill must use a copy of the database"
+                "this restored cluster has not claimed it. If this cluster replaces the old one, \
+                 run `tenure store claim`. That shuts the old one out, so a drill must use a copy \
+                 of the database"
             ),
             Self::OtherHistory => write!(
                 f,
-                "another copy of this cluster has written to it, such as a restore or members with other disk images, or a failover has lost this cluster's claim. If this cluster should have it, stop any other copy, and run `tenure store claim`"
+                "another copy of this cluster has written to it, such as a restore or members with \
+                 other disk images, or a failover has lost this cluster's claim. If this cluster \
+                 should have it, stop any other copy, and run `tenure store claim`"
             ),
             Self::Overwritten => write!(
                 f,
-                "a restored copy of this cluster has claimed it, and may have put older records over newer ones. If this cluster should have it, stop that copy, and restore the database to a time before its claim. Otherwise, `tenure store claim --accept-loss` accepts that keys which were deleted, corrected or extended since its backup are as they were then, so their work can run again. Choose that if the other copy has served real clients, whose keys an older database would lack"
+                "a restored copy of this cluster has claimed it, and may have put older records \
+                 over newer ones. If this cluster should have it, stop that copy, and restore the \
+                 database to a time before its claim. Otherwise, `tenure store claim \
+                 --accept-loss` accepts that keys which were deleted, corrected or extended since \
+                 its backup are as they were then, so their work can run again. Choose that if the \
+                 other copy has served real clients, whose keys an older database would lack"
             ),
             Self::Unverifiable => write!(
                 f,
-                "more than {EARLIER_MAX} later leaders have written to it, so it cannot be checked against this state: restore a newer backup of the cluster, or an older one of the database. If you are sure that it is the database that this cluster has always used, run `tenure store claim --accept-loss`"
+                "more than {EARLIER_MAX} later leaders have written to it, so it cannot be checked \
+                 against this state: restore a newer backup of the cluster, or an older one of the \
+                 database. If you are sure that it is the database that this cluster has always \
+                 used, run `tenure store claim --accept-loss`"
             ),
             Self::Detached => write!(
                 f,
-                "it was detached: restart the members without --record-store. To use a store again, give them an empty database, and run `tenure store claim`. To undo a mistaken `store detach`, keep the old database, and run `tenure store claim --accept-loss`"
+                "it was detached: restart the members without --record-store. To use a store \
+                 again, give them an empty database, and run `tenure store claim`. To undo a \
+                 mistaken `store detach`, keep the old database, and run `tenure store claim \
+                 --accept-loss`"
             ),
             Self::Empty => {
                 write!(f, "it is empty: correct --record-store, or restore the database. {GIVE_UP}")
             }
             Self::Behind => write!(
                 f,
-                "it lacks records that the members no longer have: connect to the current primary, or restore the database to a later time. {GIVE_UP}"
+                "it lacks records that the members no longer have: connect to the current primary, \
+                 or restore the database to a later time. {GIVE_UP}"
             ),
         }
     }

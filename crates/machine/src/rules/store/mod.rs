@@ -582,7 +582,8 @@ impl Commit<'_> {
                 "records from before the last claim may".to_owned()
             };
             let reason = format!(
-                "{subject} exist only in the record store, and their work would run again: keep the store, or give them up with `tenure store detach --accept-loss`"
+                "{subject} exist only in the record store, and their work would run again: keep \
+                 the store, or give them up with `tenure store detach --accept-loss`"
             );
             return Err(RuleError::new(RuleErrorCode::Conflict, reason));
         }

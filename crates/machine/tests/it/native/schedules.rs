@@ -89,7 +89,8 @@ pub(super) fn show(
             let v1::Schedule { state, skipped, job_id, last_run_state, failed_job_id, .. } =
                 reply.schedule?;
             format!(
-                "{state}: last=[{job_id} {last_run_state}] failed=[{failed_job_id}] skipped={skipped}"
+                "{state}: last=[{job_id} {last_run_state}] failed=[{failed_job_id}] \
+                 skipped={skipped}"
             )
         }
         ("ahead", [now]) => {
