@@ -172,7 +172,8 @@ fn resolve_verb<'a>(command: &Command, word: &'a str) -> Option<&'a str> {
 fn kind_named<'a>(cli: &'a Command, word: &str) -> Option<&'a Command> {
     let command =
         cli.find_subcommand(word).or_else(|| cli.find_subcommand(word.strip_suffix('s')?));
-    command.filter(|command| command.find_subcommand("list").is_some())
+    let verbs = ["list", "delete"];
+    command.filter(|command| verbs.iter().any(|verb| command.find_subcommand(verb).is_some()))
 }
 
 /// The arguments of this process, which hints repeat with a correction. All flags are kept, because

@@ -46,7 +46,9 @@ fn everything_that_can_be_listed_has_list_get_and_delete() {
                 .map(|word| command.find_subcommand(word).map(|it| it.get_name()))
                 .collect();
             // Sequences have no `delete`, because a recreated sequence would repeat its numbers.
-            let is_expected = (&*kind, words[0]) != ("sequence", "delete");
+            // Jobs are listed by `queue jobs`.
+            let exceptions = [("sequence", "delete"), ("job", "list")];
+            let is_expected = !exceptions.contains(&(&*kind, words[0]));
             assert!(
                 verbs.iter().all(|verb| *verb == verbs[0] && verb.is_some() == is_expected),
                 "{kind}: {verbs:?}"
@@ -120,6 +122,9 @@ fn a_wrong_guess_is_refused_with_the_right_command() {
         ("lock list ./job.sh", "`tenure lock -- list ...`"),
         ("once order-1 rm", "`tenure once rm order-1`"),
         ("lock x clear", "comes before the name"),
+        ("job list", "`tenure queue jobs`"),
+        ("list jobs", "`tenure queue jobs`"),
+        ("job put q x", "`tenure queue put QUEUE PAYLOAD`"),
         ("job release 5-0", "when its visibility ends"),
         ("counter create x 0", "`tenure counter add NAME`"),
         ("list queues", "`tenure queue list`"),
