@@ -149,18 +149,17 @@ impl Machine {
         batch: Batch,
         out: &mut ApplyOutput,
     ) -> Result<(), Fault> {
-        out.changes.clear();
-        out.replies.clear();
-        out.sessions.clear();
-        out.archived.clear();
-        out.changed_files.clear();
-        out.work = 0;
+        out.clear();
         self.check_entry(at, &batch)?;
+        let revision_before = self.revision;
+
         self.position = at;
-        let newest = self.revision;
         self.repay_work(batch.stamp.0 - self.stamp.0);
-        (self.stamp, self.wall, self.leaderless_ms) =
-            (batch.stamp, batch.wall, batch.leaderless_ms);
+        self.stamp = batch.stamp;
+        self.wall = batch.wall;
+        self.leaderless_ms = batch.leaderless_ms;
+
+        // Handle the new term and time first, so that the transactions see their effects.
         if self.has_writer_of_old_term() {
             self.system_commit(out, |commit| {
                 commit.end_writer();
@@ -171,16 +170,32 @@ impl Machine {
         self.end_due_waits(out);
         self.run_due(out);
         self.requests.drop_old(self.stamp, batch.txns.len());
-        let access = (self.access_revision(), self.access_mode());
+
+        // A transaction may take a permission away from a caller that is already waiting.
+        let access_before = (self.access_revision(), self.access_mode());
         self.objects.indexes.access.changed = AccessChanges::default();
+        self.apply_txns(&batch, out)?;
+        if access_before != (self.access_revision(), self.access_mode()) {
+            self.end_denied_waits(out);
+        }
+
+        self.record_entry(revision_before);
+        Ok(())
+    }
+
+    /// Runs the transactions of an entry in order.
+    fn apply_txns(&mut self, batch: &Batch, out: &mut ApplyOutput) -> Result<(), Fault> {
         for (number, txn) in (batch.origin.first..).zip(&batch.txns) {
-            let ticket = Ticket { member: batch.origin.member, boot: batch.origin.boot, number };
             self.check_system(txn)?;
-            if let Some(reply) = self.apply_txn(txn, ticket, out)
+
+            let ticket = Ticket { member: batch.origin.member, boot: batch.origin.boot, number };
+            let reply = self.apply_txn(txn, ticket, out);
+            if let Some(reply) = reply
                 && out.is_awaited(ticket)
             {
                 out.replies.push((ticket, reply));
             }
+
             if self.is_archiving_due(txn.namespace) {
                 self.system_commit(out, |commit| {
                     commit.archive_records(txn.namespace);
@@ -188,17 +203,23 @@ impl Machine {
                 });
             }
         }
-        if access != (self.access_revision(), self.access_mode()) {
-            self.end_denied_waits(out);
+        Ok(())
+    }
+
+    /// Remembers the times and the checksum of the entry that has just been applied.
+    fn record_entry(&mut self, revision_before: Revision) {
+        assert!(
+            self.revision >= revision_before,
+            "revision {} comes after {revision_before}",
+            self.revision
+        );
+        if self.revision > revision_before {
+            self.times.record(revision_before.next(), self.wall);
         }
-        assert!(self.revision >= newest, "revision {} comes after {newest}", self.revision);
-        if self.revision > newest {
-            self.times.record(newest.next(), self.wall);
-        }
+
         self.objects.indexes.recipe_locks.settle(Some(self.stamp));
         self.marks.record(self.stamp, self.revision);
-        self.sums.record(at.index);
-        Ok(())
+        self.sums.record(self.position.index);
     }
 
     /// Ends the waits of callers that have lost their permission, then serves the waiters that were
@@ -356,23 +377,25 @@ impl Machine {
     /// The reply to a waiter that has timed out.
     fn timeout_reply(&self, waiter: &Waiter) -> Result<OpReply, Rejection> {
         let waited_ms = self.stamp.0 - waiter.since.0;
-        let own = match &waiter.target {
-            WaitTarget::Lock(_) => None,
+
+        // For some calls, a timeout is not an error. A receive, for example, returns no jobs.
+        match &waiter.target {
+            WaitTarget::Lock(_) => {}
             WaitTarget::Call(logged) => {
-                logged.call.timeout_reply(self, waiter).map(|it| it.map(Into::into))
+                if let Some(result) = logged.call.timeout_reply(self, waiter) {
+                    return result.map(OpReply::from);
+                }
             }
-            // A receive that times out returns an empty list of jobs, not an error.
-            WaitTarget::Receive(waiting) => Some(Ok(waiting.reply_with(Vec::new(), waited_ms))),
-        };
-        if let Some(reply) = own {
-            return reply;
+            WaitTarget::Receive(receive) => return Ok(receive.reply_with(Vec::new(), waited_ms)),
         }
-        let on = &waiter.on[0];
-        let name = on.name();
-        if on.kind() == LOCKS {
-            let holder = self.locks.get(on).and_then(Lock::holder).cloned();
+
+        let queue = &waiter.on[0];
+        let name = queue.name();
+        if queue.kind() == LOCKS {
+            let holder = self.locks.get(queue).and_then(Lock::holder).cloned();
             return Err(Rejection::TimeoutWaiting { name: name.into(), waited_ms, holder });
         }
+
         let reason = format!("timed out after {waited_ms} ms waiting for `{}`", text(name));
         let refusal =
             RuleError::new(RuleErrorCode::TimeoutWaiting, reason).fact("name", text(name));
@@ -386,25 +409,17 @@ impl Machine {
         let Some(request) = txn.request.as_ref().filter(|request| !request.is_generated()) else {
             return self.apply_without_id(txn, ticket, out);
         };
-        let digest = txn.digest();
+
         let session = match request {
             RequestId::Session { session, .. } => Some(*session),
             RequestId::Uuid(_) | RequestId::Series { .. } => None,
         };
-        // Storing a request for deduplication takes memory, and a session-scoped request id also
-        // acknowledges that session's earlier replies. So the caller must be a known user who owns
-        // the session.
-        if self.access_mode() == AccessMode::On {
-            let principal = self.principal_ref(&txn.principal, txn.proof.as_ref());
-            let allowed = session.map_or_else(
-                || self.require_login(principal),
-                |id| self.may_use(principal, txn.namespace, id),
-            );
-            if let Err(denied) = allowed {
-                return Some(self.reply(Err(denied.into())));
-            }
+        if let Err(denied) = self.authorize_request_id(txn, session) {
+            return Some(self.reply(Err(denied)));
         }
-        let incarnation = session.and_then(|id| self.token_of(id));
+
+        // A retry gets the reply of its first attempt, or joins its wait.
+        let digest = txn.digest();
         match self.lookup_request(txn, request, digest) {
             Lookup::New => {}
             Lookup::Replied(reply) => return Some(reply),
@@ -420,46 +435,68 @@ impl Machine {
                 return None;
             }
         }
+
         // A permission denial is not stored for retries: the caller may be granted the permission
         // and try again.
         if let Err(denied) = self.authorize(txn) {
             return Some(self.reply(Err(denied)));
         }
+
+        // If the transaction ends the session of its request id, the reply cannot be stored.
+        let incarnation = session.and_then(|id| self.token_of(id));
         let (outcome, id_fits) = self.run(txn, Some(request), ticket, out);
-        // If the transaction has ended the session that its request id belongs to, the reply cannot
-        // be stored for retries.
-        let rememberable = id_fits && session.is_none_or(|id| self.token_of(id) == incarnation);
+        let can_remember = id_fits && session.is_none_or(|id| self.token_of(id) == incarnation);
+
         match outcome {
             TxnOutcome::Waiting(number) => {
-                if rememberable {
+                if can_remember {
                     self.requests.ensure_series(&txn.principal, request, txn.namespace, self.stamp);
                     self.requests.wait(&txn.principal, request, (txn.namespace, digest), number);
                 }
                 None
             }
             TxnOutcome::Replied(result) => {
-                // These errors are not stored for retries, because a retry may succeed.
-                let is_temporary = matches!(&result, Err(Rejection::Refused(reason))
-                    if matches!(reason.code, RuleErrorCode::Quota | RuleErrorCode::RateLimited))
-                    || result.as_ref().is_err_and(|it| it.needs_lookup() || it.is_held_back());
                 let reply = self.reply(result);
-                if rememberable
-                    && !is_temporary
-                    && self.has_capacity_for_reply(txn.namespace, &reply)
-                {
-                    self.requests.ensure_series(&txn.principal, request, txn.namespace, self.stamp);
-                    self.requests.remember_reply(
-                        &txn.principal,
-                        request,
-                        (txn.namespace, digest),
-                        &reply,
-                        self.stamp,
-                    );
-                    self.trim_replies(txn.namespace);
+                if can_remember {
+                    self.remember_reply(txn, request, digest, &reply);
                 }
                 Some(reply)
             }
         }
+    }
+
+    /// Checks that the caller is a known user, and owns the `session` of its request id. A stored
+    /// id takes memory, and an id in a session also acknowledges that session's earlier replies.
+    fn authorize_request_id(&self, txn: &Txn, session: Option<SessionId>) -> Result<(), Rejection> {
+        if self.access_mode() != AccessMode::On {
+            return Ok(());
+        }
+
+        let principal = self.principal_ref(&txn.principal, txn.proof.as_ref());
+        match session {
+            Some(id) => self.may_use(principal, txn.namespace, id)?,
+            None => self.require_login(principal)?,
+        }
+        Ok(())
+    }
+
+    /// Stores a reply for retries, unless a retry may fare better, or there is no memory for it.
+    fn remember_reply(&mut self, txn: &Txn, request: &RequestId, digest: [u8; 16], reply: &Reply) {
+        if reply.result.as_ref().is_err_and(is_temporary)
+            || !self.has_capacity_for_reply(txn.namespace, reply)
+        {
+            return;
+        }
+
+        self.requests.ensure_series(&txn.principal, request, txn.namespace, self.stamp);
+        self.requests.remember_reply(
+            &txn.principal,
+            request,
+            (txn.namespace, digest),
+            reply,
+            self.stamp,
+        );
+        self.trim_replies(txn.namespace);
     }
 
     /// Runs a transaction without remembering it.
@@ -484,8 +521,9 @@ impl Machine {
         {
             return Lookup::Refused(forgotten_with_session(*session));
         }
-        let (max_open, max_kept) =
-            (self.limit(Limit::SessionRequests), self.limit(Limit::OneShotRequests));
+
+        let max_open = self.limit(Limit::SessionRequests);
+        let max_kept = self.limit(Limit::OneShotRequests);
         self.requests.lookup(&txn.principal, request, digest, self.stamp, max_open, max_kept)
     }
 
@@ -506,20 +544,29 @@ impl Machine {
             Ok(cost) => cost,
             Err(rejection) => return (TxnOutcome::Replied(Err(rejection)), id_fits),
         };
+
         let branch = self.select_branch(txn, &txn.compares, &txn.then, &txn.otherwise);
         let ops = branch.ops;
         let before = self.footprint(txn.namespace);
         let mut commit = Commit::new(self, txn, ticket, out, branch.succeeded);
-        let outcome = commit.within_budget(ops, cost, |commit| commit.run(branch, true));
-        if outcome.is_err() && commit.keeps_changes {
+        let mut result =
+            commit.within_budget(ops, cost, |commit| commit.run(branch, Nesting::TopLevel));
+
+        // Even a refused call may have extended the retention of an idempotency record.
+        if result.is_err() && commit.keeps_changes {
             commit.finish();
-            return (TxnOutcome::Replied(outcome), id_fits);
+            return (TxnOutcome::Replied(result), id_fits);
         }
-        let outcome = outcome.and_then(|reply| {
-            id_fits = commit.enforce_limits(before, ops, request)?;
-            Ok(reply)
-        });
-        let outcome = match outcome {
+
+        // Only now is it known how much memory the operations need.
+        if result.is_ok() {
+            match commit.enforce_limits(before, ops, request) {
+                Ok(fits) => id_fits = fits,
+                Err(rejection) => result = Err(rejection.into()),
+            }
+        }
+
+        let outcome = match result {
             Ok(reply) => match commit.finish() {
                 Some(waiter) => TxnOutcome::Waiting(waiter),
                 None => {
@@ -542,6 +589,19 @@ impl Machine {
     }
 }
 
+/// Whether a retry of the rejected request may succeed.
+fn is_temporary(rejection: &Rejection) -> bool {
+    let is_over_limit = matches!(rejection, Rejection::Refused(error)
+        if matches!(error.code, RuleErrorCode::Quota | RuleErrorCode::RateLimited));
+    is_over_limit || rejection.needs_lookup() || rejection.is_held_back()
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Nesting {
+    TopLevel,
+    Nested,
+}
+
 enum TxnOutcome {
     Replied(Result<TxnReply, Rejection>),
     Waiting(WaiterNumber),
@@ -559,28 +619,34 @@ impl Commit<'_> {
         waiter.on
     }
 
-    /// Runs the operations of the branch that the compares selected. `top` is false for a nested
-    /// transaction.
-    fn run(&mut self, branch: Branch<'_>, top: bool) -> Result<TxnReply, Rejection> {
+    /// Runs the operations of the branch that the compares selected, until one is refused.
+    fn run(&mut self, branch: Branch<'_>, nesting: Nesting) -> Result<TxnReply, Rejection> {
         let Branch { succeeded, ops, nested, failed } = branch;
-        let alone = top && ops.len() == 1;
+        let alone = nesting == Nesting::TopLevel && ops.len() == 1;
         let mut nested = nested.into_iter();
         let mut results = Vec::with_capacity(ops.len());
         self.failed = failed;
+
         for (at, op) in ops.iter().enumerate() {
             let result = match op {
                 Op::Txn(_) => {
                     let branch = nested.next().expect("every nested transaction was decided");
-                    self.run(branch, false).map(OpReply::Txn)
+                    self.run(branch, Nesting::Nested).map(OpReply::Txn)
                 }
-                op => self.op(op, alone),
+                op => {
+                    self.alone = alone;
+                    self.op(op)
+                }
             };
-            self.meter.charge(if let Ok(OpReply::Call(reply)) = &result {
-                reply.encoded_len()
-            } else {
-                0
-            });
+
+            // Building a reply is work too.
+            let reply_bytes = match &result {
+                Ok(OpReply::Call(reply)) => reply.encoded_len(),
+                _ => 0,
+            };
+            self.meter.charge(reply_bytes);
             self.check_budget()?;
+
             match result {
                 Ok(result) => results.push(result),
                 Err(rejection) if alone => return Err(rejection),
@@ -590,12 +656,13 @@ impl Commit<'_> {
         Ok(TxnReply { succeeded, results })
     }
 
-    fn op(&mut self, op: &Op, alone: bool) -> Result<OpReply, Rejection> {
-        self.alone = alone;
+    /// Passes one operation to its rule.
+    fn op(&mut self, op: &Op) -> Result<OpReply, Rejection> {
         match op {
             Op::Put(put) => self.put(put),
             Op::Delete(delete) => Ok(self.delete(delete)),
             Op::Range(range) => Ok(OpReply::Range(self.range(range)?)),
+
             Op::SessionCreate(create) => self.session_create(create),
             Op::SessionEnd { session, token } => self.session_end(*session, *token),
             Op::SessionExpire { session, token, term } => {
@@ -604,11 +671,13 @@ impl Commit<'_> {
             Op::SessionCheckpoint { session, token, remaining_ms } => {
                 Ok(self.session_checkpoint(*session, *token, *remaining_ms))
             }
+
             Op::TreeConnect { session, secret, seen } => {
                 self.tree_connect(*session, *secret, *seen)
             }
             Op::Tree(write) => self.tree_write(write),
             Op::Consul(write) => self.consul_write(write),
+
             Op::Explain => self.explain(),
             Op::Require(condition) => self.require(condition),
             Op::Call(logged) => self.call(logged),
@@ -617,8 +686,9 @@ impl Commit<'_> {
                 self.apply_probe(probed);
                 Ok(OpReply::Done)
             }
+
             // The remaining operations cannot be undone, so each must be alone in its transaction.
-            _ if !alone => Err(Rejection::invalid(
+            _ if !self.alone => Err(Rejection::invalid(
                 "a system operation must be the only one of its transaction",
             )),
             Op::Compact { revision } => self.compact(*revision),
@@ -630,6 +700,7 @@ impl Commit<'_> {
                 self.m.cluster_version = self.m.cluster_version.max(*to);
                 Ok(OpReply::Done)
             }
+
             Op::SetLimit { limit, value } => self.set_limit(*limit, *value),
             Op::SetTokenKey { key } => Ok(self.set_token_key(key)),
             Op::CutHistory { namespace, revision } => {
@@ -640,6 +711,7 @@ impl Commit<'_> {
                 self.reclaim_memory(*bytes);
                 Ok(OpReply::Done)
             }
+
             Op::EndReceives { member, boot } => {
                 self.end_receives_at(*member, *boot);
                 Ok(OpReply::Done)
@@ -654,6 +726,7 @@ impl Commit<'_> {
             }
             Op::Store(op) => Ok(self.store_op(op).map(|()| OpReply::Done)?),
             Op::EndLogin { user, login, for_ms } => Ok(self.end_login(user, *login, *for_ms)),
+
             Op::MemberAdd { .. }
             | Op::MemberPromote { .. }
             | Op::MemberRemove { .. }

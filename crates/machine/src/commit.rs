@@ -14,7 +14,8 @@ use crate::entry::reply::{
 use crate::entry::request_id::RequestId;
 use crate::entry::rule_error::text;
 use crate::state::Machine;
-use crate::tables::locks::{HoldKey, Lock, LockHold, LockShape};
+use crate::tables::counts::Delta;
+use crate::tables::locks::{HoldKey, HoldMode, Lock, LockHold, LockShape};
 use crate::tables::meter::{Meter, written_bytes};
 use crate::tables::objects;
 use crate::tables::schema::{
@@ -65,6 +66,7 @@ pub(crate) enum Undo {
 }
 
 impl Undo {
+    /// Restores the old value in its table.
     fn undo(self, m: &mut Machine) {
         match self {
             Self::Session(id, old) => drop(m.sessions.set(id, old)),
@@ -200,21 +202,51 @@ impl<'a> Commit<'a> {
     /// Makes the changes final. Returns the waiter number if the transaction has started a wait.
     pub(crate) fn finish(mut self) -> Option<WaiterNumber> {
         self.push_lock_changes();
-        let Self { m, out, .. } = self;
-        out.work += self.meter.spent();
-        assert!(m.revision == self.base, "revision {} was taken twice", self.at);
+        self.out.work += self.meter.spent();
+
+        // Only a transaction that has changed something takes a revision.
+        assert!(self.m.revision == self.base, "revision {} was taken twice", self.at);
         if self.index > 0 {
-            m.revision = self.at;
+            self.m.revision = self.at;
         }
-        let ring_max = m.limit(Limit::RingChanges);
-        for change in &out.changes[self.changes_before..] {
-            m.sums.change(change);
-            if change.record.key()[0] == Space::Native as u8
-                && kind_of(change.record.key()).is_some_and(has_history)
-            {
-                m.ring_of(change.record.key()).push(change.clone(), ring_max);
+        self.add_to_history();
+        self.add_to_checksum();
+
+        // These effects could not be undone, so they have waited until now.
+        for session in self.ended {
+            self.m.requests.forget_session(session);
+        }
+        for (queue, succeeded) in self.ended_attempts {
+            self.m.objects.indexes.jobs.count_attempt(queue, succeeded);
+        }
+        for (number, waiter, result) in self.ended_waits {
+            self.m.reply_to_waiter(number, waiter, result, self.out);
+        }
+
+        if let Some(number) = self.new_wait {
+            self.m.sums.event([sum_event::WAIT_BEGAN, number, 0]);
+        }
+        self.new_wait
+    }
+
+    /// Keeps the changes of native objects for watchers that fall behind.
+    fn add_to_history(&mut self) {
+        let ring_max = self.m.limit(Limit::RingChanges);
+        for change in &self.out.changes[self.changes_before..] {
+            let key = change.record.key();
+            if key[0] == Space::Native as u8 && kind_of(key).is_some_and(has_history) {
+                self.m.ring_of(key).push(change.clone(), ring_max);
             }
         }
+    }
+
+    /// Adds all that has changed to the checksum with which members compare their states.
+    fn add_to_checksum(&mut self) {
+        let Self { m, out, .. } = self;
+        for change in &out.changes[self.changes_before..] {
+            m.sums.change(change);
+        }
+
         for event in &out.sessions[self.events_before..] {
             match event {
                 SessionEvent::Created { id, token, .. } => {
@@ -226,40 +258,26 @@ impl<'a> Commit<'a> {
                 SessionEvent::ExpiryDropped { .. } | SessionEvent::Checkpoint { .. } => {}
             }
         }
-        // An object may have been small in thousands of steps and large in the last, so it is only
+
+        // The undo log also names the objects and holds whose changes watchers do not see. An
+        // object may have been small in thousands of writes and large in the last, so it is only
         // hashed once.
         let mut hashed = BTreeMap::new();
-        for step in &self.undo {
-            match step {
+        for undo in &self.undo {
+            match undo {
                 Undo::Object(key, _) => {
                     let parts = || objects::checksum_parts(key, m.objects.any(key));
                     let [name, digest] = *hashed.entry(key).or_insert_with(parts);
                     m.sums.event([sum_event::OBJECT, name, digest]);
                 }
                 Undo::LockHold(key, at, _) => {
-                    let depth = m
-                        .locks
-                        .wide(key)
-                        .and_then(|wide| wide.holds.get(at))
-                        .map_or(0, |hold| hold.depth);
+                    let hold = m.locks.wide(key).and_then(|wide| wide.holds.get(at));
+                    let depth = hold.map_or(0, |hold| hold.depth);
                     m.sums.event([sum_event::LOCK_HOLD, at.0.0, u64::from(depth)]);
                 }
                 _ => {}
             }
         }
-        for session in self.ended {
-            m.requests.forget_session(session);
-        }
-        for (queue, succeeded) in self.ended_attempts {
-            m.objects.indexes.jobs.count_attempt(queue, succeeded);
-        }
-        for (number, waiter, result) in self.ended_waits {
-            m.reply_to_waiter(number, waiter, result, out);
-        }
-        if let Some(number) = self.new_wait {
-            m.sums.event([sum_event::WAIT_BEGAN, number, 0]);
-        }
-        self.new_wait
     }
 
     /// Undoes all changes.
@@ -338,8 +356,9 @@ impl<'a> Commit<'a> {
     /// Updates the owners of the key, and sends the change to watchers. Returns the old version.
     fn record_key_change(&mut self, change: Change) -> Option<Record> {
         self.keys_changed = true;
-        let (old, new) =
-            (change.before.as_ref().map(Record::meta).unwrap_or_default(), change.record.meta());
+
+        let old = change.before.as_ref().map(Record::meta).unwrap_or_default();
+        let new = change.record.meta();
         if old.owner != new.owner {
             let key = change.record.key();
             if old.owner != SessionId(0) && self.m.detach_key(old.owner, key, old.create_revision) {
@@ -355,6 +374,7 @@ impl<'a> Commit<'a> {
                 );
             }
         }
+
         let before = change.before.clone();
         self.push_change(change);
         before
@@ -409,7 +429,9 @@ impl<'a> Commit<'a> {
             succeeded: self.succeeded,
             target: new.target,
         };
-        let (number, bytes) = (self.m.waits.next, encoded(&waiter).len());
+        let bytes = encoded(&waiter).len();
+
+        let number = self.m.waits.next;
         self.m.waits.next += 1;
         let old = self.m.waits.set(number, Some(waiter));
         assert!(old.is_none(), "waiter {number} already exists");
@@ -507,14 +529,19 @@ impl<'a> Commit<'a> {
 
     /// Records that this revision is issued as a fencing token for the lock. A commit may do so
     /// only once per lock, unless the lock is granted in shared mode.
-    pub(crate) fn record_grant(&mut self, key: &ObjectKey, alone: bool) -> Result<(), Rejection> {
-        if self.granted_exclusively.contains(key) || (alone && self.granted.contains(key)) {
+    pub(crate) fn record_grant(
+        &mut self,
+        key: &ObjectKey,
+        mode: HoldMode,
+    ) -> Result<(), Rejection> {
+        let is_exclusive = mode == HoldMode::Exclusive;
+        if self.granted_exclusively.contains(key) || (is_exclusive && self.granted.contains(key)) {
             return Err(Rejection::invalid(format!(
                 "a transaction can grant lock `{}` only once",
                 text(key.name())
             )));
         }
-        let list = if alone { &mut self.granted_exclusively } else { &mut self.granted };
+        let list = if is_exclusive { &mut self.granted_exclusively } else { &mut self.granted };
         list.insert(key.clone());
         Ok(())
     }
@@ -606,13 +633,13 @@ impl<'a> Commit<'a> {
 impl Machine {
     /// Attaches a key to a session. Returns `true` if it was not attached before.
     fn attach_key(&mut self, id: SessionId, key: &[u8], created: Revision) -> bool {
-        self.objects.indexes.recipe_locks.update_key(key, id, created, true);
+        self.objects.indexes.recipe_locks.update_key(key, id, created, Delta::Add);
         self.sessions.attach(id, key)
     }
 
     /// Detaches a key from a session. Returns `true` if it was attached.
     fn detach_key(&mut self, id: SessionId, key: &[u8], created: Revision) -> bool {
-        self.objects.indexes.recipe_locks.update_key(key, id, created, false);
+        self.objects.indexes.recipe_locks.update_key(key, id, created, Delta::Remove);
         self.sessions.detach(id, key)
     }
 
@@ -630,6 +657,7 @@ impl Machine {
                 self.metrics.record_lock_wait(self.stamp.0 - waiter.since.0);
             }
         }
+
         let result =
             result.map(|reply| TxnReply { succeeded: waiter.succeeded, results: vec![reply] });
         self.sums.event([sum_event::WAIT_ENDED, number, u64::from(result.is_ok())]);
@@ -643,6 +671,7 @@ impl Machine {
                 self.stamp,
             );
         }
+
         // Usually there is one caller, and nothing is copied.
         let callers: Vec<Ticket> =
             waiter.callers.into_iter().filter(|caller| out.is_awaited(*caller)).collect();

@@ -127,59 +127,80 @@ impl Machine {
                 "the revision must be below 2^53, and not below the compacted one",
             ));
         }
+
         let mut m = Self::new();
-        (m.position, m.revision, m.cluster_version) =
-            (import.position, import.revision, supported_version());
-        (m.cluster, m.issuer) = (import.cluster, import.issuer);
+        m.position = import.position;
+        m.revision = import.revision;
+        m.cluster_version = supported_version();
+        m.cluster = import.cluster;
+        m.issuer = import.issuer;
         if import.compacted.0 > 0 {
             m.compact_floor = import.compacted.0 as i64;
         }
+
         for (id, ttl_ms) in std::mem::take(&mut import.leases) {
-            let create = SessionCreate {
-                id,
-                api: SessionApi::Etcd,
-                ttl_ms,
-                on_expire: OnExpire::Delete,
-                name: Box::default(),
-                metadata: Vec::new(),
-                secret: None,
-            };
-            let attrs = SessionAttrs {
-                create,
-                token: import.position.index.0,
-                index: 0,
-                created: LogTime(0),
-                principal: Box::default(),
-                namespace: NamespaceId::DEFAULT,
-            };
-            let session = Session::new(attrs);
-            if id == SessionId(0) || m.sessions.set(id, Some(session)).is_some() {
-                return Err(Rejection::invalid("a lease cannot have the id 0"));
-            }
+            m.import_lease(id, ttl_ms)?;
         }
-        import.access.take().into_iter().for_each(|access| m.put_global("", access));
-        std::mem::take(&mut import.users)
-            .into_iter()
-            .for_each(|(name, user)| m.put_global(&name, user));
-        std::mem::take(&mut import.roles)
-            .into_iter()
-            .for_each(|(name, role)| m.put_global(&name, role));
-        for (path, node) in std::mem::take(&mut import.znodes) {
-            m.objects.set(
-                &ObjectKey::of::<Znode>(NamespaceId::DEFAULT, path.as_bytes()),
-                Some(node.into_object()),
-            );
-        }
+        m.import_objects(&mut import);
+
         import.compact(import.compacted);
         m.keys = AllKeys::load(&import.records, import.compacted, &[])
             .ok_or_else(|| Rejection::invalid("a key has two versions with the same revision"))?;
+
+        // The history of native objects and the checksum begin with the new cluster.
         m.ring = ChangeRing::load(Vec::new(), m.revision.next());
         m.busy_ring = ChangeRing::busy(m.revision.next());
         m.sums = Checksums::new(m.position.index, 0);
+
         attach_keys(&mut m).map_err(|_| {
             Rejection::invalid("a key has a lease that does not exist, or a revision in the future")
         })?;
         Ok(m)
+    }
+
+    /// Creates the session for an etcd lease.
+    fn import_lease(&mut self, id: SessionId, ttl_ms: u64) -> Result<(), Rejection> {
+        if id == SessionId(0) {
+            return Err(Rejection::invalid("a lease cannot have the id 0"));
+        }
+
+        let create = SessionCreate {
+            id,
+            api: SessionApi::Etcd,
+            ttl_ms,
+            on_expire: OnExpire::Delete,
+            name: Box::default(),
+            metadata: Vec::new(),
+            secret: None,
+        };
+        let attrs = SessionAttrs {
+            create,
+            token: self.position.index.0,
+            index: 0,
+            created: LogTime(0),
+            principal: Box::default(),
+            namespace: NamespaceId::DEFAULT,
+        };
+        self.sessions.set(id, Some(Session::new(attrs)));
+        Ok(())
+    }
+
+    /// Moves the users, roles and znodes of `import` into the state.
+    fn import_objects(&mut self, import: &mut Import) {
+        if let Some(access) = import.access.take() {
+            self.put_global("", access);
+        }
+        for (name, user) in std::mem::take(&mut import.users) {
+            self.put_global(&name, user);
+        }
+        for (name, role) in std::mem::take(&mut import.roles) {
+            self.put_global(&name, role);
+        }
+
+        for (path, node) in std::mem::take(&mut import.znodes) {
+            let key = ObjectKey::of::<Znode>(NamespaceId::DEFAULT, path.as_bytes());
+            self.objects.set(&key, Some(node.into_object()));
+        }
     }
 
     fn put_global<T: Stored>(&mut self, name: &str, object: T) {

@@ -238,41 +238,41 @@ impl Machine {
 
     /// The locks, reservations, instances, znodes and waits of a session.
     pub fn session_resources(&self, id: SessionId) -> Vec<SessionResource> {
+        let mut resources = Vec::new();
+
         // Each grant is listed, because a session may hold several permits of a lock.
-        let locks = self.locks.locks_of(id).into_iter().flat_map(|key| {
-            let own = self.locks.get(&key).into_iter().flat_map(|lock| lock.holders_of(id));
-            let (native, name) = (key.native_key(), key.name().to_vec());
-            let resource = |token| SessionResource {
+        for key in self.locks.locks_of(id) {
+            let Some(lock) = self.locks.get(&key) else { continue };
+            resources.extend(lock.holders_of(id).map(|holder| SessionResource {
                 kind: ResourceKind::Lock,
-                key: native.clone(),
-                name: name.clone(),
-                token,
-            };
-            own.map(|holder| resource(holder.token)).collect::<Vec<_>>()
-        });
-        let held = self
-            .objects
-            .of_session(id)
-            .into_iter()
-            .filter_map(|key| held_by(&key, self.objects.any(&key)?));
-        let waits = self
-            .waits
-            .of_session(id)
-            .into_iter()
-            .filter_map(|number| self.waits.table.get(&number));
-        let queued = waits.flat_map(|waiter| &waiter.on).map(|queue| {
-            let kind = match queue.kind() {
-                Pool::KIND => ResourceKind::ReservationWait,
-                _ => ResourceKind::LockWait,
-            };
-            SessionResource {
-                kind,
-                key: queue.native_key(),
-                name: queue.name().to_vec(),
-                token: Revision(0),
+                key: key.native_key(),
+                name: key.name().to_vec(),
+                token: holder.token,
+            }));
+        }
+
+        for key in self.objects.of_session(id) {
+            let Some(object) = self.objects.any(&key) else { continue };
+            resources.extend(held_by(&key, object));
+        }
+
+        // A wait for several locks is listed once for each of them.
+        for number in self.waits.of_session(id) {
+            let Some(waiter) = self.waits.table.get(&number) else { continue };
+            for queue in &waiter.on {
+                let kind = match queue.kind() {
+                    Pool::KIND => ResourceKind::ReservationWait,
+                    _ => ResourceKind::LockWait,
+                };
+                resources.push(SessionResource {
+                    kind,
+                    key: queue.native_key(),
+                    name: queue.name().to_vec(),
+                    token: Revision(0),
+                });
             }
-        });
-        locks.chain(held).chain(queued).collect()
+        }
+        resources
     }
 
     /// Up to `max` live sessions with larger ids, in the order of ids.
@@ -336,17 +336,20 @@ impl Machine {
     ) -> Option<v1::LockAcquireReply> {
         let attrs = &self.sessions.get(session)?.attrs;
         let is_owner = |holder: &Holder| owner.is_empty() || *holder.owner == *owner.as_bytes();
+
         let (holder, slots, depth) = match self.locks.get(&lock_key(ns, name.as_bytes()))? {
             Lock::Plain(PlainLock { holder, .. }) => (holder, Vec::new(), 1),
             Lock::Wide(wide) => {
-                let own = wide
-                    .of_session(session)
-                    .filter(|(_, hold)| hold.is_live() && is_owner(&hold.holder));
-                let (_, hold) = own.last()?;
+                let holds = wide.of_session(session).map(|(_, hold)| hold);
+                let hold = holds.filter(|hold| hold.is_live() && is_owner(&hold.holder)).last()?;
                 (&hold.holder, hold.slots.clone(), hold.depth)
             }
         };
-        (holder.session == session && is_owner(holder)).then(|| v1::LockAcquireReply {
+        if holder.session != session || !is_owner(holder) {
+            return None;
+        }
+
+        Some(v1::LockAcquireReply {
             token: holder.token.0,
             session: session.0,
             session_token: attrs.token,
@@ -460,27 +463,24 @@ impl Machine {
 
 /// Describes an object that belongs to a session as a resource of that session.
 fn held_by(key: &ObjectKey, object: &Object) -> Option<SessionResource> {
-    let slashed = |key: &ObjectKey| {
-        key.name().iter().map(|&byte| if byte == 0 { b'/' } else { byte }).collect()
-    };
     let (kind, name, token) = match object {
-        Object::Instance(instance) => (ResourceKind::Instance, slashed(key), instance.token),
+        Object::Instance(instance) => {
+            // A zero byte separates the service from the instance.
+            let path = key.name().iter().map(|&byte| if byte == 0 { b'/' } else { byte });
+            (ResourceKind::Instance, path.collect(), instance.token)
+        }
         Object::Hold(hold) => (ResourceKind::Reservation, hold_path(key), hold.token),
         Object::Znode(node) => (ResourceKind::Znode, key.name().to_vec(), node.created),
-        Object::ConsulKey(pair) => {
-            // The permissions for keys apply to Consul's keys too.
-            let (key, name) =
-                (Key::new(Space::Keys, key.namespace(), key.name()), key.name().to_vec());
-            return Some(SessionResource {
-                kind: ResourceKind::ConsulKey,
-                key,
-                name,
-                token: pair.modified,
-            });
-        }
+        Object::ConsulKey(pair) => (ResourceKind::ConsulKey, key.name().to_vec(), pair.modified),
         _ => return None,
     };
-    Some(SessionResource { kind, key: key.native_key(), name, token })
+
+    // The key decides who may see the resource. Permissions for keys cover Consul's keys too.
+    let key = match object {
+        Object::ConsulKey(_) => Key::new(Space::Keys, key.namespace(), key.name()),
+        _ => key.native_key(),
+    };
+    Some(SessionResource { kind, key, name, token })
 }
 
 /// Reply lookup for callers whose log entries this member skipped by loading a snapshot.
@@ -540,9 +540,12 @@ impl Machine {
     /// The earliest log time at which a wait, lock or object is due. The leader must propose an
     /// entry then. `leaderless_ms` is the value that this entry will have.
     pub fn next_deadline(&self, leaderless_ms: u64) -> Option<LogTime> {
-        let (waits, objects) =
-            (self.waits.next_deadline(), self.objects.next_deadline(leaderless_ms));
-        waits.into_iter().chain(objects).chain(self.locks.next_deadline()).min()
+        let deadlines = [
+            self.waits.next_deadline(),
+            self.objects.next_deadline(leaderless_ms),
+            self.locks.next_deadline(),
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
     /// The earliest time of day at which an object is due. The leader must propose an entry when
@@ -589,7 +592,7 @@ impl Machine {
     /// If several namespaces have history, only the largest one is cut.
     fn compactable_by_memory(&self, percent: u64) -> Option<Op> {
         let Memory { used, history, soft, hard, .. } = self.memory();
-        let limit = [soft, hard].into_iter().find(|limit| *limit > 0);
+
         // Do not compact if the history is empty, or if the last compaction's memory has not been
         // reclaimed yet.
         if history == 0 || self.keys.has_reclaimable() {
@@ -598,22 +601,31 @@ impl Machine {
         if let Some(cut) = self.cut_by_quota() {
             return Some(cut);
         }
-        let limit = limit?;
+
+        let limit = [soft, hard].into_iter().find(|limit| *limit > 0)?;
         let allowed = (u128::from(limit) * u128::from(percent) / 100) as u64;
         let excess = history.saturating_sub(allowed);
-        let is_short = used > self.memory_limits.reclaim_threshold()? && history > limit / 64;
-        if let Some((namespace, most)) =
-            self.keys.largest_history().filter(|(_, most)| *most > self.ring.memory())
+        let is_worth_cutting = history > limit / 64;
+        let is_memory_short = used > self.memory_limits.reclaim_threshold()? && is_worth_cutting;
+
+        // One namespace's history must not cost the others theirs.
+        if let Some((namespace, largest)) = self.keys.largest_history()
+            && largest > self.ring.memory()
         {
-            let bytes = if is_short { excess.max(most / 2) } else { excess };
-            let revision = self.keys.cut_for(namespace, bytes).filter(|_| bytes > 0);
-            return revision.map(|revision| Op::CutHistory { namespace, revision });
+            let bytes = if is_memory_short { excess.max(largest / 2) } else { excess };
+            let revision = self.keys.cut_for(namespace, bytes)?;
+            return (bytes > 0).then_some(Op::CutHistory { namespace, revision });
         }
+
+        // Drop the same share of the revisions as the excess has of the bytes.
         let kept = self.revision.0 - self.keys.compacted().0;
-        let even = (u128::from(kept) * u128::from(excess)).div_ceil(u128::from(history)) as u64;
-        let step = if is_short { even.max(kept.div_ceil(2)) } else { even };
-        let to = i64::try_from(self.keys.compacted().0 + step).ok()?;
-        (step > 0).then_some(Op::Compact { revision: to })
+        let mut dropped =
+            (u128::from(kept) * u128::from(excess)).div_ceil(u128::from(history)) as u64;
+        if is_memory_short {
+            dropped = dropped.max(kept.div_ceil(2));
+        }
+        let revision = i64::try_from(self.keys.compacted().0 + dropped).ok()?;
+        (dropped > 0).then_some(Op::Compact { revision })
     }
 
     /// The compaction that caps a namespace's history (old key versions) at the size of its quota.

@@ -78,32 +78,47 @@ impl Machine {
                 "a clone needs its own cluster id, which cannot be zero",
             ));
         }
+
         self.snapshot_abort();
         self.begin_recovery();
         self.rollbacks = Rollbacks::default();
         self.release_store(revision);
+
         // Members go first: Consul's catalog keeps the node of a member whose session ends.
         self.members.clear();
         self.end_sessions_at(revision);
         self.objects.indexes.recipe_locks.settle(None);
+
+        // The old cluster may have issued more numbers since the backup.
         self.advance_numbers(revision.0.saturating_sub(self.gap).max(GAP_MIN));
+
         if let Some((cluster, issuer)) = identity {
-            (self.cluster, self.issuer) = (cluster, issuer);
-            // A replacement keeps them, so that its alarms ask for the backups to be started again.
+            self.cluster = cluster;
+            self.issuer = issuer;
+            // Only a replacement keeps the backups, so that its alarms ask for them to be
+            // restarted.
             self.backups.clear();
             self.detach_clone_from_store();
         }
+
         self.restored_at = revision;
+        self.drop_history_before(revision);
+        self.forget_token_key();
+
+        // The tokens of etcd's leases are log indexes, so the log skips ahead too.
+        self.position.index = Index(self.position.index.0.max(revision.0));
+        self.sums.event([sum_event::RESTORED, revision.0, self.cluster]);
+        self.sums.record(self.position.index);
+        Ok(self.position)
+    }
+
+    /// Compacts all history, so that an old watch or read fails instead of missing changes.
+    fn drop_history_before(&mut self, revision: Revision) {
         self.compact_floor = revision.0 as i64;
         self.keys.compact(revision);
         self.ring = ChangeRing::load(Vec::new(), revision);
         self.busy_ring = ChangeRing::busy(revision);
         self.marks = CompactionMarks::default();
-        self.forget_token_key();
-        self.position.index = Index(self.position.index.0.max(revision.0));
-        self.sums.event([sum_event::RESTORED, revision.0, self.cluster]);
-        self.sums.record(self.position.index);
-        Ok(self.position)
     }
 
     /// The revision at which this state began after its newest restore, or zero if it was never
@@ -117,9 +132,12 @@ impl Machine {
     fn end_sessions_at(&mut self, revision: Revision) {
         let waits: Vec<_> = self.waits.table.iter().map(|(number, _)| *number).collect();
         let sessions: Vec<_> = self.sessions.table.iter().map(|(id, _)| *id).collect();
+
         self.revision = Revision(revision.0 - 1);
-        let (system, mut out) = (Txn::default(), ApplyOutput::default());
+        let system = Txn::default();
+        let mut out = ApplyOutput::default();
         let mut commit = Commit::new(self, &system, Ticket::default(), &mut out, true);
+
         // Waits end first, or callers that are gone would be granted locks, attempts and jobs.
         for number in waits {
             let reason =
@@ -141,39 +159,18 @@ impl Machine {
         let now = self.revision;
         self.gap = self.gap.saturating_add(gap);
         self.first_znode_sequence = skip_names(self.first_znode_sequence, gap);
-        let numbered = self.objects.table.iter().filter_map(|(key, object)| {
-            let after = match object {
-                Object::IdempotencyRecord(it) => it.after_restore()?.into_object(),
-                Object::Sequence(it) => it.after_gap(gap).into_object(),
-                Object::Config(it) => Config::clone(it).after_gap(gap).into_object(),
-                Object::Pool(it) => {
-                    Pool { granted: it.granted.saturating_add(gap), ..**it }.into_object()
-                }
-                Object::Access(it) => it.after_gap(gap).into_object(),
-                Object::Znode(it) => {
-                    let [creations, version, acl_version] =
-                        [it.creations, it.version, it.acl_version]
-                            .map(|number| skip_names(number, gap));
-                    Znode { creations, version, acl_version, ..Znode::clone(it) }.into_object()
-                }
-                Object::Service(it) => Service { index: now, ..Service::clone(it) }.into_object(),
-                Object::CatalogService(it) => {
-                    CatalogService { modified: now, ..CatalogService::clone(it) }.into_object()
-                }
-                // The index of a read of one key must stay its `ModifyIndex`, because some clients
-                // use it for check-and-set.
-                Object::ConsulKey(it) => {
-                    let lock_index =
-                        if it.lock_index == 0 { 0 } else { it.lock_index.saturating_add(gap) };
-                    ConsulKey { modified: now, lock_index, ..ConsulKey::clone(it) }.into_object()
-                }
-                _ => return None,
-            };
-            Some((key.clone(), after))
-        });
-        for (key, after) in numbered.collect::<Vec<_>>() {
-            self.objects.set(&key, Some(after));
+
+        let objects = self.objects.table.iter();
+        let advanced: Vec<_> = objects
+            .filter_map(|(key, object)| {
+                let advanced = Self::object_after_gap(object, gap, now)?;
+                Some((key.clone(), advanced))
+            })
+            .collect();
+        for (key, object) in advanced {
+            self.objects.set(&key, Some(object));
         }
+
         // Keys of the lost period have vanished without tombstones. The catalog's index stays zero
         // until Consul's API is used.
         let catalog = (self.table_index(TableIndex::CATALOG) > 0).then_some(TableIndex::CATALOG);
@@ -183,6 +180,43 @@ impl Machine {
             let key = ObjectKey::of::<TableIndex>(NamespaceId::DEFAULT, table.as_bytes());
             self.objects.set(&key, Some(TableIndex { value: now.0 }.into_object()));
         }
+    }
+
+    /// The object with its counters advanced by `gap`, and its index at `now`. `None` if a restore
+    /// leaves the object as it is.
+    fn object_after_gap(object: &Object, gap: u64, now: Revision) -> Option<Object> {
+        Some(match object {
+            Object::IdempotencyRecord(record) => record.after_restore()?.into_object(),
+            Object::Sequence(sequence) => sequence.after_gap(gap).into_object(),
+            Object::Config(config) => Config::clone(config).after_gap(gap).into_object(),
+            Object::Pool(pool) => {
+                Pool { granted: pool.granted.saturating_add(gap), ..**pool }.into_object()
+            }
+            Object::Access(access) => access.after_gap(gap).into_object(),
+            Object::Znode(node) => Znode {
+                creations: skip_names(node.creations, gap),
+                version: skip_names(node.version, gap),
+                acl_version: skip_names(node.acl_version, gap),
+                ..Znode::clone(node)
+            }
+            .into_object(),
+
+            Object::Service(service) => {
+                Service { index: now, ..Service::clone(service) }.into_object()
+            }
+            Object::CatalogService(service) => {
+                CatalogService { modified: now, ..CatalogService::clone(service) }.into_object()
+            }
+            // The index of a read of one key must stay its `ModifyIndex`, because some clients use
+            // it for check-and-set.
+            Object::ConsulKey(pair) => {
+                let was_ever_locked = pair.lock_index > 0;
+                let lock_index =
+                    if was_ever_locked { pair.lock_index.saturating_add(gap) } else { 0 };
+                ConsulKey { modified: now, lock_index, ..ConsulKey::clone(pair) }.into_object()
+            }
+            _ => return None,
+        })
     }
 }
 

@@ -21,6 +21,7 @@ use crate::release::NextChange;
 use crate::state::{Machine, Position};
 use crate::tables::all_keys::AllKeys;
 use crate::tables::blocks::{BLOCK_FORMAT, RunningSnapshot, Section};
+use crate::tables::counts::Delta;
 use crate::tables::history::{ChangeRing, Checksums, CompactionMarks};
 use crate::tables::members::Members;
 use crate::tables::requests::RequestKey;
@@ -34,21 +35,14 @@ impl Machine {
     /// snapshot can run at a time.
     pub fn snapshot_begin(&mut self) -> Position {
         assert!(self.snapshot.is_none(), "one snapshot at a time");
+
+        // The large tables keep their present contents until the snapshot has written them.
         self.keys.pin(self.revision);
-        self.tables().into_iter().for_each(|table| table.begin());
-        let (mut marks, mut last) = (Vec::new(), (0, 0));
-        let marks_section = if NextChange::Format.is_in_force(self.cluster_version) {
-            Section::NextMarks
-        } else {
-            Section::Marks
-        };
-        for (stamp, revision) in self.marks.all() {
-            marks.varint(stamp.0 - last.0);
-            marks.varint(revision.0 - last.1);
-            if marks_section == Section::NextMarks {
-                last = (stamp.0, revision.0);
-            }
+        for table in self.tables() {
+            table.begin();
         }
+
+        // The rest is small enough to copy now.
         self.snapshot = Some(RunningSnapshot {
             section: Section::Header,
             at: self.revision,
@@ -56,12 +50,31 @@ impl Machine {
             header: self.header(),
             ring: self.ring.all().iter().cloned().collect(),
             ring_done: 0,
-            marks: (marks_section, marks),
+            marks: self.encode_marks(),
             members: self.members.section(),
             blocks: 0,
             sum: 0,
         });
         self.position
+    }
+
+    /// Encodes the compaction marks, and returns the section for their format. `NextMarks` stores
+    /// each mark as its distance from the previous one.
+    fn encode_marks(&self) -> (Section, Vec<u8>) {
+        let has_deltas = NextChange::Format.is_in_force(self.cluster_version);
+        let mut bytes = Vec::new();
+        let mut base_stamp = 0;
+        let mut base_revision = 0;
+
+        for (stamp, revision) in self.marks.all() {
+            bytes.varint(stamp.0 - base_stamp);
+            bytes.varint(revision.0 - base_revision);
+            if has_deltas {
+                base_stamp = stamp.0;
+                base_revision = revision.0;
+            }
+        }
+        (if has_deltas { Section::NextMarks } else { Section::Marks }, bytes)
     }
 
     /// The next block, of about `max_bytes`. `None` when the snapshot is complete.
@@ -111,6 +124,7 @@ impl Machine {
         ]
     }
 
+    /// Encodes the state that is in no table. `SnapshotLoader::read_header` is its mirror image.
     fn header(&self) -> Vec<u8> {
         let mut b = Vec::new();
         b.varint(self.position.index.0);
@@ -119,26 +133,33 @@ impl Machine {
         b.varint(self.stamp.0);
         b.varint(self.wall.0);
         b.varint(self.leaderless_ms);
+
         b.varint(u64::from(self.cluster_version));
         b.extend_from_slice(&self.cluster.to_le_bytes());
         b.extend_from_slice(&self.issuer);
         b.extend_from_slice(&self.sums.now().to_le_bytes());
+
         b.varint(self.keys.compacted().0);
         b.signed(self.compact_floor);
+
+        // Only a restored cluster has a gap.
         b.varint(self.gap);
         if self.gap > 0 {
             (self.restored_at, self.first_znode_sequence).write(&mut b);
         }
         self.recovery.write(&mut b);
         self.rollbacks.write(&mut b);
+
         b.varint(self.waits.next);
         b.varint(self.requests.next_order);
         b.varint(self.ring.floor().0);
+
         b.varint(self.limits.len() as u64);
         for (limit, value) in Limit::ALL.into_iter().zip(self.limits) {
             b.push(limit as u8);
             b.varint(value);
         }
+
         b.list(&self.keys.cuts(), |b, (namespace, compacted)| {
             b.varint(u64::from(namespace.0));
             b.varint(compacted.0);
@@ -162,6 +183,7 @@ impl Machine {
                 b.append(&mut running.header);
                 false
             }
+
             Section::Keys => {
                 self.keys.snapshot_slice(&mut running.cursor, running.at, max_bytes, b)
             }
@@ -172,18 +194,22 @@ impl Machine {
             Section::Locks => self.locks.held.write_slice(b, max_bytes, locks::write),
             Section::Waiters => self.waits.table.write_slice(b, max_bytes, waits::write),
             Section::Objects => self.objects.table.write_slice(b, max_bytes, objects::write),
+
             Section::OneShot => self.requests.one_shot.write_slice(b, max_bytes, requests::write),
             Section::Numbered => self.requests.numbered.write_slice(b, max_bytes, requests::write),
             Section::Acked => self.requests.acked.write_slice(b, max_bytes, write_pair),
             Section::Series => self.requests.series.write_slice(b, max_bytes, write_pair),
             Section::InSeries => self.requests.in_series.write_slice(b, max_bytes, requests::write),
+
             Section::Ring => running.write_ring(b, max_bytes),
             Section::Marks | Section::NextMarks => {
-                if running.section == running.marks.0 {
-                    b.append(&mut running.marks.1);
+                let (section, marks) = &mut running.marks;
+                if running.section == *section {
+                    b.append(marks);
                 }
                 false
             }
+
             Section::Members => {
                 b.append(&mut running.members);
                 false
@@ -320,36 +346,45 @@ impl SnapshotLoader {
         Ok(())
     }
 
+    /// Reads what `Machine::header` has written, in the same order.
     fn read_header(&mut self, r: &mut Reader<'_>) -> Result<(), DecodeError> {
         const SUBJECT: &str = "a header";
         let m = &mut self.machine;
         m.position = Position { index: Index(r.varint(SUBJECT)?), term: Term(r.varint(SUBJECT)?) };
         m.revision = Revision(r.varint(SUBJECT)?);
         m.stamp = LogTime(r.varint(SUBJECT)?);
-        (m.wall, m.leaderless_ms) = (WallTime(r.varint(SUBJECT)?), r.varint(SUBJECT)?);
-        let cluster_version = r.varint(SUBJECT)?;
-        m.cluster_version =
-            u16::try_from(cluster_version).ok().filter(|b| *b <= m.supported_version).ok_or(
-                DecodeError::UnknownNumber { subject: "cluster version", number: cluster_version },
-            )?;
+        m.wall = WallTime(r.varint(SUBJECT)?);
+        m.leaderless_ms = r.varint(SUBJECT)?;
+
+        let number = r.varint(SUBJECT)?;
+        m.cluster_version = match u16::try_from(number) {
+            Ok(version) if version <= m.supported_version => version,
+            _ => return Err(DecodeError::UnknownNumber { subject: "cluster version", number }),
+        };
         m.cluster = r.u64_fixed(SUBJECT)?;
         m.issuer = r.array(SUBJECT)?;
         m.sums = Checksums::new(m.position.index, r.u64_fixed(SUBJECT)?);
+
         self.compacted = Revision(r.varint(SUBJECT)?);
         m.compact_floor = r.signed(SUBJECT)?;
+
+        // Only a restored cluster has a gap.
         m.gap = r.varint(SUBJECT)?;
         if m.gap > 0 {
             (m.restored_at, m.first_znode_sequence) = Coded::read(r, SUBJECT)?;
         }
         m.recovery = Coded::read(r, SUBJECT)?;
         m.rollbacks = Coded::read(r, SUBJECT)?;
+
         m.waits.next = r.varint(SUBJECT)?;
         m.requests.next_order = r.varint(SUBJECT)?;
         self.ring_floor = Revision(r.varint(SUBJECT)?);
+
         for _ in 0..r.varint(SUBJECT)? {
             let limit = Limit::read(r, "a limit")?;
             m.limits[limit as usize - 1] = r.varint(SUBJECT)?;
         }
+
         self.cuts =
             r.list(SUBJECT, |r| Ok((NamespaceId(r.u32(SUBJECT)?), Revision(r.varint(SUBJECT)?))))?;
         m.work_debts = Vec::<(Box<str>, u64)>::read(r, SUBJECT)?.into_iter().collect();
@@ -357,12 +392,15 @@ impl SnapshotLoader {
             m.backups = Coded::read(r, SUBJECT)?;
             ensure_valid(!m.backups.is_empty(), SUBJECT)?;
         }
+
         if self.compacted > m.revision || self.cuts.iter().any(|(_, to)| *to > m.revision) {
             return Err(DecodeError::Malformed { subject: SUBJECT });
         }
         Ok(())
     }
 
+    /// Reads the next entry of a section into its table. A session, lock, waiter or object that
+    /// appears twice is an error.
     fn read_entry(&mut self, section: Section, r: &mut Reader<'_>) -> Result<(), DecodeError> {
         let m = &mut self.machine;
         match section {
@@ -378,15 +416,14 @@ impl SnapshotLoader {
             }
             Section::Waiters => {
                 let (number, waiter) = waits::read(r)?;
-                ensure_valid(
-                    number < m.waits.next && m.waits.set(number, Some(waiter)).is_none(),
-                    "a waiter",
-                )?;
+                ensure_valid(number < m.waits.next, "a waiter")?;
+                ensure_valid(m.waits.set(number, Some(waiter)).is_none(), "a waiter")?;
             }
             Section::Objects => {
                 let (key, object) = objects::read(r)?;
                 ensure_valid(m.objects.set(&key, Some(object)).is_none(), "an object")?;
             }
+
             Section::OneShot => {
                 let (id, request) = requests::read(r)?;
                 m.requests.set(RequestKey::OneShot(id), Some(request));
@@ -407,6 +444,7 @@ impl SnapshotLoader {
                 let (id, request) = requests::read(r)?;
                 m.requests.set(RequestKey::InSeries(id), Some(request));
             }
+
             Section::Ring => {
                 let record = Record::read(r, "a record")?;
                 let before = Option::read(r, "a change")?;
@@ -417,9 +455,11 @@ impl SnapshotLoader {
                 self.marks.push((LogTime(r.varint("a mark")?), Revision(r.varint("a mark")?)))
             }
             Section::NextMarks => {
+                // This format stores the distance from the previous mark.
                 let (stamp, revision) = self.marks.last().copied().unwrap_or_default();
-                let mut add = |last: u64| r.varint("a mark").map(|step| last.saturating_add(step));
-                self.marks.push((LogTime(add(stamp.0)?), Revision(add(revision.0)?)));
+                let stamp = stamp.0.saturating_add(r.varint("a mark")?);
+                let revision = revision.0.saturating_add(r.varint("a mark")?);
+                self.marks.push((LogTime(stamp), Revision(revision)));
             }
             Section::Header | Section::End => {}
         }
@@ -445,7 +485,7 @@ pub(crate) fn attach_keys(m: &mut Machine) -> Result<(), DecodeError> {
                 record.key(),
                 meta.owner,
                 meta.create_revision,
-                true,
+                Delta::Add,
             );
         }
     }
@@ -461,14 +501,16 @@ fn check_links(m: &Machine) -> Result<(), DecodeError> {
             "a lock of a live session",
         )?;
     }
+
     for (_, waiter) in m.waits.table.iter() {
         let lock = waiter.single_queue().filter(|on| on.kind() == LOCKS);
         // A free lock only has waiters if one of them also waits for other locks.
-        let held =
+        let is_blocked =
             m.waits.any_multi_queue_waiter() || lock.is_none_or(|lock| m.locks.get(lock).is_some());
-        let lives = waiter.session == SessionId(0) || m.sessions.get(waiter.session).is_some();
-        ensure_valid(held && lives, "a waiter of a live session at a held lock")?;
+        let is_alive = waiter.session == SessionId(0) || m.sessions.get(waiter.session).is_some();
+        ensure_valid(is_blocked && is_alive, "a waiter of a live session at a held lock")?;
     }
+
     let one_shot = m.requests.one_shot.iter().filter_map(|(_, r)| r.waiter());
     let numbered = m.requests.numbered.iter().filter_map(|(_, r)| r.waiter());
     let series = m.requests.in_series.iter().filter_map(|(_, r)| r.waiter());

@@ -46,24 +46,13 @@ pub enum SnapshotItem {
 }
 
 impl SnapshotItem {
-    /// Calls `part` for each item in a block.
-    pub fn for_each(block: &[u8], mut part: impl FnMut(Self)) -> Result<(), DecodeError> {
+    /// Calls `visit` for each item in a block.
+    pub fn for_each(block: &[u8], mut visit: impl FnMut(Self)) -> Result<(), DecodeError> {
         let mut r = Reader::new(block);
         match Section::read(&mut r)? {
-            Section::Header => {
-                const SUBJECT: &str = "a header";
-                let position =
-                    Position { index: Index(r.varint(SUBJECT)?), term: Term(r.varint(SUBJECT)?) };
-                let revision = Revision(r.varint(SUBJECT)?);
-                let [_stamp, wall, _leaderless_ms, _version] = [(); 4].map(|()| r.varint(SUBJECT));
-                let (wall, cluster) = (WallTime(wall?), r.u64_fixed(SUBJECT)?);
-                // Skip issuer and checksum.
-                r.take(16 + 8, SUBJECT)?;
-                let (compacted, _floor, gap) =
-                    (Revision(r.varint(SUBJECT)?), r.signed(SUBJECT)?, r.varint(SUBJECT)?);
-                let restored_at = Revision(if gap > 0 { r.varint(SUBJECT)? } else { 0 });
-                part(Self::State { position, revision, compacted, wall, cluster, restored_at });
-            }
+            Section::Header => visit(Self::read_state(&mut r)?),
+
+            // etcd's API only sees the default namespace.
             Section::Keys => {
                 let prefix = Key::new(Space::Keys, NamespaceId::DEFAULT, b"");
                 while !r.is_empty() {
@@ -71,27 +60,33 @@ impl SnapshotItem {
                     let record = Record::from_bytes(bytes)
                         .ok_or(DecodeError::Malformed { subject: "a record" })?;
                     if record.key().starts_with(prefix.as_bytes()) {
-                        part(Self::Key { at: block.len() - r.remaining() - bytes.len(), record });
+                        let at = block.len() - r.remaining() - bytes.len();
+                        visit(Self::Key { at, record });
                     }
                 }
             }
+
             Section::Sessions => {
                 while !r.is_empty() {
                     let session = sessions::read(&mut r)?;
                     let create = &session.attrs.create;
-                    let (id, api, ttl_ms, on_expire) =
-                        (create.id, create.api, create.ttl_ms, create.on_expire);
-                    part(Self::Session { id, api, ttl_ms, on_expire });
+                    visit(Self::Session {
+                        id: create.id,
+                        api: create.api,
+                        ttl_ms: create.ttl_ms,
+                        on_expire: create.on_expire,
+                    });
                 }
             }
+
             Section::Objects => {
                 while !r.is_empty() {
                     let (key, object) = objects::read(&mut r)?;
                     let name = || String::from_utf8_lossy(key.name()).into_owned();
                     match object {
-                        Object::Access(access) => part(Self::Access(access)),
-                        Object::User(user) => part(Self::User(name(), user)),
-                        Object::Role(role) => part(Self::Role(name(), role)),
+                        Object::Access(access) => visit(Self::Access(access)),
+                        Object::User(user) => visit(Self::User(name(), user)),
+                        Object::Role(role) => visit(Self::Role(name(), role)),
                         _ => {}
                     }
                 }
@@ -99,5 +94,25 @@ impl SnapshotItem {
             _ => {}
         }
         Ok(())
+    }
+
+    /// Reads the beginning of what `Machine::header` has written.
+    fn read_state(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        const SUBJECT: &str = "a header";
+        let position =
+            Position { index: Index(r.varint(SUBJECT)?), term: Term(r.varint(SUBJECT)?) };
+        let revision = Revision(r.varint(SUBJECT)?);
+        let [_stamp, wall, _leaderless_ms, _version] = [(); 4].map(|()| r.varint(SUBJECT));
+        let wall = WallTime(wall?);
+
+        let cluster = r.u64_fixed(SUBJECT)?;
+        let _issuer_and_checksum = r.take(16 + 8, SUBJECT)?;
+        let compacted = Revision(r.varint(SUBJECT)?);
+        let _compact_floor = r.signed(SUBJECT)?;
+
+        // Only a restored cluster has a gap.
+        let gap = r.varint(SUBJECT)?;
+        let restored_at = Revision(if gap > 0 { r.varint(SUBJECT)? } else { 0 });
+        Ok(Self::State { position, revision, compacted, wall, cluster, restored_at })
     }
 }

@@ -68,14 +68,11 @@ fn lock(format: u8, value: &[u8]) -> Option<WatchedValue> {
             Holder::read(&mut r, SUBJECT).ok()?,
             Some(PublishedValue::read(&mut r, SUBJECT).ok()?),
         ),
-        WIDE_FORMAT => {
-            let (permits, holds) = (r.u32(SUBJECT).ok()?, r.varint(SUBJECT).ok()?);
-            WatchedValue::SharedLock(SharedLock {
-                permits,
-                holds,
-                newest: Option::read(&mut r, SUBJECT).ok()?,
-            })
-        }
+        WIDE_FORMAT => WatchedValue::SharedLock(SharedLock {
+            permits: r.u32(SUBJECT).ok()?,
+            holds: r.varint(SUBJECT).ok()?,
+            newest: Option::read(&mut r, SUBJECT).ok()?,
+        }),
         _ => return None,
     })
 }
@@ -95,10 +92,11 @@ impl Machine {
         after: Option<&Key>,
         max: usize,
     ) -> (Vec<Record>, Option<Key>) {
+        // The kind of `after` says in which of the three tables the previous page has ended.
         let phase = after.and_then(|key| kind_of(key.as_bytes()));
-        let is_object = !matches!(phase, Some(SESSIONS | LOCKS));
         let mut page: Vec<Record> = Vec::new();
-        if is_object {
+
+        if !matches!(phase, Some(SESSIONS | LOCKS)) {
             page.extend(self.watched_objects(span, after).take(max));
         }
         if phase != Some(SESSIONS) && page.len() < max {
@@ -109,8 +107,9 @@ impl Machine {
             let after = after.filter(|_| phase == Some(SESSIONS));
             page.extend(self.watched_sessions(span, after).take(max - page.len()));
         }
-        let next =
-            page.last().filter(|_| page.len() == max).map(|last| Key::from_bytes(last.key()));
+
+        let is_full = page.len() == max;
+        let next = page.last().filter(|_| is_full).map(|last| Key::from_bytes(last.key()));
         (page, next)
     }
 

@@ -175,9 +175,13 @@ pub trait CallMessage {
 macro_rules! declare_changes {
     (
         in_transactions { $($name:ident($request:ident) = $number:literal: $($right:ident)*;)* }
-        alone { $($alone:ident($alone_request:ident) = $alone_number:literal: $($alone_right:ident)*;)* }
+        alone {
+            $($alone:ident($alone_request:ident) = $alone_number:literal: $($alone_right:ident)*;)*
+        }
     ) => {
-        declare_changes!(@all $($name($request) = $number;)* $($alone($alone_request) = $alone_number;)*);
+        declare_changes!(
+            @all $($name($request) = $number;)* $($alone($alone_request) = $alone_number;)*
+        );
 
         impl Call {
             /// Converts an operation of a transaction into a call. Returns the operation if it is
@@ -215,9 +219,14 @@ macro_rules! declare_changes {
             pub const PATHS: &[(&str, u64)] = &[$((<v1::$request as Method>::PATH, $number),)*];
 
             /// Decodes the call with this number from a message.
-            pub fn read(number: u64, message: Bytes) -> Result<(Self, CallEnvelope), prost::DecodeError> {
+            pub fn read(
+                number: u64,
+                message: Bytes,
+            ) -> Result<(Self, CallEnvelope), prost::DecodeError> {
                 match number {
-                    $($number => v1::$request::from_bytes(message).map(CallMessage::split_envelope),)*
+                    $($number => {
+                        v1::$request::from_bytes(message).map(CallMessage::split_envelope)
+                    })*
                     _ => unreachable!("no call has the number {number}"),
                 }
             }

@@ -22,7 +22,11 @@ pub(crate) trait Coded: Sized {
 
 /// Declares a struct that is encoded as its fields, in order.
 macro_rules! coded_struct {
-    ($(#[$meta:meta])* $vis:vis struct $name:ident as $subject:literal { $($(#[$field_meta:meta])* $field_vis:vis $field:ident: $kind:ty,)* }) => {
+    (
+        $(#[$meta:meta])* $vis:vis struct $name:ident as $subject:literal {
+            $($(#[$field_meta:meta])* $field_vis:vis $field:ident: $kind:ty,)*
+        }
+    ) => {
         $(#[$meta])*
         #[derive(Clone, Debug, PartialEq)]
         $vis struct $name { $($(#[$field_meta])* $field_vis $field: $kind,)* }
@@ -32,7 +36,10 @@ macro_rules! coded_struct {
                 $($crate::entry::coded::Coded::write(&self.$field, b);)*
             }
 
-            fn read(r: &mut $crate::entry::codec::Reader<'_>, _: &'static str) -> Result<Self, $crate::entry::codec::DecodeError> {
+            fn read(
+                r: &mut $crate::entry::codec::Reader<'_>,
+                _: &'static str,
+            ) -> Result<Self, $crate::entry::codec::DecodeError> {
                 Ok(Self { $($field: $crate::entry::coded::Coded::read(r, $subject)?,)* })
             }
         }
@@ -50,7 +57,10 @@ macro_rules! coded_enum {
         $(#[$meta])*
         #[derive(Clone, Debug, PartialEq)]
         $vis enum $name {
-            $($(#[$variant_meta])* $variant $(($kind))? $({ $($(#[$field_meta])* $field: $field_kind,)* })?,)*
+            $(
+                $(#[$variant_meta])*
+                $variant $(($kind))? $({ $($(#[$field_meta])* $field: $field_kind,)* })?,
+            )*
         }
 
         impl $name {
@@ -62,7 +72,10 @@ macro_rules! coded_enum {
         impl $crate::entry::coded::Coded for $name {
             fn write(&self, b: &mut Vec<u8>) {
                 match self {
-                    $(Self::$variant $(($crate::entry::coded::bound!(value, $kind)))? $({ $($field,)* })? => {
+                    $(Self::$variant
+                        $(($crate::entry::coded::bound!(value, $kind)))?
+                        $({ $($field,)* })?
+                    => {
                         b.push($number);
                         $(<$kind as $crate::entry::coded::Coded>::write(value, b);)?
                         $($($crate::entry::coded::Coded::write($field, b);)*)?
@@ -70,13 +83,19 @@ macro_rules! coded_enum {
                 }
             }
 
-            fn read(r: &mut $crate::entry::codec::Reader<'_>, _: &'static str) -> Result<Self, $crate::entry::codec::DecodeError> {
+            fn read(
+                r: &mut $crate::entry::codec::Reader<'_>,
+                _: &'static str,
+            ) -> Result<Self, $crate::entry::codec::DecodeError> {
                 match r.byte($subject)? {
                     $($number => Ok(Self::$variant
                         $((<$kind as $crate::entry::coded::Coded>::read(r, $subject)?))?
                         $({ $($field: $crate::entry::coded::Coded::read(r, $subject)?,)* })?
                     ),)*
-                    number => Err($crate::entry::codec::DecodeError::UnknownNumber { subject: $subject, number: u64::from(number) }),
+                    number => Err($crate::entry::codec::DecodeError::UnknownNumber {
+                        subject: $subject,
+                        number: u64::from(number),
+                    }),
                 }
             }
         }
@@ -137,7 +156,8 @@ macro_rules! coded_message_enums {
 
             fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
                 let number = i32::read(r, subject)?;
-                Self::try_from(number).map_err(|_| DecodeError::UnknownNumber { subject, number: number as u64 })
+                Self::try_from(number)
+                    .map_err(|_| DecodeError::UnknownNumber { subject, number: number as u64 })
             }
         })*
     };
@@ -163,7 +183,8 @@ macro_rules! coded_messages {
 
 coded_messages!(
     BackupStatus ClusterRestart
-    ConfigAt ConfigRollout EnqueuedJob NamespaceQuota NewJob QueueSettings ReceiveRequest RegisteredInstance
+    ConfigAt ConfigRollout EnqueuedJob NamespaceQuota NewJob QueueSettings ReceiveRequest
+    RegisteredInstance
     Schedule ScheduleAt ServiceInstance
 );
 

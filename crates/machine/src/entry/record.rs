@@ -153,7 +153,8 @@ impl Record {
 /// for every key.
 #[inline]
 fn take_number(rest: &mut &[u8]) -> u64 {
-    let (mut number, mut shift) = (0, 0);
+    let mut number = 0;
+    let mut shift = 0;
     loop {
         let byte = *rest.split_off_first().expect(CHECKED);
         number |= u64::from(byte & 0x7f) << shift;

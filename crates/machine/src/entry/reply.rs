@@ -107,7 +107,8 @@ impl OpReply {
     pub(crate) fn repeats_state(&self) -> bool {
         use tenure_wire::tenure::v1::idempotency_begin_reply::Result::Replay;
         let Self::Call(reply) = self else { return false };
-        matches!(&**reply, CallReply::IdempotencyBegin(reply) if matches!(reply.result, Some(Replay(_))))
+        let CallReply::IdempotencyBegin(reply) = &**reply else { return false };
+        matches!(reply.result, Some(Replay(_)))
     }
 }
 
@@ -442,6 +443,7 @@ impl fmt::Display for Rejection {
             Self::FutureRevision { current } => {
                 write!(f, "this revision is in the future; the newest is {current}")
             }
+
             Self::SessionNotFound { session } => write!(f, "session {session} does not exist"),
             Self::SessionExists { session } => write!(f, "session {session} already exists"),
             Self::SessionExpired { session } => write!(f, "session {session} has ended"),
@@ -450,6 +452,7 @@ impl fmt::Display for Rejection {
                 write!(f, "too many {subject}: the limit is {limit}; try again later")
             }
             Self::Mismatch => write!(f, "this request id was first used for a different request"),
+
             Self::Held { name, holder, waiters } => {
                 write!(
                     f,
@@ -485,6 +488,7 @@ impl fmt::Display for Rejection {
                     None => write!(f, ": the lock is free, its newest token was {newest}"),
                 }
             }
+
             Self::NotFound { subject, name } => {
                 write!(f, "{subject} `{}` does not exist", text(name))
             }
@@ -499,6 +503,7 @@ impl fmt::Display for Rejection {
                      run `tenure upgrade finish`"
                 )
             }
+
             Self::MemberExists { id, name, removed: true, .. } => {
                 write!(
                     f,
@@ -595,6 +600,16 @@ pub struct ApplyOutput {
 }
 
 impl ApplyOutput {
+    /// Removes the output of the previous entry, and keeps the buffers.
+    pub(crate) fn clear(&mut self) {
+        self.changes.clear();
+        self.replies.clear();
+        self.sessions.clear();
+        self.archived.clear();
+        self.changed_files.clear();
+        self.work = 0;
+    }
+
     /// Whether a caller at this member waits for the reply.
     pub(crate) fn is_awaited(&self, ticket: Ticket) -> bool {
         self.callers.is_none_or(|callers| callers == (ticket.member, ticket.boot))

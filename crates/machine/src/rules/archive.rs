@@ -105,7 +105,7 @@ impl RecordSlot {
         let slot = Self::new(key, stub, done, 0);
         let fingerprint = stub
             .fingerprint()
-            .and_then(|it| it.digest[..].try_into().ok())
+            .and_then(|fingerprint| fingerprint.digest[..].try_into().ok())
             .unwrap_or(slot.fingerprint);
         Some(Self {
             fingerprint,
@@ -120,8 +120,12 @@ impl RecordSlot {
     }
 
     pub(super) fn without_result(self) -> Self {
-        let (size, flags) = (self.size.min(SIZE_WITHOUT_RESULT), self.flags & !HAS_RESULT);
-        Self { retention_ms: self.key_retention_ms, size, flags, ..self }
+        Self {
+            retention_ms: self.key_retention_ms,
+            size: self.size.min(SIZE_WITHOUT_RESULT),
+            flags: self.flags & !HAS_RESULT,
+            ..self
+        }
     }
 
     /// The slot without what has expired by `now`.
@@ -145,7 +149,9 @@ impl RecordSlot {
                 || done.stored_result().not_retained.is_some())
     }
 
-    fn stub(&self, id: u64, algorithm: &str) -> IdempotencyRecord {
+    /// The finished record that stands in for this slot of `file`, so that rules need not read the
+    /// file. It lacks the note and the result's body, and its fingerprint is only a hash.
+    fn stub(&self, file: u64, algorithm: &str) -> IdempotencyRecord {
         let fingerprint = (!algorithm.is_empty()).then(|| v1::Fingerprint {
             algorithm: algorithm.to_owned(),
             digest: self.fingerprint.to_vec().into(),
@@ -157,11 +163,12 @@ impl RecordSlot {
             ..Default::default()
         };
         let archived = ArchivedResult {
-            file: id,
+            file,
             name: self.name,
             digest: self.result_digest,
             bytes: self.disk_bytes(),
         };
+
         IdempotencyRecord {
             attempt: self.attempt,
             number: self.number,
@@ -210,9 +217,10 @@ impl DoneRecord {
 
     /// Whether these are the bytes of the result.
     pub(super) fn has_result(&self, encoded: &[u8]) -> bool {
-        self.archived
-            .as_ref()
-            .map_or_else(|| *self.result == *encoded, |it| it.digest == result_digest(encoded))
+        match &self.archived {
+            Some(archived) => archived.digest == result_digest(encoded),
+            None => *self.result == *encoded,
+        }
     }
 }
 
@@ -274,27 +282,36 @@ impl Machine {
         record.is_some_and(|record| matches!(record.state, RecordState::Done(_)))
     }
 
+    /// Whether the operation uses a new key, which will need a record. Both branches of a nested
+    /// transaction count.
     fn op_adds_record(&self, txn: &Txn, op: &Op) -> bool {
-        match op {
+        let call = match op {
             Op::Txn(sub) => {
-                sub.then.iter().chain(&sub.otherwise).any(|op| self.op_adds_record(txn, op))
-            }
-            Op::Call(logged) => match &logged.call {
-                Call::IdempotencyBegin(v1::IdempotencyBeginRequest { scope, key, .. })
-                | Call::IdempotencyOnce(v1::IdempotencyOnceRequest { scope, key, .. }) => self
-                    .live_record(txn.namespace, &RecordName::new(scope, key), &txn.lookups)
-                    .unwrap_or_default()
-                    .is_none(),
-                Call::JobEnqueue(it) => it
-                    .jobs
+                return sub
+                    .then
                     .iter()
-                    .filter_map(|job| WorkKey::of_job(&it.queue, job))
-                    .any(|key| self.is_new_key(txn, &key)),
-                Call::Reserve(it) => {
-                    WorkKey::of_reservation(it).is_some_and(|key| self.is_new_key(txn, &key))
-                }
-                _ => false,
-            },
+                    .chain(&sub.otherwise)
+                    .any(|op| self.op_adds_record(txn, op));
+            }
+            Op::Call(logged) => &logged.call,
+            _ => return false,
+        };
+
+        match call {
+            Call::IdempotencyBegin(v1::IdempotencyBeginRequest { scope, key, .. })
+            | Call::IdempotencyOnce(v1::IdempotencyOnceRequest { scope, key, .. }) => {
+                let record =
+                    self.live_record(txn.namespace, &RecordName::new(scope, key), &txn.lookups);
+                !matches!(record, Ok(Some(_)))
+            }
+            Call::JobEnqueue(enqueue) => {
+                let mut keys =
+                    enqueue.jobs.iter().filter_map(|job| WorkKey::of_job(&enqueue.queue, job));
+                keys.any(|key| self.is_new_key(txn, &key))
+            }
+            Call::Reserve(reserve) => {
+                WorkKey::of_reservation(reserve).is_some_and(|key| self.is_new_key(txn, &key))
+            }
             _ => false,
         }
     }
@@ -332,9 +349,11 @@ impl Commit<'_> {
             Some(RecordState::Open(open)) => open.corrects.as_deref(),
             _ => record.as_ref(),
         };
-        let stub = finished.filter(|it| it.archived().is_some());
-        self.change_row(key, stub, record.as_ref().is_some_and(|it| it.archived().is_none()));
+        let stub = finished.filter(|record| record.archived().is_some());
+        let is_in_memory = record.as_ref().is_some_and(|record| record.archived().is_none());
+        self.change_row(key, stub, is_in_memory);
         self.set_slot(key, stub);
+
         match record.filter(|record| record.archived().is_none()) {
             Some(record) => self.put_object(key, record),
             None => self.remove_object(key),
@@ -350,7 +369,8 @@ impl Commit<'_> {
                 .slots
                 .iter()
                 .filter_map(|slot| if slot.name == old.name { new } else { Some(*slot) });
-            let (slots, algorithms): (Vec<_>, _) = (slots.collect(), file.algorithms.clone());
+            let slots: Vec<_> = slots.collect();
+            let algorithms = file.algorithms.clone();
             self.set_file(&file_key(key.namespace(), id), &slots, algorithms);
         }
     }
@@ -380,42 +400,41 @@ impl Commit<'_> {
 
     /// Moves the oldest finished records of a namespace into a new file. It cannot be undone.
     pub(crate) fn archive_records(&mut self, namespace: NamespaceId) {
-        let keys: Vec<_> = self
-            .m
-            .objects
-            .indexes
-            .records
-            .pending(namespace)
-            .take(FILE_RECORDS_MAX)
-            .cloned()
-            .collect();
-        let (mut slots, mut algorithms, mut encoded) =
-            (Vec::new(), Vec::<Box<str>>::new(), Vec::new());
+        let pending = self.m.objects.indexes.records.pending(namespace);
+        let keys: Vec<_> = pending.take(FILE_RECORDS_MAX).cloned().collect();
+
+        let mut slots = Vec::new();
+        let mut algorithms = Vec::<Box<str>>::new();
+        let mut encoded = Vec::new();
         let mut bytes = 0;
         for key in keys {
+            if bytes >= *FILE_BYTES.end() {
+                break;
+            }
             let record =
                 self.m.objects.shared::<IdempotencyRecord>(&key).expect("it is indexed").clone();
             let RecordState::Done(done) = &record.state else {
                 unreachable!("only finished records are pending")
             };
+
+            // A slot names its fingerprint's algorithm by a one-byte index into the file's list.
             let algorithm = record.fingerprint().unwrap_or_default().algorithm;
             let position = algorithms
                 .iter()
                 .position(|known| **known == algorithm)
                 .unwrap_or(algorithms.len());
-            let Some(number) = u8::try_from(position).ok().filter(|_| bytes < *FILE_BYTES.end())
-            else {
-                break;
-            };
+            let Ok(number) = u8::try_from(position) else { break };
             if position == algorithms.len() {
                 algorithms.push(algorithm.into());
             }
+
             let slot = RecordSlot::new(&key, &record, done, number);
             bytes += slot.disk_bytes();
             slots.push(slot);
             self.set_object_silently(&key, None);
             encoded.push(FinishedRecord { name: slot.name, key, record }.encode());
         }
+
         slots.sort_unstable_by_key(|slot| slot.name);
         self.set_file(&file_key(namespace, self.at.0), &slots, algorithms);
         self.out.archived.push((self.at.0, encoded));
@@ -503,7 +522,8 @@ impl FinishedRecord {
     /// Reverses [`Self::split`].
     pub(super) fn join(record: &[u8], result: Option<&[u8]>) -> Option<Self> {
         let record = Self::decode(record)?;
-        let Some(result) = result.filter(|it| v1::IdempotencyResult::decode(*it).is_ok()) else {
+        let Some(result) = result.filter(|bytes| v1::IdempotencyResult::decode(*bytes).is_ok())
+        else {
             return Some(record);
         };
         let joined = DoneRecord { result: result.into(), ..record.done().clone() };
@@ -611,7 +631,9 @@ impl RecordRef {
     }
 
     fn find(self, attempt: u64, records: &[FinishedRecord]) -> Option<&FinishedRecord> {
-        records.iter().find(|it| it.name == self.name && it.record.attempt.0 == attempt)
+        records
+            .iter()
+            .find(|finished| finished.name == self.name && finished.record.attempt.0 == attempt)
     }
 
     /// Completes the message of a stub. If `records` lacks the record, the message says that the
@@ -625,7 +647,8 @@ impl RecordRef {
         let Some(found @ FinishedRecord { key, record, .. }) = self.find(message.attempt, records)
         else {
             message.result.get_or_insert_default().not_retained = Some(Default::default());
-            (message.fingerprint, message.effect_key) = (None, String::new());
+            message.fingerprint = None;
+            message.effect_key.clear();
             return;
         };
         message.result = Some(found.result(self.is_retained));
@@ -636,7 +659,7 @@ impl RecordRef {
         message.effect_key = record.effect_key(key, machine);
     }
 
-    /// Completes a reply, or fails if its result is lost.
+    /// Fills in the parts of a reply that were on disk. Fails if its result is lost.
     fn resolve_call(
         self,
         reply: &mut CallReply,
@@ -645,22 +668,26 @@ impl RecordRef {
     ) -> Result<(), RuleError> {
         let (result, failed, attempt) = match reply {
             CallReply::IdempotencyBegin(v1::IdempotencyBeginReply {
-                result: Some(BeginResult::Replay(it)),
+                result: Some(BeginResult::Replay(replay)),
                 ..
             }) => {
-                if let Some(found) = self.find(it.attempt, records) {
-                    it.result = Some(found.result(self.is_retained));
-                    it.first_seen_ms += found.duration_ms();
-                    it.note = found.record.note.to_string();
+                if let Some(found) = self.find(replay.attempt, records) {
+                    replay.result = Some(found.result(self.is_retained));
+                    replay.first_seen_ms += found.duration_ms();
+                    replay.note = found.record.note.to_string();
                 }
-                (&it.result, it.failed, it.attempt)
+                (&replay.result, replay.failed, replay.attempt)
             }
-            CallReply::IdempotencyOnce(v1::IdempotencyOnceReply { record: Some(it), .. }) => {
-                self.resolve(it, records, machine);
-                (&it.result, it.state == "failed", it.attempt)
+            CallReply::IdempotencyOnce(v1::IdempotencyOnceReply {
+                record: Some(record), ..
+            }) => {
+                self.resolve(record, records, machine);
+                (&record.result, record.state == "failed", record.attempt)
             }
             _ => return Ok(()),
         };
+
+        // Without the result, the caller must still learn that the work has run, and how it ended.
         let Some(result) = result.as_ref().filter(|result| result.not_retained.is_some()) else {
             return Ok(());
         };
@@ -699,9 +726,9 @@ impl Reply {
         let stored = self
             .record_refs()
             .into_iter()
-            .filter(|it| machine.is_in_store(it.file))
-            .map(|it| it.name);
-        stored.filter(|name| records.iter().all(|it| it.name != *name)).collect()
+            .filter(|reference| machine.is_in_store(reference.file))
+            .map(|reference| reference.name);
+        stored.filter(|name| records.iter().all(|record| record.name != *name)).collect()
     }
 
     /// Whether this is the reply to a single call. If that call replays a result, an error may
@@ -712,32 +739,40 @@ impl Reply {
 
     /// Replaces all references. A record that is not among `records` counts as lost.
     pub fn resolve(&mut self, records: &[FinishedRecord], machine: &Machine) {
-        fn resolve(
-            results: &mut [OpReply],
-            records: &[FinishedRecord],
-            machine: &Machine,
-        ) -> Option<RuleError> {
-            let mut lost = None;
-            for result in results {
-                if let OpReply::Txn(nested) = result {
-                    lost = resolve(&mut nested.results, records, machine).or(lost);
-                } else if let OpReply::Call(reply) = result
-                    && let Some(reference) = RecordRef::of_call(reply)
-                {
-                    lost = reference
-                        .resolve_call(Arc::make_mut(reply), records, machine)
-                        .err()
-                        .or(lost);
-                }
-            }
-            lost
-        }
-        let is_single = self.is_of_single_call();
+        let is_single_call = self.is_of_single_call();
         let Ok(reply) = &mut self.result else { return };
-        match resolve(&mut reply.results, records, machine) {
-            Some(lost) if is_single => self.result = Err(lost.into()),
-            Some(_) => reply.results = vec![OpReply::ResultNotRetained],
-            None => {}
+        let Err(lost) = Self::resolve_results(&mut reply.results, records, machine) else { return };
+
+        // An error would wrongly say that the other operations of a transaction had no effect.
+        if is_single_call {
+            self.result = Err(lost.into());
+        } else {
+            reply.results = vec![OpReply::ResultNotRetained];
         }
+    }
+
+    /// Resolves all of `results`, including nested ones. Returns the error of the last lost one.
+    fn resolve_results(
+        results: &mut [OpReply],
+        records: &[FinishedRecord],
+        machine: &Machine,
+    ) -> Result<(), RuleError> {
+        let mut outcome = Ok(());
+        for result in results {
+            let resolved = match result {
+                OpReply::Txn(nested) => {
+                    Self::resolve_results(&mut nested.results, records, machine)
+                }
+                OpReply::Call(reply) => {
+                    let Some(reference) = RecordRef::of_call(reply) else { continue };
+                    reference.resolve_call(Arc::make_mut(reply), records, machine)
+                }
+                _ => continue,
+            };
+            if resolved.is_err() {
+                outcome = resolved;
+            }
+        }
+        outcome
     }
 }

@@ -48,7 +48,10 @@ impl Rule for v1::BackupReportRequest {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::BackupReportReply, Rejection> {
-        let (now_ms, backups) = (commit.m.wall.0, &mut commit.m.backups);
+        let now_ms = commit.m.wall.0;
+        let backups = &mut commit.m.backups;
+
+        // The first report adds a backup to the list, which is sorted by name.
         let at = backups.partition_point(|backup| backup.name < self.name);
         if backups.get(at).is_none_or(|backup| backup.name != self.name) {
             let reason =
@@ -64,16 +67,20 @@ impl Rule for v1::BackupReportRequest {
                 },
             );
         }
+
         let backup = &mut backups[at];
         if let Some(lag_ms) = self.lag_ms {
             backup.stored_unix_ms = now_ms.saturating_sub(lag_ms);
         }
-        (backup.lag_ms, backup.error) =
-            (self.lag_ms.map(|ms| ms.max(self.worst_lag_ms)), self.error.clone());
+        backup.lag_ms = self.lag_ms.map(|ms| ms.max(self.worst_lag_ms));
+        backup.error.clone_from(&self.error);
+
+        // Only a report that follows a verification has this field. It is empty after a success.
         if let Some(error) = &self.verification_error {
             backup.verification_error.clone_from(error);
-            backup.verified_unix_ms =
-                if error.is_empty() { now_ms } else { backup.verified_unix_ms };
+            if error.is_empty() {
+                backup.verified_unix_ms = now_ms;
+            }
         }
         Ok(v1::BackupReportReply::default())
     }

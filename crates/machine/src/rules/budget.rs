@@ -61,48 +61,40 @@ enum BudgetClass {
 
 /// The class of a transaction that runs these operations. Only a single operation can be exempt.
 fn budget_class(ops: &[Op]) -> BudgetClass {
+    use BudgetClass::{Limited, NeverRefused, Unlimited};
+
     let op = match ops {
         [op] => op,
         // A ZooKeeper client closes its session. The empty write only checks its connection.
         [Op::Tree(write), end @ Op::SessionEnd { .. }] if write.changes.is_empty() => end,
-        _ => return BudgetClass::Limited,
+        _ => return Limited,
     };
-    let is_exempt = match op {
-        Op::Put(_) | Op::Range(_) | Op::Txn(_) | Op::Explain | Op::Require(_) => false,
-        Op::SessionCreate(_) | Op::TreeConnect { .. } => false,
+
+    match op {
+        Op::Put(_) | Op::Range(_) | Op::Txn(_) | Op::Explain | Op::Require(_) => Limited,
+        Op::SessionCreate(_) | Op::TreeConnect { .. } => Limited,
         Op::Call(logged) => match &logged.call {
-            Call::ServiceHeartbeat(_) | Call::ServiceDrain(_) | Call::PoolResize(_) => {
-                return BudgetClass::Unlimited;
-            }
-            call => call.only_finalizes() || matches!(call, Call::UserDelete(_)),
+            Call::ServiceHeartbeat(_) | Call::ServiceDrain(_) | Call::PoolResize(_) => Unlimited,
+            Call::UserDelete(_) => NeverRefused,
+            call if call.only_finalizes() => NeverRefused,
+            _ => Limited,
         },
-        Op::Tree(write) => matches!(write.changes[..], [TreeChange::Delete { .. }]),
+        Op::Tree(write) => match write.changes[..] {
+            [TreeChange::Delete { .. }] => NeverRefused,
+            _ => Limited,
+        },
         Op::Consul(write) => match &write.ops[..] {
-            // These two also scan what they do not delete: tombstones, and sessions with a TTL.
-            [ConsulOp::Key(op)] if op.verb == KeyVerb::DeleteTree => return BudgetClass::Unlimited,
-            [ConsulOp::SessionsDestroy { .. }] => return BudgetClass::Unlimited,
-            [ConsulOp::Key(op)] => {
-                matches!(op.verb, KeyVerb::Unlock | KeyVerb::Delete | KeyVerb::DeleteCas)
-            }
-            // These rewrite all services of the node if the check is the node's own.
-            [ConsulOp::Check { verb: CatalogVerb::Delete(_), .. }]
-            | [
-                ConsulOp::Agent {
-                    request: AgentOp::RemoveCheck(_) | AgentOp::Probed { .. }, ..
-                },
-            ] => {
-                return BudgetClass::Unlimited;
-            }
-            [ConsulOp::Node { verb, .. } | ConsulOp::Service { verb, .. }] => {
-                matches!(verb, CatalogVerb::Delete(_))
-            }
-            [ConsulOp::Agent { request, .. }] => matches!(request, AgentOp::RemoveService(_)),
-            ops => matches!(ops, [ConsulOp::SessionDestroy(_)]),
+            [op] => consul_budget_class(op),
+            _ => Limited,
         },
+
+        // A client must be able to get rid of all that it has created.
         Op::Delete(_)
         | Op::SessionEnd { .. }
         | Op::SessionExpire { .. }
-        | Op::SessionCheckpoint { .. } => true,
+        | Op::SessionCheckpoint { .. } => NeverRefused,
+
+        // These keep the cluster running.
         Op::Probed(_)
         | Op::Tick(_)
         | Op::Compact { .. }
@@ -124,9 +116,35 @@ fn budget_class(ops: &[Op]) -> BudgetClass {
         | Op::MajorityRestarted { .. }
         | Op::OldClusterServed
         | Op::Store(_)
-        | Op::MemberSeen { .. } => true,
-    };
-    if is_exempt { BudgetClass::NeverRefused } else { BudgetClass::Limited }
+        | Op::MemberSeen { .. } => NeverRefused,
+    }
+}
+
+/// The class of a Consul write that has only this operation.
+fn consul_budget_class(op: &ConsulOp) -> BudgetClass {
+    use BudgetClass::{Limited, NeverRefused, Unlimited};
+
+    match op {
+        // These two also scan what they do not delete: tombstones, and sessions with a TTL.
+        ConsulOp::Key(op) if op.verb == KeyVerb::DeleteTree => Unlimited,
+        ConsulOp::SessionsDestroy { .. } => Unlimited,
+
+        // These rewrite all services of the node if the check is the node's own.
+        ConsulOp::Check { verb: CatalogVerb::Delete(_), .. }
+        | ConsulOp::Agent { request: AgentOp::RemoveCheck(_) | AgentOp::Probed { .. }, .. } => {
+            Unlimited
+        }
+
+        ConsulOp::Key(op) => match op.verb {
+            KeyVerb::Unlock | KeyVerb::Delete | KeyVerb::DeleteCas => NeverRefused,
+            _ => Limited,
+        },
+        ConsulOp::Node { verb: CatalogVerb::Delete(_), .. }
+        | ConsulOp::Service { verb: CatalogVerb::Delete(_), .. }
+        | ConsulOp::Agent { request: AgentOp::RemoveService(_), .. }
+        | ConsulOp::SessionDestroy(_) => NeverRefused,
+        _ => Limited,
+    }
 }
 
 impl Commit<'_> {
@@ -139,34 +157,48 @@ impl Commit<'_> {
         reads: Cost,
         run: impl FnOnce(&mut Self) -> Result<T, Rejection>,
     ) -> Result<T, Rejection> {
-        let (txn, class) = (self.txn, budget_class(ops));
+        let txn = self.txn;
+        let class = budget_class(ops);
         self.meter.charge_reads(reads.keys);
-        // The members share one debt for the results of probes, which users can cause at will.
-        if class == BudgetClass::NeverRefused
-            || (class == BudgetClass::Limited && &*txn.principal == SYSTEM)
-        {
+
+        // Members are exempt, except for the results of probes, which users can cause at will.
+        let is_exempt = match class {
+            BudgetClass::NeverRefused => true,
+            BudgetClass::Limited => &*txn.principal == SYSTEM,
+            BudgetClass::Unlimited => false,
+        };
+        if is_exempt {
             return run(self);
         }
-        let (budget, debt) = (self.m.limit(Limit::TxnWork), self.work_debt());
-        let cheap = || CHEAP_BYTES + CHEAP_FACTOR * encoded(txn).len() as u64;
-        if debt >= budget {
-            self.meter.limit = cheap().min(budget);
+
+        // A user who owes a whole budget only gets work in proportion to the request's size.
+        let budget = self.m.limit(Limit::TxnWork);
+        let debt = self.work_debt();
+        let is_throttled = debt >= budget;
+        let cheap_work = || CHEAP_BYTES + CHEAP_FACTOR * encoded(txn).len() as u64;
+        if is_throttled {
+            self.meter.limit = cheap_work().min(budget);
         } else if class == BudgetClass::Limited {
             self.meter.limit = budget;
         }
+
+        // The changes for the watchers of locks count too, so they come before the final check.
         let result = self.check_budget().and_then(|()| run(self));
         if result.is_ok() {
             self.push_lock_changes();
         }
-        let checked = self.check_budget();
-        self.keeps_changes &= checked.is_ok();
-        if debt < budget && self.meter.spent() > CHEAP_BYTES {
-            let excess = self.meter.spent().saturating_sub(cheap()).min(budget.saturating_mul(2));
+        let within_budget = self.check_budget();
+        self.keeps_changes &= within_budget.is_ok();
+
+        // Expensive work becomes a debt, even if it is undone.
+        if !is_throttled && self.meter.spent() > CHEAP_BYTES {
+            let excess =
+                self.meter.spent().saturating_sub(cheap_work()).min(budget.saturating_mul(2));
             if excess > 0 {
                 self.m.work_debts.insert(txn.principal.clone(), debt.saturating_add(excess));
             }
         }
-        checked.and(result)
+        within_budget.and(result)
     }
 
     /// Refuses a transaction that has exceeded its budget. A loop whose length the caller controls
@@ -175,7 +207,9 @@ impl Commit<'_> {
         if !self.meter.is_exceeded() {
             return Ok(());
         }
-        let (budget, debt) = (self.m.limit(Limit::TxnWork), self.work_debt());
+
+        let budget = self.m.limit(Limit::TxnWork);
+        let debt = self.work_debt();
         let refusal = if debt >= budget {
             let ms = ((debt - budget).saturating_mul(REPAY_MS) / budget).saturating_add(1);
             let reason =
@@ -235,9 +269,15 @@ impl Machine {
                 bytes: 0,
             });
         }
+
         check_ops(txn, self.limit(Limit::TxnOps))?;
-        let (spent, puts) = (Cost::default(), BTreeMap::new());
-        let mut budget = Budget { machine: self, namespace: txn.namespace, depth: 0, spent, puts };
+        let mut budget = Budget {
+            machine: self,
+            namespace: txn.namespace,
+            depth: 0,
+            spent: Cost::default(),
+            puts: BTreeMap::new(),
+        };
         budget.lists(&txn.compares, &txn.then, &txn.otherwise)?;
         Ok(budget.spent)
     }
@@ -331,18 +371,23 @@ impl<'a> Budget<'a> {
         self.spend(Cost { keys, bytes: largest })
     }
 
+    /// Spends the keys that an operation examines, and the bytes that it adds to the reply.
     fn op(&mut self, op: &'a Op) -> Result<(), Rejection> {
         match op {
             Op::Put(put) => {
                 let key = put.key.as_bytes();
-                let old = if put.prev || put.keep_value { self.single(key) } else { 0 };
-                let kept = if put.keep_value { old } else { put.value.len() as u64 };
-                let bytes = self.puts.entry(key).or_default();
-                *bytes = (*bytes).max(key.len() as u64 + kept + RECORD_OVERHEAD);
-                self.spend(Cost { keys: 1, bytes: if put.prev { old } else { 0 } })
+                let old_bytes = if put.prev || put.keep_value { self.single(key) } else { 0 };
+
+                // A later range of the same transaction may return this key, so remember its size.
+                let value_bytes = if put.keep_value { old_bytes } else { put.value.len() as u64 };
+                let largest = self.puts.entry(key).or_default();
+                *largest = (*largest).max(key.len() as u64 + value_bytes + RECORD_OVERHEAD);
+
+                self.spend(Cost { keys: 1, bytes: if put.prev { old_bytes } else { 0 } })
             }
             Op::Delete(delete) if delete.prev => self.range(&Range::of(delete.span.clone())),
             Op::Range(range) => self.range(range),
+
             Op::Txn(sub) => {
                 self.depth += 1;
                 self.lists(&sub.compares, &sub.then, &sub.otherwise)?;
@@ -363,14 +408,15 @@ impl<'a> Budget<'a> {
         );
         cost.keys += 1;
         self.spend(cost)?;
+
+        // The range also sees what earlier operations of the transaction have put.
         let start = range.span.start.as_bytes();
-        let own = self.puts.range(start..).take_while(|(key, _)| range.span.contains(key));
-        let (mut keys, mut bytes) = (0, 0);
-        for (_, len) in own {
-            keys += 1;
-            bytes += if range.count_only { 0 } else { *len };
+        let mut cost = Cost::default();
+        for (_, len) in self.puts.range(start..).take_while(|(key, _)| range.span.contains(key)) {
+            cost.keys += 1;
+            cost.bytes += if range.count_only { 0 } else { *len };
         }
-        self.spend(Cost { keys, bytes })
+        self.spend(cost)
     }
 
     /// The size of one key's record.

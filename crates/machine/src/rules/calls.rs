@@ -149,8 +149,16 @@ macro_rules! connect_rules {
                 match self { $(Self::$name(it) => it.on_disconnect(),)* }
             }
 
-            pub(crate) fn timeout_reply(&self, machine: &Machine, waiter: &Waiter) -> Option<Result<CallReply, Rejection>> {
-                match self { $(Self::$name(it) => it.timeout_reply(machine, waiter).map(|it| it.map(CallReply::$name)),)* }
+            pub(crate) fn timeout_reply(
+                &self,
+                machine: &Machine,
+                waiter: &Waiter,
+            ) -> Option<Result<CallReply, Rejection>> {
+                match self {
+                    $(Self::$name(call) => {
+                        Some(call.timeout_reply(machine, waiter)?.map(CallReply::$name))
+                    })*
+                }
             }
 
             pub(crate) fn cost(&self, machine: &Machine, namespace: NamespaceId) -> Cost {

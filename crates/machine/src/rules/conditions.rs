@@ -191,21 +191,24 @@ impl Machine {
             Condition::Registered(registered) => {
                 Ok(self.check_registration(namespace, registered)?)
             }
-            Condition::KeyIs(any) => {
-                let Some(first) = any.first() else {
-                    return Err(Rejection::invalid("specify what the operation expects"));
-                };
-                if any.iter().any(|expected| self.compare(txn, expected)) {
-                    return Ok(());
-                }
-                let FailedCompare { reason, facts, record, .. } = self.explain_keys(0, first);
-                Err(match record {
-                    Some(current) => Rejection::KeyConflict { current, value_size: None },
-                    None => RuleError { facts, ..RuleError::new(RuleErrorCode::Conflict, reason) }
-                        .into(),
-                })
-            }
+            Condition::KeyIs(alternatives) => self.check_key_is(txn, alternatives),
         }
+    }
+
+    /// Refuses unless one of the compares holds. The error explains the first.
+    fn check_key_is(&self, txn: &Txn, alternatives: &[Compare]) -> Result<(), Rejection> {
+        let Some(first) = alternatives.first() else {
+            return Err(Rejection::invalid("specify what the operation expects"));
+        };
+        if alternatives.iter().any(|expected| self.compare(txn, expected)) {
+            return Ok(());
+        }
+
+        let FailedCompare { reason, facts, record, .. } = self.explain_keys(0, first);
+        Err(match record {
+            Some(current) => Rejection::KeyConflict { current, value_size: None },
+            None => RuleError { facts, ..RuleError::new(RuleErrorCode::Conflict, reason) }.into(),
+        })
     }
 
     /// Describes a compare that did not hold.
@@ -228,12 +231,14 @@ impl Machine {
         }
     }
 
+    /// Explains a failed compare by the first key that fails it. If no key does, one was missing.
     fn explain_keys(&self, index: u32, compare: &Compare) -> FailedCompare {
         let fails = |record: &&Record| {
             let (meta, _, value) = record.parts();
             !satisfies(compare, &meta, Some(value))
         };
         let record = self.keys.of(&compare.span).live(&compare.span).find(fails).cloned();
+
         let name = text(record.as_ref().map_or(compare.span.start.name(), Record::name));
         let (reason, facts) = match &record {
             None => (format!("key `{name}` does not exist"), vec![("name", name)]),
@@ -290,6 +295,7 @@ fn satisfies(compare: &Compare, meta: &Meta, value: Option<&[u8]>) -> bool {
         // Conditions are evaluated earlier, in `compare`, and never against a key.
         CompareTarget::Condition(_) => return false,
     };
+
     match compare.relation {
         Relation::Equal => ordering == Ordering::Equal,
         Relation::NotEqual => ordering != Ordering::Equal,

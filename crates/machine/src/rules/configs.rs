@@ -63,9 +63,11 @@ impl Config {
     /// Returns the configuration with its version and schema numbers advanced by `gap`, so that
     /// numbers are not reused after a restore. See `restore.rs`.
     pub(crate) fn after_gap(self, gap: u64) -> Self {
-        let (passed_over, newest_schema) =
-            (self.newest.max(self.skipped_up_to) + gap, self.newest_schema + gap);
-        Self { skipped_up_to: passed_over, newest_schema, ..self }
+        Self {
+            skipped_up_to: self.newest.max(self.skipped_up_to) + gap,
+            newest_schema: self.newest_schema + gap,
+            ..self
+        }
     }
 
     /// The version that an instance gets. Labels are written `name=value`. Without an id and labels
@@ -76,22 +78,30 @@ impl Config {
         instance: &str,
         labels: &[String],
     ) -> Option<&ConfigVersion> {
-        let own = |name: &str| {
-            let mut pairs = labels.iter().rev().filter_map(|label| label.split_once('='));
-            pairs.find(|(own, _)| *own == name).map(|(_, value)| value)
+        let is_identified = !instance.is_empty() || !labels.is_empty();
+        let Some(ConfigCandidate { version, rollout }) =
+            self.candidate.as_ref().filter(|_| is_identified)
+        else {
+            return self.current.as_ref();
         };
-        let is_known = !instance.is_empty() || !labels.is_empty();
+
+        // If an instance repeats a label, the last value counts.
+        let label_value = |wanted: &str| {
+            let mut pairs = labels.iter().rev().filter_map(|label| label.split_once('='));
+            pairs.find(|(name, _)| *name == wanted).map(|(_, value)| value)
+        };
+        if !rollout.labels.iter().all(|(name, value)| label_value(name) == Some(value)) {
+            return self.current.as_ref();
+        }
+
         // Instances without an id cannot be distinguished, so they all fall into the last roll-out
         // bucket, and only get the candidate version at 100 percent.
-        let position = |number| {
-            if instance.is_empty() { ROLLOUT_ALL - 1 } else { bucket(key, number, instance) }
+        let bucket = if instance.is_empty() {
+            ROLLOUT_ALL - 1
+        } else {
+            bucket(key, version.number, instance)
         };
-        let staged = self.candidate.as_ref().filter(|ConfigCandidate { version, rollout }| {
-            is_known
-                && rollout.labels.iter().all(|(name, value)| own(name) == Some(value))
-                && position(version.number) < rollout.share
-        });
-        staged.map(|candidate| &candidate.version).or(self.current.as_ref())
+        if bucket < rollout.share { Some(version) } else { self.current.as_ref() }
     }
 
     /// The version that an instance gets, as a message.
@@ -161,7 +171,8 @@ macro_rules! notes {
     ($($request:ident)*) => {
         $(impl<'a> From<&'a v1::$request> for ChangeInfo<'a> {
             fn from(it: &'a v1::$request) -> Self {
-                Self { key: &it.key, author: &it.author, comment: &it.comment, expect: it.expect_version }
+                let expect = it.expect_version;
+                Self { key: &it.key, author: &it.author, comment: &it.comment, expect }
             }
         })*
     };
@@ -222,8 +233,14 @@ impl Rule for v1::ConfigRollbackRequest {
         let old =
             old.filter(|old| !old.deleted).ok_or_else(|| not_kept(&self.key, self.version))?;
         check_schema(&self.key, &config, commit.server_input)?;
-        let (media, digest, content) = (old.media.clone(), old.digest, old.content.clone());
-        let version = ConfigVersion { media, digest, content, copy_of: self.version, ..version };
+
+        let version = ConfigVersion {
+            media: old.media.clone(),
+            digest: old.digest,
+            content: old.content.clone(),
+            copy_of: self.version,
+            ..version
+        };
         Ok(commit.add_version(&self.key, &object_key, config, version, None)?)
     }
 }
@@ -261,15 +278,21 @@ impl Rule for v1::ConfigSetSchemaRequest {
         check_size("schema", self.schema.as_bytes(), SCHEMA_BYTES_MAX)
     }
 
+    /// Replaces the schema of a key. An empty schema removes it.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ConfigChangeReply, Rejection> {
         let (object_key, mut config) = commit.existing_config(&self.key)?;
         check_no_rollout(&self.key, &config)?;
-        let (in_force, current) = (config.schema_number(), config.current_number());
-        let checked = commit.server_input.checked_with();
+
+        let in_force = config.schema_number();
         if self.expect_schema.is_some_and(|expect| expect != in_force) {
             let reason = format!("`{}` has schema {in_force}", self.key);
             return Err(conflict(&self.key, reason, &config).into());
         }
+
+        // The server has checked the content against the new schema before the log. That check is
+        // void if another version has been published since.
+        let checked = commit.server_input.checked_with();
+        let current = config.current_number();
         if !self.schema.is_empty() && checked != current {
             let reason = format!(
                 "`{}` was published while the schema was checked: it is at {}",
@@ -277,10 +300,17 @@ impl Rule for v1::ConfigSetSchemaRequest {
             );
             return Err(conflict(&self.key, reason, &config).fact("checked", checked).into());
         }
-        config.newest_schema += u64::from(!self.schema.is_empty());
-        let (number, text) = (config.newest_schema, self.schema.as_bytes().into());
-        config.schema = Some(ConfigSchema { number, revision: commit.at, text })
-            .filter(|_| !self.schema.is_empty());
+
+        if self.schema.is_empty() {
+            config.schema = None;
+        } else {
+            config.newest_schema += 1;
+            config.schema = Some(ConfigSchema {
+                number: config.newest_schema,
+                revision: commit.at,
+                text: self.schema.as_bytes().into(),
+            });
+        }
         Ok(commit.put_config(&object_key, current, config))
     }
 }
@@ -513,6 +543,7 @@ impl Machine {
 }
 
 impl Read for v1::ConfigGetRequest {
+    /// Returns the requested version, or else the one that the instance gets in a roll-out.
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::ConfigGetReply, RuleError> {
         check_config_key("key", &self.key)?;
         check_instance(&self.instance, &self.labels)?;
@@ -521,21 +552,20 @@ impl Read for v1::ConfigGetRequest {
             "version",
             "versions begin with 1: leave it out for the current one",
         )?;
+
         let config = existing_config(view, &self.key, self.version())?;
         let version = match self.version {
             None => {
-                let given = config.message_for_instance(&self.key, &self.instance, &self.labels);
-                given.ok_or_else(|| missing(&self.key).fact("version", config.newest))?
+                let message = config.message_for_instance(&self.key, &self.instance, &self.labels);
+                message.ok_or_else(|| missing(&self.key).fact("version", config.newest))?
             }
             Some(number) => {
                 let version = view.machine.config_version(view.namespace, &self.key, number);
-                config.to_message(
-                    &self.key,
-                    version.ok_or_else(|| not_kept(&self.key, number))?,
-                    true,
-                )
+                let version = version.ok_or_else(|| not_kept(&self.key, number))?;
+                config.to_message(&self.key, version, true)
             }
         };
+
         let schema = config.schema.as_ref().filter(|_| self.schema);
         Ok(v1::ConfigGetReply {
             version: Some(version),

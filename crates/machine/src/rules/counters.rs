@@ -37,9 +37,13 @@ impl Rule for v1::CounterAddRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::CounterAddReply, Rejection> {
         let (key, found) = counter(commit, &self.name);
-        let (value, delta) = (found.map_or(0, |counter| counter.value), self.delta.unwrap_or(0));
-        let (min, max) = (self.min.unwrap_or(i64::MIN), self.max.unwrap_or(i64::MAX));
+        let value = found.map_or(0, |counter| counter.value);
+        let delta = self.delta.unwrap_or(0);
+        let min = self.min.unwrap_or(i64::MIN);
+        let max = self.max.unwrap_or(i64::MAX);
+
         let Some(sum) = value.checked_add(delta).filter(|sum| (min..=max).contains(sum)) else {
+            // The sum may not fit into 64 bits.
             let is_above = i128::from(value) + i128::from(delta) > i128::from(max);
             let (side, bound) = if is_above { ("max", max) } else { ("min", min) };
             let reason = format!(
@@ -52,10 +56,9 @@ impl Rule for v1::CounterAddRequest {
                 .fact(side, bound)
                 .into());
         };
-        Ok(v1::CounterAddReply {
-            counter: Some(store(commit, &self.name, &key, found, sum)),
-            ..Default::default()
-        })
+
+        let counter = store(commit, &self.name, &key, found, sum);
+        Ok(v1::CounterAddReply { counter: Some(counter), ..Default::default() })
     }
 }
 
@@ -190,8 +193,11 @@ fn expected(
         (Some(Fact::Revision(at)), Some(counter)) => counter.changed.0 == at,
         _ => false,
     };
+    if holds {
+        return Ok((key, found));
+    }
+
     match found {
-        _ if holds => Ok((key, found)),
         None => Err(RuleError::conflict(
             name,
             format!("counter `{name}` is not as expected: it does not exist"),

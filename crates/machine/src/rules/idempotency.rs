@@ -113,7 +113,8 @@ const REASON_BYTES: usize = 1_024;
 /// The longest wait. A caller that has waited longer has usually disconnected.
 const WAIT_MS: u64 = 24 * 60 * 60 * 1_000;
 /// The bounds of the retry delay that is suggested to a caller.
-const RETRY_MS: (u64, u64) = (100, 5_000);
+const RETRY_MIN_MS: u64 = 100;
+const RETRY_MAX_MS: u64 = 5_000;
 
 impl RecordName {
     pub fn new(scope: &str, key: &str) -> Self {
@@ -181,11 +182,10 @@ impl Rule for Begin {
         if self.wait_ms == 0 || self.waiter.is_empty() {
             return None;
         }
-        let (scope, key, waiter) = (self.scope.clone(), self.key.clone(), self.waiter.clone());
         Some(Call::IdempotencyCancelWait(v1::IdempotencyCancelWaitRequest {
-            scope,
-            key,
-            waiter,
+            scope: self.scope.clone(),
+            key: self.key.clone(),
+            waiter: self.waiter.clone(),
             ..Default::default()
         }))
     }
@@ -223,6 +223,8 @@ impl Rule for Begin {
     }
 }
 
+/// Decides, by the state of the key's record, whether the caller does the work, waits for it, or
+/// gets its result.
 fn run_begin(
     begin: &Begin,
     commit: &mut Commit<'_>,
@@ -234,62 +236,63 @@ fn run_begin(
         "waiter",
         "a call that waits can have a request id or a `waiter`, not both",
     )?;
-    let key = commit.idempotency_key(&begin.scope, &begin.key)?;
-    let now = commit.m.stamp;
-    commit.keeps_changes = commit.extend_retention(&key, begin) && commit.alone;
-    commit.keeps_changes |= commit.escalate_unknown(&key, begin) && commit.alone;
 
-    let record = commit.record(&key)?;
-    let record = record.as_deref();
-    // A replay grows by this much when the member has read the record.
-    record
-        .and_then(IdempotencyRecord::archived)
-        .iter()
-        .for_each(|it| commit.meter.charge(it.bytes as usize));
-    if let Some((record, refusal)) =
-        record.and_then(|record| Some((record, record.fingerprint_mismatch(begin)?)))
-    {
+    // These two changes stay even if the call is refused below.
+    let key = commit.idempotency_key(&begin.scope, &begin.key)?;
+    let is_extended = commit.extend_retention(&key, begin);
+    let is_escalated = commit.escalate_unknown(&key, begin);
+    commit.keeps_changes = (is_extended || is_escalated) && commit.alone;
+
+    let now = commit.m.stamp;
+    let reply = |result| Ok(begin_reply(begin, result));
+    let Some(record) = commit.record(&key)? else {
+        return reply(BeginResult::Granted(commit.grant_attempt(&key, begin)?));
+    };
+    commit.charge_archived_result(&record);
+
+    // A different request is refused, unless it is the original of a running correction, or may
+    // start a correction itself.
+    if let Some(refusal) = record.fingerprint_mismatch(begin) {
         if let Some((first, done)) = record.corrected(begin, now) {
-            return Ok(begin_reply(begin, replay(&begin.key, first, done, now)?));
+            return reply(replay(&begin.key, first, done, now)?);
         }
         if !record.is_replaceable() {
             return Err(refusal);
         }
-        let first = Arc::new(record.clone());
-        return Ok(begin_reply(
-            begin,
-            BeginResult::Granted(commit.grant_correction(&key, begin, first)?),
-        ));
+        let first = Arc::new(record.into_owned());
+        return reply(BeginResult::Granted(commit.grant_correction(&key, begin, first)?));
     }
-    let result = match record.map(|record| (record, &record.state)) {
-        Some((record, RecordState::Done(done))) => replay(&begin.key, record, done, now)?,
-        Some((record, RecordState::Open(open))) => match open.phase {
-            AttemptPhase::Running if !begin.job_id.is_empty() => {
-                return Err(running(&begin.key, record, now));
-            }
-            AttemptPhase::Running if begin.wait_ms == 0 => {
-                BeginResult::InFlight(record.in_flight(now))
-            }
-            AttemptPhase::Running => {
-                commit.wait_for_attempt(&key, begin)?;
-                return Ok(v1::IdempotencyBeginReply::default());
-            }
-            AttemptPhase::Released => BeginResult::Granted(commit.grant_attempt(&key, begin)?),
-            AttemptPhase::Abandoned if may_repeat(begin) => {
-                BeginResult::Granted(commit.grant_attempt(&key, begin)?)
-            }
-            AttemptPhase::Skipped if !begin.job_id.is_empty() => {
-                let step = record.clone();
-                commit.skip_step(&key, step)?
-            }
-            AttemptPhase::Skipped => record.skipped(now),
-            AttemptPhase::Abandoned | AttemptPhase::NeedsReconcile => {
-                return Err(needs_reconcile(&begin.key, record, now));
-            }
-        },
-        None => BeginResult::Granted(commit.grant_attempt(&key, begin)?),
+
+    let phase = match &record.state {
+        RecordState::Done(done) => return reply(replay(&begin.key, &record, done, now)?),
+        RecordState::Open(open) => open.phase,
     };
-    Ok(begin_reply(begin, result))
+    let is_step = !begin.job_id.is_empty();
+    match phase {
+        AttemptPhase::Running if is_step => Err(running(&begin.key, &record, now)),
+        AttemptPhase::Running if begin.wait_ms == 0 => {
+            reply(BeginResult::InFlight(record.in_flight(now)))
+        }
+        AttemptPhase::Running => {
+            // The real reply comes when the wait ends.
+            commit.wait_for_attempt(&key, begin)?;
+            Ok(v1::IdempotencyBeginReply::default())
+        }
+
+        AttemptPhase::NeedsReconcile => Err(needs_reconcile(&begin.key, &record, now)),
+        AttemptPhase::Abandoned if !may_repeat(begin) => {
+            Err(needs_reconcile(&begin.key, &record, now))
+        }
+        AttemptPhase::Abandoned | AttemptPhase::Released => {
+            reply(BeginResult::Granted(commit.grant_attempt(&key, begin)?))
+        }
+
+        AttemptPhase::Skipped if is_step => {
+            let step = record.into_owned();
+            reply(commit.skip_step(&key, step)?)
+        }
+        AttemptPhase::Skipped => reply(record.skipped(now)),
+    }
 }
 
 impl Rule for v1::IdempotencyOnceRequest {
@@ -307,10 +310,14 @@ impl Rule for v1::IdempotencyOnceRequest {
         self.result.as_ref().map_or(Ok(()), |result| check_result("result", result))
     }
 
+    /// Stores a finished record if the key is free. Either way, returns the key's record.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyOnceReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
-        let (begin, now) = (begin_of_once(self), commit.m.stamp);
-        commit.keeps_changes = commit.extend_retention(&key, &begin) && commit.alone;
+        let begin = begin_of_once(self);
+        let now = commit.m.stamp;
+        let is_extended = commit.extend_retention(&key, &begin);
+        commit.keeps_changes = is_extended && commit.alone;
+
         let record = commit.record(&key)?;
         let record = record.as_deref();
         let already_done = record.is_some_and(|record| record.is_claimed(now));
@@ -325,31 +332,19 @@ impl Rule for v1::IdempotencyOnceRequest {
         if let Some(refusal) = record.and_then(|record| record.fingerprint_mismatch(&begin)) {
             return Err(refusal);
         }
-        let mut unconfirmed = false;
-        if let Some(record) = record.filter(|_| already_done) {
-            match &record.state {
-                RecordState::Done(done) => drop(replay(&self.key, record, done, now)?),
-                RecordState::Open(open) => match open.phase {
-                    AttemptPhase::Skipped => unconfirmed = true,
-                    AttemptPhase::Running => return Err(running(&self.key, record, now)),
-                    _ => return Err(needs_reconcile(&self.key, record, now)),
-                },
-            }
-        } else {
-            commit.grant_attempt(&key, &begin)?;
-            let record =
-                commit.object::<IdempotencyRecord>(&key).expect("it was just granted").clone();
-            let nothing = v1::IdempotencyResult::default();
-            let result = self.result.as_ref().unwrap_or(&nothing);
-            let spared = commit.strip_body_if_full(&record, result, Tier::Traffic);
-            let result = spared.as_ref().unwrap_or(result).encode_to_vec().into();
-            commit.store_attempt_result(&key, record, false, result);
+
+        match record {
+            Some(record) if already_done => check_replayable(&self.key, record, now)?,
+            _ => commit.store_finished(&key, &begin, self.result.as_ref())?,
         }
+
         let record = &*commit.record(&key)?.expect("it exists or was just stored");
-        // The reply grows by this much when the member has read the record.
-        record.archived().iter().for_each(|archived| commit.meter.charge(archived.bytes as usize));
-        let result =
-            if let RecordState::Done(done) = &record.state { Some(done.result()) } else { None };
+        commit.charge_archived_result(record);
+        let unconfirmed = record.phase() == Some(AttemptPhase::Skipped);
+        let result = match &record.state {
+            RecordState::Done(done) => Some(done.result()),
+            RecordState::Open(_) => None,
+        };
         let record =
             Some(v1::IdempotencyRecord { result, ..commit.m.record_message(&key, record) });
         Ok(v1::IdempotencyOnceReply { already_done, record, unconfirmed, ..Default::default() })
@@ -366,6 +361,18 @@ fn begin_of_once(once: &v1::IdempotencyOnceRequest) -> Begin {
         retention_ms: once.retention_ms,
         note: once.note.clone(),
         ..Default::default()
+    }
+}
+
+/// Refuses unless the work of a claimed key counts as done, and its result can be returned.
+fn check_replayable(key: &str, record: &IdempotencyRecord, now: LogTime) -> Result<(), Rejection> {
+    match &record.state {
+        RecordState::Done(done) => replay(key, record, done, now).map(drop),
+        RecordState::Open(open) => match open.phase {
+            AttemptPhase::Skipped => Ok(()),
+            AttemptPhase::Running => Err(running(key, record, now)),
+            _ => Err(needs_reconcile(key, record, now)),
+        },
     }
 }
 
@@ -391,14 +398,18 @@ impl Rule for v1::IdempotencyDeleteRequest {
         if let Some(attempt) = self.attempt.filter(|attempt| *attempt != record.attempt.0) {
             return Err(fenced(&self.key, attempt, Some(&record), commit.m.stamp));
         }
-        let (generation, now) = (record.attempt, commit.m.stamp);
+
+        // The tombstone gives the next attempt a new effect key. With the old one, other systems
+        // would take the work for a repeat.
+        let now = commit.m.stamp;
         let tombstone = RecordTombstone {
-            generation,
+            generation: record.attempt,
             until: record.remembered_until(now),
             unused_since: Some(now),
         };
         commit
             .set_object_silently(&key.sibling::<RecordTombstone>(), Some(tombstone.into_object()));
+
         commit.wake_job_of_step(&key);
         commit.erase_record(&key);
         commit.grant_first_attempt(&key, |_| true)?;
@@ -424,20 +435,26 @@ impl Rule for v1::IdempotencyHeartbeatRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyHeartbeatReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let (record, mut open) = commit.attempt_of(&key, &self.key, self.attempt)?;
+
+        // A worker that has reported an unknown outcome can only follow it with a result.
         if open.given_up.is_some() {
             return Err(fenced(&self.key, self.attempt, Some(&record), commit.m.stamp));
         }
+
         // The heartbeat revives an attempt whose lease has expired, because no newer attempt has
         // replaced it. That reserves the memory for its result again.
         let reserve = RESULT_RESERVED_BYTES as u64;
         if open.phase != AttemptPhase::Running && !commit.reclaim_for(Tier::Delivery, reserve) {
             return Err(commit.capacity_error(Tier::Delivery, reserve).into());
         }
+
         open.phase = AttemptPhase::Running;
         open.lease_ms = self.attempt_ttl_ms.unwrap_or(open.lease_ms);
-        open.on_unknown =
-            self.on_unknown.and_then(|it| OnUnknown::try_from(it).ok()).unwrap_or(open.on_unknown);
+        if let Some(Ok(policy)) = self.on_unknown.map(OnUnknown::try_from) {
+            open.on_unknown = policy;
+        }
         open.until = commit.m.stamp.plus(open.lease_ms);
+
         let attempt_ttl_ms = open.lease_ms;
         commit.put_object(
             &key,
@@ -465,11 +482,11 @@ impl Rule for v1::IdempotencyCompleteRequest {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let nothing = v1::IdempotencyResult::default();
         let result = self.result.as_ref().unwrap_or(&nothing);
-        let (retention_remaining_ms, not_retained) =
-            commit.finish_attempt(&key, &self.key, self.attempt, false, result)?;
+        let stored =
+            commit.finish_attempt(&key, &self.key, self.attempt, Outcome::Completed, result)?;
         Ok(v1::IdempotencyCompleteReply {
-            retention_remaining_ms,
-            not_retained,
+            retention_remaining_ms: stored.remaining_ms,
+            not_retained: stored.lacks_body,
             ..Default::default()
         })
     }
@@ -511,22 +528,26 @@ impl Rule for v1::IdempotencyFailRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyFailReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         if let Some(How::Final(result)) = &self.how {
-            let (retention_remaining_ms, not_retained) =
-                commit.finish_attempt(&key, &self.key, self.attempt, true, result)?;
+            let stored =
+                commit.finish_attempt(&key, &self.key, self.attempt, Outcome::Failed, result)?;
             return Ok(v1::IdempotencyFailReply {
-                retention_remaining_ms,
-                not_retained,
+                retention_remaining_ms: stored.remaining_ms,
+                not_retained: stored.lacks_body,
                 ..Default::default()
             });
         }
+
+        // If the attempt was already released, a repeated call succeeds again.
         let is_retryable = matches!(self.how, Some(How::Retryable(_)));
-        if let Some(record) = commit.object::<IdempotencyRecord>(&key)
-            && (record.attempt.0, record.phase()) == (self.attempt, Some(AttemptPhase::Released))
-            && is_retryable
+        if is_retryable
+            && let Some(record) = commit.object::<IdempotencyRecord>(&key)
+            && record.attempt.0 == self.attempt
+            && record.phase() == Some(AttemptPhase::Released)
         {
-            // The attempt was already released, so a repeated `fail` succeeds again.
             return Ok(v1::IdempotencyFailReply::default());
         }
+
+        // An unknown outcome keeps its reason. Only a running attempt has memory reserved for that.
         let (record, mut open) = commit.attempt_of(&key, &self.key, self.attempt)?;
         let fits = open.phase == AttemptPhase::Running
             || commit.m.has_capacity(key.namespace(), Tier::Request, self.reason.len() as u64);
@@ -539,7 +560,9 @@ impl Rule for v1::IdempotencyFailRequest {
                 let was_settled = open.before.as_ref().is_some_and(|before| before.was_settled);
                 let has_asked_settle = open.is_settled && !was_settled;
                 commit.undo_attempt(&key, record, open)?;
-                // This change could not be undone if a later operation were rejected.
+
+                // `settle` could not decide, which raises an alarm. This change could not be undone
+                // if a later operation were rejected.
                 if has_asked_settle && commit.alone {
                     commit.m.recovery.undecided_at = Some(commit.m.wall);
                 }
@@ -607,9 +630,11 @@ impl Rule for v1::IdempotencyReconcileRequest {
         }
     }
 
+    /// Applies a decision about an unknown outcome: stores a result, or frees the key.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyReconcileReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
-        let (name, now) = (&self.key, commit.m.stamp);
+        let name = &self.key;
+        let now = commit.m.stamp;
         let Some(record) = commit.record(&key)?.map(Cow::into_owned) else {
             return Err(RuleError::not_found("record", name).into());
         };
@@ -617,20 +642,22 @@ impl Rule for v1::IdempotencyReconcileRequest {
             return Err(fenced(name, attempt, Some(&record), now));
         }
 
+        let conflict = |reason: String| {
+            let refusal = RuleError::new(RuleErrorCode::Conflict, reason);
+            Err(record.add_details(refusal, name, now).into())
+        };
         let open = match &record.state {
             RecordState::Open(open) if open.phase == AttemptPhase::Running => {
                 return Err(running(name, &record, now));
             }
-            // The attempt was already reconciled. To change that decision, the caller must omit
-            // `attempt`.
+            // A lease of zero marks an attempt that a decision has released. To change that
+            // decision, the caller must omit `attempt`.
             RecordState::Open(open) if open.lease_ms == 0 && self.attempt.is_some() => {
                 if let Some(Decision::Release(_)) = self.decision {
                     return Ok(v1::IdempotencyReconcileReply::default());
                 }
                 let reason = format!("it was already decided that `{name}` may be tried again");
-                return Err(record
-                    .add_details(RuleError::new(RuleErrorCode::Conflict, reason), name, now)
-                    .into());
+                return conflict(reason);
             }
             RecordState::Open(open) => Some((**open).clone()),
             // A job cannot continue without the value of its step, so an operator may supply it.
@@ -638,20 +665,18 @@ impl Rule for v1::IdempotencyReconcileRequest {
             RecordState::Done(_) => {
                 let reason =
                     format!("`{name}` already has a result, so there is nothing to decide");
-                return Err(record
-                    .add_details(RuleError::new(RuleErrorCode::Conflict, reason), name, now)
-                    .into());
+                return conflict(reason);
             }
         };
 
         let record = IdempotencyRecord { decided_by: Some(commit.txn.principal.clone()), ..record };
-        let (result, failed) = match (&self.decision, open) {
-            (Some(Decision::Complete(result)), _) => (result, false),
+        let (result, outcome) = match (&self.decision, open) {
+            (Some(Decision::Complete(result)), _) => (result, Outcome::Completed),
             (_, None) => {
                 let reason = "this step has run, and only its value is missing: use `complete`";
                 return Err(RuleError::invalid("decision", reason).into());
             }
-            (Some(Decision::Fail(result)), _) => (result, true),
+            (Some(Decision::Fail(result)), _) => (result, Outcome::Failed),
             (Some(Decision::Release(_)) | None, Some(open)) => {
                 let open =
                     OpenRecord { lease_ms: 0, waiter: Box::default(), is_settled: true, ..open };
@@ -663,7 +688,7 @@ impl Rule for v1::IdempotencyReconcileRequest {
         // Unlike a worker's report, a decision can wait until its result fits.
         commit.check_result_fits(&record, result, Tier::Data)?;
         let retention_remaining_ms =
-            commit.store_attempt_result(&key, record, failed, result.encode_to_vec().into());
+            commit.store_attempt_result(&key, record, outcome, result.encode_to_vec().into());
         let not_retained = result.not_retained.is_some();
         Ok(v1::IdempotencyReconcileReply {
             retention_remaining_ms,
@@ -694,10 +719,10 @@ impl QueryContext<'_> {
         key: &ObjectKey,
         record: &IdempotencyRecord,
     ) -> v1::IdempotencyRecord {
-        let record = self.machine.record_message(key, record);
-        let (first_seen_ms, since_ms) =
-            (record.first_seen_ms + self.idle_ms, record.since_ms + self.idle_ms);
-        v1::IdempotencyRecord { first_seen_ms, since_ms, ..record }
+        let mut message = self.machine.record_message(key, record);
+        message.first_seen_ms += self.idle_ms;
+        message.since_ms += self.idle_ms;
+        message
     }
 }
 
@@ -729,14 +754,13 @@ fn check_retention(ms: Option<u64>) -> Result<(), RuleError> {
 }
 
 fn check_fingerprint(print: &v1::Fingerprint) -> Result<(), RuleError> {
-    let (algorithm, digest) = (print.algorithm.len(), print.digest.len());
     ensure(
-        (1..=64).contains(&algorithm),
+        (1..=64).contains(&print.algorithm.len()),
         "fingerprint.algorithm",
         "an algorithm must have 1 to 64 bytes",
     )?;
     ensure(
-        (1..=64).contains(&digest),
+        (1..=64).contains(&print.digest.len()),
         "fingerprint.digest",
         "a fingerprint must have 1 to 64 bytes",
     )
@@ -792,7 +816,8 @@ fn normalize_result(field: &str, result: &mut v1::IdempotencyResult) -> Result<(
     let body = body_of(result);
     if body.len() > BODY_BYTES && result.not_retained.is_none() {
         result.not_retained = Some(body_digest(body));
-        (result.body, result.body_bytes) = (String::new(), Bytes::new());
+        result.body = String::new();
+        result.body_bytes = Bytes::new();
     } else if result.body.is_empty() {
         (result.body, result.body_bytes) = match std::str::from_utf8(body) {
             Ok(text) => (text.to_owned(), Bytes::new()),
@@ -816,8 +841,12 @@ fn body_digest(body: &[u8]) -> v1::IdempotencyBodyLost {
 fn without_body(result: &v1::IdempotencyResult) -> v1::IdempotencyResult {
     let not_retained =
         Some(result.not_retained.clone().unwrap_or_else(|| body_digest(body_of(result))));
-    let (status, replaceable) = (result.status, result.replaceable);
-    v1::IdempotencyResult { status, not_retained, replaceable, ..Default::default() }
+    v1::IdempotencyResult {
+        status: result.status,
+        not_retained,
+        replaceable: result.replaceable,
+        ..Default::default()
+    }
 }
 
 /// Encodes a result without its body.
@@ -867,10 +896,11 @@ impl IdempotencyRecord {
         let RecordState::Open(open) = &self.state else { return None };
         let replaced =
             |reason: &Option<Box<str>>| reason.as_ref().map(|_| texts::ATTEMPT_RESTORED.into());
-        let before = open.before.clone().map(|it| PreviousAttempt {
+
+        let before = open.before.clone().map(|before| PreviousAttempt {
             was_settled: false,
-            given_up: replaced(&it.given_up),
-            ..it
+            given_up: replaced(&before.given_up),
+            ..before
         });
         let open = OpenRecord {
             given_up: replaced(&open.given_up),
@@ -920,8 +950,9 @@ impl IdempotencyRecord {
             self.fingerprint().filter(|_| self.began_with_fingerprint).unwrap_or_default().digest;
         let digest = &digest[..digest.len().min(EFFECT_DIGEST_BYTES)];
         // A namespace that is created again after a restore has the same name, but another id.
-        let (namespace, generation) =
-            (machine.namespace_name(key.namespace()), self.generation.0.to_be_bytes());
+        let namespace = machine.namespace_name(key.namespace());
+        let generation = self.generation.0.to_be_bytes();
+
         let parts = [
             &machine.issuer[..],
             &generation,
@@ -931,7 +962,8 @@ impl IdempotencyRecord {
             &[0],
             key.name(),
         ];
-        machine.searchable_effect_key(&Sha256::digest(parts.concat()), split_name(key.name()).1)
+        let (_scope, name) = split_name(key.name());
+        machine.searchable_effect_key(&Sha256::digest(parts.concat()), name)
     }
 
     /// Returns the record with the retention periods from `begin`, if either is longer and `begin`
@@ -1009,33 +1041,34 @@ impl IdempotencyRecord {
     /// fingerprints. A caller without a fingerprint is not checked.
     fn fingerprint_mismatch(&self, begin: &Begin) -> Option<Rejection> {
         let print = begin.fingerprint.as_ref()?;
-        let stored = self.fingerprint();
-        let is_same = |print: &v1::Fingerprint, stored: &v1::Fingerprint| match self.archived() {
-            Some(_) => {
-                print.algorithm == stored.algorithm
-                    && fingerprint_hash(&print.digest) == *stored.digest
-            }
-            None => print == stored,
+        let mismatch = |algorithm: &str, how: &str| {
+            let reason = format!("`{}` was first used {how}", begin.key);
+            let refusal = RuleError::new(RuleErrorCode::Mismatch, reason).fact("name", &begin.key);
+            Some(refusal.fact("algorithm", algorithm).into())
         };
-        let (algorithm, reason) = match &stored {
-            Some(stored) if is_same(print, stored) => return None,
-            Some(stored) if print.algorithm == stored.algorithm => {
-                (&*stored.algorithm, "for another request".to_owned())
-            }
-            Some(stored) => {
-                let reason = format!(
-                    "with a `{}` fingerprint, which cannot be compared with yours",
-                    stored.algorithm
-                );
-                (&*stored.algorithm, reason)
-            }
-            // The record has no fingerprint yet. The next attempt will set it.
-            None if self.phase().is_some() => return None,
-            None => ("", "without a fingerprint, so this may be a different request".to_owned()),
+
+        let Some(stored) = self.fingerprint() else {
+            return match self.state {
+                // The next attempt will set the fingerprint.
+                RecordState::Open(_) => None,
+                RecordState::Done(_) => {
+                    mismatch("", "without a fingerprint, so this may be a different request")
+                }
+            };
         };
-        let reason = format!("`{}` was first used {reason}", begin.key);
-        let refusal = RuleError::new(RuleErrorCode::Mismatch, reason).fact("name", &begin.key);
-        Some(refusal.fact("algorithm", algorithm).into())
+        let algorithm = &stored.algorithm;
+        if print.algorithm != *algorithm {
+            let how =
+                format!("with a `{algorithm}` fingerprint, which cannot be compared with yours");
+            return mismatch(algorithm, &how);
+        }
+
+        // A stub only has a hash of the digest.
+        let is_same = match self.archived() {
+            Some(_) => fingerprint_hash(&print.digest) == *stored.digest,
+            None => print.digest == stored.digest,
+        };
+        if is_same { None } else { mismatch(algorithm, "for another request") }
     }
 
     /// The original record and result, if `begin` repeats the original request while a different
@@ -1056,20 +1089,31 @@ impl IdempotencyRecord {
         matches!(&self.state, RecordState::Done(done) if done.stored_result().replaceable)
     }
 
+    /// What the next attempt must remember of this one, to restore it if nothing runs.
+    fn as_previous_attempt(&self) -> Option<PreviousAttempt> {
+        let RecordState::Open(open) = &self.state else { return None };
+        Some(PreviousAttempt {
+            attempt: self.attempt,
+            phase: open.phase,
+            had_fingerprint: !self.fingerprint.is_empty(),
+            was_settled: open.is_settled,
+            given_up: self.unknown_reason().map(Box::from),
+        })
+    }
+
     fn in_flight(&self, now: LogTime) -> v1::IdempotencyInFlight {
         let (began, lease_remaining_ms) = match &self.state {
             RecordState::Open(open) => (open.began, open.until.0.saturating_sub(now.0)),
             RecordState::Done(done) => (done.at, 0),
         };
         let running_ms = now.0.saturating_sub(began.0);
+
         // Suggest waiting as long as the attempt has already run, but not beyond the end of its
         // lease.
-        let retry_after_ms =
-            running_ms.clamp(RETRY_MS.0, RETRY_MS.1).min(lease_remaining_ms.max(RETRY_MS.0));
-        let (attempt, attempt_no) = (self.attempt.0, self.number);
+        let retry_after_ms = running_ms.min(lease_remaining_ms).clamp(RETRY_MIN_MS, RETRY_MAX_MS);
         v1::IdempotencyInFlight {
-            attempt,
-            attempt_no,
+            attempt: self.attempt.0,
+            attempt_no: self.number,
             running_ms,
             lease_remaining_ms,
             retry_after_ms,
@@ -1088,6 +1132,7 @@ impl IdempotencyRecord {
             RecordState::Open(open) => (self.attempt_end(open), open.on_unknown),
             RecordState::Done(done) => (done.at, OnUnknown::Ask),
         };
+
         v1::IdempotencyRecord {
             scope: scope.to_owned(),
             key: key.to_owned(),
@@ -1135,6 +1180,19 @@ fn begin_of(waiter: &Waiter) -> Option<&Begin> {
         Some(Call::IdempotencyBegin(begin)) => Some(begin),
         _ => None,
     }
+}
+
+/// How the work has ended for good.
+#[derive(Clone, Copy, PartialEq)]
+enum Outcome {
+    Completed,
+    Failed,
+}
+
+/// What has been stored of a result, and for how long.
+struct Retained {
+    remaining_ms: u64,
+    lacks_body: bool,
 }
 
 impl Commit<'_> {
@@ -1279,6 +1337,33 @@ impl Commit<'_> {
         self.start_attempt(key, begin, Some(first))
     }
 
+    /// Stores a result as an attempt that starts and ends in this commit.
+    fn store_finished(
+        &mut self,
+        key: &ObjectKey,
+        begin: &Begin,
+        result: Option<&v1::IdempotencyResult>,
+    ) -> Result<(), Rejection> {
+        self.grant_attempt(key, begin)?;
+        let record = self.object::<IdempotencyRecord>(key).expect("it was just granted").clone();
+
+        let empty = v1::IdempotencyResult::default();
+        let result = result.unwrap_or(&empty);
+        let stripped = self.strip_body_if_full(&record, result, Tier::Traffic);
+        let encoded = stripped.as_ref().unwrap_or(result).encode_to_vec().into();
+        self.store_attempt_result(key, record, Outcome::Completed, encoded);
+        Ok(())
+    }
+
+    /// Charges for the part of a reply that the member will add from a record file.
+    fn charge_archived_result(&self, record: &IdempotencyRecord) {
+        if let Some(archived) = record.archived() {
+            self.meter.charge(archived.bytes as usize);
+        }
+    }
+
+    /// Stores a running attempt under a new token. `corrects` is the finished record of a different
+    /// request, which this one may replace.
     fn start_attempt(
         &mut self,
         key: &ObjectKey,
@@ -1290,80 +1375,102 @@ impl Commit<'_> {
         }
 
         let attempt = self.issue_token(key)?;
-        let now = self.m.stamp;
-        let before = self.object::<IdempotencyRecord>(key);
-        let newest = before.map_or(Revision(0), |record| record.attempt);
+        let previous = self.object::<IdempotencyRecord>(key);
+        let newest = previous.map_or(Revision(0), |record| record.attempt);
         assert!(newest < attempt, "attempt {attempt} of {key:?} is not newer than {newest}");
-        let stored =
-            before.map(|record| record.fingerprint.clone()).filter(|stored| !stored.is_empty());
-        let given = || begin.fingerprint.as_ref().map(|print| print.encode_to_vec().into());
-        let lease_ms = begin.attempt_ttl_ms.unwrap_or(LEASE_DEFAULT_MS);
+
+        // The generation is part of the effect key. Only a deletion changes it, by its tombstone.
         let tombstone_key = key.sibling::<RecordTombstone>();
         let tombstone = self.object::<RecordTombstone>(&tombstone_key).cloned();
-        let generation = before.or(corrects.as_deref()).map(|record| record.generation);
-        let generation =
-            generation.or(tombstone.as_ref().map(|it| it.generation)).unwrap_or(Revision(0));
-        let was_settled = before
-            .is_some_and(|it| matches!(&it.state, RecordState::Open(open) if open.is_settled));
+        let generation = match previous.or(corrects.as_deref()) {
+            Some(record) => record.generation,
+            None => tombstone.as_ref().map_or(Revision(0), |tombstone| tombstone.generation),
+        };
+
+        // A recent restore may have lost an attempt, unless a caller has already looked for it.
+        let before = previous.and_then(IdempotencyRecord::as_previous_attempt);
+        let was_settled = before.as_ref().is_some_and(|before| before.was_settled);
         let since_restore_ms = self.m.since_restore_ms().filter(|_| !was_settled);
-        let granted = v1::IdempotencyGranted {
-            may_have_run: since_restore_ms.is_some(),
-            since_restore_ms: since_restore_ms.unwrap_or(0),
-            attempt: attempt.0,
-            attempt_no: before.map_or(1, |record| record.number.saturating_add(1)),
-            attempt_ttl_ms: lease_ms,
-            ..Default::default()
+        let may_have_run = since_restore_ms.is_some();
+
+        let now = self.m.stamp;
+        let lease_ms = begin.attempt_ttl_ms.unwrap_or(LEASE_DEFAULT_MS);
+        let open = OpenRecord {
+            phase: AttemptPhase::Running,
+            began: now,
+            began_wall: self.m.wall,
+            lease_ms,
+            until: now.plus(lease_ms),
+            on_unknown: begin.on_unknown(),
+            given_up: None,
+            waiter: begin.waiter.as_str().into(),
+            before,
+            corrects,
+            job: JobId::parse(&begin.job_id).map(Box::new),
+            is_settled: was_settled || (may_have_run && begin.has_settle),
         };
-        let followed = before.and_then(|record| {
-            let had_fingerprint = !record.fingerprint.is_empty();
-            let given_up = record.unknown_reason().map(Box::from);
-            Some(PreviousAttempt {
-                attempt: record.attempt,
-                phase: record.phase()?,
-                had_fingerprint,
-                was_settled,
-                given_up,
-            })
-        });
-        let default_ms =
-            RETENTION_DEFAULT_MS << u8::from(NextChange::Rule.is_in_force(self.m.cluster_version));
-        let kept = before.map_or((0, 0), |record| (record.retention_ms, record.key_retention_ms));
-        let record = IdempotencyRecord {
-            attempt,
-            number: granted.attempt_no,
-            first: before.map_or(now, |record| record.first),
-            generation,
-            began_with_fingerprint: before
-                .map_or(begin.fingerprint.is_some(), |record| record.began_with_fingerprint),
-            retention_ms: begin.retention_ms.unwrap_or(default_ms).max(kept.0),
-            key_retention_ms: begin.key_retention_ms.max(kept.1),
-            note: begin.note.as_str().into(),
-            fingerprint: stored.or_else(given).unwrap_or_default(),
-            decided_by: before.and_then(|record| record.decided_by.clone()),
-            state: RecordState::Open(Box::new(OpenRecord {
-                phase: AttemptPhase::Running,
-                began: now,
-                began_wall: self.m.wall,
-                lease_ms,
-                until: now.plus(lease_ms),
-                on_unknown: begin.on_unknown(),
-                given_up: None,
-                waiter: begin.waiter.as_str().into(),
-                before: followed,
-                corrects,
-                job: JobId::parse(&begin.job_id).map(Box::new),
-                is_settled: was_settled || (granted.may_have_run && begin.has_settle),
-            })),
-        };
+        let record =
+            IdempotencyRecord { generation, ..self.next_record(previous, begin, attempt, open) };
+
+        // If this attempt is undone, the next one needs the tombstone again.
         if let Some(RecordTombstone { until, .. }) = tombstone {
-            // If this attempt is undone, the next one needs the tombstone again.
             let until = until.max(record.remembered_until(now));
             let used = RecordTombstone { generation, until, unused_since: None };
             self.set_object_silently(&tombstone_key, Some(used.into_object()));
         }
-        let effect_key = record.effect_key(key, self.m);
+
+        let granted = v1::IdempotencyGranted {
+            attempt: attempt.0,
+            attempt_no: record.number,
+            attempt_ttl_ms: lease_ms,
+            effect_key: record.effect_key(key, self.m),
+            may_have_run,
+            since_restore_ms: since_restore_ms.unwrap_or(0),
+        };
         self.put_object(key, record);
-        Ok(v1::IdempotencyGranted { effect_key, ..granted })
+        Ok(granted)
+    }
+
+    /// The record for a new attempt, in generation zero. It keeps the first fingerprint and the
+    /// longest retention of all attempts.
+    fn next_record(
+        &self,
+        previous: Option<&IdempotencyRecord>,
+        begin: &Begin,
+        attempt: Revision,
+        open: OpenRecord,
+    ) -> IdempotencyRecord {
+        let fingerprint = match (previous, &begin.fingerprint) {
+            (Some(previous), _) if !previous.fingerprint.is_empty() => previous.fingerprint.clone(),
+            (_, Some(print)) => print.encode_to_vec().into(),
+            (_, None) => Box::default(),
+        };
+        // The simulated next release, which tests upgrades, doubles the default.
+        let factor = if NextChange::Rule.is_in_force(self.m.cluster_version) { 2 } else { 1 };
+
+        let mut record = IdempotencyRecord {
+            attempt,
+            number: 1,
+            first: self.m.stamp,
+            generation: Revision(0),
+            began_with_fingerprint: begin.fingerprint.is_some(),
+            retention_ms: begin.retention_ms.unwrap_or(factor * RETENTION_DEFAULT_MS),
+            key_retention_ms: begin.key_retention_ms,
+            note: begin.note.as_str().into(),
+            fingerprint,
+            decided_by: None,
+            state: RecordState::Open(Box::new(open)),
+        };
+
+        if let Some(previous) = previous {
+            record.number = previous.number.saturating_add(1);
+            record.first = previous.first;
+            record.began_with_fingerprint = previous.began_with_fingerprint;
+            record.retention_ms = record.retention_ms.max(previous.retention_ms);
+            record.key_retention_ms = record.key_retention_ms.max(previous.key_retention_ms);
+            record.decided_by.clone_from(&previous.decided_by);
+        }
+        record
     }
 
     /// The idempotency record and its open state. Fails unless the given attempt is the newest one
@@ -1415,46 +1522,53 @@ impl Commit<'_> {
         }
     }
 
-    /// Stores the result of an attempt. Returns how long it is kept, and whether its body is not.
+    /// Stores the result of an attempt, without its body if memory is short.
     fn finish_attempt(
         &mut self,
         key: &ObjectKey,
         name: &str,
         attempt: u64,
-        failed: bool,
+        outcome: Outcome,
         result: &v1::IdempotencyResult,
-    ) -> Result<(u64, bool), Rejection> {
+    ) -> Result<Retained, Rejection> {
         let encoded: Arc<[u8]> = result.encode_to_vec().into();
+
         // A repeated call succeeds again, even if the body was not stored or has been dropped.
         if let Some(record) = self.record(key)?
             && let RecordState::Done(done) = &record.state
-            && (record.attempt.0, done.failed) == (attempt, failed)
+            && record.attempt.0 == attempt
+            && done.failed == (outcome == Outcome::Failed)
             && (done.has_result(&encoded) || done.has_result(&encoded_without_body(result)))
         {
-            return Ok((
-                record.remaining_ms(self.m.stamp),
-                done.stored_result().not_retained.is_some(),
-            ));
+            return Ok(Retained {
+                remaining_ms: record.remaining_ms(self.m.stamp),
+                lacks_body: done.stored_result().not_retained.is_some(),
+            });
         }
+
+        // A job cannot continue without the value of its step, so that may use the memory's
+        // reserve.
         let (record, _) = self.attempt_of(key, name, attempt)?;
         let tier = if is_step(key) { Tier::Request } else { Tier::Data };
-        let (stored, not_retained) = match self.strip_body_if_full(&record, result, tier) {
-            Some(spared) => (spared.encode_to_vec().into(), true),
-            None => (encoded, result.not_retained.is_some()),
-        };
-        Ok((self.store_attempt_result(key, record, failed, stored), not_retained))
+        let stripped = self.strip_body_if_full(&record, result, tier);
+        let lacks_body = stripped.is_some() || result.not_retained.is_some();
+        let stored = stripped.map_or(encoded, |result| result.encode_to_vec().into());
+
+        let remaining_ms = self.store_attempt_result(key, record, outcome, stored);
+        Ok(Retained { remaining_ms, lacks_body })
     }
 
     fn store_attempt_result(
         &mut self,
         key: &ObjectKey,
         record: IdempotencyRecord,
-        failed: bool,
+        outcome: Outcome,
         result: Arc<[u8]>,
     ) -> u64 {
         let now = self.m.stamp;
         self.wake_job_of_step(key);
-        let done = DoneRecord { at: now, failed, result, archived: None };
+        let done =
+            DoneRecord { at: now, failed: outcome == Outcome::Failed, result, archived: None };
         let has_fingerprint = !record.fingerprint.is_empty();
         self.set_record(
             key,
@@ -1479,9 +1593,11 @@ impl Commit<'_> {
     ) {
         let Some((_, begin)) = waiters.first() else { return };
         let replay = replay(&begin.key, record, done, self.m.stamp);
-        let reply =
-            replay.map(|it| OpReply::from(CallReply::IdempotencyBegin(begin_reply(begin, it))));
-        waiters.iter().for_each(|(number, _)| self.end_wait(*number, reply.clone()));
+        let reply = replay
+            .map(|result| OpReply::from(CallReply::IdempotencyBegin(begin_reply(begin, result))));
+        for (number, _) in waiters {
+            self.end_wait(*number, reply.clone());
+        }
     }
 
     /// Ends an attempt without a result. The first waiter that may repeat the work gets the next
@@ -1496,31 +1612,43 @@ impl Commit<'_> {
         let now = self.m.stamp;
         open.phase = phase;
         if phase == AttemptPhase::Released {
-            (open.given_up, open.before) = (None, None);
+            open.given_up = None;
+            open.before = None;
             self.wake_job_of_step(key);
         }
         open.until = now.plus(record.retention_ms);
         let record = IdempotencyRecord { state: RecordState::Open(Box::new(open)), ..record };
         self.put_object(key, record.clone());
-        let is_granted = match phase {
-            AttemptPhase::Abandoned => self.grant_first_attempt(key, may_repeat)?,
-            AttemptPhase::Running | AttemptPhase::NeedsReconcile => false,
+
+        match phase {
+            AttemptPhase::Released => {
+                self.grant_first_attempt(key, |_| true)?;
+            }
             AttemptPhase::Skipped => {
                 let waiters = self.waiting_begins(key);
                 let record = self.extend_for_waiters(key, &waiters);
                 for (number, begin) in waiters {
                     self.end_begin(number, &begin, Ok(record.skipped(now)));
                 }
-                return Ok(());
             }
-            AttemptPhase::Released => return self.grant_first_attempt(key, |_| true).map(drop),
-        };
-        if !is_granted {
-            for (number, begin) in self.waiting_begins(key) {
-                self.end_begin(number, &begin, Err(needs_reconcile(&begin.key, &record, now)));
+            AttemptPhase::Abandoned => {
+                let is_granted = self.grant_first_attempt(key, may_repeat)?;
+                if !is_granted {
+                    self.refuse_waiters(key, &record);
+                }
+            }
+            AttemptPhase::Running | AttemptPhase::NeedsReconcile => {
+                self.refuse_waiters(key, &record)
             }
         }
         Ok(())
+    }
+
+    /// Ends all waits for a record with the error that asks for a decision.
+    fn refuse_waiters(&mut self, key: &ObjectKey, record: &IdempotencyRecord) {
+        for (number, begin) in self.waiting_begins(key) {
+            self.end_begin(number, &begin, Err(needs_reconcile(&begin.key, record, self.m.stamp)));
+        }
     }
 
     /// Ends an attempt whose work has failed without any effect.
@@ -1561,7 +1689,8 @@ impl Commit<'_> {
             record.fingerprint = Box::default();
         }
         open.waiter = Box::default();
-        (open.given_up, open.is_settled) = (before.given_up, before.was_settled);
+        open.given_up = before.given_up;
+        open.is_settled = before.was_settled;
         open.on_unknown = match before.phase {
             AttemptPhase::Abandoned => OnUnknown::Retry,
             AttemptPhase::Skipped => OnUnknown::Skip,
@@ -1581,19 +1710,23 @@ impl Commit<'_> {
         self.wake_job_of_step(key);
         let first = corrects.filter(|first| first.state_at(now).is_some());
         self.set_record(key, first.as_deref().cloned());
+
         // A stub leads nowhere if an operator has given up the record store meanwhile.
         let Some(first) = first.filter(|_| matches!(self.record(key), Ok(Some(_)))) else {
             return self.grant_first_attempt(key, |_| true).map(drop);
         };
-        let (own, others): (Vec<_>, Vec<_>) = self
+
+        // Waiters that repeat the original request get its result.
+        let (repeats, corrections): (Vec<_>, Vec<_>) = self
             .waiting_begins(key)
             .into_iter()
             .partition(|(_, begin)| first.fingerprint_mismatch(begin).is_none());
-        let first = Arc::new(self.extend_for_waiters(key, &own));
+        let first = Arc::new(self.extend_for_waiters(key, &repeats));
         if let RecordState::Done(done) = &first.state {
-            self.replay_to_waiters(&own, &first, done);
+            self.replay_to_waiters(&repeats, &first, done);
         }
-        let Some((number, begin)) = others.into_iter().next() else { return Ok(()) };
+
+        let Some((number, begin)) = corrections.into_iter().next() else { return Ok(()) };
         if self.m.holds_work() {
             self.cancel_held_begins(key);
             return Ok(());
@@ -1656,6 +1789,8 @@ impl Commit<'_> {
             self.end_wait(number, Err(refusal.into()));
             return Ok(true);
         }
+
+        // A record names its waiter only until that has used the attempt's token.
         let Some(record) = self.object::<IdempotencyRecord>(key).cloned() else { return Ok(false) };
         match &record.state {
             RecordState::Open(open) if *open.waiter == *waiter => {
@@ -1695,24 +1830,28 @@ impl Commit<'_> {
         key: &ObjectKey,
         may: fn(&Begin) -> bool,
     ) -> Result<bool, Rejection> {
-        let found = {
-            let waiters = self.m.waits.queue(key);
-            let mut begins =
-                waiters.filter_map(|(number, waiter)| Some((number, begin_of(waiter)?)));
-            begins.find(|(_, begin)| may(begin)).map(|(number, begin)| (number, begin.clone()))
-        };
-        let Some((number, begin)) = found else { return Ok(false) };
+        let first = self
+            .m
+            .waits
+            .queue(key)
+            .filter_map(|(number, waiter)| Some((number, begin_of(waiter)?)))
+            .find(|(_, begin)| may(begin));
+        let Some((number, begin)) = first else { return Ok(false) };
+        let begin = begin.clone();
+
         if self.m.holds_work() {
             self.cancel_held_begins(key);
             return Ok(false);
         }
 
-        let had_none = self
+        let lacked_fingerprint = self
             .object::<IdempotencyRecord>(key)
             .is_none_or(|record| record.fingerprint.is_empty());
         let granted = self.grant_attempt(key, &begin)?;
         self.end_begin(number, &begin, Ok(BeginResult::Granted(granted)));
-        if had_none && begin.fingerprint.is_some() {
+
+        // The other waiters could not be compared with the record before.
+        if lacked_fingerprint && begin.fingerprint.is_some() {
             self.reject_mismatched_waiters(key);
         }
         Ok(true)
@@ -1776,11 +1915,14 @@ fn replay(
         if done.archived.is_some() {
             return Err(refuse(format!("`{key}` has run; its result is not kept")).into());
         }
+
         let refusal =
             refuse(format!("`{key}` has run; its result of {} bytes is not kept", lost.size));
         let sha256: String = lost.sha256.iter().map(|b| format!("{b:02x}")).collect();
         return Err(refusal.fact("size", lost.size).fact("sha256", sha256).into());
     }
+
+    // A stub gives a reference, which the member replaces with the result from the record file.
     if done.archived.is_some() {
         result = done.result();
     }
@@ -1801,7 +1943,7 @@ fn running(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejection {
 fn needs_reconcile(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejection {
     let cause = record
         .unknown_reason()
-        .map_or("died or lost contact,".to_owned(), |it| format!("failed ({it}),"));
+        .map_or("died or lost contact,".to_owned(), |reason| format!("failed ({reason}),"));
     let message = format!(
         "attempt {} of `{key}` {cause} and may have done its work: check whether it did, then \
          decide with reconcile",
@@ -1828,12 +1970,13 @@ fn fenced(
         let reason = format!("attempt {presented} of `{key}` is over: the key has no record");
         return refuse(reason).fact("newest", 0).fact("state", "absent").into();
     };
-    let (newest, state) = (record.attempt, record.state_at(now).unwrap_or("absent"));
-    let reason = match newest.0 == presented {
-        true => format!("attempt {presented} of `{key}` is over: it is {state}"),
-        false => {
-            format!("attempt {presented} of `{key}` was replaced: attempt {newest} is {state}")
-        }
+
+    let newest = record.attempt;
+    let state = record.state_at(now).unwrap_or("absent");
+    let reason = if newest.0 == presented {
+        format!("attempt {presented} of `{key}` is over: it is {state}")
+    } else {
+        format!("attempt {presented} of `{key}` was replaced: attempt {newest} is {state}")
     };
     refuse(reason)
         .fact("newest", newest)
@@ -1867,7 +2010,8 @@ impl Machine {
 
     /// Refuses if the work is done, is running, or may have been done.
     pub(crate) fn check_not_done(&self, txn: &Txn, name: &RecordName) -> Result<(), Rejection> {
-        let (key, now) = (&name.key, self.stamp);
+        let key = &name.key;
+        let now = self.stamp;
         match self.live_record(txn.namespace, name, &txn.lookups)? {
             Some(record) if record.is_claimed(now) => {
                 let reason = format!("`{key}` is {}", record.state_at(now).unwrap_or_default());

@@ -40,22 +40,25 @@ impl Commit<'_> {
     /// wall clock). This must remove the object, or leave it with a later deadline or none.
     pub(crate) fn object_due(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         match key.kind() {
-            CatalogCheck::KIND => self.batched(|commit| commit.check_due(key))?,
-            CatalogNode::KIND => self.remove_node(&text(key.name()))?,
             Hold::KIND => self.hold_due(key),
             IdempotencyRecord::KIND => self.idempotency_record_due(key),
             RecordFile::KIND => self.record_file_due(key),
-            Instance::KIND => self.evict_instance(key),
             Job::KIND => self.job_due(key),
+            Queue::KIND => self.queue_due(key),
+            LockEvents::KIND => self.lock_events_due(key),
+
+            Instance::KIND => self.evict_instance(key),
+            CheckDeadline::KIND => self.heartbeat_missed(key),
+            Service::KIND => self.remove_object(key),
+
+            CatalogCheck::KIND => self.batched(|commit| commit.check_due(key))?,
+            CatalogNode::KIND => self.remove_node(&text(key.name()))?,
+            ConsulKey::KIND => self.consul_key_due(key),
+            Znode::KIND => self.delete_znode(key),
+
             LockDelay::KIND | RecordTombstone::KIND | StoredSum::KIND => {
                 self.set_object_silently(key, None)
             }
-            LockEvents::KIND => self.lock_events_due(key),
-            Znode::KIND => self.delete_znode(key),
-            ConsulKey::KIND => self.consul_key_due(key),
-            CheckDeadline::KIND => self.heartbeat_missed(key),
-            Queue::KIND => self.queue_due(key),
-            Service::KIND => self.remove_object(key),
             _ => panic!("{key:?} has a deadline, but no rule for it"),
         }
         Ok(())

@@ -162,57 +162,75 @@ impl Machine {
         }
     }
 
-    /// The tier of replacing `old` with `new`. `None` if the object has not grown.
+    /// The tier of replacing `old` with `new`, which says how full the memory may be for this
+    /// change. `None` if the object has not grown.
     fn tier_of_object(&self, key: &ObjectKey, old: Option<&Object>, new: &Object) -> Option<Tier> {
         let bytes = objects::bytes(key, new);
-        let added = bytes
-            .checked_sub(old.map_or(0, |old| objects::bytes(key, old)))
-            .filter(|added| *added > 0)?;
-        let is_lock = |session| {
-            bytes <= LOCK_OBJECT_BYTES && self.objects.session_count(session) <= LOCKS_PER_SESSION
+        let added = bytes.saturating_sub(old.map_or(0, |old| objects::bytes(key, old)));
+        if added == 0 {
+            return None;
+        }
+        if let Some(tier) = Self::tier_by_kind(key, old, new) {
+            return Some(tier);
+        }
+
+        // An object that gets a deadline grows by its entry in the index.
+        if old.is_some() && added <= JITTER_BYTES + INDEXED_BYTES {
+            return Some(Tier::Upkeep);
+        }
+
+        // Other protocols build their locks from a few small objects in a session.
+        let is_small = bytes <= LOCK_OBJECT_BYTES;
+        let owns_few = |session| self.objects.session_count(session) <= LOCKS_PER_SESSION;
+        if is_small && new.tracked().session().is_some_and(owns_few) {
+            return Some(Tier::Coordination);
+        }
+
+        // Such locks also need empty znodes as parents. Consul's clients keep the holders of a
+        // semaphore in the key `.lock`.
+        let supports_lock = match new {
+            Object::Znode(node) => node.data.as_deref().is_none_or(<[u8]>::is_empty),
+            Object::ConsulKey(pair) => pair.key.ends_with("/.lock"),
+            _ => false,
         };
-        Some(match new {
-            Object::ConsulSession(_) | Object::LockEvents(_) | Object::LockDelay(_) => {
+        let grows_slightly = old.is_some() && added <= SMALL_BYTES as u64;
+        Some(if grows_slightly || (is_small && supports_lock) { Tier::Growth } else { Tier::Data })
+    }
+
+    /// The tier of those changes whose size does not matter. The first matching arm counts.
+    fn tier_by_kind(key: &ObjectKey, old: Option<&Object>, new: &Object) -> Option<Tier> {
+        Some(match (old, new) {
+            (_, Object::ConsulSession(_) | Object::LockEvents(_) | Object::LockDelay(_)) => {
                 Tier::Coordination
             }
             // These small objects come with instances, and with Consul's sessions.
-            Object::Service(_) | Object::CheckDeadline(_) | Object::TableIndex(_)
-                if old.is_none() =>
-            {
+            (None, Object::Service(_) | Object::CheckDeadline(_) | Object::TableIndex(_)) => {
                 Tier::Coordination
             }
+
             // A retry that extends a record must not be refused before its replay would be.
-            Object::RowChange(_) | Object::StoredSum(_) => Tier::Growth,
+            (_, Object::RowChange(_) | Object::StoredSum(_)) => Tier::Growth,
+
             // Without their steps, the jobs that have filled the memory could not finish.
-            Object::IdempotencyRecord(_) if is_step(key) => Tier::Request,
-            Object::Job(job) if matches!(old, Some(Object::Job(old)) if old.step_count() < job.step_count()) => {
+            (_, Object::IdempotencyRecord(_)) if is_step(key) => Tier::Request,
+            (Some(Object::Job(old)), Object::Job(new)) if old.step_count() < new.step_count() => {
                 Tier::Request
             }
-            Object::IdempotencyRecord(_) | Object::Job(_) | Object::Hold(_) | Object::Event(_)
-                if old.is_none() =>
+
+            // New work is refused first.
+            (
+                None,
+                Object::IdempotencyRecord(_) | Object::Job(_) | Object::Hold(_) | Object::Event(_),
+            ) => Tier::Traffic,
+
+            // A delivery or another attempt reserves the memory for its result.
+            (_, Object::Job(job)) if matches!(job.state, JobState::Leased(_)) => Tier::Delivery,
+            (Some(Object::IdempotencyRecord(old)), Object::IdempotencyRecord(new))
+                if old.number < new.number =>
             {
-                Tier::Traffic
-            }
-            Object::Job(job) if matches!(job.state, JobState::Leased(_)) => Tier::Delivery,
-            // Another attempt reserves the memory for its result again.
-            Object::IdempotencyRecord(it) if matches!(old, Some(Object::IdempotencyRecord(old)) if old.number < it.number) => {
                 Tier::Delivery
             }
-            // An object that gets a deadline grows by its entry in the index.
-            _ if old.is_some() && added <= JITTER_BYTES + INDEXED_BYTES => Tier::Upkeep,
-            _ if new.tracked().session().is_some_and(is_lock) => Tier::Coordination,
-            _ if old.is_some() && added <= SMALL_BYTES as u64 => Tier::Growth,
-            Object::Znode(it)
-                if it.data.as_deref().is_none_or(<[u8]>::is_empty)
-                    && bytes <= LOCK_OBJECT_BYTES =>
-            {
-                Tier::Growth
-            }
-            // Consul's clients keep the holders of a semaphore in this key.
-            Object::ConsulKey(it) if it.key.ends_with("/.lock") && bytes <= LOCK_OBJECT_BYTES => {
-                Tier::Growth
-            }
-            _ => Tier::Data,
+            _ => return None,
         })
     }
 
@@ -292,21 +310,32 @@ impl Machine {
         !fits(&txn.then) || !fits(&txn.otherwise)
     }
 
-    /// The tier and the bytes of the puts among the operations.
+    /// The tier and the bytes of the puts among the operations. The tier is `Data` if any put has
+    /// that tier, and otherwise the last one to be refused.
     fn puts_in(&self, ops: &[Op]) -> (Tier, u64) {
-        let of_put = |put: &Put| {
-            let old = self.keys.get(put.key.as_bytes()).map(|old| old.value().len());
-            let tier = self
-                .tier_of_key(old, put.value.len(), put.session)
-                .filter(|tier| *tier == Tier::Data);
-            (tier.unwrap_or(Tier::Release), (put.key.as_bytes().len() + put.value.len()) as u64)
-        };
-        let sum = |a: (Tier, u64), b: (Tier, u64)| (a.0.min(b.0), a.1 + b.1);
-        ops.iter().fold((Tier::Release, 0), |total, op| match op {
-            Op::Put(put) => sum(total, of_put(put)),
-            Op::Txn(sub) => sum(total, sum(self.puts_in(&sub.then), self.puts_in(&sub.otherwise))),
-            _ => total,
-        })
+        let mut tier = Tier::Release;
+        let mut bytes = 0;
+
+        for op in ops {
+            match op {
+                Op::Put(Put { key, value, session, .. }) => {
+                    let old_len = self.keys.get(key.as_bytes()).map(|old| old.value().len());
+                    if self.tier_of_key(old_len, value.len(), *session) == Some(Tier::Data) {
+                        tier = Tier::Data;
+                    }
+                    bytes += (key.as_bytes().len() + value.len()) as u64;
+                }
+                Op::Txn(sub) => {
+                    for branch in [&sub.then, &sub.otherwise] {
+                        let (branch_tier, branch_bytes) = self.puts_in(branch);
+                        tier = tier.min(branch_tier);
+                        bytes += branch_bytes;
+                    }
+                }
+                _ => {}
+            }
+        }
+        (tier, bytes)
     }
 }
 
@@ -320,59 +349,85 @@ impl Commit<'_> {
         ops: &[Op],
         request: Option<&RequestId>,
     ) -> Result<bool, RuleError> {
-        before.namespace.map_or(Ok(()), |usage| self.check_counts(usage))?;
+        if let Some(usage) = before.namespace {
+            self.check_counts(usage)?;
+        }
+
+        // Usually, the state has shrunk, or even the tier that is refused first has room.
         let id_bytes = if request.is_some() { REQUEST_BYTES } else { 0 };
-        let now = self.m.memory().lasting();
-        if now + id_bytes <= before.bytes
+        let bytes = self.m.memory().lasting();
+        if bytes + id_bytes <= before.bytes
             || self.m.has_capacity(self.txn.namespace, Tier::Traffic, id_bytes)
         {
             return Ok(true);
         }
+
+        // Memory is short. First, the changes themselves must fit.
         let is_unchanged = matches!(self.done(), ([], []));
         let finalizes = ops.iter().all(only_finalizes);
-        let added = now.saturating_sub(before.bytes);
+        let added = bytes.saturating_sub(before.bytes);
         if added > 0 && finalizes {
-            let is_exempt = |op: &Op| {
-                is_worker_call(op)
-                    || matches!(op, Op::SessionEnd { .. } | Op::SessionExpire { .. } | Op::Store(_))
-            };
-            if !ops.iter().all(is_exempt)
-                && self.tiers_of_growth().any(|tier| tier != Tier::Coordination)
-            {
-                self.require_capacity(Tier::Release, 0)?;
-            }
+            self.check_growth_of_finalizing(ops)?;
         } else if added > 0 {
-            // Without a tier, only indexes or the revision numbers in records have grown.
-            let unexplained = (added > SMALL_BYTES as u64).then_some(Tier::Upkeep);
-            if let Some(tier) = self.tiers_of_growth().min().or(unexplained) {
-                if let Err(full) = self.require_capacity(tier, id_bytes) {
-                    return if self.use_job_allowance(ops, added, id_bytes) {
-                        Ok(true)
-                    } else {
-                        Err(full)
-                    };
-                }
-                if !matches!(tier, Tier::Growth | Tier::Upkeep) {
-                    return Ok(true);
-                }
+            let id_fits_too = self.check_growth(ops, added, id_bytes)?;
+            if id_fits_too {
+                return Ok(true);
             }
         }
+
+        // Then the request id must fit, unless a retry would do no harm without it.
         let Some(request) = request else { return Ok(true) };
         let tier = self.m.tier_of_id(self.txn, request);
         if self.reclaim_for(tier, id_bytes) {
+            return Ok(true);
+        }
+        if is_unchanged || self.txn.is_repeatable() {
+            return Ok(false);
+        }
+        if !finalizes {
+            return Err(self.capacity_error(tier, id_bytes));
+        }
+
+        // A release or a deletion may use the last reserve, and must work even without that.
+        if self.reclaim_for(Tier::Release, id_bytes) {
             Ok(true)
-        } else if is_unchanged || self.txn.is_repeatable() {
-            Ok(false)
-        } else if !finalizes {
-            Err(self.capacity_error(tier, id_bytes))
-        } else if self.reclaim_for(Tier::Release, id_bytes) {
-            Ok(true)
-        } else if added > 0 || now < before.bytes {
-            // The transaction has released or deleted something, which must work in any case.
+        } else if bytes != before.bytes {
             Ok(false)
         } else {
             Err(self.capacity_error(Tier::Release, id_bytes))
         }
+    }
+
+    /// Operations that end something may use the last reserve. The ends of work and of sessions,
+    /// and the handover of a lock, are never refused at all.
+    fn check_growth_of_finalizing(&mut self, ops: &[Op]) -> Result<(), RuleError> {
+        let is_exempt = |op: &Op| {
+            is_worker_call(op)
+                || matches!(op, Op::SessionEnd { .. } | Op::SessionExpire { .. } | Op::Store(_))
+        };
+        if ops.iter().all(is_exempt)
+            || self.tiers_of_growth().all(|tier| tier == Tier::Coordination)
+        {
+            return Ok(());
+        }
+        self.require_capacity(Tier::Release, 0)
+    }
+
+    /// Checks `added` bytes against the strictest tier among the changes. Returns whether the
+    /// request id is admitted with them, and so needs no check of its own.
+    fn check_growth(&mut self, ops: &[Op], added: u64, id_bytes: u64) -> Result<bool, RuleError> {
+        let tier = match self.tiers_of_growth().min() {
+            Some(tier) => tier,
+            // Without a tier, only indexes or the revision numbers in records have grown.
+            None if added > SMALL_BYTES as u64 => Tier::Upkeep,
+            None => return Ok(false),
+        };
+
+        if let Err(full) = self.require_capacity(tier, id_bytes) {
+            let is_allowed = self.use_job_allowance(ops, added, id_bytes);
+            return if is_allowed { Ok(true) } else { Err(full) };
+        }
+        Ok(!matches!(tier, Tier::Growth | Tier::Upkeep))
     }
 
     /// Charges `added` bytes to the running job that has sent `ops`. Returns false if there is no
@@ -400,10 +455,12 @@ impl Commit<'_> {
         true
     }
 
-    /// The tier of each step of the transaction that has added something.
+    /// The tier of each write of the transaction that has added something.
     fn tiers_of_growth(&self) -> impl Iterator<Item = Tier> {
-        let (steps, changes) = self.done();
-        let steps = steps.iter().filter_map(|step| match step {
+        let (undo_log, changes) = self.done();
+
+        // The undo log has each old value. `None` means that the entry is new.
+        let others = undo_log.iter().filter_map(|undo| match undo {
             Undo::Object(key, old) => {
                 self.m.tier_of_object(key, old.as_ref(), self.m.objects.any(key)?)
             }
@@ -419,6 +476,8 @@ impl Commit<'_> {
             Undo::Attach(..) => Some(Tier::Upkeep),
             Undo::Session(..) | Undo::Detach(..) | Undo::Waiter(..) => None,
         });
+
+        // Keys are not in the undo log.
         let is_put = |change: &&Change| {
             change.record.key()[0] != Space::Native as u8 && !change.record.is_tombstone()
         };
@@ -429,14 +488,15 @@ impl Commit<'_> {
                 record.meta().owner,
             )
         });
-        steps.chain(keys)
+        others.chain(keys)
     }
 
     /// Whether `more` bytes of this tier fit, after dropping finished work of the transaction's
     /// namespace if necessary. That may remove finished jobs and empty queues.
     pub(crate) fn reclaim_for(&mut self, tier: Tier, more: u64) -> bool {
         let [over_quota, over_limit] = self.m.excess(self.txn.namespace, tier, more);
-        let (needed, mut evictions_left) = (over_quota.max(over_limit), EVICTIONS_MAX);
+        let needed = over_quota.max(over_limit);
+        let mut evictions_left = EVICTIONS_MAX;
         needed == 0
             || self.reclaim_memory_in(self.txn.namespace, needed, &mut evictions_left) >= needed
     }
@@ -456,12 +516,17 @@ impl Commit<'_> {
             Tier::Coordination => "new sessions and locks",
             Tier::Upkeep | Tier::Release => "all changes that need memory",
         };
-        let (namespace, percent) = (self.txn.namespace, tier as u8);
-        if self.m.excess(namespace, tier, more)[0] > 0 {
+        let percent = tier as u8;
+
+        let namespace = self.txn.namespace;
+        let [over_quota, _] = self.m.excess(namespace, tier, more);
+        if over_quota > 0 {
             let subject = format!("bytes of memory ({refused} are refused at {percent}% of it)");
             return self.over_quota(&subject, self.m.quota(namespace).bytes);
         }
-        let (limit, flag) = (self.m.limit(Limit::MemoryBytes), RuleError::MEMORY_FLAG);
+
+        let limit = self.m.limit(Limit::MemoryBytes);
+        let flag = RuleError::MEMORY_FLAG;
         let reason = format!(
             "the state is full: {refused} are refused at {percent}% of its {limit} bytes of \
              memory, which are mostly used by {}; delete data, shorten its retention, or raise \

@@ -30,18 +30,13 @@ impl Machine {
     pub fn memory_by_kind(&self) -> [(&'static str, u64); 10] {
         let memory = self.memory();
         let objects = |kinds: &[u8]| self.objects.bytes_of_kinds(kinds);
+        let record_kinds =
+            [IdempotencyRecord::KIND, RecordFile::KIND, RecordTombstone::KIND, RowChange::KIND];
+
         let mut kinds = [
             ("keys", memory.records),
             ("history", memory.history),
-            (
-                "records",
-                objects(&[
-                    IdempotencyRecord::KIND,
-                    RecordFile::KIND,
-                    RecordTombstone::KIND,
-                    RowChange::KIND,
-                ]),
-            ),
+            ("records", objects(&record_kinds)),
             ("jobs", objects(&[Job::KIND, Queue::KIND]) + self.objects.indexes.jobs.bytes.total()),
             ("sessions", self.sessions.bytes.total()),
             ("locks", objects(&[LockEvents::KIND]) + self.locks.bytes().total()),
@@ -50,7 +45,9 @@ impl Machine {
             ("consul", objects(&CONSUL_KINDS)),
             ("other", 0),
         ];
-        kinds[9].1 = memory.used - kinds.iter().map(|(_, bytes)| bytes).sum::<u64>();
+
+        let [named @ .., (_, other)] = &mut kinds;
+        *other = memory.used - named.iter().map(|(_, bytes)| bytes).sum::<u64>();
         kinds
     }
 

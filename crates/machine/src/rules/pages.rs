@@ -50,7 +50,10 @@ pub(crate) fn page<M: Message, N: Default>(
     found: impl IntoIterator<Item = (N, Option<M>)>,
     max: usize,
 ) -> (Vec<M>, N) {
-    let (mut page, mut bytes, mut last) = (Vec::new(), 0, N::default());
+    let mut page = Vec::new();
+    let mut bytes = 0;
+    let mut last = N::default();
+
     for (count, (cursor, listed)) in found.into_iter().enumerate() {
         let is_full = page.len() == max || bytes >= PAGE_BYTES;
         if count == EXAMINED_MAX || (is_full && listed.is_some()) {

@@ -83,14 +83,15 @@ impl Machine {
     /// handled by compaction.
     pub fn reclaim_due(&self) -> Option<Op> {
         let Memory { used, history, .. } = self.memory();
-        let (lasting, full) = (used - history, self.memory_limits.reclaim_threshold()?);
-        let has_any = || {
-            self.namespaces_by_size()
-                .into_iter()
-                .any(|namespace| self.next_droppable(namespace).is_some())
-        };
-        (lasting > full && has_any())
-            .then(|| Op::ReclaimMemory { bytes: lasting - full + full / 32 })
+        let lasting = used - history;
+        let threshold = self.memory_limits.reclaim_threshold()?;
+        if lasting <= threshold {
+            return None;
+        }
+
+        let mut namespaces = self.namespaces_by_size().into_iter();
+        let can_drop = namespaces.any(|namespace| self.next_droppable(namespace).is_some());
+        can_drop.then(|| Op::ReclaimMemory { bytes: lasting - threshold + threshold / 32 })
     }
 
     /// Whether the leader should free memory at once, because writes may be refused soon.
@@ -123,7 +124,8 @@ impl Machine {
 impl Commit<'_> {
     /// Frees about `bytes` of finished work, in all namespaces.
     pub(crate) fn reclaim_memory(&mut self, bytes: u64) {
-        let (mut freed, mut evictions_left) = (0, EVICTIONS_MAX);
+        let mut freed = 0;
+        let mut evictions_left = EVICTIONS_MAX;
         for namespace in self.m.namespaces_by_size() {
             freed +=
                 self.reclaim_memory_in(namespace, bytes.saturating_sub(freed), &mut evictions_left);
@@ -156,7 +158,8 @@ impl Commit<'_> {
     /// Refuses the transaction if it has taken its namespace beyond its quota of sessions or jobs.
     /// `before` is the usage before the transaction.
     pub(super) fn check_counts(&self, before: Usage) -> Result<(), RuleError> {
-        let (quota, now) = (self.m.quota(self.txn.namespace), self.m.usage(self.txn.namespace));
+        let quota = self.m.quota(self.txn.namespace);
+        let now = self.m.usage(self.txn.namespace);
         self.check_count("sessions", [before.sessions, now.sessions], quota.sessions)?;
         self.check_count("unfinished jobs", [before.jobs, now.jobs], quota.jobs)
     }

@@ -98,8 +98,10 @@ impl<'a> QueryContext<'a> {
     where
         'a: 'p,
     {
-        let (objects, namespace) = (&self.machine.objects, self.namespace);
+        let objects = &self.machine.objects;
+        let namespace = self.namespace;
         let walk = move |from: Bound<&[u8]>| objects.list::<T>(namespace, prefix, from);
+
         match Kind::of_letter(T::KIND) {
             Some(kind) => {
                 Box::new(

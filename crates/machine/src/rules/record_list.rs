@@ -62,6 +62,10 @@ impl fmt::Display for Cursor {
 }
 
 impl Cursor {
+    fn phase(&self) -> Phase {
+        if self.file >= self.first_new_file { Phase::Memory } else { Phase::OldFiles }
+    }
+
     fn parse(mut token: &str) -> Option<Self> {
         fn number(rest: &mut &str) -> Option<u64> {
             let digits;
@@ -93,6 +97,7 @@ impl Read for Request {
         ensure(is_one, "all_scopes", "set `all_scopes`, or one scope and a prefix")?;
         let is_state = self.state.is_empty() || STATES.contains(&&*self.state);
         ensure(is_state, "state", &format!("unknown state: use one of {}", STATES.join(", ")))?;
+
         let cursor = if self.after.is_empty() {
             let file = view.machine.revision().0 + 1;
             Cursor { began: view.machine.stamp, first_new_file: file, file, ..Cursor::default() }
@@ -100,8 +105,8 @@ impl Read for Request {
             Cursor::parse(&self.after)
                 .ok_or_else(|| RuleError::invalid("after", "use the `next` of the previous page"))?
         };
-        let is_walking = cursor.file >= cursor.first_new_file;
-        Ok(view.continue_list(self, Reply::default(), cursor, is_walking))
+        let phase = cursor.phase();
+        Ok(view.continue_list(self, Reply::default(), cursor, phase))
     }
 }
 
@@ -117,72 +122,104 @@ fn capacity(list: &Request, page: &Reply) -> usize {
 
 /// The record file with which a page continues, unless the page is full or complete.
 pub fn file_of_page(list: &Request, page: &Reply) -> Option<u64> {
-    Cursor::parse(&page.next)
-        .filter(|it| it.is_in_file && capacity(list, page) > 0)
-        .map(|it| it.file)
+    let cursor = Cursor::parse(&page.next)?;
+    (cursor.is_in_file && capacity(list, page) > 0).then_some(cursor.file)
+}
+
+/// The two parts of a list.
+#[derive(Clone, Copy, PartialEq)]
+enum Phase {
+    /// The records in memory, and the files to which they have moved since the list began.
+    Memory,
+    /// The files that existed when the list began.
+    OldFiles,
 }
 
 impl QueryContext<'_> {
-    /// Fills a page as far as that needs no file. `is_walking` means that memory is not done yet.
+    /// Fills a page as far as that needs no file. If a file is next, the page's cursor names it, so
+    /// that the member reads it.
     fn continue_list(
         &self,
         list: &Request,
         mut reply: Reply,
         mut cursor: Cursor,
-        is_walking: bool,
+        phase: Phase,
     ) -> Reply {
-        let reads_files = matches!(&*list.state, "" | "completed" | "failed")
-            && self.caller().sees_namespace(self.namespace);
-        let from = cursor.file.to_be_bytes();
-        let mut files = self.machine.objects.list::<RecordFile>(
-            self.namespace,
-            &[],
-            Bound::Included(&from[..]),
-        );
-        let stored = self.machine.is_in_store(cursor.file).then_some(cursor.file);
-        let file = stored.or_else(|| files.next().map(|(key, _)| file_id(key)));
-        let file = file.filter(|file| reads_files && (is_walking || *file < cursor.first_new_file));
+        let file = self.next_file(list, &cursor, phase);
         if file != Some(cursor.file) {
             cursor.after_in_file.clear();
         }
-        (cursor.file, cursor.is_in_file) = (file.unwrap_or(cursor.file), file.is_some());
-        if file.is_none() && !is_walking {
+        cursor.is_in_file = file.is_some();
+        if let Some(file) = file {
+            cursor.file = file;
+            return Reply { next: cursor.to_string(), ..reply };
+        }
+
+        // After the last old file, the list is complete.
+        if phase == Phase::OldFiles {
             return Reply { next: String::new(), ..reply };
-        } else if let (None, max @ 1..) = (file, capacity(list, &reply)) {
-            let prefix = name_prefix(list);
-            let found = self.visible::<IdempotencyRecord>(&prefix, &cursor.after_in_memory);
-            let found = found.filter(|(key, _)| !is_work_key(key.name()));
-            let (records, last) =
-                page(found.map(|(key, record)| self.list_item(list, &cursor, key, record)), max);
-            reply.records.extend(records);
-            cursor.after_in_memory = last;
-            if cursor.after_in_memory.is_empty() {
-                return self.continue_list(list, reply, Cursor { file: 0, ..cursor }, false);
-            }
+        }
+        let max = capacity(list, &reply);
+        if max == 0 {
+            return Reply { next: cursor.to_string(), ..reply };
+        }
+
+        let prefix = name_prefix(list);
+        let items = self
+            .visible::<IdempotencyRecord>(&prefix, &cursor.after_in_memory)
+            .filter(|(key, _)| !is_work_key(key.name()))
+            .map(|(key, record)| self.list_item(list, &cursor, key, record));
+        let (records, last) = page(items, max);
+        reply.records.extend(records);
+        cursor.after_in_memory = last;
+
+        let is_memory_done = cursor.after_in_memory.is_empty();
+        if is_memory_done {
+            return self.continue_list(list, reply, Cursor { file: 0, ..cursor }, Phase::OldFiles);
         }
         Reply { next: cursor.to_string(), ..reply }
+    }
+
+    /// The first file, from the cursor's on, that this phase of the list must read.
+    fn next_file(&self, list: &Request, cursor: &Cursor, phase: Phase) -> Option<u64> {
+        let wants_finished = matches!(&*list.state, "" | "completed" | "failed");
+        if !wants_finished || !self.caller().sees_namespace(self.namespace) {
+            return None;
+        }
+
+        let file = if self.machine.is_in_store(cursor.file) {
+            cursor.file
+        } else {
+            let from = cursor.file.to_be_bytes();
+            let mut files = self.machine.objects.list::<RecordFile>(
+                self.namespace,
+                &[],
+                Bound::Included(&from[..]),
+            );
+            files.next().map(|(key, _)| file_id(key))?
+        };
+        (phase == Phase::Memory || file < cursor.first_new_file).then_some(file)
     }
 
     /// Adds to a page the matching `records` of the file that [`file_of_page`] has named, unless
     /// that has moved to the record store.
     pub fn list_archived(&self, list: &Request, reply: Reply, records: &[FinishedRecord]) -> Reply {
         let Some(cursor) =
-            Cursor::parse(&reply.next).filter(|it| !self.machine.is_in_store(it.file))
+            Cursor::parse(&reply.next).filter(|cursor| !self.machine.is_in_store(cursor.file))
         else {
             return reply;
         };
+
         let index = self.machine.record_file(cursor.file);
-        self.list_file(
-            list,
-            reply,
-            cursor,
-            records.iter().map(|it| (&it.key, || it.current(self.machine, index?))),
-        )
+        let records =
+            records.iter().map(|record| (&record.key, || record.current(self.machine, index?)));
+        self.list_file(list, reply, cursor, records)
     }
 
     /// What to read if the file that [`file_of_page`] has named is in the record store.
     pub fn store_query_of_page(&self, list: &Request, page: &Reply) -> Option<StoreQuery> {
-        let cursor = Cursor::parse(&page.next).filter(|it| self.machine.is_in_store(it.file))?;
+        let cursor =
+            Cursor::parse(&page.next).filter(|cursor| self.machine.is_in_store(cursor.file))?;
         let last =
             if cursor.file < cursor.first_new_file { cursor.first_new_file - 1 } else { u64::MAX };
         Some(StoreQuery::NextFile {
@@ -199,20 +236,21 @@ impl QueryContext<'_> {
         reply: Reply,
         query: &StoreQuery,
     ) -> Result<Reply, RuleError> {
-        let (Some(mut cursor), StoreQuery::NextFile { files, .. }) =
-            (Cursor::parse(&reply.next), query)
-        else {
-            return Ok(reply);
-        };
-        let file =
-            self.stored.and_then(|it| it.rows.values().next()).map_or(*files.end(), |row| row.file);
-        if std::mem::replace(&mut cursor.file, file) != file {
+        let Some(mut cursor) = Cursor::parse(&reply.next) else { return Ok(reply) };
+        let StoreQuery::NextFile { files, .. } = query else { return Ok(reply) };
+
+        // Without any row, all files of the query are done.
+        let first_row = self.stored.and_then(|stored| stored.rows.values().next());
+        let file = first_row.map_or(*files.end(), |row| row.file);
+        if cursor.file != file {
+            cursor.file = file;
             cursor.after_in_file.clear();
         }
+
         let rows = self.live_rows()?;
         let records = rows
             .iter()
-            .filter_map(|it| it.1.as_ref())
+            .filter_map(|(_, record)| record.as_ref())
             .map(|(key, record)| (key, || Some(record.clone())));
         Ok(self.list_file(list, reply, cursor, records))
     }
@@ -225,24 +263,33 @@ impl QueryContext<'_> {
         mut cursor: Cursor,
         records: impl Iterator<Item = (&'k ObjectKey, impl Fn() -> Option<IdempotencyRecord>)>,
     ) -> Reply {
-        let (prefix, caller) = (name_prefix(list), self.caller());
+        // Skip the records that the list has already passed, in this file or while they were in
+        // memory.
+        let prefix = name_prefix(list);
+        let caller = self.caller();
         let is_wanted = |key: &ObjectKey| {
+            let (scope, _) = split_name(key.name());
             key.is_among(IdempotencyRecord::KIND, self.namespace, &prefix)
                 && *key.name() > *cursor.after_in_memory
                 && *key.name() > *cursor.after_in_file
                 && !is_work_key(key.name())
-                && caller.sees(Kind::Idempotency, split_name(key.name()).0)
+                && caller.sees(Kind::Idempotency, scope)
         };
-        let mut wanted: Vec<_> = records.filter(|it| is_wanted(it.0)).collect();
-        wanted.sort_unstable_by_key(|it| it.0);
+        let mut wanted: Vec<_> = records.filter(|(key, _)| is_wanted(key)).collect();
+        wanted.sort_unstable_by_key(|(key, _)| *key);
+
         let items = wanted
             .into_iter()
             .filter_map(|(key, record)| Some(self.list_item(list, &cursor, key, &record()?)));
         let (more, last) = page(items, capacity(list, &reply));
         reply.records.extend(more);
-        let is_walking = cursor.file >= cursor.first_new_file;
-        cursor.file += u64::from(last.is_empty());
-        self.continue_list(list, reply, Cursor { after_in_file: last, ..cursor }, is_walking)
+
+        let phase = cursor.phase();
+        let is_file_done = last.is_empty();
+        if is_file_done {
+            cursor.file += 1;
+        }
+        self.continue_list(list, reply, Cursor { after_in_file: last, ..cursor }, phase)
     }
 
     /// The name of a record, and its message if the list selects it.
@@ -255,11 +302,9 @@ impl QueryContext<'_> {
     ) -> (Vec<u8>, Option<v1::IdempotencyRecord>) {
         let has_state = record
             .state_at(self.machine.stamp)
-            .is_some_and(|it| list.state.is_empty() || list.state == it);
-        (
-            key.name().to_vec(),
-            (has_state && record.first <= cursor.began).then(|| self.record_message(key, record)),
-        )
+            .is_some_and(|state| list.state.is_empty() || list.state == state);
+        let is_listed = has_state && record.first <= cursor.began;
+        (key.name().to_vec(), is_listed.then(|| self.record_message(key, record)))
     }
 }
 

@@ -113,10 +113,11 @@ impl Machine {
     /// A voter and its replacement count as one.
     fn started_voters(&self) -> u32 {
         let has_started = |id| {
-            self.member(id).is_some_and(|it| it.role == MemberRole::Voter && it.has_registered())
+            self.member(id)
+                .is_some_and(|member| member.role == MemberRole::Voter && member.has_registered())
         };
         self.members()
-            .filter(|it| has_started(it.id) && !it.replaces.is_some_and(has_started))
+            .filter(|member| has_started(member.id) && !member.replaces.is_some_and(has_started))
             .count() as u32
     }
 
@@ -153,13 +154,16 @@ impl Rule for v1::RestoreConfigureRequest {
         ensure(is_cluster, "voters", "a cluster has 1 to 32 voters")
     }
 
+    /// Lets an operator change a restored cluster's settle period, and the voters that it awaits.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::RestoreConfigureReply, Rejection> {
         // The change could not be undone if a later operation were rejected.
         ensure(commit.alone, "request", "this call must be the only one of its transaction")?;
+
         let machine = &mut *commit.m;
         let has_period = machine.restored_at.0 > 0 || machine.recovery.settle_until.0 > 0;
         let reason = "this cluster was never restored, so it has no settle period";
         ensure(has_period || self.settle_remaining_ms() == 0, "settle_remaining_ms", reason)?;
+
         if self.voters.is_some() && machine.is_blocked_by_old_cluster() && !self.accept_loss {
             let reason = "the old cluster has served since this restore, and completing this copy \
                 would retire it: see `tenure status`. To give up its newer writes, whose work can \

@@ -98,8 +98,8 @@ impl Pool {
 
     /// Converts the pool to a message that includes its waiter count and longest wait.
     fn to_message_with_waiters(self, view: &QueryContext<'_>, name: &str) -> v1::Pool {
-        let (waits, key) =
-            (&view.machine.waits, ObjectKey::of::<Self>(view.namespace, name.as_bytes()));
+        let waits = &view.machine.waits;
+        let key = ObjectKey::of::<Self>(view.namespace, name.as_bytes());
         let waited_ms = waits.since(&key).map_or(0, |since| view.now().0.saturating_sub(since.0));
         v1::Pool { waited_ms, ..self.to_message(name, waits.len(&key)) }
     }
@@ -186,8 +186,11 @@ impl Rule for v1::PoolReturnRequest {
         check_quantity(self.quantity)
     }
 
+    /// Gives confirmed units back to their pool, and serves the waiters.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::PoolReply, Rejection> {
         let (key, pool) = commit.pool(&self.name)?;
+
+        // With the key of its reservation, a return counts only once.
         let Self { name, key: text, quantity, .. } = self.clone();
         let reserve = v1::ReserveRequest { pool: name, key: text, quantity, ..Default::default() };
         if let Some(work_key) = WorkKey::of_reservation(&reserve) {
@@ -199,6 +202,7 @@ impl Rule for v1::PoolReturnRequest {
             }
             commit.end_work(key.namespace(), &work_key, WorkEnd { state: RETURNED, ..end }, 0);
         }
+
         let Some(confirmed) = pool.confirmed.checked_sub(self.quantity) else {
             let reason = format!("only {} of `{}` are confirmed", pool.confirmed, self.name);
             return Err(pool.refuse(RuleErrorCode::Conflict, &self.name, reason).into());
@@ -281,6 +285,7 @@ impl Rule for v1::ReserveRequest {
         Some(Err(refusal.fact("waited_ms", waited_ms).into()))
     }
 
+    /// Takes units from the pool if they are available, and otherwise waits or refuses.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ReserveReply, Rejection> {
         let (key, mut pool) = commit.pool(&self.pool)?;
         let work_key = WorkKey::of_reservation(self);
@@ -289,6 +294,7 @@ impl Rule for v1::ReserveRequest {
         {
             return Ok(reply);
         }
+
         let session = SessionId(self.session);
         if session != SessionId(0) && commit.live_session(session)?.is_native() {
             commit.check_session_limit(session, 1)?;
@@ -296,6 +302,8 @@ impl Rule for v1::ReserveRequest {
         if self.quantity > pool.capacity {
             return Err(pool.refuse_too_many(&self.pool).into());
         }
+
+        // Even a small request does not overtake a waiter.
         let waiters = commit.m.waits.len(&key);
         if waiters == 0 && self.quantity <= pool.available() {
             let reply = if self.confirm {
@@ -306,38 +314,23 @@ impl Rule for v1::ReserveRequest {
             commit.put_object(&key, pool);
             return Ok(reply);
         }
+
         if self.waits() == Wait::None {
-            let (left, wanted) = (pool.available(), self.quantity);
+            let name = &self.pool;
+            let available = pool.available();
             let reason = match waiters {
-                0 => format!("`{}` has {left} units left; you asked for {wanted}", self.pool),
+                0 => {
+                    format!("`{name}` has {available} units left; you asked for {}", self.quantity)
+                }
                 _ => format!(
-                    "`{}` has {left} units left, and {waiters} callers wait before you",
-                    self.pool
+                    "`{name}` has {available} units left, and {waiters} callers wait before you"
                 ),
             };
-            return Err(pool
-                .refuse(RuleErrorCode::Held, &self.pool, reason)
-                .fact("waiters", waiters)
-                .into());
+            let refusal = pool.refuse(RuleErrorCode::Held, name, reason);
+            return Err(refusal.fact("waiters", waiters).into());
         }
-        commit.check_alone()?;
-        let limit = commit.m.limit(Limit::LockWaiters);
-        if waiters >= limit {
-            let refusal = RuleError::new(
-                RuleErrorCode::Quota,
-                format!("too many callers wait for `{}`: the limit is {limit}", self.pool),
-            );
-            return Err(refusal.fact("name", &self.pool).fact("limit", limit).into());
-        }
-        commit.wait(NewWaiter {
-            on: vec![key],
-            rank: 0,
-            session,
-            // Waits are indexed by owner, so a repeat finds this one without a scan.
-            owner: work_key.as_ref().map_or(&*self.owner_id, |key| &key.name).as_bytes().into(),
-            deadline: self.waits().deadline(commit.m.stamp),
-            target: Call::Reserve(self.clone()).into(),
-        });
+
+        commit.wait_for_units(key, self, work_key.as_ref())?;
         // This is a placeholder. The real reply is sent when the wait ends.
         Ok(v1::ReserveReply::default())
     }
@@ -350,6 +343,8 @@ impl Rule for v1::ReservationConfirmRequest {
         HoldRef::new(&self.pool, self.id, self.token).check()
     }
 
+    /// Turns held units into confirmed ones. The hold is kept for a while, so that a repeat
+    /// succeeds.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ReservationReply, Rejection> {
         let at = HoldRef::new(&self.pool, self.id, self.token);
         let (key, hold, pool) = commit.find_hold(at)?;
@@ -358,6 +353,7 @@ impl Rule for v1::ReservationConfirmRequest {
             HoldState::Cancelled | HoldState::Expired => return Err(at.refuse_ended(&hold)),
             HoldState::Held => {}
         }
+
         let pool =
             Pool { confirmed: pool.confirmed + hold.quantity, ..pool.without_hold(hold.quantity) };
         let hold =
@@ -481,6 +477,34 @@ impl Commit<'_> {
         pool.map(|pool| (key, pool)).ok_or_else(|| RuleError::not_found("pool", name))
     }
 
+    fn wait_for_units(
+        &mut self,
+        key: ObjectKey,
+        reserve: &v1::ReserveRequest,
+        work_key: Option<&WorkKey>,
+    ) -> Result<(), Rejection> {
+        self.check_alone()?;
+        let limit = self.m.limit(Limit::LockWaiters);
+        if self.m.waits.len(&key) >= limit {
+            let name = &reserve.pool;
+            let reason = format!("too many callers wait for `{name}`: the limit is {limit}");
+            let refusal = RuleError::new(RuleErrorCode::Quota, reason);
+            return Err(refusal.fact("name", name).fact("limit", limit).into());
+        }
+
+        // Waits are indexed by owner, so a repeat finds this one without a scan.
+        let owner = work_key.map_or(&*reserve.owner_id, |key| &key.name);
+        self.wait(NewWaiter {
+            on: vec![key],
+            rank: 0,
+            session: SessionId(reserve.session),
+            owner: owner.as_bytes().into(),
+            deadline: reserve.waits().deadline(self.m.stamp),
+            target: Call::Reserve(reserve.clone()).into(),
+        });
+        Ok(())
+    }
+
     /// The reply to a call whose key is in use. `None` if the key is free.
     fn repeat_reservation(
         &self,
@@ -493,16 +517,16 @@ impl Commit<'_> {
             let reason = format!("the reservation `{}` of `{}` {cause}", reserve.key, reserve.pool);
             pool.refuse(code, &reserve.pool, reason).fact("state", state)
         };
-        let is_waiting = !self
-            .m
-            .waits
-            .of_owner_in(key, &OwnerKey::new(work_key.name.as_bytes(), SessionId(0)))
-            .is_empty();
+
+        // Two callers must not share a hold, or one could cancel it under the other.
+        let owner = OwnerKey::new(work_key.name.as_bytes(), SessionId(0));
+        let is_waiting = !self.m.waits.of_owner_in(key, &owner).is_empty();
         if is_waiting || self.m.open_work(key.namespace(), work_key)?.is_some() {
             let state = if is_waiting { "waiting" } else { "held" };
             return Err(refuse(RuleErrorCode::InFlight, state, "is in progress")
                 .retry_after(REPEAT_AFTER_MS));
         }
+
         // The keys of a deleted pool with the same name say nothing about these units.
         let Some(end) = self.ended_work(key.namespace(), work_key, pool.created)? else {
             return Ok(None);
@@ -514,6 +538,7 @@ impl Commit<'_> {
                 "was given back: a new one needs a new key",
             ));
         }
+
         Ok(Some(v1::ReserveReply {
             pool: reserve.pool.clone(),
             token: end.revision.0,
@@ -538,6 +563,7 @@ impl Commit<'_> {
                 .fact("taken", taken)
                 .into());
         }
+
         let pool = Pool { capacity, ..pool };
         let is_hopeless = |waiter: &Waiter| {
             reserve_request(waiter).is_some_and(|reserve| reserve.quantity > capacity)
@@ -609,10 +635,12 @@ impl Commit<'_> {
         reserve: &v1::ReserveRequest,
         waited_ms: u64,
     ) -> v1::ReserveReply {
-        let (quantity, hold_ms) = (reserve.quantity, reserve.hold_ms.unwrap_or(HOLD_MS_DEFAULT));
+        let quantity = reserve.quantity;
         assert!(quantity <= pool.available(), "{pool:?} does not have {quantity}");
         pool.granted += 1;
         pool.held += quantity;
+
+        let hold_ms = reserve.hold_ms.unwrap_or(HOLD_MS_DEFAULT);
         let hold = Hold {
             token: self.at,
             quantity,
@@ -623,12 +651,15 @@ impl Commit<'_> {
             until: self.m.stamp.plus(hold_ms),
             key: WorkKey::of_reservation(reserve).map(Box::new),
         };
-        let effect_key =
-            hold.key.as_ref().map(|it| it.effect_key(self.m, key.namespace())).unwrap_or_default();
-        self.put_object(
-            &ObjectKey::of::<Hold>(key.namespace(), &hold_name(&reserve.pool, pool.granted)),
-            hold,
-        );
+
+        let effect_key = hold
+            .key
+            .as_ref()
+            .map(|work_key| work_key.effect_key(self.m, key.namespace()))
+            .unwrap_or_default();
+        let name = hold_name(&reserve.pool, pool.granted);
+        self.put_object(&ObjectKey::of::<Hold>(key.namespace(), &name), hold);
+
         v1::ReserveReply {
             header: None,
             pool: reserve.pool.clone(),
@@ -685,14 +716,13 @@ impl Commit<'_> {
         } else {
             0
         };
-        let (state, available) = (hold.state.into(), pool.available());
         v1::ReservationReply {
             header: None,
             id: at.id,
-            state,
+            state: hold.state.into(),
             quantity: hold.quantity,
             remaining_ms,
-            available,
+            available: pool.available(),
         }
     }
 }
@@ -769,11 +799,12 @@ fn check_hold_ms(ms: Option<u64>) -> Result<(), RuleError> {
 impl Read for v1::PoolGetRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::PoolGetReply, RuleError> {
         check_pool("name", &self.name)?;
-        let (machine, ns, max) = (view.machine, view.namespace, page_limit(self.limit)?);
+        let max = page_limit(self.limit)?;
         let pool = view.get::<Pool>("pool", &self.name)?;
-        let holds = machine.pool_holds(ns, &self.name, self.after);
+
+        let holds = view.machine.pool_holds(view.namespace, &self.name, self.after);
         let (holds, next) = page(holds.map(|hold| (hold.id, Some(hold))), max);
-        let waiters = machine.pool_waiters(ns, &self.name).take(max).collect();
+        let waiters = view.machine.pool_waiters(view.namespace, &self.name).take(max).collect();
         let pool = Some(pool.to_message_with_waiters(view, &self.name));
         Ok(v1::PoolGetReply { header: None, pool, holds, waiters, next })
     }
@@ -781,25 +812,25 @@ impl Read for v1::PoolGetRequest {
 
 impl Read for v1::PoolListRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::PoolListReply, RuleError> {
+        // Pools with waiters are found through the wait queues, without a scan of all pools.
         if self.waited {
-            let (machine, caller) = (view.machine, view.caller());
-            let (prefix, after) = (self.prefix.as_bytes(), start_after(self.after.as_bytes()));
+            let machine = view.machine;
+            let prefix = self.prefix.as_bytes();
+            let after = start_after(self.after.as_bytes());
             let walk = |from: Bound<&[u8]>| {
                 machine.waits.waited_for(view.namespace, Pool::KIND, prefix, from)
             };
-            let found = caller.visible(Kind::Pools, after, walk, |key| key.name());
-            let pools = found.filter_map(|key| {
-                Some(
-                    machine
-                        .objects
-                        .get::<Pool>(key)?
-                        .to_message_with_waiters(view, &text(key.name())),
-                )
+            let keys = view.caller().visible(Kind::Pools, after, walk, |key| key.name());
+
+            let pools = keys.filter_map(|key| {
+                let pool = machine.objects.get::<Pool>(key)?;
+                Some(pool.to_message_with_waiters(view, &text(key.name())))
             });
             let (pools, next) =
                 page(pools.map(|pool| (pool.name.clone(), Some(pool))), page_limit(self.limit)?);
             return Ok(v1::PoolListReply { header: None, pools, next });
         }
+
         let to_message =
             |name: String, pool: &Pool| Some(pool.to_message_with_waiters(view, &name));
         let (pools, next) = view.list((&self.prefix, &self.after, self.limit), to_message)?;

@@ -60,6 +60,31 @@ const TICK_HEADER: &str = "tenure-tick-ms";
 
 // ---- Calls ----
 
+/// Checks the job that each tick of a schedule will enqueue.
+fn check_job_template(put: &v1::SchedulePutRequest) -> Result<(), RuleError> {
+    let empty = v1::NewJob::default();
+    let job = put.job.as_ref().unwrap_or(&empty);
+    let reason =
+        "the calendar determines when the job runs: use `delay_ms` to add a delay after each tick";
+    ensure(job.run_at_unix_ms == 0, "job.run_at_unix_ms", reason)?;
+
+    // The schedule itself decides which ticks are duplicates.
+    let returns_existing = job.on_duplicate == v1::OnDuplicate::ReturnExisting as i32;
+    ensure(returns_existing, "job.on_duplicate", "a schedule always uses RETURN_EXISTING")?;
+    let reason = "only the first tick would run: use `no_overlap` or `merge_key`";
+    ensure(job.key.is_empty(), "job.key", reason)?;
+    let reason = "it cannot be used with `no_overlap`, which sets a key";
+    ensure(!put.no_overlap || job.merge_key.is_empty(), "job.merge_key", reason)?;
+
+    let has_reserved_header =
+        [SCHEDULE_HEADER, TICK_HEADER].iter().any(|name| job.headers.contains_key(*name));
+    let reason = "`tenure-schedule` and `tenure-tick-ms` are set by each tick";
+    ensure(!has_reserved_header, "job.headers", reason)?;
+
+    // The job must still be valid with the longest header that a tick can add.
+    check_job(&job_of(&plan_from_request(put), &put.name, Some(u64::MAX)))
+}
+
 impl Rule for v1::SchedulePutRequest {
     /// The server has already parsed the calendar, and refused an invalid one.
     fn check(&self) -> Result<(), RuleError> {
@@ -72,31 +97,12 @@ impl Rule for v1::SchedulePutRequest {
             "calendar",
             "specify when the job runs, such as `0 3 * * *` or `@every 90s`",
         )?;
+
         let is_grace = self.grace_ms.is_none_or(|ms| (1..=GRACE_MAX_MS).contains(&ms));
         ensure(is_grace, "grace_ms", "it must be 1 to 86,400,000 ms")?;
         check_queue_name("queue", &self.queue)?;
-        let nothing = v1::NewJob::default();
-        let job = self.job.as_ref().unwrap_or(&nothing);
-        let reason = "the calendar determines when the job runs: use `delay_ms` to add a delay \
-            after each tick";
-        ensure(job.run_at_unix_ms == 0, "job.run_at_unix_ms", reason)?;
-        let returns = job.on_duplicate == v1::OnDuplicate::ReturnExisting as i32;
-        ensure(returns, "job.on_duplicate", "a schedule always uses RETURN_EXISTING")?;
-        ensure(
-            job.key.is_empty(),
-            "job.key",
-            "only the first tick would run: use `no_overlap` or `merge_key`",
-        )?;
-        let has_one = !self.no_overlap || job.merge_key.is_empty();
-        ensure(has_one, "job.merge_key", "it cannot be used with `no_overlap`, which sets a key")?;
-        let is_own =
-            [SCHEDULE_HEADER, TICK_HEADER].iter().any(|name| job.headers.contains_key(*name));
-        ensure(
-            !is_own,
-            "job.headers",
-            "`tenure-schedule` and `tenure-tick-ms` are set by each tick",
-        )?;
-        check_job(&job_of(&plan_from_request(self), &self.name, Some(u64::MAX)))?;
+        check_job_template(self)?;
+
         match self.expect.as_ref().map(|expect| expect.fact) {
             Some(None) => Err(RuleError::invalid(
                 "expect",
@@ -113,6 +119,7 @@ impl Rule for v1::SchedulePutRequest {
         }
     }
 
+    /// Creates a schedule, or replaces its plan. Its history and a pause remain.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::SchedulePutReply, Rejection> {
         let key = commit.object_key::<Schedule>(self.name.as_bytes());
         let found = commit.object::<Schedule>(&key).cloned();
@@ -121,13 +128,16 @@ impl Rule for v1::SchedulePutRequest {
             Some(Fact::Absent(_)) => check_expected(&self.name, 0, found.as_ref())?,
             None => {}
         }
-        let (plan, created, changed) =
-            (Arc::new(plan_from_request(self)), found.is_none(), commit.at);
+
+        let plan = Arc::new(plan_from_request(self));
+        let created = found.is_none();
+        let changed = commit.at;
         let reply = |revision: Revision| v1::SchedulePutReply {
             created,
             revision: revision.0,
             ..Default::default()
         };
+
         let schedule = match found {
             Some(old) if old.plan == plan => return Ok(reply(old.changed)),
             Some(old) => {
@@ -220,50 +230,60 @@ impl Commit<'_> {
         Ok(self.at.0)
     }
 
+    /// Applies a tick that the leader has proposed: advances the schedule, and enqueues its job
+    /// unless the leader has chosen to skip it.
     pub(crate) fn tick(&mut self, tick: &ScheduleTick) -> TickOutcome {
         let Ok((key, schedule)) = self.schedule(&tick.name) else { return TickOutcome::Stale };
+
         // The proposer may have lost leadership, and another leader may have run the tick.
         let is_new = schedule.last == tick.seen && !(tick.run && tick.at == schedule.last);
         if schedule.changed != tick.changed || schedule.paused || !is_new || tick.next <= tick.at {
             return TickOutcome::Stale;
         }
-        let moved = Schedule { last: tick.at, next: Some(tick.next), ..schedule.clone() };
-        let skipped = schedule.skipped + 1;
-        let moved = if tick.run {
+
+        let mut advanced = Schedule { last: tick.at, next: Some(tick.next), ..schedule.clone() };
+        if tick.run {
             let job = job_of(&schedule.plan, &tick.name, Some(tick.at));
-            match self.enqueue_job(
-                &schedule.plan.queue,
-                &job,
-                WorkKey::of_tick(&tick.name, tick.at),
-            ) {
+            let work_key = WorkKey::of_tick(&tick.name, tick.at);
+            match self.enqueue_job(&schedule.plan.queue, &job, work_key) {
                 Ok(job) if job.duplicate => {
-                    Schedule { tick_failure: None, skipped, was_missed: false, ..moved }
+                    advanced.skipped += 1;
+                    advanced.was_missed = false;
                 }
-                Ok(job) => Schedule { tick_failure: None, ..moved.with_job(&job, self.m.wall) },
-                Err(RuleError { code, reason, .. }) => {
-                    // Store the failure only once, even if the tick is proposed repeatedly.
-                    if schedule
-                        .tick_failure
-                        .as_ref()
-                        .is_none_or(|known| (known.at, known.code) != (tick.at, code))
-                    {
-                        let reason = texts::padded(
-                            &reason,
-                            texts::MESSAGE_BYTES + schedule.plan.queue.len(),
-                        );
-                        let tick_failure = Some(TickFailure { at: tick.at, code, reason });
-                        self.put_object(&key, Schedule { tick_failure, ..schedule });
-                    }
-                    return TickOutcome::Refused(reason);
-                }
+                Ok(job) => advanced = advanced.with_job(&job, self.m.wall),
+                Err(error) => return self.refuse_tick(&key, schedule, tick.at, error),
             }
+            advanced.tick_failure = None;
         } else if schedule.next.is_some_and(|next| next <= tick.at) {
-            Schedule { skipped, was_missed: true, ..moved }
-        } else {
-            moved
-        };
-        self.put_object(&key, moved);
+            advanced.skipped += 1;
+            advanced.was_missed = true;
+        }
+
+        self.put_object(&key, advanced);
         TickOutcome::Accepted
+    }
+
+    /// Leaves a tick due, and stores why its queue has refused the job.
+    fn refuse_tick(
+        &mut self,
+        key: &ObjectKey,
+        schedule: Schedule,
+        at: u64,
+        error: RuleError,
+    ) -> TickOutcome {
+        let RuleError { code, reason, .. } = error;
+
+        // Store the failure only once, even if the tick is proposed repeatedly.
+        let is_stored = schedule
+            .tick_failure
+            .as_ref()
+            .is_some_and(|stored| stored.at == at && stored.code == code);
+        if !is_stored {
+            let reason = texts::padded(&reason, texts::MESSAGE_BYTES + schedule.plan.queue.len());
+            let tick_failure = Some(TickFailure { at, code, reason });
+            self.put_object(key, Schedule { tick_failure, ..schedule });
+        }
+        TickOutcome::Refused(reason)
     }
 
     /// If a schedule has enqueued this job, records there that the job has finished or has failed
@@ -275,16 +295,18 @@ impl Commit<'_> {
         };
         let key = ObjectKey::of::<Schedule>(queue.namespace(), name.as_bytes());
         let Some(schedule) = self.object::<Schedule>(&key) else { return };
+
         // Any producer can set the header, and a handler may copy it to the jobs that it enqueues.
-        let is_own = Some(id) == schedule.job_id
-            || (Some(id) < schedule.job_id
-                && job.work_key().is_some()
-                && job.idempotency_key().is_none());
+        // Only the job of a tick has a work key without an idempotency key.
+        let is_tick = job.work_key().is_some() && job.idempotency_key().is_none();
+        let is_own = schedule.job_id.is_some_and(|newest| id == newest || (id < newest && is_tick));
+        if !is_own {
+            return;
+        }
+
+        // A slow job must not overwrite the outcome of a later one.
         let outcome = Some(RunOutcome { job: id, state: state as u8 });
-        if is_own
-            && schedule.outcome != outcome
-            && schedule.outcome.is_none_or(|known| known.job <= id)
-        {
+        if schedule.outcome != outcome && schedule.outcome.is_none_or(|known| known.job <= id) {
             let schedule = Schedule { outcome, open_runs: 0, ..schedule.clone() };
             self.put_object(&key, schedule);
         }
@@ -362,93 +384,117 @@ impl Read for v1::ScheduleListRequest {
 }
 
 impl Schedule {
+    /// The schedule as the API shows it. A payload above `payload_max` is left out.
     fn to_message(
         &self,
         name: String,
         view: &QueryContext<'_>,
         payload_max: usize,
     ) -> v1::Schedule {
-        let late = self.next.map_or(0, |next| view.wall.0.saturating_sub(next));
-        let (last_error, last_error_unix_ms) = self
-            .tick_failure
-            .as_ref()
-            .map_or_else(Default::default, |it| (it.reason.trim_end().to_owned(), it.at));
         let mut job = self.plan.job.clone();
-        if let Some(job) =
-            job.as_mut().filter(|job| job.payload.len() + job.payload_bytes.len() > payload_max)
+        if let Some(job) = &mut job
+            && job.payload.len() + job.payload_bytes.len() > payload_max
         {
-            (job.payload, job.payload_bytes) = Default::default();
+            job.payload.clear();
+            job.payload_bytes.clear();
         }
-        let machine = view.machine;
+
         let last_job =
-            self.job_id.and_then(|id| machine.objects.get::<Job>(&id.key(view.namespace)));
-        let ended = self
-            .outcome
-            .filter(|it| Some(it.job) == self.job_id && usize::from(it.state) != BACKOFF);
-        let last_state = last_job.map(|job| job.state.index()).or(ended.map(|it| it.state.into()));
-        let failed = self.outcome.filter(|it| matches!(usize::from(it.state), BACKOFF | DEAD));
-        // Judge by the queue, because the last job of a frequent schedule is always new.
-        let ready_since = last_job
-            .filter(|job| matches!(job.state, JobState::Ready { .. } | JobState::Held))
-            .and_then(|job| machine.objects.indexes.jobs.of_queue(job.queue)?.ready_since());
-        let states = [
-            (self.paused, "paused"),
-            (self.tick_failure.is_some(), "refused"),
-            (late > LATE_MS, "late"),
-            (failed.is_some(), "failing"),
-            (self.skipped > 0 && self.was_missed, "missed"),
-            (
-                ready_since
-                    .is_some_and(|since| machine.ms_since(since) + view.idle_ms > BACKLOG_MS),
-                "waiting",
-            ),
-            (
-                self.open_runs >= OPEN_RUNS_MAX
-                    && view.wall.0 > self.open_since.0.saturating_add(BACKLOG_MS),
-                "waiting",
-            ),
-            (self.skipped > 0, "overlapping"),
-        ];
+            self.job_id.and_then(|id| view.machine.objects.get::<Job>(&id.key(view.namespace)));
+        let failure = self.tick_failure.as_ref();
+
         v1::Schedule {
-            state: states
-                .into_iter()
-                .find(|(applies, _)| *applies)
-                .map_or("ok", |(_, state)| state)
-                .to_owned(),
-            skipped: self.skipped,
-            last_run_unix_ms: self.last_run.0,
-            last_run_state: last_state
-                .and_then(|state| JOB_STATES.get(state))
-                .copied()
-                .unwrap_or_default()
-                .to_owned(),
-            failed_job_id: failed.map(|it| it.job.to_string()).unwrap_or_default(),
             name,
             job,
+            state: self.state(view, last_job).to_owned(),
             paused: self.paused,
             revision: self.changed.0,
+
             last_unix_ms: self.last,
             next_unix_ms: self.next.into_iter().filter(|_| !self.paused).collect(),
-            late_ms: if late > LATE_MS { late } else { 0 },
+            late_ms: self.late_ms(view).unwrap_or(0),
             enqueued: self.enqueued,
-            last_error,
-            last_error_unix_ms,
+            skipped: self.skipped,
+            last_error: failure.map_or("", |failure| failure.reason.trim_end()).to_owned(),
+            last_error_unix_ms: failure.map_or(0, |failure| failure.at),
+
             job_id: self.job_id.map(|id| id.to_string()).unwrap_or_default(),
+            last_run_unix_ms: self.last_run.0,
+            last_run_state: self.last_run_state(last_job).unwrap_or_default().to_owned(),
+            failed_job_id: self.failed_job().map(|id| id.to_string()).unwrap_or_default(),
             ..(*self.plan).clone()
         }
     }
 
+    /// One word for the schedule's health: its most serious problem, or `ok`.
+    fn state(&self, view: &QueryContext<'_>, last_job: Option<&Job>) -> &'static str {
+        if self.paused {
+            "paused"
+        } else if self.tick_failure.is_some() {
+            "refused"
+        } else if self.late_ms(view).is_some() {
+            "late"
+        } else if self.failed_job().is_some() {
+            "failing"
+        } else if self.skipped > 0 && self.was_missed {
+            "missed"
+        } else if self.has_backlog(view, last_job) {
+            "waiting"
+        } else if self.skipped > 0 {
+            "overlapping"
+        } else {
+            "ok"
+        }
+    }
+
+    /// How long the next tick is overdue, if that is long enough to report.
+    fn late_ms(&self, view: &QueryContext<'_>) -> Option<u64> {
+        Some(view.wall.0.saturating_sub(self.next?)).filter(|ms| *ms > LATE_MS)
+    }
+
+    /// The job with the newest outcome, if that outcome was a failure.
+    fn failed_job(&self) -> Option<JobId> {
+        let outcome = self.outcome?;
+        matches!(usize::from(outcome.state), BACKOFF | DEAD).then_some(outcome.job)
+    }
+
+    /// The state of the newest job. If that is no longer kept, its outcome may still be known.
+    fn last_run_state(&self, last_job: Option<&Job>) -> Option<&'static str> {
+        if let Some(job) = last_job {
+            return Some(job.state.name());
+        }
+
+        let outcome = self.outcome.filter(|outcome| Some(outcome.job) == self.job_id)?;
+        match usize::from(outcome.state) {
+            BACKOFF => None,
+            state => JOB_STATES.get(state).copied(),
+        }
+    }
+
+    /// Whether the schedule's jobs have been waiting for a worker, or piling up, for too long.
+    fn has_backlog(&self, view: &QueryContext<'_>, last_job: Option<&Job>) -> bool {
+        // Judge by the queue, because the last job of a frequent schedule is always new.
+        let machine = view.machine;
+        let ready_since = last_job
+            .filter(|job| matches!(job.state, JobState::Ready { .. } | JobState::Held))
+            .and_then(|job| machine.objects.indexes.jobs.of_queue(job.queue)?.ready_since());
+        if ready_since.is_some_and(|since| machine.ms_since(since) + view.idle_ms > BACKLOG_MS) {
+            return true;
+        }
+
+        self.open_runs >= OPEN_RUNS_MAX
+            && view.wall.0 > self.open_since.0.saturating_add(BACKLOG_MS)
+    }
+
     /// The schedule after it has enqueued this job.
     fn with_job(self, job: &v1::EnqueuedJob, last_run: WallTime) -> Self {
-        let (open_runs, open_since) =
-            (self.open_runs + 1, if self.open_runs == 0 { last_run } else { self.open_since });
         Self {
             enqueued: self.enqueued + 1,
             job_id: JobId::parse(&job.id),
             last_run,
             skipped: 0,
-            open_runs,
-            open_since,
+            open_runs: self.open_runs + 1,
+            open_since: if self.open_runs == 0 { last_run } else { self.open_since },
             ..self
         }
     }

@@ -63,48 +63,52 @@ impl Machine {
 
 /// Archived candidates are only references in `records`: see [`QueryContext::finish_search`].
 impl Read for v1::SearchRequest {
+    /// Returns a page of the matches in memory and in the record store. A candidate in a record
+    /// file gets a placeholder, which `finish_search` replaces.
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::SearchReply, RuleError> {
         ensure((1..=1_024).contains(&self.key.len()), "key", "a key must have 1 to 1,024 bytes")?;
         let from = if self.after.is_empty() { Ok(0u64) } else { self.after.parse() };
         let from =
             from.map_err(|_| RuleError::invalid("after", "use the `next` of the previous page"))?;
-        let (machine, mut reply) = (view.machine, v1::SearchReply::default());
+
+        let machine = view.machine;
+        let mut reply = v1::SearchReply::default();
         if !view.caller().sees_namespace(view.namespace) {
             return Ok(reply);
         }
-        reply.jobs.extend(
-            JobId::parse(&self.key).filter(|_| from == 0).and_then(|id| view.visible_job(id)),
-        );
-        let (rows, hashes) = (view.live_rows()?, machine.key_hashes(&self.key));
+
+        // The text may also be the id of a job.
+        if from == 0
+            && let Some(id) = JobId::parse(&self.key)
+        {
+            reply.jobs.extend(view.visible_job(id));
+        }
+
         // If the store may have more, the page ends before the last position that it has returned.
-        let full = view.stored.filter(|stored| stored.rows.len() >= CANDIDATES_MAX);
-        let end = full.and_then(|it| {
-            it.rows.values().map(|row| row.position.max(from.saturating_add(1))).max()
-        });
-        let (candidates, next) = machine.objects.indexes.records.search(
-            view.namespace,
-            &hashes,
-            (from, end),
-            CANDIDATES_MAX,
-        );
+        let rows = view.live_rows()?;
+        let truncated = view.stored.filter(|stored| stored.rows.len() >= CANDIDATES_MAX);
+        let last_row =
+            truncated.and_then(|stored| stored.rows.values().map(|row| row.position).max());
+        let end = last_row.map(|position| position.max(from.saturating_add(1)));
+
+        let hashes = machine.key_hashes(&self.key);
+        let index = &machine.objects.indexes.records;
+        let (candidates, next) = index.search(view.namespace, &hashes, (from, end), CANDIDATES_MAX);
         for candidate in candidates {
             match candidate {
                 Candidate::InMemory(key) => {
-                    view.add_if_match(
-                        self,
-                        key,
-                        machine.objects.any(key).expect("it is indexed"),
-                        &mut reply,
-                    );
+                    let object = machine.objects.any(key).expect("it is indexed");
+                    view.add_if_match(self, key, object, &mut reply);
                 }
                 Candidate::Archived(file, name) => {
                     reply.records.push(RecordRef::placeholder(file, name))
                 }
             }
         }
-        for (_, record) in
-            rows.into_iter().filter(|(row, _)| next.is_none_or(|next| row.position < next))
-        {
+
+        let rows_of_page =
+            rows.into_iter().filter(|(row, _)| next.is_none_or(|next| row.position < next));
+        for (_, record) in rows_of_page {
             let (key, record) = record.ok_or_else(record_lost)?;
             view.add_if_match(self, &key, &record.into_object(), &mut reply);
         }
@@ -120,8 +124,8 @@ fn record_lost() -> RuleError {
 
 impl QueryContext<'_> {
     pub(super) fn store_query_of_search(&self, search: &v1::SearchRequest) -> StoreQuery {
-        let (from, hashes) =
-            (search.after.parse().unwrap_or(0), self.machine.key_hashes(&search.key));
+        let from = search.after.parse().unwrap_or(0);
+        let hashes = self.machine.key_hashes(&search.key);
         let ranges = hashes
             .into_iter()
             .map(|hash| position(hash, 0).max(from)..=position(hash, u32::MAX))
@@ -140,28 +144,33 @@ impl QueryContext<'_> {
         reply: &mut v1::SearchReply,
         records: &[FinishedRecord],
     ) -> Result<(), RuleError> {
-        let is_lost = |at: RecordRef| {
-            records.iter().all(|it| it.name != at.name)
-                && self.machine.record_file(at.file).is_some_and(|it| it.slot(&at.name).is_some())
-        };
-        for at in reply.records.iter().filter_map(|it| RecordRef::of(it.result.as_ref())) {
-            if self.machine.is_in_store(at.file) {
+        let machine = self.machine;
+        for reference in
+            reply.records.iter().filter_map(|record| RecordRef::of(record.result.as_ref()))
+        {
+            if machine.is_in_store(reference.file) {
                 return Err(not_looked_up());
-            } else if is_lost(at) {
+            }
+
+            // A record that has expired meanwhile has no slot, and is not lost.
+            let was_read = records.iter().any(|record| record.name == reference.name);
+            let file = machine.record_file(reference.file);
+            if !was_read && file.is_some_and(|file| file.slot(&reference.name).is_some()) {
                 return Err(record_lost());
             }
         }
-        reply.records.retain(|it| it.result.is_none());
+
+        // Only the placeholders have a result.
+        reply.records.retain(|record| record.result.is_none());
+
+        // A record in memory is newer than its version in a file.
         for record in records {
-            let archived = || {
-                record.current(
-                    self.machine,
-                    self.machine.objects.indexes.records.find(&record.key)?.1,
-                )
-            };
-            let in_memory = self.machine.objects.any(&record.key).cloned();
-            if let Some(object) = in_memory.or_else(|| Some(archived()?.into_object())) {
-                self.add_if_match(search, &record.key, &object, reply);
+            if let Some(object) = machine.objects.any(&record.key) {
+                self.add_if_match(search, &record.key, object, reply);
+            } else if let Some((_, file, _)) = machine.objects.indexes.records.find(&record.key)
+                && let Some(current) = record.current(machine, file)
+            {
+                self.add_if_match(search, &record.key, &current.into_object(), reply);
             }
         }
         Ok(())
@@ -182,41 +191,32 @@ impl QueryContext<'_> {
     ) {
         let Some(name) = record_key_of(key, object) else { return };
         let (scope, bare) = split_name(name.name());
+
         if let Object::IdempotencyRecord(record) = object {
             if record.state_at(self.machine.stamp).is_none() {
                 return;
-            } else if !is_work_key(scope) {
-                let found = self.record_message(key, record);
-                let is_match = *found.key == *RecordName::sorted("", &search.key).key
-                    || found.effect_key == search.key;
-                let caller = self.caller().without_counting();
-                // A record that is being corrected is both in memory and in a file.
-                let is_new = reply
-                    .records
-                    .iter()
-                    .all(|it| (&it.scope, &it.key) != (&found.scope, &found.key));
-                if is_match
-                    && is_new
-                    && caller.may(Kind::Idempotency, Verb::Read, NameSet::One(scope)).is_ok()
-                {
-                    reply.records.push(found);
-                }
-                return;
+            }
+            if !is_work_key(scope) {
+                return self.add_record_if_match(search, self.record_message(key, record), reply);
             }
         }
+
+        // What remains is a job or a hold, or the record that one has left when it ended.
         let effect_key = effect_key_of_work(self.machine, self.namespace, name.name());
         if bare != search.key.as_bytes() && effect_key != search.key {
             return;
         }
+
+        // Its scope is a mark, a letter for the kind, and the name of the pool or the queue.
         match scope {
             [_, b'p', pool @ ..] if self.caller().sees(Kind::Pools, pool) => {
-                let named = |it| v1::KeyedReservation {
+                let Some(reservation) = self.reservation_of(object) else { return };
+                reply.reservations.push(v1::KeyedReservation {
                     pool: text(pool),
                     key: text(bare),
                     effect_key,
-                    ..it
-                };
-                reply.reservations.extend(self.reservation_of(object).map(named));
+                    ..reservation
+                });
             }
             [_, b'q', queue @ ..] => {
                 let job = match object {
@@ -224,17 +224,43 @@ impl QueryContext<'_> {
                     _ => self
                         .expired_job(object)
                         .filter(|_| self.caller().sees(Kind::Queues, queue))
-                        .map(|it| v1::Job {
+                        .map(|job| v1::Job {
                             queue: text(queue),
                             key: Some(text(bare)),
                             effect_key,
-                            ..it
+                            ..job
                         }),
                 };
-                let job = job.filter(|job| reply.jobs.iter().all(|it| it.id != job.id));
-                reply.jobs.extend(job);
+                if let Some(job) = job
+                    && reply.jobs.iter().all(|listed| listed.id != job.id)
+                {
+                    reply.jobs.push(job);
+                }
             }
             _ => {}
+        }
+    }
+
+    fn add_record_if_match(
+        &self,
+        search: &v1::SearchRequest,
+        record: v1::IdempotencyRecord,
+        reply: &mut v1::SearchReply,
+    ) {
+        let is_match = *record.key == *RecordName::sorted("", &search.key).key
+            || record.effect_key == search.key;
+        // A record that is being corrected is both in memory and in a file.
+        let is_listed = reply
+            .records
+            .iter()
+            .any(|listed| listed.scope == record.scope && listed.key == record.key);
+        if !is_match || is_listed {
+            return;
+        }
+
+        let scope = NameSet::One(record.scope.as_bytes());
+        if self.caller().without_counting().may(Kind::Idempotency, Verb::Read, scope).is_ok() {
+            reply.records.push(record);
         }
     }
 
@@ -259,6 +285,7 @@ impl QueryContext<'_> {
             Object::Hold(hold) if hold.state != HoldState::Confirmed => {
                 (hold.state.as_str_name().to_lowercase(), hold.token, hold.quantity, hold.since)
             }
+            // `end_work` stores the state as the record's number, and the quantity as its status.
             Object::IdempotencyRecord(record) => {
                 let RecordState::Done(done) = &record.state else { return None };
                 let state = if record.number == RETURNED { "returned" } else { "confirmed" };
@@ -266,14 +293,15 @@ impl QueryContext<'_> {
             }
             _ => return None,
         };
-        let (now, until) = (self.now().0, object.tracked().deadline()?.0);
-        let (since_ms, remaining_ms) = (now.saturating_sub(since.0), until.saturating_sub(now));
+
+        let now = self.now().0;
+        let until = object.tracked().deadline()?.0;
         Some(v1::KeyedReservation {
             state,
             token: token.0,
             quantity,
-            since_ms,
-            remaining_ms,
+            since_ms: now.saturating_sub(since.0),
+            remaining_ms: until.saturating_sub(now),
             ..Default::default()
         })
     }

@@ -8,7 +8,7 @@ use crate::commit::{Commit, tombstone};
 use crate::entry::command::{Limit, NEVER_EXPIRES_MS, OnExpire, SessionApi, SessionCreate};
 use crate::entry::reply::{Change, OpReply, Rejection, SessionEvent, name};
 use crate::entry::rule_error::{RuleError, ensure};
-use crate::tables::schema::LOCKS;
+use crate::tables::schema::{LOCKS, ObjectKey};
 use crate::tables::sessions::{Session, SessionAttrs};
 use crate::types::*;
 
@@ -138,14 +138,10 @@ impl Commit<'_> {
     pub(crate) fn end_session(&mut self, id: SessionId) -> Result<(), Rejection> {
         self.check_budget()?;
         let Some(session) = self.m.sessions.get(id).cloned() else { return Ok(()) };
+
         // Waits end first, so that the session's locks are not granted to its own waits.
-        let mut left = BTreeSet::new();
-        for number in self.m.waits.of_session(id) {
-            left.extend(
-                self.m.waits.get(number).into_iter().flat_map(|waiter| waiter.on.iter().cloned()),
-            );
-            self.end_wait(number, Err(Rejection::SessionExpired { session: id }));
-        }
+        let wait_queues = self.end_waits_of_session(id);
+
         let keys: Vec<Key> = self.m.sessions.keys(id).cloned().collect();
         for key in keys {
             self.check_budget()?;
@@ -154,33 +150,55 @@ impl Commit<'_> {
                 OnExpire::Release => self.detach_key(key.as_bytes()),
             }
         }
-        let dropped = self.drop_holds_of(id)?;
-        // The session's waits may have blocked other waiters, which are served now.
-        let (locks, others): (Vec<_>, Vec<_>) =
-            left.into_iter().partition(|key| key.kind() == LOCKS);
-        self.serve_lock_waiters(dropped.into_iter().chain(locks))?;
+
+        // The session's holds and waits may have blocked other waiters, which are served now.
+        let released_locks = self.drop_holds_of(id)?;
+        let (awaited_locks, other_queues): (Vec<_>, Vec<_>) =
+            wait_queues.into_iter().partition(|key| key.kind() == LOCKS);
+        self.serve_lock_waiters(released_locks.into_iter().chain(awaited_locks))?;
+
         let objects = self.m.objects.of_session(id);
         self.batched(|commit| {
             objects.iter().try_for_each(|object| commit.session_of_object_ended(object))
         })?;
-        for key in others {
+        for key in other_queues {
             self.waiter_removed(&key)?;
         }
+
+        self.remove_session(id, &session);
+        Ok(())
+    }
+
+    /// Ends all waits of a session, and returns the queues that they were in.
+    fn end_waits_of_session(&mut self, id: SessionId) -> BTreeSet<ObjectKey> {
+        let mut queues = BTreeSet::new();
+        for number in self.m.waits.of_session(id) {
+            if let Some(waiter) = self.m.waits.get(number) {
+                queues.extend(waiter.on.iter().cloned());
+            }
+            self.end_wait(number, Err(Rejection::SessionExpired { session: id }));
+        }
+        queues
+    }
+
+    /// Removes a session that owns nothing any more, and informs its watchers and the leader.
+    fn remove_session(&mut self, id: SessionId, session: &Session) {
         if session.is_native() {
             let index = self.next_index();
             let record = tombstone(session.native_key().as_bytes(), self.at, index);
             self.push_change(Change { record, before: Some(session.record()) });
         }
+
         let m = &self.m;
         let left = m.sessions.key_count(id)
             + m.locks.lock_count(id)
             + m.waits.count(id)
             + m.objects.session_count(id);
         assert!(left == 0, "{left} resources outlive session {id}");
+
         self.set_session(id, None);
         self.ended.push(id);
         self.out.sessions.push(SessionEvent::Ended { id, token: session.attrs.token });
-        Ok(())
     }
 
     /// Ends a deleted user's ZooKeeper sessions, and the Consul sessions that would never expire.

@@ -68,15 +68,21 @@ impl Commit<'_> {
         if session.attrs.create.secret != Some(secret) {
             return Err(Rejection::SessionExpired { session: id });
         }
+
+        // A client that has not seen the newest connection has moved on since it sent this request.
+        // The token 0 says that the session has stayed where it was.
         let ttl_ms = session.attrs.create.ttl_ms;
-        if seen != Revision(0) && seen < session.connection.0 {
+        let (connected_at, _) = session.connection;
+        if seen != Revision(0) && seen < connected_at {
             return Ok(OpReply::SessionCreated { id, token: 0, ttl_ms });
         }
+
         let mut moved = Session { connection: (self.at, 0), ..session.clone() };
         // A session from before access control gets its user now, so that it ends with that user.
         if moved.attrs.principal.is_empty() && !self.txn.principal.is_empty() {
             Arc::make_mut(&mut moved.attrs).principal = self.txn.principal.clone();
         }
+
         // Emit a change of the session, which the older connection watches to learn that it was
         // replaced.
         let index = self.next_index();
@@ -86,7 +92,10 @@ impl Commit<'_> {
         Ok(OpReply::SessionCreated { id, token: self.at.0, ttl_ms })
     }
 
+    /// Applies the changes of a write, all or none.
     pub(crate) fn tree_write(&mut self, write: &TreeWrite) -> Result<OpReply, Rejection> {
+        // The writes of a connection are numbered, so that they take effect in order and without
+        // gaps.
         let session = self.tree_session(write.session)?;
         if session.connection != (write.connection, write.number) {
             let reason = "the session has a newer connection, or an earlier write of this \
@@ -97,6 +106,8 @@ impl Commit<'_> {
         }
         let next = Session { connection: (write.connection, write.number + 1), ..session.clone() };
         self.set_session(write.session, Some(next));
+
+        // The number stays advanced even if a change fails.
         let before = self.savepoint();
         let mut results = Vec::with_capacity(write.changes.len());
         for (at, change) in write.changes.iter().enumerate() {
@@ -124,15 +135,7 @@ impl Commit<'_> {
         let identities = &write.identities;
         Ok(match change {
             TreeChange::Create(new) => match self.new_znode(write, new) {
-                Ok((path, parent, node)) => {
-                    if let Some(owner) = node.session() {
-                        self.check_session_limit(owner, 1)?;
-                    }
-                    let node = Arc::new(node);
-                    self.put_znode(&path, node.clone());
-                    self.record_child_changes(&self.object_key::<Znode>(parent.as_bytes()), 1, 0);
-                    Ok(TreeResult::Created { path, node })
-                }
+                Ok((path, parent, node)) => Ok(self.create_znode(path, &parent, node)?),
                 Err(reason) => Err(reason),
             },
             TreeChange::Delete { path, version } => {
@@ -141,39 +144,71 @@ impl Commit<'_> {
                     TreeResult::Done
                 })
             }
+
             TreeChange::SetData { path, data, version } => {
-                let changed = self.changeable(identities, path, perms::WRITE).and_then(|node| {
-                    Ok(Znode {
-                        version: next_version(node.version, *version)?,
-                        changed: self.at,
-                        changed_at: self.m.wall,
-                        until: expiry_of(self.m.stamp, node, node.children),
-                        last_change: ZnodeChangeKind::Data,
-                        data: data.clone(),
-                        ..node.clone()
-                    })
-                });
-                changed.map(|node| TreeResult::Set(self.put_znode(path, Arc::new(node))))
+                self.set_znode_data(identities, path, data.clone(), *version)
             }
             TreeChange::SetAcl { path, acl, version } => {
-                self.charge_acl(acl, identities);
-                let changed = acl_of(acl, identities).and_then(|acl| {
-                    let node = self.changeable(identities, path, perms::ADMIN)?;
-                    let acl_version = next_version(node.acl_version, *version)?;
-                    Ok(Znode {
-                        acl_version,
-                        last_change: ZnodeChangeKind::Acl,
-                        acl,
-                        ..node.clone()
-                    })
-                });
-                changed.map(|node| TreeResult::Set(self.put_znode(path, Arc::new(node))))
+                self.set_znode_acl(identities, path, acl, *version)
             }
+
+            // `next_version` fails unless the znode has the expected version.
             TreeChange::Check { path, version } => self
                 .changeable(identities, path, perms::READ)
                 .and_then(|node| next_version(node.version, *version))
                 .map(|_| TreeResult::Done),
         })
+    }
+
+    fn create_znode(
+        &mut self,
+        path: Box<str>,
+        parent: &str,
+        node: Znode,
+    ) -> Result<TreeResult, Rejection> {
+        if let Some(owner) = node.session() {
+            self.check_session_limit(owner, 1)?;
+        }
+
+        let node = self.put_znode(&path, Arc::new(node));
+        self.record_child_changes(&self.object_key::<Znode>(parent.as_bytes()), 1, 0);
+        Ok(TreeResult::Created { path, node })
+    }
+
+    fn set_znode_data(
+        &mut self,
+        identities: &[Identity],
+        path: &str,
+        data: Option<Arc<[u8]>>,
+        expected_version: i32,
+    ) -> Result<TreeResult, ZnodeError> {
+        let old = self.changeable(identities, path, perms::WRITE)?;
+        let new = Znode {
+            version: next_version(old.version, expected_version)?,
+            changed: self.at,
+            changed_at: self.m.wall,
+            until: expiry_of(self.m.stamp, old, old.children),
+            last_change: ZnodeChangeKind::Data,
+            data,
+            ..old.clone()
+        };
+        Ok(TreeResult::Set(self.put_znode(path, Arc::new(new))))
+    }
+
+    fn set_znode_acl(
+        &mut self,
+        identities: &[Identity],
+        path: &str,
+        requested: &[AclEntry],
+        expected_version: i32,
+    ) -> Result<TreeResult, ZnodeError> {
+        self.charge_acl(requested, identities);
+        let acl = acl_of(requested, identities)?;
+
+        let old = self.changeable(identities, path, perms::ADMIN)?;
+        let acl_version = next_version(old.acl_version, expected_version)?;
+        let new = Znode { acl_version, last_change: ZnodeChangeKind::Acl, acl, ..old.clone() };
+        Ok(TreeResult::Set(self.put_znode(path, Arc::new(new))))
     }
 
     /// Validates a create request, with the checks in ZooKeeper's order. Returns the path of the
@@ -192,14 +227,17 @@ impl Commit<'_> {
         if parent_path.starts_with(QUOTAS) {
             return Err(ZnodeError::Unimplemented);
         }
+
         self.charge_acl(&new.acl, &write.identities);
         let acl = acl_of(&new.acl, &write.identities)?;
         let parent = self.znode(parent_path)?;
         self.charge_acl(&parent.acl, &write.identities);
         check_acl(parent, &write.identities, perms::CREATE)?;
-        let path: Box<str> = match new.is_sequential {
-            true => format!("{}{:010}", new.path, parent.creations).into(),
-            false => new.path.clone(),
+
+        let path: Box<str> = if new.is_sequential {
+            format!("{}{:010}", new.path, parent.creations).into()
+        } else {
+            new.path.clone()
         };
         check_path(&path)?;
         if self.znode(&path).is_ok() {
@@ -208,6 +246,7 @@ impl Commit<'_> {
         if parent.session().is_some() {
             return Err(ZnodeError::NoChildrenForEphemerals);
         }
+
         let until = match new.lifetime {
             ZnodeLifetime::Unused(ms) => self.m.stamp.plus(ms),
             _ => LogTime(0),
@@ -284,9 +323,12 @@ impl Commit<'_> {
         let path = String::from_utf8_lossy(key.name()).into_owned();
         let Ok(parent) = parent_of(&path) else { return };
         let parent = ObjectKey::of::<Znode>(key.namespace(), parent.as_bytes());
+
+        // Each change of the parent copies its ACL. If that is large, a batch changes it only once.
         let acl = self.object::<Znode>(&parent).map_or(&[][..], |node| &node.acl);
-        let is_large = acl.iter().map(|it| 16 + it.scheme.len() + it.id.len()).sum::<usize>()
-            > SMALL_ACL_BYTES;
+        let acl_bytes: usize =
+            acl.iter().map(|entry| 16 + entry.scheme.len() + entry.id.len()).sum();
+        let is_large = acl_bytes > SMALL_ACL_BYTES;
         match &mut self.deferred {
             Some(deferred) if is_large => *deferred.parents.entry(parent).or_default() += 1,
             _ => self.record_child_changes(&parent, 0, 1),
@@ -364,49 +406,73 @@ pub(crate) fn parent_of(path: &str) -> Result<&str, ZnodeError> {
 /// Refuses a string that is not a valid znode path.
 pub(crate) fn check_path(path: &str) -> Result<(), ZnodeError> {
     let is_name = |name: &str| !matches!(name, "" | "." | "..");
-    let is_allowed = |letter: char| !matches!(letter, '\0'..='\u{1f}' | '\u{7f}'..='\u{9f}' | '\u{e000}'..='\u{f8ff}' | '\u{fff0}'..='\u{ffff}');
+    let is_allowed = |letter: char| {
+        !letter.is_control() && !matches!(letter, '\u{e000}'..='\u{f8ff}' | '\u{fff0}'..='\u{ffff}')
+    };
     let names = path.strip_prefix('/').ok_or(ZnodeError::BadArguments)?;
-    match (path == "/" || names.split('/').all(is_name)) && path.chars().all(is_allowed) {
-        true => Ok(()),
-        false => Err(ZnodeError::BadArguments),
+    if (path == "/" || names.split('/').all(is_name)) && path.chars().all(is_allowed) {
+        Ok(())
+    } else {
+        Err(ZnodeError::BadArguments)
     }
 }
 
 /// The ACL to store for a znode. The scheme `auth` expands to the client's authenticated
 /// identities.
 fn acl_of(requested: &[AclEntry], identities: &[Identity]) -> Result<Vec<AclEntry>, ZnodeError> {
-    let (mut acl, mut known, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
-    for AclEntry { perms, scheme, id } in requested {
-        let own = [(&**scheme, &**id)];
-        let proved = identities
-            .iter()
-            .map(|(scheme, id)| (&**scheme, &**id))
-            .filter(|(scheme, _)| !["ip", SUPER_SCHEME].contains(scheme));
-        let named: Vec<_> = match own[0] {
-            ("auth", _) => proved.collect(),
-            ("world", "anyone") => own.into(),
-            ("digest", id) if id.split(':').count() == 2 => own.into(),
-            ("x509", id) if id.contains('=') => own.into(),
-            ("sasl", id) if !id.is_empty() => own.into(),
-            ("ip", id) if network(id).is_some() => own.into(),
-            _ => Vec::new(),
-        };
-        if named.is_empty() {
-            return Err(ZnodeError::InvalidAcl);
-        }
-        for (scheme, id) in named.into_iter().filter(|named| known.insert((*perms, *named))) {
-            bytes += 16 + scheme.len() + id.len();
-            acl.push(AclEntry { perms: *perms, scheme: scheme.into(), id: id.into() });
+    let mut acl = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut bytes = 0;
+
+    for entry in requested {
+        for (scheme, id) in grantees_of(entry, identities)? {
+            let is_new = seen.insert((entry.perms, scheme, id));
+            if is_new {
+                bytes += 16 + scheme.len() + id.len();
+                acl.push(AclEntry { perms: entry.perms, scheme: scheme.into(), id: id.into() });
+            }
         }
         if bytes > ACL_BYTES_MAX {
             return Err(ZnodeError::InvalidAcl);
         }
     }
+
     match &acl[..] {
         [] => Err(ZnodeError::InvalidAcl),
+        // The usual ACL, which allows everything, is stored as an empty one.
         [all] if all.perms == perms::ALL && &*all.scheme == "world" => Ok(Vec::new()),
         _ => Ok(acl),
     }
+}
+
+/// The identities, as scheme and id, that an entry of an ACL stands for. There must be one.
+fn grantees_of<'a>(
+    entry: &'a AclEntry,
+    identities: &'a [Identity],
+) -> Result<Vec<(&'a str, &'a str)>, ZnodeError> {
+    let AclEntry { scheme, id, .. } = entry;
+    if &**scheme == "auth" {
+        let authenticated: Vec<_> = identities
+            .iter()
+            .map(|(scheme, id)| (&**scheme, &**id))
+            .filter(|(scheme, _)| !["ip", SUPER_SCHEME].contains(scheme))
+            .collect();
+        return if authenticated.is_empty() {
+            Err(ZnodeError::InvalidAcl)
+        } else {
+            Ok(authenticated)
+        };
+    }
+
+    let is_valid = match &**scheme {
+        "world" => &**id == "anyone",
+        "digest" => id.split(':').count() == 2,
+        "x509" => id.contains('='),
+        "sasl" => !id.is_empty(),
+        "ip" => network(id).is_some(),
+        _ => false,
+    };
+    if is_valid { Ok(vec![(scheme, id)]) } else { Err(ZnodeError::InvalidAcl) }
 }
 
 /// Parses an address with an optional prefix length, such as `10.0.0.0/8`.
@@ -420,15 +486,17 @@ fn network(text: &str) -> Option<(std::net::IpAddr, u32)> {
 }
 
 fn is_in_network(address: &str, of: &str) -> bool {
-    let bits = |address: std::net::IpAddr| match address {
-        std::net::IpAddr::V4(it) => (u128::from(u32::from(it)) << 96, 32),
-        std::net::IpAddr::V6(it) => (u128::from(it), 128),
-    };
-    let (Some((address, _)), Some((network, len))) = (network(address), network(of)) else {
+    let Some((address, _)) = network(address) else { return false };
+    let Some((network, len)) = network(of) else { return false };
+    if address.is_ipv4() != network.is_ipv4() {
         return false;
+    }
+
+    let bits = |address: std::net::IpAddr| match address {
+        std::net::IpAddr::V4(v4) => u128::from(u32::from(v4)) << 96,
+        std::net::IpAddr::V6(v6) => u128::from(v6),
     };
-    let ((address, size), (network, other)) = (bits(address), bits(network));
-    size == other && (len == 0 || (address ^ network) >> (128 - len) == 0)
+    len == 0 || (bits(address) ^ bits(network)) >> (128 - len) == 0
 }
 
 /// No ACL applies to a client with an identity of this scheme, as in ZooKeeper.
@@ -448,7 +516,7 @@ pub fn acl_allows(acl: &[AclEntry], identities: &[Identity], permissions: u32) -
         _ => identities.iter().any(|(scheme, id)| *scheme == entry.scheme && *id == entry.id),
     };
     acl.is_empty()
-        || acl.iter().any(|it| it.perms & permissions != 0 && is_of(it))
+        || acl.iter().any(|entry| entry.perms & permissions != 0 && is_of(entry))
         || identities.iter().any(|(scheme, _)| **scheme == *SUPER_SCHEME)
 }
 

@@ -157,15 +157,17 @@ impl QueryContext<'_> {
         queue: &str,
         key: &str,
     ) -> Result<(JobId, Option<u32>), RuleError> {
-        let (machine, missing) = (self.machine, || RuleError::not_found("job", key));
+        let machine = self.machine;
+        let missing = || RuleError::not_found("job", key);
         let record_key =
             WorkKey::in_queue(queue, key).ok_or_else(missing)?.record_key(self.namespace);
         if let Some(job) = machine.objects.indexes.open_keys.get(&record_key) {
             return Ok((JobId::of_key(job), None));
         }
+
         let record = machine.record(&record_key, &self.lookups(&record_key))?;
         let record =
-            record.filter(|it| it.state_at(machine.stamp).is_some()).ok_or_else(missing)?;
+            record.filter(|record| record.state_at(machine.stamp).is_some()).ok_or_else(missing)?;
         let RecordState::Done(done) = &record.state else { return Err(missing()) };
         Ok((
             JobId { revision: record.attempt.0, index: done.stored_result().status },
@@ -187,16 +189,17 @@ impl Commit<'_> {
             if key.retention_ms == 0 { None } else { self.record(&key.record_key(namespace))? };
         let record = record
             .as_deref()
-            .filter(|it| it.attempt >= since && it.state_at(self.m.stamp).is_some());
+            .filter(|record| record.attempt >= since && record.state_at(self.m.stamp).is_some());
         let Some(record @ IdempotencyRecord { state: RecordState::Done(done), .. }) = record else {
             return Ok(None);
         };
+
         let expected: &[u8] = if record.archived().is_some() {
             &fingerprint_hash(&key.fingerprint)
         } else {
             &key.fingerprint
         };
-        key.check_content(record.fingerprint().is_some_and(|it| it.digest == expected))?;
+        key.check_content(record.fingerprint().is_some_and(|stored| stored.digest == expected))?;
         Ok(Some(WorkEnd {
             revision: record.attempt,
             index: done.stored_result().status,
@@ -214,11 +217,15 @@ impl Commit<'_> {
         end: WorkEnd,
         extra_ms: u64,
     ) {
-        let (record_key, now) = (key.record_key(namespace), self.m.stamp);
+        let record_key = key.record_key(namespace);
+        let now = self.m.stamp;
         let remaining_ms = self
             .record(&record_key)
             .unwrap_or_default()
             .map_or(0, |earlier| earlier.remaining_ms(now));
+
+        // The end goes into fields that a stub keeps: the attempt, its number and the status. So a
+        // repeat never has to read a record file.
         let fingerprint =
             v1::Fingerprint { algorithm: MARK.into(), digest: key.fingerprint.to_vec().into() };
         let result = v1::IdempotencyResult { status: end.index, ..Default::default() }

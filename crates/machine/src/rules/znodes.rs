@@ -48,29 +48,41 @@ impl Read for v1::ZnodeGetRequest {
 }
 
 impl Read for v1::ZnodeListRequest {
+    /// Lists a page of a znode's children. A search covers all levels below the znode.
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::ZnodeListReply, RuleError> {
-        let (path, limit) = (absolute(&self.path)?, page_limit(self.limit)?);
+        let path = absolute(&self.path)?;
+        let limit = page_limit(self.limit)?;
+
         // The root does not exist until the first client connects.
         if let Err(refusal) = readable(view, &path)
             && !(refusal.code == RuleErrorCode::NotFound && path == "/")
         {
             return Err(refusal);
         }
-        let (prefix, caller, wanted) =
-            (prefix_of(&path), view.caller(), self.contains.to_ascii_lowercase());
-        let found: Box<dyn Iterator<Item = _>> = match wanted.is_empty() {
-            true => Box::new(children(view, &prefix, &self.after)),
-            false => Box::new(descendants(view, &prefix, &self.after)),
+
+        let prefix = prefix_of(&path);
+        let search = self.contains.to_ascii_lowercase();
+        let found: Box<dyn Iterator<Item = _>> = if search.is_empty() {
+            Box::new(children(view, &prefix, &self.after))
+        } else {
+            Box::new(descendants(view, &prefix, &self.after))
         };
+
+        let caller = view.caller();
         let found = found.map(|(key, node)| {
             let path = text(key.name());
-            let name = path[prefix.len()..].to_owned();
-            let listed = (caller.sees(Kind::Znodes, key.name()) && matches_search(&path, &wanted))
-                .then(|| match acl_lets_read(view, &path, node) {
-                    true => to_message(path, node),
-                    false => v1::Znode { path, protected: true, ..Default::default() },
-                });
-            (name, listed)
+            let cursor = path[prefix.len()..].to_owned();
+            if !caller.sees(Kind::Znodes, key.name()) || !matches_search(&path, &search) {
+                return (cursor, None);
+            }
+
+            // An ACL hides everything but the name.
+            let message = if acl_lets_read(view, &path, node) {
+                to_message(path, node)
+            } else {
+                v1::Znode { path, protected: true, ..Default::default() }
+            };
+            (cursor, Some(message))
         });
         let (nodes, next) = page(found, limit);
         Ok(v1::ZnodeListReply { nodes, next, ..Default::default() })
@@ -106,6 +118,7 @@ impl Rule for v1::ZnodeDeleteRequest {
         Cost { keys: BATCH_ZNODES as u64, bytes: 8 << 10 }
     }
 
+    /// Deletes one batch of a subtree. The caller repeats the call while the reply says `more`.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ZnodeDeleteReply, Rejection> {
         let key_of = |commit: &Commit<'_>, path: &str| commit.object_key::<Znode>(path.as_bytes());
         let top = key_of(commit, &self.path);
@@ -119,25 +132,32 @@ impl Rule for v1::ZnodeDeleteRequest {
                 .fact("children", node.children)
                 .into());
         }
+
         // Check the parent's ACL first, or the children would already be deleted when the last
         // batch fails.
         check_parent(self, commit, &top)?;
+
         // Iterate in reverse, so that children come before their parent. The range ends at `0`, the
         // ASCII character after `/`.
         let below =
             key_of(commit, &prefix_of(&self.path))..key_of(commit, &format!("{}0", self.path));
         let below = commit.m.objects.table.range(below).rev().map(|(key, _)| key.clone());
         let batch: Vec<ObjectKey> = below.chain([top.clone()]).take(BATCH_ZNODES).collect();
-        let (mut deleted, mut bytes) = (0, 0);
+
+        // A deletion also rewrites the parent, so both count towards the size of the batch.
+        let mut deleted = 0;
+        let mut bytes = 0;
         for key in batch {
-            let nodes = [check_parent(self, commit, &key)?, commit.object::<Znode>(&key)];
-            bytes += nodes.into_iter().flatten().map(Znode::bytes).sum::<u64>();
+            let parent = check_parent(self, commit, &key)?;
+            bytes += parent.map_or(0, Znode::bytes);
+            bytes += commit.object::<Znode>(&key).map_or(0, Znode::bytes);
             commit.delete_znode(&key);
             deleted += 1;
             if bytes >= BATCH_BYTES {
                 break;
             }
         }
+
         let more = commit.object::<Znode>(&top).is_some();
         Ok(v1::ZnodeDeleteReply { deleted, more, ..Default::default() })
     }
@@ -243,6 +263,7 @@ fn descendants<'a>(
         };
         view.caller().visible(Kind::Znodes, from, walk, |(key, _)| key.name())
     };
+
     let mut rest = list(Bound::Excluded(format!("{prefix}{after}").as_bytes()));
     let mut ancestors = AncestorCheck::default();
     std::iter::from_fn(move || {
@@ -252,9 +273,10 @@ fn descendants<'a>(
             let Some(protected) = ancestors.first_protected(view, &path) else {
                 return Some((key, node));
             };
-            // `0` is the ASCII character after `/`.
-            rest =
-                list(Bound::Included(format!("{}0", protected.trim_end_matches('/')).as_bytes()));
+
+            // Skip all that is below the protected znode. `0` is the ASCII character after `/`.
+            let end_of_subtree = format!("{}0", protected.trim_end_matches('/'));
+            rest = list(Bound::Included(end_of_subtree.as_bytes()));
         }
     })
 }
@@ -265,16 +287,21 @@ fn children<'a>(
     prefix: &'a str,
     after: &str,
 ) -> impl Iterator<Item = (&'a ObjectKey, &'a Znode)> {
-    let (objects, namespace) = (&view.machine.objects, view.namespace);
+    let objects = &view.machine.objects;
+    let namespace = view.namespace;
     let list = move |from: Bound<&[u8]>| objects.list::<Znode>(namespace, prefix.as_bytes(), from);
+
     let mut rest = list(Bound::Excluded(format!("{prefix}{after}").as_bytes()));
     std::iter::from_fn(move || {
         loop {
             let (key, node) = rest.next()?;
             let slash = key.name()[prefix.len()..].iter().position(|byte| *byte == b'/');
             let Some(slash) = slash else { return Some((key, node)) };
-            // Skips everything below this child.
-            rest = list(Bound::Included(&[&key.name()[..prefix.len() + slash], b"0"].concat()));
+
+            // This is a grandchild, so skip its whole subtree. `0` is the ASCII character after
+            // `/`.
+            let child = &key.name()[..prefix.len() + slash];
+            rest = list(Bound::Included(&[child, b"0"].concat()));
         }
     })
 }
@@ -282,7 +309,11 @@ fn children<'a>(
 /// Converts a znode to a message, without its data.
 fn to_message(path: String, node: &Znode) -> v1::Znode {
     let lifetime = ZnodeLifetime::of_owner(node.owner);
+
+    // An ACL that allows everything is stored as an empty one.
     let open = [AclEntry::anyone(perms::ALL)];
+    let acl = if node.acl.is_empty() { &open[..] } else { &node.acl };
+
     v1::Znode {
         path,
         size: node.data.as_ref().map(|data| data.len() as u64),
@@ -298,10 +329,7 @@ fn to_message(path: String, node: &Znode) -> v1::Znode {
         session: node.session().map_or(0, |session| session.0),
         container: lifetime == ZnodeLifetime::Children,
         ttl_ms: if let ZnodeLifetime::Unused(ms) = lifetime { ms } else { 0 },
-        acl: (if node.acl.is_empty() { &open[..] } else { &node.acl })
-            .iter()
-            .map(acl_text)
-            .collect(),
+        acl: acl.iter().map(acl_text).collect(),
         ..Default::default()
     }
 }

@@ -41,9 +41,12 @@ impl AllKeys {
     fn change<T>(&mut self, namespace: NamespaceId, change: impl FnOnce(&mut KeyStore) -> T) -> T {
         let compacted = self.empty.compacted();
         let keys = self.by_namespace.entry(namespace).or_insert_with(|| KeyStore::since(compacted));
-        let (before, dropped) = (keys.memory(), keys.dropped_bytes());
+
+        let before = keys.memory();
+        let dropped = keys.dropped_bytes();
         let changed = change(keys);
         let after = keys.memory();
+
         self.dropped_bytes += keys.dropped_bytes() - dropped;
         let sum = &mut self.sum;
         sum.live = sum.live + after.live - before.live;
@@ -242,6 +245,8 @@ impl AllKeys {
         for (namespace, to) in cuts {
             all.cut(*namespace, *to);
         }
+
+        // Each namespace must have one run of records, in ascending order.
         let mut last = None;
         for records in
             records.chunk_by(|a, b| Key::namespace_of(a.key()) == Key::namespace_of(b.key()))
@@ -251,6 +256,7 @@ impl AllKeys {
                 return None;
             }
             last = Some(namespace);
+
             let compacted = all.for_key(records[0].key()).compacted();
             let loaded = KeyStore::load(records.iter().cloned(), compacted)?;
             let has_reclaimable = loaded.has_reclaimable();
@@ -322,18 +328,26 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            cases: 200,
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
 
         /// The memory totals stay correct after any sequence of changes, rollbacks, compactions and
         /// snapshots.
         #[test]
-        fn sums_follow_every_change(steps in prop::collection::vec((0u8..12, any::<u8>(), 0usize..90), 1..120)) {
+        fn sums_follow_every_change(
+            steps in prop::collection::vec((0u8..12, any::<u8>(), 0usize..90), 1..120),
+        ) {
             let (mut all, mut now) = (AllKeys::default(), 1);
             for (action, n, size) in steps {
                 let (key, at) = (key(n % 24), Revision(now + 1));
                 let old = Revision(1 + (now - 1) * u64::from(n) / 255);
                 match action {
-                    0..=4 => drop(all.put(key.as_bytes(), &vec![7; size], b"", SessionId(0), at, 0)),
+                    0..=4 => {
+                        all.put(key.as_bytes(), &vec![7; size], b"", SessionId(0), at, 0);
+                    }
                     5 | 6 => drop(all.delete(key.as_bytes(), at, 0)),
                     7 => {
                         let before = all.memory();

@@ -41,7 +41,8 @@ impl ChangeLog {
     /// Binary search for the first change for which `before` is false. `before` must be true for a
     /// leading part of the list, and false for the rest.
     pub(crate) fn seek(&self, before: impl Fn(&Record) -> bool) -> usize {
-        let (mut low, mut high) = (0, self.len);
+        let mut low = 0;
+        let mut high = self.len;
         while low < high {
             let middle = low + (high - low) / 2;
             if self.get(middle).is_some_and(&before) { low = middle + 1 } else { high = middle }
@@ -112,7 +113,10 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
 
         #[test]
-        fn is_a_queue_with_positions(steps in prop::collection::vec((0u8..4, 1usize..1500), 1..40)) {
+        fn is_a_queue_with_positions(
+            steps in prop::collection::vec((0u8..4, 1usize..1500), 1..40),
+        ) {
+            let revision = |record: Record| record.mod_revision().0;
             let (mut log, mut model, mut next) = (ChangeLog::default(), VecDeque::new(), 1u64);
             for (action, many) in steps {
                 for _ in 0..many {
@@ -123,14 +127,15 @@ mod tests {
                             model.push_back(next);
                             next += 1;
                         }
-                        2 => assert_eq!(log.pop_first().map(|r| r.mod_revision().0), model.pop_front()),
-                        _ => assert_eq!(log.pop_last().map(|r| r.mod_revision().0), model.pop_back()),
+                        2 => assert_eq!(log.pop_first().map(revision), model.pop_front()),
+                        _ => assert_eq!(log.pop_last().map(revision), model.pop_back()),
                     }
                 }
                 assert_eq!(log.len(), model.len());
                 assert_eq!(log.first().map(|r| r.mod_revision().0), model.front().copied());
                 for from in [0, 1, model.len() / 2, model.len()] {
-                    assert!(log.iter(from).map(|r| r.mod_revision().0).eq(model.iter().skip(from).copied()));
+                    let expected = model.iter().skip(from).copied();
+                    assert!(log.iter(from).cloned().map(revision).eq(expected));
                     assert_eq!(log.get(from).map(|r| r.mod_revision().0), model.get(from).copied());
                     let bound = model.get(from).copied().unwrap_or(next);
                     assert_eq!(log.seek(|r| r.mod_revision().0 < bound), from.min(model.len()));

@@ -6,6 +6,13 @@ use std::ops::RangeFrom;
 use crate::tables::visits::Map;
 use crate::types::NamespaceId;
 
+/// What happens to an entry of a count, a list or an index.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Delta {
+    Add,
+    Remove,
+}
+
 /// Subtracts from a count, and panics on underflow. A count that wrapped around would corrupt the
 /// state of every member.
 #[track_caller]

@@ -98,12 +98,18 @@ impl ChangeRing {
         if from < self.floor {
             return Err(Rejection::Compacted { lowest: self.floor });
         }
-        let first = self.changes.partition_point(|c| c.record.meta().mod_revision < from);
-        let (mut changes, mut bytes) = (Vec::<Change>::new(), 0);
-        for change in self.changes.range(first..).filter(|c| span.contains(c.record.key())) {
-            let revision = change.record.meta().mod_revision;
-            let begins = changes.last().is_some_and(|c| c.record.meta().mod_revision != revision);
-            if begins && bytes >= max_bytes {
+
+        let revision_of = |change: &Change| change.record.meta().mod_revision;
+        let first = self.changes.partition_point(|change| revision_of(change) < from);
+        let mut changes = Vec::new();
+        let mut bytes = 0;
+
+        for change in
+            self.changes.range(first..).filter(|change| span.contains(change.record.key()))
+        {
+            let revision = revision_of(change);
+            let begins_revision = changes.last().is_some_and(|last| revision_of(last) != revision);
+            if begins_revision && bytes >= max_bytes {
                 return Ok(ChangeSlice { changes, next: revision });
             }
             bytes += change_bytes(change) as usize;

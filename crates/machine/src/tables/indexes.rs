@@ -39,95 +39,121 @@ pub(crate) struct Indexes {
     pub(crate) records_in_memory: u64,
 }
 
+/// The old and the new version of an object, as their concrete type.
+fn both<'a, T: Stored>(
+    old: Option<&'a Object>,
+    new: Option<&'a Object>,
+) -> (Option<&'a T>, Option<&'a T>) {
+    (old.and_then(T::of), new.and_then(T::of))
+}
+
+/// Updates a count of values, after one has changed from `old` to `new`.
+fn recount<T>(count: &mut u64, old: Option<T>, new: Option<T>) {
+    *count += u64::from(new.is_some());
+    subtract(count, u64::from(old.is_some()));
+}
+
 impl Indexes {
     /// Updates the indexes after a change of an object.
     pub(crate) fn update(&mut self, key: &ObjectKey, old: Option<&Object>, new: Option<&Object>) {
-        fn both<'a, T: Stored>(
-            old: Option<&'a Object>,
-            new: Option<&'a Object>,
-        ) -> (Option<&'a T>, Option<&'a T>) {
-            (old.and_then(T::of), new.and_then(T::of))
-        }
-        if let Some((node, bytes)) = old.and_then(share_of_node) {
-            self.catalog.node_bytes.remove(&node, bytes);
-        }
-        if let Some((node, bytes)) = new.and_then(share_of_node) {
-            self.catalog.node_bytes.add(node, bytes);
-        }
-        if let (old, new) = (old.and_then(open_key), new.and_then(open_key))
-            && old != new
-        {
-            if let Some(old) = old {
-                self.open_keys.remove(&old.record_key(key.namespace()));
-            }
-            self.open_keys.extend(new.map(|new| (new.record_key(key.namespace()), key.clone())));
-        }
-        if let (Some(object), None) | (None, Some(object)) = (old, new) {
-            self.records.update_keyed(key, object, new.is_some());
-        }
+        self.update_across_kinds(key, old, new);
+
         match key.kind() {
             Access::KIND => self.access.update_settings(new.and_then(Access::of)),
             User::KIND => self.access.update_user(key, new.and_then(User::of)),
             Role::KIND => self.access.update_role(key, new.and_then(Role::of)),
             Logouts::KIND => self.access.update_logouts(key, both(old, new)),
             Namespace::KIND => self.access.update_namespace(key, both(old, new)),
+
             Instance::KIND => self.instances.update(key, both(old, new)),
+            Service::KIND => self.instances.update_service(key, new.is_some()),
             Job::KIND => self.jobs.update_job(key, both(old, new)),
-            Queue::KIND => match both::<Queue>(old, new) {
-                (_, Some(new)) => {
-                    let (cap, is_plain) =
-                        (new.settings.tenant_in_flight(), new.settings == default_settings());
-                    self.jobs.update_queue(new.number, Some(key), cap, is_plain);
-                    self.jobs.set_all_failing(new.number, new.failure_streak == FAILURE_STREAK_MAX);
-                }
-                (Some(old), None) => self.jobs.update_queue(old.number, None, 0, false),
-                (None, None) => {}
-            },
+            Queue::KIND => self.update_queue(key, both(old, new)),
+            Schedule::KIND => self.schedules.update(key, both(old, new)),
             LockEvents::KIND => self.lock_events.update(key, both(old, new)),
-            kind @ (Znode::KIND | ConsulKey::KIND | CatalogService::KIND) => {
-                let count = match kind {
-                    Znode::KIND => {
-                        let (old, new) = both::<Znode>(old, new);
-                        self.recipe_locks.update_znode(key, (old, new));
-                        self.ephemeral_znodes += u64::from(new.and_then(Znode::session).is_some());
-                        subtract(
-                            &mut self.ephemeral_znodes,
-                            u64::from(old.and_then(Znode::session).is_some()),
-                        );
-                        &mut self.znodes
-                    }
-                    ConsulKey::KIND => {
-                        self.recipe_locks.update_consul_key(key, both(old, new));
-                        &mut self.consul_keys
-                    }
-                    _ => &mut self.consul_services,
-                };
-                *count += u64::from(new.is_some());
-                subtract(count, u64::from(old.is_some()));
-            }
-            IdempotencyRecord::KIND => {
-                let is_unknown = |record: &IdempotencyRecord| matches!(&record.state, RecordState::Open(open) if open.phase == AttemptPhase::NeedsReconcile);
-                let (old, new) = both(old, new);
-                self.unknown_outcomes += u64::from(new.is_some_and(is_unknown));
-                subtract(&mut self.unknown_outcomes, u64::from(old.is_some_and(is_unknown)));
-                self.records_in_memory += u64::from(new.is_some());
-                subtract(&mut self.records_in_memory, u64::from(old.is_some()));
-                self.records.update_record(key, old, new);
-            }
+
+            IdempotencyRecord::KIND => self.update_record(key, both(old, new)),
             RecordFile::KIND => self.records.update_file(key, new.and_then(RecordFile::shared)),
             StoreState::KIND => self.records.store = new.and_then(StoreState::shared).cloned(),
             RowChange::KIND => self.records.update_row_change(key, both(old, new)),
             StoredSum::KIND => self.records.update_sum(key, both(old, new)),
-            CatalogCheck::KIND => {
-                self.catalog.checks += u64::from(new.is_some());
-                subtract(&mut self.catalog.checks, u64::from(old.is_some()));
+
+            Znode::KIND => self.update_znode(key, both(old, new)),
+            ConsulKey::KIND => {
+                self.recipe_locks.update_consul_key(key, both(old, new));
+                recount(&mut self.consul_keys, old, new);
             }
+            CatalogService::KIND => recount(&mut self.consul_services, old, new),
+            CatalogCheck::KIND => recount(&mut self.catalog.checks, old, new),
             CatalogNode::KIND => self.catalog.update_node(both(old, new)),
             ConsulSession::KIND => self.catalog.update_session(both(old, new)),
-            Service::KIND => self.instances.update_service(key, new.is_some()),
-            Schedule::KIND => self.schedules.update(key, both(old, new)),
             _ => {}
         }
+    }
+
+    /// Updates the indexes that cover several kinds: the sizes of Consul's nodes, the keys of open
+    /// work, and the index for searches.
+    fn update_across_kinds(&mut self, key: &ObjectKey, old: Option<&Object>, new: Option<&Object>) {
+        if let Some((node, bytes)) = old.and_then(share_of_node) {
+            self.catalog.node_bytes.remove(&node, bytes);
+        }
+        if let Some((node, bytes)) = new.and_then(share_of_node) {
+            self.catalog.node_bytes.add(node, bytes);
+        }
+
+        let old_key = old.and_then(open_key);
+        let new_key = new.and_then(open_key);
+        if old_key != new_key {
+            if let Some(work_key) = old_key {
+                self.open_keys.remove(&work_key.record_key(key.namespace()));
+            }
+            if let Some(work_key) = new_key {
+                self.open_keys.insert(work_key.record_key(key.namespace()), key.clone());
+            }
+        }
+
+        if let (Some(object), None) | (None, Some(object)) = (old, new) {
+            self.records.update_keyed(key, object, new.is_some());
+        }
+    }
+
+    fn update_queue(&mut self, key: &ObjectKey, (old, new): (Option<&Queue>, Option<&Queue>)) {
+        if let Some(new) = new {
+            let is_plain = new.settings == default_settings();
+            self.jobs.update_queue(
+                new.number,
+                Some(key),
+                new.settings.tenant_in_flight(),
+                is_plain,
+            );
+            self.jobs.set_all_failing(new.number, new.failure_streak == FAILURE_STREAK_MAX);
+        } else if let Some(old) = old {
+            self.jobs.update_queue(old.number, None, 0, false);
+        }
+    }
+
+    fn update_record(
+        &mut self,
+        key: &ObjectKey,
+        (old, new): (Option<&IdempotencyRecord>, Option<&IdempotencyRecord>),
+    ) {
+        let is_unknown = |record: &&IdempotencyRecord| match &record.state {
+            RecordState::Open(open) => open.phase == AttemptPhase::NeedsReconcile,
+            RecordState::Done(_) => false,
+        };
+        recount(&mut self.unknown_outcomes, old.filter(is_unknown), new.filter(is_unknown));
+        recount(&mut self.records_in_memory, old, new);
+        self.records.update_record(key, old, new);
+    }
+
+    fn update_znode(&mut self, key: &ObjectKey, (old, new): (Option<&Znode>, Option<&Znode>)) {
+        self.recipe_locks.update_znode(key, (old, new));
+        recount(
+            &mut self.ephemeral_znodes,
+            old.and_then(Znode::session),
+            new.and_then(Znode::session),
+        );
+        recount(&mut self.znodes, old, new);
     }
 }
 
@@ -147,9 +173,10 @@ fn share_of_node(object: &Object) -> Option<(String, u64)> {
         Object::Instance(instance) if instance.is_mirrored() => &instance.spec.host,
         _ => return None,
     };
+
     // Outputs change without a registration. If they counted, a restore could exceed the limit.
-    let outputs =
-        CatalogCheck::of(object).map_or(0, |it| it.result.output.len() + it.newest_output.len());
+    let outputs = CatalogCheck::of(object)
+        .map_or(0, |check| check.result.output.len() + check.newest_output.len());
     Some((node.to_ascii_lowercase(), OPERATION_BYTES + (logical_bytes(object) - outputs) as u64))
 }
 
@@ -191,23 +218,31 @@ impl CatalogIndex {
     fn update_session(&mut self, (old, new): (Option<&ConsulSession>, Option<&ConsulSession>)) {
         let Some(session) = new.or(old) else { return };
         let node: Box<str> = session.node.to_ascii_lowercase().into();
-        let (known, without_ttl) =
-            (self.sessions.entry(node.clone()).or_default(), u64::from(session.ttl_ms == 0));
-        self.by_sessions_without_ttl.remove(&(known.without_ttl, node.clone()));
-        let checks = session.checks.iter().map(|check| (check.clone(), session.id.session()));
+        let of_node = self.sessions.entry(node.clone()).or_default();
+
+        // Nodes are ranked by their sessions without a TTL, so this one leaves the ranking
+        // meanwhile.
+        self.by_sessions_without_ttl.remove(&(of_node.without_ttl, node.clone()));
+
+        let id = session.id.session();
+        let checks = session.checks.iter().map(|check| (check.clone(), id));
+        let without_ttl = u64::from(session.ttl_ms == 0);
         if new.is_some() {
-            checks.for_each(|check| _ = known.by_check.insert(check));
-            known.ids.insert(session.id.session());
-            known.without_ttl += without_ttl;
+            of_node.by_check.extend(checks);
+            of_node.ids.insert(id);
+            of_node.without_ttl += without_ttl;
         } else {
-            checks.for_each(|check| _ = known.by_check.remove(&check));
-            known.ids.remove(&session.id.session());
-            subtract(&mut known.without_ttl, without_ttl);
+            for check in checks {
+                of_node.by_check.remove(&check);
+            }
+            of_node.ids.remove(&id);
+            subtract(&mut of_node.without_ttl, without_ttl);
         }
-        if known.without_ttl > 0 {
-            self.by_sessions_without_ttl.insert((known.without_ttl, node.clone()));
+
+        if of_node.without_ttl > 0 {
+            self.by_sessions_without_ttl.insert((of_node.without_ttl, node.clone()));
         }
-        if known.ids.is_empty() {
+        if of_node.ids.is_empty() {
             self.sessions.remove(&node);
         }
     }
@@ -280,35 +315,60 @@ struct ServiceInstances {
 
 impl InstanceIndex {
     fn update(&mut self, key: &ObjectKey, (old, new): (Option<&Instance>, Option<&Instance>)) {
+        self.update_health(key, old, new);
+        self.update_host(key, old, new);
+        self.update_probed(key, old, new);
+    }
+
+    /// Updates the counts of the instance's service, and the times of its failures.
+    fn update_health(&mut self, key: &ObjectKey, old: Option<&Instance>, new: Option<&Instance>) {
         let service = service_key(key);
-        let known = self.services.entry(service.clone()).or_default();
+        let health = self.services.entry(service.clone()).or_default();
+
         if let Some(old) = old {
-            subtract(&mut known.counts[old.health() as usize], 1);
-            old.failed_at().iter().for_each(|at| known.failures.remove(at, 1));
+            subtract(&mut health.counts[old.health() as usize], 1);
+            if let Some(at) = old.failed_at() {
+                health.failures.remove(&at, 1);
+            }
         }
         if let Some(new) = new {
-            known.counts[new.health() as usize] += 1;
-            new.failed_at().into_iter().for_each(|at| known.failures.add(at, 1));
+            health.counts[new.health() as usize] += 1;
+            if let Some(at) = new.failed_at() {
+                health.failures.add(at, 1);
+            }
         }
-        if known.counts == HealthCounts::default() {
+
+        if health.counts == HealthCounts::default() {
             self.services.remove(&service);
         }
-        let is_listed =
-            |it: &&Instance| key.namespace() == NamespaceId::DEFAULT && !it.is_mirrored();
-        let [from, to] = [old, new].map(|it| it.filter(is_listed).map(|it| host_digest(it.host())));
+    }
+
+    /// Consul's API finds the native instances of the default namespace by their host.
+    fn update_host(&mut self, key: &ObjectKey, old: Option<&Instance>, new: Option<&Instance>) {
+        let host_of = |instance: &Instance| {
+            let is_listed = key.namespace() == NamespaceId::DEFAULT && !instance.is_mirrored();
+            is_listed.then(|| host_digest(instance.host()))
+        };
+        let from = old.and_then(host_of);
+        let to = new.and_then(host_of);
+
         if from != to {
             if let Some(host) = from {
                 self.by_host.remove(&(host, key.clone()));
             }
             self.by_host.extend(to.map(|host| (host, key.clone())));
         }
-        let is_probed =
-            |instance: Option<&Instance>| instance.is_some_and(|it| is_probed(&it.spec));
-        self.probes_version += u64::from(is_probed(old) || is_probed(new));
-        match (is_probed(old), is_probed(new)) {
-            (false, true) => drop(self.probed.insert(key.clone())),
-            (true, false) => drop(self.probed.remove(key)),
-            _ => {}
+    }
+
+    fn update_probed(&mut self, key: &ObjectKey, old: Option<&Instance>, new: Option<&Instance>) {
+        let was_probed = old.is_some_and(|old| is_probed(&old.spec));
+        let is_probed = new.is_some_and(|new| is_probed(&new.spec));
+        self.probes_version += u64::from(was_probed || is_probed);
+
+        if is_probed && !was_probed {
+            self.probed.insert(key.clone());
+        } else if was_probed && !is_probed {
+            self.probed.remove(key);
         }
     }
 
@@ -364,10 +424,12 @@ impl ScheduleIndex {
         let times = |schedule: Option<&Schedule>| {
             schedule.and_then(|schedule| Some((schedule.due()?, schedule.last)))
         };
-        let (old, new) = (times(old), times(new));
+        let old = times(old);
+        let new = times(new);
         if old == new {
             return;
         }
+
         if let Some((due, last)) = old {
             let is_known =
                 self.due.remove(&(due, key.clone())) && self.last.remove(&(last, key.clone()));

@@ -9,7 +9,7 @@
 
 use crate::entry::codec;
 use crate::entry::command::JobId;
-use crate::tables::counts::{ByNamespace, CountBy, subtract};
+use crate::tables::counts::{ByNamespace, CountBy, Delta, subtract};
 use crate::tables::schema::{DONE, Job, JobState, LEASED, ObjectKey, READY, ReceiveCall};
 use crate::tables::visits::{Map, Set};
 use crate::types::{Age, LogTime, NamespaceId};
@@ -203,13 +203,14 @@ impl JobIndex {
     /// Some other ready or leased jobs of the queue that have expired at the same worker as this
     /// one.
     pub(crate) fn other_suspects(&self, id: JobId, job: &Job) -> impl Iterator<Item = JobId> {
-        let all = suspicions(id, job).flat_map(|(queue, worker, _)| {
-            self.suspects
+        let all =
+            suspicions(id, job).flat_map(|(queue, worker, _)| {
+                self.suspects
                 .range((queue, worker, FIRST_ID)..)
-                .take_while(move |it| (it.0, it.1) == (queue, worker))
+.take_while(move |suspect| matches!(**suspect, (of, at, _) if of == queue && at == worker))
                 .take(16)
-        });
-        all.map(|it| it.2).filter(move |other| *other != id)
+            });
+        all.map(|(_, _, other)| *other).filter(move |other| *other != id)
     }
 
     /// An empty queue with default settings in this namespace. Removing it is invisible to callers.
@@ -326,68 +327,91 @@ impl JobIndex {
     }
 
     pub(crate) fn update_job(&mut self, key: &ObjectKey, (old, new): (Option<&Job>, Option<&Job>)) {
-        let id = JobId::of_key(key);
         self.count_open(key.namespace(), old, new);
         if let Some(old) = old {
-            if old.is_unique()
-                && let Some(merge) = old.merge()
-            {
-                self.unique.remove(&(old.queue, merge.key.clone(), id));
-            }
-            match &old.state {
-                JobState::Ready { since, .. } => self.ready_since.remove(since, 1),
-                JobState::Leased(lease) => {
-                    _ = lease.call.map(|call| self.by_call.remove(&(call, id)))
-                }
-                _ => {}
-            }
-            for suspect in suspicions(id, old) {
-                self.suspects.remove(&suspect);
-            }
-            subtract(&mut self.counts[old.state.index()], 1);
-            if let Some(queued) = self.queues.get_mut(&old.queue) {
-                let before = queued.bytes();
-                subtract(&mut self.failing, queued.failing());
-                queued.take(id, old, new);
-                self.failing += queued.failing();
-                self.bytes.add(key.namespace(), queued.bytes());
-                self.bytes.remove(key.namespace(), before);
-                if queued.is_empty() && new.is_none_or(|new| new.queue != old.queue) {
-                    self.update_idle(old.queue);
-                }
-            }
+            self.remove_job(key, old, new);
         }
         if let Some(new) = new {
-            if new.is_unique()
-                && let Some(merge) = new.merge()
-            {
-                self.unique.insert((new.queue, merge.key.clone(), id));
-            }
-            match &new.state {
-                JobState::Ready { since, .. } => self.ready_since.add(*since, 1),
-                JobState::Leased(lease) => self.by_call.extend(lease.call.map(|call| (call, id))),
-                _ => {}
-            }
-            self.suspects.extend(
-                suspicions(id, new).filter(|_| matches!(new.state.index(), READY | LEASED)),
-            );
-            self.counts[new.state.index()] += 1;
-            let queued = self.queues.entry(new.queue).or_default();
-            let is_first = queued.is_empty() && old.is_none_or(|old| old.queue != new.queue);
-            let before = queued.bytes();
-            subtract(&mut self.failing, queued.failing());
-            queued.put(id, new, old);
-            self.failing += queued.failing();
-            self.bytes.add(key.namespace(), queued.bytes());
-            self.bytes.remove(key.namespace(), before);
-            if is_first {
-                self.update_idle(new.queue);
-            }
-        } else if let Some(old) = old
+            self.insert_job(key, new, old);
+        }
+
+        // The index of a deleted queue goes with its last job.
+        if let Some(old) = old
+            && new.is_none()
             && !self.names.contains_key(&old.queue)
             && self.queues.get(&old.queue).is_some_and(QueueJobs::is_empty)
         {
             self.queues.remove(&old.queue);
+        }
+    }
+
+    /// Takes a version of a job out of all indexes. `new` is the version that will replace it.
+    fn remove_job(&mut self, key: &ObjectKey, old: &Job, new: Option<&Job>) {
+        let id = JobId::of_key(key);
+        if old.is_unique()
+            && let Some(merge) = old.merge()
+        {
+            self.unique.remove(&(old.queue, merge.key.clone(), id));
+        }
+        match &old.state {
+            JobState::Ready { since, .. } => self.ready_since.remove(since, 1),
+            JobState::Leased(lease) => {
+                if let Some(call) = lease.call {
+                    self.by_call.remove(&(call, id));
+                }
+            }
+            _ => {}
+        }
+        for suspect in suspicions(id, old) {
+            self.suspects.remove(&suspect);
+        }
+        subtract(&mut self.counts[old.state.index()], 1);
+
+        // The totals over all queues follow the change in this one.
+        let Some(queued) = self.queues.get_mut(&old.queue) else { return };
+        let bytes_before = queued.bytes();
+        subtract(&mut self.failing, queued.failing());
+        queued.take(id, old, new);
+        self.failing += queued.failing();
+        self.bytes.add(key.namespace(), queued.bytes());
+        self.bytes.remove(key.namespace(), bytes_before);
+
+        let was_last = queued.is_empty() && new.is_none_or(|new| new.queue != old.queue);
+        if was_last {
+            self.update_idle(old.queue);
+        }
+    }
+
+    /// Adds a version of a job to all indexes. `old` is the version that it replaces.
+    fn insert_job(&mut self, key: &ObjectKey, new: &Job, old: Option<&Job>) {
+        let id = JobId::of_key(key);
+        if new.is_unique()
+            && let Some(merge) = new.merge()
+        {
+            self.unique.insert((new.queue, merge.key.clone(), id));
+        }
+        match &new.state {
+            JobState::Ready { since, .. } => self.ready_since.add(*since, 1),
+            JobState::Leased(lease) => self.by_call.extend(lease.call.map(|call| (call, id))),
+            _ => {}
+        }
+        if matches!(new.state.index(), READY | LEASED) {
+            self.suspects.extend(suspicions(id, new));
+        }
+        self.counts[new.state.index()] += 1;
+
+        // The totals over all queues follow the change in this one.
+        let queued = self.queues.entry(new.queue).or_default();
+        let is_first = queued.is_empty() && old.is_none_or(|old| old.queue != new.queue);
+        let bytes_before = queued.bytes();
+        subtract(&mut self.failing, queued.failing());
+        queued.put(id, new, old);
+        self.failing += queued.failing();
+        self.bytes.add(key.namespace(), queued.bytes());
+        self.bytes.remove(key.namespace(), bytes_before);
+
+        if is_first {
+            self.update_idle(new.queue);
         }
     }
 }
@@ -486,7 +510,9 @@ impl QueueJobs {
     ) -> impl Iterator<Item = JobId> {
         let mut all: Vec<_> = states.map(|state| self.of_state(state, after).peekable()).collect();
         std::iter::from_fn(move || {
-            all.iter_mut().filter_map(|it| Some((*it.peek()?, it))).min_by_key(|it| it.0)?.1.next()
+            let heads = all.iter_mut().filter_map(|list| Some((*list.peek()?, list)));
+            let (_, lowest) = heads.min_by_key(|(id, _)| *id)?;
+            lowest.next()
         })
     }
 
@@ -507,11 +533,13 @@ impl QueueJobs {
 
     /// The first `max` tenants in name order that have ready or leased jobs, with both job counts.
     pub(crate) fn tenants(&self, max: usize) -> Vec<(Arc<str>, u64, u64)> {
+        // Ready jobs are indexed by rank first, so each rank contributes its first `max` tenants.
         let mut names: BTreeSet<&Arc<str>> = self.leased.keys().take(max).collect();
         for rank in 0..=LAST_RANK {
             let of_rank = self.ready.range((rank, None)..).take_while(|((of, _), _)| *of == rank);
             names.extend(of_rank.filter_map(|((_, tenant), _)| tenant.as_ref()).take(max));
         }
+
         let ready = |name: &Arc<str>| -> u64 {
             let queued =
                 (0..=LAST_RANK).filter_map(|rank| self.ready.get(&(rank, Some(name.clone()))));
@@ -521,6 +549,7 @@ impl QueueJobs {
         names.into_iter().take(max).map(|name| (name.clone(), ready(name), leased(name))).collect()
     }
 
+    /// Takes a version of a job out of this queue's counts and orders. The reverse of `put`.
     fn take(&mut self, id: JobId, old: &Job, new: Option<&Job>) {
         subtract(&mut self.counts[old.state.index()], 1);
         if let Some(entry) = ended(id, old) {
@@ -531,6 +560,8 @@ impl QueueJobs {
         }
         subtract(&mut self.failed_once, u64::from(failures(old) > 0));
         subtract(&mut self.failed_often, u64::from(failures(old) >= MANY_FAILURES));
+
+        // A job keeps its place in the orders if `new` would get the same one.
         if !same_slot(old, new) {
             assert!(
                 self.by_state.remove(&(old.state.index() as u8, id)),
@@ -540,10 +571,12 @@ impl QueueJobs {
                 self.take_ready(id, old, sequence);
             }
         }
+
         let leased = matches!(old.state, JobState::Leased(_));
         if leased && let Some(tenant) = old.tenant() {
-            self.count_leased(tenant, false);
+            self.count_leased(tenant, Delta::Remove);
         }
+
         if let Some(name) = old.group()
             && let Some(group) = self.groups.get_mut(name)
         {
@@ -551,7 +584,7 @@ impl QueueJobs {
                 JobState::Leased(_) => subtract(&mut group.leased, 1),
                 JobState::Dead(_) => subtract(&mut group.dead, 1),
                 state if state.is_pending() => {
-                    drop(group.pending.remove(&(old.position_in_group(id), id)))
+                    group.pending.remove(&(old.position_in_group(id), id));
                 }
                 _ => {}
             }
@@ -561,6 +594,7 @@ impl QueueJobs {
         }
     }
 
+    /// Adds a version of a job to this queue's counts and orders.
     fn put(&mut self, id: JobId, new: &Job, old: Option<&Job>) {
         self.counts[new.state.index()] += 1;
         self.ended.extend(ended(id, new));
@@ -569,16 +603,20 @@ impl QueueJobs {
         }
         self.failed_once += u64::from(failures(new) > 0);
         self.failed_often += u64::from(failures(new) >= MANY_FAILURES);
+
+        // `take` has left the job in the orders if `old` had the same place.
         if !same_slot(new, old) {
             self.by_state.insert((new.state.index() as u8, id));
             if let Some(sequence) = sequence(new) {
                 self.put_ready(id, new, sequence);
             }
         }
+
         let leased = matches!(new.state, JobState::Leased(_));
         if leased && let Some(tenant) = new.tenant() {
-            self.count_leased(tenant, true);
+            self.count_leased(tenant, Delta::Add);
         }
+
         let in_group =
             matches!(new.state, JobState::Leased(_) | JobState::Dead(_)) || new.state.is_pending();
         if in_group && let Some(name) = new.group() {
@@ -637,11 +675,11 @@ impl QueueJobs {
         self.cap > 0 && tenant.is_some_and(|tenant| self.leased.get(tenant) >= self.cap)
     }
 
-    fn count_leased(&mut self, tenant: &Arc<str>, more: bool) {
+    fn count_leased(&mut self, tenant: &Arc<str>, delta: Delta) {
         let before = self.is_capped(Some(tenant));
-        match more {
-            true => self.leased.add(tenant.clone(), 1),
-            false => self.leased.remove(tenant, 1),
+        match delta {
+            Delta::Add => self.leased.add(tenant.clone(), 1),
+            Delta::Remove => self.leased.remove(tenant, 1),
         }
         let tenant = Some(tenant.clone());
         if self.is_capped(tenant.as_ref()) != before {
@@ -652,9 +690,10 @@ impl QueueJobs {
     /// Moves the first jobs of a tenant between `heads` and `capped`, after it has reached or
     /// dropped below its cap.
     fn move_tenant(&mut self, tenant: &Tenant, was_capped: bool) {
-        let (from, to) = match was_capped {
-            true => (&mut self.capped, &mut self.heads),
-            false => (&mut self.heads, &mut self.capped),
+        let (from, to) = if was_capped {
+            (&mut self.capped, &mut self.heads)
+        } else {
+            (&mut self.heads, &mut self.capped)
         };
         for rank in 0..=LAST_RANK {
             let Some((sequence, id)) =
@@ -673,10 +712,13 @@ impl QueueJobs {
             return;
         }
         self.cap = cap;
-        let (heads, capped) = (std::mem::take(&mut self.heads), std::mem::take(&mut self.capped));
+
+        let heads = std::mem::take(&mut self.heads);
+        let capped = std::mem::take(&mut self.capped);
         for head in heads.by_sequence.iter().chain(&capped.by_sequence).cloned() {
+            let (.., tenant) = &head;
             let heads =
-                if self.is_capped(head.3.as_ref()) { &mut self.capped } else { &mut self.heads };
+                if self.is_capped(tenant.as_ref()) { &mut self.capped } else { &mut self.heads };
             heads.insert(head);
         }
     }

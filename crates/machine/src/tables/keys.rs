@@ -144,11 +144,12 @@ impl KeyStore {
             tombstone: false,
             mod_revision: at,
             index,
-            create_revision: old.map_or(at, |m| m.create_revision),
-            version: old.map_or(0, |m| m.version) + 1,
+            create_revision: old.map_or(at, |old| old.create_revision),
+            version: old.map_or(0, |old| old.version) + 1,
             owner,
         };
         let record = self.build(key, meta, tail, value);
+
         self.add_live(&record);
         match &before {
             None => self.current.insert(position, record.clone()),
@@ -164,19 +165,23 @@ impl KeyStore {
 
     /// Deletes a key. Returns `None` if it does not exist.
     pub(crate) fn delete(&mut self, key: &[u8], at: Revision, index: u32) -> Option<Change> {
-        let delete_hint = self.delete_hint.filter(|delete_hint| delete_hint.at == at);
-        let next = delete_hint
-            .map(|delete_hint| delete_hint.live)
-            .filter(|next| self.live_at(*next, key).is_some());
-        let position = next.unwrap_or_else(|| self.position(key));
+        // A range is deleted key by key, in order. So the positions of the previous deletion in
+        // this revision usually save the searches.
+        let hint = self.delete_hint.filter(|hint| hint.at == at);
+        let position = match hint {
+            Some(hint) if self.live_at(hint.live, key).is_some() => hint.live,
+            _ => self.position(key),
+        };
         self.live_at(position, key)?;
+
+        // The live version moves to the past, followed by its tombstone.
         let (before, live) = self.current.remove(position);
         self.remove_live(&before);
-        let past =
-            self.add_past_near(before.clone(), delete_hint.map(|delete_hint| delete_hint.past));
+        let past = self.add_past_near(before.clone(), hint.map(|hint| hint.past));
         let meta = Meta { tombstone: true, mod_revision: at, index, ..Meta::default() };
         let record = self.build(key, meta, b"", b"");
         let past = self.add_past_near(record.clone(), Some(past));
+
         self.delete_hint = Some(DeleteHint { at, live, past });
         self.log.push(record.clone());
         Some(Change { record, before: Some(before) })
@@ -192,6 +197,7 @@ impl KeyStore {
         }
     }
 
+    /// Removes the newest version of a key, and makes the one before it live again.
     fn undo(&mut self, record: &Record) {
         let key = record.key();
         if record.is_tombstone() {
@@ -203,10 +209,14 @@ impl KeyStore {
             }
             return;
         }
+
         let position = self.position(key);
         self.remove_live(record);
-        let end = self.past.seek(|r| r.key() <= key);
-        let old = self.past.before(end).filter(|r| r.key() == key && !r.is_tombstone()).cloned();
+
+        // If the newest past version is a tombstone, or there is none, the put has created the key.
+        let end = self.past.seek(|past| past.key() <= key);
+        let old =
+            self.past.before(end).filter(|past| past.key() == key && !past.is_tombstone()).cloned();
         match old {
             None => {
                 let (undone, _) = self.current.remove(position);
@@ -381,7 +391,9 @@ impl KeyStore {
         if self.log.len() - newer > live + self.past.between(from, to) {
             return self.versions_at(span, at, None).count() as u64;
         }
-        let (mut created, mut deleted) = (0, 0);
+
+        let mut created = 0;
+        let mut deleted = 0;
         for record in self.log.iter(newer).filter(|r| span.contains(r.key())) {
             if record.is_tombstone() {
                 deleted += 1;
@@ -467,8 +479,8 @@ impl KeyStore {
         // An unreadable revision costs nothing, because the read itself will be refused.
         let Ok(at) = self.readable(range.revision, now) else { return Cost::default() };
         let (from, to) = self.bounds(&self.current, &range.span);
-        let (live, fetched, last) =
-            (self.current.between(from, to) as u64, range.fetch_max(), range.last_max());
+        let live = self.current.between(from, to) as u64;
+
         let is_old = range.revision > 0;
         let examined = if is_old && range.span.end.is_some() {
             // In the worst case the read scans every key that has existed since the last
@@ -478,34 +490,51 @@ impl KeyStore {
         } else if range.count_only {
             0
         } else {
-            live.min(last.unwrap_or(fetched) as u64)
+            live.min(range.last_max().unwrap_or(range.fetch_max()) as u64)
         };
         let keys = examined + live / COUNTED_AT_ONCE;
         if range.count_only || keys > keys_max {
             return Cost { keys, bytes: 0 };
         }
-        let (mut all, mut largest, mut whole) = (0, 0, 0);
-        let mut add = |r: &Record| {
-            let bytes = if range.keys_only { r.key().len() } else { r.as_bytes().len() } as u64
-                + RECORD_OVERHEAD;
-            all += bytes;
-            whole += r.as_bytes().len() as u64 + RECORD_OVERHEAD;
+
+        let reply = self.reply_cost(range, at, from, to);
+        Cost { keys: keys + reply.keys, bytes: reply.bytes }
+    }
+
+    /// The size of a range's reply, and the cost of sorting it. Its live keys are `from..to`.
+    fn reply_cost(
+        &self,
+        range: &Range,
+        at: Revision,
+        from: ItemPosition,
+        to: ItemPosition,
+    ) -> Cost {
+        let mut stored_bytes = 0;
+        let mut reply_bytes = 0;
+        let mut largest = 0;
+        let measure = |record: &Record| {
+            let returned = if range.keys_only { record.key() } else { record.as_bytes() };
+            let bytes = returned.len() as u64 + RECORD_OVERHEAD;
+            stored_bytes += record.as_bytes().len() as u64 + RECORD_OVERHEAD;
+            reply_bytes += bytes;
             largest = bytes.max(largest);
         };
-        match last {
-            _ if is_old => self.versions_at(&range.span, at, None).take(fetched).for_each(&mut add),
-            Some(max) => self
-                .current
-                .slices(from, to)
-                .rev()
-                .flat_map(|s| s.iter().rev())
-                .take(max)
-                .for_each(&mut add),
-            None => self.current.iter(from, to).take(fetched).for_each(&mut add),
+
+        // Measure the same records that the read will fetch.
+        if range.revision > 0 {
+            self.versions_at(&range.span, at, None).take(range.fetch_max()).for_each(measure);
+        } else if let Some(max) = range.last_max() {
+            let backwards =
+                self.current.slices(from, to).rev().flat_map(|slice| slice.iter().rev());
+            backwards.take(max).for_each(measure);
+        } else {
+            self.current.iter(from, to).take(range.fetch_max()).for_each(measure);
         }
-        let sorted = if range.sort_by == SortBy::Value { whole / SORTED_BYTES } else { 0 };
-        let limit = u64::try_from(range.limit).ok().filter(|&limit| limit > 0).unwrap_or(u64::MAX);
-        Cost { keys: keys + sorted, bytes: all.min(limit.saturating_mul(largest)) }
+
+        // A sorted read fetches more than its limit, and any of those records may be returned.
+        let limit = if range.limit > 0 { range.limit as u64 } else { u64::MAX };
+        let sorting = if range.sort_by == SortBy::Value { stored_bytes / SORTED_BYTES } else { 0 };
+        Cost { keys: sorting, bytes: reply_bytes.min(limit.saturating_mul(largest)) }
     }
 }
 
@@ -523,6 +552,7 @@ struct VersionsAt<'a> {
 impl<'a> Iterator for VersionsAt<'a> {
     type Item = &'a Record;
 
+    /// Merges the past and the live versions by key, and returns each key as it was at `self.at`.
     fn next(&mut self) -> Option<&'a Record> {
         loop {
             let past = self.keys.past.at(self.past).filter(|_| self.past < self.past_end);
@@ -532,14 +562,21 @@ impl<'a> Iterator for VersionsAt<'a> {
                 (None, None) => return None,
                 (None, Some(_)) => Ordering::Greater,
                 (Some(_), None) => Ordering::Less,
-                (Some(p), Some(c)) => p.key().cmp(c.key()),
+                (Some(past), Some(current)) => past.key().cmp(current.key()),
             };
-            let old = past.filter(|_| order.is_le()).and_then(|p| self.newest_of_run(p));
-            let new = current.filter(|_| order.is_ge());
-            if new.is_some() {
+
+            // Take the smallest key from each list that has it.
+            let old = match past {
+                Some(first) if order.is_le() => self.newest_of_run(first),
+                _ => None,
+            };
+            let live = current.filter(|_| order.is_ge());
+            if live.is_some() {
                 self.current = self.keys.current.next(self.current);
             }
-            if let Some(found) = new.filter(|c| c.mod_revision() <= self.at).or(old) {
+
+            // Without a version that is old enough, the key did not exist at that revision.
+            if let Some(found) = live.filter(|live| live.mod_revision() <= self.at).or(old) {
                 return Some(found);
             }
         }
@@ -678,7 +715,9 @@ impl KeyStore {
     /// changes have the same size. `None` if there is nothing to compact.
     pub(crate) fn cut_for(&self, bytes: u64) -> Option<Revision> {
         let first = self.log.seek(|r| r.mod_revision() <= self.compacted);
-        let (left, history) = (self.log.len() - first, self.memory().history);
+        let left = self.log.len() - first;
+        let history = self.memory().history;
+
         let changes =
             (left as u128 * u128::from(bytes)).div_ceil(u128::from(history.max(1))) as usize;
         let last = changes.clamp(1, left.max(1)) - 1;
@@ -896,19 +935,21 @@ impl KeyStore {
     /// All stored versions after the snapshot cursor, in (key, revision) order.
     fn versions_after<'a>(
         &'a self,
-        mark: Option<&SnapshotCursor>,
+        cursor: Option<&SnapshotCursor>,
     ) -> impl Iterator<Item = &'a Record> + use<'a> {
-        let start = |list: &ChunkedList<Record>| match mark {
+        let start = |list: &ChunkedList<Record>| match cursor {
             None => list.first(),
-            Some(m) => list.seek(|r| {
-                r.key().cmp(m.key.as_bytes()).then_with(|| r.order().cmp(&m.order)).is_le()
+            Some(cursor) => list.seek(|record| {
+                let by_key = record.key().cmp(cursor.key.as_bytes());
+                by_key.then_with(|| record.order().cmp(&cursor.order)).is_le()
             }),
         };
+
         let mut past = self.past.iter(start(&self.past), self.past.end()).peekable();
         let mut current = self.current.iter(start(&self.current), self.current.end()).peekable();
         std::iter::from_fn(move || match (past.peek(), current.peek()) {
             // The past versions of a key come before its live one.
-            (Some(p), Some(c)) if p.key() > c.key() => current.next(),
+            (Some(old), Some(live)) if old.key() > live.key() => current.next(),
             (Some(_), _) => past.next(),
             (None, _) => current.next(),
         })
@@ -919,6 +960,7 @@ impl KeyStore {
     pub(crate) fn load(records: impl Iterator<Item = Record>, compacted: Revision) -> Option<Self> {
         let mut keys = Self { compacted, ..Self::default() };
         let mut log = Vec::new();
+
         let mut records = records.peekable();
         while let Some(record) = records.next() {
             let order = record.order();
@@ -927,11 +969,13 @@ impl KeyStore {
             {
                 return None;
             }
-            if order.0 >= compacted {
+            let (revision, _) = order;
+            if revision >= compacted {
                 log.push((order, record.clone()));
             }
-            let newest = records.peek().is_none_or(|next| next.key() != record.key());
-            if newest && !record.is_tombstone() {
+
+            let is_newest = records.peek().is_none_or(|next| next.key() != record.key());
+            if is_newest && !record.is_tombstone() {
                 keys.add_live(&record);
                 keys.current.insert(keys.current.end(), record);
             } else {
@@ -939,8 +983,12 @@ impl KeyStore {
                 keys.past.insert(keys.past.end(), record);
             }
         }
+
+        // A snapshot is in key order, but the log of changes is in revision order.
         log.sort_unstable_by_key(|&(order, _)| order);
-        log.into_iter().for_each(|(_, record)| keys.log.push(record));
+        for (_, record) in log {
+            keys.log.push(record);
+        }
         Some(keys)
     }
 }
@@ -1239,7 +1287,8 @@ mod tests {
             1 => Just(Step::Abort),
             10 => (range(), any::<u8>()).prop_map(|(r, at)| Step::Range(r, at)),
             4 => (span(), any::<u8>(), 1usize..9).prop_map(|(s, at, max)| Step::Page(s, at, max)),
-            4 => (span(), any::<u8>(), 1usize..400).prop_map(|(s, from, max)| Step::Changes(s, from, max)),
+            4 => (span(), any::<u8>(), 1usize..400)
+                .prop_map(|(s, from, max)| Step::Changes(s, from, max)),
         ]
     }
 

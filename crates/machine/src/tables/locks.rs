@@ -333,6 +333,7 @@ impl WideLock {
         let mut meta =
             Meta { mod_revision: at, index, create_revision: at, version: 1, ..Meta::default() };
         let mut value = Vec::new();
+
         if let Some(exclusive_hold) = self.exclusive_hold() {
             meta.owner = exclusive_hold.holder.session;
             let published = exclusive_hold.published.as_ref();
@@ -348,6 +349,7 @@ impl WideLock {
             let newest = self.live.last().and_then(|at| self.holds.get(at));
             value.option(newest, |b, hold| hold.holder.write(b));
         }
+
         Record::new(key.native_key().as_bytes(), meta, b"", &value)
     }
 
@@ -431,8 +433,11 @@ impl WideLock {
                 self.ends.remove(&(time, at));
             }
             subtract(&mut self.taken, old.slots.len() as u64);
-            old.slots.iter().for_each(|slot| self.vacate(*slot));
+            for slot in &old.slots {
+                self.vacate(*slot);
+            }
         }
+
         if let Some(new) = hold {
             if new.is_live() {
                 self.live.insert(at);
@@ -443,7 +448,9 @@ impl WideLock {
                 self.ends.insert((time, at));
             }
             self.taken += new.slots.len() as u64;
-            new.slots.iter().for_each(|slot| self.occupy(*slot));
+            for slot in &new.slots {
+                self.occupy(*slot);
+            }
             self.holds.insert(at, new);
         }
         old
@@ -707,13 +714,14 @@ impl Locks {
             assert!(wide.holds.is_empty(), "{key:?} is held, and would be lost");
             return Some(wide.shape);
         };
+
         let Some(lock) = self.held.get_mut(key) else {
-            self.set_lock(
-                key,
-                Some(Lock::Wide(Box::new(WideLock { shape, ..WideLock::default() }))),
-            );
+            let wide = WideLock { shape, ..WideLock::default() };
+            self.set_lock(key, Some(Lock::Wide(Box::new(wide))));
             return None;
         };
+
+        // Each permit is accounted for, whether it is held or not.
         let Lock::Wide(wide) = lock else { panic!("{key:?} is held, and would be lost") };
         let old = std::mem::replace(&mut wide.shape, shape);
         let index = &mut self.index;
@@ -833,21 +841,25 @@ pub(crate) fn write(b: &mut Vec<u8>, key: &ObjectKey, lock: &Lock) {
     }
 }
 
+/// Reads one lock of a snapshot, and rebuilds the indexes of its holds.
 pub(crate) fn read(r: &mut Reader<'_>) -> Result<(ObjectKey, Lock), DecodeError> {
     const SUBJECT: &str = "a lock";
     let format = r.byte(SUBJECT)?;
     if !matches!(format, PLAIN_FORMAT | WIDE_FORMAT) {
         return Err(DecodeError::UnknownFormat { subject: SUBJECT, format });
     }
+
     let key = read_key(r)?;
     if format == PLAIN_FORMAT {
         let holder = Holder::read(r, SUBJECT)?;
         return Ok((key, Lock::Plain(PlainLock { holder, index: r.u32(SUBJECT)? })));
     }
+
     let shape = LockShape::read(r, SUBJECT)?;
     if shape.permits > PERMITS_MAX {
         return Err(DecodeError::Malformed { subject: SUBJECT });
     }
+
     let mut wide = WideLock { shape, ..WideLock::default() };
     for _ in 0..r.varint(SUBJECT)? {
         let nth = r.u32(SUBJECT)?;

@@ -108,10 +108,13 @@ impl Members {
                 fork: ForkState::None,
                 removed_by: None,
             })?,
+
             Op::MemberPromote { id } => self.promoted(*id)?,
             Op::MemberRemove { id, by, remaining } => self.removed(*id, *by, remaining)?,
             Op::MemberUpdate { id, peer } => self.updated(*id, peer)?,
             Op::MemberInvite { id, join } => self.invited(*id, *join)?,
+
+            // A member reports these details at each start.
             Op::MemberRegister {
                 id,
                 storage,
@@ -137,6 +140,8 @@ impl Members {
                 self.check_registration(before, &new, cluster_version)?;
                 new
             }
+
+            // These two only move forward, so a delayed report changes nothing.
             Op::MemberSeen { id, index } => {
                 let record = self.live(*id)?;
                 MemberRecord { seen: record.seen.max(*index), ..record.clone() }
@@ -147,6 +152,7 @@ impl Members {
             }
             _ => return Err(Rejection::invalid("not an operation on members")),
         };
+
         let had_voter = self.has_voter();
         self.set(record.clone());
         assert!(self.has_voter() || !had_voter, "member {} was the last voter", label(&record));
@@ -242,6 +248,8 @@ impl Members {
         Ok(MemberRecord { join, ..record.clone() })
     }
 
+    /// Checks what a starting member reports, against its record `before` and the cluster's
+    /// version.
     fn check_registration(
         &self,
         before: &MemberRecord,
@@ -261,6 +269,8 @@ impl Members {
                 "a member can listen on at most {PORTS_MAX} ports"
             )));
         }
+
+        // Another directory, or an old copy, would lack entries that the member has acknowledged.
         if !new.has_registered() {
             return Err(Rejection::invalid("the data directory of the member has no storage id"));
         }
@@ -274,6 +284,7 @@ impl Members {
                 recorded: before.boots,
             });
         }
+
         if new.cluster_version < cluster_version {
             return Err(Rejection::invalid(format!(
                 "the cluster is at version {cluster_version}, but the release of member {} \
@@ -350,12 +361,15 @@ impl Members {
 
     fn set(&mut self, record: MemberRecord) {
         self.bytes += bytes_of(&record);
-        let (id, seen) = (record.id, record.seen);
+        let MemberRecord { id, seen, .. } = record;
         let before = self.records.insert(id, record);
         subtract(&mut self.bytes, before.as_ref().map_or(0, bytes_of));
-        let same = before
+
+        let is_same_except_seen = before
             .is_some_and(|before| self.records.get(&id) == Some(&MemberRecord { seen, ..before }));
-        self.version += u64::from(!same);
+        if !is_same_except_seen {
+            self.version += 1;
+        }
     }
 
     /// Encodes the table as a snapshot section. The section is empty if the table was never
@@ -398,8 +412,12 @@ fn label(record: &MemberRecord) -> String {
 }
 
 fn exists(existing: &MemberRecord) -> Rejection {
-    let (name, peer) = (existing.name.clone(), existing.peer.clone());
-    Rejection::MemberExists { id: existing.id, name, peer, removed: !existing.is_live() }
+    Rejection::MemberExists {
+        id: existing.id,
+        name: existing.name.clone(),
+        peer: existing.peer.clone(),
+        removed: !existing.is_live(),
+    }
 }
 
 fn check_text(subject: &str, text: &str, min: usize) -> Result<(), Rejection> {

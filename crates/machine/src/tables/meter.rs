@@ -80,18 +80,23 @@ pub(crate) fn logical_bytes(object: &Object) -> usize {
 /// The logical bytes that replacing `old` with `new` writes. Versions of an object share their
 /// payload, so it only counts if it has changed.
 pub(crate) fn written_bytes(old: Option<&Object>, new: &Object) -> usize {
-    let (before, after) = (old.map_or(&[][..], payload), payload(new));
+    let before = old.map_or(&[][..], payload);
+    let after = payload(new);
     // Comparing the addresses only saves time: the result depends on the contents alone.
     let is_kept = std::ptr::eq(before, after) || before == after;
-    let rest = match new {
-        Object::Znode(node) => node.acl.iter().map(|it| 32 + it.scheme.len() + it.id.len()).sum(),
+    let payload_bytes = if is_kept { 0 } else { after.len() };
+
+    let other_bytes = match new {
+        Object::Znode(node) => {
+            node.acl.iter().map(|entry| 32 + entry.scheme.len() + entry.id.len()).sum()
+        }
         Object::ConsulKey(pair) => pair.key.len(),
         Object::Job(job) => encoded(&Job { payload: Default::default(), ..(**job).clone() }).len(),
         Object::IdempotencyRecord(record) => record.note.len() + record.fingerprint.len(),
         Object::RecordFile(file) => 64 * file.slots.len(),
         other => logical_bytes(other),
     };
-    rest + if is_kept { 0 } else { after.len() }
+    payload_bytes + other_bytes
 }
 
 fn payload(object: &Object) -> &[u8] {

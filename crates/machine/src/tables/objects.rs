@@ -11,7 +11,7 @@ use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::indexes::Indexes;
 use crate::tables::schema::{
     DropRank, INDEXED_BYTES, LockEvent, LockEvents, OBJECT_BYTES, Object, ObjectKey, Stored,
-    is_signal,
+    Tracked, is_signal,
 };
 use crate::tables::snapmap::SnapMap;
 use crate::tables::visits::Set;
@@ -83,6 +83,7 @@ impl Objects {
         let drop_order = |object: &Object| {
             object.tracked().droppable().map(|(rank, since)| (namespace, rank, since))
         };
+
         if let Some(new) = &new {
             self.account(key, bytes(key, new), 0);
             // Reuse the table's copy of the key, so that the indexes share its allocation.
@@ -93,30 +94,21 @@ impl Objects {
             self.times.extend(tracked.due_time().map(|time| (time, key())));
             self.droppable.extend(drop_order(new).map(|order| (order, key())));
         }
+
         let old = self.table.set(key.clone(), new.clone());
+
+        // An index entry that both versions share must stay.
         if let Some(old) = &old {
             self.account(key, 0, bytes(key, old));
-            let (tracked, new) = (old.tracked(), new.as_ref());
-            forget(
-                &mut self.deadlines,
-                key,
-                tracked.deadline(),
-                new.and_then(|new| new.tracked().deadline()),
-            );
-            forget(
-                &mut self.ages,
-                key,
-                tracked.due_age(),
-                new.and_then(|new| new.tracked().due_age()),
-            );
-            forget(
-                &mut self.times,
-                key,
-                tracked.due_time(),
-                new.and_then(|new| new.tracked().due_time()),
-            );
+            let new = new.as_ref();
+            let before = old.tracked();
+            let after = new.map(Object::tracked);
+            forget(&mut self.deadlines, key, before.deadline(), after.and_then(Tracked::deadline));
+            forget(&mut self.ages, key, before.due_age(), after.and_then(Tracked::due_age));
+            forget(&mut self.times, key, before.due_time(), after.and_then(Tracked::due_time));
             forget(&mut self.droppable, key, drop_order(old), new.and_then(drop_order));
         }
+
         self.index_session(key, old.as_ref(), new.as_ref());
         self.indexes.update(key, old.as_ref(), new.as_ref());
         old
@@ -164,10 +156,12 @@ impl Objects {
 
     fn index_session(&mut self, key: &ObjectKey, old: Option<&Object>, new: Option<&Object>) {
         let session = |object: &Object| object.tracked().session();
-        let (old, new) = (old.and_then(session), new.and_then(session));
+        let old = old.and_then(session);
+        let new = new.and_then(session);
         if old == new {
             return;
         }
+
         if let Some(session) = old {
             assert!(
                 self.by_session.remove(&(session, key.clone())),

@@ -120,6 +120,7 @@ impl<T> ChunkedList<T> {
     /// Inserts an item, and returns its position.
     pub(crate) fn insert_at(&mut self, position: ItemPosition, item: T) -> ItemPosition {
         self.len += 1;
+
         // The start of a chunk is the same position as the end of the previous chunk. Filling the
         // previous chunk first keeps chunks full when keys arrive in order.
         if position.slot == 0
@@ -129,23 +130,25 @@ impl<T> ChunkedList<T> {
             self.chunks[previous].push(item);
             return ItemPosition { chunk: previous, slot: self.chunks[previous].len() - 1 };
         }
-        if position.chunk == self.chunks.len() {
-            let mut chunk = Vec::with_capacity(CHUNK);
-            chunk.push(item);
-            self.chunks.push(chunk);
-        } else if self.chunks[position.chunk].len() < CHUNK {
-            self.chunks[position.chunk].insert(position.slot, item);
-        } else {
-            self.split(position.chunk);
-            let half = CHUNK / 2;
-            if position.slot <= half {
-                self.chunks[position.chunk].insert(position.slot, item);
-            } else {
-                self.chunks[position.chunk + 1].insert(position.slot - half, item);
-                return ItemPosition { chunk: position.chunk + 1, slot: position.slot - half };
+
+        let ItemPosition { mut chunk, mut slot } = position;
+        if chunk == self.chunks.len() {
+            let mut last = Vec::with_capacity(CHUNK);
+            last.push(item);
+            self.chunks.push(last);
+            return position;
+        }
+
+        // A full chunk is split in half, and the position may then be in the second half.
+        if self.chunks[chunk].len() >= CHUNK {
+            self.split(chunk);
+            if slot > CHUNK / 2 {
+                chunk += 1;
+                slot -= CHUNK / 2;
             }
         }
-        position
+        self.chunks[chunk].insert(slot, item);
+        ItemPosition { chunk, slot }
     }
 
     fn split(&mut self, chunk: usize) {
@@ -204,7 +207,8 @@ impl<T> ChunkedList<T> {
 /// third of the time.
 fn search<T>(items: &[T], before: impl Fn(&T) -> bool) -> usize {
     const WALK: usize = 4;
-    let (mut low, mut high) = (0, items.len());
+    let mut low = 0;
+    let mut high = items.len();
     while high - low > WALK {
         let middle = low + (high - low) / 2;
         if before(&items[middle]) {
@@ -213,6 +217,7 @@ fn search<T>(items: &[T], before: impl Fn(&T) -> bool) -> usize {
             high = middle;
         }
     }
+
     while low < high && before(&items[low]) {
         low += 1;
     }
@@ -231,11 +236,14 @@ mod tests {
         /// The list behaves like a sorted set under any mix of insertions and removals, in
         /// ascending, descending or random order.
         #[test]
-        fn is_a_sorted_set(steps in prop::collection::vec((any::<bool>(), 0u16..2000, 1u16..400), 1..60)) {
+        fn is_a_sorted_set(
+            steps in prop::collection::vec((any::<bool>(), 0u16..2000, 1u16..400), 1..60),
+        ) {
             let (mut list, mut model) = (ChunkedList::default(), BTreeSet::new());
             for (add, start, many) in steps {
                 for i in 0..many {
-                    let n = start.wrapping_add(i.wrapping_mul(if many % 2 == 0 { 1 } else { 37 })) % 3000;
+                    let stride = if many % 2 == 0 { 1 } else { 37 };
+                    let n = start.wrapping_add(i.wrapping_mul(stride)) % 3000;
                     let position = list.seek(|&x| x < n);
                     let there = list.at(position) == Some(&n);
                     assert_eq!(there, model.contains(&n));

@@ -143,7 +143,9 @@ impl AccessIndex {
         if let Some(old) = old {
             self.namespaces.remove(&old.id);
         }
-        if let (Some(new), Ok(name)) = (new, std::str::from_utf8(key.name())) {
+        if let Some(new) = new
+            && let Ok(name) = std::str::from_utf8(key.name())
+        {
             self.namespaces.insert(new.id, (name.into(), new.quota));
         }
     }

@@ -19,6 +19,7 @@ use tenure_wire::tenure::v1::LockProtocol;
 
 use crate::entry::consul::ConsulKey;
 use crate::entry::tree::Znode;
+use crate::tables::counts::Delta;
 use crate::tables::schema::ObjectKey;
 use crate::tables::visits::{Map, Set};
 use crate::types::*;
@@ -74,7 +75,9 @@ impl RecipeLock {
         if self.writers == 0 {
             return self.contenders.len();
         }
-        self.contenders.iter().take(READERS_MAX).take_while(|it| it.is_shared).count().max(1)
+        let readers =
+            self.contenders.iter().take(READERS_MAX).take_while(|contender| contender.is_shared);
+        readers.count().max(1)
     }
 
     pub(crate) fn waiter_count(&self) -> usize {
@@ -138,7 +141,7 @@ impl RecipeLocks {
         key: &[u8],
         session: SessionId,
         created: Revision,
-        is_attached: bool,
+        delta: Delta,
     ) {
         let Some(name) = short_text(&key[Key::PREFIX..]) else { return };
         let Some((lock, suffix)) = name.rsplit_once('/') else { return };
@@ -151,11 +154,7 @@ impl RecipeLocks {
                 is_shared: false,
             };
             let prefix = name.as_bytes()[..=lock.len()].into();
-            self.update(
-                (LockProtocol::Etcd, Key::namespace_of(key), prefix),
-                contender,
-                is_attached,
-            );
+            self.update((LockProtocol::Etcd, Key::namespace_of(key), prefix), contender, delta);
         }
     }
 
@@ -164,34 +163,38 @@ impl RecipeLocks {
         key: &ObjectKey,
         (old, new): (Option<&Znode>, Option<&Znode>),
     ) {
-        for (node, is_added) in [(old, false), (new, true)] {
-            let Some((node, session)) = node.and_then(|node| Some((node, node.session()?))) else {
+        for (node, delta) in [(old, Delta::Remove), (new, Delta::Add)] {
+            let Some(contender) = node.and_then(|node| Self::znode_contender(key, node)) else {
                 continue;
             };
-            let Some((lock, suffix)) =
-                short_text(key.name()).and_then(|path| path.rsplit_once('/'))
-            else {
-                return;
-            };
-            let stem = suffix.trim_end_matches(|c: char| c.is_ascii_digit());
-            let known = STEMS
-                .iter()
-                .find(|(known, _)| stem.ends_with(known) && suffix.len() == stem.len() + 10);
-            let Some(&(_, is_shared)) = known else { return };
-            let sequence = suffix[stem.len()..].parse().unwrap_or(0);
-            let contender = Contender {
-                sequence,
-                created: node.created,
-                suffix: suffix.into(),
-                session,
-                is_shared,
-            };
+            let path = key.name();
+            let prefix = &path[..path.len() - contender.suffix.len()];
             self.update(
-                (LockProtocol::Zookeeper, key.namespace(), key.name()[..=lock.len()].into()),
+                (LockProtocol::Zookeeper, key.namespace(), prefix.into()),
                 contender,
-                is_added,
+                delta,
             );
         }
+    }
+
+    /// Recognises an ephemeral znode whose name ends with a known stem and ten digits.
+    fn znode_contender(key: &ObjectKey, node: &Znode) -> Option<Contender> {
+        let session = node.session()?;
+        let (_, name) = short_text(key.name())?.rsplit_once('/')?;
+        let stem = name.trim_end_matches(|c: char| c.is_ascii_digit());
+        let digits = &name[stem.len()..];
+        if digits.len() != 10 {
+            return None;
+        }
+
+        let &(_, is_shared) = STEMS.iter().find(|(known, _)| stem.ends_with(known))?;
+        Some(Contender {
+            sequence: digits.parse().unwrap_or(0),
+            created: node.created,
+            suffix: name.into(),
+            session,
+            is_shared,
+        })
     }
 
     pub(crate) fn update_consul_key(
@@ -199,7 +202,7 @@ impl RecipeLocks {
         key: &ObjectKey,
         (old, new): (Option<&ConsulKey>, Option<&ConsulKey>),
     ) {
-        for (pair, is_added) in [(old, false), (new, true)] {
+        for (pair, delta) in [(old, Delta::Remove), (new, Delta::Add)] {
             let Some(holder) =
                 pair.and_then(|pair| pair.holder).filter(|_| key.name().len() <= NAME_MAX)
             else {
@@ -215,18 +218,18 @@ impl RecipeLocks {
             self.update(
                 (LockProtocol::Consul, key.namespace(), key.name().into()),
                 contender,
-                is_added,
+                delta,
             );
         }
     }
 
-    fn update(&mut self, key: LockKey, contender: Contender, is_added: bool) {
+    fn update(&mut self, key: LockKey, contender: Contender, delta: Delta) {
         let lock = self.locks.entry(key.clone()).or_default();
         self.changed.entry(key).or_insert_with(|| lock.waiter_count());
         let writers = usize::from(!contender.is_shared);
-        if is_added && lock.contenders.insert(contender.clone()) {
+        if delta == Delta::Add && lock.contenders.insert(contender.clone()) {
             lock.writers += writers;
-        } else if !is_added && lock.contenders.remove(&contender) {
+        } else if delta == Delta::Remove && lock.contenders.remove(&contender) {
             lock.writers -= writers;
         }
     }

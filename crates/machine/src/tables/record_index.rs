@@ -142,12 +142,14 @@ impl RecordIndex {
     /// The id and the index of the file that has a slot for this record, and the slot.
     pub(crate) fn find(&self, key: &ObjectKey) -> Option<(u64, &RecordFile, &RecordSlot)> {
         // Most keys are new, and the cheap hash shows that.
-        let (names, key_hash) =
-            (self.names.get(&key.namespace())?, key_hash(split_name(key.name()).1));
-        names
-            .range((position(key_hash, 0), 0)..)
-            .next()
-            .filter(|it| it.0 <= position(key_hash, u32::MAX))?;
+        let names = self.names.get(&key.namespace())?;
+        let (_, bare_key) = split_name(key.name());
+        let key_hash = key_hash(bare_key);
+        let (nearest, _) = names.range((position(key_hash, 0), 0)..).next()?;
+        if *nearest > position(key_hash, u32::MAX) {
+            return None;
+        }
+
         let name = short_hash(key.as_bytes());
         let at = position(key_hash, name_prefix(&name));
         self.files_at(key.namespace(), at).find_map(|id| {
@@ -232,23 +234,25 @@ impl RecordIndex {
         }
     }
 
+    /// Adds, replaces or removes the slots of a record file.
     pub(super) fn update_file(&mut self, key: &ObjectKey, new: Option<&Arc<RecordFile>>) {
         let id = file_id(key);
         let item = (Revision(id), StoreItem::File(key.namespace(), id));
-        if new.is_some() {
+        let old = if let Some(new) = new {
             self.items.insert(item);
+            self.files.insert(id, new.clone())
         } else {
             self.items.remove(&item);
-        }
-        let old = match new {
-            Some(new) => self.files.insert(id, new.clone()),
-            None => self.files.remove(&id),
+            self.files.remove(&id)
         };
+
         let [old, new] = [old.as_ref(), new].map(|file| file.map_or(&[][..], |file| &file.slots));
         self.archived += new.len() as u64;
         subtract(&mut self.archived, old.len() as u64);
         self.disk_bytes.add(key.namespace(), new.iter().map(RecordSlot::disk_bytes).sum());
         self.disk_bytes.remove(key.namespace(), old.iter().map(RecordSlot::disk_bytes).sum());
+
+        // While a snapshot loads, the names are only collected, and indexed all at once afterwards.
         if let Some(loaded) = &mut self.loaded {
             loaded
                 .entry(key.namespace())
@@ -256,6 +260,7 @@ impl RecordIndex {
                 .extend(new.iter().map(|slot| (position_of_slot(slot), id)));
             return;
         }
+
         let names = self.names.entry(key.namespace()).or_default();
         for at in difference(old, new) {
             names.remove(&(at, id));
@@ -292,38 +297,46 @@ impl RecordIndex {
         max: usize,
     ) -> (Vec<Candidate<'_>>, Option<u64>) {
         let mut found = Vec::new();
-        for start in key_hashes.iter().map(|hash| position(*hash, 0)) {
-            let mut from = Some(from.max(start));
-            while let Some(at) = from
-                .and_then(|from| self.first_position(namespace, from))
-                .filter(|at| at >> 32 == start >> 32)
+        for &hash in key_hashes {
+            // All records with one key hash are next to each other.
+            let mut from = from.max(position(hash, 0));
+            while let Some(at) = self.first_position(namespace, from)
+                && at <= position(hash, u32::MAX)
             {
                 if end.is_some_and(|end| at >= end) {
                     return (found, end);
-                } else if found.len() >= max {
+                }
+                if found.len() >= max {
                     return (found, Some(at));
                 }
-                // Each kind has its own limit, so that holds and jobs cannot hide their record.
-                for kind in [IdempotencyRecord::KIND, Job::KIND, Hold::KIND] {
-                    let [first, end] = [kind, kind + 1]
-                        .map(|kind| (namespace, at, ObjectKey::new(kind, namespace, b"")));
-                    found.extend(
-                        self.keyed
-                            .range(first..end)
-                            .rev()
-                            .take(max)
-                            .map(|it| Candidate::InMemory(&it.2)),
-                    );
-                }
-                for id in self.files_at(namespace, at) {
-                    let slots =
-                        self.files.get(&id).into_iter().flat_map(|file| slots_at(&file.slots, at));
-                    found.extend(slots.map(|slot| Candidate::Archived(id, slot.name)));
-                }
-                from = at.checked_add(1);
+
+                self.add_candidates(&mut found, namespace, at, max);
+                let Some(next) = at.checked_add(1) else { break };
+                from = next;
             }
         }
         (found, end)
+    }
+
+    /// Adds what memory and the record files have at one position.
+    fn add_candidates<'a>(
+        &'a self,
+        found: &mut Vec<Candidate<'a>>,
+        namespace: NamespaceId,
+        at: u64,
+        max: usize,
+    ) {
+        // Each kind has its own limit, so that holds and jobs cannot hide their record.
+        let first_of = |kind| (namespace, at, ObjectKey::new(kind, namespace, b""));
+        for kind in [IdempotencyRecord::KIND, Job::KIND, Hold::KIND] {
+            let newest = self.keyed.range(first_of(kind)..first_of(kind + 1)).rev().take(max);
+            found.extend(newest.map(|(_, _, key)| Candidate::InMemory(key)));
+        }
+
+        for id in self.files_at(namespace, at) {
+            let slots = self.files.get(&id).into_iter().flat_map(|file| slots_at(&file.slots, at));
+            found.extend(slots.map(|slot| Candidate::Archived(id, slot.name)));
+        }
     }
 
     fn first_position(&self, namespace: NamespaceId, from: u64) -> Option<u64> {
@@ -331,9 +344,14 @@ impl RecordIndex {
             .keyed
             .range((namespace, from, ObjectKey::first())..)
             .next()
-            .filter(|it| it.0 == namespace);
-        let archived = self.names.get(&namespace).and_then(|names| names.range((from, 0)..).next());
-        in_memory.map(|it| it.1).into_iter().chain(archived.map(|it| it.0)).min()
+            .filter(|(of, _, _)| *of == namespace)
+            .map(|(_, at, _)| *at);
+        let archived = self
+            .names
+            .get(&namespace)
+            .and_then(|names| names.range((from, 0)..).next())
+            .map(|(at, _)| *at);
+        in_memory.into_iter().chain(archived).min()
     }
 
     fn files_at(&self, namespace: NamespaceId, at: u64) -> impl Iterator<Item = u64> {
@@ -341,7 +359,7 @@ impl RecordIndex {
             .get(&namespace)
             .into_iter()
             .flat_map(move |names| names.range((at, 0)..=(at, u64::MAX)))
-            .map(|it| it.1)
+            .map(|(_, file)| *file)
     }
 
     pub(crate) fn begin_load(&mut self) {

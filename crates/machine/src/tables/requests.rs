@@ -33,7 +33,7 @@ use crate::entry::record::Record;
 use crate::entry::reply::{OpReply, Rejection, Reply, TxnReply, name};
 use crate::entry::request_id::RequestId;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
-use crate::tables::counts::{ByNamespace, CountBy};
+use crate::tables::counts::{ByNamespace, CountBy, Delta};
 use crate::tables::snapmap::SnapMap;
 use crate::tables::visits::{Set, VisitCounter};
 use crate::tables::waits::WaiterNumber;
@@ -191,27 +191,30 @@ impl Requests {
 
     /// Puts, replaces or removes a remembered request. After a removal, a retry runs again.
     pub(crate) fn set(&mut self, key: RequestKey, new: Option<RememberedRequest>) {
+        // Each kind of request id has its own table, and counts against its own limit.
         if let Some(new) = &new {
             self.bytes.add(new.namespace, key.bytes() + new.bytes());
             self.bodies.extend(new.body().map(|order| (new.namespace, order, key.clone())));
             match &key {
-                RequestKey::OneShot(id) => {
-                    self.count_of_user(&id.0, true);
+                RequestKey::OneShot(id @ (principal, _)) => {
+                    self.count_of_user(principal, Delta::Add);
                     self.drop_order.extend(new.replied_at().map(|(_, order)| (order, id.clone())));
                 }
                 RequestKey::Numbered((session, _)) => self.by_session.add(*session, 1),
                 RequestKey::InSeries((series, _)) => self.by_series.add(*series, 1),
             }
         }
+
         let old = match &key {
             RequestKey::OneShot(id) => self.one_shot.set(id.clone(), new),
             RequestKey::Numbered(id) => self.numbered.set(*id, new),
             RequestKey::InSeries(id) => self.in_series.set(*id, new),
         };
+
         let Some(old) = old else { return };
         self.bytes.remove(old.namespace, key.bytes() + old.bytes());
         match &key {
-            RequestKey::OneShot((principal, _)) => self.count_of_user(principal, false),
+            RequestKey::OneShot((principal, _)) => self.count_of_user(principal, Delta::Remove),
             RequestKey::Numbered((session, _)) => self.by_session.remove(session, 1),
             RequestKey::InSeries((series, _)) => self.by_series.remove(series, 1),
         }
@@ -285,19 +288,24 @@ impl Requests {
     /// Drops the least recently used series if it has expired, and returns how many requests were
     /// dropped with it. A series with a waiting request is kept for another period.
     fn drop_unused(&mut self, now: LogTime) -> Option<usize> {
-        let (used, id) =
-            self.by_use.first().filter(|(used, _)| used.plus(KEPT_MS + USED_AGAIN_MS) <= now)?;
-        let (used, id) = (*used, id.clone());
+        let (used, id) = self
+            .by_use
+            .first()
+            .filter(|(used, _)| used.plus(KEPT_MS + USED_AGAIN_MS) <= now)
+            .cloned()?;
         let series = self.series.get(&id).cloned().expect("a series is used until it is dropped");
+
         let range = (series.number, 0)..=(series.number, u64::MAX);
-        if self.in_series.range(range.clone()).any(|(_, r)| r.waiter().is_some()) {
+        if self.in_series.range(range.clone()).any(|(_, request)| request.waiter().is_some()) {
             self.use_series(&id, now);
             return Some(0);
         }
+
         let dropped = self.by_series.get(&series.number) as usize;
         self.forget_in_series(range);
         self.series.remove(&id);
-        self.count_of_user(&id.1, false);
+        let (_, principal) = &id;
+        self.count_of_user(principal, Delta::Remove);
         self.by_use.remove(&(used, id.clone()));
         self.bytes.remove(series.namespace, series_bytes(&id));
         Some(dropped)
@@ -344,47 +352,39 @@ impl Requests {
     ) -> Lookup {
         let (key, is_acked, open) = match *request {
             RequestId::Uuid(uuid) => {
-                let key = RequestKey::OneShot((principal.into(), uuid));
-                match self.get(&key) {
-                    Some(r) if !r.is_expired(now) => return r.lookup(digest),
-                    // The request has expired but was not dropped yet, so treat it as unknown.
-                    Some(_) => self.set(key, None),
-                    None => {}
-                }
-                return self
-                    .reserve_slot(principal, now, max_kept)
-                    .map_or_else(Lookup::Refused, |()| Lookup::New);
+                return self.lookup_one_shot(principal, uuid, digest, now, max_kept);
             }
             RequestId::Session { session, seq, acked_below } => {
-                let before = self.acked.get(&session).copied().unwrap_or(0);
-                if acked_below > before {
-                    self.acked.insert(session, acked_below);
-                    self.forget_numbered((session, before)..=(session, acked_below - 1));
-                }
-                let key = RequestKey::Numbered((session, seq));
-                (key, seq < acked_below.max(before), self.by_session.get(&session))
+                let acked_below = self.acknowledge_in_session(session, acked_below);
+                (
+                    RequestKey::Numbered((session, seq)),
+                    seq < acked_below,
+                    self.by_session.get(&session),
+                )
             }
+
             RequestId::Series { series, seq, acked_below } => {
                 let id: SeriesId = (series, principal.into());
-                let Some(known) = self.series.get_mut(&id) else {
+                let Some((number, acked_below)) = self.acknowledge_in_series(&id, acked_below)
+                else {
+                    // A new series needs a slot, like a one-shot request.
                     return match self.reserve_slot(principal, now, max_kept) {
                         Err(full) => Lookup::Refused(full),
                         Ok(()) if seq < acked_below => Lookup::Refused(acknowledged(request)),
                         Ok(()) => Lookup::New,
                     };
                 };
-                let (number, before) = (known.number, known.acked);
-                known.acked = before.max(acked_below);
-                if acked_below > before {
-                    self.forget_in_series((number, before)..=(number, acked_below - 1));
-                }
                 self.use_series(&id, now);
-                let key = RequestKey::InSeries((number, seq));
-                (key, seq < acked_below.max(before), self.by_series.get(&number))
+                (
+                    RequestKey::InSeries((number, seq)),
+                    seq < acked_below,
+                    self.by_series.get(&number),
+                )
             }
         };
+
         match self.get(&key) {
-            Some(r) => r.lookup(digest),
+            Some(remembered) => remembered.lookup(digest),
             // The client has acknowledged the reply, so this is a delayed duplicate. It must not
             // run a second time.
             None if is_acked => Lookup::Refused(acknowledged(request)),
@@ -394,6 +394,51 @@ impl Requests {
             }),
             None => Lookup::New,
         }
+    }
+
+    fn lookup_one_shot(
+        &mut self,
+        principal: &str,
+        uuid: [u8; 16],
+        digest: [u8; 16],
+        now: LogTime,
+        max_kept: u64,
+    ) -> Lookup {
+        let key = RequestKey::OneShot((principal.into(), uuid));
+        match self.get(&key) {
+            Some(remembered) if !remembered.is_expired(now) => return remembered.lookup(digest),
+            // The request has expired but was not dropped yet, so treat it as unknown.
+            Some(_) => self.set(key, None),
+            None => {}
+        }
+
+        match self.reserve_slot(principal, now, max_kept) {
+            Ok(()) => Lookup::New,
+            Err(full) => Lookup::Refused(full),
+        }
+    }
+
+    /// Forgets a session's replies below `below`. Returns the highest such bound so far.
+    fn acknowledge_in_session(&mut self, session: SessionId, below: u64) -> u64 {
+        let before = self.acked.get(&session).copied().unwrap_or(0);
+        if below > before {
+            self.acked.insert(session, below);
+            self.forget_numbered((session, before)..=(session, below - 1));
+        }
+        below.max(before)
+    }
+
+    /// Forgets a series' replies below `below`. Returns the number of the series and the highest
+    /// such bound so far, or `None` if the series is new.
+    fn acknowledge_in_series(&mut self, id: &SeriesId, below: u64) -> Option<(u64, u64)> {
+        let series = self.series.get_mut(id)?;
+        let number = series.number;
+        let before = series.acked;
+        if below > before {
+            series.acked = below;
+            self.forget_in_series((number, before)..=(number, below - 1));
+        }
+        Some((number, below.max(before)))
     }
 
     /// Restores the order of replies after a snapshot was loaded.
@@ -431,11 +476,11 @@ impl Requests {
 
     /// Counts a one-shot request or a request series towards its user's limit. Callers without a
     /// login are not counted.
-    fn count_of_user(&mut self, principal: &str, is_new: bool) {
-        match is_new {
+    fn count_of_user(&mut self, principal: &str, delta: Delta) {
+        match delta {
             _ if principal.is_empty() => {}
-            true => self.by_user.add(principal.into(), 1),
-            false => self.by_user.remove(principal, 1),
+            Delta::Add => self.by_user.add(principal.into(), 1),
+            Delta::Remove => self.by_user.remove(principal, 1),
         }
     }
 
@@ -475,7 +520,7 @@ impl Requests {
     pub(crate) fn add_series(&mut self, id: SeriesId, series: Series) {
         self.bytes.add(series.namespace, series_bytes(&id));
         self.by_use.insert((series.used, id.clone()));
-        self.count_of_user(&id.1, true);
+        self.count_of_user(&id.1, Delta::Add);
         self.series.insert(id, series);
     }
 

@@ -80,7 +80,7 @@ macro_rules! kinds {
             fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
                 match r.byte(subject)? {
                     $($number => $kind::read(r, subject).map(Stored::into_object),)*
-                    number => Err(DecodeError::UnknownNumber { subject, number: u64::from(number) }),
+                    number => Err(DecodeError::UnknownNumber { subject, number: number.into() }),
                 }
             }
         }
@@ -835,8 +835,8 @@ impl RecordFile {
 
 impl Tracked for RecordFile {
     fn bytes(&self) -> u64 {
-        (RecordSlot::BYTES * self.slots.len()
-            + self.algorithms.iter().map(|it| 32 + it.len()).sum::<usize>()) as u64
+        let algorithms: usize = self.algorithms.iter().map(|name| 32 + name.len()).sum();
+        (RecordSlot::BYTES * self.slots.len() + algorithms) as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -888,8 +888,10 @@ impl Tracked for IdempotencyRecord {
                     .corrects
                     .as_ref()
                     .map_or(0, |first| (RECORD_BYTES + first.bytes()) as usize);
-                let reasons =
-                    open.given_up.iter().chain(open.before.iter().flat_map(|it| &it.given_up));
+                let reasons = open
+                    .given_up
+                    .iter()
+                    .chain(open.before.iter().flat_map(|before| &before.given_up));
                 let rest = match open.phase {
                     AttemptPhase::Running => RESULT_RESERVED_BYTES + END_RESERVED_BYTES,
                     _ => reasons.map(|reason| reason.len()).sum(),
@@ -898,10 +900,9 @@ impl Tracked for IdempotencyRecord {
             }
             RecordState::Done(done) => DONE_BYTES + done.result.len(),
         };
-        (held
-            + self.fingerprint.len()
-            + self.note.len()
-            + self.decided_by.as_deref().map_or(0, str::len)) as u64
+
+        let decided_by = self.decided_by.as_deref().map_or(0, str::len);
+        (held + self.fingerprint.len() + self.note.len() + decided_by) as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -1013,9 +1014,9 @@ coded_struct! {
 
 impl Tracked for RowChange {
     fn bytes(&self) -> u64 {
-        INDEXED_BYTES
-            + self.slot.as_ref().map_or(0, |it| 144 + it.algorithm.len() + it.namespace.len())
-                as u64
+        let slot =
+            self.slot.as_ref().map_or(0, |slot| 144 + slot.algorithm.len() + slot.namespace.len());
+        INDEXED_BYTES + slot as u64
     }
 }
 
@@ -1765,8 +1766,9 @@ impl Tracked for Job {
             .past
             .iter()
             .flat_map(|past| past.iter())
-            .map(|it| PAST_BYTES + it.worker.len() + it.error.len())
+            .map(|delivery| PAST_BYTES + delivery.worker.len() + delivery.error.len())
             .sum();
+
         let state = match &self.state {
             JobState::Leased(lease) => {
                 let result = if let Some(LateReport::Succeeded(Some(result))) = &lease.late {
@@ -1781,6 +1783,7 @@ impl Tracked for Job {
             }
             state => state.finished().map_or(DEAD_RESERVED_BYTES, JobEnd::bytes),
         };
+
         (INDEX_ENTRY_BYTES + PAYLOAD_BYTES + self.payload.len() + options + past + state) as u64
             + self.work_key().map_or(0, |key| key.bytes(self.open_key().is_some()))
     }
@@ -1825,10 +1828,12 @@ impl Tracked for Job {
             }
             JobState::Done(end) | JobState::Dead(end) | JobState::Cancelled(end) => end.remove_at.0,
         };
-        let number = self.state.index() as u64 + 1;
+
+        // Small fields share a word, which saves rounds of the hash.
+        let state_and_rank = (self.state.index() as u64 + 1) << 8 | u64::from(self.rank);
         let counts = u64::from(self.attempt) << 8 | u64::from(self.release_count);
         let words = [self.queue, counts, self.token.0, self.payload.len() as u64, state];
-        Some(words.into_iter().fold(number << 8 | u64::from(self.rank), codec::mix))
+        Some(words.into_iter().fold(state_and_rank, codec::mix))
     }
 }
 
@@ -1920,15 +1925,13 @@ impl LockEvent {
     /// Creates an event for a lock holder or waiter. `wall` and `actor` are filled in when the
     /// event is stored.
     pub(crate) fn of(kind: LockEventKind, holder: &Holder, at: LogTime) -> Self {
-        let (owner, after_ms) = (holder.owner.clone(), at.0.saturating_sub(holder.since.0));
-        let (token, session) = (holder.token, holder.session);
         Self {
             kind,
             at,
-            token,
-            session,
-            owner,
-            after_ms,
+            token: holder.token,
+            session: holder.session,
+            owner: holder.owner.clone(),
+            after_ms: at.0.saturating_sub(holder.since.0),
             detail: "".into(),
             wall: WallTime(0),
             actor: None,
@@ -1936,10 +1939,9 @@ impl LockEvent {
     }
 
     fn bytes(&self) -> u64 {
-        let actor = self
-            .actor
-            .as_ref()
-            .map_or(0, |it| ACTOR_BYTES + it.host.len() + it.command.len() + it.user.len());
+        let actor = self.actor.as_ref().map_or(0, |actor| {
+            ACTOR_BYTES + actor.host.len() + actor.command.len() + actor.user.len()
+        });
         (EVENT_BYTES + self.owner.len() + self.detail.len() + actor) as u64
     }
 }
@@ -2007,7 +2009,7 @@ impl Tracked for Znode {
         let acl: u64 = self
             .acl
             .iter()
-            .map(|it| ACL_ENTRY_BYTES + (it.scheme.len() + it.id.len()) as u64)
+            .map(|entry| ACL_ENTRY_BYTES + (entry.scheme.len() + entry.id.len()) as u64)
             .sum();
         ZNODE_BYTES + acl + self.data.as_ref().map_or(0, |data| 16 + data.len()) as u64
     }
@@ -2073,8 +2075,8 @@ impl Tracked for ConsulKey {
 
     /// The value is copied from the log entry, so only its length is hashed.
     fn digest(&self) -> Option<u64> {
-        let (holder, until) =
-            (self.session().map_or(0, |id| id.0), self.until.map_or(0, |age| age.0));
+        let holder = self.session().map_or(0, |id| id.0);
+        let until = self.until.map_or(0, |age| age.0);
         let words = [self.flags, self.lock_index, holder, self.created.0, self.modified.0, until];
         Some(words.into_iter().fold(self.value.len() as u64, codec::mix))
     }
@@ -2119,7 +2121,8 @@ impl Tracked for CatalogService {
 impl Tracked for CatalogCheck {
     fn bytes(&self) -> u64 {
         // An expired TTL puts a sentence before the newest output, and stores the result twice.
-        let (published, newest) = (self.result.output.len(), self.newest_output.len());
+        let published = self.result.output.len();
+        let newest = self.newest_output.len();
         let expired = if self.heartbeat_deadline.is_some() {
             newest + STATUS_TEXT_BYTES
         } else {

@@ -212,25 +212,35 @@ impl Sessions {
         if let Some(old) = &old {
             self.bytes.remove(old.attrs.namespace, old.bytes());
         }
-        let attrs = old.as_ref().map(|old| &old.attrs);
-        if !matches!((attrs, &new), (Some(old), Some(new)) if Arc::ptr_eq(old, new)) {
-            if let Some(old) = attrs {
-                self.counts.remove(old.namespace, 1);
-                self.by_user.remove(&(old.namespace, old.principal.clone(), id));
-                assert!(
-                    self.by_namespace.remove(&(old.namespace, id)),
-                    "session {id} had no namespace"
-                );
-            }
-            if let Some(new) = new {
-                self.counts.add(new.namespace, 1);
-                self.by_namespace.insert((new.namespace, id));
-                if !new.principal.is_empty() {
-                    self.by_user.insert((new.namespace, new.principal.clone(), id));
-                }
-            }
+
+        // Most changes keep the attributes, and so leave the indexes as they are.
+        let old_attrs = old.as_ref().map(|old| &old.attrs);
+        if old_attrs.map(Arc::as_ptr) != new.as_ref().map(Arc::as_ptr) {
+            self.update_indexes(id, old_attrs.map(Arc::as_ref), new.as_deref());
         }
         old
+    }
+
+    fn update_indexes(
+        &mut self,
+        id: SessionId,
+        old: Option<&SessionAttrs>,
+        new: Option<&SessionAttrs>,
+    ) {
+        if let Some(old) = old {
+            self.counts.remove(old.namespace, 1);
+            self.by_user.remove(&(old.namespace, old.principal.clone(), id));
+            let was_indexed = self.by_namespace.remove(&(old.namespace, id));
+            assert!(was_indexed, "session {id} had no namespace");
+        }
+
+        if let Some(new) = new {
+            self.counts.add(new.namespace, 1);
+            self.by_namespace.insert((new.namespace, id));
+            if !new.principal.is_empty() {
+                self.by_user.insert((new.namespace, new.principal.clone(), id));
+            }
+        }
     }
 
     /// Attaches a key to a session. Returns `true` if it was not attached before.

@@ -104,19 +104,21 @@ impl<K: Ord + Clone, V: Clone> SnapMap<K, V> {
             let now = self.map.range((from, Bound::Unbounded)).next();
             // Entries that were already written have been removed from `old_values`.
             let old = snapshot.old_values.first_key_value();
+
+            // The smaller key is next. If both have the same key, the old value counts.
+            let is_unchanged = |key: &K| old.is_none_or(|(old_key, _)| key < old_key);
             let (key, value) = match (now, old) {
-                (None, None) => {
+                (Some((key, value)), _) if is_unchanged(key) => (key.clone(), Some(value.clone())),
+                (_, Some((key, value))) => (key.clone(), value.clone()),
+                _ => {
                     self.snapshot = None;
                     return None;
                 }
-                (Some((n, v)), old) if old.is_none_or(|(o, _)| n < o) => {
-                    (n.clone(), Some(v.clone()))
-                }
-                (_, Some((o, v))) => (o.clone(), v.clone()),
-                (Some((n, v)), None) => (n.clone(), Some(v.clone())),
             };
             snapshot.old_values.remove(&key);
             snapshot.written = Some(key.clone());
+
+            // An entry without an old value was created after `begin`.
             if let Some(value) = value {
                 return Some((key, value));
             }
@@ -211,7 +213,8 @@ mod tests {
                         running = Some((model.clone(), BTreeMap::new()));
                     }
                     MapAction::Slice(max) => {
-                        let slice: Vec<_> = std::iter::from_fn(|| map.next_entry()).take(max).collect();
+                        let entries = std::iter::from_fn(|| map.next_entry());
+                        let slice: Vec<_> = entries.take(max).collect();
                         match &mut running {
                             None => assert!(slice.is_empty()),
                             Some((begun, got)) => {

@@ -18,7 +18,7 @@ use crate::entry::coded::{coded_enum, coded_struct};
 use crate::entry::command::{LoggedCall, LoginProof, ServerInput, Ticket};
 use crate::entry::reply::OpReply;
 use crate::entry::request_id::RequestId;
-use crate::tables::counts::{ByNamespace, CountBy, subtract};
+use crate::tables::counts::{ByNamespace, CountBy, Delta, subtract};
 use crate::tables::locks::{HoldMode, OwnerKey, owner_digest};
 use crate::tables::schema::{self, LOCKS, ObjectKey, ReceiveCall};
 use crate::tables::snapmap::SnapMap;
@@ -148,7 +148,8 @@ impl WaitingReceive {
     pub(crate) fn reply_with(&self, jobs: Vec<v1::DeliveredJob>, waited_ms: u64) -> OpReply {
         let mut call_reply = self.reply.clone();
         if let CallReply::JobReceive(reply) | CallReply::JobAck(reply) = &mut call_reply {
-            (reply.jobs, reply.waited_ms) = (jobs, waited_ms);
+            reply.jobs = jobs;
+            reply.waited_ms = waited_ms;
         }
         call_reply.into()
     }
@@ -361,13 +362,16 @@ impl Waits {
         (callers.len() > CALLERS_MAX).then(|| callers.remove(0))
     }
 
+    /// The reverse of `add_to_indexes`.
     fn remove_from_indexes(&mut self, number: WaiterNumber, old: &Waiter) {
         let owner = old.owner_key();
         let is_lone = old.on.len() == 1 && !self.waits_elsewhere(&owner, number);
+
         self.bytes.remove(old.namespace(), old.bytes());
         subtract(&mut self.multi_queue_waiters, u64::from(old.on.len() > 1));
         subtract(&mut self.high_priority, u64::from(old.rank < 0));
         subtract(&mut self.for_locks, u64::from(matches!(old.target, WaitTarget::Lock(_))));
+
         if let Some(entry) = old.receive_entry(number) {
             self.receives.remove(&entry);
         }
@@ -376,13 +380,16 @@ impl Waits {
         if let Some(user) = user_digest(&old.principal) {
             self.by_user.remove(&(user, number));
         }
-        old.on.iter().filter_map(queue_of_group).for_each(|queue| self.of_groups.remove(&queue, 1));
+        for queue in old.on.iter().filter_map(queue_of_group) {
+            self.of_groups.remove(&queue, 1);
+        }
         if let Some(deadline) = old.deadline {
             assert!(
                 self.deadlines.remove(&(deadline, number)),
                 "waiter {number} would never time out"
             );
         }
+
         for key in &old.on {
             let queue = self.queues.get_mut(key).expect("a waiter is in all its queues");
             assert!(
@@ -401,30 +408,41 @@ impl Waits {
                 self.queues.remove(key);
             }
         }
+
+        // The owner may have only one wait left, which the deadlock search can then treat as
+        // simple.
         if !is_lone {
-            self.regroup_last_wait(&owner, false);
+            self.regroup_last_wait(&owner, Delta::Remove);
         }
         self.counts.remove(&old.session, old.on.len() as u64);
     }
 
+    /// Adds a waiter to the totals, to the indexes over all waiters, and to each of its queues.
     fn add_to_indexes(&mut self, number: WaiterNumber, new: &Waiter) {
+        // The deadlock search only samples the waiters whose owners wait for nothing else. It must
+        // follow all others, which are in the group `BUSY`.
         let owner = new.owner_key();
         let is_lone = new.on.len() == 1 && !self.waits_elsewhere(&owner, number);
         if !is_lone {
-            self.regroup_last_wait(&owner, true);
+            self.regroup_last_wait(&owner, Delta::Add);
         }
+
         self.bytes.add(new.namespace(), new.bytes());
         self.multi_queue_waiters += u64::from(new.on.len() > 1);
         self.high_priority += u64::from(new.rank < 0);
         self.for_locks += u64::from(matches!(new.target, WaitTarget::Lock(_)));
+
         self.receives.extend(new.receive_entry(number));
         self.by_session.insert((new.session, number));
         self.by_owner.insert((owner.digest(), owner.clone(), number));
         self.by_user.extend(user_digest(&new.principal).map(|user| (user, number)));
-        new.on.iter().filter_map(queue_of_group).for_each(|queue| self.of_groups.add(queue, 1));
+        for queue in new.on.iter().filter_map(queue_of_group) {
+            self.of_groups.add(queue, 1);
+        }
         if let Some(deadline) = new.deadline {
             self.deadlines.insert((deadline, number));
         }
+
         for key in &new.on {
             let queue = self.queues.entry(key.clone()).or_default();
             queue.order.insert((new.rank, number));
@@ -483,8 +501,8 @@ impl Waits {
     }
 
     /// Moves an owner's only wait to another deadlock-detection group. Called before the owner
-    /// starts a second wait (`busy`), and after that second wait ends.
-    fn regroup_last_wait(&mut self, owner: &OwnerKey, busy: bool) {
+    /// starts a second wait, and after that second wait ends.
+    fn regroup_last_wait(&mut self, owner: &OwnerKey, second_wait: Delta) {
         let numbers: [Option<WaiterNumber>; 2] = {
             let mut all = self.waits_of(owner);
             [all.next(), all.next()]
@@ -492,8 +510,13 @@ impl Waits {
         let [Some(number), None] = numbers else { return };
         let Some(waiter) = self.table.get(&number) else { return };
         let [key] = &waiter.on[..] else { return };
-        let (position, group) = ((waiter.rank, number), group_of(waiter));
-        let (from, to) = if busy { (group, BUSY) } else { (BUSY, group) };
+
+        let position = (waiter.rank, number);
+        let group = group_of(waiter);
+        let (from, to) = match second_wait {
+            Delta::Add => (group, BUSY),
+            Delta::Remove => (BUSY, group),
+        };
         if key.kind() == LOCKS
             && let Some(queue) = self.queues.get_mut(key)
         {
@@ -588,17 +611,21 @@ impl Waits {
         max: usize,
     ) -> Vec<(WaiterNumber, &Waiter)> {
         let Some(queue) = self.queues.get(key).filter(|_| from < to) else { return Vec::new() };
+
         let mut positions: Vec<WaiterPosition> = Vec::new();
         for (group, all) in queue.groups.iter() {
             // Sample two waiters from each group, because one of them may belong to the `target`
             // owner.
             positions.extend(all.range(from..to).take(if *group == BUSY { max } else { 2 }));
         }
+
+        // The target's own waits always count, because they close a cycle.
         let own =
             queue.owners.range((target.clone(), 0)..).take_while(|(owner, _)| owner == target);
         let own =
             own.take(max).filter_map(|(_, number)| Some((self.table.get(number)?.rank, *number)));
         positions.extend(own.filter(|position| (from..to).contains(position)));
+
         positions.sort_unstable();
         positions.dedup();
         positions

@@ -275,8 +275,13 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_call_sees_whether_a_record_is_archived(per_file in 1..4u64, steps in prop::collection::vec(any::<[u8; 5]>(), 1..200)) {
-        let (mut archiving, mut in_memory, mut wild) = (Member::new(per_file), Member::new(1_000), Member::new(per_file));
+    fn no_call_sees_whether_a_record_is_archived(
+        per_file in 1..4u64,
+        steps in prop::collection::vec(any::<[u8; 5]>(), 1..200),
+    ) {
+        let mut archiving = Member::new(per_file);
+        let mut in_memory = Member::new(1_000);
+        let mut wild = Member::new(per_file);
         for step in steps {
             prop_assert_eq!(archiving.step(step, false), in_memory.step(step, false));
             wild.step(step, true);
@@ -461,7 +466,12 @@ fn lists_and_searches_have_each_record_once_while_records_move_to_files() {
         let (mut member, mut open) = (Member::new(5), Vec::new());
         for scope in (0..200).map(|n| format!("{:03}", n * 37 % 200)) {
             member.call(m!(IdempotencyBeginRequest, scope: &scope, key: "k"));
-            open.push(m!(IdempotencyCompleteRequest, scope: scope, key: "k", attempt: member.machine.revision().0));
+            open.push(m!(
+                IdempotencyCompleteRequest,
+                scope: scope,
+                key: "k",
+                attempt: member.machine.revision().0
+            ));
         }
         let (mut scopes, mut after) = (Vec::new(), String::new());
         while scopes.is_empty() || !after.is_empty() {
@@ -524,9 +534,14 @@ fn unknown_outcomes_are_small_and_can_be_decided_when_they_have_filled_the_memor
     while member.run(m!(IdempotencyBeginRequest, scope: scope, key: key(count)))[0].result.is_ok() {
         let (attempt, how) = (member.machine.revision().0, How::Unknown(true));
         if count % 2 == 0 {
-            member.call(
-                m!(IdempotencyFailRequest, scope: scope, key: key(count), attempt: attempt, how: how, reason: "503"),
-            );
+            member.call(m!(
+                IdempotencyFailRequest,
+                scope: scope,
+                key: key(count),
+                attempt: attempt,
+                how: how,
+                reason: "503"
+            ));
         }
         (member.clock, count) = (member.clock + MINUTE, count + 1);
     }
@@ -555,7 +570,9 @@ fn unknown_outcomes_are_small_and_can_be_decided_when_they_have_filled_the_memor
 fn the_stored_bytes_of_rows_and_marks_never_change() {
     let (mut member, hex) = (Member::new(1), crate::golden::hex);
     member.run(Op::Store(StoreOp::begin_writer(300, &Marks::new())));
-    member.run(m!(IdempotencyOnceRequest, scope: "s", key: "k", result: m!(IdempotencyResult, body: "paid")));
+    member.run(m!(
+        IdempotencyOnceRequest, scope: "s", key: "k", result: m!(IdempotencyResult, body: "paid")
+    ));
     let mut plan = member.machine.plan_copy(&Marks::new()).unwrap().unwrap();
     plan.add_file(&member.files[&plan.next_file().unwrap()]);
     let mut batch = plan.into_batch();
@@ -585,7 +602,11 @@ fn the_stored_bytes_of_rows_and_marks_never_change() {
 fn marks_that_have_forgotten_a_state_do_not_vouch_for_it() {
     fn copy_a_key(member: &mut Member, marks: &mut Marks, writer: u64) {
         member.run(Op::Store(StoreOp::begin_writer(writer, marks)));
-        member.run(m!(IdempotencyOnceRequest, key: writer.to_string(), result: m!(IdempotencyResult, body: "paid")));
+        member.run(m!(
+            IdempotencyOnceRequest,
+            key: writer.to_string(),
+            result: m!(IdempotencyResult, body: "paid")
+        ));
         let mut plan = member.machine.plan_copy(marks).unwrap().unwrap();
         plan.add_file(&member.files[&plan.next_file().unwrap()]);
         marks.extend(plan.into_batch().marks.into_iter().map(|(bucket, (_, new))| (bucket, new)));

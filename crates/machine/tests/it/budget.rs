@@ -193,7 +193,8 @@ fn some_op() -> impl Strategy<Value = Op> {
     let leaf = prop_oneof![
         3 => some_range().prop_map(Op::Range),
         1 => (name(), 0..300usize).prop_map(|(name, value)| put(&name, value)),
-        1 => (some_span(), any::<bool>()).prop_map(|(span, prev)| Op::Delete(Delete { span, prev })),
+        1 => (some_span(), any::<bool>())
+            .prop_map(|(span, prev)| Op::Delete(Delete { span, prev })),
     ];
     leaf.prop_recursive(3, 40, 6, |inner| {
         let ops = || prop::collection::vec(inner.clone(), 0..6);
@@ -228,12 +229,18 @@ fn size(results: &[OpReply]) -> (u64, u64) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 60,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     /// No reply is larger than its cost estimate, and the estimate does not depend on how much
     /// compacted history a member has freed.
     #[test]
-    fn a_reply_never_exceeds_its_estimate(txns in prop::collection::vec(prop::collection::vec(some_op(), 9..20), 1..6)) {
+    fn a_reply_never_exceeds_its_estimate(
+        txns in prop::collection::vec(prop::collection::vec(some_op(), 9..20), 1..6),
+    ) {
         let (mut log, mut other) = (Log::filled(40, 50), Log::filled(40, 50));
         for (n, ops) in txns.into_iter().enumerate() {
             let txn = txn(ops);
@@ -243,10 +250,14 @@ proptest! {
             prop_assert_eq!(&reply, &other.apply(&txn));
             if let (Ok(counted), Ok(reply)) = (&counted, &reply.result) {
                 let (keys, bytes) = size(&reply.results);
-                prop_assert!(keys <= counted.keys && bytes <= counted.bytes, "{keys} keys, {bytes} bytes, {counted:?}");
+                prop_assert!(
+                    keys <= counted.keys && bytes <= counted.bytes,
+                    "{keys} keys, {bytes} bytes, {counted:?}"
+                );
             }
             if n % 2 == 0 {
-                let compact = Txn::of(Op::Compact { revision: log.machine.revision().0 as i64 - 1 });
+                let revision = log.machine.revision().0 as i64 - 1;
+                let compact = Txn::of(Op::Compact { revision });
                 prop_assert_eq!(log.apply(&compact), other.apply(&compact));
                 while other.machine.maintain(100) {}
             }

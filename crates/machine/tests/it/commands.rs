@@ -396,7 +396,9 @@ fn counters_and_pools(w: &mut Walk) {
     w.run(m!(PoolCreateRequest, name: "p", capacity: 1u64));
     w.run(m!(PoolRestockRequest, name: "p", quantity: 2u64));
     w.run(m!(PoolResizeRequest, name: "p", capacity: 2u64));
-    let reserve = m!(ReserveRequest, pool: "p", quantity: 1u64, wait: v1::reserve_request::Wait::WaitMs(HOUR_MS));
+    let reserve = m!(
+        ReserveRequest, pool: "p", quantity: 1u64, wait: v1::reserve_request::Wait::WaitMs(HOUR_MS)
+    );
     let [(id, token), other] = [(); 2].map(|()| {
         let OpReply::Call(reply) = w.run(reserve.clone()) else { panic!("{:?}", w.failures) };
         let CallReply::Reserve(hold) = &*reply else { panic!("{reply:?}") };
@@ -452,7 +454,13 @@ fn queues(w: &mut Walk) {
     w.run(m!(RedriveRequest, queue: "q"));
     w.run(m!(PurgeRequest, queue: "q", confirm: "q"));
 
-    w.run(m!(SchedulePutRequest, name: "s", calendar: "@every 1h", queue: "q", job: m!(NewJob, payload: value('s'))));
+    w.run(m!(
+        SchedulePutRequest,
+        name: "s",
+        calendar: "@every 1h",
+        queue: "q",
+        job: m!(NewJob, payload: value('s'))
+    ));
     let (name, changed) = ("s".into(), w.log.machine.revision());
     w.run(Op::Tick(Box::new(ScheduleTick { name, changed, seen: 0, at: 1, run: true, next: 2 })));
     w.run(m!(PurgeRequest, queue: "q", confirm: "q"));
@@ -467,11 +475,25 @@ fn services(w: &mut Walk) {
     let register = |instance: &str, kind: Kind| {
         let (check, tags) =
             (m!(ServiceCheck, kind: kind), Vec::from_iter((0..8).map(|n| format!("{n:0250}"))));
-        m!(ServiceRegisterRequest, service: "s", instance: instance, address: "h", port: 80u32, check: check, tags: tags)
+        m!(
+            ServiceRegisterRequest,
+            service: "s",
+            instance: instance,
+            address: "h",
+            port: 80u32,
+            check: check,
+            tags: tags
+        )
     };
     w.run(m!(ServiceGuardRequest, service: "s", percent: 50u32));
     w.run(register("beats", Kind::TtlMs(10_000)));
-    w.run(m!(ServiceHeartbeatRequest, service: "s", instance: "beats", health: Health::Critical, reason: "down"));
+    w.run(m!(
+        ServiceHeartbeatRequest,
+        service: "s",
+        instance: "beats",
+        health: Health::Critical,
+        reason: "down"
+    ));
     w.run(m!(ServiceDrainRequest, service: "s", instance: "beats"));
     w.run(m!(ServiceDeregisterRequest, service: "s", instance: "beats"));
     w.run(register("probed", Kind::Tcp(m!(TcpProbe))));
@@ -509,7 +531,16 @@ fn configs(w: &mut Walk) {
 }
 
 fn locks(w: &mut Walk) {
-    let acquire = |owner: &str| m!(LockAcquireRequest, name: "l", owner_id: owner, session: OWN, wait: Wait::Forever, value: value('a'));
+    let acquire = |owner: &str| {
+        m!(
+            LockAcquireRequest,
+            name: "l",
+            owner_id: owner,
+            session: OWN,
+            wait: Wait::Forever,
+            value: value('a')
+        )
+    };
     w.run(acquire("first"));
     let token = w.token();
     w.run(
@@ -522,7 +553,12 @@ fn locks(w: &mut Walk) {
     w.run(m!(LockForceReleaseRequest, name: "l", expected_token: w.token(), reason: "test"));
     let permits =
         m!(LockItem, name: "permits", mode: v1::LockMode::Permits, permits: 1_000u32, of: 1_000u32);
-    w.run(m!(LockAcquireManyRequest, locks: [m!(LockItem, name: "l"), permits], session: OWN, owner_id: "all"));
+    w.run(m!(
+        LockAcquireManyRequest,
+        locks: [m!(LockItem, name: "l"), permits],
+        session: OWN,
+        owner_id: "all"
+    ));
     w.run(m!(LockResizeRequest, name: "permits", of: 2_000u32));
 }
 

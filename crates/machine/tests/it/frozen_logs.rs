@@ -54,7 +54,12 @@ fn effect_keys() -> Log {
         for request in [
             m!(IdempotencyBeginRequest, key: "order-7"),
             m!(IdempotencyBeginRequest, key: "user=7,type=welcome"),
-            m!(IdempotencyBeginRequest, scope: "shop zoë POST /pay", key: "order-7", fingerprint: fingerprint),
+            m!(
+                IdempotencyBeginRequest,
+                scope: "shop zoë POST /pay",
+                key: "order-7",
+                fingerprint: fingerprint
+            ),
         ] {
             let (first, v1::IdempotencyBeginRequest { scope, key, .. }) =
                 (begin(log, request.clone()), &request);
@@ -91,7 +96,13 @@ fn effect_keys() -> Log {
         let CallReply::JobReceive(received) = call(log, receive.into()) else { panic!() };
         for job in received.jobs {
             let (scope, key) = ("job-steps/orders", format!("charge@{}", job.effect_key));
-            let step = m!(IdempotencyBeginRequest, scope: scope, key: key, job_id: job.id, job_token: job.token);
+            let step = m!(
+                IdempotencyBeginRequest,
+                scope: scope,
+                key: key,
+                job_id: job.id,
+                job_token: job.token
+            );
             keys.extend([job.effect_key, begin(log, step).effect_key]);
         }
     }

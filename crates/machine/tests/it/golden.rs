@@ -648,7 +648,11 @@ fn read_as_everything(bytes: &[u8]) -> Result<(), TestCaseError> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 4000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 4000,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn garbage_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
@@ -672,7 +676,10 @@ proptest! {
     }
 
     #[test]
-    fn altered_blocks_never_panic(block in any::<prop::sample::Index>(), changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4)) {
+    fn altered_blocks_never_panic(
+        block in any::<prop::sample::Index>(),
+        changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
+    ) {
         // Corrupt a single snapshot block: the loader must validate each block without relying on
         // the file's checksum.
         let mut blocks = snapshot(&mut with_members(), 60);

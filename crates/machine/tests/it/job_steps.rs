@@ -13,7 +13,11 @@ const DAY_MS: u64 = 86_400_000;
 /// A request about the step `$name` of a job.
 macro_rules! of_step {
     ($message:ident, $job:expr, $name:expr $(, $field:ident: $value:expr)*) => {
-        m!($message, scope: &$job.step_scope, key: format!("{}@{}", $name, $job.effect_key) $(, $field: $value)*)
+        m!(
+            $message,
+            scope: &$job.step_scope,
+            key: format!("{}@{}", $name, $job.effect_key) $(, $field: $value)*
+        )
     };
 }
 
@@ -50,7 +54,14 @@ fn begin_with(
     name: &str,
     policy: OnUnknown,
 ) -> Result<Begun, String> {
-    let begin = of_step!(IdempotencyBeginRequest, job, name, job_id: &job.id, job_token: job.token, on_unknown: policy);
+    let begin = of_step!(
+        IdempotencyBeginRequest,
+        job,
+        name,
+        job_id: &job.id,
+        job_token: job.token,
+        on_unknown: policy
+    );
     match call(log, begin)? {
         CallReply::IdempotencyBegin(reply) => Ok(reply.result.unwrap()),
         other => panic!("{other:?}"),
@@ -143,7 +154,9 @@ fn a_step_repeats_only_if_its_last_attempt_and_the_running_code_say_retry() {
         let Ok(Begun::Granted(first)) = begin_with(&mut log, &job, "charge", old_policy) else {
             panic!()
         };
-        log.run(of_step!(IdempotencyFailRequest, job, "charge", attempt: first.attempt, how: How::Unknown(true)));
+        log.run(of_step!(
+            IdempotencyFailRequest, job, "charge", attempt: first.attempt, how: How::Unknown(true)
+        ));
 
         assert!(
             begin_with(&mut log, &job, "charge", new_policy)
@@ -154,7 +167,9 @@ fn a_step_repeats_only_if_its_last_attempt_and_the_running_code_say_retry() {
         log.run(m!(JobReleaseRequest, id: &job.id, token: job.token, awaits_decision: true));
 
         // A decided failure wakes the job, like any other decision.
-        log.run(of_step!(IdempotencyReconcileRequest, job, "charge", decision: Decision::Fail(Default::default())));
+        log.run(of_step!(
+            IdempotencyReconcileRequest, job, "charge", decision: Decision::Fail(Default::default())
+        ));
         log.apply(1, Vec::new());
         let job = receive(&mut log, "q").remove(0);
         assert!(
@@ -188,7 +203,10 @@ fn a_late_report_cannot_change_a_skip_that_a_handler_has_seen() {
 
     let reports: [Op; 2] = [
         of_step!(IdempotencyCompleteRequest, job, "mail", attempt: frozen.attempt).into(),
-        of_step!(IdempotencyFailRequest, job, "mail", attempt: frozen.attempt, how: How::Retryable(true)).into(),
+        of_step!(
+            IdempotencyFailRequest, job, "mail", attempt: frozen.attempt, how: How::Retryable(true)
+        )
+        .into(),
     ];
     for report in reports {
         unseen.fork().run(report.clone());
@@ -221,7 +239,11 @@ fn the_age_of_an_unknown_outcome_counts_from_the_end_of_its_attempt() {
 #[test]
 fn a_step_lasts_as_long_as_its_job_can_run() {
     let (mut log, job) = started(1);
-    log.run(m!(QueueConfigureRequest, queue: "q", settings: m!(QueueSettings, dead_retention_ms: 366 * DAY_MS)));
+    log.run(m!(
+        QueueConfigureRequest,
+        queue: "q",
+        settings: m!(QueueSettings, dead_retention_ms: 366 * DAY_MS)
+    ));
     let attempt = granted(&mut log, &job, "charge");
     log.run(of_step!(IdempotencyCompleteRequest, job, "charge", attempt: attempt));
     log.run(m!(NackRequest, id: &job.id, token: job.token));
@@ -301,9 +323,11 @@ fn a_worker_needs_no_further_permission_and_reaches_only_its_own_steps() {
         log.run(m!(UserAddRequest, name: name, no_password: true));
         if name != "root" {
             log.run(m!(RoleAddRequest, name: name));
-            log.run(
-                m!(RoleGrantRequest, name: name, permission: m!(Permission, kind: "queues", name: name, write: true)),
-            );
+            log.run(m!(
+                RoleGrantRequest,
+                name: name,
+                permission: m!(Permission, kind: "queues", name: name, write: true)
+            ));
         }
         log.run(m!(UserGrantRequest, name: name, role: name));
     }
@@ -331,7 +355,10 @@ fn a_lost_result_is_never_taken_for_an_empty_one() {
         if is_late {
             log.run(m!(NackRequest, id: &job.id, token: job.token, abandoned: true));
         }
-        log.run(m!(AckRequest, receipts: [m!(JobReceipt, id: &job.id, token: job.token, result_dropped: true)]));
+        log.run(m!(
+            AckRequest,
+            receipts: [m!(JobReceipt, id: &job.id, token: job.token, result_dropped: true)]
+        ));
         assert_eq!(read(&log).unwrap().reason, "its result was not kept");
         for (days, code) in [(2, RuleErrorCode::ResultNotRetained), (6, RuleErrorCode::NotFound)] {
             log.apply(days * DAY_MS, Vec::new());
@@ -347,7 +374,9 @@ fn no_period_has_more_deliveries_than_the_rate_limit() {
         log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob, max_attempts: 1u32); 50]));
         for round in 0..1_000 {
             // Each worker that starts may set the limit again.
-            log.run(m!(QueueConfigureRequest, queue: "q", settings: m!(QueueSettings, rate_limit: limit)));
+            log.run(m!(
+                QueueConfigureRequest, queue: "q", settings: m!(QueueSettings, rate_limit: limit)
+            ));
             for job in receive(&mut log, "q") {
                 times.push(log.machine.stamp().0);
                 log.run(m!(JobReleaseRequest, id: &job.id, token: job.token, delay_ms: 1u64));
@@ -376,7 +405,12 @@ fn a_job_with_a_reused_key_gets_no_step_of_an_earlier_job() {
     log.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: "k", payload: "another")]));
     let job = receive(&mut log, "q").remove(0);
     assert!(begin(&mut log, &job, "charge").unwrap_err().contains("NeedsReconcile"));
-    log.run(of_step!(IdempotencyReconcileRequest, first, "charge", decision: Decision::Complete(Default::default())));
+    log.run(of_step!(
+        IdempotencyReconcileRequest,
+        first,
+        "charge",
+        decision: Decision::Complete(Default::default())
+    ));
     granted(&mut log, &job, "charge");
 }
 
@@ -397,7 +431,9 @@ fn a_parallel_step_ends_no_snooze_and_its_lost_value_can_be_supplied() {
         of_step!(IdempotencyReconcileRequest, job, "a", decision: Decision::Release(true)),
     )
     .unwrap_err();
-    log.run(of_step!(IdempotencyReconcileRequest, job, "a", decision: Decision::Complete(Default::default())));
+    log.run(of_step!(
+        IdempotencyReconcileRequest, job, "a", decision: Decision::Complete(Default::default())
+    ));
     assert!(matches!(begin(&mut log, &job, "a"), Ok(Begun::Replay(_))));
 }
 
@@ -450,8 +486,20 @@ fn a_backlog_of_checkouts_that_has_filled_the_memory_drains() {
         for done in 0..orders {
             let job = receive_one(&mut log, "q");
             let attempt = granted(&mut log, &job, "stock");
-            let take = m!(ReserveRequest, pool: "lamps", quantity: 1u64, key: job.key(), confirm: true, parent_job: &job.id);
-            let receipt = m!(EnqueueRequest, queue: "mails", jobs: [m!(NewJob, key: job.key())], parent_job: &job.id);
+            let take = m!(
+                ReserveRequest,
+                pool: "lamps",
+                quantity: 1u64,
+                key: job.key(),
+                confirm: true,
+                parent_job: &job.id
+            );
+            let receipt = m!(
+                EnqueueRequest,
+                queue: "mails",
+                jobs: [m!(NewJob, key: job.key())],
+                parent_job: &job.id
+            );
             let outcome = call(&mut log, take).and(call(&mut log, receipt));
             assert!(outcome.is_ok(), "after {done} of {orders}: {outcome:?}");
             log.run(of_step!(IdempotencyCompleteRequest, job, "stock", attempt: attempt));
@@ -537,9 +585,11 @@ fn snoozed_jobs_let_the_others_run() {
 #[test]
 fn a_snoozed_job_stays_first_in_its_group() {
     let mut log = Log::default();
-    log.run(
-        m!(EnqueueRequest, queue: "q", jobs: ["first", "second"].map(|name| m!(NewJob, group: "g", payload: name))),
-    );
+    log.run(m!(
+        EnqueueRequest,
+        queue: "q",
+        jobs: ["first", "second"].map(|name| m!(NewJob, group: "g", payload: name))
+    ));
     for delay_ms in [0u64, 5, 0] {
         let job = receive_one(&mut log, "q");
         assert_eq!(job.payload, "first");
@@ -551,7 +601,11 @@ fn a_snoozed_job_stays_first_in_its_group() {
 #[test]
 fn a_done_job_still_shows_its_payload_and_its_steps() {
     let mut log = Log::default();
-    log.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: "k", payload: "x".to_owned() + &"é".repeat(100))]));
+    log.run(m!(
+        EnqueueRequest,
+        queue: "q",
+        jobs: [m!(NewJob, key: "k", payload: "x".to_owned() + &"é".repeat(100))]
+    ));
     let job = receive(&mut log, "q").remove(0);
     log.apply(10, Vec::new());
     let attempt = granted(&mut log, &job, "charge");
@@ -563,7 +617,14 @@ fn a_done_job_still_shows_its_payload_and_its_steps() {
         (done.payload_size, done.payload_start.len(), &*done.payload, done.run_ms),
         (201, 119, "", Some(210))
     );
-    let step = m!(JobStep, name: "charge", state: "completed", began_ms: 200u64, ended_ms: 0u64, attempts: 1u32);
+    let step = m!(
+        JobStep,
+        name: "charge",
+        state: "completed",
+        began_ms: 200u64,
+        ended_ms: 0u64,
+        attempts: 1u32
+    );
     assert_eq!(done.steps, [step]);
 }
 
@@ -600,7 +661,13 @@ fn a_list_has_each_job_once_while_they_advance() {
     log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob); 30]));
     let revision = log.machine.revision();
     for _ in 0..10 {
-        let list = m!(JobListRequest, queue: "q", state: "all", limit: 3u32, after: ids.last().cloned().unwrap_or_default());
+        let list = m!(
+            JobListRequest,
+            queue: "q",
+            state: "all",
+            limit: 3u32,
+            after: ids.last().cloned().unwrap_or_default()
+        );
         let page = Query::JobList(list).run(&QueryContext::new(&log.machine, NamespaceId::DEFAULT));
         let Ok(QueryReply::JobList(page)) = page else { panic!() };
         ids.extend(page.jobs.into_iter().map(|it| it.id));

@@ -116,7 +116,11 @@ impl World {
         w.run(m!(NamespaceCreateRequest, name: "team"));
         let all = m!(Permission, kind: "all", read: true, write: true, manage: true);
         w.run(m!(RoleAddRequest, name: WORKER, permissions: [all]));
-        w.run(m!(RoleAddRequest, name: GUEST, permissions: [m!(Permission, kind: "all", name: "zz", read: true)]));
+        w.run(m!(
+            RoleAddRequest,
+            name: GUEST,
+            permissions: [m!(Permission, kind: "all", name: "zz", read: true)]
+        ));
         for user in [ROOT, WORKER, GUEST] {
             w.run(m!(UserAddRequest, name: user, no_password: true, roles: [user.to_owned()]));
         }
@@ -157,7 +161,9 @@ impl World {
             .unwrap();
         self.run(m!(CounterAddRequest, name: name, delta: 1i64));
         self.run(m!(SequenceNextRequest, name: name));
-        self.run(m!(IdempotencyOnceRequest, key: name, retention_ms: HOUR_MS, result: m!(IdempotencyResult)));
+        self.run(m!(
+            IdempotencyOnceRequest, key: name, retention_ms: HOUR_MS, result: m!(IdempotencyResult)
+        ));
         self.run(m!(ConfigPublishRequest, key: name, content: "1"));
         self.run(schedule(name));
 
@@ -171,7 +177,12 @@ impl World {
 
         self.run(enqueue(name, m!(NewJob)));
         self.run(enqueue("tenants", m!(NewJob, tenant: name, group: name)));
-        self.run(m!(ReceiveRequest, queues: ["idle".to_owned()], groups: [name.to_owned()], wait_ms: 20_000u64));
+        self.run(m!(
+            ReceiveRequest,
+            queues: ["idle".to_owned()],
+            groups: [name.to_owned()],
+            wait_ms: 20_000u64
+        ));
         self.run(enqueue("failing", m!(NewJob)));
         let (job, token) = self.deliver("failing");
         self.run(m!(NackRequest, id: job, token: token, dead: true));
@@ -598,7 +609,11 @@ fn services_and_schedules(w: &mut World) {
 
 fn configs(w: &mut World) {
     let key = &*nth(7);
-    let candidate = || m!(ConfigPublishRequest, key: key, content: "2", rollout: m!(ConfigRollout, share: 1u32));
+    let candidate = || {
+        m!(
+            ConfigPublishRequest, key: key, content: "2", rollout: m!(ConfigRollout, share: 1u32)
+        )
+    };
     w.call(FEW, candidate());
     w.call(
         FEW,

@@ -303,7 +303,11 @@ fn the_end_of_a_session_copies_a_large_parent_once() {
 fn the_end_of_a_session_copies_a_service_once() {
     let mut log = Log::with_session();
     let id = |n: u32| format!("{n:0100}");
-    let register = |n| m!(ServiceRegisterRequest, service: "s", instance: id(n), address: "h", session: SESSION.0);
+    let register = |n| {
+        m!(
+            ServiceRegisterRequest, service: "s", instance: id(n), address: "h", session: SESSION.0
+        )
+    };
     for n in 0..300 {
         log.run(register(n));
         log.run(m!(ServiceDrainRequest, service: "s", instance: id(n)));
@@ -347,7 +351,11 @@ fn waiters_share_the_result_that_a_failed_correction_restores() {
 #[test]
 fn one_commit_serves_a_portion_of_the_waiting_receivers() {
     let mut log = Log::default();
-    let pause = |paused: bool| m!(QueueConfigureRequest, queue: "q", settings: m!(QueueSettings, paused: paused));
+    let pause = |paused: bool| {
+        m!(
+            QueueConfigureRequest, queue: "q", settings: m!(QueueSettings, paused: paused)
+        )
+    };
     log.run(pause(true));
     for _ in 0..20 {
         log.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, payload: "x".repeat(100_000))]));
@@ -391,7 +399,11 @@ fn a_user_in_debt_is_slowed_down_and_others_are_not() {
 #[test]
 fn repeated_draining_in_a_large_service_is_slowed_down() {
     let mut log = Log::with_session();
-    let register = |id: &str, session: u64| m!(ServiceRegisterRequest, service: "s", instance: id, address: "h", session: session);
+    let register = |id: &str, session: u64| {
+        m!(
+            ServiceRegisterRequest, service: "s", instance: id, address: "h", session: session
+        )
+    };
     log.run(session(SessionId(2)));
     log.run(register("stays", 2));
     for id in (0..200).map(|n| format!("{n:0250}")) {

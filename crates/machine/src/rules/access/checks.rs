@@ -20,7 +20,7 @@ use crate::rules::access::permissions::end_of_prefix;
 use crate::rules::pages::page;
 use crate::state::Machine;
 use crate::tables::permissions::{PermissionSet, Verb};
-use crate::tables::schema::{AccessMode, Hold, Job, Kind, hold_name};
+use crate::tables::schema::{AccessMode, Hold, Job, Kind, STEP_SCOPE_PREFIX, hold_name};
 use crate::tables::sessions::{Session, SessionInfo};
 use crate::tables::waits::WaiterNumber;
 use crate::types::*;
@@ -68,39 +68,38 @@ enum AccessLevel<'a> {
 }
 
 impl Machine {
+    /// Looks up what a principal may do, for the checks of one request.
     pub(crate) fn caller<'a>(
         &'a self,
         principal: PrincipalRef<'a>,
         namespace: NamespaceId,
     ) -> Caller<'a> {
         let access = &self.objects.indexes.access;
-        let (user, allowed) = match principal {
-            PrincipalRef::Member | PrincipalRef::User(SYSTEM) => (SYSTEM, AccessLevel::Everything),
-            PrincipalRef::LoggedOut if access.mode == AccessMode::Off => {
-                ("", AccessLevel::Everything)
-            }
-            PrincipalRef::LoggedOut => ("", AccessLevel::Nothing),
-            PrincipalRef::User(user) if access.mode == AccessMode::Off => {
-                (user, AccessLevel::Everything)
-            }
-            PrincipalRef::User(user) => (
-                user,
-                match access.users.get(user) {
-                    Some(known) if known.permissions.is_root => AccessLevel::Everything,
-                    Some(known) => AccessLevel::Only(&known.permissions),
-                    None => AccessLevel::Nothing,
-                },
-            ),
+        let user = match principal {
+            PrincipalRef::Member => SYSTEM,
+            PrincipalRef::User(user) => user,
+            PrincipalRef::LoggedOut => "",
         };
-        let (login_ended, observes) =
-            (matches!(principal, PrincipalRef::LoggedOut), access.mode == AccessMode::Observe);
+        let login_ended = matches!(principal, PrincipalRef::LoggedOut);
+
+        let allowed = match principal {
+            PrincipalRef::Member | PrincipalRef::User(SYSTEM) => AccessLevel::Everything,
+            _ if access.mode == AccessMode::Off => AccessLevel::Everything,
+            PrincipalRef::LoggedOut => AccessLevel::Nothing,
+            PrincipalRef::User(user) => match access.users.get(user) {
+                Some(known) if known.permissions.is_root => AccessLevel::Everything,
+                Some(known) => AccessLevel::Only(&known.permissions),
+                None => AccessLevel::Nothing,
+            },
+        };
+
         Caller {
             machine: self,
             namespace,
             user,
             login_ended,
             allowed,
-            observes,
+            observes: access.mode == AccessMode::Observe,
             is_counted: Cell::new(false),
         }
     }
@@ -287,24 +286,29 @@ impl Machine {
         if self.access_mode() != AccessMode::On {
             return Vec::new();
         }
+
+        // Turning access control on affects everyone. Any other change affects only some users.
         let changed = &self.objects.indexes.access.changed;
-        let affected: BTreeSet<WaiterNumber> = match changed.mode {
-            true => self.waits.table.iter().map(|(number, _)| *number).collect(),
-            false => changed.users.iter().flat_map(|user| self.waits.of_user(user)).collect(),
+        let affected: BTreeSet<WaiterNumber> = if changed.mode {
+            self.waits.table.iter().map(|(number, _)| *number).collect()
+        } else {
+            changed.users.iter().flat_map(|user| self.waits.of_user(user)).collect()
         };
-        let denied = affected.into_iter().filter_map(|number| {
-            let waiter = self.waits.get(number)?;
-            let lost = waiter.on.iter().find_map(|on| {
-                let (namespace, kind, name) = parse_key(on.as_bytes())?;
-                let caller = self.caller(
-                    self.principal_ref(&waiter.principal, waiter.proof.as_ref()),
-                    namespace,
-                );
-                caller.may(kind, Verb::Write, NameSet::One(name)).err()
-            });
-            Some((number, lost?))
-        });
-        denied.collect()
+
+        affected
+            .into_iter()
+            .filter_map(|number| Some((number, self.denial_of_wait(number)?)))
+            .collect()
+    }
+
+    /// The error for the first object that a waiter waits for, but may no longer write.
+    fn denial_of_wait(&self, number: WaiterNumber) -> Option<RuleError> {
+        let waiter = self.waits.get(number)?;
+        waiter.on.iter().find_map(|queue| {
+            let (namespace, kind, name) = parse_key(queue.as_bytes())?;
+            let principal = self.principal_ref(&waiter.principal, waiter.proof.as_ref());
+            self.caller(principal, namespace).may(kind, Verb::Write, NameSet::One(name)).err()
+        })
     }
 
     /// Per user, the requests that `AccessMode::Observe` would have refused since this member
@@ -370,6 +374,7 @@ impl<'a> Caller<'a> {
         })
     }
 
+    /// Checks that the caller's permissions in `namespace` allow `verb` for all of `names`.
     pub(crate) fn may_in(
         &self,
         namespace: NamespaceId,
@@ -382,51 +387,58 @@ impl<'a> Caller<'a> {
             AccessLevel::Only(permissions) => permissions,
             AccessLevel::Nothing => return self.not_logged_in(),
         };
-        let of = (namespace, kind, verb);
+
+        // Permissions are ranges. A single name ends at its successor, and `None` is no end at all.
+        let covers_one =
+            |action, name: &[u8]| permissions.covers(action, name, Some(&[name, &[0]].concat()));
+        let action = (namespace, kind, verb);
         let is_covered = match names {
-            NameSet::One(name) => permissions.covers(of, name, Some(&[name, &[0]].concat())),
+            NameSet::One(name) => covers_one(action, name),
             NameSet::Prefix(prefix) => match &*end_of_prefix(prefix) {
-                [0] => permissions.covers(of, prefix, None),
-                end => permissions.covers(of, prefix, Some(end)),
+                [0] => permissions.covers(action, prefix, None),
+                end => permissions.covers(action, prefix, Some(end)),
             },
-            NameSet::Range(start, end) => permissions.covers(of, start, end),
+            NameSet::Range(start, end) => permissions.covers(action, start, end),
         };
         if is_covered {
             return Ok(());
         }
+
         // A worker decides what happens to its jobs, and so also to their steps.
         if let (Kind::Idempotency, NameSet::One(scope)) = (kind, names)
-            && let Some(queue) =
-                scope.strip_prefix(crate::tables::schema::STEP_SCOPE_PREFIX.as_bytes())
-            && permissions.covers(
-                (namespace, Kind::Queues, Verb::Write),
-                queue,
-                Some(&[queue, &[0]].concat()),
-            )
+            && let Some(queue) = scope.strip_prefix(STEP_SCOPE_PREFIX.as_bytes())
+            && covers_one((namespace, Kind::Queues, Verb::Write), queue)
         {
             return Ok(());
         }
+
+        let refusal = self.missing_permission(kind, verb, names);
+        self.denied(match self.machine.namespace_name(namespace) {
+            "" => refusal,
+            name => refusal.fact("namespace", name),
+        })
+    }
+
+    /// The error that names the permission that the caller would need.
+    fn missing_permission(&self, kind: Kind, verb: Verb, names: NameSet<'_>) -> RuleError {
         let (scope, fact, name) = match names {
             NameSet::One(name) => ("", "name", name),
             NameSet::Prefix(name) => ("names that begin with ", "prefix", name),
             NameSet::Range(name, _) => ("the range that starts at ", "prefix", name),
         };
-        let (verb, kind, name) = (verb.name(), kind.name(), name.escape_ascii().to_string());
-        let reason = match &*name {
-            "" => {
-                format!("user `{}` needs the permission `{verb} {kind}` for all names", self.user)
-            }
-            _ => format!(
-                "user `{}` needs the permission `{verb} {kind}` for {scope}`{name}`",
-                self.user
-            ),
+        let name = name.escape_ascii().to_string();
+        let user = self.user;
+        let permission = format!("{} {}", verb.name(), kind.name());
+
+        let reason = if name.is_empty() {
+            format!("user `{user}` needs the permission `{permission}` for all names")
+        } else {
+            format!("user `{user}` needs the permission `{permission}` for {scope}`{name}`")
         };
-        let refusal = RuleError::new(RuleErrorCode::Denied, reason).fact("user", self.user);
-        let refusal = refusal.fact("permission", format!("{verb} {kind}")).fact(fact, name);
-        self.denied(match self.machine.namespace_name(namespace) {
-            "" => refusal,
-            name => refusal.fact("namespace", name),
-        })
+        RuleError::new(RuleErrorCode::Denied, reason)
+            .fact("user", user)
+            .fact("permission", permission)
+            .fact(fact, name)
     }
 
     /// Whether the caller may see this object in a listing.
@@ -460,14 +472,17 @@ impl<'a> Caller<'a> {
         let mut rest = walk(after);
         std::iter::from_fn(move || {
             loop {
-                let one = rest.next()?;
-                let name = name_of(&one);
+                let item = rest.next()?;
+                let name = name_of(&item);
                 let owner = owner_of(kind, name);
                 if self.sees(kind, owner) {
-                    return Some(one);
+                    return Some(item);
                 }
+
+                // Jump to the next range that the caller may read, if there is one.
                 let AccessLevel::Only(permissions) = self.allowed else { return None };
                 let next = permissions.next_range((self.namespace, kind, Verb::Read), owner)?;
+
                 // The next permitted range may begin among the child objects of `owner`.
                 // Permissions apply to the parent's name, so skip these children.
                 let behind_owner = [owner, &[1]].concat();
@@ -524,11 +539,9 @@ impl<'a> Caller<'a> {
     }
 
     pub(crate) fn has_role(&self, role: &str) -> Result<(), RuleError> {
-        let has_it = self
-            .machine
-            .user(self.user)
-            .is_some_and(|user| user.roles.iter().any(|it| **it == *role));
-        if has_it { Ok(()) } else { self.is_root() }
+        let user = self.machine.user(self.user);
+        let has_role = user.is_some_and(|user| user.roles.iter().any(|name| **name == *role));
+        if has_role { Ok(()) } else { self.is_root() }
     }
 
     pub(crate) fn logged_in(&self) -> Result<(), RuleError> {
@@ -542,8 +555,8 @@ impl<'a> Caller<'a> {
     /// Allows callers with any permission in the namespace. Required for operations that store data
     /// there.
     fn require_namespace_access(&self) -> Result<(), RuleError> {
-        if !matches!(self.allowed, AccessLevel::Only(permissions) if !permissions.any_in(self.namespace))
-        {
+        let AccessLevel::Only(permissions) = self.allowed else { return self.logged_in() };
+        if permissions.any_in(self.namespace) {
             return self.logged_in();
         }
         let name = match self.machine.namespace_name(self.namespace) {
@@ -608,6 +621,7 @@ impl<'a> Caller<'a> {
         then.iter().chain(otherwise).try_for_each(|op| self.op(op))
     }
 
+    /// Checks the permissions for one operation. A write that returns old values also reads.
     fn op(&self, op: &Op) -> Result<(), RuleError> {
         match op {
             Op::Put(put) => {
@@ -629,6 +643,7 @@ impl<'a> Caller<'a> {
             Op::Compact { .. } => {
                 self.may_in(NamespaceId::DEFAULT, Kind::History, Verb::Manage, NameSet::Prefix(b""))
             }
+
             // As in etcd, a user without any permissions may create a lease. A user with
             // permissions only in other namespaces may not: see the next arm.
             Op::SessionCreate(create)
@@ -640,6 +655,7 @@ impl<'a> Caller<'a> {
             Op::SessionEnd { session, .. } | Op::TreeConnect { session, .. } => {
                 self.session(*session)
             }
+
             Op::Tree(write) => {
                 self.logged_in()?;
                 let may =
@@ -647,24 +663,11 @@ impl<'a> Caller<'a> {
                 write.changes.iter().try_for_each(|change| may(change.path()))
             }
             Op::Consul(write) => self.consul_ops(&write.ops),
+
             Op::Explain => Ok(()),
             Op::Require(condition) => self.condition(condition),
-            Op::Call(logged) => {
-                self.logged_in()?;
-                match &logged.call {
-                    Call::LockAcquire(v1::LockAcquireRequest { session, .. })
-                    | Call::LockAcquireMany(v1::LockAcquireManyRequest { session, .. })
-                    | Call::Reserve(v1::ReserveRequest { session, .. })
-                    | Call::ServiceRegister(v1::ServiceRegisterRequest { session, .. })
-                        if *session != 0 =>
-                    {
-                        self.session(SessionId(*session))?;
-                    }
-                    _ => {}
-                }
-                logged.call.check_permissions(self)?;
-                self.check_session_owner(&logged.call)
-            }
+            Op::Call(logged) => self.native_call(&logged.call),
+
             Op::MemberAdd { .. }
             | Op::MemberPromote { .. }
             | Op::MemberRemove { .. }
@@ -674,6 +677,7 @@ impl<'a> Caller<'a> {
             | Op::RaiseVersion { .. } => {
                 self.may_in(NamespaceId::DEFAULT, Kind::Members, Verb::Manage, NameSet::Prefix(b""))
             }
+
             // Only members propose the following operations.
             Op::SessionExpire { .. }
             | Op::SessionCheckpoint { .. }
@@ -695,6 +699,24 @@ impl<'a> Caller<'a> {
         }
     }
 
+    /// Checks the permissions for a call of the native API, and for the sessions that it uses.
+    fn native_call(&self, call: &Call) -> Result<(), RuleError> {
+        self.logged_in()?;
+
+        // These calls attach something to a session.
+        if let Call::LockAcquire(v1::LockAcquireRequest { session, .. })
+        | Call::LockAcquireMany(v1::LockAcquireManyRequest { session, .. })
+        | Call::Reserve(v1::ReserveRequest { session, .. })
+        | Call::ServiceRegister(v1::ServiceRegisterRequest { session, .. }) = call
+            && *session != 0
+        {
+            self.session(SessionId(*session))?;
+        }
+
+        call.check_permissions(self)?;
+        self.check_session_owner(call)
+    }
+
     /// Authorizes Consul operations. Keys and events need permissions on `keys`. Services and nodes
     /// need permissions on `services`.
     pub(crate) fn consul_ops(&self, ops: &[consul::ConsulOp]) -> Result<(), RuleError> {
@@ -706,129 +728,78 @@ impl<'a> Caller<'a> {
         }
     }
 
+    /// Checks the permissions for one operation of Consul's API. To replace an entry of the
+    /// catalog, the caller needs the permission for the old entry as well as for the new one.
     fn consul_op(&self, op: &consul::ConsulOp) -> Result<(), RuleError> {
-        use consul::ConsulOp;
-        let (m, verb) = (self.machine, if op.only_reads() { Verb::Read } else { Verb::Write });
-        let may = |name: &str| self.may(Kind::Services, verb, NameSet::One(name.as_bytes()));
-        let may_node = |name: &str| self.may_use_node(m, verb, name);
-        // A service or check that does not exist needs no permission: the operation either fails or
-        // adds it.
-        let service = |node: &str, id: &str| match m.catalog_service(node, id) {
-            Some(service) => self.may_stored(
-                Kind::Services,
-                verb,
-                service.spec.name.as_bytes(),
-                format_args!("this service"),
-            ),
-            None if id.is_empty() => may_node(node),
-            None => Ok(()),
-        };
-        let check = |node: &str, id: &str| {
-            m.catalog_check(node, id).map_or(Ok(()), |it| service(node, &it.spec.service))
-        };
+        use consul::{CatalogVerb, ConsulOp};
+        let verb = if op.only_reads() { Verb::Read } else { Verb::Write };
+        let catalog = CatalogAccess { caller: self, verb };
+
         match op {
             ConsulOp::Key(op) => {
                 let key = op.key.as_bytes();
-                self.may(
-                    Kind::Keys,
-                    verb,
-                    if op.verb.is_tree() { NameSet::Prefix(key) } else { NameSet::One(key) },
-                )?;
-                op.session
-                    .filter(|_| verb == Verb::Write)
-                    .map_or(Ok(()), |id| self.session(id.session()))
-            }
-            // These also store the name in the caller's spelling.
-            ConsulOp::Node { verb: consul::CatalogVerb::Set(_), spec }
-            | ConsulOp::Attach { spec, .. } => may_node(&spec.name).and_then(|()| may(&spec.name)),
-            ConsulOp::Node { spec, .. } => may_node(&spec.name),
-            ConsulOp::Service {
-                verb: consul::CatalogVerb::Set(_) | consul::CatalogVerb::Ensure,
-                node,
-                spec,
-            } => {
-                if m.catalog_service(node, &spec.id).is_none() {
-                    may_node(node)?;
+                let names =
+                    if op.verb.is_tree() { NameSet::Prefix(key) } else { NameSet::One(key) };
+                self.may(Kind::Keys, verb, names)?;
+                match op.session {
+                    Some(id) if verb == Verb::Write => self.session(id.session()),
+                    _ => Ok(()),
                 }
-                service(node, &spec.id).and_then(|()| may(&spec.name))
-            }
-            ConsulOp::Service { node, spec, .. } => service(node, &spec.id),
-            ConsulOp::Check {
-                verb: consul::CatalogVerb::Set(_) | consul::CatalogVerb::Ensure,
-                node,
-                spec,
-                ..
-            } => check(node, &spec.id).and_then(|()| service(node, &spec.service)),
-            ConsulOp::Check { node, spec, .. } => check(node, &spec.id),
-            ConsulOp::Invalid(_) => Ok(()),
-            // A jump of the revision can make the member compact the history of all keys.
-            ConsulOp::RaiseIndex(_) => self.may(Kind::History, Verb::Manage, NameSet::Prefix(b"")),
-            ConsulOp::SessionCreate(session) => {
-                self.require_namespace_access()?;
-                // The session would reveal the status of these checks.
-                let named = session.checks.iter().filter(|id| &***id != consul::SERF_CHECK);
-                named.filter_map(|id| m.catalog_check(&session.node, id)).try_for_each(|check| {
-                    let owner = if check.spec.service.is_empty() {
-                        &check.node
-                    } else {
-                        &check.service_name
-                    };
-                    let may = |verb| {
-                        self.may_stored(
-                            Kind::Services,
-                            verb,
-                            owner.as_bytes(),
-                            format_args!("this check"),
-                        )
-                    };
-                    may(Verb::Write).or_else(|_| may(Verb::Read))
-                })
-            }
-            ConsulOp::SessionDestroy(id) => self.session(id.session()),
-            ConsulOp::SessionsDestroy { .. } => {
-                self.may(Kind::Sessions, Verb::Manage, NameSet::Prefix(b""))
             }
             ConsulOp::Fire(event) => {
                 self.may(Kind::Keys, verb, NameSet::One(event.name.as_bytes()))
             }
-            ConsulOp::Agent { node, request } => {
-                let node = m.node_for(node, request);
-                // Only a node with an agent accepts services from every user.
-                if m.catalog_node(node).is_some_and(|node| node.agent.is_none()) {
-                    may_node(node)?;
-                }
-                // A check that an agent probes can reach everything that the agent's machine can,
-                // so registering it needs permission on the node.
-                let new_check = |spec: &consul::CheckSpec| {
-                    check(node, &spec.id).and_then(|()| {
-                        if spec.runner == consul::CheckRunner::Agent {
-                            may_node(node)
-                        } else {
-                            Ok(())
-                        }
-                    })
-                };
-                match request {
-                    AgentOp::AddService { spec, checks, .. } => {
-                        service(node, &spec.id).and_then(|()| may(&spec.name))?;
-                        checks.iter().try_for_each(|(spec, _)| new_check(spec))
-                    }
-                    AgentOp::RemoveService(id) | AgentOp::Maintenance { service: id, .. } => {
-                        service(node, id)
-                    }
-                    AgentOp::AddCheck((spec, _)) => {
-                        new_check(spec).and_then(|()| service(node, &spec.service))
-                    }
-                    AgentOp::RemoveCheck(id) | AgentOp::Heartbeat { check: id, .. } => {
-                        check(node, id)
-                    }
-                    AgentOp::Probed { check: id, .. } => match m.catalog_check(node, id) {
-                        Some(it) if it.spec.runner != consul::CheckRunner::Agent => check(node, id),
-                        _ => may_node(node),
-                    },
-                }
+
+            // These also store the name in the caller's spelling.
+            ConsulOp::Node { verb: CatalogVerb::Set(_), spec } | ConsulOp::Attach { spec, .. } => {
+                catalog.node(&spec.name)?;
+                catalog.name(&spec.name)
             }
+            ConsulOp::Node { spec, .. } => catalog.node(&spec.name),
+            ConsulOp::Service { verb: CatalogVerb::Set(_) | CatalogVerb::Ensure, node, spec } => {
+                if self.machine.catalog_service(node, &spec.id).is_none() {
+                    catalog.node(node)?;
+                }
+                catalog.service(node, &spec.id)?;
+                catalog.name(&spec.name)
+            }
+            ConsulOp::Service { node, spec, .. } => catalog.service(node, &spec.id),
+            ConsulOp::Check {
+                verb: CatalogVerb::Set(_) | CatalogVerb::Ensure, node, spec, ..
+            } => {
+                catalog.check(node, &spec.id)?;
+                catalog.service(node, &spec.service)
+            }
+            ConsulOp::Check { node, spec, .. } => catalog.check(node, &spec.id),
+            ConsulOp::Agent { node, request } => catalog.agent_request(node, request),
+
+            ConsulOp::SessionCreate(session) => self.may_create_consul_session(session),
+            ConsulOp::SessionDestroy(id) => self.session(id.session()),
+            ConsulOp::SessionsDestroy { .. } => {
+                self.may(Kind::Sessions, Verb::Manage, NameSet::Prefix(b""))
+            }
+
+            // A jump of the revision can make the member compact the history of all keys.
+            ConsulOp::RaiseIndex(_) => self.may(Kind::History, Verb::Manage, NameSet::Prefix(b"")),
+            ConsulOp::Invalid(_) => Ok(()),
         }
+    }
+
+    /// A session ends when one of its checks fails, and so reveals their status. Its creator must
+    /// therefore be allowed to see them.
+    fn may_create_consul_session(&self, session: &consul::ConsulSession) -> Result<(), RuleError> {
+        self.require_namespace_access()?;
+
+        for id in session.checks.iter().filter(|id| &***id != consul::SERF_CHECK) {
+            let Some(check) = self.machine.catalog_check(&session.node, id) else { continue };
+            let owner =
+                if check.spec.service.is_empty() { &check.node } else { &check.service_name };
+            let may = |verb| {
+                self.may_stored(Kind::Services, verb, owner.as_bytes(), format_args!("this check"))
+            };
+            may(Verb::Write).or_else(|_| may(Verb::Read))?;
+        }
+        Ok(())
     }
 
     /// Requires the `manage` permission to release or publish to a lock held by another user's
@@ -846,6 +817,7 @@ impl<'a> Caller<'a> {
             }
             _ => return Ok(()),
         };
+
         match self.machine.sessions.get(session) {
             Some(session) if session.is_native() && self.belongs_to_another_user(session) => {
                 self.may(kind, Verb::Manage, NameSet::One(name.as_bytes()))
@@ -860,6 +832,7 @@ impl<'a> Caller<'a> {
         !owner.is_empty() && owner != self.user
     }
 
+    /// A condition reveals the state of its object, so it needs the permission to read that.
     fn condition(&self, condition: &Condition) -> Result<(), RuleError> {
         let read = |kind, name: &[u8]| self.may(kind, Verb::Read, NameSet::One(name));
         match condition {
@@ -884,11 +857,14 @@ impl<'a> Caller<'a> {
         if matches!(self.allowed, AccessLevel::Everything) {
             return Ok(());
         }
+
         let start = span.start.as_bytes();
         let Some((namespace, kind, name)) = parse_key(start) else {
             // The span covers several kinds of objects.
             return self.is_root();
         };
+
+        // The head of a stored key is what comes before the name: its space, namespace and kind.
         let head = start.len() - name.len();
         let names = match span.end.as_ref().map(Key::as_bytes) {
             None => NameSet::One(name),
@@ -899,6 +875,7 @@ impl<'a> Caller<'a> {
                 NameSet::Range(name, Some(&end[head..]))
             }
             Some(end) if end <= start => NameSet::One(name),
+            // The span reaches to the last name of its kind.
             Some(end) if *end == *end_of_prefix(&start[..head]) => NameSet::Range(name, None),
             Some(end) if *end == *Key::end_of(Space::Keys, namespace).as_bytes() => {
                 NameSet::Range(name, None)
@@ -960,6 +937,92 @@ impl<'a> Caller<'a> {
     /// Like [`Self::job`], for a job id given as text.
     pub(crate) fn job_named(&self, verb: Verb, id: &str) -> Result<(), RuleError> {
         JobId::parse(id).map_or_else(|| self.logged_in(), |id| self.job(verb, id))
+    }
+}
+
+/// Checks one verb against the entries of Consul's catalog. A service or check that does not exist
+/// needs no permission: the operation either fails or adds it.
+struct CatalogAccess<'a> {
+    caller: &'a Caller<'a>,
+    verb: Verb,
+}
+
+impl CatalogAccess<'_> {
+    /// Checks a name that comes from the request, and not from the catalog.
+    fn name(&self, name: &str) -> Result<(), RuleError> {
+        self.caller.may(Kind::Services, self.verb, NameSet::One(name.as_bytes()))
+    }
+
+    fn node(&self, name: &str) -> Result<(), RuleError> {
+        self.caller.may_use_node(self.caller.machine, self.verb, name)
+    }
+
+    /// An empty `id` stands for the node itself.
+    fn service(&self, node: &str, id: &str) -> Result<(), RuleError> {
+        match self.caller.machine.catalog_service(node, id) {
+            Some(service) => {
+                let name = service.spec.name.as_bytes();
+                self.caller.may_stored(
+                    Kind::Services,
+                    self.verb,
+                    name,
+                    format_args!("this service"),
+                )
+            }
+            None if id.is_empty() => self.node(node),
+            None => Ok(()),
+        }
+    }
+
+    /// A check needs the permission for its service, or for its node if it has none.
+    fn check(&self, node: &str, id: &str) -> Result<(), RuleError> {
+        match self.caller.machine.catalog_check(node, id) {
+            Some(check) => self.service(node, &check.spec.service),
+            None => Ok(()),
+        }
+    }
+
+    /// A check that an agent probes can reach everything that the agent's machine can, so
+    /// registering one needs the permission for the node.
+    fn new_check(&self, node: &str, spec: &consul::CheckSpec) -> Result<(), RuleError> {
+        self.check(node, &spec.id)?;
+        if spec.runner == consul::CheckRunner::Agent {
+            self.node(node)?;
+        }
+        Ok(())
+    }
+
+    /// Checks a request to the agent of a node.
+    fn agent_request(&self, node: &str, request: &AgentOp) -> Result<(), RuleError> {
+        let machine = self.caller.machine;
+        let node = machine.node_for(node, request);
+
+        // Only a node with an agent accepts services from every user.
+        if machine.catalog_node(node).is_some_and(|node| node.agent.is_none()) {
+            self.node(node)?;
+        }
+
+        match request {
+            AgentOp::AddService { spec, checks, .. } => {
+                self.service(node, &spec.id)?;
+                self.name(&spec.name)?;
+                checks.iter().try_for_each(|(spec, _)| self.new_check(node, spec))
+            }
+            AgentOp::RemoveService(id) | AgentOp::Maintenance { service: id, .. } => {
+                self.service(node, id)
+            }
+            AgentOp::AddCheck((spec, _)) => {
+                self.new_check(node, spec)?;
+                self.service(node, &spec.service)
+            }
+            AgentOp::RemoveCheck(id) | AgentOp::Heartbeat { check: id, .. } => self.check(node, id),
+            AgentOp::Probed { check: id, .. } => match machine.catalog_check(node, id) {
+                Some(check) if check.spec.runner != consul::CheckRunner::Agent => {
+                    self.check(node, id)
+                }
+                _ => self.node(node),
+            },
+        }
     }
 }
 

@@ -75,17 +75,21 @@ impl Rule for v1::NamespaceDeleteRequest {
             let reason = format!("namespace `{}` is not empty: it has {contents}", self.name);
             return Err(RuleError::conflict(&self.name, reason).into());
         }
+
         commit.set_global::<Namespace>(&self.name, None);
+
         // Also remove the permissions for the namespace. Without its name, they could not be
         // revoked later.
-        let is_in_it = |role: &Role| role.permissions.iter().any(|right| right.namespace == id);
-        let roles = commit.m.roles().filter(|(_, role)| is_in_it(role));
+        let uses_namespace =
+            |role: &Role| role.permissions.iter().any(|right| right.namespace == id);
+        let roles = commit.m.roles().filter(|(_, role)| uses_namespace(role));
         let roles: Vec<(String, Role)> =
             roles.map(|(name, role)| (name.to_owned(), role.clone())).collect();
         for (name, mut role) in roles {
             role.permissions.retain(|right| right.namespace != id);
             commit.set_global(&name, Some(role));
         }
+
         commit.set_access(|_| {});
         Ok(v1::NamespaceDeleteReply::default())
     }
@@ -103,22 +107,25 @@ impl Read for v1::NamespaceGetRequest {
 }
 
 impl Read for v1::NamespaceListRequest {
+    /// Lists a page of the namespaces that the caller may use, by name.
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::NamespaceListReply, RuleError> {
         let names = &view.machine.objects.indexes.access.namespaces;
-        let name = |id| {
+        let name_of = |id| {
             if id == NamespaceId::DEFAULT {
                 Some(DEFAULT)
             } else {
                 names.get(&id).map(|(name, _)| &**name)
             }
         };
-        let ids = view.caller().namespaces().into_iter().filter_map(|id| Some((name(id)?, id)));
-        let mut ids: Vec<(&str, NamespaceId)> = ids.collect();
-        ids.retain(|(name, _)| name.starts_with(&self.prefix) && *name > &*self.after);
-        ids.sort_unstable();
-        let found = ids.into_iter().filter_map(|(_, id)| view.machine.namespace_by(id));
-        let (namespaces, next) =
-            page(found.map(|it| (it.name.clone(), Some(it))), page_limit(self.limit)?);
+
+        let visible = view.caller().namespaces().into_iter();
+        let mut matching: Vec<_> = visible.filter_map(|id| Some((name_of(id)?, id))).collect();
+        matching.retain(|(name, _)| name.starts_with(&self.prefix) && *name > &*self.after);
+        matching.sort_unstable();
+
+        let messages = matching.into_iter().filter_map(|(_, id)| view.machine.namespace_by(id));
+        let entries = messages.map(|namespace| (namespace.name.clone(), Some(namespace)));
+        let (namespaces, next) = page(entries, page_limit(self.limit)?);
         Ok(v1::NamespaceListReply { namespaces, next, ..Default::default() })
     }
 }
@@ -133,7 +140,7 @@ impl Machine {
             return Ok(NamespaceId::DEFAULT);
         }
         self.global::<Namespace>(name)
-            .map(|it| it.id)
+            .map(|namespace| namespace.id)
             .ok_or_else(|| RuleError::not_found("namespace", name))
     }
 
@@ -181,14 +188,16 @@ impl Machine {
         if self.locks.list(namespace, b"", Bound::Unbounded).next().is_some() {
             return Some("locks");
         }
+
+        // Everything else is an object. Mere history does not keep a namespace in use.
         let first = ObjectKey::from_native(Key::new(Space::Native, namespace, b"").as_bytes());
-        let mut all =
+        let mut objects =
             self.objects.table.range(first..).take_while(|(key, _)| key.namespace() == namespace);
-        let (key, object) = all.find(|(key, object)| !is_history_only(key, object, self.stamp))?;
-        let kind = if let Object::RecordFile(_) | Object::StoredSum(_) = object {
-            Some(Kind::Idempotency)
-        } else {
-            Kind::of_letter(key.kind())
+        let (key, object) =
+            objects.find(|(key, object)| !is_history_only(key, object, self.stamp))?;
+        let kind = match object {
+            Object::RecordFile(_) | Object::StoredSum(_) => Some(Kind::Idempotency),
+            _ => Kind::of_letter(key.kind()),
         };
         Some(kind.map_or("objects", Kind::name))
     }

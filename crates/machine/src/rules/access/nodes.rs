@@ -103,6 +103,27 @@ impl CatalogCheck {
     }
 }
 
+/// The stored name of the node whose services `op` would remove or move, if there is one.
+fn node_with_affected_services<'a>(machine: &'a Machine, op: &ConsulOp) -> Option<&'a str> {
+    let (ConsulOp::Node { spec, .. } | ConsulOp::Attach { spec, .. }) = op else { return None };
+    let old = machine.catalog_node(&spec.name)?;
+    let moves =
+        !old.is_attached && (old.spec.name != spec.name || old.spec.address != spec.address);
+
+    let affects_services = match op {
+        ConsulOp::Node { verb: CatalogVerb::Delete(_), .. } => true,
+        ConsulOp::Node { verb: CatalogVerb::Set(_), .. } => moves,
+        ConsulOp::Attach { agent, .. } => {
+            // The services of a node leave with its agent, after the delay that the agent sets.
+            let leaves_sooner =
+                old.agent.as_ref().is_none_or(|old| agent.remove_after_ms < old.remove_after_ms);
+            moves || leaves_sooner
+        }
+        _ => false,
+    };
+    affects_services.then_some(&*old.spec.name)
+}
+
 impl Caller<'_> {
     /// Checks a permission for a node. Names of nodes ignore case, but permissions do not. So the
     /// stored name decides, or another spelling would give access to the node.
@@ -122,30 +143,11 @@ impl Caller<'_> {
         machine: &Machine,
         ops: &[ConsulOp],
     ) -> Result<(), RuleError> {
-        let affected = ops.iter().filter_map(|op| {
-            let (ConsulOp::Node { spec, .. } | ConsulOp::Attach { spec, .. }) = op else {
-                return None;
-            };
-            let old = machine.catalog_node(&spec.name)?;
-            let moves = !old.is_attached
-                && (&old.spec.name, &old.spec.address) != (&spec.name, &spec.address);
-            let changes_services = match op {
-                ConsulOp::Node { verb: CatalogVerb::Delete(_), .. } => true,
-                ConsulOp::Node { verb: CatalogVerb::Set(_), .. } => moves,
-                // The services of a node leave with its agent, after the delay that the agent sets.
-                ConsulOp::Attach { agent, .. } => {
-                    moves
-                        || old
-                            .agent
-                            .as_ref()
-                            .is_none_or(|old| agent.remove_after_ms < old.remove_after_ms)
-                }
-                _ => false,
-            };
-            changes_services.then_some(&*old.spec.name)
-        });
         // Each node is walked only once, however many operations name it.
-        for node in affected.collect::<BTreeSet<_>>() {
+        let nodes: BTreeSet<_> =
+            ops.iter().filter_map(|op| node_with_affected_services(machine, op)).collect();
+
+        for node in nodes {
             for service in machine.on_node::<CatalogService>(node) {
                 let name = service.spec.name.as_bytes();
                 self.may_stored(

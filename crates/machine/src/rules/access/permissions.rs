@@ -19,19 +19,9 @@ impl Permission {
         message: &v1::Permission,
         namespace: NamespaceId,
     ) -> Result<Vec<Self>, RuleError> {
-        let kinds: Vec<Kind> = match &*message.kind {
-            "all" => {
-                KINDS.iter().map(|(kind, _)| *kind).filter(|kind| !kind.is_cluster_wide()).collect()
-            }
-            name => {
-                KINDS.iter().filter(|(_, known)| *known == name).map(|(kind, _)| *kind).collect()
-            }
-        };
-        ensure(
-            !kinds.is_empty(),
-            "permission.kind",
-            &format!("the kind must be `all` or one of {}", kind_names()),
-        )?;
+        let kinds = Self::parse_kinds(&message.kind)?;
+
+        // As in etcd, the range from `[0]` to `[0]` has all names, and an empty end means one name.
         let (key, range_end): (Box<[u8]>, Box<[u8]>) = match (&*message.name, &*message.prefix) {
             _ if !message.key.is_empty() => ((*message.key).into(), (*message.range_end).into()),
             ("", "") => ([0].into(), [0].into()),
@@ -44,8 +34,9 @@ impl Permission {
                 ));
             }
         };
-        let is_named = *key != [0] || *range_end != [0];
+
         if kinds.iter().any(|kind| kind.is_cluster_wide()) {
+            let is_named = *key != [0] || *range_end != [0];
             ensure(
                 !is_named,
                 "permission.name",
@@ -54,23 +45,28 @@ impl Permission {
             let reason = "this kind belongs to the whole cluster, not to a namespace";
             ensure(namespace == NamespaceId::DEFAULT, "permission.namespace", reason)?;
         }
-        let verbs = [
-            (message.read, Verb::Read),
-            (message.write, Verb::Write),
-            (message.manage, Verb::Manage),
-        ];
-        let may = verbs
-            .into_iter()
-            .filter(|(given, _)| *given)
-            .fold(0, |may, (_, verb)| may | verb as u8);
-        let permission = |kind| Self {
-            namespace,
-            kind,
-            key: key.clone(),
-            range_end: range_end.clone(),
-            verbs: may,
-        };
+
+        let bit = |is_set: bool, verb: Verb| if is_set { verb as u8 } else { 0 };
+        let verbs = bit(message.read, Verb::Read)
+            | bit(message.write, Verb::Write)
+            | bit(message.manage, Verb::Manage);
+        let permission =
+            |kind| Self { namespace, kind, key: key.clone(), range_end: range_end.clone(), verbs };
         Ok(kinds.into_iter().map(permission).collect())
+    }
+
+    /// The kind with this name. `all` stands for every kind that belongs to a namespace.
+    fn parse_kinds(name: &str) -> Result<Vec<Kind>, RuleError> {
+        let kinds: Vec<Kind> = match name {
+            "all" => {
+                KINDS.iter().map(|(kind, _)| *kind).filter(|kind| !kind.is_cluster_wide()).collect()
+            }
+            _ => KINDS.iter().filter(|(_, known)| *known == name).map(|(kind, _)| *kind).collect(),
+        };
+
+        let reason = format!("the kind must be `all` or one of {}", kind_names());
+        ensure(!kinds.is_empty(), "permission.kind", &reason)?;
+        Ok(kinds)
     }
 
     pub(super) fn to_message(&self, namespace: String) -> v1::Permission {

@@ -76,9 +76,12 @@ impl Commit<'_> {
         let now = self.m.stamp;
         let Some(user) = self.m.user(name).cloned() else { return OpReply::Done };
         let since = self.set_access(|_| {});
-        let mut ended = self.m.global::<Logouts>(name).map_or_else(Vec::new, |it| it.ended.clone());
+
+        let logouts = self.m.global::<Logouts>(name);
+        let mut ended = logouts.map_or_else(Vec::new, |logouts| logouts.ended.clone());
         ended.retain(|(known, until)| *known != login && *until > now);
         ended.push((login, LogTime(now.0.saturating_add(for_ms))));
+
         if ended.len() > ENDED_MAX {
             self.set_global(name, Some(User { since, ..user }));
             ended.clear();
@@ -207,19 +210,18 @@ impl Rule for v1::UserAddRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::UserAddReply, Rejection> {
         check_hash(&self.password_hash, !self.no_password)?;
         if commit.m.user(&self.name).is_some() {
-            return Err(RuleError::conflict(
-                &self.name,
-                format!("user `{}` already exists", self.name),
-            )
-            .into());
+            let reason = format!("user `{}` already exists", self.name);
+            return Err(RuleError::conflict(&self.name, reason).into());
         }
         self.roles.iter().try_for_each(|role| commit.has_role(role))?;
+
         let since = commit.set_access(|_| {});
         let password = self.password_hash.as_str().into();
         let mut user = User { password, no_password: self.no_password, roles: Vec::new(), since };
         for role in &self.roles {
             add_role(&mut user, role);
         }
+
         let message = user.to_message(self.name.clone());
         commit.set_global(&self.name, Some(user));
         Ok(v1::UserAddReply { user: Some(message), ..Default::default() })
@@ -324,15 +326,20 @@ impl Rule for v1::RoleDeleteRequest {
                 "the role `root` cannot be deleted while access control is on: turn it off first";
             return Err(RuleError::conflict(ROOT, reason).into());
         }
+
+        // The lookup fails for an unknown role.
         commit.role(&self.name)?;
         commit.set_global::<Role>(&self.name, None);
-        let has_it = |user: &User| user.roles.iter().any(|role| **role == *self.name);
+
+        // Its users must not inherit a later role with the same name.
+        let has_role = |user: &User| user.roles.iter().any(|role| **role == *self.name);
         let users: Vec<(String, User)> =
-            commit.m.users().filter(|(_, user)| has_it(user)).map(owned).collect();
+            commit.m.users().filter(|(_, user)| has_role(user)).map(owned).collect();
         for (name, mut user) in users {
             user.roles.retain(|role| **role != *self.name);
             commit.set_global(&name, Some(user));
         }
+
         commit.set_access(|_| {});
         Ok(v1::RoleDeleteReply::default())
     }
@@ -481,6 +488,7 @@ impl Read for v1::RoleListRequest {
 
 /// Returns who the caller is, and what it may do.
 impl Read for v1::AccessStatusRequest {
+    /// Reports the mode of access control, and the caller's own roles and permissions.
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::AccessStatusReply, RuleError> {
         let machine = view.machine;
         let mode = match machine.access_mode() {
@@ -488,27 +496,31 @@ impl Read for v1::AccessStatusRequest {
             AccessMode::Observe => "observe",
             AccessMode::On => "on",
         };
+
         let name = view.user_name().filter(|name| *name != SYSTEM).unwrap_or_default();
         let user = machine.user(name);
         let roles: Vec<String> =
             user.iter().flat_map(|user| &user.roles).map(ToString::to_string).collect();
-        let found = roles
+        let permissions = roles
             .iter()
             .filter_map(|role| machine.role(role))
-            .map(|role| role.to_message(String::new(), view));
+            .flat_map(|role| role.to_message(String::new(), view).permissions)
+            .collect();
+
+        // Only root may see which users would be refused if access control were on.
+        let is_root = view.caller().without_counting().is_root().is_ok();
+        let would_refuse = if is_root {
+            machine.would_refuse().into_iter().map(|(user, count)| (user.into(), count)).collect()
+        } else {
+            Default::default()
+        };
+
         Ok(v1::AccessStatusReply {
             mode: mode.to_owned(),
             access_revision: machine.access_revision(),
             user: name.to_owned(),
-            permissions: found.flat_map(|role| role.permissions).collect(),
-            would_refuse: match view.caller().without_counting().is_root() {
-                Ok(()) => machine
-                    .would_refuse()
-                    .into_iter()
-                    .map(|(user, count)| (user.into(), count))
-                    .collect(),
-                Err(_) => Default::default(),
-            },
+            permissions,
+            would_refuse,
             roles,
             ..Default::default()
         })

@@ -27,6 +27,8 @@ use crate::tables::schema::{Health, ObjectKey};
 const AGENT_TTL_MS: u64 = 20_000;
 
 impl Commit<'_> {
+    /// Makes an agent the representative of its node, and marks the node as alive. A member is also
+    /// listed as an instance of the `consul` service, with `port`.
     pub(super) fn attach(
         &mut self,
         spec: &NodeSpec,
@@ -34,88 +36,103 @@ impl Commit<'_> {
         port: u16,
     ) -> Result<(), Rejection> {
         let name = &spec.name;
-        let mut node = self.m.catalog_node(name).map(|node| (**node).clone());
-        let known = node.as_ref().filter(|node| node.is_attached);
-        let is_elsewhere = known.is_some_and(|node| node.spec.address != spec.address);
+        let old = self.m.catalog_node(name).map(|node| (**node).clone());
+        let attached = old.as_ref().filter(|node| node.is_attached);
+        let was_attached = attached.is_some();
+
+        let is_elsewhere = attached.is_some_and(|node| node.spec.address != spec.address);
         if !agent.is_member && (is_elsewhere || self.m.is_member_name(name)) {
             return Err(invalid(format!(
                 "another machine is running as node {name:?}: choose a different name"
             )));
         }
-        let session =
-            known.and_then(|node| node.agent.as_ref()).map_or(agent.session, |known| known.session);
-        if known.is_none() {
-            self.create_session_for(
-                session,
-                &[texts::AGENT_SESSION, name].concat(),
-                name,
-                AGENT_TTL_MS,
-            )?;
+
+        // An agent that restarts in time keeps its session.
+        let session = attached.and_then(|node| node.agent.as_ref()).unwrap_or(agent).session;
+        if !was_attached {
+            let session_name = [texts::AGENT_SESSION, name].concat();
+            self.create_session_for(session, &session_name, name, AGENT_TTL_MS)?;
         }
-        let returns = known.is_none() && !agent.is_member;
-        let attached =
-            node.get_or_insert(CatalogNode { created: self.at, ..CatalogNode::default() });
-        (attached.agent, attached.is_attached, attached.remove_at) =
-            (Some(Agent { session, ..agent.clone() }), true, None);
-        self.set_node(spec, node);
+
+        let mut node = old.unwrap_or(CatalogNode { created: self.at, ..CatalogNode::default() });
+        node.agent = Some(Agent { session, ..agent.clone() });
+        node.is_attached = true;
+        node.remove_at = None;
+        self.set_node(spec, Some(node));
         self.observe_term();
-        if returns {
-            // The machine may have rebooted. DNS would list an instance that is only a warning.
-            let own = self
-                .m
-                .on_node::<CatalogCheck>(name)
-                .filter(|check| check.spec.runner == CheckRunner::Agent);
+
+        // The machine may have rebooted, so its checks are critical until they are probed again. A
+        // warning would not do, because DNS lists instances with a warning.
+        if !was_attached && !agent.is_member {
             let not_probed = CheckResult { status: Health::Critical, output: Box::default() };
-            own.cloned()
-                .collect::<Vec<_>>()
-                .iter()
-                .try_for_each(|check| self.report(check, &not_probed))?;
+            for check in self.checks_of_agent(name) {
+                self.report(&check, &not_probed)?;
+            }
         }
         self.set_serf_health(name, Health::Passing, texts::AGENT_ALIVE)?;
+
         if agent.is_member {
-            let (id, name) = (MEMBERS_SERVICE.into(), MEMBERS_SERVICE.into());
-            self.set_service(
-                &spec.name,
-                &ServiceSpec { id, name, port, weights: (1, 1), ..ServiceSpec::default() },
-            )?;
+            let service = ServiceSpec {
+                id: MEMBERS_SERVICE.into(),
+                name: MEMBERS_SERVICE.into(),
+                port,
+                weights: (1, 1),
+                ..ServiceSpec::default()
+            };
+            self.set_service(name, &service)?;
         }
         Ok(())
+    }
+
+    /// The checks that the node's own agent probes.
+    fn checks_of_agent(&self, node: &str) -> Vec<Arc<CatalogCheck>> {
+        let checks = self.m.on_node::<CatalogCheck>(node);
+        checks.filter(|check| check.spec.runner == CheckRunner::Agent).cloned().collect()
     }
 
     /// Handles the end of the session of a node's agent.
     pub(crate) fn agent_session_ended(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         let node = self.object::<CatalogNode>(key).expect("the session lists the node").clone();
         let spec = node.spec.clone();
-        let (name, stays) = (&spec.name, node.is_member() && self.m.is_member_name(&spec.name));
-        let remove_at = node
-            .agent
-            .as_ref()
-            .filter(|_| !stays)
-            .map(|agent| self.m.stamp.plus(agent.remove_after_ms));
+
+        // The node of a current member stays in the catalog. Any other node is removed after a
+        // delay.
+        let is_member = node.is_member() && self.m.is_member_name(&spec.name);
+        let remove_at = match &node.agent {
+            Some(agent) if !is_member => Some(self.m.stamp.plus(agent.remove_after_ms)),
+            _ => None,
+        };
         self.set_node(&spec, Some(CatalogNode { is_attached: false, remove_at, ..node }));
-        if !stays {
-            let result = agent_is_away();
-            let own = self
-                .m
-                .on_node::<CatalogCheck>(name)
-                .filter(|check| check.spec.runner == CheckRunner::Agent);
-            let passing: Vec<_> =
-                own.filter(|check| check.result.status == Health::Passing).cloned().collect();
-            passing.iter().try_for_each(|check| self.report(check, &result))?;
-            return self.set_serf_health(name, Health::Critical, texts::AGENT_UNREACHABLE);
+
+        if is_member { self.mark_member_down(&spec.name) } else { self.mark_agent_down(&spec.name) }
+    }
+
+    /// Fails the node's `serfHealth`. The checks that nobody probes any more stop passing.
+    fn mark_agent_down(&mut self, node: &str) -> Result<(), Rejection> {
+        let result = agent_is_away();
+        for check in self.checks_of_agent(node) {
+            if check.result.status == Health::Passing {
+                self.report(&check, &result)?;
+            }
         }
-        self.remove_service(name, MEMBERS_SERVICE)?;
+        self.set_serf_health(node, Health::Critical, texts::AGENT_UNREACHABLE)
+    }
+
+    /// Takes a member out of the `consul` service, and fails the checks that it has probed itself.
+    fn mark_member_down(&mut self, node: &str) -> Result<(), Rejection> {
+        self.remove_service(node, MEMBERS_SERVICE)?;
+
         // End the sessions that have no TTL and depend on `serfHealth`. That check keeps passing
         // for a member, so nothing else would end them.
-        self.end_sessions_of(name, |it| {
-            it.ttl_ms == 0 && it.checks.iter().any(|id| &**id == SERF_CHECK)
+        self.end_sessions_of(node, |session| {
+            session.ttl_ms == 0 && session.checks.iter().any(|id| &**id == SERF_CHECK)
         })?;
-        let own = self
-            .m
-            .on_node::<CatalogCheck>(name)
-            .filter(|check| check.spec.runner == CheckRunner::Agent);
+
         let result = CheckResult { status: Health::Critical, output: texts::MEMBER_AWAY.into() };
-        own.cloned().collect::<Vec<_>>().iter().try_for_each(|check| self.report(check, &result))
+        for check in self.checks_of_agent(node) {
+            self.report(&check, &result)?;
+        }
+        Ok(())
     }
 
     fn set_serf_health(
@@ -132,67 +149,110 @@ impl Commit<'_> {
         self.set_check(node, &spec, &CheckResult { status, output: output.into() })
     }
 
+    /// Runs a request that a client has sent to the agent of the node `own`.
     pub(super) fn agent_op(&mut self, own: &str, request: &AgentOp) -> Result<(), Rejection> {
         let node = &self.m.node_for(own, request).to_owned();
-        let check = |id: &str| {
-            let known = self.m.catalog_check(node, id).filter(|_| id != SERF_CHECK);
-            known.cloned().ok_or_else(|| unknown("check", id))
-        };
-        let service = |id: &str| {
-            self.m.catalog_service(node, id).cloned().ok_or_else(|| unknown("service", id))
-        };
         match request {
             AgentOp::AddService { spec, checks, replaces } => {
-                let old = service(&spec.id).map(|old| old.checks.clone()).unwrap_or_default();
+                let old = self.m.catalog_service(node, &spec.id).cloned();
                 self.set_service(node, spec)?;
-                let is_kept = |id: &str| {
-                    id.starts_with(SERVICE_MAINTENANCE) || checks.iter().any(|new| *new.0.id == *id)
-                };
-                old.iter()
-                    .filter(|id| *replaces && !is_kept(id))
-                    .try_for_each(|id| self.remove_check(node, id))?;
+                if *replaces && let Some(old) = old {
+                    self.remove_replaced_checks(node, &old.checks, checks)?;
+                }
                 checks.iter().try_for_each(|(spec, result)| self.add_check(node, spec, result))
             }
-            AgentOp::RemoveService(id) => service(id).and_then(|_| self.remove_service(node, id)),
+            AgentOp::RemoveService(id) => {
+                self.existing_service(node, id)?;
+                self.remove_service(node, id)
+            }
+            AgentOp::Maintenance { service, reason } => {
+                self.set_maintenance(node, service, reason.as_deref())
+            }
+
             AgentOp::AddCheck((spec, result)) => {
                 if !spec.service.is_empty() {
-                    service(&spec.service)?;
+                    self.existing_service(node, &spec.service)?;
                 }
                 self.add_check(node, spec, result)
             }
-            AgentOp::RemoveCheck(id) => check(id).and_then(|_| self.remove_check(node, id)),
-            AgentOp::Heartbeat { check: id, result } => match check(id)? {
-                check if matches!(check.spec.runner, CheckRunner::Ttl(_)) => {
-                    self.report(&check, result)
+            AgentOp::RemoveCheck(id) => {
+                self.existing_check(node, id)?;
+                self.remove_check(node, id)
+            }
+
+            AgentOp::Heartbeat { check: id, result } => {
+                let check = self.existing_check(node, id)?;
+                if !matches!(check.spec.runner, CheckRunner::Ttl(_)) {
+                    return Err(invalid(format!("CheckID {id:?} does not have associated TTL")));
                 }
-                _ => Err(invalid(format!("CheckID {id:?} does not have associated TTL"))),
-            },
-            AgentOp::Probed { check: id, token, result } => match check(id) {
-                Ok(check)
-                    if check.token == *token
-                        && matches!(
-                            check.spec.runner,
-                            CheckRunner::Leader | CheckRunner::Agent
-                        ) =>
-                {
-                    self.report(&check, result)
+                self.report(&check, result)
+            }
+            AgentOp::Probed { check: id, token, result } => {
+                // The check may have been removed or replaced while the probe ran.
+                let Ok(check) = self.existing_check(node, id) else { return Ok(()) };
+                let is_probed =
+                    matches!(check.spec.runner, CheckRunner::Leader | CheckRunner::Agent);
+                if is_probed && check.token == *token {
+                    self.report(&check, result)?;
                 }
-                _ => Ok(()),
-            },
-            AgentOp::Maintenance { service: of, reason } => {
-                let (id, name) = match &**of {
-                    "" => (NODE_MAINTENANCE.into(), texts::NODE_MAINTENANCE_NAME.into()),
-                    of => (
-                        format!("{SERVICE_MAINTENANCE}{}", service(of)?.spec.id).into(),
-                        texts::SERVICE_MAINTENANCE_NAME.into(),
-                    ),
-                };
-                let spec = CheckSpec { id, name, service: of.clone(), ..CheckSpec::default() };
-                let Some(notes) = reason.clone() else { return self.remove_check(node, &spec.id) };
-                let result = CheckResult { status: Health::Critical, output: Box::default() };
-                self.set_check(node, &CheckSpec { notes, ..spec }, &result)
+                Ok(())
             }
         }
+    }
+
+    fn existing_service(&self, node: &str, id: &str) -> Result<&Arc<CatalogService>, Rejection> {
+        self.m.catalog_service(node, id).ok_or_else(|| unknown("service", id))
+    }
+
+    /// A check that clients may change, which excludes `serfHealth`.
+    fn existing_check(&self, node: &str, id: &str) -> Result<Arc<CatalogCheck>, Rejection> {
+        let check = self.m.catalog_check(node, id).filter(|_| id != SERF_CHECK);
+        check.cloned().ok_or_else(|| unknown("check", id))
+    }
+
+    /// Removes the `old` checks of a service that its new registration lacks. Maintenance
+    /// continues.
+    fn remove_replaced_checks(
+        &mut self,
+        node: &str,
+        old: &[Box<str>],
+        new: &[(CheckSpec, CheckResult)],
+    ) -> Result<(), Rejection> {
+        for id in old {
+            let is_kept =
+                id.starts_with(SERVICE_MAINTENANCE) || new.iter().any(|(spec, _)| spec.id == *id);
+            if !is_kept {
+                self.remove_check(node, id)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts maintenance by adding a critical check, or ends it if there is no `reason`. An empty
+    /// `service` stands for the node.
+    fn set_maintenance(
+        &mut self,
+        node: &str,
+        service: &str,
+        reason: Option<&str>,
+    ) -> Result<(), Rejection> {
+        let (id, name) = if service.is_empty() {
+            (NODE_MAINTENANCE.to_owned(), texts::NODE_MAINTENANCE_NAME)
+        } else {
+            let service_id = &self.existing_service(node, service)?.spec.id;
+            (format!("{SERVICE_MAINTENANCE}{service_id}"), texts::SERVICE_MAINTENANCE_NAME)
+        };
+        let Some(reason) = reason else { return self.remove_check(node, &id) };
+
+        let spec = CheckSpec {
+            id: id.into(),
+            name: name.into(),
+            service: service.into(),
+            notes: reason.into(),
+            ..CheckSpec::default()
+        };
+        let result = CheckResult { status: Health::Critical, output: Box::default() };
+        self.set_check(node, &spec, &result)
     }
 
     /// Registers a check. A re-registered check keeps its result, so that its service stays listed.
@@ -240,16 +300,14 @@ impl Machine {
             .take_while(move |(address, _)| only.is_none_or(|only| **address == *only))
     }
 
-    /// The node that a request applies to, when it is sent to the agent of node `own`.
+    /// The node that a request applies to, when it is sent to the agent of node `own`. Behind a
+    /// load balancer, the request's service may have been registered through another member.
     pub(crate) fn node_for<'a>(&'a self, own: &'a str, request: &AgentOp) -> &'a str {
         let service = match request {
-            AgentOp::AddService { spec, .. } => {
-                let is_same = |it: &&Arc<CatalogService>| {
-                    (&it.spec.address, it.spec.port) == (&spec.address, spec.port)
-                };
-                self.agent_service(own, &spec.id)
-                    .filter(|_| !spec.address.is_empty())
-                    .filter(is_same)
+            // Only the same address and port prove that this is the same service again.
+            AgentOp::AddService { spec, .. } if !spec.address.is_empty() => {
+                let old = self.agent_service(own, &spec.id);
+                old.filter(|old| old.spec.address == spec.address && old.spec.port == spec.port)
             }
             AgentOp::RemoveService(id) | AgentOp::Maintenance { service: id, .. } => {
                 self.agent_service(own, id)
@@ -259,11 +317,13 @@ impl Machine {
                 if self.catalog_check(own, id).is_none() =>
             {
                 self.at_other_member(own, |node| {
-                    self.catalog_service(node, &self.catalog_check(node, id)?.spec.service)
+                    let check = self.catalog_check(node, id)?;
+                    self.catalog_service(node, &check.spec.service)
                 })
             }
             _ => None,
         };
+
         service.map_or(own, |service| &service.node)
     }
 
@@ -283,6 +343,7 @@ impl Machine {
         find: impl Fn(&str) -> Option<&'a Arc<CatalogService>>,
     ) -> Option<&'a Arc<CatalogService>> {
         let own = self.catalog_node(own).filter(|node| node.is_member())?;
+
         // A member that has rejoined has several records.
         let names: std::collections::BTreeSet<&str> =
             self.members().map(|member| &*member.name).collect();
@@ -291,11 +352,15 @@ impl Machine {
             .filter_map(|name| self.catalog_node(name))
             .filter(|node| node.is_member());
         let mut found = nodes.filter_map(|node| Some((node, find(&node.spec.name)?)));
-        let (node, service) = found.next().filter(|_| found.next().is_none())?;
-        (!service.spec.address.is_empty()
-            || !node.is_attached
-            || node.spec.address == own.spec.address)
-            .then_some(service)
+        let (node, service) = found.next()?;
+        if found.next().is_some() {
+            return None;
+        }
+
+        let is_local_to_other_machine = service.spec.address.is_empty()
+            && node.is_attached
+            && node.spec.address != own.spec.address;
+        (!is_local_to_other_machine).then_some(service)
     }
 }
 

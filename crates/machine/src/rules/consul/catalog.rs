@@ -28,6 +28,7 @@ use crate::entry::texts;
 use crate::rules::access::checks::PrincipalRef;
 use crate::rules::consul::{invalid, key_of, precondition_failed};
 use crate::state::Machine;
+use crate::tables::counts::Delta;
 use crate::tables::memory::Tier;
 use crate::tables::schema::{
     Health, Instance, ObjectKey, STATUS_TEXT_BYTES, Stored, instance_name,
@@ -120,10 +121,13 @@ impl Commit<'_> {
         }
     }
 
+    /// Registers or updates a service, and its copy in the native registry. It keeps its checks.
     pub(super) fn set_service(&mut self, node: &str, spec: &ServiceSpec) -> Result<(), Rejection> {
         let node = self.m.registered_node(node)?.spec.name.clone();
-        let (old, before) =
-            (self.m.catalog_service(&node, &spec.id).cloned(), self.m.node_bytes(&node));
+        let old = self.m.catalog_service(&node, &spec.id).cloned();
+        let bytes_before = self.m.node_bytes(&node);
+
+        // The registry groups instances by the service's name, so a new name needs a new instance.
         let instance = match &old {
             Some(old) if old.spec == *spec => return Ok(()),
             Some(old) if old.spec.name == spec.name => old.instance.clone(),
@@ -132,39 +136,47 @@ impl Commit<'_> {
         if let Some(old) = old.as_ref().filter(|old| old.spec.name != spec.name) {
             self.remove_instance(&instance_key(old));
         }
-        let (checks, created) =
-            old.map_or((Vec::new(), self.at), |old| (old.checks.clone(), old.created));
-        for id in &checks {
-            self.check_budget()?;
-            let check =
-                self.m.catalog_check(&node, id).expect("a service lists the checks that exist");
-            if (&check.service_name, &check.service_tags) != (&spec.name, &spec.tags) {
-                let (service_name, service_tags) = (spec.name.clone(), spec.tags.clone());
-                let check = CatalogCheck {
-                    service_name,
-                    service_tags,
-                    modified: self.at,
-                    ..(**check).clone()
-                };
-                self.put_object(&key_on::<CatalogCheck>(&node, id), check);
-            }
-        }
+
         let service = CatalogService {
             node,
             spec: spec.clone(),
             instance,
-            checks,
-            created,
+            checks: old.as_ref().map_or_else(Vec::new, |old| old.checks.clone()),
+            created: old.map_or(self.at, |old| old.created),
             modified: self.at,
         };
+        self.copy_service_to_checks(&service)?;
         self.put_object(&key_on::<CatalogService>(&service.node, &spec.id), service.clone());
         self.bump_table_index(TableIndex::CATALOG);
         self.mirror(&service, &self.node_checks(&service.node));
+
+        // A member must be able to list itself, however full its node is.
         if &*spec.id == MEMBERS_SERVICE {
-            Ok(())
-        } else {
-            self.check_node_size(&service.node, before)
+            return Ok(());
         }
+        self.check_node_size(&service.node, bytes_before)
+    }
+
+    /// Updates the copies of a service's name and tags in its checks.
+    fn copy_service_to_checks(&mut self, service: &CatalogService) -> Result<(), Rejection> {
+        let CatalogService { node, spec, checks, .. } = service;
+        for id in checks {
+            self.check_budget()?;
+            let check =
+                self.m.catalog_check(node, id).expect("a service lists the checks that exist");
+            if check.service_name == spec.name && check.service_tags == spec.tags {
+                continue;
+            }
+
+            let check = CatalogCheck {
+                service_name: spec.name.clone(),
+                service_tags: spec.tags.clone(),
+                modified: self.at,
+                ..(**check).clone()
+            };
+            self.put_object(&key_on::<CatalogCheck>(node, id), check);
+        }
+        Ok(())
     }
 
     /// Refuses a registration that has grown a node from `before` bytes to more than its limit.
@@ -220,8 +232,9 @@ impl Commit<'_> {
     /// Rewrites the registry copies that are out of date.
     pub(crate) fn update_mirrors(&mut self) -> Result<(), Rejection> {
         let Some(deferred) = &mut self.deferred else { return Ok(()) };
-        let (nodes, mirrors) =
-            (std::mem::take(&mut deferred.nodes), std::mem::take(&mut deferred.mirrors));
+        let nodes = std::mem::take(&mut deferred.nodes);
+        let mirrors = std::mem::take(&mut deferred.mirrors);
+
         for node in &nodes {
             let checks = self.node_checks(node);
             for service in self.m.on_node::<CatalogService>(node).cloned().collect::<Vec<_>>() {
@@ -229,6 +242,7 @@ impl Commit<'_> {
                 self.mirror(&service, &checks);
             }
         }
+
         for (node, id) in mirrors.iter().filter(|(node, _)| !nodes.contains(node)) {
             self.check_budget()?;
             if let Some(service) = self.m.catalog_service(node, id).cloned() {
@@ -240,7 +254,9 @@ impl Commit<'_> {
 
     /// The checks of a node that belong to no service.
     fn node_checks(&self, node: &str) -> Vec<Arc<CatalogCheck>> {
-        self.m.catalog_node(node).map_or_else(Vec::new, |it| self.find_checks(node, &it.checks))
+        self.m
+            .catalog_node(node)
+            .map_or_else(Vec::new, |entry| self.find_checks(node, &entry.checks))
     }
 
     fn find_checks(&self, node: &str, ids: &[Box<str>]) -> Vec<Arc<CatalogCheck>> {
@@ -251,23 +267,33 @@ impl Commit<'_> {
     /// Mirrors a Consul service into Tenure's native service registry.
     fn mirror(&mut self, service: &CatalogService, node_checks: &[Arc<CatalogCheck>]) {
         let node = self.m.catalog_node(&service.node).expect("a service has a node");
-        let own = self.find_checks(&service.node, &service.checks);
-        let checks = || node_checks.iter().chain(&own);
+
+        // The instance is as healthy as its worst check. Maintenance shows as draining instead.
+        let service_checks = self.find_checks(&service.node, &service.checks);
+        let checks = || node_checks.iter().chain(&service_checks);
         let with_status = |status| {
             checks().find(|check| check.result.status == status && !check.is_maintenance())
         };
         let worst = with_status(Health::Critical).or_else(|| with_status(Health::Warning));
         let checked = worst.map_or(Health::Passing, |check| check.result.status);
+
         let ServiceSpec { address, port, tags, meta, weights, .. } = &service.spec;
+        let (passing_weight, warning_weight) = *weights;
         let spec = v1::ServiceInstance {
             address: if address.is_empty() { &node.spec.address } else { address }.to_string(),
             port: u32::from(*port),
             host: service.node.to_string(),
             tags: tags.iter().map(ToString::to_string).collect(),
             meta: meta.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect(),
-            weight: u32::from(if checked == Health::Warning { weights.1 } else { weights.0 }),
+            weight: u32::from(if checked == Health::Warning {
+                warning_weight
+            } else {
+                passing_weight
+            }),
             ..Default::default()
         };
+
+        // The new copy continues the history of the old one.
         let key = instance_key(service);
         let old = self.object::<Instance>(&key);
         let instance = Instance {
@@ -317,6 +343,7 @@ impl Commit<'_> {
         }
     }
 
+    /// Registers a check with its result, or replaces the node's check with the same id.
     pub(super) fn set_check(
         &mut self,
         node: &str,
@@ -324,26 +351,30 @@ impl Commit<'_> {
         result: &CheckResult,
     ) -> Result<(), Rejection> {
         let node = &self.m.registered_node(node)?.spec.name.clone();
-        let (service, before) =
-            (self.m.catalog_service(node, &spec.service).cloned(), self.m.node_bytes(node));
+        let bytes_before = self.m.node_bytes(node);
+        let service = self.m.catalog_service(node, &spec.service).cloned();
         if service.is_none() && !spec.service.is_empty() {
             return Err(invalid(format!("Missing service registration: {:?}", spec.service)));
         }
+
+        // A check that moves to another service starts afresh.
         if self.m.catalog_check(node, &spec.id).is_some_and(|old| old.spec.service != spec.service)
         {
             self.remove_check(node, &spec.id)?;
         }
+
         let old = self.m.catalog_check(node, &spec.id).cloned();
         match &old {
             Some(old) if old.spec == *spec && old.result == *result => return Ok(()),
             Some(_) => {}
-            None => self.list_check(node, spec, true)?,
+            None => self.list_check(node, spec, Delta::Add)?,
         }
+
         let (service_name, service_tags) = service
             .map(|service| (service.spec.name.clone(), service.spec.tags.clone()))
             .unwrap_or_default();
-        let is_registration =
-            &*spec.id != SERF_CHECK && old.as_ref().is_none_or(|old| old.spec != *spec);
+        let same_spec = old.as_ref().filter(|old| old.spec == *spec);
+        let is_registration = &*spec.id != SERF_CHECK && same_spec.is_none();
         let check = CatalogCheck {
             node: node.clone(),
             spec: spec.clone(),
@@ -352,14 +383,16 @@ impl Commit<'_> {
             result: result.clone(),
             written: self.m.stamp,
             newest_output: result.output.clone(),
-            token: old.as_ref().filter(|old| old.spec == *spec).map_or(self.at, |old| old.token),
+            token: same_spec.map_or(self.at, |old| old.token),
             heartbeat_deadline: self.next_heartbeat_deadline(spec),
             remove_at: old.as_ref().and_then(|old| old.remove_at),
             created: old.map_or(self.at, |old| old.created),
             modified: self.at,
         };
         self.publish_check(check)?;
-        if is_registration { self.check_node_size(node, before) } else { Ok(()) }
+
+        // A mere change of the status must never be refused.
+        if is_registration { self.check_node_size(node, bytes_before) } else { Ok(()) }
     }
 
     /// Records the result of a heartbeat or a probe. If only the output has changed, blocking
@@ -381,6 +414,7 @@ impl Commit<'_> {
             output = &output[..output.floor_char_boundary(check.newest_output.len().max(reserved))];
         }
         let result = &CheckResult { status: result.status, output: output.into() };
+
         let new = CatalogCheck {
             heartbeat_deadline: self.next_heartbeat_deadline(&check.spec),
             newest_output: result.output.clone(),
@@ -391,6 +425,7 @@ impl Commit<'_> {
         if result.status != check.result.status || (is_text_due && *result != check.result) {
             return self.publish_check(CatalogCheck { result: result.clone(), ..new });
         }
+
         self.set_object_silently(
             &key_on::<CatalogCheck>(&check.node, &check.spec.id),
             Some(new.into_object()),
@@ -405,11 +440,14 @@ impl Commit<'_> {
 
     /// Stores a check as a visible change, which wakes blocking queries.
     fn publish_check(&mut self, check: CatalogCheck) -> Result<(), Rejection> {
-        let (node, spec) = (check.node.clone(), check.spec.clone());
+        let node = check.node.clone();
+        let spec = check.spec.clone();
+
         let is_critical = check.result.status == Health::Critical;
         let deregisters = is_critical && spec.deregister_after_ms > 0 && !spec.service.is_empty();
         let remove_at = deregisters
             .then(|| check.remove_at.unwrap_or(self.m.stamp.plus(spec.deregister_after_ms)));
+
         let check = CatalogCheck { remove_at, written: self.m.stamp, modified: self.at, ..check };
         self.put_object(&key_on::<CatalogCheck>(&node, &spec.id), check);
         self.check_changed(&node, &spec, is_critical)
@@ -417,7 +455,7 @@ impl Commit<'_> {
 
     pub(super) fn remove_check(&mut self, node: &str, id: &str) -> Result<(), Rejection> {
         let Some(check) = self.m.catalog_check(node, id).cloned() else { return Ok(()) };
-        self.list_check(node, &check.spec, false)?;
+        self.list_check(node, &check.spec, Delta::Remove)?;
         self.remove_object(&key_on::<CatalogCheck>(node, id));
         self.check_changed(node, &check.spec, true)
     }
@@ -437,67 +475,71 @@ impl Commit<'_> {
     }
 
     /// Adds a check to the list of its service or its node, or removes it from there.
-    fn list_check(
-        &mut self,
-        node: &str,
-        spec: &CheckSpec,
-        is_listed: bool,
-    ) -> Result<(), Rejection> {
+    fn list_check(&mut self, node: &str, spec: &CheckSpec, delta: Delta) -> Result<(), Rejection> {
         let is_full = self.m.objects.indexes.catalog.checks >= CHECKS_MAX;
-        let changed = |old: &[Box<str>]| {
+        let new_list = |old: &[Box<str>]| {
             // `serfHealth` is exempt from the limits, because it is set when an agent's session
             // ends, and that must not fail.
-            if is_listed && &*spec.id != SERF_CHECK && (is_full || old.len() >= OWN_CHECKS_MAX) {
+            if delta == Delta::Add
+                && &*spec.id != SERF_CHECK
+                && (is_full || old.len() >= OWN_CHECKS_MAX)
+            {
                 let reason = format!(
                     "too many checks: a service or a node can have {OWN_CHECKS_MAX}, the catalog \
                      {CHECKS_MAX}"
                 );
                 return Err(RuleError::new(RuleErrorCode::Quota, reason));
             }
-            let others = old.iter().filter(|id| **id != spec.id);
-            let mut checks: Vec<_> = others.chain(is_listed.then_some(&spec.id)).cloned().collect();
+
+            let mut checks: Vec<_> = old.iter().filter(|id| **id != spec.id).cloned().collect();
+            if delta == Delta::Add {
+                checks.push(spec.id.clone());
+            }
             checks.sort();
             Ok(checks)
         };
-        let (key, owner) = match self.m.catalog_service(node, &spec.service) {
-            Some(old) => {
-                let service = CatalogService { checks: changed(&old.checks)?, ..(**old).clone() };
-                (key_on::<CatalogService>(node, &spec.service), service.into_object())
-            }
-            None => {
-                let old = self.m.registered_node(node)?;
-                (
-                    node_key(node),
-                    CatalogNode { checks: changed(&old.checks)?, ..(**old).clone() }.into_object(),
-                )
-            }
-        };
-        self.set_object_silently(&key, Some(owner));
+
+        // Clients do not see these lists, so the change wakes no blocking query.
+        if let Some(old) = self.m.catalog_service(node, &spec.service) {
+            let service = CatalogService { checks: new_list(&old.checks)?, ..(**old).clone() };
+            let key = key_on::<CatalogService>(node, &spec.service);
+            self.set_object_silently(&key, Some(service.into_object()));
+        } else {
+            let old = self.m.registered_node(node)?;
+            let entry = CatalogNode { checks: new_list(&old.checks)?, ..(**old).clone() };
+            self.set_object_silently(&node_key(node), Some(entry.into_object()));
+        }
         Ok(())
     }
 
     /// Handles a check whose TTL has expired, or which has been critical for too long.
     pub(crate) fn check_due(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         let Some(check) = self.object::<CatalogCheck>(key).cloned() else { return Ok(()) };
-        let (Some((_, term)), CheckRunner::Ttl(ms)) = (check.heartbeat_deadline, check.spec.runner)
+
+        // Without a running TTL, the deadline can only be the one for deregistering the service.
+        let (Some((_, heartbeat_term)), CheckRunner::Ttl(ttl_ms)) =
+            (check.heartbeat_deadline, check.spec.runner)
         else {
             return self.remove_service(&check.node, &check.spec.service);
         };
         if check.remove_at.is_some_and(|remove_at| remove_at <= self.m.stamp) {
             return self.remove_service(&check.node, &check.spec.service);
         }
+
         // Heartbeats may have failed while there was no leader, so a new term restarts the whole
         // TTL.
-        let until = self.observe_term().plus(ms);
-        let now = self.m.position.term.0;
-        let heartbeat_deadline = (term != now && until > self.m.stamp).then_some((until, now));
-        if heartbeat_deadline.is_some() || check.result.status == Health::Critical {
+        let until = self.observe_term().plus(ttl_ms);
+        let term = self.m.position.term.0;
+        let is_extended = heartbeat_term != term && until > self.m.stamp;
+        if is_extended || check.result.status == Health::Critical {
+            let heartbeat_deadline = is_extended.then_some((until, term));
             self.set_object_silently(
                 key,
                 Some(CatalogCheck { heartbeat_deadline, ..check }.into_object()),
             );
             return Ok(());
         }
+
         let output: Box<str> = match &*check.newest_output {
             "" => texts::TTL_EXPIRED.into(),
             last => [texts::TTL_EXPIRED_AFTER, last].concat().into(),

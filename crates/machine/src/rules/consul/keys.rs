@@ -30,93 +30,115 @@ const MINUTE_MS: u64 = 60_000;
 /// The longest lock delay, as in Consul.
 const LOCK_DELAY_MAX_MS: u64 = 60_000;
 
+/// The lock of a key, as a write leaves it.
+struct KeyLock {
+    holder: Option<Uuid>,
+    /// Consul's `LockIndex`.
+    index: u64,
+}
+
 impl Commit<'_> {
+    /// Runs a verb that writes or deletes keys. The verbs that write differ only in their
+    /// precondition, and in what they do to the key's lock.
     pub(super) fn change_key(&mut self, op: &KeyOp) -> Result<Vec<Row>, Rejection> {
-        let (key, old) = (&op.key, self.m.live_consul_key(&op.key).cloned());
-        let (holder, lock_index) =
-            old.as_ref().map_or((None, 0), |old| (old.holder, old.lock_index));
-        let is_expected = op.index == old.as_ref().map_or(Revision(0), |old| old.modified);
+        let key = &op.key;
+        let old = self.m.live_consul_key(key).cloned();
+        let holder = old.as_ref().and_then(|old| old.holder);
+        let index = old.as_ref().map_or(0, |old| old.lock_index);
+        let is_stale = op.index != old.as_ref().map_or(Revision(0), |old| old.modified);
         let session = || op.session.ok_or_else(|| invalid("missing session"));
-        let (holder, lock_index) = match op.verb {
-            KeyVerb::Cas if !is_expected => {
-                return Err(precondition_failed(format!(
-                    "failed to set key {key:?}, index is stale"
-                )));
-            }
-            // As in Consul, a plain write resets the key's `LockIndex`.
-            KeyVerb::Set | KeyVerb::Cas => (holder, 0),
-            KeyVerb::SetFree if holder.is_some() => return Ok(Vec::new()),
-            KeyVerb::SetFree => (None, lock_index),
-            KeyVerb::Lock => {
-                let session = session()?;
-                if self.m.consul_session(session).is_none() {
-                    return Err(invalid(format!("invalid session \"{session}\"")));
-                }
-                match holder {
-                    Some(holder) if holder == session => (Some(session), lock_index),
-                    Some(_) => {
-                        return Err(precondition_failed(format!(
-                            "failed to lock key {key:?}, lock is already held"
-                        )));
-                    }
-                    None => {
-                        self.check_session_limit(session.session(), 1)?;
-                        (Some(session), lock_index.max(self.m.gap) + 1)
-                    }
-                }
-            }
-            KeyVerb::Unlock if holder == Some(session()?) => (None, lock_index),
-            KeyVerb::Unlock => {
-                let reason = format!(
-                    "failed to unlock key {key:?}, lock isn't held, or is held by another session"
-                );
-                return Err(precondition_failed(reason));
-            }
-            KeyVerb::DeleteCas if old.is_some() && !is_expected => {
-                return Err(precondition_failed(format!(
-                    "failed to delete key {key:?}, index is stale"
-                )));
-            }
-            _ => {
-                let doomed: Vec<_> = match op.verb {
-                    KeyVerb::DeleteTree => {
-                        self.m.consul_keys(key).filter(|pair| !pair.is_deleted).cloned().collect()
-                    }
-                    KeyVerb::DeleteFree if holder.is_some() => Vec::new(),
-                    _ => Vec::from_iter(old),
-                };
-                for pair in &doomed {
-                    self.check_budget()?;
-                    self.delete_consul_key(&pair.key);
-                }
-                return Ok(Vec::new());
-            }
+        let refuse = |action: &str, reason: &str| {
+            Err(precondition_failed(format!("failed to {action} key {key:?}, {reason}")))
         };
-        let mut new = ConsulKey {
-            key: key.clone(),
+
+        let lock = match op.verb {
+            KeyVerb::Cas if is_stale => return refuse("set", "index is stale"),
+            // As in Consul, a plain write resets the key's `LockIndex`.
+            KeyVerb::Set | KeyVerb::Cas => KeyLock { holder, index: 0 },
+            KeyVerb::SetFree | KeyVerb::DeleteFree if holder.is_some() => return Ok(Vec::new()),
+            KeyVerb::SetFree => KeyLock { holder: None, index },
+
+            KeyVerb::Lock => self.lock_consul_key(key, KeyLock { holder, index }, session()?)?,
+            KeyVerb::Unlock if holder == Some(session()?) => KeyLock { holder: None, index },
+            KeyVerb::Unlock => {
+                return refuse("unlock", "lock isn't held, or is held by another session");
+            }
+
+            KeyVerb::DeleteCas if old.is_some() && is_stale => {
+                return refuse("delete", "index is stale");
+            }
+            KeyVerb::DeleteTree => {
+                let live: Vec<_> =
+                    self.m.consul_keys(key).filter(|pair| !pair.is_deleted).cloned().collect();
+                return self.delete_consul_keys(&live);
+            }
+            _ => return self.delete_consul_keys(old.as_slice()),
+        };
+
+        Ok(vec![self.write_consul_key(op, old, lock)])
+    }
+
+    /// The lock after `session` has acquired it. Its holder may acquire it again.
+    fn lock_consul_key(
+        &mut self,
+        key: &str,
+        lock: KeyLock,
+        session: Uuid,
+    ) -> Result<KeyLock, Rejection> {
+        if self.m.consul_session(session).is_none() {
+            return Err(invalid(format!("invalid session \"{session}\"")));
+        }
+
+        match lock.holder {
+            Some(holder) if holder == session => Ok(lock),
+            Some(_) => Err(precondition_failed(format!(
+                "failed to lock key {key:?}, lock is already held"
+            ))),
+            None => {
+                self.check_session_limit(session.session(), 1)?;
+                // Indexes within the gap may have been issued before a restore.
+                Ok(KeyLock { holder: Some(session), index: lock.index.max(self.m.gap) + 1 })
+            }
+        }
+    }
+
+    fn delete_consul_keys(&mut self, pairs: &[Arc<ConsulKey>]) -> Result<Vec<Row>, Rejection> {
+        for pair in pairs {
+            self.check_budget()?;
+            self.delete_consul_key(&pair.key);
+        }
+        Ok(Vec::new())
+    }
+
+    /// Stores the value of `op`. A write that changes nothing, or only the TTL, keeps the key's
+    /// index and wakes no blocking query.
+    fn write_consul_key(&mut self, op: &KeyOp, old: Option<Arc<ConsulKey>>, lock: KeyLock) -> Row {
+        let unchanged = old.as_ref().filter(|old| {
+            old.flags == op.flags
+                && old.lock_index == lock.index
+                && old.holder == lock.holder
+                && old.value == op.value
+        });
+        let new = Arc::new(ConsulKey {
+            key: op.key.clone(),
             value: op.value.clone(),
             flags: op.flags,
-            lock_index,
-            holder,
+            lock_index: lock.index,
+            holder: lock.holder,
             created: old.as_ref().map_or(self.at, |old| old.created),
-            modified: self.at,
+            modified: unchanged.map_or(self.at, |old| old.modified),
             is_deleted: false,
             until: (op.ttl_ms > 0).then(|| self.m.age().plus(op.ttl_ms)),
-        };
-        let is_same = |old: &Arc<ConsulKey>| {
-            (old.flags, old.lock_index, old.holder, &old.value)
-                == (new.flags, lock_index, holder, &new.value)
-        };
-        let unchanged = old.filter(is_same);
-        new.modified = unchanged.as_ref().map_or(self.at, |old| old.modified);
-        let new = Arc::new(new);
-        let (name, object) = (key_of::<ConsulKey>(&**key), Some(Object::ConsulKey(new.clone())));
+        });
+
+        let key = key_of::<ConsulKey>(&*op.key);
+        let object = Some(Object::ConsulKey(new.clone()));
         match unchanged {
             Some(old) if old.until == new.until => {}
-            Some(_) => self.set_object_silently(&name, object),
-            None => self.set_object(&name, object),
+            Some(_) => self.set_object_silently(&key, object),
+            None => self.set_object(&key, object),
         }
-        Ok(vec![without_value(&new)])
+        without_value(&new)
     }
 
     fn delete_consul_key(&mut self, key: &str) {
@@ -163,9 +185,10 @@ impl Commit<'_> {
             let delay = LockDelay { until: self.m.stamp.plus(delay_ms) };
             self.set_object_silently(&name.sibling::<LockDelay>(), Some(delay.into_object()));
         }
-        match session.deletes {
-            true => self.delete_consul_key(&pair.key),
-            false => self.put_object(name, ConsulKey { holder: None, modified: self.at, ..pair }),
+        if session.deletes {
+            self.delete_consul_key(&pair.key)
+        } else {
+            self.put_object(name, ConsulKey { holder: None, modified: self.at, ..pair })
         }
     }
 }
@@ -204,21 +227,18 @@ impl Machine {
         }
     }
 
+    /// Runs a verb that only reads or checks keys. The texts of the errors are Consul's.
     pub(super) fn read_key(&self, op: &KeyOp) -> Result<Vec<Row>, Rejection> {
         let key = &op.key;
+        let refuse = |reason: String| Err(precondition_failed(reason));
         let text = |session: Option<Uuid>| session.map(|id| id.to_string()).unwrap_or_default();
-        let reason = match (op.verb, self.live_consul_key(key)) {
+
+        match (op.verb, self.live_consul_key(key)) {
             (KeyVerb::GetTree, _) => {
-                return Ok(self
-                    .consul_keys(key)
-                    .filter(|pair| !pair.is_deleted)
-                    .cloned()
-                    .map(Row::Key)
-                    .collect());
+                let live = self.consul_keys(key).filter(|pair| !pair.is_deleted);
+                Ok(live.cloned().map(Row::Key).collect())
             }
-            (KeyVerb::Get | KeyVerb::GetOrEmpty, Some(pair)) => {
-                return Ok(vec![Row::Key(pair.clone())]);
-            }
+            (KeyVerb::Get | KeyVerb::GetOrEmpty, Some(pair)) => Ok(vec![Row::Key(pair.clone())]),
             (KeyVerb::GetOrEmpty, None) => {
                 let empty = ConsulKey {
                     key: key.clone(),
@@ -227,39 +247,37 @@ impl Machine {
                     modified: op.index,
                     ..ConsulKey::default()
                 };
-                return Ok(vec![Row::Key(empty.into())]);
+                Ok(vec![Row::Key(empty.into())])
             }
-            (KeyVerb::CheckNotExists, None) => return Ok(Vec::new()),
-            (KeyVerb::CheckNotExists, Some(_)) => format!("key {key:?} exists"),
+
+            (KeyVerb::CheckNotExists, None) => Ok(Vec::new()),
+            (KeyVerb::CheckNotExists, Some(_)) => refuse(format!("key {key:?} exists")),
             (KeyVerb::CheckSession, None) => {
-                format!("failed to check session, key {key:?} doesn't exist")
+                refuse(format!("failed to check session, key {key:?} doesn't exist"))
             }
             (KeyVerb::CheckIndex, None) => {
-                format!("failed to check index, key {key:?} doesn't exist")
+                refuse(format!("failed to check index, key {key:?} doesn't exist"))
             }
-            (_, None) => format!("key {key:?} doesn't exist"),
-            (KeyVerb::CheckSession, Some(pair)) if pair.holder != op.session => {
-                let (current, expected) = (text(pair.holder), text(op.session));
-                format!(
-                    "failed session check for key {key:?}, current session {current:?} != \
-                     {expected:?}"
-                )
-            }
-            (KeyVerb::CheckIndex, Some(pair)) if pair.modified != op.index => {
-                format!(
-                    "failed index check for key {key:?}, current modify index {} != {}",
-                    pair.modified, op.index
-                )
-            }
-            (_, Some(pair)) => return Ok(vec![without_value(pair)]),
-        };
-        Err(precondition_failed(reason))
+            (_, None) => refuse(format!("key {key:?} doesn't exist")),
+
+            (KeyVerb::CheckSession, Some(pair)) if pair.holder != op.session => refuse(format!(
+                "failed session check for key {key:?}, current session {:?} != {:?}",
+                text(pair.holder),
+                text(op.session)
+            )),
+            (KeyVerb::CheckIndex, Some(pair)) if pair.modified != op.index => refuse(format!(
+                "failed index check for key {key:?}, current modify index {} != {}",
+                pair.modified, op.index
+            )),
+            (_, Some(pair)) => Ok(vec![without_value(pair)]),
+        }
     }
 }
 
 impl Read for v1::ConsulKeyListRequest {
+    /// Lists a page of the Consul keys that match the search, and that the caller may read.
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::ConsulKeyListReply, RuleError> {
-        let (objects, wanted) = (&view.machine.objects, self.contains.to_ascii_lowercase());
+        let objects = &view.machine.objects;
         let walk = |from: Bound<&[u8]>| {
             objects.list::<ConsulKey>(view.namespace, self.prefix.as_bytes(), from)
         };
@@ -269,6 +287,7 @@ impl Read for v1::ConsulKeyListRequest {
             walk,
             |(key, _)| key.name(),
         );
+
         let to_message = |pair: &ConsulKey| {
             let (value, value_bytes) = text_or_bytes(if self.values { &pair.value } else { &[] });
             v1::ConsulKey {
@@ -282,6 +301,9 @@ impl Read for v1::ConsulKeyListRequest {
                 session: pair.holder.map_or(0, |holder| holder.session().0),
             }
         };
+
+        // Keys that are left out still reach `page`, which limits how many are examined.
+        let wanted = self.contains.to_ascii_lowercase();
         let is_listed = |pair: &ConsulKey| {
             !pair.is_deleted
                 && matches_search(&pair.key, &wanted)

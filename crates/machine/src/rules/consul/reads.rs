@@ -9,7 +9,7 @@ use crate::entry::consul::{
     SERVICE_MAINTENANCE, ServiceSpec,
 };
 use crate::state::Machine;
-use crate::tables::schema::{Health, Instance, Service, Stored, instance_parts};
+use crate::tables::schema::{Health, Instance, ObjectKey, Service, Stored, instance_parts};
 use crate::types::*;
 
 /// An instance of a service, with its node and the checks that decide its health.
@@ -69,8 +69,8 @@ impl Machine {
     /// A node with the services and checks that the catalog stores, without native instances.
     pub fn stored_node_entry(&self, node: &Arc<CatalogNode>) -> NodeEntry {
         let name = &node.spec.name;
-        let (services, checks) =
-            (self.on_node(name).cloned().collect(), self.on_node(name).cloned().collect());
+        let services = self.on_node(name).cloned().collect();
+        let checks = self.on_node(name).cloned().collect();
         NodeEntry { node: node.clone(), services, checks }
     }
 
@@ -78,29 +78,43 @@ impl Machine {
     /// entry for each native instance. So a node may appear several times.
     pub fn node_entries<'a>(&'a self, only: Option<&'a str>) -> impl Iterator<Item = NodeEntry> {
         let objects = &self.objects;
-        let all_nodes =
-            only.is_none().then(|| self.consul_objects::<CatalogNode>()).into_iter().flatten();
-        let stored = all_nodes.chain(only.and_then(|name| self.catalog_node(name)));
+
+        // In each of these two chains, `only` leaves one half empty.
+        let all_nodes = only.is_none().then(|| self.consul_objects::<CatalogNode>());
+        let named_node = only.and_then(|name| self.catalog_node(name));
+        let nodes = all_nodes.into_iter().flatten().chain(named_node);
+
         let all_instances = only
             .is_none()
             .then(|| objects.list::<Instance>(NamespaceId::DEFAULT, b"", Bound::Unbounded));
-        let on_host = only.into_iter().flat_map(|name| objects.indexes.instances.on_host(name));
-        let instances = all_instances
+        let on_named_host = only
             .into_iter()
-            .flatten()
-            .chain(on_host.filter_map(|key| Some((key, objects.get(key)?))));
-        let native = instances.filter_map(move |(key, instance)| {
-            let is_wanted = !instance.is_mirrored()
-                && only.is_none_or(|name| name.eq_ignore_ascii_case(instance.host()));
-            let (name, id) = instance_parts(key.name()).filter(|_| is_wanted)?;
-            let is_kept = self
-                .object::<Service>(NamespaceId::DEFAULT, name.as_bytes())
-                .is_some_and(|it| it.keeps(instance));
-            let ServiceEntry { node, service, checks } =
-                self.native_service_entry(name, id, instance, is_kept);
-            Some(NodeEntry { node, services: vec![service], checks })
-        });
-        stored.map(|node| self.stored_node_entry(node)).chain(native)
+            .flat_map(|name| objects.indexes.instances.on_host(name))
+            .filter_map(|key| Some((key, objects.get(key)?)));
+        let instances = all_instances.into_iter().flatten().chain(on_named_host);
+
+        let stored = nodes.map(|node| self.stored_node_entry(node));
+        let native = instances
+            .filter(move |(_, instance)| {
+                only.is_none_or(|name| name.eq_ignore_ascii_case(instance.host()))
+            })
+            .filter_map(|(key, instance)| self.native_node_entry(key, instance));
+        stored.chain(native)
+    }
+
+    /// An instance of the registry as a node with one service. `None` if the instance is only the
+    /// copy of a service in the catalog.
+    fn native_node_entry(&self, key: &ObjectKey, instance: &Instance) -> Option<NodeEntry> {
+        if instance.is_mirrored() {
+            return None;
+        }
+
+        let (name, id) = instance_parts(key.name())?;
+        let service = self.object::<Service>(NamespaceId::DEFAULT, name.as_bytes());
+        let is_kept = service.is_some_and(|service| service.keeps(instance));
+        let ServiceEntry { node, service, checks } =
+            self.native_service_entry(name, id, instance, is_kept);
+        Some(NodeEntry { node, services: vec![service], checks })
     }
 
     /// The Consul catalog entry that a registry instance mirrors. `free_instance` chooses the ids.
@@ -122,7 +136,9 @@ impl Machine {
         Some((self.catalog_node(host)?, services.find(is_original)?))
     }
 
-    /// Builds a catalog entry for an instance that was registered through the native API.
+    /// Builds a catalog entry for an instance that was registered through the native API. An
+    /// instance that its service keeps in use despite a failed check (`is_kept`) is shown as
+    /// passing.
     fn native_service_entry(
         &self,
         name: &str,
@@ -130,45 +146,28 @@ impl Machine {
         instance: &Instance,
         is_kept: bool,
     ) -> ServiceEntry {
-        let (it, host) = (&instance.spec, instance.host());
-        let (created, modified) = (instance.token, instance.token);
-        let node = self.catalog_node(host).cloned().unwrap_or_else(|| {
-            let spec = NodeSpec {
-                name: host.into(),
-                address: it.address.as_str().into(),
-                ..NodeSpec::default()
-            };
-            Arc::new(CatalogNode { spec, created, modified, ..CatalogNode::default() })
-        });
-        let weight = u16::try_from(it.weight).unwrap_or(u16::MAX);
-        let spec = ServiceSpec {
-            id: id.into(),
-            name: name.into(),
-            tags: it.tags.iter().map(|tag| tag.as_str().into()).collect(),
-            address: it.address.as_str().into(),
-            port: u16::try_from(it.port).unwrap_or(0),
-            meta: it
-                .meta
-                .iter()
-                .map(|(key, value)| (key.as_str().into(), value.as_str().into()))
-                .collect(),
-            weights: (weight, weight),
-            details: Box::default(),
-        };
+        let node = self.node_of_instance(instance);
+        let spec = Self::service_spec_of(name, id, instance);
+
+        // Consul expresses both health and draining as checks.
         let check = |prefix: &str, title: String, status| {
-            let (id, service) = (format!("{prefix}{id}").into(), id.into());
             Arc::new(CatalogCheck {
                 node: node.spec.name.clone(),
-                spec: CheckSpec { id, name: title.into(), service, ..CheckSpec::default() },
+                spec: CheckSpec {
+                    id: format!("{prefix}{id}").into(),
+                    name: title.into(),
+                    service: id.into(),
+                    ..CheckSpec::default()
+                },
                 service_name: name.into(),
                 service_tags: spec.tags.clone(),
                 result: CheckResult { status, output: instance.reason.clone() },
                 written: instance.since,
                 newest_output: instance.reason.clone(),
-                token: created,
+                token: instance.token,
                 heartbeat_deadline: None,
                 remove_at: None,
-                created,
+                created: instance.token,
                 modified: instance.revision,
             })
         };
@@ -181,14 +180,53 @@ impl Machine {
                 Health::Critical,
             ));
         }
+
         let service = CatalogService {
             node: node.spec.name.clone(),
             spec,
             instance: id.into(),
             checks: Vec::new(),
-            created,
-            modified,
+            created: instance.token,
+            modified: instance.token,
         };
         ServiceEntry { node, service: Arc::new(service), checks }
+    }
+
+    /// The catalog's node for the host of a native instance, or a made-up one if it has none.
+    fn node_of_instance(&self, instance: &Instance) -> Arc<CatalogNode> {
+        let host = instance.host();
+        if let Some(node) = self.catalog_node(host) {
+            return node.clone();
+        }
+
+        let spec = NodeSpec {
+            name: host.into(),
+            address: instance.spec.address.as_str().into(),
+            ..NodeSpec::default()
+        };
+        Arc::new(CatalogNode {
+            spec,
+            created: instance.token,
+            modified: instance.token,
+            ..CatalogNode::default()
+        })
+    }
+
+    fn service_spec_of(name: &str, id: &str, instance: &Instance) -> ServiceSpec {
+        let spec = &instance.spec;
+        let weight = u16::try_from(spec.weight).unwrap_or(u16::MAX);
+        let meta =
+            spec.meta.iter().map(|(key, value)| (key.as_str().into(), value.as_str().into()));
+
+        ServiceSpec {
+            id: id.into(),
+            name: name.into(),
+            tags: spec.tags.iter().map(|tag| tag.as_str().into()).collect(),
+            address: spec.address.as_str().into(),
+            port: u16::try_from(spec.port).unwrap_or(0),
+            meta: meta.collect(),
+            weights: (weight, weight),
+            details: Box::default(),
+        }
     }
 }

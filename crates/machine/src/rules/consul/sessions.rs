@@ -18,6 +18,7 @@ use crate::types::*;
 const SESSION_CHECKS_MAX: usize = 64;
 
 impl Commit<'_> {
+    /// Creates a Consul session, and the Tenure session that backs it.
     pub(super) fn create_consul_session(&mut self, new: &ConsulSession) -> Result<(), Rejection> {
         self.m.registered_node(&new.node)?;
         if new.checks.len() > SESSION_CHECKS_MAX {
@@ -25,6 +26,8 @@ impl Commit<'_> {
                 "a session can depend on at most {SESSION_CHECKS_MAX} checks"
             )));
         }
+
+        // A session ends when a check becomes critical, so none may be critical from the start.
         for id in &new.checks {
             match self.m.catalog_check(&new.node, id).map(|check| check.result.status) {
                 None => return Err(invalid(format!("Missing check '{id}' registration"))),
@@ -34,6 +37,8 @@ impl Commit<'_> {
                 Some(_) => {}
             }
         }
+
+        // As in Consul, a session lives for two TTLs after a renewal.
         let ttl_ms = if new.ttl_ms == 0 { NEVER_EXPIRES_MS } else { new.ttl_ms.saturating_mul(2) };
         self.create_session_for(new.id, &new.name, &new.node, ttl_ms)?;
         self.put_object(
@@ -75,8 +80,9 @@ impl Commit<'_> {
         ends: impl Fn(&ConsulSession) -> bool,
     ) -> Result<u64, Rejection> {
         let all = self.meter.scan(self.m.sessions_of_node(node));
-        let all = all.inspect(|it| self.meter.charge_reads(it.checks.len() as u64));
-        let doomed: Vec<_> = all.filter(|it| ends(it)).map(|it| it.id.session()).collect();
+        let all = all.inspect(|session| self.meter.charge_reads(session.checks.len() as u64));
+        let doomed: Vec<_> =
+            all.filter(|session| ends(session)).map(|session| session.id.session()).collect();
         doomed.iter().try_for_each(|id| self.end_session(*id))?;
         Ok(doomed.len() as u64)
     }
@@ -88,8 +94,9 @@ impl Commit<'_> {
         check: &str,
     ) -> Result<(), Rejection> {
         let of_node = self.m.objects.indexes.catalog.sessions.get(&*node.to_ascii_lowercase());
-        let all =
-            of_node.into_iter().flat_map(|it| it.by_check.range((check.into(), SessionId(0))..));
+        let all = of_node
+            .into_iter()
+            .flat_map(|index| index.by_check.range((check.into(), SessionId(0))..));
         let doomed: Vec<_> =
             self.meter.scan(all.take_while(|(id, _)| **id == *check)).map(|(_, id)| *id).collect();
         doomed.into_iter().try_for_each(|id| self.end_session(id))

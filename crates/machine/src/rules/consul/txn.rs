@@ -56,7 +56,9 @@ impl Commit<'_> {
 
     fn consul_txn(&mut self, ops: &[ConsulOp]) -> Result<ConsulReply, Rejection> {
         self.m.check_consul_txn(ops)?;
-        let (mut results, mut reply_bytes) = (Vec::new(), 0);
+
+        let mut results = Vec::new();
+        let mut reply_bytes = 0;
         for op in ops {
             let result = self.consul_op(op);
             self.meter.charge(0);
@@ -105,6 +107,7 @@ impl Commit<'_> {
         self.check_budget().map(|()| bytes as u64)
     }
 
+    /// Passes one operation to its rule, and returns its rows for the reply.
     fn consul_op(&mut self, op: &ConsulOp) -> Result<Vec<Row>, Rejection> {
         match op {
             _ if op.only_reads() => return self.m.consul_get(op),
@@ -112,23 +115,26 @@ impl Commit<'_> {
             ConsulOp::RaiseIndex(_) => {
                 return Err(Rejection::invalid("raising the index must be the only operation"));
             }
+
             ConsulOp::Key(op) => return self.change_key(op),
             ConsulOp::Node { verb, spec } => self.change_node(*verb, spec)?,
             ConsulOp::Service { verb, node, spec } => self.change_service(*verb, node, spec)?,
             ConsulOp::Check { verb, node, spec, result } => {
                 self.change_check(*verb, node, spec, result)?
             }
+
             ConsulOp::SessionCreate(session) => self.create_consul_session(session)?,
             ConsulOp::SessionDestroy(id) => self.destroy_consul_session(*id)?,
             ConsulOp::SessionsDestroy { node } => {
-                return Ok(vec![Row::Count(
-                    self.end_sessions_of(node, |session| session.ttl_ms == 0)?,
-                )]);
+                let ended = self.end_sessions_of(node, |session| session.ttl_ms == 0)?;
+                return Ok(vec![Row::Count(ended)]);
             }
             ConsulOp::Attach { spec, agent, port } => self.attach(spec, agent, *port)?,
             ConsulOp::Agent { node, request } => self.agent_op(node, request)?,
             ConsulOp::Fire(event) => return Ok(vec![Row::Event(self.fire(event))]),
         }
+
+        // Of the remaining operations, only a `Set` returns something: the entry as it is now.
         match op {
             ConsulOp::Node { verb, .. }
             | ConsulOp::Service { verb, .. }
@@ -221,6 +227,7 @@ impl Machine {
             ConsulOp::Invalid(reason) => Err(reason.to_string()),
             _ => Err("this operation does not read".to_owned()),
         };
+
         row.map(|row| vec![row]).map_err(precondition_failed)
     }
 
@@ -236,8 +243,8 @@ impl Machine {
 fn all_or_failures(
     results: impl Iterator<Item = Result<Vec<Row>, Rejection>>,
 ) -> Result<Vec<Row>, Rejection> {
-    let (mut rows, mut refusal) =
-        (Vec::new(), RuleError::new(RuleErrorCode::Conflict, "the transaction was rolled back"));
+    let mut rows = Vec::new();
+    let mut refusal = RuleError::new(RuleErrorCode::Conflict, "the transaction was rolled back");
     for (index, result) in results.enumerate() {
         match result {
             Ok(more) => rows.extend(more),

@@ -82,9 +82,20 @@ struct ChainSearch<'a> {
     /// For each examined owner, whether it waits for the owner of the new wait. An owner counts as
     /// not waiting while it is being examined.
     owners: BTreeMap<OwnerKey, bool>,
-    /// For each lock, the queue position up to which waiters were examined, and whether its holders
-    /// were examined.
-    locks: BTreeMap<ObjectKey, ((i64, WaiterNumber), bool)>,
+    locks: BTreeMap<ObjectKey, Examined>,
+}
+
+/// How much of a lock the search has examined, so that it examines nothing twice.
+struct Examined {
+    /// A position in the lock's wait queue.
+    waiters_up_to: (i64, WaiterNumber),
+    holders: bool,
+}
+
+impl Default for Examined {
+    fn default() -> Self {
+        Self { waiters_up_to: (i64::MIN, 0), holders: false }
+    }
 }
 
 /// One wait as the search sees it.
@@ -121,14 +132,16 @@ impl Machine {
 
     /// Runs the search, and returns its result and its cost.
     fn search(&self, want: &Acquire, edges_max: usize) -> (SearchResult, usize) {
-        let owner = want.owner_key();
-        let holds = self.may_be_waited_for(want);
-        // A waiter for several locks can be ahead of others in one queue while it waits in another.
-        let passes = want.items.len() > 1
+        // There is no cycle unless someone can be waiting for this owner. Besides a holder, that
+        // can be a waiter for several locks, who is ahead in one queue while it waits in another.
+        let may_block_others = self.may_be_waited_for(want);
+        let overtakes = want.items.len() > 1
             && want.items.iter().any(|(key, _)| self.waits.has_waiter_behind(key, want.rank));
-        if !holds && !passes && !self.waits.may_wait(&want.owner, want.session) {
+        if !may_block_others && !overtakes && !self.waits.may_wait(&want.owner, want.session) {
             return (SearchResult::Nothing, 0);
         }
+
+        let owner = want.owner_key();
         let mut chain = ChainSearch {
             m: self,
             target: owner.clone(),
@@ -142,21 +155,23 @@ impl Machine {
             owners: BTreeMap::new(),
             locks: BTreeMap::new(),
         };
-        let waits =
+        let new_wait =
             PendingWait { owner: &owner, waiter: None, position: (want.rank, WaiterNumber::MAX) };
-        let found = chain.is_stuck(waits, &want.items);
-        let edges = chain.edges;
-        match (found, chain.gave_up) {
-            (true, _) => (SearchResult::Cycle(chain.steps), edges),
-            (false, true) => (SearchResult::GaveUp, edges),
-            // The chain search treats an owner that it is still examining as not waiting, so it may
-            // have missed a deadlock among permit holders.
-            (false, false) if chain.is_partial => {
-                let mut knot = KnotSearch::new(self, owner, want, edges_max);
-                (knot.find(), edges + knot.edges)
-            }
-            (false, false) => (SearchResult::Nothing, edges),
+        if chain.is_stuck(new_wait, &want.items) {
+            return (SearchResult::Cycle(chain.steps), chain.edges);
         }
+        if chain.gave_up {
+            return (SearchResult::GaveUp, chain.edges);
+        }
+        if !chain.is_partial {
+            return (SearchResult::Nothing, chain.edges);
+        }
+
+        // The chain search treats an owner that it is still examining as not waiting, so it may
+        // have missed a deadlock among permit holders.
+        let mut knot = KnotSearch::new(self, owner, want, edges_max);
+        let result = knot.find();
+        (result, chain.edges + knot.edges)
     }
 }
 
@@ -172,12 +187,12 @@ impl ChainSearch<'_> {
     /// Follows the waiters that are ahead in the queue.
     fn is_stuck_ahead(&mut self, waits: PendingWait<'_>, key: &ObjectKey) -> bool {
         let m = self.m;
-        let (seen, holders) = self.locks.get(key).copied().unwrap_or(((i64::MIN, 0), false));
-        if seen < waits.position {
-            self.locks.insert(key.clone(), (waits.position, holders));
-        }
+        let examined = self.locks.entry(key.clone()).or_default();
+        let from = examined.waiters_up_to;
+        examined.waiters_up_to = from.max(waits.position);
+
         let max = self.edges_max / FOLLOW_COST;
-        for (_, ahead) in m.waits.ahead(key, seen, waits.position, &self.target, max) {
+        for (_, ahead) in m.waits.ahead(key, from, waits.position, &self.target, max) {
             let blocker = ahead.owner_key();
             // An owner does not wait for its own earlier wait for more permits.
             if !self.count(FOLLOW_COST) || blocker == *waits.owner {
@@ -196,12 +211,14 @@ impl ChainSearch<'_> {
         let is_passed = waits.waiter.is_some()
             && self.want.rank < waits.position.0
             && self.want.items.iter().any(|(wanted, _)| wanted == key);
-        is_passed && self.count(FOLLOW_COST) && {
-            let (target, now) = (self.target.clone(), self.m.stamp);
-            self.follow(waits, key, target, Revision(0), now)
+        if !is_passed || !self.count(FOLLOW_COST) {
+            return false;
         }
+        self.follow(waits, key, self.target.clone(), Revision(0), self.m.stamp)
     }
 
+    /// Whether a holder of the lock waits, directly or not, for the owner of the new wait. False
+    /// once `count` reports that the search has become too expensive.
     fn is_stuck_at_holders(
         &mut self,
         waits: PendingWait<'_>,
@@ -212,28 +229,32 @@ impl ChainSearch<'_> {
         if let HoldMode::Permits(permits) = mode {
             return self.is_stuck_at_permits(waits, key, permits);
         }
-        let seen = self.locks.entry(key.clone()).or_insert(((i64::MIN, 0), false));
-        if std::mem::replace(&mut seen.1, true) {
+
+        let examined = self.locks.entry(key.clone()).or_default();
+        if examined.holders {
             return false;
         }
         let Some(lock) = m.locks.get(key) else { return false };
-        // Readers do not wait for readers.
-        let is_shared = matches!(lock, Lock::Wide(wide) if wide.live().next().is_some_and(|h| h.mode == HoldMode::Shared));
-        if mode == HoldMode::Shared && is_shared {
-            seen.1 = false;
+
+        // Readers do not wait for readers. A writer still may, so the holders stay unexamined.
+        if mode == HoldMode::Shared
+            && let Lock::Wide(wide) = lock
+            && wide.live().next().is_some_and(|hold| hold.mode == HoldMode::Shared)
+        {
             return false;
         }
+        examined.holders = true;
+
         for holder in lock.holders() {
             if !self.count(1) {
                 return false;
             }
-            if self.is_worth_following(holder) {
-                let blocker = OwnerKey::new(&holder.owner, holder.session);
-                if self.count(FOLLOW_COST)
-                    && self.follow(waits, key, blocker, holder.token, holder.since)
-                {
-                    return true;
-                }
+            if !self.is_worth_following(holder) || !self.count(FOLLOW_COST) {
+                continue;
+            }
+            let blocker = OwnerKey::new(&holder.owner, holder.session);
+            if self.follow(waits, key, blocker, holder.token, holder.since) {
+                return true;
             }
         }
         false
@@ -248,7 +269,10 @@ impl ChainSearch<'_> {
     ) -> bool {
         let m = self.m;
         let Some(wide) = m.locks.wide(key) else { return false };
-        let (mut stuck, mut cycle) = (0, None);
+
+        // Count the permits whose holders are stuck, and keep the first such cycle for the error.
+        let mut stuck = 0;
+        let mut cycle = None;
         for hold in wide.live() {
             if !self.count(1) {
                 return false;
@@ -259,6 +283,7 @@ impl ChainSearch<'_> {
             if !self.count(FOLLOW_COST) {
                 return false;
             }
+
             let base = self.steps.len();
             if self.follow(waits, key, hold.owner_key(), hold.holder.token, hold.holder.since) {
                 stuck += hold.slots.len() as u64;
@@ -266,8 +291,9 @@ impl ChainSearch<'_> {
                 cycle.get_or_insert(steps);
             }
         }
-        let coming = u64::from(wide.shape.permits).saturating_sub(stuck);
-        if coming >= u64::from(permits.count) {
+
+        let can_become_free = u64::from(wide.shape.permits).saturating_sub(stuck);
+        if can_become_free >= u64::from(permits.count) {
             self.is_partial |= stuck > 0;
             return false;
         }
@@ -450,6 +476,8 @@ impl<'a> KnotSearch<'a> {
     fn blockers(&mut self, open: &LockWait) -> Vec<Blocker> {
         let m = self.m;
         let mut all = Vec::new();
+
+        // The waiters ahead in the queue are served first.
         let max = self.edges_max / FOLLOW_COST;
         for (_, ahead) in m.waits.ahead(&open.key, (i64::MIN, 0), open.position, &self.target, max)
         {
@@ -463,7 +491,10 @@ impl<'a> KnotSearch<'a> {
                 all.push(Blocker { owner, token: Revision(0), since: ahead.since, permits: None });
             }
         }
-        let is_passed = open.waiter.is_some() && self.want.rank < open.position.0;
+
+        // So is the new wait, which is not queued yet, if it has a higher priority.
+        let (rank, _) = open.position;
+        let is_passed = open.waiter.is_some() && self.want.rank < rank;
         if is_passed && self.want.items.iter().any(|(key, _)| *key == open.key) {
             all.push(Blocker {
                 owner: self.target.clone(),
@@ -472,7 +503,8 @@ impl<'a> KnotSearch<'a> {
                 permits: None,
             });
         }
-        let held = |owner, holder: &Holder, permits| Blocker {
+
+        let held_by = |owner, holder: &Holder, permits| Blocker {
             owner,
             token: holder.token,
             since: holder.since,
@@ -482,7 +514,7 @@ impl<'a> KnotSearch<'a> {
             None => {}
             Some(Lock::Plain(plain)) => {
                 let owner = OwnerKey::new(&plain.holder.owner, plain.holder.session);
-                all.push(held(owner, &plain.holder, None));
+                all.push(held_by(owner, &plain.holder, None));
             }
             Some(Lock::Wide(wide)) => {
                 let is_permits = matches!(open.mode, HoldMode::Permits(_));
@@ -493,7 +525,7 @@ impl<'a> KnotSearch<'a> {
                 for hold in live {
                     self.edges += FOLLOW_COST;
                     let permits = is_permits.then_some(hold.slots.len() as u64);
-                    all.push(held(hold.owner_key(), &hold.holder, permits));
+                    all.push(held_by(hold.owner_key(), &hold.holder, permits));
                 }
             }
         }
@@ -576,8 +608,10 @@ pub(crate) fn deadlock_error(lock: &ObjectKey, visible: &[&CycleStep], count: us
     let mut reason = format!("waiting for lock `{name}` would never end: ");
     for (n, step) in visible.iter().take(NAMED_MAX).enumerate() {
         let comma = if n > 0 { ", " } else { "" };
-        let (owner, lock, blocker) =
-            (owner_name(&step.owner), text(step.lock.name()), owner_name(&step.blocker));
+        let owner = owner_name(&step.owner);
+        let lock = text(step.lock.name());
+        let blocker = owner_name(&step.blocker);
+
         // Writing to a string cannot fail.
         let _ = match step.token {
             Revision(0) => write!(reason, "{comma}{owner} waits for `{lock}` behind {blocker}"),
@@ -587,6 +621,7 @@ pub(crate) fn deadlock_error(lock: &ObjectKey, visible: &[&CycleStep], count: us
             ),
         };
     }
+
     let named = visible.len().min(NAMED_MAX);
     if count > named {
         let _ = write!(reason, ", and {} more", count - named);
@@ -603,7 +638,8 @@ fn as_json(cycle: &[&CycleStep]) -> String {
         let comma = if text.len() > 1 { "," } else { "" };
         let _ = write!(
             text,
-            "{comma}{{\"owner\":\"{}\",\"waits_for\":\"{}\",\"{}\":\"{}\",\"token\":\"{}\",\"since_ms\":\"{}\"}}",
+            "{comma}{{\"owner\":\"{}\",\"waits_for\":\"{}\",\"{}\":\"{}\",\
+             \"token\":\"{}\",\"since_ms\":\"{}\"}}",
             owner_name(&step.owner),
             escaped(step.lock.name()),
             if step.token.0 == 0 { "behind" } else { "held_by" },

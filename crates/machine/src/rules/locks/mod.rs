@@ -291,7 +291,8 @@ impl Rule for v1::LockReleaseRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::LockReleaseReply, Rejection> {
         let owner = Some(self.owner_id.as_bytes()).filter(|owner| !owner.is_empty());
-        let (session, token) = (SessionId(self.session), Revision(self.token));
+        let session = SessionId(self.session);
+        let token = Revision(self.token);
         let depth =
             commit.release(self.name.as_bytes(), session, token, owner, self.to.map(SessionId))?;
         Ok(v1::LockReleaseReply { depth, ..Default::default() })
@@ -384,6 +385,7 @@ fn check_owner(owner_id: &str) -> Result<(), RuleError> {
 fn hold_mode(at: &str, mode: i32, permits: u32, of: u32) -> Result<HoldMode, RuleError> {
     let wrong =
         |field: &str, reason: &str| Err(RuleError::invalid(&format!("{at}{field}"), reason));
+
     match v1::LockMode::try_from(mode) {
         Err(_) => wrong("mode", "unknown mode"),
         Ok(v1::LockMode::Permits) if !(1..=PERMITS_MAX).contains(&of) => {
@@ -393,6 +395,7 @@ fn hold_mode(at: &str, mode: i32, permits: u32, of: u32) -> Result<HoldMode, Rul
             wrong("permits", "this must be at least 1, and at most `of`")
         }
         Ok(v1::LockMode::Permits) => Ok(HoldMode::Permits(Permits { count: permits, of })),
+
         Ok(_) if permits > 0 || of > 0 => wrong("permits", "permits need the mode PERMITS"),
         Ok(v1::LockMode::Exclusive) => Ok(HoldMode::Exclusive),
         Ok(v1::LockMode::Shared) => Ok(HoldMode::Shared),
@@ -411,6 +414,43 @@ fn refuse(code: RuleErrorCode, key: &ObjectKey, reason: impl Into<Box<str>>) -> 
     RuleError::new(code, reason).fact("name", text(key.name()))
 }
 
+/// Whether the current holds of a lock leave room for a new hold.
+#[derive(Clone, Copy, PartialEq)]
+enum Availability {
+    Taken,
+    Free,
+    /// There is room because the owner takes back its own hold, which is in its lock delay.
+    Reacquirable,
+}
+
+impl AcquireParams<'_> {
+    /// The request in the form in which it is granted or queued.
+    fn to_acquire(
+        &self,
+        items: Vec<(ObjectKey, HoldMode)>,
+        session: SessionId,
+        many: bool,
+    ) -> Acquire {
+        let on_deadlock = match v1::OnDeadlock::try_from(self.on_deadlock).unwrap_or_default() {
+            v1::OnDeadlock::Newcomer => OnDeadlock::Newcomer,
+            v1::OnDeadlock::LowestPriority => OnDeadlock::LowestPriority,
+            v1::OnDeadlock::Youngest => OnDeadlock::Youngest,
+        };
+        let options = AcquireOptions {
+            modes: items.iter().map(|(_, mode)| *mode).collect(),
+            reentrant: self.reentrant,
+            delay_ms: self.lock_delay_ms,
+            min_hold_ms: self.min_hold_ms,
+            on_deadlock,
+            many,
+            value: self.value.into(),
+        };
+
+        let owner = self.owner_id.as_bytes().into();
+        Acquire { items, session, owner, rank: -i64::from(self.priority), options }
+    }
+}
+
 impl Commit<'_> {
     // ---- Acquire ----
 
@@ -421,63 +461,62 @@ impl Commit<'_> {
         items: Vec<(ObjectKey, HoldMode)>,
         many: bool,
     ) -> Result<(Acquire, Option<Grant>), Rejection> {
-        let create = params.create(self.server_input.session());
-        let session =
-            self.check_acquirer(SessionId(params.session), create.as_ref(), items.len() as u64)?;
-        let options = AcquireOptions {
-            modes: items.iter().map(|(_, mode)| *mode).collect(),
-            reentrant: params.reentrant,
-            delay_ms: params.lock_delay_ms,
-            min_hold_ms: params.min_hold_ms,
-            on_deadlock: match v1::OnDeadlock::try_from(params.on_deadlock).unwrap_or_default() {
-                v1::OnDeadlock::Newcomer => OnDeadlock::Newcomer,
-                v1::OnDeadlock::LowestPriority => OnDeadlock::LowestPriority,
-                v1::OnDeadlock::Youngest => OnDeadlock::Youngest,
-            },
-            many,
-            value: params.value.into(),
-        };
-        let owner = params.owner_id.as_bytes().into();
-        let want = Acquire { items, session, owner, rank: -i64::from(params.priority), options };
+        // A caller may ask for a new session, which is only created for a grant or a wait.
+        let new_session = params.create(self.server_input.session());
+        let session = self.check_acquirer(
+            SessionId(params.session),
+            new_session.as_ref(),
+            items.len() as u64,
+        )?;
+        let want = params.to_acquire(items, session, many);
+
         for (key, mode) in &want.items {
             self.check_permits(key, *mode)?;
         }
-        if let Some(again) = self.handle_repeated_acquire(&want)? {
-            return Ok((want, Some(again)));
+        if let Some(grant) = self.handle_repeated_acquire(&want)? {
+            return Ok((want, Some(grant)));
         }
+
+        // Each further round follows the end of another wait, which has broken one deadlock.
         for _ in 0..=VICTIMS_MAX {
             if self.may_take(&want) {
-                self.create_session_of(create.as_ref());
-                let mut returned = Vec::new();
-                let granted = self.grant_all(&want, &mut returned)?;
+                self.create_session_of(new_session.as_ref());
+                let mut freed = Vec::new();
+                let grant = self.grant_all(&want, &mut freed)?;
                 // The owner may reacquire fewer permits than its lock delay had reserved. Waiters
                 // get the rest.
-                self.serve_lock_waiters(returned)?;
-                return Ok((want, Some(granted)));
+                self.serve_lock_waiters(freed)?;
+                return Ok((want, Some(grant)));
             }
+
             let deadline = self.check_wait(&want, params.wait)?;
-            let Some(cycle) = self.find_deadlock(&want) else {
-                self.create_session_of(create.as_ref());
-                self.wait(NewWaiter {
-                    on: want.items.iter().map(|(key, _)| key.clone()).collect(),
-                    rank: want.rank,
-                    session: want.session,
-                    owner: want.owner.clone(),
-                    deadline,
-                    target: WaitTarget::Lock(Box::new(want.options.clone())),
-                });
-                return Ok((want, None));
-            };
-            self.end_victim(&want, &cycle)?;
+            if let Some(cycle) = self.find_deadlock(&want) {
+                self.end_victim(&want, &cycle)?;
+                continue;
+            }
+
+            self.create_session_of(new_session.as_ref());
+            self.wait(NewWaiter {
+                on: want.items.iter().map(|(key, _)| key.clone()).collect(),
+                rank: want.rank,
+                session: want.session,
+                owner: want.owner.clone(),
+                deadline,
+                target: WaitTarget::Lock(Box::new(want.options.clone())),
+            });
+            return Ok((want, None));
         }
+
+        let (first_lock, _) = &want.items[0];
         let reason = "this wait would deadlock, and it closes too many cycles to break them all";
-        Err(refuse(RuleErrorCode::Deadlock, &want.items[0].0, reason).into())
+        Err(refuse(RuleErrorCode::Deadlock, first_lock, reason).into())
     }
 
     /// Rejects an acquire that specifies a different total number of permits than the lock has.
     /// While a lock has holders or waiters, only a resize can change that total.
     fn check_permits(&self, key: &ObjectKey, mode: HoldMode) -> Result<(), Rejection> {
-        let is = match self.m.locks.get(key) {
+        // Zero stands for a lock without permits. A free lock has the total of its first waiter.
+        let total = match self.m.locks.get(key) {
             Some(Lock::Plain(_)) => 0,
             Some(Lock::Wide(wide)) => wide.shape.permits,
             None => {
@@ -488,20 +527,24 @@ impl Commit<'_> {
                 }
             }
         };
-        if is == permits_of(mode) {
+        let requested = permits_of(mode);
+        if total == requested {
             return Ok(());
         }
+
         let name = text(key.name());
-        let reason = match (is, permits_of(mode)) {
+        let reason = match (total, requested) {
             (0, _) => format!("lock `{name}` is in use without permits"),
-            (is, 0) => format!(
-                "lock `{name}` is in use with {is} permits, so it cannot be taken as a whole"
+            (_, 0) => format!(
+                "lock `{name}` is in use with {total} permits, so it cannot be taken as a whole"
             ),
-            (is, asked) => format!("lock `{name}` is in use with {is} permits, not {asked}"),
+            _ => format!("lock `{name}` is in use with {total} permits, not {requested}"),
         };
-        let refusal = refuse(RuleErrorCode::Mismatch, key, reason).fact("permits", is);
-        let waiters = self.m.waits.len(key);
-        Err(refusal.fact("asked_permits", permits_of(mode)).fact("waiters", waiters).into())
+        let refusal = refuse(RuleErrorCode::Mismatch, key, reason)
+            .fact("permits", total)
+            .fact("asked_permits", requested)
+            .fact("waiters", self.m.waits.len(key));
+        Err(refusal.into())
     }
 
     /// Handles an owner that already holds a lock, or waits for it. A reentrant acquire gets the
@@ -510,29 +553,27 @@ impl Commit<'_> {
     fn handle_repeated_acquire(&mut self, want: &Acquire) -> Result<Option<Grant>, Rejection> {
         let owner = want.owner_key();
         for (key, mode) in &want.items {
+            let wants_permits = permits_of(*mode) > 0;
             if let Some((found, hold)) = self.held_by(key, want) {
                 if want.options.reentrant {
                     return self.reenter(key, *mode, found, hold, want).map(Some);
                 }
-                // An owner can acquire more permits of the same lock.
-                if permits_of(*mode) == 0 {
+                if !wants_permits {
                     return Err(Rejection::Deadlock {
                         name: key.name().into(),
                         holder: hold.holder,
                     });
                 }
             }
-            if permits_of(*mode) == 0 && self.m.waits.is_waiting(key, &owner) {
-                return Err(match self.m.locks.get(key).and_then(Lock::holder) {
-                    Some(holder) => {
-                        Rejection::Deadlock { name: key.name().into(), holder: holder.clone() }
-                    }
-                    None => refuse(
-                        RuleErrorCode::Deadlock,
-                        key,
-                        "this owner already waits for the lock",
-                    )
-                    .into(),
+
+            if !wants_permits && self.m.waits.is_waiting(key, &owner) {
+                let Some(holder) = self.m.locks.get(key).and_then(Lock::holder) else {
+                    let reason = "this owner already waits for the lock";
+                    return Err(refuse(RuleErrorCode::Deadlock, key, reason).into());
+                };
+                return Err(Rejection::Deadlock {
+                    name: key.name().into(),
+                    holder: holder.clone(),
                 });
             }
         }
@@ -557,6 +598,8 @@ impl Commit<'_> {
         }
     }
 
+    /// Grants an owner's hold to it once more, under the same token. The hold must already cover
+    /// the request, or the owner would wait for itself.
     fn reenter(
         &mut self,
         key: &ObjectKey,
@@ -565,17 +608,17 @@ impl Commit<'_> {
         hold: LockHold,
         want: &Acquire,
     ) -> Result<Grant, Rejection> {
-        let enough = match (hold.mode, mode) {
+        let is_covered = match (hold.mode, mode) {
             // Compare only the number of held permits, not the total (`of`), because the semaphore
             // may have been resized.
             (HoldMode::Permits(held), HoldMode::Permits(asked)) => held.count == asked.count,
-            (held, asked) => {
-                held == asked || (held == HoldMode::Exclusive && asked == HoldMode::Shared)
-            }
+            (HoldMode::Exclusive, HoldMode::Shared) => true,
+            (held, asked) => held == asked,
         };
-        if !enough || hold.holder.session != want.session {
+        if !is_covered || hold.holder.session != want.session {
             return Err(Rejection::Deadlock { name: key.name().into(), holder: hold.holder });
         }
+
         if hold.depth >= DEPTH_MAX {
             let reason = format!(
                 "the owner of lock `{}` has already acquired it {DEPTH_MAX} times",
@@ -583,11 +626,17 @@ impl Commit<'_> {
             );
             return Err(refuse(RuleErrorCode::Quota, key, reason).fact("limit", DEPTH_MAX).into());
         }
+
+        // Only the wide form of a lock can store a depth.
         let deeper = LockHold { depth: hold.depth + 1, ..hold };
-        let (token, depth, slots) = (deeper.holder.token, deeper.depth, vec![deeper.slots.clone()]);
+        let grant = Grant {
+            token: deeper.holder.token,
+            depth: deeper.depth,
+            slots: vec![deeper.slots.clone()],
+        };
         let at = self.widen(key, found, &deeper.holder);
         self.set_lock_hold(key, at, Some(deeper));
-        Ok(Grant { token, depth, slots })
+        Ok(grant)
     }
 
     /// Returns the key of a hold in the general lock form, `Lock::Wide`. A compact `Lock::Plain` is
@@ -605,44 +654,58 @@ impl Commit<'_> {
 
     /// Whether all locks can be granted now.
     fn may_take(&self, want: &Acquire) -> bool {
-        want.items.iter().all(|(key, mode)| {
-            let (fits, returns) = self.fits(key, *mode, want);
+        want.items.iter().all(|(key, mode)| match self.availability(key, *mode, want) {
+            Availability::Taken => false,
+            Availability::Free => !self.m.waits.has_waiter_ahead(key, want.rank),
             // During a lock delay the previous owner can reacquire the lock without queueing.
-            fits && (returns || !self.m.waits.has_waiter_ahead(key, want.rank))
+            Availability::Reacquirable => true,
         })
     }
 
-    /// Returns whether the current holds allow this new hold, and whether the owner is reacquiring
-    /// a hold that is in its lock delay.
-    fn fits(&self, key: &ObjectKey, mode: HoldMode, want: &Acquire) -> (bool, bool) {
+    fn fits(&self, key: &ObjectKey, mode: HoldMode, want: &Acquire) -> bool {
+        self.availability(key, mode, want) != Availability::Taken
+    }
+
+    /// Compares a new hold with the current holds of the lock. Waiters are not considered.
+    fn availability(&self, key: &ObjectKey, mode: HoldMode, want: &Acquire) -> Availability {
+        use Availability::{Free, Reacquirable, Taken};
+
         let wide = match self.m.locks.get(key) {
-            None => return (true, false),
-            Some(Lock::Plain(_)) => return (false, false),
+            None => return Free,
+            Some(Lock::Plain(_)) => return Taken,
             Some(Lock::Wide(wide)) => wide,
         };
         let owner = want.owner_key();
-        let yields = |hold: &LockHold| hold.is_reacquirable_by(&owner);
+        let is_own_delay = |hold: &LockHold| hold.is_reacquirable_by(&owner);
+
         match mode {
+            HoldMode::Exclusive if wide.holds.is_empty() => Free,
             // If other owners hold the lock, `all` usually stops at the first hold.
-            HoldMode::Exclusive => (wide.holds.values().all(yields), !wide.holds.is_empty()),
+            HoldMode::Exclusive if wide.holds.values().all(is_own_delay) => Reacquirable,
+            HoldMode::Exclusive => Taken,
+
+            HoldMode::Shared if wide.holds.len() as u64 >= self.m.limit(Limit::LockWaiters) => {
+                Taken
+            }
             HoldMode::Shared => {
                 // An exclusive hold is always the only hold, even if it has ended and is in its
                 // lock delay. So it is enough to check the first hold.
-                let first =
-                    wide.holds.values().next().filter(|hold| hold.mode == HoldMode::Exclusive);
-                if wide.holds.len() as u64 >= self.m.limit(Limit::LockWaiters) {
-                    return (false, false);
+                let first = wide.holds.values().next();
+                match first.filter(|hold| hold.mode == HoldMode::Exclusive) {
+                    None => Free,
+                    Some(writer) if is_own_delay(writer) => Reacquirable,
+                    Some(_) => Taken,
                 }
-                (first.is_none_or(yields), first.is_some_and(yields))
             }
+
             HoldMode::Permits(permits) => {
-                let wanted = u64::from(permits.count);
-                if wide.available_permits() >= wanted {
-                    return (true, false);
+                let missing = u64::from(permits.count).saturating_sub(wide.available_permits());
+                if missing == 0 {
+                    return Free;
                 }
-                let own = wide.of_owner(&owner).filter(|(_, hold)| yields(hold));
-                let kept: u64 = own.map(|(_, hold)| hold.slots.len() as u64).sum();
-                (wide.available_permits() + kept >= wanted, kept > 0)
+                let delayed = wide.of_owner(&owner).filter(|(_, hold)| is_own_delay(hold));
+                let reserved: u64 = delayed.map(|(_, hold)| hold.slots.len() as u64).sum();
+                if reserved >= missing { Reacquirable } else { Taken }
             }
         }
     }
@@ -667,24 +730,26 @@ impl Commit<'_> {
     /// The error for a caller that does not wait. It names the first lock that is not available.
     fn held_error(&self, want: &Acquire) -> Rejection {
         let blocked = want.items.iter().find(|(key, mode)| {
-            !self.fits(key, *mode, want).0 || self.m.waits.has_waiter_ahead(key, want.rank)
+            !self.fits(key, *mode, want) || self.m.waits.has_waiter_ahead(key, want.rank)
         });
-        let key = &blocked.unwrap_or(&want.items[0]).0;
+        let (key, _) = blocked.unwrap_or(&want.items[0]);
         let waiters = self.m.waits.len(key);
         if let Some(holder) = self.m.locks.get(key).and_then(Lock::holder) {
             return Rejection::Held { name: key.name().into(), holder: holder.clone(), waiters };
         }
+
+        // A lock without a holder is either promised to its waiters, or in a lock delay.
         let name = text(key.name());
-        let kept = self.m.locks.wide(key).and_then(WideLock::longest_delay);
-        let Some(kept) = kept else {
+        let Some(delay) = self.m.locks.wide(key).and_then(WideLock::longest_delay) else {
             let reason = format!("{waiters} wait for lock `{name}`");
             return refuse(RuleErrorCode::Held, key, reason).fact("waiters", waiters).into();
         };
-        let left = kept.until.0.saturating_sub(self.m.stamp.0);
+
+        let delay_ms = delay.until.0.saturating_sub(self.m.stamp.0);
         let reason =
-            format!("lock `{name}` is kept back for another {left} ms after its last holder");
+            format!("lock `{name}` is kept back for another {delay_ms} ms after its last holder");
         let refusal = refuse(RuleErrorCode::Held, key, reason).fact("waiters", waiters);
-        refusal.fact("delay_remaining_ms", left).retry_after(left).into()
+        refusal.fact("delay_remaining_ms", delay_ms).retry_after(delay_ms).into()
     }
 
     fn find_deadlock(&mut self, want: &Acquire) -> Option<Vec<CycleStep>> {
@@ -703,21 +768,25 @@ impl Commit<'_> {
 
     /// Breaks a cycle by ending one of its waits. Refuses the new wait if that is the one to end.
     fn end_victim(&mut self, want: &Acquire, cycle: &[CycleStep]) -> Result<(), Rejection> {
-        let newcomer = WaiterNumber::MAX;
-        let number = |step: &CycleStep| step.waiter.unwrap_or(newcomer);
+        // In a tie, the latest wait loses. The new wait has no number yet, and is the latest of
+        // all.
+        let arrival = |step: &CycleStep| step.waiter.unwrap_or(WaiterNumber::MAX);
         let victim = match want.options.on_deadlock {
             OnDeadlock::Newcomer => None,
-            OnDeadlock::LowestPriority => cycle.iter().max_by_key(|step| (step.rank, number(step))),
+            OnDeadlock::LowestPriority => {
+                cycle.iter().max_by_key(|step| (step.rank, arrival(step)))
+            }
             OnDeadlock::Youngest => {
                 // The time since which an owner has held or waited is stored in the previous step
                 // of the cycle.
                 let since = |n: usize| cycle[(n + cycle.len() - 1) % cycle.len()].since;
-                (0..cycle.len()).max_by_key(|n| (since(*n), number(&cycle[*n]))).map(|n| &cycle[n])
+                (0..cycle.len()).max_by_key(|n| (since(*n), arrival(&cycle[*n]))).map(|n| &cycle[n])
             }
         };
         let Some(CycleStep { lock, waiter: Some(number), .. }) = victim else {
             return Err(self.deadlock_error(&self.txn.principal, &cycle[0].lock, cycle));
         };
+
         let waiter = self.m.waits.get(*number).expect("the search has found this wait").clone();
         let refusal = self.deadlock_error(&waiter.principal, lock, cycle);
         self.waiter_event(LockEventKind::Deadlock, lock, &waiter);
@@ -761,7 +830,7 @@ impl Commit<'_> {
 
     /// Grants a lock in its compact form, `Lock::Plain`.
     fn grant(&mut self, key: &ObjectKey, want: &Acquire) -> Result<(), Rejection> {
-        self.record_grant(key, true)?;
+        self.record_grant(key, HoldMode::Exclusive)?;
         let holder = Holder {
             token: self.at,
             session: want.session,
@@ -842,20 +911,25 @@ impl Commit<'_> {
         want: &Acquire,
     ) -> Result<Vec<u32>, Rejection> {
         let permits = permits_of(mode);
-        self.record_grant(key, mode == HoldMode::Exclusive)?;
+        self.record_grant(key, mode)?;
         if self.m.locks.wide(key).is_none() {
             self.set_lock_shape(key, Some(LockShape { permits }));
         }
+
         let slots = match mode {
             HoldMode::Permits(permits) => self.free_slots(key, permits)?,
             HoldMode::Exclusive | HoldMode::Shared => Vec::new(),
         };
-        let (at, session) = (self.at, want.session);
+
+        // One commit may give a session several holds, so the key of a hold also numbers them.
+        let at = self.at;
+        let session = want.session;
         let wide = self.m.locks.wide(key).expect("the lock has a shape");
         let newest = wide.holds.last_key_value().map_or(Revision(0), |((token, ..), _)| *token);
         assert!(newest <= at, "token {at} of {key:?} is older than {newest}");
-        let same = wide.holds.range((at, session, 0)..=(at, session, u32::MAX)).next_back();
-        let nth = same.map_or(0, |((.., nth), _)| nth + 1);
+        let previous = wide.holds.range((at, session, 0)..=(at, session, u32::MAX)).next_back();
+        let nth = previous.map_or(0, |((.., nth), _)| nth + 1);
+
         let hold = LockHold {
             holder: Holder { token: at, session, owner: want.owner.clone(), since: self.m.stamp },
             mode,
@@ -867,6 +941,7 @@ impl Commit<'_> {
             rank: want.rank,
             published: published(&want.options.value, at),
         };
+
         self.lock_event(key, LockEvent::of(LockEventKind::Granted, &hold.holder, self.m.stamp));
         self.set_lock_hold(key, (at, session, nth), Some(hold));
         self.touched.insert(key.clone());
@@ -901,12 +976,12 @@ impl Commit<'_> {
     ) -> Result<bool, Rejection> {
         let key = lock_key(self.txn.namespace, name.as_bytes());
         let lock = self.m.locks.get(&key);
-        let Some((lock, found)) =
-            lock.and_then(|lock| Some((lock, lock.find(token, session, None)?)))
-        else {
+        let found = lock.and_then(|lock| lock.find(token, session, None));
+        let (Some(lock), Some(found)) = (lock, found) else {
             return Err(fenced(name.as_bytes(), token, lock));
         };
         let should_yield = self.m.should_yield(&key);
+
         let hold = match (lock, found) {
             (Lock::Plain(plain), _) => plain.hold(),
             (_, HoldLocation::Wide(at)) => self.m.locks.hold(&key, at).clone(),
@@ -917,8 +992,10 @@ impl Commit<'_> {
             "name",
             "only an exclusive holder can publish a value",
         )?;
+
         // Publishing the same value again changes nothing.
-        if hold.published.as_ref().map_or(&[][..], |it| &it.value) != value {
+        let old_value = hold.published.as_ref().map_or(&[][..], |published| &published.value);
+        if old_value != value {
             let at = self.widen(&key, found, &hold.holder);
             self.set_lock_hold(
                 &key,
@@ -936,7 +1013,7 @@ impl Commit<'_> {
         let mut keys = vec![key.clone()];
         let chosen = next.and_then(|next| Some((next, self.m.waits.get(next)?.acquire()?)));
         if let Some((number, want)) = chosen
-            && want.items.iter().all(|(key, mode)| self.fits(key, *mode, &want).0)
+            && want.items.iter().all(|(key, mode)| self.fits(key, *mode, &want))
         {
             self.grant_wait(number, &want)?;
             keys.extend(want.items.into_iter().map(|(key, _)| key));
@@ -951,9 +1028,10 @@ impl Commit<'_> {
         // The calling function serves the queues afterwards anyway, so the list of reclaimed locks
         // is not needed.
         let granted = self.grant_all(want, &mut Vec::new())?;
-        let reply = match want.options.many {
-            true => CallReply::LockAcquireMany(self.multi_lock_reply(want, granted, waited_ms)?),
-            false => CallReply::LockAcquire(self.single_lock_reply(want, granted, waited_ms)?),
+        let reply = if want.options.many {
+            CallReply::LockAcquireMany(self.multi_lock_reply(want, granted, waited_ms)?)
+        } else {
+            CallReply::LockAcquire(self.single_lock_reply(want, granted, waited_ms)?)
         };
         self.end_wait(number, Ok(reply.into()));
         Ok(())
@@ -991,7 +1069,7 @@ impl Commit<'_> {
     /// granted.
     fn is_next(&self, number: WaiterNumber, want: &Acquire) -> bool {
         want.items.iter().all(|(key, mode)| {
-            self.m.waits.head(key) == Some(number) && self.fits(key, *mode, want).0
+            self.m.waits.head(key) == Some(number) && self.fits(key, *mode, want)
         })
     }
 
@@ -1019,23 +1097,23 @@ impl Commit<'_> {
     ) -> Result<u32, Rejection> {
         let key = lock_key(self.txn.namespace, name);
         let next = to.and_then(|to| self.waits_in(&key, to, None).first().copied());
+
         let lock = self.m.locks.get(&key);
-        match lock.and_then(|lock| lock.find(token, session, owner)) {
-            None => {
-                let again =
-                    self.m.sessions.get(session).is_some_and(|s| s.has_released(&key, token));
-                return if again { Ok(0) } else { Err(fenced(name, token, lock)) };
-            }
-            Some(_) if to.is_some() && next.is_none() => {
-                let reason = format!(
-                    "session {} does not wait for lock `{}`",
-                    to.unwrap_or_default(),
-                    text(name)
-                );
-                return Err(refuse(RuleErrorCode::NotFound, &key, reason).into());
-            }
-            Some(HoldLocation::Plain) => self.free(&key, LockEventKind::Released, "", next)?,
-            Some(HoldLocation::Wide(at)) => {
+        let Some(found) = lock.and_then(|lock| lock.find(token, session, owner)) else {
+            let holder = self.m.sessions.get(session);
+            let is_repeat = holder.is_some_and(|holder| holder.has_released(&key, token));
+            return if is_repeat { Ok(0) } else { Err(fenced(name, token, lock)) };
+        };
+        if let Some(to) = to
+            && next.is_none()
+        {
+            let reason = format!("session {to} does not wait for lock `{}`", text(name));
+            return Err(refuse(RuleErrorCode::NotFound, &key, reason).into());
+        }
+
+        match found {
+            HoldLocation::Plain => self.free(&key, LockEventKind::Released, "", next)?,
+            HoldLocation::Wide(at) => {
                 let hold = self.m.locks.hold(&key, at).clone();
                 if hold.depth > 1 {
                     let depth = hold.depth - 1;
@@ -1046,6 +1124,8 @@ impl Commit<'_> {
                 self.grant_next(&key, next)?;
             }
         }
+
+        // The session remembers the release, so that a retry succeeds instead of being fenced.
         if let Some(mut holder) = self.m.sessions.get(session).cloned() {
             holder.remember_release(key, token);
             self.set_session(session, Some(holder));
@@ -1062,10 +1142,14 @@ impl Commit<'_> {
         next: Option<WaiterNumber>,
     ) -> Result<(), Rejection> {
         let Some(Lock::Plain(plain)) = self.m.locks.get(key) else { return Ok(()) };
-        let (event, before) = (LockEvent::of(kind, &plain.holder, self.m.stamp), plain.record(key));
+        let event = LockEvent::of(kind, &plain.holder, self.m.stamp);
+        let before = plain.record(key);
+
         self.lock_event(key, LockEvent { detail: detail.into(), ..event });
         self.set_lock(key, None);
         self.grant_next(key, next)?;
+
+        // Watchers get one change: from the old holder to the new one, or to none.
         match self.m.locks.get(key) {
             None => {
                 let record = tombstone(key.as_bytes(), self.at, self.next_index());
@@ -1188,49 +1272,53 @@ impl Commit<'_> {
     /// Force-releases the holds with the given token, or only those of one session. Returns how
     /// many there were.
     fn force_release(&mut self, force: &v1::LockForceReleaseRequest) -> Result<u32, Rejection> {
-        let (token, session) = (Revision(force.expected_token), force.session.map(SessionId));
+        let token = Revision(force.expected_token);
+        let session = force.session.map(SessionId);
         let key = lock_key(self.txn.namespace, force.name.as_bytes());
         let detail: Box<str> = match &*self.txn.principal {
             "" => force.reason.as_str().into(),
             principal => [principal, texts::BEFORE_REASON, &force.reason].concat().into(),
         };
-        let is_meant =
-            |it: &Holder| it.token == token && session.is_none_or(|session| it.session == session);
+
+        let is_target = |holder: &Holder| {
+            holder.token == token && session.is_none_or(|session| holder.session == session)
+        };
         let lock = self.m.locks.get(&key);
-        match lock {
-            Some(Lock::Plain(plain)) if is_meant(&plain.holder) => {
+        let holds: Vec<(HoldKey, bool)> = match lock {
+            Some(Lock::Plain(plain)) if is_target(&plain.holder) => {
                 self.free(&key, LockEventKind::ForceReleased, &detail, None)?;
                 return Ok(1);
             }
             Some(Lock::Wide(wide)) => {
-                let found = wide.holds.iter().filter(|(_, hold)| is_meant(&hold.holder));
-                let found: Vec<(HoldKey, bool)> =
-                    found.map(|(at, hold)| (*at, hold.is_live())).collect();
-                if !found.is_empty() {
-                    for (at, is_live) in &found {
-                        let end = if *is_live { Self::drop_hold } else { Self::end_delay };
-                        end(self, &key, *at, LockEventKind::ForceReleased, &detail);
-                    }
-                    self.serve_lock_waiters([key])?;
-                    return Ok(found.len() as u32);
-                }
+                let targets = wide.holds.iter().filter(|(_, hold)| is_target(&hold.holder));
+                targets.map(|(at, hold)| (*at, hold.is_live())).collect()
             }
-            _ => {}
+            _ => Vec::new(),
+        };
+        if holds.is_empty() {
+            return Err(fenced(force.name.as_bytes(), token, lock));
         }
-        Err(fenced(force.name.as_bytes(), token, lock))
+
+        // A hold that has already ended only has its lock delay left to lose.
+        for &(at, is_live) in &holds {
+            if is_live {
+                self.drop_hold(&key, at, LockEventKind::ForceReleased, &detail);
+            } else {
+                self.end_delay(&key, at, LockEventKind::ForceReleased, &detail);
+            }
+        }
+        self.serve_lock_waiters([key])?;
+        Ok(holds.len() as u32)
     }
 
+    /// Changes the number of permits of a lock that is in use, and returns the old number.
     fn resize(&mut self, resize: &v1::LockResizeRequest) -> Result<u32, Rejection> {
         let key = lock_key(self.txn.namespace, resize.name.as_bytes());
         let shape = match self.m.locks.get(&key) {
             Some(Lock::Wide(wide)) if wide.shape.permits > 0 => wide.shape,
             Some(_) => {
-                return Err(refuse(
-                    RuleErrorCode::Mismatch,
-                    &key,
-                    "this lock is in use without permits",
-                )
-                .into());
+                let reason = "this lock is in use without permits";
+                return Err(refuse(RuleErrorCode::Mismatch, &key, reason).into());
             }
             None => {
                 let name = text(key.name());
@@ -1242,6 +1330,7 @@ impl Commit<'_> {
         if shape.permits == resize.of {
             return Ok(shape.permits);
         }
+
         self.set_lock_shape(&key, Some(LockShape { permits: resize.of }));
         let now = self.m.stamp;
         let no_one =
@@ -1253,16 +1342,21 @@ impl Commit<'_> {
             LockEvent { detail, ..LockEvent::of(LockEventKind::Resized, &no_one, now) },
         );
         self.touched.insert(key.clone());
-        let mut left = self.refuse_too_large(&key, resize.of);
-        left.push(key);
-        self.serve_lock_waiters(left)?;
+
+        // Waiters that want more than the new total could never be served. Others may fit now.
+        let mut queues = self.refuse_too_large(&key, resize.of);
+        queues.push(key);
+        self.serve_lock_waiters(queues)?;
         Ok(shape.permits)
     }
 
     /// Ends waits for more permits than the lock has now. Returns all locks that they waited for.
     fn refuse_too_large(&mut self, key: &ObjectKey, permits: u32) -> Vec<ObjectKey> {
         let mut left = Vec::new();
-        let asks_more = |waiter: &Waiter| matches!(waiter.mode_of(key), Some(HoldMode::Permits(p)) if p.count > permits);
+        let asks_more = |waiter: &Waiter| match waiter.mode_of(key) {
+            Some(HoldMode::Permits(wanted)) => wanted.count > permits,
+            _ => false,
+        };
         let all = self
             .meter
             .scan(self.m.waits.queue(key))

@@ -24,44 +24,73 @@ impl Read for v1::LockGetRequest {
         check_name("name", &self.name)?;
         let waiters_max = limit_of("waiters_limit", self.waiters_limit, WAITERS_DEFAULT)?;
         let events_max = self.events_limit.map_or(usize::MAX, |limit| limit as usize);
+
         let name = self.name.as_bytes();
-        let lock = view
-            .machine
-            .lock_with_max_waiters(view.namespace, name, waiters_max)
-            .map(|info| lock_message(view, &info));
+        let mut lock = match view.machine.lock_with_max_waiters(view.namespace, name, waiters_max) {
+            Some(info) => lock_message(view, &info),
+            None => v1::Lock { name: self.name.clone(), ..Default::default() },
+        };
+
         let events = view.machine.lock_events(view.namespace, name);
-        let newest = events.len().saturating_sub(events_max);
-        let events =
-            events[newest..].iter().map(|event| event_message(view.now(), event)).collect();
-        let free = || v1::Lock { name: self.name.clone(), ..Default::default() };
-        let lock = v1::Lock { events, ..lock.unwrap_or_else(free) };
+        let newest = &events[events.len().saturating_sub(events_max)..];
+        lock.events = newest.iter().map(|event| event_message(view.now(), event)).collect();
         Ok(v1::LockGetReply { lock: Some(lock), ..Default::default() })
     }
 }
 
+/// The locks with this name that the caller may see: at most one for each protocol.
+fn locks_named(view: &QueryContext<'_>, name: &str) -> Vec<v1::Lock> {
+    let mut locks = Vec::new();
+    let native =
+        view.machine.lock_with_max_waiters(view.namespace, name.as_bytes(), WAITERS_DEFAULT);
+    if let Some(info) = native
+        && view.caller().sees(Kind::Locks, &info.name)
+    {
+        locks.push(lock_message(view, &info));
+    }
+
+    for protocol in recipes::PROTOCOLS {
+        locks.extend(recipes::get(view, protocol, name, WAITERS_DEFAULT));
+    }
+    locks
+}
+
+/// The native locks that a list selects and the caller may see, in the order of their names.
+fn native_locks<'a>(view: &'a QueryContext<'a>, request: &'a v1::LockListRequest) -> LockList<'a> {
+    let machine = view.machine;
+    let prefix = request.prefix.as_bytes();
+    let after = start_after(request.after.as_bytes());
+
+    // Locks with waiters are found through the wait queues, without a scan of all locks.
+    let keys: Box<dyn Iterator<Item = &ObjectKey>> = if request.waited {
+        let walk =
+            move |from: Bound<&[u8]>| machine.waits.waited_for(view.namespace, LOCKS, prefix, from);
+        Box::new(view.caller().visible(Kind::Locks, after, walk, |key| key.name()))
+    } else {
+        let walk = move |from: Bound<&[u8]>| machine.locks.list(view.namespace, prefix, from);
+        Box::new(view.caller().visible(Kind::Locks, after, walk, |key| key.name()))
+    };
+
+    Box::new(keys.map(move |key| {
+        let lock = machine.lock_info(key, 0).map(|info| lock_message(view, &info));
+        (text(key.name()), lock)
+    }))
+}
+
 impl Read for v1::LockListRequest {
+    /// Lists the locks with one name, those with recent events, or the current ones.
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::LockListReply, RuleError> {
-        let (machine, prefix, caller) = (view.machine, self.prefix.as_bytes(), view.caller());
         if !self.name.is_empty() {
-            let is_alone = prefix.is_empty() && !self.waited && self.history_ms == 0;
+            let is_alone = self.prefix.is_empty() && !self.waited && self.history_ms == 0;
             ensure(
                 is_alone,
                 "name",
                 "`name` cannot be used with `prefix`, `waited` or `history_ms`",
             )?;
-            let native = machine.lock_with_max_waiters(
-                view.namespace,
-                self.name.as_bytes(),
-                WAITERS_DEFAULT,
-            );
-            let native = native
-                .filter(|info| caller.sees(Kind::Locks, &info.name))
-                .map(|info| lock_message(view, &info));
-            let others = recipes::PROTOCOLS
-                .map(|protocol| recipes::get(view, protocol, &self.name, WAITERS_DEFAULT));
-            let locks = [native].into_iter().chain(others).flatten().collect();
+            let locks = locks_named(view, &self.name);
             return Ok(v1::LockListReply { locks, ..Default::default() });
         }
+
         if self.history_ms > 0 {
             ensure(!self.waited, "history_ms", "use `history_ms` or `waited`, not both")?;
             let with_events = |name, all| history(view.now(), name, all, self.history_ms);
@@ -69,23 +98,12 @@ impl Read for v1::LockListRequest {
                 view.list::<LockEvents, _>((&self.prefix, &self.after, self.limit), with_events)?;
             return Ok(v1::LockListReply { locks, next, ..Default::default() });
         }
-        let after = start_after(self.after.as_bytes());
-        let native: Box<dyn Iterator<Item = &ObjectKey>> = if self.waited {
-            let walk =
-                |from: Bound<&[u8]>| machine.waits.waited_for(view.namespace, LOCKS, prefix, from);
-            Box::new(caller.visible(Kind::Locks, after, walk, |key| key.name()))
-        } else {
-            let walk = |from: Bound<&[u8]>| machine.locks.list(view.namespace, prefix, from);
-            Box::new(caller.visible(Kind::Locks, after, walk, |key| key.name()))
-        };
-        let native = native.map(|key| {
-            (text(key.name()), machine.lock_info(key, 0).map(|info| lock_message(view, &info)))
-        });
-        let mut lists: Vec<LockList<'_>> = vec![Box::new(native)];
-        lists.extend(
-            recipes::PROTOCOLS
-                .map(|protocol| Box::new(recipes::list(view, protocol, self)) as LockList<'_>),
-        );
+
+        // Each protocol has its own sorted list. A page is cut from the merged lists.
+        let mut lists = vec![native_locks(view, self)];
+        for protocol in recipes::PROTOCOLS {
+            lists.push(Box::new(recipes::list(view, protocol, self)));
+        }
         let (groups, next) = page(merge(lists), page_limit(self.limit)?);
         let locks = groups.into_iter().flat_map(|group| group.locks).collect();
         Ok(v1::LockListReply { locks, next, ..Default::default() })
@@ -120,13 +138,14 @@ impl Machine {
         if lock.is_none() && waiter_count == 0 {
             return None;
         }
-        let waiters = self.waits.queue(key).take(waiters_max).map(|(_, w)| WaiterInfo {
-            session: w.session,
-            owner: w.owner.clone(),
-            since: w.since,
-            deadline: w.deadline,
-            mode: w.mode_of(key).unwrap_or(HoldMode::Exclusive),
-            priority: w.rank.saturating_neg(),
+
+        let waiters = self.waits.queue(key).take(waiters_max).map(|(_, waiter)| WaiterInfo {
+            session: waiter.session,
+            owner: waiter.owner.clone(),
+            since: waiter.since,
+            deadline: waiter.deadline,
+            mode: waiter.mode_of(key).unwrap_or(HoldMode::Exclusive),
+            priority: waiter.rank.saturating_neg(),
         });
         let mut info = LockInfo {
             name: key.name().into(),
@@ -139,6 +158,7 @@ impl Machine {
             waiters: waiters.collect(),
             waiter_count,
         };
+
         match lock {
             None => {}
             Some(Lock::Plain(plain)) => {
@@ -166,6 +186,7 @@ fn history(now: LogTime, name: String, all: &LockEvents, span_ms: u64) -> Option
     (!events.is_empty()).then(|| v1::Lock { name, events, ..Default::default() })
 }
 
+/// A lock as the API shows it, without its events.
 fn lock_message(view: &QueryContext<'_>, info: &LockInfo) -> v1::Lock {
     let mode = match info.permits {
         0 => info.holds.first().map_or(v1::LockMode::Exclusive, |hold| mode(hold.mode)),
@@ -173,6 +194,7 @@ fn lock_message(view: &QueryContext<'_>, info: &LockInfo) -> v1::Lock {
     };
     let key = lock_key(view.namespace, &info.name);
     let since = view.machine.waits.since(&key);
+
     v1::Lock {
         name: text(&info.name),
         mode: mode.into(),
@@ -194,11 +216,14 @@ fn lock_message(view: &QueryContext<'_>, info: &LockInfo) -> v1::Lock {
     }
 }
 
+/// A hold as the API shows it, with the description of its session.
 fn holder_message(view: &QueryContext<'_>, hold: &HoldInfo) -> v1::LockHolder {
-    let (now, holder) = (view.now().0, &hold.holder);
+    let now = view.now().0;
+    let holder = &hold.holder;
     let (session_name, metadata) = session_description(view, holder.session);
     let (value, value_bytes) =
         text_or_bytes(hold.published.as_ref().map_or(&[], |published| &published.value));
+
     v1::LockHolder {
         token: holder.token.0,
         session: holder.session.0,
@@ -267,13 +292,17 @@ fn event_message(now: LogTime, event: &LockEvent) -> v1::LockEvent {
         LockEventKind::DelayOver => "delay-over",
         LockEventKind::Resized => "resized",
     };
-    let actor = event
-        .actor
-        .iter()
-        .flat_map(|it| [("host", &it.host), ("command", &it.command), ("user", &it.user)]);
-    let known = actor.filter(|(_, text)| !text.is_empty());
+
+    let actor = event.actor.iter().flat_map(|actor| {
+        [("host", &actor.host), ("command", &actor.command), ("user", &actor.user)]
+    });
+    let metadata = actor
+        .filter(|(_, text)| !text.is_empty())
+        .map(|(name, text)| (name.to_owned(), text.to_string()))
+        .collect();
+
     v1::LockEvent {
-        metadata: known.map(|(name, text)| (name.to_owned(), text.to_string())).collect(),
+        metadata,
         kind: kind.to_owned(),
         ago_ms: now.0.saturating_sub(event.at.0),
         unix_ms: event.wall.0,

@@ -40,21 +40,23 @@ pub(super) fn list<'a>(
         index.list((protocol, view.namespace), request.prefix.as_bytes(), from)
     };
     let after = start_after(request.after.as_bytes());
+    let visible =
+        view.caller().visible(permission_kind(protocol), after, walk, |(prefix, _)| prefix);
+
     let mut ancestors = AncestorCheck::default();
-    view.caller().visible(permission_kind(protocol), after, walk, |(prefix, _)| prefix).map(
-        move |(prefix, lock)| {
-            let cursor = text(prefix);
-            if protocol == LockProtocol::Zookeeper
-                && let Some(protected) = ancestors.first_protected(view, &cursor)
-            {
-                // A page may end here, so the cursor must not reveal a name below the protected
-                // znode.
-                return (format!("{}/{}", protected.trim_end_matches('/'), char::MAX), None);
-            }
-            let is_wanted = !request.waited || lock.waiter_count() > 0;
-            (cursor, is_wanted.then(|| to_message(view, protocol, prefix, lock, 0)).flatten())
-        },
-    )
+    visible.map(move |(prefix, lock)| {
+        let cursor = text(prefix);
+        if protocol == LockProtocol::Zookeeper
+            && let Some(protected) = ancestors.first_protected(view, &cursor)
+        {
+            // A page may end here, so the cursor must not reveal a name below the protected znode.
+            return (format!("{}/{}", protected.trim_end_matches('/'), char::MAX), None);
+        }
+        if request.waited && lock.waiter_count() == 0 {
+            return (cursor, None);
+        }
+        (cursor, to_message(view, protocol, prefix, lock, 0))
+    })
 }
 
 /// The lock of this name, with at most `waiters_max` waiters.
@@ -79,7 +81,7 @@ pub(super) fn get(
     to_message(view, protocol, prefix.as_bytes(), lock, waiters_max)
 }
 
-/// `None` if the caller lacks the permission to see the lock.
+/// A lock of another protocol as the API shows it. `None` if the caller may not see it.
 fn to_message(
     view: &QueryContext<'_>,
     protocol: LockProtocol,
@@ -87,78 +89,84 @@ fn to_message(
     lock: &RecipeLock,
     waiters_max: usize,
 ) -> Option<v1::Lock> {
+    // Consul's lock is one key. The others are all names below a prefix, which ends with a slash.
     let (name, objects) = match protocol {
         LockProtocol::Consul => (text(prefix), NameSet::One(prefix)),
         _ => (text(&prefix[..prefix.len() - 1]), NameSet::Prefix(prefix)),
     };
     view.caller().without_counting().may(permission_kind(protocol), Verb::Read, objects).ok()?;
-    let (holder_count, now) = (lock.holder_count(), view.now().0);
+
+    // The contenders are in the order of their turns, so the holders come first.
+    let holder_count = lock.holder_count();
     let details = |contender| Details::of(view, protocol, prefix, contender);
-    let holder = |contender| {
-        let Details { name, token, age_ms, value, session_name, metadata } = details(contender);
-        let (value, value_bytes) =
-            text_or_bytes(if value.len() <= VALUE_MAX { value } else { &[] });
-        let since_grant = lock.granted().map_or(u64::MAX, |granted| now.saturating_sub(granted.0));
-        v1::LockHolder {
-            token: token.0,
-            session: contender.session.0,
-            session_token: view
-                .machine
-                .sessions
-                .get(contender.session)
-                .map_or(0, |session| session.attrs.token),
-            owner_id: name,
-            // A reader may have joined after the first holder got the lock.
-            held_ms: if contender.is_shared || lock.granted().is_none() {
-                age_ms.min(since_grant)
-            } else {
-                since_grant
-            },
-            remaining_ms: (view.remaining_ms)(contender.session),
-            session_name,
-            metadata,
-            mode: mode(contender).into(),
-            depth: 1,
-            value,
-            value_bytes,
-            ..Default::default()
-        }
-    };
-    let waiter = |(contender, position)| {
-        let Details { name, age_ms, session_name, metadata, .. } = details(contender);
-        v1::LockWaiter {
-            position,
-            session: contender.session.0,
-            owner_id: name,
-            waited_ms: age_ms,
-            session_name,
-            metadata,
-            mode: mode(contender).into(),
-            ..Default::default()
-        }
-    };
-    let waiters = || {
-        lock.contenders
-            .iter()
-            .take(if lock.waiter_count() > 0 { usize::MAX } else { 0 })
-            .skip(holder_count)
-    };
+    let holders = lock
+        .contenders
+        .iter()
+        .take(holder_count.min(LISTED_HOLDS_MAX))
+        .map(|contender| holder_message(view, lock, contender, details(contender)));
+    let waiting = || lock.contenders.iter().skip(holder_count).take(lock.waiter_count());
+    let waiters = waiting().zip(1..).take(waiters_max).map(|(contender, position)| {
+        v1::LockWaiter { position, ..waiter_message(contender, details(contender)) }
+    });
+
     Some(v1::Lock {
         name,
         protocol: protocol.into(),
         mode: mode(lock.contenders.first()?).into(),
-        holders: lock
-            .contenders
-            .iter()
-            .take(holder_count.min(LISTED_HOLDS_MAX))
-            .map(holder)
-            .collect(),
+        holders: holders.collect(),
         holder_count: holder_count as u64,
-        waiters: waiters().zip(1..).take(waiters_max).map(waiter).collect(),
+        waiters: waiters.collect(),
         waiter_count: lock.waiter_count() as u64,
-        waited_ms: waiters().next().map_or(0, |first| details(first).age_ms),
+        waited_ms: waiting().next().map_or(0, |first| details(first).age_ms),
         ..Default::default()
     })
+}
+
+fn holder_message(
+    view: &QueryContext<'_>,
+    lock: &RecipeLock,
+    contender: &Contender,
+    details: Details<'_>,
+) -> v1::LockHolder {
+    let Details { name, token, age_ms, value, session_name, metadata } = details;
+    let (value, value_bytes) = text_or_bytes(if value.len() <= VALUE_MAX { value } else { &[] });
+    let session = view.machine.sessions.get(contender.session);
+
+    let since_grant_ms = lock.granted().map(|granted| view.now().0.saturating_sub(granted.0));
+    let held_ms = match since_grant_ms {
+        // A reader may have joined after the first holder got the lock.
+        Some(ms) if contender.is_shared => ms.min(age_ms),
+        Some(ms) => ms,
+        None => age_ms,
+    };
+
+    v1::LockHolder {
+        token: token.0,
+        session: contender.session.0,
+        session_token: session.map_or(0, |session| session.attrs.token),
+        owner_id: name,
+        held_ms,
+        remaining_ms: (view.remaining_ms)(contender.session),
+        session_name,
+        metadata,
+        mode: mode(contender).into(),
+        depth: 1,
+        value,
+        value_bytes,
+        ..Default::default()
+    }
+}
+
+fn waiter_message(contender: &Contender, details: Details<'_>) -> v1::LockWaiter {
+    v1::LockWaiter {
+        session: contender.session.0,
+        owner_id: details.name,
+        waited_ms: details.age_ms,
+        session_name: details.session_name,
+        metadata: details.metadata,
+        mode: mode(contender).into(),
+        ..Default::default()
+    }
 }
 
 fn mode(contender: &Contender) -> v1::LockMode {
@@ -178,13 +186,16 @@ struct Details<'a> {
 }
 
 impl<'a> Details<'a> {
+    /// Reads the key or znode that stands for a contender, and its session.
     fn of(
         view: &QueryContext<'a>,
         protocol: LockProtocol,
         prefix: &[u8],
         contender: &Contender,
     ) -> Self {
-        let (machine, name) = (view.machine, text(prefix) + &contender.suffix);
+        let machine = view.machine;
+        let name = text(prefix) + &contender.suffix;
+
         let (token, created, value) = match protocol {
             LockProtocol::Zookeeper => {
                 let node = machine.object::<Znode>(view.namespace, name.as_bytes());
@@ -195,26 +206,24 @@ impl<'a> Details<'a> {
             }
             LockProtocol::Consul => {
                 let pair = machine.object::<ConsulKey>(view.namespace, name.as_bytes());
-                (
-                    pair.map_or(Revision(0), |pair| pair.modified),
-                    None,
-                    pair.map(|pair| &*pair.value),
-                )
+                let token = pair.map_or(Revision(0), |pair| pair.modified);
+                (token, None, pair.map(|pair| &*pair.value))
             }
             _ => {
                 let record = machine.get(&Key::new(Space::Keys, view.namespace, name.as_bytes()));
-                (
-                    contender.created,
-                    machine.time_of(contender.created),
-                    record.map(|record| record.value()),
-                )
+                let created = machine.time_of(contender.created);
+                (contender.created, created, record.map(|record| record.value()))
             }
         };
+
+        // The time of creation is from a wall clock, if it is known at all. The session's age is a
+        // reliable upper bound.
         let session = machine.sessions.get(contender.session);
         let session_age =
             session.map_or(0, |session| view.now().0.saturating_sub(session.attrs.created.0));
         let age_ms = created
             .map_or(session_age, |created| view.wall.0.saturating_sub(created.0).min(session_age));
+
         let (session_name, metadata) = session_description(view, contender.session);
         Self { name, token, age_ms, value: value.unwrap_or_default(), session_name, metadata }
     }

@@ -14,6 +14,7 @@ use crate::entry::texts;
 use crate::rules::calls::Rule;
 use crate::rules::queues::finish::{JobOutcome, move_reply, truncate};
 use crate::rules::queues::job::{DELAY_MAX_MS, after_job, check_queue_name, job_id, state_index};
+use crate::rules::queues::ordering::Placement;
 use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::queue_settings::KEY_MAX;
@@ -43,8 +44,10 @@ impl Rule for v1::JobCancelRequest {
         let mut job = found.ok_or_else(|| RuleError::not_found("job", &self.id))?;
         let key = commit.queue_of(&job);
         let attempt = job.attempt;
+
         let state = match &job.state {
             JobState::Done(_) | JobState::Cancelled(_) => job.state.index(),
+            // A running job is only marked. Its worker learns of that with its next heartbeat.
             JobState::Leased(lease) if !self.force => {
                 job.state =
                     JobState::Leased(Arc::new(JobLease { cancel: true, ..(**lease).clone() }));
@@ -68,6 +71,33 @@ impl Rule for v1::JobCancelRequest {
 }
 
 // ---- Dead letters ----
+
+/// What a redrive has done so far.
+#[derive(Default)]
+struct RedriveTally {
+    count: u64,
+    skipped: u64,
+    /// The groups in which a job may have become ready.
+    groups: BTreeSet<Arc<str>>,
+    /// The first job that had the merge key of a dead one.
+    key_holder: Option<JobId>,
+    /// The first error of a full queue or quota.
+    full: Option<RuleError>,
+}
+
+impl RedriveTally {
+    fn skip(&mut self, error: RedriveError) {
+        self.skipped += 1;
+        match error {
+            RedriveError::DuplicateOf(other) => {
+                self.key_holder.get_or_insert(other);
+            }
+            RedriveError::Full(reason) => {
+                self.full.get_or_insert(reason);
+            }
+        }
+    }
+}
 
 impl Rule for v1::RedriveRequest {
     fn check(&self) -> Result<(), RuleError> {
@@ -96,49 +126,53 @@ impl Rule for v1::RedriveRequest {
         COST
     }
 
+    /// Enqueues dead jobs again, or shortens the backoff of failed ones.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::SweepReply, Rejection> {
         let (from, number) = commit.existing_queue(&self.queue)?;
         let to = if self.to.is_empty() { from.clone() } else { commit.queue_for(&self.to) };
         let (ids, next) = commit.jobs_to_redrive(number, self)?;
-        let (mut count, mut skipped, mut groups) = (0, 0, BTreeSet::new());
-        let (mut key_holder, mut full) = (None, None);
+
+        let mut tally = RedriveTally::default();
         for id in ids {
-            let Some(job) = commit.object::<Job>(&id.key(from.namespace())).cloned() else {
-                continue;
-            };
-            let group = job.group().cloned();
-            let index = self.before.saturating_add(count);
-            let delay_ms =
-                index.saturating_mul(1_000).checked_div(self.rate()).unwrap_or(0).min(DELAY_MAX_MS);
+            let job_key = id.key(from.namespace());
+            let Some(job) = commit.object::<Job>(&job_key).cloned() else { continue };
+
+            // With a rate, the jobs are spread out, behind those that earlier calls have moved.
+            let position = self.before.saturating_add(tally.count);
+            let delay_ms = position.saturating_mul(1_000).checked_div(self.rate()).unwrap_or(0);
+            let delay_ms = delay_ms.min(DELAY_MAX_MS);
+
             if let JobState::Backoff(until) = job.state {
                 let state = JobState::Backoff(until.min(commit.m.age().plus(delay_ms)));
-                commit.put_object(&id.key(from.namespace()), Job { state, ..job });
-                count += 1;
+                commit.put_object(&job_key, Job { state, ..job });
+                tally.count += 1;
                 continue;
             }
+
+            let group = job.group().cloned();
             match commit.redrive_job(&to, id, job, delay_ms) {
                 Ok(()) => {
-                    count += 1;
-                    groups.extend(group);
+                    tally.count += 1;
+                    tally.groups.extend(group);
                 }
-                Err(left) => {
-                    skipped += 1;
-                    match left {
-                        RedriveError::DuplicateOf(other) => key_holder = key_holder.or(Some(other)),
-                        RedriveError::Full(reason) => full = full.or(Some(reason)),
-                    }
-                }
+                Err(error) => tally.skip(error),
             }
         }
-        if let Some(reason) = full.filter(|_| count == 0 && self.before == 0) {
-            return Err(reason.into());
+
+        // A full queue is only an error if not a single job has moved.
+        if let Some(full) = tally.full
+            && tally.count == 0
+            && self.before == 0
+        {
+            return Err(full.into());
         }
+
         if from != to {
-            commit.serve_groups(&from, groups.iter());
+            commit.serve_groups(&from, tally.groups.iter());
         }
-        commit.serve_groups(&to, groups.iter());
-        let key_holder = key_holder.map_or_else(String::new, |id: JobId| id.to_string());
-        Ok(v1::SweepReply { key_holder, ..sweep_reply(count, skipped, next) })
+        commit.serve_groups(&to, tally.groups.iter());
+        let key_holder = tally.key_holder.map_or_else(String::new, |id| id.to_string());
+        Ok(v1::SweepReply { key_holder, ..sweep_reply(tally.count, tally.skipped, next) })
     }
 }
 
@@ -170,37 +204,29 @@ impl Commit<'_> {
         number: u64,
         redrive: &v1::RedriveRequest,
     ) -> Result<(Vec<JobId>, Option<JobId>), RuleError> {
-        let fits = |id: &JobId| {
+        let is_selected = |id: &JobId| {
             self.meter.charge_reads(1);
-            let job =
-                self.object::<Job>(&id.key(self.txn.namespace)).filter(|job| job.queue == number);
-            let reason = match job {
-                Some(Job { state: JobState::Dead(end), .. }) if !redrive.backoff => &end.reason,
-                Some(job @ Job { state: JobState::Backoff(_), .. })
-                    if redrive.backoff && job.has_just_failed =>
-                {
-                    ""
-                }
-                _ => return false,
-            };
-            let group = job.and_then(Job::group).map_or("", |group| group);
-            let is_of_group = redrive.group.is_empty() || redrive.group == group;
-            let error = job.map_or("", Job::last_error);
-            is_of_group && (reason.contains(&redrive.contains) || error.contains(&redrive.contains))
+            let job = self.object::<Job>(&id.key(self.txn.namespace));
+            job.is_some_and(|job| job.queue == number && Self::matches_redrive(job, redrive))
         };
+
         if !redrive.ids.is_empty() {
             let ids: BTreeSet<JobId> =
                 redrive.ids.iter().map(|id| job_id("ids", id)).collect::<Result<_, _>>()?;
-            return Ok((ids.into_iter().filter(fits).collect(), None));
+            return Ok((ids.into_iter().filter(is_selected).collect(), None));
         }
+
         let max = redrive.max.map_or(SWEPT_MAX, |max| max as usize);
-        let (mut found, mut last) = (Vec::new(), None);
         let after = after_job(&redrive.after)?;
         let state = if redrive.backoff { BACKOFF } else { DEAD };
         let all =
             self.jobs_of_queue(number).into_iter().flat_map(|queued| queued.of_state(state, after));
+
+        // Matches may be rare, so the number of examined jobs has a limit too.
+        let mut found = Vec::new();
+        let mut last = None;
         for (examined, id) in all.enumerate() {
-            let is_wanted = fits(&id);
+            let is_wanted = is_selected(&id);
             if examined == SCANNED_MAX || (is_wanted && found.len() == max) {
                 return Ok((found, last));
             }
@@ -210,6 +236,66 @@ impl Commit<'_> {
             last = Some(id);
         }
         Ok((found, None))
+    }
+
+    /// Whether a job has the state, the group and the error that a redrive asks for.
+    fn matches_redrive(job: &Job, redrive: &v1::RedriveRequest) -> bool {
+        let reason = match &job.state {
+            JobState::Dead(end) if !redrive.backoff => &end.reason,
+            JobState::Backoff(_) if redrive.backoff && job.has_just_failed => "",
+            _ => return false,
+        };
+
+        let group = job.group().map_or("", |group| group);
+        let is_of_group = redrive.group.is_empty() || redrive.group == group;
+        is_of_group
+            && (reason.contains(&redrive.contains) || job.last_error().contains(&redrive.contains))
+    }
+
+    /// The jobs of a queue that a purge selects. Without ids, it stops at one more than a call can
+    /// remove, which shows that the caller must continue.
+    fn jobs_to_purge(
+        &self,
+        number: u64,
+        states: &[usize],
+        ids: &[String],
+    ) -> Result<Vec<JobId>, RuleError> {
+        if ids.is_empty() {
+            let Some(queued) = self.jobs_of_queue(number) else { return Ok(Vec::new()) };
+            let all = states.iter().flat_map(|state| queued.of_state(*state, None));
+            return Ok(all.take(SWEPT_MAX + 1).collect());
+        }
+
+        let is_selected = |id: &JobId| {
+            let job = self.object::<Job>(&id.key(self.txn.namespace));
+            job.is_some_and(|job| job.queue == number && states.contains(&job.state.index()))
+        };
+        let named: BTreeSet<JobId> =
+            ids.iter().map(|id| job_id("ids", id)).collect::<Result<_, _>>()?;
+        Ok(named.into_iter().filter(is_selected).collect())
+    }
+
+    /// How many of these jobs one call may remove. A job's steps go with it, so they count too.
+    fn purgeable_count(&self, ids: &[JobId]) -> usize {
+        let mut objects = 0;
+        for (count, id) in ids.iter().enumerate() {
+            let job = self.object::<Job>(&id.key(self.txn.namespace));
+            objects += 1 + job.map_or(0, Job::step_count);
+            if objects > SWEPT_MAX {
+                return count;
+            }
+        }
+        ids.len()
+    }
+
+    fn purge_job(&mut self, job_key: &ObjectKey, job: &Job) {
+        // The record of a finished job is left alone: a newer job may have the key by now.
+        let has_died_undelivered = job.state.index() == DEAD && job.token == Revision(0);
+        if job.state.finished().is_none() || has_died_undelivered {
+            self.end_job_key(job_key, job, CANCELLED, 0);
+        }
+        self.forget_steps(job_key, job);
+        self.remove_object(job_key);
     }
 
     /// Enqueues a dead job again, at the end of its group.
@@ -228,6 +314,7 @@ impl Commit<'_> {
         {
             return Err(RedriveError::DuplicateOf(other));
         }
+
         self.revive_job_key(&id.key(to.namespace()));
         job.queue = number;
         job.attempt = 0;
@@ -236,12 +323,13 @@ impl Commit<'_> {
         if let Some(options) = job.options.as_mut().filter(|options| options.ttl_ms > 0) {
             Arc::make_mut(options).ttl_ms = 0;
         }
+
         job.order = job.group().map(|_| Box::new(self.next_job_id()));
         job.state = match delay_ms {
             // A redriven job of a group must wait behind the group's other jobs. `advance_group`
             // makes it ready later, once the group's index no longer counts it as dead.
             0 if job.group().is_some() => JobState::Held,
-            0 => self.open_job_state(to, id, &job, false),
+            0 => self.open_job_state(to, id, &job, Placement::Back),
             delay_ms => JobState::Scheduled(DueTime::After(self.m.age().plus(delay_ms))),
         };
         self.put_object(&id.key(to.namespace()), job);
@@ -270,6 +358,7 @@ impl Rule for v1::PurgeRequest {
         COST
     }
 
+    /// Deletes a batch of jobs, and with `remove` also the queue once it is empty.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::SweepReply, Rejection> {
         let (key, number) = commit.existing_queue(&self.queue)?;
         let mut states: Vec<usize> =
@@ -280,53 +369,27 @@ impl Rule for v1::PurgeRequest {
             let last = if self.ids.is_empty() { READY } else { JOB_STATES.len() - 1 };
             states = (0..=last).filter(|state| *state != LEASED).collect();
         }
-        let Some(queued) = commit.jobs_of_queue(number) else {
+        if commit.jobs_of_queue(number).is_none() {
             return Ok(v1::SweepReply::default());
-        };
-        let mut ids: Vec<JobId> = match self.ids.is_empty() {
-            true => states
-                .iter()
-                .flat_map(|state| queued.of_state(*state, None))
-                .take(SWEPT_MAX + 1)
-                .collect(),
-            false => {
-                let is_meant = |id: &JobId| {
-                    let job = commit
-                        .object::<Job>(&id.key(key.namespace()))
-                        .filter(|job| job.queue == number);
-                    job.is_some_and(|job| states.contains(&job.state.index()))
-                };
-                let named: BTreeSet<JobId> =
-                    self.ids.iter().map(|id| job_id("ids", id)).collect::<Result<_, _>>()?;
-                named.into_iter().filter(is_meant).collect()
-            }
-        };
-        // A job's steps go with it, so they count too.
-        let mut objects = 0;
-        let fits = |id: &&JobId| {
-            objects +=
-                1 + commit.object::<Job>(&id.key(key.namespace())).map_or(0, Job::step_count);
-            objects <= SWEPT_MAX
-        };
-        let fitting = ids.iter().take_while(fits).count();
-        let has_more = ids.len() > fitting;
-        ids.truncate(fitting);
-        let (mut groups, mut count) = (BTreeSet::new(), 0);
+        }
+
+        let mut ids = commit.jobs_to_purge(number, &states, &self.ids)?;
+        let batch_len = commit.purgeable_count(&ids);
+        let has_more = ids.len() > batch_len;
+        ids.truncate(batch_len);
+
+        // A purged job may have held up the next one of its group.
+        let mut groups = BTreeSet::new();
+        let mut count = 0;
         for id in &ids {
             let job_key = id.key(key.namespace());
             let Some(job) = commit.object::<Job>(&job_key).cloned() else { continue };
             groups.extend(job.group().cloned());
-            // The record of a finished job is left alone: a newer job may have the key by now.
-            if job.state.finished().is_none()
-                || (job.state.index() == DEAD && job.token == Revision(0))
-            {
-                commit.end_job_key(&job_key, &job, CANCELLED, 0);
-            }
-            commit.forget_steps(&job_key, &job);
-            commit.remove_object(&job_key);
+            commit.purge_job(&job_key, &job);
             count += 1;
         }
         commit.serve_groups(&key, groups.iter());
+
         let next = ids.last().copied().filter(|_| has_more);
         let is_empty = commit.jobs_of_queue(number).is_none_or(|queued| queued.is_empty());
         if self.remove && next.is_none() && is_empty {

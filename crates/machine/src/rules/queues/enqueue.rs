@@ -12,6 +12,7 @@ use crate::rules::calls::Rule;
 use crate::rules::queues::job::{
     DELAY_MAX_MS, JOBS_PER_CALL, check_job, check_queue_name, check_ttl,
 };
+use crate::rules::queues::ordering::Placement;
 use crate::rules::work_keys::WorkEnd;
 use crate::state::Machine;
 use crate::tables::schema::{
@@ -57,7 +58,8 @@ impl Commit<'_> {
     /// Refuses another unfinished job if the queue is full. Returns the number of the queue.
     pub(super) fn check_jobs_max(&self, key: &ObjectKey) -> Result<u64, RuleError> {
         let queue = self.queue(key);
-        let (number, max) = (queue.number, queue.settings.jobs_max());
+        let number = queue.number;
+        let max = queue.settings.jobs_max();
         let unfinished = || {
             self.jobs_of_queue(number)
                 .map_or(0, |queued| queued.counts[..=LEASED].iter().sum::<u64>())
@@ -65,6 +67,7 @@ impl Commit<'_> {
         if max == 0 || unfinished() < max {
             return Ok(number);
         }
+
         let name = String::from_utf8_lossy(key.name());
         let reason = format!("queue `{name}` is full: its `jobs_max` is {max}");
         Err(RuleError::new(RuleErrorCode::Quota, reason).fact("name", name).fact("limit", max))
@@ -83,12 +86,15 @@ impl Commit<'_> {
         Ok(enqueued)
     }
 
+    /// Adds a job to the queue `key`, unless its idempotency key or merge key marks it as a
+    /// duplicate.
     fn add_job(
         &mut self,
         key: &ObjectKey,
         new: &v1::NewJob,
         work_key: Option<WorkKey>,
     ) -> Result<v1::EnqueuedJob, RuleError> {
+        // An idempotency key belongs to its job while that is open, and to a record afterwards.
         if let Some(work_key) = &work_key {
             if let Some(first) = self.m.open_work(key.namespace(), work_key)? {
                 return self.duplicate_job(key, JobId::of_key(first), new);
@@ -98,19 +104,19 @@ impl Commit<'_> {
                 // A dead job that a restore has lost could never be redriven.
                 && !(state as usize == DEAD && self.m.is_in_lost_period(revision))
             {
-                return duplicate(
-                    JobId { revision: revision.0, index },
-                    JOB_STATES[state as usize],
-                    new,
-                );
+                let first = JobId { revision: revision.0, index };
+                return duplicate(first, JOB_STATES[state as usize], new);
             }
         }
-        let (number, options) = (self.queue(key).number, JobOptions::of(new, work_key));
+
+        let number = self.queue(key).number;
+        let options = JobOptions::of(new, work_key);
         if let Some(merge) = options.as_ref().and_then(|options| options.merge.as_ref())
             && let Some(id) = self.m.job_with_merge_key(number, &merge.key)
         {
             return self.duplicate_job(key, id, new);
         }
+
         self.check_jobs_max(key)?;
         let id = self.next_job_id();
         let mut job = Job {
@@ -129,19 +135,29 @@ impl Commit<'_> {
             past: None,
             order: None,
         };
-        let (moment, wall) = (new.run_at_unix_ms, self.m.wall.0);
-        let is_soon = moment <= wall.saturating_add(DELAY_MAX_MS);
-        ensure(is_soon, "run_at_unix_ms", "a job can be scheduled at most 366 days ahead")?;
-        check_ttl(new, moment.saturating_sub(wall))?;
-        job.state = if moment > wall {
-            JobState::Scheduled(DueTime::At(WallTime(moment)))
-        } else if new.delay_ms > 0 {
-            JobState::Scheduled(DueTime::After(self.m.age().plus(new.delay_ms)))
-        } else {
-            self.open_job_state(key, id, &job, false)
+        job.state = match self.due_time(new)? {
+            Some(due) => JobState::Scheduled(due),
+            None => self.open_job_state(key, id, &job, Placement::Back),
         };
+
         self.put_object(&id.key(key.namespace()), job);
         Ok(v1::EnqueuedJob { id: id.to_string(), duplicate: false, state: None })
+    }
+
+    /// When a new job becomes due. `None` if it can run at once.
+    fn due_time(&self, new: &v1::NewJob) -> Result<Option<DueTime>, RuleError> {
+        let ahead_ms = new.run_at_unix_ms.saturating_sub(self.m.wall.0);
+        let reason = "a job can be scheduled at most 366 days ahead";
+        ensure(ahead_ms <= DELAY_MAX_MS, "run_at_unix_ms", reason)?;
+        check_ttl(new, ahead_ms)?;
+
+        Ok(if ahead_ms > 0 {
+            Some(DueTime::At(WallTime(new.run_at_unix_ms)))
+        } else if new.delay_ms > 0 {
+            Some(DueTime::After(self.m.age().plus(new.delay_ms)))
+        } else {
+            None
+        })
     }
 
     fn duplicate_job(
@@ -193,17 +209,16 @@ impl Commit<'_> {
         dead_ms: u64,
     ) {
         let Some(key) = job.idempotency_key() else { return };
-        let (namespace, JobId { revision, index }) = (job_key.namespace(), JobId::of_key(job_key));
+        let namespace = job_key.namespace();
         self.revive_job_key(job_key);
+
+        // A job that was cancelled before its first delivery has done nothing, so its key is free.
         if state == CANCELLED && job.token == Revision(0) {
             self.set_record(&key.record_key(namespace), None);
         } else {
-            self.end_work(
-                namespace,
-                key,
-                WorkEnd { revision: Revision(revision), index, state: state as u32 },
-                dead_ms,
-            );
+            let JobId { revision, index } = JobId::of_key(job_key);
+            let end = WorkEnd { revision: Revision(revision), index, state: state as u32 };
+            self.end_work(namespace, key, end, dead_ms);
         }
     }
 }

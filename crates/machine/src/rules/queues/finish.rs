@@ -16,7 +16,9 @@ use crate::rules::memory_limit::SMALL_BYTES;
 use crate::rules::queues::job::{
     DELAY_MAX_MS, JOBS_PER_CALL, PAYLOAD_START_BYTES, check_visibility, job_id, max_attempts,
 };
+use crate::rules::queues::ordering::Placement;
 use crate::rules::queues::receive::{COST, check_receive};
+use crate::rules::queues::settings::AttemptOutcome;
 use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::memory::Tier;
@@ -120,35 +122,44 @@ impl Rule for v1::AckRequest {
         Cost { keys, bytes: bytes + settled }
     }
 
+    /// Acknowledges jobs, and then receives the next ones if the caller asks for that.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ReceiveReply, Rejection> {
-        let (mut settled, mut touched) = (Vec::with_capacity(self.receipts.len()), Vec::new());
-        let mut refused = None;
         // Free memory for the results first: that may remove finished jobs and their queues.
-        let more = |it: &v1::JobReceipt| {
-            (it.result.len() + it.result_bytes.len()).saturating_sub(JOB_RESULT_RESERVED_BYTES)
+        let unreserved_bytes = |receipt: &v1::JobReceipt| {
+            (receipt.result.len() + receipt.result_bytes.len())
+                .saturating_sub(JOB_RESULT_RESERVED_BYTES)
         };
-        if let bytes @ 1.. = self.receipts.iter().map(more).sum::<usize>() {
-            commit.reclaim_for(Tier::Data, bytes as u64);
+        let needed: usize = self.receipts.iter().map(unreserved_bytes).sum();
+        if needed > 0 {
+            commit.reclaim_for(Tier::Data, needed as u64);
         }
+
+        // With `each`, a stale receipt gets its own error, and the others still count.
+        let mut settled = Vec::with_capacity(self.receipts.len());
+        let mut touched = Vec::new();
+        let mut first_refusal = None;
         for receipt in &self.receipts {
             let (again, error) = match commit.ack_job(receipt, &mut touched) {
                 Ok(again) => (again, None),
                 Err(refusal) if self.each => {
                     let error = stale(&refusal);
-                    refused.get_or_insert(refusal);
+                    first_refusal.get_or_insert(refusal);
                     (false, Some(error))
                 }
                 Err(refusal) => return Err(refusal.into()),
             };
             settled.push(v1::SettledReceipt { id: receipt.id.clone(), again, error });
         }
-        // Fail the whole call if every receipt was rejected and the call does not also receive
-        // jobs.
-        if let (Some(refusal), None) = (refused, &self.receive)
+
+        // A call that achieves nothing at all fails as a whole.
+        if let Some(refusal) = first_refusal
+            && self.receive.is_none()
             && settled.iter().all(|settled| settled.error.is_some())
         {
             return Err(refusal.into());
         }
+
+        // Workers that already wait get the newly ready jobs before this caller does.
         touched.sort_unstable();
         touched.dedup();
         for (key, group) in &touched {
@@ -250,27 +261,35 @@ impl Rule for v1::JobHeartbeatRequest {
         Receipt::new("id", &self.id, self.token).map(drop)
     }
 
+    /// Extends the lease of a delivery, and tells its worker whether it should stop.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::JobHeartbeatReply, Rejection> {
         let receipt = Receipt::new("id", &self.id, self.token)?;
         let (job, lease) = commit.leased_job(&receipt)?;
-        let (mut job, mut lease) = (job.clone(), lease.clone());
+        let mut job = job.clone();
+        let mut lease = lease.clone();
+
         let now = commit.m.stamp;
         let extend_ms = self.extend_ms.unwrap_or(lease.visibility_ms);
         lease.until = now.plus(extend_ms).min(lease.run_until);
+
+        // A heartbeat must not fail for lack of memory, so a longer progress text may be dropped.
         let more = self.progress.len().saturating_sub(lease.progress.len().max(SMALL_BYTES));
         if !self.progress.is_empty()
             && (more == 0 || commit.m.has_capacity(commit.txn.namespace, Tier::Data, more as u64))
         {
             lease.progress = self.progress.as_str().into();
         }
+
         let is_paused = commit.queue(&commit.queue_of(&job)).settings.paused();
-        let next = commit.jobs_of_queue(job.queue).and_then(|queued| queued.first_rank());
+        let next_rank = commit.jobs_of_queue(job.queue).and_then(|queued| queued.first_rank());
+        let more_urgent_job_waits = next_rank.is_some_and(|rank| rank < job.rank);
         let reply = v1::JobHeartbeatReply {
             remaining_ms: lease.until.0 - now.0,
             cancel_requested: lease.cancel,
-            should_yield: next.is_some_and(|rank| rank < job.rank) || is_paused,
+            should_yield: more_urgent_job_waits || is_paused,
             ..Default::default()
         };
+
         job.state = JobState::Leased(Arc::new(lease));
         commit.put_object(&receipt.id.key(commit.txn.namespace), job);
         Ok(reply)
@@ -320,60 +339,84 @@ impl Commit<'_> {
     ) -> Result<bool, RuleError> {
         let receipt = Receipt::new("receipts.id", &ack.id, ack.token)?;
         let result = text_or_bytes_field("receipts.result", &ack.result, &ack.result_bytes)?;
-        let known = self.object::<Job>(&receipt.id.key(self.txn.namespace));
-        if known
-            .is_some_and(|job| matches!(job.state, JobState::Done(_)) && job.token == receipt.token)
-        {
+        let result = (!ack.result_dropped).then_some(result);
+
+        let job_key = receipt.id.key(self.txn.namespace);
+        let stored = self.object::<Job>(&job_key);
+        if stored.is_some_and(|job| self.is_acknowledged(job, &receipt)) {
             return Ok(true);
         }
-        if self.alone
-            && known.and_then(|job| job.outcome_of(receipt.token))
-                == Some(DeliveryOutcome::Succeeded)
-        {
-            return Ok(true);
-        }
-        if known.is_some_and(|job| !job.awaits_ack(receipt.token)) {
-            let fits = self.m.has_capacity(self.txn.namespace, Tier::Data, result.len() as u64);
-            let report = LateReport::Succeeded(
-                ((fits || result.is_empty()) && !ack.result_dropped).then(|| result.into()),
-            );
+
+        // The job has moved on since this delivery. Its success still counts, or it would run
+        // again.
+        if stored.is_some_and(|job| !job.awaits_ack(receipt.token)) {
+            let fits = |result: &&[u8]| {
+                result.is_empty()
+                    || self.m.has_capacity(self.txn.namespace, Tier::Data, result.len() as u64)
+            };
+            let report = LateReport::Succeeded(result.filter(fits).map(Into::into));
             if let Some(job) = self.report_late(&receipt, report) {
                 touched.push((self.queue_of(&job), job.group().cloned()));
                 return Ok(false);
             }
         }
-        let known = self.object::<Job>(&receipt.id.key(self.txn.namespace));
-        // A commit issues at most one fencing token per job, so a job cannot be acknowledged in the
-        // commit that delivered it.
-        let counts = |job: &&Job| job.awaits_ack(receipt.token) && job.token < self.at;
-        // To keep the group's order, a transaction with other operations cannot acknowledge a job
-        // once later jobs of its group may have run.
-        let is_in_order = |job: &&Job| self.alone || !self.m.is_overtaken_in_group(job);
-        let found = known.filter(counts).filter(is_in_order).cloned();
-        let mut job = found.ok_or_else(|| fenced(&receipt, known, self.m))?;
+
+        let job = match self.object::<Job>(&job_key) {
+            Some(job) if self.may_acknowledge(job, &receipt) => job.clone(),
+            stored => return Err(fenced(&receipt, stored, self.m)),
+        };
         let key = self.queue_of(&job);
         let group = job.group().cloned();
-        let expired_at = correct_expiry(&mut job, self.m.stamp);
-        // A late acknowledgement has lost its reservation.
-        let reserved = if expired_at.is_none() { JOB_RESULT_RESERVED_BYTES } else { 0 };
-        let more = result
-            .len()
-            .saturating_sub(reserved + job.payload.len().saturating_sub(PAYLOAD_START_BYTES));
-        let fits = more == 0 || self.m.has_capacity(key.namespace(), Tier::Data, more as u64);
-        let outcome = if fits && !ack.result_dropped {
-            JobOutcome::Done(result)
-        } else {
-            JobOutcome::DoneWithoutResult
-        };
-        self.count_attempt(&key, true);
-        self.finish_job(&key, receipt.id, job, outcome);
-        self.trim_done(&key);
-        match expired_at {
-            Some(at) => self.retract_failure(&key, at),
-            None => self.count_for_breaker(&key, false),
-        }
+        self.complete_job(&key, receipt.id, job, result);
         touched.push((key, group));
         Ok(false)
+    }
+
+    /// Whether this receipt has been accepted before, in time or as a late report.
+    fn is_acknowledged(&self, job: &Job, receipt: &Receipt) -> bool {
+        let has_finished_job = matches!(job.state, JobState::Done(_)) && job.token == receipt.token;
+        has_finished_job
+            || (self.alone && job.outcome_of(receipt.token) == Some(DeliveryOutcome::Succeeded))
+    }
+
+    fn may_acknowledge(&self, job: &Job, receipt: &Receipt) -> bool {
+        // A commit issues at most one fencing token per job, so a job cannot be acknowledged in the
+        // commit that delivered it.
+        if !job.awaits_ack(receipt.token) || job.token >= self.at {
+            return false;
+        }
+
+        // To keep the group's order, a transaction with other operations cannot acknowledge a job
+        // once later jobs of its group may have run.
+        self.alone || !self.m.is_overtaken_in_group(job)
+    }
+
+    /// Marks a job as done, with its result if that fits, and counts the success for its queue.
+    fn complete_job(&mut self, key: &ObjectKey, id: JobId, mut job: Job, result: Option<&[u8]>) {
+        let expired_at = correct_expiry(&mut job, self.m.stamp);
+
+        // The result may use the delivery's reservation, unless that has expired, and the part of
+        // the payload that is dropped now.
+        let reserved = if expired_at.is_none() { JOB_RESULT_RESERVED_BYTES } else { 0 };
+        let available = reserved + job.payload.len().saturating_sub(PAYLOAD_START_BYTES);
+        let fits = |result: &[u8]| {
+            let more = result.len().saturating_sub(available) as u64;
+            more == 0 || self.m.has_capacity(key.namespace(), Tier::Data, more)
+        };
+        let outcome = match result {
+            Some(result) if fits(result) => JobOutcome::Done(result),
+            _ => JobOutcome::DoneWithoutResult,
+        };
+
+        self.count_attempt(key, AttemptOutcome::Success);
+        self.finish_job(key, id, job, outcome);
+        self.trim_done(key);
+
+        // The breaker has already counted an expired delivery, as a failure.
+        match expired_at {
+            Some(at) => self.retract_failure(key, at),
+            None => self.count_for_breaker(key, AttemptOutcome::Success),
+        }
     }
 
     /// Accepts the end of a handler whose delivery has expired or was abandoned. Returns the job as
@@ -385,13 +428,14 @@ impl Commit<'_> {
             before.outcome_of(receipt.token)?,
             DeliveryOutcome::Expired | DeliveryOutcome::Abandoned
         );
-        if !self.alone
-            || !is_awaited
-            || matches!(before.state, JobState::Done(_) | JobState::Cancelled(_))
-        {
+        let is_over = matches!(before.state, JobState::Done(_) | JobState::Cancelled(_));
+        if !self.alone || !is_awaited || is_over {
             return None;
         }
-        let (before, mut job) = (before.clone(), before.clone());
+
+        // Correct the delivery in the job's history.
+        let before = before.clone();
+        let mut job = before.clone();
         let past = Arc::make_mut(job.past.as_mut()?)
             .iter_mut()
             .find(|past| past.token == receipt.token)?;
@@ -400,6 +444,9 @@ impl Commit<'_> {
         } else {
             DeliveryOutcome::Succeeded
         };
+
+        // If another worker has the job by now, the report waits in that lease until the delivery
+        // ends. The first success stays.
         if let JobState::Leased(lease) = &mut job.state {
             if !matches!(lease.late, Some(LateReport::Succeeded(_))) {
                 Arc::make_mut(lease).late = Some(report);
@@ -423,7 +470,7 @@ impl Commit<'_> {
             self.finish_job(key, id, job, JobOutcome::Dead(texts::JOB_UNCONFIRMED));
             return DEAD;
         };
-        self.count_attempt(key, true);
+        self.count_attempt(key, AttemptOutcome::Success);
         self.finish_job(
             key,
             id,
@@ -442,63 +489,37 @@ impl Commit<'_> {
         mut job: Job,
         outcome: JobOutcome<'_>,
     ) {
+        let job_key = id.key(key.namespace());
+        let is_dead = matches!(outcome, JobOutcome::Dead(_));
         let settings = &self.queue(key).settings;
-        let at = self.m.stamp;
-        let retention_ms = match outcome {
-            JobOutcome::Dead(_) => settings.dead_retention_ms(),
-            _ => job
-                .options
-                .as_ref()
-                .and_then(|options| options.retention_ms)
-                .unwrap_or(settings.retention_ms()),
-        };
-        let remove_at = at.plus(retention_ms);
-        let (is_dead, payload_size) =
-            (matches!(outcome, JobOutcome::Dead(_)), job.payload.len() as u32);
-        let delivery = match &job.state {
-            JobState::Leased(lease) if !is_dead && job.outcome_of(job.token).is_none() => {
-                Some((lease.worker.clone(), lease.since))
-            }
-            _ => None,
-        };
-        let steps = if is_dead {
-            Vec::new()
+        let retention_ms = if is_dead {
+            settings.dead_retention_ms()
         } else {
-            self.m.step_summaries(&id.key(key.namespace()), &job)
+            let of_job = job.options.as_ref().and_then(|options| options.retention_ms);
+            of_job.unwrap_or(settings.retention_ms())
         };
-        let end = |reason: &str, result: &[u8]| {
-            Arc::new(JobEnd {
-                at,
-                remove_at,
-                reason: reason.into(),
-                result: result.into(),
-                payload_size,
-                delivery,
-                steps,
-            })
-        };
-        job.state = match outcome {
-            JobOutcome::Done(result) => JobState::Done(end("", result)),
-            JobOutcome::DoneWithoutResult => JobState::Done(end(texts::RESULT_DROPPED, b"")),
-            JobOutcome::Dead(reason) => JobState::Dead(end(reason, b"")),
-            JobOutcome::Cancelled(reason) => JobState::Cancelled(end(reason, b"")),
-        };
+        let remove_at = self.m.stamp.plus(retention_ms);
+        job.state = self.final_state(&job_key, &job, outcome, remove_at);
+
+        // Only a dead job can run again, and so needs its whole payload and its steps.
         if !is_dead {
             if job.payload.len() > PAYLOAD_START_BYTES {
                 job.payload = job.payload[..PAYLOAD_START_BYTES].into();
             }
-            self.forget_steps(&id.key(key.namespace()), &job);
-            job.options
-                .iter_mut()
-                .filter(|it| it.steps.is_some())
-                .for_each(|it| Arc::make_mut(it).steps = None);
+            self.forget_steps(&job_key, &job);
+            if let Some(options) = &mut job.options
+                && options.steps.is_some()
+            {
+                Arc::make_mut(options).steps = None;
+            }
         }
-        let group = job.group().cloned();
-        let job_key = id.key(key.namespace());
+
         let state = job.state.index();
         self.record_run(key, id, &job, state);
-        self.end_job_key(&job_key, &job, state, if state == DEAD { retention_ms } else { 0 });
-        if remove_at > at {
+        self.end_job_key(&job_key, &job, state, if is_dead { retention_ms } else { 0 });
+
+        let group = job.group().cloned();
+        if remove_at > self.m.stamp {
             self.put_object(&job_key, job);
         } else {
             self.remove_object(&job_key);
@@ -508,12 +529,51 @@ impl Commit<'_> {
         }
     }
 
+    /// The state of a finished job, with what people can still see of it until `remove_at`.
+    fn final_state(
+        &self,
+        job_key: &ObjectKey,
+        job: &Job,
+        outcome: JobOutcome<'_>,
+        remove_at: LogTime,
+    ) -> JobState {
+        // A dead job keeps its steps, so it needs no summary. A delivery that is in the job's
+        // history needs no second copy.
+        let is_dead = matches!(outcome, JobOutcome::Dead(_));
+        let steps = if is_dead { Vec::new() } else { self.m.step_summaries(job_key, job) };
+        let delivery = match &job.state {
+            JobState::Leased(lease) if !is_dead && job.outcome_of(job.token).is_none() => {
+                Some((lease.worker.clone(), lease.since))
+            }
+            _ => None,
+        };
+
+        let end = |reason: &str, result: &[u8]| {
+            Arc::new(JobEnd {
+                at: self.m.stamp,
+                remove_at,
+                reason: reason.into(),
+                result: result.into(),
+                payload_size: job.payload.len() as u32,
+                delivery,
+                steps,
+            })
+        };
+        match outcome {
+            JobOutcome::Done(result) => JobState::Done(end("", result)),
+            JobOutcome::DoneWithoutResult => JobState::Done(end(texts::RESULT_DROPPED, b"")),
+            JobOutcome::Dead(reason) => JobState::Dead(end(reason, b"")),
+            JobOutcome::Cancelled(reason) => JobState::Cancelled(end(reason, b"")),
+        }
+    }
+
     /// Removes the oldest done jobs if the queue retains too many. Removes up to two per call, so
     /// that the count gradually converges to a lowered limit.
     fn trim_done(&mut self, key: &ObjectKey) {
         for _ in 0..2 {
             let queue = self.queue(key);
-            let (queued, max) = (self.jobs_of_queue(queue.number), queue.settings.done_max());
+            let queued = self.jobs_of_queue(queue.number);
+            let max = queue.settings.done_max();
             let Some(id) = queued.and_then(|queued| queued.done_beyond(max)) else { return };
             self.remove_object(&id.key(key.namespace()));
         }
@@ -551,11 +611,45 @@ impl Commit<'_> {
         let JobState::Leased(lease) = &job.state else {
             return move_reply(job.state.index(), 0, job.attempt);
         };
-        let (is_cancelled, is_released) = (lease.cancel, end.how == DeliveryOutcome::Released);
-        let report = lease
-            .late
-            .clone()
-            .or((end.how == DeliveryOutcome::Unconfirmed).then_some(LateReport::Unconfirmed));
+        let lease = Arc::clone(lease);
+        self.add_to_job_history(key, &mut job, &lease, &end);
+        self.count_delivery(key, id, &mut job, &end);
+        let attempt = job.attempt;
+
+        // If this handler or an earlier one may have done the work, the job must not run again.
+        let is_unconfirmed = end.how == DeliveryOutcome::Unconfirmed;
+        match lease.late.as_ref().or(is_unconfirmed.then_some(&LateReport::Unconfirmed)) {
+            Some(LateReport::Unconfirmed) if lease.cancel => {}
+            Some(report) => {
+                let state = self.finish_as_reported(key, id, job, report);
+                return move_reply(state, 0, attempt);
+            }
+            None => {}
+        }
+
+        if lease.cancel {
+            self.finish_job(key, id, job, JobOutcome::Cancelled(texts::JOB_INTERRUPTED));
+            return move_reply(CANCELLED, 0, attempt);
+        }
+
+        let is_spent = self.has_spent_attempts(key, id, &job);
+        if end.dead || (is_spent && end.how != DeliveryOutcome::Released) {
+            let reason = if end.dead { texts::JOB_REJECTED } else { texts::ATTEMPTS_SPENT };
+            self.finish_job(key, id, job, JobOutcome::Dead(reason));
+            return move_reply(DEAD, 0, attempt);
+        }
+
+        self.requeue(key, id, job, &end)
+    }
+
+    /// Adds a delivery that has ended to the job's history, if there is memory for it.
+    fn add_to_job_history(
+        &self,
+        key: &ObjectKey,
+        job: &mut Job,
+        lease: &JobLease,
+        end: &DeliveryEnd<'_>,
+    ) {
         let past = PastDelivery {
             attempt: job.attempt,
             token: job.token,
@@ -565,70 +659,77 @@ impl Commit<'_> {
             outcome: if end.abandoned { DeliveryOutcome::Abandoned } else { end.how },
             error: end.error.into(),
         };
-        // The history of deliveries is left out if it does not fit. An expired or abandoned one has
-        // a later tier, as a late acknowledgement depends on its record.
-        let tier = if end.how == DeliveryOutcome::Expired || end.abandoned {
-            Tier::Request
-        } else {
-            Tier::Data
-        };
-        if self.m.has_capacity(
-            key.namespace(),
-            tier,
-            (PAST_BYTES + past.worker.len() + past.error.len()) as u64,
-        ) {
-            record_delivery(&mut job, past);
+
+        // A late acknowledgement depends on this entry, so it may use more of the memory then.
+        let may_report_late = end.how == DeliveryOutcome::Expired || end.abandoned;
+        let tier = if may_report_late { Tier::Request } else { Tier::Data };
+        let bytes = PAST_BYTES + past.worker.len() + past.error.len();
+        if self.m.has_capacity(key.namespace(), tier, bytes as u64) {
+            record_delivery(job, past);
         }
-        job.has_just_failed = !is_released;
-        if is_released {
-            job.attempt = job.attempt.saturating_sub(1);
-            // A release by a worker that is shutting down does not count against the job.
-            job.release_count = job.release_count.saturating_add(u8::from(end.delay_ms.is_none()));
-        } else {
+    }
+
+    /// Counts a failure against the job and its queue. A release gives the attempt back instead.
+    fn count_delivery(&mut self, key: &ObjectKey, id: JobId, job: &mut Job, end: &DeliveryEnd<'_>) {
+        job.has_just_failed = end.how != DeliveryOutcome::Released;
+        if job.has_just_failed {
             job.release_count = 0;
-            self.count_attempt(key, false);
-            self.count_for_breaker(key, true);
-            self.record_run(key, id, &job, BACKOFF);
+            self.count_attempt(key, AttemptOutcome::Failure);
+            self.count_for_breaker(key, AttemptOutcome::Failure);
+            self.record_run(key, id, job, BACKOFF);
+            return;
         }
+
+        job.attempt = job.attempt.saturating_sub(1);
+        // A release with its own delay, as from a worker that shuts down, lengthens no later pause.
+        if end.delay_ms.is_none() {
+            job.release_count = job.release_count.saturating_add(1);
+        }
+    }
+
+    /// Whether a job that has just failed gets no further attempt.
+    fn has_spent_attempts(&self, key: &ObjectKey, id: JobId, job: &Job) -> bool {
         let queue = self.queue(key);
-        // While the queue's circuit breaker is open, a job that has used all its attempts is still
-        // retried.
-        let max = max_attempts(&job, &queue.settings);
-        let is_spent = job.attempt >= max && queue.tripped.is_none();
+        let max = max_attempts(job, &queue.settings);
+
+        // While the queue's circuit breaker is open, a job is retried beyond its attempts.
+        if job.attempt < max || queue.tripped.is_some() {
+            return false;
+        }
+
         // A step with an unknown outcome may have succeeded, so the job gets to use its decision.
-        let is_spent = is_spent
-            && !(job.attempt == max && self.has_unknown_step(&id.key(key.namespace()), &job));
+        job.attempt > max || !self.has_unknown_step(&id.key(key.namespace()), job)
+    }
+
+    /// Puts a job back into its queue, at once or after a pause. It keeps its place in its group.
+    fn requeue(
+        &mut self,
+        key: &ObjectKey,
+        id: JobId,
+        mut job: Job,
+        end: &DeliveryEnd<'_>,
+    ) -> v1::MoveReply {
+        let attempt = job.attempt;
         let delay_ms = end.delay_ms.unwrap_or_else(|| match end.how {
             DeliveryOutcome::Released => release_pause_ms(job.release_count),
-            _ => backoff_ms(&queue.settings, id, job.attempt),
+            _ => backoff_ms(&self.queue(key).settings, id, attempt),
         });
-        let attempt = job.attempt;
-        if let Some(report) =
-            report.filter(|report| !is_cancelled || *report != LateReport::Unconfirmed)
-        {
-            return move_reply(self.finish_as_reported(key, id, job, &report), 0, attempt);
-        }
-        if is_cancelled {
-            self.finish_job(key, id, job, JobOutcome::Cancelled(texts::JOB_INTERRUPTED));
-            return move_reply(CANCELLED, 0, attempt);
-        }
-        if end.dead || (is_spent && !is_released) {
-            let reason = if end.dead { texts::JOB_REJECTED } else { texts::ATTEMPTS_SPENT };
-            self.finish_job(key, id, job, JobOutcome::Dead(reason));
-            return move_reply(DEAD, 0, attempt);
-        }
+
         let group = job.group().cloned();
         if let Some(group) = &group {
             self.hold_later_job_in_group(key, job.queue, group, job.position_in_group(id));
         }
         job.state = match (delay_ms, &group) {
-            (0, None) => self.ready_state(key, id, &job, !end.yields),
+            (0, None) if end.yields => self.ready_state(key, id, &job, Placement::Back),
+            (0, None) => self.ready_state(key, id, &job, Placement::Head),
             // Hold the job for now, because the group index still counts this delivery as in
             // flight. `advance_group` makes it ready below.
             (0, Some(_)) => JobState::Held,
             (delay_ms, _) => JobState::Backoff(self.m.age().plus(delay_ms)),
         };
-        let (job_key, mut state) = (id.key(key.namespace()), job.state.index());
+
+        let job_key = id.key(key.namespace());
+        let mut state = job.state.index();
         self.put_object(&job_key, job);
         if let Some(group) = &group {
             self.advance_group(key, group, (!end.yields).then_some(id));
@@ -641,9 +742,12 @@ impl Commit<'_> {
     /// retention has ended.
     pub(crate) fn job_due(&mut self, job_key: &ObjectKey) {
         let Some(mut job) = self.object::<Job>(job_key).cloned() else { return };
-        let (key, id) = (self.queue_of(&job), JobId::of_key(job_key));
+        let key = self.queue_of(&job);
+        let id = JobId::of_key(job_key);
         let group = job.group().cloned();
+
         match &job.state {
+            // The retention is over.
             JobState::Dead(_) => {
                 self.forget_steps(job_key, &job);
                 self.remove_object(job_key);
@@ -652,30 +756,34 @@ impl Commit<'_> {
                 self.advance_group(&key, group, None);
             }
             state if state.finished().is_some() => return self.remove_object(job_key),
+
             JobState::Leased(_) => {
-                let error = texts::VISIBILITY_OVER;
                 // One expiry is usually a deployment or a lost machine. After two, a job may be the
                 // cause, and the backoff separates it from the jobs that have run beside it.
                 let delay_ms = job.last_expiry().is_none().then_some(0);
-                self.requeue_or_finish(
-                    &key,
-                    id,
-                    job,
-                    DeliveryEnd::new(DeliveryOutcome::Expired, error, delay_ms),
-                );
+                let end =
+                    DeliveryEnd::new(DeliveryOutcome::Expired, texts::VISIBILITY_OVER, delay_ms);
+                self.requeue_or_finish(&key, id, job, end);
             }
+
             _ if job.expires().is_some_and(|expires| expires <= self.m.age()) => {
                 let reason = texts::JOB_EXPIRED;
                 self.finish_job(&key, id, job, JobOutcome::Dead(reason));
             }
+
+            // A delay or a backoff is over.
             state => {
                 // A job that failed returns to the head of the queue. A job that was released goes
                 // to the back: it uses no attempts, so it could starve the others for ever.
-                let at_head = matches!(state, JobState::Backoff(_)) && job.has_just_failed;
-                job.state = self.open_job_state(&key, id, &job, at_head);
+                let placement = match state {
+                    JobState::Backoff(_) if job.has_just_failed => Placement::Head,
+                    _ => Placement::Back,
+                };
+                job.state = self.open_job_state(&key, id, &job, placement);
                 self.put_object(job_key, job);
             }
         }
+
         self.serve_queue(&key, group.as_deref());
     }
 }
@@ -731,9 +839,13 @@ impl Machine {
     }
 }
 
+/// The error for a stale receipt. It says what has become of the job.
 pub(super) fn fenced(receipt: &Receipt, job: Option<&Job>, machine: &Machine) -> RuleError {
-    let (id, presented, now) = (receipt.id, receipt.token, machine.stamp);
+    let id = receipt.id;
+    let presented = receipt.token;
+    let now = machine.stamp;
     let start = format!("receipt {presented} of job {id} is stale");
+
     let refusal = match job {
         // Clients take "gone" as proof that an earlier try of their ack has succeeded.
         None if presented < machine.restored_at => {
@@ -745,7 +857,8 @@ pub(super) fn fenced(receipt: &Receipt, job: Option<&Job>, machine: &Machine) ->
         None => RuleError::new(RuleErrorCode::Fenced, format!("{start}: the job is gone"))
             .fact("state", "gone"),
         Some(job) => {
-            let (state, attempt) = (job.state.name(), job.attempt);
+            let state = job.state.name();
+            let attempt = job.attempt;
             let reason = match &job.state {
                 JobState::Leased(lease) if lease.until <= now => {
                     format!("{start}: the visibility of the job is over")
@@ -784,7 +897,9 @@ fn record_delivery(job: &mut Job, past: PastDelivery) {
 fn correct_expiry(job: &mut Job, now: LogTime) -> Option<LogTime> {
     let ended = job.expired_delivery()?.ended;
     let past = Arc::make_mut(job.past.as_mut()?).last_mut()?;
-    (past.outcome, past.ended, past.error) = (DeliveryOutcome::Succeeded, now, Box::default());
+    past.outcome = DeliveryOutcome::Succeeded;
+    past.ended = now;
+    past.error = Box::default();
     Some(ended)
 }
 

@@ -31,15 +31,16 @@ pub(super) const DELAY_MAX_MS: u64 = 366 * DAY_MS;
 impl JobOptions {
     /// Extracts the options of a new job. Returns `None` if the job sets no options.
     pub(super) fn of(new: &v1::NewJob, key: Option<WorkKey>) -> Option<Arc<Self>> {
-        let name = |text: &str| (!text.is_empty()).then(|| text.into());
+        let unless_empty = |text: &str| (!text.is_empty()).then(|| text.into());
         let scope = match new.merge_scope() {
             v1::MergeScope::UntilDone => MergeScope::UntilDone,
             v1::MergeScope::UntilStarted => MergeScope::UntilStarted,
         };
+
         let options = Self {
-            tenant: name(&new.tenant),
-            group: name(&new.group),
-            merge: name(&new.merge_key).map(|key| MergeKey { key, scope }),
+            tenant: unless_empty(&new.tenant),
+            group: unless_empty(&new.group),
+            merge: unless_empty(&new.merge_key).map(|key| MergeKey { key, scope }),
             key,
             max_attempts: new.max_attempts(),
             visibility_ms: new.visibility_ms(),
@@ -101,10 +102,20 @@ pub(crate) fn check_job(new: &v1::NewJob) -> Result<(), RuleError> {
             format!("a payload can have at most {PAYLOAD_MAX} bytes, but this one has {len}");
         return Err(RuleError::new(RuleErrorCode::TooLarge, reason).fact("limit", PAYLOAD_MAX));
     }
+
     ensure((-8..=7).contains(&new.priority), "priority", "a priority must be between -8 and 7")?;
     ensure(new.delay_ms <= DELAY_MAX_MS, "delay_ms", "a delay can be at most 366 days")?;
-    let has_one = new.delay_ms == 0 || new.run_at_unix_ms == 0;
-    ensure(has_one, "run_at_unix_ms", "specify `delay_ms` or `run_at_unix_ms`, not both")?;
+    let has_one_delay = new.delay_ms == 0 || new.run_at_unix_ms == 0;
+    ensure(has_one_delay, "run_at_unix_ms", "specify `delay_ms` or `run_at_unix_ms`, not both")?;
+
+    check_job_keys(new)?;
+    check_job_lifetime(new)?;
+    check_header_size(new)?;
+    check_variables(new)
+}
+
+/// Checks the names that group a job with others, or that make it a duplicate.
+fn check_job_keys(new: &v1::NewJob) -> Result<(), RuleError> {
     for (field, text) in
         [("tenant", &new.tenant), ("group", &new.group), ("merge_key", &new.merge_key)]
     {
@@ -112,6 +123,7 @@ pub(crate) fn check_job(new: &v1::NewJob) -> Result<(), RuleError> {
     }
     ensure(v1::OnDuplicate::is_valid(new.on_duplicate), "on_duplicate", "unknown `on_duplicate`")?;
     ensure(v1::MergeScope::is_valid(new.merge_scope), "merge_scope", "unknown `merge_scope`")?;
+
     check_key(&new.key, new.key_retention_ms)?;
     ensure(
         new.key.is_empty() || new.merge_key.is_empty(),
@@ -119,24 +131,30 @@ pub(crate) fn check_job(new: &v1::NewJob) -> Result<(), RuleError> {
         "specify `key` or `merge_key`, not both",
     )?;
     let keeps_payload = new.key.is_empty() || new.on_duplicate() != v1::OnDuplicate::ReplacePayload;
-    ensure(keeps_payload, "on_duplicate", "the payload of a `key` cannot change: use `merge_key`")?;
-    let is_count = new.max_attempts.is_none_or(|attempts| (1..=1_000).contains(&attempts));
-    ensure(is_count, "max_attempts", "a job must have 1 to 1,000 attempts")?;
+    ensure(keeps_payload, "on_duplicate", "the payload of a `key` cannot change: use `merge_key`")
+}
+
+/// Checks how often and how long a job may run, and how long it is kept.
+fn check_job_lifetime(new: &v1::NewJob) -> Result<(), RuleError> {
+    let in_range = new.max_attempts.is_none_or(|attempts| (1..=1_000).contains(&attempts));
+    ensure(in_range, "max_attempts", "a job must have 1 to 1,000 attempts")?;
     check_visibility("visibility_ms", new.visibility_ms)?;
-    let is_kept = new.retention_ms.is_none_or(|ms| ms <= 30 * DAY_MS);
-    ensure(is_kept, "retention_ms", "a record can be kept for at most 30 days")?;
-    let lives = new.ttl_ms.is_none_or(|ms| (1..=DELAY_MAX_MS).contains(&ms));
-    ensure(
-        lives,
-        "ttl_ms",
-        "a time to live must be 1 ms to 366 days: leave it out if the job never expires",
-    )?;
-    check_ttl(new, new.delay_ms)?;
+
+    let in_range = new.retention_ms.is_none_or(|ms| ms <= 30 * DAY_MS);
+    ensure(in_range, "retention_ms", "a record can be kept for at most 30 days")?;
+
+    let in_range = new.ttl_ms.is_none_or(|ms| (1..=DELAY_MAX_MS).contains(&ms));
+    let reason = "a time to live must be 1 ms to 366 days: leave it out if the job never expires";
+    ensure(in_range, "ttl_ms", reason)?;
+    check_ttl(new, new.delay_ms)
+}
+
+/// The trace context counts towards the size of the headers.
+fn check_header_size(new: &v1::NewJob) -> Result<(), RuleError> {
     let headers: usize = new.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
     let bytes = headers + new.traceparent.len() + new.tracestate.len();
-    let is_short = new.headers.len() <= HEADERS_MAX && bytes <= HEADER_BYTES_MAX;
-    ensure(is_short, "headers", "a job can have at most 64 headers, with 8,192 bytes together")?;
-    check_variables(new)
+    let fits = new.headers.len() <= HEADERS_MAX && bytes <= HEADER_BYTES_MAX;
+    ensure(fits, "headers", "a job can have at most 64 headers, with 8,192 bytes together")
 }
 
 /// Refuses a job that would expire before it is ready.
@@ -169,10 +187,12 @@ fn check_variables(new: &v1::NewJob) -> Result<(), RuleError> {
     for (field, text) in texts.into_iter().chain(traces) {
         ensure(!text.contains('\0'), field, REASON)?;
     }
+
     let mut variables = BTreeMap::new();
     for (name, value) in &new.headers {
         ensure(!name.is_empty(), "headers", "a header has no name")?;
         ensure(!name.contains('\0') && !value.contains('\0'), "headers", REASON)?;
+
         let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
         let variable: String = name.chars().map(plain).collect();
         if let Some(other) = variables.insert(variable.clone(), name) {

@@ -23,6 +23,13 @@ const ISOLATION_MAX_MS: u64 = 15 * 60_000;
 /// The minimum pause before such a job checks again.
 const ISOLATION_CHECK_MS: u64 = 1_000;
 
+/// Where a job that becomes ready goes, among the jobs of its priority.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Placement {
+    Head,
+    Back,
+}
+
 impl Commit<'_> {
     pub(super) fn jobs_of_queue(&self, number: u64) -> Option<&QueueJobs> {
         self.m.objects.indexes.jobs.of_queue(number)
@@ -73,19 +80,18 @@ impl Commit<'_> {
     // ---- Groups and tenants ----
 
     /// The state for a job whose delay is over: ready, or held behind earlier jobs of its group.
-    /// With `at_head`, the job is put at the head of the queue.
     pub(super) fn open_job_state(
         &self,
         key: &ObjectKey,
         id: JobId,
         job: &Job,
-        at_head: bool,
+        placement: Placement,
     ) -> JobState {
         match job.group() {
             Some(group) if !self.may_start_in_group(key, group, job.position_in_group(id)) => {
                 JobState::Held
             }
-            _ => self.ready_state(key, id, job, at_head),
+            _ => self.ready_state(key, id, job, placement),
         }
     }
 
@@ -111,14 +117,17 @@ impl Commit<'_> {
         key: &ObjectKey,
         id: JobId,
         job: &Job,
-        at_head: bool,
+        placement: Placement,
     ) -> JobState {
         if self.must_wait_for_suspect(key, id, job) {
             let jitter_ms = codec::mix(codec::mix(self.m.stamp.0, id.revision), id.index.into())
                 % ISOLATION_CHECK_MS;
             return JobState::Backoff(self.m.age().plus(ISOLATION_CHECK_MS + jitter_ms));
         }
-        JobState::Ready { sequence: self.sequence_for_job(key, job, at_head), since: self.m.age() }
+        JobState::Ready {
+            sequence: self.sequence_for_job(key, job, placement),
+            since: self.m.age(),
+        }
     }
 
     /// Whether a job at this position of its group may run now.
@@ -135,9 +144,9 @@ impl Commit<'_> {
     }
 
     /// The sequence number that orders a job in the round robin of tenants: one step after its
-    /// tenant's last job, or in the current round if the tenant has none. With `at_head`, the
+    /// tenant's last job, or in the current round if the tenant has none. With `Head`, the
     /// number of the first ready job.
-    fn sequence_for_job(&self, key: &ObjectKey, job: &Job, at_head: bool) -> u64 {
+    fn sequence_for_job(&self, key: &ObjectKey, job: &Job, placement: Placement) -> u64 {
         let queue = self.queue(key);
         let Some(queued) = self.jobs_of_queue(queue.number) else { return 0 };
         let tenant = job.tenant();
@@ -149,7 +158,7 @@ impl Commit<'_> {
         let was_delivered = job.token.0 > 0;
 
         match queued.last_sequence(job.rank, &tenant.cloned()) {
-            _ if at_head => queued.first_sequence(job.rank).unwrap_or(0),
+            _ if placement == Placement::Head => queued.first_sequence(job.rank).unwrap_or(0),
             Some(last) => last.saturating_add(step),
             // Within a round, older jobs come first. So a snoozed job that rejoined the current
             // round would keep it from ending.
@@ -168,7 +177,10 @@ impl Commit<'_> {
         let job_key = id.key(key.namespace());
         let Some(job) = self.object::<Job>(&job_key) else { return };
         let state = match (&job.state, self.may_start_in_group(key, group, order)) {
-            (JobState::Held, true) => self.ready_state(key, id, job, at_head == Some(id)),
+            (JobState::Held, true) => {
+                let placement = if at_head == Some(id) { Placement::Head } else { Placement::Back };
+                self.ready_state(key, id, job, placement)
+            }
             (JobState::Ready { .. }, false) => JobState::Held,
             _ => return,
         };

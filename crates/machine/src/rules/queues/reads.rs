@@ -49,8 +49,9 @@ impl CheckPermissions for v1::JobGetRequest {
 }
 
 impl Read for v1::JobGetRequest {
+    /// Finds a job by its id, or by its queue and idempotency key.
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::JobGetReply, RuleError> {
-        let (id, ended) = if self.key.is_empty() && self.queue.is_empty() {
+        let (id, final_state) = if self.key.is_empty() && self.queue.is_empty() {
             (job_id("id", &self.id)?, None)
         } else {
             ensure(
@@ -61,24 +62,24 @@ impl Read for v1::JobGetRequest {
             check_queue_name("queue", &self.queue)?;
             view.job_with_key(&self.queue, &self.key)?
         };
-        let job = job_message(view, id, usize::MAX, usize::MAX).ok_or_else(|| {
-            let Some(state) = ended.map(|it| JOB_STATES[it as usize]) else {
-                return RuleError::not_found("job", &self.id);
+
+        let Some(mut job) = job_message(view, id, usize::MAX, usize::MAX) else {
+            // A key is remembered for longer than its job, and knows how that has ended.
+            let Some(state) = final_state.map(|index| JOB_STATES[index as usize]) else {
+                return Err(RuleError::not_found("job", &self.id));
             };
             let reason = format!("job {id} is {state}, but its details are no longer kept");
-            RuleError::new(RuleErrorCode::ResultNotRetained, reason)
-                .fact("job", id)
-                .fact("state", state)
-        })?;
-        let job = Some(v1::Job {
-            steps: view.machine.step_messages(&id.key(view.namespace), view.now()),
-            ..job
-        });
-        Ok(v1::JobGetReply { job, ..Default::default() })
+            let refusal = RuleError::new(RuleErrorCode::ResultNotRetained, reason);
+            return Err(refusal.fact("job", id).fact("state", state));
+        };
+
+        job.steps = view.machine.step_messages(&id.key(view.namespace), view.now());
+        Ok(v1::JobGetReply { job: Some(job), ..Default::default() })
     }
 }
 
 impl Read for v1::JobListRequest {
+    /// Lists a page of a queue's jobs, by default the ready ones.
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::JobListReply, RuleError> {
         check_queue_name("queue", &self.queue)?;
         let states = match &*self.state {
@@ -86,30 +87,37 @@ impl Read for v1::JobListRequest {
             "all" => 0..JOB_STATES.len(),
             name => state_index("state", name).map(|state| state..state + 1)?,
         };
-        let (max, after) = (page_limit(self.limit)?, after_job(&self.after)?);
+        let max = page_limit(self.limit)?;
+        let after = after_job(&self.after)?;
+
         let number = view.get::<Queue>("queue", &self.queue)?.number;
         let queued = view.machine.objects.indexes.jobs.of_queue(number);
         let ids = queued.into_iter().flat_map(|queued| queued.of_states(states.clone(), after));
-        let (payload, attempts) =
-            if self.brief { (0, 1) } else { (LISTED_PAYLOAD_MAX, usize::MAX) };
-        let jobs = ids.filter_map(|id| job_message(view, id, payload, attempts));
+
+        let payload_max = if self.brief { 0 } else { LISTED_PAYLOAD_MAX };
+        let attempts_max = if self.brief { 1 } else { usize::MAX };
+        let jobs = ids.filter_map(|id| job_message(view, id, payload_max, attempts_max));
         let (jobs, next) = page(jobs.map(|job| (job.id.clone(), Some(job))), max);
         Ok(v1::JobListReply { jobs, next, ..Default::default() })
     }
 }
 
+/// A queue as the API shows it, with the counts of its jobs.
 fn queue_message(
     view: &QueryContext<'_>,
     name: String,
     queue: &Queue,
-    tenants: usize,
+    tenants_max: usize,
 ) -> v1::Queue {
-    let (machine, key) = (view.machine, ObjectKey::of::<Queue>(view.namespace, name.as_bytes()));
+    let machine = view.machine;
+    let key = ObjectKey::of::<Queue>(view.namespace, name.as_bytes());
+
     let queued = machine.objects.indexes.jobs.of_queue(queue.number);
     let [scheduled, backoff, held, ready, leased, done, dead, cancelled] =
         queued.map_or([0; 8], |queued| queued.counts);
     let oldest = queued.and_then(|queued| queued.ready_since());
-    let tenants = queued.map(|queued| queued.tenants(tenants)).unwrap_or_default().into_iter();
+    let tenants = queued.map(|queued| queued.tenants(tenants_max)).unwrap_or_default().into_iter();
+
     v1::Queue {
         name,
         settings: Some(queue.settings.clone()),
@@ -140,21 +148,18 @@ fn queue_message(
     }
 }
 
+/// A job as the API shows it, with its newest `attempts_max` attempts, and without its steps.
 pub(in crate::rules) fn job_message(
     view: &QueryContext<'_>,
     id: JobId,
     payload_max: usize,
     attempts_max: usize,
 ) -> Option<v1::Job> {
-    let (machine, now) = (view.machine, view.now().0);
+    let machine = view.machine;
+    let now = view.now().0;
     let job = machine.objects.get::<Job>(&id.key(view.namespace))?;
     let queue = text(machine.objects.indexes.jobs.name(job.queue)?.name());
-    let payload_size =
-        job.state.finished().map_or(job.payload.len(), |end| end.payload_size as usize);
-    let is_omitted = payload_size > payload_max
-        || matches!(job.state, JobState::Done(_) | JobState::Cancelled(_));
-    let payload = if is_omitted { &[] } else { &job.payload[..] };
-    let (payload, payload_bytes) = text_or_bytes(payload);
+
     let omitted = job.past.as_ref().map_or(0, |past| past.len().saturating_sub(attempts_max));
     let past =
         job.past.iter().flat_map(|past| past.iter()).skip(omitted).map(|past| v1::PastAttempt {
@@ -166,22 +171,13 @@ pub(in crate::rules) fn job_message(
             how: past.outcome.name().to_owned(),
             error: past.error.to_string(),
         });
+
     let mut message = v1::Job {
         id: id.to_string(),
         queue,
         state: job.state.name().to_owned(),
-        payload,
-        payload_bytes,
-        payload_size: payload_size as u64,
         key: job.idempotency_key().map(|key| key.text().to_owned()),
         effect_key: job.effect_key(id, machine),
-        // A brief list has no contents, except for the jobs that a person must look at.
-        payload_start: if is_omitted && (payload_max > 0 || matches!(job.state, JobState::Dead(_)))
-        {
-            payload_start(&job.payload, payload_size)
-        } else {
-            String::new()
-        },
         attempt: job.attempt,
         token: job.token.0,
         priority: job.priority(),
@@ -191,6 +187,7 @@ pub(in crate::rules) fn job_message(
         attempts: past.collect(),
         ..Default::default()
     };
+
     if let Some(options) = job.options.as_deref() {
         message.group = options.group();
         message.tenant = options.tenant();
@@ -200,28 +197,57 @@ pub(in crate::rules) fn job_message(
         message.traceparent = options.traceparent.to_string();
         message.tracestate = options.tracestate.to_string();
     }
-    message.remaining_ms = match &job.state {
-        JobState::Scheduled(DueTime::At(moment)) => moment.0.saturating_sub(view.wall.0),
-        JobState::Scheduled(DueTime::After(age)) | JobState::Backoff(age) => {
-            age.0.saturating_sub(machine.age().0)
+    add_payload(&mut message, job, payload_max);
+    add_state_details(&mut message, job, view);
+    Some(message)
+}
+
+/// Adds the payload, or only its start if it is too large or is no longer stored in full.
+fn add_payload(message: &mut v1::Job, job: &Job, payload_max: usize) {
+    let size = job.state.finished().map_or(job.payload.len(), |end| end.payload_size as usize);
+    message.payload_size = size as u64;
+
+    let is_truncated = matches!(job.state, JobState::Done(_) | JobState::Cancelled(_));
+    if size <= payload_max && !is_truncated {
+        (message.payload, message.payload_bytes) = text_or_bytes(&job.payload);
+        return;
+    }
+
+    // A brief list has no contents, except for the jobs that a person must look at.
+    if payload_max > 0 || matches!(job.state, JobState::Dead(_)) {
+        message.payload_start = payload_start(&job.payload, size);
+    }
+}
+
+/// Adds what only the job's current state has, and the time until that state ends.
+fn add_state_details(message: &mut v1::Job, job: &Job, view: &QueryContext<'_>) {
+    let now = view.now().0;
+    match &job.state {
+        JobState::Held | JobState::Ready { .. } => {}
+        JobState::Scheduled(DueTime::At(moment)) => {
+            message.remaining_ms = moment.0.saturating_sub(view.wall.0);
         }
-        JobState::Held | JobState::Ready { .. } => 0,
+        JobState::Scheduled(DueTime::After(age)) | JobState::Backoff(age) => {
+            message.remaining_ms = age.0.saturating_sub(view.machine.age().0);
+        }
+
         JobState::Leased(lease) => {
             message.worker = lease.worker.to_string();
             message.progress = lease.progress.to_string();
             message.cancel_requested = lease.cancel;
-            lease.until.0.saturating_sub(now)
+            message.remaining_ms = lease.until.0.saturating_sub(now);
         }
+
         JobState::Done(end) | JobState::Dead(end) | JobState::Cancelled(end) => {
             if let Some((worker, since)) = &end.delivery {
-                (message.worker, message.run_ms) = (worker.to_string(), Some(end.at.0 - since.0));
+                message.worker = worker.to_string();
+                message.run_ms = Some(end.at.0 - since.0);
             }
             message.reason = end.reason.to_string();
             (message.result, message.result_bytes) = text_or_bytes(&end.result);
-            end.remove_at.0.saturating_sub(now)
+            message.remaining_ms = end.remove_at.0.saturating_sub(now);
         }
-    };
-    Some(message)
+    }
 }
 
 /// The first bytes of a payload, if they are text.
@@ -296,7 +322,7 @@ impl Machine {
                 is_paused: self
                     .objects
                     .get::<Queue>(key)
-                    .is_some_and(|it| it.settings.paused() || it.tripped.is_some()),
+                    .is_some_and(|queue| queue.settings.paused() || queue.tripped.is_some()),
                 succeeded: queued.succeeded,
                 failed: queued.failed,
             }

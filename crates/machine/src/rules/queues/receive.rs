@@ -75,18 +75,21 @@ pub(super) fn check_receive(within: &str, receive: &v1::ReceiveRequest) -> Resul
 }
 
 fn check_receive_fields(receive: &v1::ReceiveRequest) -> Result<(), RuleError> {
-    let (queues, groups) = (&receive.queues, &receive.groups);
-    let is_few = (1..=SOURCES_MAX).contains(&queues.len());
-    ensure(is_few, "queues", "a receive must name 1 to 64 queues")?;
-    let is_few = groups.len() <= SOURCES_MAX && (groups.is_empty() || queues.len() == 1);
-    ensure(is_few, "groups", "a receive can name at most 64 groups, and only of one queue")?;
-    let is_few = receive.max.is_none_or(|max| (1..=JOBS_PER_CALL).contains(&(max as usize)));
-    ensure(is_few, "max", "a receive can get 1 to 100 jobs")?;
+    let v1::ReceiveRequest { queues, groups, .. } = receive;
+    let in_range = (1..=SOURCES_MAX).contains(&queues.len());
+    ensure(in_range, "queues", "a receive must name 1 to 64 queues")?;
+    let in_range = groups.len() <= SOURCES_MAX && (groups.is_empty() || queues.len() == 1);
+    ensure(in_range, "groups", "a receive can name at most 64 groups, and only of one queue")?;
+
+    let in_range = receive.max.is_none_or(|max| (1..=JOBS_PER_CALL).contains(&(max as usize)));
+    ensure(in_range, "max", "a receive can get 1 to 100 jobs")?;
     ensure(receive.wait_ms <= WAIT_MAX_MS, "wait_ms", "a receive can wait at most 20 seconds")?;
+
     let is_short = receive.worker.len() <= NAME_MAX && receive.receiver.len() <= NAME_MAX;
     ensure(is_short, "worker", "the names of a worker and a receiver can have at most 255 bytes")?;
     queues.iter().try_for_each(|name| check_queue_name("queues", name))?;
     groups.iter().try_for_each(|name| check_group("groups", name))?;
+
     ensure(
         receive.sequence == 0 || !receive.receiver.is_empty(),
         "receiver",
@@ -155,6 +158,9 @@ impl Commit<'_> {
         let namespace = self.txn.namespace;
         let call =
             ReceiveCall::new(namespace, &self.txn.principal, &receive.receiver, receive.sequence);
+
+        // Only a receiver's newest call counts. It ends the earlier waits, and frees the jobs of
+        // replies that never arrived.
         if call.is_some_and(|call| self.is_overtaken(call, &receive.receiver)) {
             return Ok(v1::ReceiveReply { settled, ..Default::default() });
         }
@@ -164,30 +170,16 @@ impl Commit<'_> {
         if let Some(call) = call {
             self.release_lost_calls(call, receive.last_received);
         }
+
         let jobs = self.fill_receive(namespace, receive, call);
         let reply = v1::ReceiveReply { jobs, settled, ..Default::default() };
         if !reply.jobs.is_empty() || receive.wait_ms == 0 {
             return Ok(reply);
         }
+
         self.check_alone()?;
-        let queues =
-            receive.queues.iter().map(|name| ObjectKey::of::<Queue>(namespace, name.as_bytes()));
-        let mut on: Vec<ObjectKey> = queues.collect();
-        if let (false, [queue]) = (receive.groups.is_empty(), &on[..]) {
-            on = receive.groups.iter().map(|group| group_wait_key(queue, group)).collect();
-        }
-        on.sort_unstable();
-        on.dedup();
-        let limit = self.m.limit(Limit::LockWaiters);
-        if let Some(full) = on.iter().find(|key| self.m.waits.len(key) >= limit) {
-            let name = text(full.name());
-            let reason =
-                format!("too many receivers wait for queue `{name}`: the limit is {limit}");
-            return Err(RuleError::new(RuleErrorCode::Quota, reason)
-                .fact("name", name)
-                .fact("limit", limit)
-                .into());
-        }
+        let on = self.wait_queues_of(receive)?;
+
         // An upper bound for the request, the reply so far, and an index entry per queue.
         let bytes =
             (512 + 4 * receive.encoded_len() + 2 * reply.encoded_len() + 256 * on.len()) as u64;
@@ -199,6 +191,7 @@ impl Commit<'_> {
                 Ok(reply)
             };
         }
+
         let waiting = WaitingReceive {
             receive: receive.clone(),
             reply: kind(reply),
@@ -215,6 +208,30 @@ impl Commit<'_> {
         });
         // This is a placeholder. The real reply is sent when the wait ends.
         Ok(v1::ReceiveReply::default())
+    }
+
+    /// The wait queues for a receive: those of its groups, or else those of its queues. Fails if
+    /// one of them is full.
+    fn wait_queues_of(&self, receive: &v1::ReceiveRequest) -> Result<Vec<ObjectKey>, RuleError> {
+        let queues = receive.queues.iter().map(|name| self.object_key::<Queue>(name.as_bytes()));
+        let mut keys: Vec<ObjectKey> = queues.collect();
+        if let [queue] = &keys[..]
+            && !receive.groups.is_empty()
+        {
+            keys = receive.groups.iter().map(|group| group_wait_key(queue, group)).collect();
+        }
+        keys.sort_unstable();
+        keys.dedup();
+
+        let limit = self.m.limit(Limit::LockWaiters);
+        if let Some(full) = keys.iter().find(|key| self.m.waits.len(key) >= limit) {
+            let name = text(full.name());
+            let reason =
+                format!("too many receivers wait for queue `{name}`: the limit is {limit}");
+            let refusal = RuleError::new(RuleErrorCode::Quota, reason);
+            return Err(refusal.fact("name", name).fact("limit", limit));
+        }
+        Ok(keys)
     }
 
     /// Delivers ready jobs to the receivers in one of a queue's waiting lists.
@@ -251,7 +268,7 @@ impl Commit<'_> {
             .waits
             .of_owner(self.txn.namespace, &OwnerKey::new(receiver.as_bytes(), SessionId(0)));
         let mut waiting = waits.into_iter().filter_map(|number| self.waiting(number)?.0.call);
-        waiting.any(|it| it.receiver == call.receiver && it > call)
+        waiting.any(|other| other.receiver == call.receiver && other > call)
             || self.m.objects.indexes.jobs.delivered_after(call).next().is_some()
     }
 
@@ -322,7 +339,8 @@ impl Commit<'_> {
             return Vec::new();
         }
 
-        let (mut jobs, mut bytes) = (Vec::new(), 0);
+        let mut jobs = Vec::new();
+        let mut bytes = 0;
         for name in &receive.queues {
             let key = ObjectKey::of::<Queue>(namespace, name.as_bytes());
             while jobs.len() < receive.max.unwrap_or(1) as usize
@@ -352,6 +370,7 @@ impl Commit<'_> {
         ) || self.m.objects.indexes.jobs.leased_in(namespace) == 0
     }
 
+    /// Leases a ready job to a worker, with this commit's revision as the delivery's token.
     fn deliver_job(
         &mut self,
         key: &ObjectKey,
@@ -362,11 +381,11 @@ impl Commit<'_> {
     ) -> Option<v1::DeliveredJob> {
         let job_key = id.key(key.namespace());
         let mut job = self.object::<Job>(&job_key)?.clone();
-        let settings = &self.queue(key).settings;
-        let own_ms = job.options.as_ref().map(|options| options.visibility_ms).filter(|ms| *ms > 0);
-        let asked_ms = receive.visibility_ms.or(own_ms);
-        let visibility_ms = asked_ms.unwrap_or(settings.visibility_ms()).min(RUN_MAX_MS);
-        let max_attempts = max_attempts(&job, settings);
+
+        // The worker's visibility timeout overrides the job's, and that overrides the queue's.
+        let of_job = job.options.as_ref().map(|options| options.visibility_ms).filter(|ms| *ms > 0);
+        let of_queue = self.queue(key).settings.visibility_ms();
+        let visibility_ms = receive.visibility_ms.or(of_job).unwrap_or(of_queue).min(RUN_MAX_MS);
         let now = self.m.stamp;
         let lease = JobLease {
             worker: receive.worker.as_str().into(),
@@ -380,6 +399,7 @@ impl Commit<'_> {
             reserve_used: 0,
             call,
         };
+
         assert!(
             matches!(job.state, JobState::Ready { .. }),
             "job {id} is {}, and cannot be delivered",
@@ -391,21 +411,37 @@ impl Commit<'_> {
             self.at,
             job.token
         );
+
         self.count_priority_skip(key, job.rank);
         self.count_for_rate_limit(key);
         job.attempt = job.attempt.saturating_add(1);
         job.token = self.at;
         job.state = JobState::Leased(Arc::new(lease));
+        let delivered = v1::DeliveredJob {
+            queue: queue.to_owned(),
+            visibility_ms,
+            ..self.delivery_message(key, id, &job)
+        };
+
+        // A group may allow several jobs in flight, so its next one can become ready now.
+        let group = job.group().cloned();
+        self.put_object(&job_key, job);
+        if let Some(group) = group {
+            self.advance_group(key, &group, None);
+        }
+        Some(delivered)
+    }
+
+    /// A job as its worker gets it, without the queue's name and the visibility timeout.
+    fn delivery_message(&self, key: &ObjectKey, id: JobId, job: &Job) -> v1::DeliveredJob {
         let (payload, payload_bytes) = text_or_bytes(&job.payload);
         let mut delivered = v1::DeliveredJob {
             id: id.to_string(),
-            token: self.at.0,
-            queue: queue.to_owned(),
+            token: job.token.0,
             payload,
             payload_bytes,
             attempt: job.attempt,
-            max_attempts,
-            visibility_ms,
+            max_attempts: max_attempts(job, &self.queue(key).settings),
             age_ms: self.m.age().0.saturating_sub(job.enqueued_age.0),
             priority: job.priority(),
             last_error: job.last_error().to_owned(),
@@ -414,6 +450,7 @@ impl Commit<'_> {
             effect_key: job.effect_key(id, self.m),
             ..Default::default()
         };
+
         if let Some(options) = job.options.as_deref() {
             delivered.group = options.group();
             delivered.tenant = options.tenant();
@@ -421,11 +458,6 @@ impl Commit<'_> {
             delivered.traceparent = options.traceparent.to_string();
             delivered.tracestate = options.tracestate.to_string();
         }
-        let group = job.group().cloned();
-        self.put_object(&job_key, job);
-        if let Some(group) = group {
-            self.advance_group(key, &group, None);
-        }
-        Some(delivered)
+        delivered
     }
 }

@@ -33,6 +33,13 @@ fn merge_settings(settings: &mut v1::QueueSettings, given: &v1::QueueSettings) {
     }
 }
 
+/// How an attempt counts for its queue.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum AttemptOutcome {
+    Success,
+    Failure,
+}
+
 impl Queue {
     /// Whether the queue delivers jobs: no pause, circuit breaker or rate limit holds them back.
     pub(super) fn is_open(&self) -> bool {
@@ -44,9 +51,11 @@ impl Queue {
     /// A delivery may be early by a quarter of the margin, so that late timers cost no throughput.
     /// No more is saved up while the queue is idle, so no period has too many deliveries.
     fn count_delivery(&mut self, now: LogTime) {
-        let (limit, period_ms) = (self.settings.rate_limit(), self.settings.rate_period_ms());
+        let limit = self.settings.rate_limit();
+        let period_ms = self.settings.rate_period_ms();
         let margin_ms = (period_ms / 10).min(1_000);
         let interval_us = ((period_ms + margin_ms) * 1_000).div_ceil(limit);
+
         self.next_delivery_us =
             self.next_delivery_us.max(now.0.saturating_mul(1_000)).saturating_add(interval_us);
         let earliest = LogTime(self.next_delivery_us.div_ceil(1_000).saturating_sub(margin_ms / 4));
@@ -65,30 +74,36 @@ impl Rule for v1::QueueConfigureRequest {
         check_queue_name("queue", &self.queue)
     }
 
+    /// Changes the settings that the request sets, and creates the queue if necessary.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::QueueConfigureReply, Rejection> {
         let key = commit.queue_for(&self.queue);
         let mut queue = commit.queue(&key).clone();
-        let given = self.settings.clone().unwrap_or_default();
-        let group_rules = |settings: &v1::QueueSettings| {
-            (settings.group_in_flight(), settings.dead_blocks_group())
-        };
-        let before = group_rules(&queue.settings);
-        let rate =
-            |settings: &v1::QueueSettings| (settings.rate_limit(), settings.rate_period_ms());
-        let old_rate = rate(&queue.settings);
-        merge_settings(&mut queue.settings, &given);
-        if rate(&queue.settings) != old_rate {
-            (queue.next_delivery_us, queue.throttled) = (0, None);
-        }
-        let affects_groups = group_rules(&queue.settings) != before;
+        let changes = self.settings.clone().unwrap_or_default();
+        merge_settings(&mut queue.settings, &changes);
         check_settings(&queue.settings)?;
-        if queue.settings.breaker.is_none() {
-            (queue.tripped, queue.breaker_stats) = (None, BreakerStats::default());
+
+        let old = &commit.queue(&key).settings;
+        let new = &queue.settings;
+        let affects_rate =
+            new.rate_limit() != old.rate_limit() || new.rate_period_ms() != old.rate_period_ms();
+        let affects_groups = new.group_in_flight() != old.group_in_flight()
+            || new.dead_blocks_group() != old.dead_blocks_group();
+
+        // A pause that the old settings have caused must not outlast them.
+        if affects_rate {
+            queue.next_delivery_us = 0;
+            queue.throttled = None;
         }
-        if given.paused == Some(false) {
-            // Resuming a queue also resets its circuit breaker.
+        if queue.settings.breaker.is_none() {
+            queue.tripped = None;
+            queue.breaker_stats = BreakerStats::default();
+        }
+        // Resuming a queue also resets its circuit breaker.
+        if changes.paused == Some(false) {
             queue.tripped = None;
         }
+
+        // The new settings may allow jobs to be delivered.
         let settings = Some(queue.settings.clone());
         commit.put_object(&key, queue);
         if affects_groups {
@@ -123,20 +138,17 @@ impl Commit<'_> {
         let key = self.object_key::<Queue>(name.as_bytes());
         if self.object::<Queue>(&key).is_none() {
             let number = self.m.objects.indexes.jobs.free_number(self.at.0);
-            let (settings, breaker_stats) = (default_settings(), BreakerStats::default());
-            self.put_object(
-                &key,
-                Queue {
-                    number,
-                    settings,
-                    breaker_stats,
-                    tripped: None,
-                    lower_priority_skips: 0,
-                    next_delivery_us: 0,
-                    throttled: None,
-                    failure_streak: 0,
-                },
-            );
+            let queue = Queue {
+                number,
+                settings: default_settings(),
+                breaker_stats: BreakerStats::default(),
+                tripped: None,
+                lower_priority_skips: 0,
+                next_delivery_us: 0,
+                throttled: None,
+                failure_streak: 0,
+            };
+            self.put_object(&key, queue);
         }
         key
     }
@@ -153,7 +165,8 @@ impl Commit<'_> {
     }
 
     /// Counts the end of an attempt for the queue's metrics and its health.
-    pub(super) fn count_attempt(&mut self, key: &ObjectKey, succeeded: bool) {
+    pub(super) fn count_attempt(&mut self, key: &ObjectKey, outcome: AttemptOutcome) {
+        let succeeded = outcome == AttemptOutcome::Success;
         self.ended_attempts.push((self.queue(key).number, succeeded));
         let queue = self.queue(key);
         let failure_streak = if succeeded {
@@ -167,7 +180,7 @@ impl Commit<'_> {
     }
 
     /// Records a delivery's outcome for the queue's circuit breaker, if it has one.
-    pub(super) fn count_for_breaker(&mut self, key: &ObjectKey, failed: bool) {
+    pub(super) fn count_for_breaker(&mut self, key: &ObjectKey, outcome: AttemptOutcome) {
         let queue = self.queue(key);
         let Some(breaker) = queue.settings.breaker else { return };
         let mut queue = queue.clone();
@@ -177,7 +190,7 @@ impl Commit<'_> {
             *stats = BreakerStats { since: now, ended: 0, failed: 0 };
         }
         stats.ended += 1;
-        stats.failed += u64::from(failed);
+        stats.failed += u64::from(outcome == AttemptOutcome::Failure);
         // Cap the threshold at 99, so that a setting of 100 percent trips the breaker when every
         // delivery fails.
         let too_many = stats.failed * 100 > stats.ended * u64::from(breaker.percent.min(99));

@@ -27,6 +27,8 @@ use crate::tables::schema::{
 };
 use crate::types::{LogTime, Revision};
 
+/// The retention of a step that belongs to a job: the longest that a record can have.
+const KEPT_WITH_JOB_MS: u64 = *RETENTION_MS.end();
 const STEPS_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 128;
 /// Marks a step that was decided without a value.
@@ -85,10 +87,31 @@ impl Job {
     }
 
     pub(super) fn step_scope(&self, queue: &ObjectKey) -> String {
-        self.steps().map_or_else(
-            || format!("{STEP_SCOPE_PREFIX}{}", text(queue.name())),
-            |it| it.scope.to_string(),
-        )
+        match self.steps() {
+            Some(steps) => steps.scope.to_string(),
+            None => format!("{STEP_SCOPE_PREFIX}{}", text(queue.name())),
+        }
+    }
+
+    fn has_step(&self, name: &str) -> bool {
+        self.steps().is_some_and(|steps| steps.names.iter().any(|known| **known == *name))
+    }
+
+    fn check_step_limit(&self, id: JobId) -> Result<(), RuleError> {
+        if self.step_count() < STEPS_MAX {
+            return Ok(());
+        }
+        let reason =
+            format!("job {id} already has {STEPS_MAX} steps: enqueue further work as jobs");
+        Err(RuleError::invalid("key", reason).fact("limit", STEPS_MAX))
+    }
+
+    fn add_step(&mut self, scope: &str, name: &str) {
+        let options = Arc::make_mut(self.options.get_or_insert_default());
+        let steps = options.steps.get_or_insert_with(|| {
+            Box::new(JobSteps { scope: scope.into(), names: Vec::new(), awaited_by: Revision(0) })
+        });
+        steps.names.push(name.into());
     }
 }
 
@@ -122,6 +145,7 @@ impl Machine {
             .collect()
     }
 
+    /// The steps of a job as the API shows them.
     pub(super) fn step_messages(&self, job_key: &ObjectKey, now: LogTime) -> Vec<v1::JobStep> {
         let Some(job) = self.objects.get::<Job>(job_key) else { return Vec::new() };
         let of_record = |name: &RecordName, record: &IdempotencyRecord| v1::JobStep {
@@ -129,24 +153,36 @@ impl Machine {
             key: name.key.to_string(),
             ..StepSummary::of(name, record, self.stamp).to_message(now)
         };
-        let mut steps: Vec<_> = self
-            .step_records(job_key, job)
-            .iter()
-            .map(|(name, step)| of_record(name, step))
-            .collect();
-        for step in job.state.finished().into_iter().flat_map(|end| &end.steps) {
-            // A step that was unresolved when its job ended still has its record.
-            let remaining = || {
-                let scope = job.step_scope(
-                    self.objects.indexes.jobs.name(job.queue).filter(|_| step.ended.is_none())?,
-                );
-                let key = format!("{}@{}", step.name, job.effect_key(JobId::of_key(job_key), self));
-                let name = RecordName::new(&scope, &key);
-                Some(of_record(&name, &*self.idempotency_record(job_key.namespace(), &name)?))
-            };
-            steps.push(remaining().unwrap_or_else(|| step.to_message(now)));
+
+        // A job has records while it can run, and summaries afterwards.
+        let records = self.step_records(job_key, job);
+        let mut steps: Vec<_> =
+            records.iter().map(|(name, record)| of_record(name, record)).collect();
+        let Some(end) = job.state.finished() else { return steps };
+
+        for summary in &end.steps {
+            // A step that was unresolved when its job ended still has its record, which is newer.
+            if summary.ended.is_none()
+                && let Some(name) = self.record_name_of_step(job_key, job, &summary.name)
+                && let Some(record) = self.idempotency_record(job_key.namespace(), &name)
+            {
+                steps.push(of_record(&name, &record));
+            } else {
+                steps.push(summary.to_message(now));
+            }
         }
         steps
+    }
+
+    fn record_name_of_step(
+        &self,
+        job_key: &ObjectKey,
+        job: &Job,
+        step: &str,
+    ) -> Option<RecordName> {
+        let queue = self.objects.indexes.jobs.name(job.queue)?;
+        let key = format!("{step}@{}", job.effect_key(JobId::of_key(job_key), self));
+        Some(RecordName::new(&job.step_scope(queue), &key))
     }
 }
 
@@ -189,67 +225,63 @@ fn is_unresolved(record: &IdempotencyRecord) -> bool {
 impl Commit<'_> {
     /// Checks the receipt, and adds the step to its job. Returns the request for the record.
     pub(in crate::rules) fn add_step(&mut self, begin: &Begin) -> Result<Begin, RuleError> {
-        let receipt = Receipt::new("job_id", &begin.job_id, begin.job_token)?;
-        let (id, name) = (receipt.id, step_name(&begin.key));
-        let job_key = id.key(self.txn.namespace);
-        // The caller's permission is for the scope, so it must learn nothing about other jobs.
-        if self
-            .object::<Job>(&job_key)
-            .is_none_or(|job| job.step_scope(&self.queue_of(job)) != begin.scope)
-        {
-            return Err(fenced(&receipt, None, self.m));
-        }
-        let (job, lease) = self.leased_job(&receipt)?;
-        if lease.cancel {
-            return Err(RuleError::new(
-                RuleErrorCode::Cancelled,
-                format!("job {id} is cancelled, and begins no step"),
-            ));
-        }
-        let mut job = job.clone();
-        let is_own = begin.key == format!("{name}@{}", job.effect_key(id, self.m));
-        ensure(
-            is_own,
-            "key",
-            "the key of a step must be its name, `@`, and the effect key of its job",
-        )?;
-        if job.steps().is_none_or(|steps| steps.names.iter().all(|known| **known != *name)) {
-            if job.step_count() >= STEPS_MAX {
-                let reason =
-                    format!("job {id} already has {STEPS_MAX} steps: enqueue further work as jobs");
-                return Err(RuleError::invalid("key", reason).fact("limit", STEPS_MAX));
-            }
-            // An earlier job with the same key may have left a step. That must end first, but its
-            // result is not this job's.
-            let key = self.object_key::<IdempotencyRecord>(
-                &RecordName::new(&begin.scope, &begin.key).object_name(),
-            );
-            match self
-                .object::<IdempotencyRecord>(&key)
-                .filter(|it| it.retention_ms < *RETENTION_MS.end())
-            {
-                Some(left) if is_unresolved(left) => {
+        let (id, mut job) = self.job_for_step(begin)?;
+        let name = step_name(&begin.key);
+
+        if !job.has_step(name) {
+            job.check_step_limit(id)?;
+
+            // An earlier job with the same key may have left this step behind. It must end first,
+            // but its result is not this job's.
+            let record_name = RecordName::new(&begin.scope, &begin.key);
+            let record_key = self.object_key::<IdempotencyRecord>(&record_name.object_name());
+            if let Some(orphan) = self.orphaned_step(&record_key) {
+                if is_unresolved(orphan) {
                     return Ok(Begin { retention_ms: None, ..begin.clone() });
                 }
-                Some(_) => self.remove_object(&key),
-                None => {}
+                self.remove_object(&record_key);
             }
-            let first = || {
-                Box::new(JobSteps {
-                    scope: begin.scope.as_str().into(),
-                    names: Vec::new(),
-                    awaited_by: Revision(0),
-                })
-            };
-            Arc::make_mut(job.options.get_or_insert_default())
-                .steps
-                .get_or_insert_with(first)
-                .names
-                .push(name.into());
-            self.put_object(&job_key, job);
+
+            job.add_step(&begin.scope, name);
+            self.put_object(&id.key(self.txn.namespace), job);
         }
-        let (note, retention_ms) = (format!("a step of job {id}"), Some(*RETENTION_MS.end()));
-        Ok(Begin { note, retention_ms, key_retention_ms: 0, ..begin.clone() })
+
+        // The job deletes its steps when it ends, so they must not expire before that.
+        Ok(Begin {
+            note: format!("a step of job {id}"),
+            retention_ms: Some(KEPT_WITH_JOB_MS),
+            key_retention_ms: 0,
+            ..begin.clone()
+        })
+    }
+
+    /// The job that a step names. Fails unless the caller has its current delivery, and the scope
+    /// and the key of the step are that job's.
+    fn job_for_step(&self, begin: &Begin) -> Result<(JobId, Job), RuleError> {
+        let receipt = Receipt::new("job_id", &begin.job_id, begin.job_token)?;
+        let id = receipt.id;
+
+        // The caller's permission is for the scope, so it must learn nothing about other jobs.
+        let job = self.object::<Job>(&id.key(self.txn.namespace));
+        if job.is_none_or(|job| job.step_scope(&self.queue_of(job)) != begin.scope) {
+            return Err(fenced(&receipt, None, self.m));
+        }
+
+        let (job, lease) = self.leased_job(&receipt)?;
+        if lease.cancel {
+            let reason = format!("job {id} is cancelled, and begins no step");
+            return Err(RuleError::new(RuleErrorCode::Cancelled, reason));
+        }
+
+        let expected_key = format!("{}@{}", step_name(&begin.key), job.effect_key(id, self.m));
+        let reason = "the key of a step must be its name, `@`, and the effect key of its job";
+        ensure(begin.key == expected_key, "key", reason)?;
+        Ok((id, job.clone()))
+    }
+
+    /// The record of a step that has outlived its job, and so has an ordinary retention.
+    fn orphaned_step(&self, key: &ObjectKey) -> Option<&IdempotencyRecord> {
+        self.object::<IdempotencyRecord>(key).filter(|step| step.retention_ms < KEPT_WITH_JOB_MS)
     }
 
     /// Whether a step needs a decision, or will if its worker has died.
@@ -284,14 +316,14 @@ impl Commit<'_> {
             return;
         };
         let job_key = id.key(key.namespace());
-        if let Some(job @ Job { state: JobState::Backoff(_), .. }) = self.object(&job_key)
-            && (*phase == AttemptPhase::NeedsReconcile
-                || job.steps().is_some_and(|it| it.awaited_by == job.token))
-        {
-            self.put_object(
-                &job_key,
-                Job { state: JobState::Backoff(self.m.age()), ..job.clone() },
-            );
+        let Some(job @ Job { state: JobState::Backoff(_), .. }) = self.object(&job_key) else {
+            return;
+        };
+
+        let awaits_step = job.steps().is_some_and(|steps| steps.awaited_by == job.token);
+        if awaits_step || *phase == AttemptPhase::NeedsReconcile {
+            let due_now = JobState::Backoff(self.m.age());
+            self.put_object(&job_key, Job { state: due_now, ..job.clone() });
         }
     }
 

@@ -21,50 +21,56 @@ const INTERVAL_RANGE_MS: RangeInclusive<u64> = 1_000..=86_400_000;
 const TIMEOUT_MS: u64 = 5_000;
 const FAILURES: u32 = 3;
 
-pub(super) fn check(it: &v1::ServiceRegisterRequest) -> Result<(), RuleError> {
-    let is_address = is_name(&it.address) && !it.address.contains(' ');
-    ensure(
-        is_address,
-        "address",
-        "specify the name or address where callers reach the instance, with 1 to 255 bytes",
-    )?;
-    check_port("port", it.port)?;
-    let is_host = it.host.is_empty() || is_name(&it.host);
-    ensure(
-        is_host,
-        "host",
-        "the name of a machine can have at most 255 bytes and no control characters",
-    )?;
-    let fits = |count: usize, bytes: usize| count <= ENTRIES_MAX && bytes <= ENTRIES_BYTES_MAX;
-    let tags = fits(it.tags.len(), it.tags.iter().map(String::len).sum());
-    ensure(tags, "tags", "an instance can have at most 64 tags, with 8 KiB together")?;
-    let meta =
-        fits(it.meta.len(), it.meta.iter().map(|(key, value)| key.len() + value.len()).sum());
-    ensure(
-        meta,
-        "meta",
-        "an instance can have at most 64 entries of metadata, with 8 KiB together",
-    )?;
-    it.check.as_ref().map_or(Ok(()), |check| check_check(check, it.port))?;
-    let can_end = it.session != 0 || it.check.is_some();
-    ensure(
-        can_end,
-        "check",
-        "specify a session or a check: otherwise the registry cannot notice that the instance is \
-         gone",
-    )?;
-    ensure(it.weight() <= 65_535, "weight", "a weight can be at most 65,535")?;
-    session_id("session", it.session)?;
+/// Checks the fields of a registration.
+pub(super) fn check(request: &v1::ServiceRegisterRequest) -> Result<(), RuleError> {
+    check_location(request)?;
+    check_labels(request)?;
+
+    if let Some(check) = &request.check {
+        check_health_check(check, request.port)?;
+    }
+    let can_end = request.session != 0 || request.check.is_some();
+    let reason = "specify a session or a check: otherwise the registry cannot notice that the \
+        instance is gone";
+    ensure(can_end, "check", reason)?;
+
+    ensure(request.weight() <= 65_535, "weight", "a weight can be at most 65,535")?;
+    session_id("session", request.session)?;
     check_range(
         "deregister_critical_after_ms",
-        it.deregister_critical_after_ms,
+        request.deregister_critical_after_ms,
         DEREGISTER_RANGE_MS,
     )?;
-    check_token("replace_token", it.replace_token)?;
-    InstanceRef::new(&it.service, &it.instance, None).check()
+    check_token("replace_token", request.replace_token)?;
+    InstanceRef::new(&request.service, &request.instance, None).check()
 }
 
-fn check_check(check: &v1::ServiceCheck, instance_port: u32) -> Result<(), RuleError> {
+fn check_location(request: &v1::ServiceRegisterRequest) -> Result<(), RuleError> {
+    let is_address = is_name(&request.address) && !request.address.contains(' ');
+    let reason =
+        "specify the name or address where callers reach the instance, with 1 to 255 bytes";
+    ensure(is_address, "address", reason)?;
+    check_port("port", request.port)?;
+
+    let is_host = request.host.is_empty() || is_name(&request.host);
+    let reason = "the name of a machine can have at most 255 bytes and no control characters";
+    ensure(is_host, "host", reason)
+}
+
+fn check_labels(request: &v1::ServiceRegisterRequest) -> Result<(), RuleError> {
+    let fits = |count: usize, bytes: usize| count <= ENTRIES_MAX && bytes <= ENTRIES_BYTES_MAX;
+
+    let bytes = request.tags.iter().map(String::len).sum();
+    let reason = "an instance can have at most 64 tags, with 8 KiB together";
+    ensure(fits(request.tags.len(), bytes), "tags", reason)?;
+
+    let bytes = request.meta.iter().map(|(key, value)| key.len() + value.len()).sum();
+    let reason = "an instance can have at most 64 entries of metadata, with 8 KiB together";
+    ensure(fits(request.meta.len(), bytes), "meta", reason)
+}
+
+/// Validates a health check, which either expects heartbeats or probes the instance.
+fn check_health_check(check: &v1::ServiceCheck, instance_port: u32) -> Result<(), RuleError> {
     match &check.kind {
         None => {
             return Err(RuleError::invalid("check", "specify `ttl_ms`, `http`, `tcp` or `grpc`"));
@@ -80,10 +86,11 @@ fn check_check(check: &v1::ServiceCheck, instance_port: u32) -> Result<(), RuleE
             ensure(*ms != 0, "check.ttl_ms", "it must be greater than zero")?;
             return check_range("check.ttl_ms", Some(*ms), INTERVAL_RANGE_MS);
         }
+
         Some(Kind::Http(v1::HttpProbe { path })) => {
             let is_path = path.starts_with('/')
                 && path.len() <= 1_024
-                && path.bytes().all(|it| it.is_ascii_graphic());
+                && path.bytes().all(|byte| byte.is_ascii_graphic());
             let reason =
                 "a path must begin with `/`, and can have at most 1,024 bytes and no spaces";
             ensure(is_path || path.is_empty(), "check.http.path", reason)?;
@@ -98,13 +105,19 @@ fn check_check(check: &v1::ServiceCheck, instance_port: u32) -> Result<(), RuleE
         }
         Some(Kind::Tcp(_)) => {}
     }
+    check_probe_settings(check, instance_port)
+}
+
+/// Validates the settings that all kinds of probes share.
+fn check_probe_settings(check: &v1::ServiceCheck, instance_port: u32) -> Result<(), RuleError> {
     if let Some(v1::ProbeTls { server_name, .. }) = &check.tls {
         let is_name =
-            server_name.bytes().all(|it| it.is_ascii_alphanumeric() || b".-_".contains(&it));
+            server_name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
         let is_host = is_name || server_name.parse::<std::net::Ipv6Addr>().is_ok();
         let reason = "the server name must be a host name or an IP address of at most 253 bytes";
         ensure(is_host && server_name.len() <= 253, "check.tls.server_name", reason)?;
     }
+
     check_range("check.port", check.port, 1..=65_535)?;
     let has_port = check.port.is_some() || instance_port != 0;
     ensure(
@@ -112,6 +125,7 @@ fn check_check(check: &v1::ServiceCheck, instance_port: u32) -> Result<(), RuleE
         "check.port",
         "specify which port to probe: neither the check nor the instance has one",
     )?;
+
     check_range("check.interval_ms", check.interval_ms, INTERVAL_RANGE_MS)?;
     check_range("check.timeout_ms", check.timeout_ms, 10..=60_000)?;
     check_range("check.failures_before_critical", check.failures_before_critical, 1..=100)?;
@@ -119,30 +133,33 @@ fn check_check(check: &v1::ServiceCheck, instance_port: u32) -> Result<(), RuleE
 }
 
 /// The instance to store, with defaults filled in.
-pub(super) fn instance_spec(it: &v1::ServiceRegisterRequest) -> v1::ServiceInstance {
-    let mut check = it.check.clone();
-    if let Some(check) = check.as_mut().filter(|check| !matches!(check.kind, Some(Kind::TtlMs(_))))
+pub(super) fn instance_spec(request: &v1::ServiceRegisterRequest) -> v1::ServiceInstance {
+    // Only a probe has settings with defaults.
+    let mut check = request.check.clone();
+    if let Some(check) = &mut check
+        && !matches!(check.kind, Some(Kind::TtlMs(_)))
     {
         check.interval_ms.get_or_insert(INTERVAL_MS);
         check.timeout_ms.get_or_insert(TIMEOUT_MS);
         check.failures_before_critical.get_or_insert(FAILURES);
         check.success_before_passing.get_or_insert(1);
-        if let Some(Kind::Http(http)) =
-            check.kind.as_mut().filter(|kind| **kind == Kind::Http(Default::default()))
+        if let Some(Kind::Http(http)) = &mut check.kind
+            && http.path.is_empty()
         {
             http.path = "/".into();
         }
     }
+
     v1::ServiceInstance {
-        address: it.address.clone(),
-        port: it.port,
-        host: it.host.clone(),
-        tags: it.tags.clone(),
-        meta: it.meta.clone(),
-        weight: it.weight.unwrap_or(1),
-        session: it.session,
+        address: request.address.clone(),
+        port: request.port,
+        host: request.host.clone(),
+        tags: request.tags.clone(),
+        meta: request.meta.clone(),
+        weight: request.weight.unwrap_or(1),
+        session: request.session,
         check,
-        deregister_critical_after_ms: it.deregister_critical_after_ms.unwrap_or(DEREGISTER_MS),
+        deregister_critical_after_ms: request.deregister_critical_after_ms.unwrap_or(DEREGISTER_MS),
         ..Default::default()
     }
 }

@@ -76,25 +76,32 @@ impl Rule for v1::ServiceRegisterRequest {
         let key = commit.object_key::<Instance>(&instance_name(&self.service, &self.instance));
         let old = commit.object::<Instance>(&key).cloned();
         commit.check_owner(self, &key, old.as_ref())?;
-        let reply = |token: Revision, health: Health, unchanged| v1::ServiceRegisterReply {
+        let reply = |token: Revision, health: Health| v1::ServiceRegisterReply {
             token: token.0,
             health: health.into(),
-            unchanged,
             ..Default::default()
         };
-        if let Some(old) = old.as_ref().filter(|old| *old.spec == spec) {
-            return Ok(reply(old.token, commit.register_again(&key, old.clone()), true));
+
+        // An identical registration keeps its token.
+        if let Some(old) = &old
+            && *old.spec == spec
+        {
+            let health = commit.register_again(&key, old.clone());
+            return Ok(v1::ServiceRegisterReply { unchanged: true, ..reply(old.token, health) });
         }
+
+        // An instance that an operator has drained stays drained, even if it was evicted since.
         let token = commit.issue_token(&key)?;
         let ttl_ms = ttl_of(&spec);
         let was_drained = commit.take_drained(&key);
-        let instance = commit.registered(spec, token, old);
-        let instance = Instance { draining: instance.draining || was_drained, ..instance };
+        let mut instance = commit.registered(spec, token, old);
+        instance.draining |= was_drained;
+
         let health = instance.health();
         commit.put_object(&key, instance);
         commit.restart_ttl(&key, ttl_ms);
         commit.touch_service(&key);
-        Ok(reply(token, health, false))
+        Ok(reply(token, health))
     }
 }
 
@@ -130,12 +137,13 @@ impl Rule for v1::ServiceHeartbeatRequest {
         )
     }
 
+    /// Restarts the TTL of an instance's check, and stores the health that the instance reports.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ServiceHeartbeatReply, Rejection> {
-        let of = InstanceRef::new(&self.service, &self.instance, self.token);
-        let (key, found) = commit.find(of)?;
-        let instance = found.ok_or_else(|| of.missing())?;
+        let target = InstanceRef::new(&self.service, &self.instance, self.token);
+        let (key, found) = commit.find(target)?;
+        let instance = found.ok_or_else(|| target.missing())?;
         if instance.is_orphaned() {
-            return Err(of.session_ended(instance.token).into());
+            return Err(target.session_ended(instance.token).into());
         }
         let Some(ttl_ms) = ttl_of(&instance.spec) else {
             return Err(Rejection::invalid(format!(
@@ -143,12 +151,15 @@ impl Rule for v1::ServiceHeartbeatRequest {
                 self.instance
             )));
         };
+
         let health = match self.health() {
             Health::Unspecified => Health::Passing,
             health => health,
         };
         commit.restart_ttl(&key, Some(ttl_ms));
         commit.set_health(&key, instance, health, &self.reason);
+
+        // The reply has the health as readers see it, which may be draining.
         let health = commit.object::<Instance>(&key).map_or(health, Instance::health);
         Ok(v1::ServiceHeartbeatReply { health: health.into(), ..Default::default() })
     }
@@ -275,13 +286,14 @@ impl Commit<'_> {
         let stamp = self.m.stamp;
         let deregister_after_ms = spec.deregister_critical_after_ms;
         let is_probed = is_probed(&spec);
-        let is_known = |old: &Instance| {
-            let is_there = old.spec.address == spec.address && old.spec.port == spec.port;
-            is_there && (old.spec.check == spec.check || old.is_orphaned()) && is_probed
-        };
         let draining = old.as_ref().is_some_and(|old| old.draining);
         let user = if is_probed { self.txn.principal.clone() } else { Box::default() };
-        if let Some(old) = old.filter(is_known) {
+
+        let has_same_probe = |old: &Instance| {
+            let has_same_address = old.spec.address == spec.address && old.spec.port == spec.port;
+            is_probed && has_same_address && (old.spec.check == spec.check || old.is_orphaned())
+        };
+        if let Some(old) = old.filter(has_same_probe) {
             let deregister_at = old.deregister_at.map(|_| stamp.plus(deregister_after_ms));
             return Instance {
                 spec: spec.into(),
@@ -292,6 +304,8 @@ impl Commit<'_> {
                 ..old
             };
         }
+
+        // A probed instance gets no traffic until its first probe has passed.
         Instance {
             spec: spec.into(),
             token,
@@ -407,24 +421,22 @@ impl Commit<'_> {
         if self.object::<Instance>(key).is_some_and(is_same) {
             return;
         }
+
         let is_critical = health == Health::Critical;
         let was_up = is_critical && (instance.checked != Health::Critical || instance.was_up);
         let since = if instance.checked == health { instance.since } else { self.m.stamp };
         let deregister_at =
             is_critical.then(|| since.plus(instance.spec.deregister_critical_after_ms));
-        let (reason, revision) = (reason.into(), self.at);
-        self.put_object(
-            key,
-            Instance {
-                checked: health,
-                reason,
-                since,
-                was_up,
-                deregister_at,
-                revision,
-                ..instance
-            },
-        );
+        let instance = Instance {
+            checked: health,
+            reason: reason.into(),
+            since,
+            was_up,
+            deregister_at,
+            revision: self.at,
+            ..instance
+        };
+        self.put_object(key, instance);
         self.touch_service(key);
     }
 
@@ -451,33 +463,47 @@ impl Commit<'_> {
         self.update_service(key, service);
     }
 
+    /// Stores a service after a change of its instances, with a new index.
     fn update_service(&mut self, key: &ObjectKey, service: Service) {
-        let index = &self.m.objects.indexes.instances;
-        let counts = index.counts(key);
-        let from = service
-            .guarded
-            .map_or(LogTime(self.m.stamp.0.saturating_sub(GUARD_WINDOW_MS)), |(from, _)| from);
-        // There may be thousands of failures, so count them only if the service has a mass-failure
-        // guard.
-        let failures = if service.guard_percent > 0 { index.failures_since(key, from) } else { 0 };
-        // Adding up a count is much cheaper than examining an object.
-        self.meter.charge_reads(failures / 16);
-        let since = service.guarded.map_or(self.m.stamp, |(_, since)| since);
-        let all: u64 = counts.iter().sum();
-        let up = all - counts[Health::Critical as usize];
-        // Cap the threshold at 99, so that a setting of 100 percent triggers the mass-failure guard
-        // when all instances fail.
-        let too_many = failures * 100 > u64::from(service.guard_percent.min(99)) * (failures + up);
-        let guarded = (service.guard_percent > 0 && too_many).then_some((from, since));
-        let is_empty = all == 0 && service.guard_percent == 0;
-        let drained = service.drained.last().map(|(_, until)| *until);
-        let remove_at =
-            is_empty.then(|| self.m.stamp.plus(EMPTY_KEPT_MS)).max(drained.filter(|_| is_empty));
+        let counts = self.m.objects.indexes.instances.counts(key);
+        let total: u64 = counts.iter().sum();
+        let up = total - counts[Health::Critical as usize];
+        let guarded = self.mass_failure(key, &service, up);
+
+        // An empty service is removed later, but not while it remembers a drained instance.
+        let is_empty = total == 0 && service.guard_percent == 0;
+        let drained_until = service.drained.last().map_or(LogTime(0), |(_, until)| *until);
+        let remove_at = is_empty.then(|| self.m.stamp.plus(EMPTY_KEPT_MS).max(drained_until));
+
         let new = Service { index: self.at, guarded, remove_at, ..service };
         if self.object(key) != Some(&new) {
             self.put_object(key, new);
             self.touch_catalog(key);
         }
+    }
+
+    /// If so many instances have failed that the service's guard applies: the time from which
+    /// failures count, and the time at which the guard began to apply.
+    fn mass_failure(
+        &self,
+        key: &ObjectKey,
+        service: &Service,
+        up: u64,
+    ) -> Option<(LogTime, LogTime)> {
+        if service.guard_percent == 0 {
+            return None;
+        }
+
+        let now = self.m.stamp;
+        let window_start = LogTime(now.0.saturating_sub(GUARD_WINDOW_MS));
+        let (from, since) = service.guarded.unwrap_or((window_start, now));
+        let failures = self.m.objects.indexes.instances.failures_since(key, from);
+        // Adding up a count is much cheaper than examining an object.
+        self.meter.charge_reads(failures / 16);
+
+        // With 99 in its place, a setting of 100 percent applies when all instances have failed.
+        let percent = u64::from(service.guard_percent.min(99));
+        (failures * 100 > percent * (failures + up)).then_some((from, since))
     }
 }
 
@@ -495,7 +521,9 @@ fn held_by_other(request: &v1::ServiceRegisterRequest, old: &Instance, now: LogT
     let v1::ServiceInstance { host, address, port, session, .. } = &*old.spec;
     let since_ms = now.0.saturating_sub(old.registered.0);
     let by = if host.is_empty() { String::new() } else { format!(" by host `{host}`") };
-    let (service, instance, since) = (&request.service, &request.instance, since_ms / 1_000);
+    let v1::ServiceRegisterRequest { service, instance, .. } = request;
+    let since = since_ms / 1_000;
+
     let reason = format!(
         "instance `{instance}` of service `{service}` was registered {since} s ago{by}, at \
          {address}:{port}"
@@ -520,9 +548,10 @@ impl Instance {
         if own.session != 0 {
             return own.session != other.session;
         }
-        let is_elsewhere = match own.host.is_empty() || other.host.is_empty() {
-            true => own.address != other.address,
-            false => own.host != other.host,
+        let is_elsewhere = if own.host.is_empty() || other.host.is_empty() {
+            own.address != other.address
+        } else {
+            own.host != other.host
         };
         is_elsewhere && self.checked != Health::Critical
     }

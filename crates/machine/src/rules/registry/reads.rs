@@ -33,18 +33,22 @@ impl Read for v1::ServiceListRequest {
 
 /// If the request asks for it, the server waits for a change before it reads.
 impl Read for v1::ServiceGetRequest {
+    /// Returns the matching instances of a service, and the index from which to watch it.
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::ServiceGetReply, RuleError> {
         check_get(self)?;
-        let all = view.machine.instances(view.namespace, &self.service).into_iter();
-        let wanted = all.filter(|(_, instance, kept)| instance.is_wanted(self, *kept));
-        let to_message = |(id, instance, kept): (&str, &Instance, bool)| {
-            let mut message = instance.to_message(id, kept);
+
+        let mut instances = Vec::new();
+        for (id, instance, is_kept) in view.machine.instances(view.namespace, &self.service) {
+            if !instance.is_wanted(self, is_kept) {
+                continue;
+            }
+            let mut message = instance.to_message(id, is_kept);
             if let Some(output) = view.machine.failing_check_output(view.principal, instance) {
                 message.reason = format!("{}: {output}", message.reason);
             }
-            message
-        };
-        let instances = wanted.map(to_message).collect();
+            instances.push(message);
+        }
+
         Ok(match view.machine.service(view.namespace, &self.service) {
             Some(v1::ServiceSummary { index, guarded, guard_percent, .. }) => v1::ServiceGetReply {
                 index,

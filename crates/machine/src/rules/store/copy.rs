@@ -13,7 +13,7 @@ use crate::rules::store::{FORMAT, encode};
 use crate::rules::work_keys::is_work_key;
 use crate::state::Machine;
 use crate::tables::record_index::{StoreItem, position_of_slot, split_name};
-use crate::tables::schema::{NameHash, RecordFile, RecordSlot, StoredSlot};
+use crate::tables::schema::{NameHash, RecordFile, RecordSlot, StoreState, StoredSlot};
 use crate::types::*;
 
 /// The number of buckets. A sharded database keeps each bucket in one shard.
@@ -224,8 +224,21 @@ impl RowSlot {
 #[derive(Debug)]
 pub struct CopyPlan {
     batch: StoreBatch,
-    files: BTreeMap<u64, (NamespaceId, Box<str>, Arc<RecordFile>)>,
+    files: BTreeMap<u64, PlannedFile>,
     stamp: LogTime,
+}
+
+#[derive(Debug)]
+struct PlannedFile {
+    namespace: NamespaceId,
+    namespace_name: Box<str>,
+    index: Arc<RecordFile>,
+}
+
+/// How far a copy reaches.
+struct CopyExtent {
+    revision: Revision,
+    has_records: bool,
 }
 
 impl CopyPlan {
@@ -244,17 +257,22 @@ impl CopyPlan {
 
     /// Adds the records of the next file. A slot whose record is lost still gets a row.
     pub fn add_file(&mut self, records: &[FinishedRecord]) {
-        let Some((file, (namespace, namespace_name, index))) = self.files.pop_first() else {
-            return;
-        };
-        let records: BTreeMap<_, _> = records.iter().map(|it| (it.name, it)).collect();
+        let Some((file, planned)) = self.files.pop_first() else { return };
+        let PlannedFile { namespace, namespace_name, index } = planned;
+        let records: BTreeMap<_, _> = records.iter().map(|record| (record.name, record)).collect();
+
+        // Only the live slots in this batch's buckets are copied.
         let slots =
             index.slots.iter().filter(|slot| self.batch.marks.contains_key(&bucket_of(&slot.name)));
         for slot in slots.filter_map(|slot| slot.as_of(self.stamp)) {
-            let found = records.get(&slot.name).filter(|it| slot.matches(it));
-            let scope =
-                found.map(|it| split_name(it.key.name()).0).filter(|scope| !is_work_key(scope));
-            let (record, result) = found.map(|it| it.split()).unzip();
+            let found = records.get(&slot.name).filter(|record| slot.matches(record));
+            let (record, result) = found.map(|record| record.split()).unzip();
+
+            // Lists find rows by their scope, and never show the keys of jobs and reservations.
+            let scope = found
+                .map(|record| split_name(record.key.name()))
+                .map(|(scope, _)| scope)
+                .filter(|scope| !is_work_key(scope));
             let contents = RowContents {
                 namespace,
                 position: position_of_slot(&slot),
@@ -263,6 +281,7 @@ impl CopyPlan {
                 record,
                 result: result.filter(|_| slot.has_result()),
             };
+
             let stored = StoredSlot {
                 slot,
                 algorithm: index.algorithm_of(&slot).into(),
@@ -297,15 +316,15 @@ impl Machine {
         if self.is_store_detached() {
             return Err(StoreProblem::Detached);
         }
+
         let is_claimed = self.store().is_none_or(|store| !store.writers.is_empty());
-        if is_claimed
-            && marks
-                .values()
-                .all(|it| self.is_own_mark(it.writer, it.revision) && it.revision <= self.revision)
-            && lowest(marks) >= self.dropped_to_store()
-        {
+        let is_own = |mark: &Mark| {
+            self.is_own_mark(mark.writer, mark.revision) && mark.revision <= self.revision
+        };
+        if is_claimed && marks.values().all(is_own) && lowest(marks) >= self.dropped_to_store() {
             return Ok(());
         }
+
         self.check_claim(marks)?;
         Err(if is_claimed { StoreProblem::OtherHistory } else { StoreProblem::NotClaimed })
     }
@@ -314,45 +333,59 @@ impl Machine {
     fn check_claim(&self, marks: &Marks) -> Result<(), StoreProblem> {
         if marks.values().any(|mark| mark.cluster != self.cluster) {
             return Err(StoreProblem::OtherCluster);
-        } else if self.is_store_detached() && !marks.is_empty() {
+        }
+        if self.is_store_detached() && !marks.is_empty() {
             // Its rows have missed the deletions since then.
             return Err(StoreProblem::Detached);
         }
+
+        // While nothing has left the state, nothing can be missing.
         let Some(store) = self.store().filter(|store| store.dropped.0 > 0) else { return Ok(()) };
-        let writer_of = |mark: &LastMark| {
-            store.writers.iter().chain(&store.former).find(|it| it.id == mark.writer)
+        if marks.is_empty() {
+            return Err(StoreProblem::Empty);
+        }
+        if marks.len() < usize::from(BUCKETS) {
+            return Err(StoreProblem::Behind);
+        }
+
+        // Report the most certain problem that any bucket has.
+        let problems: Vec<_> =
+            marks.values().filter_map(|mark| self.problem_of_bucket(store, mark)).collect();
+        let by_certainty =
+            [StoreProblem::Behind, StoreProblem::Overwritten, StoreProblem::Unverifiable];
+        by_certainty.into_iter().find(|problem| problems.contains(problem)).map_or(Ok(()), Err)
+    }
+
+    /// Judges one bucket by the history of its mark, which lists its writers, newest first.
+    fn problem_of_bucket(&self, store: &StoreState, mark: &Mark) -> Option<StoreProblem> {
+        let writer_of = |entry: &LastMark| {
+            store.writers.iter().chain(&store.former).find(|writer| writer.id == entry.writer)
         };
-        // Beyond its end in this state, a writer has copied the history of another cluster.
-        let is_complete = |mark: &LastMark| {
-            writer_of(mark).is_some_and(|it| {
-                mark.revision.min(it.end.unwrap_or(self.revision)) >= store.dropped
+
+        // One of this state's writers must have copied all that was dropped. Beyond its end in this
+        // state, a writer has copied the history of another cluster.
+        let is_complete = |entry: &LastMark| {
+            writer_of(entry).is_some_and(|writer| {
+                entry.revision.min(writer.end.unwrap_or(self.revision)) >= store.dropped
             })
         };
-        let is_overwritten = |mark: &Mark| {
-            mark.history()
-                .take_while(|it| !is_complete(it))
-                .skip_while(|it| !it.has_copied)
-                .any(|it| it.is_claim)
-        };
-        let may_have_forgotten = |mark: &Mark| {
-            mark.earlier.len() == EARLIER_MAX
-                && mark.history().all(|it| writer_of(&it).is_none() && it.revision >= store.dropped)
-        };
-        let doubtful: Vec<_> =
-            marks.values().filter(|mark| !mark.history().any(|it| is_complete(&it))).collect();
-        if marks.is_empty() {
-            Err(StoreProblem::Empty)
-        } else if marks.len() < usize::from(BUCKETS)
-            || !doubtful.iter().copied().all(may_have_forgotten)
-        {
-            Err(StoreProblem::Behind)
-        } else if marks.values().any(is_overwritten) {
-            Err(StoreProblem::Overwritten)
-        } else if doubtful.is_empty() {
-            Ok(())
-        } else {
-            Err(StoreProblem::Unverifiable)
+        let was_complete = mark.history().any(|entry| is_complete(&entry));
+
+        // The history is bounded, so later writers may have pushed that proof out of it.
+        let is_later =
+            |entry: LastMark| writer_of(&entry).is_none() && entry.revision >= store.dropped;
+        let may_have_forgotten = mark.earlier.len() == EARLIER_MAX && mark.history().all(is_later);
+        if !was_complete && !may_have_forgotten {
+            return Some(StoreProblem::Behind);
         }
+
+        // Another copy's claim since then is harmless, unless that copy has written records too.
+        let since_complete = mark.history().take_while(|entry| !is_complete(entry));
+        let mut up_to_last_copy = since_complete.skip_while(|entry| !entry.has_copied);
+        if up_to_last_copy.any(|entry| entry.is_claim) {
+            return Some(StoreProblem::Overwritten);
+        }
+        (!was_complete).then_some(StoreProblem::Unverifiable)
     }
 
     /// The batch that starts the random `epoch`, and the operation to propose once it is written.
@@ -387,56 +420,78 @@ impl Machine {
     pub fn plan_copy(&self, marks: &Marks) -> Result<Option<CopyPlan>, StoreProblem> {
         self.check_store(marks)?;
         let Some(writer) = self.open_writer() else { return Ok(None) };
+
+        // The lagging buckets only catch up with the next ones. From there, they advance together.
         let from = lowest(marks);
-        let ahead = revisions(marks).filter(|it| *it > from).min();
-        let mut to = ahead.unwrap_or(self.revision);
-        let (mut batch, mut files, mut records, mut bytes) =
-            (StoreBatch::default(), BTreeMap::new(), 0, 0);
+        let next_mark = revisions(marks).filter(|revision| *revision > from).min();
+        let is_catching_up = next_mark.is_some();
+        let mut plan =
+            CopyPlan { batch: StoreBatch::default(), files: BTreeMap::new(), stamp: self.stamp };
+        let CopyExtent { revision, has_records } =
+            self.fill_plan(&mut plan, from, next_mark.unwrap_or(self.revision));
+
+        // Advance the marks of those buckets, and leave out the rows of all others.
+        let batch = &mut plan.batch;
+        let lagging = (0..BUCKETS).zip(revisions(marks)).filter(|(_, mark)| *mark == from);
+        for (bucket, _) in lagging {
+            let old = marks.get(&bucket);
+            let new = match old {
+                Some(old) if old.writer == writer => {
+                    Mark { revision, has_copied: has_records || old.has_copied, ..old.clone() }
+                }
+                // An idle copy of the members' disks must not take the store from the original.
+                Some(old) if !has_records && !is_catching_up => old.clone(),
+                _ => Mark {
+                    has_copied: has_records,
+                    ..Mark::after(old, self.cluster, writer, revision)
+                },
+            };
+            batch.marks.insert(bucket, (old.cloned(), new));
+        }
+        batch.rows.retain(|name, _| batch.marks.contains_key(&bucket_of(name)));
+
+        // Only a store that is up to date deletes expired rows. Otherwise a row could be deleted
+        // whose extension has not been copied yet.
+        let is_up_to_date = !is_catching_up && revision == self.revision;
+        batch.expired_by = is_up_to_date.then_some(self.stamp);
+        Ok(Some(plan))
+    }
+
+    /// Adds the record files and row changes after `from` to a plan, up to `to` or until it is
+    /// full.
+    fn fill_plan(&self, plan: &mut CopyPlan, from: Revision, mut to: Revision) -> CopyExtent {
+        let records_max = COPY_RECORDS.min(8 * self.records_per_file());
+        let mut records = 0;
+        let mut bytes = 0;
+
         for &(at, item) in self.objects.indexes.records.items_after(from) {
             if at > to {
                 break;
             }
+
             match item {
                 StoreItem::File(namespace, id) => {
-                    let index = self.record_file(id).expect("it is indexed");
+                    let index = self.record_file(id).expect("it is indexed").clone();
                     bytes += index.live_bytes();
-                    files.insert(
-                        id,
-                        (namespace, self.namespace_name(namespace).into(), index.clone()),
-                    );
+                    let namespace_name = self.namespace_name(namespace).into();
+                    plan.files.insert(id, PlannedFile { namespace, namespace_name, index });
                 }
                 StoreItem::RowChange(name) => {
-                    let slot = self.row_change(&name).expect("it is indexed").slot.as_deref();
-                    batch.rows.insert(
-                        name,
-                        slot.map_or(RowWrite::Delete, |it| RowWrite::Update(RowSlot::of(it))),
-                    );
+                    let write = match &self.row_change(&name).expect("it is indexed").slot {
+                        Some(slot) => RowWrite::Update(RowSlot::of(slot)),
+                        None => RowWrite::Delete,
+                    };
+                    plan.batch.rows.insert(name, write);
                 }
             }
+
+            // A mark covers whole revisions, so a full plan still takes the rest of this one.
             records += self.weight(item);
-            if records >= COPY_RECORDS.min(8 * self.records_per_file()) || bytes >= COPY_BYTES {
+            if records >= records_max || bytes >= COPY_BYTES {
                 to = at;
             }
         }
-        for (bucket, _) in (0..BUCKETS).zip(revisions(marks)).filter(|it| it.1 == from) {
-            let old = marks.get(&bucket).cloned();
-            let (has_copied, revision) = (records > 0, to);
-            let new = match old.clone() {
-                Some(old) if old.writer == writer => {
-                    Mark { revision, has_copied: has_copied || old.has_copied, ..old }
-                }
-                // An idle copy of the members' disks must not take the store from the original.
-                Some(old) if !has_copied && ahead.is_none() => old,
-                old => {
-                    Mark { has_copied, ..Mark::after(old.as_ref(), self.cluster, writer, revision) }
-                }
-            };
-            batch.marks.insert(bucket, (old, new));
-        }
-        batch.rows.retain(|name, _| batch.marks.contains_key(&bucket_of(name)));
-        // Otherwise a row could be deleted whose extension has not been copied yet.
-        batch.expired_by = (ahead.is_none() && to == self.revision).then_some(self.stamp);
-        Ok(Some(CopyPlan { batch, files, stamp: self.stamp }))
+        CopyExtent { revision: to, has_records: records > 0 }
     }
 
     fn records_per_file(&self) -> u64 {
@@ -454,7 +509,8 @@ impl Machine {
 
     /// About how many records wait to be copied to a store with these marks.
     pub fn uncopied_records(&self, marks: &Marks) -> u64 {
-        self.objects.indexes.records.items_after(lowest(marks)).map(|it| self.weight(it.1)).sum()
+        let items = self.objects.indexes.records.items_after(lowest(marks));
+        items.map(|(_, item)| self.weight(*item)).sum()
     }
 
     /// Whether the first drop waits for this member to reach the store.
@@ -466,19 +522,26 @@ impl Machine {
     /// They keep fewer if those took more than a quarter of the memory limit.
     pub fn plan_drop(&self, marks: &Marks, window: u64) -> Option<StoreOp> {
         self.check_store(marks).ok()?;
-        if self.members().any(|it| it.is_live() && it.has_registered() && self.store_awaits(it.id))
-        {
+
+        // After a drop, every member needs the store, so each must have reached it first.
+        let mut started =
+            self.members().filter(|member| member.is_live() && member.has_registered());
+        if started.any(|member| self.store_awaits(member.id)) {
             return None;
         }
+
         let index = &self.objects.indexes.records;
         let window = window.min(self.limit(Limit::MemoryBytes) / 4 / RecordSlot::BYTES as u64);
         let copied =
             index.archived + ROW_CHANGE_WEIGHT * index.row_changes() - self.uncopied_records(marks);
         let mut excess = copied.checked_sub(window)?.min(DROP_RECORDS);
+
+        // Drop the oldest items, as many as fit into the excess.
         let mut revision = None;
         for &(at, item) in index.items_after(Revision(0)) {
             let Some(rest) = excess.checked_sub(self.weight(item)) else { break };
-            (excess, revision) = (rest, Some(at));
+            excess = rest;
+            revision = Some(at);
         }
         Some(StoreOp::Drop { writer: self.open_writer()?, revision: revision?.min(lowest(marks)) })
     }

@@ -76,10 +76,20 @@ impl Rejection {
 impl StoreState {
     /// From now on, the marks of the current writers count only for a claim.
     fn end_epoch(&mut self, revision: Revision) {
-        self.former.extend(
-            self.writers.drain(..).map(|it| StoreWriter { end: it.end.or(Some(revision)), ..it }),
-        );
+        for mut writer in self.writers.drain(..) {
+            writer.end.get_or_insert(revision);
+            self.former.push(writer);
+        }
         self.former.drain(..self.former.len().saturating_sub(WRITERS_MAX));
+    }
+
+    /// Adds a writer. If the list is full, it forgets the oldest writer that no mark names.
+    fn add_writer(&mut self, writer: StoreWriter, in_use: &[u64]) {
+        if self.writers.len() >= WRITERS_MAX {
+            let unused = self.writers.iter().position(|old| !in_use.contains(&old.id));
+            self.writers.remove(unused.unwrap_or(0));
+        }
+        self.writers.push(writer);
     }
 }
 
@@ -87,7 +97,7 @@ impl StoredSlot {
     fn decode(bytes: &[u8], name: &NameHash) -> Result<Self, RuleError> {
         let stored = decode_all::<Self>(bytes, FORMAT, "a stored slot")
             .ok()
-            .filter(|it| it.slot.name == *name);
+            .filter(|stored| stored.slot.name == *name);
         stored.ok_or_else(|| RuleError::store_unavailable("the row of this key is damaged"))
     }
 
@@ -100,8 +110,9 @@ impl StoredSlot {
 
 /// The records that the conditions among these compares are about.
 fn compared_names(compares: &[Compare]) -> impl Iterator<Item = Vec<u8>> {
-    compares.iter().filter_map(|it| {
-        if let CompareTarget::Condition(it) = &it.target { name_in(it) } else { None }
+    compares.iter().filter_map(|compare| match &compare.target {
+        CompareTarget::Condition(condition) => name_in(condition),
+        _ => None,
     })
 }
 
@@ -123,6 +134,7 @@ fn collect_names(op: &Op, names: &mut Vec<Vec<u8>>) {
             names.extend(compared_names(&sub.compares));
             sub.then.iter().chain(&sub.otherwise).for_each(|op| collect_names(op, names));
         }
+
         Op::Call(logged) => match &logged.call {
             Call::IdempotencyBegin(v1::IdempotencyBeginRequest { scope, key, .. })
             | Call::IdempotencyOnce(v1::IdempotencyOnceRequest { scope, key, .. })
@@ -133,13 +145,11 @@ fn collect_names(op: &Op, names: &mut Vec<Vec<u8>>) {
             | Call::IdempotencyReconcile(v1::IdempotencyReconcileRequest { scope, key, .. }) => {
                 names.push(object_name(scope, key));
             }
-            Call::JobEnqueue(it) => {
-                names.extend(
-                    it.jobs
-                        .iter()
-                        .filter_map(|job| WorkKey::in_queue(&it.queue, &job.key))
-                        .map(name_of),
-                );
+
+            // The key of a job or a reservation becomes a record when its work ends.
+            Call::JobEnqueue(v1::EnqueueRequest { queue, jobs, .. }) => {
+                let keys = jobs.iter().filter_map(|job| WorkKey::in_queue(queue, &job.key));
+                names.extend(keys.map(name_of));
             }
             Call::Reserve(v1::ReserveRequest { pool, key, .. })
             | Call::PoolReturn(v1::PoolReturnRequest { name: pool, key, .. }) => {
@@ -200,7 +210,7 @@ impl Machine {
     /// Whether a restore has lost this revision, so that only the store can know of it.
     pub(super) fn is_in_lost_period(&self, revision: Revision) -> bool {
         self.store().is_some_and(|store| {
-            store.lost_periods.iter().any(|it| it.0 < revision && revision < it.1)
+            store.lost_periods.iter().any(|&(start, end)| start < revision && revision < end)
         })
     }
 
@@ -286,8 +296,9 @@ impl Machine {
     /// Whether a mark was written in this state's own history. That of the open writer may be ahead
     /// of a follower.
     fn is_own_mark(&self, writer: u64, mark: Revision) -> bool {
-        let known = self.store().and_then(|store| store.writers.iter().rfind(|it| it.id == writer));
-        known.is_some_and(|it| it.end.is_none_or(|end| mark <= end))
+        let known =
+            self.store().and_then(|store| store.writers.iter().rfind(|known| known.id == writer));
+        known.is_some_and(|known| known.end.is_none_or(|end| mark <= end))
     }
 
     /// Whether the store had everything that has left this state, when it had this mark.
@@ -308,18 +319,26 @@ impl Machine {
         if !self.has_store() || is_step(key) {
             return Ok(None);
         }
+
         // Several checks ask about each new key without a lookup, and need not hash it.
         if lookups.is_empty() && self.objects.indexes.records.row_changes() == 0 {
             return if self.dropped_to_store().0 == 0 { Ok(None) } else { Err(not_looked_up()) };
         }
+
+        // The row does not matter if nothing was dropped yet, or if a row change overrides it.
         let name = short_hash(key.as_bytes());
         if self.dropped_to_store().0 == 0 || self.row_change(&name).is_some() {
             return self.slot_of_row(key.namespace(), &name, None);
         }
-        let lookup = lookups.get(lookups.partition_point(|it| it.name < name));
-        let lookup =
-            lookup.filter(|it| it.name == name && self.is_current_mark(it.writer, it.mark));
-        self.slot_of_row(key.namespace(), &name, lookup.ok_or_else(not_looked_up)?.slot.as_deref())
+
+        // An outdated lookup may have missed a record that has been dropped since.
+        let lookup = lookups
+            .get(lookups.partition_point(|lookup| lookup.name < name))
+            .filter(|lookup| {
+                lookup.name == name && self.is_current_mark(lookup.writer, lookup.mark)
+            })
+            .ok_or_else(not_looked_up)?;
+        self.slot_of_row(key.namespace(), &name, lookup.slot.as_deref())
     }
 
     /// What remains of a row's slot after its row change and its expiry.
@@ -334,22 +353,19 @@ impl Machine {
             None => row.map(|bytes| StoredSlot::decode(bytes, name)).transpose()?,
         };
         Ok(stored
-            .filter(|it| *it.namespace == *self.namespace_name(namespace))
-            .and_then(|it| it.into_live(self.stamp)))
+            .filter(|stored| *stored.namespace == *self.namespace_name(namespace))
+            .and_then(|stored| stored.into_live(self.stamp)))
     }
 
     /// The writer under which the current leader copies.
     fn open_writer(&self) -> Option<u64> {
-        self.store()?
-            .writers
-            .last()
-            .filter(|it| it.end.is_none() && it.term == self.position.term)
-            .map(|it| it.id)
+        let last = self.store()?.writers.last()?;
+        (last.end.is_none() && last.term == self.position.term).then_some(last.id)
     }
 
     pub(crate) fn has_writer_of_old_term(&self) -> bool {
         let last = self.store().and_then(|store| store.writers.last());
-        last.is_some_and(|it| it.end.is_none() && it.term != self.position.term)
+        last.is_some_and(|writer| writer.end.is_none() && writer.term != self.position.term)
     }
 }
 
@@ -387,45 +403,58 @@ impl Commit<'_> {
         stub: Option<&IdempotencyRecord>,
         stays: bool,
     ) {
-        let m = &*self.m;
-        if !m.has_store() {
+        if !self.m.has_store() {
             return;
         }
-        let with_names = |slot, algorithm: &str| {
-            let namespace = m.namespace_name(key.namespace()).into();
-            StoredSlot { slot, algorithm: algorithm.into(), namespace }.into_live(m.stamp)
-        };
-        let in_file = m.objects.indexes.records.find(key);
-        let old = match (in_file, m.objects.get::<IdempotencyRecord>(key).map(|it| &it.state)) {
-            (Some((_, file, slot)), _) => with_names(*slot, file.algorithm_of(slot)),
-            // Only a correction is in memory while its key has a row.
-            (None, Some(RecordState::Open(open))) => open.corrects.as_deref().and_then(|first| {
-                let (slot, algorithm) =
-                    (RecordSlot::of_stub(key, first)?, first.fingerprint().unwrap_or_default());
-                m.stored_slot(key, &[])
-                    .ok()
-                    .flatten()
-                    .or_else(|| with_names(slot, &algorithm.algorithm))
-            }),
-            (None, Some(RecordState::Done(_))) => None,
-            // Only the end of a job or a hold has no lookup. It had one when the work began.
-            (None, None) => m.stored_slot(key, &self.txn.lookups).ok().flatten(),
-        };
-        let Some(old) = old else { return };
+
+        let Some(old) = self.archived_slot(key) else { return };
         let new = stub.map(|stub| StoredSlot { slot: old.slot.extended(stub), ..old.clone() });
-        if new.as_ref() == Some(&old) && (stays || in_file.is_some()) {
+
+        // Even an unchanged slot gets a row change if the state would otherwise know nothing of it.
+        let is_in_file = self.m.objects.indexes.records.find(key).is_some();
+        if new.as_ref() == Some(&old) && (stays || is_in_file) {
             return;
         }
-        if in_file.is_none() {
+
+        // The sums count the records that only the store has.
+        if !is_in_file {
             let mut sums = BTreeMap::new();
             add_to_sums(&mut sums, &old.slot, &old.algorithm, -1);
-            new.iter().for_each(|new| add_to_sums(&mut sums, &new.slot, &new.algorithm, 1));
+            if let Some(new) = &new {
+                add_to_sums(&mut sums, &new.slot, &new.algorithm, 1);
+            }
             self.change_sums(key.namespace(), sums);
         }
+
         self.put_object(
             &row_change_key(&old.slot.name),
             RowChange { at: self.at, slot: new.map(Box::new) },
         );
+    }
+
+    /// The live slot of a key that has a row, or is in a file and will get one.
+    fn archived_slot(&self, key: &ObjectKey) -> Option<StoredSlot> {
+        let m = &*self.m;
+        let with_names = |slot, algorithm: &str| {
+            let namespace = m.namespace_name(key.namespace()).into();
+            StoredSlot { slot, algorithm: algorithm.into(), namespace }.into_live(m.stamp)
+        };
+        if let Some((_, file, slot)) = m.objects.indexes.records.find(key) {
+            return with_names(*slot, file.algorithm_of(slot));
+        }
+
+        let Some(record) = m.objects.get::<IdempotencyRecord>(key) else {
+            // Only the end of a job or a hold has no lookup. It had one when the work began.
+            return m.stored_slot(key, &self.txn.lookups).ok().flatten();
+        };
+
+        // Only a correction is in memory while its key has a row. It carries the stub of that row,
+        // which counts unless a row change is newer.
+        let RecordState::Open(open) = &record.state else { return None };
+        let stub = open.corrects.as_deref()?;
+        let slot = RecordSlot::of_stub(key, stub)?;
+        let changed = m.stored_slot(key, &[]).ok().flatten();
+        changed.or_else(|| with_names(slot, &stub.fingerprint().unwrap_or_default().algorithm))
     }
 
     /// Removes a record, and any row that its key may have, without a lookup.
@@ -466,14 +495,22 @@ impl Commit<'_> {
     /// Ends the open writer. It must run before the first change of the next term.
     pub(crate) fn end_writer(&mut self) {
         let Some(mut store) = self.m.store().cloned() else { return };
-        store.writers.last_mut().into_iter().for_each(|it| it.end = Some(self.base));
+        if let Some(writer) = store.writers.last_mut() {
+            writer.end = Some(self.base);
+        }
         self.set_store(store);
     }
 
+    /// Applies a change of the record store's state. It was planned from an earlier state, so each
+    /// arm's guard checks that the plan still holds.
     pub(crate) fn store_op(&mut self, op: &StoreOp) -> Result<(), RuleError> {
-        let (old, term) = (self.m.store().cloned(), self.m.position.term);
+        let old = self.m.store().cloned();
+        let term = self.m.position.term;
         let new_writer = |id| StoreWriter { id, term, end: None };
+
         let store = match (op, old) {
+            // Each term has one writer. A restored cluster has none until an operator claims the
+            // store.
             (&StoreOp::BeginWriter { writer, .. }, None) if !self.m.is_store_detached() => {
                 StoreState { writers: vec![new_writer(writer)], ..StoreState::default() }
             }
@@ -483,21 +520,17 @@ impl Commit<'_> {
                 if self.m.open_writer().is_some() {
                     return Ok(());
                 }
-                if store.writers.len() >= WRITERS_MAX {
-                    store.writers.remove(
-                        store.writers.iter().position(|it| !in_use.contains(&it.id)).unwrap_or(0),
-                    );
-                }
-                store.writers.push(new_writer(*writer));
+                store.add_writer(new_writer(*writer), in_use);
                 store
             }
+
             (StoreOp::Reached { member }, Some(mut store)) => {
-                store
-                    .reached
-                    .retain(|it| it != member && self.m.member(*it).is_some_and(|it| it.is_live()));
+                let is_live = |id| self.m.member(id).is_some_and(|record| record.is_live());
+                store.reached.retain(|id| id != member && is_live(*id));
                 store.reached.push(*member);
                 store
             }
+
             (&StoreOp::Drop { writer, revision }, Some(mut store))
                 if self.m.open_writer() == Some(writer)
                     && store.dropped < revision
@@ -508,6 +541,8 @@ impl Commit<'_> {
                 store.former.clear();
                 StoreState { dropped: revision, ..store }
             }
+
+            // A claim begins a new epoch. Revisions 0 and 1 both mean that nothing was dropped.
             (&StoreOp::Claim { epoch, mark, was_empty }, old)
                 if self.m.dropped_to_store().0.max(1) == mark.0.max(1) =>
             {
@@ -525,35 +560,32 @@ impl Commit<'_> {
                     ..StoreState::default()
                 }
             }
+
             (StoreOp::Detach { .. }, None) => return Ok(()),
             (&StoreOp::Detach { accept_loss }, Some(store)) => {
                 self.detach_store(&store, accept_loss)?
             }
             _ => {
-                return Err(RuleError::new(
-                    RuleErrorCode::Conflict,
-                    "the record store has changed meanwhile: try again",
-                ));
+                let reason = "the record store has changed meanwhile: try again";
+                return Err(RuleError::new(RuleErrorCode::Conflict, reason));
             }
         };
+
         self.set_store(store);
         Ok(())
     }
 
     fn drop_to_store(&mut self, revision: Revision) {
-        let items = self
-            .m
-            .objects
-            .indexes
-            .records
-            .items_after(Revision(0))
-            .take_while(|it| it.0 <= revision);
-        for (_, item) in items.cloned().collect::<Vec<_>>() {
+        let all = self.m.objects.indexes.records.items_after(Revision(0));
+        let items: Vec<_> = all.take_while(|(at, _)| *at <= revision).cloned().collect();
+
+        for (_, item) in items {
             let key = item.key();
             let Some(file) = self.object::<RecordFile>(&key) else {
                 self.set_object_silently(&key, None);
                 continue;
             };
+
             let mut sums = BTreeMap::new();
             for slot in file.slots.iter().filter_map(|slot| slot.as_of(self.m.stamp)) {
                 add_to_sums(&mut sums, &slot, file.algorithm_of(&slot), 1);

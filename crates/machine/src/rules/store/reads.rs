@@ -51,7 +51,7 @@ pub struct StoredRow {
 impl StoredRow {
     fn decode(&self) -> Option<FinishedRecord> {
         FinishedRecord::join(self.record.as_deref()?, self.result.as_deref())
-            .filter(|it| it.name == self.name)
+            .filter(|record| record.name == self.name)
     }
 }
 
@@ -66,10 +66,8 @@ impl StoreRows {
     /// The lookups for a transaction. The query must have asked for all of `names`.
     pub fn lookups(&self, names: &[NameHash]) -> Vec<StoreLookup> {
         let lookup = |name: &NameHash| {
-            let (mark, slot) = (
-                self.marks.get(&bucket_of(name))?,
-                self.rows.get(name).map(|row| row.slot[..].into()),
-            );
+            let mark = self.marks.get(&bucket_of(name))?;
+            let slot = self.rows.get(name).map(|row| row.slot[..].into());
             Some(StoreLookup { name: *name, writer: mark.writer, mark: mark.revision, slot })
         };
         names.iter().filter_map(lookup).collect()
@@ -89,7 +87,7 @@ impl Machine {
         let is_current = |name| {
             rows.marks
                 .get(&bucket_of(name))
-                .is_some_and(|it| self.is_current_mark(it.writer, it.revision))
+                .is_some_and(|mark| self.is_current_mark(mark.writer, mark.revision))
         };
         if !names.iter().all(is_current) {
             return Err(not_looked_up());
@@ -125,29 +123,36 @@ impl<'a> QueryContext<'a> {
 
     /// The rows of `stored` that have not expired, and that nothing in memory overrides.
     pub(in crate::rules) fn live_rows(&self) -> Result<Vec<LiveRow<'a>>, RuleError> {
-        let (machine, mut live) = (self.machine, Vec::new());
+        let machine = self.machine;
         if machine.dropped_to_store().0 == 0 {
-            return Ok(live);
+            return Ok(Vec::new());
         }
+
         let stored = self
             .stored
-            .filter(|it| machine.check_store(&it.marks).is_ok())
+            .filter(|stored| machine.check_store(&stored.marks).is_ok())
             .ok_or_else(not_looked_up)?;
-        let is_in_memory = |key| {
+        let is_in_memory = |key: &ObjectKey| {
             machine.objects.any(key).is_some()
                 || machine.objects.indexes.records.find(key).is_some()
         };
-        let records: Vec<_> = stored.rows.values().map(|row| (row, row.decode())).collect();
-        for (row, record) in
-            records.iter().filter(|it| it.1.as_ref().is_none_or(|it| !is_in_memory(&it.key)))
-        {
-            if let Some(stored) = machine.slot_of_row(self.namespace, &row.name, Some(&row.slot))? {
-                let record = record.as_ref().filter(|it| stored.slot.matches(it));
-                live.push((
-                    *row,
-                    record.map(|it| (it.key.clone(), it.with_retention_of(&stored.slot))),
-                ));
+
+        let mut live = Vec::new();
+        for row in stored.rows.values() {
+            let record = row.decode();
+            if record.as_ref().is_some_and(|record| is_in_memory(&record.key)) {
+                continue;
             }
+            let Some(current) = machine.slot_of_row(self.namespace, &row.name, Some(&row.slot))?
+            else {
+                continue;
+            };
+
+            // A row whose record is lost or damaged still shows that its work has run.
+            let record = record
+                .filter(|record| current.slot.matches(record))
+                .map(|record| (record.key.clone(), record.with_retention_of(&current.slot)));
+            live.push((row, record));
         }
         Ok(live)
     }

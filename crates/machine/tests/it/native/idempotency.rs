@@ -283,7 +283,10 @@ fn of_five_hundred_begins_one_is_granted() {
     let replies = log.apply(vec![Txn::of(complete("k", granted.attempt, "201:created").into())]);
     let replayed = |reply: &CallReply| match reply {
         CallReply::IdempotencyBegin(reply) => {
-            matches!(&reply.result, Some(BeginResult::Replay(it)) if it.result == Some(result("201:created")))
+            matches!(
+                &reply.result,
+                Some(BeginResult::Replay(it)) if it.result == Some(result("201:created"))
+            )
         }
         _ => false,
     };
