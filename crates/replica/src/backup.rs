@@ -25,6 +25,7 @@ use crate::disk::{Disk, rename_synced};
 use crate::fault::{IoContext, OpenError};
 use crate::identity::Identity;
 use crate::log::{Log, SegmentSizes};
+use crate::record::Configuration;
 use crate::record_file;
 use crate::snapshot::{self, LoadError, SnapshotMeta};
 use bytes::{Buf as _, BufMut as _};
@@ -77,16 +78,20 @@ fn read_parts(
     name: &str,
     mut offset: u64,
 ) -> Result<BTreeMap<u64, (u64, usize)>, LoadError> {
-    let (mut files, end) = (BTreeMap::new(), disk.len(name).map_err(LoadError::Io)?);
+    let mut files = BTreeMap::new();
+    let end = disk.len(name).map_err(LoadError::Io)?;
     loop {
         let damaged =
             move |reason: &str| Err(LoadError::Damaged { offset, reason: reason.to_owned() });
+
         let head = disk.read(name, offset, PART_HEAD_BYTES).map_err(LoadError::Io)?;
         let Some(mut fields) = head.get(..PART_HEAD_BYTES) else {
             return damaged("the last part is missing");
         };
-        let (crc, file, len) =
-            (fields.get_u32_le(), fields.get_u64_le(), fields.get_u32_le() as usize);
+        let crc = fields.get_u32_le();
+        let file = fields.get_u64_le();
+        let len = fields.get_u32_le() as usize;
+
         let start = offset + PART_HEAD_BYTES as u64;
         let bytes =
             disk.read(name, start, len.min(record_file::FILE_BYTES_MAX)).map_err(LoadError::Io)?;
@@ -96,6 +101,8 @@ fn read_parts(
         if let Some(format) = record_file::other_format(&bytes) {
             return Err(LoadError::Format(format));
         }
+
+        // The part with the id zero marks the end of the backup.
         offset = start + len as u64;
         match file {
             0 if offset == end => return Ok(files),
@@ -207,22 +214,26 @@ fn from_load_error(file: &str, error: LoadError) -> BackupError {
 }
 
 impl Backup {
+    /// Verifies a whole backup file, and loads its state. Record files are only located.
     pub fn read(disk: &mut dyn Disk, file: &str) -> Result<Self, BackupError> {
         let unreadable = |error| BackupError::Unreadable { file: file.to_owned(), error };
         let bytes = disk.len(file).map_err(unreadable)?;
         let (meta, machine, end) =
             snapshot::load_prefix(disk, file).map_err(|error| from_load_error(file, error))?;
+
+        // Any bytes after the snapshot are the parts with the record files.
         let record_files = end.map(|end| read_parts(disk, file, end)).transpose();
         let record_files = record_files.map_err(|error| from_load_error(file, error))?;
+
         let digest = digest(disk, file, bytes).map_err(unreadable)?;
         let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
-        let (voters, learners) = (ids(&meta.conf.1.voters), ids(&meta.conf.1.learners));
+        let conf = &meta.conf.state;
         Ok(Self {
             bytes,
             digest,
             position: machine.position(),
-            voters,
-            learners,
+            voters: ids(&conf.voters),
+            learners: ids(&conf.learners),
             machine,
             record_files,
         })
@@ -236,6 +247,7 @@ impl Backup {
         directory: &mut dyn Disk,
         restore: &RestoreOptions,
     ) -> Result<Position, BackupError> {
+        // Prepare the state in memory first, so that a refusal leaves the directory untouched.
         let position =
             machine.restore(restore.revision, restore.identity).map_err(|rejection| {
                 let reason = match rejection {
@@ -246,16 +258,20 @@ impl Backup {
             })?;
         machine.await_voters(restore.voters);
         assert_eq!(machine.position(), position, "the log continues where the state ends");
+
         check_empty(directory)?;
-        for (id, _) in machine.record_files() {
-            let Some(source) = &mut records else { break };
-            let copied = source(id).and_then(|bytes| {
-                record_file::write(directory, id, &record_file::decode(&bytes), true)
-            });
-            copied
-                .during("copy", &record_file::name(id))
-                .map_err(|error| BackupError::Directory(error.into()))?;
+        if let Some(source) = &mut records {
+            for (id, _) in machine.record_files() {
+                source(id)
+                    .and_then(|bytes| {
+                        record_file::write(directory, id, &record_file::decode(&bytes))
+                    })
+                    .during("copy", &record_file::name(id))
+                    .map_err(|error| BackupError::Directory(error.into()))?;
+            }
         }
+
+        // This writes the identity, which makes the directory usable, so it comes last.
         write_directory(directory, &mut machine, restore).map_err(BackupError::Directory)?;
         Ok(position)
     }
@@ -318,7 +334,7 @@ fn write_directory(
             cluster: machine.cluster(),
             index,
             term,
-            conf: (index, conf.clone()),
+            conf: Configuration { index, state: conf.clone() },
             ..SnapshotMeta::default()
         },
     )?;
@@ -331,8 +347,10 @@ pub(crate) fn write_snapshot(
     machine: &mut Machine,
     meta: SnapshotMeta,
 ) -> Result<(), OpenError> {
-    let (file, name) = (snapshot::TEMPORARY, snapshot::file(meta.index));
+    let file = snapshot::TEMPORARY;
+    let name = snapshot::file(meta.index);
     directory.create(file, 0).during("create", file)?;
+
     let mut writer = snapshot::Writer::new(meta);
     machine.snapshot_begin();
     while let Some(block) = machine.snapshot_next(snapshot::BLOCK_BYTES) {
@@ -343,6 +361,7 @@ pub(crate) fn write_snapshot(
     }
     let (offset, bytes) = writer.trailer();
     directory.write(file, offset, &bytes).during("write", file)?;
+
     directory.sync(file).during("sync", file)?;
     Ok(rename_synced(directory, file, &name).during("rename", file)?)
 }
@@ -397,7 +416,8 @@ mod tests {
 
         fn put(&mut self, name: &str) -> u64 {
             let key = Key::new(Space::Keys, NS, name.as_bytes());
-            let (value, session) = (b"v"[..].into(), SessionId(0));
+            let value = b"v"[..].into();
+            let session = SessionId(0);
             self.run(Op::Put(Put {
                 key,
                 value,

@@ -170,6 +170,7 @@ impl Config {
             name: name.to_owned(),
             data_dir: "DIR".to_owned(),
             cluster_token: "tenure".to_owned(),
+
             peers: Vec::new(),
             bootstrap_with_majority: false,
             restore_with_majority: false,
@@ -181,21 +182,25 @@ impl Config {
             listens_alone: false,
             clients: Vec::new(),
             ports: Vec::new(),
+
             cluster_version: tenure_machine::supported_version(),
             release: tenure_machine::release().to_owned(),
             #[cfg(debug_assertions)]
             sabotage: None,
+
             tick_ms: 100,
             election_ticks: 10,
             heartbeat_ticks: 1,
             seed: boot,
             boot,
             random,
+
             first_segment_bytes: 256 << 10,
             segment_bytes: 16 << 20,
             snapshot_log_bytes: 64 << 20,
             scrub_pause_ms: 20_000,
             erase_interval_ms: 6 * 3_600_000,
+
             poll_work_max: 256 << 20,
             max_batch_bytes: 1 << 20,
             max_request_bytes: 3 << 19,

@@ -231,6 +231,7 @@ pub enum Alarm {
 }
 
 impl fmt::Display for Alarm {
+    /// Describes the problem to an operator, and says what to do about it.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::DiskFull { free, reserve } => {
@@ -259,6 +260,7 @@ impl fmt::Display for Alarm {
                     size(*used),
                     size(*limit)
                 )?;
+
                 match full_in_s {
                     _ if *level == MemoryLevel::Full => {}
                     Some(seconds) => {
@@ -370,9 +372,9 @@ impl fmt::Display for Alarm {
                 shell_word(data_dir)
             ),
             Self::ClockSkew { member, ms } => {
-                let (by, how) =
-                    (ms.unsigned_abs() / 1000, if *ms > 0 { "ahead of" } else { "behind" });
-                write!(f, "the clock of member `{member}` is {by} s {how} this one")
+                let seconds = ms.unsigned_abs() / 1000;
+                let direction = if *ms > 0 { "ahead of" } else { "behind" };
+                write!(f, "the clock of member `{member}` is {seconds} s {direction} this one")
             }
             Self::Diverged { member, releases: Some((theirs, own)) } => write!(
                 f,
@@ -426,18 +428,16 @@ impl fmt::Display for Alarm {
                  work is retried, run `tenure backup settle-period 0s`"
             ),
             Self::BackupForked { location, chain, cluster_token, holds_work } => {
-                f.write_str(match holds_work {
-                    true => {
-                        "the members have started from old copies of their disks, and lack writes \
+                f.write_str(if *holds_work {
+                    "the members have started from old copies of their disks, and lack writes \
                          that the backup has. Finished work would run again, so new attempts and \
                          deliveries wait."
-                    }
-                    false => {
-                        "the backup has writes that this cluster lacks. If a copy of the cluster \
+                } else {
+                    "the backup has writes that this cluster lacks. If a copy of the cluster \
                          has made them, give that copy its own location. Otherwise finished work \
                          can run again: the log of the backup says why it is not held back."
-                    }
                 })?;
+
                 write!(
                     f,
                     " To get those writes back, stop all members, move their directories away, run \

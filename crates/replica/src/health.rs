@@ -237,88 +237,127 @@ impl MemberView {
 pub(crate) fn assess(leader: Option<MemberId>, mut members: Vec<MemberView>) -> Health {
     members.sort_by(|a, b| a.name.cmp(&b.name));
     let voters: Vec<&MemberView> = members.iter().filter(|member| member.is_voter).collect();
-    let (all, quorum) = (voters.len(), voters.len() / 2 + 1);
+    let all = voters.len();
+    let quorum = all / 2 + 1;
     let Some(leader) = leader else { return without_majority(&voters, alarms(&members, None)) };
 
+    // Every member that is not synced is a problem. Without a synced quorum, writes stop.
     let synced: Vec<&MemberView> = voters.iter().copied().filter(|voter| voter.is_synced).collect();
     let mut problems: Vec<Problem> =
         members.iter().filter(|member| !member.is_synced).map(not_synced).collect();
     if synced.len() < quorum {
-        let of_voters =
-            problems.iter_mut().filter(|problem| problem.kind != ProblemKind::LearnerBehind);
-        of_voters.for_each(|problem| problem.level = HealthLevel::Unavailable);
-    }
-    // Two followers that cannot talk to each other work now, but cannot elect the next leader
-    // together. So only one of them counts.
-    let mut connected = synced.clone();
-    for voter in &synced {
-        for other in synced.iter().filter(|other| voter.unheard.contains(&other.id.0)) {
-            let text = format!(
-                "it receives no messages from {}: check the network between the two",
-                other.name
-            );
-            problems.push(Problem::new(ProblemKind::Partitioned, &voter.name, text));
-            if connected.iter().any(|counted| counted.id == other.id) {
-                connected.retain(|counted| counted.id != voter.id);
+        for problem in &mut problems {
+            if problem.kind != ProblemKind::LearnerBehind {
+                problem.level = HealthLevel::Unavailable;
             }
         }
     }
+
+    // Add the partitions and the members' own alarms. The worst problem sets the level.
+    let connected = check_partitions(&synced, &mut problems);
     problems.extend(alarms(&members, Some(leader)));
     problems.sort_by_key(|problem| (std::cmp::Reverse(problem.level), problem.kind));
-
     let level = problems.first().map_or(HealthLevel::Healthy, |worst| worst.level);
+
     // A full voter still counts for a quorum, but would accept no writes as the leader.
     let is_full =
         |voter: &MemberView| voter.has(ProblemKind::DiskFull) || voter.has(ProblemKind::MemoryFull);
     let possible_leaders = connected.iter().filter(|voter| !is_full(voter)).count();
     let tolerated_failures =
         connected.len().saturating_sub(quorum).min(possible_leaders.saturating_sub(1));
-    let (of_voters, others): (Vec<_>, Vec<_>) = problems.iter().cloned().partition(|it| {
-        matches!(it.kind, ProblemKind::Down | ProblemKind::Behind | ProblemKind::Partitioned)
-    });
-    let mut parts = phrases(&others);
-    let lost = phrases(&of_voters).join(", ");
-    match tolerated_failures {
-        _ if of_voters.is_empty() => parts.push(format!("{all} of {all} voters up")),
-        _ if synced.len() < quorum => {
-            parts.insert(0, format!("{lost}, so too few voters store new entries"))
+
+    let mut health = Health {
+        level,
+        summary: String::new(),
+        problems,
+        voters: all,
+        synced_voters: synced.len(),
+        tolerated_failures,
+    };
+    health.summary = summarize(&health, quorum);
+    health
+}
+
+/// Adds a problem for each synced voter that cannot hear another. Returns the voters that count
+/// towards the next election.
+fn check_partitions<'a>(
+    synced: &[&'a MemberView],
+    problems: &mut Vec<Problem>,
+) -> Vec<&'a MemberView> {
+    let mut connected = synced.to_vec();
+    for voter in synced {
+        for other in synced.iter().filter(|other| voter.unheard.contains(&other.id.0)) {
+            let text = format!(
+                "it receives no messages from {}: check the network between the two",
+                other.name
+            );
+            problems.push(Problem::new(ProblemKind::Partitioned, &voter.name, text));
+
+            // Two followers that cannot talk to each other work now, but cannot elect the next
+            // leader together. So only one of them counts.
+            if connected.iter().any(|counted| counted.id == other.id) {
+                connected.retain(|counted| counted.id != voter.id);
+            }
         }
-        _ if level == HealthLevel::Unavailable => parts.push(lost),
-        0 => parts.insert(0, format!("{lost}, and losing ONE MORE voter stops the cluster")),
-        more => parts.insert(0, format!("{lost}, and the cluster can lose {more} more")),
     }
+    connected
+}
+
+/// Describes the health of a cluster that has a leader, in one line.
+fn summarize(health: &Health, quorum: usize) -> String {
+    let &Health { level, voters, synced_voters, tolerated_failures, .. } = health;
+    let (lost_voters, others): (Vec<_>, Vec<_>) =
+        health.problems.iter().cloned().partition(|problem| {
+            matches!(
+                problem.kind,
+                ProblemKind::Down | ProblemKind::Behind | ProblemKind::Partitioned
+            )
+        });
+
+    // Lost voters come first, unless it is another problem that stops the writes.
+    let mut parts = phrases(&others);
+    let lost = phrases(&lost_voters).join(", ");
+    if lost_voters.is_empty() {
+        parts.push(format!("{voters} of {voters} voters up"));
+    } else if synced_voters < quorum {
+        parts.insert(0, format!("{lost}, so too few voters store new entries"));
+    } else if level == HealthLevel::Unavailable {
+        parts.push(lost);
+    } else if tolerated_failures == 0 {
+        parts.insert(0, format!("{lost}, and losing ONE MORE voter stops the cluster"));
+    } else {
+        parts.insert(0, format!("{lost}, and the cluster can lose {tolerated_failures} more"));
+    }
+
     let verdict = match level {
         HealthLevel::Healthy => "healthy,",
         HealthLevel::Warning => "WARNING:",
         HealthLevel::Degraded => "DEGRADED:",
         HealthLevel::Unavailable => "WRITES REFUSED:",
     };
-    let summary = format!("{verdict} {}", parts.join("; "));
-    Health {
-        level,
-        summary,
-        problems,
-        voters: all,
-        synced_voters: synced.len(),
-        tolerated_failures,
-    }
+    format!("{verdict} {}", parts.join("; "))
 }
 
+/// Judges a cluster without a working leader: which voters are down, and what the rest wait for.
 fn without_majority(voters: &[&MemberView], mut alarms: Vec<Problem>) -> Health {
     let down: Vec<&MemberView> =
         voters.iter().copied().filter(|voter| !voter.is_connected).collect();
-    let (all, up, quorum) = (voters.len(), voters.len() - down.len(), voters.len() / 2 + 1);
+    let all = voters.len();
+    let up = all - down.len();
+    let quorum = all / 2 + 1;
     let names: Vec<&str> = down.iter().map(|voter| voter.name.as_str()).collect();
     let missing =
         if down.is_empty() { String::new() } else { format!(" (not {})", names.join(", ")) };
+
+    // Choose the most specific explanation.
+    let any_voter_has = |kind| voters.iter().any(|voter| voter.has(kind));
     let consequence = if all == 0 {
         "this member has not received the state of the cluster yet".to_owned()
-    } else if voters.iter().any(|it| it.has(ProblemKind::NotFounded)) {
+    } else if any_voter_has(ProblemKind::NotFounded) {
         "there is no cluster yet".to_owned()
-    } else if up < all && voters.iter().any(|it| it.has(ProblemKind::FirstStart)) {
+    } else if up < all && any_voter_has(ProblemKind::FirstStart) {
         "a first start needs all of them".to_owned()
-    } else if up >= quorum && up < all && voters.iter().any(|it| it.has(ProblemKind::LogIncomplete))
-    {
+    } else if up >= quorum && up < all && any_voter_has(ProblemKind::LogIncomplete) {
         format!("they wait for {}, so that no write is lost", names.join(", "))
     } else if up >= quorum {
         "an election is under way, or the members cannot reach each other".to_owned()
@@ -326,11 +365,14 @@ fn without_majority(voters: &[&MemberView], mut alarms: Vec<Problem>) -> Health 
         format!("writes and consistent reads are refused until {quorum} are up")
     };
     let text = format!("{up} of {all} voters up{missing}; {consequence}");
+
+    // The missing majority heads both the summary and the list of problems.
     alarms.sort_by_key(|problem| (std::cmp::Reverse(problem.level), problem.kind));
     let summary = [vec![format!("NO MAJORITY: {text}")], phrases(&alarms)].concat().join("; ");
     let mut problems = vec![Problem::new(ProblemKind::NoMajority, "", text)];
     problems.extend(down.into_iter().map(not_synced).chain(alarms));
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
+
     let level = HealthLevel::Unavailable;
     Health { level, summary, problems, voters: all, synced_voters: 0, tolerated_failures: 0 }
 }
@@ -351,6 +393,7 @@ fn not_synced(member: &MemberView) -> Problem {
     Problem::new(kind, &member.name, text)
 }
 
+/// Turns the members' alarms into problems. An alarm that members share is listed only once.
 fn alarms(members: &[MemberView], leader: Option<MemberId>) -> Vec<Problem> {
     let mut problems: Vec<Problem> = Vec::new();
     for member in members {
@@ -368,21 +411,25 @@ fn alarms(members: &[MemberView], leader: Option<MemberId>) -> Vec<Problem> {
             if kind.is_shared() && problems.iter().any(is_same) {
                 continue;
             }
-            let mut problem =
-                Problem::new(*kind, if kind.is_shared() { "" } else { &member.name }, text);
+
+            let name = if kind.is_shared() { "" } else { &member.name };
+            let mut problem = Problem::new(*kind, name, text);
+
+            // How serious an alarm is may depend on which members have it.
             let stops_all_writes = match kind {
                 ProblemKind::DiskFull => leader == Some(member.id),
                 ProblemKind::AuditLogRequired => {
-                    members.iter().all(|it| !it.is_connected || it.has(*kind))
+                    members.iter().all(|other| !other.is_connected || other.has(*kind))
                 }
                 _ => false,
             };
             if stops_all_writes {
                 problem.level = HealthLevel::Unavailable;
             }
+
             // Only the leader's memory limit refuses writes, and it may be higher.
             if *kind == ProblemKind::MemoryFull
-                && members.iter().any(|it| Some(it.id) == leader && !it.has(*kind))
+                && members.iter().any(|other| Some(other.id) == leader && !other.has(*kind))
             {
                 problem.level = HealthLevel::Degraded;
             }
@@ -400,9 +447,13 @@ fn phrases(problems: &[Problem]) -> Vec<String> {
             kinds.push(problem.kind);
         }
     }
+
     let phrase = |kind: ProblemKind| {
-        let mut names: Vec<&str> =
-            problems.iter().filter(|it| it.kind == kind).map(|it| it.member.as_str()).collect();
+        let mut names: Vec<&str> = problems
+            .iter()
+            .filter(|problem| problem.kind == kind)
+            .map(|problem| problem.member.as_str())
+            .collect();
         names.dedup();
         let verb = match kind {
             ProblemKind::Down | ProblemKind::Behind if names.len() == 1 => " is",
@@ -438,7 +489,8 @@ mod tests {
     }
 
     fn stop(member: &mut MemberView) {
-        (member.is_connected, member.is_synced) = (false, false);
+        member.is_connected = false;
+        member.is_synced = false;
     }
 
     #[test]

@@ -55,7 +55,8 @@ impl History {
         let at = |epochs: &[Epoch]| {
             epochs.iter().rev().find(|epoch| epoch.first_index <= index).copied()
         };
-        let (Some(ours), Some(theirs)) = (at(&self.0), at(other)) else { return false };
+        let Some(ours) = at(&self.0) else { return false };
+        let Some(theirs) = at(other) else { return false };
         (ours.first_index, ours.term) != (theirs.first_index, theirs.term)
             || (ours.tag != theirs.tag && ours.tag != 0 && theirs.tag != 0)
     }
@@ -70,7 +71,8 @@ mod tests {
         let mut history = History::default();
         for (index, word) in (1..).zip(entries.split(' ')) {
             let (term, data) = word.split_at(1);
-            let (term, data) = (term.parse().unwrap(), data.as_bytes().to_vec().into());
+            let term = term.parse().unwrap();
+            let data = data.as_bytes().to_vec().into();
             history.record(&Entry { index, term, data, ..Entry::default() });
         }
         (history, entries.split(' ').count() as u64)
@@ -86,7 +88,8 @@ mod tests {
             ("1 1a 1b 2 2c", "1 1a 2 2c 2d", true),
             ("1 1a 2 2b", "1 1a 2 2c 2d 3", true),
         ] {
-            let ((a, a_end), (b, b_end)) = (history(one), history(other));
+            let (a, a_end) = history(one);
+            let (b, b_end) = history(other);
             let results = [
                 a.differs_at(a_end.min(b_end), b.epochs()),
                 b.differs_at(a_end.min(b_end), a.epochs()),
@@ -97,7 +100,8 @@ mod tests {
 
     #[test]
     fn a_member_from_before_the_oldest_epoch_is_not_accused() {
-        let ((old, end), mut long) = (history("1 1a"), History::default());
+        let (old, end) = history("1 1a");
+        let mut long = History::default();
         (1..1_000).for_each(|index| long.record(&Entry { index, term: index, ..Entry::default() }));
         assert!(long.epochs().len() == EPOCHS_MAX && !long.differs_at(end, old.epochs()));
     }

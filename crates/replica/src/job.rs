@@ -113,6 +113,7 @@ pub fn run_job(disk: &mut dyn Disk, job: Job) -> JobResult {
     JobResult { job, result }
 }
 
+/// Does the disk work of one job. Only jobs that read something have an output.
 fn run(disk: &mut dyn Disk, job: &Job) -> io::Result<JobOutput> {
     match job {
         Job::PrepareSegment { id, bytes, spare } => {
@@ -122,13 +123,17 @@ fn run(disk: &mut dyn Disk, job: &Job) -> io::Result<JobOutput> {
             rename_synced(disk, spare.as_deref().unwrap_or(PREPARE_TEMPORARY), &segment_file(*id))?;
         }
         Job::RecycleSegment { name, spare } => rename_synced(disk, name, spare)?,
+
         Job::WritePiece { file, offset, bytes, .. } => {
             if *offset == 0 {
                 remove_if_exists(disk, file)?;
                 disk.create(file, 0)?;
             }
             disk.write(file, *offset, bytes)?;
-            if offset / SYNC_BYTES != (offset + bytes.len() as u64) / SYNC_BYTES {
+
+            // Sync at regular offsets, so that unsynced data does not pile up.
+            let end = offset + bytes.len() as u64;
+            if offset / SYNC_BYTES != end / SYNC_BYTES {
                 disk.sync(file)?;
             }
         }
@@ -138,6 +143,7 @@ fn run(disk: &mut dyn Disk, job: &Job) -> io::Result<JobOutput> {
             rename_synced(disk, snapshot::TEMPORARY, &snapshot::file(*index))?;
         }
         Job::LoadSnapshot { index, .. } => {
+            // Loading verifies the fetched file, which is renamed only if it is intact.
             disk.sync(snapshot::INCOMING)?;
             let loaded = snapshot::load(disk, snapshot::INCOMING)
                 .map_err(|error| io::Error::other(error.to_string()))?;
@@ -151,6 +157,7 @@ fn run(disk: &mut dyn Disk, job: &Job) -> io::Result<JobOutput> {
             }
             return Ok(JobOutput::Piece(bytes));
         }
+
         Job::Records { file, job } => return job.run(disk, *file).map(JobOutput::Records),
         Job::Scrub(job) => return Ok(JobOutput::Scrubbed(job.run(disk))),
         Job::Remove { name } => {

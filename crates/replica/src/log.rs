@@ -46,7 +46,9 @@ use crate::disk::{Disk, parse_file_number, remove_if_exists};
 use crate::fault::{DiskError, Fault, IoContext, OpenError};
 use crate::identity::Identity;
 use crate::job::{Job, PREPARE_TEMPORARY};
-use crate::record::{self, ALIGN, HEADER_BYTES, RECORD_HEADER, Record, RecordKind, SegmentHeader};
+use crate::record::{
+    self, ALIGN, Configuration, HEADER_BYTES, RECORD_HEADER, Record, RecordKind, SegmentHeader,
+};
 use crate::scrub::{Contents, ScrubJob};
 use crate::snapshot;
 use bytes::{Buf as _, Bytes};
@@ -122,6 +124,13 @@ impl SegmentSizes {
     }
 }
 
+/// Identifies an entry of the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct EntryId {
+    pub(crate) index: u64,
+    pub(crate) term: u64,
+}
+
 /// One file of the log.
 #[derive(Debug)]
 struct Segment {
@@ -137,6 +146,13 @@ struct Segment {
 }
 
 impl Segment {
+    /// The first offset after `offset` at which a record is known to end: a mark, or else the end
+    /// of the segment.
+    fn record_boundary_after(&self, offset: usize) -> usize {
+        let mut marks = self.marks.iter().map(|(_, mark)| *mark as usize);
+        marks.find(|mark| *mark > offset).unwrap_or(self.end as usize)
+    }
+
     /// Adds an entry's offset to the sparse index, unless the previous indexed offset is close.
     fn mark(&mut self, entry: u64, offset: u32) {
         if self.marks.last().is_none_or(|&(_, last)| offset - last >= MARK_EVERY_BYTES) {
@@ -182,10 +198,10 @@ pub(crate) struct Log {
     durable_commit: u64,
     /// The highest commit index that a record states.
     logged_commit: u64,
-    conf: (u64, ConfState),
+    conf: Configuration,
     /// The index and term of the last entry on disk. `pending_last` also covers unwritten entries.
-    last: (u64, u64),
-    pending_last: (u64, u64),
+    last: EntryId,
+    pending_last: EntryId,
     pub(crate) bytes_written: u64,
 }
 
@@ -198,9 +214,9 @@ pub(crate) fn log_bytes(entry: &Entry) -> u64 {
 #[derive(Debug, Default)]
 pub(crate) struct RecoveredLog {
     pub(crate) hard_state: HardState,
-    pub(crate) conf: (u64, ConfState),
+    pub(crate) conf: Configuration,
     /// The index and term of the entry just before the first one in the log.
-    pub(crate) before: (u64, u64),
+    pub(crate) before: EntryId,
     pub(crate) entries: Vec<Entry>,
     /// The entries up to this index may lack their data, which is only on disk.
     pub(crate) unloaded: u64,
@@ -209,19 +225,21 @@ pub(crate) struct RecoveredLog {
 }
 
 impl RecoveredLog {
-    pub(crate) fn last(&self) -> (u64, u64) {
-        self.entries.last().map_or(self.before, |e| (e.index, e.term))
+    pub(crate) fn last(&self) -> EntryId {
+        self.entries
+            .last()
+            .map_or(self.before, |entry| EntryId { index: entry.index, term: entry.term })
     }
 
     fn term_of(&self, index: u64) -> u64 {
-        if index <= self.before.0 {
-            return self.before.1;
+        if index <= self.before.index {
+            return self.before.term;
         }
-        self.entries.get((index - self.before.0 - 1) as usize).map_or(0, |e| e.term)
+        self.entries.get((index - self.before.index - 1) as usize).map_or(0, |e| e.term)
     }
 
     fn truncate(&mut self, from: u64) {
-        let keep = from.saturating_sub(self.before.0 + 1) as usize;
+        let keep = from.saturating_sub(self.before.index + 1) as usize;
         self.entries.truncate(keep);
     }
 
@@ -229,7 +247,9 @@ impl RecoveredLog {
     fn unload(&mut self, index: u64) {
         let first = self.entries.partition_point(|e| e.index <= self.unloaded);
         for entry in self.entries[first..].iter_mut().take_while(|e| e.index <= index) {
-            (entry.data, entry.context, self.unloaded) = (Bytes::new(), Bytes::new(), entry.index);
+            entry.data = Bytes::new();
+            entry.context = Bytes::new();
+            self.unloaded = entry.index;
         }
     }
 
@@ -258,9 +278,10 @@ impl RecoveredLog {
             }
             RecordKind::ConfState => self.conf = record::take_conf_state(&record.body)?,
             RecordKind::Synced => {
-                let commit = record.body.first_chunk().map_or(0, |it| u64::from_le_bytes(*it));
+                let commit = record.body.first_chunk().copied().map_or(0, u64::from_le_bytes);
                 self.hard_state.commit = self.hard_state.commit.max(commit);
             }
+            // This concerns only the file, so `read_segment` handles it.
             RecordKind::Grown => {}
         }
         Some(())
@@ -273,17 +294,17 @@ impl RecoveredLog {
     }
 
     fn push(&mut self, entry: Entry) -> Option<()> {
-        if entry.index <= self.before.0 {
+        if entry.index <= self.before.index {
             // The entry precedes the start of the log, so it was already compacted. But it has
             // replaced the entries from its index on.
             self.entries.clear();
             self.compact(entry.index, entry.term);
             return Some(());
         }
-        if entry.index <= self.last().0 {
+        if entry.index <= self.last().index {
             self.truncate(entry.index);
         }
-        if entry.index != self.last().0 + 1 {
+        if entry.index != self.last().index + 1 {
             return None;
         }
         self.entries.push(entry);
@@ -291,12 +312,12 @@ impl RecoveredLog {
     }
 
     fn compact(&mut self, index: u64, term: u64) {
-        if index < self.before.0 {
+        if index < self.before.index {
             return;
         }
-        let removed = (index - self.before.0).min(self.entries.len() as u64) as usize;
+        let removed = (index - self.before.index).min(self.entries.len() as u64) as usize;
         self.entries.drain(..removed);
-        self.before = (index, term);
+        self.before = EntryId { index, term };
     }
 }
 
@@ -309,11 +330,16 @@ impl Log {
         identity: &Identity,
         sizes: SegmentSizes,
         conf: ConfState,
-        before: (u64, u64),
+        (index, term): (u64, u64),
     ) -> Result<(Self, RecoveredLog), OpenError> {
-        let hard_state = HardState { term: before.1, vote: 0, commit: before.0 };
-        let contents =
-            RecoveredLog { hard_state, conf: (before.0, conf), before, ..RecoveredLog::default() };
+        let before = EntryId { index, term };
+        let hard_state = HardState { term, vote: 0, commit: index };
+        let contents = RecoveredLog {
+            hard_state,
+            conf: Configuration { index: before.index, state: conf },
+            before,
+            ..RecoveredLog::default()
+        };
         let mut log = Self::new(identity, sizes, 1, &contents);
         log.start_segment(disk, (0, 0), before, &[])?;
         Ok((log, contents))
@@ -329,26 +355,33 @@ impl Log {
     ) -> Result<(Self, RecoveredLog), OpenError> {
         let mut files = LogFiles::find(disk, identity)?;
         let (mut recovered, segments, tail) = files.read(disk, identity, covered)?;
+
         if recovered.torn.is_some()
-            && covered > recovered.before.0
+            && covered > recovered.before.index
             && recovered.term_of(covered) != covered_term
         {
             // The snapshot includes entries of the lost write, so it replaces the log.
-            (recovered.before, recovered.entries, recovered.unloaded) =
-                ((covered, covered_term), Vec::new(), 0);
+            recovered.before = EntryId { index: covered, term: covered_term };
+            recovered.entries = Vec::new();
+            recovered.unloaded = 0;
         }
+
         // A torn write may have kept the entries of a new term, but not the term itself.
-        recovered.restore_vote((recovered.last().1, 0));
+        recovered.restore_vote((recovered.last().term, 0));
         files.check(&recovered, covered)?;
+
         if recovered.torn.is_some() {
             // What follows destroys the evidence. An earlier acceptance does not cover this loss.
             crate::identity::write_atomically(disk, TORN_LOG_FILE, &[])?;
             remove_if_exists(disk, LOSS_ACCEPTED_FILE).during("remove", LOSS_ACCEPTED_FILE)?;
             disk.sync_directory().during("sync the directory of", TORN_LOG_FILE)?;
         }
+
+        // Continue in a new segment: bytes that were only read may never have reached the disk.
         files.free_disk_space(disk, 2 * sizes.growth())?;
         let mut log = Self::new(identity, sizes, files.next_id, &recovered);
-        files.unused.extend(log.resume(disk, segments, &tail, &recovered)?);
+        let obsolete = log.resume(disk, segments, &tail, &recovered)?;
+        files.unused.extend(obsolete);
         log.recycle(disk, files.unused)?;
         Ok((log, recovered))
     }
@@ -406,6 +439,7 @@ impl Log {
         tail: &[Record],
         recovered: &RecoveredLog,
     ) -> Result<Vec<String>, OpenError> {
+        // A short log becomes one record, in a segment without a predecessor.
         let bytes: usize =
             recovered.entries.iter().map(|e| e.data.len() + e.context.len() + 32).sum();
         if bytes <= COPY_WHOLE_BYTES && recovered.unloaded == 0 {
@@ -416,10 +450,13 @@ impl Log {
             self.start_segment(disk, (0, 0), recovered.before, records)?;
             return Ok(segments.iter().map(|s| segment_file(s.id)).collect());
         }
-        let previous = segments.back().map_or((0, 0), |s| (s.id, s.end));
-        let copied = tail.iter().filter_map(|record| first_entry(record.kind, &record.body)).min();
-        let first = copied.unwrap_or(self.last.0 + 1).max(recovered.before.0 + 1);
-        let before = (first - 1, recovered.term_of(first - 1));
+
+        // A long log keeps its segments. The new one begins with the first entry of the tail.
+        let previous = segments.back().map_or((0, 0), |segment| (segment.id, segment.end));
+        let first_in_tail =
+            tail.iter().filter_map(|record| first_entry(record.kind, &record.body)).min();
+        let first = first_in_tail.unwrap_or(self.last() + 1).max(recovered.before.index + 1);
+        let before = EntryId { index: first - 1, term: recovered.term_of(first - 1) };
         self.segments = segments;
         self.start_segment(disk, previous, before, tail)?;
         Ok(Vec::new())
@@ -431,23 +468,26 @@ impl Log {
         &mut self,
         disk: &mut dyn Disk,
         previous: (u64, u32),
-        before: (u64, u64),
+        before: EntryId,
         records: &[Record],
     ) -> Result<(), OpenError> {
         let id = self.next_id;
         let file = segment_file(id);
         self.next_id += 1;
-        for r in records {
-            self.put(r.kind, |out| out.extend_from_slice(&r.body));
+
+        for record in records {
+            self.put(record.kind, |out| out.extend_from_slice(&record.body));
         }
         self.seal_pending(id, HEADER_BYTES as u32, 0);
         let end = self.pending.len() as u32;
-        let is_tight = disk.free_bytes().is_ok_and(|free| free < 32 * self.sizes.growth());
-        let first =
-            self.sizes.first_segment.min(if is_tight { SMALL_SEGMENT_BYTES } else { u64::MAX });
-        let len = first.max(u64::from(end) + GROWN_BYTES);
+
+        // Preallocate less on a nearly full disk, but always enough for the records.
+        let is_nearly_full = disk.free_bytes().is_ok_and(|free| free < 32 * self.sizes.growth());
+        let max_len = if is_nearly_full { SMALL_SEGMENT_BYTES } else { u64::MAX };
+        let len = self.sizes.first_segment.min(max_len).max(u64::from(end) + GROWN_BYTES);
         remove_if_exists(disk, PREPARE_TEMPORARY).during("remove the temporary file for", &file)?;
         disk.create(PREPARE_TEMPORARY, len).during("create", &file)?;
+
         let header = self.header(id, previous, before, len).encode();
         self.pending[..HEADER_BYTES].copy_from_slice(&header);
         self.pending.extend_from_slice(&TERMINATOR);
@@ -455,9 +495,10 @@ impl Log {
         disk.sync(PREPARE_TEMPORARY).during("sync", &file)?;
         disk.rename(PREPARE_TEMPORARY, &file).during("rename", &file)?;
         disk.sync_directory().during("sync the directory of", &file)?;
+
         self.segments.push_back(Segment {
             id,
-            first_index: before.0 + 1,
+            first_index: before.index + 1,
             len,
             end,
             marks: Vec::new(),
@@ -470,8 +511,8 @@ impl Log {
     fn header(
         &self,
         id: u64,
-        previous: (u64, u32),
-        before: (u64, u64),
+        (previous, previous_end): (u64, u32),
+        before: EntryId,
         file_bytes: u64,
     ) -> SegmentHeader {
         SegmentHeader {
@@ -479,16 +520,16 @@ impl Log {
             member: self.identity.member,
             storage: self.identity.storage,
             segment: id,
-            previous: previous.0,
-            previous_end: previous.1,
+            previous,
+            previous_end,
             // Store the durable commit index, not the newest: a crash could tear the newer entries
             // but leave this header intact.
             hard_state: HardState { commit: self.durable_commit, ..self.hard_state.clone() },
-            first_index: before.0 + 1,
-            before_term: before.1,
+            first_index: before.index + 1,
+            before_term: before.term,
             file_bytes,
-            conf_index: self.conf.0,
-            conf_state: self.conf.1.clone(),
+            conf_index: self.conf.index,
+            conf_state: self.conf.state.clone(),
         }
     }
 
@@ -514,8 +555,9 @@ impl Log {
     // Appending records. They are not durable until `flush` returns.
 
     pub(crate) fn entries(&mut self, entries: &[Entry]) {
-        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
-        let (before, _) = self.pending_last;
+        let Some(first) = entries.first() else { return };
+        let last = &entries[entries.len() - 1];
+        let before = self.pending_last.index;
         assert!(
             first.index <= before + 1,
             "entry {} would leave a hole behind entry {before}",
@@ -530,15 +572,21 @@ impl Log {
             last.index,
             last.term
         );
+
         let commit = self.hard_state.commit;
         self.put(RecordKind::Entries, |out| record::put_entries(out, commit, entries));
-        (self.pending_last, self.logged_commit) = ((last.index, last.term), commit);
+        self.pending_last = EntryId { index: last.index, term: last.term };
+        self.logged_commit = commit;
     }
 
     pub(crate) fn hard_state(&mut self, hard_state: &HardState) {
-        let (old, new) = (self.hard_state.term, hard_state.term);
+        let old = self.hard_state.term;
+        let new = hard_state.term;
         assert!(new >= old, "the term would go back on disk from {old} to {new}");
-        (self.hard_state, self.logged_commit) = (hard_state.clone(), hard_state.commit);
+        self.hard_state = hard_state.clone();
+        self.logged_commit = hard_state.commit;
+
+        // Write two copies, padded into different sectors, so that one survives damage.
         let body = |out: &mut Vec<u8>| {
             record::put_numbers(out, &[hard_state.term, hard_state.vote, hard_state.commit])
         };
@@ -554,7 +602,7 @@ impl Log {
     }
 
     pub(crate) fn conf_state(&mut self, index: u64, conf: &ConfState) {
-        self.conf = (index, conf.clone());
+        self.conf = Configuration { index, state: conf.clone() };
         self.put(RecordKind::ConfState, |out| record::put_conf_state(out, index, conf));
     }
 
@@ -569,7 +617,7 @@ impl Log {
         self.put(RecordKind::Truncate, |out| record::put_numbers(out, &[index + 1]));
         self.compact(index, term);
         self.conf_state(index, conf);
-        self.pending_last = (index, term);
+        self.pending_last = EntryId { index, term };
     }
 
     pub(crate) fn compact(&mut self, index: u64, term: u64) {
@@ -604,6 +652,8 @@ impl Log {
         if self.pending_records.is_empty() {
             return Ok(());
         }
+
+        // Make space for the records, in the next segment or in this one.
         let next = self.next_segment(disk);
         let is_new = next.is_some();
         match next {
@@ -611,18 +661,23 @@ impl Log {
             None => self.grow_if_needed(disk)?,
         }
         let &Segment { id, end: first_record, .. } = self.newest();
+
         // The header of a new segment is synced together with its first records.
-        let (start, skipped) = if is_new { (0, 0) } else { (first_record, HEADER_BYTES) };
+        let start = if is_new { 0 } else { first_record };
+        let skipped = if is_new { 0 } else { HEADER_BYTES };
         self.seal_pending(id, first_record, start);
         let len = self.pending.len() - skipped;
         self.pending.extend_from_slice(&TERMINATOR);
-        let (file, (header, records)) = (segment_file(id), self.pending.split_at(HEADER_BYTES));
+
+        let file = segment_file(id);
+        let (header, records) = self.pending.split_at(HEADER_BYTES);
         if is_new {
             // In this order, a kill leaves a segment that is either unused or empty.
             disk.write(&file, HEADER_BYTES as u64, &TERMINATOR).during("write", &file)?;
             disk.write(&file, 0, header).during("write", &file)?;
         }
         append_synced(disk, &file, first_record, records)?;
+
         self.bytes_written += len as u64;
         let end = start + len as u32;
         // A sync marker carries no data, so no later record needs to prove that it was synced.
@@ -639,17 +694,19 @@ impl Log {
     /// offset `first_record` to `end`.
     fn record_written(&mut self, first_record: u32, end: u32) {
         let segment = self.newest_mut();
-        let (id, len) = (segment.id, segment.len);
+        let Segment { id, len, .. } = *segment;
         assert!(
             u64::from(end) + GROWN_BYTES <= len,
             "segment {id} of {len} bytes was written to {end}"
         );
         segment.end = end;
+
         for record in std::mem::take(&mut self.pending_records) {
             if let Some(entry) = record.first_entry {
                 self.newest_mut().mark(entry, first_record + (record.start - HEADER_BYTES) as u32);
             }
         }
+
         self.pending.truncate(HEADER_BYTES);
         // After a very large batch, free the memory.
         self.pending.shrink_to(4 << 20);
@@ -683,8 +740,10 @@ impl Log {
         if self.fits(end, len) {
             return Ok(());
         }
+
         let file = segment_file(id);
         let grown = self.lengthen(disk, &file, len, end + GROWN_BYTES as u32)?;
+
         // Write the `Grown` record after extending the file, and before writing to the new part:
         // recovery must find this record before any data in that part.
         let mut record = Vec::new();
@@ -693,6 +752,7 @@ impl Log {
         });
         record::seal(&mut record, self.identity.seed(), id, end, end);
         append_synced(disk, &file, end, &[&record[..], &TERMINATOR].concat())?;
+
         self.bytes_written += record.len() as u64;
         self.proven = end;
         let segment = self.newest_mut();
@@ -726,10 +786,11 @@ impl Log {
         let fits = self.fits(segment.end, segment.len) && !self.must_rotate();
         // Do not switch segments if the pending records overwrite entries or reset the log to an
         // earlier index: the next segment's header must name the last entry that precedes it.
-        let replaces =
-            |record: &PendingRecord| record.first_entry.is_some_and(|first| first <= self.last.0);
+        let replaces = |record: &PendingRecord| {
+            record.first_entry.is_some_and(|first| first <= self.last.index)
+        };
         let goes_back =
-            self.pending_last.0 < self.last.0 || self.pending_records.iter().any(replaces);
+            self.pending_last.index < self.last.index || self.pending_records.iter().any(replaces);
         if fits || goes_back {
             return None;
         }
@@ -744,8 +805,14 @@ impl Log {
         let len = self.lengthen(disk, &segment_file(id), len, HEADER_BYTES as u32)?;
         let header = self.header(id, previous, self.last, len).encode();
         self.pending[..HEADER_BYTES].copy_from_slice(&header);
-        let (first_index, end) = (self.last.0 + 1, HEADER_BYTES as u32);
-        self.segments.push_back(Segment { id, first_index, len, end, marks: Vec::new() });
+
+        self.segments.push_back(Segment {
+            id,
+            first_index: self.last() + 1,
+            len,
+            end: HEADER_BYTES as u32,
+            marks: Vec::new(),
+        });
         Ok(())
     }
 
@@ -779,9 +846,9 @@ impl Log {
     /// oldest first.
     pub(crate) fn release(&mut self, keep_from: u64) -> Vec<Job> {
         assert!(
-            keep_from <= self.last.0 + 1,
+            keep_from <= self.last.index + 1,
             "entries from {keep_from} on are to stay, the last is {}",
-            self.last.0
+            self.last.index
         );
         let mut jobs = Vec::new();
         let mut spares = self.spares.len() + usize::from(self.prepared.is_some());
@@ -870,7 +937,7 @@ impl Log {
         let Some(damaged) = self.damaged else { return Some(0) };
         let later = self.segments.iter().filter(|segment| segment.id > damaged);
         // A new leader may have truncated the log to before the start of a segment.
-        later.map(|segment| segment.first_index - 1).min().filter(|end| *end <= self.last.0)
+        later.map(|segment| segment.first_index - 1).min().filter(|end| *end <= self.last.index)
     }
 
     fn must_rotate(&self) -> bool {
@@ -881,7 +948,7 @@ impl Log {
 
     /// The index of the last synced entry.
     pub(crate) fn last(&self) -> u64 {
-        self.last.0
+        self.last.index
     }
 
     pub(crate) fn segments(&self) -> usize {
@@ -910,26 +977,22 @@ impl Log {
         max_bytes: usize,
         term_of: impl Fn(u64) -> Option<u64>,
     ) -> Result<Vec<Entry>, Fault> {
-        // Start at the last indexed offset that is not after entry `low`.
-        let marked = self.segments.iter().enumerate().rev().find_map(|(position, segment)| {
-            let (_, offset) = segment.marks.iter().rev().find(|(first, _)| *first <= low)?;
-            Some((position, *offset as usize))
-        });
-        let (position, mut at) = marked.unwrap_or((0, HEADER_BYTES));
-        let (mut entries, mut bytes) = (Vec::new(), 0);
-        for segment in self.segments.iter().skip(position) {
+        let (first_segment, mut at) = self.seek(low);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+
+        for segment in self.segments.iter().skip(first_segment) {
             let file = segment_file(segment.id);
-            let (mut base, mut data) = (at, Bytes::new());
+            // The file is read in chunks. `data` is the chunk that begins at offset `base`.
+            let mut base = at;
+            let mut data = Bytes::new();
             while at < segment.end as usize {
                 if at == base + data.len() {
-                    // Marks are at the starts of records, so the piece ends with a whole one.
-                    let mut ends = segment.marks.iter().map(|(_, offset)| *offset as usize);
-                    let end = ends
-                        .find(|end| *end > at.saturating_add(max_bytes))
-                        .unwrap_or(segment.end as usize);
-                    (base, data) =
-                        (at, disk.read(&file, at as u64, end - at).during("read", &file)?.into());
+                    let end = segment.record_boundary_after(at.saturating_add(max_bytes));
+                    data = disk.read(&file, at as u64, end - at).during("read", &file)?.into();
+                    base = at;
                 }
+
                 let Some(record) =
                     record::record_in(&data, base, at - base, self.identity.seed(), segment.id)
                 else {
@@ -940,23 +1003,37 @@ impl Log {
                 if record.kind != RecordKind::Entries {
                     continue;
                 }
-                for e in
-                    record::take_entries(&record.body).map_or_else(Vec::new, |(_, entries)| entries)
-                {
+
+                let Some((_, stored)) = record::take_entries(&record.body) else { continue };
+                for entry in stored {
+                    // Skip entries before `low`, and entries that a later leader has replaced.
                     let next = low + entries.len() as u64;
-                    if e.index != next || term_of(next) != Some(e.term) {
+                    if entry.index != next || term_of(next) != Some(entry.term) {
                         continue;
                     }
-                    bytes += e.data.len();
+
+                    bytes += entry.data.len();
                     if next >= high || (bytes > max_bytes && !entries.is_empty()) {
                         return Ok(entries);
                     }
-                    entries.push(e);
+                    entries.push(entry);
                 }
             }
             at = HEADER_BYTES;
         }
         Ok(entries)
+    }
+
+    /// Finds the last mark that is not after the entry `index`, or else the start of the log.
+    /// Returns the position of its segment, and the offset in that segment.
+    fn seek(&self, index: u64) -> (usize, usize) {
+        for (position, segment) in self.segments.iter().enumerate().rev() {
+            if let Some((_, offset)) = segment.marks.iter().rev().find(|(first, _)| *first <= index)
+            {
+                return (position, *offset as usize);
+            }
+        }
+        (0, HEADER_BYTES)
     }
 }
 
@@ -1009,8 +1086,11 @@ impl LogFiles {
         let names = disk.list().during("list", ".")?;
         let mut ids: Vec<u64> = names.iter().filter_map(|n| parse_file_number(n, "log-")).collect();
         ids.sort_unstable();
-        let (mut chain, mut unused) = (Vec::new(), Vec::new());
-        let (mut previous, mut torn) = (None, None);
+
+        let mut chain = Vec::new();
+        let mut unused = Vec::new();
+        let mut previous = None;
+        let mut torn = None;
         for &id in ids.iter().rev() {
             match read_header(disk, id, identity)? {
                 // Segment ids start at 1. So once a header names 0 as its predecessor, all older
@@ -1022,6 +1102,8 @@ impl LogFiles {
                     previous = Some(header.previous);
                     chain.push(header);
                 }
+                // This file is newer than the chain: it was only prepared, or its first write is
+                // torn.
                 None if previous.is_none() => {
                     if is_first_write_torn(disk, identity, id)? {
                         torn = torn.or(Some(id));
@@ -1031,6 +1113,7 @@ impl LogFiles {
                 None => return Err(no_header(id, "is missing, but a later segment continues it")),
             }
         }
+
         if chain.is_empty() {
             // A directory with an identity file always had a log, so the log was lost.
             return Err(match ids.last() {
@@ -1047,6 +1130,8 @@ impl LogFiles {
             });
         }
         chain.reverse();
+
+        // Spare files are unused too, and their ids must not be given out again.
         let mut highest = ids.last().copied().unwrap_or(0);
         for name in names {
             if let Some(id) = parse_file_number(&name, "spare-") {
@@ -1070,12 +1155,19 @@ impl LogFiles {
         let mut tail = Vec::new();
         for (position, header) in self.chain.iter().enumerate() {
             let closed = self.chain.get(position + 1).map(|next| next.previous_end);
+
+            // The oldest header has the state from which the replay starts.
             if position == 0 {
                 recovered.hard_state = header.hard_state.clone();
-                recovered.conf = (header.conf_index, header.conf_state.clone());
-                recovered.before = (header.first_index.saturating_sub(1), header.before_term);
+                recovered.conf =
+                    Configuration { index: header.conf_index, state: header.conf_state.clone() };
+                recovered.before = EntryId {
+                    index: header.first_index.saturating_sub(1),
+                    term: header.before_term,
+                };
             }
             recovered.restore_vote((header.hard_state.term, header.hard_state.vote));
+
             let (segment, unproven) = read_segment(disk, identity, header, closed, &mut recovered)?;
             if closed.is_some_and(|end| end as usize > COPY_WHOLE_BYTES) {
                 recovered.unload(covered);
@@ -1083,6 +1175,8 @@ impl LogFiles {
             segments.push_back(segment);
             tail = unproven;
         }
+
+        // A segment whose header is torn may still have a copy of the newest vote.
         if let Some(id) = self.torn {
             recovered.restore_vote(vote_after(&read_file(disk, id)?, 0, identity, id));
             recovered.torn.get_or_insert((segment_file(id), 0));
@@ -1107,9 +1201,11 @@ impl LogFiles {
 
     /// Checks that the log has everything from the snapshot to the commit index.
     fn check(&self, recovered: &RecoveredLog, covered: u64) -> Result<(), OpenError> {
-        let (first, last, commit) =
-            (recovered.before.0 + 1, recovered.last().0, recovered.hard_state.commit);
+        let first = recovered.before.index + 1;
+        let last = recovered.last().index;
+        let commit = recovered.hard_state.commit;
         let log = segment_file(self.chain[0].segment);
+
         let (file, reason) = if first > covered + 1 {
             let reason = match covered {
                 0 => format!(
@@ -1208,8 +1304,8 @@ fn records_after(
     identity: &Identity,
     id: u64,
 ) -> impl Iterator<Item = Record> {
-    let (offsets, seed) =
-        (from.next_multiple_of(ALIGN).max(HEADER_BYTES)..data.len(), identity.seed());
+    let offsets = from.next_multiple_of(ALIGN).max(HEADER_BYTES)..data.len();
+    let seed = identity.seed();
     offsets.step_by(ALIGN).filter_map(move |at| record::record_at(data, at, seed, id))
 }
 
@@ -1233,7 +1329,8 @@ fn read_segment(
     closed: Option<u32>,
     recovered: &mut RecoveredLog,
 ) -> Result<(Segment, Vec<Record>), OpenError> {
-    let (id, mut file_bytes) = (header.segment, header.file_bytes);
+    let id = header.segment;
+    let mut file_bytes = header.file_bytes;
     let data = read_file(disk, id)?;
     let damaged = |at: usize, reason: &str| OpenError::Damaged {
         file: segment_file(id),
@@ -1247,6 +1344,8 @@ fn read_segment(
         end: 0,
         marks: Vec::new(),
     };
+
+    // Replay the intact records. Each of them proves that the file was synced up to some offset.
     let mut at = HEADER_BYTES;
     let mut records: Vec<(usize, Record)> = Vec::new();
     let mut proven = HEADER_BYTES;
@@ -1259,6 +1358,7 @@ fn read_segment(
             segment.mark(entry, at as u32);
         }
         proven = proven.max(record.synced as usize);
+
         let next = at + record::record_bytes(record.body.len());
         if record.kind == RecordKind::Grown {
             let [bytes] = record::take_numbers(&record.body)
@@ -1271,6 +1371,8 @@ fn read_segment(
         }
         at = next;
     }
+
+    // Check why the records end here. Only the last segment may end with a torn write.
     if let Some(kind) = record::unknown_kind_at(&data, at, identity.seed(), id) {
         let reason = format!(
             "the record at byte {at} has the kind {kind}, which this release does not know"
@@ -1285,28 +1387,41 @@ fn read_segment(
         None if (data.len() as u64) < file_bytes => {
             return Err(truncated(id, data.len(), file_bytes));
         }
-        None => {
-            let later_proof =
-                records_after(&data, at, identity, id).map(|r| r.synced as usize).max();
-            if later_proof > Some(at) {
-                return Err(damaged(
-                    at,
-                    "a record is missing that was synced, according to a later one",
-                ));
-            }
-            // A sector that the disk has dropped also brings the terminator back, but without the
-            // rest of the header.
-            let is_terminated = data.get(at..at + TERMINATOR.len()) == Some(&TERMINATOR);
-            if !is_terminated || (later_proof.is_some() && !record::has_position(&data, at, id)) {
-                recovered.restore_vote(vote_after(&data, at, identity, id));
-                recovered.torn = Some((segment_file(id), at as u64));
-            }
-        }
+        None => check_end_of_log(&data, at, identity, id, recovered)?,
     }
-    segment.end = if closed.is_some() { at } else { proven } as u32;
+
+    // The last segment keeps only its proven records. The rest is copied to a new segment.
+    let end = if closed.is_some() { at } else { proven };
+    segment.end = end as u32;
     segment.marks.retain(|&(_, offset)| offset < segment.end);
     let unproven = records.into_iter().filter(|(at, _)| *at >= proven).map(|(_, record)| record);
     Ok((segment, unproven.collect()))
+}
+
+/// Examines the last segment from `at`, where its intact records end. A torn write is noted in
+/// `recovered`, and the loss of a synced record is an error.
+fn check_end_of_log(
+    data: &Bytes,
+    at: usize,
+    identity: &Identity,
+    id: u64,
+    recovered: &mut RecoveredLog,
+) -> Result<(), OpenError> {
+    let later_proof =
+        records_after(data, at, identity, id).map(|record| record.synced as usize).max();
+    if later_proof > Some(at) {
+        let reason = "a record is missing that was synced, according to a later one".to_owned();
+        return Err(OpenError::Damaged { file: segment_file(id), offset: at as u64, reason });
+    }
+
+    // A sector that the disk has dropped also brings the terminator back, but without the rest of
+    // the header.
+    let is_terminated = data.get(at..at + TERMINATOR.len()) == Some(&TERMINATOR);
+    if !is_terminated || (later_proof.is_some() && !record::has_position(data, at, id)) {
+        recovered.restore_vote(vote_after(data, at, identity, id));
+        recovered.torn = Some((segment_file(id), at as u64));
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -1327,8 +1442,8 @@ mod tests {
             log.entries(&[entry(2, 2, 900)]);
             log.hard_state(&HardState { term: 2, vote: 3, commit: 1 });
             log.flush(&mut disk).unwrap();
-            let (file, last_write) =
-                (segment_file(log.newest().id), log.proven as usize..log.newest().end as usize);
+            let file = segment_file(log.newest().id);
+            let last_write = log.proven as usize..log.newest().end as usize;
             for at in last_write.step_by(256).filter(|at| !(1..HEADER_BYTES).contains(at)) {
                 let mut disk = disk.copy();
                 if disk
@@ -1400,7 +1515,7 @@ mod tests {
                 disk.kill_after_pages(None);
                 let (_, recovered) = Log::open(&mut disk, &identity(), SIZES, (0, 0)).unwrap();
                 assert_eq!(
-                    (recovered.last().0, recovered.torn),
+                    (recovered.last().index, recovered.torn),
                     (1 + u64::from(is_written), None),
                     "{pages} pages"
                 );
@@ -1449,7 +1564,10 @@ mod tests {
         write(&mut log, &mut disk, &[entry(1, 1, 3_000)]);
         disk.remove(&segment_file(2)).unwrap();
         write(&mut log, &mut disk, &[entry(2, 1, 3_000)]);
-        assert_eq!(Log::open(&mut disk, &identity(), SIZES, (0, 0)).unwrap().1.last(), (2, 1));
+        assert_eq!(
+            Log::open(&mut disk, &identity(), SIZES, (0, 0)).unwrap().1.last(),
+            EntryId { index: 2, term: 1 }
+        );
     }
 
     #[test]
@@ -1468,7 +1586,7 @@ mod tests {
                 HardState { term: 3, vote: 0, commit: 1 },
                 "the term of the last entry"
             );
-            assert_eq!(recovered.conf.1.voters, [1]);
+            assert_eq!(recovered.conf.state.voters, [1]);
         }
     }
 
@@ -1480,7 +1598,10 @@ mod tests {
         write(&mut log, &mut disk, &[entry(2, 1, 3_000)]);
         write(&mut log, &mut disk, &[entry(1, 2, 9)]);
         assert_eq!(log.release(2).into_iter().map(|job| crate::run_job(&mut disk, job)).count(), 1);
-        assert_eq!(Log::open(&mut disk, &identity(), SIZES, (1, 2)).unwrap().1.last(), (1, 2));
+        assert_eq!(
+            Log::open(&mut disk, &identity(), SIZES, (1, 2)).unwrap().1.last(),
+            EntryId { index: 1, term: 2 }
+        );
     }
 
     #[test]
@@ -1533,7 +1654,7 @@ mod tests {
         for at_once in [false, true] {
             let (disk, file, count) = grown(at_once);
             let (_, recovered) = Log::open(&mut disk.copy(), &identity(), SIZES, (0, 0)).unwrap();
-            assert_eq!(recovered.last(), (count, 1));
+            assert_eq!(recovered.last(), EntryId { index: count, term: 1 });
             let len = disk.edit(&file, |b| b.len()).unwrap();
             for cut in (0..len).step_by(997).chain([4095, 4096, 8191, 8192, len - 1]) {
                 let mut disk = disk.copy();
@@ -1571,13 +1692,13 @@ mod tests {
         let mut flipped = disk.copy();
         flipped.edit(&segment_file(2), |b| b[59] ^= 1).unwrap();
         let (_, recovered) = Log::open(&mut flipped, &identity(), SIZES, (0, 0)).unwrap();
-        assert_eq!((recovered.last().0, recovered.torn), (i - 1, Some((segment_file(2), 0))));
+        assert_eq!((recovered.last().index, recovered.torn), (i - 1, Some((segment_file(2), 0))));
         for (len, byte, is_torn) in [(HEADER_BYTES, 0, true), (8192, 0x55, true), (8192, 0, false)]
         {
             let mut disk = disk.copy();
             disk.edit(&segment_file(2), |b| b[..len].fill(byte)).unwrap();
             let (_, recovered) = Log::open(&mut disk, &identity(), SIZES, (0, 0)).unwrap();
-            assert_eq!((recovered.last().0, recovered.torn.is_some()), (i - 1, is_torn));
+            assert_eq!((recovered.last().index, recovered.torn.is_some()), (i - 1, is_torn));
         }
     }
 
@@ -1607,7 +1728,7 @@ mod tests {
             assert_eq!(done.is_ok(), steps != 2);
             for _ in 0..2 {
                 let (_, recovered) = Log::open(&mut disk, &identity(), SIZES, (0, 0)).unwrap();
-                assert_eq!(recovered.last().0, if steps == 3 { 2 } else { 1 });
+                assert_eq!(recovered.last().index, if steps == 3 { 2 } else { 1 });
             }
         }
     }
@@ -1641,7 +1762,8 @@ mod tests {
         for job in jobs {
             crate::run_job(&mut disk, job);
             let (_, recovered) = Log::open(&mut disk.copy(), &identity(), SIZES, (200, 1)).unwrap();
-            assert_eq!((recovered.before, recovered.last()), ((200, 1), (400, 1)));
+            assert_eq!(recovered.before, EntryId { index: 200, term: 1 });
+            assert_eq!(recovered.last(), EntryId { index: 400, term: 1 });
         }
         let error = Log::open(&mut disk, &identity(), SIZES, (150, 1)).err().unwrap();
         assert!(

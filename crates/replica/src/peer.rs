@@ -239,8 +239,9 @@ impl RejoinRequest {
 
     /// Ignores trailing bytes. Returns `None` for an id or address that no member may have.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        Self::take(&mut &*bytes)
-            .filter(|it| it.id != ANY_MEMBER && (1..=ADDRESS_MAX).contains(&it.peer.len()))
+        Self::take(&mut &*bytes).filter(|request| {
+            request.id != ANY_MEMBER && (1..=ADDRESS_MAX).contains(&request.peer.len())
+        })
     }
 }
 
@@ -322,10 +323,12 @@ impl PeerStats {
     }
 
     pub(crate) fn space(&self) -> SpaceLevel {
-        match self.disk_full {
-            true => SpaceLevel::Full,
-            false if self.has_alarm(ProblemKind::DiskFullForRecords) => SpaceLevel::NoRecords,
-            false => SpaceLevel::Enough,
+        if self.disk_full {
+            SpaceLevel::Full
+        } else if self.has_alarm(ProblemKind::DiskFullForRecords) {
+            SpaceLevel::NoRecords
+        } else {
+            SpaceLevel::Enough
         }
     }
 }
@@ -494,16 +497,17 @@ macro_rules! fields {
 
 fields! {
     Hello {
-        cluster_token, cluster, member, name, boot, storage, boots, last_term, last_index, cluster_version, release, wall_ms,
-        join, addresses, port, found_at, skipped_entries, applied, torn_term, dialled, copy_revision,
-        dialled_name, history, restored_at, applied_wall_ms, is_waiting_copy, has_majority, backup_wall_ms,
-        late_founders, previous_restore
+        cluster_token, cluster, member, name, boot, storage, boots, last_term, last_index,
+        cluster_version, release, wall_ms, join, addresses, port, found_at, skipped_entries,
+        applied, torn_term, dialled, copy_revision, dialled_name, history, restored_at,
+        applied_wall_ms, is_waiting_copy, has_majority, backup_wall_ms, late_founders,
+        previous_restore
     }
     RejoinRequest { cluster_token, name, peer, id, cluster_version, release, loss, cluster }
     Join { cluster, secret, peers }
     PeerStats {
-        applied, last_index, disk_free, disk_full, log_bytes, memory, alarms, members, synced, unheard, checksums,
-        confirmed, sync_ms, record_files, history
+        applied, last_index, disk_free, disk_full, log_bytes, memory, alarms, members, synced,
+        unheard, checksums, confirmed, sync_ms, record_files, history
     }
     PeerRefusal { kind, reason }
     LogReport { end, led_term, is_voter, voters }
@@ -535,7 +539,8 @@ numbers! {
     MemberId: 0, |id| id.0, |n| Some(MemberId(n));
     SessionId: 0, |id| id.0, |n| Some(SessionId(n));
     ProblemKind: 0, |kind| *kind as u64, |n| {
-        Some(ProblemKind::ALL.iter().copied().find(|kind| *kind as u64 == n).unwrap_or(ProblemKind::Other))
+        let kind = ProblemKind::ALL.iter().copied().find(|kind| *kind as u64 == n);
+        Some(kind.unwrap_or(ProblemKind::Other))
     };
     RefusalKind: 0, |kind| *kind as u64, |n| {
         use RefusalKind::*;
@@ -543,12 +548,16 @@ numbers! {
     };
     DataLoss: 0, |loss| *loss as u64, |n| {
         use DataLoss::*;
-        [Empty, Damaged, DamagedAgain, Accepted, OtherRelease, Removed].into_iter().find(|loss| *loss as u64 == n)
+        let all = [Empty, Damaged, DamagedAgain, Accepted, OtherRelease, Removed];
+        all.into_iter().find(|loss| *loss as u64 == n)
     };
     Option<u64>: 0, |n| n.map_or(0, |n| n + 1), |n| Some(n.checked_sub(1));
     ForwardRefusal: 0, |reason| *reason as u64, |n| {
         use ForwardRefusal::*;
-        let all = [NotLeader, Overloaded, Memory, DiskFull, Stopping, TooExpensive, StatesDiffer, DiskFullForRecords];
+        let all = [
+            NotLeader, Overloaded, Memory, DiskFull, Stopping, TooExpensive, StatesDiffer,
+            DiskFullForRecords,
+        ];
         // Whatever the reason of a later release is, the request had no effect.
         Some(all.into_iter().find(|reason| *reason as u64 == n).unwrap_or(Overloaded))
     };

@@ -134,7 +134,9 @@ pub(crate) fn unknown_kind_at(segment: &Bytes, offset: usize, seed: u32, id: u64
 /// `ALIGN` bytes.
 pub(crate) fn has_position(segment: &[u8], offset: usize, id: u64) -> bool {
     let position = segment.get(offset + ALIGN..offset + RECORD_HEADER);
-    position.is_some_and(|mut it| it.get_u64_le() == id && it.get_u32_le() as usize == offset)
+    position.is_some_and(|mut fields| {
+        fields.get_u64_le() == id && fields.get_u32_le() as usize == offset
+    })
 }
 
 fn decode(
@@ -146,15 +148,20 @@ fn decode(
 ) -> Option<Result<Record, u8>> {
     let body = offset + RECORD_HEADER;
     let mut header = segment.get(offset..body)?;
-    let (len, crc) = (header.get_u32_le() as usize, header.get_u32_le());
+    let len = header.get_u32_le() as usize;
+    let crc = header.get_u32_le();
     if header.get_u64_le() != id || header.get_u32_le() as usize != base + offset {
         return None;
     }
-    let (synced, group, kind) = (header.get_u32_le(), header.get_u32_le(), header.get_u8());
+
+    let synced = header.get_u32_le();
+    let group = header.get_u32_le();
+    let kind = header.get_u8();
     let end = body.checked_add(len)?;
     if checksum(segment.get(offset..end)?, len, seed) != crc || group != GROUP {
         return None;
     }
+
     Some(
         RecordKind::of(kind)
             .map(|kind| Record { kind, synced, body: segment.slice(body..end) })
@@ -183,17 +190,24 @@ pub(crate) fn take_entries(body: &Bytes) -> Option<(u64, Vec<Entry>)> {
     if rest.len() < ENTRIES_HEADER {
         return None;
     }
-    let (commit, first, count) = (rest.get_u64_le(), rest.get_u64_le(), rest.get_u32_le());
+    let commit = rest.get_u64_le();
+    let first = rest.get_u64_le();
+    let count = rest.get_u32_le();
+
+    // The count is untrusted, so reserve no more entries than the body can hold.
     let mut entries = Vec::with_capacity((count as usize).min(rest.len() / ENTRY_HEADER));
     for i in 0..u64::from(count) {
         if rest.len() < ENTRY_HEADER {
             return None;
         }
-        let (term, kind) = (rest.get_u64_le(), rest.get_u8());
-        let (data, context) = (rest.get_u32_le() as usize, rest.get_u32_le() as usize);
-        if rest.len() < data.checked_add(context)? {
+        let term = rest.get_u64_le();
+        let kind = rest.get_u8();
+        let data_len = rest.get_u32_le() as usize;
+        let context_len = rest.get_u32_le() as usize;
+        if rest.len() < data_len.checked_add(context_len)? {
             return None;
         }
+
         entries.push(Entry {
             entry_type: match kind {
                 0 => EntryType::EntryNormal,
@@ -203,8 +217,8 @@ pub(crate) fn take_entries(body: &Bytes) -> Option<(u64, Vec<Entry>)> {
             },
             term,
             index: first.checked_add(i)?,
-            data: rest.split_to(data),
-            context: rest.split_to(context),
+            data: rest.split_to(data_len),
+            context: rest.split_to(context_len),
         });
     }
     rest.is_empty().then_some((commit, entries))
@@ -218,6 +232,13 @@ pub(crate) fn take_numbers<const N: usize>(mut body: &[u8]) -> Option<[u64; N]> 
     (body.len() == 8 * N).then(|| std::array::from_fn(|_| body.get_u64_le()))
 }
 
+/// The Raft configuration as of a log index.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Configuration {
+    pub(crate) index: u64,
+    pub(crate) state: ConfState,
+}
+
 /// Encodes an applied index and the Raft configuration at that index.
 pub(crate) fn put_conf_state(out: &mut Vec<u8>, index: u64, conf: &ConfState) {
     out.put_u64_le(index);
@@ -225,11 +246,11 @@ pub(crate) fn put_conf_state(out: &mut Vec<u8>, index: u64, conf: &ConfState) {
     out.extend_from_slice(&conf.write_to_bytes().unwrap_or_default());
 }
 
-pub(crate) fn take_conf_state(body: &[u8]) -> Option<(u64, ConfState)> {
+pub(crate) fn take_conf_state(body: &[u8]) -> Option<Configuration> {
     let (index, rest) = body.split_first_chunk::<8>()?;
     let mut conf = ConfState::default();
     conf.merge_from_bytes(rest).ok()?;
-    Some((u64::from_le_bytes(*index), conf))
+    Some(Configuration { index: u64::from_le_bytes(*index), state: conf })
 }
 
 /// The header of a log segment. It repeats everything that recovery needs from older segments, so
@@ -265,10 +286,13 @@ impl SegmentHeader {
             self.segment,
             self.previous
         );
+
         let mut out = Vec::with_capacity(HEADER_BYTES);
         out.extend_from_slice(&MAGIC);
         out.put_u16_le(FORMAT);
+        // Two unused bytes, and space for the length and the checksum.
         out.put_bytes(0, 10);
+
         put_numbers(&mut out, &[self.cluster, self.member]);
         out.extend_from_slice(&self.storage);
         put_numbers(&mut out, &[self.segment, self.previous, u64::from(self.previous_end)]);
@@ -284,6 +308,8 @@ impl SegmentHeader {
             out.len() <= HEADER_BYTES,
             "the configuration does not fit into a segment's header"
         );
+
+        // Fill in the length, and the checksum of everything that follows it.
         let len = out.len() as u32;
         out[12..16].copy_from_slice(&len.to_le_bytes());
         let crc = crc32c::crc32c(&out[20..]);
@@ -298,9 +324,13 @@ impl SegmentHeader {
         if !bytes.starts_with(&MAGIC) || bytes.len() < 20 {
             return Ok(None);
         }
+
         let mut head = &bytes[MAGIC.len()..];
-        let (format, _, len, crc) =
-            (head.get_u16_le(), head.get_u16_le(), head.get_u32_le(), head.get_u32_le());
+        let format = head.get_u16_le();
+        let _unused = head.get_u16_le();
+        let len = head.get_u32_le();
+        let crc = head.get_u32_le();
+
         // The length field is untrusted: the file may contain only the magic followed by zeros.
         let body = bytes.get(20..len as usize).filter(|_| len as usize <= HEADER_BYTES);
         // The checksum covers the format number, so that a torn write is not mistaken for a newer
@@ -333,7 +363,9 @@ impl SegmentHeader {
             file_bytes: body.get_u64_le(),
             ..Self::default()
         };
-        (header.conf_index, header.conf_state) = take_conf_state(body)?;
+        let conf = take_conf_state(body)?;
+        header.conf_index = conf.index;
+        header.conf_state = conf.state;
         Some(header)
     }
 }

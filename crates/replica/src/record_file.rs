@@ -37,10 +37,12 @@ pub fn id_of(name: &str) -> Option<u64> {
 }
 
 pub(crate) fn encode(records: &[FinishedRecord]) -> Vec<u8> {
-    let (mut head, mut bodies) = (MAGIC.to_vec(), Vec::new());
-    [FORMAT, !FORMAT, records.len() as u16, records.len() as u16]
-        .into_iter()
-        .for_each(|it| head.put_u16_le(it));
+    let mut head = MAGIC.to_vec();
+    for field in [FORMAT, !FORMAT, records.len() as u16, records.len() as u16] {
+        head.put_u16_le(field);
+    }
+
+    let mut bodies = Vec::new();
     for record in records {
         let body = record.encode();
         head.extend_from_slice(&record.name[..4]);
@@ -55,7 +57,8 @@ pub(crate) fn encode(records: &[FinishedRecord]) -> Vec<u8> {
 /// The format of a file that begins with `bytes`, if this release does not know it.
 pub(crate) fn other_format(bytes: &[u8]) -> Option<u16> {
     let mut fields = bytes.strip_prefix(&MAGIC)?.get(..4)?;
-    let (format, complement) = (fields.get_u16_le(), fields.get_u16_le());
+    let format = fields.get_u16_le();
+    let complement = fields.get_u16_le();
     (format != FORMAT && complement == !format).then_some(format)
 }
 
@@ -83,7 +86,7 @@ impl DirectoryEntry {
 fn directory(bytes: &[u8]) -> impl Iterator<Item = DirectoryEntry> {
     let count = bytes
         .get(MAGIC.len() + 4..HEADER_BYTES)
-        .map_or(0, |mut it| it.get_u16_le().max(it.get_u16_le()));
+        .map_or(0, |mut copies| copies.get_u16_le().max(copies.get_u16_le()));
     let entries = bytes.get(HEADER_BYTES..).unwrap_or_default().chunks_exact(ENTRY_BYTES);
     entries.take(FILE_RECORDS_MAX.min(count as usize)).map(|mut entry| DirectoryEntry {
         hash: entry.get_u32_le().to_le_bytes(),
@@ -97,7 +100,7 @@ fn directory(bytes: &[u8]) -> impl Iterator<Item = DirectoryEntry> {
 pub fn decode(bytes: &[u8]) -> Vec<FinishedRecord> {
     distinct(
         directory(bytes)
-            .filter_map(|it| it.decode(bytes.get(it.offset..)?.get(..it.len)?))
+            .filter_map(|entry| entry.decode(bytes.get(entry.offset..)?.get(..entry.len)?))
             .collect(),
     )
 }
@@ -128,18 +131,29 @@ fn read_one(disk: &mut dyn Disk, file: u64, wanted: NameHash) -> Option<Finished
         .find(|record| record.name == wanted)
 }
 
-/// Creates or replaces a file, and returns its length. Only a planted bug clears `syncs`.
-pub(crate) fn write(
+/// Creates or replaces a file, and returns its length.
+pub(crate) fn write(disk: &mut dyn Disk, file: u64, records: &[FinishedRecord]) -> io::Result<u64> {
+    write_file(disk, file, records, Durability::Synced)
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Durability {
+    Synced,
+    /// Only for a planted bug.
+    Unsynced,
+}
+
+fn write_file(
     disk: &mut dyn Disk,
     file: u64,
     records: &[FinishedRecord],
-    syncs: bool,
+    durability: Durability,
 ) -> io::Result<u64> {
     let bytes = encode(records);
     remove_if_exists(disk, TEMPORARY)?;
     disk.create(TEMPORARY, 0)?;
     disk.write(TEMPORARY, 0, &bytes)?;
-    if syncs {
+    if durability == Durability::Synced {
         disk.sync(TEMPORARY)?;
     }
     rename_synced(disk, TEMPORARY, &name(file))?;
@@ -208,18 +222,20 @@ impl RecordJob {
     pub(crate) fn bytes(&self) -> u64 {
         match self {
             Self::Write { encoded, .. } => {
-                encoded.iter().map(|it| (ENTRY_BYTES + it.len()) as u64).sum()
+                encoded.iter().map(|record| (ENTRY_BYTES + record.len()) as u64).sum()
             }
             Self::Merge { bytes, stores, .. } => bytes.len() as u64 * u64::from(*stores),
             Self::Compact { .. } | Self::Remove | Self::Read { .. } | Self::Send { .. } => 0,
         }
     }
 
+    /// Does this job's disk work on the record file with the id `file`.
     pub(crate) fn run(&self, disk: &mut dyn Disk, file: u64) -> io::Result<RecordJobOutput> {
         let mut out = RecordJobOutput::default();
         match self {
             Self::Write { encoded, syncs } => {
-                out.len = write(disk, file, &decode_archived(encoded), *syncs)?
+                let durability = if *syncs { Durability::Synced } else { Durability::Unsynced };
+                out.len = write_file(disk, file, &decode_archived(encoded), durability)?;
             }
             Self::Merge { bytes, index, stores, .. } => {
                 check_format(bytes)?;
@@ -231,25 +247,30 @@ impl RecordJob {
                 };
                 let is_live = |record: &FinishedRecord| index.live_part(record).is_some();
                 out.records = distinct(ours.into_iter().chain(theirs).filter(is_live).collect());
+
                 // Write even if nothing was added: the file may be left from a job whose last sync
                 // failed.
                 if *stores && (!bytes.is_empty() || index.count_missing(&out.records, None) == 0) {
-                    out.len = write(disk, file, &out.records, true)?;
+                    out.len = write(disk, file, &out.records)?;
                 }
             }
             Self::Compact { index } => {
                 // An unreadable file needs a repair, not another try.
                 let bytes = read(disk, file).unwrap_or_default();
-                (out.len, out.records) = (bytes.len() as u64, decode(&bytes));
+                out.len = bytes.len() as u64;
+                out.records = decode(&bytes);
+
+                // Rewrite the file only if something in it is dead, and nothing live is missing.
                 let live: Vec<_> =
                     out.records.iter().filter_map(|record| index.live_part(record)).collect();
                 if live != out.records && index.count_missing(&live, None) == 0 {
-                    out.len = write(disk, file, &live, true)?;
+                    out.len = write(disk, file, &live)?;
                 }
             }
             // If a crash brings the file back, it is removed again.
             Self::Remove => remove_if_exists(disk, &name(file))?,
             Self::Read { only, unwritten, .. } => {
+                // Use the cheapest source: memory, a single record, or else the whole file.
                 out.records = if let Some(encoded) = unwritten {
                     decode_archived(encoded)
                 } else if let Some(record) = only.and_then(|name| read_one(disk, file, name)) {
@@ -282,7 +303,7 @@ mod tests {
             let mut damaged = bytes.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             assert!(
-                decode(&damaged).iter().all(|it| records.contains(it))
+                decode(&damaged).iter().all(|record| records.contains(record))
                     && decode(&bytes[..bit / 8]).is_empty()
             );
             assert_eq!(other_format(&damaged), None);

@@ -45,26 +45,32 @@ impl ScrubJob {
         Self { file, offset: 0, contents }
     }
 
-    /// Fails if the file is damaged, missing or unreadable.
+    /// Verifies one chunk of the file, and returns the job for the next chunk, if any. Fails if the
+    /// file is damaged, missing or unreadable.
     pub(crate) fn run(&self, disk: &mut dyn Disk) -> Result<ScrubOutput, LoadError> {
-        let (file, offset) = (&self.file, self.offset);
+        let file = &self.file;
+        let offset = self.offset;
+
+        // Evict the file from the cache first, so that the reads test the device.
         if offset == 0 {
             disk.check_file(file, 0)?;
             // The rest of a segment stays cached, or each write to a new page would first read it.
-            disk.evict(
-                file,
-                if let Contents::Segment { end, .. } = self.contents { Some(end) } else { None },
-            )?;
+            let used_end = match self.contents {
+                Contents::Segment { end, .. } => Some(end),
+                _ => None,
+            };
+            disk.evict(file, used_end)?;
         }
+
         let damaged =
             |offset, reason: &str| Err(LoadError::Damaged { offset, reason: reason.to_owned() });
         let mut contents = self.contents.clone();
         let (reached, is_done) = match &mut contents {
             Contents::Segment { id, len, end, .. } if offset == 0 => {
-                let (header, found) =
-                    (SegmentHeader::decode(&disk.read(file, 0, HEADER_BYTES)?), disk.len(file)?);
-                if found < *len {
-                    return damaged(found, "the file was cut short");
+                let header = SegmentHeader::decode(&disk.read(file, 0, HEADER_BYTES)?);
+                let actual_len = disk.len(file)?;
+                if actual_len < *len {
+                    return damaged(actual_len, "the file was cut short");
                 }
                 if !matches!(header, Ok(Some(header)) if header.segment == *id) {
                     return damaged(0, "the header is wrong");
@@ -82,9 +88,8 @@ impl ScrubJob {
             }
             Contents::Records(index) => {
                 let bytes = disk.read(file, 0, record_file::FILE_BYTES_MAX)?;
-                if index
-                    .as_ref()
-                    .is_some_and(|it| it.count_missing(&record_file::decode(&bytes), None) > 0)
+                if let Some(index) = index
+                    && index.count_missing(&record_file::decode(&bytes), None) > 0
                 {
                     return damaged(0, "records are missing");
                 }
@@ -98,6 +103,7 @@ impl ScrubJob {
                 (bytes.len() as u64, true)
             }
         };
+
         let next = (!is_done).then(|| Self { file: file.clone(), offset: reached, contents });
         Ok(ScrubOutput { bytes: reached - offset, next })
     }

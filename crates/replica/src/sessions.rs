@@ -147,7 +147,10 @@ impl SessionDeadlines {
             let Some(&(at, id)) = self.queue.first().filter(|&&(at, _)| at <= now) else { break };
             self.queue.remove(&(at, id));
             let Some(session) = self.sessions.get_mut(&id) else { continue };
-            let (token, retry_at) = (session.token, now + RETRY_MS);
+
+            // Every session is queued again, even an expiring one: the proposal may be dropped.
+            let token = session.token;
+            let retry_at = now + RETRY_MS;
             session.check_at = if session.state == SessionState::Clearing {
                 // A renewal is waiting for the checkpoint to be cleared, so do not expire the
                 // session.
@@ -170,6 +173,7 @@ impl SessionDeadlines {
             };
             self.queue.insert((session.check_at, id));
         }
+
         assert_eq!(
             self.queue.len(),
             self.sessions.len(),

@@ -94,20 +94,23 @@ pub struct LogLookup {
 
 /// Finds an entry by its index, without changing the directory.
 pub fn find_entry(disk: &mut dyn Disk, index: u64) -> Result<LogLookup, OpenError> {
-    let identity =
-        Identity::read(&disk.read(identity::FILE, 0, 1 << 16).during("read", identity::FILE)?)?;
+    let bytes = disk.read(identity::FILE, 0, 1 << 16).during("read", identity::FILE)?;
+    let identity = Identity::read(&bytes)?;
     let recovered = Log::inspect(disk, &identity, 0)?;
+
     let names = disk.list().during("list the directory of", identity::FILE)?;
-    let covered = names.iter().filter_map(|name| snapshot::index_of(name)).max().unwrap_or(0);
+    let snapshot_index =
+        names.iter().filter_map(|name| snapshot::index_of(name)).max().unwrap_or(0);
     let skipped = SkippedEntries::read(disk)?;
+
     let entry = recovered.entries.iter().find(|entry| entry.index == index).map(|entry| LogEntry {
         term: entry.term,
         data: entry.data.clone(),
         changes_members: entry.entry_type != EntryType::EntryNormal,
-        is_in_snapshot: index <= covered,
+        is_in_snapshot: index <= snapshot_index,
         is_skipped: skipped.contains(index, entry.term),
     });
-    Ok(LogLookup { first: recovered.before.0 + 1, last: recovered.last().0, entry })
+    Ok(LogLookup { first: recovered.before.index + 1, last: recovered.last().index, entry })
 }
 
 /// Returns the reason why an entry must not be skipped, or `None` if it may be.

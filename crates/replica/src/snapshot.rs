@@ -20,9 +20,8 @@
 use crate::config::REQUEST_BYTES_MAX;
 use crate::disk::{Disk, parse_file_number};
 use crate::history::{Epoch, History};
-use crate::record::{put_conf_state, put_numbers, take_conf_state, take_numbers};
+use crate::record::{Configuration, put_conf_state, put_numbers, take_conf_state, take_numbers};
 use bytes::{Buf as _, BufMut as _, Bytes};
-use raft::eraftpb::ConfState;
 use std::io;
 use tenure_machine::{DecodeError, Machine, SnapshotLoader};
 
@@ -36,6 +35,12 @@ pub(crate) const BLOCK_BYTES: usize = 128 << 10;
 const BLOCK_BYTES_MAX: usize = 2 * REQUEST_BYTES_MAX + (32 << 20);
 const MAGIC: [u8; 8] = *b"TENURESN";
 const FORMAT: u16 = 1;
+/// The size of the header's fixed start, from the magic to the checksum.
+const HEAD_BYTES: usize = 20;
+/// The largest valid size of the rest of the header.
+const META_BYTES_MAX: u32 = 1 << 16;
+/// The size of one epoch in the header.
+const EPOCH_BYTES: usize = 24;
 /// The size of the four numbers in the trailer.
 const TOTALS_BYTES: usize = 32;
 /// The size of the length and checksum that precede each block.
@@ -67,7 +72,7 @@ pub(crate) struct SnapshotMeta {
     pub(crate) index: u64,
     pub(crate) term: u64,
     pub(crate) history: History,
-    pub(crate) conf: (u64, ConfState),
+    pub(crate) conf: Configuration,
 }
 
 impl SnapshotMeta {
@@ -75,9 +80,12 @@ impl SnapshotMeta {
         let mut body = Vec::new();
         let epochs = self.history.epochs();
         put_numbers(&mut body, &[self.cluster, self.index, self.term, epochs.len() as u64]);
-        epochs.iter().for_each(|it| put_numbers(&mut body, &[it.first_index, it.term, it.tag]));
-        put_conf_state(&mut body, self.conf.0, &self.conf.1);
-        let mut out = Vec::with_capacity(20 + body.len());
+        for epoch in epochs {
+            put_numbers(&mut body, &[epoch.first_index, epoch.term, epoch.tag]);
+        }
+        put_conf_state(&mut body, self.conf.index, &self.conf.state);
+
+        let mut out = Vec::with_capacity(HEAD_BYTES + body.len());
         out.extend_from_slice(&MAGIC);
         out.put_u16_le(FORMAT);
         out.put_u16_le(0);
@@ -196,6 +204,7 @@ pub(crate) fn load_prefix(
     let mut loader = SnapshotLoader::new();
     let (meta, end) = read(disk, name, |offset, block| {
         loader.push(block).map_err(|e| match e {
+            // The block has passed its checksum, so another release has written it.
             DecodeError::UnknownFormat { .. } | DecodeError::UnknownNumber { .. } => {
                 LoadError::Unknown { offset, reason: e.to_string() }
             }
@@ -206,6 +215,7 @@ pub(crate) fn load_prefix(
         offset: 0,
         reason: format!("the blocks do not fit together: {e}"),
     })?;
+
     let position = machine.position();
     if (position.index.0, position.term.0) != (meta.index, meta.term) {
         let reason = format!(
@@ -228,7 +238,10 @@ pub(crate) fn read(
     let mut file = Source { disk, name, len, at: 0, buffer: Bytes::new() };
     let meta = read_meta(&mut file)?;
     let mut totals = Totals::of(&meta);
-    while let (offset, Some(body)) = (file.at, read_block(&mut file, &mut totals)?) {
+
+    loop {
+        let offset = file.at;
+        let Some(body) = read_block(&mut file, &mut totals)? else { break };
         block(offset, &body)?;
     }
     Ok((meta, (file.at < file.len).then_some(file.at)))
@@ -279,7 +292,10 @@ fn read_block(file: &mut Source<'_>, totals: &mut Totals) -> Result<Option<Bytes
     let offset = file.at;
     let damaged = |reason: &str| Err(LoadError::Damaged { offset, reason: reason.to_owned() });
     let mut head = file.take(BLOCK_HEAD as usize)?;
-    let (len, crc) = (head.get_u32_le() as usize, head.get_u32_le());
+    let len = head.get_u32_le() as usize;
+    let crc = head.get_u32_le();
+
+    // A length of zero marks the trailer, whose totals must match what was read.
     if len == 0 {
         let trailer = file.take(TOTALS_BYTES)?;
         let is_complete = take_numbers(&trailer)
@@ -290,6 +306,7 @@ fn read_block(file: &mut Source<'_>, totals: &mut Totals) -> Result<Option<Bytes
             damaged("the trailer is wrong")
         };
     }
+
     if len > BLOCK_BYTES_MAX {
         return damaged("the length of this block is wrong");
     }
@@ -297,20 +314,25 @@ fn read_block(file: &mut Source<'_>, totals: &mut Totals) -> Result<Option<Bytes
     if block_checksum(totals.blocks, &body) != crc {
         return damaged("the checksum of this block is wrong");
     }
+
     totals.blocks += 1;
     totals.bytes += len as u64;
     Ok(Some(body))
 }
 
+/// Reads and checks the header of a snapshot file.
 fn read_meta(file: &mut Source<'_>) -> Result<SnapshotMeta, LoadError> {
     let damaged = || LoadError::Damaged { offset: 0, reason: "the header is wrong".to_owned() };
-    let mut head = file.take(20)?;
+    let mut head = file.take(HEAD_BYTES)?;
     if head.split_to(MAGIC.len()) != MAGIC[..] {
         return Err(damaged());
     }
-    let (format, _, len, crc) =
-        (head.get_u16_le(), head.get_u16_le(), head.get_u32_le(), head.get_u32_le());
-    if len > 1 << 16 {
+    let format = head.get_u16_le();
+    let _unused = head.get_u16_le();
+    let len = head.get_u32_le();
+    let crc = head.get_u32_le();
+
+    if len > META_BYTES_MAX {
         return Err(damaged());
     }
     let body = file.take(len as usize)?;
@@ -320,17 +342,19 @@ fn read_meta(file: &mut Source<'_>) -> Result<SnapshotMeta, LoadError> {
     if format != FORMAT {
         return Err(LoadError::Format(format));
     }
+
     let (numbers, rest) = body.split_at_checked(32).ok_or_else(damaged)?;
-    // The checksum is right, so another release has written this.
+    // The checksum is right, so fields that do not parse come from another release.
     let unknown =
         || LoadError::Unknown { offset: 0, reason: "the header has other fields".to_owned() };
-    let [cluster, index, term, epochs] = take_numbers(numbers).ok_or_else(unknown)?;
-    let (epochs, conf) =
-        rest.split_at_checked((epochs as usize).saturating_mul(24)).ok_or_else(unknown)?;
-    let epochs = epochs.chunks(24).filter_map(take_numbers);
+    let [cluster, index, term, epoch_count] = take_numbers(numbers).ok_or_else(unknown)?;
+    let epochs_len = (epoch_count as usize).saturating_mul(EPOCH_BYTES);
+    let (epochs, conf) = rest.split_at_checked(epochs_len).ok_or_else(unknown)?;
+    let epochs = epochs.chunks(EPOCH_BYTES).filter_map(take_numbers);
     let history = History::new(
         epochs.map(|[first_index, term, tag]| Epoch { first_index, term, tag }).collect(),
     );
+
     Ok(SnapshotMeta {
         cluster,
         index,
@@ -373,6 +397,7 @@ impl Source<'_> {
 mod tests {
     use super::*;
     use crate::disk::MemoryDisk;
+    use raft::eraftpb::ConfState;
 
     fn meta() -> SnapshotMeta {
         let history = History::new(vec![Epoch { first_index: 1, term: 3, tag: 5 }]);
@@ -381,7 +406,7 @@ mod tests {
             index: 2,
             term: 3,
             history,
-            conf: (4, ConfState::from((vec![1], vec![]))),
+            conf: Configuration { index: 4, state: ConfState::from((vec![1], vec![])) },
         }
     }
 

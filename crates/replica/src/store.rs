@@ -12,7 +12,8 @@
 //! The member writes entries and hard state to `log.rs` in the same step in which it puts them
 //! here.
 
-use crate::log::RecoveredLog;
+use crate::log::{EntryId, RecoveredLog};
+use crate::record::Configuration;
 use crate::snapshot::SnapshotMeta;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::util::limit_size;
@@ -24,9 +25,9 @@ pub(crate) struct Store {
     pub(crate) hard_state: HardState,
     /// The index of the last configuration change, and the resulting configuration. Index zero
     /// means the initial configuration.
-    pub(crate) conf: (u64, ConfState),
+    pub(crate) conf: Configuration,
     /// The index and term of the entry just before the first one in the log.
-    before: (u64, u64),
+    before: EntryId,
     /// The terms of the log's entries, run-length encoded as (first index, term).
     terms: VecDeque<(u64, u64)>,
     last: u64,
@@ -71,7 +72,7 @@ impl Store {
             conf: log.conf,
             before: log.before,
             terms: VecDeque::new(),
-            last: log.before.0,
+            last: log.before.index,
             cached: VecDeque::new(),
             cached_bytes: 0,
             fetched: Vec::new(),
@@ -85,6 +86,7 @@ impl Store {
         store
     }
 
+    /// Appends entries. If they overlap the log, they replace its uncommitted end.
     pub(crate) fn append(&mut self, entries: Vec<Entry>) {
         if let Some(first) = entries.first()
             && first.index <= self.last
@@ -97,22 +99,22 @@ impl Store {
             );
             self.truncate(first.index);
         }
-        for e in entries {
-            assert_eq!(e.index, self.last + 1, "entries follow one another");
-            let before = self.terms.back().map_or(self.before.1, |&(_, term)| term);
-            assert!(
-                e.term >= before,
-                "entry {} of term {} follows one of term {before}",
-                e.index,
-                e.term
-            );
-            if self.terms.back().is_none_or(|&(_, term)| term != e.term) {
-                self.terms.push_back((e.index, e.term));
+
+        for entry in entries {
+            let Entry { index, term, .. } = entry;
+            let last_term = self.terms.back().map(|&(_, term)| term);
+            let before = last_term.unwrap_or(self.before.term);
+            assert_eq!(index, self.last + 1, "entries follow one another");
+            assert!(term >= before, "entry {index} of term {term} follows one of term {before}");
+
+            // `terms` lists only the first index of each term.
+            if last_term != Some(term) {
+                self.terms.push_back((index, term));
             }
-            self.last = e.index;
-            self.cached_bytes += e.data.len();
-            let crc = crc32c::crc32c(&e.data);
-            self.cached.push_back((e, crc));
+            self.last = index;
+            self.cached_bytes += entry.data.len();
+            let crc = crc32c::crc32c(&entry.data);
+            self.cached.push_back((entry, crc));
         }
     }
 
@@ -147,19 +149,19 @@ impl Store {
         while self.terms.get(1).is_some_and(|&(first, _)| first <= index + 1) {
             self.terms.pop_front();
         }
-        self.before = (index, term);
+        self.before = EntryId { index, term };
     }
 
     /// Resets the log to an installed snapshot, with no entries after it.
     pub(crate) fn reset(&mut self, index: u64, term: u64, conf: ConfState) {
-        self.before = (index, term);
+        self.before = EntryId { index, term };
         self.last = index;
         self.terms.clear();
         self.cached.clear();
         self.cached_bytes = 0;
         self.fetched.clear();
         self.wanted.borrow_mut().clear();
-        self.conf = (index, conf);
+        self.conf = Configuration { index, state: conf };
     }
 
     pub(crate) fn last_index(&self) -> u64 {
@@ -171,14 +173,14 @@ impl Store {
     }
 
     pub(crate) fn first_index(&self) -> u64 {
-        self.before.0 + 1
+        self.before.index + 1
     }
 
     pub(crate) fn term_of(&self, index: u64) -> Option<u64> {
-        if index == self.before.0 {
-            return Some(self.before.1);
+        if index == self.before.index {
+            return Some(self.before.term);
         }
-        if index < self.before.0 || index > self.last {
+        if index < self.before.index || index > self.last {
             return None;
         }
         let run = self.terms.partition_point(|&(first, _)| first <= index);
@@ -196,7 +198,7 @@ impl Store {
             }
             last = first - 1;
         }
-        last.min(self.before.0)
+        last.min(self.before.index)
     }
 
     /// The entries after index `applied`, which are not applied yet.
@@ -226,17 +228,20 @@ impl Store {
             let cached = self.cached.range((low - first) as usize..(high - first) as usize);
             let mut entries: Vec<Entry> = cached.clone().map(|(e, _)| e.clone()).collect();
             limit_size(&mut entries, max);
+
             let is_damaged = |(e, crc): &(Entry, u32)| verifies && crc32c::crc32c(&e.data) != *crc;
-            let damaged = cached.take(entries.len()).position(is_damaged);
-            if damaged != Some(0) {
-                entries.truncate(damaged.unwrap_or(usize::MAX));
+            let first_damaged = cached.take(entries.len()).position(is_damaged);
+            if first_damaged != Some(0) {
+                entries.truncate(first_damaged.unwrap_or(usize::MAX));
                 return Some(entries);
             }
         }
-        let older = self.fetched.first()?.index;
-        let from = usize::try_from(low.checked_sub(older)?).ok()?;
-        let mut piece =
-            self.fetched.get(from..self.fetched.len().min((high - older) as usize))?.to_vec();
+
+        // Entry `low` has left the cache, or is damaged there. It may have been fetched from disk.
+        let first_fetched = self.fetched.first()?.index;
+        let from = usize::try_from(low.checked_sub(first_fetched)?).ok()?;
+        let to = self.fetched.len().min((high - first_fetched) as usize);
+        let mut piece = self.fetched.get(from..to)?.to_vec();
         limit_size(&mut piece, max);
         (!piece.is_empty()).then_some(piece)
     }
@@ -244,7 +249,7 @@ impl Store {
 
 impl Storage for Store {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState::new(self.hard_state.clone(), self.conf.1.clone()))
+        Ok(RaftState::new(self.hard_state.clone(), self.conf.state.clone()))
     }
 
     fn entries(
@@ -257,7 +262,7 @@ impl Storage for Store {
         // A member with an empty log joined later and lacks the initial configuration, so it must
         // start from a snapshot. That is unnecessary while the configuration has never changed,
         // because all initial members have it.
-        let joined_later = low == 1 && context.can_async() && self.conf.0 > 0;
+        let joined_later = low == 1 && context.can_async() && self.conf.index > 0;
         if low < self.first_index() || joined_later {
             return Err(StorageError::Compacted.into());
         }
@@ -277,14 +282,14 @@ impl Storage for Store {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        if index < self.before.0 {
+        if index < self.before.index {
             return Err(StorageError::Compacted.into());
         }
         self.term_of(index).ok_or_else(|| StorageError::Unavailable.into())
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.before.0 + 1)
+        Ok(self.before.index + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
@@ -296,18 +301,18 @@ impl Storage for Store {
     /// would refuse it.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let fits = |offer: &&SnapshotOffer| {
-            let conf = &offer.meta.conf.1;
+            let conf = &offer.meta.conf.state;
             let knows = all_members(conf).any(|id| id == to);
             knows
                 && offer.meta.index >= request_index
-                && offer.meta.index >= self.before.0.max(self.unreadable)
+                && offer.meta.index >= self.before.index.max(self.unreadable)
         };
         let Some(offer) = self.newest.as_ref().filter(fits) else {
             self.wants_snapshot.set(true);
             return Err(StorageError::SnapshotTemporarilyUnavailable.into());
         };
         let metadata = SnapshotMetadata {
-            conf_state: offer.meta.conf.1.clone(),
+            conf_state: offer.meta.conf.state.clone(),
             index: offer.meta.index,
             term: offer.meta.term,
         };

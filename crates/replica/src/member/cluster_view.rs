@@ -91,7 +91,8 @@ impl<'a> ClusterView<'a> {
 
     pub(super) fn name_of(self, id: MemberId) -> String {
         let known = self.machine.member(id).map(|r| r.name.to_string());
-        let configured = || self.config.peers.iter().find(|(p, ..)| *p == id).map(|p| p.1.clone());
+        let configured =
+            || self.config.peers.iter().find(|(p, ..)| *p == id).map(|(_, name, _)| name.clone());
         known.or_else(configured).unwrap_or_else(|| id.to_string())
     }
 
@@ -106,20 +107,33 @@ impl<'a> ClusterView<'a> {
                 addresses.push(address.to_owned());
             }
         };
-        self.machine.members().for_each(|record| add(record.id, &record.name, &record.peer));
-        for (id, (name, addresses)) in self.links.reported_addresses() {
-            addresses.iter().for_each(|address| add(*id, name, address));
+
+        for record in self.machine.members() {
+            add(record.id, &record.name, &record.peer);
         }
-        let joined = self.config.join.iter().flat_map(|j| &j.peers);
+        for (id, (name, addresses)) in self.links.reported_addresses() {
+            for address in addresses {
+                add(*id, name, address);
+            }
+        }
+
         // The flags of a restored or imported member may list initial members that its cluster
         // never had.
         let founders = self.config.peers.iter().filter(|(id, ..)| self.is_listed(*id));
-        founders.chain(joined).for_each(|(id, name, address)| add(*id, name, address));
+        let from_join_token = self.config.join.iter().flat_map(|join| &join.peers);
+        for (id, name, address) in founders.chain(from_join_token) {
+            add(*id, name, address);
+        }
+
         // A member that has rejoined has another id than the flags imply.
         for record in self.machine.members().filter(|record| record.join == [0; 32]) {
-            let named = self.config.peers.iter().filter(|(_, name, _)| **name == *record.name);
-            named.for_each(|(_, name, address)| add(record.id, name, address));
+            for (_, name, address) in &self.config.peers {
+                if **name == *record.name {
+                    add(record.id, name, address);
+                }
+            }
         }
+
         // A member that is to be removed stays connected until the configuration no longer contains
         // it, so that it receives the change.
         let has_left = |id: MemberId| self.is_removed(id) && !self.raft.is_configured(id);

@@ -111,7 +111,8 @@ impl Comparison {
                     self.rounds.pop_front();
                 }
                 self.rounds.push_back(Round { index, checksum, began_at: view.now() });
-                (self.has_news, has_joined) = (true, true);
+                self.has_news = true;
+                has_joined = true;
             }
         }
         has_joined
@@ -150,15 +151,21 @@ impl Comparison {
         is_due: bool,
         snapshot: u64,
     ) -> Option<Verdict> {
-        if !(std::mem::take(&mut self.has_news) || is_due) || !view.raft().is_configured(view.own())
-        {
+        let has_news = std::mem::take(&mut self.has_news);
+        if !(has_news || is_due) || !view.raft().is_configured(view.own()) {
             return None;
         }
-        view.links().ids().for_each(|peer| self.compare_with(view, peer));
+
+        // One peer is enough to outvote this member, if a majority has confirmed that peer.
+        for peer in view.links().ids() {
+            self.compare_with(view, peer);
+        }
         self.differing.retain(|id, _| view.raft().is_configured(*id));
         if let Some(verdict) = self.loss_to_confirmed_peer(view) {
             return Some(verdict);
         }
+
+        // A round is over when it has a winner, all connected voters have reported, or time is up.
         let open = self.rounds.iter().rev().take_while(|round| round.index >= self.ended);
         let (round, votes, winner) = open.copied().find_map(|round| {
             let votes = votes(view, round);
@@ -170,6 +177,7 @@ impl Comparison {
             is_over.then_some((round, votes, winner))
         })?;
         self.ended = round.index;
+
         match winner {
             Some(winner) if winner != round.checksum => {
                 return Some(loss(view, round, &votes, winner));
@@ -177,13 +185,19 @@ impl Comparison {
             Some(_) => {
                 self.confirmed = round.index;
                 // Without a snapshot, a replay of the log may lead to the state that has lost.
-                if self.stalemate.is_some() && snapshot < *self.decided.get_or_insert(round.index) {
-                    return Some(Verdict::NeedsSnapshot);
+                if self.stalemate.is_some() {
+                    let decided_at = *self.decided.get_or_insert(round.index);
+                    if snapshot < decided_at {
+                        return Some(Verdict::NeedsSnapshot);
+                    }
                 }
-                (self.stalemate, self.decided) = (None, None);
+                self.stalemate = None;
+                self.decided = None;
             }
+            // The voters differ, and no checksum has a majority.
             None if votes.values().min() != votes.values().max() => {
-                (self.stalemate, self.decided) = (Some(votes), None);
+                self.stalemate = Some(votes);
+                self.decided = None;
             }
             // Only a majority ends a stalemate. If the voter that differs has merely left, its
             // return would commit the writes that were accepted meanwhile.
@@ -235,15 +249,20 @@ impl Comparison {
                 votes.values().map(|checksum| names_with(view, votes, *checksum)).collect();
             Alarm::StatesDiffer { groups: groups.into_iter().collect() }
         });
+
+        // A peer is outvoted if a majority has confirmed this member's state since they differ.
         let outvoted = self.differing.iter().filter(|(_, since)| **since <= self.confirmed);
-        stalemate.into_iter().chain(outvoted.map(move |(id, _)| {
-            let (own, theirs) =
-                (&view.config().release, view.machine().member(*id).map(|it| &*it.release));
-            let releases = theirs
-                .filter(|it| !it.is_empty() && without_build(it) != without_build(own))
-                .map(|it| (it.to_owned(), own.clone()));
+        let diverged = outvoted.map(move |(id, _)| {
+            // Name the releases only if they differ, and so may be the cause.
+            let ours = &view.config().release;
+            let theirs = view.machine().member(*id).map_or("", |record| &*record.release);
+            let is_other_release =
+                !theirs.is_empty() && without_build(theirs) != without_build(ours);
+            let releases = is_other_release.then(|| (theirs.to_owned(), ours.clone()));
             Alarm::Diverged { member: view.name_of(*id), releases }
-        }))
+        });
+
+        stalemate.into_iter().chain(diverged)
     }
 }
 
@@ -256,14 +275,18 @@ fn votes(view: ClusterView<'_>, round: Round) -> Votes {
     reported.chain([(view.own(), round.checksum)]).filter(|(id, _)| view.is_voter(*id)).collect()
 }
 
+/// The verdict for this member after a majority with the checksum `winner` has outvoted it.
 fn loss(view: ClusterView<'_>, round: Round, votes: &Votes, winner: u64) -> Verdict {
-    let (Round { index, checksum, .. }, name, own) =
-        (round, &view.config().name, &view.config().release);
+    let Round { index, checksum, .. } = round;
+    let name = &view.config().name;
+    let own = &view.config().release;
     let difference = format!(
         "the state of member `{name}` differs from that of the majority ({}): after entry {index} \
          its checksum is {checksum:016x}, and theirs is {winner:016x}",
         names_with(view, votes, winner).join(", ")
     );
+
+    // If all winners run this release, the fault lies with this member.
     let has_won = |stats: &PeerStats| stats.checksums.contains(&(index, winner));
     let winners = view.links().iter().filter(|(_, link)| link.stats().is_some_and(has_won));
     let mut releases = winners.map(|(_, link)| link.hello().release.clone());
@@ -273,6 +296,8 @@ fn loss(view: ClusterView<'_>, round: Round, votes: &Votes, winner: u64) -> Verd
              this member's files for a bug report"
         ));
     };
+
+    // Otherwise the log stays usable, for a release that reaches the majority's checksum.
     let reason = format!(
         "{difference}. It runs release {own}, and they run {release}. Its log is intact: start it \
          with release {release}, and report the bug"
@@ -316,10 +341,9 @@ fn majority(conf: &ConfState, votes: &Votes) -> Option<u64> {
             > voters.len() / 2
     };
     let outgoing = &conf.voters_outgoing;
-    votes
-        .values()
-        .copied()
-        .find(|it| wins(it, &conf.voters) && (outgoing.is_empty() || wins(it, outgoing)))
+    votes.values().copied().find(|checksum| {
+        wins(checksum, &conf.voters) && (outgoing.is_empty() || wins(checksum, outgoing))
+    })
 }
 
 /// The voters to remove, in this order and one at a time, to end a stalemate in favour of the state
@@ -331,16 +355,26 @@ fn majority(conf: &ConfState, votes: &Votes) -> Option<u64> {
 pub fn removals_to_keep(mut voters: Vec<(MemberId, Option<u64>)>, keep: u64) -> Vec<MemberId> {
     let mut removals = Vec::new();
     loop {
-        let count = |checksum: Option<u64>| voters.iter().filter(|(_, it)| *it == checksum).count();
+        let count =
+            |checksum: Option<u64>| voters.iter().filter(|(_, other)| *other == checksum).count();
         let present = voters.len() - count(None);
         if present == 0 || count(Some(keep)) > voters.len() / 2 {
             return removals;
         }
+
+        // Remove a voter of the largest rival state, if the rest of those present are still a
+        // quorum. Otherwise remove an absent voter, to make the quorum smaller.
         let may_lose_one = present - 1 > (voters.len() - 1) / 2;
-        let is_candidate = |it: Option<u64>| it != Some(keep) && it.is_some() == may_lose_one;
-        let candidates = (0..voters.len()).filter(|at| is_candidate(voters[*at].1));
-        let Some(at) = candidates.max_by_key(|at| count(voters[*at].1)) else { return removals };
-        removals.push(voters.remove(at).0);
+        let is_candidate =
+            |checksum: Option<u64>| checksum != Some(keep) && checksum.is_some() == may_lose_one;
+        let checksums = voters.iter().map(|(_, checksum)| *checksum).enumerate();
+        let candidates = checksums.filter(|(_, checksum)| is_candidate(*checksum));
+        let Some((at, _)) = candidates.max_by_key(|(_, checksum)| count(*checksum)) else {
+            return removals;
+        };
+
+        let (id, _) = voters.remove(at);
+        removals.push(id);
     }
 }
 

@@ -55,8 +55,9 @@ impl Consensus {
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&options, store, &logger)
             .map_err(|e| OpenError::Consensus { reason: e.to_string() })?;
-        let (own, seed, election_ticks) = (config.member, config.seed, config.election_ticks);
-        let mut consensus = Self { node, own, seed, election_ticks, led_term: None };
+
+        let &Config { member, seed, election_ticks, .. } = config;
+        let mut consensus = Self { node, own: member, seed, election_ticks, led_term: None };
         // Replace the random election timeout that the library drew in its constructor.
         consensus.node.raft.set_randomized_election_timeout(election_ticks);
         Ok(consensus)
@@ -104,7 +105,7 @@ impl Consensus {
 
     /// The current Raft configuration, which determines whose votes are counted.
     pub(super) fn conf(&self) -> &ConfState {
-        &self.store().conf.1
+        &self.store().conf.state
     }
 
     /// Whether this member is the only voter. There may be learners.
@@ -323,10 +324,14 @@ fn jitter(seed: u64, own: u64, voters: &[u64], term: u64, ticks: u64) -> usize {
     // connection is treated as having waited a full timeout, so with a tiny jitter it would
     // campaign before its staggered delay is over.
     let early = 2.min(ticks - 1);
-    let (range, count) = (ticks - early, voters.len().max(1) as u64);
+    let range = ticks - early;
+
+    let count = voters.len().max(1) as u64;
     let rank = voters.iter().filter(|id| **id < own).count() as u64;
     let slot = rank.wrapping_add(term) % count;
-    let (from, to) = (slot * range / count, (slot + 1) * range / count);
+    let from = slot * range / count;
+    let to = (slot + 1) * range / count;
+
     let mixed = mix(seed ^ mix(own) ^ term.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     // The last tick of each voter's slice of the jitter range is unused, to separate it from the
     // next slice.

@@ -27,6 +27,7 @@ use crate::log::{
     self, LOSS_ACCEPTED_FILE, Log, RecoveredLog, SegmentSizes, TORN_LOG_FILE, log_bytes,
 };
 use crate::peer::RejoinRequest;
+use crate::record::Configuration;
 use crate::record_file;
 use crate::skipped_entries::{self, ApplyObserver, SkippedEntries};
 use crate::snapshot::{self, INCOMING, LoadError, fetched_file, fetched_index};
@@ -91,26 +92,31 @@ impl DataDirectory {
         let has_run = machine.members().next().is_some()
             || recovered.hard_state.term > newest.meta.term
             || !recovered.entries.is_empty();
-        let (index, conf) = (newest.meta.index, ConfState::from((config.voters(), Vec::new())));
+        let index = newest.meta.index;
+        let conf = ConfState::from((config.voters(), Vec::new()));
         if !is_shared
             || has_run
             || machine.cluster() == 0
-            || raft_proto::conf_state_eq(&conf, &recovered.conf.1)
+            || raft_proto::conf_state_eq(&conf, &recovered.conf.state)
         {
             return Ok(());
         }
-        newest.meta.conf = (index, conf.clone());
+
+        newest.meta.conf = Configuration { index, state: conf.clone() };
         // The election already waits for the listed members. A restored copy also waits until its
         // voters have registered, so that they can first report an old cluster that serves.
         let majority = conf.voters.len() as u32 / 2 + 1;
-        machine.await_voters(if machine.restored_at().0 > 0 { majority } else { 0 });
+        let is_restored = machine.restored_at().0 > 0;
+        machine.await_voters(if is_restored { majority } else { 0 });
+
         // The others get their configuration from the snapshot. After a crash, so does this member.
         write_snapshot(disk, machine, newest.meta.clone())?;
         newest.bytes =
             disk.len(&snapshot::file(index)).during("measure", &snapshot::file(index))?;
         self.snapshots = Snapshots::new(vec![(index, newest.bytes)], 0);
+
         self.log.conf_state(index, &conf);
-        recovered.conf = (index, conf);
+        recovered.conf = Configuration { index, state: conf };
         Ok(())
     }
 
@@ -119,16 +125,21 @@ impl DataDirectory {
     /// Raft library must process that entry itself.
     pub(super) fn replay(&mut self, observer: &dyn ApplyObserver) -> Result<History, OpenError> {
         let Self { machine, recovered, skipped_entries, records, newest, snapshots, .. } = self;
-        let mut history = newest.as_ref().map(|it| it.meta.history.clone()).unwrap_or_default();
-        let commit =
-            recovered.hard_state.commit.max(machine.position().index.0).max(recovered.conf.0);
+        let mut history =
+            newest.as_ref().map(|offer| offer.meta.history.clone()).unwrap_or_default();
+
+        // The snapshot and the stored configuration also prove that their entries are committed.
+        let conf_index = recovered.conf.index;
+        let commit = recovered.hard_state.commit.max(machine.position().index.0).max(conf_index);
         recovered.hard_state.commit = commit;
+
         // No caller is waiting for the replies to replayed entries.
         let mut applied = ApplyOutput { callers: Some((MemberId(0), 0)), ..ApplyOutput::default() };
         for entry in recovered.entries.iter().take_while(|e| e.index <= commit) {
             if entry.index <= machine.position().index.0 {
                 continue;
             }
+
             let at = Position { index: Index(entry.index), term: Term(entry.term) };
             match entry.entry_type {
                 EntryType::EntryNormal if entry.data.is_empty() => machine.skip(at),
@@ -146,17 +157,20 @@ impl DataDirectory {
                     snapshots.record_work(applied.work);
                     records.replayed(&mut applied);
                 }
-                _ if entry.index > recovered.conf.0 => break,
+                // All other entries change the membership.
+                _ if entry.index > conf_index => break,
                 _ => machine.skip(at),
             }
             history.record(entry);
         }
+
         observer.on_idle();
         records.replay_ended(machine);
         Ok(history)
     }
 }
 
+/// Opens an existing directory: loads the newest intact snapshot, and recovers the log after it.
 fn read_directory<D: Disk>(
     disk: &mut D,
     config: &Config,
@@ -166,31 +180,41 @@ fn read_directory<D: Disk>(
     let bytes = disk.read(identity::FILE, 0, 1 << 16).during("read", identity::FILE)?;
     let identity = Identity::check(&bytes, &config.cluster_token, config.member.0, &config.name)?;
     identity::check_not_stopped(disk)?;
+
+    // Take stock of the files.
     let records = find_record_files(disk, names)?;
     let fetched = finish_fetched_rename(disk, &identity, names)?;
     let mut indexes: Vec<u64> =
         names.iter().filter_map(|n| snapshot::index_of(n)).chain(fetched).collect();
     indexes.sort_unstable();
     let skipped_entries = SkippedEntries::read(disk)?;
+
+    // Another release must first show that it reaches the same state.
     if let Some(checkpoint) = Checkpoint::due(disk, &config.release) {
         // Opening the log changes files, so this needs a replay of its own.
         let (machine, log) = load_for_check(disk, &identity, &indexes, &checkpoint)?;
         checkpoint.verify(machine, &log, &skipped_entries, &config.release)?;
     }
+
+    // If no snapshot could be loaded, a damaged one may be the real cause of an error in the log.
     let Loaded { machine, newest, snapshots, damaged } = Loaded::newest(disk, &indexes)?;
     let no_snapshot = newest.is_none();
     let covered = machine.position().index.0;
     let opened = Log::open(disk, &identity, sizes, (covered, machine.position().term.0));
     let (mut log, mut recovered) = opened
         .map_err(|error| if no_snapshot { blame_snapshot(&damaged, error) } else { error })?;
-    // A follower records a change of the members only with its next write to the log.
-    if let Some((index, conf)) = newest.as_ref().map(|it| &it.meta.conf)
-        && *index >= recovered.conf.0
-        && !raft_proto::conf_state_eq(conf, &recovered.conf.1)
+
+    // The snapshot may have the newer configuration, because a follower records a change of the
+    // members only with its next write to the log.
+    if let Some(Configuration { index, state: conf }) =
+        newest.as_ref().map(|offer| &offer.meta.conf)
+        && *index >= recovered.conf.index
+        && !raft_proto::conf_state_eq(conf, &recovered.conf.state)
     {
         log.conf_state(*index, conf);
-        recovered.conf = (*index, conf.clone());
+        recovered.conf = Configuration { index: *index, state: conf.clone() };
     }
+
     remove_temporary(disk, names)?;
     let since_snapshot = recovered.entries.iter().filter(|entry| entry.index > covered);
     let snapshots = Snapshots::new(snapshots, since_snapshot.map(log_bytes).sum());
@@ -223,7 +247,7 @@ fn load_for_check<D: Disk>(
         && !checkpoint.is_of_majority
         && checkpoint.at.index.0 < newest + replay_check::ENTRIES_MIN
         && let Ok((machine, log)) = load(older)
-        && log.before.0 <= machine.position().index.0
+        && log.before.index <= machine.position().index.0
     {
         return Ok((machine, log));
     }
@@ -250,8 +274,8 @@ impl Loaded {
             if loaded.newest.is_none() {
                 match snapshot::load(disk, &name) {
                     Ok((meta, machine)) => {
-                        (loaded.machine, loaded.newest) =
-                            (machine, Some(SnapshotOffer { meta, bytes }))
+                        loaded.machine = machine;
+                        loaded.newest = Some(SnapshotOffer { meta, bytes });
                     }
                     Err(error) => {
                         loaded.damaged.insert(name.clone(), damaged_snapshot(&name, error)?);
@@ -289,15 +313,18 @@ fn finish_fetched_rename<D: Disk>(
     if !names.iter().any(|n| fetched_index(n).is_some()) {
         return Ok(None);
     }
+
     // Other fetched snapshots may exist that were never installed. Ignore log errors here; they are
     // reported when the log is opened.
     let Ok(log) = Log::inspect(disk, identity, 0) else { return Ok(None) };
-    let index = log.before.0;
-    let (file, name) = (fetched_file(index), snapshot::file(index));
+    let index = log.before.index;
+    let file = fetched_file(index);
+    let name = snapshot::file(index);
     if !names.contains(&file) || names.contains(&name) {
         return Ok(None);
     }
     rename_synced(disk, &file, &name).during("rename", &file)?;
+
     Ok(Some(index))
 }
 
@@ -341,16 +368,18 @@ fn make_directory<D: Disk>(
 ) -> Result<DataDirectory, OpenError> {
     // A member that rejoins keeps its record files, and any files that an operator has put there.
     let must_be_gone = |name: &str| is_member_file(name) && record_file::id_of(name).is_none();
-    for name in
-        names.iter().filter(|name| !RejoinRequest::is_new_id(config.member) || must_be_gone(name))
-    {
+    let is_rejoining = RejoinRequest::is_new_id(config.member);
+    for name in names.iter().filter(|name| !is_rejoining || must_be_gone(name)) {
         check_leftover(disk, name)?;
     }
     let records = find_record_files(disk, names)?;
+
+    // Clear away the remains of an interrupted attempt.
     remove_temporary(disk, names)?;
     for name in names.iter().filter(|n| log::is_log_file(n) || *n == replay_check::FILE) {
         disk.remove(name).during("remove", name)?;
     }
+
     let identity = Identity {
         cluster: config.cluster_token.clone(),
         member: config.member.0,
@@ -360,6 +389,7 @@ fn make_directory<D: Disk>(
     let conf = ConfState::from((config.voters(), Vec::new()));
     let (log, recovered) = Log::create(disk, &identity, sizes, conf, (0, 0))?;
     identity.store(disk)?;
+
     Ok(DataDirectory {
         identity,
         skipped_entries: SkippedEntries::default(),
@@ -403,10 +433,10 @@ fn check_leftover<D: Disk>(disk: &mut D, name: &str) -> Result<(), OpenError> {
     if !log::is_log_file(name) {
         return foreign("the identity file is missing; choose an empty directory");
     }
-    match log::holds_records(disk, name)? {
-        false => Ok(()),
-        true => foreign("it holds entries, but the identity file is missing"),
+    if log::holds_records(disk, name)? {
+        return foreign("it holds entries, but the identity file is missing");
     }
+    Ok(())
 }
 
 /// Whether a member creates files with this name.

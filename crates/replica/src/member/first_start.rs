@@ -92,7 +92,8 @@ impl<D: Disk> Member<D> {
 
     /// The revision of this member's state, if it is a copy for which no election has begun.
     pub fn copy_revision(&self) -> Option<u64> {
-        let (store, at) = (self.raft.store(), self.machine.position());
+        let store = self.raft.store();
+        let at = self.machine.position();
         // Each leader's first entry has a new term, and only a copy has a state but no entry.
         let is_untouched =
             store.first_index() > store.last_index() && self.raft.term() == at.term.0;
@@ -109,24 +110,29 @@ impl<D: Disk> Member<D> {
         {
             self.config.bootstrap_with_majority = false;
         }
+
         let is_founder = hello.cluster_token == self.config.cluster_token
             && self.raft.is_configured(hello.member);
-        let Some(own) = self.copy_revision().filter(|_| is_founder && hello.last_index > 0) else {
+        let peer_has_data = is_founder && hello.last_index > 0;
+        let Some(own) = self.copy_revision().filter(|_| peer_has_data) else {
             return Ok(());
         };
         self.sightings.record_other_data(self.clock.elapsed);
 
-        let (name, own_name) = (&hello.name, &self.config.name);
+        let name = &hello.name;
+        let own_name = &self.config.name;
         let reason = match hello.copy_revision {
             None => format!(
                 "`{own_name}` has a new copy of the data, but `{name}` has run with its own: keep \
                  only one of the two data directories"
             ),
             Some(theirs) => {
-                // The revision of a restored copy only shows when the restore ran.
-                if (hello.applied_wall_ms, theirs, hello.member)
-                    > (self.machine.wall().0.0, own, self.config.member)
-                {
+                // The older copy gives way. The time of the last write counts first, because the
+                // revision of a restored copy only shows when the restore ran.
+                let (applied_wall, _) = self.machine.wall();
+                let their_rank = (hello.applied_wall_ms, theirs, hello.member);
+                let our_rank = (applied_wall.0, own, self.config.member);
+                if their_rank > our_rank {
                     self.registration.supersede(match hello.restored_at {
                         0 => format!(
                             "member `{name}` has a copy up to revision {theirs}, and this \
@@ -165,13 +171,15 @@ impl<D: Disk> Member<D> {
 
     /// Refuses a member of another cluster that dials this single member by its name.
     pub(super) fn check_caller(&mut self, hello: &Hello) -> Result<(), PeerRefusal> {
-        let (name, own_name) = (&hello.name, &self.config.name);
-        let is_call = (&hello.dialled_name, &hello.cluster_token)
-            == (own_name, &self.config.cluster_token)
+        let name = &hello.name;
+        let own_name = &self.config.name;
+        let is_call = hello.dialled_name == *own_name
+            && hello.cluster_token == self.config.cluster_token
             && ![0, self.machine.cluster()].contains(&hello.cluster);
         if !(is_call && self.config.listens_alone && self.raft.is_alone()) {
             return Ok(());
         }
+
         let reason = if self.is_empty() {
             self.links.remember_addresses(hello, None);
             self.registration.expel(format!(
@@ -223,6 +231,8 @@ impl<D: Disk> Member<D> {
         if !self.is_first_start() {
             return true;
         }
+
+        // An election needs enough initial members, and none with a newer log than the candidate's.
         let is_complete = self.has_enough_founders();
         let may_elect =
             |end| is_complete && self.links.iter().all(|(_, link)| link.log_end() <= end);
@@ -234,6 +244,8 @@ impl<D: Disk> Member<D> {
             MessageType::MsgRequestPreVoteResponse | MessageType::MsgTimeoutNow => {
                 message.reject || may_elect((0, 0))
             }
+            // Following a leader needs less: enough members with data that one of them would know
+            // of an earlier directory.
             _ => {
                 // An initial member may have rejoined under another id.
                 let has_data = |name: &String| {
@@ -241,8 +253,9 @@ impl<D: Disk> Member<D> {
                         .links
                         .reported_addresses()
                         .iter()
-                        .filter(|(_, reported)| reported.0 == *name);
-                    ids.filter_map(|(id, _)| self.links.stats(*id)).any(|it| it.last_index > 0)
+                        .filter(|(_, (reported_name, _))| reported_name == name);
+                    ids.filter_map(|(id, _)| self.links.stats(*id))
+                        .any(|stats| stats.last_index > 0)
                 };
                 let with_data = self.config.peers.iter().filter(|(_, name, _)| has_data(name));
                 is_complete || with_data.count() >= self.raft.conf().voters.len().div_ceil(2)

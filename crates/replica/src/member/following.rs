@@ -51,7 +51,8 @@ impl LeaderTracker {
         if self.followed == (leader, term) {
             return false;
         }
-        assert!(term >= self.followed.1, "the term went back from {} to {term}", self.followed.1);
+        let (_, old_term) = self.followed;
+        assert!(term >= old_term, "the term went back from {old_term} to {term}");
         // As in etcd, count a leader change each time this member starts following a different
         // leader.
         self.changes += u64::from(leader.is_some() && leader != self.followed.0);
@@ -102,7 +103,8 @@ impl LeaderTracker {
     /// Records how much of the log is known to be on the leader's disk. A leader may send entries
     /// before syncing them, but has synced everything up to its commit index.
     pub(super) fn record_leader_end(&mut self, leader: MemberId, commit: u64) {
-        let known = if self.leader_end.0 == leader { self.leader_end.1 } else { 0 };
+        let (old_leader, old_end) = self.leader_end;
+        let known = if old_leader == leader { old_end } else { 0 };
         self.leader_end = (leader, commit.max(known));
     }
 

@@ -88,14 +88,20 @@ impl Forks {
     /// What the membership table does not record yet. It goes by names, because the forked member
     /// may have an id that this history has never seen.
     pub(super) fn changes_due(&mut self, view: ClusterView<'_>) -> Vec<Op> {
-        let absent =
-            || view.machine().members().filter(|it| it.is_live() && !view.is_connected(it.id));
-        self.accepted
-            .retain(|id| absent().any(|it| it.id == *id && it.fork != ForkState::Accepted));
+        let absent = || {
+            view.machine()
+                .members()
+                .filter(|record| record.is_live() && !view.is_connected(record.id))
+        };
+        self.accepted.retain(|id| {
+            absent().any(|record| record.id == *id && record.fork != ForkState::Accepted)
+        });
+
         let accepted = self.accepted.iter().map(|id| (*id, ForkState::Accepted));
-        let open = absent().filter(|it| it.fork == ForkState::None && self.is_open(view, it));
+        let open =
+            absent().filter(|record| record.fork == ForkState::None && self.is_open(view, record));
         accepted
-            .chain(open.map(|it| (it.id, ForkState::Open)))
+            .chain(open.map(|record| (record.id, ForkState::Open)))
             .map(|(id, fork)| Op::MemberFork { id, fork })
             .collect()
     }
@@ -118,14 +124,17 @@ impl Forks {
         disk: &mut dyn Disk,
     ) -> bool {
         if has_majority && self.is_marked {
-            self.is_marked = [FORKED_FILE, FORK_ACCEPTED_FILE]
-                .iter()
-                .any(|it| remove_if_exists(disk, it).is_err());
+            let removal = remove_if_exists(disk, FORKED_FILE)
+                .and_then(|()| remove_if_exists(disk, FORK_ACCEPTED_FILE));
+            self.is_marked = removal.is_err();
         }
         if self.opponents(view, has_majority).is_empty() {
             return false;
         }
-        self.is_marked = self.is_marked || write_atomically(disk, FORKED_FILE, &[]).is_ok();
+
+        if !self.is_marked {
+            self.is_marked = write_atomically(disk, FORKED_FILE, &[]).is_ok();
+        }
         disk.len(FORK_ACCEPTED_FILE).is_ok()
     }
 
@@ -134,11 +143,16 @@ impl Forks {
         if !others.is_empty() {
             return vec![Alarm::OwnFork { others, data_dir: view.config().data_dir.clone() }];
         }
+
         let is_replaced = |name: &&str| {
-            view.machine().members().filter(|it| it.is_live() && *it.name == **name).count() > 1
+            view.machine()
+                .members()
+                .filter(|record| record.is_live() && *record.name == **name)
+                .count()
+                > 1
         };
         let names: BTreeSet<&str> = open_in_table(view)
-            .filter(|it| !is_replaced(it))
+            .filter(|name| !is_replaced(name))
             .chain(self.names(view.now()))
             .collect();
         names.into_iter().map(|name| Alarm::Fork { member: name.to_owned() }).collect()
@@ -148,8 +162,8 @@ impl Forks {
 fn open_in_table(view: ClusterView<'_>) -> impl Iterator<Item = &str> {
     view.machine()
         .members()
-        .filter(|it| it.is_live() && it.fork == ForkState::Open)
-        .map(|it| &*it.name)
+        .filter(|record| record.is_live() && record.fork == ForkState::Open)
+        .map(|record| &*record.name)
 }
 
 /// Whether a message may reach the Raft library. This member helps to elect no log that lacks an

@@ -90,7 +90,8 @@ impl Group {
     }
 
     fn start(&mut self, id: u64) {
-        let (now, at) = (self.now, self.at(id));
+        let now = self.now;
+        let at = self.at(id);
         self.boot += 1;
         let node = &mut self.nodes[at];
         node.config.boot = self.boot;
@@ -129,7 +130,8 @@ impl Group {
         self.routes.clear();
         for a in 0..self.nodes.len() {
             for b in 0..self.nodes.len() {
-                let (from, to) = (self.nodes[a].id, self.nodes[b].id);
+                let from = self.nodes[a].id;
+                let to = self.nodes[b].id;
                 if a == b
                     || self.cut.contains(&from.0)
                     || self.cut.contains(&to.0)
@@ -543,7 +545,8 @@ fn the_leader_chooses_its_successor_when_a_follower_names_none() {
     group.agree();
     // Among voters with equal logs, the leader chooses the highest id.
     let others = group.others(first);
-    let (asked, best) = (others[0].min(others[1]), others[0].max(others[1]));
+    let asked = others[0].min(others[1]);
+    let best = others[0].max(others[1]);
     group.member(asked).request_leadership_transfer(None).unwrap();
     group.until("another member leads", |g| others.iter().any(|id| g.member(*id).is_leader()));
     assert_eq!(group.leader(), best);
@@ -557,7 +560,8 @@ fn the_receives_of_a_lost_member_get_no_jobs() {
         let leader = group.leader();
         group.until("three are registered", |g| g.is_registered(3));
         let others = group.others(leader);
-        let (lost, healthy) = (if loses_leader { leader } else { others[0] }, others[1]);
+        let lost = if loses_leader { leader } else { others[0] };
+        let healthy = others[1];
         for (at, queue) in [(lost, "q"), (healthy, "other")] {
             let receive = v1::ReceiveRequest {
                 queues: vec![queue.into()],
@@ -593,7 +597,8 @@ fn a_frozen_voter_is_not_chosen_as_successor() {
     group.until("three are registered", |g| g.is_registered(3));
     group.agree();
     let others = group.others(first);
-    let (running, frozen) = (others[0].min(others[1]), others[0].max(others[1]));
+    let running = others[0].min(others[1]);
+    let frozen = others[0].max(others[1]);
     group.cut.insert(frozen);
     group.pass(300);
     assert_eq!(group.member(first).transfer_leadership(None), Ok(MemberId(running)));
@@ -1161,7 +1166,8 @@ fn the_commit_index_is_written_with_each_entry() {
     let mut message =
         Message { from: leader, to: follower, term: status.term, ..Message::default() };
     message.set_msg_type(MessageType::MsgAppend);
-    (message.index, message.log_term) = (status.last_index, status.term);
+    message.index = status.last_index;
+    message.log_term = status.term;
     message.entries = vec![entry(status.last_index + 1), entry(status.last_index + 2)];
     message.commit = status.last_index + 1;
     let bytes = message.write_to_bytes().unwrap();
@@ -1243,11 +1249,14 @@ fn no_message_crashes_a_member() {
     let follower = group.others(leader)[0];
     let other = group.others(leader)[1];
     let status = group.member(follower).status();
-    let (term, last, committed) = (status.term, status.last_index, status.committed);
+    let term = status.term;
+    let last = status.last_index;
+    let committed = status.committed;
     let entry = |index, term| Entry { index, term, ..Entry::default() };
     let with = |kind, change: &dyn Fn(&mut Message)| {
         let mut message = message(kind, term);
-        (message.index, message.log_term) = (last, term);
+        message.index = last;
+        message.log_term = term;
         change(&mut message);
         message
     };
@@ -1263,7 +1272,8 @@ fn no_message_crashes_a_member() {
     let snapshot = |voters: &[u64], index, term| {
         let mut snapshot =
             raft::eraftpb::Snapshot { data: vec![1; 8].into(), ..Default::default() };
-        (snapshot.metadata.index, snapshot.metadata.term) = (index, term);
+        snapshot.metadata.index = index;
+        snapshot.metadata.term = term;
         snapshot.metadata.conf_state.voters = voters.to_vec();
         snapshot
     };
@@ -1649,7 +1659,8 @@ fn only_the_member_whose_state_differs_stops() {
 #[test]
 fn a_member_that_is_cut_off_from_a_part_of_the_majority_is_outvoted_too() {
     let (mut group, leader, followers) = Group::settled(3, |_| {});
-    let (right, wrong) = (followers[0], followers[1]);
+    let right = followers[0];
+    let wrong = followers[1];
     group.lost.insert((right, wrong));
     group.corrupt(wrong);
     group.until("it stops", |g| g.fault(wrong).is_some());
@@ -1659,7 +1670,8 @@ fn a_member_that_is_cut_off_from_a_part_of_the_majority_is_outvoted_too() {
 #[test]
 fn a_tie_refuses_writes_until_the_absent_voter_breaks_it() {
     let (mut group, leader, followers) = Group::settled(3, |_| {});
-    let (right, absent) = (followers[0], followers[1]);
+    let right = followers[0];
+    let absent = followers[1];
     group.crash(absent);
     group.pass(5_000);
     assert!(!group.refuses_writes(leader), "an absent member does not disagree");
@@ -1692,7 +1704,8 @@ fn the_state_that_an_operator_keeps_survives_a_restart() {
 #[test]
 fn a_disputed_state_wins_no_vote_by_a_snapshot() {
     let (mut group, leader, followers) = Group::settled(3, small_files);
-    let (right, behind) = (followers[0], followers[1]);
+    let right = followers[0];
+    let behind = followers[1];
     group.crash(behind);
     for _ in 0..8 {
         group.done(leader, put("big", &[7; 40 << 10]));
@@ -1738,7 +1751,8 @@ fn the_last_voter_survives_a_power_loss_right_after_the_other_has_left() {
 #[test]
 fn the_last_member_gives_up_a_request_that_never_reached_the_former_leader() {
     let (mut group, leader, followers) = Group::settled(2, |_| {});
-    let (last, now) = (followers[0], Millis(group.now));
+    let last = followers[0];
+    let now = Millis(group.now);
     let lost = group.member(last).submit(put("a", b"1")).unwrap();
     group.member(last).poll(now, &mut Effects::default(), &mut |_, _, _| {}).unwrap();
     group.member(leader).submit(Txn::of(Op::remove_member(MemberId(leader)))).unwrap();
@@ -1816,12 +1830,13 @@ impl Group {
     }
 
     fn damage_record(&mut self, id: u64, n: u64) {
-        let (disk, text) = (&self.nodes[self.at(id)].disk, format!("result {n:05000}"));
+        let disk = &self.nodes[self.at(id)].disk;
+        let text = format!("result {n:05000}");
         for name in disk.names().iter().filter(|name| name.starts_with("records-")) {
             disk.edit(name, |bytes| {
                 bytes
                     .windows(text.len())
-                    .position(|it| it == text.as_bytes())
+                    .position(|window| window == text.as_bytes())
                     .map(|at| bytes[at] ^= 1)
             });
         }
@@ -1867,7 +1882,8 @@ fn a_snapshot_is_installed_only_with_its_results() {
 fn deleted_records_free_their_space_unless_a_backup_runs() {
     let (mut group, leader, _) = Group::settled(1, |_| {});
     group.store_records(leader, 8);
-    let (before, pin) = (group.record_files(leader), group.member(leader).pin_record_files());
+    let before = group.record_files(leader);
+    let pin = group.member(leader).pin_record_files();
     for n in 0..7 {
         group.done(
             leader,
@@ -1901,7 +1917,7 @@ fn a_full_disk_refuses_new_records_first() {
 
 impl Group {
     fn has_problem(&mut self, id: u64, kind: ProblemKind) -> bool {
-        self.member(id).health().problems.iter().any(|it| it.kind == kind)
+        self.member(id).health().problems.iter().any(|problem| problem.kind == kind)
     }
 
     fn set_capacity(&mut self, id: u64, bytes: u64) {
@@ -1975,7 +1991,7 @@ fn a_deleted_result_is_in_no_new_backup_and_leaves_every_file_within_four_interv
     group.done(leader, Txn::of(request.into()));
     group.pass(100);
     let disk = group.nodes[0].disk.clone();
-    let has_text = |bytes: &mut Vec<u8>| bytes.windows(11).any(|it| it == b"IBAN-OF-ADA");
+    let has_text = |bytes: &mut Vec<u8>| bytes.windows(11).any(|window| window == b"IBAN-OF-ADA");
     let files = || {
         disk.names()
             .into_iter()
@@ -1988,10 +2004,8 @@ fn a_deleted_result_is_in_no_new_backup_and_leaves_every_file_within_four_interv
         Txn::of(v1::IdempotencyDeleteRequest { key: "ada".into(), ..Default::default() }.into()),
     );
 
-    let (id, records) = (
-        crate::record_file::id_of(&name).unwrap(),
-        disk.edit(&name, |it| crate::record_file::decode(it)),
-    );
+    let id = crate::record_file::id_of(&name).unwrap();
+    let records = disk.edit(&name, |bytes| crate::record_file::decode(bytes));
     assert_eq!(group.member(leader).pin_record_files().live_records(id, records.unwrap()).len(), 3);
     for round in 0..20 {
         group.done(leader, put("a", &[0; 9_000]));
@@ -2075,13 +2089,13 @@ impl Group {
     fn flip(&self, id: u64, prefix: &str, text: &[u8]) {
         let disk = &self.nodes[self.at(id)].disk;
         let flip = |bytes: &mut Vec<u8>| {
-            bytes.windows(text.len()).position(|it| it == text).map(|at| bytes[at] ^= 1)
+            bytes.windows(text.len()).position(|window| window == text).map(|at| bytes[at] ^= 1)
         };
         disk.names()
             .iter()
             .rev()
-            .filter(|it| it.starts_with(prefix))
-            .find_map(|it| disk.edit(it, flip)?)
+            .filter(|name| name.starts_with(prefix))
+            .find_map(|name| disk.edit(name, flip)?)
             .unwrap();
     }
 
@@ -2110,7 +2124,7 @@ fn an_idle_single_member_repairs_any_damage_to_any_of_its_files() {
     let damages: [fn(&mut MemoryDisk, &str); 4] = [
         |disk, name| disk.edit(name, |bytes| bytes[40] ^= 1).unwrap(),
         |disk, name| {
-            disk.edit(name, |bytes| bytes.iter_mut().take(4_100).next_back().map(|it| *it ^= 1))
+            disk.edit(name, |bytes| bytes.iter_mut().take(4_100).next_back().map(|byte| *byte ^= 1))
                 .unwrap()
                 .unwrap()
         },
@@ -2244,7 +2258,10 @@ fn a_damaged_last_record_makes_the_majority_wait_for_the_other_copy() {
             let health = group.member(behind).health();
             assert!(health.summary.contains(&format!("they wait for n{intact}")), "{health:?}");
             assert!(
-                health.problems.iter().any(|it| it.text.contains("tenure log accept-loss")),
+                health
+                    .problems
+                    .iter()
+                    .any(|problem| problem.text.contains("tenure log accept-loss")),
                 "{health:?}"
             );
         }
@@ -2295,7 +2312,7 @@ fn after_an_accepted_loss_the_member_that_has_applied_the_write_is_refused() {
     group.pass(500);
     group.start(intact);
     group.until("it stops", |g| {
-        g.nodes[g.at(intact)].fault.as_ref().is_some_and(|it| it.contains("has lost"))
+        g.nodes[g.at(intact)].fault.as_ref().is_some_and(|fault| fault.contains("has lost"))
     });
     let granted = group.grant(intact, 9);
     group.start_rejoined(intact, 9, granted);
@@ -2310,7 +2327,7 @@ fn a_damaged_last_record_that_a_snapshot_covers_loses_nothing() {
     group.pass(1_000);
     group.done(1, put("paid", b"order-4711"));
     let index = group.member(1).request_snapshot();
-    group.until("it is written", |g| g.member(1).snapshots.newest().0 == index);
+    group.until("it is written", |g| g.member(1).snapshots.newest().index == index);
     group.crash(1);
     group.flip(1, "log-", b"order-4711");
     group.start(1);
@@ -2324,7 +2341,7 @@ fn a_snapshot_hides_no_change_of_the_members_that_the_log_lacks() {
     group.done(leader, member_add(4, 4, None));
     group.until("it has a learner", |g| g.member(followers[0]).raft.conf().learners == [4]);
     let index = group.member(followers[0]).request_snapshot();
-    group.until("it is written", |g| g.member(followers[0]).snapshots.newest().0 == index);
+    group.until("it is written", |g| g.member(followers[0]).snapshots.newest().index == index);
     assert!(group.member(followers[0]).log.needs_sync_marker());
     group.crash(followers[0]);
     group.start(followers[0]);
@@ -2336,7 +2353,8 @@ fn a_snapshot_hides_no_change_of_the_members_that_the_log_lacks() {
 /// The request of the process that was member `old`, for the id `new`.
 fn rejoin_request(old: u64, new: u64) -> RejoinRequest {
     let Config { cluster_token, cluster_version, release, .. } = config(old);
-    let (name, peer) = (format!("n{old}"), format!("host{old}:1"));
+    let name = format!("n{old}");
+    let peer = format!("host{old}:1");
     RejoinRequest {
         cluster_token,
         name,
@@ -2415,8 +2433,8 @@ fn a_first_start_waits_for_all_members_and_names_them() {
 fn a_backup_keeps_members_from_founding_but_not_from_following_or_restarting() {
     for (size, with_majority) in [(1, false), (3, false), (3, true)] {
         let mut group = Group::with(size, |config| {
-            (config.founding_obstacle, config.bootstrap_with_majority) =
-                (Some("it may".to_owned()), with_majority);
+            config.founding_obstacle = Some("it may".to_owned());
+            config.bootstrap_with_majority = with_majority;
         });
         group.pass(10_000);
         for id in 1..=size {
@@ -2497,7 +2515,11 @@ fn a_member_that_an_operator_removes_or_replaces_does_not_rejoin() {
     for (old, words) in [(followers[0], "was removed"), (followers[1], "by `n8`")] {
         let response = group.request_rejoin(&rejoin_request(old, 9));
         assert!(
-            matches!(&response, RejoinResponse::Refused(reason) | RejoinResponse::Removed(reason) if reason.contains(words)),
+            matches!(
+                &response,
+                RejoinResponse::Refused(reason) | RejoinResponse::Removed(reason)
+                    if reason.contains(words)
+            ),
             "{response:?}"
         );
     }
@@ -2530,7 +2552,7 @@ fn a_rejoin_that_would_not_help_raises_an_alarm() {
         let status = group.member(leader).status();
         assert!(
             status.members.len() == 3
-                && status.alarms.iter().any(|it| it.to_string().contains(words))
+                && status.alarms.iter().any(|alarm| alarm.to_string().contains(words))
         );
     }
     // The release cannot be the cause of an empty directory.
@@ -2725,7 +2747,9 @@ fn an_upgrade_does_not_finish_by_itself() {
     }
     group.pass(10_000);
     let machine = group.member(1).machine();
-    assert!(machine.members().all(|it| it.cluster_version == machine.cluster_version() + 1));
+    assert!(
+        machine.members().all(|record| record.cluster_version == machine.cluster_version() + 1)
+    );
     assert!(!machine.awaits_cluster_version(MemberId(1)));
 }
 
@@ -2760,13 +2784,15 @@ fn only_a_trusted_member_of_a_later_restore_retires_a_member() {
 #[test]
 fn a_request_that_a_newer_one_overtakes_at_a_new_leader_is_refused_at_once() {
     let (mut group, old, followers) = Group::settled(3, |_| {});
-    let (caller, new) = (followers[0], followers[1]);
+    let caller = followers[0];
+    let new = followers[1];
     group.lost.insert((caller, old));
     let first = group.member(caller).submit(put("first", b"1")).unwrap();
     group.member(old).transfer_leadership(Some(MemberId(new))).unwrap();
     group.until("it follows", |g| g.member(caller).leader().0 == Some(MemberId(new)));
     group.done(caller, put("second", b"1"));
-    let (to_boot, reason) = (first.boot, ForwardRefusal::NotLeader);
+    let to_boot = first.boot;
+    let reason = ForwardRefusal::NotLeader;
     let refusal = PeerMessage::ForwardRefusal { to_boot, number: first.number, reason };
     group.member(caller).receive(MemberId(old), &refusal.encode());
     assert_eq!(group.wait_for_completion(first), Completion::Refused(AdmissionError::NoQuorum));

@@ -182,6 +182,7 @@ impl<'a> MessageChecker<'a> {
     pub(super) fn message(&self, m: &Message) -> CheckResult {
         let raft = self.raft.raft();
         let last = raft.raft_log.last_index();
+
         if m.term == 0 || !self.is_possible_term(m.term) || m.log_term > m.term {
             return invalid("its term is not possible");
         }
@@ -191,6 +192,8 @@ impl<'a> MessageChecker<'a> {
         if m.priority != 0 || m.deprecated_priority != 0 || m.request_snapshot != 0 {
             return invalid("it has fields that no member uses");
         }
+
+        // Some messages come only from a leader, and a term has only one leader.
         let kind = m.get_msg_type();
         let of_this_term = m.term == raft.term;
         if matches!(
@@ -206,6 +209,7 @@ impl<'a> MessageChecker<'a> {
                 return invalid("its term is led by another member");
             }
         }
+
         let leads = of_this_term && raft.state == StateRole::Leader;
         match kind {
             MessageType::MsgAppend => self.append(m),
@@ -240,24 +244,33 @@ impl<'a> MessageChecker<'a> {
         }
     }
 
+    /// Checks that the entries of an append form a valid log, which agrees with all committed
+    /// entries.
     fn append(&self, m: &Message) -> CheckResult {
         if (m.index == 0) != (m.log_term == 0) {
             return invalid("it names an entry without a term");
         }
-        let (mut index, mut term) = (m.index, m.log_term.max(1));
+
+        // Indexes have no gaps, and terms rise from 1 up to the sender's term.
+        let mut index = m.index;
+        let mut term = m.log_term.max(1);
         for entry in &m.entries {
             if entry.index != index + 1 || entry.term < term || entry.term > m.term {
                 return invalid("its entries do not follow one another");
             }
-            (index, term) = (entry.index, entry.term);
+            index = entry.index;
+            term = entry.term;
         }
+
+        // The entry that they follow must fit the last committed one.
         let log = &self.raft.raft().raft_log;
-        let committed = log.term(log.committed).unwrap_or(0);
-        if m.index > log.committed && m.log_term < committed
-            || m.index == log.committed && m.log_term != committed
+        let committed_term = log.term(log.committed).unwrap_or(0);
+        if (m.index > log.committed && m.log_term < committed_term)
+            || (m.index == log.committed && m.log_term != committed_term)
         {
             return invalid("it contradicts what is committed");
         }
+
         // The library would acknowledge these entries without comparing them.
         let differs =
             |entry: &Entry| log.term(entry.index).is_ok_and(|term| term != 0 && term != entry.term);
@@ -295,31 +308,13 @@ impl<'a> MessageChecker<'a> {
         skipped_entries: &SkippedEntries,
         cluster_version: u16,
     ) -> CheckResult<Option<Batch>> {
-        let is_change = match entry.entry_type {
+        let is_readable = match entry.entry_type {
             EntryType::EntryNormal
                 if entry.data.is_empty() || skipped_entries.contains(entry.index, entry.term) =>
             {
                 return Ok(None);
             }
-            EntryType::EntryNormal => {
-                let Ok(batch) = Batch::decode(&entry.data) else {
-                    return invalid("its entries cannot be read");
-                };
-                if batch.cluster_version > cluster_version {
-                    return invalid(
-                        "its entries follow rules of a newer release: run that here too",
-                    );
-                }
-                let is_possible = self.is_possible_time(batch.stamp.0)
-                    && batch.wall.0 <= WALL_MAX_MS
-                    && batch.leaderless_ms <= WALL_MAX_MS
-                    && batch.origin.first < READ_NUMBERS;
-                return if is_possible {
-                    Ok(Some(batch))
-                } else {
-                    invalid("the time of its entries is not possible")
-                };
-            }
+            EntryType::EntryNormal => return self.batch(&entry.data, cluster_version).map(Some),
             EntryType::EntryConfChange => {
                 ConfChange::default().merge_from_bytes(&entry.data).is_ok()
             }
@@ -327,7 +322,23 @@ impl<'a> MessageChecker<'a> {
                 ConfChangeV2::default().merge_from_bytes(&entry.data).is_ok()
             }
         };
-        if is_change { Ok(None) } else { invalid("its entries cannot be read") }
+        if is_readable { Ok(None) } else { invalid("its entries cannot be read") }
+    }
+
+    /// Decodes the batch of an entry, and checks that this release can apply it.
+    fn batch(&self, data: &[u8], cluster_version: u16) -> CheckResult<Batch> {
+        let Ok(batch) = Batch::decode(data) else {
+            return invalid("its entries cannot be read");
+        };
+        if batch.cluster_version > cluster_version {
+            return invalid("its entries follow rules of a newer release: run that here too");
+        }
+
+        let is_possible = self.is_possible_time(batch.stamp.0)
+            && batch.wall.0 <= WALL_MAX_MS
+            && batch.leaderless_ms <= WALL_MAX_MS
+            && batch.origin.first < READ_NUMBERS;
+        if is_possible { Ok(batch) } else { invalid("the time of its entries is not possible") }
     }
 }
 
@@ -354,6 +365,7 @@ impl DecodedEntries {
         skipped_entries: &SkippedEntries,
         cluster_version: u16,
     ) -> CheckResult<Vec<DecodedEntry>> {
+        // Select the entries that the library will append: none if it rejects the message.
         let raft = checker.raft.raft();
         let accepts_appends =
             m.term > raft.term || (m.term == raft.term && raft.state != StateRole::Leader);
@@ -363,12 +375,18 @@ impl DecodedEntries {
         }
         let is_known = |entry: &&Entry| log.match_term(entry.index, entry.term);
         let new: Vec<&Entry> = m.entries.iter().skip_while(is_known).collect();
-        let is_before = |read: &&DecodedEntry, first: &Entry| {
-            read.at.0 < first.index && log.match_term(read.at.0, read.at.1)
+
+        // Log time must not go back, so start from the stamp of the entry before the new ones.
+        let precedes = |decoded: &DecodedEntry, first: &Entry| {
+            let (index, term) = decoded.at;
+            index < first.index && log.match_term(index, term)
         };
-        let before =
-            new.first().and_then(|first| self.0.iter().rev().find(|read| is_before(read, first)));
-        let mut stamp = before.map_or(LogTime(0), |read| read.batch.stamp).max(machine.stamp());
+        let previous = new
+            .first()
+            .and_then(|first| self.0.iter().rev().find(|decoded| precedes(decoded, first)));
+        let mut stamp =
+            previous.map_or(LogTime(0), |decoded| decoded.batch.stamp).max(machine.stamp());
+
         let mut entries = Vec::with_capacity(new.len());
         for entry in new {
             let Some(batch) = checker.entry(entry, skipped_entries, cluster_version)? else {

@@ -56,6 +56,9 @@ impl<D: Disk> Member<D> {
     /// The first message that this member sends on each peer connection.
     pub fn hello(&self, wall_ms: u64) -> Hello {
         let (last_index, last_term) = self.raft.store().last();
+        let applied = self.machine.position();
+        let (applied_wall, _) = self.machine.wall();
+
         Hello {
             cluster_token: self.config.cluster_token.clone(),
             cluster: self.machine.cluster(),
@@ -83,10 +86,10 @@ impl<D: Disk> Member<D> {
                 .iter()
                 .map(|(index, term)| (*index, *term))
                 .collect(),
-            applied: (self.machine.position().term.0, self.machine.position().index.0),
+            applied: (applied.term.0, applied.index.0),
             torn_term: self.torn_log.as_ref().map(TornLog::term),
             restored_at: self.machine.restored_at().0,
-            applied_wall_ms: self.machine.wall().0.0,
+            applied_wall_ms: applied_wall.0,
             is_waiting_copy: self.machine.is_waiting_copy(),
             has_majority: self.has_majority(),
             backup_wall_ms: self.machine.backup_wall().0,
@@ -103,34 +106,39 @@ impl<D: Disk> Member<D> {
             // The dialling side detects this from the `Hello` that it receives.
             return Ok(());
         }
+
         self.compare_restores(hello)?;
         // These two raise alarms of their own.
         self.check_caller(hello)?;
         self.check_history(hello)?;
-        let checked = self
+
+        // The refusals of the next checks are reported to the operator here.
+        let verdict = self
             .compare_late_copy(hello)
             .and_then(|()| self.compare_copies(hello))
-            .and_then(|()| self.check_hello(hello));
-        if let Err(refusal) = checked.and_then(|()| self.compare_skipped_entries(hello)) {
+            .and_then(|()| self.check_hello(hello))
+            .and_then(|()| self.compare_skipped_entries(hello));
+        if let Err(refusal) = verdict {
             // Refusing a copy of a peer's data directory raises no alarm while the real peer is
             // connected.
             if !self.links.contains(hello.member) {
-                let is_known = view!(self).is_known(hello.member);
-                self.links.record_problem(
-                    hello.member,
-                    format!("refused here: {}", refusal.reason),
-                    is_known,
-                    self.clock.elapsed,
-                );
+                let problem = format!("refused here: {}", refusal.reason);
+                if view!(self).is_known(hello.member) {
+                    self.links.record_problem(hello.member, problem, self.clock.elapsed);
+                } else {
+                    self.links.record_stranger_problem(hello.member, problem, self.clock.elapsed);
+                }
             }
             return Err(refusal);
         }
+
         if self.links.refuses_clone(hello, self.clock.elapsed) {
             let name = &hello.name;
             return refusal(format!(
                 "another process runs as member `{name}`, with a copy of this data directory"
             ));
         }
+
         // If the address cache is full, a known member may evict an unknown peer's entry. Unknown
         // peers evict nothing.
         let may_replace = self.links.is_full() && view!(self).is_known(hello.member);
@@ -141,6 +149,7 @@ impl<D: Disk> Member<D> {
             .copied()
             .find(|id| may_replace && !view!(self).is_known(*id));
         self.links.remember_addresses(hello, unknown_peer);
+
         self.links.connect(hello, self.clock.elapsed, wall_ms);
         if Some(hello.member) == self.raft.leader() {
             self.early_vote.cancel();
@@ -174,10 +183,12 @@ impl<D: Disk> Member<D> {
     /// Schedules an early election, because the leader's process has ended or the network path to
     /// it is broken.
     fn handle_leader_disconnect(&mut self, leader: MemberId) {
-        let (own, voters) = (self.config.member.0, &self.raft.conf().voters);
+        let own = self.config.member.0;
+        let voters = &self.raft.conf().voters;
         if self.stopping || !voters.contains(&own) {
             return;
         }
+
         let before = voters.iter().filter(|id| **id != leader.0 && **id < own).count();
         self.raft.forget_leader_contact();
         self.early_vote.start(self.clock.elapsed, before);
@@ -188,30 +199,23 @@ impl<D: Disk> Member<D> {
         if !view!(self).is_known(by) {
             return;
         }
-        // Rejoining would silently undo the restore. Retiring the others would stop a healthy
-        // cluster, if the restore was meant to repair this member.
+        let now = self.clock.elapsed;
+
+        // After a restore, the operator must choose. Rejoining would silently undo the restore.
+        // Retiring the others would stop a healthy cluster, if the restore was meant to repair this
+        // member.
         let is_restored = self.copy_revision().is_some() && self.machine.restored_at().0 > 0;
         let awaits_copy = self.config.had_copy && self.is_empty() && self.config.join.is_none();
         if refusal.kind == RefusalKind::Fatal && (is_restored || awaits_copy) {
-            self.sightings.record_other_data(self.clock.elapsed);
-            return self.links.record_problem(
-                by,
-                keep_one(&self.config.name, &view!(self).name_of(by)),
-                true,
-                self.clock.elapsed,
-            );
+            self.sightings.record_other_data(now);
+            let problem = keep_one(&self.config.name, &view!(self).name_of(by));
+            return self.links.record_problem(by, problem, now);
         }
-        self.links.record_problem(
-            by,
-            format!("refuses this member: {}", refusal.reason),
-            true,
-            self.clock.elapsed,
-        );
+
+        self.links.record_problem(by, format!("refuses this member: {}", refusal.reason), now);
         match refusal.kind {
             RefusalKind::Temporary => {}
-            RefusalKind::Fatal => {
-                self.registration.record_refusal(by, &refusal.reason, self.clock.elapsed)
-            }
+            RefusalKind::Fatal => self.registration.record_refusal(by, &refusal.reason, now),
             RefusalKind::Retired => self.registration.retire(refusal.reason.clone()),
         }
     }
@@ -221,23 +225,29 @@ impl<D: Disk> Member<D> {
     /// Refuses a peer of this cluster that has applied other entries. This comes before the checks
     /// that make a peer rejoin, because they assume that this member's history is the right one.
     fn check_history(&mut self, hello: &Hello) -> Result<(), PeerRefusal> {
-        let (name, view) = (&hello.name, view!(self));
-        let is_peer = (hello.cluster, &hello.cluster_token)
-            == (self.machine.cluster(), &self.config.cluster_token);
-        if !is_peer
+        let name = &hello.name;
+        let view = view!(self);
+        let (_, peer_applied) = hello.applied;
+        let is_same_cluster = hello.cluster == self.machine.cluster()
+            && hello.cluster_token == self.config.cluster_token;
+        if !is_same_cluster
             || hello.copy_revision.is_some()
-            || !self.forks.has_forked(view, &hello.history, hello.applied.1)
+            || !self.forks.has_forked(view, &hello.history, peer_applied)
         {
             return Ok(());
         }
+
+        // The refusal is final only if the peer's writes were given up, or the peer was removed.
+        // Otherwise an operator must choose between the two histories.
         let record = self.machine.member(hello.member);
-        let has_successor = self.machine.members().any(|it| it.is_live() && *it.name == **name);
-        let refused = match record {
+        let is_name_live =
+            self.machine.members().any(|member| member.is_live() && *member.name == **name);
+        let verdict = match record {
             Some(record) if record.fork == ForkState::Accepted => fatal(format!(
                 "member `{name}` has applied entries that the cluster has lost, and `tenure log \
                  accept-loss` has given them up"
             )),
-            Some(_) if !has_successor && self.has_majority() => fatal(removed(name)),
+            Some(_) if !is_name_live && self.has_majority() => fatal(removed(name)),
             _ => {
                 // Without TLS, any process could raise the alarm.
                 if self.config.peers_authenticated || view.is_known(hello.member) {
@@ -250,15 +260,18 @@ impl<D: Disk> Member<D> {
             }
         };
         self.handle_disconnect(hello.member, hello.boot);
+
         // The connection to the peer may be older than the fork, so the peer would see no new
         // `Hello`. This makes it close that connection.
-        let (applied, history) =
-            (self.machine.position().index.0, self.forks.history().epochs().to_vec());
+        let applied = self.machine.position().index.0;
+        let history = self.forks.history().epochs().to_vec();
         let stats = PeerStats { applied, history, ..PeerStats::default() };
         self.outbox.enqueue(hello.member, Lane::Messages, &PeerMessage::Stats { stats });
-        refused
+        verdict
     }
 
+    /// Checks that a peer is another member of this cluster, with a release that is new enough and
+    /// with its registered data directory.
     fn check_hello(&self, hello: &Hello) -> Result<(), PeerRefusal> {
         let name = &hello.name;
         if hello.cluster_token != self.config.cluster_token {
@@ -276,6 +289,7 @@ impl<D: Disk> Member<D> {
         if hello.member.0 == raft::INVALID_ID {
             return refusal(format!("`{name}` has the id 0, which no member may have"));
         }
+
         if hello.cluster_version < self.machine.cluster_version() {
             return refusal(format!(
                 "member `{name}` runs release {}, which is too old for cluster version {}: start \
@@ -285,6 +299,9 @@ impl<D: Disk> Member<D> {
                 self.config.release
             ));
         }
+
+        // The cluster ids must match, if both sides know theirs. A joining member has it from its
+        // token.
         let own = self.machine.cluster();
         let expected =
             if own == 0 { self.config.join.as_ref().map_or(0, |join| join.cluster) } else { own };
@@ -296,6 +313,7 @@ impl<D: Disk> Member<D> {
                 hello.cluster
             ));
         }
+
         match self.machine.member(hello.member) {
             Some(record) => self.check_record(hello, record),
             None if view!(self).is_known(hello.member) || self.may_be_added_since(hello) => {
@@ -404,12 +422,14 @@ impl<D: Disk> Member<D> {
             boots: record.map_or(0, |r| r.boots),
             end: record.map_or(0, |r| r.seen.0),
         };
+
+        // A leader also knows which committed entries the member has acknowledged.
         if self.lead.is_some() {
             known.end = known.end.max(self.raft.matched(id).min(self.raft.committed()));
         }
-        for op in
-            self.unapplied_batches().flatten().flat_map(|batch| batch.txns).flat_map(|txn| txn.then)
-        {
+
+        let unapplied_txns = self.unapplied_batches().flatten().flat_map(|batch| batch.txns);
+        for op in unapplied_txns.flat_map(|txn| txn.then) {
             match op {
                 // Ignore a registration of a different data directory than the member's first,
                 // because the state machine will reject that registration.
@@ -436,7 +456,9 @@ impl<D: Disk> Member<D> {
             .filter(|(index, term)| !self.skipped_entries.contains(*index, *term))
             .collect();
         let Some((index, term)) = missing.first() else { return Ok(()) };
-        let (name, applied) = (&hello.name, self.machine.position().index.0);
+
+        let name = &hello.name;
+        let applied = self.machine.position().index.0;
         if applied >= *index {
             return refusal(format!(
                 "member {name} leaves out entry {index} of the log, which member {} has applied: \
@@ -444,13 +466,17 @@ impl<D: Disk> Member<D> {
                 self.config.name
             ));
         }
-        if applied > 0 || self.config.join.is_none() || !view!(self).is_known(hello.member) {
+
+        let is_joining = applied == 0 && self.config.join.is_some();
+        if !is_joining || !view!(self).is_known(hello.member) {
             return refusal(format!(
                 "member {name} leaves out entry {index} of the log: stop member {} and run `tenure \
                  log skip {index} --term {term}` with its --data-dir",
                 self.config.name
             ));
         }
+
+        // Adopt the peer's list, but only once it is on disk.
         let mut all = self.skipped_entries.clone();
         all.0.extend(missing.into_iter().copied());
         match all.store(&mut self.disk) {

@@ -169,38 +169,49 @@ impl<D: Disk> Member<D> {
 
     /// Updates the leader state to match this member's role in the Raft library.
     pub(super) fn sync_role(&mut self) -> Result<(), Fault> {
-        let (leads, term, now) = (self.raft.leads(), self.raft.term(), self.clock.elapsed);
+        let leads = self.raft.leads();
+        let term = self.raft.term();
         if self.lead.as_ref().is_some_and(|lead| !leads || lead.term != term) {
             self.step_down();
         }
         if leads && self.lead.is_none() {
             self.become_leader(term)?;
         }
-        if self.leader_tracker.follow(self.raft.leader(), term, now) {
+
+        let has_leader_changed =
+            self.leader_tracker.follow(self.raft.leader(), term, self.clock.elapsed);
+        if has_leader_changed {
             self.reads.retry_all(self.lead.is_some(), &mut self.outbox);
             self.timers.make_urgent(Timer::Register);
         }
         Ok(())
     }
 
+    /// Takes over as the leader of `term`: resumes log time, and proposes the term's first entries.
     fn become_leader(&mut self, term: u64) -> Result<(), Fault> {
         let applied = self.machine.position().index.0;
         let batches = self.unapplied_batches().collect::<Result<Vec<_>, _>>()?;
+
         // Continue from the newest unapplied timestamp, so that log time never runs backwards.
         let stamp =
             batches.iter().map(|batch| batch.stamp).fold(self.machine.stamp(), LogTime::max);
         let (wall, mut away_ms) =
             batches.last().map_or(self.machine.wall(), |batch| (batch.wall, batch.leaderless_ms));
+
         // The time without a leader is measured by the wall clock. If that clock has jumped
         // backwards, the time is taken as zero.
         if wall.0 > 0 {
             away_ms = away_ms.saturating_add(self.clock.wall.0.saturating_sub(wall.0));
         }
+
         let mut lead =
             LeaderState::new(term, stamp, away_ms, self.requests.next_origin().first, &self.clock);
-        batches.iter().for_each(|batch| lead.record_registrations(batch));
+        for batch in &batches {
+            lead.record_registrations(batch);
+        }
         self.lead = Some(lead);
         self.raft.record_leadership();
+
         // Record how far the previous leader's log reached; all those entries will be committed. If
         // that member reconnects with a shorter log, its data directory was rolled back.
         let (old, index) = self.leader_tracker.leader_end();
@@ -210,20 +221,24 @@ impl<D: Disk> Member<D> {
         {
             self.propose_soon(Op::MemberSeen { id: old, index: Index(index) });
         }
-        if applied == 0 && last == 0 { self.genesis() } else { self.record_restart() }
+
+        let is_new_cluster = applied == 0 && last == 0;
+        if is_new_cluster { self.genesis() } else { self.record_restart() }
     }
 
     /// Marks this point of the log if a majority has just started from its disks, which may be old
     /// copies. A start counts as recent until the membership table has its number.
     fn record_restart(&mut self) -> Result<(), Fault> {
         let has_restarted = |id: MemberId| {
-            let boots = match id == self.config.member {
-                true => Some(self.registration.boots()),
-                false => self.links.get(id).map(|link| link.hello().boots),
+            let boots = if id == self.config.member {
+                Some(self.registration.boots())
+            } else {
+                self.links.get(id).map(|link| link.hello().boots)
             };
             let record = self.machine.member(id).filter(|record| record.has_registered());
             record.zip(boots).is_some_and(|(record, boots)| record.boots != boots)
         };
+
         let voters = &self.raft.conf().voters;
         let restarted = voters.iter().filter(|id| has_restarted(MemberId(**id))).count();
         if restarted <= voters.len() / 2 {
@@ -304,7 +319,8 @@ impl<D: Disk> Member<D> {
         let max_bytes = self.config.max_batch_bytes;
         let Some(lead) = &self.lead else {
             if let Some(leader) = self.connected_leader() {
-                let (term, cluster_version) = (self.raft.term(), self.machine.cluster_version());
+                let term = self.raft.term();
+                let cluster_version = self.machine.cluster_version();
                 self.requests.forward(leader, term, (cluster_version, max_bytes), &mut self.outbox);
             }
             return Ok(());
@@ -312,24 +328,33 @@ impl<D: Disk> Member<D> {
         if self.raft.is_transferring_leadership() {
             return Ok(());
         }
+
         // A follower accepts requests without checking its disk. They may still be queued when it
         // becomes the leader, or the old leader may return them later.
         if self.disk_full() {
             self.requests.refuse_unchecked_growth(lead.first_number, &mut self.outbox);
         }
-        if lead.serving && !lead.genesis && self.machine.cluster() == 0 {
+
+        let needs_genesis = lead.serving && !lead.genesis && self.machine.cluster() == 0;
+        if needs_genesis {
             self.genesis()?;
         }
+
+        // With nothing to propose, an empty entry advances log time.
         let now = self.clock.elapsed;
         if self.requests.queued() == 0 && self.stamp_is_due() {
             self.propose_batch(self.requests.next_origin(), Vec::new(), now)?;
         }
+
+        // Requests that only join a lock's queue wait briefly, to share a sync with the next ones.
         if self.requests.hold_back(now, &self.machine, self.stopping) {
             return Ok(());
         }
+
         while let Some((origin, arrived, txns)) = self.requests.next_batch(max_bytes) {
             let count = txns.len() as u64;
-            if !self.propose_batch(origin, txns, arrived)? {
+            let is_accepted = self.propose_batch(origin, txns, arrived)?;
+            if !is_accepted {
                 self.requests.refuse_batch(origin, count, &mut self.outbox);
             }
         }
@@ -344,21 +369,31 @@ impl<D: Disk> Member<D> {
         arrived: u64,
     ) -> Result<bool, Fault> {
         let Some(lead) = &mut self.lead else { return Ok(false) };
-        let (stamp, away_ms) = (lead.stamp(&self.clock), lead.away_ms(&self.clock));
-        let (cluster_version, wall) = (self.machine.cluster_version(), self.clock.wall);
-        let batch = Batch { cluster_version, stamp, wall, leaderless_ms: away_ms, origin, txns };
-        let Some(position) = self.raft.propose(batch.encode())? else { return Ok(false) };
+        let batch = Batch {
+            cluster_version: self.machine.cluster_version(),
+            stamp: lead.stamp(&self.clock),
+            wall: self.clock.wall,
+            leaderless_ms: lead.away_ms(&self.clock),
+            origin,
+            txns,
+        };
+
+        let Some((index, term)) = self.raft.propose(batch.encode())? else { return Ok(false) };
         assert_eq!(
-            position.1, lead.term,
+            term, lead.term,
             "an entry was proposed in a term that this member does not lead"
         );
+
+        // The leader takes registrations and membership changes into account before they apply.
         lead.record_registrations(&batch);
-        if batch.txns.iter().any(|txn| {
+        let changes_members = batch.txns.iter().any(|txn| {
             matches!(txn.then.first(), Some(Op::MemberAdd { .. } | Op::MemberRemove { .. }))
-        }) {
-            lead.member_change = position.0;
+        });
+        if changes_members {
+            lead.member_change = index;
         }
-        self.requests.record_proposed(position, arrived, batch);
+
+        self.requests.record_proposed((index, term), arrived, batch);
         Ok(true)
     }
 

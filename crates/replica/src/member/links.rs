@@ -294,21 +294,19 @@ impl Links {
 
     // Problems with peers that are reported to the operator.
 
-    pub(super) fn record_problem(
-        &mut self,
-        peer: MemberId,
-        problem: String,
-        is_known: bool,
-        now: u64,
-    ) {
-        let max = if is_known { PROBLEMS_MAX } else { PROBLEMS_MAX / 4 };
-        let has_space = self.problems.len() < max;
-        match self.problems.get_mut(&peer) {
-            Some(known) if is_known => *known = (problem, now),
-            // Only the first problem with an unknown peer is recorded.
-            Some((_, at)) => *at = now,
-            None if has_space => drop(self.problems.insert(peer, (problem, now))),
-            None => {}
+    /// Records the newest problem with a known member.
+    pub(super) fn record_problem(&mut self, peer: MemberId, problem: String, now: u64) {
+        if self.problems.contains_key(&peer) || self.problems.len() < PROBLEMS_MAX {
+            self.problems.insert(peer, (problem, now));
+        }
+    }
+
+    /// Records the first problem with an unknown peer. Most slots are reserved for known members.
+    pub(super) fn record_stranger_problem(&mut self, peer: MemberId, problem: String, now: u64) {
+        if let Some((_, at)) = self.problems.get_mut(&peer) {
+            *at = now;
+        } else if self.problems.len() < PROBLEMS_MAX / 4 {
+            self.problems.insert(peer, (problem, now));
         }
     }
 

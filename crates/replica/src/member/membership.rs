@@ -102,9 +102,11 @@ impl<D: Disk> Member<D> {
         else {
             return;
         };
-        let (boots, clients) = (self.registration.boots(), self.client_urls());
+
+        let boots = self.registration.boots();
+        let clients = self.client_urls();
         let peer = self.corrected_address(&record);
-        let same = record.storage == self.identity.storage
+        let is_up_to_date = record.storage == self.identity.storage
             && record.boots == boots
             && record.fork == ForkState::None
             && peer.is_none()
@@ -113,9 +115,10 @@ impl<D: Disk> Member<D> {
             && record.cluster_version == self.config.cluster_version
             && *record.release == *self.config.release;
         self.timers.reset(Timer::Register, now);
-        if same {
+        if is_up_to_date {
             return;
         }
+
         let op = Op::MemberRegister {
             id: self.config.member,
             storage: self.identity.storage,
@@ -133,11 +136,14 @@ impl<D: Disk> Member<D> {
     /// Records forks in the membership table, or stops this member if an operator has given up its
     /// side of one.
     pub(super) fn handle_forks(&mut self) {
-        let (now, has_majority) = (self.clock.elapsed, self.has_majority());
-        if self.forks.poll_decision(view!(self), has_majority, &mut self.disk) {
+        let now = self.clock.elapsed;
+        let has_majority = self.has_majority();
+        let is_loss_accepted = self.forks.poll_decision(view!(self), has_majority, &mut self.disk);
+        if is_loss_accepted {
             self.registration
                 .expel("an operator has given up the writes that only this member has".to_owned());
         }
+
         if has_majority && !self.stopping && self.timers.is_due(Timer::RecordForks, now) {
             for op in self.forks.changes_due(view!(self)) {
                 self.timers.reset(Timer::RecordForks, now);
@@ -149,7 +155,8 @@ impl<D: Disk> Member<D> {
     /// Stops this member once it has been removed from both the Raft configuration and the
     /// membership table.
     pub(super) fn stop_if_removed(&mut self) {
-        let (own, conf) = (self.config.member, self.raft.conf());
+        let own = self.config.member;
+        let conf = self.raft.conf();
         if !self.raft.is_configured(own)
             && let Some(record) = self.machine.member(own)
             && self.machine.desired_role(own, |id| conf.voters.contains(&id.0))
@@ -230,6 +237,8 @@ impl<D: Disk> Member<D> {
         }
     }
 
+    /// The next change that brings the Raft configuration closer to the membership table. If only
+    /// this leader's own removal remains, starts a leadership transfer instead.
     fn next_change(&mut self) -> Option<ConfChangeV2> {
         let conf = self.raft.conf().clone();
         if !conf.voters_outgoing.is_empty() {
@@ -253,6 +262,8 @@ impl<D: Disk> Member<D> {
         {
             return single(id, ConfChangeType::RemoveNode);
         }
+
+        // A new member starts as a learner, and is promoted once it has caught up.
         if let Some(id) = ids().find(|id| !self.raft.is_configured(*id) && !is_removed(*id)) {
             return single(id, ConfChangeType::AddLearnerNode);
         }
@@ -344,10 +355,12 @@ impl<D: Disk> Member<D> {
     /// Whether a peer's acknowledgement may count towards a quorum. It must come from the peer's
     /// registered data directory, unless too few directories are registered to form a majority.
     pub(super) fn counts_toward_quorum(&self, from: MemberId) -> bool {
-        let (Some(link), Some(lead)) = (self.links.get(from), &self.lead) else { return false };
+        let Some(link) = self.links.get(from) else { return false };
+        let Some(lead) = &self.lead else { return false };
         if has_bug!(self.config, ForgetStorage) {
             return true;
         }
+
         let registered = |id: MemberId| lead.registered(&self.machine, id);
         match registered(from) {
             Some(storage) => storage == link.hello().storage,
@@ -418,8 +431,9 @@ impl<D: Disk> Member<D> {
             return;
         };
         self.raft.transfer_to(to);
-        let [own_ms, ms] =
-            [own_ms, self.links.stats(to).and_then(|it| it.sync_ms)].map(Option::unwrap_or_default);
+
+        let own_ms = own_ms.unwrap_or_default();
+        let ms = self.links.stats(to).and_then(|stats| stats.sync_ms).unwrap_or_default();
         let name = view!(self).name_of(to);
         self.notices.push(format!(
             "the disk of this member is slow, so it hands the leadership to member {name}: a sync \

@@ -70,6 +70,7 @@ use crate::identity::{self, Identity};
 use crate::job::{Job, JobOutput, JobResult};
 use crate::log::{Log, log_bytes};
 use crate::peer::{ANY_MEMBER, ForwardRefusal, Lane, PeerMessage, RenewalReply};
+use crate::record::Configuration;
 use crate::sessions::SessionDeadlines;
 use crate::skipped_entries::SkippedEntries;
 use crate::snapshot;
@@ -228,7 +229,7 @@ pub struct Member<D: Disk> {
     registration: Registration,
     synced: SyncedMembers,
     /// The lists `synced` and `unheard`, and the disk space, in the stats that were sent last.
-    sent_stats: ([Vec<u64>; 2], SpaceLevel),
+    sent_stats: status::Standing,
     comparison: Comparison,
     checkpoint: CheckpointFile,
     forks: Forks,
@@ -259,8 +260,9 @@ impl<D: Disk> Member<D> {
     /// committed.
     pub fn open(mut disk: D, config: Config, now: Millis) -> Result<Self, OpenError> {
         config.check().map_err(|reason| OpenError::Config { reason })?;
+
         let mut directory = DataDirectory::open(&mut disk, &config)?;
-        let log_end_at_start = directory.recovered.last().0;
+        let log_end_at_start = directory.recovered.last().index;
         let history = directory.replay(&*config.apply_observer)?;
         let applied = directory.machine.position().index.0;
         let DataDirectory {
@@ -274,21 +276,30 @@ impl<D: Disk> Member<D> {
             newest,
             damaged,
         } = directory;
-        let (last_index, is_sole_voter) =
-            (log_end_at_start, recovered.conf.1.voters == [config.member.0]);
-        let torn_tail =
-            |(file, offset)| Alarm::TornTail { file, offset, last_index, is_sole_voter };
+
+        let conf = &recovered.conf.state;
+        let is_sole_voter = conf.voters == [config.member.0];
+        let torn_tail = |(file, offset)| Alarm::TornTail {
+            file,
+            offset,
+            last_index: log_end_at_start,
+            is_sole_voter,
+        };
         let alarms = Vec::from_iter(recovered.torn.clone().map(torn_tail));
+
         machine.set_memory_limits(config.memory);
         let mut store = Store::new(recovered, newest);
         if has_bug!(config, ForgetVote) {
-            (store.hard_state.term, store.hard_state.vote) = (0, raft::INVALID_ID);
+            store.hard_state.term = 0;
+            store.hard_state.vote = raft::INVALID_ID;
         }
+
         // Trim the cache now, because recovered entries keep alive the large buffers that the log
         // was read into.
-        let conf = &store.conf.1;
+        let conf = &store.conf.state;
         let is_alone = conf.voters == [config.member.0] && conf.learners.is_empty();
         store.trim(applied, if is_alone { 0 } else { CACHE_BYTES });
+
         Ok(Self {
             torn_log: TornLog::read(&mut disk, &store)?,
             raft: Consensus::new(&config, store, applied)?,
@@ -380,7 +391,9 @@ impl<D: Disk> Member<D> {
         Some(self.outbox.ticket(number))
     }
 
+    /// Decides whether a transaction of `size` bytes may join the queue.
     fn check_request(&self, txn: &Txn, size: usize) -> Result<(), AdmissionError> {
+        // The cluster must be accepting writes.
         self.check_available()?;
         if self.comparison.is_in_stalemate(view!(self)) && !allowed_in_stalemate(txn) {
             return Err(AdmissionError::StatesDiffer);
@@ -388,6 +401,8 @@ impl<D: Disk> Member<D> {
         if self.machine.is_waiting_copy() && !first_start::allowed_while_awaiting(txn) {
             return Err(AdmissionError::AwaitingMembers);
         }
+
+        // The request must be one that this cluster supports.
         if size > self.config.max_request_bytes {
             return Err(AdmissionError::TooLarge {
                 bytes: size,
@@ -405,19 +420,24 @@ impl<D: Disk> Member<D> {
                 AdmissionError::NotYet { cluster_version }
             });
         }
+
+        // There must be capacity for it: in the queue, in memory and on disk.
         let (count, bytes) = self.requests.load();
         if count >= self.config.max_queued || bytes + size > self.config.max_queued_bytes {
             return Err(AdmissionError::Overloaded);
         }
         self.machine.admit(txn).map_err(AdmissionError::Memory)?;
         self.machine.cost(txn).map_err(too_expensive)?;
+
         // Only the leader refuses requests because of a full disk. A follower forwards them, since
         // it has to write the resulting entries in any case.
-        let decides = self.lead.is_some() || self.raft.is_alone();
-        if decides && self.disk_full() && !self.fits_on_full_disk(txn, size) {
+        if self.lead.is_none() && !self.raft.is_alone() {
+            return Ok(());
+        }
+        if self.disk_full() && !self.fits_on_full_disk(txn, size) {
             return Err(AdmissionError::DiskFull);
         }
-        if decides { self.records.admit(view!(self), txn, self.space_level()) } else { Ok(()) }
+        self.records.admit(view!(self), txn, self.space_level())
     }
 
     fn fits_on_full_disk(&self, txn: &Txn, size: usize) -> bool {
@@ -434,7 +454,9 @@ impl<D: Disk> Member<D> {
         if self.stopping || self.faulty {
             return Err(AdmissionError::Stopping);
         }
-        let (now, timeout) = (self.clock.elapsed, self.config.election_ms());
+
+        let now = self.clock.elapsed;
+        let timeout = self.config.election_ms();
         let can_decide = match self.lead {
             _ if self.raft.is_alone() => {
                 self.lead.is_some() && self.registration.caller().is_none()
@@ -451,7 +473,7 @@ impl<D: Disk> Member<D> {
     pub fn read(&mut self) -> Result<Ticket, AdmissionError> {
         self.check_available()?;
         let ticket = self.outbox.ticket(self.reads.next_number());
-        let is_queued = self.reads.read(self.clock.elapsed, ticket, true);
+        let is_queued = self.reads.read(self.clock.elapsed, ticket);
         if is_queued { Ok(ticket) } else { Err(AdmissionError::Overloaded) }
     }
 
@@ -500,44 +522,56 @@ impl<D: Disk> Member<D> {
     /// Receives a message of another member, on either lane. Drops it if the sender is not
     /// connected, or if its type is unknown. Any other message that cannot be read raises an alarm.
     pub fn receive(&mut self, from: MemberId, message: &[u8]) {
-        let (own, now) = (self.config.boot, self.clock.elapsed);
+        let own_boot = self.config.boot;
+        let now = self.clock.elapsed;
         let Some(message) = PeerMessage::decode(message).filter(|_| !self.faulty) else {
-            return PeerMessage::type_name(message)
-                .into_iter()
-                .for_each(|it| self.links.record_unreadable(from, it));
+            if let Some(type_name) = PeerMessage::type_name(message) {
+                self.links.record_unreadable(from, type_name);
+            }
+            return;
         };
+
         let Some(boot) = self.links.record_message(from, now) else { return };
-        let is_leader = self.raft.leader() == Some(from);
-        if is_leader {
+        let is_from_leader = self.raft.leader() == Some(from);
+        if is_from_leader {
             self.leader_tracker.record_message(now);
         }
+
         match message {
             PeerMessage::Raft { bytes } => self.inbox.put(from, self.config.member, bytes),
+
+            // Writes, reads and renewals that followers pass to the leader, and its responses.
             PeerMessage::Forward { to_boot, batch } => self.handle_forwarded(from, to_boot, batch),
-            PeerMessage::ForwardRefusal { to_boot, number, reason } if to_boot == own => {
+            PeerMessage::ForwardRefusal { to_boot, number, reason } if to_boot == own_boot => {
                 self.handle_forward_refused(from, number, reason)
             }
-            PeerMessage::GetReadIndex { to_boot, number } if to_boot == own => {
+            PeerMessage::GetReadIndex { to_boot, number } if to_boot == own_boot => {
                 let ticket = Ticket { member: from, boot, number };
-                if !self.can_confirm() || !self.reads.read(now, ticket, false) {
+                let is_queued = self.can_confirm() && self.reads.read_for_follower(now, ticket);
+                if !is_queued {
                     self.outbox.complete_read(ticket, None);
                 }
             }
-            PeerMessage::ReadIndex { to_boot, number, index } if to_boot == own && is_leader => {
+            PeerMessage::ReadIndex { to_boot, number, index }
+                if to_boot == own_boot && is_from_leader =>
+            {
                 self.reads.on_read_index(number, index);
             }
-            PeerMessage::Renew { to_boot, renewals } if to_boot == own => {
+            PeerMessage::Renew { to_boot, renewals } if to_boot == own_boot => {
                 let can_confirm = self.can_confirm();
                 for (number, session, token) in renewals {
                     let ticket = Ticket { member: from, boot, number };
-                    if !can_confirm || !self.reads.renew(now, session, token, ticket) {
+                    let is_queued = can_confirm && self.reads.renew(now, session, token, ticket);
+                    if !is_queued {
                         self.outbox.complete_renewal(ticket, session, RenewalReply::Refused);
                     }
                 }
             }
-            PeerMessage::Renewed { to_boot, replies } if to_boot == own && is_leader => {
+            PeerMessage::Renewed { to_boot, replies } if to_boot == own_boot && is_from_leader => {
                 self.reads.on_renewals(replies, &mut self.outbox);
             }
+
+            // Transfers of snapshots and record files.
             PeerMessage::GetPiece { index, offset, len } => {
                 self.send_piece(from, index, offset, len)
             }
@@ -551,16 +585,19 @@ impl<D: Disk> Member<D> {
             }
             PeerMessage::RecordFileUnreadable { file } => self.records.set_unreadable(file, from),
             PeerMessage::CannotFetch { index } => {
-                if index == self.snapshots.newest().0 {
+                if index == self.snapshots.newest().index {
                     self.scrubber.suspect_snapshot(index);
                 }
                 self.raft.report_snapshot(from, raft::SnapshotStatus::Failure);
             }
+
+            // Reports on a member's log and state.
             PeerMessage::GetLogReport { end } => self.send_log_report(from, boot, end),
-            PeerMessage::LogReport { to_boot, report } if to_boot == own => {
+            PeerMessage::LogReport { to_boot, report } if to_boot == own_boot => {
                 self.links.set_log_report(from, report)
             }
-            // Its checksums would outvote a state that is not wrong. The next `Hello` reports why.
+            // Disconnect a peer with another history, because its checksums would outvote a state
+            // that is not wrong. The next `Hello` reports why.
             PeerMessage::Stats { stats }
                 if self.forks.has_forked(view!(self), &stats.history, stats.applied) =>
             {
@@ -568,17 +605,19 @@ impl<D: Disk> Member<D> {
                 self.handle_disconnect(from, boot);
             }
             PeerMessage::Stats { stats } => {
-                if is_leader && !stats.synced.is_empty() {
+                if is_from_leader && !stats.synced.is_empty() {
                     self.synced.adopt(&stats.synced, now + self.config.synced_window_ms());
                 }
                 self.links.set_stats(from, stats);
                 self.comparison.handle_checksums(view!(self), from);
             }
+
             // Errors are ignored: the sender detects a failed leadership transfer by seeing that
             // the leader has not changed.
             PeerMessage::TransferLeadership { term, to } if term == self.raft.term() => {
                 drop(self.transfer_leadership((to != ANY_MEMBER).then_some(to)))
             }
+
             // Ignore a message that is addressed to an earlier run or term of this member, or that
             // comes from a former leader.
             PeerMessage::TransferLeadership { .. }
@@ -596,21 +635,26 @@ impl<D: Disk> Member<D> {
         let Ok(batch) = Batch::decode(batch) else {
             return self.inbox.refuse(from, "what it forwards cannot be read");
         };
-        let (Origin { member, boot, first }, supported) =
-            (batch.origin, self.config.cluster_version);
         if to_boot != self.config.boot || !view!(self).is_known(from) {
             return;
         }
+
+        let Origin { member, boot, first } = batch.origin;
+        let supported = self.config.cluster_version;
         if member != from
             || first >= READ_NUMBERS
             || batch.txns.iter().any(|txn| guard::is_leader_only(from, txn, supported))
         {
             return self.inbox.refuse(from, "it forwards what only a leader may propose");
         }
+
+        // Queue or refuse each request. Ticket numbers must rise, which drops duplicates.
         for (number, txn) in (first..).zip(batch.txns) {
-            if !self.requests.accept_number(from, boot, number) {
+            let is_new = self.requests.accept_number(from, boot, number);
+            if !is_new {
                 continue;
             }
+
             let size = weight(&txn);
             let reason = match self.check_request(&txn, size) {
                 Ok(()) if self.lead.is_some() => {
@@ -696,9 +740,13 @@ impl<D: Disk> Member<D> {
 
     // Finished jobs.
 
+    /// Passes the result of a background job to the part that issued it. A failure raises an alarm
+    /// under the job's name.
     pub fn job_done(&mut self, JobResult { job, result }: JobResult) {
         self.space.job_finished(&job);
-        let (is_done, failure) = (result.is_ok(), result.as_ref().err().cloned());
+        let is_done = result.is_ok();
+        let failure = result.as_ref().err().cloned();
+
         let job_name = match job {
             Job::PrepareSegment { id, bytes, .. } => {
                 self.log.prepared(id, bytes, is_done);
@@ -710,6 +758,7 @@ impl<D: Disk> Member<D> {
                 }
                 "putting away an old segment of the log"
             }
+
             Job::WritePiece { number, file: snapshot::TEMPORARY, .. } => {
                 self.snapshots.written(number, is_done, &mut self.machine);
                 SNAPSHOT_JOB
@@ -734,10 +783,9 @@ impl<D: Disk> Member<D> {
                 let loaded =
                     if let Ok(JobOutput::Loaded(loaded)) = result { Some(loaded) } else { None };
                 self.fetch.loaded(number, loaded, self.machine.cluster(), &mut self.outbox);
-                self.fetch
-                    .loaded_state()
-                    .iter()
-                    .for_each(|state| self.records.fetch_missing(state));
+                if let Some(state) = self.fetch.loaded_state() {
+                    self.records.fetch_missing(state);
+                }
                 FETCH_JOB
             }
             Job::ReadSnapshot { to, index, offset, .. } => {
@@ -748,6 +796,7 @@ impl<D: Disk> Member<D> {
                 self.outbox.enqueue(to, Lane::Bulk, &message);
                 "reading a snapshot for another member"
             }
+
             Job::Remove { name } => {
                 self.scrubber.file_replaced(&name, is_done);
                 "removing an old file"
@@ -764,14 +813,14 @@ impl<D: Disk> Member<D> {
                     _ => unreachable!("a job on a record file returns records"),
                 });
                 let name = self.records.job_done(view!(self), file, job, result, &mut self.outbox);
-                self.records
-                    .take_repaired()
-                    .iter()
-                    .for_each(|text| self.scrubber.report_repair(text));
+                for notice in self.records.take_repaired() {
+                    self.scrubber.report_repair(&notice);
+                }
                 let Some(name) = name else { return };
                 name
             }
         };
+
         self.record_job_result(job_name, failure);
     }
 
@@ -790,7 +839,7 @@ impl<D: Disk> Member<D> {
     /// will then have.
     pub fn request_snapshot(&mut self) -> u64 {
         let applied = self.machine.position().index.0;
-        if self.snapshots.newest().0 < applied {
+        if self.snapshots.newest().index < applied {
             self.snapshots.request();
         }
         applied
@@ -859,14 +908,17 @@ impl<D: Disk> Member<D> {
         self.mark_synced()
     }
 
+    /// The first phase of a poll: advances time, processes the peers' messages, and completes the
+    /// requests that need no new entry.
     fn try_handle_messages(
         &mut self,
         now: Millis,
         out: &mut Effects,
         send: &mut SendFn<'_>,
     ) -> Result<PollToken, Fault> {
-        let (missed, ticks) = (self.clock.missed, self.clock.advance(now));
-        if self.clock.missed > missed {
+        let missed_before = self.clock.missed;
+        let ticks = self.clock.advance(now);
+        if self.clock.missed > missed_before {
             // Long syncs stop the timers, and the leader must learn that this disk is slow.
             self.timers.make_urgent(Timer::SendStats);
         }
@@ -874,6 +926,35 @@ impl<D: Disk> Member<D> {
         if self.reads.is_paused() {
             self.leader_tracker.record_refused_read(self.clock.elapsed);
         }
+
+        self.check_standing(ticks)?;
+
+        // A member that still listens for an existing cluster must not elect itself.
+        if !self.listens_for_cluster() {
+            for _ in 0..ticks {
+                self.raft.tick();
+            }
+            self.deliver_messages();
+            self.deliver_snapshot();
+            self.maybe_campaign()?;
+        }
+        self.run_consensus(out, send)?;
+
+        // Reads need a round of heartbeats, so the library runs once more.
+        self.start_reads();
+        self.run_consensus(out, send)?;
+        self.record_contact();
+        self.complete_reads();
+
+        self.records.resolve_replies(view!(self), &mut self.outbox);
+        self.outbox.drain_completions(out);
+        self.outbox.send(send);
+        Ok(PollToken { at: now, ticks })
+    }
+
+    /// Updates this member's standing in the cluster: forks, refusals by peers, and the recovery
+    /// from a torn log. Fails if the member must stop.
+    fn check_standing(&mut self, ticks: u64) -> Result<(), Fault> {
         if ticks > 0 {
             self.handle_forks();
             self.registration.expire_call(self.clock.elapsed, &mut self.disk);
@@ -883,29 +964,20 @@ impl<D: Disk> Member<D> {
                 .count_refusals(view!(self), self.leader_tracker.contact_at().is_some());
         }
         self.registration.check(&mut self.disk)?;
-        if let Some(torn) = &mut self.torn_log
-            && torn.recover(view!(self), ticks > 0, &mut self.disk, &mut self.outbox)?
-        {
-            self.forks.accept(torn.given_up(view!(self)));
-            self.torn_log = None;
+
+        if let Some(torn) = &mut self.torn_log {
+            let has_recovered =
+                torn.recover(view!(self), ticks > 0, &mut self.disk, &mut self.outbox)?;
+            if has_recovered {
+                self.forks.accept(torn.given_up(view!(self)));
+                self.torn_log = None;
+            }
         }
-        if !self.listens_for_cluster() {
-            (0..ticks).for_each(|_| self.raft.tick());
-            self.deliver_messages();
-            self.deliver_snapshot();
-            self.maybe_campaign()?;
-        }
-        self.run_consensus(out, send)?;
-        self.start_reads();
-        self.run_consensus(out, send)?;
-        self.record_contact();
-        self.complete_reads();
-        self.records.resolve_replies(view!(self), &mut self.outbox);
-        self.outbox.drain_completions(out);
-        self.outbox.send(send);
-        Ok(PollToken { at: now, ticks })
+        Ok(())
     }
 
+    /// The second phase of a poll: proposes, syncs and applies entries, then does the periodic
+    /// work.
     fn try_propose_and_apply(
         &mut self,
         token: PollToken,
@@ -914,14 +986,19 @@ impl<D: Disk> Member<D> {
     ) -> Result<(), Fault> {
         self.refresh_free_space();
         self.memory_trend.record(self.clock.elapsed, &self.machine.memory());
+
+        // Add this member's own operations first, so that they share a sync with the callers'.
         self.propose_due();
         self.report_old_cluster();
         self.reconcile()?;
         self.register();
+
         self.propose()?;
         self.run_consensus(out, send)?;
         self.compare_states(token.ticks > 0, send)?;
         self.complete_reads();
+
+        // Deal with timeouts, and hand over the leadership if this disk holds the cluster back.
         if token.ticks > 0 {
             self.fail_overdue();
             if let Some(leader) = self.connected_leader() {
@@ -931,35 +1008,43 @@ impl<D: Disk> Member<D> {
             self.report_snapshot_offers();
         }
         self.transfer_leadership_if_disk_slow();
+
         let has_news = self.lead.is_some()
             && self.synced.track(&self.config, &self.raft, &self.links, self.clock.elapsed);
         if has_news || token.ticks > 0 || self.timers.is_urgent(Timer::SendStats) {
             self.send_stats();
         }
+
         self.records.resolve_replies(view!(self), &mut self.outbox);
-        let more = self.housekeeping(out)?;
+        let has_more_work = self.housekeeping(out)?;
+
         out.notices.append(&mut self.scrubber.take_notices());
         out.notices.append(&mut self.notices);
         self.outbox.drain_completions(out);
         self.outbox.send(send);
+
         // This poll may have written a lot, so update the free space before admitting more
         // requests.
         self.refresh_free_space();
         self.reads.resume();
-        out.wake_at = Some(if more { token.at } else { self.wake_at() });
+        out.wake_at = Some(if has_more_work { token.at } else { self.wake_at() });
         Ok(())
     }
 
     /// Takes part in the comparison of states. Fails if this member is outvoted.
     fn compare_states(&mut self, is_due: bool, send: &mut SendFn<'_>) -> Result<(), Fault> {
-        let begins = self.lead.is_some()
+        // The leader begins the rounds. Each member that joins one sends its checksum at once.
+        let begins_round = self.lead.is_some()
             && self.timers.fire_if_due(Timer::CompareStates, self.clock.elapsed);
-        if self.comparison.join_rounds(view!(self), begins) {
+        let has_joined = self.comparison.join_rounds(view!(self), begins_round);
+        if has_joined {
             self.timers.make_urgent(Timer::SendStats);
         }
-        // If a file cannot be written, the first round after a restart has the same result.
-        let fault = match self.comparison.end_round(view!(self), is_due, self.snapshots.newest().0)
-        {
+
+        // An outvoted member records that on disk. If the file cannot be written, the first round
+        // after a restart has the same result.
+        let snapshot_index = self.snapshots.newest().index;
+        let fault = match self.comparison.end_round(view!(self), is_due, snapshot_index) {
             Some(Verdict::NeedsSnapshot) if !self.snapshots.is_writing() => {
                 self.snapshots.request();
                 return Ok(());
@@ -978,6 +1063,7 @@ impl<D: Disk> Member<D> {
                 Fault::OtherResult { reason }
             }
         };
+
         // The others need this member's checksum to report why it has left.
         self.timers.make_urgent(Timer::SendStats);
         self.send_stats();
@@ -1033,18 +1119,25 @@ impl<D: Disk> Member<D> {
         )
     }
 
+    /// Passes a checked message to the Raft library, unless it must be dropped or held back.
+    /// `entries` are its decoded entries, which are kept until they are applied.
     fn deliver(&mut self, from: MemberId, mut message: Message, entries: Vec<guard::DecodedEntry>) {
         let now = self.clock.elapsed;
         let kind = message.get_msg_type();
         if matches!(kind, MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse) {
             self.links.record_response(from, now);
         }
+
         match kind {
             MessageType::MsgAppendResponse => {
+                // The library would count an acknowledgement even from an unregistered directory.
                 let is_current_term = message.term == self.raft.term() && self.lead.is_some();
                 if !message.reject && is_current_term && !self.counts_toward_quorum(from) {
                     return self.raft.advance_probe(from, message.index);
                 }
+
+                // After a rejection, find where the logs may match. The library would search entry
+                // by entry.
                 let store = self.raft.store();
                 if message.reject
                     && message.log_term > 0
@@ -1073,6 +1166,7 @@ impl<D: Disk> Member<D> {
             }
             _ => {}
         }
+
         self.raft.step(message);
         self.decoded.keep(entries, &self.raft);
     }
@@ -1111,9 +1205,11 @@ impl<D: Disk> Member<D> {
         if !leads && !self.stopping && self.raft.is_sole_voter() && self.raft.is_persisted() {
             self.raft.campaign()?;
         }
-        let (raft, links) = (&self.raft, &self.links);
-        let is_leader_gone =
-            || !raft.leads() && raft.leader().is_none_or(|leader| !links.contains(leader));
+
+        let is_leader_gone = || {
+            !self.raft.leads()
+                && self.raft.leader().is_none_or(|leader| !self.links.contains(leader))
+        };
         if self.early_vote.is_due(self.clock.elapsed, is_leader_gone) {
             self.raft.campaign()?;
         }
@@ -1143,19 +1239,16 @@ impl<D: Disk> Member<D> {
             snapshot if snapshot.is_empty() => None,
             snapshot => Some(self.install(snapshot.get_metadata())?),
         };
-        for state in ready.take_read_states() {
-            let (index, committed) = (state.index, self.raft.committed());
-            assert!(
-                index <= committed,
-                "reads would wait for entry {index}, only {committed} is committed"
-            );
-            if let Ok(number) = state.request_ctx.as_slice().try_into() {
-                self.reads.confirm(state.index, u64::from_le_bytes(number));
-            }
-        }
+        self.confirm_reads(&mut ready);
+
+        // These writes are buffered until the flush below.
         let entries = ready.take_entries();
         self.write_entries(ready.hs(), entries);
-        let is_vote = ready.hs().is_some_and(|hard_state| self.write_hard_state(hard_state));
+        let is_vote = match ready.hs() {
+            Some(hard_state) => self.write_hard_state(hard_state),
+            None => false,
+        };
+
         // All earlier entries are synced, so a leader may send its messages in parallel with its
         // own sync. But a new term or vote must be on disk first.
         let mut messages = ready.take_messages();
@@ -1170,15 +1263,20 @@ impl<D: Disk> Member<D> {
             }
             self.outbox.send(send);
         }
+
+        // Sync, and then release the messages that had to wait for it.
         if ready.must_sync() {
             self.flush()?;
         }
         self.outbox.enqueue_raft(messages)?;
         self.acknowledge(ready.take_persisted_messages())?;
+
         if let Some(offer) = installed {
             self.finish_install(offer, out)?;
         }
         self.apply(ready.take_committed_entries(), out)?;
+
+        // This member's own sync may have completed a majority, and so committed more entries.
         let mut light = self.raft.advance_append(ready);
         if let Some(commit) = light.commit_index() {
             self.raft.mut_store().hard_state.commit = commit;
@@ -1186,17 +1284,41 @@ impl<D: Disk> Member<D> {
         }
         self.outbox.enqueue_raft(light.take_messages())?;
         self.apply(light.take_committed_entries(), out)?;
+
+        self.finish_applying();
+        self.outbox.send(send);
+        Ok(())
+    }
+
+    /// Gives each round of reads that a majority has confirmed the index that it must wait for.
+    fn confirm_reads(&mut self, ready: &mut Ready) {
+        for state in ready.take_read_states() {
+            let index = state.index;
+            let committed = self.raft.committed();
+            assert!(
+                index <= committed,
+                "reads would wait for entry {index}, only {committed} is committed"
+            );
+
+            if let Ok(number) = state.request_ctx.as_slice().try_into() {
+                self.reads.confirm(index, u64::from_le_bytes(number));
+            }
+        }
+    }
+
+    /// Reports the applied index to the Raft library, and trims the cache of applied entries.
+    fn finish_applying(&mut self) {
         let applied = self.machine.position().index.0;
-        let (committed, last) = (self.raft.committed(), self.raft.store().last_index());
+        let committed = self.raft.committed();
+        let last = self.raft.store().last_index();
         assert!(
             applied <= committed && committed <= last,
             "entries are applied to {applied}, committed to {committed} and written to {last}"
         );
+
         self.raft.advance_apply_to(applied);
         let keep = if self.raft.is_alone() { 0 } else { CACHE_BYTES };
         self.raft.mut_store().trim(applied, keep);
-        self.outbox.send(send);
-        Ok(())
     }
 
     /// Writes the entries together with the commit index that was known when they arrived.
@@ -1243,9 +1365,11 @@ impl<D: Disk> Member<D> {
     /// leader of an older term are dropped, because the next leader may have replaced those entries
     /// before they were written.
     fn acknowledge(&mut self, mut messages: Vec<Message>) -> Result<(), Fault> {
-        let (synced, term) = (self.log.last(), self.raft.store().hard_state.term);
+        let synced = self.log.last();
+        let term = self.raft.store().hard_state.term;
         let accepts = |m: &Message| m.get_msg_type() == MessageType::MsgAppendResponse && !m.reject;
         messages.retain(|m| !accepts(m) || m.term >= term);
+
         for m in messages.iter().filter(|m| accepts(m)) {
             assert!(
                 m.index <= synced,
@@ -1283,32 +1407,30 @@ impl<D: Disk> Member<D> {
             let store = self.raft.store();
             let max = MESSAGE_BYTES as usize;
             let applied = self.machine.position().index.0;
-            let (file, offset, reason) =
-                match self
-                    .log
-                    .read(&mut self.disk, wanted.low, wanted.high, max, |i| store.term_of(i))
-                {
-                    Ok(entries) if entries.is_empty() => {
-                        let reason = format!("entry {} cannot be read back", wanted.low);
-                        return Err(Fault::Damaged {
-                            file: "the log".to_owned(),
-                            offset: 0,
-                            reason,
-                        });
-                    }
-                    Ok(entries) => {
-                        self.raft.entries_fetched(entries, wanted.context);
-                        continue;
-                    }
-                    // A snapshot can replace only entries that are applied.
-                    Err(Fault::Damaged { file, offset, reason }) if wanted.low <= applied => {
-                        (file, offset, reason)
-                    }
-                    Err(Fault::Disk { file, error, .. }) if wanted.low <= applied => {
-                        (file, 0, error.to_string())
-                    }
-                    Err(fault) => return Err(fault),
-                };
+            let result = self
+                .log
+                .read(&mut self.disk, wanted.low, wanted.high, max, |index| store.term_of(index));
+
+            let (file, offset, reason) = match result {
+                Ok(entries) if entries.is_empty() => {
+                    let reason = format!("entry {} cannot be read back", wanted.low);
+                    return Err(Fault::Damaged { file: "the log".to_owned(), offset: 0, reason });
+                }
+                Ok(entries) => {
+                    self.raft.entries_fetched(entries, wanted.context);
+                    continue;
+                }
+                // A snapshot can replace only entries that are applied.
+                Err(Fault::Damaged { file, offset, reason }) if wanted.low <= applied => {
+                    (file, offset, reason)
+                }
+                Err(Fault::Disk { file, error, .. }) if wanted.low <= applied => {
+                    (file, 0, error.to_string())
+                }
+                Err(fault) => return Err(fault),
+            };
+
+            // The log is damaged. Have it repaired, and send the peer a snapshot instead.
             self.report_damage(file, offset, reason);
             self.raft.mut_store().unreadable = applied;
         }
@@ -1332,14 +1454,18 @@ impl<D: Disk> Member<D> {
             "a snapshot of entry {} would undo entry {applied}",
             meta.index
         );
+
+        // Drop everything that was derived from the old state.
         self.snapshots.abort(&mut self.machine);
         self.decoded.clear();
         self.comparison = Comparison::default();
         self.forks.set_history(meta.history.clone());
+
         let conf = metadata.get_conf_state().clone();
         self.log.reset(meta.index, meta.term, &conf);
         self.raft.mut_store().reset(meta.index, meta.term, conf);
         self.links.members_changed();
+
         self.machine = machine;
         self.records.state_replaced();
         self.applied_at = self.clock.elapsed;
@@ -1390,6 +1516,8 @@ impl<D: Disk> Member<D> {
         result.map(|()| self.checkpoint.record(&mut self.disk, &self.machine, &self.config.release))
     }
 
+    /// Applies the next committed entry. An entry without a batch only advances the state's
+    /// position.
     fn apply_entry(&mut self, entry: &Entry, out: &mut Effects) -> Result<(), Fault> {
         let at = Position { index: Index(entry.index), term: Term(entry.term) };
         let before = self.machine.position();
@@ -1397,10 +1525,13 @@ impl<D: Disk> Member<D> {
             at.index.0 == before.index.0 + 1 && at.term >= before.term,
             "entry {at:?} does not follow {before:?}, which was applied last"
         );
+
         match entry.entry_type {
             EntryType::EntryNormal if entry.data.is_empty() => self.machine.skip(at),
             EntryType::EntryNormal if self.skipped_entries.contains(entry.index, entry.term) => {
-                drop((self.requests.take_proposed(at, &mut self.outbox), self.decoded.take(at)));
+                // Discard any decoded copy of its batch.
+                self.requests.take_proposed(at, &mut self.outbox);
+                self.decoded.take(at);
                 self.machine.skip_by_operator(at);
             }
             EntryType::EntryNormal => self.apply_batch(at, entry, out)?,
@@ -1410,39 +1541,32 @@ impl<D: Disk> Member<D> {
             }
         }
         self.forks.record_applied(entry);
-        if self.lead.as_mut().is_some_and(|lead| lead.record_applied(entry.term)) {
+
+        // A new leader's state is current once the first entry of its own term is applied.
+        let is_first_of_term =
+            self.lead.as_mut().is_some_and(|lead| lead.record_applied(entry.term));
+        if is_first_of_term {
             self.start_serving();
         }
         Ok(())
     }
 
+    /// Applies the transactions of an entry, and distributes the output: changes, record files,
+    /// session events and replies.
     fn apply_batch(&mut self, at: Position, entry: &Entry, out: &mut Effects) -> Result<(), Fault> {
         let mut applied = std::mem::take(&mut self.applied);
-        let known =
-            self.requests.take_proposed(at, &mut self.outbox).or_else(|| self.decoded.take(at));
-        let batch = match known {
-            Some(batch) => batch,
-            None => Batch::decode(&entry.data).map_err(|error| {
-                Fault::Machine(tenure_machine::Fault::unreadable(at.index, error))
-            })?,
-        };
-        if batch.cluster_version > self.config.cluster_version {
-            let (index, cluster_version, known) =
-                (at.index, batch.cluster_version, self.config.cluster_version);
-            return Err(Fault::Machine(tenure_machine::Fault::UnknownVersion {
-                index,
-                cluster_version,
-                known,
-            }));
-        }
-        let (origin, count) = (batch.origin, batch.txns.len() as u64);
+        let batch = self.take_batch(at, entry)?;
+        let origin = batch.origin;
+        let count = batch.txns.len() as u64;
         #[cfg(debug_assertions)]
         let batch = self.sabotaged(batch);
-        let members = self.machine.members_version();
+
+        let members_before = self.machine.members_version();
         self.machine.apply(at, batch, &mut applied)?;
         assert_eq!(self.machine.position(), at, "the state has applied another entry");
         self.applied_at = self.clock.elapsed;
-        if self.machine.members_version() != members {
+
+        if self.machine.members_version() != members_before {
             // Reconcile the Raft configuration immediately, so that a new cluster is complete
             // within a few commits.
             self.timers.make_urgent(Timer::Reconcile);
@@ -1450,22 +1574,64 @@ impl<D: Disk> Member<D> {
         if (origin.member, origin.boot) == (self.config.member, self.config.boot) {
             self.requests.record_applied(origin.first, count);
         }
-        // A member that catches up applies in one poll what took the leader minutes.
+
+        // A member that catches up applies in one poll what took the leader minutes. Beyond a limit
+        // it drops the changes, and watchers catch up from the state.
         if self.work_in_poll < self.config.poll_work_max {
             out.changes.append(&mut applied.changes);
         } else {
-            out.restored |= !std::mem::take(&mut applied.changes).is_empty();
+            let dropped = std::mem::take(&mut applied.changes);
+            out.restored |= !dropped.is_empty();
         }
         self.records.applied(&mut applied);
         self.work_in_poll += applied.work;
         self.snapshots.record_work(applied.work);
-        let (leads, now) = (self.is_leader(), self.clock.elapsed);
-        let events = applied.sessions.drain(..).filter(|_| leads);
-        for (ticket, session, reply) in
-            events.flat_map(|event| self.deadlines.handle_event(now, &event))
-        {
-            self.outbox.complete_renewal(ticket, session, reply);
+
+        self.update_deadlines(&mut applied);
+        self.complete_callers(&mut applied);
+        self.applied = applied;
+        Ok(())
+    }
+
+    /// Returns the batch of an entry, decoding it only if no copy was kept when it was proposed or
+    /// received. Fails if the batch needs a newer release.
+    fn take_batch(&mut self, at: Position, entry: &Entry) -> Result<Batch, Fault> {
+        let cached =
+            self.requests.take_proposed(at, &mut self.outbox).or_else(|| self.decoded.take(at));
+        let batch = match cached {
+            Some(batch) => batch,
+            None => Batch::decode(&entry.data).map_err(|error| {
+                Fault::Machine(tenure_machine::Fault::unreadable(at.index, error))
+            })?,
+        };
+
+        if batch.cluster_version > self.config.cluster_version {
+            return Err(Fault::Machine(tenure_machine::Fault::UnknownVersion {
+                index: at.index,
+                cluster_version: batch.cluster_version,
+                known: self.config.cluster_version,
+            }));
         }
+        Ok(batch)
+    }
+
+    /// Consumes the session events of an entry, and completes the renewals that waited for them.
+    /// Only the leader keeps deadlines.
+    fn update_deadlines(&mut self, applied: &mut ApplyOutput) {
+        if !self.is_leader() {
+            applied.sessions.clear();
+            return;
+        }
+        for event in applied.sessions.drain(..) {
+            for (ticket, session, reply) in self.deadlines.handle_event(self.clock.elapsed, &event)
+            {
+                self.outbox.complete_renewal(ticket, session, reply);
+            }
+        }
+    }
+
+    /// Passes the replies of an entry to the callers that still wait at this member.
+    fn complete_callers(&mut self, applied: &mut ApplyOutput) {
         for (ticket, reply) in applied.replies.drain(..) {
             // Skip replies for callers on other members, or from before this member restarted.
             if !self.outbox.is_own(ticket) {
@@ -1476,8 +1642,6 @@ impl<D: Disk> Member<D> {
                 self.outbox.complete(ticket.number, Completion::Done(reply));
             }
         }
-        self.applied = applied;
-        Ok(())
     }
 
     /// Corrupts a batch on purpose, if the simulator has injected such a bug into this member.
@@ -1499,7 +1663,7 @@ impl<D: Disk> Member<D> {
         if self.lead.is_some() {
             self.flush()?;
         }
-        self.raft.mut_store().conf = (entry.index, conf);
+        self.raft.mut_store().conf = Configuration { index: entry.index, state: conf };
         self.links.members_changed();
         self.timers.make_urgent(Timer::Reconcile);
         self.stop_if_removed();
@@ -1578,7 +1742,8 @@ impl<D: Disk> Member<D> {
     /// Whether this member had contact within the last election timeout: with a majority if it is
     /// the leader, otherwise with the leader.
     fn has_quorum_contact(&self) -> bool {
-        let (now, timeout) = (self.clock.elapsed, self.config.election_ms());
+        let now = self.clock.elapsed;
+        let timeout = self.config.election_ms();
         match self.lead {
             Some(_) => self.quorum_contact_at().is_some_and(|at| now < at + timeout),
             None => self.raft.leader().is_some() && self.leader_tracker.has_contact(now, timeout),
@@ -1605,14 +1770,18 @@ impl<D: Disk> Member<D> {
         if self.raft.is_alone() && !self.requests.has_forwarded() {
             return;
         }
-        let (now, timeout) = (self.clock.elapsed, self.config.election_ms());
+
+        let now = self.clock.elapsed;
+        let timeout = self.config.election_ms();
         let has_quorum_contact = self.has_quorum_contact();
         let late = |arrived: u64, is_with_leader: bool| {
             let timeouts =
                 if has_quorum_contact && is_with_leader { SLOW_LEADER_TIMEOUTS } else { 1 };
             now >= arrived + timeouts * timeout
         };
-        let (leads, is_transferring) = (self.lead.is_some(), self.is_transferring_leadership());
+
+        let leads = self.lead.is_some();
+        let is_transferring = self.is_transferring_leadership();
         let followed = (self.raft.leader(), self.raft.term());
         self.requests.fail_overdue(late, leads, is_transferring, followed, &mut self.outbox);
         self.reads.refuse_overdue(|since| late(since, true), &mut self.outbox);
@@ -1623,10 +1792,13 @@ impl<D: Disk> Member<D> {
     /// Does a bounded amount of maintenance work. Returns whether more is due immediately.
     fn housekeeping(&mut self, out: &mut Effects) -> Result<bool, Fault> {
         let now = self.clock.elapsed;
-        let compacting = self.machine.maintain(MAINTAIN_BUDGET);
+        let is_compacting = self.machine.maintain(MAINTAIN_BUDGET);
+
+        // Maintain the files. After a job has failed, new writes pause for a while.
         let jobs_before = out.jobs.len();
         let may_write = self.timers.is_due(Timer::RetryJobs, now);
-        let (space, fetched) = (self.space_level(), self.fetch.loaded_state());
+        let space = self.space_level();
+        let fetched = self.fetch.loaded_state();
         let is_cleaning = self.records.maintain(
             view!(self),
             may_write,
@@ -1643,16 +1815,24 @@ impl<D: Disk> Member<D> {
             self.start_snapshot();
         }
         self.scrub(&mut out.jobs);
-        if let Err(reason) =
-            self.snapshots.write(&mut self.machine, self.records.unsynced_from(), &mut out.jobs)
-        {
+
+        // Advance the snapshots that are being written, fetched or sent.
+        let result =
+            self.snapshots.write(&mut self.machine, self.records.unsynced_from(), &mut out.jobs);
+        if let Err(reason) = result {
             self.record_job_result(SNAPSHOT_JOB, Some(reason));
         }
         self.remove_old(out);
         let space = (self.space.free(), self.config.disk_reserve_bytes);
         self.fetch.advance(now, space, &mut self.outbox, &mut out.jobs);
         self.sender.send(now, &mut out.jobs);
-        out.jobs.iter().skip(jobs_before).for_each(|job| self.space.job_started(job));
+
+        // Count all the new jobs against the free space.
+        for job in out.jobs.iter().skip(jobs_before) {
+            self.space.job_started(job);
+        }
+
+        // While the log is idle, measure the disk, and record that the last write was synced.
         if now >= self.wrote_at + QUIET_MS {
             if self.disk.wants_sample() && !self.disk_full() {
                 self.log.append_sync_marker();
@@ -1660,12 +1840,13 @@ impl<D: Disk> Member<D> {
             }
             self.mark_synced()?;
         }
+
         let deadlines_are_due =
             self.is_leader() && self.deadlines.next().is_some_and(|at| at <= now);
         // Without leadership, or during a leadership transfer, polling again would not drain the
         // queue.
         let can_propose = self.lead.is_some() && !self.raft.is_transferring_leadership();
-        Ok(compacting
+        Ok(is_compacting
             || is_cleaning
             || (can_propose && self.requests.queued() > 0)
             || deadlines_are_due)
@@ -1689,11 +1870,13 @@ impl<D: Disk> Member<D> {
         if self.raft.store().wants_snapshot.take() {
             self.snapshots.request();
         }
-        let (configured, free) = (self.config.snapshot_log_bytes, self.space.free());
+
+        let configured = self.config.snapshot_log_bytes;
+        let free = self.space.free();
         let (interval, more_bytes) =
             self.snapshots.interval(configured, self.machine.memory().used, free);
-        let is_due = self.log.segments()
-            > SEGMENTS_MAX + (more_bytes / self.config.segment_bytes) as usize
+        let segments_max = SEGMENTS_MAX + (more_bytes / self.config.segment_bytes) as usize;
+        let is_due = self.log.segments() > segments_max
             || self.snapshots.is_replay_slow(configured, self.machine.has_store());
         self.snapshots.start_if_due(
             &mut self.machine,
@@ -1717,11 +1900,13 @@ impl<D: Disk> Member<D> {
 
     /// Drops the entries up to `index`, which a snapshot covers.
     fn compact_log(&mut self, index: u64, out: &mut Effects) {
-        let (store, applied) = (self.raft.mut_store(), self.machine.position().index.0);
+        let store = self.raft.mut_store();
+        let applied = self.machine.position().index.0;
         assert!(
             index <= applied,
             "the log would be cut at {index}, entries are applied to {applied}"
         );
+
         if let Some(term) = store.term_of(index).filter(|_| index >= store.first_index()) {
             store.compact(index);
             self.log.compact(index, term);
@@ -1774,10 +1959,12 @@ impl<D: Disk> Member<D> {
     }
 
     fn space_level(&self) -> SpaceLevel {
-        match self.disk_full() {
-            true => SpaceLevel::Full,
-            false if self.space.free() < records::reserve(view!(self)) => SpaceLevel::NoRecords,
-            false => SpaceLevel::Enough,
+        if self.disk_full() {
+            SpaceLevel::Full
+        } else if self.space.free() < records::reserve(view!(self)) {
+            SpaceLevel::NoRecords
+        } else {
+            SpaceLevel::Enough
         }
     }
 

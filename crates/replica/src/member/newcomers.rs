@@ -41,7 +41,10 @@ impl Newcomers {
         self.replaceable = names;
     }
 
+    /// Decides what the leader does next for a newcomer that has caught up: remove one absent
+    /// voter, wait for the voters to respond, or promote it.
     pub(super) fn next_step(&mut self, view: ClusterView<'_>, newcomer: MemberId) -> PromotionStep {
+        // Start over for another newcomer, or in a new term.
         let term = view.raft().term();
         self.pending.take_if(|pending| pending.newcomer != newcomer || pending.term != term);
         let pending = self.pending.get_or_insert(Promotion {
@@ -64,6 +67,7 @@ impl Newcomers {
         let silent: Vec<MemberId> =
             view.machine().members().filter(is_silent).map(|record| record.id).collect();
 
+        // A silent voter is absent if it is disconnected, or its time to respond is up.
         let is_overdue = view.now() >= pending.since + RESPONSE_MS;
         pending.replaces = silent.iter().copied().find(|id| is_overdue || !view.is_connected(*id));
         match pending.replaces {

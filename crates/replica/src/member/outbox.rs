@@ -36,7 +36,8 @@ impl Outbox {
     }
 
     pub(super) fn ticket(&self, number: u64) -> Ticket {
-        Ticket { member: self.own.0, boot: self.own.1, number }
+        let (member, boot) = self.own;
+        Ticket { member, boot, number }
     }
 
     pub(super) fn is_own(&self, ticket: Ticket) -> bool {

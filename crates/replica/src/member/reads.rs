@@ -131,10 +131,18 @@ impl Reads {
 
     // Queueing new reads and renewals.
 
-    /// Queues a read, and returns `false` if the queue is full. The limit is doubled for followers'
-    /// requests, because a follower takes a refusal to mean that this leader has lost its majority.
-    pub(super) fn read(&mut self, now: u64, ticket: Ticket, is_own: bool) -> bool {
-        let max = if is_own { self.max } else { 2 * self.max };
+    /// Queues a read, and returns `false` if the queue is full.
+    pub(super) fn read(&mut self, now: u64, ticket: Ticket) -> bool {
+        self.queue_read(now, ticket, self.max)
+    }
+
+    /// Like `read`, but with twice the limit, because a follower takes a refusal to mean that this
+    /// leader has lost its majority.
+    pub(super) fn read_for_follower(&mut self, now: u64, ticket: Ticket) -> bool {
+        self.queue_read(now, ticket, 2 * self.max)
+    }
+
+    fn queue_read(&mut self, now: u64, ticket: Ticket, max: usize) -> bool {
         let has_capacity = self.pending.reads.len() < max;
         if has_capacity {
             self.pending.record_arrival(now);
@@ -208,6 +216,8 @@ impl Reads {
             pending.reads.iter().all(|ticket| outbox.is_own(*ticket)),
             "other members ask the leader themselves"
         );
+
+        // All reads share one request for the leader's commit index.
         if !pending.reads.is_empty() {
             let number = self.next_number();
             outbox.enqueue(to, Lane::Messages, &PeerMessage::GetReadIndex { to_boot, number });
@@ -219,17 +229,16 @@ impl Reads {
             };
             self.rounds.insert(number, round);
         }
-        for renewals in pending.renewals.chunks(RENEWALS_MAX) {
-            let renewals = renewals.iter().map(|&(session, token, ticket)| {
+
+        // Renewals are remembered until the leader replies, so that they can be retried.
+        for chunk in pending.renewals.chunks(RENEWALS_MAX) {
+            let mut renewals = Vec::with_capacity(chunk.len());
+            for &(session, token, ticket) in chunk {
                 self.sent_renewals
                     .insert(ticket.number, SentRenewal { session, token, at: pending.since });
-                (ticket.number, session, token)
-            });
-            outbox.enqueue(
-                to,
-                Lane::Messages,
-                &PeerMessage::Renew { to_boot, renewals: renewals.collect() },
-            );
+                renewals.push((ticket.number, session, token));
+            }
+            outbox.enqueue(to, Lane::Messages, &PeerMessage::Renew { to_boot, renewals });
         }
     }
 
@@ -281,26 +290,32 @@ impl Reads {
     /// After a leader change, retries every pending read and renewal, including any that this
     /// member accepted as leader.
     pub(super) fn retry_all(&mut self, leads: bool, outbox: &mut Outbox) {
-        let mut again = std::mem::take(&mut self.pending);
-        let rounds = std::mem::take(&mut self.rounds).into_values();
-        let confirmed = std::mem::take(&mut self.confirmed).into_iter().map(|(_, round)| round);
-        rounds.chain(confirmed).for_each(|round| again.merge(round));
+        // Gather the calls from every stage into one new round.
+        let mut retry = std::mem::take(&mut self.pending);
+        for round in std::mem::take(&mut self.rounds).into_values() {
+            retry.merge(round);
+        }
+        for (_, round) in std::mem::take(&mut self.confirmed) {
+            retry.merge(round);
+        }
         for (number, SentRenewal { session, token, at }) in std::mem::take(&mut self.sent_renewals)
         {
-            again.record_arrival(at);
-            again.renewals.push((session, token, outbox.ticket(number)));
+            retry.record_arrival(at);
+            retry.renewals.push((session, token, outbox.ticket(number)));
         }
+
         if !leads {
             // Refuse calls that other members forwarded; those members retry with the new leader
             // themselves.
             let (own_reads, reads) =
-                again.reads.into_iter().partition(|ticket| outbox.is_own(*ticket));
-            let (own, renewals) =
-                again.renewals.into_iter().partition(|(.., ticket)| outbox.is_own(*ticket));
+                retry.reads.into_iter().partition(|ticket| outbox.is_own(*ticket));
+            let (own_renewals, renewals) =
+                retry.renewals.into_iter().partition(|(.., ticket)| outbox.is_own(*ticket));
             ReadRound { reads, renewals, ..ReadRound::default() }.refuse(outbox);
-            (again.reads, again.renewals) = (own_reads, own);
+            retry.reads = own_reads;
+            retry.renewals = own_renewals;
         }
-        self.pending = again;
+        self.pending = retry;
     }
 
     /// Refuses reads and renewals that have waited too long.

@@ -313,8 +313,10 @@ impl RecordFiles {
 
     /// Whether this member has no space for a file that a majority has without it.
     fn may_skip(&self, view: ClusterView<'_>, file: u64) -> bool {
-        let has_file =
-            |stats: &PeerStats| stats.record_files.0 < file && file <= stats.record_files.1;
+        let has_file = |stats: &PeerStats| {
+            let (after, until) = stats.record_files;
+            after < file && file <= until
+        };
         self.space < SpaceLevel::Enough
             && !self.stored.contains_key(&file)
             && is_majority_of_others(view, has_file)
@@ -447,7 +449,8 @@ impl RecordFiles {
                 self.dirty.insert(file);
             }
         }
-        if output.is_some_and(|it| index.count_missing(&it.records, None) > 0) {
+
+        if output.is_some_and(|output| index.count_missing(&output.records, None) > 0) {
             self.add_repair(file, index);
         }
         self.changed.insert(file);
@@ -479,7 +482,8 @@ impl RecordFiles {
     /// Holds back the replies that refer to archived records.
     pub(super) fn resolve_replies(&mut self, view: ClusterView<'_>, outbox: &mut Outbox) {
         for (number, reply) in outbox.take_replies_if(|reply| !reply.record_refs().is_empty()) {
-            let wanted = reply.record_refs().iter().map(|it| (it.file, Some(it.name))).collect();
+            let wanted =
+                reply.record_refs().iter().map(|record| (record.file, Some(record.name))).collect();
             self.start_read(view, number, Some(reply), wanted, outbox);
         }
     }
@@ -539,12 +543,15 @@ impl RecordFiles {
         let &(file, only) = read.wanted.last().expect("the job was for it");
         let is_readable = result.is_some();
         read.partial = result.unwrap_or_default();
-        let lacking =
-            view.machine().record_file(file).filter(|it| it.count_missing(&read.partial, only) > 0);
-        if let Some(index) = lacking {
+
+        if let Some(index) = view.machine().record_file(file)
+            && index.count_missing(&read.partial, only) > 0
+        {
             // The file may be a copy from another cluster.
             read.partial.retain(|record| index.live_part(record).is_some());
             self.add_repair(file, index);
+
+            // If a peer may have the missing records, wait briefly for the repair.
             if self.source_of(view, file).is_some() {
                 self.hurry(file);
                 read.deadline.get_or_insert(view.now() + REPAIR_WAIT_MS);
@@ -556,12 +563,15 @@ impl RecordFiles {
                 return self.continue_read(view, ticket, read, outbox);
             }
             if !self.have_all_voters_responded(view, file) {
+                // An absent voter may have them, so the read ends incomplete and can be retried.
                 return self.finish_read(view, ticket, read, outbox);
             }
         }
         if !is_readable {
             return self.finish_read(view, ticket, read, outbox);
         }
+
+        // This file has yielded all that it can. Continue with the next one.
         read.wanted.pop();
         read.found.append(&mut read.partial);
         self.continue_read(view, ticket, read, outbox);
@@ -610,43 +620,58 @@ impl RecordFiles {
         voters.all(|voter| voter == view.own() || self.repairs[&file].merged.contains(&voter))
     }
 
+    /// Advances the repairs: looks for a copy of each incomplete file, a few files at a time.
     fn fetch_files(&mut self, view: ClusterView<'_>, outbox: &mut Outbox) {
         let now = view.now();
-        let is_late = |_: &u64, fetch: &mut Fetch| matches!(fetch, Fetch::Requested { at } if now >= *at + FETCH_MS);
+
+        // Requeue the files whose peer has not responded in time.
+        let is_late = |_: &u64, fetch: &mut Fetch| match fetch {
+            Fetch::Requested { at } => now >= *at + FETCH_MS,
+            Fetch::Merging => false,
+        };
         for (file, _) in self.fetches.extract_if(.., is_late) {
             self.repairs.entry(file).and_modify(|repair| repair.failures += 1);
             self.queue.push_back(file);
         }
+
+        // Begin another pass over all repairs. After a while, the same peers are asked again.
         if self.queue.is_empty() && now >= self.retry_at {
             self.retry_at = now + RETRY_MS;
             self.queue.extend(self.repairs.keys());
-            self.repairs
-                .values_mut()
-                .filter(|it| now >= it.merged_at + ASK_AGAIN_MS)
-                .for_each(|it| it.merged.clear());
+            for repair in self.repairs.values_mut() {
+                if now >= repair.merged_at + ASK_AGAIN_MS {
+                    repair.merged.clear();
+                }
+            }
         }
+
         while self.fetches.len() < FETCHES_MAX
             && let Some(file) = self.queue.pop_front()
         {
-            if self.fetches.contains_key(&file) {
-                continue;
+            if !self.fetches.contains_key(&file) {
+                self.start_fetch(view, file, outbox);
             }
-            let own = view.own();
-            if self.unverified.contains(&file) {
-                self.merge_file(view, own, file, &[]);
-            } else if let Some(peer) = self.source_of(view, file) {
-                if self.may_store(view, file)
-                    || self.blocked.values().any(|read| read.waits_for(file))
-                {
-                    self.fetches.insert(file, Fetch::Requested { at: now });
-                    outbox.enqueue(peer, Lane::Messages, &PeerMessage::GetRecordFile { file });
-                }
-            } else if self.space > SpaceLevel::Full
-                && self.repairs.get(&file).is_some_and(|it| !it.merged.contains(&own))
+        }
+    }
+
+    /// Tries the next source of a file: the copy on this disk, or that of a peer.
+    fn start_fetch(&mut self, view: ClusterView<'_>, file: u64, outbox: &mut Outbox) {
+        let own = view.own();
+        if self.unverified.contains(&file) {
+            // A merge with no bytes only checks the local copy.
+            self.merge_file(view, own, file, &[]);
+        } else if let Some(peer) = self.source_of(view, file) {
+            // A copy that cannot be stored is worth fetching only for a waiting caller.
+            if self.may_store(view, file) || self.blocked.values().any(|read| read.waits_for(file))
             {
-                // A read error may have passed, or an operator may have put a copy back.
-                self.merge_file(view, own, file, &[]);
+                self.fetches.insert(file, Fetch::Requested { at: view.now() });
+                outbox.enqueue(peer, Lane::Messages, &PeerMessage::GetRecordFile { file });
             }
+        } else if self.space > SpaceLevel::Full
+            && self.repairs.get(&file).is_some_and(|repair| !repair.merged.contains(&own))
+        {
+            // A read error may have passed, or an operator may have put a copy back.
+            self.merge_file(view, own, file, &[]);
         }
     }
 
@@ -686,6 +711,8 @@ impl RecordFiles {
         }
     }
 
+    /// Handles a file that was merged with the copy of `from`. The repair ends if the file is
+    /// complete, and otherwise moves on to the next source.
     fn merge_done(
         &mut self,
         view: ClusterView<'_>,
@@ -699,20 +726,19 @@ impl RecordFiles {
             self.set_stored(file, merged.len);
             self.dirty.insert(file);
         }
+
         if let Some(repair) = self.repairs.get_mut(&file) {
             repair.merged.insert(from);
             repair.merged_at = view.now();
-            if view
-                .machine()
-                .record_file(file)
-                .unwrap_or(&repair.index)
-                .count_missing(&merged.records, None)
-                == 0
-            {
-                let is_skipped = self.repairs.remove(&file).is_some_and(|repair| repair.is_skipped);
+
+            let index = view.machine().record_file(file).unwrap_or(&repair.index);
+            if index.count_missing(&merged.records, None) == 0 {
+                let is_skipped = repair.is_skipped;
+                self.repairs.remove(&file);
                 // Later files are not damaged: they belong to a snapshot that is being fetched.
                 if from != view.own() && !is_skipped && file <= view.machine().revision().0 {
-                    let (file, peer) = (crate::record_file::name(file), view.name_of(from));
+                    let file = crate::record_file::name(file);
+                    let peer = view.name_of(from);
                     self.repaired.push(format!(
                         "{file} was damaged or missing, and is repaired from member {peer}"
                     ));
@@ -721,11 +747,14 @@ impl RecordFiles {
                 self.hurry(file);
             }
         }
-        for (ticket, read) in
-            self.blocked.extract_if(.., |_, read| read.waits_for(file)).collect::<Vec<_>>()
-        {
+
+        for (ticket, read) in self.take_reads_waiting_for(file) {
             self.continue_read(view, ticket, read, outbox);
         }
+    }
+
+    fn take_reads_waiting_for(&mut self, file: u64) -> Vec<(u64, PendingRead)> {
+        self.blocked.extract_if(.., |_, read| read.waits_for(file)).collect()
     }
 
     /// Keeps a file from before a rejoin if it has all records of the fetched state.
@@ -745,20 +774,17 @@ impl RecordFiles {
         records: &[FinishedRecord],
         outbox: &mut Outbox,
     ) {
-        for (ticket, mut read) in
-            self.blocked.extract_if(.., |_, read| read.waits_for(file)).collect::<Vec<_>>()
-        {
+        for (ticket, mut read) in self.take_reads_waiting_for(file) {
             let only = read.wanted.last().and_then(|(_, only)| *only);
             let found: Vec<_> = records
                 .iter()
-                .filter(|it| only.is_none_or(|name| name == it.name))
+                .filter(|record| only.is_none_or(|name| name == record.name))
                 .cloned()
                 .collect();
-            if view
-                .machine()
-                .record_file(file)
-                .is_some_and(|index| index.count_missing(&found, only) > 0)
-            {
+
+            let index = view.machine().record_file(file);
+            if index.is_some_and(|index| index.count_missing(&found, only) > 0) {
+                // This copy lacks records too, so the caller waits for the next one.
                 self.repairs.entry(file).and_modify(|repair| repair.failures += 1);
                 self.hurry(file);
                 self.blocked.insert(ticket, read);
@@ -785,16 +811,23 @@ impl RecordFiles {
         jobs: &mut Vec<Job>,
         outbox: &mut Outbox,
     ) -> bool {
+        // End the reads that have waited too long for a repair.
         let now = view.now();
         let is_late = |_: &u64, read: &mut PendingRead| read.deadline <= Some(now);
         for (ticket, read) in self.blocked.extract_if(.., is_late).collect::<Vec<_>>() {
             self.finish_read(view, ticket, read, outbox);
         }
-        (self.space, self.is_installing) = (space, fetched.is_some());
+
+        self.space = space;
+        self.is_installing = fetched.is_some();
         self.fetch_files(view, outbox);
-        if !self.leave_to_others(view) && may_write {
+
+        // A member that is short of space may leave new files to a majority of the others.
+        let is_held_back = self.leave_to_others(view);
+        if !is_held_back && may_write {
             self.write(!has_bug!(view.config(), SkipRecordSync));
         }
+
         // A fetched snapshot is committed, and its files may need the space of the dead ones.
         let newer = fetched.filter(|state| state.revision() > view.machine().revision());
         let has_more = may_write && self.clean_up(newer.unwrap_or(view.machine()), CLEANUPS_MAX);
@@ -818,6 +851,8 @@ impl RecordFiles {
         name
     }
 
+    /// Handles the output of a job, which is `None` if the job has failed. Returns the job's name
+    /// for alarms, unless its result should neither raise nor clear one.
     fn handle_output(
         &mut self,
         view: ClusterView<'_>,
@@ -828,23 +863,19 @@ impl RecordFiles {
     ) -> Option<&'static str> {
         match job {
             RecordJob::Read { ticket, .. } => {
-                self.read_done(view, ticket, output.map(|it| it.records), outbox);
+                self.read_done(view, ticket, output.map(|output| output.records), outbox);
                 return None;
             }
             RecordJob::Send { to } => {
                 self.sends -= 1;
                 match output {
-                    Some(it) => outbox.enqueue(
-                        to,
-                        Lane::Bulk,
-                        &PeerMessage::RecordFile { file, bytes: &it.bytes },
-                    ),
+                    Some(output) => {
+                        let message = PeerMessage::RecordFile { file, bytes: &output.bytes };
+                        outbox.enqueue(to, Lane::Bulk, &message);
+                    }
                     None => {
-                        outbox.enqueue(
-                            to,
-                            Lane::Messages,
-                            &PeerMessage::RecordFileUnreadable { file },
-                        );
+                        let message = PeerMessage::RecordFileUnreadable { file };
+                        outbox.enqueue(to, Lane::Messages, &message);
                         self.add_repair(file, view.machine().record_file(file)?);
                     }
                 }
@@ -852,13 +883,16 @@ impl RecordFiles {
             }
             RecordJob::Merge { from, stores: false, .. } => {
                 self.fetches.remove(&file);
-                let records = output.map(|it| it.records).unwrap_or_default();
-                match from == view.own() {
-                    true => self.verification_done(file, &records),
-                    false => self.serve_copy(view, file, &records, outbox),
+                let records = output.map(|output| output.records).unwrap_or_default();
+                if from == view.own() {
+                    self.verification_done(file, &records);
+                } else {
+                    self.serve_copy(view, file, &records, outbox);
                 }
                 return None;
             }
+
+            // The remaining jobs change the disk.
             RecordJob::Merge { from, .. } => {
                 self.fetches.remove(&file);
                 match output {
@@ -872,7 +906,7 @@ impl RecordFiles {
                     }
                 }
             }
-            RecordJob::Write { .. } => self.write_done(file, output.map(|it| it.len)),
+            RecordJob::Write { .. } => self.write_done(file, output.map(|output| output.len)),
             RecordJob::Compact { index } => self.compaction_done(file, &index, output),
             RecordJob::Remove => self.removal_done(file, output.is_some()),
         }
@@ -890,22 +924,30 @@ impl RecordFiles {
         space: SpaceLevel,
     ) -> Result<(), AdmissionError> {
         let voters = &view.raft().conf().voters;
-        let levels =
-            voters.iter().copied().map(MemberId).filter(|id| view.is_connected(*id)).map(|id| {
-                match view.links().stats(id) {
-                    _ if id == view.own() => space,
-                    stats => stats.map_or(SpaceLevel::Enough, PeerStats::space),
-                }
-            });
-        let (up, with_space) =
-            levels.fold((0, 0), |(up, n), it| (up + 1, n + usize::from(it == SpaceLevel::Enough)));
-        let refusal = if with_space < up && with_space <= voters.len() / 2 && reserve(view) > 0 {
+        let mut connected = 0;
+        let mut with_space = 0;
+        for id in voters.iter().copied().map(MemberId).filter(|id| view.is_connected(*id)) {
+            let level = if id == view.own() {
+                space
+            } else {
+                view.links().stats(id).map_or(SpaceLevel::Enough, PeerStats::space)
+            };
+            connected += 1;
+            if level == SpaceLevel::Enough {
+                with_space += 1;
+            }
+        }
+
+        // Absent voters alone are no reason to report a full disk.
+        let lacks_space = with_space < connected && with_space <= voters.len() / 2;
+        let refusal = if lacks_space && reserve(view) > 0 {
             AdmissionError::DiskFullForRecords
         } else if self.has_backlog() {
             AdmissionError::Overloaded
         } else {
             return Ok(());
         };
+
         if view.machine().adds_record(txn) { Err(refusal) } else { Ok(()) }
     }
 

@@ -30,6 +30,7 @@ impl<D: Disk> Member<D> {
         let changes = match self.plan_rejoin(request) {
             Ok(changes) => changes,
             Err(response) => {
+                // Instead of making the process wait here, send it to the leader if there is one.
                 let leader = self.connected_leader().filter(|_| self.has_quorum_contact());
                 return match (response, leader.and_then(|(id, _)| self.machine.member(id))) {
                     (RejoinResponse::Wait(_), Some(leader)) => {
@@ -39,10 +40,14 @@ impl<D: Disk> Member<D> {
                 };
             }
         };
+
         if let Err(fault) = self.propose_member_changes(changes) {
             return RejoinResponse::Wait(fault.to_string());
         }
-        self.lead.iter_mut().for_each(|lead| lead.record_rejoin(self.clock.elapsed));
+        if let Some(lead) = &mut self.lead {
+            lead.record_rejoin(self.clock.elapsed);
+        }
+
         let cause = if request.loss == DataLoss::Removed {
             "is back after its removal"
         } else {
@@ -60,20 +65,22 @@ impl<D: Disk> Member<D> {
         if self.faulty || cluster == 0 || !is_ours {
             return Err(RejoinResponse::Unknown);
         }
+
+        // If the table has the new id already, this repeats a request that was decided.
         if let Some(record) = self.machine.member(request.id) {
             if record.removed_by == Some(Remover::Operator) {
                 return Err(RejoinResponse::Removed(removed(&record.name)));
             }
             let is_granted =
                 record.is_live() && *record.name == *request.name && !record.has_registered();
-            let refused =
-                || RejoinResponse::Refused("the cluster has withdrawn its consent".to_owned());
             return Err(if is_granted {
                 RejoinResponse::Granted(self.join_of(record))
             } else {
-                refused()
+                RejoinResponse::Refused("the cluster has withdrawn its consent".to_owned())
             });
         }
+
+        // Find the member to replace, which must really be gone.
         let old = match self.find_rejoining(request) {
             Err(RejoinResponse::Removed(_)) if request.loss == DataLoss::Removed => {
                 return self.plan_return(request);
@@ -87,6 +94,7 @@ impl<D: Disk> Member<D> {
         if is_connected && !has_bug!(self.config, ReplaceConnected) {
             return Err(RejoinResponse::Connected);
         }
+
         if let Some(reason) = self.obstacle(request, &old) {
             self.links.record_refused_rejoin(old.id, reason.clone());
             // A follower may be behind. But one of two voters never has a leader.
@@ -94,26 +102,50 @@ impl<D: Disk> Member<D> {
                 || (self.raft.leader().is_none() && self.raft.conf().voters.len() <= 2);
             return if decides { Err(RejoinResponse::Refused(reason)) } else { wait(&reason) };
         }
+
         self.check_ready_for_rejoin()?;
-        let (id, name, peer) = (request.id, old.name.clone(), request.peer.as_str().into());
-        let add = |role, replaces| Op::MemberAdd { id, name, peer, role, replaces, join: [0; 32] };
-        match view!(self).is_voter(old.id) {
-            true if predecessor.is_some() => wait("its last replacement is not complete"),
-            true => Ok(vec![add(MemberRole::Voter, Some(old.id))]),
-            false if predecessor != old.replaces => {
-                Err(RejoinResponse::Refused(removed(&old.name)))
+        self.plan_replacement(request, &old, predecessor)
+    }
+
+    /// The changes that put the new id in the place of `old`. `predecessor` is the member that
+    /// `old` was itself still replacing.
+    fn plan_replacement(
+        &self,
+        request: &RejoinRequest,
+        old: &MemberRecord,
+        predecessor: Option<MemberId>,
+    ) -> Result<Vec<Op>, RejoinResponse> {
+        let add = |role, replaces| Op::MemberAdd {
+            id: request.id,
+            name: old.name.clone(),
+            peer: request.peer.as_str().into(),
+            role,
+            replaces,
+            join: [0; 32],
+        };
+
+        // A voter stays until the new id has caught up and takes its vote.
+        if view!(self).is_voter(old.id) {
+            if predecessor.is_some() {
+                return wait("its last replacement is not complete");
             }
-            false => Ok(vec![
-                Op::MemberRemove { id: old.id, by: Remover::Leader, remaining: Vec::new() },
-                add(old.role, predecessor),
-            ]),
+            return Ok(vec![add(MemberRole::Voter, Some(old.id))]);
         }
+
+        // A learner is swapped at once, unless the member that it was to replace has been removed.
+        if predecessor != old.replaces {
+            return Err(RejoinResponse::Refused(removed(&old.name)));
+        }
+        Ok(vec![
+            Op::MemberRemove { id: old.id, by: Remover::Leader, remaining: Vec::new() },
+            add(old.role, predecessor),
+        ])
     }
 
     /// Adds a removed member again. It is one more voter once it has caught up.
     fn plan_return(&self, request: &RejoinRequest) -> Result<Vec<Op>, RejoinResponse> {
         if let Some(other) =
-            self.machine.members().find(|it| it.is_live() && *it.peer == *request.peer)
+            self.machine.members().find(|other| other.is_live() && *other.peer == *request.peer)
         {
             return Err(RejoinResponse::Refused(format!(
                 "{} is the peer address of member `{}`",
@@ -127,12 +159,11 @@ impl<D: Disk> Member<D> {
             )));
         }
         self.check_ready_for_rejoin()?;
-        let (id, name, peer) =
-            (request.id, request.name.as_str().into(), request.peer.as_str().into());
+
         Ok(vec![Op::MemberAdd {
-            id,
-            name,
-            peer,
+            id: request.id,
+            name: request.name.as_str().into(),
+            peer: request.peer.as_str().into(),
             role: MemberRole::Voter,
             replaces: None,
             join: [0; 32],
@@ -143,7 +174,8 @@ impl<D: Disk> Member<D> {
     /// table of another member may be outdated.
     fn find_rejoining(&self, request: &RejoinRequest) -> Result<&MemberRecord, RejoinResponse> {
         let name = &request.name;
-        let named = || self.machine.members().filter(|record| *record.name == **name);
+        let namesakes = || self.machine.members().filter(|record| *record.name == **name);
+
         let leads = self.is_leader() && self.has_majority();
         let refuse = |reason| {
             if leads { Err(RejoinResponse::Refused(reason)) } else { wait("it does not lead") }
@@ -157,32 +189,42 @@ impl<D: Disk> Member<D> {
         };
         let never_started =
             || Err(if leads { RejoinResponse::NeverStarted } else { RejoinResponse::Unknown });
+
         let Some(record) =
-            named().find(|record| record.is_live() && self.successor_of(record.id).is_none())
+            namesakes().find(|record| record.is_live() && self.successor_of(record.id).is_none())
         else {
-            return match named().filter(|it| it.is_live()).find_map(|it| self.successor_of(it.id)) {
+            let successor = namesakes()
+                .filter(|record| record.is_live())
+                .find_map(|record| self.successor_of(record.id));
+            return match successor {
                 Some(next) => {
                     refuse(format!("an operator is replacing member `{name}` by `{}`", next.name))
                 }
-                None if named().next().is_some() => report_removal(),
+                None if namesakes().next().is_some() => report_removal(),
                 None => never_started(),
             };
         };
-        let has_token = record.join != [0; 32];
+
+        // An invited or initial member that has never registered needs a first start, not a rejoin.
+        let has_token = |record: &MemberRecord| record.join != [0; 32];
         let is_founder = request.loss == DataLoss::Empty && view!(self).is_voter(record.id);
-        if !record.has_registered() && (has_token || is_founder) {
+        if !record.has_registered() && (has_token(record) || is_founder) {
             return never_started();
         }
+
         // The operator has given the name of a removed member to another machine.
         let is_here = |record: &MemberRecord| *record.peer == *request.peer;
-        let was_here = !is_here(record) && named().any(|it| !it.is_live() && is_here(it));
-        if was_here && request.loss != DataLoss::Removed && named().any(|it| it.join != [0; 32]) {
+        let was_here =
+            !is_here(record) && namesakes().any(|former| !former.is_live() && is_here(former));
+        if was_here && request.loss != DataLoss::Removed && namesakes().any(has_token) {
             return report_removal();
         }
-        let is_other = |it: &&MemberRecord| {
-            it.is_live() && it.id != record.id && Some(it.id) != record.replaces
+
+        // The address of the process must not belong to another member.
+        let is_other = |other: &&MemberRecord| {
+            other.is_live() && other.id != record.id && Some(other.id) != record.replaces
         };
-        match self.machine.members().filter(is_other).find(|it| is_here(it)) {
+        match self.machine.members().filter(is_other).find(|other| is_here(other)) {
             Some(other) => {
                 refuse(format!("{} is the peer address of member `{}`", other.peer, other.name))
             }
@@ -204,16 +246,20 @@ impl<D: Disk> Member<D> {
         let mut stats = peers.filter_map(|(_, link)| link.stats());
         view!(self).is_connected(id)
             || (self.raft.conf().voters.contains(&id.0)
-                && stats.any(|it| !it.unheard.contains(&id.0)))
+                && stats.any(|stats| !stats.unheard.contains(&id.0)))
     }
 
     /// Why a rejoin would not help, so that a person is needed.
     fn obstacle(&self, request: &RejoinRequest, old: &MemberRecord) -> Option<String> {
         let voters = &self.raft.conf().voters;
-        let others =
-            || self.machine.members().filter(|it| it.name != old.name && voters.contains(&it.id.0));
-        // Its own vote does not count, or a faulty release would spread by rejoins.
-        let with_release = others().filter(|it| *it.release == *request.release).count();
+        let others = || {
+            self.machine
+                .members()
+                .filter(|other| other.name != old.name && voters.contains(&other.id.0))
+        };
+
+        // The rejoining member's vote does not count, or a faulty release would spread by rejoins.
+        let with_release = others().filter(|other| *other.release == *request.release).count();
         if request.loss == DataLoss::OtherRelease && with_release <= voters.len() / 2 {
             return Some(format!(
                 "its files are intact, but release {} replays them differently, and no majority of \
@@ -221,6 +267,7 @@ impl<D: Disk> Member<D> {
                 request.release
             ));
         }
+
         if voters.len() <= 2 && voters.contains(&old.id.0) {
             return Some(
                 "the other voters are not a majority without it: restore the cluster from \
@@ -229,6 +276,7 @@ impl<D: Disk> Member<D> {
                     .to_owned(),
             );
         }
+
         let has_files = matches!(
             request.loss,
             DataLoss::Damaged | DataLoss::DamagedAgain | DataLoss::OtherRelease
@@ -240,21 +288,21 @@ impl<D: Disk> Member<D> {
                     .to_owned(),
             );
         }
+
         let version = without_build(&request.release);
         let differing: Vec<_> = others()
-            .filter(|it| it.has_registered() && without_build(&it.release) != version)
+            .filter(|other| other.has_registered() && without_build(&other.release) != version)
             .collect();
         // A release that misreads or misapplies the log would do so again.
         let is_suspect = request.loss != DataLoss::Empty && differing.len() > voters.len() / 2;
         if is_suspect || request.cluster_version < self.machine.cluster_version() {
-            let (own, theirs) = (
-                &request.release,
-                differing.first().map_or(&*self.config.release, |it| &it.release),
-            );
+            let own = &request.release;
+            let theirs = differing.first().map_or(&*self.config.release, |other| &other.release);
             return Some(format!(
                 "it runs release {own}, but the majority runs {theirs}: start it with {theirs}"
             ));
         }
+
         (request.loss == DataLoss::DamagedAgain).then(|| {
             "its data is damaged again after a rejoin: check its disk and its memory. To let it \
              rejoin once more, move the directories set-aside-* out of its data directory, and \
@@ -266,23 +314,27 @@ impl<D: Disk> Member<D> {
     /// Requires a leader with a majority that is making no other change to the members.
     fn check_ready_for_rejoin(&self) -> Result<(), RejoinResponse> {
         let now = self.clock.elapsed;
+        if !self.has_majority() {
+            return wait("it has no majority");
+        }
+        if self.comparison.is_in_stalemate(view!(self)) {
+            return wait("the members have different states");
+        }
         let lead = match &self.lead {
-            _ if !self.has_majority() => return wait("it has no majority"),
-            _ if self.comparison.is_in_stalemate(view!(self)) => {
-                return wait("the members have different states");
-            }
             Some(lead) if lead.is_serving() && !self.stopping => lead,
             _ => return wait("it does not lead"),
         };
         if self.is_changing_members() || !self.raft.conf().voters_outgoing.is_empty() {
             return wait("a change of the members is under way");
         }
-        let is_joining = |it: &&MemberRecord| {
-            let is_replacing = it.replaces.is_some_and(|old| !view!(self).is_removed(old));
+
+        // Members join one at a time. A member that does not connect blocks the next only briefly.
+        let is_joining = |record: &&MemberRecord| {
+            let is_replacing = record.replaces.is_some_and(|old| !view!(self).is_removed(old));
             let is_expected = now < lead.rejoined_at() + CONNECT_MS;
-            it.is_live()
-                && (is_replacing || !it.has_registered())
-                && (is_expected || view!(self).is_connected(it.id))
+            record.is_live()
+                && (is_replacing || !record.has_registered())
+                && (is_expected || view!(self).is_connected(record.id))
         };
         match self.machine.members().find(is_joining) {
             Some(other) => wait(&format!("member `{}` joins first", other.name)),
@@ -291,8 +343,11 @@ impl<D: Disk> Member<D> {
     }
 
     fn join_of(&self, new: &MemberRecord) -> Join {
-        let others = self.machine.members().filter(|it| it.is_live() && it.name != new.name);
-        let peers = others.map(|it| (it.id, it.name.to_string(), it.peer.to_string())).collect();
+        let others =
+            self.machine.members().filter(|other| other.is_live() && other.name != new.name);
+        let peers = others
+            .map(|other| (other.id, other.name.to_string(), other.peer.to_string()))
+            .collect();
         Join { cluster: self.machine.cluster(), secret: Join::NO_SECRET, peers }
     }
 
@@ -317,20 +372,19 @@ impl<D: Disk> Member<D> {
             let Some(old) = new.replaces.and_then(|id| self.machine.member(id)) else {
                 return false;
             };
+            // Unlike an operator's replacement, a rejoin keeps the name and has no join token.
             let is_rejoining = new.is_live() && new.name == old.name && new.join == [0; 32];
             let is_back = old.id == self.config.member
-                || view!(self).is_synced(old.id) && view!(self).is_connected(old.id);
+                || (view!(self).is_synced(old.id) && view!(self).is_connected(old.id));
             is_rejoining && !view!(self).is_voter(new.id) && (is_back || !old.is_live())
         };
         let Some(id) = self.machine.members().find(is_obsolete).map(|new| new.id) else {
             return Ok(false);
         };
-        self.propose_member_changes(vec![Op::MemberRemove {
-            id,
-            by: Remover::Leader,
-            remaining: Vec::new(),
-        }])
-        .map(|()| true)
+
+        let removal = Op::MemberRemove { id, by: Remover::Leader, remaining: Vec::new() };
+        self.propose_member_changes(vec![removal])?;
+        Ok(true)
     }
 
     pub(super) fn rejoin_alarms(&self) -> impl Iterator<Item = Alarm> {

@@ -84,7 +84,9 @@ impl Scrubber {
     }
 
     fn begin_pass(&mut self, jobs: VecDeque<ScrubJob>) {
-        (self.queue, self.pass_ms, self.suspect) = (jobs, 0, None);
+        self.queue = jobs;
+        self.pass_ms = 0;
+        self.suspect = None;
     }
 
     /// The next job, if the rate allows it. Follow it with `start` or `skip`.
@@ -107,13 +109,18 @@ impl Scrubber {
         result: Result<ScrubOutput, LoadError>,
         now: u64,
     ) -> Option<(u64, String)> {
-        let bytes = result.as_ref().map_or(0, |it| it.bytes);
+        let bytes = result.as_ref().map_or(0, |output| output.bytes);
         let ms = bytes.max(READ_BYTES_MIN).div_ceil(BYTES_PER_MS);
-        (self.is_reading, self.next_at) = (false, now + ms);
+        self.is_reading = false;
+        self.next_at = now + ms;
         self.pass_ms += ms;
         self.scrubbed_bytes += bytes;
+
         // The job is gone if its file was replaced meanwhile.
-        let at = self.queue.iter().position(|it| it.file == job.file && it.offset == job.offset)?;
+        let at = self
+            .queue
+            .iter()
+            .position(|queued| queued.file == job.file && queued.offset == job.offset)?;
         self.queue.remove(at);
         match result {
             Ok(output) => {
@@ -192,31 +199,23 @@ fn snapshot_job(index: u64) -> ScrubJob {
 
 /// Connects the scrubber with the parts that own the files.
 impl<D: Disk> Member<D> {
-    /// Issues the next job, if the rate allows it.
+    /// Looks for damaged files: issues the next scrub job, if the rate allows it.
     pub(super) fn scrub(&mut self, jobs: &mut Vec<Job>) {
         let now = self.clock.elapsed;
+
+        // Writes to an open segment succeed even if another program has deleted or replaced it.
         if self.timers.fire_if_due(Timer::CheckOpenFiles, now)
             && let Err((file, error)) = self.log.check_open_files(&mut self.disk)
             && !self.scrubber.is_damaged(&file)
         {
             self.report_damage(file, 0, error.to_string());
         }
+
         if self.scrubber.is_pass_due(now, self.config.scrub_pause_ms) {
-            let texts = [
-                Some(identity::FILE),
-                (!self.skipped_entries.0.is_empty()).then_some(skipped_entries::FILE),
-            ];
-            let texts = texts
-                .into_iter()
-                .flatten()
-                .map(|file| ScrubJob::new(file.to_owned(), Contents::Text));
-            let snapshots = self.snapshots.indexes().rev().map(snapshot_job);
-            let records = self.records.stored_files().map(record_file::name);
-            let records = records.map(|file| ScrubJob::new(file, Contents::Records(None)));
-            self.scrubber.begin_pass(
-                texts.chain(snapshots).chain(self.log.scrub_jobs()).chain(records).collect(),
-            );
+            self.begin_scrub_pass();
         }
+
+        // Files may have been removed or replaced since the pass began. Skip those.
         while let Some(mut job) = self.scrubber.due_job(now) {
             if self.should_be_intact(&job) {
                 if let Some(file) = record_file::id_of(&job.file) {
@@ -227,6 +226,20 @@ impl<D: Disk> Member<D> {
             }
             self.scrubber.skip();
         }
+    }
+
+    /// Queues a scrub job for each file that this member relies on.
+    fn begin_scrub_pass(&mut self) {
+        let has_skipped_entries = !self.skipped_entries.0.is_empty();
+        let texts = [Some(identity::FILE), has_skipped_entries.then_some(skipped_entries::FILE)];
+        let texts =
+            texts.into_iter().flatten().map(|file| ScrubJob::new(file.to_owned(), Contents::Text));
+        let snapshots = self.snapshots.indexes().rev().map(snapshot_job);
+        let records = self.records.stored_files().map(record_file::name);
+        let records = records.map(|file| ScrubJob::new(file, Contents::Records(None)));
+
+        let jobs = texts.chain(snapshots).chain(self.log.scrub_jobs()).chain(records).collect();
+        self.scrubber.begin_pass(jobs);
     }
 
     /// Whether the member still needs a file, and knows of no damage to it.
@@ -279,34 +292,35 @@ impl<D: Disk> Member<D> {
         if !self.is_repairing() || self.snapshots.is_writing() {
             return;
         }
+
+        // A text file is simply rewritten from memory.
         let text = [identity::FILE, skipped_entries::FILE]
             .into_iter()
-            .find(|it| self.scrubber.is_damaged(it));
+            .find(|file| self.scrubber.is_damaged(file));
         if let Some(file) = text {
             let bytes = if file == identity::FILE {
                 self.identity.encode()
             } else {
                 self.skipped_entries.encode()
             };
-            let written = identity::write_atomically(&mut self.disk, file, &bytes)
-                .map_err(crate::Fault::from);
-            self.scrubber.file_replaced(file, written.is_ok());
-            return self.record_job_result(
-                "rewriting a damaged file",
-                written.err().map(|it| it.to_string()),
-            );
+            let result = identity::write_atomically(&mut self.disk, file, &bytes);
+            self.scrubber.file_replaced(file, result.is_ok());
+            let failure = result.err().map(|error| crate::Fault::from(error).to_string());
+            return self.record_job_result("rewriting a damaged file", failure);
         }
-        let Some(end) =
-            self.log.end_of_damage().filter(|end| *end <= self.machine.position().index.0)
-        else {
+
+        // Other files are replaced by a new snapshot, once the damaged entries are applied.
+        let applied = self.machine.position().index.0;
+        let Some(end) = self.log.end_of_damage().filter(|end| *end <= applied) else {
             // Those entries may be committed only after a follower has received a snapshot.
-            return self.snapshots.set_repair_due(
-                self.raft.store().newest.is_none() && self.snapshots.is_requested(),
-            );
+            let is_awaited = self.raft.store().newest.is_none() && self.snapshots.is_requested();
+            return self.snapshots.set_repair_due(is_awaited);
         };
         if !self.scrubber.has_replacement(end) {
             return self.snapshots.set_repair_due(true);
         }
+
+        // The snapshot is on disk, so the damaged files and the older ones can go.
         let mut files = self.scrubber.begin_removals();
         files.extend(self.snapshots.discard(|file| self.scrubber.is_damaged(file), end));
         self.compact_log(end, out);

@@ -46,7 +46,7 @@ impl Checkpoint {
     /// The stored checkpoint, if `release` must be verified against it.
     pub(super) fn due(disk: &mut dyn Disk, release: &str) -> Option<Self> {
         let stored = Self::decode(&read_if_exists(disk, FILE).ok()??);
-        stored.filter(|it| it.is_of_majority || it.release != release)
+        stored.filter(|checkpoint| checkpoint.is_of_majority || checkpoint.release != release)
     }
 
     /// Replays `log` onto `machine`, which is a snapshot, and fails if the result differs.
@@ -59,9 +59,11 @@ impl Checkpoint {
     ) -> Result<(), OpenError> {
         let mut output = ApplyOutput { callers: Some((MemberId(0), 0)), ..ApplyOutput::default() };
         for entry in log.entries.iter().take_while(|entry| entry.index <= self.at.index.0) {
+            if entry.index != machine.position().index.0 + 1 {
+                continue;
+            }
             let at = Position { index: Index(entry.index), term: Term(entry.term) };
             match entry.entry_type {
-                _ if entry.index != machine.position().index.0 + 1 => {}
                 EntryType::EntryNormal if entry.data.is_empty() => machine.skip(at),
                 EntryType::EntryNormal if skipped.contains(entry.index, entry.term) => {
                     machine.skip_by_operator(at)
@@ -72,20 +74,25 @@ impl Checkpoint {
                 _ => machine.skip(at),
             }
         }
+
         let differs = match machine.position() {
             at if at == self.at => machine.checksum() != self.checksum,
             // A newer snapshot has the state that was outvoted. In all other cases, either no entry
             // is replayed, or the end of the log is lost.
             at => self.is_of_majority && at.index > self.at.index,
         };
-        let (index, own, expected) = (self.at.index.0, release.to_owned(), self.release);
-        match differs {
-            false => Ok(()),
-            true if own == expected => Err(OpenError::Diverged {
-                reason: format!("after entry {index}, its state differs from that of the majority"),
-            }),
-            true => Err(OpenError::OtherResult { index, own, expected }),
+        if !differs {
+            return Ok(());
         }
+
+        // If the expected release itself gets another result, no change of release can help.
+        let index = self.at.index.0;
+        if release == self.release {
+            let reason =
+                format!("after entry {index}, its state differs from that of the majority");
+            return Err(OpenError::Diverged { reason });
+        }
+        Err(OpenError::OtherResult { index, own: release.to_owned(), expected: self.release })
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -130,8 +137,10 @@ impl CheckpointFile {
         }
         let mut file = Self { written: None, len: old.as_ref().map_or(0, Vec::len) };
         file.record(disk, machine, release);
+
         // Otherwise a power loss could bring the majority's checkpoint back, behind a new snapshot.
-        if old.and_then(|bytes| Checkpoint::decode(&bytes)).is_some_and(|it| it.is_of_majority) {
+        let previous = old.and_then(|bytes| Checkpoint::decode(&bytes));
+        if previous.is_some_and(|checkpoint| checkpoint.is_of_majority) {
             let _ = disk.sync(FILE);
         }
         file
@@ -140,7 +149,8 @@ impl CheckpointFile {
     /// Records the checksum after the newest entry. That includes an entry without a change,
     /// such as a retry: another release might run it again.
     pub(super) fn record(&mut self, disk: &mut dyn Disk, machine: &Machine, release: &str) {
-        let (at, checksum) = (machine.position(), machine.checksum());
+        let at = machine.position();
+        let checksum = machine.checksum();
         if Some(at) != self.written {
             self.write(
                 disk,
@@ -157,7 +167,8 @@ impl CheckpointFile {
 
     fn write(&mut self, disk: &mut dyn Disk, checkpoint: &Checkpoint) {
         let mut bytes = checkpoint.encode();
-        (self.written, self.len) = (Some(checkpoint.at), self.len.max(bytes.len()));
+        self.written = Some(checkpoint.at);
+        self.len = self.len.max(bytes.len());
         bytes.resize(self.len, b'\n');
         let _ = disk.write(FILE, 0, &bytes);
     }

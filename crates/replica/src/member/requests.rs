@@ -234,7 +234,8 @@ impl Requests {
 
     /// The `Origin` for this member's next entry: its id, its boot id and the next ticket number.
     pub(super) fn next_origin(&self) -> Origin {
-        Origin { member: self.own.0, boot: self.own.1, first: self.next_number }
+        let (member, boot) = self.own;
+        Origin { member, boot, first: self.next_number }
     }
 
     /// Takes the next transactions that fit into one entry. Also returns when the first of them
@@ -294,20 +295,26 @@ impl Requests {
         // that another leader refused was requeued behind newer ones.
         selected.sort_unstable_by_key(|q| q.number);
         let mut selected = VecDeque::from(selected);
-        // If a newer request has already gone to this leader, it would silently drop these.
-        let newest = self
-            .forwarded
-            .filter(|(leader, _)| *leader == (to, to_boot))
-            .map_or(0, |(_, number)| number);
+
+        // Refuse requests that a newer one has overtaken: this leader would silently drop them.
+        let newest = match self.forwarded {
+            Some((leader, number)) if leader == (to, to_boot) => number,
+            _ => 0,
+        };
         while let Some(overtaken) = selected.pop_front_if(|q| q.number < newest) {
             self.refuse(overtaken.number, AdmissionError::NoQuorum, outbox);
         }
-        self.forwarded = selected.back().map(|q| ((to, to_boot), q.number)).or(self.forwarded);
+        if let Some(last) = selected.back() {
+            self.forwarded = Some(((to, to_boot), last.number));
+        }
+
         while let Some((origin, batch)) = take_batch(&mut selected, self.own, max_bytes) {
             let txns = batch.iter().map(|q| q.txn.clone()).collect();
             // Leave the timestamps at zero; the leader sets them.
             let encoded = Batch { cluster_version, origin, txns, ..Batch::default() }.encode();
             outbox.enqueue(to, Lane::Messages, &PeerMessage::Forward { to_boot, batch: &encoded });
+
+            // Keep the requests, because the leader may refuse them.
             for queued in batch {
                 let is_own = matches!(queued.requester, Requester::Caller | Requester::Member);
                 assert!(
@@ -432,6 +439,7 @@ impl Requests {
         followed: (Option<MemberId>, u64),
         outbox: &mut Outbox,
     ) {
+        // A request that is still queued has had no effect, so it can be refused.
         for q in self.take_queued(|q| late(q.arrived, is_transferring)) {
             match q.requester {
                 Requester::Caller => self.refuse(q.number, AdmissionError::NoQuorum, outbox),
@@ -441,17 +449,21 @@ impl Requests {
                 Requester::Leader | Requester::Member => {}
             }
         }
+
+        // A request that was forwarded or proposed may yet be committed, so its outcome is unknown.
         let is_late =
             |sent: &ForwardedTxn| late(sent.queued.arrived, (Some(sent.to), sent.term) == followed);
         let sent = self.sent.iter().filter(|(_, sent)| is_late(sent)).map(|(number, _)| *number);
+        let (own_id, _) = self.own;
         let proposed = self
             .proposed
             .iter()
-            .filter(|p| p.batch.origin.member == self.own.0 && late(p.arrived, leads));
-        let proposed = proposed
+            .filter(|entry| entry.batch.origin.member == own_id && late(entry.arrived, leads))
             .flat_map(ProposedEntry::numbers)
             .filter(|number| self.waiting.contains_key(number));
-        for number in sent.chain(proposed).collect::<Vec<_>>() {
+        let overdue: Vec<_> = sent.chain(proposed).collect();
+
+        for number in overdue {
             self.take_sent(number);
             if self.take_caller(number) {
                 outbox.complete(number, Completion::Unknown);
@@ -468,9 +480,12 @@ impl Requests {
         let queued =
             self.queue.iter().filter(|q| q.requester == Requester::Caller).map(|q| q.number);
         let queued: BTreeSet<u64> = queued.collect();
+
+        // The snapshot may cover any request that has left the queue.
         self.proposed.retain(|p| p.index > index);
         self.sent.clear();
         self.sent_bytes = 0;
+
         let is_skipped =
             |number: &u64| !queued.contains(number) && !waits.contains(&outbox.ticket(*number));
         let skipped: Vec<_> = self.waiting.extract_if(.., |number, _| is_skipped(number)).collect();
@@ -494,7 +509,9 @@ fn take_batch(
         Origin { member, boot, first: q.number }
     };
     let origin = origin_of(queue.front()?);
-    let (mut count, mut bytes) = (0, 0);
+
+    let mut count = 0;
+    let mut bytes = 0;
     for q in queue.iter() {
         bytes += q.size;
         let follows = origin_of(q) == Origin { first: origin.first + count as u64, ..origin };
@@ -574,7 +591,7 @@ fn only_enqueues_waiter(txn: &Txn, machine: &Machine) -> bool {
 pub(super) fn weight(txn: &Txn) -> usize {
     let compares: usize = txn.compares.iter().map(|c| 64 + c.span.start.as_bytes().len()).sum();
     let lookups: usize =
-        txn.lookups.iter().map(|it| 40 + it.slot.as_deref().map_or(0, <[u8]>::len)).sum();
+        txn.lookups.iter().map(|lookup| 40 + lookup.slot.as_deref().map_or(0, <[u8]>::len)).sum();
     64 + txn.principal.len()
         + lookups
         + compares
@@ -582,23 +599,27 @@ pub(super) fn weight(txn: &Txn) -> usize {
         + ops_weight(&txn.otherwise)
 }
 
+/// The approximate size of operations within a log entry, in bytes.
 fn ops_weight(ops: &[Op]) -> usize {
+    const OP_OVERHEAD_BYTES: usize = 48;
+
     let weights = ops.iter().map(|op| {
-        48 + match op {
-            Op::Put(put) => put.key.as_bytes().len() + put.value.len(),
-            Op::Delete(delete) => delete.span.start.as_bytes().len(),
-            Op::Range(range) => range.span.start.as_bytes().len(),
-            Op::Txn(sub) => {
-                64 * sub.compares.len() + ops_weight(&sub.then) + ops_weight(&sub.otherwise)
+        OP_OVERHEAD_BYTES
+            + match op {
+                Op::Put(put) => put.key.as_bytes().len() + put.value.len(),
+                Op::Delete(delete) => delete.span.start.as_bytes().len(),
+                Op::Range(range) => range.span.start.as_bytes().len(),
+                Op::Txn(sub) => {
+                    64 * sub.compares.len() + ops_weight(&sub.then) + ops_weight(&sub.otherwise)
+                }
+                Op::SessionCreate(create) => {
+                    create.metadata.iter().map(|(k, v)| k.len() + v.len()).sum()
+                }
+                Op::Call(logged) => logged.call.encoded_len(),
+                Op::Tree(write) => write.weight(),
+                Op::Consul(write) => write.weight(),
+                _ => 0,
             }
-            Op::SessionCreate(create) => {
-                create.metadata.iter().map(|(k, v)| k.len() + v.len()).sum()
-            }
-            Op::Call(logged) => logged.call.encoded_len(),
-            Op::Tree(write) => write.weight(),
-            Op::Consul(write) => write.weight(),
-            _ => 0,
-        }
     });
     weights.sum()
 }
@@ -671,8 +692,8 @@ mod tests {
     /// out-of-order ticket numbers, so otherwise its caller would get no reply from that leader.
     #[test]
     fn a_refused_request_goes_to_the_next_leader_before_newer_ones() {
-        let (mut requests, mut outbox) =
-            (Requests::new(MemberId(1), 1), Outbox::new(MemberId(1), 1));
+        let mut requests = Requests::new(MemberId(1), 1);
+        let mut outbox = Outbox::new(MemberId(1), 1);
         let txn =
             || Txn::of(v1::LockAcquireRequest { name: "l".into(), ..Default::default() }.into());
         let refused = requests.push_caller(txn(), 64, 0, false);

@@ -73,9 +73,10 @@ impl Sightings {
             return;
         }
 
-        let is_stored = match text.is_empty() {
-            true => remove_if_exists(disk, OLD_CLUSTER_FILE).is_ok(),
-            false => write_atomically(disk, OLD_CLUSTER_FILE, text.as_bytes()).is_ok(),
+        let is_stored = if text.is_empty() {
+            remove_if_exists(disk, OLD_CLUSTER_FILE).is_ok()
+        } else {
+            write_atomically(disk, OLD_CLUSTER_FILE, text.as_bytes()).is_ok()
         };
         if is_stored {
             self.stored = text;
@@ -131,16 +132,15 @@ fn is_newer(copy: &Hello, cluster: &Hello) -> bool {
 
 /// Explains why a copy that has started late is refused.
 fn late_copy(name: &str, is_newer: bool) -> PeerRefusal {
-    PeerRefusal::temporary(match is_newer {
-        false => {
-            format!("the restored cluster has begun without `{name}`, whose copy will be set aside")
-        }
-        true => format!(
+    PeerRefusal::temporary(if is_newer {
+        format!(
             "`{name}` was restored from a newer backup than the members that have begun without \
              it, so it keeps its files. Work that only it knows can run again. To give up its \
              writes, start `{name}` with an empty directory. To give up the writes of the others \
              instead, stop all members, and restore that backup into empty directories"
-        ),
+        )
+    } else {
+        format!("the restored cluster has begun without `{name}`, whose copy will be set aside")
     })
 }
 
@@ -173,7 +173,7 @@ impl<D: Disk> Member<D> {
         let name = &hello.name;
         if self.machine.is_waiting_copy() {
             let problem = keep_one(&self.config.name, name);
-            self.links.record_problem(hello.member, problem.clone(), false, self.clock.elapsed);
+            self.links.record_stranger_problem(hello.member, problem.clone(), self.clock.elapsed);
             return PeerRefusal::temporary(problem);
         }
 
@@ -181,7 +181,7 @@ impl<D: Disk> Member<D> {
             let problem = format!(
                 "`{name}` belongs to the cluster before the restore, so it has been retired"
             );
-            self.links.record_problem(hello.member, problem, false, self.clock.elapsed);
+            self.links.record_stranger_problem(hello.member, problem, self.clock.elapsed);
         }
         let reason = retirement_reason(&self.config.name, self.machine.restored_at().0);
         PeerRefusal { kind: RefusalKind::Retired, reason }

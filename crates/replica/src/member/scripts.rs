@@ -29,10 +29,12 @@ impl ScriptRunner {
         runner.output
     }
 
+    /// Runs one command of a script. The module header lists the commands.
     fn line(&mut self, line: &str) {
         let words: Vec<&str> = line.split(' ').collect();
         let number =
             |i: usize| words.get(i).and_then(|w| w.parse::<u64>().ok()).unwrap_or_default();
+
         match words[0] {
             "put" => self.submit(line, put(words[1], words[2].as_bytes())),
             "session" => {

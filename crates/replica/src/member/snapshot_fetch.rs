@@ -87,20 +87,26 @@ impl SnapshotFetch {
     /// enough.
     pub(super) fn handle_offer(&mut self, from: MemberId, message: Message, now: u64) {
         let meta = message.get_snapshot().get_metadata();
-        let (index, term) = (meta.index, meta.term);
+        let index = meta.index;
+        let term = meta.term;
+        // In place of the state, the message carries the length of the file.
         let Ok(bytes) = message.get_snapshot().data.as_ref().try_into().map(u64::from_le_bytes)
         else {
             return;
         };
-        if self
-            .incoming
-            .as_ref()
-            .is_some_and(|i| i.index != index && i.from == from && i.is_progressing(now))
+
+        // Do not abandon a fetch that makes progress for another offer of the same leader.
+        if let Some(incoming) = &self.incoming
+            && incoming.index != index
+            && incoming.from == from
+            && incoming.is_progressing(now)
         {
             return;
         }
-        if let Some(incoming) =
-            self.incoming.as_mut().filter(|i| i.index == index && i.bytes == bytes)
+
+        if let Some(incoming) = &mut self.incoming
+            && incoming.index == index
+            && incoming.bytes == bytes
             && incoming.message.get_snapshot().get_metadata().term == term
         {
             // The same snapshot is offered again, possibly by another leader, so keep the bytes
@@ -109,6 +115,7 @@ impl SnapshotFetch {
             incoming.message = message;
             return;
         }
+
         self.number += 1;
         self.incoming = Some(IncomingSnapshot {
             from,
@@ -220,7 +227,7 @@ impl SnapshotFetch {
         let wanted = i.message.get_snapshot().get_metadata();
         let is_wanted = |meta: &SnapshotMeta| {
             (meta.index, meta.term) == (wanted.index, wanted.term)
-                && raft_proto::conf_state_eq(&meta.conf.1, &wanted.conf_state)
+                && raft_proto::conf_state_eq(&meta.conf.state, &wanted.conf_state)
                 && (cluster == 0 || meta.cluster == cluster)
         };
         match loaded.filter(|loaded| is_wanted(&loaded.0)) {
@@ -237,7 +244,8 @@ impl SnapshotFetch {
 
     pub(super) fn loaded_state(&self) -> Option<&Machine> {
         if let FetchState::Loaded(loaded) = &self.incoming.as_ref()?.state {
-            Some(&loaded.1)
+            let (_, machine) = &**loaded;
+            Some(machine)
         } else {
             None
         }
@@ -276,6 +284,7 @@ impl IncomingSnapshot {
         if self.requested > self.received && now >= self.requested_at + PIECE_MS {
             self.requested = self.received;
         }
+
         if self.requested == self.received && !has_space {
             if now >= self.requested_at + PIECE_MS {
                 self.requested_at = now;
@@ -283,9 +292,11 @@ impl IncomingSnapshot {
             }
             return;
         }
+
         let to = (self.received + PIECES_AHEAD * PIECE_BYTES).min(self.bytes);
         while self.requested < to {
-            let (offset, len) = (self.requested, PIECE_BYTES.min(self.bytes - self.requested));
+            let offset = self.requested;
+            let len = PIECE_BYTES.min(self.bytes - offset);
             outbox.enqueue(
                 self.from,
                 Lane::Messages,

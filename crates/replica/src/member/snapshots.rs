@@ -17,6 +17,7 @@
 
 use crate::history::History;
 use crate::job::Job;
+use crate::record::Configuration;
 use crate::snapshot;
 use crate::store::SnapshotOffer;
 use raft::eraftpb::ConfState;
@@ -34,6 +35,12 @@ const LARGE_BYTES: u64 = 64 << 20;
 const REPLAY_WORK: u64 = 256 << 20;
 /// A stop needs no snapshot for less work than this.
 const SHORT_REPLAY_WORK: u64 = 4 << 20;
+
+#[derive(Clone, Copy)]
+pub(super) struct SnapshotFile {
+    pub(super) index: u64,
+    pub(super) bytes: u64,
+}
 
 pub(super) struct Snapshots {
     /// The index and size of each snapshot file, oldest first.
@@ -76,8 +83,9 @@ impl Snapshots {
     }
 
     /// The log index and file size of the newest snapshot; zeros if there is none.
-    pub(super) fn newest(&self) -> (u64, u64) {
-        self.files.last().copied().unwrap_or_default()
+    pub(super) fn newest(&self) -> SnapshotFile {
+        let (index, bytes) = self.files.last().copied().unwrap_or_default();
+        SnapshotFile { index, bytes }
     }
 
     /// The log index of each snapshot file, oldest first.
@@ -106,7 +114,7 @@ impl Snapshots {
     pub(super) fn discard(&mut self, is_damaged: impl Fn(&str) -> bool, index: u64) -> Vec<String> {
         self.files.retain(|(index, _)| !is_damaged(&snapshot::file(*index)));
         self.files
-            .extract_if(.., |it| it.0 < index)
+            .extract_if(.., |(end, _)| *end < index)
             .map(|(index, _)| snapshot::file(index))
             .collect()
     }
@@ -120,7 +128,7 @@ impl Snapshots {
     /// snapshot, so the bytes written for each request do not grow with the state. But the log must
     /// leave the space for a snapshot of `state_bytes`. On a short disk, the interval shrinks.
     pub(super) fn interval(&self, configured: u64, state_bytes: u64, free: u64) -> (u64, u64) {
-        let (_, last) = self.newest();
+        let last = self.newest().bytes;
         // Results pass through the log, so it would fill a disk that leaves their files to others.
         let is_short = free / 4 < configured;
         let configured = if is_short {
@@ -146,15 +154,21 @@ impl Snapshots {
     /// requests get there long before their log has `configured` bytes. A record store bounds
     /// the state, and so the cost of writing it more often.
     pub(super) fn is_replay_slow(&self, configured: u64, has_store: bool) -> bool {
-        let (least, loading) = (REPLAY_WORK.max(configured), self.newest().1);
-        self.work
-            >= if has_store { (least / 2).max(loading * 3 / 2) } else { least.max(4 * loading) }
+        let least = REPLAY_WORK.max(configured);
+        let snapshot_bytes = self.newest().bytes;
+        let limit = if has_store {
+            (least / 2).max(snapshot_bytes * 3 / 2)
+        } else {
+            least.max(4 * snapshot_bytes)
+        };
+        self.work >= limit
     }
 
     /// Whether a new snapshot would make the next start noticeably faster.
     pub(super) fn is_worth_writing(&self) -> bool {
-        self.work + self.writing.as_ref().map_or(0, |it| it.work)
-            >= SHORT_REPLAY_WORK.max(self.newest().1 / 4)
+        let snapshot_bytes = self.newest().bytes;
+        let replay_work = self.work + self.writing.as_ref().map_or(0, |writing| writing.work);
+        replay_work >= SHORT_REPLAY_WORK.max(snapshot_bytes / 4)
     }
 
     /// Starts a snapshot if one was requested, if `is_due` is set, or if the log has grown by
@@ -168,22 +182,31 @@ impl Snapshots {
         log_bytes_max: u64,
         free: u64,
     ) {
+        // Only a repair needs a snapshot even if nothing was applied since the last one.
         let applied = machine.position().index.0;
-        let is_due = (self.wanted || is_due || self.log_bytes >= log_bytes_max)
-            && applied > self.newest().0
-            || self.is_repair_due && applied > 0;
+        let newest_index = self.newest().index;
+        let is_wanted = self.wanted || is_due || self.log_bytes >= log_bytes_max;
+        let should_start =
+            (is_wanted && applied > newest_index) || (self.is_repair_due && applied > 0);
+
         // A snapshot is most useful when the disk is full, because it allows the log to be
         // compacted. But the snapshot itself must fit on the disk.
         let fits = || free >= machine.memory().used.saturating_add(SPARE_BYTES);
-        if !is_due || self.writing.is_some() || !fits() {
+        if !should_start || self.writing.is_some() || !fits() {
             return;
         }
+
         self.wanted = false;
         let position = machine.snapshot_begin();
-        let (index, term) = (position.index.0, position.term.0);
-        let (history, conf) = (history.clone(), (index, conf.clone()));
-        let meta =
-            snapshot::SnapshotMeta { cluster: machine.cluster(), index, term, history, conf };
+        let index = position.index.0;
+        let meta = snapshot::SnapshotMeta {
+            cluster: machine.cluster(),
+            index,
+            term: position.term.0,
+            history: history.clone(),
+            conf: Configuration { index, state: conf.clone() },
+        };
+
         self.number += 1;
         self.writing = Some(SnapshotWrite {
             number: self.number,
@@ -209,6 +232,7 @@ impl Snapshots {
     ) -> Result<(), String> {
         let Some(writing) = &mut self.writing else { return Ok(()) };
         let number = writing.number;
+
         let mut blocks = 0;
         while !writing.complete && writing.jobs < JOBS_MAX && blocks < BLOCKS_PER_POLL {
             let Some(block) = machine.snapshot_next(snapshot::BLOCK_BYTES) else {
@@ -228,10 +252,10 @@ impl Snapshots {
             blocks += 1;
             jobs.push(Job::WritePiece { number, file: snapshot::TEMPORARY, offset, bytes });
         }
-        if writing.complete
-            && writing.jobs == 0
-            && unsynced_from.is_none_or(|from| from > writing.revision)
-        {
+
+        // The last job gives the file its name, so everything else must be written first.
+        let are_records_synced = unsynced_from.is_none_or(|from| from > writing.revision);
+        if writing.complete && writing.jobs == 0 && are_records_synced {
             let (offset, bytes) = writing.writer.trailer();
             // Set the job count to the maximum, so that `FinishSnapshot` is issued only once.
             writing.jobs = JOBS_MAX;
@@ -290,14 +314,15 @@ impl Snapshots {
     pub(super) fn installed(&mut self, index: u64, bytes: u64) {
         self.files.retain(|(older, _)| *older < index);
         self.push(index, bytes);
-        (self.log_bytes, self.work) = (0, 0);
+        self.log_bytes = 0;
+        self.work = 0;
     }
 
     fn push(&mut self, index: u64, bytes: u64) {
         assert!(
-            index > self.newest().0,
+            index > self.newest().index,
             "snapshot {index} is not newer than snapshot {}",
-            self.newest().0
+            self.newest().index
         );
         self.files.push((index, bytes));
     }

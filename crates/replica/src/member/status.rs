@@ -7,6 +7,7 @@ use super::{MESSAGE_BYTES, Member, records};
 use crate::clock::Millis;
 use crate::disk::Disk;
 use crate::effects::{Alarm, PeerStatus, Role, Status};
+use crate::free_space::SpaceLevel;
 use crate::health::{Health, MemberView, ProblemKind, assess};
 use crate::peer::{ALARMS_MAX, Lane, MEMBERS_MAX, PeerMessage, PeerStats, TEXT_MAX};
 use crate::store::all_members;
@@ -14,7 +15,8 @@ use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType};
 use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::{
-    BackupForkState, Index, Machine, MemberId, MemoryLevel, SessionId, WallTime, v1, without_build,
+    BackupForkState, Index, Machine, MemberId, MemberRecord, MemoryLevel, SessionId, WallTime, v1,
+    without_build,
 };
 
 /// How long after a start a torn log is an alarm. Nothing needs repair, so the alarm must end by
@@ -27,25 +29,44 @@ const BACKUP_STALE_MS: u64 = 180_000;
 /// How long the alarm lasts after a `settle` function has kept new work from beginning.
 const SETTLING_ALARM_MS: u64 = 30_000;
 
+/// The part of a member's stats whose changes are sent at once.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Standing {
+    space: SpaceLevel,
+    synced: Vec<u64>,
+    unheard: Vec<u64>,
+}
+
 impl<D: Disk> Member<D> {
     pub fn machine(&self) -> &Machine {
         &self.machine
     }
 
     /// Reads applied entries from `index` on, about one message full, for a backup. Returns `None`
-    /// if the log does not have that entry. The index after the newest applied entry gives none.
+    /// if the log does not have that entry, and an empty list if it is the next one to be applied.
     pub fn applied_entries(&self, index: u64) -> Option<Vec<v1::LogEntry>>
     where
         D: Clone,
     {
-        let (store, end) = (self.raft.store(), self.machine.position().index.0 + 1);
-        if index == end || !(store.first_index()..end).contains(&index) {
-            return (index == end).then(Vec::new);
+        let store = self.raft.store();
+        let end = self.machine.position().index.0 + 1;
+        if index == end {
+            return Some(Vec::new());
         }
-        let read =
-            self.log.read(&mut self.disk.clone(), index, end, MESSAGE_BYTES as usize, |it| {
-                store.term_of(it)
-            });
+        if !(store.first_index()..end).contains(&index) {
+            return None;
+        }
+
+        // The scrubber finds and repairs any damage. Until then, other members have the entry.
+        let term_of = |index| store.term_of(index);
+        let entries = self
+            .log
+            .read(&mut self.disk.clone(), index, end, MESSAGE_BYTES as usize, term_of)
+            .ok()?;
+        if entries.is_empty() {
+            return None;
+        }
+
         let to_message = |entry: Entry| v1::LogEntry {
             index: entry.index,
             term: entry.term,
@@ -57,10 +78,7 @@ impl<D: Disk> Member<D> {
                 Default::default()
             },
         };
-        // The scrubber finds and repairs any damage. Until then, other members have the entry.
-        read.ok()
-            .filter(|entries| !entries.is_empty())
-            .map(|entries| entries.into_iter().map(to_message).collect())
+        Some(entries.into_iter().map(to_message).collect())
     }
 
     /// How much time a session has left, if this member leads.
@@ -86,7 +104,8 @@ impl<D: Disk> Member<D> {
     /// Whether this member's vote counts in full, so that the cluster can do without another voter.
     /// It does not while its promotion is under way, or while its log may lack entries.
     pub fn has_vote(&self) -> bool {
-        let (own, conf) = (self.config.member.0, self.raft.conf());
+        let own = self.config.member.0;
+        let conf = self.raft.conf();
         let is_promoted = conf.voters_outgoing.is_empty() || conf.voters_outgoing.contains(&own);
         conf.voters.contains(&own) && is_promoted && self.torn_log.is_none()
     }
@@ -120,37 +139,19 @@ impl<D: Disk> Member<D> {
         self.alarms.extend(alarm);
     }
 
+    /// All current alarms of this member: the recorded ones, and those that follow from its state.
     fn all_alarms(&self) -> Vec<Alarm> {
         let mut alarms = [&self.alarms[..], &self.server_alarms, &self.peer_alarms()].concat();
         alarms.retain(|alarm| {
             !matches!(alarm, Alarm::TornTail { .. }) || self.clock.elapsed < TORN_TAIL_ALARM_MS
         });
-        let (free, reserve) = (self.space.free(), self.config.disk_reserve_bytes);
-        let record_reserve = records::reserve(view!(self));
-        if self.disk_full() {
-            alarms.push(Alarm::DiskFull { free, reserve });
-        } else if free < record_reserve {
-            alarms.push(Alarm::DiskFullForRecords { free, reserve: record_reserve });
-        } else if free / 2 < record_reserve {
-            alarms.push(Alarm::DiskLow { free, reserve: record_reserve });
-        } else if free.saturating_sub(self.snapshots.newest().1)
-            < reserve.saturating_mul(DISK_LOW_RESERVES)
-        {
-            alarms.push(Alarm::DiskLow { free, reserve });
-        }
-        let memory = self.machine.memory();
-        let level = memory.level();
-        if level > MemoryLevel::Normal {
-            let (largest, full_in_s) = (self.machine.largest_memory_use(), self.memory_full_in_s());
-            alarms.push(Alarm::Memory {
-                level,
-                used: memory.used,
-                limit: memory.hard,
-                largest,
-                full_in_s,
-            });
-        }
+
+        // Capacity.
+        alarms.extend(self.disk_space_alarm());
+        alarms.extend(self.memory_alarm());
         alarms.extend(self.machine.request_ids_full().map(|limit| Alarm::RequestIdsFull { limit }));
+
+        // Agreement with the other members.
         alarms.extend(self.comparison.alarms(view!(self)));
         alarms.extend(self.forks.alarms(view!(self), self.has_majority()));
         alarms.extend(
@@ -160,10 +161,44 @@ impl<D: Disk> Member<D> {
         alarms.extend(self.restore_alarm());
         alarms.extend(self.fork_alarm());
         alarms.extend(self.first_start_alarm().into_iter().chain(self.rejoin_alarms()));
+
+        // Files, backups and the disk.
         alarms.extend(self.scrubber.alarms().chain(self.records.alarm(&self.machine)));
         alarms.extend(self.backup_alarms());
         alarms.extend(self.disk.slow_sync_ms().map(|ms| Alarm::SlowDisk { ms }));
         alarms
+    }
+
+    /// The most serious alarm about free disk space, if any.
+    fn disk_space_alarm(&self) -> Option<Alarm> {
+        let free = self.space.free();
+        let reserve = self.config.disk_reserve_bytes;
+        let record_reserve = records::reserve(view!(self));
+        let snapshot_bytes = self.snapshots.newest().bytes;
+
+        if self.disk_full() {
+            Some(Alarm::DiskFull { free, reserve })
+        } else if free < record_reserve {
+            Some(Alarm::DiskFullForRecords { free, reserve: record_reserve })
+        } else if free / 2 < record_reserve {
+            Some(Alarm::DiskLow { free, reserve: record_reserve })
+        } else if free.saturating_sub(snapshot_bytes) < reserve.saturating_mul(DISK_LOW_RESERVES) {
+            Some(Alarm::DiskLow { free, reserve })
+        } else {
+            None
+        }
+    }
+
+    fn memory_alarm(&self) -> Option<Alarm> {
+        let memory = self.machine.memory();
+        let level = memory.level();
+        (level > MemoryLevel::Normal).then(|| Alarm::Memory {
+            level,
+            used: memory.used,
+            limit: memory.hard,
+            largest: self.machine.largest_memory_use(),
+            full_in_s: self.memory_full_in_s(),
+        })
     }
 
     fn restore_alarm(&self) -> Option<Alarm> {
@@ -196,8 +231,8 @@ impl<D: Disk> Member<D> {
 
     fn backup_alarms(&self) -> impl Iterator<Item = Alarm> {
         self.machine.backups().iter().flat_map(|backup| {
-            let (name, age_ms) =
-                (&backup.name, self.clock.wall.0.saturating_sub(backup.stored_unix_ms));
+            let name = &backup.name;
+            let age_ms = self.clock.wall.0.saturating_sub(backup.stored_unix_ms);
             let stale = || Alarm::BackupStale { name: name.clone(), error: backup.error.clone() };
             let failed = || Alarm::BackupFailed {
                 name: name.clone(),
@@ -220,16 +255,20 @@ impl<D: Disk> Member<D> {
         )
     }
 
+    /// This member's current role, log, files, queues and alarms, for operators and metrics.
     pub fn status(&self) -> Status {
         let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
-        let (store, conf) = (self.raft.store(), self.raft.conf());
-        let (snapshot_index, snapshot_bytes) = self.snapshots.newest();
+        let store = self.raft.store();
+        let conf = self.raft.conf();
+        let snapshot = self.snapshots.newest();
+
         Status {
             member: self.config.member,
             name: self.config.name.clone(),
             cluster: self.machine.cluster(),
             issuer: self.machine.issuer(),
             storage: self.identity.storage,
+
             role: match self.raft.raft().state {
                 StateRole::Leader => Role::Leader,
                 StateRole::Follower => Role::Follower,
@@ -247,6 +286,7 @@ impl<D: Disk> Member<D> {
             has_quorum_contact: self.has_majority(),
             transferring_leadership: self.is_transferring_leadership(),
             snapshot_progress: self.fetch.progress(),
+
             disk_free: self.space.free(),
             log_file_bytes: self.log.file_bytes(),
             log_segments: self.log.segments(),
@@ -254,9 +294,10 @@ impl<D: Disk> Member<D> {
             record_file_bytes: self.records.stored_bytes(),
             scrubbed_bytes: self.scrubber.scrubbed_bytes(),
             repaired_files: self.scrubber.repaired_files(),
-            snapshot_index,
-            snapshot_bytes,
+            snapshot_index: snapshot.index,
+            snapshot_bytes: snapshot.bytes,
             snapshot_running: self.snapshots.is_writing(),
+
             queued: self.requests.queued(),
             proposed: self.requests.proposed(),
             waiting: self.requests.waiting(),
@@ -269,31 +310,34 @@ impl<D: Disk> Member<D> {
 
     /// Judges the health of the cluster from what this member knows. Sends no message.
     pub fn health(&self) -> Health {
-        let (own, conf) = (self.config.member, self.raft.conf());
+        let own = self.config.member;
+        let conf = self.raft.conf();
         let live =
             self.machine.members().filter(|record| record.is_live()).map(|record| record.id.0);
         let ids: BTreeSet<u64> = conf.voters.iter().copied().chain(live).chain([own.0]).collect();
-        let view = |id: MemberId| {
+
+        // A peer's last report counts only while the peer is connected.
+        let member_view = |id: MemberId| {
             let is_connected = view!(self).is_connected(id);
             let (unheard, alarms) = match self.links.stats(id) {
                 _ if id == own => (view!(self).unheard_voters(), self.alarm_texts()),
                 Some(stats) if is_connected => (stats.unheard.clone(), stats.alarms.clone()),
                 _ => Default::default(),
             };
-            let (name, is_voter) = (view!(self).name_of(id), conf.voters.contains(&id.0));
             MemberView {
                 id,
-                name,
-                is_voter,
+                name: view!(self).name_of(id),
+                is_voter: conf.voters.contains(&id.0),
                 is_connected,
                 is_synced: view!(self).is_synced(id),
                 unheard,
                 alarms,
             }
         };
+
         // A member that joins knows the leader before it knows any voter.
         let leader = self.raft.leader().filter(|_| self.has_majority() && !conf.voters.is_empty());
-        assess(leader, ids.into_iter().map(MemberId).map(view).collect())
+        assess(leader, ids.into_iter().map(MemberId).map(member_view).collect())
     }
 
     /// The kind and the text of the worst alarms, within the limits of a peer message.
@@ -313,17 +357,21 @@ impl<D: Disk> Member<D> {
     /// Sends the stats if they are due, or if a member's standing has changed.
     pub(super) fn send_stats(&mut self) {
         let now = self.clock.elapsed;
+        // Only the leader reports which members are synced.
         let synced = self.synced.ids().filter(|_| self.lead.is_some());
-        let space = self.space_level();
-        let lists =
-            [synced.map(|id| id.0).take(MEMBERS_MAX).collect(), view!(self).unheard_voters()];
-        if !self.timers.fire_if_due(Timer::SendStats, now)
-            && (&lists, space) == (&self.sent_stats.0, self.sent_stats.1)
-        {
+        let standing = Standing {
+            space: self.space_level(),
+            synced: synced.map(|id| id.0).take(MEMBERS_MAX).collect(),
+            unheard: view!(self).unheard_voters(),
+        };
+
+        let is_due = self.timers.fire_if_due(Timer::SendStats, now);
+        if !is_due && standing == self.sent_stats {
             return;
         }
-        self.sent_stats = (lists.clone(), space);
-        let [synced, unheard] = lists;
+        self.sent_stats = standing.clone();
+
+        // The stats include the alarms, so first drop old problems with peers that are not members.
         let strangers: Vec<_> = self
             .links
             .problems()
@@ -331,6 +379,7 @@ impl<D: Disk> Member<D> {
             .filter(|id| !view!(self).is_known(*id))
             .collect();
         self.links.expire_problems(&strangers, now);
+
         let live = self.machine.members().filter(|r| r.is_live()).map(|r| r.id.0);
         let members: BTreeSet<u64> = all_members(self.raft.conf()).chain(live).collect();
         let stats = PeerStats {
@@ -342,31 +391,36 @@ impl<D: Disk> Member<D> {
             log_bytes: self.log.file_bytes(),
             memory: self.machine.memory().used,
             alarms: self.alarm_texts(),
-            synced,
-            unheard,
+            synced: standing.synced,
+            unheard: standing.unheard,
             checksums: self.comparison.report(),
             confirmed: self.comparison.confirmed(),
             sync_ms: self.disk.sync_ms(),
             record_files: self.records.synced_files(&self.machine),
             history: self.forks.history().epochs().last().copied().into_iter().collect(),
         };
+
         for peer in self.links.ids() {
             self.outbox.enqueue(peer, Lane::Messages, &PeerMessage::Stats { stats: stats.clone() });
         }
     }
 
+    /// The alarms about peers: clock skew, refused connections, clones and unreadable messages.
     fn peer_alarms(&self) -> Vec<Alarm> {
         let view = view!(self);
         let skewed = self.links.iter().filter(|(_, link)| link.is_skewed());
         let skewed = skewed
             .map(|(id, link)| Alarm::ClockSkew { member: view.name_of(id), ms: link.skew_ms() });
+
         let problems = self.links.problems().filter(|(id, _)| !view.is_removed(*id));
         let problems = problems.map(|(id, reason)| Alarm::Peer {
             member: view.name_of(id),
             reason: reason.to_owned(),
         });
+
         let cloned = self.links.iter().filter(|(_, link)| link.has_clone(view.now()));
         let cloned = cloned.map(|(id, _)| Alarm::Duplicate { member: view.name_of(id) });
+
         let unreadable = self.links.iter().filter_map(|(id, link)| {
             let message = link.unreadable()?;
             Some(Alarm::UnreadableMessage {
@@ -375,48 +429,56 @@ impl<D: Disk> Member<D> {
                 message,
             })
         });
+
         skewed.chain(problems).chain(cloned).chain(unreadable).collect()
     }
 
     /// The status of every member in the table, as this member sees it.
     fn peer_statuses(&self) -> Vec<PeerStatus> {
-        let now = self.clock.elapsed;
         let conf = self.raft.conf();
+        let is_listed = |record: &&MemberRecord| {
+            record.is_live()
+                || conf.voters.contains(&record.id.0)
+                || conf.learners.contains(&record.id.0)
+        };
         self.machine
             .members()
-            .filter(|r| {
-                r.is_live() || conf.voters.contains(&r.id.0) || conf.learners.contains(&r.id.0)
-            })
-            .map(|r| {
-                let link = self.links.get(r.id);
-                let last_contact_ms = link.map(|l| now.saturating_sub(l.last_message_at()));
-                let mut record = r.clone();
-                // The table learns of another release a moment after the member has connected.
-                let own = (r.id == self.config.member)
-                    .then_some((&self.config.release, self.config.cluster_version));
-                let running =
-                    own.or(link.map(|it| (&it.hello().release, it.hello().cluster_version)));
-                if let Some((release, version)) = running.filter(|_| r.has_registered()) {
-                    // A newer version counts only once it is registered.
-                    (record.release, record.cluster_version) =
-                        (release.as_str().into(), version.min(r.cluster_version));
-                }
-                record.release = without_build(&record.release).into();
-                PeerStatus {
-                    record,
-                    is_connected: view!(self).is_connected(r.id),
-                    is_synced: view!(self).is_synced(r.id),
-                    last_contact_ms,
-                    matched: self
-                        .lead
-                        .as_ref()
-                        .and_then(|_| self.raft.progress(r.id))
-                        .map(|p| p.matched),
-                    stats: link.and_then(Link::stats).cloned(),
-                    skew_ms: link.map_or(0, Link::skew_ms),
-                    checksum: self.comparison.disputed_checksum(r.id),
-                }
-            })
+            .filter(is_listed)
+            .map(|record| self.peer_status(record.clone()))
             .collect()
+    }
+
+    /// Combines a member's row of the table with what its connection shows.
+    fn peer_status(&self, mut record: MemberRecord) -> PeerStatus {
+        let id = record.id;
+        let link = self.links.get(id);
+
+        // Show the running release. The table learns of it a moment after the member has connected.
+        let running = if id == self.config.member {
+            Some((&self.config.release, self.config.cluster_version))
+        } else {
+            link.map(Link::hello).map(|hello| (&hello.release, hello.cluster_version))
+        };
+        if let Some((release, version)) = running
+            && record.has_registered()
+        {
+            record.release = release.as_str().into();
+            // A newer version counts only once it is registered.
+            record.cluster_version = version.min(record.cluster_version);
+        }
+        record.release = without_build(&record.release).into();
+
+        let progress = if self.lead.is_some() { self.raft.progress(id) } else { None };
+        PeerStatus {
+            record,
+            is_connected: view!(self).is_connected(id),
+            is_synced: view!(self).is_synced(id),
+            last_contact_ms: link
+                .map(|link| self.clock.elapsed.saturating_sub(link.last_message_at())),
+            matched: progress.map(|progress| progress.matched),
+            stats: link.and_then(Link::stats).cloned(),
+            skew_ms: link.map_or(0, Link::skew_ms),
+            checksum: self.comparison.disputed_checksum(id),
+        }
     }
 }

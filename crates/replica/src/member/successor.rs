@@ -38,12 +38,15 @@ pub(super) enum TransferReason {
 /// The voter that should lead next, if any is fit for this reason.
 pub(super) fn choose(view: ClusterView<'_>, reason: TransferReason) -> Option<MemberId> {
     let voters = view.raft().conf().voters.iter().copied().map(MemberId);
-    let ranked = voters.filter(|id| *id != view.own() && !view.is_removed(*id)).filter_map(|id| {
+    let candidates = voters.filter(|id| *id != view.own() && !view.is_removed(*id));
+    let ranked = candidates.filter_map(|id| {
         let link = view.links().get(id)?;
         // In an idle cluster, a frozen voter has a complete log too.
         let is_recent = |at| view.now() < at + view.config().election_ms();
         let responds = view.is_synced(id) && link.last_response_at().is_some_and(is_recent);
         let space = link.stats().map_or(SpaceLevel::Enough, PeerStats::space);
+
+        // Unless the transfer was requested, the successor must lack the leader's problem.
         let is_fit = match reason {
             TransferReason::Requested(to) => to.is_none_or(|to| to == id),
             TransferReason::DiskSpace(own) => responds && link.stats()?.space() > own,
@@ -53,13 +56,11 @@ pub(super) fn choose(view: ClusterView<'_>, reason: TransferReason) -> Option<Me
                 responds && accepts_writes && link.stats()?.sync_ms? <= own_ms / SPEEDUP_MIN
             }
         };
-        is_fit.then_some((
-            responds,
-            space,
-            view.raft().progress(id)?.matched,
-            link.last_response_at(),
-            id,
-        ))
+
+        // The rank lists the criteria in order of importance.
+        let matched = view.raft().progress(id)?.matched;
+        let rank = (responds, space, matched, link.last_response_at(), id);
+        is_fit.then_some(rank)
     });
     ranked.max().map(|(.., id)| id)
 }
@@ -84,22 +85,27 @@ impl SlowLeader {
         own_ms: Option<u64>,
         now: u64,
     ) -> Option<MemberId> {
-        let (step, term) = ((now - self.checked_at).min(STEP_MAX_MS), view.raft().term());
-        if step < view.config().tick_ms.min(STEP_MAX_MS) {
+        let elapsed_ms = (now - self.checked_at).min(STEP_MAX_MS);
+        let term = view.raft().term();
+        if elapsed_ms < view.config().tick_ms.min(STEP_MAX_MS) {
             return None;
         }
         self.checked_at = now;
+
         let Some(to) = own_ms.and_then(|ms| choose(view, TransferReason::SlowDisk(ms))) else {
-            self.slower_for_ms = self.slower_for_ms.saturating_sub(step);
+            self.slower_for_ms = self.slower_for_ms.saturating_sub(elapsed_ms);
             return None;
         };
-        self.slower_for_ms = SLOWER_FOR_MS.min(self.slower_for_ms + step);
+        self.slower_for_ms = SLOWER_FOR_MS.min(self.slower_for_ms + elapsed_ms);
+
         // An attempt in this term has failed, and does not count.
         let is_too_soon = self.attempt.is_some_and(|(of, at)| of != term && now < at + INTERVAL_MS);
         if self.slower_for_ms < SLOWER_FOR_MS || is_too_soon {
             return None;
         }
-        (self.slower_for_ms, self.attempt) = (SLOWER_FOR_MS / 2, Some((term, now)));
+
+        self.slower_for_ms = SLOWER_FOR_MS / 2;
+        self.attempt = Some((term, now));
         Some(to)
     }
 }

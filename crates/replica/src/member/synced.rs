@@ -58,10 +58,12 @@ impl SyncedMembers {
         links: &Links,
         now: u64,
     ) -> bool {
-        let (last_index, window_ms) = (raft.store().last_index(), config.synced_window_ms());
+        let last_index = raft.store().last_index();
+        let window_ms = config.synced_window_ms();
         let own = Follower { id: config.member, matched: last_index, last_response_at: now };
         let mut has_changed = self.record(&own, last_index, now, window_ms);
         has_changed |= self.expire(now, |id| id == own.id || links.contains(id));
+
         for (id, link) in links.iter() {
             if let Some(last_response_at) = link.last_response_at() {
                 let follower = Follower { id, matched: raft.matched(id), last_response_at };
@@ -103,7 +105,8 @@ mod tests {
     /// Whether a follower is synced in each tenth of a second from the 10th to the 20th second.
     /// `at` returns the leader's last index, the follower's index, and the time of its response.
     fn synced_over_time(at: impl Fn(u64) -> (u64, u64, u64)) -> Vec<bool> {
-        let (mut synced, id) = (SyncedMembers::default(), MemberId(2));
+        let mut synced = SyncedMembers::default();
+        let id = MemberId(2);
         let step = |now| {
             let (last_index, matched, last_response_at) = at(now);
             synced.record(&Follower { id, matched, last_response_at }, last_index, now, 5_000);

@@ -233,7 +233,8 @@ fn acknowledged_writes_survive_repeated_crashes() {
 fn reads_need_no_sync_and_wait_for_nothing() {
     let mut rig = Rig::new(config(1));
     let before = rig.disk.counts();
-    let (a, b) = (rig.member.read().unwrap(), rig.member.read().unwrap());
+    let a = rig.member.read().unwrap();
+    let b = rig.member.read().unwrap();
     assert_eq!(rig.poll(), [(a, Completion::ReadReady), (b, Completion::ReadReady)]);
     assert_eq!(rig.disk.counts(), before);
     assert!(rig.member.can_read_now());
@@ -245,7 +246,8 @@ fn reads_and_renewals_do_not_wait_for_the_changes_that_come_with_them() {
     rig.ok(Txn::of(Op::SessionCreate(session(5, 10_000))));
     let synced = rig.disk.counts();
     let change = rig.member.submit(put("k", b"v")).unwrap();
-    let (renewal, read) = (rig.member.renew(SessionId(5), 0), rig.member.read().unwrap());
+    let renewal = rig.member.renew(SessionId(5), 0);
+    let read = rig.member.read().unwrap();
     let token =
         rig.member.handle_messages(Millis(rig.now), &mut rig.out, &mut no_messages).unwrap();
     let replies = std::mem::take(&mut rig.out.completions);
@@ -997,7 +999,8 @@ fn limits_refuse_and_large_batches_are_cut_in_one_sync() {
         rig.member.submit(put(&format!("k{i}"), &[1; 1000])).unwrap();
     }
     assert_eq!(rig.member.submit(put("k", b"v")), Err(AdmissionError::Overloaded));
-    let (applied, syncs) = (rig.member.status().applied, rig.disk.counts().1);
+    let applied = rig.member.status().applied;
+    let syncs = rig.disk.counts().1;
     assert_eq!(rig.poll().len(), 100);
     assert!(rig.member.status().applied > applied + 5);
     assert_eq!(rig.disk.counts().1, syncs + 1);

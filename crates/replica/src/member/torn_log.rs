@@ -151,7 +151,10 @@ fn log_end(view: ClusterView<'_>) -> (u64, u64) {
 
 /// What a peer whose log was cut needs to know about this member's log.
 pub(super) fn own_report(view: ClusterView<'_>) -> LogReport {
-    let (raft, conf) = (view.raft(), view.raft().conf());
+    let raft = view.raft();
+    let conf = raft.conf();
+
+    // Include the voters whose promotion is in the log, but not applied yet.
     let mut voters: BTreeSet<u64> =
         conf.voters.iter().chain(&conf.voters_outgoing).copied().collect();
     for entry in raft.store().after(view.machine().position().index.0) {
@@ -159,11 +162,14 @@ pub(super) fn own_report(view: ClusterView<'_>) -> LogReport {
         if entry.entry_type == EntryType::EntryConfChangeV2
             && change.merge_from_bytes(&entry.data).is_ok()
         {
-            let promotions =
-                change.changes.iter().filter(|it| it.change_type == ConfChangeType::AddNode);
-            voters.extend(promotions.map(|it| it.node_id));
+            let promotions = change
+                .changes
+                .iter()
+                .filter(|single| single.change_type == ConfChangeType::AddNode);
+            voters.extend(promotions.map(|promotion| promotion.node_id));
         }
     }
+
     LogReport {
         end: log_end(view),
         led_term: raft.led_term(),
