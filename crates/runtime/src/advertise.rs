@@ -66,18 +66,22 @@ pub fn certificate_hosts(
     own_peer: &str,
 ) -> Vec<String> {
     let mut names = own_names(config, own_peer);
-    let here = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
-    names.extend(here.into_iter().chain([own_ip(false).to_string()]));
+    let loopback = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
+    names.extend(loopback.into_iter().chain([own_ip(false).to_string()]));
     names.extend(addresses.map(|address| address.ip().to_string()));
+
     let names = names.into_iter().map(|name| match name.strip_prefix('.') {
         // A leading dot, as in `--allowed-hosts .example.com`, allows all subdomains, so it becomes
         // a wildcard.
-        Some(top) => format!("*.{top}"),
+        Some(domain) => format!("*.{domain}"),
         None => name.trim_matches(['[', ']']).trim_end_matches('.').to_owned(),
     });
-    let is_usable = |name: &String| {
-        let is_name = !name.is_empty() && name.len() <= 253 && name.is_ascii() && name != "*";
-        name.parse::<IpAddr>().map_or(is_name, |ip| !ip.is_unspecified())
+
+    // Leave out what a certificate cannot name.
+    const DNS_NAME_MAX: usize = 253;
+    let is_usable = |name: &String| match name.parse::<IpAddr>() {
+        Ok(ip) => !ip.is_unspecified(),
+        Err(_) => !name.is_empty() && name.len() <= DNS_NAME_MAX && name.is_ascii() && name != "*",
     };
     let mut names: Vec<String> = names.filter(is_usable).collect();
     names.sort_unstable();

@@ -231,25 +231,29 @@ impl Audit {
             lines: Counter::default(),
             lost: Counter::default(),
         });
+
         // Opening a pipe blocks until it has a reader, so the writer thread opens it later.
-        let is_pipe = std::fs::metadata(path).is_ok_and(|found| found.file_type().is_fifo());
+        let is_pipe = std::fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_fifo());
         let mut file = if is_pipe {
             None
         } else {
             Some(open(path).map_err(|error| cannot_open(path, &error))?)
         };
+
         if !audit.is_stderr() {
             // Log rotation tools send SIGHUP, which would end the process. The writer thread
             // detects a renamed file without the signal.
             let _ = signal(SignalKind::hangup());
         }
+
         // A weak reference lets the writer thread end if the server fails to start.
         let log = Arc::downgrade(&audit);
         let write_lines = move || {
             while let Some(log) = log.upgrade()
                 && let Some(line) = log.next()
             {
-                log.finish_write(write(&mut file, &log.path, &line), line);
+                let result = write(&mut file, &log.path, &line);
+                log.finish_write(result, line);
             }
         };
         Ok(Some((audit, write_lines)))
@@ -387,14 +391,19 @@ impl Audit {
     /// Returns the next line for the writer thread, an empty line if none arrives within a short
     /// wait, or `None` at shutdown.
     fn next(&self) -> Option<Vec<u8>> {
+        // Wait for a line. After a failed write, pause even if there are lines.
         let queue = lock(&self.queue);
         let pause = if queue.is_failing { RETRY_INTERVAL } else { IDLE_INTERVAL };
-        let waits = |queue: &mut LineQueue| {
+        let must_wait = |queue: &mut LineQueue| {
             !queue.is_ending && (queue.is_failing || queue.lines.is_empty())
         };
-        let waited = self.wake.wait_timeout_while(queue, pause, waits);
-        let mut queue = waited.unwrap_or_else(PoisonError::into_inner).0;
-        // The queue of a busy log is never empty, so also check the windows periodically.
+        let (mut queue, _) = self
+            .wake
+            .wait_timeout_while(queue, pause, must_wait)
+            .unwrap_or_else(PoisonError::into_inner);
+
+        // Add the lines that count refusals and lost lines. The queue of a busy log is never empty,
+        // so also check the windows of refusals periodically.
         if queue.lines.is_empty()
             || queue.windows_checked_at.is_none_or(|at| at.elapsed() >= IDLE_INTERVAL)
         {
@@ -404,10 +413,13 @@ impl Audit {
         if queue.lines.is_empty() {
             self.report_lost(&mut queue);
         }
+
+        // At shutdown, the remaining lines are written first, unless writing fails.
         if queue.is_ending && (queue.is_failing || queue.lines.is_empty()) {
             self.done.notify_one();
             return None;
         }
+
         queue.busy = Some(Instant::now());
         let line = queue.lines.pop_front().unwrap_or_default();
         queue.bytes -= line.len();
@@ -486,25 +498,28 @@ fn ends_within_a_line(path: &Path) -> io::Result<bool> {
 /// Writes a whole line. If the file was renamed or removed, begins a new one.
 fn write(file: &mut Option<File>, path: &Path, line: &[u8]) -> io::Result<()> {
     let is_stderr = path.as_os_str() == "-";
-    let id = |found: Metadata| (found.dev(), found.ino());
-    let is_there =
+    let id = |metadata: Metadata| (metadata.dev(), metadata.ino());
+    let is_at_path =
         |file: &File| io::Result::Ok(id(std::fs::metadata(path)?) == id(file.metadata()?));
-    if !is_stderr && !file.as_ref().is_some_and(|file| is_there(file).unwrap_or(false)) {
+    let must_reopen =
+        !is_stderr && !file.as_ref().is_some_and(|file| is_at_path(file).unwrap_or(false));
+    if must_reopen {
         match open(path) {
             Ok(new) => *file = Some(new),
             Err(error) if file.is_none() => return Err(error),
             Err(error) => tracing::debug!(%error, "the audit log keeps its old file"),
         }
     }
+
     let Some(file) = file else { return Ok(()) };
-    let before = file.metadata()?.len();
-    let written = file.write_all(line);
-    if written.is_err() && !is_stderr {
+    let old_len = file.metadata()?.len();
+    let result = file.write_all(line);
+    if result.is_err() && !is_stderr {
         // A full disk may have left a partial line. Remove it, because the line will be written
         // again.
-        let _ = file.set_len(before);
+        let _ = file.set_len(old_len);
     }
-    written
+    result
 }
 
 /// Collects the details of one call for its line in the audit log.
@@ -620,8 +635,12 @@ impl AuditEntry {
 
     /// The names in the request. Takes no lock while it searches, because the driver may need it.
     fn request_names(&self) -> LoggedNames {
-        let (mut names, request) = (LoggedNames::default(), lock(&self.call).request.clone());
-        if let (Some(request), Some((input, _))) = (request, shapes_of(self.path)) {
+        let mut names = LoggedNames::default();
+        let request = lock(&self.call).request.clone();
+        let shapes = shapes_of(self.path);
+        if let Some(request) = request
+            && let Some((input, _)) = shapes
+        {
             names.collect(input, &request, DEPTH);
         }
         names
@@ -659,14 +678,18 @@ impl AuditEntry {
         if !self.is_logged(is_refused) && !written.is_visible && !written.is_unknown() {
             return;
         }
+
         let shapes = shapes_of(self.path);
         let revision = shapes.and_then(|(_, output)| output.number(response, "header.revision"));
         written.revision = revision.or(written.revision);
         // The protocols report an unknown outcome with codes that also have other meanings.
         let code = if written.is_unknown() { Code::Unknown.name() } else { code };
+
         self.write(code, is_refused, written, |names| {
             let request = lock(&self.call).request.clone();
-            if let (Some((input, _)), Some(request)) = (shapes, request) {
+            if let Some((input, _)) = shapes
+                && let Some(request) = request
+            {
                 names.collect(input, &request, DEPTH);
             }
         });
@@ -705,7 +728,8 @@ impl AuditEntry {
             call.request = None;
             call.names.add_all(&names);
         }
-        (call.is_open, call.is_abandoned) = (false, true);
+        call.is_open = false;
+        call.is_abandoned = true;
         // A wait is a change too, and it may never end. So it gets a line now, and one at its end.
         if call.pending_writes == 0 || call.may_wait {
             let written = std::mem::take(&mut call.written);
@@ -722,36 +746,45 @@ impl AuditEntry {
         });
     }
 
+    /// Builds the line of this call, and queues it for the writer thread. `add_names` adds the
+    /// names that the call is about.
     fn write(
         &self,
         code: &str,
         is_refused: bool,
         written: Written,
-        read: impl FnOnce(&mut LoggedNames),
+        add_names: impl FnOnce(&mut LoggedNames),
     ) {
         let audit = &self.audit;
         let is_ok = code == "OK";
         let AuditCaller { identity, claimed, is_admitted } = lock(&self.caller).clone();
         let is_anonymous = !is_admitted || self.category == AuditCategory::Login;
         let mut names = LoggedNames::default();
-        // A call with several writes may be refused after it has changed something.
+
+        // Refused callers must not fill the log, so they get only a few short lines. But a call
+        // with several writes may be refused after it has changed something, and is then logged in
+        // full.
         let may_have_changed = written.revision.is_some() || written.is_unknown();
         if (is_refused || (is_anonymous && !is_ok)) && !may_have_changed {
             let caller = match &identity {
                 Some((user, _)) => (user.clone(), None),
                 None => (None, self.address.map(|address| network(address.ip()))),
             };
-            if !audit.count_refusal(caller) {
+            let is_within_limit = audit.count_refusal(caller);
+            if !is_within_limit {
                 return;
             }
             names.limits = REFUSED_NAMES_BYTES;
         }
+
         let is_abandoned = {
             let call = lock(&self.call);
             names.add_all(&call.names);
             call.is_abandoned
         };
-        read(&mut names);
+        add_names(&mut names);
+
+        // A login names its user in the request. If it has failed, that name is only a claim.
         let login = if self.category == AuditCategory::Login { names.user() } else { None };
         let (user, known_by, claimed) = match (login, &identity) {
             (Some(user), _) if is_ok => (Some(user), Some("password"), None),
@@ -759,22 +792,36 @@ impl AuditEntry {
             (None, Some((user, known_by))) => (user.as_deref(), Some(*known_by), None),
             (None, None) => (None, None, claimed.as_deref()),
         };
+
         let mut line = vec![
             ("time", audit.time()),
             ("member", audit.member.as_str().into()),
             ("user", user.into()),
         ];
-        line.extend(known_by.map(|known_by| ("known_by", known_by.into())));
-        line.extend(claimed.map(|claimed| ("claimed", claimed.into())));
+        if let Some(known_by) = known_by {
+            line.push(("known_by", known_by.into()));
+        }
+        if let Some(claimed) = claimed {
+            line.push(("claimed", claimed.into()));
+        }
         line.push(("address", self.address.map(|address| address.to_string()).into()));
         line.push(("call", self.path.into()));
         line.push(("names", names.found.into_iter().collect()));
-        line.extend((names.omitted > 0).then(|| ("names_omitted", names.omitted.into())));
-        line.extend(names.request.map(|request| ("request", request.into())));
+        if names.omitted > 0 {
+            line.push(("names_omitted", names.omitted.into()));
+        }
+        if let Some(request) = names.request {
+            line.push(("request", request.into()));
+        }
         line.extend([("code", code.into()), ("refused", is_refused.into())]);
-        line.extend(is_abandoned.then(|| ("abandoned", true.into())));
-        line.extend(written.revision.map(|revision| ("revision", revision.into())));
-        let max = match self.category {
+        if is_abandoned {
+            line.push(("abandoned", true.into()));
+        }
+        if let Some(revision) = written.revision {
+            line.push(("revision", revision.into()));
+        }
+
+        let queue_limit = match self.category {
             // New changes are refused when half of the queue is full, so only the changes that were
             // in flight at that moment can exceed it.
             AuditCategory::Change if audit.is_required && may_have_changed => usize::MAX,
@@ -782,7 +829,7 @@ impl AuditEntry {
             category if category == AuditCategory::Change || written.is_visible => QUEUE_BYTES_MAX,
             _ => QUEUE_BYTES_MAX / 2,
         };
-        audit.put(to_line(line), max);
+        audit.put(to_line(line), queue_limit);
     }
 }
 
@@ -804,7 +851,8 @@ pub struct AuditedWrite {
 impl AuditedWrite {
     /// Reports the outcome of the write, with its revision if it has succeeded.
     pub(crate) fn finish(mut self, outcome: Result<u64, Code>) {
-        (self.code, self.revision) = (outcome.err().unwrap_or(Code::Ok), outcome.ok());
+        self.code = outcome.err().unwrap_or(Code::Ok);
+        self.revision = outcome.ok();
     }
 }
 
@@ -864,6 +912,7 @@ impl LoggedNames {
                 .iter()
                 .find(|field| field.number == number && field.form != Cardinality::Map);
             let Some(field) = field else { continue };
+
             match (&field.kind, raw) {
                 (FieldType::Message(inner), RawValue::Bytes(content)) if depth > 0 => {
                     match inner.layout().name.as_str() {
@@ -873,6 +922,7 @@ impl LoggedNames {
                         _ => self.collect(inner.layout(), content, depth - 1),
                     }
                 }
+                // Only the listed fields are logged: any other may hold a value or a secret.
                 _ if !has_word(NAMES, &field.name) => {}
                 (FieldType::String | FieldType::Bytes, RawValue::Bytes(name)) => {
                     self.put(&field.name, name)
@@ -1023,7 +1073,8 @@ mod tests {
             // The driver has panicked.
             (None, "k Unknown null true"),
         ] {
-            let (audit, (mut handle, queue)) = (log(false), Handle::without_driver(8));
+            let audit = log(false);
+            let (mut handle, queue) = Handle::without_driver(8);
             let record = open_put(&audit);
             handle.audit_entry = Some(record.entry.clone());
             assert!(handle.write(Txn::default()).now_or_never().is_none());

@@ -119,6 +119,9 @@ pub fn read(file: &Path) -> Result<OpenBackup, BackupError> {
     let unreadable = |error| BackupError::Unreadable { file: name.clone(), error };
     let mut disk = ReadOnlyDisk::open(file).map_err(unreadable)?;
     let mut backup = Backup::read(&mut disk, &name)?;
+
+    // The record files are inside a backup, or beside a member's own snapshot. A missing file reads
+    // as empty, and its results count as lost.
     let is_of_member = file.ends_with(format!("snapshot-{:016x}", backup.position.index.0));
     let path = file.to_owned();
     let mut records: RecordSource = match backup.record_files.take() {
@@ -141,6 +144,7 @@ pub fn read(file: &Path) -> Result<OpenBackup, BackupError> {
             })
         }
     };
+
     let lost_results = count_lost_results(&backup.machine, &mut records).map_err(unreadable)?;
     Ok(OpenBackup { backup, records, lost_results })
 }
@@ -156,8 +160,11 @@ pub fn restore(
     records: Option<RecordSource>,
     config: &RestoreConfig,
 ) -> Result<RestoredMember, RestoreError> {
-    let (backup_revision, sessions_ended) = (machine.revision(), machine.counts().sessions);
+    let backup_revision = machine.revision();
+    let sessions_ended = machine.counts().sessions;
     let lost_from_ms = Some(machine.wall().0.0).filter(|ms| *ms > 0);
+
+    // Choose the first revision. It must not repeat one that the old cluster is known to have used.
     let newest = backup_revision.max(Revision(config.newest_revision));
     let revision = match config.revision.map(Revision) {
         Some(revision) if backup_revision < revision && revision <= newest => {
@@ -170,13 +177,17 @@ pub fn restore(
         None => revision_from_clock(config.newest_ms.max(machine.wall().0.0), newest)?,
     };
     check_empty(&config.data_dir)?;
+
+    // A clone becomes another cluster, and a plain restore keeps the cluster's identity.
     let identity = if config.clone { Some((cluster_id()?, random()?)) } else { None };
     let (cluster, issuer) = identity.unwrap_or((machine.cluster(), machine.issuer()));
     let storage = random()?;
-    let (name, cluster_token) = (config.name.clone(), config.cluster_token.clone());
+    let name = config.name.clone();
+    let cluster_token = config.cluster_token.clone();
     let member = member_id(&name, &cluster_token);
+
     let mut directory = FsDisk::open(&config.data_dir, true)?;
-    let wanted = RestoreOptions {
+    let options = RestoreOptions {
         member,
         name,
         cluster_token,
@@ -185,23 +196,25 @@ pub fn restore(
         storage,
         voters: config.voters,
     };
-    let position =
-        Backup::restore(machine, records, &mut directory, &wanted).map_err(RestoreError::Backup)?;
-    let copy = format!("{} {}", lost_from_ms.unwrap_or(config.newest_ms), config.voters);
+    let position = Backup::restore(machine, records, &mut directory, &options)
+        .map_err(RestoreError::Backup)?;
+
+    // Mark the directory as restored, with the time of the backup and the number of voters.
+    let marker = format!("{} {}", lost_from_ms.unwrap_or(config.newest_ms), config.voters);
     let server = Config { data_dir: config.data_dir.clone(), ..Config::default() };
-    replace_file(&server, RESTORED_FILE, copy.as_bytes())
+    replace_file(&server, RESTORED_FILE, marker.as_bytes())
         .map_err(|error| DirectoryError::Access(server.data_dir, error))?;
     directory.make_private();
-    let (index, lost_until_ms) = (position.index.0, unix_ms(SystemTime::now()));
+
     Ok(RestoredMember {
         member,
         cluster,
         issuer,
         revision,
-        index,
+        index: position.index.0,
         backup_revision,
         lost_from_ms,
-        lost_until_ms,
+        lost_until_ms: unix_ms(SystemTime::now()),
         sessions_ended,
     })
 }

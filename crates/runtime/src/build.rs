@@ -27,11 +27,11 @@ fn build_id(mut program: impl Read) -> io::Result<String> {
     let hex = |id: &[u8]| id[..ID_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
     let mut head = Vec::new();
     program.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
-    if let Some(id) =
-        head.windows(BUILD_ID_NOTE.len() + ID_BYTES).find_map(|it| it.strip_prefix(BUILD_ID_NOTE))
-    {
+    let mut windows = head.windows(BUILD_ID_NOTE.len() + ID_BYTES);
+    if let Some(id) = windows.find_map(|window| window.strip_prefix(BUILD_ID_NOTE)) {
         return Ok(hex(id));
     }
+
     program.read_to_end(&mut head)?;
     Ok(hex(&Sha256::digest(head)))
 }

@@ -683,25 +683,15 @@ impl Incoming {
 }
 
 impl H2Reader {
+    /// Returns the next gRPC message, and reads from the HTTP/2 stream until one is complete.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
             match self.deframer.next_message() {
-                Ok(Some(message)) => {
-                    if message.len() > 2 * FIELDS_MAX && !has_fields_at_most(&message, FIELDS_MAX) {
-                        let text =
-                            format!("grpc: received message with more than {FIELDS_MAX} fields");
-                        return Poll::Ready(Some(Err(Status::new(Code::ResourceExhausted, text))));
-                    }
-                    self.timer = None;
-                    self.has_started = true;
-                    return Poll::Ready(Some(
-                        reserve_for_request(&mut self.permit, &self.budget, message.len())
-                            .map(|()| message),
-                    ));
-                }
+                Ok(Some(message)) => return Poll::Ready(Some(self.accept(message))),
                 Ok(None) => {}
                 Err(status) => return Poll::Ready(Some(Err(status))),
             }
+
             match self.stream.poll_data(cx) {
                 Poll::Ready(Some(Ok(data))) => {
                     // Data is read only while a service waits for it, so releasing the flow-control
@@ -722,6 +712,20 @@ impl H2Reader {
                 Poll::Pending => return self.poll_incomplete(cx),
             }
         }
+    }
+
+    /// Checks a complete message against the limits, and charges it to the memory budget.
+    fn accept(&mut self, message: Bytes) -> Result<Bytes, Status> {
+        // A field takes at least two bytes, so a short message needs no counting.
+        if message.len() > 2 * FIELDS_MAX && !has_fields_at_most(&message, FIELDS_MAX) {
+            let text = format!("grpc: received message with more than {FIELDS_MAX} fields");
+            return Err(Status::new(Code::ResourceExhausted, text));
+        }
+
+        self.timer = None;
+        self.has_started = true;
+        reserve_for_request(&mut self.permit, &self.budget, message.len())?;
+        Ok(message)
     }
 
     /// Called when no more data has arrived: charges the partial message to the memory budget, and

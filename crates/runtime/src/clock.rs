@@ -56,7 +56,8 @@ impl WallClock {
             }
             (None, _) => found,
         };
-        (self.ahead, self.jump) = (Some(ahead), None);
+        self.ahead = Some(ahead);
+        self.jump = None;
         system_time
     }
 }

@@ -596,8 +596,11 @@ pub(crate) fn is_tls_only(config: &Config, address: SocketAddr) -> bool {
 pub fn client_tls(config: &Config, listeners: &[(SocketAddr, bool)]) -> Option<TlsSettings> {
     let mut settings = config.client_tls.clone()?;
     settings.plain_text = listeners.iter().any(|(_, plain_text)| *plain_text);
-    settings.tls_only_listeners =
-        listeners.iter().filter(|(_, plain_text)| !plain_text).map(|it| it.0).collect();
+    settings.tls_only_listeners = listeners
+        .iter()
+        .filter(|(_, plain_text)| !plain_text)
+        .map(|(address, _)| *address)
+        .collect();
     settings.tls_only = config.data_dir.join(TLS_ONLY_FILE);
     settings.own_crl = config.data_dir.join(REVOKED_FILE);
     Some(settings)

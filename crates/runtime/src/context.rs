@@ -177,6 +177,7 @@ fn needs_users(config: &Config) -> bool {
         && config.ports.iter().any(is_exposed)
 }
 
+/// Derives the settings that all services share from the member's configuration.
 pub fn settings(
     config: &Config,
     address: SocketAddr,
@@ -188,12 +189,16 @@ pub fn settings(
 ) -> Settings {
     let peer_listen = advertise::resolve(&config.peer_listen).ok();
     let election_ms = config.election_timeout.as_millis() as u64;
+    // A session or a lease must be able to outlast an election.
+    let min_ttl_ms = election_ms * 3 / 2;
+    let peer_scheme = if is_secure { "https" } else { "http" };
+
     Settings {
         name: config.name.clone(),
         label: config.label.clone(),
         clock: config.clock,
         client_urls: advertise::client_urls(config, address),
-        peer_urls: vec![format!("{}://{own_peer}", if is_secure { "https" } else { "http" })],
+        peer_urls: vec![format!("{peer_scheme}://{own_peer}")],
         peer_listen,
         peer_tls: OnceLock::new(),
         data_dir: config.data_dir.clone(),
@@ -204,9 +209,8 @@ pub fn settings(
         watch_streams: WatchSlots::new(config.max_watch_streams as usize),
         memory_hard_limit: config.memory_hard_limit,
         election_ms,
-        // One and a half election timeouts, in whole seconds.
-        min_lease_ttl: (election_ms * 3 / 2).div_ceil(1000).max(1) as i64,
-        min_session_ttl_ms: (election_ms * 3 / 2).max(1000),
+        min_lease_ttl: min_ttl_ms.div_ceil(1000).max(1) as i64,
+        min_session_ttl_ms: min_ttl_ms.max(1000),
         started: std::time::Instant::now(),
         crash_loop,
         logins,
@@ -247,7 +251,7 @@ mod tests {
     #[test]
     fn any_port_for_other_machines_needs_users() {
         let local = [Client, Client, Consul, Consul, ZooKeeper, Dns]
-            .map(|it| PortConfig::new(it, "127.0.0.1:1"));
+            .map(|protocol| PortConfig::new(protocol, "127.0.0.1:1"));
         let config = Config {
             ports: local.into(),
             client_tls: Some(TlsSettings::default()),

@@ -92,6 +92,8 @@ pub enum Cardinality {
 }
 
 impl MessageLayout {
+    /// Computes the layout of a message type. `indexes` has the index of each type by its full
+    /// name, for the fields that hold messages.
     fn new(kind: &MessageDescriptor, indexes: &HashMap<&str, usize>) -> Self {
         let field = |field: FieldDescriptor| Field {
             name: field.name().to_owned(),
@@ -112,20 +114,28 @@ impl MessageLayout {
                     panic!("{} has the type {other:?}: add that to `FieldType`", field.full_name())
                 }
             },
-            form: match (field.is_map(), field.is_list(), field.supports_presence()) {
-                (true, ..) => Cardinality::Map,
-                (_, true, _) => Cardinality::List,
-                (.., true) => Cardinality::Optional,
-                _ => Cardinality::Plain,
+            form: if field.is_map() {
+                Cardinality::Map
+            } else if field.is_list() {
+                Cardinality::List
+            } else if field.supports_presence() {
+                Cardinality::Optional
+            } else {
+                Cardinality::Plain
             },
+            // A oneof is identified by the number of its first field.
             oneof: field
                 .containing_oneof()
                 .and_then(|choices| Some(choices.fields().next()?.number())),
             twin: twin(&field).map(|twin| twin.number()),
             is_never_empty: is_never_empty(&field),
         };
-        let (name, is_native) = (kind.full_name().to_owned(), kind.package_name() == "tenure.v1");
-        Self { name, fields: kind.fields().map(field).collect(), is_native }
+
+        Self {
+            name: kind.full_name().to_owned(),
+            fields: kind.fields().map(field).collect(),
+            is_native: kind.package_name() == "tenure.v1",
+        }
     }
 
     /// The layout of a message, such as `tenure.v1.PutRequest`.
@@ -160,9 +170,12 @@ impl MessageLayout {
         self.find_unknown_within(message, DEPTH_MAX)
     }
 
+    /// Finds the first field or enum value that this release does not know, at most `depth`
+    /// messages deep. The search of a message ends where its encoding is invalid.
     fn find_unknown_within(&self, mut message: &[u8], depth: u32) -> Option<(&str, String)> {
         while !message.is_empty() {
-            let (number, wire_type) = decode_key(&mut { message }).ok()?;
+            let mut lookahead = message;
+            let (number, wire_type) = decode_key(&mut lookahead).ok()?;
             let Some(field) = self.fields.iter().find(|field| field.number == number) else {
                 return Some(("body", format!("field {number} of {}", self.name)));
             };
@@ -173,7 +186,10 @@ impl MessageLayout {
             ) {
                 return None;
             }
-            let unknown = match (&field.kind, next_field(&mut message)?.1) {
+
+            // The field is known, but its value may contain something that is not.
+            let (_, value) = next_field(&mut message)?;
+            let unknown = match (&field.kind, value) {
                 (FieldType::Message(inner), RawValue::Bytes(bytes)) => {
                     inner.layout().find_unknown_within(bytes, depth.checked_sub(1)?)
                 }
@@ -242,7 +258,11 @@ pub enum RawValue<'m> {
 /// Takes the next field from the start of a message. If the field is invalid, returns `None` and
 /// leaves the message unchanged.
 pub fn next_field<'m>(message: &mut &'m [u8]) -> Option<(u32, RawValue<'m>)> {
-    let mut rest = Some(*message).filter(|rest| !rest.is_empty())?;
+    if message.is_empty() {
+        return None;
+    }
+
+    let mut rest = *message;
     loop {
         let (number, wire_type) = decode_key(&mut rest).ok()?;
         let raw = match wire_type {
@@ -260,6 +280,7 @@ pub fn next_field<'m>(message: &mut &'m [u8]) -> Option<(u32, RawValue<'m>)> {
                 continue;
             }
         };
+
         *message = rest;
         return Some((number, raw));
     }

@@ -57,7 +57,9 @@ pub fn check_quorum_without(status: &Status, id: MemberId) -> Result<(), String>
     let (up, down): (Vec<_>, Vec<_>) =
         voters.partition(|peer| peer.is_connected || peer.record.id == status.member);
     let Some(leaving) = up.iter().find(|peer| peer.record.id == id) else { return Ok(()) };
-    let (up, down) = (up.len() - 1, down.iter().map(|peer| &*peer.record.name).collect::<Vec<_>>());
+
+    let up = up.len() - 1;
+    let down: Vec<_> = down.iter().map(|peer| &*peer.record.name).collect();
     if down.is_empty() || up > down.len() {
         return Ok(());
     }

@@ -51,7 +51,7 @@ impl Exposition {
         labels: &[(&str, &str)],
         snapshot: &HistogramSnapshot,
     ) {
-        let (mut histogram, mut total) = (proto::Histogram::default(), 0);
+        let mut total = 0;
         let buckets = snapshot.bounds.iter().zip(&snapshot.counts).map(|(bound, count)| {
             total += count;
             let mut bucket = proto::Bucket::default();
@@ -59,6 +59,8 @@ impl Exposition {
             bucket.set_cumulative_count(total);
             bucket
         });
+
+        let mut histogram = proto::Histogram::default();
         histogram.set_bucket(buckets.collect());
         histogram.set_sample_count(snapshot.counts.iter().sum());
         histogram.set_sample_sum(snapshot.sum);
@@ -156,15 +158,22 @@ impl DurationHistogram {
 /// Writes the metrics of this process from `/proc`, with the names of the Prometheus client
 /// libraries. Writes nothing on systems without `/proc`.
 pub fn process(out: &mut Exposition) {
+    // The numbers of the fields of `/proc/self/stat`, from proc(5).
+    const STATE: usize = 3;
+    const UTIME: usize = 14;
+    const STIME: usize = 15;
+    const STARTTIME: usize = 22;
+    const VSIZE: usize = 23;
+    const RSS: usize = 24;
+
     let ticks = rustix::param::clock_ticks_per_second() as f64;
     let page = rustix::param::page_size() as f64;
     if let Some(fields) = stat_fields() {
-        // `fields` starts at the process state, which is field 3 in proc(5). The fields used are
-        // utime 14, stime 15, starttime 22, vsize 23 and rss 24.
+        // `fields` starts at the process state.
         let field = |number: usize| {
-            fields.get(number - 3).and_then(|text| text.parse::<f64>().ok()).unwrap_or(0.0)
+            fields.get(number - STATE).and_then(|text| text.parse::<f64>().ok()).unwrap_or(0.0)
         };
-        let cpu = (field(14) + field(15)) / ticks;
+        let cpu = (field(UTIME) + field(STIME)) / ticks;
         out.counter(
             "process_cpu_seconds_total",
             "Total user and system CPU time spent in seconds.",
@@ -175,15 +184,21 @@ pub fn process(out: &mut Exposition) {
             "process_resident_memory_bytes",
             "Resident memory size in bytes.",
             &[],
-            field(24) * page,
+            field(RSS) * page,
         );
-        out.gauge("process_virtual_memory_bytes", "Virtual memory size in bytes.", &[], field(23));
+        out.gauge(
+            "process_virtual_memory_bytes",
+            "Virtual memory size in bytes.",
+            &[],
+            field(VSIZE),
+        );
         if let Some(boot) = boot_seconds() {
-            let start = boot + field(22) / ticks;
+            let start = boot + field(STARTTIME) / ticks;
             let help = "Start time of the process since unix epoch in seconds.";
             out.gauge("process_start_time_seconds", help, &[], start);
         }
     }
+
     let (open, limit) = file_descriptors();
     if let Some(open) = open {
         out.gauge("process_open_fds", "Number of open file descriptors.", &[], open as f64);

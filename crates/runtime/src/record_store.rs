@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tenure_machine::{
-    LogTime, Machine, Marks, MemberId, Op, RuleError, RuleErrorCode, StoreBatch, StoreOp,
-    StoreProblem, StoreQuery, StoreRows, Txn, v1,
+    CopyPlan, LogTime, Machine, Marks, MemberId, Op, Revision, RuleError, RuleErrorCode,
+    StoreBatch, StoreOp, StoreProblem, StoreQuery, StoreRows, Txn, v1,
 };
 use tenure_replica::Alarm;
 use tokio::sync::Semaphore;
@@ -124,7 +124,8 @@ async fn within<T>(
 
 impl StoreClient {
     fn backend(&self) -> Result<&dyn StoreBackend, String> {
-        self.backend.get().map(|it| &*it.0).ok_or_else(|| NOT_CONFIGURED.to_owned())
+        let (backend, _) = self.backend.get().ok_or(NOT_CONFIGURED)?;
+        Ok(&**backend)
     }
 
     /// The runtime on which to read, unless reads are known to fail.
@@ -145,16 +146,18 @@ impl StoreClient {
         (health.is_new(machine) || health.history != Some(Ok(()))) && machine.names_unknown_key(txn)
     }
 
-    /// Decides by the response to any lookup.
+    /// Decides whether a key that is not in memory may count as new. The response to any lookup
+    /// will do, because only its marks are checked.
     pub(crate) fn admit(
         &self,
         machine: &Machine,
         response: &Result<StoreRows, String>,
     ) -> Admission {
-        let (health, refuse) = (lock(&self.health), |cause: &str| {
-            Admission::Refuse(RuleError::store_unavailable(cause))
-        });
-        match (response.as_ref().map(|rows| machine.check_store(&rows.marks)), health.history) {
+        let health = lock(&self.health);
+        let refuse = |cause: &str| Admission::Refuse(RuleError::store_unavailable(cause));
+
+        let marks_check = response.as_ref().map(|rows| machine.check_store(&rows.marks));
+        match (marks_check, health.history) {
             (Ok(Ok(())), _) => Admission::Accept,
             _ if machine.cluster() == 0 => Admission::Retry,
             (_, Some(Err(problem))) => refuse(&problem.to_string()),
@@ -178,7 +181,8 @@ impl StoreClient {
         }
         within(LOOKUP_TIMEOUT, self.backend()?.read(query)).await.inspect_err(|error| {
             let mut health = lock(&self.health);
-            (health.read_error, health.lookup_error) = (Some(error.clone()), Some(error.clone()));
+            health.read_error = Some(error.clone());
+            health.lookup_error = Some(error.clone());
         })
     }
 
@@ -204,7 +208,7 @@ impl StoreClient {
     fn trouble(&self) -> (Option<String>, Option<String>) {
         let health = lock(&self.health);
         (
-            health.read_error.clone().or(health.problem.map(|it| it.to_string())),
+            health.read_error.clone().or(health.problem.map(|problem| problem.to_string())),
             health.copy_error.clone(),
         )
     }
@@ -252,9 +256,13 @@ pub fn start(
     backend: Option<Arc<dyn StoreBackend>>,
     window: u64,
 ) -> impl Future<Output = ()> {
-    let copies = backend.is_some_and(|it| {
-        member.store.backend.set((it, tokio::runtime::Handle::current())).is_ok()
-    });
+    let copies = match backend {
+        Some(backend) => {
+            member.store.backend.set((backend, tokio::runtime::Handle::current())).is_ok()
+        }
+        None => false,
+    };
+
     async move {
         tokio::select! {
             () = watch(&member) => {}
@@ -274,27 +282,34 @@ struct Probe {
 
 /// Checks the store, and records the result for the calls that need it.
 async fn probe(handle: &Handle) -> Result<Probe, RequestError> {
-    let own = MemberId(handle.identity.member());
+    let member = MemberId(handle.identity.member());
     let check = move |machine: &Machine, marks: &Marks| {
-        let is_awaited = !marks.is_empty() && machine.store_awaits(own);
-        machine
-            .check_store(marks)
-            .map(|()| Probe { uncopied_records: machine.uncopied_records(marks), is_awaited })
+        let is_awaited = !marks.is_empty() && machine.store_awaits(member);
+        machine.check_store(marks)?;
+        Ok(Probe { uncopied_records: machine.uncopied_records(marks), is_awaited })
     };
+
+    // The marks are read before the state, so a healthy store can appear to be behind.
     let mut result = with_marks(handle, check).await;
     for _ in 1..TRIES_MAX {
         if matches!(result, Ok(Err(StoreProblem::Behind))) {
             result = with_marks(handle, check).await;
         }
     }
+
+    // Record whether the store may have keys that the state lacks. A failed probe keeps the last
+    // finding. Without one, a store that cannot be read is assumed to have no such keys.
     let mut health = lock(&handle.store.health);
-    (health.read_error, health.problem) = (None, None);
     health.history = match result {
         Ok(Err(problem)) if needs_claim(problem) => Some(Err(problem)),
         Ok(_) => Some(Ok(())),
         Err(StoreError::Store(_)) => health.history.or(Some(Ok(()))),
         Err(StoreError::Cluster(_)) => health.history,
     };
+
+    // The outcome of this probe replaces earlier errors.
+    health.read_error = None;
+    health.problem = None;
     match result {
         Ok(Ok(probe)) => return Ok(probe),
         Ok(Err(problem)) => health.problem = Some(problem),
@@ -386,34 +401,63 @@ async fn copy(member: &Handle, window: u64) {
     }
 }
 
+/// What the leader does next for the store, with the facts of the state that it was planned in.
+struct CopyDecision {
+    action: CopyAction,
+    /// Whether so few records wait that [`CopyPace`] may delay their copy.
+    is_small: bool,
+    stamp: LogTime,
+    dropped: Revision,
+}
+
+enum CopyAction {
+    /// Drops copied records from the members, or makes this leader the store's writer.
+    Propose(StoreOp),
+    Copy(CopyPlan),
+}
+
+impl CopyDecision {
+    /// Returns `None` if the store cannot be used.
+    fn new(machine: &Machine, marks: &Marks, writer: u64, window: u64) -> Option<Self> {
+        let mut action = match machine.plan_copy(marks).ok()? {
+            Some(plan) => CopyAction::Copy(plan),
+            None => CopyAction::Propose(StoreOp::begin_writer(writer, marks)),
+        };
+        // A drop that is due goes first.
+        if let Some(op) = machine.plan_drop(marks, window) {
+            action = CopyAction::Propose(op);
+        }
+
+        let is_small = !marks.is_empty()
+            && machine.uncopied_records(marks) < LARGE_COPY_RECORDS.min(window / 2);
+        Some(Self { action, is_small, stamp: machine.stamp(), dropped: machine.dropped_to_store() })
+    }
+}
+
 /// Drops what is beyond the window, and copies one batch, if this member leads. Returns whether to
 /// continue at once.
 async fn copy_batch(member: &Handle, window: u64, pace: &mut CopyPace) -> Result<bool, StoreError> {
-    if !member
+    let is_leader = member
         .query(Consistency::Stale, |view| view.member.is_leader() && view.machine.cluster() != 0)
-        .await?
-    {
+        .await?;
+    if !is_leader {
         return Ok(false);
     }
 
     let writer = random_id()?;
-    let decide = move |machine: &Machine, marks: &Marks| {
-        let plan =
-            machine.plan_copy(marks).ok()?.ok_or_else(|| StoreOp::begin_writer(writer, marks));
-        let next = machine.plan_drop(marks, window).map_or(plan, Err);
-        let is_small = !marks.is_empty()
-            && machine.uncopied_records(marks) < LARGE_COPY_RECORDS.min(window / 2);
-        Some((next, is_small, machine.stamp(), machine.dropped_to_store()))
-    };
-    // The probe reports a store that cannot be used.
-    let Some((next, is_small, stamp, dropped)) = with_marks(member, decide).await? else {
+    let decide =
+        move |machine: &Machine, marks: &Marks| CopyDecision::new(machine, marks, writer, window);
+    let Some(decision) = with_marks(member, decide).await? else {
+        // The probe reports a store that cannot be used.
         return Ok(false);
     };
-    let mut plan = match next {
-        Ok(plan) => plan,
-        Err(op) => return Ok(propose(member, op).await?),
+    let CopyDecision { action, is_small, stamp, dropped } = decision;
+    let mut plan = match action {
+        CopyAction::Copy(plan) => plan,
+        CopyAction::Propose(op) => return Ok(propose(member, op).await?),
     };
 
+    // Every copy rewrites the marks, which can slow lookups down. So small copies are paced.
     let has_work = !plan.is_idle() || pace.needs_sweep(stamp);
     if !has_work || (is_small && !pace.allows_small_copy(Instant::now())) {
         return Ok(false);
@@ -421,24 +465,30 @@ async fn copy_batch(member: &Handle, window: u64, pace: &mut CopyPace) -> Result
 
     while let Some(file) = plan.next_file() {
         let records = member.read_records(file, None, Consistency::Linearizable).await;
-        plan.add_file(&records.map_err(|error| format!("a record file cannot be read: {error}"))?);
+        let records = records.map_err(|error| format!("a record file cannot be read: {error}"))?;
+        plan.add_file(&records);
     }
     // The records of a file that another leader has dropped meanwhile would look lost.
-    if member.query(Consistency::Stale, |view| view.machine.dropped_to_store()).await? != dropped {
+    let dropped_now =
+        member.query(Consistency::Stale, |view| view.machine.dropped_to_store()).await?;
+    if dropped_now != dropped {
         return Ok(true);
     }
 
     let batch = plan.into_batch();
     let outcome = member.store.write(&batch).await?;
-    pace.swept = batch
-        .expired_by
-        .filter(|_| outcome == WriteOutcome::Written)
-        .map(|until| (Instant::now(), until));
+
+    // The copy is complete when a batch has also deleted all expired rows.
+    pace.swept = match batch.expired_by {
+        Some(until) if outcome == WriteOutcome::Written => Some((Instant::now(), until)),
+        _ => None,
+    };
+    let is_complete = pace.swept.is_some();
     // A copy of large results takes several batches, which count as one.
-    if is_small && pace.swept.is_some() {
+    if is_small && is_complete {
         pace.count_small_copy(Instant::now());
     }
-    Ok(pace.swept.is_none() && outcome != WriteOutcome::Conflict)
+    Ok(!is_complete && outcome != WriteOutcome::Conflict)
 }
 
 // ---- For operators ----
@@ -448,10 +498,11 @@ pub async fn status(handle: &Handle) -> Result<v1::RecordStoreStatus, RequestErr
     let uncopied_records = probe(handle).await?.uncopied_records;
     let location = handle.store.backend().map(StoreBackend::location).unwrap_or_default();
     let (reading, copying) = handle.store.trouble();
+
     handle
         .query(Consistency::Linearizable, move |view| {
-            let (attached, (stored_records, stored_bytes)) =
-                (view.machine.has_store(), view.machine.stored_records());
+            let attached = view.machine.has_store();
+            let (stored_records, stored_bytes) = view.machine.stored_records();
             v1::RecordStoreStatus {
                 problem: reading
                     .or(copying)
@@ -483,34 +534,40 @@ pub async fn claim(
     if let Err(cause) = handle.store.backend() {
         return refuse(&cause);
     }
+
     // The old cluster may still be moving the marks.
     for _ in 0..TRIES_MAX {
         let epoch = random_id()?;
         let decide = move |machine: &Machine, marks: &Marks| {
-            let plan = machine
-                .check_store(marks)
-                .is_err()
-                .then(|| machine.plan_claim(marks, epoch, accept_loss));
+            let is_usable = machine.check_store(marks).is_ok();
+            let plan =
+                if is_usable { None } else { Some(machine.plan_claim(marks, epoch, accept_loss)) };
             (plan, machine.is_waiting_copy())
         };
-        let (batch, op) = match with_marks(handle, decide).await? {
-            (None, _) => return Ok(Ok(())),
-            // It could not log the claim, but would already have shut the old cluster out.
-            (_, true) => {
-                return refuse(
-                    &"this restored cluster waits for more members: see `tenure status`",
-                );
-            }
-            (Some(Err(problem)), _) => return refuse(&problem),
-            (Some(Ok(plan)), _) => plan,
+        let (plan, is_waiting_copy) = with_marks(handle, decide).await?;
+
+        let Some(plan) = plan else { return Ok(Ok(())) };
+        if is_waiting_copy {
+            // This cluster could not log the claim, but would already have shut the old one out.
+            return refuse(&"this restored cluster waits for more members: see `tenure status`");
+        }
+        let (batch, op) = match plan {
+            Ok(plan) => plan,
+            Err(problem) => return refuse(&problem),
         };
-        if handle.store.write(&batch).await? != WriteOutcome::Conflict
-            && propose(handle, op).await?
-        {
+
+        // Write the new epoch to the store first, and then to the log.
+        let outcome = handle.store.write(&batch).await?;
+        if outcome == WriteOutcome::Conflict {
+            continue;
+        }
+        let is_accepted = propose(handle, op).await?;
+        if is_accepted {
             tracing::warn!(accept_loss, "an operator has claimed the record store");
             return Ok(Ok(()));
         }
     }
+
     refuse(&"another cluster keeps writing to it: stop that cluster, and try again")
 }
 

@@ -64,16 +64,18 @@ pub async fn take_snapshot(
             .may_read(view.principal, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b""))
             .is_ok()
     };
-    match context.query(Consistency::Stale, authorize).await.map_err(failed)? {
-        true => Ok(opened),
-        false => {
-            Err(Status::new(Code::PermissionDenied, "this needs the permission to read backups"))
-        }
+    let may_read = context.query(Consistency::Stale, authorize).await.map_err(failed)?;
+    if !may_read {
+        return Err(Status::new(
+            Code::PermissionDenied,
+            "this needs the permission to read backups",
+        ));
     }
+    Ok(opened)
 }
 
 /// Waits for a snapshot at or above the index `wanted`, and opens it. The open file stays readable
-/// even if it is deleted.
+/// even if it is deleted. Returns the snapshot's index, its file and its length.
 async fn open(
     context: &Context,
     wanted: u64,
@@ -95,6 +97,8 @@ async fn open(
                 Err(error) => return Err(unreadable(error)),
             }
         }
+
+        // Writing a snapshot may take any time. Give up only if the member does not begin one.
         if status.snapshot_running {
             idle_since = Instant::now();
         } else if idle_since.elapsed() > START_TIMEOUT {
@@ -108,6 +112,7 @@ async fn open(
                 "this member does not write a snapshot: {reason}"
             )));
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

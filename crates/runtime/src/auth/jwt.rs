@@ -67,6 +67,7 @@ const P384: KeyKind = (alg_id::ECDSA_P384, "an EC key of the curve P-384");
 const ED25519: KeyKind = (alg_id::ED25519, "an Ed25519 key");
 
 impl SignMethod {
+    /// Looks up the algorithm that the option `sign-method` names.
     fn of(name: &str) -> Result<Self, String> {
         use SignatureScheme as Scheme;
         let pair = |scheme, verification, kind| Self::KeyPair { scheme, verification, kind };
@@ -192,7 +193,11 @@ impl Jwt {
                 ));
             }
         }
-        let (mut name, mut ttl, mut public, mut private) = (None, None, None, None);
+
+        let mut name = None;
+        let mut ttl = None;
+        let mut public = None;
+        let mut private = None;
         for part in parts {
             let (option, value) = part
                 .split_once('=')
@@ -208,26 +213,30 @@ impl Jwt {
                     ));
                 }
             };
-            if slot.replace(value.to_owned()).is_some() {
+            if slot.is_some() {
                 return Err(format!("{option} is given twice"));
             }
+            *slot = Some(value.to_owned());
         }
+
         let name = name.unwrap_or_default();
         let method = SignMethod::of(&name)?;
-        let ttl = ttl.map_or(Ok(TTL), |ttl| {
-            let read = ttl
-                .parse::<jiff::SignedDuration>()
-                .ok()
-                .and_then(|ttl| Duration::try_from(ttl).ok());
-            read.filter(|ttl| ttl.as_secs() > 0).ok_or_else(|| {
-                format!("ttl={ttl} is not a duration of a second or more, such as 10m")
-            })
-        })?;
-        let (public, private) = (public.map(PathBuf::from), private.map(PathBuf::from));
+        let ttl = ttl.as_deref().map_or(Ok(TTL), Self::parse_ttl)?;
+
+        // The stamps show later whether the key files have changed.
+        let public = public.map(PathBuf::from);
+        let private = private.map(PathBuf::from);
         let stamps = [stamp(public.as_deref()), stamp(private.as_deref())];
         let keys = Arc::new(read_keys(method, public.as_deref(), private.as_deref())?);
         let loaded = Mutex::new(LoadedKeys { keys, stamps, checked_at: Instant::now() });
         Ok(Some(Self { name, method, ttl, public, private, loaded }))
+    }
+
+    fn parse_ttl(text: &str) -> Result<Duration, String> {
+        match text.parse::<jiff::SignedDuration>().map(Duration::try_from) {
+            Ok(Ok(ttl)) if ttl.as_secs() > 0 => Ok(ttl),
+            _ => Err(format!("ttl={text} is not a duration of a second or more, such as 10m")),
+        }
     }
 
     fn keys(&self) -> Arc<JwtKeys> {
@@ -299,6 +308,7 @@ impl Jwt {
         let (payload, signature) = token.rsplit_once('.')?;
         let (header, claims) = payload.split_once('.')?;
         let object = |text: &str| serde_json::from_slice::<Value>(&BASE64.decode(text).ok()?).ok();
+
         let header = object(header)?;
         // The token's header must not choose the verification algorithm.
         if header.get("alg")?.as_str()? != self.name || header.get("crit").is_some() {
@@ -307,21 +317,24 @@ impl Jwt {
         if !keys.key.verifies(payload.as_bytes(), &BASE64.decode(signature).ok()?) {
             return None;
         }
+
         let claims = object(claims)?;
-        if claims
-            .get("nbf")
-            .is_some_and(|from| from.as_f64().is_none_or(|from| now() + LEEWAY < from))
-        {
-            return None;
+        if let Some(not_before) = claims.get("nbf") {
+            let not_before = not_before.as_f64()?;
+            if now() + LEEWAY < not_before {
+                return None;
+            }
         }
+
         // Each externally issued token counts as a separate login. The login id is derived from the
         // signed content, not the signature, because one signature may have several encodings.
         let login = claims.get(LOGIN).and_then(Value::as_u64).unwrap_or_else(|| {
             let digest = Sha256::digest(payload);
             digest.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
         });
-        let (revision, expires_at) =
-            (claims.get("revision")?.as_f64()? as u64, claims.get("exp")?.as_f64()?);
+
+        let revision = claims.get("revision")?.as_f64()? as u64;
+        let expires_at = claims.get("exp")?.as_f64()?;
         Some(Claims {
             user: claims.get("username")?.as_str()?.to_owned(),
             revision,
@@ -340,6 +353,8 @@ fn stamp(path: Option<&Path>) -> FileStamp {
     Some((found.mtime(), found.mtime_nsec(), found.ino(), found.len()))
 }
 
+/// Reads the keys that a signing method needs. For a key pair, either file is enough: the public
+/// key follows from the private one, and alone it can still check tokens.
 fn read_keys(
     method: SignMethod,
     public: Option<&Path>,
@@ -353,18 +368,22 @@ fn read_keys(
         }
         SignMethod::KeyPair { scheme, verification, kind } => {
             let signer = private.map(|path| read_private(scheme, kind, path)).transpose()?;
-            let (own, signer) = signer.unzip();
+            let (from_private, signer) = signer.unzip();
             let from_file = public.map(|path| read_public(kind, path)).transpose()?;
-            if from_file.as_ref().zip(own.as_ref()).is_some_and(|(from_file, own)| from_file != own)
+            if let Some(from_file) = &from_file
+                && let Some(from_private) = &from_private
+                && from_file != from_private
             {
                 return Err(
                     "pub-key and priv-key do not belong together: use the files of one pair"
                         .to_owned(),
                 );
             }
+
             let reason = "a key is missing: use pub-key=FILE to check tokens, or priv-key=FILE to \
                 issue them";
-            JwtKey::Pair { verification, public: from_file.or(own).ok_or(reason)?, signer }
+            let public = from_file.or(from_private).ok_or(reason)?;
+            JwtKey::Pair { verification, public, signer }
         }
     };
     Ok(JwtKeys { key, checked: Mutex::default() })
@@ -492,7 +511,8 @@ mod tests {
             let mark = keys.key.sign(payload.as_bytes()).unwrap();
             format!("{payload}.{}", BASE64.encode(mark))
         };
-        let (header, later) = (r#"{"alg":"EdDSA"}"#, unix_ms() / 1000 + 100);
+        let header = r#"{"alg":"EdDSA"}"#;
+        let later = unix_ms() / 1000 + 100;
         let claims = |more: &str| format!(r#"{{"username":"bob","revision":3{more}}}"#);
         let expires_at = format!(r#","exp":{later}"#);
         assert!(jwt.read(&token(header, &claims(&expires_at))).is_some());

@@ -67,6 +67,7 @@ impl Logins {
         let mut token = [0; 32];
         getrandom::fill(&mut token).map_err(io::Error::other)?;
         let token: String = token.iter().map(|byte| format!("{byte:02x}")).collect();
+
         let path = config.data_dir.join(ADMIN_FILE);
         // A file left by an earlier start may have different permissions, so remove it.
         match std::fs::remove_file(&path) {
@@ -75,12 +76,14 @@ impl Logins {
         }
         let mut file =
             std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+
+        // The file has two lines: the token, and the address at which a local program can use it.
         let ip =
             if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
         let scheme = if crate::config::is_tls_only(config, address) { "https://" } else { "" };
-        file.write_all(
-            format!("{token}\n{scheme}{}\n", SocketAddr::new(ip, address.port())).as_bytes(),
-        )?;
+        let local_address = SocketAddr::new(ip, address.port());
+        file.write_all(format!("{token}\n{scheme}{local_address}\n").as_bytes())?;
+
         let passwords = Passwords::new(config.bcrypt_cost);
         let admin = passwords.digest("", &token);
         // The startup checks have already rejected invalid keys.
@@ -145,23 +148,32 @@ fn required_access(path: &str) -> Option<RequiredAccess> {
     if Call::PATHS.iter().any(|(known, _)| *known == path) || Query::PATHS.contains(&path) {
         return Some(RequiredAccess::Nothing);
     }
+
     let (service, method) = path.strip_prefix('/')?.rsplit_once('/')?;
     Some(match (service, method) {
         ("etcdserverpb.KV" | "etcdserverpb.Watch", _)
         | ("tenure.v1.Kv" | "tenure.v1.Txns" | "tenure.v1.Watches", _)
         | ("tenure.v1.Configs" | "tenure.v1.Services", "Watch")
-        | ("tenure.v1.Access", "Login")
+        | ("tenure.v1.Access", "Login") => RequiredAccess::Nothing,
         // The state machine authorizes calls on users and roles, as for the native API.
-        | ("etcdserverpb.Auth", _) => RequiredAccess::Nothing,
+        ("etcdserverpb.Auth", _) => RequiredAccess::Nothing,
+
         // These calls only need a login here; any further permission is checked later.
         ("etcdserverpb.Lease" | "v3lockpb.Lock" | "v3electionpb.Election", _)
         | ("etcdserverpb.Maintenance", "Status" | "Alarm")
         | ("etcdserverpb.Cluster", "MemberList")
         | ("tenure.v1.Members", "List")
         | ("tenure.v1.Access", "Logout")
-        | ("tenure.v1.Sessions" | "tenure.v1.Pipeline" | "tenure.v1.Status", _) => RequiredAccess::Login,
-        ("etcdserverpb.Maintenance", "Snapshot") | ("tenure.v1.Snapshots", _) => RequiredAccess::Read(Kind::Backups),
-        ("etcdserverpb.Maintenance" | "etcdserverpb.Cluster" | "tenure.v1.Members", _) => RequiredAccess::Manage(Kind::Members),
+        | ("tenure.v1.Sessions" | "tenure.v1.Pipeline" | "tenure.v1.Status", _) => {
+            RequiredAccess::Login
+        }
+
+        ("etcdserverpb.Maintenance", "Snapshot") | ("tenure.v1.Snapshots", _) => {
+            RequiredAccess::Read(Kind::Backups)
+        }
+        ("etcdserverpb.Maintenance" | "etcdserverpb.Cluster" | "tenure.v1.Members", _) => {
+            RequiredAccess::Manage(Kind::Members)
+        }
         _ => return None,
     })
 }
@@ -195,12 +207,14 @@ impl Context {
         self.handle.audit_entry.clone_from(&call.audit_entry);
         self.peer = call.peer;
         self.budget = call.budget.clone();
+
         // The caller may have logged in at a member that has already enabled access control. If
         // this lagging member treated the caller as anonymous, the caller would be refused once the
         // member caught up.
         if self.access.borrow().mode == AccessMode::Off && credentials(call).is_some() {
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.catch_up()).await;
         }
+
         // A member without a state does not know yet whether access control is on.
         if self.identity.cluster() == 0
             && matches!(
@@ -210,6 +224,8 @@ impl Context {
         {
             self.query(Consistency::Linearizable, |_| ()).await.map_err(AuthError::Failed)?;
         }
+
+        // Without access control, every caller is admitted, unless remote callers must be users.
         let mode = self.access.borrow().mode;
         let is_remote = call.peer.is_some_and(|peer| !peer.ip().to_canonical().is_loopback());
         let needs_user = self.settings.needs_users && is_remote;
@@ -218,25 +234,29 @@ impl Context {
                 return Err(AuthError::RemoteCaller);
             }
             if let Some(entry) = &self.audit_entry {
-                entry.set_identity(
-                    call.client_cn.as_deref().map(|name| (Some(name), CERTIFICATE)),
-                    true,
-                );
+                let identity = call.client_cn.as_deref().map(|name| (Some(name), CERTIFICATE));
+                let is_admitted = true;
+                entry.set_identity(identity, is_admitted);
             }
-            // Its streams, waits and sessions must stay its own if access control is enabled later.
-            if let (Some(name), None) = (&call.client_cn, credentials(call)) {
+            // The caller must keep its streams, waits and sessions if access control is enabled
+            // later.
+            if let Some(name) = &call.client_cn
+                && credentials(call).is_none()
+            {
                 self.handle.principal = Principal::certified(name);
             }
             return Ok(self);
         }
-        // A login request may still carry an old token. Observe mode refuses only the callers that
-        // would be refused both with and without access control.
+
+        // Identify the caller. Bad credentials are tolerated in a login request, which may still
+        // carry an old token. Observe mode refuses only the callers that would be refused both with
+        // and without access control.
         let is_login =
             ["/etcdserverpb.Auth/Authenticate", "/tenure.v1.Access/Login"].contains(&path);
         let is_lenient = is_login || (mode == AccessMode::Observe && !needs_user);
         self.handle.principal = match self.identify(call).await {
             Err(_) if is_lenient => Principal::Anonymous,
-            identified => identified?,
+            result => result?,
         };
         if mode == AccessMode::Observe
             && !is_lenient
@@ -244,15 +264,19 @@ impl Context {
         {
             return Err(AuthError::RemoteCaller);
         }
+
         if let Some(entry) = &self.audit_entry {
             let identity = self.principal.identity();
-            entry.set_identity(identity, mode == AccessMode::Observe || identity.is_some());
+            let is_admitted = mode == AccessMode::Observe || identity.is_some();
+            entry.set_identity(identity, is_admitted);
         }
         self.check_required_access(path).await?;
         Ok(self)
     }
 
+    /// Checks that the caller has the access that the call at `path` requires.
     async fn check_required_access(&self, path: &'static str) -> Result<(), AuthError> {
+        // The common cases need no query to the driver.
         let required = required_access(path);
         match (&required, &self.principal) {
             (Some(RequiredAccess::Nothing), _) | (_, Principal::Member) => return Ok(()),
@@ -263,6 +287,7 @@ impl Context {
             }
             _ => {}
         }
+
         let authorize = move |view: &View<'_>| match required {
             Some(RequiredAccess::Nothing) => Ok(()),
             Some(RequiredAccess::Login) => view.machine.require_login(view.principal),
@@ -275,20 +300,21 @@ impl Context {
             ),
             None => view.machine.require_root(view.principal),
         };
+
         // Calls that bypass the log are authorized only here, so the check needs the newest state.
         // But status and backup calls must also work without a majority.
-        let authorized = match required {
+        let verdict = match required {
             Some(RequiredAccess::Login) => self.query(Consistency::Stale, authorize).await,
             Some(RequiredAccess::Read(_)) => match self
                 .query(Consistency::Linearizable, authorize)
                 .await
             {
                 Err(RequestError::Refused(_)) => self.query(Consistency::Stale, authorize).await,
-                authorized => authorized,
+                verdict => verdict,
             },
             _ => self.query(Consistency::Linearizable, authorize).await,
         };
-        authorized.map_err(AuthError::Failed)?.map_err(AuthError::Refused)
+        verdict.map_err(AuthError::Failed)?.map_err(AuthError::Refused)
     }
 
     /// The namespaces whose metrics a caller may see; `None` if it may see the metrics of the whole
@@ -305,6 +331,8 @@ impl Context {
             // The metrics name the namespaces, so they are for callers that could list them.
             return self.clone().admit(call, "/tenure.v1.Namespaces/List").await.map(|_| None);
         }
+
+        // A caller that may read the members sees everything.
         let mut caller = Self { peer: call.peer, ..self.clone() };
         caller.handle.principal = caller.identify(call).await?;
         let may_see_all = |view: &View<'_>| {
@@ -320,6 +348,8 @@ impl Context {
         else {
             return Ok(None);
         };
+
+        // Other callers see the namespaces that they can access, and are refused if there are none.
         let visible =
             access.namespaces.iter().filter(|(_, id)| access.can_access(&caller.principal, **id));
         let visible: Vec<_> = visible.map(|(name, _)| name.clone()).collect();
@@ -337,8 +367,8 @@ impl Context {
         let Ok(principal) = caller.identify(call).await else { return Arc::default() };
         caller.handle.principal = principal;
         let visible = move |view: &View<'_>| {
-            let may_read = |it: &&QueueStats| {
-                view.machine.can_read_queue_metrics(view.principal, it.namespace, &it.name)
+            let may_read = |queue: &&QueueStats| {
+                view.machine.can_read_queue_metrics(view.principal, queue.namespace, &queue.name)
             };
             queues.iter().filter(may_read).cloned().collect()
         };
@@ -347,33 +377,36 @@ impl Context {
 
     /// Identifies the caller of a call.
     async fn identify(&self, call: &RequestMetadata) -> Result<Principal, AuthError> {
-        let Some(sent) = credentials(call) else {
-            return Ok(call
-                .client_cn
-                .as_deref()
-                .map_or(Principal::Anonymous, Principal::certified));
+        let Some(header) = credentials(call) else {
+            let common_name = call.client_cn.as_deref();
+            return Ok(common_name.map_or(Principal::Anonymous, Principal::certified));
         };
-        let sent = sent.to_str().map_err(|_| AuthError::Token)?;
-        let (scheme, rest) = sent.split_once(' ').unwrap_or(("", sent));
+        let header = header.to_str().map_err(|_| AuthError::Token)?;
+        let (scheme, rest) = header.split_once(' ').unwrap_or(("", header));
+
         if scheme.eq_ignore_ascii_case("basic") {
             let (name, password) = passwords::read_basic(rest).ok_or(AuthError::Password)?;
             if let Some(entry) = &self.audit_entry {
                 entry.set_claimed_name(&name);
             }
-            let known = self.settings.logins.passwords.verified(&name, &password);
+
+            // Skip the slow check if this password was verified before, and has not changed since.
+            let cached_since = self.settings.logins.passwords.verified(&name, &password);
             let is_current = |since: &u64| {
-                self.access.borrow().users.get(&*name).is_some_and(|it| it.since == *since)
+                self.access.borrow().users.get(&*name).is_some_and(|user| user.since == *since)
             };
-            let known = known.filter(is_current);
-            let since = match known {
+            let since = match cached_since.filter(is_current) {
                 Some(since) => since,
                 None => self.check_password(&name, &password).await?,
             };
             return Ok(Principal::with_password(&name, since));
         }
+
+        // Anything else is a token: the admin token from the data directory, or that of a login.
         if self.settings.logins.passwords.digest("", rest) == self.settings.logins.admin {
             return Ok(Principal::Member);
         }
+
         if let Some(principal) = self.logged_in(rest) {
             return Ok(principal);
         }
@@ -393,7 +426,9 @@ impl Context {
         };
         let token =
             self.settings.logins.tokens.read(token, &self.token_keys(&access), is_accepted)?;
-        let (proof, login) = (Some(token.proof()), Some(token.login));
+
+        let proof = Some(token.proof());
+        let login = Some(token.login);
         let user =
             AuthenticatedUser { name: token.name.into(), proof, login, auth_method: "token" };
         Some(Principal::User(Arc::new(user)))
@@ -442,11 +477,14 @@ impl Context {
         ttl: Duration,
     ) -> Result<String, AuthError> {
         let login = login.map_or_else(getrandom::u64, Ok).map_err(|_| AuthError::Busy)?;
+
         if let Some(jwt) = self.settings.logins.tokens.jwt() {
             // Issue the token at the password's revision (`since`), not the newest revision: the
             // password may have changed after it was verified.
             return jwt.issue(name, since, login, ttl).ok_or(AuthError::NoSigner);
         }
+
+        // The first login creates the signing key, which all members get through the log.
         if self.access.borrow().token_key.is_empty() {
             let mut key = vec![0; 32];
             getrandom::fill(&mut key).map_err(|_| AuthError::Busy)?;
@@ -459,6 +497,7 @@ impl Context {
             // visible here.
             self.catch_up().await?;
         }
+
         let access = self.access.borrow().clone();
         let keys = self.token_keys(&access);
         let key = keys.first().ok_or(AuthError::Busy)?;

@@ -108,12 +108,15 @@ impl Passwords {
         if user.is_some() && self.verified(name, password) == Some(since) {
             return Ok(since);
         }
+
+        // Run bcrypt on the password thread. All unknown names count as one in its queue.
         let is_user = user.is_some();
         let attempt = if is_user { attempt } else { LoginAttempt { name: NO_USER, ..attempt } };
         let hash = user.filter(|user| !user.no_password).map(|user| user.password);
-        let (password, cost) = (password.to_owned(), self.cost);
+        let password = password.to_owned();
+        let cost = self.cost;
         let digest = self.digest(name, &password);
-        let checked = self.run(attempt, move || {
+        let check = self.run(attempt, move || {
             let started = Instant::now();
             let is_right = match hash {
                 Some(hash) => bcrypt::verify(&password, &hash).unwrap_or(false),
@@ -122,20 +125,24 @@ impl Passwords {
             };
             (is_right, started.elapsed())
         });
-        let (is_right, took) = match checked.await {
+
+        let (is_right, duration) = match check.await {
             // Checks for unknown users are dropped from the queue first, so returning `Busy` would
             // reveal that the user does not exist.
             Err(AuthError::Busy) if !is_user => {
-                tokio::time::sleep(Duration::from_micros(self.took.load(Ordering::Relaxed))).await;
+                let last_duration = Duration::from_micros(self.took.load(Ordering::Relaxed));
+                tokio::time::sleep(last_duration).await;
                 return Err(AuthError::Password);
             }
-            checked => checked?,
+            result => result?,
         };
-        self.took.store(took.as_micros() as u64, Ordering::Relaxed);
+        self.took.store(duration.as_micros() as u64, Ordering::Relaxed);
         if !is_right {
             lock(&self.waiting).record_failure(attempt);
             return Err(AuthError::Password);
         }
+
+        // Cache the digest, so that the next call with this password skips bcrypt.
         let mut verified = lock(&self.verified);
         if verified.len() >= VERIFIED_MAX {
             verified.clear();
@@ -266,7 +273,8 @@ mod tests {
         let served = Arc::new(Mutex::new(Vec::new()));
         let mut waiting = PasswordQueue::default();
         let enqueue = |waiting: &mut PasswordQueue, attempt: LoginAttempt<'_>| {
-            let (served, name) = (served.clone(), attempt.name.to_owned());
+            let served = served.clone();
+            let name = attempt.name.to_owned();
             waiting.add(attempt, Box::new(move || served.lock().unwrap().push(name)));
         };
         // A single connection fills the whole queue.

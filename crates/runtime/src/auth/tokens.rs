@@ -147,27 +147,40 @@ impl Tokens {
         keys: &[hmac::Key],
         is_accepted: impl FnOnce(&LoginToken) -> bool,
     ) -> Option<LoginToken> {
-        if let Some(found) = self.jwt.as_ref().and_then(|jwt| jwt.read(token)) {
-            return Some(found).filter(is_accepted);
+        if let Some(jwt) = &self.jwt
+            && let Some(token) = jwt.read(token)
+        {
+            return is_accepted(&token).then_some(token);
         }
+
         let (payload, signature) = token.rsplit_once('.')?;
         let signature = BASE64.decode(signature).ok()?;
         if !keys.iter().any(|key| hmac::verify(key, payload.as_bytes(), &signature).is_ok()) {
             return None;
         }
+
         let mut parts = payload.split('.');
         let name = String::from_utf8(BASE64.decode(parts.next()?).ok()?).ok()?;
         let mut number = || u64::from_str_radix(parts.next()?, 16).ok();
-        let (since, issued_at, ttl_ms, login) = (number()?, number()?, number()?, number()?);
+        let since = number()?;
+        let issued_at = number()?;
+        let ttl_ms = number()?;
+        let login = number()?;
+
+        // The time to live counts from the last use at this member, or else from the token's issue.
         let ttl = Duration::from_millis(ttl_ms);
-        let used = lock(&self.uses).get(&signature).map(|last| last.at);
-        let lives = used.map_or_else(|| is_new(issued_at, ttl), |at| at.elapsed() < ttl);
+        let last_use = lock(&self.uses).get(&signature).map(|last| last.at);
+        let is_live = match last_use {
+            Some(at) => at.elapsed() < ttl,
+            None => is_new(issued_at, ttl),
+        };
         let token = LoginToken { name, since, login: Login::new(login, ttl_ms) };
-        let is_good = lives && is_accepted(&token);
-        is_good.then(|| {
-            self.record_use(signature, TokenUse { at: Instant::now(), issued_at, ttl });
-            token
-        })
+        if !is_live || !is_accepted(&token) {
+            return None;
+        }
+
+        self.record_use(signature, TokenUse { at: Instant::now(), issued_at, ttl });
+        Some(token)
     }
 
     fn record_use(&self, signature: Vec<u8>, last: TokenUse) {

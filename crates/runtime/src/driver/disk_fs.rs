@@ -132,6 +132,7 @@ impl FsDisk {
             .mode(0o700)
             .create(path)
             .map_err(|error| DirectoryError::Create(path.to_owned(), error))?;
+
         let access = |error| DirectoryError::Access(path.to_owned(), error);
         let directory = File::open(path).map_err(access)?;
         match rustix::fs::flock(&directory, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
@@ -141,9 +142,11 @@ impl FsDisk {
             }
             Err(error) => return Err(access(error.into())),
         }
+
         let permissions = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
         rustix::fs::accessat(&directory, ".", permissions, AtFlags::empty())
             .map_err(|error| access(error.into()))?;
+
         let mut disk = Self {
             uses_reserve: true,
             shared: Arc::new(DiskShared {
@@ -157,11 +160,13 @@ impl FsDisk {
                 reserve: Mutex::new(0),
             }),
         };
+
         // Refuse an etcd data directory: a new member would start empty in it, so etcd's clients
         // would see their data as deleted.
         if path.join("member/snap").is_dir() && disk.list().map_err(access)?.is_empty() {
             return Err(DirectoryError::OfEtcd(path.to_owned()));
         }
+
         // A new directory has no reserve file yet.
         let reserve = disk.open_file(RESERVE_FILE, OFlags::RDWR).and_then(|file| file.metadata());
         *disk.reserve() = reserve.map_or(0, |reserve| reserve.len());
@@ -196,32 +201,34 @@ impl FsDisk {
         const OTHERS: u32 = 0o077;
         let directory = &self.shared.path;
         let entries = std::fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
+
+        // The operator may have named a system directory by mistake. So change nothing if it has
+        // entries that a member would not create.
         let is_file =
             |entry: &std::fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_file());
         let is_expected = |name: &str| name == "lost+found" || name.starts_with(SET_ASIDE_PREFIX);
         if let Some(other) = entries
             .iter()
-            .find(|it| !is_file(it) && !is_expected(&it.file_name().to_string_lossy()))
+            .find(|entry| !is_file(entry) && !is_expected(&entry.file_name().to_string_lossy()))
         {
-            // The operator may have named a system directory by mistake, so leave its permissions
-            // alone.
             let reason = format!(
                 "it contains `{}`, which does not belong to the member",
                 other.file_name().display()
             );
             return Err(io::Error::other(reason));
         }
-        let mut had = None;
+
+        let mut old_mode = None;
         let files =
             entries.iter().filter(|entry| is_file(entry)).map(|entry| (entry.path(), 0o600));
         for (path, permissions) in files.chain([(directory.clone(), 0o700)]) {
             let mode = std::fs::metadata(&path)?.permissions().mode();
             if mode & OTHERS != 0 {
                 std::fs::set_permissions(path, Permissions::from_mode(mode & permissions))?;
-                had = Some(mode & 0o777);
+                old_mode = Some(mode & 0o777);
             }
         }
-        Ok(had)
+        Ok(old_mode)
     }
 
     /// Returns a handle that never uses the reserve, for background jobs that can wait for free

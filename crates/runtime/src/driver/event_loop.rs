@@ -42,8 +42,8 @@ use crate::driver::executor::{
 };
 use crate::driver::expensive_requests::{EXPENSIVE_KEYS_MIN, ExpensiveWrites};
 use crate::driver::handle::{
-    Consistency, DriverReply, DriverShared, Handle, MemberStats, QueryFn, RenewReply, Renewals,
-    RenewedSession, Request, RequestError, SessionRef, SliceRequest, View, WriteResult,
+    Consistency, DriverReply, DriverShared, Handle, MemberStats, QueryCost, QueryFn, RenewReply,
+    Renewals, RenewedSession, Request, RequestError, SessionRef, SliceRequest, View, WriteResult,
 };
 use crate::driver::identity::Identity;
 use crate::driver::peer_rtt::PeerRtt;
@@ -84,7 +84,7 @@ pub enum DriverEvent {
     },
     Query {
         query: QueryFn,
-        is_expensive: bool,
+        cost: QueryCost,
         consistency: Consistency,
         principal: Principal,
     },
@@ -291,44 +291,52 @@ impl Driver {
             snapshot_pacer: Default::default(),
             store: StoreClient::default(),
         });
+
+        // Two threads run the member's jobs, so that urgent jobs do not wait behind the others.
         let mut threads = Vec::new();
         let mut start_worker = |name: &str| {
-            let ((jobs, queue), disk, events) =
-                (std::sync::mpsc::channel(), disk.clone().for_jobs(), events.clone());
-            threads.push(
-                std::thread::Builder::new()
-                    .name(name.to_owned())
-                    .spawn(move || run_worker(disk, &queue, &events))?,
-            );
+            let (jobs, queue) = std::sync::mpsc::channel();
+            let disk = disk.clone().for_jobs();
+            let events = events.clone();
+            let thread = std::thread::Builder::new()
+                .name(name.to_owned())
+                .spawn(move || run_worker(disk, &queue, &events))?;
+            threads.push(thread);
             std::io::Result::Ok(jobs)
         };
         let jobs = JobQueues { ordered: start_worker("worker")?, urgent: start_worker("reader")? };
+
         let (batch_sender, responses) = tokio::sync::mpsc::unbounded_channel();
         tokio::spawn(deliver_responses(responses));
-        let (ending_to, ending) = tokio::sync::watch::channel(None);
-        let own = handle.clone();
+
+        // The driver's thread runs the loop, and reports why it has ended, even after a panic.
+        let (exit_sender, ending) = tokio::sync::watch::channel(None);
+        let driver_handle = handle.clone();
         let thread = std::thread::Builder::new().name("driver".to_owned()).spawn(move || {
-            let ending = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-                let (ended, queue) = queue.run(DriverLoop::new(
+            let run = std::panic::AssertUnwindSafe(|| {
+                let driver = DriverLoop::new(
                     member,
                     clock,
-                    &own,
+                    &driver_handle,
                     jobs,
                     batch_sender,
                     transport,
                     ready,
-                ));
-                ended.end(&queue)
-            }))
-            .unwrap_or_else(|_| {
+                );
+                let (driver, queue) = queue.run(driver);
+                driver.end(&queue)
+            });
+            let exit = std::panic::catch_unwind(run).unwrap_or_else(|_| {
                 DriverExit::Fault("the driver panicked; see the message above".to_owned())
             });
-            own.stopping.store(true, Ordering::Release);
+
+            driver_handle.stopping.store(true, Ordering::Release);
             // The response queues will receive nothing more, so end their streams.
-            own.end_streams();
-            let _ = ending_to.send(Some(ending));
+            driver_handle.end_streams();
+            let _ = exit_sender.send(Some(exit));
         })?;
         threads.insert(0, thread);
+
         Ok(Self { handle, threads: Mutex::new(threads), ending })
     }
 
@@ -518,6 +526,7 @@ impl DriverLoop {
     ) -> Self {
         let published = member.machine().revision();
         handle.published.store(published.0, Ordering::Release);
+
         Self {
             member,
             wall: WallClock::new(clock),
@@ -560,10 +569,11 @@ impl DriverLoop {
         self.stop()
     }
 
+    /// Translates a fault into the reason for the driver's exit, and logs it unless it was planned.
     fn exit_after(&self, fault: &Fault) -> DriverExit {
         let reason = fault.to_string();
-        let own = self.member.machine().member(MemberId(self.handle.identity.member()));
-        let removed_by = own.and_then(|record| record.removed_by);
+        let record = self.member.machine().member(MemberId(self.handle.identity.member()));
+        let removed_by = record.and_then(|record| record.removed_by);
 
         let is_planned = matches!(
             (fault, removed_by),
@@ -586,55 +596,61 @@ impl DriverLoop {
 
     /// Runs one iteration: propose, persist, apply, reply. Returns how long the driver may sleep.
     fn iterate(&mut self) -> Result<Duration, Fault> {
+        // Pass the waiting reads and writes, and the time, to the member.
         self.check_readiness();
         self.barrier();
-        // The store then works during the sync.
+        // Start the reads of the record store now, so that it works during the sync.
         self.start_store_reads();
         let time = now();
         self.submit_expensive_writes(time);
         self.member.set_wall(self.wall.read(time));
+
+        // Handle the messages of peers, and reply for what that has completed.
         let mut effects = std::mem::take(&mut self.effects);
-        // Messages are sent as soon as the member produces them, so a leader replicates entries
-        // before its own sync.
-        let Self { member, transport, .. } = self;
-        let handled = member.handle_messages(time, &mut effects, &mut |to, lane, bytes| {
-            transport.send(to, lane, bytes)
-        });
-        let handled = handled?;
+        let mut send = |to, lane, bytes| self.transport.send(to, lane, bytes);
+        let handled = self.member.handle_messages(time, &mut effects, &mut send)?;
         self.publish_and_reply(&mut effects);
-        let Self { member, transport, .. } = self;
-        let done = member.propose_and_apply(handled, &mut effects, &mut |to, lane, bytes| {
-            transport.send(to, lane, bytes)
-        });
-        done?;
+
+        // Propose, sync and apply the new writes. Messages are sent as soon as the member produces
+        // them, so a leader replicates entries before its own sync.
+        let mut send = |to, lane, bytes| self.transport.send(to, lane, bytes);
+        self.member.propose_and_apply(handled, &mut effects, &mut send)?;
         self.publish_and_reply(&mut effects);
+
+        // Carry out the remaining effects: on connections, in the server's log and on the workers.
         self.update_peer_list();
         for (member, reason) in self.member.take_invalid_senders() {
             self.transport.disconnect(member, reason);
         }
-        effects.notices.drain(..).for_each(|notice| tracing::warn!("{notice}"));
+        for notice in effects.notices.drain(..) {
+            tracing::warn!("{notice}");
+        }
         self.log_leader();
         for job in effects.jobs.drain(..) {
+            let worker = if job.is_urgent() { &self.jobs.urgent } else { &self.jobs.ordered };
             // The send cannot fail, because the worker thread outlives the driver.
-            let _ = if job.is_urgent() {
-                self.jobs.urgent.send(job)
-            } else {
-                self.jobs.ordered.send(job)
-            };
+            let _ = worker.send(job);
         }
         let wake_at = effects.wake_at;
         self.effects = effects;
-        let busy = self.slices(time) | self.start_store_reads();
+
+        // Advance the long reads, and then deliver all responses of this iteration together.
+        let has_more_slices = self.slices(time);
+        let has_failed_store_reads = self.start_store_reads();
         self.flush_responses();
+
         // Do not sleep: a new leader should run its readiness check (a linearizable read) at once.
         let may_be_ready = self.ready.is_some() && self.member.is_leader();
-        if busy || may_be_ready {
+        if has_more_slices || has_failed_store_reads || may_be_ready {
             return Ok(Duration::ZERO);
         }
-        let until = wake_at.map_or(IDLE_MS, |at| at.0.saturating_sub(now().0)).min(IDLE_MS);
-        let until =
-            self.reads.next_release().map_or(until, |time| until.min(time.as_millis() as u64 + 1));
-        Ok(Duration::from_millis(until))
+
+        // Sleep until the member's next timer, or until a delayed read may run.
+        let mut sleep_ms = wake_at.map_or(IDLE_MS, |at| at.0.saturating_sub(now().0)).min(IDLE_MS);
+        if let Some(delay) = self.reads.next_release() {
+            sleep_ms = sleep_ms.min(delay.as_millis() as u64 + 1);
+        }
+        Ok(Duration::from_millis(sleep_ms))
     }
 
     fn publish_and_reply(&mut self, effects: &mut Effects) {
@@ -655,10 +671,11 @@ impl DriverLoop {
                 && let Some(TicketWaiter::Write(ReplyTo::Audited(audited))) =
                     self.waiters.get_mut(&ticket.number)
             {
-                let found = effects
+                let (write, _) = &mut **audited;
+                write.is_visible = effects
                     .changes
-                    .binary_search_by_key(&reply.revision, |it| it.record.mod_revision());
-                audited.0.is_visible = found.is_ok();
+                    .binary_search_by_key(&reply.revision, |change| change.record.mod_revision())
+                    .is_ok();
             }
         }
     }
@@ -724,6 +741,8 @@ impl DriverLoop {
         }
     }
 
+    /// Passes an event of a peer connection to the member. A reply is dropped if the connection no
+    /// longer waits for it.
     fn peer_event(&mut self, event: PeerEvent) {
         match event {
             PeerEvent::OwnHello { reply } => {
@@ -732,17 +751,18 @@ impl DriverLoop {
             PeerEvent::Greeting { hello, lane, reply } => {
                 let wall = unix_ms();
                 tracing::debug!(member = hello.name, ?lane, "a member says hello");
-                let checked =
+                let response =
                     self.member.handle_hello(&hello, wall).map(|()| self.member.hello(wall));
-                if let Err(refusal) = &checked {
+                if let Err(refusal) = &response {
                     // An alarm reports the refusal once. The peer retries constantly, so a warning
                     // would flood the log.
                     tracing::debug!(member = hello.name, "a member was refused: {refusal}");
                 }
-                let _ = reply.send(checked);
+                let _ = reply.send(response);
             }
             PeerEvent::Closed { member, boot, left } => {
                 tracing::debug!(%member, left, "a connection with a member has closed");
+                // The peer counts as disconnected only when its last connection has closed.
                 if left == 0 {
                     self.member.handle_disconnect(member, boot);
                 }
@@ -751,6 +771,8 @@ impl DriverLoop {
                 tracing::debug!(%by, "refused by a member: {refusal}");
                 self.member.handle_refusal(by, &refusal);
             }
+
+            // Requests of processes that want to join or rejoin.
             PeerEvent::Joining { member, reply } => {
                 let _ = reply.send(self.member.machine().member(member).cloned());
             }
@@ -760,12 +782,14 @@ impl DriverLoop {
             PeerEvent::Rejoin { request, reply } => {
                 let _ = reply.send(self.member.handle_rejoin(&request));
             }
+
             PeerEvent::Frames { from, boot, lane, frames, credit } => {
                 tracing::trace!(%from, boot, ?lane, count = frames.len(), "messages");
                 for frame in &frames {
                     self.transport.peer_rtt.on_receive(from, frame);
                     self.member.receive(from, frame);
                 }
+                // Returning the credit lets the connection pass on more frames.
                 drop(credit);
             }
         }
@@ -848,9 +872,12 @@ impl DriverLoop {
         self.logged_alarms = alarms;
     }
 
+    /// Copies the member's statistics to the handle, where other threads read them without a query.
+    /// Also logs changes of the alarms.
     fn publish_stats(&mut self, now: Millis) {
         let status = self.member.status();
         self.log_alarms(status.alarms.clone());
+
         let machine = self.member.machine();
         let namespaces = machine.namespaces().iter();
         let namespaces = namespaces
@@ -878,11 +905,14 @@ impl DriverLoop {
             compacted: machine.compacted().0,
             failed: self.handle.metrics.failed.load(Ordering::Relaxed),
         };
+
         *lock(&self.handle.stats) = stats;
     }
 
+    /// Routes one event from the queue to the part that handles it.
     fn handle_event(&mut self, event: DriverEvent) {
         match event {
+            // Requests and watches of clients.
             DriverEvent::Request { request, principal, caller } => {
                 self.request(request, &principal, caller)
             }
@@ -891,11 +921,10 @@ impl DriverLoop {
                     self.request(request, &principal, caller);
                 }
             }
-            DriverEvent::Query { query, is_expensive, consistency, principal } => {
-                let reader = if is_expensive {
-                    ReadTask::ExpensiveQuery(query)
-                } else {
-                    ReadTask::Query(query)
+            DriverEvent::Query { query, cost, consistency, principal } => {
+                let reader = match cost {
+                    QueryCost::Cheap => ReadTask::Query(query),
+                    QueryCost::Expensive => ReadTask::ExpensiveQuery(query),
                 };
                 self.read(reader, consistency, principal);
             }
@@ -910,15 +939,17 @@ impl DriverLoop {
             DriverEvent::Unwatch { response_queue, tag, at } => {
                 self.dispatcher.unwatch(&response_queue, tag, at)
             }
+
+            // Workers, peers and maintenance.
             DriverEvent::JobDone(done) => self.member.job_done(done),
             DriverEvent::Peer(event) => self.peer_event(event),
             DriverEvent::TransferLeadership { to, reply } => {
-                let _ = reply.send(
-                    self.member.request_leadership_transfer(to).map_err(RequestError::Refused),
-                );
+                let result = self.member.request_leadership_transfer(to);
+                let _ = reply.send(result.map_err(RequestError::Refused));
             }
             DriverEvent::Resign { reply } => {
-                let _ = reply.send(self.member.transfer_leadership(None).is_ok());
+                let result = self.member.transfer_leadership(None);
+                let _ = reply.send(result.is_ok());
             }
             DriverEvent::WantSnapshot { reply } => {
                 let _ = reply.send(self.member.request_snapshot());
@@ -927,12 +958,15 @@ impl DriverLoop {
                 let ticket = self.member.read_records(file, only);
                 self.add_waiter(ticket, TicketWaiter::Records(reply));
             }
+
+            // Findings of the server's tasks, and responses of the record store.
             DriverEvent::ServerAlarms(alarms) => self.member.set_server_alarms(alarms),
             DriverEvent::FoundingObstacle(obstacle) => self.member.set_founding_obstacle(obstacle),
             DriverEvent::ReplaceableMembers(names) => self.member.set_replaceable_members(names),
             DriverEvent::StoreAlarm(alarm) => self.member.set_store_alarm(alarm),
             DriverEvent::LookedUp(response) => self.finish_lookups(&response),
             DriverEvent::ResultsRead(response) => self.finish_results(&response),
+
             DriverEvent::Wake => {}
             DriverEvent::FailPendingWrites => self.fail_pending_writes(),
             DriverEvent::Stop => self.stopping = true,
@@ -991,13 +1025,19 @@ impl DriverLoop {
         has_failed
     }
 
+    /// Continues the writes that have waited for this response of the record store. Each takes its
+    /// rows, or the store's error, with it.
     fn finish_lookups(&mut self, response: &StoreResponse) {
         for (mut write, names) in self.lookups.finish() {
             match response {
                 Ok(rows) => write.txn.lookups = rows.lookups(&names),
                 Err(cause) => write.error = Some(RuleError::store_unavailable(cause)),
             }
-            let (machine, store) = (self.member.machine(), &self.handle.store);
+
+            // Some writes may only be proposed if the response shows that the store fits this
+            // cluster.
+            let machine = self.member.machine();
+            let store = &self.handle.store;
             let admission =
                 store.needs_admission(machine, &write.txn).then(|| store.admit(machine, response));
             if write.is_abandoned() || matches!(admission, Some(Admission::Retry)) {
@@ -1099,6 +1139,8 @@ impl DriverLoop {
         }
     }
 
+    /// Starts the renewals of a batch of sessions. The caller gets one reply, when each of them has
+    /// been renewed or refused.
     fn renew_now(
         &mut self,
         Renewals { api, namespace, sessions }: &Renewals,
@@ -1107,15 +1149,21 @@ impl DriverLoop {
     ) {
         self.next_renewal += 1;
         let number = self.next_renewal;
-        let (left, revision) = (sessions.len(), self.member.machine().revision());
-        let batch = RenewBatch { replies: vec![None; left], left, failed: None, revision, caller };
+        let batch = RenewBatch {
+            replies: vec![None; sessions.len()],
+            left: sessions.len(),
+            failed: None,
+            revision: self.member.machine().revision(),
+            caller,
+        };
         if batch.left == 0 {
             return self.finish_renewals(batch);
         }
         self.renewals.insert(number, batch);
+
         for (index, &(session, token)) in sessions.iter().enumerate() {
             let machine = self.member.machine();
-            let checked = match token {
+            let permission = match token {
                 // Querying the remaining time of a session needs no permission.
                 TTL_QUERY => Ok(()),
                 _ if !machine.session_exists(*api, *namespace, session) => {
@@ -1125,10 +1173,11 @@ impl DriverLoop {
                     .may_use(principal.principal_ref_in(machine), *namespace, session)
                     .map_err(Rejection::from),
             };
-            if let Err(refusal) = checked {
+            if let Err(refusal) = permission {
                 self.complete_renewal(number, index, Completion::Renewed(Err(refusal)));
                 continue;
             }
+
             let ticket = self.member.renew(session, token);
             self.add_waiter(ticket, TicketWaiter::Renew { batch: number, index });
         }
@@ -1188,9 +1237,11 @@ impl DriverLoop {
         assert!(replaced.is_none(), "ticket {} was issued for two requests", ticket.number);
     }
 
+    /// Passes the outcome of a ticket to the write, renewal or reads that wait for it.
     fn handle_completion(&mut self, ticket: Ticket, completion: Completion) {
         self.expensive.completed(ticket.number);
         let retry = self.retries.remove(&ticket.number);
+
         // A write has no waiter after `fail_pending_writes`.
         let Some(waiter) = self.waiters.remove(&ticket.number) else { return };
         debug_assert!(
@@ -1198,8 +1249,10 @@ impl DriverLoop {
             "ticket {} completed as another kind of request",
             ticket.number
         );
+
         match waiter {
             TicketWaiter::Write(caller) => match (completion, retry) {
+                // The write was rejected only because it needs another lookup in the record store.
                 (Completion::Done(reply), Some(retry))
                     if reply.result.as_ref().is_err_and(Rejection::needs_lookup) =>
                 {
@@ -1210,7 +1263,9 @@ impl DriverLoop {
             TicketWaiter::Renew { batch, index } => self.complete_renewal(batch, index, completion),
             TicketWaiter::Barrier(waiting) => match completion {
                 Completion::ReadReady => {
-                    waiting.into_iter().for_each(|(read, principal)| self.serve(read, principal))
+                    for (read, principal) in waiting {
+                        self.serve(read, principal);
+                    }
                 }
                 Completion::Refused(refusal) => self.fail(waiting, &RequestError::Refused(refusal)),
                 _ => self.fail(waiting, &RequestError::Unknown),
@@ -1246,10 +1301,10 @@ impl DriverLoop {
             let outcome = self.write_result(completion).map(DriverReply::Write);
             return self.responses.reply(caller, outcome);
         };
-        let (names, pending) = (
-            reply.names_in_store(&records, self.member.machine()),
-            PendingReply { reply, records, caller },
-        );
+
+        // The reply needs results that must first be read from the record store.
+        let names = reply.names_in_store(&records, self.member.machine());
+        let pending = PendingReply { reply, records, caller };
         if self.results.is_full() {
             self.resolve_reply(
                 pending,
@@ -1373,6 +1428,7 @@ impl DriverLoop {
 
     /// Fails all pending requests, because the driver is ending.
     fn fail_all_pending(&mut self) {
+        // A write that the member has accepted may still commit, so its outcome is unknown.
         for waiter in std::mem::take(&mut self.waiters).into_values() {
             match waiter {
                 TicketWaiter::Write(caller) => {
@@ -1386,15 +1442,20 @@ impl DriverLoop {
                 TicketWaiter::Ready(_) | TicketWaiter::Records(_) => {}
             }
         }
+
+        // Reads, and writes that still wait to be proposed, have had no effect.
         let waiting = std::mem::take(&mut self.waiting);
         self.fail(waiting, &RequestError::Stopping);
         self.reads.end(&mut self.responses);
         for write in self.expensive.take_all().chain(self.lookups.take_all()) {
             self.responses.reply(write.caller, Err(RequestError::Stopping));
         }
-        self.results
-            .take_all()
-            .for_each(|pending| self.responses.reply(pending.caller, Err(RequestError::Unknown)));
+
+        // These writes were applied, but their replies lack results from the record store.
+        for pending in self.results.take_all() {
+            self.responses.reply(pending.caller, Err(RequestError::Unknown));
+        }
+
         self.flush_responses();
     }
 

@@ -295,16 +295,19 @@ impl<C: EventLoop> EventQueue<C> {
     pub(crate) fn run(self, event_loop: C) -> (C, Self) {
         let shared = self.shared.clone();
         let _ = shared.thread.set(std::thread::current());
+
+        // Put the loop into the shared state, where callers' threads can run it too.
         let mut guard = lock(&shared.state);
-        let soon = NextIteration::Within(Duration::ZERO);
         *guard = Some(LoopState {
             event_loop,
             queue: self,
-            next: soon,
+            next: NextIteration::Within(Duration::ZERO),
             singles: 0,
             due: Instant::now(),
         });
         drop(guard);
+
+        // Hold the lock while iterating, but not while sleeping, so that callers can take it.
         loop {
             let sleep = {
                 // The lock is poisoned if an iteration panicked on a caller's thread, which has
@@ -471,7 +474,8 @@ mod tests {
     #[test]
     fn a_single_caller_runs_iterations_inline_for_a_while() {
         let (events, own, _) = start(Duration::ZERO);
-        let (me, owner) = (std::thread::current().id(), own.thread().id());
+        let me = std::thread::current().id();
+        let owner = own.thread().id();
         assert!(request_until(&events, me) > INLINE_AFTER as usize);
         assert!(
             request_until(&events, owner) <= INLINE_MAX as usize,
@@ -555,8 +559,9 @@ mod tests {
         let (_, queue) = event_queue::<Echo>(1_000);
         let shared = queue.shared.clone();
         let event_loop = Echo { slow: Duration::ZERO, ended: false, iterations: Arc::default() };
-        let (next, singles, due) =
-            (NextIteration::Within(Duration::ZERO), INLINE_AFTER, Instant::now());
+        let next = NextIteration::Within(Duration::ZERO);
+        let singles = INLINE_AFTER;
+        let due = Instant::now();
         LoopState { event_loop, queue, next, singles, due }.run_inline(&shared);
         assert_eq!(shared.inline_left.load(Ordering::Relaxed), 0);
     }

@@ -222,16 +222,19 @@ mod tests {
     #[test]
     fn slow_reads_get_half_of_the_time_and_delay_only_their_user() {
         for cost in [10, 250].map(Duration::from_millis) {
-            let (mut reads, start) = (ExpensiveReads::<u32>::default(), Instant::now());
+            let mut reads = ExpensiveReads::<u32>::default();
+            let start = Instant::now();
             reads.charge_time(cost);
             (0..100).for_each(|read| assert_eq!(reads.add("bob", read, 0), None));
-            let (mut now, mut served) = (start, 0);
+            let mut now = start;
+            let mut served = 0;
             while served < 100 {
                 reads.next_iteration(now);
                 if let Some(read) = reads.next() {
                     assert_eq!(read, served);
                     reads.charge_user("bob", now, now + cost);
-                    (now, served) = (now + cost, served + 1);
+                    now += cost;
+                    served += 1;
                 } else {
                     assert_eq!(reads.add("ann", 7, 0), Some(7));
                     now += Duration::from_millis(1);

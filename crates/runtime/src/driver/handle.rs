@@ -190,6 +190,13 @@ pub enum ReadResult {
     Custom(Box<dyn CustomRead>),
 }
 
+/// Whether a query runs at once, or takes turns with other expensive reads.
+#[derive(Clone, Copy)]
+pub enum QueryCost {
+    Cheap,
+    Expensive,
+}
+
 /// The result of a range read.
 pub struct RangeResult {
     pub(crate) reply: RangeReply,
@@ -444,26 +451,32 @@ impl Handle {
         let is_write = matches!(request, Request::Write(_));
         // The driver replies to every caller before it ends, unless it panicked. After a panic, a
         // write may have been applied.
-        let lost = if is_write { RequestError::Unknown } else { RequestError::Stopping };
+        let error_without_reply =
+            if is_write { RequestError::Unknown } else { RequestError::Stopping };
+
         let (reply, receiver) = oneshot::channel();
-        let entry = self.audit_entry.as_ref().filter(|_| is_write);
+        let audit_entry = self.audit_entry.as_ref().filter(|_| is_write);
         let caller = request.reply_to(
             ReplyTo::Call { sender: reply, _memory: memory_budget::call_permit() },
-            entry,
+            audit_entry,
         );
         let event = DriverEvent::Request {
             request: request.with_principal(&self.principal),
             principal: self.principal.clone(),
             caller,
         };
+
+        // Queue the request. Awaiting `iteration` may run the driver on this thread.
         let outcome = match self.count(self.events.gather(event)) {
             Ok(iteration) => {
                 iteration.await;
-                receiver.await.unwrap_or(Err(lost))
+                receiver.await.unwrap_or(Err(error_without_reply))
             }
             Err(failure) => Err(failure),
         };
-        if let Some(entry) = entry.filter(|_| !matches!(outcome, Err(RequestError::Unknown))) {
+
+        let is_outcome_known = !matches!(outcome, Err(RequestError::Unknown));
+        if is_outcome_known && let Some(entry) = audit_entry {
             entry.outcome_received();
         }
         outcome
@@ -550,7 +563,8 @@ impl Handle {
     ) -> Result<BTreeMap<SessionId, u64>, RequestError> {
         let queries: Vec<_> = sessions.into_iter().map(|session| (session, TTL_QUERY)).collect();
         let (replies, _) = self.renew(Renewals::of(SessionApi::Native, queries)).await?;
-        Ok(replies.iter().flatten().map(|it| (it.renewal.session, it.renewal.ttl_ms)).collect())
+        let renewals = replies.iter().flatten().map(|reply| &reply.renewal);
+        Ok(renewals.map(|renewal| (renewal.session, renewal.ttl_ms)).collect())
     }
 
     /// Sends requests of a stream. The replies arrive in the stream's response queue.
@@ -607,7 +621,7 @@ impl Handle {
         consistency: Consistency,
         query: impl FnOnce(&View<'_>) -> T + Send + 'static,
     ) -> Result<T, RequestError> {
-        self.run(query, false, consistency).await
+        self.run(query, QueryCost::Cheap, consistency).await
     }
 
     /// Like `query`, but for queries whose cost depends on the request. They are scheduled round
@@ -617,13 +631,13 @@ impl Handle {
         consistency: Consistency,
         query: impl FnOnce(&View<'_>) -> T + Send + 'static,
     ) -> Result<T, RequestError> {
-        self.run(query, true, consistency).await
+        self.run(query, QueryCost::Expensive, consistency).await
     }
 
     async fn run<T: Send + 'static>(
         &self,
         query: impl FnOnce(&View<'_>) -> T + Send + 'static,
-        is_expensive: bool,
+        cost: QueryCost,
         consistency: Consistency,
     ) -> Result<T, RequestError> {
         let (reply, receiver) = oneshot::channel();
@@ -635,7 +649,7 @@ impl Handle {
         });
         self.send(DriverEvent::Query {
             query,
-            is_expensive,
+            cost,
             consistency,
             principal: self.principal.clone(),
         })?;
@@ -759,15 +773,13 @@ pub fn with_query_context<T>(
     read: impl FnOnce(&QueryContext<'_>) -> T,
 ) -> T {
     let remaining_ms = |session| view.member.remaining_ms(session, view.now).unwrap_or(0);
-    let (machine, wall, principal) = (view.machine, view.member.wall(), view.principal);
-    let idle_ms = view.member.idle_ms(view.now);
     read(&QueryContext {
-        machine,
+        machine: view.machine,
         namespace,
-        wall,
-        idle_ms,
+        wall: view.member.wall(),
+        idle_ms: view.member.idle_ms(view.now),
         remaining_ms: &remaining_ms,
-        principal,
+        principal: view.principal,
         stored: None,
     })
 }

@@ -48,7 +48,9 @@ impl PeerRtt {
             times: times(),
         });
         if peer.in_flight == 0 || peer.since.elapsed() > LOST_AFTER {
-            (peer.in_flight, peer.since, peer.is_measured) = (0, Instant::now(), false);
+            peer.in_flight = 0;
+            peer.since = Instant::now();
+            peer.is_measured = false;
         }
         peer.in_flight += 1;
     }
@@ -87,7 +89,8 @@ mod tests {
 
     #[test]
     fn the_first_response_belongs_to_the_first_heartbeat() {
-        let (peers, other) = (PeerRtt::default(), MemberId(2));
+        let peers = PeerRtt::default();
+        let other = MemberId(2);
         peers.on_receive(other, RESPONSE);
         assert_eq!(count(&peers), 0);
         for _ in 0..2 {

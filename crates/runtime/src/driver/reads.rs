@@ -148,9 +148,11 @@ impl ReadScheduler {
         principal: &Principal,
         state: &mut ReadContext<'_>,
     ) {
-        let (started, is_uncounted, account) =
-            (Instant::now(), task.is_uncounted(), task.account(principal));
+        let started = Instant::now();
+        let is_uncounted = task.is_uncounted();
+        let account = task.account(principal);
         self.serve_now(task, principal, state);
+
         let now = Instant::now();
         if is_uncounted {
             self.expensive.charge_time(now - started);
@@ -192,20 +194,24 @@ impl ReadScheduler {
     /// Serves a read from the current state, which includes everything that was committed when the
     /// read barrier began.
     fn serve_now(&mut self, task: ReadTask, principal: &Principal, state: &mut ReadContext<'_>) {
-        let (member, identity) = (state.member, state.identity);
+        let ReadContext { member, identity, .. } = *state;
         let machine = member.machine();
-        let (revision, principal_ref) = (machine.revision(), principal.principal_ref_in(machine));
+        let revision = machine.revision();
+        let principal_ref = principal.principal_ref_in(machine);
         let authorize =
             |span: &Span| machine.may_read_span(principal_ref, span).map_err(Rejection::from);
         let view = || View { machine, member, identity, now: now(), principal: principal_ref };
+
         match task {
             ReadTask::Read(read, caller) => {
-                if let Some(Err(denied)) = read.span().map(|span| authorize(&span)) {
-                    return state
-                        .responses
-                        .reply(caller, Ok(DriverReply::Read(Err(denied), revision)));
+                if let Some(span) = read.span()
+                    && let Err(denied) = authorize(&span)
+                {
+                    let reply = DriverReply::Read(Err(denied), revision);
+                    return state.responses.reply(caller, Ok(reply));
                 }
-                let found = match read {
+
+                let result = match read {
                     Read::Range(range) if is_long(&range) => {
                         return self.start_long_range(range, caller, state);
                     }
@@ -220,7 +226,7 @@ impl ReadScheduler {
                         Ok(ReadResult::Custom(read))
                     }
                 };
-                state.responses.reply(caller, Ok(DriverReply::Read(found, revision)));
+                state.responses.reply(caller, Ok(DriverReply::Read(result, revision)));
             }
             ReadTask::Query(query) | ReadTask::ExpensiveQuery(query) => query(Ok(&view())),
             ReadTask::Slices(request) => match authorize(&request.span) {
@@ -243,12 +249,17 @@ impl ReadScheduler {
         let current = machine.revision();
         match pin(machine, &range.span, range.revision) {
             Ok(at) => {
-                let (after, records) = (None, Vec::new());
+                let long = LongRange {
+                    range,
+                    caller,
+                    at,
+                    current,
+                    after: None,
+                    records: Vec::new(),
+                    restarts: 0,
+                };
                 // Most ranges turn out to be short, so the first slice is read at once.
-                self.gather(
-                    LongRange { range, caller, at, current, after, records, restarts: 0 },
-                    state,
-                );
+                self.gather(long, state);
             }
             Err(rejection) => {
                 state.responses.reply(caller, Ok(DriverReply::Read(Err(rejection), current)))
@@ -278,6 +289,8 @@ impl ReadScheduler {
         if long.caller.is_closed() {
             return drop_in_background(long.records);
         }
+
+        // If compaction has overtaken the read, start again at the current revision.
         let machine = state.member.machine();
         if long.at < machine.compacted_for_key(&long.range.span.start) {
             if long.range.revision > 0 || long.restarts == RESTARTS_MAX {
@@ -290,10 +303,13 @@ impl ReadScheduler {
                 );
                 return state.responses.reply(long.caller, Ok(reply));
             }
-            (long.at, long.current) = (machine.revision(), machine.revision());
-            (long.after, long.restarts) = (None, long.restarts + 1);
+            long.at = machine.revision();
+            long.current = machine.revision();
+            long.after = None;
+            long.restarts += 1;
             long.records.clear();
         }
+
         let (mut records, resume) =
             machine.range_slice(&long.range.span, long.at, long.after.as_ref(), SLICE_RECORDS);
         if long.records.is_empty() {
@@ -301,6 +317,8 @@ impl ReadScheduler {
         } else {
             long.records.append(&mut records);
         }
+
+        // If more records are needed, continue in a later iteration.
         let max = long.range.fetch_max();
         if resume.is_some() && long.records.len() < max {
             if self.long_ranges.len() < LONG_RANGES_MAX {
@@ -309,11 +327,14 @@ impl ReadScheduler {
             } else {
                 // Restart this range when other ranges have finished: many partial results would
                 // take too much memory.
-                (long.after, long.records) = (None, Vec::new());
+                long.after = None;
+                long.records = Vec::new();
                 self.next_ranges.push_back(long);
             }
             return;
         }
+
+        // The reply counts all keys in the range, even if the limit has ended the read early.
         let count = match resume {
             None => Ok(long.records.len() as u64),
             Some(_) => {
@@ -322,15 +343,18 @@ impl ReadScheduler {
                 machine.range(&all).map(|all| all.count)
             }
         };
+
+        // Sorting and filtering are left to the caller, so that they do not delay the driver.
         long.records.truncate(max);
-        let found = count.map(|count| match long.range.sorts_or_filters() {
-            true => {
+        let result = count.map(|count| {
+            if long.range.sorts_or_filters() {
                 let reply = RangeReply { records: long.records, count, ..RangeReply::default() };
                 ReadResult::Range(RangeResult { reply, unfinished: Some(long.range) })
+            } else {
+                finished_range(long.range.finish(long.records, count))
             }
-            false => finished_range(long.range.finish(long.records, count)),
         });
-        state.responses.reply(long.caller, Ok(DriverReply::Read(found, long.current)));
+        state.responses.reply(long.caller, Ok(DriverReply::Read(result, long.current)));
     }
 
     fn start_long_read(&mut self, request: SliceRequest, machine: &Machine) {
@@ -366,6 +390,7 @@ impl ReadScheduler {
 
     /// Sends a reader its next chunk. Returns false if the reader's channel is full.
     fn send_piece(&mut self, mut long: LongRead, machine: &Machine) -> bool {
+        // A chunk that did not fit into the channel last time goes first.
         let lowest = machine.compacted_for_key(&long.request.span.start);
         let piece = match long.waiting.take() {
             Some(piece) => piece,
@@ -382,6 +407,8 @@ impl ReadScheduler {
                 Ok(Slice { records, current: long.current, is_last })
             }
         };
+
+        // The read is queued again until its last chunk, or an error, has been sent.
         let is_over = piece.as_ref().map_or(true, |piece| piece.is_last);
         match long.request.pieces.try_send(piece) {
             Ok(()) if is_over => {}
@@ -436,7 +463,8 @@ mod tests {
     /// Stalled readers neither keep the driver awake nor delay other readers.
     #[test]
     fn long_reads_with_a_full_channel_are_skipped() {
-        let (mut reads, machine) = (ReadScheduler::default(), Machine::new());
+        let mut reads = ReadScheduler::default();
+        let machine = Machine::new();
         let mut readers = Vec::new();
         for _ in 0..3 {
             let (pieces, task) = mpsc::channel(1);

@@ -60,7 +60,10 @@ impl ReplyTo {
         match self {
             Self::Call { sender, .. } => sender.is_closed(),
             Self::Stream(queue, _) => queue.is_closed(),
-            Self::Audited(audited) => audited.1.is_closed(),
+            Self::Audited(audited) => {
+                let (_, caller) = &**audited;
+                caller.is_closed()
+            }
         }
     }
 }
@@ -68,7 +71,7 @@ impl ReplyTo {
 /// The outcome of a write in any protocol, for the audit log: its revision, or a gRPC code.
 fn audited_outcome(outcome: &Outcome) -> Result<u64, Code> {
     let reply = match outcome {
-        Ok(DriverReply::Write(written)) => &written.reply,
+        Ok(DriverReply::Write(write)) => &write.reply,
         Ok(_) | Err(RequestError::Unknown) => return Err(Code::Unknown),
         Err(RequestError::Denied(_)) => return Err(Code::PermissionDenied),
         Err(RequestError::Refused(AdmissionError::DiskFull)) => {
@@ -76,12 +79,16 @@ fn audited_outcome(outcome: &Outcome) -> Result<u64, Code> {
         }
         Err(_) => return Err(Code::Unavailable),
     };
-    Err(match reply.result.as_ref().map(|done| done.results.first()).map_err(Rejection::cause) {
+
+    let first_result = reply.result.as_ref().map(|txn| txn.results.first());
+    Err(match first_result.map_err(Rejection::cause) {
+        // A ZooKeeper request reports its failure in the reply, not as a rejection.
         Ok(Some(OpReply::Tree(TreeReply::Failed { reason: ZnodeError::NoAuth, .. }))) => {
             Code::PermissionDenied
         }
         Ok(Some(OpReply::Tree(TreeReply::Failed { .. }))) => Code::FailedPrecondition,
         Ok(_) => return Ok(reply.revision.0),
+
         Err(Rejection::Cancelled { .. }) => Code::Cancelled,
         Err(Rejection::Refused(refusal)) => match refusal.code {
             RuleErrorCode::Denied => Code::PermissionDenied,
@@ -245,7 +252,10 @@ impl ResponseBatch {
     ) -> bool {
         let mut state = queue.lock();
         // A queue may have thousands of watches on one key, which share the change.
-        let is_last = matches!(state.pending.last(), Some((_, StreamItem::Change(last, _))) if is_same(last, change));
+        let is_last = matches!(
+            state.pending.last(),
+            Some((_, StreamItem::Change(last, _))) if is_same(last, change)
+        );
         let wanted = state.bytes + if is_last { size_of::<Tag>() } else { change_bytes(change) };
         if !queue.has_capacity(&mut state, wanted) {
             return false;
@@ -317,14 +327,16 @@ impl ResponseBatch {
         for queue in &self.queues {
             let mut state = queue.lock();
             let QueueState { ready, pending, .. } = &mut *state;
+
             // If a caller reads nothing for a long time, keep only the newest progress
             // notification.
-            if let (Some((of, StreamItem::Progress(_))), [(tag, StreamItem::Progress(_))]) =
-                (ready.last(), &pending[..])
-                && of == tag
+            if let Some((old_tag, StreamItem::Progress(_))) = ready.last()
+                && let [(new_tag, StreamItem::Progress(_))] = &pending[..]
+                && old_tag == new_tag
             {
                 ready.pop();
             }
+
             if ready.is_empty() { std::mem::swap(ready, pending) } else { ready.append(pending) }
         }
     }

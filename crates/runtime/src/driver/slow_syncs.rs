@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn a_disk_is_slow_while_most_recent_syncs_are() {
-        let (mut syncs, now) = (RecentSyncs::default(), Instant::now());
+        let mut syncs = RecentSyncs::default();
+        let now = Instant::now();
         let mut after = |ms| {
             syncs.record(now, Duration::from_millis(ms));
             syncs.slow_median().map(|median| median.as_millis())
@@ -88,8 +89,8 @@ mod tests {
 
     #[test]
     fn an_idle_disk_is_measured_until_it_is_known_to_be_fast() {
-        let (mut syncs, earlier) =
-            (RecentSyncs::default(), Instant::now().checked_sub(PAUSE_MIN).unwrap());
+        let mut syncs = RecentSyncs::default();
+        let earlier = Instant::now().checked_sub(PAUSE_MIN).unwrap();
         let after = |ms| {
             syncs.record(earlier, Duration::from_millis(ms));
             syncs.wants_sample()

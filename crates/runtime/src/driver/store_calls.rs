@@ -110,16 +110,22 @@ impl<T> StoreQueue<T> {
                 return Some((self.event)(Err(cause)));
             }
         };
+
+        // One query serves the oldest waiting calls, until it has enough names.
         let mut names = Vec::new();
-        while let Some((_, more)) =
-            self.waiting.get(self.running).filter(|_| names.len() < self.names_max)
+        while names.len() < self.names_max
+            && let Some((_, more)) = self.waiting.get(self.running)
         {
             names.extend(more);
             self.running += 1;
         }
-        let (handle, query, event) = (handle.clone(), (self.query)(names), self.event);
+
+        let handle = handle.clone();
+        let query = (self.query)(names);
+        let event = self.event;
         runtime.spawn(async move {
-            handle.send_waiting(event(handle.store.look_up(&query).await)).await
+            let response = handle.store.look_up(&query).await;
+            handle.send_waiting(event(response)).await
         });
         None
     }

@@ -242,7 +242,8 @@ mod tests {
     #[test]
     fn a_connection_gets_half_and_leaves_capacity_for_others() {
         let account = MemoryBudget::new(1_000);
-        let (greedy, modest) = (account.connection_budget(), account.connection_budget());
+        let greedy = account.connection_budget();
+        let modest = account.connection_budget();
         let mut held = Vec::new();
         while let Ok(more) = greedy.reserve(MemoryUse::Response, 10) {
             held.push(more);

@@ -122,7 +122,8 @@ mod tests {
             |user| std::iter::from_fn(|| slots.acquire(user).now_or_never()).collect::<Vec<_>>();
         let mut held = [&eve, &bob, &ann, &joe].map(all);
         assert_eq!(held.each_ref().map(Vec::len), [4, 2, 1, 1]);
-        let (mut earlier, mut later) = (slots.acquire(&eve).boxed(), slots.acquire(&kim).boxed());
+        let mut earlier = slots.acquire(&eve).boxed();
+        let mut later = slots.acquire(&kim).boxed();
         assert!((&mut earlier).now_or_never().is_none() && (&mut later).now_or_never().is_none());
         held[0].pop();
         assert!((&mut earlier).now_or_never().is_none());

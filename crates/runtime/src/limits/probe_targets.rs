@@ -72,13 +72,13 @@ impl ProbePolicy {
     /// Checks whether this caller may register an instance at this address.
     pub fn admit(&self, address: &str, caller: Option<IpAddr>) -> Result<(), String> {
         let Some(target) = literal(address) else {
-            return match self.networks.is_empty() {
-                true => Err(format!(
+            if self.networks.is_empty() {
+                return Err(format!(
                     "`{address}` is a name, and names are probed only with --check-networks: use \
                      the address itself"
-                )),
-                false => Ok(()),
-            };
+                ));
+            }
+            return Ok(());
         };
         if is_never_probed(target) {
             return Err(format!("{target} is an address that is never probed"));
@@ -188,20 +188,17 @@ pub fn cluster_ports(machine: &Machine, agents_at: Option<&str>) -> Vec<HostPort
         let urls = member.clients.iter().chain([&member.peer]);
         let mut advertised: Vec<_> =
             urls.map(|url| strip_scheme(url).trim_end_matches('/')).collect();
+
         // On another machine, the same loopback address belongs to an unrelated program.
         if advertised.iter().any(|address| !is_loopback_host(host_of(address))) {
             advertised.retain(|address| !is_loopback_host(host_of(address)));
         }
+
+        // Each host has the port of its address, and may have any other port of the member.
         for address in advertised {
             let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-            all.extend(
-                member
-                    .ports
-                    .iter()
-                    .copied()
-                    .chain(port)
-                    .map(|port| (host_of(address).into(), port)),
-            );
+            let ports = member.ports.iter().copied().chain(port);
+            all.extend(ports.map(|port| (host_of(address).into(), port)));
         }
     }
     all
@@ -337,7 +334,8 @@ fn may_be_local(address: IpAddr) -> bool {
 }
 
 async fn lookup_host(name: &str, user: &Arc<str>) -> io::Result<Vec<IpAddr>> {
-    let (name, permit) = (name.to_owned(), LOOKUPS.acquire(user).await);
+    let name = name.to_owned();
+    let permit = LOOKUPS.acquire(user).await;
     let lookup = tokio::task::spawn_blocking(move || {
         let found = (name.as_str(), 0)
             .to_socket_addrs()
@@ -401,7 +399,8 @@ mod tests {
 
     #[tokio::test]
     async fn probes_only_connect_to_allowed_addresses() {
-        let (all, user) = (targets(&["0.0.0.0/0"]), &Arc::from("ann"));
+        let all = targets(&["0.0.0.0/0"]);
+        let user = &Arc::from("ann");
         assert!(targets(&[]).find("127.0.0.1", false, user).await.is_ok());
         assert!(
             targets(&[]).find("127.0.0.1", true, user).await.is_err(),
@@ -413,7 +412,8 @@ mod tests {
 
     #[tokio::test]
     async fn no_spelling_of_an_address_reaches_a_port_of_the_cluster() {
-        let (policy, user) = (targets(&["0.0.0.0/0", "::/0"]), &Arc::from("ann"));
+        let policy = targets(&["0.0.0.0/0", "::/0"]);
+        let user = &Arc::from("ann");
         let ports = ClusterPorts::new(vec![2379]);
         // `127.1` needs the resolver, like a host name.
         ports.update(vec![

@@ -48,7 +48,8 @@ mod tests {
 
     #[test]
     fn a_one_second_burst_is_allowed_and_then_the_rate() {
-        let (rates, start) = (RateLimiter::default(), Instant::now());
+        let rates = RateLimiter::default();
+        let start = Instant::now();
         let taken = |namespace, at_ms: u64, tries: u32| {
             let now = start + Duration::from_millis(at_ms);
             (0..tries).filter(|_| rates.take(NamespaceId(namespace), 100, now).is_ok()).count()

@@ -2,8 +2,8 @@
 //!
 //! The cost of a read cannot be guessed from its request: a short filter may run for minutes, and
 //! a small record may be repeated in every row of the response. So the code that does the work
-//! reports each step to a [`RequestBudget`], before it allocates, and stops at the first error.
-//! Memory comes from the connection's part of the memory budget.
+//! reports each piece of it to a [`RequestBudget`], before it allocates, and stops at the first
+//! error. Memory comes from the connection's part of the memory budget.
 //!
 //! On the driver's thread, a read only collects references to the state. [`Context::compute`] does
 //! the rest, as a multilevel feedback queue: the work starts on the caller's thread, and each time
@@ -12,7 +12,7 @@
 //! its users round robin.
 //!
 //! Limits count the CPU time of the thread, so a stalled process refuses nothing. They are checked
-//! between steps, so a single step must be short.
+//! at each report, so the work between two reports must be short.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
@@ -112,7 +112,7 @@ impl RequestBudget {
         self.check_time()
     }
 
-    /// Makes `bytes` that the work has freed available to its next steps.
+    /// Makes `bytes` that the work has freed available to it again.
     pub fn release(&mut self, bytes: usize) {
         self.bytes -= bytes;
     }
@@ -143,7 +143,7 @@ impl RequestBudget {
         Ok(())
     }
 
-    /// Announces a step that may take milliseconds. Fails on a network thread, so that
+    /// Announces work that may take milliseconds. Fails on a network thread, so that
     /// [`Context::compute`] starts the work again on another thread.
     pub fn leave_network_thread(&mut self) -> Result<(), LimitExceeded> {
         if self.time_max == INLINE_TIME {
@@ -199,9 +199,11 @@ impl Context {
 
     /// The caller's queue in a lane. For a caller without a user, it depends on the network.
     fn queue(&self) -> usize {
-        let (user, mut hasher) = (self.principal.name(), DefaultHasher::new());
-        (user, self.peer.filter(|_| user.is_empty()).map(|peer| super::network(peer.ip())))
-            .hash(&mut hasher);
+        let user = self.principal.name();
+        let network = self.peer.filter(|_| user.is_empty()).map(|peer| super::network(peer.ip()));
+
+        let mut hasher = DefaultHasher::new();
+        (user, network).hash(&mut hasher);
         hasher.finish() as usize % QUEUES
     }
 }
@@ -242,6 +244,8 @@ impl Lane {
         }
     }
 
+    /// Runs `work` on the lane's thread, within the lane's time limit.
+    ///
     /// Also returns the work if it ran out of time. Otherwise the lane's thread drops it, because
     /// it may own millions of references.
     async fn run<T: Send + 'static, E: Send + 'static, W>(
@@ -253,19 +257,26 @@ impl Lane {
     where
         W: FnMut(&mut RequestBudget) -> Result<T, E> + Send + 'static,
     {
-        // The semaphores are never closed.
-        let permits = async { (self.queues[queue].acquire().await, self.thread.acquire().await) };
+        // Only the first caller of each queue waits for the thread, so the queues take turns. The
+        // semaphores are never closed.
+        let permits = async {
+            let queue_permit = self.queues[queue].acquire().await;
+            let thread_permit = self.thread.acquire().await;
+            (queue_permit, thread_permit)
+        };
         let permits =
             tokio::time::timeout(QUEUE_TIMEOUT, permits).await.map_err(|_| LimitExceeded::Busy)?;
+
         let connection = connection.clone();
         // The thread continues even if its caller is cancelled, so it must own the permits.
-        let running = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
             let _permits = permits;
             let attempt = RequestBudget::new(&connection, self.time_max).run(&mut work);
             let unfinished = matches!(attempt, Err(LimitExceeded::Time(_))).then_some(work);
             (attempt, unfinished)
         });
-        running.await.map_err(|error| match error.try_into_panic() {
+
+        task.await.map_err(|error| match error.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
             // The runtime is shutting down.
             Err(_) => LimitExceeded::Busy,
@@ -319,7 +330,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_cheap_work_finishes_on_the_callers_thread() {
-        let (connection, here) = (ConnectionBudget::unlimited(), std::thread::current().id());
+        let connection = ConnectionBudget::unlimited();
+        let here = std::thread::current().id();
         let thread_of = async |bytes: usize| {
             let work = move |budget: &mut RequestBudget| {
                 budget.charge(bytes).map(|()| std::thread::current().id())
@@ -333,7 +345,8 @@ mod tests {
     #[tokio::test]
     async fn slow_work_does_not_delay_faster_work() {
         let (started, has_started) = tokio::sync::oneshot::channel();
-        let ((finish, may_finish), mut started) = (channel(), Some(started));
+        let (finish, may_finish) = channel();
+        let mut started = Some(started);
         let slow = move |budget: &mut RequestBudget| {
             while budget.time_max < LONG_LANE.time_max {
                 budget.check_time()?;
@@ -355,7 +368,8 @@ mod tests {
     #[tokio::test]
     async fn a_lane_serves_its_queues_round_robin() {
         static LANE: Lane = Lane::new(HOUR);
-        let (connection, (served, order)) = (ConnectionBudget::unlimited(), channel());
+        let connection = ConnectionBudget::unlimited();
+        let (served, order) = channel();
         let busy = LANE.thread.acquire().await;
         let runs = [1, 1, 1, 2].map(|queue| {
             let served = served.clone();

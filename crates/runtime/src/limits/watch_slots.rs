@@ -92,7 +92,8 @@ mod tests {
         let slots = WatchSlots::new(10);
         let user = |name: &str| SlotOwner::User(name.into());
         let all = |name| std::iter::from_fn(|| slots.acquire(user(name)).ok()).collect::<Vec<_>>();
-        let (greedy, modest) = (all("greedy"), all("modest"));
+        let greedy = all("greedy");
+        let modest = all("modest");
         assert_eq!((greedy.len(), modest.len()), (5, 3));
         assert_eq!(
             slots.acquire(user("greedy")).unwrap_err(),

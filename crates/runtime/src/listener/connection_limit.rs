@@ -147,18 +147,25 @@ impl ConnectionSlots {
     }
 
     fn evict_idle_at(&mut self, now: Instant) {
+        // A connection is idle if no call is open, and its counters have not moved for a while.
         let mut idle = Vec::new();
         for (id, slot) in self.open.iter_mut().filter(|(_, slot)| !slot.is_closing) {
             let calls = slot.usage.calls();
             let (begun, ended) = calls;
-            if begun != ended || calls != slot.calls {
-                (slot.calls, slot.since) = (calls, now);
-            } else if now - slot.since >= if begun == 0 { UNUSED_TIMEOUT } else { IDLE_TIMEOUT } {
+            let is_active = begun != ended || calls != slot.calls;
+            let timeout = if begun == 0 { UNUSED_TIMEOUT } else { IDLE_TIMEOUT };
+            if is_active {
+                slot.calls = calls;
+                slot.since = now;
+            } else if now - slot.since >= timeout {
                 idle.push((slot.since, *id));
             }
         }
+
+        // Evict the oldest, and only a small share of all slots at a time.
         idle.sort_unstable_by_key(|(since, _)| *since);
         idle.truncate(self.max.div_ceil(32));
+
         if self.is_full() && self.warned_at.is_none_or(|warned_at| now - warned_at >= WARN_INTERVAL)
         {
             self.warned_at = Some(now);
@@ -168,6 +175,7 @@ impl ConnectionSlots {
                  Raise the limit of open files (ulimit -n) to get more slots"
             );
         }
+
         for (_, id) in idle {
             if let Some(slot) = self.open.get_mut(&id) {
                 slot.is_closing = true;

@@ -70,14 +70,14 @@ pub struct Port {
 
 impl Port {
     pub fn new(config: HttpConfig, tls: Option<Arc<ListenerTls>>) -> Self {
-        let (memory_budget, slots) = (MemoryBudget::new(config.buffer_bytes_max), Arc::default());
+        let memory_budget = MemoryBudget::new(config.buffer_bytes_max);
         Self {
             config,
             tls,
             memory_budget,
             connections: Counter::default(),
             stop: Shutdown::default(),
-            slots,
+            slots: Arc::default(),
         }
     }
 
@@ -126,13 +126,19 @@ pub async fn serve<P: Protocol>(
     let mut connections = JoinSet::new();
     let mut failures = 0_u32;
     let mut stop = std::pin::pin!(stop);
+
+    // Reload the certificates in the background. A change may reject connections that are open.
     let tls = port.tls.clone();
-    let mut changes = tls.as_ref().map(|tls| tls.changes());
-    let reloading = tls
-        .clone()
-        .filter(|tls| !tls.is_of_lan)
-        .map(|tls| AbortOnDrop(tokio::spawn(tls.reload_periodically()).abort_handle()));
+    let mut tls_changes = tls.as_ref().map(|tls| tls.changes());
+    let reload_task = match tls.clone() {
+        Some(tls) if !tls.is_of_lan => {
+            Some(AbortOnDrop(tokio::spawn(tls.reload_periodically()).abort_handle()))
+        }
+        _ => None,
+    };
+
     loop {
+        // Serve the waiting connection if a slot is free, and otherwise try to free one.
         if !slots.is_full()
             && let Some((stream, address)) = waiting.take()
         {
@@ -144,6 +150,7 @@ pub async fn serve<P: Protocol>(
         if waiting.is_some() {
             slots.evict_idle();
         }
+
         tokio::select! {
             biased;
             () = &mut stop => break,
@@ -158,34 +165,39 @@ pub async fn serve<P: Protocol>(
                     // and free resources when they close.
                     failures += 1;
                     if failures.is_power_of_two() {
-                        tracing::warn!(%error, "accepting a connection failed ({failures} times so far)");
+                        tracing::warn!(
+                            %error,
+                            "accepting a connection failed ({failures} times so far)"
+                        );
                     }
                     slots.evict_idle();
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
             () = tokio::time::sleep(EVICT_INTERVAL), if waiting.is_some() => {}
-            () = changed(changes.as_mut()) => {
+            () = changed(tls_changes.as_mut()) => {
                 if let Some(tls) = &tls {
                     slots.close_rejected(tls);
                 }
             }
         }
     }
-    drop(reloading);
+
+    // Stop accepting, and announce the shutdown to the open connections.
+    drop(reload_task);
     drop(waiting);
     drop(listener);
     port.stop.begin();
+
     // Idle connections are asked to close, but wait only briefly for them: some clients never
     // close, and some have never sent a request.
-    let all = Instant::now() + port.config.stop_grace;
-    let _ = tokio::time::timeout_at(
-        all.min(Instant::now() + IDLE_CLOSE_TIMEOUT),
-        drain(&mut connections),
-    )
-    .await;
+    let grace_deadline = Instant::now() + port.config.stop_grace;
+    let idle_deadline = grace_deadline.min(Instant::now() + IDLE_CLOSE_TIMEOUT);
+    let _ = tokio::time::timeout_at(idle_deadline, drain(&mut connections)).await;
     slots.close_idle();
-    if tokio::time::timeout_at(all, drain(&mut connections)).await.is_err() {
+
+    // Connections with open calls get the rest of the grace period.
+    if tokio::time::timeout_at(grace_deadline, drain(&mut connections)).await.is_err() {
         tracing::info!(
             connections = connections.len(),
             "closing connections that are still in use"
@@ -226,6 +238,8 @@ fn is_connection_error(error: &io::Error) -> bool {
     matches!(error.kind(), ConnectionAborted | ConnectionReset | ConnectionRefused | Interrupted)
 }
 
+/// Sets up an accepted connection, with TLS if the client speaks it, and lets the protocol serve
+/// it.
 async fn connection<P: Protocol>(
     protocol: Arc<P>,
     stream: TcpStream,
@@ -243,27 +257,29 @@ async fn connection<P: Protocol>(
     configure_socket(&stream, port.config.unread_timeout);
     port.connections.add(1);
     let _open = OpenConnection(&port.connections);
+
     let deadline = Instant::now() + port.config.header_timeout;
     let stream = match &port.tls {
         None => MaybeTlsStream::Plain(stream),
         Some(tls) => {
             // Boxed, so that the task of a connection stays small.
-            match tokio::time::timeout_at(deadline, Box::pin(tls.open(stream, address))).await {
-                Ok(Ok((opened, identity))) => {
-                    peer.subject = identity.subject();
-                    (peer.certified, peer.rejection) =
-                        (identity.owner().filter(|_| !tls.is_of_lan), tls.check_client(&identity));
-                    // This is the only place that sets the connection's identity, so `set` cannot
-                    // fail.
-                    let _ = usage.identity.set(identity);
-                    opened
-                }
+            let Ok(Ok((stream, identity))) =
+                tokio::time::timeout_at(deadline, Box::pin(tls.open(stream, address))).await
+            else {
                 // The client sent no request, so close silently. Port scans and TCP health probes
                 // end here.
-                Ok(Err(_)) | Err(_) => return,
-            }
+                return;
+            };
+
+            peer.subject = identity.subject();
+            peer.certified = identity.owner().filter(|_| !tls.is_of_lan);
+            peer.rejection = tls.check_client(&identity);
+            // This is the only place that sets the connection's identity, so `set` cannot fail.
+            let _ = usage.identity.set(identity);
+            stream
         }
     };
+
     protocol.clone().serve(AcceptedConnection { stream, peer, usage, deadline }).await;
 }
 

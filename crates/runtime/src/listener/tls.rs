@@ -53,34 +53,44 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const LOGGED_MAX: usize = 256;
 
 impl TlsSettings {
+    /// The cryptography provider, restricted to `--cipher-suites`. The suites of TLS 1.3 always
+    /// stay enabled.
     fn provider(&self) -> Result<CryptoProvider, String> {
         let mut provider = default_provider();
         if self.cipher_suites.is_empty() {
             return Ok(provider);
         }
+
         let name = |suite: &SupportedCipherSuite| format!("{:?}", suite.suite());
         let is_1_3 = |suite: &SupportedCipherSuite| suite.tls13().is_some();
         let known: Vec<String> =
-            provider.cipher_suites.iter().filter(|one| !is_1_3(one)).map(name).collect();
+            provider.cipher_suites.iter().filter(|suite| !is_1_3(suite)).map(name).collect();
+
         // Go has two names for each suite with ChaCha20.
-        let complete = |it: &String| {
-            format!("{}{}", it.trim(), if it.ends_with("_POLY1305") { "_SHA256" } else { "" })
+        let full_name = |suite: &String| {
+            let suffix = if suite.ends_with("_POLY1305") { "_SHA256" } else { "" };
+            format!("{}{suffix}", suite.trim())
         };
-        let wanted: Vec<String> = self.cipher_suites.iter().map(complete).collect();
-        let is_usable = |it: &String| {
-            provider.cipher_suites.iter().any(|suite| name(suite).replace("TLS13", "TLS") == *it)
+        let wanted: Vec<String> = self.cipher_suites.iter().map(full_name).collect();
+
+        // Refuse unknown names. But published lists also have weak suites, which are ignored if a
+        // usable one remains: leaving them out admits no more clients.
+        let is_usable = |wanted: &String| {
+            provider
+                .cipher_suites
+                .iter()
+                .any(|suite| name(suite).replace("TLS13", "TLS") == *wanted)
         };
-        // Published lists also have weak suites. Leaving those out admits no more clients.
-        let is_weak = |it: &String| {
-            it.starts_with("TLS_RSA_WITH_")
-                || ["_CBC_SHA", "_RC4_128_SHA"].iter().any(|part| it.contains(part))
+        let is_weak = |suite: &String| {
+            suite.starts_with("TLS_RSA_WITH_")
+                || ["_CBC_SHA", "_RC4_128_SHA"].iter().any(|part| suite.contains(part))
         };
         let has_usable = wanted.iter().any(is_usable);
-        if let Some(other) =
-            wanted.iter().find(|it| !(is_usable(it) || (has_usable && is_weak(it))))
-        {
+        let is_allowed = |suite: &String| is_usable(suite) || (has_usable && is_weak(suite));
+        if let Some(other) = wanted.iter().find(|suite| !is_allowed(suite)) {
             return Err(format!("--cipher-suites: `{other}` is not one of {}", known.join(", ")));
         }
+
         provider.cipher_suites.retain(|suite| is_1_3(suite) || wanted.contains(&name(suite)));
         Ok(provider)
     }
@@ -321,27 +331,33 @@ impl ListenerTls {
         }
     }
 
+    /// Rebuilds the TLS configuration if its files have changed, or if the certificate that this
+    /// member issued to itself is due for renewal.
     fn reload(&self) {
         let inputs = self.read_inputs();
         let accepts_plain_text = self.accepts_plain_text();
-        let (has_changed, is_old, ends_plain_text) = {
-            let current = lock(&self.current);
-            let is_old = current.active.as_ref().is_none_or(|active| {
-                // Use the absolute difference, so that setting the clock far back also renews the
-                // certificate.
-                self.settings.pair.is_none()
-                    && since_1970().abs_diff(active.issued_at) >= CERT_LIFETIME / 3
-            });
-            (inputs != current.inputs, is_old, current.accepts_plain_text && !accepts_plain_text)
-        };
-        let built = (has_changed || is_old).then(|| self.build(&inputs));
+
+        let current = lock(&self.current);
+        let needs_renewal = current.active.as_ref().is_none_or(|active| {
+            let is_self_issued = self.settings.pair.is_none();
+            // Use the absolute difference, so that setting the clock far back also renews the
+            // certificate.
+            is_self_issued && since_1970().abs_diff(active.issued_at) >= CERT_LIFETIME / 3
+        });
+        let has_changed = inputs != current.inputs;
+        let ends_plain_text = current.accepts_plain_text && !accepts_plain_text;
+        drop(current);
+
+        // Build without the lock, which each handshake needs.
+        let new_tls = (has_changed || needs_renewal).then(|| self.build(&inputs));
+
         let mut current = lock(&self.current);
         current.accepts_plain_text = accepts_plain_text;
         if ends_plain_text {
             tracing::info!("plain text is no longer accepted at the client port");
         }
         current.inputs = inputs;
-        match built {
+        match new_tls {
             Some(Ok(active)) => {
                 current.active = Some(active);
                 if has_changed {
@@ -361,6 +377,8 @@ impl ListenerTls {
             _ => {}
         }
         drop(current);
+
+        // The listeners then close the connections that are no longer accepted.
         if has_changed || ends_plain_text {
             self.changes.send_modify(|count| *count += 1);
         }
@@ -375,8 +393,9 @@ impl ListenerTls {
     }
 
     fn is_tls_only(&self, local: SocketAddr) -> bool {
-        let has_accepted = |it: &SocketAddr| {
-            it.port() == local.port() && (it.ip().is_unspecified() || it.ip() == local.ip())
+        let has_accepted = |listener: &SocketAddr| {
+            listener.port() == local.port()
+                && (listener.ip().is_unspecified() || listener.ip() == local.ip())
         };
         self.settings.tls_only_listeners.iter().any(has_accepted)
     }
@@ -395,11 +414,14 @@ impl ListenerTls {
         TlsInputs { files, secrets: (self.secrets)() }
     }
 
+    /// Builds the TLS configuration from the contents of its files and the cluster secrets.
     fn build(&self, inputs: &TlsInputs) -> Result<ActiveTls, String> {
         let settings = &self.settings;
         let now = since_1970();
         let authorities = inputs.secrets.iter().flat_map(Secrets::all).map(ClientPortAuthority::of);
         let authorities: Vec<ClientPortAuthority> = authorities.collect::<Result<_, _>>()?;
+
+        // Present the operator's certificate, or else one from the built-in authority.
         let (chain, key) = match (&settings.pair, authorities.first()) {
             (Some((cert, key)), _) => (
                 tenure_certs::server_chain(cert, inputs.file(cert)?)?,
@@ -419,6 +441,7 @@ impl ListenerTls {
                 );
             }
         };
+
         let mut roots = match &settings.trusted_ca {
             Some(file) => tenure_certs::roots(file, inputs.file(file)?)?,
             None => RootCertStore::empty(),
@@ -426,23 +449,27 @@ impl ListenerTls {
         // If the operator gave both a CA file and a server certificate, the built-in authority is
         // not trusted.
         if settings.trusted_ca.is_none() || settings.pair.is_none() {
-            authorities.iter().try_for_each(|authority| authority.add_to(&mut roots))?;
+            for authority in &authorities {
+                authority.add_to(&mut roots)?;
+            }
         }
+
         let mut revoked = RevocationList::default();
-        let own = Some(&settings.own_crl).filter(|file| inputs.files.contains_key(*file));
-        for file in settings.crl.iter().chain(own) {
+        let own_crl = inputs.files.contains_key(&settings.own_crl).then_some(&settings.own_crl);
+        for file in settings.crl.iter().chain(own_crl) {
             revoked.add(file, inputs.file(file)?)?;
         }
-        let pinned = settings
-            .trusted_ca
-            .as_ref()
-            .map(|file| tenure_certs::chain(file, inputs.file(file)?))
-            .transpose()?;
-        let (config, verifier) =
-            self.config(chain, key, roots, pinned.unwrap_or_default(), revoked)?;
+
+        let pinned = match &settings.trusted_ca {
+            Some(file) => tenure_certs::chain(file, inputs.file(file)?)?,
+            None => Vec::new(),
+        };
+        let (config, verifier) = self.config(chain, key, roots, pinned, revoked)?;
         Ok(ActiveTls { config: Arc::new(config), verifier, issued_at: now })
     }
 
+    /// Builds the rustls configuration, and the verifier of client certificates if any authority is
+    /// trusted.
     fn config(
         &self,
         chain: Vec<CertificateDer<'static>>,
@@ -453,27 +480,25 @@ impl ListenerTls {
     ) -> Result<(ServerConfig, Option<Arc<ClientVerifier>>), String> {
         let unusable = |error: &dyn fmt::Display| format!("TLS cannot be set up: {error}");
         let provider = Arc::new(self.settings.provider()?);
-        let verifier = match roots.is_empty() {
-            true if self.settings.needs_certificate() => {
-                return Err(
-                    "--client-cert-auth needs an authority whose certificates are accepted: \
+
+        if roots.is_empty() && self.settings.needs_certificate() {
+            return Err("--client-cert-auth needs an authority whose certificates are accepted: \
                     use --trusted-ca-file FILE, or give the members a secret \
                     (--cluster-secret-file), which creates one"
-                        .to_owned(),
-                );
-            }
-            true => None,
-            false => {
-                // The handshake accepts clients without a certificate, because health probes have
-                // none. Their requests are checked individually.
-                let inner =
-                    WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone())
-                        .allow_unauthenticated()
-                        .build()
-                        .map_err(|error| unusable(&error))?;
-                Some(Arc::new(ClientVerifier { inner, pinned, revoked }))
-            }
+                .to_owned());
+        }
+        let verifier = if roots.is_empty() {
+            None
+        } else {
+            // The handshake accepts clients without a certificate, because health probes have
+            // none. Their requests are checked individually.
+            let inner = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone())
+                .allow_unauthenticated()
+                .build()
+                .map_err(|error| unusable(&error))?;
+            Some(Arc::new(ClientVerifier { inner, pinned, revoked }))
         };
+
         let builder = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&self.settings.versions()?)
             .map_err(|error| {
@@ -498,6 +523,7 @@ impl ListenerTls {
                 }
             }
         })?;
+
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         // Disable resumption: a resumed session would not present the certificate again.
         config.send_tls13_tickets = 0;
@@ -519,6 +545,7 @@ impl ListenerTls {
             let identity = ClientIdentity::PlainText(stream.local_addr()?);
             return Ok((MaybeTlsStream::Plain(stream), identity));
         }
+
         let active = lock(&self.current).active.clone();
         let Some(active) = active else {
             self.log(
@@ -527,18 +554,25 @@ impl ListenerTls {
             );
             return Err(io::ErrorKind::NotConnected.into());
         };
+
         let stream = match TlsAcceptor::from(active.config).accept(stream).into_fallible().await {
             Ok(stream) => stream,
             Err((error, stream)) => {
                 if let Some(reason) = describe_error(&error) {
-                    let other_key = || "it has another `encrypt` key or `datacenter`".to_owned();
-                    self.log(from, if self.is_of_lan { other_key() } else { reason });
+                    let reason = if self.is_of_lan {
+                        "it has another `encrypt` key or `datacenter`".to_owned()
+                    } else {
+                        reason
+                    };
+                    self.log(from, reason);
                 }
                 close_gracefully(stream).await;
                 return Err(error);
             }
         };
-        let identity = match stream.get_ref().1.peer_certificates() {
+
+        let (_, session) = stream.get_ref();
+        let identity = match session.peer_certificates() {
             Some(chain) => {
                 ClientIdentity::Certificate { chain: chain.to_vec(), when: UnixTime::now() }
             }
@@ -578,7 +612,10 @@ impl ListenerTls {
                 });
                 if !is_good {
                     let owner = tenure_certs::owner(own).unwrap_or_default();
-                    tracing::warn!(%owner, "a connection is closed: its certificate is no longer accepted");
+                    tracing::warn!(
+                        %owner,
+                        "a connection is closed: its certificate is no longer accepted"
+                    );
                 }
                 !is_good
             }
@@ -624,6 +661,7 @@ async fn close_gracefully(mut stream: TcpStream) {
 fn describe_error(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<Error>()?;
     Some(match error {
+        // The client has refused this member's certificate.
         Error::AlertReceived(
             Alert::UnknownCA | Alert::BadCertificate | Alert::CertificateUnknown,
         ) => "the client does not trust this member's certificate: give it the authority's \
@@ -632,6 +670,8 @@ fn describe_error(error: &io::Error) -> Option<String> {
         Error::AlertReceived(Alert::CertificateExpired) => {
             "this member's certificate has expired by the client's clock".to_owned()
         }
+
+        // This member has refused the client's certificate.
         Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
         ) => "its certificate is of an authority that is not trusted here \
@@ -652,6 +692,7 @@ fn describe_error(error: &io::Error) -> Option<String> {
         Error::InvalidCertificate(
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
         ) => "its certificate is not for clients".to_owned(),
+
         Error::PeerIncompatible(PeerIncompatible::NoCipherSuitesInCommon) => {
             "it has no cipher suite in common with this member".to_owned()
         }

@@ -38,29 +38,39 @@ const HANDSHAKE_GRACE: Duration = Duration::from_millis(300);
 /// The bytes charged for each event in the driver's queue, besides its frames.
 const EVENT_WEIGHT: usize = 1 << 10;
 
+/// Accepts connections on the peer port until the member stops, and runs a task for each.
 pub(super) async fn run(shared: Arc<PeersShared>, listeners: Vec<TcpListener>) {
     let mut stopping = shared.is_stopping.subscribe();
     let mut connections = JoinSet::new();
     let mut pending = Vec::new();
+
     loop {
         shared.inbound.store(connections.len(), Ordering::Relaxed);
         tokio::select! {
             () = async { drop(stopping.wait_for(|stopping| *stopping).await) } => break,
             Some(_) = connections.join_next() => {}
-            (accepted, ..) = select_all(listeners.iter().map(|it| Box::pin(it.accept()))) => match accepted {
+            (accepted, ..) = select_all(
+                listeners.iter().map(|listener| Box::pin(listener.accept()))
+            ) => match accepted {
                 Ok((stream, from)) => {
+                    // Anyone can connect, so only a few connections may be unidentified.
                     evict_unidentified(&shared, &mut pending).await;
+
                     let progress = Arc::new(AtomicU8::new(NOTHING_SENT));
-                    let task = connections.spawn(connection(shared.clone(), stream, from, progress.clone()));
-                    pending.push(PendingConnection { from: from.ip(), since: Instant::now(), progress, task });
+                    let task = connections
+                        .spawn(connection(shared.clone(), stream, from, progress.clone()));
+                    let since = Instant::now();
+                    pending.push(PendingConnection { from: from.ip(), since, progress, task });
                 }
                 Err(error) => {
-                    log(&shared, IpAddr::from([0, 0, 0, 0]), format!("no connection can be accepted: {error}"));
+                    let reason = format!("no connection can be accepted: {error}");
+                    log(&shared, IpAddr::from([0, 0, 0, 0]), reason);
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             },
         }
     }
+
     drop(listeners);
     connections.shutdown().await;
 }
@@ -82,31 +92,35 @@ const IDENTIFIED: u8 = 2;
 /// unidentified connections arrive faster than that, new connections have to wait.
 async fn evict_unidentified(shared: &PeersShared, pending: &mut Vec<PendingConnection>) {
     loop {
-        pending.retain(|one| {
-            !one.task.is_finished() && one.progress.load(Ordering::Relaxed) != IDENTIFIED
+        pending.retain(|connection| {
+            !connection.task.is_finished()
+                && connection.progress.load(Ordering::Relaxed) != IDENTIFIED
         });
         if pending.len() < shared.limits.unidentified_max {
             return;
         }
-        let left = |one: &PendingConnection| {
-            let has_sent_data = one.progress.load(Ordering::Relaxed) == DATA_SENT;
-            let limit = if has_sent_data { HANDSHAKE_GRACE } else { SILENT_GRACE };
-            (limit.saturating_sub(one.since.elapsed()), has_sent_data)
+
+        // Find the connection whose grace period ends first, and prefer a silent one. The
+        // connections are in order of arrival, so a tie selects the oldest.
+        let rank = |connection: &PendingConnection| {
+            let has_sent_data = connection.progress.load(Ordering::Relaxed) == DATA_SENT;
+            let grace = if has_sent_data { HANDSHAKE_GRACE } else { SILENT_GRACE };
+            (grace.saturating_sub(connection.since.elapsed()), has_sent_data)
         };
-        // The connections are in order of arrival, so a tie selects the oldest.
-        let first = pending.iter().map(left).enumerate().min_by_key(|(_, left)| *left);
-        let Some((index, (left, _))) = first else { return };
-        if left.is_zero() {
-            let one = pending.remove(index);
-            one.task.abort();
+        let first = pending.iter().map(rank).enumerate().min_by_key(|(_, rank)| *rank);
+        let Some((index, (remaining_grace, _))) = first else { return };
+
+        if remaining_grace.is_zero() {
+            let victim = pending.remove(index);
+            victim.task.abort();
             shared.inbound_excess.fetch_add(1, Ordering::Relaxed);
             return log(
                 shared,
-                one.from,
+                victim.from,
                 "it was evicted by newer connections before it identified itself".to_owned(),
             );
         }
-        tokio::time::sleep(left).await;
+        tokio::time::sleep(remaining_grace).await;
     }
 }
 
@@ -203,108 +217,130 @@ async fn greet(
     stream.read_exact(&mut preamble).await.map_err(classify_io_error)?;
     let lane = match frame::read_preamble(preamble) {
         Err(FrameError::Version(_)) => {
-            let spoken = frame::TRANSPORT_VERSION;
+            let version = frame::TRANSPORT_VERSION;
             return Err(refused(format!(
-                "this member speaks version {spoken} of the transport: run the same release on \
+                "this member speaks version {version} of the transport: run the same release on \
                  both members"
             )));
         }
         lane => lane?,
     };
+
     let mut buffer = BytesMut::with_capacity(frame::HELLO_MAX);
     let (kind, body) = frame::first(stream, &mut buffer, frame::HELLO_MAX, classify_io_error)
         .await?
         .ok_or(DisconnectReason::Closed)?;
-    let response = match kind {
-        frame::kind::JOIN => {
-            Some((frame::kind::JOINED, join::admit(shared, identity, &body).await?.into_bytes()))
-        }
-        frame::kind::INVITE => Some((
-            frame::kind::INVITED,
-            invite::respond(shared, identity, &body).await?.into_bytes(),
-        )),
-        frame::kind::REJOIN => {
-            Some((frame::kind::REJOINED, invite::respond_to_rejoin(shared, identity, &body).await?))
-        }
-        frame::kind::RESTRICTIONS => {
-            Some((kind, invite::respond_with_restrictions(shared, identity, &body)?))
-        }
-        _ => None,
-    };
+
+    // A process that wants to join or rejoin sends one request, and the response ends the
+    // connection.
+    let response = respond_to_request(shared, identity, kind, &body).await?;
     if let Some((kind, body)) = response {
         stream.write_all(&frame::of(kind, &body)).await.map_err(classify_io_error)?;
         stream.flush().await.map_err(classify_io_error)?;
         return Err(DisconnectReason::Closed);
     }
+
+    // A member sends a hello. It must match the certificate, and the driver must accept it.
     let hello = if kind == frame::kind::HELLO { Hello::decode(&body) } else { None };
     let mut hello = hello.ok_or_else(|| {
         refused("its hello cannot be read: run the same release on both members".to_owned())
     })?;
     identity.check(hello.member).map_err(|reason| refused(reason.to_owned()))?;
     correct_addresses(&mut hello, from);
-    let (member, boot, dialled) = (hello.member, hello.boot, hello.dialled);
-    let (guard, own) = shared.greet(hello, lane).await?;
-    if dialled != own.member && dialled != MemberId::default() {
+    let Hello { member, boot, dialled, .. } = hello;
+    let (guard, own_hello) = shared.greet(hello, lane).await?;
+    let welcome = || frame::of(frame::kind::WELCOME, &own_hello.encode());
+
+    if dialled != own_hello.member && dialled != MemberId::default() {
         // The dialler wants another member at this address, such as this member's predecessor.
         // It will hang up, so its working connection must stay.
-        stream
-            .write_all(&frame::of(frame::kind::WELCOME, &own.encode()))
-            .await
-            .map_err(classify_io_error)?;
+        stream.write_all(&welcome()).await.map_err(classify_io_error)?;
         return Err(DisconnectReason::Closed);
     }
+
     // Replacing the sender closes the peer's older connection on the same lane (message or bulk).
     let (close_sender, ended) = oneshot::channel();
     lock(&shared.accepted).insert((member, lane), close_sender);
-    stream
-        .write_all(&frame::of(frame::kind::WELCOME, &own.encode()))
-        .await
-        .map_err(classify_io_error)?;
+    stream.write_all(&welcome()).await.map_err(classify_io_error)?;
     stream.flush().await.map_err(classify_io_error)?;
+
+    // The peer is up, so this member's own links to it can dial at once.
     if let Some(link) = lock(&shared.links).get(&member) {
         link.messages.is_up.notify_waiters();
         link.bulk.is_up.notify_waiters();
     }
+
     // Only message connections, not bulk ones, count as evidence that the peer's process is alive.
     let guard = (lane == Lane::Messages).then_some(guard);
     Ok(InboundState { buffer, lane, member, boot, _guard: guard, ended })
+}
+
+/// Returns the kind and the body of the response to a first frame, or `None` if that frame is not
+/// one of the requests of a joining process.
+async fn respond_to_request(
+    shared: &PeersShared,
+    identity: PeerIdentity,
+    kind: u8,
+    body: &[u8],
+) -> Result<Option<(u8, Vec<u8>)>, DisconnectReason> {
+    let response = match kind {
+        frame::kind::JOIN => {
+            let secrets = join::admit(shared, identity, body).await?;
+            (frame::kind::JOINED, secrets.into_bytes())
+        }
+        frame::kind::INVITE => {
+            let token = invite::respond(shared, identity, body).await?;
+            (frame::kind::INVITED, token.into_bytes())
+        }
+        frame::kind::REJOIN => {
+            let response = invite::respond_to_rejoin(shared, identity, body).await?;
+            (frame::kind::REJOINED, response)
+        }
+        frame::kind::RESTRICTIONS => {
+            let restrictions = invite::respond_with_restrictions(shared, identity, body)?;
+            (frame::kind::RESTRICTIONS, restrictions)
+        }
+        _ => return Ok(None),
+    };
+    Ok(Some(response))
 }
 
 /// Negotiates TLS or plain text, and returns the stream with the peer's identity.
 async fn negotiate_tls(
     shared: &PeersShared,
     stream: TcpStream,
-    first: u8,
+    first_byte: u8,
 ) -> Result<(BoxStream, PeerIdentity), DisconnectReason> {
-    let mut identity = PeerIdentity::Unchecked;
-    let stream: BoxStream = match (&shared.tls, first) {
+    match (&shared.tls, first_byte) {
         (Some(tls), frame::TLS_FIRST) => {
             let stream = TlsAcceptor::from(tls.configs().accept).accept(stream).await;
             let stream = stream.map_err(|error| DisconnectReason::Tls(tls.explain(&error)))?;
-            identity = tls.identity(stream.get_ref().1.peer_certificates());
-            Box::new(stream)
+            let (_, session) = stream.get_ref();
+            let identity = tls.identity(session.peer_certificates());
+            Ok((Box::new(stream), identity))
         }
+        (None, frame::PLAIN_FIRST) => Ok((Box::new(stream), PeerIdentity::Unchecked)),
+        // The cluster is migrating to TLS.
+        (Some(tls), frame::PLAIN_FIRST) if tls.accepts_plain_text() => {
+            Ok((Box::new(stream), PeerIdentity::Unchecked))
+        }
+
+        // Only one side speaks TLS. Refuse in a form that the dialler can read.
         (None, frame::TLS_FIRST) => {
             let reason = "it speaks TLS and this member plain text: start both with the same \
                 secret (--cluster-secret-file) or certificates";
-            return Err(send_and_close(
-                Box::new(stream),
-                PLAIN_TEXT_ALERT,
-                DisconnectReason::Protocol(reason.to_owned()),
-            )
-            .await);
+            let end = DisconnectReason::Protocol(reason.to_owned());
+            Err(send_and_close(Box::new(stream), PLAIN_TEXT_ALERT, end).await)
         }
-        (Some(tls), frame::PLAIN_FIRST) if tls.accepts_plain_text() => Box::new(stream),
         (Some(_), frame::PLAIN_FIRST) => {
             let reason = "members speak TLS here and this connection is plain text: start both \
                 with the same secret (--cluster-secret-file) or certificates";
             let end = refused(reason.to_owned());
-            return Err(send_and_close(Box::new(stream), &final_frame(&end), end).await);
+            Err(send_and_close(Box::new(stream), &final_frame(&end), end).await)
         }
-        (None, frame::PLAIN_FIRST) => Box::new(stream),
-        _ => return Err(DisconnectReason::Frame(FrameError::Magic)),
-    };
-    Ok((stream, identity))
+
+        _ => Err(DisconnectReason::Frame(FrameError::Magic)),
+    }
 }
 
 /// A non-fatal refusal: a retry may succeed later, or with different settings.
@@ -344,17 +380,20 @@ async fn read(
     shared: &Arc<PeersShared>,
     InboundConnection { mut stream, state: mut inbound }: InboundConnection,
 ) -> DisconnectReason {
+    // Credits limit the bytes that wait for the driver. Without credit, the socket is not read.
     let window = match inbound.lane {
         Lane::Messages => shared.limits.messages_window,
         Lane::Bulk => shared.limits.bulk_window,
     };
     let credits = Arc::new(Semaphore::new(window));
+
     // A peer may connect before this member has learned of it, so its link may not exist yet.
-    let (member, lane) = (inbound.member, inbound.lane);
-    let find = || lock(&shared.links).get(&member).map(|link| link.lane(lane).clone());
+    let InboundState { member, boot, lane, .. } = inbound;
+    let find_link = || lock(&shared.links).get(&member).map(|link| link.lane(lane).clone());
     let mut link = None;
+
     loop {
-        link = link.or_else(find);
+        link = link.or_else(find_link);
         let frames = match frames(shared, &mut inbound, link.as_deref()) {
             Ok(frames) => frames,
             Err(end) => return end,
@@ -363,19 +402,22 @@ async fn read(
             let weight = frames.iter().map(|frame| frame.len()).sum::<usize>() + EVENT_WEIGHT;
             let wait = credits.clone().acquire_many_owned(weight.min(window) as u32);
             let permit = tokio::select! {
-                // The semaphore is never closed.
-                permit = wait => match permit { Ok(permit) => permit, Err(_) => return DisconnectReason::Stopping },
+                permit = wait => match permit {
+                    Ok(permit) => permit,
+                    // The semaphore is never closed.
+                    Err(_) => return DisconnectReason::Stopping,
+                },
                 reason = &mut inbound.ended => return replaced(reason.ok()),
             };
-            let (from, boot, lane) = (inbound.member, inbound.boot, inbound.lane);
             shared.send_event(PeerEvent::Frames {
-                from,
+                from: member,
                 boot,
                 lane,
                 frames,
                 credit: Credit { _permit: permit },
             });
         }
+
         // One buffer serves many short reads.
         if inbound.buffer.capacity() - inbound.buffer.len() < frame::READ_LEN_MIN {
             inbound.buffer.reserve(frame::READ_LEN);
@@ -395,7 +437,8 @@ fn replaced(reason: Option<String>) -> DisconnectReason {
     reason.map_or(DisconnectReason::Replaced, DisconnectReason::Protocol)
 }
 
-/// Takes the complete messages from the buffer.
+/// Takes the complete messages from the buffer, and counts them as traffic of `link`. Any other
+/// frame, such as a refusal, ends the connection.
 fn frames(
     shared: &PeersShared,
     inbound: &mut InboundState,
@@ -419,6 +462,7 @@ fn frames(
             }
         }
     }
+
     if let Some(link) = link {
         let bytes: usize = frames.iter().map(|frame| frame::HEADER_LEN + frame.len()).sum();
         let traffic = &mut lock(&link.state).traffic;

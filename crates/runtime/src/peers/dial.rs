@@ -138,11 +138,13 @@ fn jittered(backoff: Duration) -> Duration {
 }
 
 fn log(link: &Link, end: &DisconnectReason) {
-    let (peer, reason) = (&link.name, end.to_string());
+    let peer = &link.name;
+    let reason = end.to_string();
     let mut state = lock(&link.state);
     if state.last_error == reason {
         return;
     }
+
     let address = state.addresses.join(", ");
     match end {
         DisconnectReason::Stopping => {
@@ -183,22 +185,25 @@ async fn connect_to_member(
     link: &Link,
 ) -> Result<(BoxStream, ConnectionGuard, String), DisconnectReason> {
     let limits = &link.shared.limits;
-    let mut left = lock(&link.state).addresses.clone();
-    let mut before = None;
+    let mut candidates = lock(&link.state).addresses.clone();
+    // If all addresses fail, the error of the first one that was reached is reported.
+    let mut first_error = None;
+
     loop {
         let connected = tokio::select! {
-            connected = connect(&left) => connected,
+            connected = connect(&candidates) => connected,
             // The peer is up. Restart the attempt now, because the kernel would wait a second
             // before it retries.
             () = link.is_up.notified() => {
-                left.clone_from(&lock(&link.state).addresses);
+                candidates.clone_from(&lock(&link.state).addresses);
                 continue;
             }
         };
         let (address, stream) = match connected {
             Ok(connected) => connected,
-            Err(end) => return Err(before.unwrap_or(end)),
+            Err(end) => return Err(first_error.unwrap_or(end)),
         };
+
         let unacknowledged = match link.lane {
             Lane::Messages => limits.unacknowledged,
             Lane::Bulk => BULK_UNACKNOWLEDGED,
@@ -207,6 +212,7 @@ async fn connect_to_member(
         let end =
             match tokio::time::timeout(limits.handshake, handshake(link, stream, &address)).await {
                 Ok(Ok((stream, guard))) => return Ok((stream, guard, address)),
+                // These are final. After any other error, the next address may still work.
                 Ok(Err(
                     end @ (DisconnectReason::Refused(_)
                     | DisconnectReason::RefusedByPeer(_)
@@ -215,11 +221,12 @@ async fn connect_to_member(
                 Ok(Err(end)) => end,
                 Err(_) => DisconnectReason::Handshake(limits.handshake),
             };
-        left.retain(|other| *other != address);
-        if left.is_empty() {
-            return Err(before.unwrap_or(end));
+
+        candidates.retain(|other| *other != address);
+        if candidates.is_empty() {
+            return Err(first_error.unwrap_or(end));
         }
-        before.get_or_insert(end);
+        first_error.get_or_insert(end);
     }
 }
 
@@ -236,19 +243,23 @@ pub(super) async fn connect(addresses: &[String]) -> Result<(String, TcpStream),
             (address, connected)
         });
     }
-    let (mut errors, mut is_late) = (Vec::new(), false);
+
+    // The first success wins. Returning drops the set, which cancels the other attempts.
+    let mut errors = Vec::new();
+    let mut has_timed_out = false;
     while let Some(attempt) = attempts.join_next().await {
         match attempt {
             Ok((address, Ok(Ok(stream)))) => return Ok((address, stream)),
             Ok((address, Ok(Err(error)))) => errors.push((address, describe_error(&error))),
             Ok((address, Err(_))) => {
-                is_late = true;
+                has_timed_out = true;
                 errors.push((address, format!("no response within {CONNECT_TIMEOUT:?}")));
             }
             // A task is cancelled only when the runtime ends.
             Err(_) => return Err(DisconnectReason::Stopping),
         }
     }
+
     let reason = match &*errors {
         [(_, reason)] => reason.clone(),
         all => all
@@ -257,7 +268,7 @@ pub(super) async fn connect(addresses: &[String]) -> Result<(String, TcpStream),
             .collect::<Vec<_>>()
             .join("; "),
     };
-    Err(if is_late {
+    Err(if has_timed_out {
         DisconnectReason::Connect(reason)
     } else {
         DisconnectReason::Unreachable(reason)
@@ -276,6 +287,8 @@ fn describe_error(error: &std::io::Error) -> String {
     }
 }
 
+/// Secures a new connection and exchanges hellos. Succeeds if the link's member responds, and both
+/// sides accept each other.
 async fn handshake(
     link: &Link,
     stream: TcpStream,
@@ -284,51 +297,33 @@ async fn handshake(
     let shared = &link.shared;
     let from = stream.peer_addr()?;
     let (mut stream, identity) = secure(link, stream, address).await?;
-    let mut own = shared.request(|reply| PeerEvent::OwnHello { reply }).await?;
-    address.clone_into(&mut own.found_at);
-    (own.dialled, own.dialled_name) = (link.member, link.name.clone());
+
+    // Send this member's hello, which also says whom it has dialled, and at which address.
+    let mut own_hello = shared.request(|reply| PeerEvent::OwnHello { reply }).await?;
+    address.clone_into(&mut own_hello.found_at);
+    own_hello.dialled = link.member;
+    own_hello.dialled_name = link.name.clone();
     let mut bytes = frame::preamble(link.lane).to_vec();
-    frame::put(&mut bytes, frame::kind::HELLO, &own.encode());
+    frame::put(&mut bytes, frame::kind::HELLO, &own_hello.encode());
     // With TLS 1.3, the side that dials learns only here that its certificate was refused.
-    let broken = |error| match &shared.tls {
+    let explain = |error| match &shared.tls {
         Some(tls) => DisconnectReason::Tls(tls.explain(&error)),
         None => classify_io_error(error),
     };
-    stream.write_all(&bytes).await.map_err(broken)?;
-    stream.flush().await.map_err(broken)?;
+    stream.write_all(&bytes).await.map_err(explain)?;
+    stream.flush().await.map_err(explain)?;
+
+    // The response must come from the expected member, and match its certificate.
     let mut buffer = BytesMut::with_capacity(frame::HELLO_MAX);
-    let response = frame::first(&mut stream, &mut buffer, frame::HELLO_MAX, broken).await?;
-    let response = response.ok_or_else(|| {
+    let response = frame::first(&mut stream, &mut buffer, frame::HELLO_MAX, explain).await?;
+    let (kind, body) = response.ok_or_else(|| {
         DisconnectReason::Protocol("it closed the connection without a greeting".to_owned())
     })?;
-    let mut hello = match response {
-        (frame::kind::WELCOME, body) => Hello::decode(&body)
-            .ok_or_else(|| DisconnectReason::Protocol("its hello cannot be read".to_owned()))?,
-        (frame::kind::REFUSED, body) => {
-            let refusal = PeerRefusal::decode(&body)
-                .ok_or_else(|| DisconnectReason::Protocol("it refused".to_owned()))?;
-            shared.send_event(PeerEvent::Refused { by: link.member, refusal: refusal.clone() });
-            return Err(DisconnectReason::RefusedByPeer(refusal));
-        }
-        (kind, _) => {
-            return Err(DisconnectReason::Protocol(format!(
-                "it responded with a frame of kind {kind}"
-            )));
-        }
-    };
-    if hello.member != link.member && hello.name == link.name {
-        return Err(DisconnectReason::Protocol(
-            "it has another id, which is normal during a rejoin".to_owned(),
-        ));
-    }
-    if hello.member != link.member {
-        // The wrong member responded. That is not its fault, so close without sending it a refusal.
-        return Err(DisconnectReason::Protocol(format!(
-            "`{}` responds at {address} instead of `{}`: the peer address of one of them is wrong",
-            hello.name, link.name
-        )));
-    }
+    let mut hello = read_welcome(link, kind, &body)?;
+    check_member(link, &hello, address)?;
     identity.check(hello.member).map_err(|reason| DisconnectReason::Protocol(reason.to_owned()))?;
+
+    // The driver has the last word. If it refuses the peer, send the peer the reason.
     correct_addresses(&mut hello, from);
     match shared.greet(hello, link.lane).await {
         Ok((guard, _)) => Ok((stream, guard)),
@@ -341,6 +336,41 @@ async fn handshake(
     }
 }
 
+/// Decodes the response to this member's hello. A refusal is also reported to the driver.
+fn read_welcome(link: &Link, kind: u8, body: &[u8]) -> Result<Hello, DisconnectReason> {
+    match kind {
+        frame::kind::WELCOME => Hello::decode(body)
+            .ok_or_else(|| DisconnectReason::Protocol("its hello cannot be read".to_owned())),
+        frame::kind::REFUSED => {
+            let refusal = PeerRefusal::decode(body)
+                .ok_or_else(|| DisconnectReason::Protocol("it refused".to_owned()))?;
+            link.shared
+                .send_event(PeerEvent::Refused { by: link.member, refusal: refusal.clone() });
+            Err(DisconnectReason::RefusedByPeer(refusal))
+        }
+        _ => Err(DisconnectReason::Protocol(format!("it responded with a frame of kind {kind}"))),
+    }
+}
+
+/// Fails if the wrong member has responded. That is not its fault, so it gets no refusal.
+fn check_member(link: &Link, hello: &Hello, address: &str) -> Result<(), DisconnectReason> {
+    if hello.member == link.member {
+        return Ok(());
+    }
+
+    let reason = if hello.name == link.name {
+        "it has another id, which is normal during a rejoin".to_owned()
+    } else {
+        format!(
+            "`{}` responds at {address} instead of `{}`: the peer address of one of them is wrong",
+            hello.name, link.name
+        )
+    };
+    Err(DisconnectReason::Protocol(reason))
+}
+
+/// Starts TLS on a dialled connection, if this member uses it, and returns the peer's identity.
+/// During a migration to TLS, a peer that refuses it is next dialled in plain text.
 async fn secure(
     link: &Link,
     stream: TcpStream,
@@ -349,20 +379,25 @@ async fn secure(
     let Some(tls) = &link.shared.tls else {
         return Ok((Box::new(stream), PeerIdentity::Unchecked));
     };
+
     // Use plain text for this connection only: the peer may have enabled TLS by the next attempt.
-    if link.is_without_tls.swap(false, Ordering::Relaxed) && tls.accepts_plain_text() {
+    let has_refused_tls = link.is_without_tls.swap(false, Ordering::Relaxed);
+    if has_refused_tls && tls.accepts_plain_text() {
         return Ok((Box::new(stream), PeerIdentity::Unchecked));
     }
+
     let name = tls.name_at(address).ok_or_else(|| {
         DisconnectReason::Protocol(format!("`{address}` has no host that a certificate can name"))
     })?;
     let stream = TlsConnector::from(tls.configs().dial).connect(name, stream).await;
     let stream = stream.map_err(|error| {
-        link.is_without_tls
-            .store(is_refusal_of_tls(&error) && tls.accepts_plain_text(), Ordering::Relaxed);
+        let may_fall_back = is_refusal_of_tls(&error) && tls.accepts_plain_text();
+        link.is_without_tls.store(may_fall_back, Ordering::Relaxed);
         DisconnectReason::Tls(tls.explain(&error))
     })?;
-    let identity = tls.identity(stream.get_ref().1.peer_certificates());
+
+    let (_, session) = stream.get_ref();
+    let identity = tls.identity(session.peer_certificates());
     Ok((Box::new(stream), identity))
 }
 
@@ -371,8 +406,9 @@ enum Never {}
 /// Sends queued frames until the connection ends. The peer never sends anything on this connection,
 /// so any data or EOF from the peer ends it.
 async fn write(link: &Link, stream: &mut BoxStream) -> Result<Never, DisconnectReason> {
-    let mut gathered = Vec::new();
+    let mut buffer = Vec::new();
     loop {
+        // Wait for frames. A bulk connection is closed when it has been idle for a while.
         let mut unexpected = [0; 64];
         tokio::select! {
             biased;
@@ -380,7 +416,9 @@ async fn write(link: &Link, stream: &mut BoxStream) -> Result<Never, DisconnectR
             read = stream.read(&mut unexpected) => {
                 return Err(match read {
                     Ok(0) => DisconnectReason::Closed,
-                    Ok(_) => DisconnectReason::Protocol("it sent data on a connection where only this member sends".to_owned()),
+                    Ok(_) => DisconnectReason::Protocol(
+                        "it sent data on a connection where only this member sends".to_owned(),
+                    ),
                     Err(error) => classify_io_error(error),
                 });
             }
@@ -389,24 +427,28 @@ async fn write(link: &Link, stream: &mut BoxStream) -> Result<Never, DisconnectR
                 return Err(DisconnectReason::Idle);
             }
         }
+
+        // Small frames are gathered, so that they share a write. A large one is written directly
+        // after its header, which saves copying it.
         let frames = link.queue.take();
         for frame in &frames {
-            gathered.extend_from_slice(&frame::header(frame::kind::MESSAGE, frame));
-            let is_direct = frame.len() >= DIRECT_WRITE_LEN;
-            if !is_direct {
-                gathered.extend_from_slice(frame);
+            buffer.extend_from_slice(&frame::header(frame::kind::MESSAGE, frame));
+            let is_large = frame.len() >= DIRECT_WRITE_LEN;
+            if !is_large {
+                buffer.extend_from_slice(frame);
             }
-            if is_direct || gathered.len() >= GATHER_LEN {
-                stream.write_all(&gathered).await.map_err(classify_io_error)?;
-                gathered.clear();
+            if is_large || buffer.len() >= GATHER_LEN {
+                stream.write_all(&buffer).await.map_err(classify_io_error)?;
+                buffer.clear();
             }
-            if is_direct {
+            if is_large {
                 stream.write_all(frame).await.map_err(classify_io_error)?;
             }
         }
-        stream.write_all(&gathered).await.map_err(classify_io_error)?;
-        gathered.clear();
+        stream.write_all(&buffer).await.map_err(classify_io_error)?;
+        buffer.clear();
         stream.flush().await.map_err(classify_io_error)?;
+
         link.queue.written(&frames);
         let bytes: usize = frames.iter().map(|frame| frame::HEADER_LEN + frame.len()).sum();
         let traffic = &mut lock(&link.state).traffic;

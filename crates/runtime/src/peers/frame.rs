@@ -199,7 +199,8 @@ mod tests {
             put(&mut bytes, kind::MESSAGE, body);
         }
         for step in [1, 2, 9, 10, 100, 1000] {
-            let (mut buffer, mut found) = (BytesMut::new(), Vec::new());
+            let mut buffer = BytesMut::new();
+            let mut found = Vec::new();
             for piece in bytes.chunks(step) {
                 buffer.extend_from_slice(piece);
                 while let Some((kind, body)) = take(&mut buffer, BODY_MAX).unwrap() {

@@ -58,17 +58,21 @@ pub(crate) fn expected_at(member: &Member<FsDisk>, address: &str) -> Result<Join
              --peer-urls=URL` and the URL of its --initial-advertise-peer-urls"
         ));
     };
+
+    // Only a member that was added through etcd's API, and has not joined yet, gets a token.
     if record.has_registered() {
         return Err(format!(
             "the member at {address} has joined before, with another data directory: restore that \
              directory, or remove the member and add it again"
         ));
     }
-    if record.join != [0; 32] {
+    let has_join_token = record.join != [0; 32];
+    if has_join_token {
         return Err(format!(
             "the member at {address} has a join token: start it with `tenure serve --join TOKEN`"
         ));
     }
+
     let others = live.iter().filter(|other| other.id != record.id && other.has_registered());
     Ok(JoinToken {
         cluster_token: member.hello(0).cluster_token,
@@ -180,17 +184,22 @@ pub async fn inherit_restrictions(config: &Config) {
     let token =
         config.join.as_deref().filter(|_| config.client_tls.is_some()).map(JoinToken::decode);
     let credentials = PeerCredentials::of(config).ok().filter(PeerCredentials::is_secure);
-    let (Some(Ok(token)), Some(credentials)) = (token, credentials) else { return };
+    let Some(Ok(token)) = token else { return };
+    let Some(credentials) = credentials else { return };
+
     for (.., address) in token.others.iter().cycle().take(3 * token.others.len()) {
         let response = credentials
             .exchange(address, frame::kind::RESTRICTIONS, &[], frame::kind::RESTRICTIONS)
             .await;
-        if response.is_ok_and(|body| ClientRestrictions::decode(&body).inherit(config).is_ok()) {
+        if let Ok(body) = response
+            && ClientRestrictions::decode(&body).inherit(config).is_ok()
+        {
             return;
         }
         // A single member opens its peer port only when the second one is added.
         tokio::time::sleep(PAUSE).await;
     }
+
     tracing::warn!(
         "no member has sent its revoked certificates: if they have {REVOKED_FILE}, copy it to this \
          one"
@@ -199,28 +208,34 @@ pub async fn inherit_restrictions(config: &Config) {
 
 /// Asks the other members in `config.cluster` which member this one is.
 pub async fn request_token(config: &Config) -> Result<String, StartError> {
-    let own = crate::advertise::peer_address(config)?;
+    let own_address = crate::advertise::peer_address(config)?;
     let others = config.cluster.iter().filter_map(|entry| entry.split_once('='));
-    let others: Vec<&str> =
-        others.map(|(_, url)| strip_scheme(url)).filter(|address| *address != own).collect();
+    let others: Vec<&str> = others
+        .map(|(_, url)| strip_scheme(url))
+        .filter(|address| *address != own_address)
+        .collect();
     if others.is_empty() {
         let reason = "--initial-cluster names only this member: add the existing members";
         return Err(StartError::Join(reason.to_owned()));
     }
+
+    // Try them in rounds, until one sends a join token or the time is up.
     let credentials = PeerCredentials::of(config)?;
-    let end = Instant::now() + TOTAL_TIMEOUT;
+    let deadline = Instant::now() + TOTAL_TIMEOUT;
     loop {
         let mut errors = Vec::new();
         for address in &others {
+            let request = own_address.as_bytes();
             match credentials
-                .exchange(address, frame::kind::INVITE, own.as_bytes(), frame::kind::INVITED)
+                .exchange(address, frame::kind::INVITE, request, frame::kind::INVITED)
                 .await
             {
                 Ok(token) => return Ok(String::from_utf8_lossy(&token).into_owned()),
                 Err(end) => errors.push(format!("{address}: {end}")),
             }
         }
-        if Instant::now() >= end {
+
+        if Instant::now() >= deadline {
             return Err(StartError::Unavailable(format!(
                 "no other member could say which member this is. {}",
                 errors.join("; ")
@@ -344,10 +359,13 @@ impl PeerCredentials {
             .unwrap_or(Err(DisconnectReason::Handshake(ATTEMPT_TIMEOUT)))
     }
 
+    /// Connects to a member's peer port, with TLS if these credentials have it.
     async fn connect(&self, address: &str) -> Result<BoxStream, DisconnectReason> {
         let (_, stream) = dial::connect(&[address.to_owned()]).await?;
         let Some(config) = &self.tls else { return Ok(Box::new(stream)) };
-        let (name, untrusted) = match self.secrets {
+
+        // Certificates from the cluster secret all have one name. The operator's name their host.
+        let (name, untrusted_hint) = match self.secrets {
             Some(_) => (MEMBER_NAME, "it has another secret: check --cluster-secret-file"),
             None => {
                 (server_name_of(address), "its certificate is from another CA: check --peer-ca")
@@ -355,12 +373,13 @@ impl PeerCredentials {
         };
         let name = ServerName::try_from(name.to_owned())
             .map_err(|error| DisconnectReason::Protocol(error.to_string()))?;
+
         match TlsConnector::from(config.clone()).connect(name, stream).await {
             Ok(stream) => Ok(Box::new(stream)),
             Err(error) => Err(match error.get_ref().and_then(|error| error.downcast_ref()) {
                 Some(Error::InvalidCertificate(
                     CertificateError::UnknownIssuer | CertificateError::BadSignature,
-                )) => DisconnectReason::Untrusted(untrusted),
+                )) => DisconnectReason::Untrusted(untrusted_hint),
                 _ if tls::is_refusal_of_tls(&error) => {
                     DisconnectReason::Tls("it speaks plain text".to_owned())
                 }

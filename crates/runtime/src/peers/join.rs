@@ -36,36 +36,37 @@ pub(super) async fn admit(
 ) -> Result<String, DisconnectReason> {
     let refuse =
         |kind, reason: String| Err(DisconnectReason::Refused(PeerRefusal { kind, reason }));
-    let secrets = shared
-        .tls
-        .as_ref()
-        .filter(|_| identity == PeerIdentity::NoCertificate)
-        .and_then(|tls| tls.secrets());
+
+    // The secrets are sent only over TLS, to a caller that has no certificate yet.
+    let secrets = match &shared.tls {
+        Some(tls) if identity == PeerIdentity::NoCertificate => tls.secrets(),
+        _ => None,
+    };
     let Some(secrets) = secrets else {
         return refuse(
             RefusalKind::Temporary,
             "the members here have no cluster secret: use a newer join token".to_owned(),
         );
     };
+
     let Some((member, secret)) = read_request(request) else {
         return refuse(
             RefusalKind::Temporary,
             "its request to join cannot be read: run the same release on both members".to_owned(),
         );
     };
+
     let record = shared.request(|reply| PeerEvent::Joining { member, reply }).await?;
-    match check_token(record.as_ref(), &secrets, secret, crate::clock::unix_ms()) {
-        Ok(record) => {
-            tracing::info!(
-                member = &*record.name,
-                "a new member has shown its join token and received the cluster secret"
-            );
-            Ok(secrets.to_text())
-        }
-        Err(refusal) => Err(DisconnectReason::Refused(refusal)),
-    }
+    let record = check_token(record.as_ref(), &secrets, secret, crate::clock::unix_ms())
+        .map_err(DisconnectReason::Refused)?;
+    tracing::info!(
+        member = &*record.name,
+        "a new member has shown its join token and received the cluster secret"
+    );
+    Ok(secrets.to_text())
 }
 
+/// Checks that a join token has the right secret for its member, and can still be used.
 fn check_token<'a>(
     record: Option<&'a MemberRecord>,
     secrets: &Secrets,
@@ -80,17 +81,21 @@ fn check_token<'a>(
     };
     let name = &record.name;
     let refuse = |reason: String| Err(PeerRefusal { kind: RefusalKind::Fatal, reason });
+
     // Check the secret first, so that a caller without it learns nothing else. The member table has
     // no digest for a member that was added through the etcd API.
-    let expected = match record.join == [0; 32] {
-        true => join_digest(&secrets.first().invitation(record.id, join_token::expiry_of(&secret))),
-        false => record.join,
+    let has_digest = record.join != [0; 32];
+    let expected = if has_digest {
+        record.join
+    } else {
+        join_digest(&secrets.first().invitation(record.id, join_token::expiry_of(&secret)))
     };
     if join_digest(&secret) != expected {
         return refuse(format!(
             "the join token of member `{name}` is wrong or outdated: use the newest one"
         ));
     }
+
     if !record.is_live() {
         return refuse(format!(
             "member `{name}` was removed from the cluster: add it again with `tenure member add`"
@@ -124,21 +129,21 @@ pub(crate) async fn fetch_secrets(
     token: &JoinToken,
     send_event: &(impl Fn(PeerEvent) + Sync),
 ) -> Option<Secrets> {
-    let refused = |by, reason| {
+    let report_refusal = |by, reason| {
         send_event(PeerEvent::Refused {
             by,
             refusal: PeerRefusal { kind: RefusalKind::Fatal, reason },
         })
     };
-    let config = match token.authority.map(|key| tls::join_config(&[key])) {
-        Some(Ok(config)) => config,
-        _ => {
-            refused(token.member, "the join token has no key of its cluster".to_owned());
-            return None;
-        }
+    let Some(Ok(config)) = token.authority.map(|key| tls::join_config(&[key])) else {
+        report_refusal(token.member, "the join token has no key of its cluster".to_owned());
+        return None;
     };
-    let (mut logged, mut pause) = (String::new(), PAUSE_MIN);
+
+    let mut last_summary = String::new();
+    let mut pause = PAUSE_MIN;
     loop {
+        // Ask each member once. Only a fatal refusal ends the attempts.
         let started = Instant::now();
         let mut errors = Vec::new();
         for (member, name, address) in &token.others {
@@ -150,26 +155,30 @@ pub(crate) async fn fetch_secrets(
                 Err(DisconnectReason::RefusedByPeer(refusal))
                     if refusal.kind == RefusalKind::Fatal =>
                 {
-                    refused(*member, refusal.reason);
+                    report_refusal(*member, refusal.reason);
                     return None;
                 }
                 Err(end) => errors.push(format!("{name} at {address}: {end}")),
             }
         }
+
+        // Log the errors only when they change.
         let summary = errors.join("; ");
-        if summary != logged {
+        if summary != last_summary {
             tracing::warn!(
                 "no member of the join token has accepted this member yet; it keeps trying. \
                  {summary}"
             );
-            logged = summary;
+            last_summary = summary;
         }
+
         // Subtract the time already spent on unresponsive members from the retry delay.
         tokio::time::sleep(pause.saturating_sub(started.elapsed())).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }
 }
 
+/// Presents the join token to the member at `address`, and returns the cluster secrets.
 async fn request_secrets(
     config: &Arc<ClientConfig>,
     address: &str,
@@ -179,6 +188,9 @@ async fn request_secrets(
     let stream = stream.map_err(|_| {
         DisconnectReason::Connect(format!("no response within {CONNECT_TIMEOUT:?}"))
     })??;
+
+    // The handshake proves that the member belongs to the token's cluster, before the token's
+    // secret is sent.
     let protocol = |reason: &str| DisconnectReason::Protocol(reason.to_owned());
     let name = MEMBER_NAME.try_into().map_err(|_| protocol("no name to ask for"))?;
     let connected = TlsConnector::from(config.clone()).connect(name, stream).await;
@@ -194,6 +206,7 @@ async fn request_secrets(
             _ => DisconnectReason::Tls(error.to_string()),
         }
     })?;
+
     let body =
         exchange(&mut stream, frame::kind::JOIN, &request(token), frame::kind::JOINED).await?;
     let text = std::str::from_utf8(&body).map_err(|_| protocol("its secret cannot be read"))?;
@@ -211,6 +224,7 @@ pub(super) async fn exchange(
     frame::put(&mut bytes, request_kind, body);
     stream.write_all(&bytes).await?;
     stream.flush().await?;
+
     let mut buffer = BytesMut::with_capacity(frame::HELLO_MAX);
     // Only an authenticated member sends this kind, which may contain a long revocation list.
     let has_revocations =
@@ -218,6 +232,7 @@ pub(super) async fn exchange(
     let max = if has_revocations { frame::BODY_MAX } else { frame::HELLO_MAX };
     let first = frame::first(stream, &mut buffer, max, DisconnectReason::Io).await?;
     let (kind, body) = first.ok_or(DisconnectReason::Closed)?;
+
     let refused = || DisconnectReason::Protocol("it refused".to_owned());
     match kind {
         kind if kind == response_kind => Ok(body),

@@ -106,6 +106,13 @@ struct MemberMessage {
     peer: String,
 }
 
+/// Whether the text begins like the token of any release: `tenure`, a number and a hyphen.
+fn has_version_prefix(text: &str) -> bool {
+    let Some(rest) = text.strip_prefix("tenure") else { return false };
+    let Some((version, _)) = rest.split_once('-') else { return false };
+    !version.is_empty() && version.bytes().all(|byte| byte.is_ascii_digit())
+}
+
 impl JoinToken {
     pub fn encode(&self) -> String {
         let other = |(id, name, peer): &(MemberId, String, String)| MemberMessage {
@@ -136,13 +143,7 @@ impl JoinToken {
             || "the join token is damaged: copy the whole line again, and nothing else".to_owned();
         let text = text.trim();
         let Some(rest) = text.strip_prefix(PREFIX).filter(|_| text.len() <= TEXT_MAX) else {
-            let is_later = text
-                .strip_prefix("tenure")
-                .and_then(|rest| rest.split_once('-'))
-                .is_some_and(|(version, _)| {
-                    version.bytes().all(|b| b.is_ascii_digit()) && !version.is_empty()
-                });
-            return Err(if is_later {
+            return Err(if has_version_prefix(text) {
                 "the join token was made by another release: run the same release as the other \
                  members"
                     .to_owned()
@@ -152,11 +153,15 @@ impl JoinToken {
                 )
             });
         };
+
+        // The checksum reveals a token that was cut off or mistyped.
         let bytes = URL_SAFE_NO_PAD.decode(rest).map_err(|_| damaged())?;
         let (sum, message) = bytes.split_first_chunk::<4>().ok_or_else(damaged)?;
         if crc32c::crc32c(message) != u32::from_le_bytes(*sum) {
             return Err(damaged());
         }
+
+        // Protobuf fills in missing fields, so check that the required ones are there.
         let wire = TokenMessage::decode(message).map_err(|_| damaged())?;
         let secret = <[u8; 16]>::try_from(wire.secret.as_slice()).map_err(|_| damaged())?;
         if wire.member == 0
@@ -170,7 +175,12 @@ impl JoinToken {
             [] => None,
             key => Some(AuthorityKey::try_from(key).map_err(|_| damaged())?),
         };
-        let others = wire.others.into_iter().map(|o| (MemberId(o.id), o.name, o.peer)).collect();
+
+        let others = wire
+            .others
+            .into_iter()
+            .map(|other| (MemberId(other.id), other.name, other.peer))
+            .collect();
         Ok(Self {
             cluster_token: wire.cluster_token,
             member: MemberId(wire.member),

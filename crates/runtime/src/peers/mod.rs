@@ -273,7 +273,9 @@ impl PeerLink {
         let link = |lane| {
             Arc::new(Link::new(shared.clone(), lane, member, name.clone(), addresses.clone()))
         };
-        let (messages, bulk) = (link(Lane::Messages), link(Lane::Bulk));
+        let messages = link(Lane::Messages);
+        let bulk = link(Lane::Bulk);
+
         let mut tasks = JoinSet::new();
         for link in [&messages, &bulk] {
             tasks.spawn_on(dial::run(link.clone()), &shared.runtime);
@@ -317,7 +319,9 @@ impl PeerLink {
     }
 
     fn stats(&self, member: MemberId) -> LinkStats {
-        let (messages, bulk) = (self.messages.stats(), self.bulk.stats());
+        let messages = self.messages.stats();
+        let bulk = self.bulk.stats();
+
         let state = lock(&self.messages.state);
         let is_connected = state.connected_at.is_some();
         LinkStats {
@@ -477,10 +481,12 @@ impl Drop for ConnectionGuard {
         let Some(process) = processes.get_mut(&self.process) else { return };
         process.connections -= 1;
         process.was_greeted |= self.state != GuardState::Refused;
-        let (left, was_greeted) = (process.connections, process.was_greeted);
+        let left = process.connections;
+        let was_greeted = process.was_greeted;
         if left == 0 {
             processes.remove(&self.process);
         }
+
         if self.state == GuardState::Open || (left == 0 && was_greeted) {
             let (member, boot) = self.process;
             // Send under the lock, so that the driver gets this event before it checks the next

@@ -174,7 +174,8 @@ fn hello(id: u64, boot: u64) -> Hello {
 }
 
 async fn pair() -> (TestMember, TestMember) {
-    let (a, b) = (TestMember::start(1).await, TestMember::start(2).await);
+    let a = TestMember::start(1).await;
+    let b = TestMember::start(2).await;
     a.set_peers(&[&b]);
     b.set_peers(&[&a]);
     a.connected(2).await;
@@ -427,7 +428,8 @@ async fn a_newer_connection_replaces_a_hanging_one() {
 
 #[tokio::test]
 async fn acceptor_and_dialler_send_the_reason_for_a_refusal() {
-    let (a, b) = (TestMember::start(1).await, TestMember::start(2).await);
+    let a = TestMember::start(1).await;
+    let b = TestMember::start(2).await;
     let refusal = PeerRefusal {
         kind: RefusalKind::Fatal,
         reason: "it belongs to another cluster".to_owned(),
@@ -462,7 +464,8 @@ async fn acceptor_and_dialler_send_the_reason_for_a_refusal() {
 
 #[tokio::test]
 async fn the_wrong_member_at_an_address_gets_no_messages() {
-    let (a, b) = (TestMember::start(1).await, TestMember::start(2).await);
+    let a = TestMember::start(1).await;
+    let b = TestMember::start(2).await;
     a.peers.set_peers(vec![(MemberId(3), "n3".to_owned(), vec![b.address.to_string()])]);
     until(|| a.link(3).last_error.contains("`n2` responds at "), "the trouble").await;
     assert!(!a.send(&b, Lane::Messages, b"x"));
@@ -677,10 +680,8 @@ async fn removed_members_are_disconnected() {
 #[tokio::test]
 async fn queued_messages_are_sent_before_a_stop() {
     let (listen, _reserved) = reserve();
-    let (a, b) = (
-        TestMember::start(1).await,
-        TestMember::start_with(2, &listen, None, generous_limits()).await,
-    );
+    let a = TestMember::start(1).await;
+    let b = TestMember::start_with(2, &listen, None, generous_limits()).await;
     a.set_peers(&[&b]);
     a.connected(2).await;
     for n in 0..1000u32 {
@@ -740,7 +741,8 @@ mod tls {
     #[tokio::test]
     async fn members_of_one_authority_talk() {
         let authority = TestAuthority::new();
-        let (a, b) = (authority.node(1, "127.0.0.1").await, authority.node(2, "127.0.0.1").await);
+        let a = authority.node(1, "127.0.0.1").await;
+        let b = authority.node(2, "127.0.0.1").await;
         a.set_peers(&[&b]);
         b.set_peers(&[&a]);
         a.connected(2).await;
@@ -783,7 +785,8 @@ mod tls {
 
     #[tokio::test]
     async fn certificates_of_another_authority_are_refused() {
-        let (ours, theirs) = (TestAuthority::new(), TestAuthority::new());
+        let ours = TestAuthority::new();
+        let theirs = TestAuthority::new();
         assert_cannot_connect(
             theirs.node(1, "127.0.0.1").await,
             ours.node(2, "127.0.0.1").await,
@@ -809,7 +812,8 @@ mod tls {
 
     #[tokio::test]
     async fn a_client_of_another_authority_that_trusts_ours_is_kept_out() {
-        let (ours, theirs) = (TestAuthority::new(), TestAuthority::new());
+        let ours = TestAuthority::new();
+        let theirs = TestAuthority::new();
         let directory = tempfile::tempdir().unwrap();
         let mut files = theirs.files(directory.path(), "127.0.0.1");
         files.ca = directory.path().join("ours");
@@ -877,7 +881,8 @@ mod secret {
     #[tokio::test]
     async fn one_secret_is_all_that_members_need() {
         let secrets = Secrets::generate().unwrap();
-        let ((a, _a), (b, _b)) = (node(1, &secrets, HOUR).await, node(2, &secrets, HOUR).await);
+        let (a, _a) = node(1, &secrets, HOUR).await;
+        let (b, _b) = node(2, &secrets, HOUR).await;
         a.set_peers(&[&b]);
         b.set_peers(&[&a]);
         a.connected(2).await;
@@ -964,7 +969,8 @@ mod secret {
     async fn certificates_are_renewed_before_they_expire() {
         let secrets = Secrets::generate().unwrap();
         let life = Duration::from_secs(2);
-        let ((a, _a), (b, _b)) = (node(1, &secrets, life).await, node(2, &secrets, HOUR).await);
+        let (a, _a) = node(1, &secrets, life).await;
+        let (b, _b) = node(2, &secrets, HOUR).await;
         let old = a.peers.shared.tls.as_ref().unwrap().configs();
         let last_second = unix_ms() / 1000 + life.as_secs();
         a.set_peers(&[&b]);
@@ -996,7 +1002,8 @@ mod secret {
     #[tokio::test]
     async fn a_secret_is_changed_while_members_run() {
         let old = Secrets::generate().unwrap();
-        let ((a, in_a), (b, in_b)) = (node(1, &old, HOUR).await, node(2, &old, HOUR).await);
+        let (a, in_a) = node(1, &old, HOUR).await;
+        let (b, in_b) = node(2, &old, HOUR).await;
         let new = Secrets::generate().unwrap();
         let set = |directory: &tempfile::TempDir, text: String, second| {
             let file = directory.path().join("secret");
@@ -1081,8 +1088,8 @@ mod secret {
             secret[..4].copy_from_slice(&until);
             secret
         };
-        let (good, old) =
-            (secret_of(join_token::expiry_from_now(unix_ms())), secret_of([0, 0, 0, 9]));
+        let good = secret_of(join_token::expiry_from_now(unix_ms()));
+        let old = secret_of([0, 0, 0, 9]);
         let invited = secrets.first().invitation(MemberId(5), join_token::expiry_of(&good));
         let come = MemberRecord { storage: [1; 16], ..record(4, join_digest(&good)) };
         let gone = MemberRecord { role: MemberRole::Removed, ..record(6, join_digest(&good)) };

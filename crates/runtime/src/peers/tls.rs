@@ -128,7 +128,9 @@ impl PeerTls {
     }
 
     fn new(source: CertSource) -> Result<Self, String> {
-        let (stamps, secrets, issued_at) = (source.stamps(), source.secrets()?, since_1970());
+        let stamps = source.stamps();
+        let secrets = source.secrets()?;
+        let issued_at = since_1970();
         let configs = source.configs(secrets.as_ref(), issued_at)?;
         Ok(Self {
             source,
@@ -158,7 +160,8 @@ impl PeerTls {
     /// The settings for a new connection. Reloads changed files, and renews an old certificate.
     pub(super) fn configs(&self) -> TlsConfigs {
         let mut current = lock(&self.current);
-        let (stamps, now) = (self.source.stamps(), since_1970());
+        let stamps = self.source.stamps();
+        let now = since_1970();
         let has_changed = stamps != current.stamps;
         // Setting the clock far back also triggers a renewal of the certificate.
         let is_old = match self.source {
@@ -168,9 +171,12 @@ impl PeerTls {
         if !has_changed && !is_old {
             return current.configs.clone();
         }
+
         // Record the file timestamps even if the new files are invalid, so that they are retried
         // only after they change again.
         current.stamps = stamps;
+
+        // Whatever cannot be loaded keeps its old value.
         let mut failure = None;
         if has_changed {
             match self.source.secrets() {
@@ -179,9 +185,13 @@ impl PeerTls {
             }
         }
         match self.source.configs(current.secrets.as_ref(), now) {
-            Ok(configs) => (current.configs, current.issued_at) = (configs, now),
+            Ok(configs) => {
+                current.configs = configs;
+                current.issued_at = now;
+            }
             Err(reason) => failure = Some(reason),
         }
+
         match failure {
             Some(reason) => {
                 tracing::error!(reason, "the changed TLS files for members cannot be used")
@@ -287,6 +297,8 @@ impl CertSource {
         read_secrets(file).map(Some)
     }
 
+    /// Builds the TLS configurations from the operator's files, or with a new certificate that the
+    /// cluster secret signs.
     fn configs(&self, secrets: Option<&Secrets>, now: Duration) -> Result<TlsConfigs, String> {
         match (self, secrets) {
             (Self::Files(files), _) => {
@@ -294,33 +306,29 @@ impl CertSource {
                     tenure_certs::own_chain(&files.cert, &tenure_certs::read(&files.cert)?)?;
                 let key = tenure_certs::key(&files.key, &tenure_certs::read(&files.key)?)?;
                 let trusted = tenure_certs::read(&files.ca)?;
-                let (roots, pinned) = (
-                    tenure_certs::roots(&files.ca, &trusted)?,
-                    tenure_certs::chain(&files.ca, &trusted)?,
-                );
+                let roots = tenure_certs::roots(&files.ca, &trusted)?;
+                let pinned = tenure_certs::chain(&files.ca, &trusted)?;
                 let mut revoked = RevocationList::default();
                 if let Some(file) = &files.revoked {
                     revoked.add(file, &tenure_certs::read(file)?)?;
                 }
-                configs(roots.into(), pinned, revoked, chain, key, false)
+
+                configs(roots.into(), pinned, revoked, chain, key, ClientCertificate::Required)
                     .map_err(|error| format!("{} cannot be used: {error}", files.cert.display()))
             }
             (Self::Secret { member, lifetime, .. }, Some(secrets)) => {
                 let unusable =
                     |error: &dyn std::fmt::Display| format!("no certificate can be made: {error}");
                 let authority = Authority::of(secrets.first())?;
-                let (chain, key) = authority
+                let (certificate, key) = authority
                     .certificate(*member, now, *lifetime)
                     .map_err(|error| unusable(&error))?;
-                configs(
-                    authority::roots(&secrets.keys()?),
-                    Vec::new(),
-                    RevocationList::default(),
-                    vec![chain],
-                    key,
-                    true,
-                )
-                .map_err(|error| unusable(&error))
+
+                let roots = authority::roots(&secrets.keys()?);
+                let pinned = Vec::new();
+                let revoked = RevocationList::default();
+                configs(roots, pinned, revoked, vec![certificate], key, ClientCertificate::Optional)
+                    .map_err(|error| unusable(&error))
             }
             (Self::Secret { file, .. }, None) => Err(format!("{} was not read", file.display())),
         }
@@ -343,36 +351,70 @@ pub(super) fn server_name_of(address: &str) -> &str {
     host_of(address).trim_matches(['[', ']'])
 }
 
-/// Builds the TLS configurations. With `allows_anonymous`, connections without a certificate are
-/// accepted too, but can only request to join.
+/// Whether the side that dials must present a certificate.
+#[derive(Clone, Copy)]
+enum ClientCertificate {
+    Required,
+    /// Connections without a certificate are accepted too, but can only request to join.
+    Optional,
+}
+
+/// Builds the TLS configurations for accepted and for dialled connections.
 fn configs(
     roots: Arc<RootCertStore>,
     pinned: Vec<CertificateDer<'static>>,
     revoked: RevocationList,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-    allows_anonymous: bool,
+    client_certificate: ClientCertificate,
 ) -> Result<TlsConfigs, Box<dyn std::error::Error>> {
     let provider = Arc::new(default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-    let verifier = if allows_anonymous { verifier.allow_unauthenticated() } else { verifier };
-    let verifier = ClientVerifier { inner: verifier.build()?, pinned: pinned.clone(), revoked };
-    let of_servers = ServerVerifier {
+    let verifier = match client_certificate {
+        ClientCertificate::Required => verifier,
+        ClientCertificate::Optional => verifier.allow_unauthenticated(),
+    };
+    let client_verifier =
+        ClientVerifier { inner: verifier.build()?, pinned: pinned.clone(), revoked };
+    let server_verifier = ServerVerifier {
         inner: WebPkiServerVerifier::builder_with_provider(roots, provider.clone()).build()?,
         pinned,
     };
-    if let Some((own, others)) = chain.split_first()
-        && let Err(Error::InvalidCertificate(reason)) =
-            verifier.verify_client_cert(own, others, UnixTime::now())
-        && tenure_certs::is_unsupported_algorithm(&reason)
-    {
+    check_own_chain(&chain, &client_verifier)?;
+
+    let mut accept = ServerConfig::builder_with_provider(provider.clone())
+        .with_protocol_versions(&[&TLS13])?
+        .with_client_cert_verifier(Arc::new(client_verifier))
+        .with_single_cert(chain.clone(), key.clone_key())?;
+    // A resumed session would not check the certificate again.
+    accept.send_tls13_tickets = 0;
+
+    let mut dial = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&TLS13])?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(server_verifier))
+        .with_client_auth_cert(chain, key)?;
+    dial.resumption = Resumption::disabled();
+    Ok(TlsConfigs { accept: Arc::new(accept), dial: Arc::new(dial) })
+}
+
+/// Verifies this member's certificate as its peers will, so that two mistakes are reported when it
+/// is loaded: an unsupported algorithm, and a certificate that is not for clients.
+fn check_own_chain(
+    chain: &[CertificateDer<'static>],
+    verifier: &ClientVerifier,
+) -> Result<(), Box<dyn std::error::Error>> {
+    let Some((certificate, intermediates)) = chain.split_first() else { return Ok(()) };
+    let result = verifier.verify_client_cert(certificate, intermediates, UnixTime::now());
+    let Err(Error::InvalidCertificate(reason)) = result else { return Ok(()) };
+
+    if tenure_certs::is_unsupported_algorithm(&reason) {
         return Err(format!("it {}", tenure_certs::UNSUPPORTED_ALGORITHM).into());
     }
-    if let Some((own, others)) = chain.split_first()
-        && let Err(Error::InvalidCertificate(
-            CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
-        )) = verifier.verify_client_cert(own, others, UnixTime::now())
-    {
+    if matches!(
+        reason,
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. }
+    ) {
         return Err(
             "it is for servers only, as public authorities make them, but members also act \
             as clients: get one for both uses, server and client, or give the members a secret \
@@ -380,19 +422,7 @@ fn configs(
                 .into(),
         );
     }
-    let mut accept = ServerConfig::builder_with_provider(provider.clone())
-        .with_protocol_versions(&[&TLS13])?
-        .with_client_cert_verifier(Arc::new(verifier))
-        .with_single_cert(chain.clone(), key.clone_key())?;
-    // A resumed session would not check the certificate again.
-    accept.send_tls13_tickets = 0;
-    let mut dial = ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&TLS13])?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(of_servers))
-        .with_client_auth_cert(chain, key)?;
-    dial.resumption = Resumption::disabled();
-    Ok(TlsConfigs { accept: Arc::new(accept), dial: Arc::new(dial) })
+    Ok(())
 }
 
 /// The TLS configuration for a new member, which has no certificate yet. It verifies the cluster by

@@ -60,6 +60,7 @@ pub enum PeerSecurity {
 }
 
 impl TrustSource {
+    /// Chooses the first source that exists: a flag, the data directory, or the join token.
     pub fn of(config: &Config) -> Result<Self, StartError> {
         match (&config.peer_tls, &config.cluster_secret) {
             (Some(_), Some(_)) => {
@@ -73,24 +74,30 @@ impl TrustSource {
             }
             (None, None) => {}
         }
+
         if path(config).exists() {
             return Ok(Self::Stored);
         }
+
         let token =
             config.join.as_deref().map(JoinToken::decode).transpose().map_err(StartError::Join)?;
-        Ok(match token {
-            Some(token) if token.authority.is_some() => Self::Join(Box::new(token)),
-            _ if std::fs::metadata(config.data_dir.join(PEERS_FILE))
-                .is_ok_and(|file| file.len() > 0) =>
-            {
-                return Err(StartError::Secret(format!(
-                    "{} is missing, but this member has used TLS with the others: copy the file \
-                     from one of them, or use --cluster-secret-file or --peer-cert",
-                    path(config).display()
-                )));
-            }
-            _ => Self::Nothing,
-        })
+        if let Some(token) = token
+            && token.authority.is_some()
+        {
+            return Ok(Self::Join(Box::new(token)));
+        }
+
+        // A member that has lost its secret must not fall back to plain text.
+        let has_used_tls =
+            std::fs::metadata(config.data_dir.join(PEERS_FILE)).is_ok_and(|file| file.len() > 0);
+        if has_used_tls {
+            return Err(StartError::Secret(format!(
+                "{} is missing, but this member has used TLS with the others: copy the file \
+                from one of them, or use --cluster-secret-file or --peer-cert",
+                path(config).display()
+            )));
+        }
+        Ok(Self::Nothing)
     }
 
     pub fn is_secure(&self) -> bool {
@@ -123,10 +130,13 @@ impl TrustSource {
         if is_migrating && !is_alone {
             // Write the migration file before the secret. In the other order, a crash between the
             // two writes would make the next start assume that the cluster has always used TLS.
-            let written = std::fs::write(config.data_dir.join(MIGRATION_FILE), "");
-            written.map_err(|error| StartError::Secret(cannot_store(config, &error)))?;
+            std::fs::write(config.data_dir.join(MIGRATION_FILE), "")
+                .map_err(|error| StartError::Secret(cannot_store(config, &error)))?;
         }
-        let secrets = match self {
+
+        // TLS reads the secret from the data directory, so a new secret is stored first.
+        let wants_plain_text = config.as_etcd.as_ref().is_some_and(|etcd| etcd.plain_peers);
+        let new_secrets = match self {
             Self::Files(files) => {
                 let tls = PeerTls::load(files).map_err(StartError::PeerTls)?;
                 return Ok(PeerSecurity::Tls(Arc::new(tls.with_data_dir(config.data_dir.clone()))));
@@ -134,17 +144,16 @@ impl TrustSource {
             Self::Join(token) => return Ok(PeerSecurity::Join(token)),
             Self::Configured(secrets) => Some(secrets),
             Self::Stored => None,
-            Self::Nothing
-                if is_alone && config.as_etcd.as_ref().is_none_or(|etcd| !etcd.plain_peers) =>
-            {
+            Self::Nothing if is_alone && !wants_plain_text => {
                 Some(Secrets::generate().map_err(StartError::Random)?)
             }
             Self::Nothing => return Ok(PeerSecurity::Plain),
         };
-        if let Some(secrets) = secrets {
+        if let Some(secrets) = new_secrets {
             store(config, &secrets)
                 .map_err(|error| StartError::Secret(cannot_store(config, &error)))?;
         }
+
         tls(config, member).map(PeerSecurity::Tls).map_err(|reason| {
             // Suggest deleting the secret file only if this is the only member and the file is
             // readable. A member of a larger cluster would fall back to plain text, and an

@@ -144,10 +144,11 @@ impl<C: Check> Scheduler<C> {
 
     /// Replaces the set of running health checks with the given one.
     pub fn update(&mut self, checks: Vec<C>) {
-        let mut before = std::mem::take(&mut self.tasks);
+        let mut old_tasks = std::mem::take(&mut self.tasks);
         for check in checks {
-            let (key, stored) = (check.key(), check.stored());
-            let task = before.remove(&key).unwrap_or_else(|| self.spawn(check));
+            let key = check.key();
+            let stored = check.stored();
+            let task = old_tasks.remove(&key).unwrap_or_else(|| self.spawn(check));
             task.send_replace(stored);
             self.tasks.insert(key, task);
         }
@@ -155,7 +156,8 @@ impl<C: Check> Scheduler<C> {
 
     fn spawn(&self, check: C) -> watch::Sender<CheckResult> {
         let (sender, stored) = watch::channel(check.stored());
-        let (prober, mut changes) = (self.prober.clone(), stored.clone());
+        let prober = self.prober.clone();
+        let mut changes = stored.clone();
         tokio::spawn(async move {
             tokio::select! {
                 biased;
@@ -168,56 +170,105 @@ impl<C: Check> Scheduler<C> {
 }
 
 impl<C: Check> Prober<C> {
+    /// The task of one check: probes once per interval, and reports the results that differ from
+    /// `stored`, its result in the state.
     async fn probe_regularly(&self, check: C, stored: watch::Receiver<CheckResult>) {
         let Some(probe) = check.probe() else { return };
         let user: Arc<str> =
             if probe.user.is_empty() { check.service() } else { &probe.user }.into();
+
+        // Spread the first probes over the interval. But a check that does not pass, or whose
+        // result an agent cannot trust, is probed soon.
         let can_wait = stored.borrow().status == Health::Passing && !self.is_of_agent;
-        sleep(random_part(if can_wait {
-            probe.interval
-        } else {
-            probe.interval.min(FIRST_PROBE_WITHIN)
-        }))
-        .await;
-        let (mut streak, mut reported) = (Streak::default(), None::<CheckResult>);
+        let delay_max =
+            if can_wait { probe.interval } else { probe.interval.min(FIRST_PROBE_WITHIN) };
+        sleep(random_part(delay_max)).await;
+
+        let mut streak = Streak::default();
+        let mut last_report = None;
         loop {
             let slot = self.wait_for_slot(&check, &probe, &user, &stored).await;
-            let mut has_target = false;
-            let probing = async {
-                let (ips, mut next) =
-                    (check.resolve(&probe, &self.policy, &user).await?, probe.clone());
-                for _ in 0..=REDIRECTS_MAX {
-                    let targets = self.ports.check(&ips, next.port, &user).await?;
-                    has_target = true;
-                    match next.run(&targets).await? {
-                        ProbeStep::Done(health) => return Ok(health),
-                        ProbeStep::Redirect(probe) => next = probe.into(),
-                    }
-                }
-                Err("HTTP: too many redirects".to_owned())
-            };
-            let late = |_| Err(format!("no response within {} ms", probe.timeout.as_millis()));
-            let outcome = timeout(probe.timeout, probing).await.unwrap_or_else(late);
+            let attempt = self.probe_once(&check, &probe, &user).await;
             drop(slot);
-            let not_run = outcome.as_ref().err().filter(|_| !has_target).cloned();
-            let length = streak.count(&outcome);
-            // The state may keep an older output for a while, if the status is the same.
-            let known = stored.borrow().clone();
-            let is_newer = |it: &CheckResult| it.status == known.status && !known.output.is_empty();
-            let newest = reported.clone().filter(is_newer).unwrap_or_else(|| known.clone());
-            let result = C::evaluate(&probe, outcome.clone(), length, &newest);
-            // An agent also responds from the results that it could not report.
-            let has_reverted =
-                reported.as_ref().filter(|it| self.is_of_agent && it.status != known.status);
-            let result = result.or_else(|| C::evaluate(&probe, outcome, length, has_reverted?));
-            let result = result.or_else(|| not_run_result(&not_run?, &known));
-            reported = result.clone().or(reported);
+
+            let length = streak.count(&attempt.outcome);
+            let stored_result = stored.borrow().clone();
+            let result = self.result_to_report(
+                &probe,
+                attempt,
+                length,
+                &stored_result,
+                last_report.as_ref(),
+            );
+            if result.is_some() {
+                last_report = result.clone();
+            }
             self.report(&check, result).await;
+
+            // An agent probes again at once if the cluster has discarded its result.
             tokio::select! {
                 () = sleep(probe.interval - random_part(probe.interval.mul_f64(C::JITTER))) => {}
                 Some(()) = discarded(stored.clone()), if self.is_of_agent => {}
             }
         }
+    }
+
+    /// Runs one probe with its redirects, within the probe's timeout.
+    async fn probe_once(&self, check: &C, probe: &Arc<Probe>, user: &Arc<str>) -> ProbeAttempt {
+        let mut has_target = false;
+        let probing = async {
+            let ips = check.resolve(probe, &self.policy, user).await?;
+            let mut next = probe.clone();
+            for _ in 0..=REDIRECTS_MAX {
+                // A redirect may change the port, which must not belong to a member or an agent.
+                let targets = self.ports.check(&ips, next.port, user).await?;
+                has_target = true;
+                match next.run(&targets).await? {
+                    ProbeStep::Done(health) => return Ok(health),
+                    ProbeStep::Redirect(probe) => next = probe.into(),
+                }
+            }
+            Err("HTTP: too many redirects".to_owned())
+        };
+
+        let timeout_error = |_| Err(format!("no response within {} ms", probe.timeout.as_millis()));
+        let outcome = timeout(probe.timeout, probing).await.unwrap_or_else(timeout_error);
+        ProbeAttempt { outcome, has_target }
+    }
+
+    /// The result to report after a probe, or `None` if there is nothing new.
+    fn result_to_report(
+        &self,
+        probe: &Probe,
+        attempt: ProbeAttempt,
+        streak: u16,
+        stored: &CheckResult,
+        last_report: Option<&CheckResult>,
+    ) -> Option<CheckResult> {
+        let ProbeAttempt { outcome, has_target } = attempt;
+        let not_run_reason = if has_target { None } else { outcome.as_ref().err().cloned() };
+
+        // Compare with the newest result. That may be the last report, because the state may keep
+        // an older output for a while if the status is the same.
+        let newest = match last_report {
+            Some(report) if report.status == stored.status && !stored.output.is_empty() => report,
+            _ => stored,
+        };
+        if let Some(result) = C::evaluate(probe, outcome.clone(), streak, newest) {
+            return Some(result);
+        }
+
+        // An agent also responds from reports that have not reached the state, so it must correct
+        // those too.
+        if self.is_of_agent
+            && let Some(report) = last_report
+            && report.status != stored.status
+            && let Some(result) = C::evaluate(probe, outcome, streak, report)
+        {
+            return Some(result);
+        }
+
+        not_run_result(&not_run_reason?, stored)
     }
 
     /// Waits for a slot. If that takes too long, reports that the check is not being run.
@@ -262,6 +313,12 @@ async fn discarded(mut stored: watch::Receiver<CheckResult>) -> Option<()> {
 fn not_run_result(reason: &str, stored: &CheckResult) -> Option<CheckResult> {
     let output = format!("the check could not run: {reason}").into();
     (stored.status == Health::Passing).then_some(CheckResult { status: Health::Warning, output })
+}
+
+struct ProbeAttempt {
+    outcome: ProbeOutcome,
+    /// False if the probe has failed before it had an address to which it may connect.
+    has_target: bool,
 }
 
 /// Consecutive successes, or consecutive failures.
@@ -366,43 +423,62 @@ impl Check for InstanceCheck {
     }
 }
 
+/// What the checks of instances depend on. The leader reads them again when this changes.
+#[derive(Clone, Copy, PartialEq)]
+struct InstanceChecksVersion {
+    term: u64,
+    is_multi_host: bool,
+    probes: u64,
+}
+
 /// Probes the registered instances while this member is the leader. If a query is refused, the
 /// checks keep running: the state machine rejects results from an old term anyway.
 async fn run_instance_checks(context: &Context, ports: &Arc<ClusterPorts>, is_active: bool) {
     let writer = context.clone();
-    let report: Reporter<InstanceCheck> = Box::new(
-        move |check, CheckResult { status: health, output: reason }| {
+    let report: Reporter<InstanceCheck> =
+        Box::new(move |check, CheckResult { status: health, output: reason }| {
             let InstanceKey { namespace, service, instance, token, term, .. } = check.key();
-            tracing::debug!(%service, %instance, ?health, %reason, "a probe changes the health of an instance");
+            tracing::debug!(
+                %service, %instance, ?health, %reason,
+                "a probe changes the health of an instance"
+            );
             let probed = ProbeResult { service, instance, token, term, health, reason };
             propose(&writer, Txn { namespace, ..Txn::of(Op::Probed(Box::new(probed))) })
-        },
-    );
-    let (mut scheduler, mut seen) = (
-        Scheduler::new(context.settings.probe_targets.clone(), ports.clone(), is_active, report),
-        None,
-    );
+        });
+    let policy = context.settings.probe_targets.clone();
+    let mut scheduler = Scheduler::new(policy, ports.clone(), is_active, report);
+
+    // A version is `None` on a follower, which runs no checks.
+    let mut running_version = None;
     while !context.is_stopping() {
         let query = |View { machine, member, .. }: &View<'_>| {
-            member
-                .is_leader()
-                .then(|| (member.leader().1, is_multi_host(machine), machine.probes_version()))
+            if !member.is_leader() {
+                return None;
+            }
+            let (_, term) = member.leader();
+            Some(InstanceChecksVersion {
+                term,
+                is_multi_host: is_multi_host(machine),
+                probes: machine.probes_version(),
+            })
         };
-        let now = context.query(Consistency::Stale, query).await.unwrap_or(seen);
-        if now != seen {
-            let checks = match now {
-                Some((term, is_multi_host, _)) => {
-                    read_instances(context, term, is_multi_host).await
-                }
+        let version = context.query(Consistency::Stale, query).await.unwrap_or(running_version);
+
+        if version != running_version {
+            let checks = match version {
+                Some(version) => read_instances(context, version.term, version.is_multi_host).await,
                 None => Some(Vec::new()),
             };
-            if let Some(checks) = checks
-                && update_ports(context, ports).await
-            {
-                scheduler.update(checks);
-                seen = now;
+            if let Some(checks) = checks {
+                // No new check may start before the ports that it must avoid are known.
+                let knows_ports = update_ports(context, ports).await;
+                if knows_ports {
+                    scheduler.update(checks);
+                    running_version = version;
+                }
             }
         }
+
         sleep(CHECK_EVERY).await;
     }
 }
@@ -413,7 +489,8 @@ async fn read_instances(
     term: u64,
     is_multi_host: bool,
 ) -> Option<Vec<InstanceCheck>> {
-    let (mut checks, mut after) = (Vec::new(), None);
+    let mut checks = Vec::new();
+    let mut after = None;
     loop {
         let query = move |view: &View<'_>| view.machine.probed_instances(after.as_ref(), PAGE);
         let page = context.query(Consistency::Stale, query).await.ok()?;
@@ -533,50 +610,48 @@ async fn run_consul_checks(context: &Context, ports: &Arc<ClusterPorts>, is_acti
     let report: Reporter<ConsulCheck> = Box::new(move |check, result| {
         let request =
             AgentOp::Probed { check: check.id.clone(), token: Revision(check.token), result };
-        propose(
-            &writer,
-            Txn::of(Op::Consul(ConsulWrite::of(ConsulOp::Agent {
-                node: check.node.clone(),
-                request,
-            }))),
-        )
+        let write = ConsulWrite::of(ConsulOp::Agent { node: check.node.clone(), request });
+        propose(&writer, Txn::of(Op::Consul(write)))
     });
-    let (mut scheduler, mut seen) = (
-        Scheduler::new(context.settings.probe_targets.clone(), ports.clone(), is_active, report),
-        (false, 0),
-    );
+    let policy = context.settings.probe_targets.clone();
+    let mut scheduler = Scheduler::new(policy, ports.clone(), is_active, report);
+
+    let mut running_version = (false, 0);
     while !context.is_stopping() {
+        // Read the checks only if this member's role or the catalog has changed.
         let settings = context.settings.clone();
         let query = move |View { machine, member, .. }: &View<'_>| {
-            let now = (member.is_leader(), machine.table_index(TableIndex::CATALOG));
+            let is_leader = member.is_leader();
+            let version = (is_leader, machine.table_index(TableIndex::CATALOG));
+            if version == running_version {
+                return None;
+            }
+
             let is_ours = |check: &&Arc<CatalogCheck>| match check.spec.runner {
-                CheckRunner::Leader => now.0,
+                CheckRunner::Leader => is_leader,
                 CheckRunner::Agent => check.node.eq_ignore_ascii_case(&settings.name),
                 CheckRunner::External | CheckRunner::Ttl(_) => false,
             };
-            (now != seen).then(|| {
-                (now, machine.consul_objects().filter(is_ours).cloned().collect::<Vec<_>>())
-            })
+            let checks: Vec<_> = machine.consul_objects().filter(is_ours).cloned().collect();
+            Some((version, checks))
         };
-        let changed = context.expensive_query(Consistency::Stale, query).await;
-        if update_ports(context, ports).await
-            && let Ok(Some((now, checks))) = changed
-        {
-            seen = now;
-            let probed = |it: &Arc<CatalogCheck>| {
-                let (id, service, details) =
-                    (it.spec.id.clone(), it.service_name.clone(), it.spec.details.clone());
-                ConsulCheck {
-                    node: it.node.clone(),
-                    id,
-                    service,
-                    token: it.token.0,
-                    result: it.result.clone(),
-                    details,
-                }
-            };
-            scheduler.update(checks.iter().map(probed).collect());
+        let update = context.expensive_query(Consistency::Stale, query).await;
+
+        // No new check may start before the ports that it must avoid are known.
+        let knows_ports = update_ports(context, ports).await;
+        if knows_ports && let Ok(Some((version, checks))) = update {
+            running_version = version;
+            let checks = checks.iter().map(|check| ConsulCheck {
+                node: check.node.clone(),
+                id: check.spec.id.clone(),
+                service: check.service_name.clone(),
+                token: check.token.0,
+                result: check.result.clone(),
+                details: check.spec.details.clone(),
+            });
+            scheduler.update(checks.collect());
         }
+
         sleep(CHECK_EVERY).await;
     }
 }
@@ -602,16 +677,17 @@ mod tests {
         .unwrap();
         let mut streak = Streak::default();
         move |outcome, &(status, reason)| {
-            let (length, stored) =
-                (streak.count(&outcome), CheckResult { status, output: reason.into() });
+            let length = streak.count(&outcome);
+            let stored = CheckResult { status, output: reason.into() };
             InstanceCheck::evaluate(&probe, outcome, length, &stored)
-                .map(|it| (it.status, it.output.into()))
+                .map(|result| (result.status, result.output.into()))
         }
     }
 
     #[test]
     fn only_transitions_are_proposed() {
-        let (mut up, passing) = (evaluator(), (Health::Passing, ""));
+        let mut up = evaluator();
+        let passing = (Health::Passing, "");
         let failed = || Err("refused".to_owned());
         assert_eq!(up(Ok(Health::Passing), &passing), None);
         assert_eq!(up(failed(), &passing), None);
@@ -620,7 +696,8 @@ mod tests {
         assert_eq!(up(Ok(Health::Passing), &passing), None);
         assert_eq!((up(failed(), &passing), up(failed(), &passing)), (None, None));
         assert_eq!(up(failed(), &passing), Some((Health::Critical, "refused".to_owned())));
-        let (mut down, critical) = (evaluator(), (Health::Critical, "refused"));
+        let mut down = evaluator();
+        let critical = (Health::Critical, "refused");
         assert_eq!(down(Ok(Health::Passing), &critical), None);
         assert_eq!(down(Ok(Health::Passing), &critical), Some((Health::Passing, String::new())));
         assert!(matches!(down(Ok(Health::Warning), &passing), Some((Health::Warning, _))));
@@ -628,7 +705,8 @@ mod tests {
 
     #[test]
     fn an_instance_that_was_never_up_gets_its_reason_once() {
-        let (mut new, unchecked) = (evaluator(), (Health::Critical, tenure_machine::NOT_CHECKED));
+        let mut new = evaluator();
+        let unchecked = (Health::Critical, tenure_machine::NOT_CHECKED);
         let failed = || Err("refused".to_owned());
         assert_eq!((new(failed(), &unchecked), new(failed(), &unchecked)), (None, None));
         assert_eq!(new(failed(), &unchecked), Some((Health::Critical, "refused".to_owned())));

@@ -55,8 +55,10 @@ impl LoadHistory {
         let Some(queue) = samples.queues.get(&(namespace, name.to_owned())) else {
             return Vec::new();
         };
-        let times =
-            samples.load.iter().skip(samples.load.len() - queue.steps.len()).map(|it| it.unix_ms);
+
+        // A queue may be younger than the oldest sample.
+        let first = samples.load.len() - queue.steps.len();
+        let times = samples.load.iter().skip(first).map(|sample| sample.unix_ms);
         times
             .zip(&queue.steps)
             .map(|(unix_ms, &[done, failed])| v1::QueueSample { unix_ms, done, failed })
@@ -65,11 +67,13 @@ impl LoadHistory {
 
     /// Fills in how many attempts ended in the last minute. `now` has the current counters.
     pub fn fill_rates(&self, now: &[QueueStats], namespace: NamespaceId, queues: &mut [v1::Queue]) {
-        let (samples, empty) = (lock(&self.0), QueueHistory::default());
-        let own = now.iter().filter(|it| it.namespace == namespace && samples.has_begun);
-        let own: BTreeMap<_, _> = own.map(|it| (&it.name, it)).collect();
+        let samples = lock(&self.0);
+        let empty = QueueHistory::default();
+        let current = now.iter().filter(|stats| stats.namespace == namespace && samples.has_begun);
+        let stats_by_name: BTreeMap<_, _> = current.map(|stats| (&stats.name, stats)).collect();
+
         for queue in queues {
-            let Some(stats) = own.get(&queue.name) else { continue };
+            let Some(stats) = stats_by_name.get(&queue.name) else { continue };
             let history = samples.queues.get(&(namespace, queue.name.clone())).unwrap_or(&empty);
             for [done, failed] in
                 history.steps.iter().rev().take(PER_MINUTE - 1).chain([&history.growth(stats)])
@@ -104,29 +108,59 @@ fn push<T>(last_hour: &mut VecDeque<T>, sample: Option<T>) {
     }
 }
 
+/// The member's counters at one moment. A sample is the difference between two of these.
+struct LoadTotals {
+    at: Instant,
+    requests: u64,
+    changes: u64,
+    syncs: u64,
+    sync_us: u64,
+}
+
+impl LoadTotals {
+    fn since(&self, before: &Self, unix_ms: u64) -> v1::LoadSample {
+        v1::LoadSample {
+            unix_ms,
+            duration_ms: (self.at - before.at).as_millis() as u64,
+            requests: self.requests.saturating_sub(before.requests),
+            changes: self.changes.saturating_sub(before.changes),
+            syncs: self.syncs.saturating_sub(before.syncs),
+            sync_us: self.sync_us.saturating_sub(before.sync_us),
+        }
+    }
+}
+
 /// Takes samples until the server ends.
 pub async fn record(context: Context) {
-    let mut last: Option<(Instant, [u64; 4])> = None;
+    const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+    let mut last: Option<LoadTotals> = None;
     loop {
-        let (stats, syncs, now) = (context.stats(), context.syncs.snapshot(), Instant::now());
+        let stats = context.stats();
+        let syncs = context.syncs.snapshot();
+        let now = Instant::now();
+
         // The replay of the log after a start is not load.
-        if last.is_none()
-            && !stats.status.is_some_and(|it| it.leader.is_some() && it.applied >= it.committed)
-        {
-            tokio::time::sleep(Duration::from_millis(250)).await;
+        let has_caught_up = stats
+            .status
+            .as_ref()
+            .is_some_and(|status| status.leader.is_some() && status.applied >= status.committed);
+        if last.is_none() && !has_caught_up {
+            tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
             continue;
         }
-        let requests = context.metrics.client_requests.load(Ordering::Relaxed);
-        let totals =
-            [requests, stats.revision, syncs.counts.iter().sum(), (syncs.sum * 1e6) as u64];
-        let sample = last.replace((now, totals)).map(|(then, before)| {
-            let [requests, changes, syncs, sync_us] =
-                std::array::from_fn(|at| totals[at].saturating_sub(before[at]));
-            let (unix_ms, duration_ms) =
-                ((context.settings.clock)(), (now - then).as_millis() as u64);
-            v1::LoadSample { unix_ms, duration_ms, requests, changes, syncs, sync_us }
-        });
+
+        let totals = LoadTotals {
+            at: now,
+            requests: context.metrics.client_requests.load(Ordering::Relaxed),
+            changes: stats.revision,
+            syncs: syncs.counts.iter().sum(),
+            sync_us: (syncs.sum * 1e6) as u64,
+        };
+        let sample = last.map(|before| totals.since(&before, (context.settings.clock)()));
+        last = Some(totals);
         context.settings.load.add(sample, &stats.queues);
+
         tokio::time::sleep(INTERVAL).await;
     }
 }

@@ -43,12 +43,15 @@ pub async fn watch(handle: Handle, peers: Arc<OnceLock<Peers>>) {
     }
 }
 
+/// The line for the log: what this member waits for, and which members it cannot reach.
 fn describe_missing(status: &Status, links: &[LinkStats]) -> String {
     // A joining member knows no voters yet: any member on its list may bring it up to date.
-    let joins = status.voters.is_empty();
-    let is_wanted = |id: &MemberId| joins || status.voters.contains(id);
+    let is_joining = status.voters.is_empty();
+    let is_wanted = |id: &MemberId| is_joining || status.voters.contains(id);
     let (connected, missing): (Vec<_>, Vec<_>) =
         links.iter().filter(|link| is_wanted(&link.member)).partition(|link| link.is_connected);
+
+    // Every message ends with the list of missing members.
     let describe = |link: &&LinkStats| {
         let trouble = if link.last_error.is_empty() { "not tried yet" } else { &link.last_error };
         format!("{} at {} ({trouble})", link.name, link.address)
@@ -60,7 +63,9 @@ fn describe_missing(status: &Status, links: &[LinkStats]) -> String {
     } else {
         format!("; no connection with {}", missing.join(", "))
     };
-    if joins {
+
+    // A join or an alarm explains the wait better than a count of the voters.
+    if is_joining {
         return format!("waiting for the cluster to accept this member{missing}");
     }
     for alarm in &status.alarms {
@@ -76,10 +81,12 @@ fn describe_missing(status: &Status, links: &[LinkStats]) -> String {
         };
         return format!("waiting for {}, because {reason}{missing}", absent.join(" and "));
     }
-    let own = usize::from(status.voters.contains(&status.member));
-    let (needed, all) = (status.voters.len() / 2 + 1, status.voters.len());
+
+    let is_voter = status.voters.contains(&status.member);
+    let present = connected.len() + usize::from(is_voter);
+    let all = status.voters.len();
+    let quorum = all / 2 + 1;
     format!(
-        "waiting for a majority: {} of {all} members are here, {needed} are needed{missing}",
-        connected.len() + own
+        "waiting for a majority: {present} of {all} members are here, {quorum} are needed{missing}"
     )
 }

@@ -81,9 +81,10 @@ impl CheckTls {
                 tenure_certs::key(&key, &tenure_certs::read(&key)?)?,
                 &default_provider(),
             );
-            pair.map(|it| Arc::new(it.into()))
+            pair.map(|pair| Arc::new(pair.into()))
                 .map_err(|error| format!("{} cannot be used: {error}", key.display()))
         });
+
         let mut roots = RootCertStore::empty();
         for file in authorities {
             roots.extend(tenure_certs::roots(file, &tenure_certs::read(file)?)?.roots);
@@ -147,12 +148,11 @@ impl Probe {
     /// The probe of an instance in the native registry. `None` if the instance is not probed.
     pub(super) fn of_instance(spec: &v1::ServiceInstance, user: &str) -> Option<Self> {
         let check = spec.check.as_ref()?;
-        let (host, port) = (
-            spec.address.trim_matches(['[', ']']),
-            u16::try_from(check.port.unwrap_or(spec.port)).ok()?,
-        );
+        let host = spec.address.trim_matches(['[', ']']);
+        let port = u16::try_from(check.port.unwrap_or(spec.port)).ok()?;
         let tls = check.tls.clone().unwrap_or_default();
         let failures = u16::try_from(check.failures_before_critical()).ok()?;
+
         Some(Self {
             protocol: match check.kind.as_ref()? {
                 Kind::Http(http) => ProbeProtocol::Http(HttpRequest::get(host, port, &http.path)),
@@ -168,6 +168,7 @@ impl Probe {
             interval: Duration::from_millis(check.interval_ms()),
             timeout: Duration::from_millis(check.timeout_ms()),
             successes: u16::try_from(check.success_before_passing()).ok()?,
+            // The thresholds are equal, so a failing instance becomes critical without a warning.
             failures: (failures, failures),
             is_of_consul: false,
             follows_redirects: false,
@@ -184,39 +185,52 @@ impl Probe {
             ProbeProtocol::Grpc(service) => json!(service),
             ProbeProtocol::Tcp => Value::Null,
         };
+        let (warning, critical) = self.failures;
+
         json!({
-            "protocol": self.protocol.name(), "request": request, "host": self.host, "port": self.port,
-            "tls": self.uses_tls, "server_name": self.server_name, "skip_verify": self.skips_verify,
-            "interval_ms": self.interval.as_millis() as u64, "timeout_ms": self.timeout.as_millis() as u64,
-            "successes": self.successes, "warning": self.failures.0, "critical": self.failures.1, "caller": self.caller,
-            "user": self.user, "redirects": self.follows_redirects,
+            "protocol": self.protocol.name(),
+            "request": request,
+            "host": self.host,
+            "port": self.port,
+            "tls": self.uses_tls,
+            "server_name": self.server_name,
+            "skip_verify": self.skips_verify,
+            "interval_ms": self.interval.as_millis() as u64,
+            "timeout_ms": self.timeout.as_millis() as u64,
+            "successes": self.successes,
+            "warning": warning,
+            "critical": critical,
+            "caller": self.caller,
+            "user": self.user,
+            "redirects": self.follows_redirects,
         })
     }
 
     /// Reads the probe from the details of a Consul check. `None` if the check has none.
     pub fn of_details(details: &str) -> Option<Self> {
-        let it = &details.parse::<Value>().ok()?["Probe"];
-        let text = |name: &str| it[name].as_str().map(str::to_owned);
-        let number = |name: &str| u16::try_from(it[name].as_u64()?).ok();
-        let duration = |name: &str| it[name].as_u64().map(Duration::from_millis);
+        let json = &details.parse::<Value>().ok()?["Probe"];
+        let text = |name: &str| json[name].as_str().map(str::to_owned);
+        let number = |name: &str| u16::try_from(json[name].as_u64()?).ok();
+        let duration = |name: &str| json[name].as_u64().map(Duration::from_millis);
+
         Some(Self {
-            protocol: match it["protocol"].as_str()? {
-                "http" => ProbeProtocol::Http(HttpRequest::of_json(&it["request"])?),
+            protocol: match json["protocol"].as_str()? {
+                "http" => ProbeProtocol::Http(HttpRequest::of_json(&json["request"])?),
                 "grpc" => ProbeProtocol::Grpc(text("request")?),
                 _ => ProbeProtocol::Tcp,
             },
             host: text("host")?,
             port: number("port")?,
-            uses_tls: it["tls"].as_bool()?,
+            uses_tls: json["tls"].as_bool()?,
             server_name: text("server_name")?,
-            skips_verify: it["skip_verify"].as_bool()?,
+            skips_verify: json["skip_verify"].as_bool()?,
             interval: duration("interval_ms")?,
             timeout: duration("timeout_ms")?,
             successes: number("successes")?,
             failures: (number("warning")?, number("critical")?),
             caller: text("caller").and_then(|caller| caller.parse().ok()),
             is_of_consul: true,
-            follows_redirects: it["redirects"] == true,
+            follows_redirects: json["redirects"] == true,
             user: text("user")?.into(),
         })
     }
@@ -229,6 +243,7 @@ impl Probe {
             .await
             .map_err(|error| format!("TCP: {}", describe_error(&error)))?;
         let stream = if self.uses_tls { self.start_tls(stream).await? } else { Box::new(stream) };
+
         match &self.protocol {
             ProbeProtocol::Http(request) => {
                 let head = http(stream, request).await?;
@@ -241,9 +256,8 @@ impl Probe {
             ProbeProtocol::Grpc(service) => {
                 let has_name = self.uses_tls && !self.server_name.is_empty();
                 let authority = if has_name { self.server_name.clone() } else { self.authority() };
-                grpc(stream, &format!("{}://{authority}", self.scheme()), service)
-                    .await
-                    .map(ProbeStep::Done)
+                let origin = format!("{}://{authority}", self.scheme());
+                grpc(stream, &origin, service).await.map(ProbeStep::Done)
             }
         }
     }
@@ -260,36 +274,47 @@ impl Probe {
 
     /// The probe that follows a redirect, if the head of a response has one to the same host.
     fn redirected(&self, request: &HttpRequest, head: &http::Response<()>) -> Option<Self> {
+        if !self.follows_redirects {
+            return None;
+        }
         let keeps_method = match head.status().as_u16() {
-            _ if !self.follows_redirects => return None,
             301..=303 => false,
             307 | 308 => true,
             _ => return None,
         };
-        let (mut request, mut next) = (request.clone(), self.clone());
+
+        // The location may be relative to the URL of the request.
         let (_, host) = request.headers.iter().find(|(name, _)| name == "host")?;
         let from = Url::parse(&format!("{}://{host}{}", self.scheme(), request.target)).ok()?;
         let location = String::from_utf8_lossy(head.headers().get(LOCATION)?.as_bytes());
         let to = from.join(&location).ok().filter(|to| ["http", "https"].contains(&to.scheme()))?;
-        // With a `Host` header of its own, the check knows the same server under two names.
+
+        // The scheme and the port may change, but not the host. With a `Host` header of its own,
+        // the check knows the same server under two names.
+        let mut next = self.clone();
         if to.origin() != from.origin() {
-            let is_same = to.host() == from.host()
+            let is_same_host = to.host() == from.host()
                 || to.host_str()?.trim_matches(['[', ']']).eq_ignore_ascii_case(&self.host);
+            if !is_same_host {
+                return None;
+            }
             next.uses_tls = to.scheme() == "https";
-            next.port = to.port_or_known_default().filter(|_| is_same)?;
+            next.port = to.port_or_known_default()?;
         }
+
+        let mut request = request.clone();
         if !keeps_method && request.method != "HEAD" {
-            (request.method, request.body) = ("GET".to_owned(), String::new());
+            request.method = "GET".to_owned();
+            request.body = String::new();
         }
         request.target = to[Position::BeforePath..Position::AfterQuery].to_owned();
+        let authority = to[Position::BeforeHost..Position::AfterPort].to_owned();
         request.headers.retain(|(name, _)| name != "host");
-        request.headers.insert(
-            0,
-            ("host".to_owned(), to[Position::BeforeHost..Position::AfterPort].to_owned()),
-        );
+        request.headers.insert(0, ("host".to_owned(), authority));
         Some(Self { protocol: ProbeProtocol::Http(request), ..next })
     }
 
+    /// Does the TLS handshake with the probed service.
     async fn start_tls(&self, stream: TcpStream) -> Result<Box<dyn ProbeStream>, &'static str> {
         let name = if self.server_name.is_empty() { &self.host } else { &self.server_name };
         let name =
@@ -297,27 +322,29 @@ impl Probe {
         let builder = ClientConfig::builder_with_provider(default_provider().into())
             .with_safe_default_protocol_versions();
         let builder = builder.expect("ring has these versions");
-        let own = if self.is_of_consul { lock(&CHECK_TLS).clone() } else { CheckTls::default() };
+
+        // Only Consul's checks use the operator's authorities and client certificate.
+        let tls = if self.is_of_consul { lock(&CHECK_TLS).clone() } else { CheckTls::default() };
         let builder = if self.skips_verify {
             builder.dangerous().with_custom_certificate_verifier(Arc::new(NoServerVerification))
-        } else if let Some(roots) = own.roots {
+        } else if let Some(roots) = tls.roots {
             builder.with_root_certificates(roots)
         } else {
-            builder.with_root_certificates(
-                system_roots().await.ok_or("TLS: cannot read the trusted authorities")?,
-            )
+            let roots = system_roots().await.ok_or("TLS: cannot read the trusted authorities")?;
+            builder.with_root_certificates(roots)
         };
-        let mut config = match own.identity {
+        let mut config = match tls.identity {
             Some(identity) => builder.with_client_cert_resolver(identity),
             None => builder.with_no_client_auth(),
         };
-        config
-            .alpn_protocols
-            .extend(matches!(self.protocol, ProbeProtocol::Grpc(_)).then(|| b"h2".to_vec()));
-        let secured = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
-        Ok(Box::new(
-            secured.map_err(|_| "TLS: the handshake failed, or the certificate is not trusted")?,
-        ))
+        if matches!(self.protocol, ProbeProtocol::Grpc(_)) {
+            config.alpn_protocols.push(b"h2".to_vec());
+        }
+
+        match TlsConnector::from(Arc::new(config)).connect(name, stream).await {
+            Ok(stream) => Ok(Box::new(stream)),
+            Err(_) => Err("TLS: the handshake failed, or the certificate is not trusted"),
+        }
     }
 }
 
@@ -400,27 +427,30 @@ async fn http(
             "HTTP: the response is incomplete or too long"
         }
     };
+
     let request =
         request.build().map_err(|_| "HTTP: the path or a header of the check is not valid")?;
+
     // A service as simple as `nc -l` responds before it has read the request, which hyper would
     // refuse. The pipe holds the response back until hyper has written, and limits its size.
-    let (near, far) = tokio::io::duplex(4 << 10);
+    let (client_end, relay_end) = tokio::io::duplex(4 << 10);
     let (mut client, connection) = hyper::client::conn::http1::Builder::new()
         .max_headers(HEADERS_MAX)
         .ignore_invalid_headers_in_responses(true)
-        .handshake(TokioIo::new(near))
+        .handshake(TokioIo::new(client_end))
         .await
         .map_err(failed)?;
+
     let relay = async {
         let (reader, writer) = tokio::io::split(stream);
-        let mut far = BufReader::new(far);
-        far.fill_buf().await?;
-        tokio::io::copy_bidirectional(
-            &mut tokio::io::join(reader.take(HEAD_BYTES_MAX), writer),
-            &mut far,
-        )
-        .await
+        let mut pipe = BufReader::new(relay_end);
+        // Wait for the first bytes of the request.
+        pipe.fill_buf().await?;
+        let mut service = tokio::io::join(reader.take(HEAD_BYTES_MAX), writer);
+        tokio::io::copy_bidirectional(&mut service, &mut pipe).await
     };
+
+    // The connection and the relay only make progress while they are polled.
     let drive = async {
         // If either fails, so does the request.
         let _ = tokio::join!(connection, relay);
@@ -446,10 +476,12 @@ fn failed(_: h2::Error) -> String {
     "gRPC: no response over HTTP/2".to_owned()
 }
 
+/// Asks for the health of `service` with gRPC's standard health check.
 async fn grpc(stream: Box<dyn ProbeStream>, origin: &str, service: &str) -> ProbeOutcome {
     let mut settings = h2::client::Builder::new();
     settings.enable_push(false).max_header_list_size(HEADER_BYTES_MAX);
     let (client, connection) = settings.handshake(stream).await.map_err(failed)?;
+
     let call = async {
         let mut client = client.ready().await.map_err(failed)?;
         let request = http::Request::post(format!("{origin}/grpc.health.v1.Health/Check"))
@@ -458,24 +490,31 @@ async fn grpc(stream: Box<dyn ProbeStream>, origin: &str, service: &str) -> Prob
             .body(())
             .map_err(|error| error.to_string())?;
         let (response, mut body) = client.send_request(request, false).map_err(failed)?;
+
         let mut message = BytesMut::new();
         frame_message(&pb::HealthCheckRequest { service: service.to_owned() }, &mut message);
         body.send_data(message.freeze(), true).map_err(failed)?;
         read_response(response.await.map_err(failed)?).await
     };
+
     // The connection only makes progress while it is polled. If it ends first, the probe has
     // failed.
     tokio::select! {
         biased;
         outcome = call => outcome,
-        ended = connection => Err(ended.map_or_else(failed, |()| "gRPC: the connection was closed".to_owned())),
+        result = connection => match result {
+            Ok(()) => Err("gRPC: the connection was closed".to_owned()),
+            Err(error) => Err(failed(error)),
+        },
     }
 }
 
+/// Reads the response to a gRPC health check, up to a size limit, and returns its outcome.
 async fn read_response(response: http::Response<h2::RecvStream>) -> ProbeOutcome {
     if !response.status().is_success() {
         return Err(format!("gRPC: HTTP status {}", response.status().as_u16()));
     }
+
     let (head, mut body) = response.into_parts();
     let mut bytes = BytesMut::new();
     while let Some(data) = body.data().await {
@@ -486,6 +525,8 @@ async fn read_response(response: http::Response<h2::RecvStream>) -> ProbeOutcome
         }
         bytes.put_slice(&data);
     }
+
+    // The status is in the trailers, or in the headers of a response that has no message.
     let trailers = body.trailers().await.map_err(failed)?.unwrap_or_default();
     let header = |name| {
         trailers.get(name).or_else(|| head.headers.get(name)).and_then(|value| value.to_str().ok())
@@ -594,8 +635,11 @@ mod tests {
                 }
                 std::future::pending::<()>().await;
             };
+            let probe = async {
+                grpc(Box::new(TcpStream::connect(address).await.unwrap()), "https://app", "").await
+            };
             tokio::select! {
-                outcome = async { grpc(Box::new(TcpStream::connect(address).await.unwrap()), "https://app", "").await } => outcome.unwrap_err(),
+            outcome = probe => outcome.unwrap_err(),
                 () = serve => unreachable!(),
             }
         };
@@ -632,7 +676,9 @@ mod tests {
                 .header(LOCATION, location)
                 .body(())
                 .unwrap();
-            let request = json!({"method": "POST", "target": "/a/b", "headers": [["host", "app"]], "body": "hi"});
+            let request = json!({
+                "method": "POST", "target": "/a/b", "headers": [["host", "app"]], "body": "hi"
+            });
             let next =
                 probe.redirected(&HttpRequest::of_json(&request).unwrap(), &head).map(|next| {
                     let ProbeProtocol::Http(HttpRequest { method, target, body, .. }) =
@@ -650,10 +696,8 @@ mod tests {
     #[tokio::test]
     async fn the_final_status_decides_and_no_text_of_the_response_is_reported() {
         let hints = "HTTP/1.1 103 Early Hints\r\nlink: </a.css>\r\n\r\n";
-        let (invalid, incomplete) = (
-            Err("HTTP: the response is not valid"),
-            Err("HTTP: the response is incomplete or too long"),
-        );
+        let invalid = Err("HTTP: the response is not valid");
+        let incomplete = Err("HTTP: the response is incomplete or too long");
         for (response, expected) in [
             ("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n", Ok(Health::Passing)),
             ("HTTP/1.0 204\nnot a header\n\n", Ok(Health::Passing)),

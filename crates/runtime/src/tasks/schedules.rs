@@ -63,24 +63,32 @@ impl ScheduleRunner {
     /// Proposes all due schedule ticks, and returns the time until the next one. Refused queries
     /// are retried.
     async fn propose_due(&mut self) -> Duration {
-        let mut last: Option<DueSchedule> = None;
+        let mut cursor: Option<DueSchedule> = None;
         loop {
-            let after = last.take();
+            // Read the next page of due schedules. Only the leader gets one.
+            let after = cursor.take();
             let started = Instant::now();
             let checks_ahead = started >= self.check_ahead_at;
             let query = move |view: &View<'_>| {
-                let (machine, now) = (view.machine, view.member.wall().0);
+                let machine = view.machine;
+                let now = view.member.wall().0;
                 let ahead =
                     if checks_ahead { machine.schedules_ahead(now, PAGE) } else { Vec::new() };
-                let due = || machine.due_schedules(now, after.as_ref(), PAGE);
-                view.member.is_leader().then(|| (due(), machine.next_schedule(now), ahead, now))
+                if !view.member.is_leader() {
+                    return None;
+                }
+                let page = machine.due_schedules(now, after.as_ref(), PAGE);
+                Some((page, machine.next_schedule(now), ahead, now))
             };
-            let Ok(Some((page, next, ahead, now))) =
+            let Ok(Some((page, next_tick, ahead, now))) =
                 self.context.query(Consistency::Stale, query).await
             else {
                 self.backoff.clear();
                 return CHECK_EVERY;
             };
+
+            // From time to time, bring back the schedules that a wrong clock has moved into the
+            // future.
             if checks_ahead {
                 self.check_ahead_at = started + CHECK_AHEAD_EVERY;
                 let is_too_far = |due: &DueSchedule| {
@@ -90,12 +98,15 @@ impl ScheduleRunner {
                 };
                 self.propose(ahead.into_iter().filter(is_too_far).collect(), now).await;
             }
-            let is_last = page.len() < PAGE;
-            last = page.last().cloned();
+
+            let is_last_page = page.len() < PAGE;
+            cursor = page.last().cloned();
             self.propose(page, now).await;
-            if is_last {
-                let left = next.map(|next| Duration::from_millis(next.saturating_sub(now)));
-                return left.map_or(CHECK_EVERY, |left| left.saturating_sub(started.elapsed()));
+
+            if is_last_page {
+                let Some(next_tick) = next_tick else { return CHECK_EVERY };
+                let delay = Duration::from_millis(next_tick.saturating_sub(now));
+                return delay.saturating_sub(started.elapsed());
             }
         }
     }
@@ -139,34 +150,52 @@ impl ScheduleRunner {
         }
     }
 
+    /// Counts and logs the outcome of a proposed tick, and plans the retry if it was refused.
     fn record_outcome(&mut self, due: DueSchedule, outcome: Result<Option<ScheduleTick>, String>) {
         let metrics = &self.context.metrics.schedules;
-        let (key, schedule) = ((due.namespace, due.name), due.schedule);
+        let schedule = due.schedule;
+        let key = (due.namespace, due.name);
+        let (_, name) = &key;
+
         match outcome {
             Ok(tick) => {
                 self.backoff.remove(&key);
                 let Some(tick) = tick else { return };
                 if tick.at < schedule.last {
-                    tracing::warn!(schedule = %key.1, last_ms = schedule.last, "the clock was ahead: the schedule continues from now");
+                    tracing::warn!(
+                        schedule = %name,
+                        last_ms = schedule.last,
+                        "the clock was ahead: the schedule continues from now"
+                    );
                 } else if tick.run {
                     metrics.done.fetch_add(1, Ordering::Relaxed);
                 } else if schedule.next.is_some() {
                     metrics.skipped.fetch_add(1, Ordering::Relaxed);
-                    tracing::warn!(schedule = %key.1, tick_ms = tick.at, "missed ticks are skipped");
+                    tracing::warn!(schedule = %name, tick_ms = tick.at, "missed ticks are skipped");
                 }
             }
             Err(reason) => {
                 metrics.refused.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!(schedule = %key.1, tick_ms = schedule.next, reason, "a tick was refused, and will be tried again");
-                let before =
-                    self.backoff.get(&key).filter(|waiting| waiting.changed == schedule.changed);
-                let pause = before.map_or(RETRY_MIN, |waiting| (waiting.pause * 2).min(RETRY_MAX));
-                let waiting = TickBackoff {
+                tracing::warn!(
+                    schedule = %name,
+                    tick_ms = schedule.next,
+                    reason,
+                    "a tick was refused, and will be tried again"
+                );
+
+                // The pause doubles with each refusal, and starts over if the schedule has changed.
+                let pause = match self.backoff.get(&key) {
+                    Some(last) if last.changed == schedule.changed => {
+                        (last.pause * 2).min(RETRY_MAX)
+                    }
+                    _ => RETRY_MIN,
+                };
+                let backoff = TickBackoff {
                     changed: schedule.changed,
                     retry_at: Instant::now() + pause,
                     pause,
                 };
-                self.backoff.insert(key, waiting);
+                self.backoff.insert(key, backoff);
             }
         }
     }

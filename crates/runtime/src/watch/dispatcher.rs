@@ -201,6 +201,8 @@ impl Dispatcher {
         !self.waiting.is_empty()
     }
 
+    /// Reads the next slice of history for a watch that is behind. The watch becomes live if the
+    /// slice reaches the current revision.
     fn slice(
         &mut self,
         machine: &Machine,
@@ -209,6 +211,7 @@ impl Dispatcher {
         authorize(machine, watch.principal.as_principal_ref(), &watch.span)
             .map_err(WatchError::Denied)?;
         let now = machine.revision();
+
         // If a full slice exceeds the memory budget, a single revision may still fit.
         for max in [SLICE_BYTES, 1] {
             let mut slice = match machine.changes(&watch.span, watch.from, max) {
@@ -216,18 +219,24 @@ impl Dispatcher {
                 Err(Rejection::Compacted { lowest }) => return Err(WatchError::Compacted(lowest)),
                 Err(_) => return Err(WatchError::Compacted(now.next())),
             };
+
+            // A watch of all kinds of objects needs only a login, so check each of its records.
             if is_of_all_kinds(&watch.span) {
                 slice.changes.retain(|change| {
                     machine.can_read_record(watch.principal.as_principal_ref(), change.record.key())
                 });
             }
+
             let size: usize = slice.changes.iter().map(change_bytes).sum();
             let budget = watch.budget.as_ref().filter(|_| size >= SMALL);
-            let Ok(memory) = budget.map(|budget| budget.reserve_with_headroom(size)).transpose()
-            else {
-                continue;
+            let memory = match budget.map(|budget| budget.reserve_with_headroom(size)) {
+                Some(Ok(permit)) => Some(permit),
+                Some(Err(_)) => continue,
+                None => None,
             };
-            let live = (slice.next > now).then(|| self.go_live(watch, slice.next));
+
+            let has_caught_up = slice.next > now;
+            let live = if has_caught_up { Some(self.go_live(watch, slice.next)) } else { None };
             return Ok(HistorySlice {
                 changes: slice.changes,
                 next: slice.next,
@@ -236,6 +245,8 @@ impl Dispatcher {
                 memory,
             });
         }
+
+        // Nothing fits at the moment. The watch keeps its position, and its caller asks again.
         Ok(HistorySlice { changes: Vec::new(), next: watch.from, now, live: None, memory: None })
     }
 
@@ -245,17 +256,14 @@ impl Dispatcher {
             (self.live.len() - 1) as WatcherId
         });
         let position = self.index.insert(&watch.span, at);
-        let (queue, span, principal) =
-            (watch.queue.clone(), watch.span.clone(), watch.principal.clone());
-        let (tag, wants_progress, last_sent) = (watch.tag, watch.wants_progress, Revision(0));
         self.live[at as usize] = Some(LiveWatch {
-            queue,
-            tag,
-            span,
-            principal,
+            queue: watch.queue.clone(),
+            tag: watch.tag,
+            span: watch.span.clone(),
+            principal: watch.principal.clone(),
             from,
-            wants_progress,
-            last_sent,
+            wants_progress: watch.wants_progress,
+            last_sent: Revision(0),
             position,
         });
         at
@@ -307,53 +315,66 @@ impl Dispatcher {
         responses: &mut ResponseBatch,
     ) {
         if !self.index.is_empty() {
-            let mut found = std::mem::take(&mut self.found);
-            let mut dispatched = 0;
-            for change in changes {
-                found.clear();
-                self.index.find(change.record.key(), &mut found);
-                dispatched += found.len();
-                let revision = change.record.mod_revision();
-                for &at in &found {
-                    self.dispatch(
-                        at,
-                        change,
-                        revision,
-                        dispatched <= DISPATCH_MAX,
-                        machine,
-                        responses,
-                    );
-                }
-            }
-            self.found = found;
+            self.dispatch_all(changes, machine, responses);
         }
+
         if self.znodes.len() > 0 {
             let mut visits_left = ZNODE_VISITS_MAX;
-            changes
-                .iter()
-                .for_each(|change| self.fire(change, &mut visits_left, machine, responses));
+            for change in changes {
+                self.fire(change, &mut visits_left, machine, responses);
+            }
         }
+
         if let Some(published) = replaced {
-            for (id, (queue, _)) in self.znode_queues.drain() {
-                responses.add(&queue, 0, StreamItem::Behind(published.next()));
-                self.znodes.remove_watcher(id);
-            }
-            for at in 0..self.live.len() as WatcherId {
-                let Some(live) = &self.live[at as usize] else { continue };
-                responses.fall_behind(
-                    &live.queue,
-                    live.tag,
-                    published.next().max(live.from),
-                    false,
-                );
-                self.remove(at);
-            }
+            self.report_gap(published, responses);
         }
+
+        // Watches without changes need a recent revision from which their clients can resume.
         let now = machine.revision();
         let has_compacted =
             machine.compacted_anywhere().max(machine.native_floor()) > self.progress_revision;
-        if has_compacted || now.0 - self.progress_revision.0.min(now.0) >= PROGRESS_REVISIONS {
+        let unreported_revisions = now.0.saturating_sub(self.progress_revision.0);
+        if has_compacted || unreported_revisions >= PROGRESS_REVISIONS {
             self.report_progress(now, responses);
+        }
+    }
+
+    /// Sends each change to the live watches of its key. Beyond [`DISPATCH_MAX`] matches, the
+    /// watches fall behind instead.
+    fn dispatch_all(
+        &mut self,
+        changes: &[Change],
+        machine: &Machine,
+        responses: &mut ResponseBatch,
+    ) {
+        let mut watchers = std::mem::take(&mut self.found);
+        let mut matches = 0;
+        for change in changes {
+            watchers.clear();
+            self.index.find(change.record.key(), &mut watchers);
+            matches += watchers.len();
+
+            let fits = matches <= DISPATCH_MAX;
+            let revision = change.record.mod_revision();
+            for &at in &watchers {
+                self.dispatch(at, change, revision, fits, machine, responses);
+            }
+        }
+        self.found = watchers;
+    }
+
+    /// Makes all watches fall behind, because a snapshot has skipped the changes after `published`.
+    fn report_gap(&mut self, published: Revision, responses: &mut ResponseBatch) {
+        for (id, (queue, _)) in self.znode_queues.drain() {
+            responses.add(&queue, 0, StreamItem::Behind(published.next()));
+            self.znodes.remove_watcher(id);
+        }
+
+        for at in 0..self.live.len() as WatcherId {
+            let Some(live) = &self.live[at as usize] else { continue };
+            let resume_at = published.next().max(live.from);
+            responses.add(&live.queue, live.tag, StreamItem::Behind(resume_at));
+            self.remove(at);
         }
     }
 
@@ -368,6 +389,7 @@ impl Dispatcher {
     ) {
         let Some((event, watchers)) = self.znodes.fire(change, visits_left) else { return };
         let name = || NameSet::One(event.path.as_bytes());
+
         for (id, is_persistent) in watchers {
             let Some((queue, principal)) = self.znode_queues.get(&id) else { continue };
             // A one-shot watch's event is not charged, because it takes less memory than the watch
@@ -376,9 +398,16 @@ impl Dispatcher {
             let may_read = machine
                 .may_read(principal.as_principal_ref(), NamespaceId::DEFAULT, Kind::Znodes, name())
                 .is_ok();
-            if (is_persistent && *visits_left == 0)
-                || (may_read && !responses.add_znode_event(queue, &event, bytes))
-            {
+
+            let keeps_watches = if is_persistent && *visits_left == 0 {
+                false
+            } else if may_read {
+                responses.add_znode_event(queue, &event, bytes)
+            } else {
+                // The event is skipped for a watcher without permission.
+                true
+            };
+            if !keeps_watches {
                 responses.add(queue, 0, StreamItem::Behind(event.revision));
                 self.znode_queues.remove(&id);
                 self.znodes.remove_watcher(id);
@@ -482,9 +511,10 @@ pub fn authorize(
     principal: PrincipalRef<'_>,
     span: &Span,
 ) -> Result<(), Box<tenure_machine::RuleError>> {
-    match is_of_all_kinds(span) {
-        true => machine.require_login(principal).map_err(Box::new),
-        false => machine.may_read_span(principal, span).map_err(Box::new),
+    if is_of_all_kinds(span) {
+        machine.require_login(principal).map_err(Box::new)
+    } else {
+        machine.may_read_span(principal, span).map_err(Box::new)
     }
 }
 
@@ -587,7 +617,8 @@ mod tests {
                         reader.received.push(change.record.mod_revision().0)
                     }
                     StreamItem::Behind(revision) => {
-                        (reader.next, reader.has_asked) = (revision, false)
+                        reader.next = revision;
+                        reader.has_asked = false;
                     }
                     StreamItem::History(Ok(history)) => {
                         let revisions =
@@ -610,7 +641,8 @@ mod tests {
     #[test]
     fn slow_watchers_get_everything_within_the_memory_budget() {
         const LIMIT: usize = 64 << 20;
-        let (account, mut server) = (MemoryBudget::new(LIMIT), Harness::new());
+        let account = MemoryBudget::new(LIMIT);
+        let mut server = Harness::new();
         let mut readers: Vec<TestWatcher> = (0..200)
             .map(|_| {
                 let budget = account.connection_budget();
@@ -654,8 +686,10 @@ mod tests {
 
     #[test]
     fn watches_of_the_future_leave_the_index_when_an_iteration_has_too_many_changes() {
-        let (mut server, budget) = (Harness::new(), ConnectionBudget::unlimited());
-        let (receiver, next) = (ResponseReceiver::new(None), Revision(1 << 40));
+        let mut server = Harness::new();
+        let budget = ConnectionBudget::unlimited();
+        let receiver = ResponseReceiver::new(None);
+        let next = Revision(1 << 40);
         let mut reader =
             TestWatcher { receiver, budget, next, has_asked: false, received: Vec::new() };
         (0..1_000).for_each(|_| server.request_history(&mut reader));
@@ -669,7 +703,8 @@ mod tests {
     fn a_read_that_outlives_its_znode_watches_does_not_revive_them() {
         for hangs_up in [true, false] {
             let Harness { machine, mut dispatcher, mut responses, .. } = Harness::new();
-            let (receiver, now) = (ResponseReceiver::new(None), machine.revision());
+            let receiver = ResponseReceiver::new(None);
+            let now = machine.revision();
             let queue = receiver.queue().clone();
             dispatcher.znode_watcher(&queue, &Principal::Member).add("/a", DATA);
             let receiver = (!hangs_up).then_some(receiver);
@@ -693,7 +728,8 @@ mod tests {
     fn late_requests_of_a_closed_queue_do_not_affect_the_next_watch_in_its_slot() {
         let mut server = Harness::new();
         let [mut gone, mut next] = [(); 2].map(|()| {
-            let (receiver, budget) = (ResponseReceiver::new(None), ConnectionBudget::unlimited());
+            let receiver = ResponseReceiver::new(None);
+            let budget = ConnectionBudget::unlimited();
             TestWatcher {
                 receiver,
                 budget,
@@ -703,7 +739,8 @@ mod tests {
             }
         });
         server.request_history(&mut gone);
-        let (queue, pending) = (gone.receiver.queue().clone(), gone.request());
+        let queue = gone.receiver.queue().clone();
+        let pending = gone.request();
         drop(gone);
         server.dispatcher.tick(0, Revision(1), &mut server.responses);
         server.request_history(&mut next);

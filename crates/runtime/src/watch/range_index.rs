@@ -57,7 +57,8 @@ impl SpanIndex {
                 moved
             }
             Some(end) => {
-                let (start, end) = (span.start.as_bytes(), end.as_bytes());
+                let start = span.start.as_bytes();
+                let end = end.as_bytes();
                 let group = self.ranges.group(start, end);
                 group.swap_remove(position);
                 let moved = group.get(position).copied();
@@ -181,7 +182,9 @@ impl RangeTree {
         if at == NONE {
             return NONE;
         }
-        let (left, right) = (self.node(at).left, self.node(at).right);
+
+        let left = self.node(at).left;
+        let right = self.node(at).right;
         match (start, end).cmp(&(&*self.node(at).start, &*self.node(at).end)) {
             std::cmp::Ordering::Less => {
                 let left = self.without(left, start, end);

@@ -206,10 +206,13 @@ impl Subscription {
 
     /// The next event that is already in the response queue.
     fn take(&mut self) -> Result<Option<SubscriptionEvent>, RequestError> {
+        // The caller is done with the previous event, so release its memory.
         self.memory = None;
+
         while let Some((_, item)) = self.receiver.try_next() {
             match item {
                 StreamItem::Change(first, _) => {
+                    // Consecutive changes become one event, so that no revision is split.
                     let mut changes = vec![first];
                     let is_change = |item: &StreamItem| matches!(item, StreamItem::Change(..));
                     while let Some((_, StreamItem::Change(change, _))) =
@@ -219,22 +222,23 @@ impl Subscription {
                     }
                     return Ok(self.received(changes));
                 }
-                StreamItem::Behind(revision) => (self.is_live, self.next) = (false, revision),
+                StreamItem::Behind(revision) => {
+                    self.is_live = false;
+                    self.next = revision;
+                }
                 StreamItem::Progress(revision) => {
                     self.reset_progress_timer();
                     self.next = self.next.max(revision.next());
                     return Ok(Some(SubscriptionEvent::Progress(revision)));
                 }
-                StreamItem::History(Ok(HistorySlice {
-                    changes,
-                    next,
-                    live,
-                    memory: permit,
-                    ..
-                })) => {
+
+                StreamItem::History(Ok(HistorySlice { changes, next, live, memory, .. })) => {
                     self.is_history_requested = false;
+                    // A slice makes no progress if the memory budget is used up.
                     self.must_pause = live.is_none() && next == self.next;
-                    (self.next, self.is_live, self.memory) = (next, live.is_some(), permit);
+                    self.next = next;
+                    self.is_live = live.is_some();
+                    self.memory = memory;
                     if !changes.is_empty() {
                         return Ok(self.received(changes));
                     }
@@ -246,6 +250,7 @@ impl Subscription {
                 StreamItem::History(Err(WatchError::Denied(refusal))) => {
                     return Err(RequestError::Denied(refusal));
                 }
+
                 // A subscription sends no requests and has no znode watches.
                 StreamItem::Reply(_) | StreamItem::Znodes(_) => {}
             }

@@ -159,38 +159,47 @@ impl ZnodeWatches {
         (!watchers.is_empty()).then(|| (Arc::new(event), watchers))
     }
 
+    /// Finds the watchers of an event at `path`, each with whether its watch is persistent, and
+    /// removes the one-shot watches that fire.
     fn watchers_of(&mut self, path: &str, kind: EventKind, visits_left: &mut usize) -> Watchers {
+        // The kinds of watches that this event triggers.
         let (once, persistent) = match kind {
             EventKind::Created | EventKind::DataChanged => (DATA, PERSISTENT | RECURSIVE),
             EventKind::Deleted => (DATA | CHILDREN, PERSISTENT | RECURSIVE),
             EventKind::ChildrenChanged => (CHILDREN, PERSISTENT),
         };
-        let mut found = Vec::new();
+
+        let mut watchers = Vec::new();
         self.retain(path, |entry| {
             if entry.kinds() & (once | persistent) != 0 {
-                found.push((entry.watcher(), entry.kinds() & persistent != 0));
+                let is_persistent = entry.kinds() & persistent != 0;
+                watchers.push((entry.watcher(), is_persistent));
             }
             entry.kinds() & !once
         });
+
+        // Recursive watches on the ancestors fire too.
         if self.has_recursive && persistent & RECURSIVE != 0 {
             let ancestors = path.match_indices('/').map(|(end, _)| &path[..end.max(1)]);
             if *visits_left == 0 {
-                // Their watchers are being removed, and later changes must not visit them again.
-                ancestors.clone().for_each(|ancestor| self.retain(ancestor, WatchEntry::kinds));
+                // The dispatcher is removing the watchers that exceeded the limit. Purge their
+                // entries, so that later changes do not visit them again.
+                for ancestor in ancestors.clone() {
+                    self.retain(ancestor, WatchEntry::kinds);
+                }
             }
             let entries = ancestors.filter_map(|ancestor| self.lists.get(ancestor)).flatten();
-            found.extend(
-                entries
-                    .filter(|entry| entry.kinds() & RECURSIVE != 0)
-                    .map(|entry| (entry.watcher(), true)),
-            );
+            let recursive = entries.filter(|entry| entry.kinds() & RECURSIVE != 0);
+            watchers.extend(recursive.map(|entry| (entry.watcher(), true)));
         }
-        *visits_left = visits_left.saturating_sub(found.len());
+        *visits_left = visits_left.saturating_sub(watchers.len());
+
+        // A watcher that matches at several paths gets one event. Its persistent entry wins.
         if self.has_recursive {
-            found.sort_by_key(|&(watcher, stays)| (watcher, !stays));
-            found.dedup_by_key(|(watcher, _)| *watcher);
+            watchers.sort_by_key(|&(watcher, is_persistent)| (watcher, !is_persistent));
+            watchers.dedup_by_key(|(watcher, _)| *watcher);
         }
-        found
+        watchers
     }
 
     /// Runs one short step of the sweep that frees the entries of removed watchers. Returns true if
@@ -245,10 +254,16 @@ impl ZnodeWatches {
         let first = |list: &[WatchEntry]| list.first().map(|entry| entry.watcher());
         let before = first(list);
         let result = edit(list, &mut self.costs);
-        let (after, bytes) = (first(list), (LIST_BYTES + path.len()) as isize);
+        let after = first(list);
+
         if before != after {
-            before.into_iter().for_each(|watcher| self.costs.add(watcher, 0, -bytes));
-            after.into_iter().for_each(|watcher| self.costs.add(watcher, 0, bytes));
+            let bytes = (LIST_BYTES + path.len()) as isize;
+            if let Some(watcher) = before {
+                self.costs.add(watcher, 0, -bytes);
+            }
+            if let Some(watcher) = after {
+                self.costs.add(watcher, 0, bytes);
+            }
         }
         if after.is_none() {
             self.lists.remove(path);
@@ -356,7 +371,8 @@ mod tests {
     /// watches.
     #[test]
     fn every_byte_is_charged_to_a_watcher_and_eventually_freed() {
-        let (mut all, paths) = (ZnodeWatches::default(), 5_000);
+        let mut all = ZnodeWatches::default();
+        let paths = 5_000;
         for id in [2, 1, 3] {
             (0..paths).for_each(|n| all.of(id).add(&format!("/{n:04}"), DATA));
         }
@@ -374,7 +390,8 @@ mod tests {
 
     #[test]
     fn nested_watches_use_up_the_visits_and_are_then_removed_at_once() {
-        let (mut watches, mut visits_left) = (ZnodeWatches::default(), 5);
+        let mut watches = ZnodeWatches::default();
+        let mut visits_left = 5;
         ["/", "/a", "/a/b"].iter().for_each(|path| watches.of(1).add(path, RECURSIVE));
         for left in [2, 0] {
             assert_eq!(
