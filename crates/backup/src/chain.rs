@@ -234,14 +234,15 @@ impl Chain {
     /// The chains that have objects, oldest first. `name` is that of their cluster, or of any of
     /// them.
     pub(crate) async fn of_cluster(store: &Store, name: &str) -> Result<Vec<Self>, Error> {
-        let (cluster, mut chains) = (cluster_of(name), Vec::new());
-        for name in
-            store.directories(cluster).await?.iter().filter(|name| split::<2>(name).is_some())
-        {
-            chains.extend(
-                Some(Self::read(store, &format!("{cluster}/{name}")).await?)
-                    .filter(|it| it.last_index > 0),
-            );
+        let cluster = cluster_of(name);
+        let directories = store.directories(cluster).await?;
+
+        let mut chains = Vec::new();
+        for directory in directories.iter().filter(|name| split::<2>(name).is_some()) {
+            let chain = Self::read(store, &format!("{cluster}/{directory}")).await?;
+            if chain.last_index > 0 {
+                chains.push(chain);
+            }
         }
         Ok(chains)
     }
@@ -267,9 +268,9 @@ impl Chain {
     /// Whether two different clusters with the same id wrote these chains at the same time, as
     /// after a restore for practice. Two writers of one cluster may also have a chain each.
     fn is_rival_of(&self, other: &Self, clocks: Clocks) -> bool {
-        let (Some(own), Some(theirs)) = (self.bases.first(), other.bases.first()) else {
-            return false;
-        };
+        let Some(own) = self.bases.first() else { return false };
+        let Some(theirs) = other.bases.first() else { return false };
+
         let overlaps = own.time_ms < other.end_ms(clocks) && theirs.time_ms < self.end_ms(clocks);
         if own.restored_at != theirs.restored_at {
             // The first revision after a restore is derived from its time.
@@ -277,8 +278,13 @@ impl Chain {
                 (own.restored_at..revision_at(self.end_ms(clocks)).0).contains(&theirs.restored_at);
             return overlaps || has_outlived;
         }
-        let is_out_of_order =
-            self.points(clocks).any(|a| other.points(clocks).any(|b| a.0 <= b.0 && a.1 > b.1));
+
+        // Within one history, time never decreases as the index grows.
+        let is_out_of_order = self.points(clocks).any(|(index, time_ms)| {
+            other
+                .points(clocks)
+                .any(|(other_index, other_ms)| index <= other_index && time_ms > other_ms)
+        });
         self.name != other.name && overlaps && is_out_of_order
     }
 
@@ -300,39 +306,42 @@ impl Chain {
     /// # Errors
     /// If the store fails.
     pub async fn read(store: &Store, name: &str) -> Result<Self, Error> {
-        let parse =
-            |object: Listed<'_>| {
-                split(object.name).map(|[index, time_ms, revision, restored_at, bytes, writer]| {
-                    Base { index, time_ms, revision, restored_at, bytes, writer }
-                })
-            };
+        let parse = |object: Listed<'_>| {
+            let [index, time_ms, revision, restored_at, bytes, writer] = split(object.name)?;
+            Some(Base { index, time_ms, revision, restored_at, bytes, writer })
+        };
         let mut bases = store.list(&format!("{name}/bases"), "", parse).await?;
         bases.sort();
+
+        // The log after the newest base shows how far the chain reaches.
         let newest = bases.last().copied().unwrap_or_default();
         let segments = segments(store, name, newest.index).await?;
         let last_segment = segments.iter().copied().max_by_key(|segment| segment.last);
-        let (last_index, last_time_ms) =
-            last_segment.map_or((newest.index, 0), |it| (it.last, it.time_ms));
-        let log_bytes =
-            segments.iter().filter(|it| it.first > newest.index).map(|it| it.bytes).sum();
-        let unbroken = unbroken_from(&newest, &segments);
-        let (name, last_time_ms) = (name.to_owned(), last_time_ms.max(newest.time_ms));
-        Ok(Self { name, bases, last_index, last_time_ms, log_bytes, last_segment, unbroken })
+        let after_base = segments.iter().filter(|segment| segment.first > newest.index);
+
+        Ok(Self {
+            name: name.to_owned(),
+            bases,
+            last_index: last_segment.map_or(newest.index, |segment| segment.last),
+            last_time_ms: last_segment.map_or(0, |segment| segment.time_ms).max(newest.time_ms),
+            log_bytes: after_base.map(|segment| segment.bytes).sum(),
+            last_segment,
+            unbroken: unbroken_from(&newest, &segments),
+        })
     }
 }
 
 /// The index and the time up to which sorted segments continue a base without a hole.
 pub(crate) fn unbroken_from(base: &Base, segments: &[Segment]) -> (u64, u64) {
-    segments.iter().filter(|segment| !segment.is_cut).fold(
-        (base.index, base.time_ms),
-        |end, segment| {
-            if (segment.first..=segment.last).contains(&(end.0 + 1)) {
-                (segment.last, segment.time_ms)
-            } else {
-                end
-            }
-        },
-    )
+    let mut index = base.index;
+    let mut time_ms = base.time_ms;
+    for segment in segments.iter().filter(|segment| !segment.is_cut) {
+        if (segment.first..=segment.last).contains(&(index + 1)) {
+            index = segment.last;
+            time_ms = segment.time_ms;
+        }
+    }
+    (index, time_ms)
 }
 
 /// The segments of a chain that have the entry `from` or later ones, by their first entry.
@@ -358,19 +367,21 @@ pub(crate) async fn segments(store: &Store, chain: &str, from: u64) -> Result<Ve
 /// If no chain reaches that point, or if the choice would be a guess.
 pub fn choose<'a>(chains: &'a [Chain], prefix: &str, until: Until) -> Result<&'a Chain, Error> {
     let named: Vec<&Chain> = chains.iter().filter(|chain| chain.name.starts_with(prefix)).collect();
-    let clusters: BTreeSet<&str> =
-        named.iter().filter(|chain| !chain.bases.is_empty()).map(|chain| chain.cluster()).collect();
+    let complete = || named.iter().copied().filter(|chain| !chain.bases.is_empty());
     let refuse = |reason: &str| {
         Err(Error::Setting(format!("{reason}; `tenure backup list` shows the chains")))
     };
+
     // Two clusters may have begun to use an empty location at the same time.
+    let clusters: BTreeSet<&str> = complete().map(Chain::cluster).collect();
     if clusters.len() > 1 {
         let ids = Vec::from_iter(clusters).join(", ");
         return refuse(&format!(
             "there are backups of several clusters ({ids}): choose one with --chain ID"
         ));
     }
-    let complete = || named.iter().copied().filter(|chain| !chain.bases.is_empty());
+
+    // Of the chains that begin early enough, take the one with the longest log.
     let reaching = || complete().filter(|chain| until.includes(&chain.bases[0]));
     let Some(furthest) = reaching().max_by_key(|chain| (chain.last_index, chain.last_time_ms))
     else {
@@ -380,11 +391,12 @@ pub fn choose<'a>(chains: &'a [Chain], prefix: &str, until: Until) -> Result<&'a
             (false, Some(_)) => "the oldest base of the backup is newer than --until",
         });
     };
+
+    // Only an operator can choose between histories that ran side by side.
     let clocks =
         Clocks::with_log_at(reaching().next_back().map_or(0, |newest| newest.last_time_ms));
-    if let Some((a, b)) =
-        reaching().find_map(|a| Some((a, reaching().find(|b| a.is_rival_of(b, clocks))?)))
-    {
+    let rivals = reaching().find_map(|a| Some((a, reaching().find(|b| a.is_rival_of(b, clocks))?)));
+    if let Some((a, b)) = rivals {
         let newest: BTreeMap<_, _> =
             reaching().map(|chain| (chain.restored_at(), &*chain.name)).collect();
         let names = if a.restored_at() == b.restored_at() {
@@ -398,20 +410,20 @@ pub fn choose<'a>(chains: &'a [Chain], prefix: &str, until: Until) -> Result<&'a
             names.join(" and ")
         ));
     }
+
     // After a rollback, the newer history may have fewer entries.
     if reaching().any(|chain| chain.end_ms(clocks) > furthest.end_ms(clocks)) {
         return refuse("the chains have different histories: choose one with --chain NAME");
     }
-    match until {
-        Until::Time(ms)
-            if furthest.end_ms(clocks) < ms
-                && named.iter().any(|it| it.last_index > furthest.last_index) =>
-        {
-            let reason = "the backup has a gap at that time, between two chains".to_owned();
-            Err(Error::Incomplete { reason, until_ms: furthest.end_ms(clocks) })
-        }
-        _ => Ok(furthest),
+
+    if let Until::Time(ms) = until
+        && furthest.end_ms(clocks) < ms
+        && named.iter().any(|chain| chain.last_index > furthest.last_index)
+    {
+        let reason = "the backup has a gap at that time, between two chains".to_owned();
+        return Err(Error::Incomplete { reason, until_ms: furthest.end_ms(clocks) });
     }
+    Ok(furthest)
 }
 
 #[cfg(test)]

@@ -30,7 +30,8 @@ pub(crate) struct Verified {
     pub(crate) base: Base,
 }
 
-/// The bases that expire in each chain, as the index of the first entry that stays.
+/// The chains in which something expires, each with the index of its first entry that stays.
+/// `u64::MAX` means that the whole chain expires.
 fn plan<'a>(
     chains: &'a [Chain],
     verified: &Verified,
@@ -38,45 +39,57 @@ fn plan<'a>(
     keep_ms: u64,
     is_full: bool,
 ) -> Vec<(&'a Chain, u64)> {
-    let oldest_needed = |chain: &Chain, cutoff_ms: u64| {
-        let bases = chain
-            .bases
-            .iter()
-            .filter(|base| chain.name != verified.chain || **base <= verified.base);
-        // A time from a wrong clock is in the future, or before that of an earlier base.
-        let old = bases
-            .filter(|base| !clocks.is_future(base.time_ms))
-            .take_while(|base| base.time_ms <= cutoff_ms);
-        old.max_by_key(|base| base.time_ms).copied()
-    };
-    // A chain that continues after the verified base has another writer.
+    // A chain that continues after the verified base has another writer, and is left alone.
     let ended_ms = verified.base.time_ms.min(clocks.earliest());
-    let own = || {
+    let candidates = || {
         chains
             .iter()
             .filter(|chain| chain.name == verified.chain || chain.end_ms(clocks) < ended_ms)
     };
-    let first_kept = |chain: &Chain| {
-        let is_foreign = chain.restored_at().is_some_and(|it| it != verified.base.restored_at);
+
+    let mut plan = Vec::new();
+    for chain in candidates() {
+        let is_foreign = chain.restored_at().is_some_and(|at| at != verified.base.restored_at);
         let keep_ms = if is_foreign && !is_full { keep_ms.max(OTHER_HISTORY_MS) } else { keep_ms };
         let cutoff_ms = clocks.earliest().saturating_sub(keep_ms);
+
         // A chain has the state until the next one begins, however long ago its last write was. Two
         // writers of an idle cluster must not keep replacing each other's chains.
         let is_replaced_by = |other: &Chain| {
-            oldest_needed(other, cutoff_ms).is_some_and(|base| {
+            oldest_needed_base(other, verified, clocks, cutoff_ms).is_some_and(|base| {
                 let has_changed =
                     chain.bases.last().is_none_or(|last| last.revision != base.revision);
                 base.time_ms > chain.end_ms(clocks) && (has_changed || other.name > chain.name)
             })
         };
-        match chain.name != verified.chain && own().any(is_replaced_by) {
-            true => Some(u64::MAX),
-            false => oldest_needed(chain, cutoff_ms)
-                .map(|base| base.index)
-                .filter(|index| *index > chain.bases[0].index),
+
+        if chain.name != verified.chain && candidates().any(is_replaced_by) {
+            plan.push((chain, u64::MAX));
+        } else if let Some(base) = oldest_needed_base(chain, verified, clocks, cutoff_ms)
+            && base.index > chain.bases[0].index
+        {
+            plan.push((chain, base.index));
         }
-    };
-    own().filter_map(|chain| Some((chain, first_kept(chain)?))).collect()
+    }
+    plan
+}
+
+/// The base from which the state at `cutoff_ms` would be restored. Bases that follow the verified
+/// one do not count.
+fn oldest_needed_base(
+    chain: &Chain,
+    verified: &Verified,
+    clocks: Clocks,
+    cutoff_ms: u64,
+) -> Option<Base> {
+    let bases =
+        chain.bases.iter().filter(|base| chain.name != verified.chain || **base <= verified.base);
+    // A time from a wrong clock is in the future, or before that of an earlier base.
+    bases
+        .filter(|base| !clocks.is_future(base.time_ms))
+        .take_while(|base| base.time_ms <= cutoff_ms)
+        .max_by_key(|base| base.time_ms)
+        .copied()
 }
 
 /// Deletes what is not needed to restore the last `keep_ms`. `is_full` means that the store has
@@ -92,8 +105,9 @@ pub(crate) async fn expire(
 ) -> Result<(), Error> {
     let chains = Chain::of_cluster(store, &verified.chain).await?;
     // Another writer may have deleted the base, after it has verified a newer one.
-    let Some(own) =
-        chains.iter().find(|it| it.name == verified.chain && it.bases.contains(&verified.base))
+    let Some(own) = chains
+        .iter()
+        .find(|chain| chain.name == verified.chain && chain.bases.contains(&verified.base))
     else {
         return Ok(());
     };
@@ -104,40 +118,51 @@ pub(crate) async fn expire(
         plan.retain(|(chain, _)| chain.name == own.name);
     }
 
-    let (mut used, mut expired) =
-        (BTreeSet::from_iter(verified.base.parts(store, &own.name).await?), BTreeSet::new());
+    // Bases share parts, so note which parts the remaining bases use, and which the expiring ones.
+    let mut used = BTreeSet::from_iter(verified.base.parts(store, &own.name).await?);
+    let mut expired = BTreeSet::new();
     for chain in &chains {
-        let index =
-            plan.iter().find(|(of, _)| of.name == chain.name).map_or(0, |(_, index)| *index);
+        let planned = plan.iter().find(|(expiring, _)| expiring.name == chain.name);
+        let first_kept = planned.map_or(0, |(_, index)| *index);
         for base in &chain.bases {
-            let parts = if base.index < index { &mut expired } else { &mut used };
+            let parts = if base.index < first_kept { &mut expired } else { &mut used };
             parts.extend(readable_parts(store, chain, base).await?);
         }
     }
-    let earlier = std::mem::take(orphans);
-    for (chain, index) in plan {
-        // Bases go first, so that none is left incomplete.
-        for base in chain.bases.iter().filter(|base| base.index < index) {
-            store.delete(&base.name(&chain.name)).await?;
-        }
-        for segment in
-            segments(store, &chain.name, 0).await?.iter().filter(|segment| segment.last < index)
-        {
-            store.delete(&segment.name(&chain.name)).await?;
-        }
+
+    let previous_orphans = std::mem::take(orphans);
+    for (chain, first_kept) in plan {
+        delete_before(store, chain, first_kept).await?;
     }
-    for part in
-        list_parts(store, &own.name).await?.into_iter().filter(|part| !used.contains(&part.id))
-    {
-        if earlier.contains(&part.id)
+
+    // An unused part may belong to a base that another writer is still storing. It expires only if
+    // it was unused last time too, and is old or its space is needed.
+    let parts = list_parts(store, &own.name).await?;
+    for part in parts.into_iter().filter(|part| !used.contains(&part.id)) {
+        if previous_orphans.contains(&part.id)
             && (is_full || part.modified_ms + ORPHAN_MS < clocks.earliest())
         {
             expired.insert(part.id.clone());
         }
         orphans.insert(part.id);
     }
+
     store.remove_unfinished(own.cluster()).await;
     delete_unused(store, &own.name, &expired - &used).await
+}
+
+/// Deletes the bases and the log of a chain before the entry `index`.
+async fn delete_before(store: &Store, chain: &Chain, index: u64) -> Result<(), Error> {
+    // Bases go first, so that none is left incomplete.
+    for base in chain.bases.iter().filter(|base| base.index < index) {
+        store.delete(&base.name(&chain.name)).await?;
+    }
+
+    let log = segments(store, &chain.name, 0).await?;
+    for segment in log.iter().filter(|segment| segment.last < index) {
+        store.delete(&segment.name(&chain.name)).await?;
+    }
+    Ok(())
 }
 
 /// Deletes those of `parts` that no base of the chain's cluster uses.
@@ -182,8 +207,8 @@ mod tests {
                 time_ms: day * DAY_MS,
                 ..Base::default()
             };
-            let (bases, last_time_ms) =
-                ((1..).zip(*days).map(base).collect(), days[days.len() - 1] * DAY_MS);
+            let bases = (1..).zip(*days).map(base).collect();
+            let last_time_ms = days[days.len() - 1] * DAY_MS;
             Chain { name: number.to_string(), bases, last_time_ms, ..Chain::default() }
         };
         let chains: Vec<Chain> = chains.iter().enumerate().map(chain).collect();

@@ -80,13 +80,14 @@ impl Replayed {
     /// # Errors
     /// If the temporary file cannot be read.
     pub fn records(&self) -> Result<(RecordSource, usize), Error> {
-        let (file, extents) =
-            (self.file.try_clone().map_err(temp_failed)?, self.record_files.clone());
+        let file = self.file.try_clone().map_err(temp_failed)?;
+        let extents = self.record_files.clone();
         let mut source: RecordSource = Box::new(move |id| {
             let (offset, len) = extents.get(&id).copied().unwrap_or_default();
             let mut bytes = vec![0; len];
             file.read_exact_at(&mut bytes, offset).map(|()| bytes)
         });
+
         let lost = count_lost_results(&self.machine, &mut source).map_err(temp_failed)?;
         Ok((source, lost))
     }
@@ -160,13 +161,13 @@ impl Replayer<'_> {
         self.rebuild(chain, until, OnDamage::DropResults).await
     }
 
+    /// Rebuilds the state at `until` from the newest base that is old enough and intact.
     async fn rebuild(
         &self,
         chain: &Chain,
         until: Until,
         on_damage: OnDamage,
     ) -> Result<Replayed, Error> {
-        let mut damage = "no base is old enough".to_owned();
         // A later base may seem old enough, if its clock was behind.
         let clocks = Clocks::with_log_at(chain.last_time_ms);
         let count = chain
@@ -174,6 +175,8 @@ impl Replayer<'_> {
             .iter()
             .take_while(|base| until.includes(base) || clocks.is_future(base.time_ms))
             .count();
+
+        let mut damage = "no base is old enough".to_owned();
         for base in chain.bases[..count].iter().rev().filter(|base| until.includes(base)) {
             let mut state = match self.load(chain, base, on_damage).await {
                 Err(Error::Damaged(reason)) => {
@@ -186,12 +189,17 @@ impl Replayer<'_> {
                 loaded => loaded?,
             };
             self.advance(chain, &mut state, until).await?;
-            if matches!(until, Until::Revision(revision) if state.machine.revision().0 > revision) {
-                // Only applying an entry shows how many revisions it takes.
+
+            // Only applying an entry shows how many revisions it takes. If the last one went too
+            // far, start again and stop before it.
+            if let Until::Revision(revision) = until
+                && state.machine.revision().0 > revision
+            {
                 let before = Until::Index(state.machine.position().index.0 - 1);
                 drop(state);
                 return Box::pin(self.rebuild(chain, before, on_damage)).await;
             }
+
             return Ok(state);
         }
         Err(Error::Damaged(damage))
@@ -204,7 +212,10 @@ impl Replayer<'_> {
     /// If anything on that way is damaged or differs.
     pub async fn verify(&self, chain: &Chain, count: usize) -> Result<Replayed, Error> {
         let mut bases = chain.bases[chain.bases.len().saturating_sub(count)..].iter().peekable();
-        let (mut replayed_digest, mut hole) = (None, None);
+        let mut replayed_digest = None;
+        // A hole between two bases is reported last, once the newest state has proved restorable.
+        let mut hole = None;
+
         while let Some(base) = bases.next() {
             let mut state = self.load(chain, base, OnDamage::Fail).await?;
             if replayed_digest.is_some_and(|digest| digest != state.digest()) {
@@ -213,6 +224,7 @@ impl Replayer<'_> {
                     "{name} differs from the state to which the log leads"
                 )));
             }
+
             let Some(next) = bases.peek() else {
                 self.advance(chain, &mut state, Until::End).await?;
                 return hole.map_or(Ok(state), Err);
@@ -228,7 +240,8 @@ impl Replayer<'_> {
                     )));
                     None
                 }
-                advanced => Some(advanced.map(|()| state.digest())?),
+                Err(error) => return Err(error),
+                Ok(()) => Some(state.digest()),
             };
         }
         Err(Error::Damaged(format!("{} has no base", chain.name)))
@@ -239,33 +252,37 @@ impl Replayer<'_> {
     /// # Errors
     /// If the store fails.
     pub async fn later_work(&self, chains: &[Chain], index: u64) -> Result<LaterWork, Error> {
+        let mut work = LaterWork::default();
         // The chains of one history may overlap, but another history has its own indexes.
-        let (mut work, mut counted) = (LaterWork::default(), BTreeMap::new());
+        let mut last_counted_by_history = BTreeMap::new();
+
         for chain in chains {
-            let index = counted.entry(chain.restored_at()).or_insert(index);
-            let mut objects = std::pin::pin!(
-                self.read_segments(chain, segments(self.store, &chain.name, *index).await?)
-            );
+            let last_counted = last_counted_by_history.entry(chain.restored_at()).or_insert(index);
+            let log = segments(self.store, &chain.name, *last_counted).await?;
+            let mut objects = std::pin::pin!(self.read_segments(chain, log));
             while let Some((_, entries)) = objects.next().await {
                 let entries = match entries {
                     Err(Error::Damaged(_)) => continue,
                     entries => entries?,
                 };
+
                 for entry in &entries {
-                    let batch = Batch::decode(&entry.data)
-                        .ok()
-                        .filter(|_| entry.index > *index && !entry.skipped);
-                    batch
-                        .iter()
-                        .flat_map(|batch| &batch.txns)
-                        .for_each(|txn| work.count(&txn.then));
-                    *index = entry.index.max(*index);
+                    if let Ok(batch) = Batch::decode(&entry.data)
+                        && entry.index > *last_counted
+                        && !entry.skipped
+                    {
+                        for txn in &batch.txns {
+                            work.count(&txn.then);
+                        }
+                    }
+                    *last_counted = entry.index.max(*last_counted);
                 }
             }
         }
         Ok(work)
     }
 
+    /// Downloads the parts of a base into a temporary file, and reads the state from it.
     async fn load(
         &self,
         chain: &Chain,
@@ -283,13 +300,13 @@ impl Replayer<'_> {
             std::pin::pin!(self.fetch(ids.iter().map(|id| part_name(&chain.name, id))).enumerate());
         while let Some((number, part)) = parts.next().await {
             let may_drop = on_damage == OnDamage::DropResults && number > 0;
+            let is_end_marker = number + 1 == ids.len();
             let part = match part {
-                Err(Error::Damaged(_)) if may_drop && number + 1 == ids.len() => {
-                    backup_part(0, &[]).into()
-                }
+                Err(Error::Damaged(_)) if may_drop && is_end_marker => backup_part(0, &[]).into(),
                 Err(Error::Damaged(_)) if may_drop => continue,
                 part => part?,
             };
+
             file.write_all_at(&part, len).map_err(temp_failed)?;
             len += part.len() as u64;
             (self.on_event)(Event::Progress {
@@ -321,10 +338,7 @@ impl Replayer<'_> {
         let mut wanted = segments(self.store, &chain.name, start).await?;
         wanted.retain(|segment| segment.first <= end);
         let mut objects = std::pin::pin!(self.read_segments(chain, wanted));
-        let mut output = ApplyOutput { callers: Some((MemberId(0), 0)), ..ApplyOutput::default() };
-        // The digests of the newest applied entries, for segments that overlap.
-        let mut applied: VecDeque<(u64, u32)> = VecDeque::new();
-        let (mut damage, mut proven_ms) = (None, state.machine.wall().0.0);
+
         // Entries from a clock that was far ahead must not end the replay early.
         let clocks = Clocks::with_log_at(chain.last_time_ms);
         let is_reached = |machine: &Machine| match until {
@@ -332,43 +346,59 @@ impl Replayer<'_> {
             Until::Revision(revision) => machine.revision().0 >= revision,
             Until::End | Until::Index(_) => false,
         };
+        let is_beyond_target = |entry: &LogEntry, machine: &Machine| match until {
+            Until::Time(ms) => Batch::time_of(&entry.data)
+                .is_some_and(|time| time.0 > ms && !clocks.is_future(time.0)),
+            _ => is_reached(machine),
+        };
+
+        let mut output = ApplyOutput { callers: Some((MemberId(0), 0)), ..ApplyOutput::default() };
+        // The digests of the newest applied entries, for segments that overlap.
+        let mut applied: VecDeque<(u64, u32)> = VecDeque::new();
+        let mut damage = None;
+        // The time of the last state that has passed its check.
+        let mut proven_ms = state.machine.wall().0.0;
         while let Some((segment, entries)) = objects.next().await {
+            let next_index = state.machine.position().index.0 + 1;
+            if segment.first > next_index {
+                damage.get_or_insert(format!(
+                    "entries {next_index} to {} of the log are missing",
+                    segment.first - 1
+                ));
+                break;
+            }
+
+            // Skip a damaged segment: another writer may have stored the same entries.
             let entries = match entries {
-                _ if segment.first > state.machine.position().index.0 + 1 => {
-                    let first = state.machine.position().index.0 + 1;
-                    damage.get_or_insert(format!(
-                        "entries {first} to {} of the log are missing",
-                        segment.first - 1
-                    ));
-                    break;
-                }
                 Err(Error::Damaged(reason)) => {
                     damage = Some(reason);
                     continue;
                 }
                 entries => entries?,
             };
+
+            // Apply and check each new entry. A repeated entry must equal its first copy.
             applied.drain(..applied.partition_point(|(index, _)| *index < segment.first));
             for entry in entries.iter().take_while(|entry| entry.index <= end) {
-                let (position, digest) = (state.machine.position().index.0, digest_of(entry));
-                let is_past = match until {
-                    Until::Time(ms) => Batch::time_of(&entry.data)
-                        .is_some_and(|time| time.0 > ms && !clocks.is_future(time.0)),
-                    _ => is_reached(&state.machine),
-                };
-                let result = match applied.binary_search_by_key(&entry.index, |(index, _)| *index) {
-                    Ok(at) if applied[at].1 != digest => Err(Error::Damaged(format!(
+                let position = state.machine.position().index.0;
+                let digest = digest_of(entry);
+                let first_copy = applied.binary_search_by_key(&entry.index, |(index, _)| *index);
+                let result = if first_copy.is_ok_and(|at| applied[at] != (entry.index, digest)) {
+                    Err(Error::Damaged(format!(
                         "the log has two different entries {}",
                         entry.index
-                    ))),
-                    _ if entry.index < position => Ok(()),
-                    _ if entry.index == position => state.check(entry),
-                    _ if is_past => return Ok(()),
-                    _ => {
-                        applied.push_back((entry.index, digest));
-                        state.apply(entry, &mut output).and_then(|()| state.check(entry))
-                    }
+                    )))
+                } else if entry.index < position {
+                    Ok(())
+                } else if entry.index == position {
+                    state.check(entry)
+                } else if is_beyond_target(entry, &state.machine) {
+                    return Ok(());
+                } else {
+                    applied.push_back((entry.index, digest));
+                    state.apply(entry, &mut output).and_then(|()| state.check(entry))
                 };
+
                 match result {
                     // The time must exclude this entry, even if the one before has the same.
                     Err(Error::Damaged(reason)) => {
@@ -380,16 +410,21 @@ impl Replayer<'_> {
                 }
                 proven_ms = state.machine.wall().0.0;
             }
-            let (done, total) =
-                (state.machine.position().index.0 - start, end.saturating_sub(start));
+
+            let done = state.machine.position().index.0 - start;
+            let total = end.saturating_sub(start);
             (self.on_event)(Event::Progress { unit: "entries of the log", done, total });
         }
+
+        // Damage is an error only if it has kept the replay from its target.
         let position = state.machine.position().index.0;
-        if position >= end || is_reached(&state.machine) {
-            damage
-                .iter()
-                .filter(|_| position >= end)
-                .for_each(|reason| (self.on_event)(Event::Warning(reason)));
+        if position >= end {
+            if let Some(reason) = &damage {
+                (self.on_event)(Event::Warning(reason));
+            }
+            return Ok(());
+        }
+        if is_reached(&state.machine) {
             return Ok(());
         }
         let reason = damage
@@ -397,29 +432,26 @@ impl Replayer<'_> {
         Err(Error::Incomplete { reason, until_ms: proven_ms })
     }
 
+    /// Fetches and decodes segments in order. Each must have exactly the entries that its name
+    /// says.
     fn read_segments(
         &self,
         chain: &Chain,
         segments: Vec<Segment>,
     ) -> impl Stream<Item = (Segment, Result<Vec<LogEntry>, Error>)> {
-        let (name, listed) = (|segment: &Segment| segment.name(&chain.name), segments.clone());
-        let contents = self.fetch(listed.into_iter().map(move |segment| name(&segment)));
-        futures_util::stream::iter(segments).zip(contents).map(move |(segment, content)| {
-            let entries =
-                content.and_then(|content| Ok(decode_segment(&name(&segment), content)?.entries));
-            let is_whole = |entries: &[LogEntry]| {
-                entries.iter().map(|it| it.index).eq(segment.first..=segment.last)
-            };
-            match entries {
-                Ok(entries) if !is_whole(&entries) => (
-                    segment,
-                    Err(Error::Damaged(format!(
-                        "{} has other entries than its name says",
-                        name(&segment)
-                    ))),
-                ),
-                entries => (segment, entries),
+        let name = |segment: &Segment| segment.name(&chain.name);
+        let decode = move |segment: &Segment, content| {
+            let entries = decode_segment(&name(segment), content)?.entries;
+            if !entries.iter().map(|entry| entry.index).eq(segment.first..=segment.last) {
+                let reason = format!("{} has other entries than its name says", name(segment));
+                return Err(Error::Damaged(reason));
             }
+            Ok(entries)
+        };
+
+        let contents = self.fetch(segments.clone().into_iter().map(move |segment| name(&segment)));
+        futures_util::stream::iter(segments).zip(contents).map(move |(segment, content)| {
+            (segment, content.and_then(|content| decode(&segment, content)))
         })
     }
 

@@ -28,13 +28,16 @@ use crate::Error;
 
 const MAGIC: &[u8; 8] = b"TENUREBK";
 const FORMAT: u16 = 1;
+const CIPHER_NONE: u8 = 0;
+const CIPHER_AES_256_GCM: u8 = 1;
 const HEADER_BYTES: usize = 11;
 const SALT_BYTES: usize = 32;
 const KEY_BYTES_MIN: usize = 32;
 /// The time limit of a put, a get or a delete. Objects have a few MiB.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Small objects get less time, so that a connection that hangs is soon replaced.
-const SMALL: (usize, Duration) = (1 << 20, Duration::from_secs(20));
+const SMALL_TIMEOUT: Duration = Duration::from_secs(20);
+const SMALL_BYTES: usize = 1 << 20;
 const LIST_TIMEOUT: Duration = Duration::from_secs(600);
 /// An upload is started a second time after this long, and as long again for each MiB.
 const HEDGE_AFTER: Duration = Duration::from_secs(2);
@@ -108,6 +111,7 @@ impl Store {
         let invalid = |error: &dyn std::fmt::Display| {
             Error::Setting(format!("cannot use {location}: {error}"))
         };
+
         let (objects, location): (Arc<dyn ObjectStore>, String) = match location.split_once("://") {
             Some(("s3", rest)) if !rest.is_empty() && !rest.starts_with('/') => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
@@ -128,6 +132,8 @@ impl Store {
                 (Arc::new(files.with_fsync(true)), path.display().to_string())
             }
         };
+
+        // Remember which directory this is, to notice if its disk is unmounted later.
         let root = if Self::is_url(&location) { None } else { inode_of(&location) };
         Ok(Self {
             objects,
@@ -176,16 +182,22 @@ impl Store {
 
     /// Stores an object durably. It is either complete or absent.
     pub(crate) async fn put(&self, name: &str, content: &[u8]) -> Result<(), Error> {
-        let timeout = if content.len() <= SMALL.0 { SMALL.1 } else { TIMEOUT };
-        let (path, object) = (Path::from(name), Bytes::from(self.seal(name, content)?));
+        let timeout = if content.len() <= SMALL_BYTES { SMALL_TIMEOUT } else { TIMEOUT };
+        let path = Path::from(name);
+        let object = Bytes::from(self.seal(name, content)?);
         let put = || self.objects.put(&path, object.clone().into());
         let pause = HEDGE_AFTER * (1 + (content.len() >> 20) as u32);
+
         // A slow request to S3 usually has a bad connection or server. The first one continues, in
         // case the network itself is slow.
         let hedged = || async {
+            let second_put = async {
+                tokio::time::sleep(pause).await;
+                put().await
+            };
             tokio::select! {
                 result = put() => result,
-                Ok(done) = async { tokio::time::sleep(pause).await; put().await }, if self.root.is_none() => Ok(done),
+                Ok(done) = second_put, if self.root.is_none() => Ok(done),
             }
         };
         self.run("write", name, timeout, hedged).await.map(drop)
@@ -209,17 +221,22 @@ impl Store {
     /// Removes the files that killed processes have left halfway through a put, two directories
     /// below `directory`. No listing shows them, but they may contain deleted results.
     pub(crate) async fn remove_unfinished(&self, directory: &str) {
-        let Some(top) = self.root.map(|_| format!("{}/{directory}", self.location)) else { return };
+        if self.root.is_none() {
+            return;
+        }
+
+        let top = format!("{}/{directory}", self.location);
         let remove = move || {
-            let inside = |path: std::path::PathBuf| {
-                std::fs::read_dir(path).into_iter().flatten().flatten().map(|it| it.path())
+            let children = |path: std::path::PathBuf| {
+                std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path())
             };
-            for path in inside(top.into()).flat_map(inside).flat_map(inside) {
+            for path in children(top.into()).flat_map(children).flat_map(children) {
+                // A put writes to NAME#NUMBER first. A recent file may belong to a running put.
                 let name = path.file_name().unwrap_or_default().to_string_lossy();
+                let is_temporary =
+                    name.split_once('#').is_some_and(|(_, number)| number.parse::<u32>().is_ok());
                 let age = || path.metadata().ok()?.modified().ok()?.elapsed().ok();
-                if name.split_once('#').is_some_and(|(_, number)| number.parse::<u32>().is_ok())
-                    && age() > Some(TIMEOUT)
-                {
+                if is_temporary && age() > Some(TIMEOUT) {
                     let _ = std::fs::remove_file(&path);
                 }
             }
@@ -235,7 +252,9 @@ impl Store {
         after: &str,
         parse: impl Fn(Listed<'_>) -> Option<T>,
     ) -> Result<Vec<T>, Error> {
-        let (prefix, offset) = (Path::from(directory), Path::from(format!("{directory}/{after}")));
+        let prefix = Path::from(directory);
+        let offset = Path::from(format!("{directory}/{after}"));
+
         let list = || {
             // SeaweedFS 4.18 lists nothing if the offset is the directory itself.
             let all = match after {
@@ -243,14 +262,20 @@ impl Store {
                 _ => self.objects.list_with_offset(Some(&prefix), &offset),
             };
             let found = all.try_filter_map(|object| {
-                let (name, bytes) = (object.location.filename().unwrap_or_default(), object.size);
-                let modified_ms = object.last_modified.timestamp_millis().max(0) as u64;
-                std::future::ready(Ok(parse(Listed { name, bytes, modified_ms })))
+                let listed = Listed {
+                    name: object.location.filename().unwrap_or_default(),
+                    bytes: object.size,
+                    modified_ms: object.last_modified.timestamp_millis().max(0) as u64,
+                };
+                std::future::ready(Ok(parse(listed)))
             });
-            // A directory may take long to skip the names before the offset.
-            let limit = if self.root.is_some() { LIST_TIMEOUT } else { SMALL.1 };
+
+            // Give up if the next item takes too long. A directory gets more time, because it may
+            // be slow to skip the names before the offset.
+            let limit = if self.root.is_some() { LIST_TIMEOUT } else { SMALL_TIMEOUT };
             async move {
-                let (mut found, mut items) = (std::pin::pin!(found), Vec::new());
+                let mut found = std::pin::pin!(found);
+                let mut items = Vec::new();
                 let stalled = |error| object_store::Error::Generic {
                     store: "listing",
                     source: Box::new(error),
@@ -270,7 +295,9 @@ impl Store {
     pub(crate) async fn directories(&self, directory: &str) -> Result<Vec<String>, Error> {
         let prefix = Path::from(directory);
         let found = self
-            .run("list", directory, SMALL.1, || self.objects.list_with_delimiter(Some(&prefix)))
+            .run("list", directory, SMALL_TIMEOUT, || {
+                self.objects.list_with_delimiter(Some(&prefix))
+            })
             .await?;
         let mut names: Vec<_> =
             found.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned).collect();
@@ -285,12 +312,14 @@ impl Store {
         timeout: Duration,
         operation: impl Fn() -> F,
     ) -> Result<T, Error> {
-        let ((limit, warn), mut failed_at) = (self.patience, None);
+        let (limit, warn) = self.patience;
+        let mut failed_at = None;
         loop {
             let error = match self.run_once(verb, name, timeout, operation()).await {
                 Err(error) if !limit.is_zero() => error,
                 result => return result,
             };
+
             if failed_at.is_none() {
                 warn(&error);
             }
@@ -304,7 +333,9 @@ impl Store {
     /// Whether the directory is gone, or an empty one has its place. A write would then go to the
     /// disk below a mount point. A disk that was mounted again may have another device number.
     async fn has_vanished(&self) -> bool {
-        let (path, Some(root)) = (self.location.clone(), self.root) else { return false };
+        let Some(root) = self.root else { return false };
+        let path = self.location.clone();
+
         let is_cluster = |entry: std::fs::DirEntry| {
             entry
                 .file_name()
@@ -332,13 +363,14 @@ impl Store {
             Some(fails) if fails(verb) => Err(failed("a planted fault".to_owned())),
             _ => Ok(()),
         };
+
         check()?;
         let operation = async {
-            match self.has_vanished().await {
-                true => Err("the directory has vanished: mount it again, or restart this command"
-                    .to_owned()),
-                false => operation.await.map_err(|error| describe(&error)),
+            if self.has_vanished().await {
+                let reason = "the directory has vanished: mount it again, or restart this command";
+                return Err(reason.to_owned());
             }
+            operation.await.map_err(|error| describe(&error))
         };
         let result = tokio::time::timeout(timeout, operation).await;
         check()?;
@@ -346,10 +378,12 @@ impl Store {
         result.map_err(late)?.map_err(failed)
     }
 
+    /// Builds an object from its content, in the layout that the module header describes.
     fn seal(&self, name: &str, content: &[u8]) -> Result<Vec<u8>, Error> {
         let mut object = Vec::with_capacity(content.len() + 64);
-        object
-            .extend([&MAGIC[..], &FORMAT.to_le_bytes(), &[u8::from(self.key.is_some())]].concat());
+        let cipher = if self.key.is_some() { CIPHER_AES_256_GCM } else { CIPHER_NONE };
+        object.extend([&MAGIC[..], &FORMAT.to_le_bytes(), &[cipher]].concat());
+
         if let Some(key) = &self.key {
             let mut salt = [0; SALT_BYTES];
             getrandom::fill(&mut salt)
@@ -365,31 +399,37 @@ impl Store {
         } else {
             object.extend(content);
         }
+
         object.extend(checksum(name, &object));
         Ok(object)
     }
 
+    /// Checks an object, and returns its content, decrypted if necessary.
     fn unseal(&self, name: &str, object: Bytes) -> Result<Bytes, Error> {
         let is_intact = |(body, crc): &(&[u8], &[u8; 4])| {
             **crc == checksum(name, body) && body.starts_with(MAGIC)
         };
         let body = object.split_last_chunk().filter(is_intact).map(|(body, _)| body);
-        let Some((&[.., low, high, cipher], content)) =
+        let Some((&[.., format_low, format_high, cipher], content)) =
             body.and_then(<[u8]>::split_first_chunk::<HEADER_BYTES>)
         else {
             return Err(Error::Damaged(format!("{name} is damaged: its checksum is wrong")));
         };
+
         let refuse = |reason: &str| {
             Err(Error::Setting(format!("cannot read {}/{name}: {reason}", self.location)))
         };
-        match (u16::from_le_bytes([low, high]), cipher, &self.key) {
-            (FORMAT, 0, None) => Ok(object.slice_ref(content)),
+        match (u16::from_le_bytes([format_low, format_high]), cipher, &self.key) {
+            (FORMAT, CIPHER_NONE, None) => Ok(object.slice_ref(content)),
             // Otherwise anyone who can write to the store could plant a state.
-            (FORMAT, 0, Some(_)) => refuse("it is not encrypted, but --key-file is set"),
-            (FORMAT, 1, None) => refuse("it is encrypted, so --key-file is needed"),
-            (FORMAT, 1, Some(key)) => {
+            (FORMAT, CIPHER_NONE, Some(_)) => refuse("it is not encrypted, but --key-file is set"),
+            (FORMAT, CIPHER_AES_256_GCM, None) => {
+                refuse("it is encrypted, so --key-file is needed")
+            }
+            (FORMAT, CIPHER_AES_256_GCM, Some(key)) => {
                 let (salt, sealed) = content.split_at(SALT_BYTES.min(content.len()));
-                let ((key, nonce), mut bytes) = (key.derive(salt), sealed.to_vec());
+                let (key, nonce) = key.derive(salt);
+                let mut bytes = sealed.to_vec();
                 let Ok(len) =
                     key.open_in_place(nonce, Aad::from(name), &mut bytes).map(|plain| plain.len())
                 else {
@@ -403,7 +443,7 @@ impl Store {
 }
 
 fn inode_of(path: &str) -> Option<(u64, u64)> {
-    std::fs::metadata(path).ok().map(|it| (it.dev(), it.ino()))
+    std::fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
 fn checksum(name: &str, body: &[u8]) -> [u8; 4] {

@@ -304,6 +304,7 @@ impl<E: Environment> Writer<E> {
         }
     }
 
+    /// Writes one chain after another. Returns only if a setting is wrong before the first chain.
     async fn write_chains(&self) -> Error {
         let mut broken = None;
         loop {
@@ -312,18 +313,20 @@ impl<E: Environment> Writer<E> {
                 Err(error @ Error::Setting(_)) if broken.is_none() => return error,
                 Err(error) => {
                     self.record(Task::Follow, Err(&error));
-                    // Each try lists the whole location.
+                    // Each try lists the whole location, so slow down if it is taken.
                     let is_taken =
                         lock(&self.report).alarms[Alarm::OtherCluster as usize].is_some();
-                    sleep(if is_taken {
+                    let pause = if is_taken {
                         self.options.report_interval / 4
                     } else {
                         self.options.interval
-                    })
-                    .await;
+                    };
+                    sleep(pause).await;
                     continue;
                 }
             };
+
+            // The loops run until no member can continue the log, and the buffer has been stored.
             let log = async {
                 let reason = self.follow(cluster).await;
                 tracing::warn!("{reason}, so chain {chain} ends");
@@ -367,14 +370,14 @@ impl<E: Environment> Writer<E> {
 
     /// Chooses the newest chain of the cluster, or a new one if that is `broken` or unusable.
     async fn find_chain(&self, broken: Option<&str>) -> Result<(u64, String), Error> {
-        let cluster = self.open_log(0).await.inspect_err(|_| self.use_next_member())?.1.cluster_id;
+        let opened = self.open_log(0).await.inspect_err(|_| self.use_next_member());
+        let cluster = opened.map(|(_, reply)| reply.cluster_id)?;
         *lock(&self.progress) = Progress::default();
-        let own = self.own_chains(cluster).await?;
-        let forked = self.report_forks(cluster, &own).await?;
+        let chains = self.own_chains(cluster).await?;
+        let forked = self.report_forks(cluster, &chains).await?;
 
-        // A new chain must sort last, even if this machine's clock was ahead before.
-        let newest_ms = own.last().map_or(0, Chain::created_ms);
-        if let Some(Chain { name, last_segment: Some(segment), .. }) = own.last().cloned()
+        // Continue the newest chain after its last entry, if that entry can be read.
+        if let Some(Chain { name, last_segment: Some(segment), .. }) = chains.last().cloned()
             && Some(&*name) != broken
             && !forked.contains(&name)
         {
@@ -382,23 +385,24 @@ impl<E: Environment> Writer<E> {
             match self.store.get(&object).await.and_then(|content| decode_segment(&object, content))
             {
                 Ok(SnapshotFollowReply { mut entries, .. }) => {
-                    let (received, stored, stored_time_ms) =
-                        (entries.pop(), segment.last, segment.time_ms);
                     *lock(&self.progress) = Progress {
-                        received,
-                        stored,
-                        stored_time_ms,
-                        changed: stored,
-                        time_ms: stored_time_ms,
+                        received: entries.pop(),
+                        stored: segment.last,
+                        stored_time_ms: segment.time_ms,
+                        changed: segment.last,
+                        time_ms: segment.time_ms,
                         ..Progress::default()
                     };
-                    tracing::info!("continuing chain {name} after entry {stored}");
+                    tracing::info!("continuing chain {name} after entry {}", segment.last);
                     return Ok((cluster, name));
                 }
                 Err(Error::Damaged(reason)) => tracing::warn!("{reason}, so chain {name} ends"),
                 Err(error) => return Err(error),
             }
         }
+
+        // A new chain must sort last, even if this machine's clock was ahead before.
+        let newest_ms = chains.last().map_or(0, Chain::created_ms);
         let name = Chain::new_name(cluster, unix_ms().max(newest_ms.saturating_add(1)), random());
         tracing::info!("beginning chain {name} in {}", self.store.location());
         Ok((cluster, name))
@@ -420,6 +424,7 @@ impl<E: Environment> Writer<E> {
             return Err(Error::Unavailable("the member belongs to another cluster".to_owned()));
         }
 
+        // Find the chains in which each history ends, because an alarm should name one of those.
         let same_restore =
             lineages.iter().filter(|lineage| lineage.restored_at == cluster.restored_at);
         let of_later_restore =
@@ -433,6 +438,7 @@ impl<E: Environment> Writer<E> {
         let mut shared_index = 0;
         for lineage in lineages.iter().filter(|lineage| lineage.restored_at >= cluster.restored_at)
         {
+            // Find out whether this chain has left the cluster's history, and why.
             let chain = &lineage.chain.name;
             let (id, cause) = if lineage.restored_at > cluster.restored_at {
                 (lineage.restored_at, ForkCause::LaterRestore)
@@ -451,8 +457,8 @@ impl<E: Environment> Writer<E> {
             if cause != ForkCause::Rollback || heads.contains(&lineage.chain) {
                 let continued =
                     later_chain.filter(|later| later.last_time_ms > lineage.chain.last_time_ms);
-                self.report_fork(cluster_id, id, &continued.unwrap_or(lineage.chain).name, cause)
-                    .await?;
+                let reported_chain = continued.unwrap_or(lineage.chain);
+                self.report_fork(cluster_id, id, &reported_chain.name, cause).await?;
             }
             forked.insert(chain.clone());
         }
@@ -541,18 +547,22 @@ impl<E: Environment> Writer<E> {
 
     /// Fills the buffer. Returns the reason when no member can continue the log.
     async fn follow(&self, cluster: u64) -> String {
-        let (mut refusals, mut failures) = (0, 0);
+        let mut refusals = 0;
+        let mut failures = 0;
         loop {
             let before = lock(&self.progress).caught_up_at;
             let Err(error) = self.follow_member(cluster).await;
             if lock(&self.progress).caught_up_at != before {
-                (refusals, failures) = (0, 0);
+                refusals = 0;
+                failures = 0;
             }
+
             // Another member may have kept more of the log.
             refusals += usize::from(matches!(error, Error::Damaged(_)));
             if refusals >= self.environment.member_count() {
                 return error.to_string();
             }
+
             self.record(Task::Follow, Err(&error));
             self.use_next_member();
             failures += 1;
@@ -562,6 +572,8 @@ impl<E: Environment> Writer<E> {
         }
     }
 
+    /// Reads the log from the current member into the buffer, until that fails. `Damaged` means
+    /// that this member cannot continue the chain.
     async fn follow_member(&self, cluster: u64) -> Result<Infallible, Error> {
         let last = lock(&self.progress).received.clone();
         let (mut replies, mut reply) =
@@ -569,6 +581,8 @@ impl<E: Environment> Writer<E> {
         if reply.cluster_id != cluster {
             return Err(Error::Damaged("the member belongs to another cluster".to_owned()));
         }
+
+        // The member repeats the last received entry, which shows whether it has the same history.
         if let Some(last) = last {
             if reply.entries.first().map(digest_of) != Some(digest_of(&last)) {
                 return Err(Error::Damaged(format!(
@@ -576,7 +590,8 @@ impl<E: Environment> Writer<E> {
                     last.index
                 )));
             }
-            match (reply.entries.remove(0).checksum, last.checksum) {
+            let repeated = reply.entries.remove(0);
+            match (repeated.checksum, last.checksum) {
                 (Some(theirs), Some(ours)) if theirs == ours => {}
                 (Some(_), Some(_)) => {
                     return Err(Error::Damaged(format!(
@@ -584,9 +599,11 @@ impl<E: Environment> Writer<E> {
                         last.index
                     )));
                 }
+                // The states cannot be compared, so only a new base is sure to be restorable.
                 _ => lock(&self.progress).wants_base = true,
             }
         }
+
         self.record(Task::Follow, Ok(()));
         loop {
             lock(&self.progress).receive(reply);
@@ -604,62 +621,68 @@ impl<E: Environment> Writer<E> {
         progress.stored < progress.needed && !progress.buffer.is_empty()
     }
 
+    /// Stores the buffered log once an interval, and notes how far the backup can be restored.
     async fn upload(&self, chain: &str) -> Infallible {
         let writer = random();
         loop {
-            let (began, caught_up_at) = (Instant::now(), lock(&self.progress).caught_up_at);
+            let began = Instant::now();
+            let caught_up_at = lock(&self.progress).caught_up_at;
             let needed = lock(&self.progress).needed;
+
+            // Stop at what was needed when the round began, so that it ends under load too.
             let mut result = Ok(());
             while result.is_ok() && self.has_unstored() && lock(&self.progress).stored < needed {
                 result = self.put_segment(chain, writer).await;
             }
+
+            // All writes from before `caught_up_at` can now be restored.
             if result.is_ok() && lock(&self.progress).is_restorable && caught_up_at.is_some() {
                 let mut report = lock(&self.report);
-                // The first one may end an alarm.
+                // The first progress after a stall may end an alarm, so report it at once.
                 let was_stale =
                     report.stored_at.is_none_or(|at| at.elapsed() > self.options.report_interval);
                 report.is_urgent |= was_stale && report.stored_at != caught_up_at;
-                report.worst_lag = report
-                    .worst_lag
-                    .max(report.stored_at.map(|at| at.elapsed()).unwrap_or_default());
+
+                let lag = report.stored_at.map(|at| at.elapsed()).unwrap_or_default();
+                report.worst_lag = report.worst_lag.max(lag);
                 report.stored_at = caught_up_at;
             }
+
             self.record(Task::Upload, result.as_ref().copied());
             tokio::time::sleep_until(began + self.options.interval).await;
         }
     }
 
+    /// Stores the oldest buffered entries as one segment.
     async fn put_segment(&self, chain: &str, writer: u64) -> Result<(), Error> {
         let (entries, earlier_ms) = {
-            let (progress, mut bytes) = (lock(&self.progress), 0);
-            let mut entries = Vec::new();
-            for entry in &progress.buffer {
-                entries.push(entry.clone());
-                bytes += size_of_entry(entry);
-                if bytes >= SEGMENT_BYTES {
-                    break;
-                }
-            }
-            (entries, progress.stored_time_ms)
+            let progress = lock(&self.progress);
+            (progress.next_segment(), progress.stored_time_ms)
         };
-        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(()) };
-        let time_ms = entries
-            .iter()
-            .rev()
-            .find_map(|it| Batch::time_of(&it.data))
-            .map_or(earlier_ms, |time| time.0);
+        let Some(first) = entries.first() else { return Ok(()) };
+        let last = entries.last().unwrap_or(first);
+
+        // A segment has the time of its last entry with a time, or else that of the previous
+        // segment.
+        let newest_time = entries.iter().rev().find_map(|entry| Batch::time_of(&entry.data));
+        let time_ms = newest_time.map_or(earlier_ms, |time| time.0);
         let mut segment =
             Segment { first: first.index, last: last.index, time_ms, writer, ..Segment::default() };
-        let (count, size) = (entries.len(), entries.iter().map(size_of_entry).sum::<usize>());
+        let count = entries.len();
+        let size: usize = entries.iter().map(size_of_entry).sum();
+
         let content =
             SnapshotFollowReply { entries, ..lock(&self.progress).cluster.clone() }.encode_to_vec();
         segment.bytes = self.store.stored_len(&content);
         self.store.put(&segment.name(chain), &content).await?;
+
+        // The entries leave the buffer only now, so that a failed put can be repeated.
         let mut progress = lock(&self.progress);
         progress.buffer.drain(..count);
         progress.buffer_bytes -= size;
         progress.stored_bytes += content.len() as u64;
-        (progress.stored, progress.stored_time_ms) = (segment.last, time_ms);
+        progress.stored = segment.last;
+        progress.stored_time_ms = time_ms;
         Ok(())
     }
 
@@ -686,6 +709,8 @@ impl<E: Environment> Writer<E> {
             let progress = lock(&self.progress);
             (progress.stored, progress.is_restorable)
         };
+
+        // Look for a missing base, a missing part, or a hole in the log.
         let chain = Chain::read(&self.store, name).await?;
         let (end, end_ms) = chain.unbroken;
         let damage = match chain.bases.last() {
@@ -705,10 +730,13 @@ impl<E: Environment> Writer<E> {
             // The base has been replaced during the listing, and may have expired.
             return Box::pin(self.list_chain(name)).await;
         }
+
+        // A restore would end at the hole, so the backup lags from that time on.
         if end < stored {
             let behind = Duration::from_millis(self.clocks().earliest().saturating_sub(end_ms));
             lock(&self.report).stored_at = Instant::now().checked_sub(behind).filter(|_| end > 0);
         }
+
         let is_restorable = damage.is_none();
         lock(&self.report).has_verdict &= is_restorable;
         lock(&self.progress).is_restorable = is_restorable;
@@ -730,9 +758,12 @@ impl<E: Environment> Writer<E> {
     /// The retention, plus the time by which this machine's clock has jumped ahead. The leader may
     /// share that clock. A jump is accepted once the retention has really passed.
     fn keep_ms(&self) -> u64 {
-        let (now_ms, mut reading) = (unix_ms(), lock(&self.clock_reading));
-        let jump_ms = now_ms.saturating_sub(reading.1 + reading.0.elapsed().as_millis() as u64);
-        if jump_ms < 1_000 || reading.0.elapsed() > self.options.retention {
+        let now_ms = unix_ms();
+        let mut reading = lock(&self.clock_reading);
+        let (trusted_at, trusted_ms) = *reading;
+
+        let jump_ms = now_ms.saturating_sub(trusted_ms + trusted_at.elapsed().as_millis() as u64);
+        if jump_ms < 1_000 || trusted_at.elapsed() > self.options.retention {
             *reading = (Instant::now(), now_ms);
         }
         (self.options.retention.as_millis() as u64).saturating_add(jump_ms)
@@ -745,7 +776,10 @@ impl<E: Environment> Writer<E> {
         while !lock(&self.progress).is_confirmed {
             sleep(self.options.interval / 10).await;
         }
-        let (mut state, mut pause) = (Maintenance::default(), self.options.interval);
+
+        let mut state = Maintenance::default();
+        let mut pause = self.options.interval;
+
         loop {
             let result = self.maintain_once(cluster, name, &mut state).await;
             self.record(Task::Maintain, result.as_ref().map(drop));
@@ -779,51 +813,68 @@ impl<E: Environment> Writer<E> {
     ) -> Result<Option<Chain>, Error> {
         lock(&self.progress).stored_bytes = 0;
         let (chain, is_restorable) = self.list_chain(name).await?;
-        // A process that dies in each verification must not get a new deadline at each start.
-        let stored_ms = Clocks::with_log_at(chain.last_time_ms).earliest();
-        let unverified = Duration::from_millis(
-            chain.bases.last().map_or(0, |base| stored_ms.saturating_sub(base.time_ms)),
-        );
-        lock(&self.report)
-            .overdue_at
-            .get_or_insert(Instant::now() + self.verification_limit().saturating_sub(unverified));
-        if let Some(&base) = chain.bases.last().filter(|_| is_restorable) {
-            let is_new = state.judged.is_none_or(|(judged, _)| judged != base);
-            if is_new {
-                // From here on, no time of day matters. A base of this process is new, whatever it
-                // says.
-                let age_ms = if state.judged.is_none() {
-                    self.clocks().earliest().saturating_sub(base.time_ms)
-                } else {
-                    0
-                };
-                state.due_at = Instant::now().checked_add(
-                    self.options.base_interval.saturating_sub(Duration::from_millis(age_ms)),
-                );
-            }
-            if is_new
-                || !lock(&self.report).has_verdict
-                || (self.is_verdict_old(state) && !self.is_base_due(&chain, state))
-            {
-                self.verify(&chain, base, state).await?;
-            }
+
+        self.set_first_verification_deadline(&chain);
+        if is_restorable && let Some(&base) = chain.bases.last() {
+            self.verify_if_due(&chain, base, state).await?;
         }
+
+        // A store that refuses deletions must still get new bases, so this error is returned last.
         let expired = self.expire(name, is_restorable, state).await;
-        // A store that refuses deletions must still get new bases.
         if is_restorable && !self.is_base_due(&chain, state) {
             return expired.map(|()| Some(chain));
         }
+
         if chain.bases.is_empty() {
             // Another disk may have been mounted since the start.
             self.own_chains(cluster).await?;
         }
         self.put_base(cluster, name, state).await?;
-        match self.list_chain(name).await? {
-            (_, true) => expired.map(|()| None),
-            _ => Err(Error::Unavailable(
+
+        let (_, is_restorable) = self.list_chain(name).await?;
+        if !is_restorable {
+            return Err(Error::Unavailable(
                 "the store does not list all objects that it has accepted".to_owned(),
-            )),
+            ));
         }
+        expired.map(|()| None)
+    }
+
+    /// Sets the deadline for the next verification, unless there is one. It counts from the newest
+    /// base: a process that dies in each verification must not get a new deadline at each start.
+    fn set_first_verification_deadline(&self, chain: &Chain) {
+        let stored_ms = Clocks::with_log_at(chain.last_time_ms).earliest();
+        let age_ms = chain.bases.last().map_or(0, |base| stored_ms.saturating_sub(base.time_ms));
+        let remaining = self.verification_limit().saturating_sub(Duration::from_millis(age_ms));
+        lock(&self.report).overdue_at.get_or_insert(Instant::now() + remaining);
+    }
+
+    /// Verifies the newest base, unless it has a current verdict. For a new base, also sets when
+    /// the next one is due.
+    async fn verify_if_due(
+        &self,
+        chain: &Chain,
+        base: Base,
+        state: &mut Maintenance,
+    ) -> Result<(), Error> {
+        let is_new = state.judged.is_none_or(|(judged, _)| judged != base);
+        if is_new {
+            // Only the first base is dated by the time of day. Later ones were just stored by this
+            // process, whatever their time says.
+            let is_first = state.judged.is_none();
+            let age_ms =
+                if is_first { self.clocks().earliest().saturating_sub(base.time_ms) } else { 0 };
+            let remaining =
+                self.options.base_interval.saturating_sub(Duration::from_millis(age_ms));
+            state.due_at = Instant::now().checked_add(remaining);
+        }
+
+        // An old verdict is not renewed if its base is about to be replaced.
+        let lacks_verdict = is_new || !lock(&self.report).has_verdict;
+        if lacks_verdict || (self.is_verdict_old(state) && !self.is_base_due(chain, state)) {
+            self.verify(chain, base, state).await?;
+        }
+        Ok(())
     }
 
     /// Waits until a base or a verification may be due, or more may have expired.
@@ -841,7 +892,9 @@ impl<E: Environment> Writer<E> {
     }
 
     fn is_base_due(&self, chain: &Chain, state: &Maintenance) -> bool {
-        let (clocks, Some(base)) = (self.clocks(), chain.bases.last()) else { return true };
+        let clocks = self.clocks();
+        let Some(base) = chain.bases.last() else { return true };
+
         let progress = lock(&self.progress);
         let is_old =
             progress.changed > base.index && state.due_at.is_some_and(|at| at <= Instant::now());
@@ -872,13 +925,16 @@ impl<E: Environment> Writer<E> {
             // There is no room for a base of this chain, so an earlier chain must have the one that
             // stays.
             let chains = Chain::of_cluster(&self.store, name).await?;
-            if let Some((chain, &base)) =
-                chains.iter().rev().find_map(|it| Some((it.name.clone(), it.bases.last()?)))
+            if let Some((chain, &base)) = chains
+                .iter()
+                .rev()
+                .find_map(|chain| Some((chain.name.clone(), chain.bases.last()?)))
             {
                 self.environment.verify(&chain, 1).await?;
                 state.verified = Some(Verified { chain, base });
             }
         }
+
         let Some(verified) = &state.verified else { return Ok(()) };
         let has_open_fork = lock(&self.progress).cluster.has_open_fork;
         expiry::expire(
@@ -912,11 +968,10 @@ impl<E: Environment> Writer<E> {
         state: &mut Maintenance,
     ) -> Result<(), Error> {
         let was_repairing = state.is_repairing;
-        match self
-            .environment
-            .verify(&chain.name, 1 + usize::from(self.has_predecessor(chain).await?))
-            .await
-        {
+        // Starting at the previous base also checks the log between the two.
+        let base_count = if self.has_predecessor(chain).await? { 2 } else { 1 };
+
+        match self.environment.verify(&chain.name, base_count).await {
             Err(error @ Error::Unavailable(_)) => return Err(error),
             // The failure stays visible until the next regular verification.
             Ok(()) if was_repairing => state.is_repairing = false,
@@ -927,15 +982,19 @@ impl<E: Environment> Writer<E> {
             }
             Err(error) => {
                 // One new base makes the newest writes restorable. More would only fill the store.
-                (state.verified, state.is_repairing) = (None, !was_repairing);
+                state.verified = None;
+                state.is_repairing = !was_repairing;
                 lock(&self.progress).wants_base |= state.is_repairing;
                 self.set_alarm(Alarm::Verification, Some(format!("verification: {error}")));
             }
         }
+
         state.judged = Some((base, Instant::now()));
         let mut report = lock(&self.report);
         report.overdue_at = Some(Instant::now() + self.verification_limit());
-        (report.has_verdict, report.has_news, report.is_urgent) = (true, true, true);
+        report.has_verdict = true;
+        report.has_news = true;
+        report.is_urgent = true;
         Ok(())
     }
 
@@ -970,26 +1029,33 @@ impl<E: Environment> Writer<E> {
         added: &mut BTreeSet<String>,
     ) -> Result<Base, Error> {
         let present = chain::whole_parts(&self.store, chain).await?;
+
+        // Ask a member for a snapshot. After each failure, the next member is asked.
         let member = (*lock(&self.member) + state.failed_members) % self.environment.member_count();
         let (channel, token) = self.environment.connect(member).await?;
         let request = v1::SnapshotSaveRequest { stale: false };
         let mut chunks = response(CHUNK_TIMEOUT, grpc::stream(channel, &token, request)).await?;
+
+        // Join its chunks into parts, and store each part as soon as it is whole.
         let mut base = Base { writer: random(), ..Base::default() };
-        let (mut ids, mut part, mut is_complete) = (Vec::new(), Vec::new(), false);
+        let mut ids = Vec::new();
+        let mut part = Vec::new();
+        let mut is_complete = false;
         while !is_complete {
             let chunk = response(CHUNK_TIMEOUT, chunks.message()).await?;
             let chunk =
                 chunk.ok_or_else(|| Error::Unavailable("the base has ended early".to_owned()))?;
             part.extend_from_slice(&chunk.bytes);
             is_complete = chunk.total_bytes > 0;
-            if part.is_empty()
-                || !(is_complete || chunk.bytes.len() < CHUNK_BYTES || part.len() >= PART_BYTES)
-            {
+            let ends_file = chunk.bytes.len() < CHUNK_BYTES;
+            let ends_part = is_complete || ends_file || part.len() >= PART_BYTES;
+            if part.is_empty() || !ends_part {
                 continue;
             }
             if base.bytes == 0 {
                 read_header(&mut base, cluster, &part)?;
             }
+
             let id = chain::part_id(&self.store, &part);
             if !present.contains(&id) {
                 added.insert(id.clone());
@@ -1003,21 +1069,31 @@ impl<E: Environment> Writer<E> {
             base.bytes += std::mem::take(&mut part).len() as u64;
             ids.push(id);
         }
+
         // The log must reach the base, or the previous base could not be compared with it.
-        let give_up_at = Instant::now() + PART_ATTEMPTS * self.options.interval;
-        while lock(&self.progress).need(base.index) {
-            let error = lock(&self.report).errors[Task::Upload as usize].clone();
-            if let Some(error) = error.filter(|_| Instant::now() >= give_up_at) {
-                state.is_full = true;
-                return Err(Error::Unavailable(error));
-            }
-            sleep(self.options.interval / 10).await;
-        }
+        self.wait_until_stored(base.index).await.inspect_err(|_| state.is_full = true)?;
+
+        // The list of parts goes last, because it makes the base visible.
         chain::check_listed(&self.store, chain, &ids).await?;
         self.put_part(&base.name(chain), ids.join("\n").as_bytes())
             .await
             .inspect_err(|_| state.is_full = true)?;
         Ok(base)
+    }
+
+    /// Has the log stored up to `index`, and waits for that. Fails if the uploads keep failing.
+    async fn wait_until_stored(&self, index: u64) -> Result<(), Error> {
+        let give_up_at = Instant::now() + PART_ATTEMPTS * self.options.interval;
+        while lock(&self.progress).need(index) {
+            let error = lock(&self.report).errors[Task::Upload as usize].clone();
+            if let Some(error) = error
+                && Instant::now() >= give_up_at
+            {
+                return Err(Error::Unavailable(error));
+            }
+            sleep(self.options.interval / 10).await;
+        }
+        Ok(())
     }
 
     async fn put_part(&self, name: &str, content: &[u8]) -> Result<(), Error> {
@@ -1052,35 +1128,46 @@ impl<E: Environment> Writer<E> {
         let mut report = lock(&self.report);
         if report.alarms[alarm as usize] != reason {
             report.has_verdict &= report.alarms[alarm as usize].is_some();
-            reason.iter().for_each(|reason| tracing::error!("the backup has failed: {reason}"));
-            (report.alarms[alarm as usize], report.has_news, report.is_urgent) =
-                (reason, true, true);
+            if let Some(reason) = &reason {
+                tracing::error!("the backup has failed: {reason}");
+            }
+            report.alarms[alarm as usize] = reason;
+            report.has_news = true;
+            report.is_urgent = true;
         }
     }
 
+    /// Reports to the cluster once a report interval, and sooner if something is urgent.
     async fn send_reports(&self) -> Infallible {
-        let (mut due_at, mut period_began) = (Instant::now(), Instant::now());
+        let mut due_at = Instant::now();
+        let mut period_began = Instant::now();
         loop {
             let is_overdue = lock(&self.report).overdue_at.is_some_and(|at| at <= Instant::now());
             self.set_alarm(
                 Alarm::Overdue,
                 is_overdue.then(|| "its verification is overdue".to_owned()),
             );
-            if std::mem::take(&mut lock(&self.report).is_urgent) || Instant::now() >= due_at {
+
+            let is_urgent = std::mem::take(&mut lock(&self.report).is_urgent);
+            if is_urgent || Instant::now() >= due_at {
+                // News that could not be sent stays for the next report.
                 let has_news = std::mem::take(&mut lock(&self.report).has_news);
                 let result = self.send_report(has_news).await;
                 lock(&self.report).has_news |= has_news && result.is_err();
+
+                // The worst lag covers a whole interval, however many urgent reports it has.
                 if result.is_ok() && period_began.elapsed() >= self.options.report_interval {
-                    (lock(&self.report).worst_lag, period_began) = (Duration::ZERO, Instant::now());
+                    period_began = Instant::now();
+                    lock(&self.report).worst_lag = Duration::ZERO;
                 }
-                let pause = if result.is_ok() {
-                    self.options.report_interval
-                } else {
-                    5 * self.options.interval
+
+                let pause = match result {
+                    Ok(()) => self.options.report_interval,
+                    Err(error) => {
+                        tracing::warn!("cannot report to the cluster: {error}");
+                        5 * self.options.interval
+                    }
                 };
-                result.unwrap_or_else(|error| {
-                    tracing::warn!("cannot report to the cluster: {error}")
-                });
                 due_at = Instant::now() + pause;
             }
             sleep(self.options.interval).await;
@@ -1113,27 +1200,47 @@ impl<E: Environment> Writer<E> {
 }
 
 impl Progress {
+    /// Adds the entries of a member's message to the buffer.
     fn receive(&mut self, mut reply: SnapshotFollowReply) {
         for entry in std::mem::take(&mut reply.entries) {
-            let previous = self.received.as_ref().and_then(|it| it.checksum);
             self.buffer_bytes += size_of_entry(&entry);
             if let Some(time) = Batch::time_of(&entry.data) {
-                (self.time_ms, self.timed_at) = (time.0, Some(Instant::now()));
+                self.time_ms = time.0;
+                self.timed_at = Some(Instant::now());
             }
+
+            // Entries that change nothing are not worth an upload, until they fill a segment.
+            let previous = self.received.as_ref().and_then(|entry| entry.checksum);
             if entry.checksum.is_none() || entry.checksum != previous {
                 self.changed = entry.index;
             }
             if self.changed == entry.index || self.buffer_bytes >= SEGMENT_BYTES {
                 self.need(entry.index);
             }
+
             self.received = Some(entry.clone());
             self.buffer.push_back(entry);
         }
+
         self.is_confirmed = self.received.is_some();
         if self.received.as_ref().is_some_and(|entry| entry.index >= reply.applied_index) {
             self.caught_up_at = Some(Instant::now());
         }
         self.cluster = reply;
+    }
+
+    /// The oldest buffered entries, until they fill a segment.
+    fn next_segment(&self) -> Vec<LogEntry> {
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        for entry in &self.buffer {
+            entries.push(entry.clone());
+            bytes += size_of_entry(entry);
+            if bytes >= SEGMENT_BYTES {
+                break;
+            }
+        }
+        entries
     }
 
     /// Has the log stored up to `index`, and returns whether that is still to come.
@@ -1159,7 +1266,9 @@ fn read_header(base: &mut Base, expected: u64, part: &[u8]) -> Result<(), Error>
         Some(SnapshotItem::State { position, revision, wall, cluster, restored_at, .. })
             if cluster == expected =>
         {
-            (base.index, base.time_ms, base.revision) = (position.index.0, wall.0, revision.0);
+            base.index = position.index.0;
+            base.time_ms = wall.0;
+            base.revision = revision.0;
             base.restored_at = restored_at.0;
             Ok(())
         }
