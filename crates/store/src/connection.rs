@@ -40,7 +40,8 @@ pub(crate) enum Error {
 impl Error {
     /// Whether the other connections may be broken too, or lead to a server that is now a standby.
     pub(crate) fn affects_other_connections(&self) -> bool {
-        matches!(self, Self::Driver(error) if error.code().is_none_or(|code| *code == SqlState::READ_ONLY_SQL_TRANSACTION))
+        let Self::Driver(error) = self else { return false };
+        error.code().is_none_or(|code| *code == SqlState::READ_ONLY_SQL_TRANSACTION)
     }
 
     pub(crate) fn is_missing_table(&self) -> bool {
@@ -87,16 +88,18 @@ pub(crate) struct Connection {
 impl Connection {
     /// Connects to the host with this index. It has no time limit.
     pub(crate) async fn open(settings: Arc<Settings>, host: usize) -> Result<Self, Error> {
+        // The password file and the certificates are read for each connection, which may block.
         let read_files = move || {
             let config = settings.config_for(&settings.hosts[host])?;
             let has_tls = config.get_ssl_mode() != SslMode::Disable;
             let tls = has_tls.then(|| settings.tls.client_config()).transpose()?;
             Ok((config, tls))
         };
-        let read =
-            spawn_blocking(read_files).await.unwrap_or_else(|stopped| Err(stopped.to_string()));
-        let (config, tls) = read.map_err(Error::Unusable)?;
+        let result =
+            spawn_blocking(read_files).await.unwrap_or_else(|error| Err(error.to_string()));
+        let (config, tls) = result.map_err(Error::Unusable)?;
 
+        // A task drives the socket. Dropping the set ends it.
         let mut task = JoinSet::new();
         let client = if let Some(tls) = tls {
             let (client, socket) = config.connect(MakeRustlsConnect::new(tls)).await?;
@@ -109,6 +112,7 @@ impl Connection {
         };
 
         client.batch_execute(SESSION_SETTINGS).await?;
+
         let server = client
             .query_typed_one("SELECT pg_postmaster_start_time()::text", &[])
             .await?

@@ -16,14 +16,15 @@ mod tls;
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
 use tenure_machine::{
-    BUCKETS, LogTime, Mark, RowSlot, RowWrite, StoreBatch, StoreQuery, StoreRows, StoredRow,
-    bucket_of,
+    BUCKETS, LogTime, Mark, NameHash, NamespaceId, RowContents, RowSlot, RowWrite, StoreBatch,
+    StoreQuery, StoreRows, StoredRow, bucket_of,
 };
 use tenure_runtime::record_store::{StoreBackend, WriteOutcome};
 use tokio_postgres::Row;
@@ -37,6 +38,14 @@ const VERSION: i32 = 1;
 /// About how many expired rows one transaction handles: more than twice what it can add, because
 /// a result and its key may expire separately.
 const SWEEP_ROWS: i64 = 20_000;
+const SELECT_SLOTS: &str = "SELECT name, slot FROM tenure_records WHERE name = ANY($1)";
+
+/// How much of a row a lookup by name reads.
+#[derive(Clone, Copy)]
+enum Columns {
+    Slot,
+    All,
+}
 
 pub struct PostgresStore {
     pool: Arc<Pool>,
@@ -92,110 +101,57 @@ impl PostgresStore {
         }
     }
 
+    /// Reads the rows that a query asks for, together with their marks.
     async fn select(&self, db: &mut Connection, wanted: &StoreQuery) -> Result<Vec<Row>, Error> {
-        const SLOTS: &str = "SELECT name, slot FROM tenure_records WHERE name = ANY($1)";
-        let all_marks = || (0..BUCKETS).map(|bucket| vec![bucket]).collect::<Vec<_>>();
-        let select = match wanted {
-            StoreQuery::Marks if !self.check_tables(db).await? => return Ok(Vec::new()),
-            StoreQuery::Marks => query(SLOTS).bind(all_marks()),
-            StoreQuery::Slots(names) | StoreQuery::Records(names) => {
-                let buckets: BTreeSet<u8> = names.iter().map(bucket_of).collect();
-                let marks = buckets.iter().map(|bucket| vec![*bucket]);
-                let names: Vec<Vec<u8>> =
-                    marks.chain(names.iter().map(|name| name.to_vec())).collect();
-                // Citus needs the buckets to skip shards. PostgreSQL might search for each pair.
-                let sql = match (wanted, self.has_citus.load(Ordering::Relaxed)) {
-                    (StoreQuery::Slots(_), false) => {
-                        return query(SLOTS).bind(names).fetch_all(db).await;
-                    }
-                    (StoreQuery::Slots(_), true) => {
-                        "SELECT name, slot FROM tenure_records WHERE name = ANY($1) AND bucket = \
-                         ANY($2)"
-                    }
-                    (_, false) => {
-                        "SELECT name, slot, position, file, record, result FROM tenure_records \
-                         WHERE name = ANY($1)"
-                    }
-                    (_, true) => {
-                        "SELECT name, slot, position, file, record, result FROM tenure_records \
-                        WHERE name = ANY($1) AND bucket = ANY($2)"
-                    }
-                };
-                query(sql)
-                    .bind(names)
-                    .bind(buckets.iter().map(|it| i16::from(*it)).collect::<Vec<_>>())
+        match wanted {
+            StoreQuery::Marks => {
+                let has_tables = self.check_tables(db).await?;
+                if !has_tables {
+                    return Ok(Vec::new());
+                }
+                query(SELECT_SLOTS).bind(all_marks()).fetch_all(db).await
             }
+            StoreQuery::Slots(names) => self.select_names(db, names, Columns::Slot).await,
+            StoreQuery::Records(names) => self.select_names(db, names, Columns::All).await,
             StoreQuery::Positions { namespace, ranges, limit } => {
-                // A limit cannot share a scan with the marks. So this first finds where the page
-                // ends, and the rows are read again together with the marks.
-                let (mut bounds, mut left) = (Vec::new(), *limit);
-                for range in ranges {
-                    let (start, end) = (ordered(*range.start()), ordered(*range.end()));
-                    let sql = "SELECT position FROM tenure_records WHERE position BETWEEN $1 AND \
-                        $2 AND namespace = $3 ORDER BY position LIMIT $4";
-                    let find = query(sql)
-                        .bind(start)
-                        .bind(end)
-                        .bind(namespace.0.cast_signed())
-                        .bind(left as i64);
-                    let found = find.fetch_numbers(db).await?;
-                    left -= found.len();
-                    bounds
-                        .push((start, found.last().copied().filter(|_| left == 0).unwrap_or(end)));
-                    if left == 0 {
-                        break;
-                    }
-                }
-
-                let mut sql =
-                    "SELECT name, slot, position, file, record FROM tenure_records WHERE name = \
-                     ANY($1)"
-                        .to_owned();
-                for start in (3..).step_by(2).take(bounds.len()) {
-                    sql += &format!(
-                        " OR position BETWEEN ${start} AND ${} AND namespace = $2",
-                        start + 1
-                    );
-                }
-                let mut select = query(&sql).bind(all_marks()).bind(namespace.0.cast_signed());
-                for (start, end) in bounds {
-                    select = select.bind(start).bind(end);
-                }
-                let rows = select.fetch_all(db).await?;
-
-                // A page that has lost a row meanwhile would look like the last one. Without marks,
-                // it is read again.
-                return Ok(if left == 0 && rows.len() < limit + usize::from(BUCKETS) {
-                    Vec::new()
-                } else {
-                    rows
-                });
+                select_page(db, *namespace, ranges, *limit).await
             }
             StoreQuery::NextFile { namespace, scope, files } => {
-                let (find, select) = match scope {
-                    Some(_) => (
-                        "SELECT min(file) FROM tenure_records WHERE namespace = $1 AND file \
-                         BETWEEN $2 AND $3 AND scope = $4",
-                        "SELECT name, slot, position, file, record FROM tenure_records \
-                         WHERE namespace = $1 AND file = $2 AND scope = $4 OR name = ANY($3)",
-                    ),
-                    None => (
-                        "SELECT min(file) FROM tenure_records WHERE namespace = $1 AND file \
-                         BETWEEN $2 AND $3 AND scope IS NOT NULL",
-                        "SELECT name, slot, position, file, record FROM tenure_records WHERE \
-                         namespace = $1 AND file = $2 AND scope IS NOT NULL OR name = ANY($3)",
-                    ),
-                };
-                let (namespace, scope) = (namespace.0.cast_signed(), scope.map(u64::cast_signed));
-                let find = query(find)
-                    .bind(namespace)
-                    .bind(files.start().cast_signed())
-                    .bind(files.end().cast_signed());
-                let file: Option<i64> = find.bind(scope).fetch_one(db).await?.try_get(0)?;
-                query(select).bind(namespace).bind(file).bind(all_marks()).bind(scope)
+                select_next_file(db, *namespace, *scope, files).await
+            }
+        }
+    }
+
+    /// Reads the rows with these names, and the marks of their buckets.
+    async fn select_names(
+        &self,
+        db: &mut Connection,
+        names: &[NameHash],
+        columns: Columns,
+    ) -> Result<Vec<Row>, Error> {
+        let buckets: BTreeSet<u8> = names.iter().map(bucket_of).collect();
+        let marks = buckets.iter().map(|bucket| vec![*bucket]);
+        let names: Vec<Vec<u8>> = marks.chain(names.iter().map(|name| name.to_vec())).collect();
+
+        // Citus needs the buckets to skip shards. Plain PostgreSQL is not given that condition,
+        // because it might search for each pair of name and bucket.
+        let has_citus = self.has_citus.load(Ordering::Relaxed);
+        let sql = match columns {
+            Columns::Slot if has_citus => {
+                "SELECT name, slot FROM tenure_records WHERE name = ANY($1) AND bucket = ANY($2)"
+            }
+            Columns::Slot => return query(SELECT_SLOTS).bind(names).fetch_all(db).await,
+            Columns::All if has_citus => {
+                "SELECT name, slot, position, file, record, result FROM tenure_records \
+                WHERE name = ANY($1) AND bucket = ANY($2)"
+            }
+            Columns::All => {
+                "SELECT name, slot, position, file, record, result FROM tenure_records \
+                WHERE name = ANY($1)"
             }
         };
-        select.fetch_all(db).await
+        let buckets: Vec<_> = buckets.into_iter().map(i16::from).collect();
+        query(sql).bind(names).bind(buckets).fetch_all(db).await
     }
 
     /// After an error, the connection is closed, which rolls its transaction back.
@@ -257,37 +213,143 @@ impl StoreBackend for PostgresStore {
     }
 }
 
+/// The names of all marks. A mark is a row whose name is one byte: its bucket.
+fn all_marks() -> Vec<Vec<u8>> {
+    (0..BUCKETS).map(|bucket| vec![bucket]).collect()
+}
+
+/// Reads the first `limit` rows in these ranges of positions, and all marks.
+async fn select_page(
+    db: &mut Connection,
+    namespace: NamespaceId,
+    ranges: &[RangeInclusive<u64>],
+    limit: usize,
+) -> Result<Vec<Row>, Error> {
+    let namespace = namespace.0.cast_signed();
+
+    // A limit cannot share a scan with the marks, so first find where the page ends.
+    let mut bounds = Vec::new();
+    let mut remaining = limit;
+    for range in ranges {
+        let start = ordered(*range.start());
+        let end = ordered(*range.end());
+        let sql = "SELECT position FROM tenure_records \
+            WHERE position BETWEEN $1 AND $2 AND namespace = $3 ORDER BY position LIMIT $4";
+        let find = query(sql).bind(start).bind(end).bind(namespace).bind(remaining as i64);
+        let positions = find.fetch_numbers(db).await?;
+
+        remaining -= positions.len();
+        if remaining == 0 {
+            bounds.push((start, positions.last().copied().unwrap_or(end)));
+            break;
+        }
+        bounds.push((start, end));
+    }
+
+    // Read those rows again, together with the marks. Each range adds two parameters.
+    let mut sql =
+        "SELECT name, slot, position, file, record FROM tenure_records WHERE name = ANY($1)"
+            .to_owned();
+    for start in (3..).step_by(2).take(bounds.len()) {
+        sql += &format!(" OR position BETWEEN ${start} AND ${} AND namespace = $2", start + 1);
+    }
+    let mut select = query(&sql).bind(all_marks()).bind(namespace);
+    for (start, end) in bounds {
+        select = select.bind(start).bind(end);
+    }
+    let rows = select.fetch_all(db).await?;
+
+    // A full page that has lost a row meanwhile would look like the last one. A response without
+    // marks makes the caller read it again.
+    let has_lost_rows = remaining == 0 && rows.len() < limit + usize::from(BUCKETS);
+    Ok(if has_lost_rows { Vec::new() } else { rows })
+}
+
+/// Finds the first of `files` that has rows with this scope, or with any scope. Reads those rows,
+/// and all marks.
+async fn select_next_file(
+    db: &mut Connection,
+    namespace: NamespaceId,
+    scope: Option<u64>,
+    files: &RangeInclusive<u64>,
+) -> Result<Vec<Row>, Error> {
+    let namespace = namespace.0.cast_signed();
+    let scope = scope.map(u64::cast_signed);
+
+    let sql = if scope.is_some() {
+        "SELECT min(file) FROM tenure_records \
+        WHERE namespace = $1 AND file BETWEEN $2 AND $3 AND scope = $4"
+    } else {
+        "SELECT min(file) FROM tenure_records \
+        WHERE namespace = $1 AND file BETWEEN $2 AND $3 AND scope IS NOT NULL"
+    };
+    let find = query(sql)
+        .bind(namespace)
+        .bind(files.start().cast_signed())
+        .bind(files.end().cast_signed())
+        .bind(scope);
+    let file: Option<i64> = find.fetch_one(db).await?.try_get(0)?;
+
+    // If there is no such file, only the marks match.
+    let sql = if scope.is_some() {
+        "SELECT name, slot, position, file, record FROM tenure_records \
+        WHERE namespace = $1 AND file = $2 AND scope = $4 OR name = ANY($3)"
+    } else {
+        "SELECT name, slot, position, file, record FROM tenure_records \
+        WHERE namespace = $1 AND file = $2 AND scope IS NOT NULL OR name = ANY($3)"
+    };
+    query(sql).bind(namespace).bind(file).bind(all_marks()).bind(scope).fetch_all(db).await
+}
+
 /// Maps a position to a `bigint` with the same order.
 fn ordered(position: u64) -> i64 {
     position.cast_signed() ^ i64::MIN
 }
 
+/// The inverse of [`ordered`].
+fn position_of(ordered: i64) -> u64 {
+    (ordered ^ i64::MIN).cast_unsigned()
+}
+
+/// Separates the rows of a read into marks and records.
 fn decode(rows: &[Row]) -> Result<StoreRows, Error> {
-    let mut found = StoreRows::default();
+    // All reads select their columns in this order, but some stop after the slot or the record.
+    const NAME: usize = 0;
+    const SLOT: usize = 1;
+    const POSITION: usize = 2;
+    const FILE: usize = 3;
+    const RECORD: usize = 4;
+    const RESULT: usize = 5;
+
+    let mut response = StoreRows::default();
     let damaged =
         || Error::Unusable("it has a row that is damaged, or from a newer release".to_owned());
     for row in rows {
-        let (name, slot): (&[u8], &[u8]) = (row.try_get(0)?, row.try_get(1)?);
+        let name: &[u8] = row.try_get(NAME)?;
+        let slot: &[u8] = row.try_get(SLOT)?;
+
+        // The name of a mark is its bucket.
         if let [bucket @ 0..BUCKETS] = name {
-            found.marks.insert(*bucket, Mark::decode(slot).ok_or_else(damaged)?);
+            response.marks.insert(*bucket, Mark::decode(slot).ok_or_else(damaged)?);
             continue;
         }
+
         let mut stored = StoredRow {
             name: name.try_into().map_err(|_| damaged())?,
             slot: slot.to_vec(),
             ..StoredRow::default()
         };
-        if row.len() > 2 {
-            stored.position = (row.try_get::<_, i64>(2)? ^ i64::MIN).cast_unsigned();
-            (stored.file, stored.record) =
-                (row.try_get::<_, i64>(3)?.cast_unsigned(), row.try_get(4)?);
+        if row.len() > POSITION {
+            stored.position = position_of(row.try_get(POSITION)?);
+            stored.file = row.try_get::<_, i64>(FILE)?.cast_unsigned();
+            stored.record = row.try_get(RECORD)?;
         }
-        if row.len() > 5 {
-            stored.result = row.try_get(5)?;
+        if row.len() > RESULT {
+            stored.result = row.try_get(RESULT)?;
         }
-        found.rows.insert(stored.name, stored);
+        response.rows.insert(stored.name, stored);
     }
-    Ok(found)
+    Ok(response)
 }
 
 /// One column of a statement that takes its rows as arrays.
@@ -295,15 +357,20 @@ fn column<'a, R, T>(rows: &'a [R], value: impl Fn(&'a R) -> T) -> Vec<T> {
     rows.iter().map(value).collect()
 }
 
-/// Returns whether all marks were as expected. Their locks then keep other writers out.
+/// Replaces each mark that still has its expected old value, and inserts the new marks. Returns
+/// whether all marks were as expected. Their locks then keep other writers out.
 async fn move_marks(db: &mut Connection, batch: &StoreBatch) -> Result<bool, Error> {
     let (existing, new): (Vec<_>, Vec<_>) =
         batch.marks.iter().partition(|(_, (old, _))| old.is_some());
-    // Without `coalesce`, Citus 13.2 crashes.
+
+    // The parameters are arrays of buckets, names, new marks and old marks. Without `coalesce`,
+    // Citus 13.2 crashes.
     let update = "UPDATE tenure_records SET slot = coalesce($3[array_position($1, bucket)], slot) \
         WHERE name = ANY($2) AND slot = $4[array_position($1, bucket)]";
     let insert = "INSERT INTO tenure_records (bucket, name, slot) SELECT * FROM unnest($1, $2, $3) \
         ON CONFLICT DO NOTHING";
+
+    // Both statements skip a mark that is not as expected, so the count of rows reveals it.
     let mut moved = 0;
     for (sql, marks) in [(update, existing), (insert, new)] {
         if !marks.is_empty() {
@@ -318,9 +385,11 @@ async fn move_marks(db: &mut Connection, batch: &StoreBatch) -> Result<bool, Err
     Ok(moved == batch.marks.len() as u64)
 }
 
+/// Writes the rows of a batch, with one statement for each kind of write.
 async fn write_rows(db: &mut Connection, batch: &StoreBatch) -> Result<(), Error> {
-    let due = |slot: &RowSlot| slot.result_expires.unwrap_or(slot.expires).0.cast_signed();
-    let (mut puts, mut updates, mut deletes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut puts = Vec::new();
+    let mut updates = Vec::new();
+    let mut deletes = Vec::new();
     for (name, write) in &batch.rows {
         match write {
             RowWrite::Put(slot, contents) => puts.push((name, slot, contents)),
@@ -328,49 +397,78 @@ async fn write_rows(db: &mut Connection, batch: &StoreBatch) -> Result<(), Error
             RowWrite::Delete => deletes.push(&name[..]),
         }
     }
+
     if !deletes.is_empty() {
         query("DELETE FROM tenure_records WHERE name = ANY($1)").bind(deletes).execute(db).await?;
     }
     if !updates.is_empty() {
-        let sql = "UPDATE tenure_records AS old SET slot = new.slot, due = new.due, expires = \
-            new.expires, result = CASE WHEN has_result THEN result END FROM (SELECT unnest($1), \
-            unnest($2), unnest($3), unnest($4), unnest($5)) AS new (name, slot, due, expires, \
-            has_result) WHERE old.name = new.name AND old.name = ANY($1)";
-        let update = query(sql)
-            .bind(column(&updates, |it| &it.0[..]))
-            .bind(column(&updates, |it| &it.1.encoded[..]))
-            .bind(column(&updates, |it| due(it.1)))
-            .bind(column(&updates, |it| it.1.expires.0.cast_signed()))
-            .bind(column(&updates, |it| it.1.result_expires.is_some()));
-        update.execute(db).await?;
+        update_slots(db, &updates).await?;
     }
     if !puts.is_empty() {
-        // Rows that expire together then share their pages, and the indexes grow at their ends.
-        puts.sort_by_key(|it| (it.2.file, due(it.1)));
-        // If a file is copied again after it was damaged, the row has the last copy of its record.
-        let sql = "INSERT INTO tenure_records AS old (bucket, name, slot, due, expires, namespace, \
-            position, scope, file, record, result) SELECT unnest($1), unnest($2), unnest($3), \
-            unnest($4), unnest($5), unnest($6), unnest($7), unnest($8), unnest($9), unnest($10), \
-            unnest($11) ON CONFLICT (name, bucket) DO UPDATE SET slot = excluded.slot, due = \
-            excluded.due, expires = excluded.expires, scope = coalesce(excluded.scope, old.scope), \
-            file = excluded.file, record = CASE WHEN excluded.record IS NULL AND old.file = \
-            excluded.file THEN old.record ELSE excluded.record END, result = CASE WHEN \
-            excluded.record IS NULL AND old.file = excluded.file THEN old.result ELSE \
-            excluded.result END";
-        let insert = query(sql)
-            .bind(column(&puts, |it| i16::from(bucket_of(it.0))))
-            .bind(column(&puts, |it| &it.0[..]))
-            .bind(column(&puts, |it| &it.1.encoded[..]))
-            .bind(column(&puts, |it| due(it.1)))
-            .bind(column(&puts, |it| it.1.expires.0.cast_signed()))
-            .bind(column(&puts, |it| it.2.namespace.0.cast_signed()))
-            .bind(column(&puts, |it| ordered(it.2.position)))
-            .bind(column(&puts, |it| it.2.scope.map(u64::cast_signed)))
-            .bind(column(&puts, |it| it.2.file.cast_signed()))
-            .bind(column(&puts, |it| it.2.record.as_deref()))
-            .bind(column(&puts, |it| it.2.result.as_deref()));
-        insert.execute(db).await?;
+        put_rows(db, &mut puts).await?;
     }
+    Ok(())
+}
+
+/// When [`sweep`] must next visit a row: to remove its result, or else to delete it.
+fn due(slot: &RowSlot) -> i64 {
+    slot.result_expires.unwrap_or(slot.expires).0.cast_signed()
+}
+
+/// Replaces the slots of existing rows, and removes the results that they must no longer have.
+async fn update_slots(db: &mut Connection, rows: &[(&NameHash, &RowSlot)]) -> Result<(), Error> {
+    let sql = "UPDATE tenure_records AS old \
+        SET slot = new.slot, due = new.due, expires = new.expires, \
+            result = CASE WHEN has_result THEN result END \
+        FROM (SELECT unnest($1), unnest($2), unnest($3), unnest($4), unnest($5)) \
+            AS new (name, slot, due, expires, has_result) \
+        WHERE old.name = new.name AND old.name = ANY($1)";
+    let update = query(sql)
+        .bind(column(rows, |(name, _)| &name[..]))
+        .bind(column(rows, |(_, slot)| &slot.encoded[..]))
+        .bind(column(rows, |(_, slot)| due(slot)))
+        .bind(column(rows, |(_, slot)| slot.expires.0.cast_signed()))
+        .bind(column(rows, |(_, slot)| slot.result_expires.is_some()));
+    update.execute(db).await?;
+    Ok(())
+}
+
+/// Creates or replaces whole rows.
+async fn put_rows(
+    db: &mut Connection,
+    rows: &mut [(&NameHash, &RowSlot, &RowContents)],
+) -> Result<(), Error> {
+    // In this order, rows that expire together share their pages, and the indexes grow at their
+    // ends.
+    rows.sort_by_key(|(_, slot, contents)| (contents.file, due(slot)));
+
+    // If a file is copied again after it was damaged, the old row has the last copy of its record.
+    // So a missing record does not overwrite one from the same file.
+    let sql = "INSERT INTO tenure_records AS old \
+            (bucket, name, slot, due, expires, namespace, position, scope, file, record, result) \
+        SELECT unnest($1), unnest($2), unnest($3), unnest($4), unnest($5), unnest($6), \
+            unnest($7), unnest($8), unnest($9), unnest($10), unnest($11) \
+        ON CONFLICT (name, bucket) DO UPDATE SET \
+            slot = excluded.slot, due = excluded.due, expires = excluded.expires, \
+            scope = coalesce(excluded.scope, old.scope), \
+            file = excluded.file, \
+            record = CASE WHEN excluded.record IS NULL AND old.file = excluded.file \
+                THEN old.record ELSE excluded.record END, \
+            result = CASE WHEN excluded.record IS NULL AND old.file = excluded.file \
+                THEN old.result ELSE excluded.result END";
+    let insert = query(sql)
+        .bind(column(rows, |(name, ..)| i16::from(bucket_of(name))))
+        .bind(column(rows, |(name, ..)| &name[..]))
+        .bind(column(rows, |(_, slot, _)| &slot.encoded[..]))
+        .bind(column(rows, |(_, slot, _)| due(slot)))
+        .bind(column(rows, |(_, slot, _)| slot.expires.0.cast_signed()))
+        .bind(column(rows, |(.., contents)| contents.namespace.0.cast_signed()))
+        .bind(column(rows, |(.., contents)| ordered(contents.position)))
+        .bind(column(rows, |(.., contents)| contents.scope.map(u64::cast_signed)))
+        .bind(column(rows, |(.., contents)| contents.file.cast_signed()))
+        .bind(column(rows, |(.., contents)| contents.record.as_deref()))
+        .bind(column(rows, |(.., contents)| contents.result.as_deref()));
+    insert.execute(db).await?;
     Ok(())
 }
 
@@ -378,8 +476,11 @@ async fn write_rows(db: &mut Connection, batch: &StoreBatch) -> Result<(), Error
 async fn sweep(db: &mut Connection, now: LogTime) -> Result<WriteOutcome, Error> {
     let sql = "SELECT due FROM tenure_records WHERE due <= $1 ORDER BY due LIMIT $2";
     let due = query(sql).bind(now.0.cast_signed()).bind(SWEEP_ROWS).fetch_numbers(db).await?;
+
     // The lower bound skips the index entries that wait for vacuum.
-    if let (Some(first), Some(last)) = (due.first(), due.last()) {
+    if let Some(first) = due.first()
+        && let Some(last) = due.last()
+    {
         for sql in [
             "DELETE FROM tenure_records WHERE due BETWEEN $1 AND $2 AND expires <= $3",
             "UPDATE tenure_records SET result = NULL, due = expires WHERE due BETWEEN $1 AND $2 \
@@ -388,6 +489,7 @@ async fn sweep(db: &mut Connection, now: LogTime) -> Result<WriteOutcome, Error>
             query(sql).bind(first).bind(last).bind(now.0.cast_signed()).execute(db).await?;
         }
     }
+
     Ok(if due.len() as i64 == SWEEP_ROWS {
         WriteOutcome::MoreExpired
     } else {

@@ -62,8 +62,8 @@ const UNSUPPORTED_VARIABLES: [&str; 6] =
 pub(crate) struct Parameters(BTreeMap<&'static str, String>);
 
 impl Parameters {
-    /// libpq's URLs may have several hosts, and `+` is not a space, so a URL library cannot do
-    /// this.
+    /// Parses `postgres://user:password@host:port,host:port/database?name=value`. A URL library
+    /// cannot do this, because libpq's URLs may have several hosts, and `+` is not a space.
     fn from_url(url: &str) -> Result<Self, String> {
         let rest = url
             .strip_prefix("postgres://")
@@ -158,21 +158,26 @@ impl Parameters {
         self.get(name).map(|list| list.split(',').collect()).unwrap_or_default()
     }
 
+    /// Combines the lists `host`, `hostaddr` and `port` by position. A single port applies to all
+    /// hosts.
     fn hosts(&self) -> Result<Vec<Host>, String> {
         let addresses = self.list("hostaddr");
         let ports = self.list("port");
         let names = self.get("host").or(self.get("hostaddr")).unwrap_or_else(|| default_host());
         let names: Vec<_> = names.split(',').collect();
-        if ![0, names.len()].contains(&addresses.len())
-            || ![0, 1, names.len()].contains(&ports.len())
-        {
+
+        let addresses_fit = addresses.is_empty() || addresses.len() == names.len();
+        let ports_fit = ports.len() <= 1 || ports.len() == names.len();
+        if !addresses_fit || !ports_fit {
             return Err("host, hostaddr and port must have the same number of values".to_owned());
         }
 
         let mut hosts = Vec::new();
         for (index, name) in names.into_iter().enumerate() {
-            let port = ports.get(index).or(ports.first()).filter(|port| !port.is_empty());
-            let port = port.map_or(Ok(DEFAULT_PORT), |port| port.parse()).map_err(|_| URL_FORM)?;
+            let port = match ports.get(index).or(ports.first()) {
+                Some(port) if !port.is_empty() => port.parse().map_err(|_| URL_FORM)?,
+                _ => DEFAULT_PORT,
+            };
             let address = addresses.get(index).map(|address| address.parse()).transpose();
             let address = address.map_err(|_| "hostaddr must be an IP address")?;
             hosts.push(Host { name: name.to_owned(), address, port });

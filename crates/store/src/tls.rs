@@ -133,7 +133,8 @@ impl TlsSettings {
             .map_err(|error| format!("sslcert and sslkey do not fit: {error}"))
     }
 
-    /// Returns `None` if any certificate is accepted.
+    /// Loads the authorities and revocation lists against which the server's certificate is
+    /// checked. Returns `None` if any certificate is accepted.
     fn load_trust(&self) -> Result<Option<Trust>, String> {
         let certificates = if self.trusts_system {
             rustls_native_certs::load_native_certs().certs
@@ -166,11 +167,12 @@ impl TlsSettings {
             }
         }
 
+        // rustls needs at least one root. If none may issue certificates, it gets them anyway, and
+        // `verify_server_cert` then accepts only the pinned certificates themselves.
         let issuers: Vec<_> = pinned.iter().filter(|root| may_issue(root)).cloned().collect();
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(
-            if issuers.is_empty() { &pinned } else { &issuers }.iter().cloned(),
-        );
+        let anchors = if issuers.is_empty() { &pinned } else { &issuers };
+        roots.add_parsable_certificates(anchors.iter().cloned());
 
         let mut builder =
             WebPkiServerVerifier::builder_with_provider(roots.into(), default_provider().into());
@@ -198,10 +200,8 @@ fn is_valid_root(certificate: &CertificateDer<'_>) -> bool {
 /// Whether a certificate is meant for TLS servers, with a key usage that `allows` accepts. Without
 /// these extensions, it may be used for anything.
 fn has_usage(fields: &TbsCertificate, allows: fn(&KeyUsage) -> bool) -> bool {
-    let (Ok(usage), Ok(purposes)) = (fields.get::<KeyUsage>(), fields.get::<ExtendedKeyUsage>())
-    else {
-        return false;
-    };
+    let Ok(usage) = fields.get::<KeyUsage>() else { return false };
+    let Ok(purposes) = fields.get::<ExtendedKeyUsage>() else { return false };
     usage.is_none_or(|(_, usage)| allows(&usage))
         && purposes.is_none_or(|(_, purposes)| purposes.0.contains(&ID_KP_SERVER_AUTH))
 }
@@ -327,6 +327,8 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let Some(trust) = &self.trust else { return Ok(ServerCertVerified::assertion()) };
+
+        // Let rustls verify the chain, using only intermediates that may issue certificates.
         let mut intermediates = [intermediates, &trust.intermediates].concat();
         intermediates.retain(may_issue);
         match trust.verifier.verify_server_cert(certificate, &intermediates, name, ocsp, now) {
@@ -338,6 +340,7 @@ impl ServerCertVerifier for Verifier {
             Ok(_) => {}
         }
 
+        // Add the checks that libpq makes and rustls omits: of the key usage, and of the root.
         if !may_serve(certificate) {
             return Err(CertificateError::InvalidPurpose.into());
         }
